@@ -11,8 +11,8 @@ LAB := $(BIN)/drover-lab
 
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-build check scenario docs features build build-lab packages image test test-long demo \
-	bench-migration bench-disk bench-net bench-boot bench-scale bench-store bench-api bench-backup bench-failover \
-	lab-up lab-down lint fmt
+	bench-migration bench-disk bench-net bench-routing bench-boot bench-scale bench-store bench-api bench-backup \
+	bench-failover lab-up lab-down lint fmt
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -49,8 +49,8 @@ test-long: setup ## Run or resume the long scenarios (ARGS=--report shows their 
 scenario: build-lab ## Run the lab scenarios whose name contains a word of NAME
 	cargo test --workspace --test lab -- --ignored $(or $(NAME),$(error give NAME=WORD; NAME=--list lists the scenarios))
 
-demo: build-lab ## Drain a node under load while the leader is killed, and report the downtime (KEEP=1 keeps the lab)
-	$(LAB) --name demo demo $(if $(KEEP),--keep)
+demo: build-lab ## Drain a node under load while the leader is killed, and report the downtime (KEEP=1 keeps the lab, NETWORK=bridged|rented|racks)
+	$(LAB) --name demo demo $(if $(KEEP),--keep) $(if $(NETWORK),--network $(NETWORK))
 
 bench-migration: build-lab ## Compare live migration with QEMU and in-place upgrades, and Xen with virtio guests (RUNS=10)
 	$(LAB) --name bench bench migration $(if $(RUNS),--runs $(RUNS))
@@ -59,8 +59,13 @@ bench-disk: build-lab ## Compare disk I/O with QEMU, and Xen with virtio guests 
 	$(LAB) --name bench bench disk $(if $(RUNS),--runs $(RUNS))
 	$(LAB) --name bench bench disk --direct --compare qemu $(if $(RUNS),--runs $(RUNS))
 
-bench-net: build-lab ## Compare network throughput, packet rate and latency with QEMU and vhost-net (RUNS=10)
-	$(LAB) --name bench bench net $(if $(RUNS),--runs $(RUNS))
+bench-net: build-lab ## Compare network throughput, packet rate and latency with QEMU and vhost-net, and routed with bridged (RUNS=10, ONLY=qemu|routed)
+	$(if $(filter-out qemu routed,$(ONLY)),$(error ONLY=$(ONLY): qemu or routed is accepted))
+	$(if $(filter qemu,$(ONLY)),,$(LAB) --name bench bench net-routed $(if $(RUNS),--runs $(RUNS)))
+	$(if $(filter routed,$(ONLY)),,$(LAB) --name bench bench net $(if $(RUNS),--runs $(RUNS)))
+
+bench-routing: build-lab ## Compare a migration's ping gap in bridged, routed, BGP and private networks (RUNS=10, SWITCH_SECONDS=60)
+	$(LAB) --name bench bench routing $(if $(RUNS),--runs $(RUNS)) $(if $(SWITCH_SECONDS),--switch-seconds $(SWITCH_SECONDS))
 
 bench-boot: build-lab ## Compare boot time and memory overhead with QEMU: direct, BIOS and UEFI (RUNS=10)
 	$(LAB) --name bench bench boot $(if $(RUNS),--runs $(RUNS))

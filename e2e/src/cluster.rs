@@ -67,13 +67,7 @@ impl Cluster {
         let leader = cluster.wait_leader(START_TIMEOUT)?;
         progress(&format!("controllers 1, 2 and 3 are running; {leader} is the leader"));
         let hosts = lab.hosts()?;
-        std::thread::scope(|scope| {
-            let starting: Vec<_> =
-                hosts.iter().map(|host| scope.spawn(|| cluster.join(host, overcommit))).collect();
-            starting.into_iter().try_for_each(|thread| {
-                thread.join().unwrap_or_else(|_| Err(Error::other("a thread panicked")))
-            })
-        })?;
+        lab.on_each_host(|_, host| cluster.join(host, overcommit))?;
         cluster.wait_nodes_ready(hosts.len(), START_TIMEOUT)?;
         progress(&format!("nodes {} are ready", hosts.join(", ")));
         Ok(cluster)
@@ -319,6 +313,18 @@ impl Cluster {
         })
     }
 
+    /// Adds lines to a host's `agent.env`, and waits until the restarted agent has connected.
+    pub(crate) fn configure_agent(&self, host: &str, settings: &str) -> Result<()> {
+        let (ssh, settings) = (self.lab.ssh(host)?, quote(settings));
+        ssh.run(&format!(
+            "printf %s {settings} >> /etc/drover/agent.env && systemctl restart drover-agent"
+        ))?;
+        wait_for(&format!("a connection from the agent of {host}"), START_TIMEOUT, || {
+            let open = ssh.run(&format!("ss -Htn state established dport = :{PORT}"))?;
+            Ok((!open.trim().is_empty()).then_some(()))
+        })
+    }
+
     /// Kills a host's agent with SIGKILL, leaving its VMMs running. systemd restarts it after a
     /// second.
     pub fn kill_agent(&self, host: &str) -> Result<()> {
@@ -373,6 +379,15 @@ impl Cluster {
                 matches!(operation["state"].as_str(), Some("succeeded" | "failed" | "cancelled"));
             Ok(done.then_some(operation))
         })
+    }
+
+    /// Waits until an operation has ended, and fails unless it has succeeded.
+    pub(crate) fn wait_success(&self, name: &str, timeout: Duration) -> Result<()> {
+        let operation = self.wait_operation(name, timeout)?;
+        match operation["state"] == "succeeded" {
+            true => Ok(()),
+            false => Err(Error::other(format!("{name} should succeed: {operation:#}"))),
+        }
     }
 }
 

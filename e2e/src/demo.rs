@@ -11,6 +11,7 @@ use crate::cluster::{CONTROLLERS, Cluster, list, servers};
 use crate::host::has_hardware_virtualization;
 use crate::lab::LabOptions;
 use crate::process::wait_for;
+use crate::topology::{self, Block, Landlord, Mode, Topology};
 use crate::vps::{self, BOOT_TIMEOUT, Vps};
 use crate::{Error, Lab, Result, paths, website};
 
@@ -25,6 +26,8 @@ const OVERCOMMIT: u32 = 3;
 /// The initial host of each domain. Two guests that boot on one emulated core take three times as
 /// long, so each gets its own host. The third host is the migration target.
 const LAYOUT: [&str; 2] = [FIRST, SECOND];
+/// The time that the landlord of rented servers takes to move a subnet.
+const SWITCH_DELAY: Duration = Duration::from_secs(5);
 
 /// One row of the table at the end.
 struct Row {
@@ -54,28 +57,31 @@ impl Narrator {
 }
 
 /// Runs the demo, and fails if a client noticed a fault. With `keep` the lab is left running.
-pub fn run(name: &str, keep: bool) -> Result<()> {
+pub fn run(name: &str, topology: Topology, keep: bool) -> Result<()> {
     let narrator = Narrator { begin: Instant::now() };
     narrator.say("starting three hosts (Debian 13 in QEMU, each with its own kernel and KVM)");
     let options = LabOptions { name: name.to_owned(), ..LabOptions::default() };
     let lab = Lab::up(&options, |line| narrator.say(line))?;
-    let result = run_steps(&lab, &narrator);
+    let result = run_steps(&lab, topology, &narrator);
     if result.is_err() {
         let folder = paths::cache_dir().join("logs").join(name);
         match lab.save_logs(&folder) {
             Ok(()) => narrator.say(&format!("logs are in {}", folder.display())),
             Err(error) => narrator.say(&format!("cannot save the logs: {error}")),
         }
+        if topology != Topology::Bridged {
+            narrator.say(&topology::describe(&lab, &folder).unwrap_or_else(|e| e.to_string()));
+        }
     }
     if keep {
-        print_what_to_try(name);
+        print_what_to_try(name, topology);
     } else {
         lab.down()?;
     }
     result
 }
 
-fn run_steps(lab: &Lab, narrator: &Narrator) -> Result<()> {
+fn run_steps(lab: &Lab, topology: Topology, narrator: &Narrator) -> Result<()> {
     narrator.say("starting three controllers and three agents");
     let encrypts = has_hardware_virtualization();
     if !encrypts {
@@ -85,7 +91,8 @@ fn run_steps(lab: &Lab, narrator: &Narrator) -> Result<()> {
     // Timer slack halves the boot time. It is disabled before downtime is measured.
     lab.set_timers_late(true)?;
     vps::prepare(&cluster, FIRST, |line| narrator.say(line))?;
-    let sites = create_sites(&cluster, narrator)?;
+    build_topology(&cluster, topology, narrator)?;
+    let sites = create_sites(&cluster, topology, narrator)?;
 
     let targets: Vec<_> = sites.iter().map(|s| (s.vps.name.clone(), s.address)).collect();
     let watch = Watch::start(&lab.netns(), &targets)?;
@@ -98,11 +105,15 @@ fn run_steps(lab: &Lab, narrator: &Narrator) -> Result<()> {
     let mut rows = drain_and_kill_the_leader(&mut cluster, narrator)?;
     rows.push(kill_an_agent(&cluster, narrator)?);
 
+    for site in &sites {
+        topology::wait_unforwarded(&cluster, &site.vps.name)?;
+    }
+
     // Wait for late replies.
     std::thread::sleep(Duration::from_secs(2));
     let seen = watch.stop()?;
     print_table(&sites, &rows, &seen);
-    let faults = faults(&cluster, &sites, &rows, &seen)?;
+    let faults = faults(&cluster, topology, &sites, &rows, &seen)?;
     if faults.is_empty() {
         narrator.say("passed: every page was served, counters and journals are intact, and no guest rebooted or ran twice");
         return Ok(());
@@ -117,12 +128,38 @@ struct Site {
     mac: String,
 }
 
-fn create_sites(cluster: &Cluster, narrator: &Narrator) -> Result<Vec<Site>> {
+/// The subnets of the site at this index of [`LAYOUT`]. Each site has its own, because the guests
+/// of a failover subnet stay on one node.
+fn block(index: usize) -> Block {
+    Block { index: index as u8, is_dual_stack: true }
+}
+
+fn build_topology(cluster: &Cluster, topology: Topology, narrator: &Narrator) -> Result<()> {
+    narrator.say(match topology {
+        Topology::Bridged => return Ok(()),
+        Topology::Rented => "rented servers: one MAC address per port, and failover subnets",
+        Topology::Racks => "two racks and a spine: the nodes announce their guests by BGP",
+    });
+    topology.build(cluster)?;
+    for (index, host) in LAYOUT.into_iter().enumerate() {
+        topology.create_network(cluster, block(index), host)?;
+    }
+    if topology == Topology::Rented {
+        Landlord::of(cluster.lab()).set(Mode::Work, SWITCH_DELAY)?;
+        narrator.say(&format!("the landlord takes {SWITCH_DELAY:?} to move each subnet"));
+    }
+    Ok(())
+}
+
+fn create_sites(cluster: &Cluster, topology: Topology, narrator: &Narrator) -> Result<Vec<Site>> {
     let vpsctl = cluster.vpsctl();
     let user_data = website::user_data(cluster.lab().name())?;
     let begin = |(number, node): (usize, &&str)| {
         let mut vps = Vps::new(cluster, &format!("web{}", number + 1));
         vps.user_data = Some(user_data.clone());
+        if topology != Topology::Bridged {
+            vps.network = block(number).network();
+        }
         let operation = vps.create(&vpsctl, Some(node))?;
         Ok((vps, operation))
     };
@@ -317,6 +354,7 @@ fn print_table(sites: &[Site], rows: &[Row], seen: &[Observations]) {
 
 fn faults(
     cluster: &Cluster,
+    topology: Topology,
     sites: &[Site],
     rows: &[Row],
     seen: &[Observations],
@@ -331,7 +369,8 @@ fn faults(
         }
         // The switch records where its frames came from. Alternating hosts mean that it ran twice.
         let ran_on = cluster.lab().hosts_of_address(&site.mac)?;
-        if ran_on != expected {
+        // A routed guest's frames never reach it.
+        if topology == Topology::Bridged && ran_on != expected {
             faults.push(format!(
                 "{}: its frames came from {}, and it was moved along {}",
                 site.vps.name,
@@ -340,6 +379,7 @@ fn faults(
             ));
         }
     }
+    faults.extend(topology::check_no_mac_violations(cluster.lab()).err().map(|e| e.to_string()));
     let mut vmms = 0;
     for host in cluster.lab().hosts()? {
         vmms += cluster.vmm_pids(&host)?.len();
@@ -350,7 +390,11 @@ fn faults(
     Ok(faults)
 }
 
-fn print_what_to_try(name: &str) {
+fn print_what_to_try(name: &str, topology: Topology) {
+    let site = match topology {
+        Topology::Bridged => Ipv4Addr::new(10, 78, 0, 100),
+        Topology::Rented | Topology::Racks => block(0).address(0),
+    };
     let lab = paths::program("drover-lab");
     let lab = lab.display();
     println!(
@@ -359,7 +403,7 @@ fn print_what_to_try(name: &str) {
          \x20 {lab} --name {name} ctl domain list\n\
          \x20 {lab} --name {name} ctl domain migrate web1 --to {FIRST}\n\
          \x20 {lab} --name {name} ctl domain console web1\n\
-         \x20 {lab} --name {name} exec -- curl -s http://10.78.0.100/\n\
+         \x20 {lab} --name {name} exec -- curl -s http://{site}/\n\
          \x20 {lab} --name {name} web\n\
          \x20 {lab} --name {name} ssh host2\n\
          \x20 {lab} --name {name} kill host3\n\

@@ -46,6 +46,11 @@ impl Error {
         move |source| Self::Io { what, path, source }
     }
 
+    /// For `map_err`: a probe could not be started or ended.
+    pub fn probe(source: std::io::Error) -> Self {
+        Self::Other(format!("cannot probe the guest: {source}"))
+    }
+
     /// Creates an error from a message.
     pub fn other(text: impl Into<String>) -> Self {
         Self::Other(text.into())

@@ -2,8 +2,10 @@
 
 use std::net::Ipv4Addr;
 
+use drover_types::ROUTED_GATEWAY;
+
 use crate::vpsctl::Vpsctl;
-use crate::{Error, Result};
+use crate::{Error, Result, tools};
 
 const KERNEL: &str = "/var/lib/drover/boot/vmlinuz";
 pub(crate) const INITRAMFS: &str = "/var/lib/drover/boot/initramfs.img";
@@ -39,6 +41,8 @@ pub struct Guest {
     pub initramfs: &'static str,
     /// Extra flags for `vpsctl domain create`.
     pub flags: &'static [&'static str],
+    /// A routed network and an address in it, which replace the bridged ones. Needs busybox.
+    pub routed: Option<(String, Ipv4Addr)>,
 }
 
 impl Guest {
@@ -60,12 +64,22 @@ impl Guest {
             kernel_messages: false,
             initramfs: INITRAMFS,
             flags: &[],
+            routed: None,
         }
     }
 
-    /// Its address on the guests' network.
+    /// An idle guest with busybox, which [`tools::install_busybox`] puts on the hosts.
+    pub fn with_busybox(name: impl Into<String>, number: u8) -> Self {
+        let initramfs = tools::BUSYBOX_INITRAMFS;
+        Self { initramfs, dirty_mib: 0, fill_mib: 1, ..Self::new(name, number) }
+    }
+
+    /// The address of its first interface.
     pub fn address(&self) -> Ipv4Addr {
-        Ipv4Addr::new(10, 78, 0, self.number)
+        match self.routed {
+            Some((_, address)) => address,
+            None => Ipv4Addr::new(10, 78, 0, self.number),
+        }
     }
 
     /// The guest's MAC address.
@@ -85,8 +99,12 @@ impl Guest {
             None => String::new(),
         };
         let beacon = if self.has_beacon { " drover.beacon=10.78.0.255:9" } else { "" };
+        let subnet = match self.routed {
+            Some(_) => format!("/32 drover.gateway={ROUTED_GATEWAY}"),
+            None => "/24".to_owned(),
+        };
         format!(
-            "console=ttyS0{} panic=-1 drover.ip={}/24 drover.dirty_mib={} \
+            "console=ttyS0{} panic=-1 drover.ip={}{subnet} drover.dirty_mib={} \
              drover.dirty_interval_ms={} drover.fill_mib={} drover.mark_mib={}{disk}{beacon}",
             if self.kernel_messages { "" } else { " quiet" },
             self.address(),
@@ -112,7 +130,8 @@ impl Guest {
     ) -> Result<String> {
         let memory = format!("{}MiB", self.memory_mib);
         let vcpus = self.vcpus.to_string();
-        let net = format!("mac={},address={}", self.mac(), self.address());
+        let mut net = format!("mac={},address={}", self.mac(), self.address());
+        net.extend(self.routed.as_ref().map(|(network, _)| format!(",network={network}")));
         let line = self.command_line();
         let mut arguments = vec!["domain", "create", &self.name, "--memory", &memory];
         arguments.extend(["--vcpus", &vcpus, "--kernel", KERNEL, "--initramfs", self.initramfs]);

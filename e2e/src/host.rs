@@ -39,6 +39,11 @@ impl HostSpec {
     }
 }
 
+/// The MAC address of a host's NIC: 0 for `eth0`.
+pub(crate) fn mac(number: usize, nic: usize) -> [u8; 6] {
+    [0x52, 0x54, 0, 0x77, nic as u8, number as u8]
+}
+
 /// The files of one host in the lab of a given name.
 #[derive(Debug, Clone)]
 pub struct HostFiles {
@@ -204,8 +209,8 @@ pub fn start(
             .args([
                 "-device",
                 &format!(
-                    "virtio-net-pci,netdev=net{nic},romfile=,mac=52:54:00:77:{nic:02x}:{:02x}",
-                    spec.number
+                    "virtio-net-pci,netdev=net{nic},romfile=,mac={}",
+                    switch::mac_text(mac(spec.number, nic))
                 ),
             ]);
     }

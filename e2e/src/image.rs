@@ -71,6 +71,11 @@ pub fn ensure_fio() -> Result<PathBuf> {
     Ok(ensure("fio")?.join("fio.cpio"))
 }
 
+/// An initramfs overlay with a static busybox alone, built by `e2e/image/build-busybox`.
+pub fn ensure_busybox() -> Result<PathBuf> {
+    Ok(ensure("busybox")?.join("busybox.cpio"))
+}
+
 /// The packages of a kernel that is newer than the guest image's, as an archive, made by
 /// `e2e/image/build-kernel`.
 pub fn ensure_kernel() -> Result<PathBuf> {
@@ -149,6 +154,7 @@ pub fn make_initramfs(image: &RootImage, dir: &Path) -> Result<PathBuf> {
     run(Command::new(cargo)
         .current_dir(paths::source_dir()?)
         .args(["rustc", "--quiet", "--package", "drover-guest", "--release"])
+        .args(["--bin", "drover-guest"])
         .arg("--target-dir")
         .arg(&target)
         .args(["--", "-C", "target-feature=+crt-static", "-C", "strip=symbols"])

@@ -25,6 +25,8 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(240);
 /// Five ticks of Debian's kernel.
 const TIMER_SLACK: Duration = Duration::from_millis(20);
 const NAME_LENGTH_MAX: usize = 20;
+/// The routers that a [topology](crate::topology) may add, each in a namespace of its own.
+pub(crate) const ROUTERS: [&str; 3] = ["spine", "rack1", "rack2"];
 
 /// The size of a lab.
 #[derive(Debug, Clone)]
@@ -188,10 +190,12 @@ impl Lab {
             }
             state.switch.kill()?;
         }
-        for process in self.processes_in_namespace()? {
-            process.kill()?;
+        for netns in ROUTERS.map(|name| self.router(name)).into_iter().chain([self.netns()]) {
+            for process in Self::processes_in(&netns)? {
+                process.kill()?;
+            }
+            netns.delete()?;
         }
-        self.netns().delete()?;
         for dir in [paths::run_dir(&self.name), paths::disk_dir(&self.name)] {
             match fs::remove_dir_all(&dir) {
                 Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
@@ -203,9 +207,8 @@ impl Lab {
         Ok(())
     }
 
-    /// Controllers, and programs that tests started: no others enter the lab's namespace.
-    fn processes_in_namespace(&self) -> Result<Vec<Process>> {
-        let netns = self.netns();
+    /// Controllers, and programs that tests started: no others enter the lab's namespaces.
+    fn processes_in(netns: &Netns) -> Result<Vec<Process>> {
         if !netns.exists() {
             return Ok(Vec::new());
         }
@@ -226,6 +229,11 @@ impl Lab {
     /// The namespace of controllers and clients.
     pub fn netns(&self) -> Netns {
         Netns::named(format!("drover-{}", self.name))
+    }
+
+    /// The namespace of one of the [`ROUTERS`].
+    pub(crate) fn router(&self, name: &str) -> Netns {
+        Netns::named(format!("drover-{}.{name}", self.name))
     }
 
     fn configure_namespace(&self) -> Result<()> {
@@ -275,6 +283,18 @@ impl Lab {
     /// The hosts' names.
     pub fn hosts(&self) -> Result<Vec<String>> {
         Ok(self.state()?.hosts.iter().map(|h| h.spec.name()).collect())
+    }
+
+    /// Calls `work` with each host's number and name, in parallel.
+    pub fn on_each_host(&self, work: impl Fn(usize, &str) -> Result<()> + Sync) -> Result<()> {
+        let (hosts, work) = (self.hosts()?, &work);
+        std::thread::scope(|scope| {
+            let start = |(number, host): (usize, String)| scope.spawn(move || work(number, &host));
+            let threads: Vec<_> = (1..).zip(hosts).map(start).collect();
+            threads.into_iter().try_for_each(|thread| {
+                thread.join().unwrap_or_else(|_| Err(Error::other("a thread panicked")))
+            })
+        })
     }
 
     /// Whether a host's QEMU runs.

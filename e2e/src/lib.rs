@@ -12,6 +12,7 @@
 //!
 //! [`image`] builds and caches the disks. [`lab::Lab`] starts the switch and the hosts, and
 //! [`cluster::Cluster`] installs Drover on them. [`client`] monitors guests from outside.
+//! [`topology`] puts routers between them and the hosts.
 //!
 //! Start reading at [`lab`]. No other crate depends on this one.
 
@@ -38,6 +39,7 @@ pub mod speed;
 pub mod ssh;
 pub mod switch;
 pub mod tools;
+pub mod topology;
 pub mod tunnel;
 pub mod vps;
 pub mod vpsctl;

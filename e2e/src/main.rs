@@ -8,6 +8,7 @@ use drover_e2e::cluster::servers;
 use drover_e2e::lab::{Lab, LabOptions};
 use drover_e2e::secrets::Secrets;
 use drover_e2e::switch::Segment;
+use drover_e2e::topology::Topology;
 use drover_e2e::vpsctl::Vpsctl;
 use drover_e2e::{Cluster, Error, Result};
 
@@ -90,6 +91,9 @@ enum Cmd {
         /// Leave the lab running.
         #[arg(long)]
         keep: bool,
+        /// How the guests' traffic reaches the hosts.
+        #[arg(long, default_value = "bridged")]
+        network: Topology,
     },
     /// Build the guests' Debian image if it is not cached, and print its path.
     Image,
@@ -198,7 +202,7 @@ fn run(cli: &Cli) -> Result<ExitCode> {
             return pass_through(vpsctl.command(&arguments)?);
         }
         Cmd::Web { port } => drover_e2e::tunnel::run(&open()?, *port)?,
-        Cmd::Demo { keep } => drover_e2e::demo::run(&cli.name, *keep)?,
+        Cmd::Demo { keep, network } => drover_e2e::demo::run(&cli.name, *network, *keep)?,
         Cmd::Image => {
             let image = drover_e2e::image::GuestImage::ensure()?;
             println!("{}\n{}", image.raw().display(), image.qcow2().display());
@@ -230,7 +234,7 @@ fn status(lab: &Lab) -> Result<()> {
     for report in links.iter().filter(|r| r.connected || r.link.cut) {
         let link = report.link;
         println!(
-            "  {:<14} {}{}{}in {} frames, {} bytes; lost {}, overflowed {}",
+            "  {:<14} {}{}{}in {} frames, {} bytes; lost {}, overflowed {}, foreign MAC {}",
             report.port.to_string(),
             if link.cut { "CUT " } else { "" },
             if link.delay_ms > 0 { format!("delay {} ms ", link.delay_ms) } else { String::new() },
@@ -239,6 +243,7 @@ fn status(lab: &Lab) -> Result<()> {
             report.bytes_in,
             report.frames_lost,
             report.frames_overflowed,
+            report.mac_violations,
         );
     }
     Ok(())

@@ -55,6 +55,11 @@ impl Netns {
         run(Command::new("ip").args(["-n", &self.name]).args(arguments)).map(|_| ())
     }
 
+    /// Runs a shell script in the namespace, up to its first error, and returns its output.
+    pub fn shell(&self, script: &str) -> Result<String> {
+        run(self.command("sh")?.args(["-e", "-c", script]))
+    }
+
     /// Permanently moves the calling thread into the namespace. This affects sockets opened
     /// afterwards.
     pub fn enter(&self) -> Result<()> {

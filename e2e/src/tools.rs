@@ -6,19 +6,31 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::client::fetch_slow;
-use crate::image::ensure_fio;
+use crate::image::{ensure_busybox, ensure_fio};
 use crate::process::run;
 use crate::ssh::Ssh;
-use crate::{Error, Result, guests};
+use crate::{Error, Lab, Result, guests};
 
 /// The small guest's initramfs with the tools, on a host after [`install`].
 pub const INITRAMFS: &str = "/var/lib/drover/tools.img";
+/// The small guest's initramfs with busybox alone, on a host after [`install_busybox`].
+pub const BUSYBOX_INITRAMFS: &str = "/var/lib/drover/busybox.img";
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Builds [`INITRAMFS`] on a host.
 pub fn install(host: &Ssh) -> Result<()> {
-    host.push(&ensure_fio()?, "/var/tmp/tools.cpio")?;
-    host.run(&format!("cat {} /var/tmp/tools.cpio > {INITRAMFS}", guests::INITRAMFS)).map(drop)
+    append(host, &ensure_fio()?, INITRAMFS)
+}
+
+/// Builds [`BUSYBOX_INITRAMFS`] on every host.
+pub fn install_busybox(lab: &Lab) -> Result<()> {
+    let archive = ensure_busybox()?;
+    lab.on_each_host(|_, host| append(&lab.ssh(host)?, &archive, BUSYBOX_INITRAMFS))
+}
+
+fn append(host: &Ssh, archive: &Path, initramfs: &str) -> Result<()> {
+    host.push(archive, "/var/tmp/tools.cpio")?;
+    host.run(&format!("cat {} /var/tmp/tools.cpio > {initramfs}", guests::INITRAMFS)).map(drop)
 }
 
 /// Runs a one-line script in the guest at this address, and returns its output.

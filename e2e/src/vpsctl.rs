@@ -69,6 +69,11 @@ impl Vpsctl {
         })
     }
 
+    /// As [`run`](Self::run), with the arguments separated by spaces.
+    pub fn run_line(&self, line: &str) -> Result<String> {
+        self.run(&line.split_whitespace().collect::<Vec<_>>())
+    }
+
     /// Runs `vpsctl -o json`, which must succeed, and returns the JSON.
     pub fn json(&self, arguments: &[&str]) -> Result<Value> {
         let mut all = vec!["-o", "json", "--timeout", "20s"];

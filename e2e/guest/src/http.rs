@@ -1,13 +1,18 @@
 //! The guest's HTTP server: `/` (counters), `/check`, `/poweroff`, `/reboot`, `/panic`, and
 //! `/fio?--name=a&--rw=read…`, which runs fio with these arguments and returns its output.
 //! `/sh?SCRIPT` does the same for a shell script in which each space is written as `%20`.
+//! `/probe?ADDRESS` starts a [`Probe`] of another guest, and `/probe` ends it and returns its report.
+//! `/udp?FROM&TO:PORT&HEX&COUNT` sends a datagram from one of the guest's addresses, ten times a second.
 
 use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::Arc;
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use drover_guest::probe::Probe;
+
+use crate::BUSYBOX;
 use crate::load::{Fill, Shared};
 use crate::sys::{self, End};
 
@@ -16,8 +21,6 @@ const WORKERS: usize = 4;
 const REQUEST_BYTES_MAX: usize = 2048;
 /// Present only if the initramfs includes fio.
 const FIO: &str = "/usr/bin/fio";
-/// From the same archive as fio.
-const BUSYBOX: &str = "/usr/bin/busybox";
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves on port 80. Threads are spawned up front, because a new thread would fault on each stack
@@ -51,6 +54,9 @@ fn answer(mut stream: TcpStream, shared: &Shared, fill: &Fill) -> std::io::Resul
         Some(("sh", script)) => {
             Some(sys::run_program(BUSYBOX, ["sh", "-c", &script.replace("%20", " ")].into_iter()))
         }
+        Some(("probe", address)) => Some(probe(Some(address))),
+        Some(("udp", arguments)) => Some(send_udp(arguments).map_err(|e| format!("{word}: {e}"))),
+        None if word == "probe" => Some(probe(None)),
         _ => None,
     };
     if let Some(output) = output {
@@ -76,9 +82,41 @@ fn answer(mut stream: TcpStream, shared: &Shared, fill: &Fill) -> std::io::Resul
         _ => respond(
             &mut stream,
             "404 Not Found",
-            "there are /, /check, /fio, /sh, /poweroff, /reboot and /panic\n",
+            "there are /, /check, /fio, /sh, /probe, /udp, /poweroff, /reboot and /panic\n",
         ),
     }
+}
+
+/// Starts probing an address. Without one, ends the probe and returns its report.
+fn probe(address: Option<&str>) -> Result<String, String> {
+    static RUNNING: Mutex<Option<Probe>> = Mutex::new(None);
+    let mut running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+    let Some(address) = address else {
+        let report = running.take().ok_or("no probe is running")?.finish();
+        return report.map(|report| report.encode()).map_err(|e| e.to_string());
+    };
+    let parsed = address.parse().map_err(|_| format!("{address}: expected an IPv4 address"))?;
+    *running = Some(Probe::start(parsed).map_err(|e| format!("cannot probe {address}: {e}"))?);
+    Ok(String::new())
+}
+
+/// Returns when the first datagram has been sent.
+fn send_udp(arguments: &str) -> Result<String, Box<dyn std::error::Error>> {
+    let [from, to, hex, count] = arguments.split('&').collect::<Vec<_>>()[..] else {
+        return Err("expected FROM&TO:PORT&HEX&COUNT".into());
+    };
+    let byte = |at| u8::from_str_radix(hex.get(at..at + 2).unwrap_or_default(), 16);
+    let payload = (0..hex.len()).step_by(2).map(byte).collect::<Result<Vec<_>, _>>()?;
+    let (to, count): (SocketAddr, u32) = (to.parse()?, count.parse()?);
+    let socket = UdpSocket::bind((from, 0))?;
+    socket.send_to(&payload, to)?;
+    std::thread::spawn(move || {
+        for _ in 1..count {
+            std::thread::sleep(Duration::from_millis(100));
+            let _ = socket.send_to(&payload, to);
+        }
+    });
+    Ok(String::new())
 }
 
 fn page(shared: &Shared) -> String {

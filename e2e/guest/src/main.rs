@@ -7,6 +7,7 @@
 //! | parameter | meaning |
 //! | --- | --- |
 //! | `drover.ip=10.78.0.11/24` | address of eth0 |
+//! | `drover.gateway=169.254.0.1` | an on-link default gateway; needs busybox |
 //! | `drover.dirty_mib=2` | a process repeatedly dirties and verifies this much memory |
 //! | `drover.dirty_interval_ms=20` | the delay between passes (0: none) |
 //! | `drover.disk=/dev/vda` | a process writes to this disk, on its last quarter, with flushes, and checks what it wrote |
@@ -27,14 +28,16 @@ mod http;
 mod load;
 mod sys;
 
-use std::net::UdpSocket;
+use std::net::{TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use drover_guest::{MARK, probe};
+
 use crate::load::Shared;
 
-/// A plaintext marker. The lab's switch counts the frames that contain repetitions of it.
-const MARK: &[u8] = b"drover readable\n";
+/// Present only if the initramfs includes it.
+const BUSYBOX: &str = "/usr/bin/busybox";
 
 fn main() {
     // Process 1 must not end: the kernel would panic, and the panic would hide the reason.
@@ -59,6 +62,10 @@ fn run() -> Result<(), String> {
     if let Some(address) = &options.address {
         sys::configure_network("eth0", address)?;
     }
+    if let Some(gateway) = &options.gateway {
+        let route = ["ip", "route", "add", "default", "via", gateway, "dev", "eth0", "onlink"];
+        sys::run_program(BUSYBOX, route.into_iter())?;
+    }
     // Before the first thread: a child of a threaded process may not allocate.
     load::start_dirtying(&shared, options.dirty_mib, options.dirty_interval)?;
     if let Some(device) = &options.disk {
@@ -70,6 +77,8 @@ fn run() -> Result<(), String> {
     control::watch_power_button();
     control::watch_console(Arc::clone(&shared));
     if options.address.is_some() {
+        let listener = TcpListener::bind(("0.0.0.0", probe::ECHO_PORT));
+        probe::serve_echo(listener.map_err(|e| format!("cannot listen on the echo port: {e}"))?);
         http::serve(&shared, &fill)?;
     }
     println!(
@@ -112,6 +121,7 @@ fn open_beacon(address: &str) -> std::io::Result<UdpSocket> {
 /// Settings from the kernel command line.
 struct Options {
     address: Option<String>,
+    gateway: Option<String>,
     beacon: Option<String>,
     root: Option<String>,
     dirty_mib: usize,
@@ -138,6 +148,7 @@ impl Options {
         };
         Ok(Self {
             address: value("drover.ip").map(str::to_owned),
+            gateway: value("drover.gateway").map(str::to_owned),
             beacon: value("drover.beacon").map(str::to_owned),
             root: value("drover.root").map(str::to_owned),
             dirty_mib: number("drover.dirty_mib", 0)?,

@@ -7,16 +7,16 @@
 
 use std::time::Duration;
 
+use drover_guest::probe::Pings;
 use serde_json::{Map, Value};
 
 use super::drover::Drover;
 use super::guest;
-use super::probe::Probe;
 use super::qemu::{self, Qemu};
 use super::rounds::{self, Measured};
 use super::stage::{GUEST_DIRTY_MIB, GUEST_MEMORY_MIB, Stage, Who};
 use super::stats::{Spread, heading, rounded, row};
-use crate::Result;
+use crate::{Error, Result};
 
 /// The downtime target of both VMMs.
 pub(super) const DOWNTIME: Duration = Duration::from_millis(100);
@@ -112,11 +112,12 @@ fn measure_once(
     let who = mover.who();
     mover.resume()?;
     let before = guest::wait_at_work(stage, who)?;
-    let probe = options.probe.then(|| Probe::start(who.address()));
+    let probe = options.probe.then(|| Pings::start(who.address()));
+    let probe = probe.transpose().map_err(Error::probe)?;
     let moved = mover.migrate()?;
     let after = guest::wait_at_work(stage, who)?;
     before.check_goes_on(&after)?;
-    let silence = probe.map(Probe::finish).transpose()?;
+    let silence = probe.map(Pings::finish).transpose().map_err(Error::probe)?;
     mover.pause()?;
     let silence_ms = silence.map_or(f64::NAN, |s| s.as_secs_f64() * 1000.0);
     println!(

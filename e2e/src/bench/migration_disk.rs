@@ -6,16 +6,16 @@
 //! the bytes sent over loopback, and the longest gap between replies to pings sent every 10 ms. The
 //! guest verifies its writes throughout, and the rest of the disk is verified at the end.
 
+use drover_guest::probe::Pings;
 use serde_json::{Map, Value, json};
 
 use super::guest;
 use super::migration::{self, Mover};
-use super::probe::Probe;
 use super::rounds::{self, Measured};
 use super::stage::{GUEST_DIRTY_MIB, GUEST_MEMORY_MIB, Guest, Stage, Who};
 use super::stats::{Spread, heading, rounded, row};
 use super::volume::{self, Volume};
-use crate::Result;
+use crate::{Error, Result};
 
 const DISK_BYTES: u64 = 2 << 30;
 /// Initial data on the volume, about the size of a small system.
@@ -95,13 +95,13 @@ fn measure_once(
     rustix::fs::sync();
     mover.resume()?;
     let before = guest::wait_at_work(stage, who)?;
-    let probe = Probe::start(who.address());
+    let probe = Pings::start(who.address()).map_err(Error::probe)?;
     let sent = loopback_bytes()?;
     let moved = mover.migrate()?;
     let sent = loopback_bytes()? - sent;
     let after = guest::wait_at_work(stage, who)?;
     before.check_goes_on(&after)?;
-    let silence_ms = probe.finish()?.as_secs_f64() * 1000.0;
+    let silence_ms = probe.finish().map_err(Error::probe)?.as_secs_f64() * 1000.0;
     mover.pause()?;
     *end = 1 - *end;
     // Dropping the source volume removes it.

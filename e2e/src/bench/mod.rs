@@ -23,9 +23,10 @@ mod guest;
 mod migration;
 mod migration_disk;
 mod net;
-mod probe;
+mod net_routed;
 mod qemu;
 mod rounds;
+mod routing;
 mod scale;
 mod stage;
 mod stats;
@@ -34,6 +35,7 @@ mod volume;
 
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
+use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Map, Value};
@@ -144,6 +146,15 @@ enum What {
         #[arg(long, value_name = "WORK", value_parser = net::work_names())]
         only: Vec<String>,
     },
+    /// Compare the TCP throughput of a routed guest with that of a bridged one.
+    NetRouted,
+    /// Migrate a guest in a bridged, a routed, a BGP and a private network: the longest gap in pings
+    /// 10 ms apart, and whether a TCP connection survives.
+    Routing {
+        /// The time that the upstream router takes to move a failover subnet.
+        #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(0..=120))]
+        switch_seconds: u64,
+    },
     /// Measure boot time and the VMM's memory overhead.
     Boot {
         /// Use only this boot method.
@@ -183,12 +194,19 @@ pub fn main(lab: &str, args: &BenchArgs) -> Result<ExitCode> {
     if !(1..=RUNS_MAX).contains(&args.runs) {
         return Err(Error::other(format!("--runs {}: 1 to {RUNS_MAX} are accepted", args.runs)));
     }
-    if matches!(args.what, What::Failover) {
-        return failover::measure(lab, args.runs).map(|()| ExitCode::SUCCESS);
-    }
-    // These benchmarks run no guests, so they need no lab host.
-    let is_here = args.here || matches!(args.what, What::Scale(_) | What::Store | What::Api(_));
-    if is_here { measure(args).map(|()| ExitCode::SUCCESS) } else { in_lab(lab, args) }
+    let rounds = [args.warm_up, args.runs];
+    let measured = match args.what {
+        What::Failover => failover::measure(lab, args.runs),
+        What::NetRouted => net_routed::measure(lab, rounds),
+        What::Routing { switch_seconds } => {
+            routing::measure(lab, rounds, Duration::from_secs(switch_seconds))
+        }
+        // These benchmarks run no guests, so they need no lab host.
+        What::Scale(_) | What::Store | What::Api(_) => measure(args),
+        _ if args.here => measure(args),
+        _ => return in_lab(lab, args),
+    };
+    measured.map(|()| ExitCode::SUCCESS)
 }
 
 fn measure(args: &BenchArgs) -> Result<()> {
@@ -263,7 +281,9 @@ fn measure(args: &BenchArgs) -> Result<()> {
             println!("{line}");
             Ok(())
         }
-        What::Failover => Err(Error::other("the failover benchmark needs a lab")),
+        What::Failover | What::NetRouted | What::Routing { .. } => {
+            Err(Error::other("this benchmark needs a lab"))
+        }
         What::Scale(args) => scale::measure(args),
         What::Api(args) => scale::api::measure(args, runs, warm_up),
         What::Store => scale::store::measure(runs, warm_up),
@@ -373,7 +393,8 @@ impl BenchArgs {
                 flag("--qemu-direct", *qemu_direct);
                 only.iter().for_each(|work| flag(&format!("--only={work}"), true));
             }
-            What::Failover | What::Scale(_) | What::Store | What::Api(_) => {}
+            What::Failover | What::NetRouted | What::Routing { .. } => {}
+            What::Scale(_) | What::Store | What::Api(_) => {}
             What::Boot { only } => {
                 words.push("boot".to_owned());
                 let only = only.and_then(|only| only.to_possible_value());

@@ -3,6 +3,7 @@
 //! Both VMMs use vhost-net, a queue pair per vCPU, and the same bridge without filter rules. One
 //! guest is paused while the other is measured, in alternating order.
 
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Command;
 
@@ -44,21 +45,7 @@ const WORKLOADS: [(&str, Workload); 6] = [
 impl Workload {
     fn run(self, stage: &Stage, iperf: &[String], who: Who) -> Result<f64> {
         let (address, streams) = (who.address(), stage.guest.vcpus);
-        let client = |program: &[String], flags: String| {
-            run(Command::new("timeout")
-                .arg(CLIENT_TIMEOUT)
-                .args(program)
-                .args(flags.split_whitespace()))
-        };
-        let received_bits = |flags: &str| {
-            let text = client(
-                iperf,
-                format!("-c {address} -P {streams} --time {SECONDS} --json {flags}"),
-            )?;
-            let report: Value = serde_json::from_str(&text).unwrap_or_default();
-            let bits = report["end"]["sum_received"]["bits_per_second"].as_f64();
-            bits.filter(|bits| *bits > 0.0).ok_or_else(|| Error::other(format!("iperf3: {text}")))
-        };
+        let received_bits = |flags: &str| received_bits(iperf, address, streams, flags);
         match self {
             Self::Throughput(flags) => Ok(received_bits(flags)? / 1e6),
             Self::PacketRate(flags) => {
@@ -71,7 +58,7 @@ impl Workload {
                 Ok((frames(who, "tx_packets")? - before) / f64::from(SECONDS))
             }
             Self::RoundTrip => {
-                let text = client(&[], format!("ping -n -c 50 -i 0.02 {address}"))?;
+                let text = client(&[], &format!("ping -n -c 50 -i 0.02 {address}"))?;
                 let times = text.split_whitespace().filter_map(|word| word.strip_prefix("time="));
                 Ok(Spread::of(times.filter_map(|ms| ms.parse().ok())).p50)
             }
@@ -82,6 +69,24 @@ impl Workload {
     fn ratio(self, [ours, peer]: [f64; 2]) -> f64 {
         if matches!(self, Self::RoundTrip) { peer / ours } else { ours / peer }
     }
+}
+
+fn client(program: &[String], flags: &str) -> Result<String> {
+    run(Command::new("timeout").arg(CLIENT_TIMEOUT).args(program).args(flags.split_whitespace()))
+}
+
+/// Runs an iperf3 client, and returns the bits per second that reached the receiver.
+pub(super) fn received_bits(
+    iperf: &[String],
+    address: Ipv4Addr,
+    streams: u32,
+    flags: &str,
+) -> Result<f64> {
+    let text =
+        client(iperf, &format!("-c {address} -P {streams} --time {SECONDS} --json {flags}"))?;
+    let report: Value = serde_json::from_str(&text).unwrap_or_default();
+    let bits = report["end"]["sum_received"]["bits_per_second"].as_f64();
+    bits.filter(|bits| *bits > 0.0).ok_or_else(|| Error::other(format!("iperf3: {text}")))
 }
 
 /// The values of `--only`.

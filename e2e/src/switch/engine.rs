@@ -9,11 +9,12 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use drover_guest::MARK;
 use rustix::event::epoll;
 
 use super::control::{self, Request};
 use super::forward::{FRAME_BYTES_MIN, Route, Table};
-use super::{AddressMove, LinkState, MARK, Port, PortReport, Segment, tap};
+use super::{AddressMove, LinkState, Port, PortReport, Segment, mac_text, tap};
 use crate::host::HOSTS_MAX;
 use crate::netns::Netns;
 use crate::{Error, Result, paths};
@@ -28,6 +29,8 @@ const QUEUE_BYTES_MAX: usize = 1 << 20;
 const DELAYED_BYTES_MAX: usize = 64 << 20;
 /// Frames taken from a TAP before others get their turn.
 const TAP_BATCH: usize = 64;
+/// The number of MAC violations that are logged for each port.
+const VIOLATIONS_LOGGED: u64 = 10;
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the switch of a lab; never returns unless something fails.
@@ -83,6 +86,7 @@ struct PortState {
     bytes_in: u64,
     frames_marked: u64,
     frames_lost: u64,
+    mac_violations: u64,
     frames_overflowed: u64,
 }
 
@@ -102,10 +106,8 @@ struct Engine {
 
 impl Engine {
     fn new(run_dir: &Path) -> Result<Self> {
-        let epoll =
-            epoll::create(epoll::CreateFlags::CLOEXEC).map_err(os("cannot create an epoll"))?;
         let mut ports = Vec::new();
-        for segment in Segment::ALL {
+        for segment in Segment::ALL.into_iter().chain(Segment::RACKS) {
             ports.push(PortState::new(Port::Client(segment), End::Tap(tap::open(segment.tap())?)));
         }
         for number in 1..=HOSTS_MAX {
@@ -116,6 +118,12 @@ impl Engine {
                 ports.push(state);
             }
         }
+        Self::with_ports(ports, run_dir)
+    }
+
+    fn with_ports(ports: Vec<PortState>, run_dir: &Path) -> Result<Self> {
+        let epoll =
+            epoll::create(epoll::CreateFlags::CLOEXEC).map_err(os("cannot create an epoll"))?;
         for (index, state) in ports.iter().enumerate() {
             if let Some(listener) = &state.listener {
                 add(&epoll, listener, Token::Listener(index))?;
@@ -255,6 +263,14 @@ impl Engine {
         state.frames_in += 1;
         state.bytes_in += frame.len() as u64;
         state.frames_marked += u64::from(is_marked(frame));
+        if state.link.only_mac.is_some_and(|mac| frame.get(6..12) != Some(&mac)) {
+            state.mac_violations += 1;
+            if state.mac_violations <= VIOLATIONS_LOGGED {
+                let head = &frame[..frame.len().min(64)];
+                eprintln!("{}: a frame from a foreign MAC address: {head:02x?}", state.port);
+            }
+            return;
+        }
         if self.is_lost(from) {
             return;
         }
@@ -300,13 +316,13 @@ impl Engine {
     }
 
     fn forward(&mut self, from: usize, frame: &[u8]) {
-        let segment = self.ports[from].port.segment();
+        let segment = self.ports[from].segment();
         match self.table.route(segment, from, frame) {
             Route::Nowhere => {}
             Route::To(to) => self.send(to, frame),
             Route::Flood => {
                 for to in 0..self.ports.len() {
-                    if to != from && self.ports[to].port.segment() == segment {
+                    if to != from && self.ports[to].segment() == segment {
                         self.send(to, frame);
                     }
                 }
@@ -385,19 +401,18 @@ impl Engine {
 
     fn set(&mut self, port: Port, link: LinkState) {
         if let Some(index) = self.ports.iter().position(|p| p.port == port) {
-            self.ports[index].link = link;
-            if link.cut {
+            let before = std::mem::replace(&mut self.ports[index].link, link);
+            if link.cut || link.moved_to != before.moved_to {
                 self.table.forget(index);
             }
         }
     }
 
     fn moves(&self) -> Vec<AddressMove> {
-        let text = |mac: [u8; 6]| mac.map(|byte| format!("{byte:02x}")).join(":");
         let moves = self.table.moves().iter();
         moves
             .map(|m| AddressMove {
-                mac: text(m.mac),
+                mac: mac_text(m.mac),
                 port: self.ports[m.port].port,
                 traffic: m.traffic,
             })
@@ -415,6 +430,7 @@ impl Engine {
                 bytes_in: state.bytes_in,
                 frames_marked: state.frames_marked,
                 frames_lost: state.frames_lost,
+                mac_violations: state.mac_violations,
                 frames_overflowed: state.frames_overflowed,
             })
             .collect()
@@ -434,8 +450,13 @@ impl PortState {
             bytes_in: 0,
             frames_marked: 0,
             frames_lost: 0,
+            mac_violations: 0,
             frames_overflowed: 0,
         }
+    }
+
+    fn segment(&self) -> Segment {
+        self.link.moved_to.unwrap_or_else(|| self.port.segment())
     }
 }
 
@@ -458,4 +479,56 @@ fn add(epoll: &rustix::fd::OwnedFd, fd: impl AsFd, token: Token) -> Result<()> {
 
 fn os(what: &'static str) -> impl FnOnce(rustix::io::Errno) -> Error {
     move |e| Error::other(format!("{what}: {e}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BROADCAST: [u8; 6] = [0xff; 6];
+
+    fn mac(last: u8) -> [u8; 6] {
+        [2, 0, 0, 0, 0, last]
+    }
+
+    /// Three hosts on the guests' segment, at the indices 0 to 2.
+    fn engine() -> Engine {
+        let port = |number| {
+            let stream = UnixStream::pair().unwrap().0;
+            let end = End::Qemu { stream, received: Vec::new(), filled: 0 };
+            PortState::new(Port::Host(number, Segment::Guest), end)
+        };
+        Engine::with_ports((1..=3).map(port).collect(), tempfile::tempdir().unwrap().path())
+            .unwrap()
+    }
+
+    fn receivers(engine: &mut Engine, from: usize, source: [u8; 6], to: [u8; 6]) -> Vec<usize> {
+        engine.incoming(from, &[&to[..], &source, &[8, 0]].concat());
+        let queues = engine.ports.iter_mut().map(|port| std::mem::take(&mut port.queue));
+        queues.enumerate().filter(|(_, queue)| !queue.is_empty()).map(|(index, _)| index).collect()
+    }
+
+    #[test]
+    fn foreign_addresses_are_dropped_and_counted() {
+        let mut engine = engine();
+        let link = LinkState { only_mac: Some(mac(1)), ..LinkState::default() };
+        engine.set(Port::Host(1, Segment::Guest), link);
+        assert_eq!(receivers(&mut engine, 0, mac(1), BROADCAST), [1, 2]);
+        assert!(receivers(&mut engine, 0, mac(9), BROADCAST).is_empty());
+        assert_eq!(receivers(&mut engine, 1, mac(8), mac(9)), [0, 2], "9 was not learned");
+        let counts: Vec<u64> = engine.report().iter().map(|port| port.mac_violations).collect();
+        assert_eq!(counts, [1, 0, 0]);
+    }
+
+    #[test]
+    fn a_moved_port_reaches_only_its_new_segment() {
+        let mut engine = engine();
+        assert_eq!(receivers(&mut engine, 1, mac(2), BROADCAST), [0, 2]);
+        for number in [2, 3] {
+            let link = LinkState { moved_to: Some(Segment::Rack2), ..LinkState::default() };
+            engine.set(Port::Host(number, Segment::Guest), link);
+        }
+        assert!(receivers(&mut engine, 0, mac(1), mac(2)).is_empty(), "its address is forgotten");
+        assert_eq!(receivers(&mut engine, 1, mac(2), BROADCAST), [2]);
+    }
 }

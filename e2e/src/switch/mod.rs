@@ -1,9 +1,10 @@
-//! The virtual switch between the hosts: a separate process with two Ethernet segments.
+//! The virtual switch between the hosts: a separate process with several Ethernet segments.
 //!
 //! QEMU's `-netdev stream` sends each frame over a Unix socket, prefixed by its length (4 bytes,
 //! big endian). This machine is connected by one TAP device per segment. The switch learns MAC
 //! addresses, floods unknown destinations, and can cut, delay or drop traffic on each link
-//! ([`LinkState`], changed through [`Control`]).
+//! ([`LinkState`], changed through [`Control`]). A port can be moved to a rack's segment, and
+//! restricted to one MAC address, as a rented server's port is.
 //!
 //! It uses one thread and batches its I/O, because it shares the CPU with the emulated hosts.
 //! Queues are bounded and drop frames when full.
@@ -25,10 +26,7 @@ use crate::{Error, Result, paths};
 pub use control::Control;
 pub use engine::serve;
 
-/// The switch counts frames that contain this repeating pattern, to detect unencrypted data.
-pub const MARK: &[u8; 16] = b"drover readable\n";
-
-/// One of the two networks.
+/// One of the isolated networks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Segment {
@@ -36,17 +34,25 @@ pub enum Segment {
     Mgmt,
     /// The domains: 10.78.0.0/24.
     Guest,
+    /// The uplinks of the hosts in the first rack.
+    Rack1,
+    /// The uplinks of the hosts in the second rack.
+    Rack2,
 }
 
 impl Segment {
-    /// Both, in the order of a host's NICs.
+    /// All that a host is connected to at first, in the order of its NICs.
     pub const ALL: [Self; 2] = [Self::Mgmt, Self::Guest];
+    /// Those that hosts reach only through [`LinkState::moved_to`].
+    pub const RACKS: [Self; 2] = [Self::Rack1, Self::Rack2];
 
     /// Its TAP in the namespace.
     pub fn tap(self) -> &'static str {
         match self {
             Self::Mgmt => "mgmt0",
             Self::Guest => "guest0",
+            Self::Rack1 => "rack1",
+            Self::Rack2 => "rack2",
         }
     }
 
@@ -54,6 +60,7 @@ impl Segment {
         match self {
             Self::Mgmt => "mgmt",
             Self::Guest => "guest",
+            Self::Rack1 | Self::Rack2 => self.tap(),
         }
     }
 }
@@ -69,7 +76,7 @@ pub enum Port {
 }
 
 impl Port {
-    /// The segment it is on.
+    /// The segment it is on, unless it was moved.
     pub fn segment(self) -> Segment {
         match self {
             Self::Client(segment) | Self::Host(_, segment) => segment,
@@ -91,7 +98,7 @@ impl std::fmt::Display for Port {
     }
 }
 
-/// Faults applied to a link, in both directions.
+/// A link's settings, and the faults applied to it in both directions.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 pub struct LinkState {
     /// The link is disconnected and drops all frames.
@@ -100,6 +107,10 @@ pub struct LinkState {
     pub delay_ms: u32,
     /// Probability that a frame is lost, 0 to 1.
     pub drop: f64,
+    /// The segment that the link is plugged into instead of its own.
+    pub moved_to: Option<Segment>,
+    /// The only source address that the port accepts.
+    pub only_mac: Option<[u8; 6]>,
 }
 
 /// One port, as the switch sees it.
@@ -119,6 +130,8 @@ pub struct PortReport {
     pub frames_marked: u64,
     /// Frames lost because of [`LinkState`].
     pub frames_lost: u64,
+    /// Frames dropped because of [`LinkState::only_mac`].
+    pub mac_violations: u64,
     /// Frames dropped because the receiver was too slow.
     pub frames_overflowed: u64,
 }
@@ -141,6 +154,10 @@ pub struct Traffic {
     pub last_beacon_ms: Option<u64>,
     /// Frames other than beacons, ARP and RARP.
     pub other_frames: u64,
+}
+
+pub(crate) fn mac_text(mac: [u8; 6]) -> String {
+    mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
 /// Starts the switch of a lab as a process of its own and waits until its TAPs are there.

@@ -5,6 +5,7 @@
 
 mod backups;
 mod bad_input;
+mod bgp;
 mod billing;
 mod bridge;
 mod ceph;
@@ -25,9 +26,12 @@ mod jail;
 mod leases;
 mod lifecycle;
 mod marked_disk;
+mod moves;
 mod networks;
 mod pool_drivers;
+mod private;
 mod resize;
+mod routed;
 mod runner;
 mod s3_backups;
 mod scenario;
@@ -79,6 +83,10 @@ fn main() -> std::process::ExitCode {
         xen_import::SCENARIOS,
         xen_kernels::SCENARIOS,
         installer::SCENARIOS,
+        // Last, because each of these uses up its lab.
+        private::SCENARIOS,
+        bgp::SCENARIOS,
+        routed::SCENARIOS,
     ];
     runner::main(&scenarios.concat())
 }

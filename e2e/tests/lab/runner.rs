@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
-use drover_e2e::{Error, Result, paths};
+use drover_e2e::{Error, Result, paths, topology};
 use libtest_mimic::{Arguments, Failed, Trial};
 use parking_lot::Mutex;
 
@@ -78,10 +78,15 @@ fn run(scenario: Scenario, keep_guest: bool) -> Result<(), Failed> {
         .unwrap_or_else(|_| Err(Error::other("the scenario panicked")));
     println!("  {:.1} s", started.elapsed().as_secs_f64());
     match result {
+        Ok(()) if scenario.changes_topology => world.end().map_err(failed)?,
         Ok(()) => *WORLD.lock() = Some(world),
         Err(_) => {
-            let (saved, stopped) = (world.save_logs(&logs), world.end());
-            if let Err(error) = saved.and(stopped) {
+            let saved = world.save_logs(&logs);
+            if scenario.changes_topology {
+                let state = topology::describe(world.lab(), &logs);
+                println!("{}", state.unwrap_or_else(|error| error.to_string()));
+            }
+            if let Err(error) = saved.and(world.end()) {
                 println!("  cannot save the logs and stop the lab: {error}");
             }
         }
@@ -97,6 +102,9 @@ fn run_in(world: &mut World, scenario: Scenario, keep_guest: bool) -> Result<()>
             let (guest, watch) = world.shared_guest()?;
             body(world, guest, watch)?;
         }
+    }
+    if scenario.changes_topology {
+        return Ok(());
     }
     if keep_guest { world.reset_shared_guest() } else { world.reset() }
 }

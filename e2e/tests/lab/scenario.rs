@@ -21,11 +21,12 @@ pub(crate) struct Scenario {
     pub(crate) body: Body,
     pub(crate) is_long: bool,
     pub(crate) needs_exact_timers: bool,
+    pub(crate) changes_topology: bool,
 }
 
 impl Scenario {
     pub(crate) const fn new(path: &'static str, body: Body) -> Self {
-        Self { path, body, is_long: false, needs_exact_timers: false }
+        Self { path, body, is_long: false, needs_exact_timers: false, changes_topology: false }
     }
 
     /// Runs in `make test-long` instead of `make test`.
@@ -37,6 +38,11 @@ impl Scenario {
     /// timers may fire late, which doubles the speed of emulated guests.
     pub(crate) const fn exact_timers(self) -> Self {
         Self { needs_exact_timers: true, ..self }
+    }
+
+    /// For scenarios that rewire the hosts. The next scenario gets a new lab.
+    pub(crate) const fn changes_topology(self) -> Self {
+        Self { changes_topology: true, ..self }
     }
 
     /// `module::function`.

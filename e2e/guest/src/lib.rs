@@ -1,0 +1,6 @@
+//! The code that the lab's guests share with the lab itself. Their init is in `main.rs`.
+
+pub mod probe;
+
+/// A plaintext marker. The lab's switch counts the frames that contain repetitions of it.
+pub const MARK: &[u8; 16] = b"drover readable\n";
