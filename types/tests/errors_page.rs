@@ -261,6 +261,10 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "Automatic restart holds, because it is paused or too many nodes were lost at once.",
             "Check the network and the nodes; see [automatic restart](failover.md).",
         ),
+        R::FailoverHookFailed => (
+            "A node's failover hook did not move a network's subnets. The call is repeated.",
+            "Fix the cause in the message, or in the network's `routing.hook_error`.",
+        ),
         R::FailoverStarted => {
             ("The domain's node is fenced, and the domain is about to restart on another node.", "")
         }
@@ -271,6 +275,10 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
         R::FirstDisk => (
             "The first disk cannot be detached while the domain has others.",
             "Detach the other disks first.",
+        ),
+        R::FloatingAddressMoved => (
+            "A floating address left a domain, or reached the one in `data.domain`.",
+            "After a warning, fix the cause in the message and assign the address again.",
         ),
         R::HistoryFull => (
             "The limit on stored operations and request ids is reached.",
@@ -346,8 +354,8 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "See the errors in the operation's `moves`.",
         ),
         R::NetworkInUse => (
-            "Domains still use the network.",
-            "Delete those domains, or remove the addresses added from this network.",
+            "Domains or floating addresses still use the network.",
+            "Delete them, or remove the addresses added from this network.",
         ),
         R::NoBackupTarget => (
             "Neither the request nor a backup policy names a target.",
@@ -606,10 +614,11 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "The controller is shutting down.",
             "Retry with the same request id at another controller.",
         ),
+        R::SubnetsMoved => ("The failover hook moved a network's subnets to another node.", ""),
         R::Suspended => ("The domain is suspended.", "Unsuspend it first."),
         R::TenantChanged => ("The domain's tenant changed.", ""),
         R::TenantInUse => (
-            "The tenant still has domains, possibly terminated ones.",
+            "The tenant still has floating addresses or domains, possibly terminated ones.",
             "Delete them, or wait for their scheduled deletion.",
         ),
         R::Terminated => ("The domain is terminated.", "Undo the termination first."),

@@ -118,9 +118,9 @@ impl Service {
         }
         let ClusterSnapshot { view, world, observed } = self.hub.cluster_snapshot(&self.store)?;
         for (name, change) in named {
-            message
-                .domains
-                .extend(row(change, set.revision).map(|row| present::domain(&row, &observed)));
+            message.domains.extend(
+                row(change, set.revision).map(|row| present::domain(&row, &world, &observed)),
+            );
             message.nodes.extend(
                 row(change, set.revision).map(|row| present::node(&row, &world, &observed)),
             );

@@ -14,8 +14,9 @@ use drover_proto::v1::{
 };
 use tonic::{Request, Response, Status, Streaming};
 
-use super::access::{privileged, tenancy};
+use super::access::{privileged, tenancy, tenant_networks};
 use super::console::Outputs;
+use super::errors::Fault;
 use super::requests::Call;
 use super::service::Service;
 use super::{guest, page, present, validate};
@@ -30,7 +31,7 @@ use crate::workflows::domain::stop::stop_domain;
 use crate::workflows::domain::update::update_domain;
 use crate::workflows::domain::{hot_add, rescue, resize, save};
 use crate::workflows::migration::migrate_to_pool;
-use crate::workflows::{AcceptedOperation, Context, Refusal, billing};
+use crate::workflows::{AcceptedOperation, Context, Refusal, billing, network};
 use drover_types::{DomainId, GRACE_DEFAULT, GRACE_MAX, NodeId, check_line};
 
 /// Maximum number of domains scanned for one page of a search.
@@ -90,7 +91,8 @@ impl DomainService for Service {
         self.once(&call, |cx| update_domain(cx, &id, &spec, fields, &etag)).await?;
         let row = self.store.view().get::<DomainRecord>(id.as_str());
         let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
-        Ok(Response::new(present::domain(&row, &self.hub.observed())))
+        let cluster = self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?;
+        Ok(Response::new(present::domain(&row, &cluster.world, &cluster.observed)))
     }
 
     async fn get_domain(
@@ -103,7 +105,8 @@ impl DomainService for Service {
             .get::<DomainRecord>(id.as_str())
             .ok_or_else(|| Refusal::NotFound { name: id.name() })?;
         let usage = self.usages(&[&row.value]).await.pop().flatten();
-        Ok(Response::new(present::domain_with_usage(&row, usage)))
+        let world = self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?.world;
+        Ok(Response::new(present::domain_with_usage(&row, &world, usage)))
     }
 
     async fn list_domains(
@@ -161,7 +164,8 @@ impl DomainService for Service {
         let records: Vec<_> = rows.iter().map(|row| &row.value).collect();
         let usages = self.usages(&records).await;
         let domains = rows.into_iter().zip(usages);
-        let domains = domains.map(|(row, usage)| present::domain_with_usage(row, usage)).collect();
+        let domains =
+            domains.map(|(row, usage)| present::domain_with_usage(row, &world, usage)).collect();
         Ok(Response::new(ListDomainsResponse { domains, next_page_token }))
     }
 
@@ -247,9 +251,12 @@ impl DomainService for Service {
         let request_id = std::mem::take(&mut request.request_id);
         let id = validate::domain("name", &request.name)?;
         let nic = request.interface.clone().unwrap_or_default();
-        validate::bridge("interface.bridge", &nic.bridge)?;
+        validate::interface_bridge("interface", &nic)?;
         privileged::check_interface("interface", &nic)?;
-        let add = |cx: &Context<'_>| hot_add::add_interface(cx, &id, &nic);
+        let add = |cx: &Context<'_>| {
+            tenant_networks::check_interface(cx.world, &nic)?;
+            hot_add::add_interface(cx, &id, &nic)
+        };
         Ok(Response::new(self.begin("AddInterface", &request_id, &request, add).await?))
     }
 
@@ -387,6 +394,7 @@ fn matches_search(domain: &DomainRecord, search: &str) -> bool {
         .into_iter()
         .chain(host_name)
         .chain(ip_addresses(domain))
+        .chain(domain.floating_addresses.iter().map(|held| &held.address))
         .any(has)
         || spec.labels.values().any(has) && !tenancy::is_tenant()
 }
@@ -398,7 +406,7 @@ fn domain_id(row: &Versioned<DomainRecord>) -> DomainId {
 /// Builds the response to `validate_only`: the operation that would be created, without a name.
 pub(super) fn unsaved(cx: &Context<'_>, begun: AcceptedOperation) -> Result<Operation, Refusal> {
     privileged::check_change(cx.world, &begun.txn)?;
-    drop(admit(cx, begun.txn)?);
+    drop(network::admit(cx, admit(cx, begun.txn)?)?);
     let record = &begun.operation;
     Ok(Operation {
         kind: record.kind,

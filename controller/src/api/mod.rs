@@ -7,8 +7,8 @@
 //! responses.
 //!
 //! - [`access`]: authentication, authorisation and the audit log
-//! - `nodes`, `domains`, `volumes`, `snapshots`, `backups`, `images`, `networks`, `operations`, `events`,
-//!   `cluster`, `members`, `console`, `guest`, `identity`, `join`, `doctor`: the handlers
+//! - `nodes`, `domains`, `volumes`, `snapshots`, `backups`, `images`, `networks`, `floating`, `operations`,
+//!   `events`, `cluster`, `members`, `console`, `guest`, `identity`, `join`, `doctor`: the handlers
 //! - `tenants`, `plans`, `billing`, `usage`, `webhooks`, `changes`: handlers for billing systems
 //! - [`errors`]: conversion of errors to gRPC statuses
 //! - `requests`: request ids, which make calls idempotent
@@ -34,6 +34,7 @@ mod doctor;
 mod domains;
 pub mod errors;
 mod events;
+mod floating;
 mod follower_reads;
 mod forward;
 mod group_commit;
@@ -53,6 +54,7 @@ mod plans;
 mod present;
 mod protection;
 mod requests;
+pub(crate) mod routing_health;
 mod service;
 mod snapshots;
 mod tenants;

@@ -8,6 +8,7 @@ use drover_proto::v1::{
 };
 use tonic::{Request, Response, Status};
 
+use super::access::{redact, tenant_networks};
 use super::errors::Fault;
 use super::requests::Call;
 use super::service::Service;
@@ -29,11 +30,12 @@ impl NetworkService for Service {
         let mut request = request.into_inner();
         let request_id = std::mem::take(&mut request.request_id);
         let call = Call::new("CreateNetwork", request_id, &request)?;
-        let given = request.network;
-        let name = given.as_ref().map_or("", |network| network.name.as_str());
-        let id = validate::network_id("network.name", name)?;
-        let network = validate::network(given.as_ref())?;
-        let external = given.unwrap_or_default().external_id;
+        let mut given = request.network.unwrap_or_default();
+        let id = validate::network_id("network.name", &given.name)?;
+        tenant_networks::claim_network(&mut given)?;
+        let network = validate::network(Some(&given))?;
+        tenant_networks::check_settings(&Network::default(), &network)?;
+        let external = given.external_id;
         self.once(&call, |cx| {
             let txn = network::create(cx, &id, &network::with_whole_subnet(cx, network.clone()))?
                 .amend(|row: &mut NetworkRecord| row.external_id.clone_from(&external));
@@ -61,7 +63,8 @@ impl NetworkService for Service {
         let ClusterSnapshot { view, world, .. } = self.cluster_snapshot().await?;
         let rows = view.list::<NetworkRecord>("", &after, size + 1);
         let (rows, next_page_token) = page::cut(rows, size, "networks", |row| row.value.id.clone());
-        let networks = rows.iter().map(|row| network::present(&world, row)).collect();
+        let networks =
+            rows.iter().map(|row| redact::network(network::present(&world, row))).collect();
         Ok(Response::new(ListNetworksResponse { networks, next_page_token }))
     }
 
@@ -74,8 +77,16 @@ impl NetworkService for Service {
         let given = request.network.unwrap_or_default();
         let id = validate::network_id("network.name", &given.name)?;
         let paths = request.update_mask.unwrap_or_default().paths;
-        let change = |held: &Network| validate::network_update(held, &given, &paths);
-        self.once(&call, |cx| network::update(cx, &id, &request.etag, change)).await?;
+        tenant_networks::check_paths(&paths)?;
+        let change = |held: &Network| {
+            let next = validate::network_update(held, &given, &paths)?;
+            tenant_networks::check_settings(held, &next).map(|()| next)
+        };
+        self.once(&call, |cx| {
+            tenant_networks::check_network(cx.world, &id)?;
+            network::update(cx, &id, &request.etag, change)
+        })
+        .await?;
         Ok(Response::new(self.network(&id).await?))
     }
 
@@ -107,16 +118,20 @@ impl NetworkService for Service {
         let request_id = std::mem::take(&mut request.request_id);
         let call = Call::new("DeleteNetwork", request_id, &request)?;
         let id = validate::network_id("name", &request.name)?;
-        self.once(&call, |cx| network::delete(cx, &id, &request.etag)).await?;
+        self.once(&call, |cx| {
+            tenant_networks::check_network(cx.world, &id)?;
+            network::delete(cx, &id, &request.etag)
+        })
+        .await?;
         Ok(Response::new(DeleteNetworkResponse {}))
     }
 }
 
 impl Service {
     async fn network(&self, id: &NetworkId) -> Result<Network, Fault> {
-        let world = self.cluster_snapshot().await?.world;
-        let row = world.networks.get(id.as_str());
+        let ClusterSnapshot { view, world, .. } = self.cluster_snapshot().await?;
+        let row = view.get::<NetworkRecord>(id.as_str());
         let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
-        Ok(network::present(&world, row))
+        Ok(redact::network(network::present(&world, &row)))
     }
 }

@@ -15,6 +15,7 @@ use crate::model::{
 };
 use crate::store::{MemberStatus, Versioned, View};
 use crate::workflows::migration::{cold, figures, merge_report};
+use crate::workflows::routing;
 use crate::workflows::{etag, is_cancellable};
 use drover_types::{DomainId, MachineVersion, NodeId, OperationId};
 
@@ -87,12 +88,13 @@ pub(super) fn node(row: &Versioned<NodeRecord>, world: &World, observed: &Observ
     }
 }
 
-pub(super) fn domain(row: &Versioned<DomainRecord>, observed: &Observed) -> Domain {
-    domain_with_usage(row, reported_usage(observed, &row.value.node, &row.value.uid))
+pub(super) fn domain(row: &Versioned<DomainRecord>, world: &World, observed: &Observed) -> Domain {
+    domain_with_usage(row, world, reported_usage(observed, &row.value.node, &row.value.uid))
 }
 
 pub(super) fn domain_with_usage(
     row: &Versioned<DomainRecord>,
+    world: &World,
     usage: Option<DomainUsage>,
 ) -> Domain {
     let record = &row.value;
@@ -115,11 +117,7 @@ pub(super) fn domain_with_usage(
         last_exit: record.last_exit,
         addresses: addresses.collect(),
         floating_addresses: floating.map(|held| held.address.clone()).collect(),
-        forwarding_nodes: record
-            .forwarders
-            .iter()
-            .map(|old| resource_name("nodes", &old.node))
-            .collect(),
+        forwarding_nodes: routing::forwarding_nodes(world, record),
         spec: Some(spec),
         rescue_image: resource_name("images", &record.rescue_image),
         next_vcpus: record.next_vcpus,

@@ -19,6 +19,7 @@ use drover_proto::v1::cluster_service_server::ClusterServiceServer;
 use drover_proto::v1::doctor_service_server::DoctorServiceServer;
 use drover_proto::v1::domain_service_server::DomainServiceServer;
 use drover_proto::v1::event_service_server::EventServiceServer;
+use drover_proto::v1::floating_address_service_server::FloatingAddressServiceServer;
 use drover_proto::v1::identity_service_server::IdentityServiceServer;
 use drover_proto::v1::image_service_server::ImageServiceServer;
 use drover_proto::v1::network_service_server::NetworkServiceServer;
@@ -334,6 +335,7 @@ pub fn routes(service: &Service) -> tonic::service::Routes {
         .add_service(public!(BackupServiceServer))
         .add_service(public!(ImageServiceServer))
         .add_service(public!(NetworkServiceServer))
+        .add_service(public!(FloatingAddressServiceServer))
         .add_service(public!(OperationServiceServer))
         .add_service(public!(EventServiceServer))
         .add_service(public!(ClusterServiceServer))

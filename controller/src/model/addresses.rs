@@ -3,15 +3,22 @@
 //! Guests on one segment, a bridge or one of its VLANs, reach each other directly, so addresses must
 //! be unique there. The agents' default bridge counts as one bridge, whether its name is omitted or
 //! given. This holds even if nodes name it differently, because domains migrate between them.
+//!
+//! The IPv6 prefixes of routed networks are indexed a second time, in one index per prefix length,
+//! in which each prefix is a single number. Finding a free prefix is then the same as finding a free
+//! address.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use drover_proto::v1::{Network, NetworkInterface};
-use drover_types::{DomainId, FloatingAddressId, InterfaceAddress, MacAddress, NetworkId, Subnet};
+use drover_types::{
+    DomainId, FloatingAddressId, InterfaceAddress, MacAddress, ManagedBridge, NetworkId, Subnet,
+};
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use smol_str::SmolStr;
 
+use super::network_pools::ipv6_host_bits;
 use super::runs::Runs;
 use super::{
     AddressRecord, DomainRecord, FloatingAddressRecord, NetworkRecord, NodeRecord, records,
@@ -19,6 +26,9 @@ use super::{
 
 /// Assumed for an agent that is too old to report its default bridge: the default of `--bridge`.
 const UNREPORTED_BRIDGE: &str = "br0";
+
+/// The host bits of the shortest prefix that an interface can get, a /48.
+const HOST_BITS_MAX: u32 = 80;
 
 /// The holder of an address.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +48,16 @@ impl AddressUser {
         match self {
             Self::Domain(id) => Some(id),
             Self::Network(_) | Self::Floating(_) => None,
+        }
+    }
+
+    /// The name of the domain or floating address. A network only keeps an address from being chosen.
+    #[must_use]
+    pub fn owner(&self) -> Option<String> {
+        match self {
+            Self::Domain(id) => Some(id.name()),
+            Self::Floating(id) => Some(id.name()),
+            Self::Network(_) => None,
         }
     }
 }
@@ -74,8 +94,8 @@ impl<'a> From<&'a FloatingAddressRecord> for Segment<'a> {
 /// Two domains may use the same address: earlier releases allowed it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AddressIndex {
-    /// By [canonical name](Self::canonical) and VLAN.
-    segments: RedBlackTreeMapSync<(SmolStr, u32), SegmentIndex>,
+    /// By [canonical name](Self::canonical), VLAN and the host bits of the slots.
+    segments: RedBlackTreeMapSync<(SmolStr, u32, u32), SegmentIndex>,
     /// The names of the nodes' default bridges.
     default_bridges: BTreeSet<String>,
     /// Nearly always one domain.
@@ -83,13 +103,43 @@ pub struct AddressIndex {
     /// The address rows, by key.
     releases: RedBlackTreeMapSync<SmolStr, Release>,
     /// The keys of the address rows, by address.
-    release_keys: RedBlackTreeSetSync<(u128, SmolStr)>,
+    release_keys: RedBlackTreeSetSync<(Slot, SmolStr)>,
+}
+
+/// An address, or an IPv6 prefix.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Slot {
+    host_bits: u32,
+    /// The address's number, without its host bits.
+    number: u128,
+    is_ipv4: bool,
+}
+
+impl Slot {
+    fn around(address: InterfaceAddress, host_bits: u32) -> Self {
+        Self { host_bits, number: address.number() >> host_bits, is_ipv4: address.is_ipv4() }
+    }
+
+    /// An address, or a prefix in CIDR notation.
+    fn parse(text: &str) -> Option<Self> {
+        let (address, length) = text.split_once('/').unwrap_or((text, "128"));
+        let host_bits =
+            128_u32.checked_sub(length.parse().ok()?).filter(|bits| *bits <= HOST_BITS_MAX)?;
+        Some(Self::around(address.parse().ok()?, host_bits))
+    }
+
+    /// The address and, if its network allocates prefixes, its prefix.
+    fn both(address: InterfaceAddress, ipv6_host_bits: u32) -> impl Iterator<Item = Self> {
+        let has_prefix = ipv6_host_bits > 0 && !address.is_ipv4();
+        let prefix = has_prefix.then(|| Self::around(address, ipv6_host_bits));
+        prefix.into_iter().chain([Self::around(address, 0)])
+    }
 }
 
 /// The indexed part of an address row.
 #[derive(Clone, Debug, PartialEq)]
 struct Release {
-    address: InterfaceAddress,
+    slot: Slot,
     bridge: SmolStr,
     vlan: u32,
     /// The revision orders releases, because the clocks of leaders differ.
@@ -99,7 +149,7 @@ struct Release {
 /// A released address: its network, whether it is IPv4, its release's revision, and its number.
 type QueueEntry = (NetworkId, bool, u64, u128);
 
-/// All maps are keyed by the address as an integer.
+/// All maps are keyed by the number of a [`Slot`].
 #[derive(Clone, Debug, Default, PartialEq)]
 struct SegmentIndex {
     /// A domain or network appears once per use.
@@ -112,14 +162,15 @@ struct SegmentIndex {
     known: Runs,
     /// The released addresses that have no user.
     queue: RedBlackTreeSetSync<QueueEntry>,
-    networks: RedBlackTreeMapSync<NetworkId, Vec<Subnet>>,
+    /// Each network's subnets, and the host bits of its IPv6 prefixes.
+    networks: RedBlackTreeMapSync<NetworkId, (Vec<Subnet>, u32)>,
 }
 
 impl AddressIndex {
     /// Whether both are the same bridge and VLAN.
     #[must_use]
     pub fn is_same_segment(&self, one: Segment<'_>, other: Segment<'_>) -> bool {
-        self.canonical(one) == self.canonical(other)
+        self.canonical(one, 0) == self.canonical(other, 0)
     }
 
     /// The groups of domains that hold the same address on one segment. Reads the whole index.
@@ -131,48 +182,85 @@ impl AddressIndex {
         })
     }
 
+    /// Whether a network, an interface with an address or an address row is on the segment.
+    #[must_use]
+    pub fn is_segment_known(&self, segment: Segment<'_>) -> bool {
+        self.get(segment, 0).is_some()
+    }
+
     /// The holders of the address on the segment.
     #[must_use]
     pub fn users(&self, segment: Segment<'_>, address: InterfaceAddress) -> &[AddressUser] {
-        let users = self.get(segment).and_then(|held| held.users.get(&address.number()));
+        self.users_around(segment, 0, address)
+    }
+
+    /// The holders of the prefix with this many host bits that contains the address.
+    #[must_use]
+    pub fn users_around(
+        &self,
+        segment: Segment<'_>,
+        host_bits: u32,
+        address: InterfaceAddress,
+    ) -> &[AddressUser] {
+        let number = address.number() >> host_bits;
+        let users = self.get(segment, host_bits).and_then(|held| held.users.get(&number));
         users.map_or(&[], Vec::as_slice)
     }
 
-    /// The holders of the address on all segments.
+    /// The holders of the address, or of a prefix that contains it, outside private networks.
     pub fn users_anywhere(&self, address: InterfaceAddress) -> impl Iterator<Item = &AddressUser> {
-        self.segments.values().filter_map(move |held| held.users.get(&address.number())).flatten()
+        let public =
+            self.segments.iter().filter(|((bridge, ..), _)| !ManagedBridge::is_private(bridge));
+        public
+            .filter_map(move |((.., host_bits), held)| {
+                held.users.get(&(address.number() >> host_bits))
+            })
+            .flatten()
     }
 
-    /// The keys of the address's rows.
+    /// The keys of the rows of the address, and of the prefixes that contain it.
     pub fn releases_of(&self, address: InterfaceAddress) -> impl Iterator<Item = &str> {
-        let keys = self.release_keys.range((address.number(), SmolStr::default())..);
-        keys.take_while(move |(number, _)| *number == address.number()).map(|(_, key)| key.as_str())
+        (0..=HOST_BITS_MAX).flat_map(move |host_bits| {
+            let slot = Slot::around(address, host_bits);
+            let keys = self.release_keys.range((slot, SmolStr::default())..);
+            keys.take_while(move |(own, _)| *own == slot).map(|(_, key)| key.as_str())
+        })
     }
 
     /// If the address with this [number](InterfaceAddress::number) is in use on the segment,
-    /// returns the end of the contiguous range of used addresses that contains it.
+    /// returns the end of the contiguous range of used addresses that contains it. With `host_bits`,
+    /// that is the range of used prefixes.
     #[must_use]
-    pub fn run_end(&self, segment: Segment<'_>, number: u128) -> Option<u128> {
-        self.get(segment)?.in_use.end_of(number)
+    pub fn run_end(&self, segment: Segment<'_>, host_bits: u32, number: u128) -> Option<u128> {
+        let last = self.get(segment, host_bits)?.in_use.end_of(number >> host_bits)?;
+        Some(((last + 1) << host_bits) - 1)
     }
 
     /// Like [`Self::run_end`], for addresses that are in use or were released.
     #[must_use]
-    pub fn known_run_end(&self, segment: Segment<'_>, number: u128) -> Option<u128> {
-        self.get(segment)?.known.end_of(number)
+    pub fn known_run_end(
+        &self,
+        segment: Segment<'_>,
+        host_bits: u32,
+        number: u128,
+    ) -> Option<u128> {
+        let last = self.get(segment, host_bits)?.known.end_of(number >> host_bits)?;
+        Some(((last + 1) << host_bits) - 1)
     }
 
-    /// The numbers of a network's released and unused addresses, the one free longest first.
+    /// The numbers of a network's released and unused addresses, the one free longest first. With
+    /// `host_bits`, each is the first address of a prefix.
     pub fn released<'a>(
         &'a self,
         segment: Segment<'_>,
+        host_bits: u32,
         network: &NetworkId,
         is_ipv4: bool,
     ) -> impl Iterator<Item = u128> + use<'a> {
         let (first, last) =
             ((network.clone(), is_ipv4, 0, 0), (network.clone(), is_ipv4, u64::MAX, u128::MAX));
-        let entries = self.get(segment).map(|held| held.queue.range(first..=last));
-        entries.into_iter().flatten().map(|(.., number)| *number)
+        let entries = self.get(segment, host_bits).map(|held| held.queue.range(first..=last));
+        entries.into_iter().flatten().map(move |(.., number)| number << host_bits)
     }
 
     /// The users of each address in use in this range of numbers.
@@ -181,7 +269,7 @@ impl AddressIndex {
         segment: Segment<'_>,
         numbers: RangeInclusive<u128>,
     ) -> impl Iterator<Item = &'a [AddressUser]> + use<'a> {
-        let users = self.get(segment).map(|held| held.users.range(numbers));
+        let users = self.get(segment, 0).map(|held| held.users.range(numbers));
         users.into_iter().flatten().map(|(_, users)| users.as_slice())
     }
 
@@ -191,9 +279,9 @@ impl AddressIndex {
         segment: Segment<'_>,
         address: InterfaceAddress,
     ) -> impl Iterator<Item = &'a NetworkId> + use<'a> {
-        let networks = self.get(segment).into_iter().flat_map(|held| &held.networks);
+        let networks = self.get(segment, 0).into_iter().flat_map(|held| &held.networks);
         let contains = move |subnets: &[Subnet]| subnets.iter().any(|own| own.contains(address));
-        networks.filter(move |(_, subnets)| contains(subnets)).map(|(id, _)| id)
+        networks.filter(move |(_, (subnets, _))| contains(subnets)).map(|(id, _)| id)
     }
 
     /// A domain that has an interface with this Ethernet address.
@@ -204,8 +292,8 @@ impl AddressIndex {
 
     pub(super) fn put_domain(&mut self, domain: &DomainRecord) {
         let id = records::domain_id(domain);
-        for (segment, address) in addresses_of(domain) {
-            self.segment(segment).put(address, AddressUser::Domain(id.clone()));
+        for (segment, slot) in slots_of(domain) {
+            self.put_user(segment, slot, AddressUser::Domain(id.clone()));
         }
         for mac in macs_of(domain) {
             let mut users = self.macs.get(&mac).cloned().unwrap_or_default();
@@ -220,9 +308,8 @@ impl AddressIndex {
     pub(super) fn remove_domain(&mut self, domain: &DomainRecord) {
         let id = records::domain_id(domain);
         let user = AddressUser::Domain(id.clone());
-        for (segment, address) in addresses_of(domain) {
-            self.segment(segment).remove(address, &user);
-            self.forget_if_empty(segment);
+        for (segment, slot) in slots_of(domain) {
+            self.remove_user(segment, slot, &user);
         }
         for mac in macs_of(domain) {
             if let Some(users) = self.macs.get_mut(&mac) {
@@ -235,71 +322,94 @@ impl AddressIndex {
     }
 
     pub(super) fn put_network(&mut self, record: &NetworkRecord) {
-        let (segment, id) = (self.segment(segment_of(record)), NetworkId::trusted(&record.id));
-        for address in reserved_by(record) {
-            segment.put(address, AddressUser::Network(id.clone()));
+        let Some(network) = &record.network else { return };
+        let id = NetworkId::trusted(&record.id);
+        for slot in reserved_by(network) {
+            self.put_user(network.into(), slot, AddressUser::Network(id.clone()));
         }
-        segment.networks.insert_mut(id, subnets_of(record));
+        let entry = (subnets_of(network), ipv6_host_bits(network));
+        self.segment(network.into(), 0).networks.insert_mut(id, entry);
     }
 
     pub(super) fn remove_network(&mut self, record: &NetworkRecord) {
-        let (segment, id) = (self.segment(segment_of(record)), NetworkId::trusted(&record.id));
-        segment.networks.remove_mut(&id);
+        let Some(network) = &record.network else { return };
+        let id = NetworkId::trusted(&record.id);
+        self.segment(network.into(), 0).networks.remove_mut(&id);
+        self.forget_if_empty(network.into(), 0);
         let user = AddressUser::Network(id);
-        for address in reserved_by(record) {
-            segment.remove(address, &user);
+        for slot in reserved_by(network) {
+            self.remove_user(network.into(), slot, &user);
         }
-        self.forget_if_empty(segment_of(record));
     }
 
+    /// An IPv6 address takes a whole prefix of its network, which must be indexed already.
     pub(super) fn put_floating(&mut self, record: &FloatingAddressRecord) {
-        if let Some(address) = floating_address_of(record) {
+        let Some(floating) = &record.floating_address else { return };
+        let Ok(address) = floating.address.parse() else { return };
+        let network = NetworkId::trusted(floating.network.trim_start_matches("networks/"));
+        let network = self.get(record.into(), 0).and_then(|held| held.networks.get(&network));
+        for slot in Slot::both(address, network.map_or(0, |(_, host_bits)| *host_bits)) {
             let user = AddressUser::Floating(FloatingAddressId::trusted(&record.id));
-            self.segment(record.into()).put(address, user);
+            self.put_user(record.into(), slot, user);
         }
     }
 
+    /// Tries every prefix length, because the same revision may have deleted the network.
     pub(super) fn remove_floating(&mut self, record: &FloatingAddressRecord) {
-        if let Some(address) = floating_address_of(record) {
-            let user = AddressUser::Floating(FloatingAddressId::trusted(&record.id));
-            self.segment(record.into()).remove(address, &user);
-            self.forget_if_empty(record.into());
+        let Some(floating) = &record.floating_address else { return };
+        let Ok(address) = floating.address.parse() else { return };
+        let user = AddressUser::Floating(FloatingAddressId::trusted(&record.id));
+        let keys = self.canonical(record.into(), 0)..=self.canonical(record.into(), HOST_BITS_MAX);
+        let lengths: Vec<u32> = self.segments.range(keys).map(|((.., bits), _)| *bits).collect();
+        for host_bits in lengths {
+            self.remove_user(record.into(), Slot::around(address, host_bits), &user);
         }
+    }
+
+    fn put_user(&mut self, segment: Segment<'_>, slot: Slot, user: AddressUser) {
+        self.change(segment, slot, |held| insert_sorted(&mut held.users, slot.number, user));
+    }
+
+    fn remove_user(&mut self, segment: Segment<'_>, slot: Slot, user: &AddressUser) {
+        self.change(segment, slot, |held| remove_one(&mut held.users, slot.number, user));
+    }
+
+    fn change(&mut self, segment: Segment<'_>, slot: Slot, change: impl FnOnce(&mut SegmentIndex)) {
+        self.segment(segment, slot.host_bits).change(slot, change);
+        self.forget_if_empty(segment, slot.host_bits);
     }
 
     /// Adds an address row that was written at `revision`.
     pub(super) fn put_release(&mut self, record: &AddressRecord, revision: u64) {
         let Some(holder) = &record.holder else { return };
-        let Ok(address) = holder.address.parse() else { return };
+        let Some(slot) = Slot::parse(&holder.address) else { return };
         let network = NetworkId::trusted(holder.network.trim_start_matches("networks/"));
         let (bridge, vlan) = (SmolStr::new(&record.bridge), record.vlan);
-        let release = Release { address, bridge, vlan, when: (revision, network) };
+        let release = Release { slot, bridge, vlan, when: (revision, network) };
         self.index_release(SmolStr::new(&record.id), release);
     }
 
     fn index_release(&mut self, key: SmolStr, release: Release) {
-        let Release { address, bridge, vlan, when } = &release;
-        self.segment(Segment { bridge, vlan: *vlan }).change(*address, |segment, number| {
-            insert_sorted(&mut segment.released, number, when.clone());
+        let Release { slot, bridge, vlan, when } = &release;
+        self.change(Segment { bridge, vlan: *vlan }, *slot, |held| {
+            insert_sorted(&mut held.released, slot.number, when.clone());
         });
-        self.release_keys.insert_mut((address.number(), key.clone()));
+        self.release_keys.insert_mut((*slot, key.clone()));
         self.releases.insert_mut(key, release);
     }
 
     pub(super) fn remove_release(&mut self, key: &str) {
-        let Some(Release { address, bridge, vlan, when }) = self.releases.get(key).cloned() else {
+        let Some(Release { slot, bridge, vlan, when }) = self.releases.get(key).cloned() else {
             return;
         };
         let segment = Segment { bridge: &bridge, vlan };
-        self.segment(segment)
-            .change(address, |segment, number| remove_one(&mut segment.released, number, &when));
-        self.forget_if_empty(segment);
-        self.release_keys.remove_mut(&(address.number(), SmolStr::new(key)));
+        self.change(segment, slot, |held| remove_one(&mut held.released, slot.number, &when));
+        self.release_keys.remove_mut(&(slot, SmolStr::new(key)));
         self.releases.remove_mut(key);
     }
 
     /// Returns true if the set of default bridges has changed. The index then keeps only the
-    /// releases, and the caller adds all domains and networks again.
+    /// releases, and the caller adds all domains, networks and floating addresses again.
     pub(super) fn reset_for<'a>(&mut self, nodes: impl Iterator<Item = &'a NodeRecord>) -> bool {
         let names = BTreeSet::from_iter(nodes.map(|node| match node.default_bridge.as_str() {
             "" => UNREPORTED_BRIDGE,
@@ -317,16 +427,21 @@ impl AddressIndex {
     }
 
     /// The default bridge has an empty name. Untagged ports of a filtering bridge are in VLAN 1.
-    fn canonical(&self, Segment { bridge, vlan }: Segment<'_>) -> (SmolStr, u32) {
-        (SmolStr::new(if self.default_bridges.contains(bridge) { "" } else { bridge }), vlan.max(1))
+    fn canonical(
+        &self,
+        Segment { bridge, vlan }: Segment<'_>,
+        host_bits: u32,
+    ) -> (SmolStr, u32, u32) {
+        let bridge = if self.default_bridges.contains(bridge) { "" } else { bridge };
+        (SmolStr::new(bridge), vlan.max(1), host_bits)
     }
 
-    fn get(&self, segment: Segment<'_>) -> Option<&SegmentIndex> {
-        self.segments.get(&self.canonical(segment))
+    fn get(&self, segment: Segment<'_>, host_bits: u32) -> Option<&SegmentIndex> {
+        self.segments.get(&self.canonical(segment, host_bits))
     }
 
-    fn segment(&mut self, segment: Segment<'_>) -> &mut SegmentIndex {
-        let key = self.canonical(segment);
+    fn segment(&mut self, segment: Segment<'_>, host_bits: u32) -> &mut SegmentIndex {
+        let key = self.canonical(segment, host_bits);
         if !self.segments.contains_key(&key) {
             self.segments.insert_mut(key.clone(), SegmentIndex::default());
         }
@@ -334,34 +449,26 @@ impl AddressIndex {
         self.segments.get_mut(&key).unwrap_or_else(|| unreachable!())
     }
 
-    fn forget_if_empty(&mut self, segment: Segment<'_>) {
+    fn forget_if_empty(&mut self, segment: Segment<'_>, host_bits: u32) {
         let is_empty = |held: &SegmentIndex| {
             held.users.is_empty() && held.released.is_empty() && held.networks.is_empty()
         };
-        if self.get(segment).is_some_and(is_empty) {
-            let key = self.canonical(segment);
+        if self.get(segment, host_bits).is_some_and(is_empty) {
+            let key = self.canonical(segment, host_bits);
             self.segments.remove_mut(&key);
         }
     }
 }
 
 impl SegmentIndex {
-    fn put(&mut self, address: InterfaceAddress, user: AddressUser) {
-        self.change(address, |segment, number| insert_sorted(&mut segment.users, number, user));
-    }
-
-    fn remove(&mut self, address: InterfaceAddress, user: &AddressUser) {
-        self.change(address, |segment, number| remove_one(&mut segment.users, number, user));
-    }
-
-    /// Changes an address's users or releases, and updates the other indexes.
-    fn change(&mut self, address: InterfaceAddress, change: impl FnOnce(&mut Self, u128)) {
-        let number = address.number();
-        if let Some(entry) = self.queue_entry(address) {
+    /// Changes a slot's users or releases, and updates the other indexes.
+    fn change(&mut self, slot: Slot, change: impl FnOnce(&mut Self)) {
+        let number = slot.number;
+        if let Some(entry) = self.queue_entry(slot) {
             self.queue.remove_mut(&entry);
         }
-        change(self, number);
-        if let Some(entry) = self.queue_entry(address) {
+        change(self);
+        if let Some(entry) = self.queue_entry(slot) {
             self.queue.insert_mut(entry);
         }
         let is_used = self.users.contains_key(&number);
@@ -371,10 +478,9 @@ impl SegmentIndex {
         }
     }
 
-    fn queue_entry(&self, address: InterfaceAddress) -> Option<QueueEntry> {
-        let number = address.number();
+    fn queue_entry(&self, Slot { number, is_ipv4, .. }: Slot) -> Option<QueueEntry> {
         let (revision, network) = self.released.get(&number)?.last()?;
-        let entry = || (network.clone(), address.is_ipv4(), *revision, number);
+        let entry = || (network.clone(), is_ipv4, *revision, number);
         (!self.users.contains_key(&number)).then(entry)
     }
 }
@@ -396,18 +502,17 @@ fn remove_one<T: Clone + Ord>(map: &mut RedBlackTreeMapSync<u128, Vec<T>>, key: 
     }
 }
 
-/// The addresses of a domain's interfaces, each with its segment. Invalid ones, which earlier
-/// releases accepted, are skipped.
-fn addresses_of(domain: &DomainRecord) -> impl Iterator<Item = (Segment<'_>, InterfaceAddress)> {
+/// The addresses and prefixes of a domain's interfaces, each with its segment. Invalid addresses,
+/// which earlier releases accepted, are skipped.
+fn slots_of(domain: &DomainRecord) -> impl Iterator<Item = (Segment<'_>, Slot)> {
     let interfaces = domain.spec.iter().flat_map(|spec| &spec.interfaces);
     interfaces.flat_map(|nic| {
-        let addresses = nic.addresses.iter().filter_map(|text| text.parse().ok());
-        addresses.map(move |address| (nic.into(), address))
+        let addresses =
+            nic.addresses.iter().filter_map(|text| Some(Slot::around(text.parse().ok()?, 0)));
+        let prefixes = nic.ipv6_prefixes.iter().filter_map(|text| Slot::parse(text));
+        let prefixes = prefixes.filter(|slot| slot.host_bits > 0);
+        addresses.chain(prefixes).map(move |slot| (nic.into(), slot))
     })
-}
-
-fn floating_address_of(record: &FloatingAddressRecord) -> Option<InterfaceAddress> {
-    record.floating_address.as_ref()?.address.parse().ok()
 }
 
 fn macs_of(domain: &DomainRecord) -> impl Iterator<Item = MacAddress> {
@@ -415,21 +520,16 @@ fn macs_of(domain: &DomainRecord) -> impl Iterator<Item = MacAddress> {
     interfaces.filter_map(|nic| nic.mac.parse().ok())
 }
 
-fn segment_of(record: &NetworkRecord) -> Segment<'_> {
-    record.network.as_ref().map(Segment::from).unwrap_or_default()
+fn subnets_of(network: &Network) -> Vec<Subnet> {
+    [&network.subnet, &network.ipv6_subnet]
+        .into_iter()
+        .filter_map(|text| text.parse().ok())
+        .collect()
 }
 
-fn subnets_of(record: &NetworkRecord) -> Vec<Subnet> {
-    let network = record.network.iter();
-    let subnets = network.flat_map(|network| [&network.subnet, &network.ipv6_subnet]);
-    subnets.filter_map(|text| text.parse().ok()).collect()
-}
-
-/// The addresses reserved for a network's gateways and name servers.
-fn reserved_by(record: &NetworkRecord) -> impl Iterator<Item = InterfaceAddress> {
-    record.network.iter().flat_map(|network| {
-        let gateways = [&network.gateway, &network.ipv6_gateway];
-        let all = gateways.into_iter().chain(&network.name_servers);
-        all.filter_map(|text| text.parse().ok())
-    })
+/// The slots reserved for a network's gateways and name servers.
+fn reserved_by(network: &Network) -> impl Iterator<Item = Slot> {
+    let all = [&network.gateway, &network.ipv6_gateway].into_iter().chain(&network.name_servers);
+    let addresses = all.filter_map(|text| text.parse().ok());
+    addresses.flat_map(|address| Slot::both(address, ipv6_host_bits(network)))
 }

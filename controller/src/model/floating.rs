@@ -11,6 +11,8 @@ use crate::store::Versioned;
 pub(super) struct FloatingIndex {
     /// By the uid of the domain that has or gets the address.
     by_domain: Index<String, String>,
+    /// By `tenants/{id}`.
+    by_tenant: Index<String, String>,
     /// Those that a node has yet to withdraw.
     moving: RedBlackTreeSetSync<String>,
 }
@@ -24,6 +26,12 @@ impl World {
         self.floating.by_domain.of(&domain.uid).filter_map(|id| self.floating_addresses.get(id))
     }
 
+    /// The number of floating addresses of `tenants/{id}`.
+    #[must_use]
+    pub fn floating_address_count(&self, tenant: &str) -> usize {
+        self.floating.by_tenant.of(tenant).count()
+    }
+
     /// The floating addresses that a node has yet to withdraw.
     pub fn moving_floating_addresses(
         &self,
@@ -35,6 +43,9 @@ impl World {
         let record = &row.value;
         if !record.domain_uid.is_empty() {
             self.floating.by_domain.put(record.domain_uid.clone(), record.id.clone());
+        }
+        if let Some(tenant) = tenant_of(record) {
+            self.floating.by_tenant.put(tenant.clone(), record.id.clone());
         }
         if !record.withdrawing_nodes.is_empty() {
             self.floating.moving.insert_mut(record.id.clone());
@@ -51,9 +62,20 @@ impl World {
         let row = self.floating_addresses.get(id)?.clone();
         self.floating_addresses.remove_mut(id);
         self.floating.by_domain.remove(&row.value.domain_uid, id);
+        if let Some(tenant) = tenant_of(&row.value) {
+            self.floating.by_tenant.remove(tenant, id);
+        }
         self.floating.moving.remove_mut(id);
         self.addresses.remove_floating(&row.value);
         self.sales.count_floating_address(&row.value, false);
         Some(row)
     }
+}
+
+fn tenant_of(record: &FloatingAddressRecord) -> Option<&String> {
+    record
+        .floating_address
+        .as_ref()
+        .map(|floating| &floating.tenant)
+        .filter(|name| !name.is_empty())
 }

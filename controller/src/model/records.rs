@@ -15,7 +15,7 @@ pub use drover_proto::store::v1::{
 use drover_proto::v1::{
     DomainState, Event, OperationKind, OperationState, PowerState, VolumeState,
 };
-use drover_types::{DomainId, NodeId, OperationId};
+use drover_types::{DomainId, ManagedBridge, NodeId, OperationId};
 
 use crate::scheduler::Resources;
 use crate::store::{Record, Table, Versioned};
@@ -311,6 +311,12 @@ pub fn tenant_name(record: &DomainRecord) -> String {
 /// The IP addresses of all of the domain's interfaces.
 pub fn ip_addresses(record: &DomainRecord) -> impl Iterator<Item = &String> {
     record.spec.iter().flat_map(|spec| &spec.interfaces).flat_map(|nic| &nic.addresses)
+}
+
+/// The addresses of the domain's interfaces outside private networks.
+pub fn provider_addresses(record: &DomainRecord) -> impl Iterator<Item = &String> {
+    let nics = record.spec.iter().flat_map(|spec| &spec.interfaces);
+    nics.filter(|nic| !ManagedBridge::is_private(&nic.bridge)).flat_map(|nic| &nic.addresses)
 }
 
 /// The id of an operation's span in its trace.

@@ -139,6 +139,7 @@ fn target(txn: &Txn) -> String {
             (Table::Snapshots, "snapshots"),
             (Table::Images, "images"),
             (Table::Networks, "networks"),
+            (Table::FloatingAddresses, "floatingAddresses"),
             (Table::Tenants, "tenants"),
             (Table::Plans, "plans"),
             (Table::Webhooks, "webhooks"),

@@ -15,6 +15,7 @@
 //! - `sign_on`: one-time links to the web UI
 //! - `audit`: the audit log
 //! - `tenancy`: tenant isolation
+//! - `tenant_networks`: a tenant's own networks and floating addresses
 //! - `tokens`: the handlers of `drover.v1.AccessService`
 
 mod admin;
@@ -31,6 +32,7 @@ pub(super) mod sign_on;
 mod stream;
 mod stream_limits;
 pub(super) mod tenancy;
+pub(super) mod tenant_networks;
 mod tokens;
 
 use std::convert::Infallible;

@@ -8,8 +8,9 @@
 
 use drover_proto::v1::{
     Address, Backup, BackupDisk, Boot, CloudInit, Contract, Disk, Domain, DomainSpec, DomainUsage,
-    FailoverPolicy, Firewall, GetUsageResponse, Image, MonthlyUsage, NetworkInterface, Operation,
-    OperationError, Placement, Role, Snapshot, SnapshotDisk, Suspension, Tenant, UsageRecord,
+    FailoverPolicy, Firewall, FloatingAddress, GetUsageResponse, Image, MonthlyUsage, Network,
+    NetworkInterface, Operation, OperationError, Placement, Role, Snapshot, SnapshotDisk,
+    Suspension, Tenant, UsageRecord,
 };
 
 use super::caller;
@@ -67,6 +68,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
         disks: allow!(Disk: volume, size_bytes, image, read_only, limits, uefi_variables, cdrom, xen_device),
         interfaces: allow!(NetworkInterface:
             mac, mtu, addresses, network, prefix_length, gateway, name_servers, ipv6_prefix_length, ipv6_gateway,
+            ipv6_prefixes,
             from_other_networks: allow!(Address: address, network, prefix_length, gateway),
         ),
         cloud_init: allow!(CloudInit: host_name, ssh_authorized_keys, user_data),
@@ -74,7 +76,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
     );
     let filter = allow!(Domain:
         name, uid, state, desired_power, operation, create_time, last_exit, addresses, rescue_image, next_vcpus,
-        next_memory_bytes, generation_id, firmware, machine_version, external_id, failover_ready,
+        next_memory_bytes, generation_id, firmware, machine_version, external_id, failover_ready, floating_addresses,
         spec: spec,
         contract: contract,
         usage: allow!(DomainUsage:
@@ -127,6 +129,29 @@ pub(in crate::api) fn image(mut image: Image) -> Image {
         image.owner.clear();
     }
     for_tenants(image, allow!(Image: name, digest, size_bytes, create_time, visibility, owner))
+}
+
+pub(in crate::api) fn network(network: Network) -> Network {
+    let filter = allow!(Network:
+        name, mode, tenant, encrypted, allow_any_source, subnet, gateway, first_address, last_address, ipv6_subnet,
+        ipv6_gateway, ipv6_first_address, ipv6_last_address, name_servers, mtu, ranges, reserved, blocked, dhcp,
+        addresses_used, addresses_total, create_time, update_time, external_id,
+    );
+    for_tenants(network, filter)
+}
+
+pub(in crate::api) fn floating_address(mut floating: FloatingAddress) -> FloatingAddress {
+    // The reason names a node.
+    if matches!(caller::role(), Some(Role::Tenant | Role::Billing))
+        && !floating.state_reason.is_empty()
+    {
+        floating.state_reason =
+            "waiting for the previous holder's host to withdraw the address".into();
+    }
+    let filter = allow!(FloatingAddress:
+        name, network, address, ipv6, tenant, domain, reverse_dns, state, state_reason, create_time,
+    );
+    for_tenants(floating, filter)
 }
 
 pub(in crate::api) fn tenant(tenant: Tenant) -> Tenant {

@@ -38,6 +38,8 @@ const RESCUE: Right = Right::Roles(&[Role::Support]);
 const OWNER: Right = Right::Roles(&[Role::Billing, Role::Tenant]);
 /// Includes operators, because backups create, read and delete snapshots.
 const SNAPSHOTS: Right = Right::Roles(&[Role::Operator, Role::Tenant]);
+/// Tenants manage only their private networks.
+const NETWORKS: Right = Right::Roles(&[Role::Operator, Role::Tenant]);
 const BACKUPS: Right = Right::Roles(&[Role::Operator, Role::Billing, Role::Tenant]);
 
 /// The permission required to call `method`.
@@ -67,7 +69,7 @@ pub fn right(method: Method) -> Right {
 
         M::GetDomain | M::ListDomains | M::GetGuest => ALL_ROLES,
         M::CreateDomain | M::UpdateDomain | M::ResizeDomain | M::DeleteDomain => BILLING,
-        M::AddInterface => BILLING,
+        M::AddInterface => OWNER,
         M::UpgradeVmm => OPERATOR,
         M::StartDomain | M::StopDomain | M::SaveDomain => POWER,
         M::ReinstallDomain | M::SetGuestPassword => OWNER,
@@ -91,8 +93,9 @@ pub fn right(method: Method) -> Right {
         M::GetImage | M::ListImages => ALL_ROLES,
         M::ImportImage | M::UpdateImage | M::DeleteImage => OPERATOR,
 
-        M::GetNetwork | M::ListNetworks | M::ListAddressHolders => ALL_BUT_TENANTS,
-        M::CreateNetwork | M::UpdateNetwork | M::DeleteNetwork => OPERATOR,
+        M::GetNetwork | M::ListNetworks => ALL_ROLES,
+        M::ListAddressHolders => ALL_BUT_TENANTS,
+        M::CreateNetwork | M::UpdateNetwork | M::DeleteNetwork => NETWORKS,
 
         M::GetFloatingAddress | M::ListFloatingAddresses => ALL_ROLES,
         M::CreateFloatingAddress | M::UpdateFloatingAddress | M::DeleteFloatingAddress => OWNER,

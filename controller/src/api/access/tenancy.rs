@@ -4,6 +4,7 @@
 //! [`View`] and a [`World`] without other tenants' domains, snapshots, operations and private
 //! images, so those are indistinguishable from resources that do not exist. This module also
 //! removes internal details from errors; [`redact`](super::redact) filters the fields of responses.
+//! Only the view hides networks and floating addresses; see [`tenant_networks`](super::tenant_networks).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,8 +20,8 @@ use super::rights::is_read;
 use crate::api::errors::{ERROR_DOMAIN, invalid, with};
 use crate::api::guest::STOPPED_HINT;
 use crate::model::{
-    BackupRecord, DomainRecord, ImageRecord, OperationRecord, Rows, SnapshotRecord, TENANT_LABEL,
-    World, content_of, domain_id, tenant_of,
+    BackupRecord, DomainRecord, FloatingAddressRecord, ImageRecord, NetworkRecord, OperationRecord,
+    Rows, SnapshotRecord, TENANT_LABEL, World, content_of, domain_id, tenant_of,
 };
 use crate::session::ClusterSnapshot;
 use crate::store::{Table, Txn, Versioned, View, Write};
@@ -62,6 +63,19 @@ pub(in crate::api) fn tenant() -> Option<String> {
 
 pub(in crate::api) fn is_tenant() -> bool {
     scope().is_some()
+}
+
+/// Like [`tenant`], for changes to resources of the tenant as a whole, which a sign-on link for one
+/// domain may not make.
+pub(super) fn whole_tenant() -> Result<Option<String>, Refusal> {
+    match scope() {
+        Some(Scope { only: Some(_), .. }) => Err(Refusal::Forbidden {
+            field: "name".into(),
+            message: "a sign-on link cannot change networks or addresses: use a tenant token"
+                .into(),
+        }),
+        scope => Ok(scope.map(|scope| scope.tenant)),
+    }
 }
 
 fn owns(scope: &Scope, domain: &DomainRecord) -> bool {
@@ -154,6 +168,7 @@ pub(in crate::api) fn view(view: View) -> View {
     }
     let Some(tenant) = scope() else { return view };
     let (all, tenant_id) = (view.clone(), tenant.tenant.clone());
+    let owner = tenant.only.is_none().then(|| format!("tenants/{tenant_id}"));
     let own =
         move |id: &str| all.get::<DomainRecord>(id).filter(|domain| owns(&tenant, &domain.value));
     view.only(Arc::new(move |table, row| match table {
@@ -174,6 +189,14 @@ pub(in crate::api) fn view(view: View) -> View {
         }
         _ if table == Table::Images.number() => {
             image::is_offered(&row.read::<ImageRecord>().value, &tenant_id)
+        }
+        _ if table == Table::Networks.number() => {
+            let network = row.read::<NetworkRecord>().value.network;
+            owner.is_some() && network.map(|network| network.tenant) == owner
+        }
+        _ if table == Table::FloatingAddresses.number() => {
+            let floating = row.read::<FloatingAddressRecord>().value.floating_address;
+            owner.is_some() && floating.map(|floating| floating.tenant) == owner
         }
         // Tenants cannot call the methods that return other rows.
         _ => true,
@@ -285,7 +308,9 @@ fn reworded(status: &Status) -> Status {
     let given = status.get_error_details();
     let reason = given.error_info().map(|info| info.reason.clone()).unwrap_or_default();
     let is_own = |name: &&String| {
-        ["domains/", "snapshots/", "backups/"].iter().any(|own| name.starts_with(own))
+        ["domains/", "snapshots/", "backups/", "networks/", "floatingAddresses/"]
+            .iter()
+            .any(|own| name.starts_with(own))
     };
     let resource = given.resource_info().map(|info| &info.resource_name);
     let violations = given.precondition_failure().map(|failure| &failure.violations);
@@ -315,6 +340,8 @@ fn reworded(status: &Status) -> Status {
         (_, Some(Reason::WrongState)) if status.message().contains(STOPPED_HINT) => {
             format!("{name} is not running: {STOPPED_HINT}")
         }
+        (_, Some(Reason::NoAddress)) => format!("{name} has no address left"),
+        (_, Some(Reason::NetworkInUse)) => format!("{name} is in use: delete its domains first"),
         (_, Some(Reason::Saved)) => format!("{name} is saved: start it, then stop it"),
         (_, Some(Reason::NodeLost | Reason::PoolClosed | Reason::ClusterVersion)) => {
             format!("{name} is temporarily unavailable: try again later, or ask the provider")

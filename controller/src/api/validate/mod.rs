@@ -5,7 +5,7 @@
 //!
 //! - `domain`: domain specifications, updates, resizing and labels
 //! - `cluster`: the balancing policy
-//! - `disks`, `cloud_init`, `network`, `firewall`: parts of a specification, and related resources
+//! - `disks`, `cloud_init`, `network`, `network_mode`, `floating`, `firewall`: parts of a specification, and related resources
 //! - `billing`: tenants, plans and webhooks
 //! - `backup`: backup targets, and the policies for backups and automatic restart
 //! - `image`: image imports
@@ -17,8 +17,10 @@ mod cluster;
 mod disks;
 mod domain;
 mod firewall;
+mod floating;
 mod image;
 mod network;
+mod network_mode;
 
 use std::time::Duration;
 
@@ -37,8 +39,11 @@ pub(super) use cloud_init::cloud_init;
 pub(super) use cluster::policy;
 pub(super) use disks::{disk_limits, pool_change, volume_spec};
 pub(super) use domain::{has_label, label_filters, labels, resize, spec, update};
+pub(super) use floating::{floating_address, floating_address_id, floating_change};
 pub(super) use image::import;
-pub(super) use network::{bridge, network, network_update};
+pub(super) use network::interface_bridge;
+pub(crate) use network::{network, network_update};
+pub(super) use network_mode::private_mtu;
 
 /// Attaches a field name to a validation error.
 pub(super) fn at(field: &str) -> impl FnOnce(Rejection) -> Refusal {

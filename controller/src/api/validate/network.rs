@@ -5,13 +5,15 @@ use std::net::IpAddr;
 
 use drover_proto::v1::{Network, NetworkInterface};
 use drover_types::{
-    AddressPool, AddressRange, BridgeName, INTERFACES_MAX, InterfaceAddress, MacAddress, Mtu, Vlan,
+    AddressPool, AddressRange, BridgeName, INTERFACES_MAX, InterfaceAddress, MacAddress,
+    ManagedBridge, Mtu, ROUTED_GATEWAY, ROUTED_IPV6_GATEWAY, Vlan,
 };
 
 use super::super::errors::{excerpt, invalid};
 use super::at;
 use super::domain::required_labels;
 use super::firewall::{at_most, provider_rules};
+use super::network_mode;
 use crate::model::{NetworkPool, network_pools};
 use crate::store::Txn;
 use crate::workflows::domain::hot_add::INTERFACE_SLOTS;
@@ -38,7 +40,7 @@ pub(super) fn interfaces(cx: &Context<'_>, given: &mut [NetworkInterface]) -> Re
             let expected = format!("0, or a slot from {first} to {last} that is not used twice");
             return Err(invalid(&format!("{field}.slot"), &nic.slot.to_string(), &expected));
         }
-        bridge(&format!("{field}.bridge"), &nic.bridge)?;
+        interface_bridge(&field, nic)?;
         Vlan::optional(nic.vlan).map_err(at(&format!("{field}.vlan")))?;
         addressing.interface(&field, nic)?;
     }
@@ -46,8 +48,8 @@ pub(super) fn interfaces(cx: &Context<'_>, given: &mut [NetworkInterface]) -> Re
 }
 
 /// A new network, checked and in its canonical form.
-pub(in crate::api) fn network(given: Option<&Network>) -> Result<Network, Refusal> {
-    let given = given.cloned().unwrap_or_default();
+pub(crate) fn network(given: Option<&Network>) -> Result<Network, Refusal> {
+    let given = network_mode::settings(given.cloned().unwrap_or_default())?;
     if given.name_servers.len() > NAME_SERVERS_MAX {
         let expected = format!("at most {NAME_SERVERS_MAX}");
         let value = given.name_servers.len().to_string();
@@ -74,6 +76,15 @@ pub(in crate::api) fn network(given: Option<&Network>) -> Result<Network, Refusa
         let expected = "a subnet such as 10.0.0.0/24 or 2001:db8::/64";
         return Err(invalid("network.subnet", "", expected));
     }
+    let gateways = [ROUTED_GATEWAY.to_string(), ROUTED_IPV6_GATEWAY.to_string()];
+    for (fields, gateway) in [&mut ipv4, &mut ipv6].into_iter().zip(&gateways) {
+        if given.routing.is_some()
+            && !fields[SUBNET].value.is_empty()
+            && fields[GATEWAY].value.is_empty()
+        {
+            fields[GATEWAY].value = gateway;
+        }
+    }
     let [subnet, gateway, first_address, last_address] = pool(&ipv4, &name_servers)?;
     let [ipv6_subnet, ipv6_gateway, ipv6_first_address, ipv6_last_address] =
         pool(&ipv6, &name_servers)?;
@@ -93,35 +104,47 @@ pub(in crate::api) fn network(given: Option<&Network>) -> Result<Network, Refusa
         dhcp: given.dhcp,
         node_labels: given.node_labels,
         provider_rules: provider_rules("network", given.provider_rules)?,
+        mode: given.mode,
+        routing: given.routing,
+        tenant: given.tenant,
+        encrypted: given.encrypted,
+        allow_any_source: given.allow_any_source,
         ..Network::default()
     };
     let pools = network_pools(&network);
-    Ok(Network {
+    let network = Network {
         ranges: ranges("network.ranges", &given.ranges, RANGES_MAX, &pools)?,
         reserved: ranges("network.reserved", &given.reserved, EXCEPTIONS_MAX, &pools)?,
         blocked: ranges("network.blocked", &given.blocked, EXCEPTIONS_MAX, &pools)?,
         macs: macs(&given.macs, &pools)?,
         ..network
-    })
+    };
+    network_mode::check_routed_ipv6(&network)?;
+    Ok(network)
 }
 
 /// The stored network with the fields of `given` that `paths` names, checked and in its canonical
 /// form.
-pub(in crate::api) fn network_update(
+pub(crate) fn network_update(
     held: &Network,
     given: &Network,
     paths: &[String],
 ) -> Result<Network, Refusal> {
     let mut next = held.clone();
     macro_rules! replace {
-        ($($field:ident)+) => {
-            let accepted = format!("one or more of {}", [$(stringify!($field)),+].join(", "));
+        ($($field:ident)+; $($routing:ident)+) => {
+            let accepted = [$(stringify!($field),)+ $(concat!("routing.", stringify!($routing))),+];
+            let accepted = format!("one or more of {}", accepted.join(", "));
             if paths.is_empty() {
                 return Err(invalid("update_mask", "", &accepted));
             }
+            let routing = given.routing.clone().unwrap_or_default();
             for path in paths {
                 match path.as_str() {
                     $(stringify!($field) => next.$field.clone_from(&given.$field),)+
+                    $(concat!("routing.", stringify!($routing)) => {
+                        next.routing.get_or_insert_default().$routing.clone_from(&routing.$routing);
+                    })+
                     _ => return Err(invalid("update_mask", &excerpt(path), &accepted)),
                 }
             }
@@ -130,6 +153,7 @@ pub(in crate::api) fn network_update(
     replace! {
         subnet gateway first_address last_address ipv6_subnet ipv6_gateway ipv6_first_address
         ipv6_last_address name_servers mtu ranges reserved blocked macs node_labels dhcp provider_rules
+        allow_any_source; node allow_forwarding forward_seconds
     }
     // An IPv6 value in an unprefixed field replaces its counterpart.
     for (either, ipv6) in [
@@ -148,7 +172,9 @@ pub(in crate::api) fn network_update(
             return Err(invalid(field.name, &excerpt(field.value), expected));
         }
     }
-    let next = network(Some(&next))?;
+    // The bridge cannot change, and may be one that no request can name.
+    let bridge = std::mem::take(&mut next.bridge);
+    let next = Network { bridge, ..network(Some(&next))? };
     for (field, held, now) in [
         ("network.subnet", &held.subnet, &next.subnet),
         ("network.ipv6_subnet", &held.ipv6_subnet, &next.ipv6_subnet),
@@ -216,6 +242,7 @@ struct Field<'a> {
 
 /// Index of the subnet among a pool's fields.
 const SUBNET: usize = 0;
+const GATEWAY: usize = 1;
 /// Index of the first address, which the last one follows.
 const FIRST: usize = 2;
 
@@ -298,8 +325,23 @@ fn pool(fields: &[Field<'_>; 4], name_servers: &[IpAddr]) -> Result<[String; 4],
     ])
 }
 
+/// An interface in a network may repeat that network's bridge, as a domain's specification does.
+pub(in crate::api) fn interface_bridge(field: &str, nic: &NetworkInterface) -> Result<(), Refusal> {
+    match !nic.network.is_empty() && ManagedBridge::from_name(&nic.bridge).is_some() {
+        true => Ok(()),
+        false => bridge(&format!("{field}.bridge"), &nic.bridge),
+    }
+}
+
 /// An empty name selects the agent's default bridge.
-pub(in crate::api) fn bridge(field: &str, name: &str) -> Result<(), Refusal> {
+fn bridge(field: &str, name: &str) -> Result<(), Refusal> {
+    if ManagedBridge::from_name(name).is_some() {
+        return Err(invalid(
+            field,
+            name,
+            "another name: the agents use this one for routed or private networks",
+        ));
+    }
     if !name.is_empty() {
         BridgeName::parse(name).map_err(at(field))?;
     }

@@ -137,7 +137,7 @@ fn add_other_addresses(
             let wanted: InterfaceAddress = address.parse().map_err(invalid)?;
             let network = NetworkId::from_name(network).map_err(invalid)?;
             let added = addressing.another(nic, &network, Some(wanted), false)?;
-            address::add_to_interface(nic, &added);
+            address::add_to_interface(cx.world, nic, &added);
         }
     }
     new.addresses = std::mem::take(&mut new.addresses).and(addressing.finish());

@@ -4,6 +4,7 @@
 //! - `operation`, `deadline`, `cancel`: the lifecycle of an operation
 //! - `ownership`: the owner and epochs of a domain, which keep it from running twice (I1)
 //! - `placement`: capacity reservations on nodes
+//! - `quota`: the limits of tenants
 //! - `version_gate`, `policies`: protects new stored fields during a rolling upgrade
 //! - `clock`, `time`: the replicated clock for deadlines, and time conversions
 //! - `work_queue`: the resources that the next reconcile pass examines
@@ -17,6 +18,7 @@ pub(super) mod operation;
 pub(super) mod ownership;
 pub(super) mod placement;
 pub(super) mod policies;
+pub(super) mod quota;
 pub(super) mod refusal;
 pub(super) mod time;
 pub(super) mod version_gate;

@@ -6,12 +6,15 @@ use drover_types::{
 };
 
 use super::needs_version;
-use crate::model::{DomainRecord, EventRecord, domain_id, ip_addresses};
+use crate::model::{DomainRecord, EventRecord, World, domain_id, ip_addresses, provider_addresses};
 use crate::store::Txn;
 use crate::workflows::base::checks::{known_domain, require_idle_domain};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::network::Addressing;
+use crate::workflows::network::{Addressing, prefixes};
+
+/// The reverse DNS names of one domain. An IPv6 prefix has too many addresses to be the limit.
+const NAMES_MAX: usize = 128;
 
 /// Adds an address to one of a domain's interfaces.
 ///
@@ -41,7 +44,7 @@ pub fn add(
     let network = NetworkId::from_name(network).map_err(|rejection| rejection.at("network"))?;
     let mut addressing = Addressing::new(cx);
     let added = addressing.another(nic, &network, wanted, request.ipv6)?;
-    add_to_interface(nic, &added);
+    add_to_interface(cx.world, nic, &added);
     let event = event(
         cx,
         &domain,
@@ -59,7 +62,7 @@ pub fn add(
 }
 
 /// Lists an allocated address in an interface.
-pub(crate) fn add_to_interface(nic: &mut NetworkInterface, added: &Address) {
+pub(crate) fn add_to_interface(world: &World, nic: &mut NetworkInterface, added: &Address) {
     // The first address of an IP version determines the route.
     match is_ipv6(&added.address) {
         version if nic.addresses.iter().any(|held| is_ipv6(held) == version) => {}
@@ -74,9 +77,10 @@ pub(crate) fn add_to_interface(nic: &mut NetworkInterface, added: &Address) {
     if added.network != nic.network {
         nic.from_other_networks.push(added.clone());
     }
+    prefixes::update(world, nic);
 }
 
-/// Removes an address and its reverse DNS name from a domain.
+/// Removes an address from a domain, with its IPv6 prefix and their reverse DNS names.
 ///
 /// # Errors
 /// The domain is busy or does not have the address, or the address is the interface's last one from
@@ -93,6 +97,7 @@ pub fn remove(cx: &Context<'_>, id: &DomainId, address: &str) -> Result<Txn, Ref
     {
         nic.addresses.retain(|held| *held != address);
         nic.from_other_networks.retain(|other| other.address != address);
+        prefixes::update(cx.world, nic);
         // Anti-spoofing does not check an interface without addresses.
         if nic.addresses.len() == nic.from_other_networks.len() {
             let message = format!(
@@ -114,12 +119,15 @@ pub fn remove(cx: &Context<'_>, id: &DomainId, address: &str) -> Result<Txn, Ref
         }
     }
     let mut txn = Txn::new().term_is(cx.term).unchanged(row);
-    if domain
-        .contract
-        .as_mut()
-        .is_some_and(|contract| contract.reverse_dns.remove(&address).is_some())
-    {
-        txn = txn.put(&reverse_dns_event(cx, &domain, &address, ""));
+    let names = domain.contract.iter().flat_map(|contract| contract.reverse_dns.keys());
+    let is_gone = |named: &&String| {
+        **named == address
+            || parse(named)
+                .is_ok_and(|named| is_in_prefix(&row.value, named) && !is_in_prefix(&domain, named))
+    };
+    for named in names.filter(is_gone).cloned().collect::<Vec<_>>() {
+        domain.contract.get_or_insert_default().reverse_dns.remove(&named);
+        txn = txn.put(&reverse_dns_event(cx, &domain, &named, ""));
     }
     Ok(txn.put(&domain).put(&event(
         cx,
@@ -130,10 +138,12 @@ pub fn remove(cx: &Context<'_>, id: &DomainId, address: &str) -> Result<Txn, Ref
     )))
 }
 
-/// Sets the reverse DNS name of one of a domain's addresses; an empty one removes it.
+/// Sets the reverse DNS name of one of a domain's addresses, or of any address of its IPv6 prefixes.
+/// An empty name removes it.
 ///
 /// # Errors
-/// The domain does not exist, or does not have the address.
+/// The domain does not exist, does not have the address outside private networks, or has too many
+/// names.
 pub fn set_reverse_dns(
     cx: &Context<'_>,
     id: &DomainId,
@@ -141,9 +151,24 @@ pub fn set_reverse_dns(
     host_name: &str,
 ) -> Result<(Txn, Contract), Refusal> {
     let row = known_domain(cx, id)?;
-    let address = find_address(&row.value, address)?;
+    let address = match parse(address)? {
+        address if is_in_prefix(&row.value, address) => address.to_string(),
+        _ => find_address(&row.value, address)?,
+    };
+    let is_private = ip_addresses(&row.value).any(|held| *held == address)
+        && provider_addresses(&row.value).all(|held| *held != address);
+    if is_private {
+        return Err(
+            FieldError::new("address", address, "an address outside private networks").into()
+        );
+    }
     let event = reverse_dns_event(cx, &row.value, &address, host_name);
     let mut contract = row.value.contract.clone().unwrap_or_default();
+    let is_new = !host_name.is_empty() && !contract.reverse_dns.contains_key(&address);
+    if is_new && contract.reverse_dns.len() >= NAMES_MAX {
+        let message = format!("{} has {NAMES_MAX} reverse DNS names: remove one first", id.name());
+        return Err(Refusal::Quota { subject: id.name(), message });
+    }
     match host_name {
         "" => contract.reverse_dns.remove(&address),
         name => contract.reverse_dns.insert(address, name.to_owned()),
@@ -184,6 +209,11 @@ fn find_address(domain: &DomainRecord, text: &str) -> Result<String, FieldError>
     let address = parse(text)?;
     let held = ip_addresses(domain).find(|held| held.parse() == Ok(address));
     held.cloned().ok_or_else(|| FieldError::new("address", text, "one of the domain's addresses"))
+}
+
+fn is_in_prefix(domain: &DomainRecord, address: InterfaceAddress) -> bool {
+    let mut nics = domain.spec.iter().flat_map(|spec| &spec.interfaces);
+    nics.any(|nic| prefixes::around(nic, address).is_some())
 }
 
 fn parse(text: &str) -> Result<InterfaceAddress, FieldError> {

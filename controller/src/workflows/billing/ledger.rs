@@ -21,7 +21,7 @@ use prost::Message;
 use super::traffic;
 use crate::model::{
     BookingRecord, DeletedDomainRecord, DomainRecord, LedgerPageRecord, LedgerRecord, MeterRecord,
-    NodeObservation, World, disk_bytes, ip_addresses, tenant_name,
+    NodeObservation, World, disk_bytes, provider_addresses, tenant_name,
 };
 use crate::store::{Record, TXN_BYTES_ENOUGH, Txn, Versioned, View};
 use crate::workflows::base::context::{Context, Now};
@@ -280,8 +280,11 @@ pub(super) fn deleted(cx: &Context<'_>, domain: &DomainRecord) -> DeletedDomainR
 /// A domain's tenant, resources and lifetime in hours.
 fn describe(world: &World, domain: &DomainRecord, delete_hour: i64) -> DeletedDomainRecord {
     let contract = domain.contract.clone().unwrap_or_default();
-    let addresses =
-        |ipv6| ip_addresses(domain).filter(|address| address.contains(':') == ipv6).count() as u32;
+    let addresses = |ipv6| {
+        let floating = domain.floating_addresses.iter().map(|held| &held.address);
+        let all = provider_addresses(domain).chain(floating);
+        all.filter(|address| address.contains(':') == ipv6).count() as u32
+    };
     let provisioned = Provisioned {
         plan: contract.plan,
         plan_version: contract.plan_version,

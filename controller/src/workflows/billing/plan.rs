@@ -104,6 +104,12 @@ fn add_version(
     {
         return Err(Refusal::NotFound { name: given.network.clone() });
     }
+    if cx.world.network(&given.network).is_some_and(|network| !network.tenant.is_empty()) {
+        let expected = "a network without a tenant, because every tenant can order the plan";
+        return Err(drover_types::Rejection::new(&given.network, expected)
+            .at("plan.network")
+            .into());
+    }
     if !given.external_id.is_empty() {
         record.external_id.clone_from(&given.external_id);
     }

@@ -8,10 +8,14 @@ use crate::model::{
     Amounts, Collection, DomainRecord, TenantRecord, TokenRecord, VolumeRecord, World, tenant_of,
 };
 use crate::store::{Txn, View};
+use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{check_etag, etag, known_tenant};
 use crate::workflows::base::context::Context;
+use crate::workflows::base::quota;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
+use crate::workflows::base::version_gate::require_version;
+use crate::workflows::network::private;
 use crate::workflows::storage::image;
 
 /// The tenant's API representation.
@@ -39,7 +43,14 @@ pub fn create(cx: &Context<'_>, id: &TenantId, given: &Tenant) -> Result<(Txn, T
     let txn = needs_version(cx, Txn::new().absent::<TenantRecord>(id.as_str()).put(&record))?;
     let txn =
         external_id::claim(cx, txn, (Collection::Tenants, id.as_str()), "", &given.external_id)?;
-    Ok((txn, present(cx.world, &record)))
+    Ok((gate_quota(cx, txn, &record)?, present(cx.world, &record)))
+}
+
+fn gate_quota(cx: &Context<'_>, txn: Txn, record: &TenantRecord) -> Result<Txn, Refusal> {
+    match record.tenant.as_ref().and_then(|tenant| tenant.quota?.private_networks) {
+        Some(_) => require_version(cx, ClusterVersion::Routing, txn),
+        None => Ok(txn),
+    }
 }
 
 /// Updates a tenant.
@@ -56,13 +67,14 @@ pub fn update(
     check_etag(&id.name(), etag, row.value.edition)?;
     let mut record = TenantRecord { edition: row.value.edition + 1, ..row.value.clone() };
     change(record.tenant.get_or_insert_default());
-    Ok((Txn::new().term_is(cx.term).unchanged(row).put(&record), present(cx.world, &record)))
+    let txn = Txn::new().term_is(cx.term).unchanged(row).put(&record);
+    Ok((gate_quota(cx, txn, &record)?, present(cx.world, &record)))
 }
 
-/// Deletes a tenant and revokes its tokens, because the id may be reused.
+/// Deletes a tenant with its private networks and revokes its tokens, because the id may be reused.
 ///
 /// # Errors
-/// The tenant does not exist or still has domains, or the etag is stale.
+/// The tenant does not exist or still has domains or floating addresses, or the etag is stale.
 pub fn delete(cx: &Context<'_>, view: &View, id: &TenantId, etag: &str) -> Result<Txn, Refusal> {
     let row = known_tenant(cx.world, id)?;
     check_etag(&id.name(), etag, row.value.edition)?;
@@ -77,7 +89,17 @@ pub fn delete(cx: &Context<'_>, view: &View, id: &TenantId, etag: &str) -> Resul
             message,
         });
     }
-    let mut txn = Txn::new().term_is(cx.term).unchanged(row).delete::<TenantRecord>(id.as_str());
+    if let count @ 1.. = cx.world.floating_address_count(&id.name()) {
+        let message =
+            format!("{} still has floating addresses ({count}): delete them first", id.name());
+        return Err(Refusal::Precondition {
+            subject: id.name(),
+            reason: Reason::TenantInUse,
+            message,
+        });
+    }
+    let txn = Txn::new().term_is(cx.term).unchanged(row).delete::<TenantRecord>(id.as_str());
+    let mut txn = private::delete_all(cx.world, txn, &id.name());
     for token in view
         .all::<TokenRecord>()
         .filter(|row| row.value.tenant == id.as_str() && row.value.revoke_time.is_none())
@@ -107,20 +129,11 @@ pub(super) fn use_quota(
     let id = tenant_of(domain);
     let Some(row) = cx.world.sales.tenants.get(id) else { return Ok(txn) };
     let had = before.filter(|before| tenant_of(before) == id).map(Amounts::of).unwrap_or_default();
-    let (has, used) = (Amounts::of(domain), cx.world.sales.used_by(id));
-    let allowed = Amounts::allowed_by(
-        row.value.tenant.as_ref().and_then(|tenant| tenant.quota).unwrap_or_default(),
-    );
-    for (at, name) in Amounts::NAMES.iter().enumerate() {
-        let (more, used, allowed) =
-            (has.0[at].saturating_sub(had.0[at]), used.0[at], allowed.0[at]);
-        if more > 0 && used.saturating_add(more) > allowed {
-            let message = format!(
-                "quota.{name} of tenants/{id} is {allowed}: {used} in use, and the request needs \
-                 {more} more"
-            );
-            return Err(Refusal::Quota { subject: format!("tenants/{id}"), message });
-        }
-    }
+    let has = Amounts::of(domain);
+    quota::check(
+        cx.world,
+        id,
+        Amounts(std::array::from_fn(|at| has.0[at].saturating_sub(had.0[at]))),
+    )?;
     Ok(if has == had { txn } else { txn.unchanged(row).put(&row.value) })
 }

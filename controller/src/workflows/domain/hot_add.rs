@@ -11,7 +11,7 @@ use drover_proto::v1::{
     OperationState, Platform,
 };
 use drover_types::hot_add::{MEMORY_BLOCKS_MAX, check_memory, vcpus_max};
-use drover_types::{DomainId, INTERFACES_MAX, MachineVersion, Reason, Vlan};
+use drover_types::{DomainId, INTERFACES_MAX, MachineVersion, ManagedBridge, Reason, Vlan};
 
 use super::changes::DomainUpdate;
 use super::hotplug;
@@ -184,7 +184,11 @@ pub fn add_interface(
 /// An interface cannot be removed, so one on a missing bridge would keep the domain from starting.
 fn check_bridge(cx: &Context<'_>, domain: &DomainRecord, bridge: &str) -> Result<(), Refusal> {
     let seen = cx.observed.nodes.get(&drover_types::NodeId::trusted(&domain.node));
-    if bridge.is_empty() || seen.is_some_and(|seen| seen.bridge_mtus.contains_key(bridge)) {
+    let is_created = ManagedBridge::from_name(bridge).is_some();
+    if bridge.is_empty()
+        || is_created
+        || seen.is_some_and(|seen| seen.bridge_mtus.contains_key(bridge))
+    {
         return Ok(());
     }
     Err(Refusal::Invalid {

@@ -2,8 +2,8 @@
 
 use drover_types::Reason;
 
-use super::history;
-use crate::model::{DomainRecord, NetworkNeeds, domain_id, has_newer_network_fields};
+use super::{floating, history, private};
+use crate::model::{DomainRecord, NetworkNeeds, domain_id, has_newer_network_fields, tenant_of};
 use crate::store::Txn;
 use crate::version::ClusterVersion;
 use crate::workflows::base::context::Context;
@@ -14,21 +14,34 @@ use crate::workflows::base::version_gate::require_version;
 /// records the addresses that it gains and loses. The scheduler has checked a new domain's node.
 ///
 /// # Errors
-/// A controller or agent is too old, or a node is not in an added network.
+/// A controller or agent is too old, a node is not in an added network, or a private network
+/// belongs to another tenant.
 pub fn admit(cx: &Context<'_>, mut txn: Txn) -> Result<Txn, Refusal> {
     for domain in txn.records::<DomainRecord>().collect::<Vec<_>>() {
         if domain.spec.as_ref().is_some_and(has_newer_network_fields) {
             txn = require_version(cx, ClusterVersion::Networks, txn)?;
         }
-        if let Some(before) = cx.world.domains.get(&domain_id(&domain)) {
-            check_nodes(cx, &before.value, &domain)?;
-            txn = history::note_change(cx, txn, &before.value, &domain);
+        let before = cx.world.domains.get(&domain_id(&domain)).map(|row| &row.value);
+        private::check_members(cx.world, before, &domain)?;
+        let Some(before) = before else { continue };
+        check_nodes(cx, before, &domain)?;
+        txn = history::note_change(cx, txn, before, &domain);
+        if tenant_of(before) != tenant_of(&domain) {
+            txn = floating::take_all(cx, txn, before).amend(|written: &mut DomainRecord| {
+                if written.id == domain.id {
+                    written.floating_addresses.clear();
+                }
+            });
         }
     }
     Ok(txn)
 }
 
-fn check_nodes(cx: &Context<'_>, before: &DomainRecord, now: &DomainRecord) -> Result<(), Refusal> {
+pub(super) fn check_nodes(
+    cx: &Context<'_>,
+    before: &DomainRecord,
+    now: &DomainRecord,
+) -> Result<(), Refusal> {
     let [had, has] = [before, now].map(|domain| NetworkNeeds::of(cx.world, cx.observed, domain));
     let needs = has.beyond(&had);
     let nodes = now.migration.iter().map(|migration| &migration.to).chain([&now.node]);

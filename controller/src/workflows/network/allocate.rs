@@ -3,6 +3,7 @@
 //! A domain holds an address for as long as its row lists it. Addresses are unique per segment,
 //! whether allocated or specified by the user; [`AddressIndex`](crate::model::AddressIndex) tracks
 //! those in use. The gateways and name servers of all networks on the segment are never allocated.
+//! A routed network allocates IPv6 by the prefix, and the interface lists one address of it.
 //!
 //! # Concurrent allocation
 //!
@@ -21,11 +22,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use drover_proto::v1::{Address, Network, NetworkInterface};
 use drover_types::{ADDRESSES_MAX, InterfaceAddress, MacAddress, NetworkId, Reason, Rejection};
 
-use super::write_cluster;
+use super::{prefixes, write_cluster};
 use crate::model::{AddressUser, NetworkPool, Segment, network_pools};
 use crate::store::Txn;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
+
+/// The MAC address with which an IP address will be used.
+#[derive(Clone, Copy, PartialEq)]
+enum Mac {
+    /// It can still become the one that the network prescribes.
+    Open,
+    Given(MacAddress),
+    /// A floating address has no fixed one.
+    Changing,
+}
 
 /// Allocates addresses for a domain's interfaces, one interface at a time.
 pub struct Addressing<'a> {
@@ -86,18 +97,19 @@ impl<'a> Addressing<'a> {
         let has_network = !completed.network.is_empty();
         let network = has_network.then(|| self.complete(field, &mut completed)).transpose()?;
         let segment = Segment::from(&completed);
-        for (index, address) in addresses.iter().enumerate() {
+        for (index, address) in addresses.iter_mut().enumerate() {
+            let mut host_bits = 0;
             if let Some((network, pools)) = &network {
-                check_in_range(pools, &field_of(index), *address)?;
+                host_bits = check_in_range(pools, &field_of(index), address)?.host_bits;
                 self.follow_fixed_mac(&field_of(index), network, *address, &mut mac)?;
             }
-            self.check_unused(&field_of(index), segment, *address)?;
+            self.check_unused(&field_of(index), segment, host_bits, *address)?;
             self.take(segment, *address);
         }
         if let Some((network, pools)) = &network {
             for pool in pools {
                 if addresses.iter().all(|address| address.is_ipv4() != pool.is_ipv4()) {
-                    let address = self.choose(network, pool, mac)?;
+                    let address = self.choose(network, pool, mac.map_or(Mac::Open, Mac::Given))?;
                     self.follow_fixed_mac(&mac_field, network, address, &mut mac)?;
                     self.take(segment, address);
                     addresses.push(address);
@@ -116,6 +128,7 @@ impl<'a> Addressing<'a> {
         }
         addresses.sort_by_key(|address| !address.is_ipv4());
         completed.addresses = addresses.iter().map(ToString::to_string).collect();
+        prefixes::update(self.cx.world, &mut completed);
         *nic = completed;
         Ok(())
     }
@@ -139,19 +152,40 @@ impl<'a> Addressing<'a> {
         if !self.is_same_segment(network.into(), nic.into()) {
             return Err(refuse("a network on the interface's bridge and VLAN"));
         }
-        let is_ipv4 = wanted.map_or(!ipv6, |address| address.is_ipv4());
-        let pool = pools.iter().find(|pool| pool.is_ipv4() == is_ipv4);
-        let pool = pool.ok_or_else(|| {
-            refuse(if is_ipv4 { "a network with IPv4" } else { "a network with IPv6" })
-        })?;
+        let pool = pool_for(&pools, wanted, ipv6).map_err(refuse)?;
         let mut mac = nic.mac.parse().ok();
-        let address = wanted.map_or_else(|| self.choose(network, pool, mac), Ok)?;
-        check_in_range(&pools, "address", address)?;
+        let choose = || self.choose(network, pool, mac.map_or(Mac::Open, Mac::Given));
+        let mut address = wanted.map_or_else(choose, Ok)?;
+        check_in_range(&pools, "address", &mut address)?;
         self.follow_fixed_mac("address", network, address, &mut mac)?;
-        self.check_unused("address", nic.into(), address)?;
+        self.check_unused("address", nic.into(), pool.host_bits, address)?;
         self.take(nic.into(), address);
         let (prefix_length, gateway) = pool.route();
         Ok(Address { address: address.to_string(), network: name, prefix_length, gateway })
+    }
+
+    /// Allocates a floating address: the requested one, or else a free one of the IP version.
+    pub(super) fn floating(
+        &mut self,
+        network: &Network,
+        wanted: Option<InterfaceAddress>,
+        ipv6: bool,
+    ) -> Result<InterfaceAddress, Refusal> {
+        const FIELD: &str = "floating_address.address";
+        let pools = network_pools(network);
+        let pool = pool_for(&pools, wanted, ipv6).map_err(|expected| {
+            Rejection::new(&network.name, expected).at("floating_address.network")
+        })?;
+        let mut address = wanted.map_or_else(|| self.choose(network, pool, Mac::Changing), Ok)?;
+        check_in_range(&pools, FIELD, &mut address)?;
+        if network.macs.contains_key(&address.to_string()) {
+            return Err(Rejection::new(address, "an address without a fixed MAC address")
+                .at(FIELD)
+                .into());
+        }
+        self.check_unused(FIELD, network.into(), pool.host_bits, address)?;
+        self.take(network.into(), address);
+        Ok(address)
     }
 
     /// Returns the guards and writes that prevent concurrent allocation of the same addresses. The
@@ -269,6 +303,7 @@ impl<'a> Addressing<'a> {
         &self,
         field: &str,
         segment: Segment<'_>,
+        host_bits: u32,
         address: InterfaceAddress,
     ) -> Result<(), Refusal> {
         let world = self.cx.world;
@@ -280,21 +315,22 @@ impl<'a> Addressing<'a> {
             let expected = format!("an address that is not blocked in {}", id.name());
             return Err(Rejection::new(address, expected).at(field).into());
         }
-        let user =
-            match world.addresses.users(segment, address).iter().find_map(AddressUser::domain) {
-                Some(domain) => domain.name(),
-                None if self.is_orphan_address(segment, address.number()) => "an orphan".to_owned(),
-                None if self.is_allocated(segment, address.number()) => "this domain".to_owned(),
-                None => return Ok(()),
-            };
-        Err(Refusal::Invalid {
-            field: field.to_owned(),
-            value: address.to_string(),
-            expected: format!("an address that is free on its bridge: {user} has this one"),
-        })
+        let (users, number) =
+            (world.addresses.users_around(segment, host_bits, address), address.number());
+        let user = match users.iter().find_map(AddressUser::owner) {
+            Some(owner) => owner,
+            None if self.is_orphan_address(segment, host_bits, number) => "an orphan".to_owned(),
+            None if self.is_allocated(segment, host_bits, number) => "this domain".to_owned(),
+            None => return Ok(()),
+        };
+        let expected = match host_bits {
+            0 => format!("an address that is free on its bridge: {user} has this one"),
+            _ => format!("an address in a free /{}: {user} has this one", 128 - host_bits),
+        };
+        Err(Rejection::new(address, expected).at(field).into())
     }
 
-    /// Chooses a free address for an interface whose MAC address is `mac`, or still open.
+    /// Chooses a free address for an interface whose MAC address is `mac`.
     ///
     /// An address that is fixed to that MAC address comes first. Then come addresses that no domain
     /// is known to have had, and then the one that has been free longest, so that a customer rarely
@@ -303,7 +339,7 @@ impl<'a> Addressing<'a> {
         &self,
         network: &Network,
         pool: &NetworkPool,
-        mac: Option<MacAddress>,
+        mac: Mac,
     ) -> Result<InterfaceAddress, Refusal> {
         let (index, segment) = (&self.cx.world.addresses, Segment::from(network));
         let fixed: BTreeMap<u128, MacAddress> = (network.macs.iter())
@@ -311,34 +347,43 @@ impl<'a> Addressing<'a> {
                 Some((ip.parse::<InterfaceAddress>().ok()?.number(), mac.parse().ok()?))
             })
             .collect();
+        let bits = pool.host_bits;
         let fits = |number: u128| {
-            let is_right =
-                |own: &MacAddress| mac.map_or_else(|| self.is_mac_unused(*own), |mac| mac == *own);
+            let is_right = |own: &MacAddress| match mac {
+                Mac::Open => self.is_mac_unused(*own),
+                Mac::Given(mac) => mac == *own,
+                Mac::Changing => false,
+            };
             fixed.get(&number).is_none_or(is_right)
-                && !self.is_allocated(segment, number)
-                && !self.is_orphan_address(segment, number)
+                && !self.is_allocated(segment, bits, number)
+                && !self.is_orphan_address(segment, bits, number)
         };
         let if_free = |number: u128| {
-            let is_free = index.run_end(segment, number).is_none() && fits(number);
+            let is_free = index.run_end(segment, bits, number).is_none() && fits(number);
             InterfaceAddress::from_number(number)
                 .filter(|address| is_free && pool.allocates(*address))
         };
         let lowest_outside = |run_end: &dyn Fn(u128) -> Option<u128>| {
-            let skip = |number| run_end(number).or_else(|| (!fits(number)).then_some(number));
+            let prefix_end = |number| number | ((1 << bits) - 1);
+            let skip =
+                |number| run_end(number).or_else(|| (!fits(number)).then(|| prefix_end(number)));
             pool.automatic.iter().find_map(|range| range.lowest_free(skip))
         };
         let id = NetworkId::trusted(network.name.trim_start_matches("networks/"));
-        let mut own = fixed.iter().filter(|(_, own)| Some(**own) == mac);
+        let mut own = fixed.iter().filter(|(_, own)| Mac::Given(**own) == mac);
         let free = own
             .find_map(|(number, _)| if_free(*number))
-            .or_else(|| lowest_outside(&|number| index.known_run_end(segment, number)))
-            .or_else(|| index.released(segment, &id, pool.is_ipv4()).find_map(if_free))
+            .or_else(|| lowest_outside(&|number| index.known_run_end(segment, bits, number)))
+            .or_else(|| index.released(segment, bits, &id, pool.is_ipv4()).find_map(if_free))
             // Released from a network that no longer exists.
-            .or_else(|| lowest_outside(&|number| index.run_end(segment, number)));
+            .or_else(|| lowest_outside(&|number| index.run_end(segment, bits, number)))
+            .map(|first| skip_anycast(pool, first));
         free.ok_or_else(|| {
-            let for_mac =
-                mac.filter(|_| !fixed.is_empty()).map(|mac| format!(" for the MAC address {mac}"));
-            let (ranges, for_mac) = (pool.describe(), for_mac.unwrap_or_default());
+            let for_mac = match mac {
+                Mac::Given(mac) if !fixed.is_empty() => format!(" for the MAC address {mac}"),
+                _ => String::new(),
+            };
+            let ranges = pool.describe();
             Refusal::Precondition {
                 subject: network.name.clone(),
                 reason: Reason::NoAddress,
@@ -351,16 +396,17 @@ impl<'a> Addressing<'a> {
         self.orphans.iter().any(|nic| nic.mac.parse().ok() == Some(mac))
     }
 
-    fn is_orphan_address(&self, segment: Segment<'_>, number: u128) -> bool {
+    fn is_orphan_address(&self, segment: Segment<'_>, host_bits: u32, number: u128) -> bool {
         let nics = self.orphans.iter().filter(|nic| self.is_same_segment((**nic).into(), segment));
         nics.flat_map(|nic| &nic.addresses).any(|text| {
-            text.parse::<InterfaceAddress>().is_ok_and(|address| address.number() == number)
+            text.parse::<InterfaceAddress>()
+                .is_ok_and(|address| address.number() >> host_bits == number >> host_bits)
         })
     }
 
-    fn is_allocated(&self, segment: Segment<'_>, number: u128) -> bool {
+    fn is_allocated(&self, segment: Segment<'_>, host_bits: u32, number: u128) -> bool {
         self.given.iter().any(|(bridge, vlan, address)| {
-            address.number() == number
+            address.number() >> host_bits == number >> host_bits
                 && self.is_same_segment(Segment { bridge, vlan: *vlan }, segment)
         })
     }
@@ -378,15 +424,29 @@ impl<'a> Addressing<'a> {
     }
 }
 
+/// The pool of the requested address or IP version, or else the kind of network that is needed.
+fn pool_for(
+    pools: &[NetworkPool],
+    wanted: Option<InterfaceAddress>,
+    ipv6: bool,
+) -> Result<&NetworkPool, &'static str> {
+    let is_ipv4 = wanted.map_or(!ipv6, InterfaceAddress::is_ipv4);
+    let pool = pools.iter().find(|pool| pool.is_ipv4() == is_ipv4);
+    pool.ok_or(if is_ipv4 { "a network with IPv4" } else { "a network with IPv6" })
+}
+
 /// Rejects an address outside the network's ranges. A name server's address may be requested
 /// explicitly, for the domain that is the name server.
-fn check_in_range(
-    pools: &[NetworkPool],
+///
+/// The first address of a prefix is its anycast address, and is replaced by the second.
+fn check_in_range<'p>(
+    pools: &'p [NetworkPool],
     field: &str,
-    address: InterfaceAddress,
-) -> Result<(), Refusal> {
-    if pools.iter().any(|pool| pool.offers(address)) {
-        return Ok(());
+    address: &mut InterfaceAddress,
+) -> Result<&'p NetworkPool, Refusal> {
+    if let Some(pool) = pools.iter().find(|pool| pool.offers(*address)) {
+        *address = skip_anycast(pool, *address);
+        return Ok(pool);
     }
     let ranges = pools.iter().map(NetworkPool::describe);
     Err(Refusal::Invalid {
@@ -397,4 +457,9 @@ fn check_in_range(
             ranges.collect::<Vec<_>>().join(" or ")
         ),
     })
+}
+
+fn skip_anycast(pool: &NetworkPool, address: InterfaceAddress) -> InterfaceAddress {
+    let is_anycast = pool.host_bits > 0 && address.number().trailing_zeros() >= pool.host_bits;
+    InterfaceAddress::from_number(address.number() + u128::from(is_anycast)).unwrap_or(address)
 }

@@ -1,16 +1,19 @@
 //! The holders of addresses over time.
 //!
 //! A current holder is found in its domain's row. The transaction that takes an address from a domain,
-//! or the domain from its tenant, writes the period that has ended as an [`AddressRecord`].
+//! or the domain from its tenant, writes the period that has ended as an [`AddressRecord`]. An IPv6
+//! prefix has one period for all of its addresses. Private networks have no history, because many
+//! tenants use the same addresses in them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::v1::{AddressHolder, NetworkInterface};
-use drover_types::InterfaceAddress;
+use drover_types::{InterfaceAddress, ManagedBridge, Subnet};
 
+use super::{floating, prefixes};
 use crate::model::{
-    AddressRecord, AddressUser, DomainRecord, World, domain_id, ip_addresses, tenant_name,
-    tenant_of,
+    AddressRecord, AddressUser, DomainRecord, HeldFloatingAddress, World, domain_id,
+    provider_addresses, tenant_name, tenant_of,
 };
 use crate::store::{Txn, View};
 use crate::workflows::base::context::Context;
@@ -29,14 +32,14 @@ pub(super) fn note_change(
     now: &DomainRecord,
 ) -> Txn {
     let is_same_tenant = tenant_of(before) == tenant_of(now);
-    if is_same_tenant && ip_addresses(before).eq(ip_addresses(now)) {
+    if is_same_tenant && provider_addresses(before).eq(provider_addresses(now)) {
         return txn;
     }
     let is_kept = |address: &String| {
         is_same_tenant
-            && [before, now].iter().all(|row| ip_addresses(row).any(|own| own == address))
+            && [before, now].iter().all(|row| provider_addresses(row).any(|own| own == address))
     };
-    let since = ip_addresses(now).filter_map(|address| match is_kept(address) {
+    let since = provider_addresses(now).filter_map(|address| match is_kept(address) {
         true => Some((address.clone(), *before.address_since_ms.get(address)?)),
         false => Some((address.clone(), cx.now.wall_ms)),
     });
@@ -49,9 +52,22 @@ pub(super) fn note_change(
     release(cx, txn, before, |address| !is_kept(address))
 }
 
-/// Records the end of a deleted domain's periods.
+/// Records the end of a deleted domain's periods, and unassigns its floating addresses.
 pub(crate) fn note_deletion(cx: &Context<'_>, txn: Txn, domain: &DomainRecord) -> Txn {
-    release(cx, txn, domain, |_| true)
+    release(cx, floating::take_all(cx, txn, domain), domain, |_| true)
+}
+
+/// Records that the domain no longer has a floating address.
+pub(super) fn note_floating_end(
+    cx: &Context<'_>,
+    txn: Txn,
+    domain: &DomainRecord,
+    held: &HeldFloatingAddress,
+) -> Txn {
+    match floating_period(cx.world, domain, held) {
+        Some(period) => txn.put(&ended(cx, period, &format!("floating-{}", held.id))),
+        None => txn,
+    }
 }
 
 fn release(
@@ -60,41 +76,79 @@ fn release(
     domain: &DomainRecord,
     has_ended: impl Fn(&String) -> bool,
 ) -> Txn {
-    let ended = periods(cx.world, domain).filter(|(_, holder)| has_ended(&holder.address));
-    ended.enumerate().fold(txn, |txn, (index, (nic, holder))| {
-        txn.put(&AddressRecord {
-            id: format!("{:015}-{}-{}-{index}", cx.clock_ms(), domain.uid, cx.world.revision),
-            holder: Some(AddressHolder { end_time: Some(timestamp(cx.now.wall_ms)), ..holder }),
-            bridge: nic.bridge.clone(),
-            vlan: nic.vlan,
-        })
-    })
+    let periods = periods(cx.world, domain).filter(|period| has_ended(period.address));
+    periods
+        .enumerate()
+        .fold(txn, |txn, (index, period)| txn.put(&ended(cx, period, &index.to_string())))
 }
 
-/// The open period of each of the domain's addresses.
-fn periods<'a>(
-    world: &'a World,
-    domain: &'a DomainRecord,
-) -> impl Iterator<Item = (&'a NetworkInterface, AddressHolder)> {
+/// An address that a domain has now.
+struct Period<'a> {
+    nic: &'a NetworkInterface,
+    /// As the domain lists it. The holder has its prefix instead, if there is one.
+    address: &'a String,
+    holder: AddressHolder,
+}
+
+/// `suffix` distinguishes the rows that one transaction writes for one domain.
+fn ended(cx: &Context<'_>, Period { nic, holder, .. }: Period<'_>, suffix: &str) -> AddressRecord {
+    AddressRecord {
+        id: format!("{:015}-{}-{}-{suffix}", cx.clock_ms(), holder.domain_uid, cx.world.revision),
+        holder: Some(AddressHolder { end_time: Some(timestamp(cx.now.wall_ms)), ..holder }),
+        bridge: nic.bridge.clone(),
+        vlan: nic.vlan,
+    }
+}
+
+/// The open period of each address of the domain's interfaces.
+fn periods<'a>(world: &'a World, domain: &'a DomainRecord) -> impl Iterator<Item = Period<'a>> {
     let nics = domain.spec.iter().flat_map(|spec| &spec.interfaces);
+    let nics = nics.filter(|nic| !ManagedBridge::is_private(&nic.bridge));
     let addresses = nics.flat_map(|nic| nic.addresses.iter().map(move |text| (nic, text)));
     addresses.filter_map(move |(nic, text)| {
         let address = text.parse().ok()?;
         let network = world.addresses.networks_of(nic.into(), address).next();
         let since = domain.address_since_ms.get(text).map(|since| timestamp(*since));
         let holder = AddressHolder {
-            address: text.clone(),
             network: network.map(|id| id.name()).unwrap_or_default(),
-            domain: domain_id(domain).name(),
-            domain_uid: domain.uid.clone(),
-            tenant: tenant_name(domain),
-            external_id: domain.external_id.clone(),
-            mac: nic.mac.clone(),
             start_time: since.or(domain.create_time),
-            end_time: None,
+            ..holder(domain, nic, text, prefixes::around(nic, address))
         };
-        Some((nic, holder))
+        Some(Period { nic, address: text, holder })
     })
+}
+
+fn floating_period<'a>(
+    world: &World,
+    domain: &'a DomainRecord,
+    held: &'a HeldFloatingAddress,
+) -> Option<Period<'a>> {
+    let nic = domain.spec.as_ref()?.interfaces.get(held.interface as usize)?;
+    let prefix = prefixes::in_network(world, &held.network, held.address.parse().ok()?);
+    let holder = AddressHolder {
+        network: held.network.clone(),
+        start_time: Some(timestamp(held.since_ms)),
+        ..holder(domain, nic, &held.address, prefix)
+    };
+    Some(Period { nic, address: &held.address, holder })
+}
+
+fn holder(
+    domain: &DomainRecord,
+    nic: &NetworkInterface,
+    address: &str,
+    prefix: Option<Subnet>,
+) -> AddressHolder {
+    let prefix = prefix.filter(|prefix| prefix.prefix_length() < 128);
+    AddressHolder {
+        address: prefix.map_or_else(|| address.to_owned(), |prefix| prefix.to_string()),
+        domain: domain_id(domain).name(),
+        domain_uid: domain.uid.clone(),
+        tenant: tenant_name(domain),
+        external_id: domain.external_id.clone(),
+        mac: nic.mac.clone(),
+        ..AddressHolder::default()
+    }
 }
 
 /// The holders of an address, newest first: all, or those in the second that begins at `time_ms`.
@@ -105,17 +159,32 @@ pub fn holders(
     address: InterfaceAddress,
     time_ms: Option<i64>,
 ) -> Vec<AddressHolder> {
-    let ids: BTreeSet<_> =
-        world.addresses.users_anywhere(address).filter_map(AddressUser::domain).collect();
-    let domains = ids.into_iter().filter_map(|id| world.domains.get(id));
-    let open = domains.flat_map(|row| periods(world, &row.value)).map(|(_, holder)| holder);
+    let domain_of = |user: &AddressUser| match user {
+        AddressUser::Domain(id) => Some(id.clone()),
+        AddressUser::Floating(id) => {
+            floating::target(world, &world.floating_addresses.get(id.as_str())?.value)
+                .map(|row| domain_id(&row.value))
+        }
+        AddressUser::Network(_) => None,
+    };
+    let ids: BTreeSet<_> = world.addresses.users_anywhere(address).filter_map(domain_of).collect();
+    let domains = ids.iter().filter_map(|id| world.domains.get(id)).map(|row| &row.value);
+    let open = domains.flat_map(|domain| {
+        let floating = domain.floating_addresses.iter();
+        periods(world, domain)
+            .chain(floating.filter_map(|held| floating_period(world, domain, held)))
+    });
+    let includes = |holder: &AddressHolder| match holder.address.parse::<Subnet>() {
+        Ok(prefix) if holder.address.contains('/') => prefix.contains(address),
+        _ => holder.address.parse() == Ok(address),
+    };
     let rows =
         world.addresses.releases_of(address).filter_map(|key| view.get::<AddressRecord>(key));
     let covers = |holder: &AddressHolder, time_ms: i64| {
         holder.start_time.as_ref().map_or(0, millis) < time_ms.saturating_add(1000)
             && holder.end_time.as_ref().is_none_or(|end| millis(end) >= time_ms)
     };
-    let mut all: Vec<_> = (open.filter(|holder| holder.address.parse() == Ok(address)))
+    let mut all: Vec<_> = (open.map(|period| period.holder).filter(includes))
         .chain(rows.filter_map(|row| row.value.holder))
         .filter(|holder| time_ms.is_none_or(|time_ms| covers(holder, time_ms)))
         .collect();

@@ -2,6 +2,9 @@
 //!
 //! - `allocate`: chooses and checks the addresses of interfaces
 //! - `admit`: the checks of every transaction that changes a domain's networking
+//! - [`floating`]: addresses that move between domains
+//! - `prefixes`: the IPv6 prefixes of routed interfaces
+//! - `private`: the VNIs and members of private networks
 //! - [`history`]: who had an address at which time
 //! - `refresh`: passes a network's changes on to its domains
 
@@ -9,22 +12,28 @@ mod admit;
 mod allocate;
 pub mod floating;
 pub mod history;
+pub(crate) mod prefixes;
+pub(crate) mod private;
 pub(crate) mod refresh;
 
 use std::collections::BTreeSet;
 
-use drover_proto::v1::{Finding, Network, NodeState};
-use drover_types::{DomainId, InterfaceAddress, NetworkId, Reason, Rejection, Subnet};
+use drover_proto::v1::{Finding, Network, NetworkMode, NodeState};
+use drover_types::{
+    DomainId, InterfaceAddress, ManagedBridge, NetworkId, NodeId, Reason, Rejection, Subnet,
+};
 
 pub use self::admit::admit;
 pub use self::allocate::Addressing;
-use super::base::checks::{check_etag, etag};
+use super::base::checks::{check_etag, etag, known_node};
 use super::base::context::Context;
+use super::base::quota;
 use super::base::refusal::Refusal;
 use super::base::time::timestamp;
 use super::base::version_gate::require_version;
 use crate::model::{
-    AddressUser, CLUSTER_KEY, ClusterRecord, NetworkPool, NetworkRecord, World, network_pools,
+    AddressUser, Amounts, CLUSTER_KEY, ClusterRecord, Forwarder, NetworkPool, NetworkRecord,
+    NodeRecord, World, network_pools,
 };
 use crate::scheduler::listed;
 use crate::store::{Txn, Versioned};
@@ -44,39 +53,73 @@ pub(super) fn write_cluster(cx: &Context<'_>, txn: Txn) -> Txn {
 /// Creates a network from a validated request.
 ///
 /// # Errors
-/// The name is taken, or another network has some of the addresses.
+/// The name is taken, another network has some of the addresses, its node or tenant does not exist,
+/// or the tenant's quota is exceeded.
 pub fn create(cx: &Context<'_>, id: &NetworkId, network: &Network) -> Result<Txn, Refusal> {
     if cx.world.networks.contains_key(id.as_str()) {
         return Err(Refusal::AlreadyExists { name: id.name() });
     }
-    for pool in network_pools(network) {
-        check_overlap(cx.world, network, pool.pool.subnet())?;
-    }
-    let version = version_of(network);
+    let bridge = match network.mode() {
+        NetworkMode::Routed => ManagedBridge::Routed.to_string(),
+        NetworkMode::Private => private::new_bridge(cx),
+        NetworkMode::Unspecified | NetworkMode::Bridged => network.bridge.clone(),
+    };
     let network = Network {
         name: id.name(),
+        bridge,
         create_time: Some(timestamp(cx.now.wall_ms)),
         ..network.clone()
     };
+    for pool in network_pools(&network) {
+        check_overlap(cx.world, &network, pool.pool.subnet())?;
+    }
+    let version = version_of(&network);
+    let guards = quota::claim(
+        cx,
+        require_routing_node(cx, &network)?,
+        &network.tenant,
+        Amounts::PRIVATE_NETWORK,
+    )?;
     let record = NetworkRecord {
         id: id.as_str().to_owned(),
         network: Some(network),
         ..NetworkRecord::default()
     };
     let txn = Txn::new().term_is(cx.term).absent::<NetworkRecord>(id.as_str()).put(&record);
-    require_version(cx, version, write_cluster(cx, txn))
+    require_version(cx, version, write_cluster(cx, txn.and(guards)))
 }
 
-/// Subnets must not overlap on one segment, and public ones nowhere.
+/// The bare id of `routing.node`; empty without one.
+fn routing_node(network: &Network) -> &str {
+    network.routing.as_ref().map_or("", |routing| routing.node.trim_start_matches("nodes/"))
+}
+
+fn require_routing_node(cx: &Context<'_>, network: &Network) -> Result<Txn, Refusal> {
+    match routing_node(network) {
+        "" => Ok(Txn::new()),
+        id => known_node(cx, &NodeId::trusted(id)).map(|_| Txn::new().present::<NodeRecord>(id)),
+    }
+}
+
+/// Subnets must not overlap on one segment, and public ones nowhere. All routed networks are one
+/// segment. Private networks are exempt.
 fn check_overlap(world: &World, network: &Network, subnet: Subnet) -> Result<(), Refusal> {
-    for other in world.networks.values().filter_map(|row| row.value.network.as_ref()) {
+    if network.mode() == NetworkMode::Private {
+        return Ok(());
+    }
+    let others = world.networks.values().filter_map(|row| row.value.network.as_ref());
+    for other in others.filter(|other| other.mode() != NetworkMode::Private) {
         let is_same_segment = world.addresses.is_same_segment(other.into(), network.into());
         let mut held =
             [&other.subnet, &other.ipv6_subnet].into_iter().flat_map(|text| text.parse());
         let Some(held) = held.find(|held: &Subnet| held.overlaps(subnet)) else { continue };
         if is_same_segment || subnet.is_public() {
             let field = if subnet.is_ipv4() { "network.subnet" } else { "network.ipv6_subnet" };
-            let place = if is_same_segment { "on the same bridge and VLAN" } else { "public one" };
+            let place = match network.mode() {
+                _ if !is_same_segment => "public one",
+                NetworkMode::Routed => "routed one",
+                _ => "on the same bridge and VLAN",
+            };
             let expected = format!(
                 "a subnet that overlaps no other {place}: {} has {held}, and can be given more ranges",
                 other.name
@@ -101,6 +144,7 @@ fn version_of(network: &Network) -> ClusterVersion {
         || !network.macs.is_empty()
         || lists.iter().any(|list| !list.is_empty());
     match network.mtu {
+        _ if network.mode() != NetworkMode::Unspecified => ClusterVersion::Routing,
         _ if is_newer || has_edges => ClusterVersion::Networks,
         0 => ClusterVersion::Initial,
         _ => ClusterVersion::MachineVersions,
@@ -148,6 +192,9 @@ pub fn update(
     let held = row.value.network.clone().unwrap_or_default();
     let (name, create_time, update_time) = (id.name(), held.create_time, held.update_time);
     let mut network = Network { name, create_time, update_time, ..change(&held)? };
+    if network.mode() == NetworkMode::Routed {
+        network = with_whole_subnet(cx, network);
+    }
     if network == held {
         return Ok(Txn::new());
     }
@@ -160,24 +207,37 @@ pub fn update(
     check_holders(cx.world, &held, &network)?;
     check_agents(cx, &network)?;
     network.update_time = Some(timestamp(cx.now.wall_ms));
-    let record = NetworkRecord { network: Some(network), ..row.value.clone() };
-    let txn = Txn::new().term_is(cx.term).unchanged(row).put(&record);
+    let (mut record, mut txn) = (row.value.clone(), Txn::new());
+    let (before, now) = (routing_node(&held), routing_node(&network));
+    if before != now {
+        txn = require_routing_node(cx, &network)?;
+        // The upstream router may take a while to follow.
+        record.forwarders.retain(|old| old.node != before && old.node != now);
+        let previous = Forwarder { node: before.to_owned(), ..Forwarder::default() };
+        record.forwarders.extend((!before.is_empty()).then_some(previous));
+    }
+    record.network = Some(network);
+    let txn = txn.term_is(cx.term).unchanged(row).put(&record);
     require_version(cx, ClusterVersion::Networks, write_cluster(cx, txn))
 }
 
 /// A new gateway must not be a domain's address, and a new fixed MAC address must be the one that
 /// the address's holder has.
 fn check_holders(world: &World, held: &Network, network: &Network) -> Result<(), Refusal> {
+    let users = |address: &str| {
+        address.parse().map_or(&[][..], |address| world.addresses.users(network.into(), address))
+    };
     let holder = |address: &str| {
-        let users = world.addresses.users(network.into(), address.parse().ok()?);
-        world.domains.get_key_value(users.iter().find_map(AddressUser::domain)?)
+        world.domains.get_key_value(users(address).iter().find_map(AddressUser::domain)?)
     };
     for (field, before, now) in [
         ("network.gateway", &held.gateway, &network.gateway),
         ("network.ipv6_gateway", &held.ipv6_gateway, &network.ipv6_gateway),
     ] {
-        if let Some((id, _)) = holder(now).filter(|_| before != now) {
-            let expected = format!("an address that no domain has: {} has this one", id.name());
+        if let Some(owner) =
+            users(now).iter().find_map(AddressUser::owner).filter(|_| before != now)
+        {
+            let expected = format!("an address that no domain has: {owner} has this one");
             return Err(Rejection::new(now, expected).at(field).into());
         }
     }
@@ -221,7 +281,7 @@ fn check_agents(cx: &Context<'_>, network: &Network) -> Result<(), Refusal> {
 /// Deletes a network in which no domain has an interface.
 ///
 /// # Errors
-/// No such network, the etag is stale, or domains are in it.
+/// No such network, the etag is stale, or domains or floating addresses are in it.
 pub fn delete(cx: &Context<'_>, id: &NetworkId, given: &str) -> Result<Txn, Refusal> {
     let row = cx.world.networks.get(id.as_str());
     let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
@@ -239,6 +299,16 @@ pub fn delete(cx: &Context<'_>, id: &NetworkId, given: &str) -> Result<Txn, Refu
                 listed(inside.into_iter(), NAMED_MAX, ", ")
             ),
         });
+    }
+    let floating =
+        cx.world.floating_addresses.values().filter_map(|row| row.value.floating_address.as_ref());
+    let inside: Vec<String> =
+        floating.filter(|held| held.network == name).map(|held| held.name.clone()).collect();
+    if !inside.is_empty() {
+        let inside = listed(inside.into_iter(), NAMED_MAX, ", ");
+        let message =
+            format!("{name} is in use by {inside}: delete these floating addresses first");
+        return Err(Refusal::Precondition { subject: name, reason: Reason::NetworkInUse, message });
     }
     Ok(Txn::new().term_is(cx.term).unchanged(row).delete::<NetworkRecord>(id.as_str()))
 }
@@ -268,28 +338,36 @@ pub fn present(world: &World, row: &Versioned<NetworkRecord>) -> Network {
         (network.addresses_used, network.addresses_total) = count(world, &network, pool);
     }
     for pool in &pools {
-        let mut ends = pool.ranges.iter().flat_map(|range| range.ends()).map(|ip| ip.to_string());
+        let ranges = pool.ranges.iter().filter_map(|range| range.within(&pool.pool.assignable()));
+        let mut ends = ranges.flat_map(|range| range.ends()).map(|ip| ip.to_string());
         let ends = (ends.next().unwrap_or_default(), ends.next_back().unwrap_or_default());
         match pool.is_ipv4() {
             true => (network.first_address, network.last_address) = ends,
             false => (network.ipv6_first_address, network.ipv6_last_address) = ends,
         }
     }
+    if network.mode() == NetworkMode::Unspecified {
+        network.set_mode(NetworkMode::Bridged);
+    }
+    if let Some((routing, pending)) = network.routing.as_mut().zip(row.value.subnet_move.as_ref()) {
+        routing.next_node = NodeId::trusted(&pending.to).name();
+        routing.hook_error.clone_from(&pending.error);
+    }
     network.external_id.clone_from(&row.value.external_id);
     network.etag = etag(row.mod_revision);
     network
 }
 
-/// The used and total number of addresses that are allocated automatically.
+/// The used and total number of addresses or IPv6 prefixes that are allocated automatically.
 fn count(world: &World, network: &Network, pool: &NetworkPool) -> (u32, u32) {
     let (mut used, mut total) = (0_u32, 0_u128);
     for numbers in pool.automatic.iter().map(|range| range.numbers()) {
-        total += numbers.end() - numbers.start() + 1;
+        total += (numbers.end() - numbers.start() + 1) >> pool.host_bits;
         for users in world.addresses.users_within(network.into(), numbers) {
             // A gateway or name server is never chosen.
-            match users.iter().all(|user| user.domain().is_some()) {
+            match users.iter().all(|user| !matches!(user, AddressUser::Network(_))) {
                 true => used = used.saturating_add(1),
-                false => total -= 1,
+                false => total = total.saturating_sub(1),
             }
         }
     }

@@ -2,11 +2,13 @@
 
 use drover_proto::v1::{Network, NetworkInterface};
 
+use super::{floating, prefixes};
 use crate::model::{DomainRecord, World, has_memory, is_at_rest, network_pools};
 use crate::workflows::domain::changes::DomainUpdate;
 
 /// A busy domain is left alone until its operation has ended.
 pub(crate) fn step(update: &mut DomainUpdate<'_>) {
+    floating::drop_foreign(update);
     let domain = &mut update.domain;
     if domain.operation.is_empty() && domain.migration.is_none() {
         let is_cold = is_at_rest(domain) && !has_memory(domain);
@@ -24,6 +26,8 @@ pub(crate) fn interfaces(world: &World, domain: &mut DomainRecord, is_cold: bool
                 nic.mtu = network.mtu;
             }
         }
+        // Recovery after a restore may have replaced an address.
+        prefixes::update(world, nic);
         for address in nic.addresses.clone() {
             let other = nic.from_other_networks.iter().find(|other| other.address == address);
             if let Some(network) = changed(other.map_or(&nic.network, |other| &other.network)) {

@@ -1,0 +1,171 @@
+//! The limits of a tenant's token in calls about networks and floating addresses.
+//!
+//! Decisions need the provider's networks, so a tenant's [`World`] has all of them. These checks
+//! therefore make other tenants' resources look absent. They accept every other caller.
+
+use std::ops::RangeInclusive;
+
+use drover_proto::v1::{FloatingAddress, Network, NetworkInterface, NetworkMode};
+use drover_types::{FloatingAddressId, NetworkId, Subnet};
+
+use super::tenancy::{SEPARATOR, whole_tenant};
+use crate::api::errors::invalid;
+use crate::api::validate::{self, private_mtu};
+use crate::model::World;
+use crate::workflows::Refusal;
+
+/// The floating addresses up to which a tenant allocates those that no quota limits. Without a limit,
+/// one tenant could empty a network.
+const FLOATING_MAX: usize = 16;
+
+/// The caller's `tenants/{id}`.
+fn owner() -> Result<Option<String>, Refusal> {
+    Ok(whole_tenant()?.map(|id| format!("tenants/{id}")))
+}
+
+fn forbid(field: &str, is_set: bool) -> Result<(), Refusal> {
+    let message = "only the provider may set this field: omit it".into();
+    if is_set { Err(Refusal::Forbidden { field: field.into(), message }) } else { Ok(()) }
+}
+
+/// Makes the caller the owner of a new resource. Its name must be in the tenant's namespace: a
+/// conflict would reveal another tenant's resource.
+fn claim(field: &str, name: &str, tenant: &mut String, own: String) -> Result<(), Refusal> {
+    let (collection, id) = name.split_once('/').unwrap_or_default();
+    let prefix = format!("{}{SEPARATOR}", own.trim_start_matches("tenants/"));
+    if !id.starts_with(&prefix) {
+        let expected =
+            format!("{collection}/{prefix}… (a tenant's names start with the tenant id)");
+        return Err(invalid(&format!("{field}.name"), name, &expected));
+    }
+    forbid(&format!("{field}.tenant"), !tenant.is_empty() && *tenant != own)?;
+    *tenant = own;
+    Ok(())
+}
+
+/// Checks a request for a new network, and sets its tenant.
+pub(in crate::api) fn claim_network(given: &mut Network) -> Result<(), Refusal> {
+    let Some(own) = owner()? else { return Ok(()) };
+    if given.mode() != NetworkMode::Private {
+        let message = "a tenant may create only PRIVATE networks".into();
+        return Err(Refusal::Forbidden { field: "network.mode".into(), message });
+    }
+    forbid("network.node_labels", !given.node_labels.is_empty())?;
+    forbid("network.provider_rules", given.provider_rules.is_some())?;
+    forbid("network.external_id", !given.external_id.is_empty())?;
+    claim("network", &given.name, &mut given.tenant, own)
+}
+
+/// Checks the validated settings that a call changes. `held` is empty for a new network.
+pub(in crate::api) fn check_settings(held: &Network, next: &Network) -> Result<(), Refusal> {
+    if owner()?.is_none() {
+        return Ok(());
+    }
+    // Only the provider knows whether the underlay carries more.
+    let mtu_max = private_mtu(next.encrypted).max(held.mtu);
+    if next.mtu > mtu_max {
+        return Err(invalid("network.mtu", &next.mtu.to_string(), &format!("at most {mtu_max}")));
+    }
+    for (field, held, next) in [
+        ("network.subnet", &held.subnet, &next.subnet),
+        ("network.ipv6_subnet", &held.ipv6_subnet, &next.ipv6_subnet),
+    ] {
+        if held != next && !next.parse().is_ok_and(is_private) {
+            let expected = "a subnet of 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16 or fc00::/7";
+            return Err(invalid(field, next, expected));
+        }
+    }
+    Ok(())
+}
+
+/// Rejects the paths of fields that tenants cannot read, whatever their values.
+pub(in crate::api) fn check_paths(paths: &[String]) -> Result<(), Refusal> {
+    let is_tenant = owner()?.is_some();
+    ["node_labels", "provider_rules"].iter().try_for_each(|hidden| {
+        forbid(&format!("network.{hidden}"), is_tenant && paths.iter().any(|path| path == hidden))
+    })
+}
+
+/// RFC 1918 and RFC 4193.
+fn is_private(subnet: Subnet) -> bool {
+    let numbers = subnet.addresses();
+    let includes =
+        |all: RangeInclusive<u128>| all.contains(numbers.start()) && all.contains(numbers.end());
+    let blocks = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"].into_iter().flat_map(str::parse);
+    blocks.map(Subnet::addresses).chain([(0xfc << 120)..=(0xfe << 120) - 1]).any(includes)
+}
+
+/// A tenant's token finds only the tenant's own networks.
+pub(in crate::api) fn check_network(world: &World, id: &NetworkId) -> Result<(), Refusal> {
+    check_owner(world.network(&id.name()).map(|network| &network.tenant), id.name())
+}
+
+/// A tenant's token finds only the tenant's own floating addresses.
+pub(in crate::api) fn check_floating(world: &World, id: &FloatingAddressId) -> Result<(), Refusal> {
+    let floating = world
+        .floating_addresses
+        .get(id.as_str())
+        .and_then(|row| row.value.floating_address.as_ref());
+    check_owner(floating.map(|floating| &floating.tenant), id.name())
+}
+
+fn check_owner(tenant: Option<&String>, name: String) -> Result<(), Refusal> {
+    match owner()? {
+        Some(own) if tenant != Some(&own) => Err(Refusal::NotFound { name }),
+        _ => Ok(()),
+    }
+}
+
+/// A tenant adds interfaces only in its own networks. A conflict of MAC addresses would reveal another
+/// tenant's domain.
+pub(in crate::api) fn check_interface(
+    world: &World,
+    nic: &NetworkInterface,
+) -> Result<(), Refusal> {
+    if owner()?.is_none() {
+        return Ok(());
+    }
+    forbid("interface.mac", !nic.mac.is_empty())?;
+    forbid("interface.bridge", !nic.bridge.is_empty())?;
+    check_network(world, &validate::network_id("interface.network", &nic.network)?)
+}
+
+/// Checks a request for a new floating address, and sets its tenant. A request for a particular
+/// address would reveal its holder, or take a reserved one.
+pub(in crate::api) fn claim_floating(given: &mut FloatingAddress) -> Result<(), Refusal> {
+    let Some(own) = owner()? else { return Ok(()) };
+    forbid("floating_address.address", !given.address.is_empty())?;
+    claim("floating_address", &given.name, &mut given.tenant, own)
+}
+
+/// A tenant allocates only from networks that its domains are in. `world` is the caller's part.
+pub(in crate::api) fn check_allocation(
+    world: &World,
+    given: &FloatingAddress,
+) -> Result<(), Refusal> {
+    let Some(id) = whole_tenant()? else { return Ok(()) };
+    let specs = world.domains.values().filter_map(|row| row.value.spec.as_ref());
+    let is_used = specs.flat_map(|spec| &spec.interfaces).any(|nic| {
+        nic.network == given.network
+            || nic.from_other_networks.iter().any(|other| other.network == given.network)
+    });
+    if !is_used {
+        let expected = "a network in which one of the tenant's domains has an address";
+        return Err(invalid("floating_address.network", &given.network, expected));
+    }
+    let quota = world
+        .sales
+        .tenants
+        .get(&id)
+        .and_then(|row| row.value.tenant.as_ref()?.quota?.ipv4_addresses);
+    if (given.ipv6 || quota.is_none())
+        && world.floating_address_count(&given.tenant) >= FLOATING_MAX
+    {
+        let message = format!(
+            "{} has {FLOATING_MAX} or more floating addresses: ask the provider for another",
+            given.tenant
+        );
+        return Err(Refusal::Quota { subject: given.tenant.clone(), message });
+    }
+    Ok(())
+}
