@@ -28,6 +28,11 @@ api GET networks
 api GET networks/back
 api PATCH networks/back '{"network": {"blocked": ["192.168.7.9"]}, "updateMask": "blocked"}'
 api GET 'addressHolders?address=192.168.7.9&time=2026-01-01T00:00:00Z'
+api POST floatingAddresses '{"floatingAddress": {"name": "floatingAddresses/vip", "network": "networks/back"}}'
+api GET floatingAddresses
+api GET floatingAddresses/vip
+api PATCH floatingAddresses/vip '{"floatingAddress": {"reverseDns": "vip.example.org"}, "updateMask": "reverseDns"}'
+api DELETE floatingAddresses/vip
 api DELETE networks/back
 api GET images
 api GET images/debian13

@@ -5,6 +5,7 @@ mod clients;
 mod lifecycle;
 mod limits;
 mod month;
+mod networks;
 mod random;
 mod rest;
 mod roles;

@@ -68,6 +68,19 @@ pub(super) const ACTIONS: &[(usize, Action)] = &[
     (1, |c| call(c.caller, "DELETE {}", &c.backup, json!({}))),
     (1, |c| c.verb(c.caller, "ejectBackup", json!({}))),
     (3, |c| c.verb("operator", "migrate", json!({}))),
+    (2, create_network),
+    (2, create_in_private_network),
+    (1, |c| call(c.tenant, "GET {}", &network(c.caller), json!({}))),
+    (1, |c| call(c.tenant, "DELETE {}", &network(c.caller), json!({}))),
+    (1, |c| {
+        let (request, name) = (format!("POST {}:addInterface", c.domain), network(c.tenant));
+        call(c.caller, &request, &name, json!({"interface": {"network": name}}))
+    }),
+    (3, create_floating_address),
+    (3, |c| assign(c.caller, c.tenant, &c.domain)),
+    (2, |c| assign("billing", c.tenant, &c.domain)),
+    (1, |c| assign(c.caller, c.tenant, "")),
+    (1, |c| call(c.caller, "DELETE {}", &floating_address(c.tenant), json!({}))),
 ];
 
 /// The backup follows the first of these: it has a pending deletion, and a domain whose address is
@@ -80,7 +93,7 @@ pub(super) struct Call {
     /// The method and the path.
     pub(super) request: String,
     pub(super) body: Value,
-    /// The domain or snapshot that the call uses.
+    /// The resource that the call uses.
     pub(super) subject: String,
     pub(super) effect: Effect,
 }
@@ -171,6 +184,40 @@ pub(super) fn order(c: &Choice) -> Call {
         effect: Effect::Creates(c.tenant),
         ..call("billing", "POST domains:order", &c.new_domain, body)
     }
+}
+
+pub(super) fn network(tenant: &str) -> String {
+    format!("networks/{tenant}--lan")
+}
+
+pub(super) fn floating_address(tenant: &str) -> String {
+    format!("floatingAddresses/{tenant}--ip")
+}
+
+/// It has the same subnet as the provider's network.
+pub(super) fn create_network(c: &Choice) -> Call {
+    let name = network(c.tenant);
+    let body =
+        json!({"network": {"name": name, "mode": "NETWORK_MODE_PRIVATE", "subnet": "10.0.0.0/24"}});
+    call(c.tenant, "POST networks", &name, body)
+}
+
+/// The network may be another tenant's.
+fn create_in_private_network(c: &Choice) -> Call {
+    let mut call = order(c);
+    call.body["network"] = network(c.caller).into();
+    call
+}
+
+pub(super) fn create_floating_address(c: &Choice) -> Call {
+    let name = floating_address(c.tenant);
+    let floating = json!({"name": name, "network": "networks/lan", "reverseDns": secret(c.tenant)});
+    call(c.tenant, "POST floatingAddresses", &name, json!({"floatingAddress": floating}))
+}
+
+fn assign(caller: &'static str, owner: &str, domain: &str) -> Call {
+    let body = json!({"floatingAddress": {"domain": domain}, "updateMask": "domain"});
+    call(caller, "PATCH {}", &floating_address(owner), body)
 }
 
 fn terminate(c: &Choice) -> Call {

@@ -117,6 +117,7 @@ impl Cluster {
         });
         are_nodes_current
             && world.operations.is_empty()
+            && world.moving_floating_addresses().next().is_none()
             && world.unsettled().chain(world.sales.due(world.clock_ms + SOON_MS)).next().is_none()
             && world
                 .domains

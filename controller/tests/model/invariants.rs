@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use drover_proto::v1::SourceCheck;
+use drover_types::ManagedBridge;
 use serde_json::{Value, json};
 
 use super::cluster::Cluster;
@@ -10,7 +11,8 @@ use super::{Model, TENANTS};
 use crate::billing::text;
 
 /// The collections that a tenant can list.
-const LISTS: [&str; 5] = ["domains", "snapshots", "backups", "operations", "images"];
+const LISTS: [&str; 7] =
+    ["domains", "snapshots", "backups", "operations", "images", "networks", "floatingAddresses"];
 
 pub(super) async fn check(cluster: &Cluster, model: &mut Model) {
     let domains = cluster.list("admin", "domains").await;
@@ -31,7 +33,9 @@ pub(super) async fn check(cluster: &Cluster, model: &mut Model) {
     for backup in cluster.list("admin", "backups").await {
         model.private.insert(text(&backup["name"]), model.private[&text(&backup["domainUid"])]);
     }
-    check_nodes(cluster, model);
+    let floating = cluster.list("admin", "floatingAddresses").await;
+    let floating = floating.iter().map(|held| (text(&held["address"]), text(&held["name"])));
+    check_nodes(cluster, model, &floating.collect());
     for tenant in TENANTS {
         for list in LISTS {
             check_answer(model, tenant, &cluster.list(tenant, list).await.into());
@@ -46,8 +50,9 @@ fn claim(model: &mut Model, value: &str, domain: &str) {
     assert_eq!(first, tenant, "I8: {domain} has another tenant's {value}");
 }
 
-/// Checks the disks and addresses that the nodes give to guests.
-fn check_nodes(cluster: &Cluster, model: &mut Model) {
+/// Checks the disks and addresses that the nodes give to guests. `floating` has the name of each
+/// floating address.
+fn check_nodes(cluster: &Cluster, model: &mut Model, floating: &BTreeMap<String, String>) {
     let (desired, origins, twice) = {
         let hosts = cluster.hosts.lock().unwrap();
         (hosts.desired.clone(), hosts.origins.clone(), hosts.twice)
@@ -64,15 +69,29 @@ fn check_nodes(cluster: &Cluster, model: &mut Model) {
                 claim(model, origin, name);
             }
         }
-        // All interfaces are on one bridge.
+        for address in domain.interfaces.iter().flat_map(|nic| &nic.floating_addresses) {
+            claim(model, &floating[address], name);
+            assert_eq!(holders.insert(("", address), name), None, "I9: {name} holds {address} too");
+        }
         for nic in &spec.interfaces {
+            // All interfaces outside private networks are on one bridge.
+            let mut segment = "";
+            if ManagedBridge::is_private(&nic.bridge) {
+                segment = &nic.bridge;
+                claim(model, &nic.network, name);
+                claim(model, segment, name);
+            }
             let is_on = spec
                 .firewall
                 .as_ref()
                 .is_some_and(|firewall| firewall.source_check() == SourceCheck::On);
             assert!(is_on && !nic.addresses.is_empty(), "I9: {name} can send from any address");
             for address in nic.addresses.iter().chain([&nic.mac]) {
-                assert_eq!(holders.insert(address, name), None, "I9: {name} holds {address} too");
+                assert_eq!(
+                    holders.insert((segment, address), name),
+                    None,
+                    "I9: {name} holds {address} too"
+                );
             }
         }
     }

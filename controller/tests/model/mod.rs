@@ -131,6 +131,8 @@ async fn run(seed: u64) {
     let mut model = Model::default();
     for tenant in TENANTS {
         model.private.insert(actions::secret(tenant), tenant);
+        model.private.insert(actions::network(tenant), tenant);
+        model.private.insert(actions::floating_address(tenant), tenant);
         model.private.insert(cluster::disk_image(tenant).digest, tenant);
     }
     let (random, cluster) = (StdRng::seed_from_u64(seed), Cluster::start().await);
@@ -138,6 +140,11 @@ async fn run(seed: u64) {
     for tenant in TENANTS.repeat(2) {
         let call = actions::order(&Choice { tenant, ..Choice::new(&mut run.random, &run.model) });
         run.call(call).await;
+    }
+    for tenant in TENANTS {
+        let choice = Choice { tenant, ..Choice::new(&mut run.random, &run.model) };
+        run.call(actions::create_network(&choice)).await;
+        run.call(actions::create_floating_address(&choice)).await;
     }
     run.cluster.settle().await;
     invariants::check(&run.cluster, &mut run.model).await;

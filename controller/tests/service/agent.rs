@@ -12,8 +12,8 @@ use drover_proto::agent::v1::session_service_client::SessionServiceClient;
 use drover_proto::agent::v1::{
     AgentMessage, Assignment, Desired, Hello, Job, JobState, MigrationProgress as P, MigrationRole,
     ObservedDomain, ObservedJob, ObservedMigration, ObservedPool, ObservedSnapshot,
-    ObservedState as S, ObservedVolume, Report, WantedSnapshotPart, WantedVolume, agent_message,
-    controller_message,
+    ObservedState as S, ObservedVolume, Report, TunnelEndpoint, WantedSnapshotPart, WantedVolume,
+    agent_message, controller_message,
 };
 use drover_proto::v1::{
     DomainUsage, ExitReason, MigrationReport, NodeCapacity, PoolState, PowerState, SnapshotState,
@@ -48,6 +48,8 @@ pub(crate) struct Hosts {
     pub(crate) twice: bool,
     /// Whether each host has a 10 GiB pool.
     pub(crate) has_pool: bool,
+    /// The machine version that agents report when they connect.
+    pub(crate) machine_version: u32,
     /// The number of leases that each node has received.
     pub(crate) leases: BTreeMap<String, u32>,
 }
@@ -86,6 +88,9 @@ pub(crate) fn hello(node: &str) -> Hello {
         kernel_version: "test".into(),
         can_recover: true,
         supports_failover: true,
+        network_version: 2,
+        tunnel: Some(TunnelEndpoint { address: "127.0.0.1".into(), ..Default::default() }),
+        uplinks: vec!["eth0".into()],
         ..Hello::default()
     }
 }
@@ -135,6 +140,7 @@ pub(crate) async fn session(
                         assert!(level.is_some() && (1..=sequence).contains(&lease.report_sequence));
                         *hosts.lock().unwrap().leases.entry(node.to_owned()).or_default() += 1;
                     }
+                    Some(controller_message::Message::Peers(_) | controller_message::Message::Overlays(_)) => {}
                     _ => opened.send_modify(|count| *count += 1),
                 },
                 Ok(None) => return Status::unavailable("the session has ended"),
@@ -191,7 +197,8 @@ pub(crate) fn start_at(node: &str, own: String, addresses: Vec<String>, hosts: &
     let task = tokio::spawn(async move {
         loop {
             for address in &addresses {
-                let hello = Hello { address: own.clone(), ..hello(&node) };
+                let machine_version = hosts.lock().unwrap().machine_version;
+                let hello = Hello { address: own.clone(), machine_version, ..hello(&node) };
                 let status = session(address, hello, &node, &hosts, &opened).await;
                 assert_ne!(status.code(), Code::FailedPrecondition, "{status}");
             }
