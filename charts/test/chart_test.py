@@ -326,6 +326,7 @@ class Alerts(unittest.TestCase):
             'drover_operation_duration_seconds_count{drover_operation_kind="migrate_domain",drover_operation_state="failed"}', "5", "0+1"
         ),
         "DroverNoRoomToDrain": ("drover_node_memory_reserved_bytes", "8", "9"),
+        "DroverFailoverHookFailing": ("drover_network_failover_hook_failing", "0", "1"),
         "DroverPoolFilling": ("drover_pool_utilization_ratio", "0.7", "0.9"),
         "DroverPoolFailed": ("drover_pool_failed", "0", "1"),
         "DroverFailoverHeld": ("drover_cluster_failover_held", "0", "1"),

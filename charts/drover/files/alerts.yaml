@@ -100,6 +100,13 @@ groups:
         annotations:
           summary: "The cluster lacks the spare memory to drain its largest node."
           runbook: alerts.md#drovernoroomtodrain
+      - alert: DroverFailoverHookFailing
+        expr: max by (job, drover_network_name) (drover_network_failover_hook_failing) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The failover hook cannot move the subnets of network {{ $labels.drover_network_name }}."
+          runbook: alerts.md#droverfailoverhookfailing
       - alert: DroverPoolFilling
         expr: drover_pool_utilization_ratio > 0.8
         for: 5m

@@ -12,8 +12,8 @@ use drover_types::{MachineVersion, NodeId, format_size};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request, Response, Status};
 
-use super::network_health;
 use super::service::Service;
+use super::{network_health, routing_health};
 use super::{present, validate};
 use crate::config::is_address;
 use crate::model::{CLUSTER_KEY, NodeRecord, OvercommittedMemory, World};
@@ -53,6 +53,7 @@ impl DoctorService for Service {
                     self.check_cluster(&world),
                     self.protection_findings(&cluster),
                     network_health::cluster_findings(&cluster),
+                    routing_health::cluster_findings(&world),
                     self.check_progress().await,
                 ]
                 .concat(),
@@ -66,6 +67,7 @@ impl DoctorService for Service {
                 [
                     host,
                     network_health::node_findings(&cluster, &row.value),
+                    routing_health::node_findings(&world, &cluster.observed, &row.value),
                     check_memory(&cluster, &row.value).into_iter().collect(),
                     check_orphans(&cluster, &id),
                 ]

@@ -6,7 +6,9 @@ use drover_proto::v1::Finding;
 use drover_telemetry::metrics::Scrape;
 use drover_types::{Mtu, NodeId};
 
-use crate::model::{AddressRecord, NetworkNeeds, NodeRecord, World, bridge_mtu, domain_id};
+use crate::model::{
+    AddressRecord, NetworkNeeds, NodeRecord, World, bridge_mtu, domain_id, subnets_node,
+};
 use crate::scheduler::listed;
 use crate::session::ClusterSnapshot;
 use crate::workflows::network::{self, history};
@@ -20,13 +22,17 @@ pub(super) fn cluster_findings(cluster: &ClusterSnapshot) -> Vec<Finding> {
     let mut warn = |message: String, advice: &str| {
         findings.push(Finding::new("networks", message).warn_if(true, advice));
     };
-    for network in world.networks.values().map(|row| network::present(world, row)) {
+    for row in world.networks.values() {
+        let network = network::present(world, row);
         let name = &network.name;
         if network.addresses_used >= network.addresses_total {
             warn(format!("{name} has no free address"), "add a range: vpsctl network set --help");
         }
         let excluded = NetworkNeeds::of_network(&network).excluded(world, observed);
-        if let Some((node, why)) = excluded.first_key_value()
+        // Of a STATIC network, only the reason of its own node is of interest.
+        let own =
+            subnets_node(&row.value).and_then(|id| excluded.get_key_value(&NodeId::trusted(id)));
+        if let Some((node, why)) = own.or_else(|| excluded.first_key_value())
             && excluded.len() == world.nodes.size()
         {
             let message = format!("no node can run domains in {name}: {} {why}", node.name());

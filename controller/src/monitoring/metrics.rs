@@ -117,6 +117,7 @@ pub async fn read(service: Service) -> Scrape {
         nodes(&mut scrape, &cluster.world);
         domains(&mut scrape, &cluster.world);
         crate::api::network_health::metrics(&mut scrape, &cluster.world);
+        crate::api::routing_health::metrics(&mut scrape, &cluster.world);
     }
     scrape
 }
