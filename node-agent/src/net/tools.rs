@@ -8,6 +8,8 @@ use tokio::process::Command;
 
 /// The programs are fast, but `nft` may wait for a concurrent ruleset update.
 const TIME_MAX: Duration = Duration::from_secs(10);
+/// A script gets another second for this many bytes. The rules of 1,000 domains take several seconds.
+const BYTES_PER_SECOND: usize = 64 << 10;
 const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 /// Error output is truncated to this length.
 const STDERR_CHARS_MAX: usize = 300;
@@ -56,8 +58,9 @@ pub(super) async fn run(tool: Tool, arguments: &[&str], input: &str) -> Result<V
         };
         tokio::join!(write, child.wait_with_output()).1
     };
-    let ended = tokio::time::timeout(TIME_MAX, talk).await;
-    let ended = ended.map_err(|_| format!("{name} timed out after {} s", TIME_MAX.as_secs()))?;
+    let time_max = TIME_MAX + Duration::from_secs((input.len() / BYTES_PER_SECOND) as u64);
+    let ended = tokio::time::timeout(time_max, talk).await;
+    let ended = ended.map_err(|_| format!("{name} timed out after {} s", time_max.as_secs()))?;
     let ended = ended.map_err(failed)?;
     if ended.status.success() {
         return Ok(ended.stdout);

@@ -8,6 +8,9 @@
 //! The rules avoid conntrack, whose state does not migrate with a domain. For TCP only the initial
 //! SYN is filtered. UDP flows are tracked in a set, which the domain's next packet repopulates
 //! after a migration.
+//!
+//! The kernel's time to add a set grows with the number of sets, and each `{ a, b }` in a rule is one.
+//! The rules that every interface has therefore compare values one by one.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write};
@@ -69,8 +72,27 @@ impl DomainFirewall {
             && self.interfaces.iter().all(|nic| ManagedBridge::from_name(&nic.bridge).is_none())
             && !has_rules(&self.firewall)
             && self.assigned.iter().all(|assigned| assigned.provider_rules.is_empty())
-            && self.firewall.bits_per_second == 0
-            && self.firewall.packets_per_second == 0
+            && !self.is_limited()
+    }
+
+    /// Whether an interface has rules, and so tracks UDP flows.
+    fn is_filtered(&self, index: usize) -> bool {
+        has_rules(&self.firewall) || !self.provider_rules(index).is_empty()
+    }
+
+    /// An interface's chains, ordered so that jump targets come first.
+    fn chains(&self, index: usize) -> Vec<&'static str> {
+        let groups = [
+            (!self.provider_rules(index).is_empty(), ["provider-out", "provider-in"]),
+            (self.is_limited(), ["away", "toward"]),
+            (self.is_filtered(index), ["opens", "opened"]),
+            (true, ["from", "to"]),
+        ];
+        groups.into_iter().filter(|(is_used, _)| *is_used).flat_map(|(_, chains)| chains).collect()
+    }
+
+    fn is_limited(&self) -> bool {
+        self.firewall.bits_per_second > 0 || self.firewall.packets_per_second > 0
     }
 
     fn provider_rules(&self, index: usize) -> &[FirewallRule] {
@@ -247,6 +269,7 @@ pub(super) fn add(uid: &str, guard: &DomainFirewall) -> String {
         Interface {
             tap: &tap,
             counters: &counters,
+            chains: guard.chains(index),
             interface,
             firewall: &guard.firewall,
             provider_rules: guard.provider_rules(index),
@@ -271,12 +294,12 @@ pub(super) fn remove(uid: &str, guard: &DomainFirewall) -> String {
     }
     for verb in ["flush", "delete"] {
         for (index, tap) in taps.iter().enumerate() {
-            for chain in chains(guard.provider_rules(index)) {
+            for chain in guard.chains(index) {
                 let _ = writeln!(text, "{verb} chain bridge drover {chain}-{tap}");
             }
         }
     }
-    for tap in &taps {
+    for (_, tap) in taps.iter().enumerate().filter(|(index, _)| guard.is_filtered(*index)) {
         let _ = writeln!(
             text,
             "delete set bridge drover udp4-{tap}\ndelete set bridge drover udp6-{tap}"
@@ -288,13 +311,6 @@ pub(super) fn remove(uid: &str, guard: &DomainFirewall) -> String {
     text
 }
 
-/// An interface's chains, ordered so that jump targets come first.
-fn chains(provider_rules: &[FirewallRule]) -> &'static [&'static str] {
-    const ALL: &[&str] =
-        &["provider-out", "provider-in", "away", "toward", "opens", "opened", "from", "to"];
-    if provider_rules.is_empty() { &ALL[2..] } else { ALL }
-}
-
 fn has_rules(firewall: &Firewall) -> bool {
     let drops = |action| action == FirewallAction::Drop;
     !firewall.rules.is_empty() || drops(firewall.incoming()) || drops(firewall.outgoing())
@@ -303,6 +319,7 @@ fn has_rules(firewall: &Firewall) -> bool {
 struct Interface<'a> {
     tap: &'a str,
     counters: &'a str,
+    chains: Vec<&'static str>,
     interface: &'a NetworkInterface,
     firewall: &'a Firewall,
     provider_rules: &'a [FirewallRule],
@@ -314,26 +331,14 @@ struct Interface<'a> {
 impl Interface<'_> {
     fn add(&self, text: &mut String) {
         let tap = self.tap;
-        for (set, address) in [("udp4", "ipv4_addr"), ("udp6", "ipv6_addr")] {
-            let _ = writeln!(
-                text,
-                "add set bridge drover {set}-{tap} {{ type {address} . inet_service . {address} . inet_service; size \
-                 {FLOWS_MAX}; flags dynamic,timeout; timeout {FLOW_TIME}; }}"
-            );
-        }
-        for chain in chains(self.provider_rules) {
+        for chain in &self.chains {
             let _ = writeln!(text, "add chain bridge drover {chain}-{tap}");
         }
         for chain in ["away", "toward"] {
             self.limits(text, chain);
         }
-        // These chains track a flow when its first packet is accepted.
-        for (chain, next, ipv4, ipv6) in
-            [("opens", "away", IPV4, IPV6), ("opened", "toward", IPV4_BACK, IPV6_BACK)]
-        {
-            self.rule(text, chain, &format!("update @udp4-{tap} {{ {ipv4} }}"));
-            self.rule(text, chain, &format!("update @udp6-{tap} {{ {ipv6} }}"));
-            self.rule(text, chain, &format!("goto {next}-{tap}"));
+        if self.chains.contains(&"opens") {
+            self.flows(text);
         }
         self.rule(text, "from", &format!("meta mark set meta mark or {MARK}"));
         if self.has_dhcp {
@@ -351,8 +356,13 @@ impl Interface<'_> {
             let is_broadcast = "ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00";
             self.rule(text, "from", &format!("{is_broadcast} {BROADCAST_RATE} {drop}"));
             if managed == Some(ManagedBridge::Routed) {
-                let is_solicitation = "icmpv6 type { nd-router-solicit, nd-neighbor-solicit }";
-                self.rule(text, "from", &format!("{is_solicitation} {SOLICITATION_RATE} {drop}"));
+                for kind in ["nd-router-solicit", "nd-neighbor-solicit"] {
+                    self.rule(
+                        text,
+                        "from",
+                        &format!("icmpv6 type {kind} {SOLICITATION_RATE} {drop}"),
+                    );
+                }
             }
         }
         // These bridges learn from a guest's frames where to deliver its traffic.
@@ -367,6 +377,34 @@ impl Interface<'_> {
 add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
 "
         );
+    }
+
+    /// The chains that track a UDP flow when its first packet is accepted.
+    fn flows(&self, text: &mut String) {
+        let tap = self.tap;
+        for (set, address) in [("udp4", "ipv4_addr"), ("udp6", "ipv6_addr")] {
+            let _ = writeln!(
+                text,
+                "add set bridge drover {set}-{tap} {{ type {address} . inet_service . {address} . inet_service; size \
+                 {FLOWS_MAX}; flags dynamic,timeout; timeout {FLOW_TIME}; }}"
+            );
+        }
+        for (chain, next, ipv4, ipv6) in
+            [("opens", "away", IPV4, IPV6), ("opened", "toward", IPV4_BACK, IPV6_BACK)]
+        {
+            self.rule(text, chain, &format!("update @udp4-{tap} {{ {ipv4} }}"));
+            self.rule(text, chain, &format!("update @udp6-{tap} {{ {ipv6} }}"));
+            self.rule(text, chain, &self.pass_to(next));
+        }
+    }
+
+    /// The verdict for an accepted frame, which still has to pass the rate limits in `chain`, if any.
+    fn pass_to(&self, chain: &str) -> String {
+        if self.chains.contains(&chain) {
+            format!("goto {chain}-{}", self.tap)
+        } else {
+            "accept".into()
+        }
     }
 
     fn rule(&self, text: &mut String, chain: &str, rule: &str) {
@@ -413,13 +451,15 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
             refuse(&format!("ether saddr != {mac}"));
             refuse(&format!("ether type arp arp saddr ether != {mac}"));
         }
-        refuse("ether type != { arp, ip, ip6, 0x8035 }");
+        refuse(&none_of("ether type", ["arp", "ip", "ip6", "0x8035"]));
         if self.allows_any_source {
             return;
         }
-        refuse("udp sport { 67, 547 }");
+        refuse("udp sport 67");
+        refuse("udp sport 547");
         refuse("icmp type redirect");
-        refuse("icmpv6 type { nd-router-advert, nd-redirect }");
+        refuse("icmpv6 type nd-router-advert");
+        refuse("icmpv6 type nd-redirect");
         if self.interface.addresses.is_empty() && !ManagedBridge::is_routed(&self.interface.bridge)
         {
             // The guest configures its own addresses, which are unknown here.
@@ -437,9 +477,9 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
             })
             .collect();
         // ARP probes and DHCP requests use 0.0.0.0.
-        let listed = [&ipv4[..], &["0.0.0.0".to_owned()]].concat().join(", ");
-        refuse(&format!("ether type arp arp saddr ip != {{ {listed} }}"));
-        refuse(&format!("ip saddr != {{ {listed} }}"));
+        let listed = || ipv4.iter().map(String::as_str).chain(["0.0.0.0"]);
+        refuse(&format!("ether type arp {}", none_of("arp saddr ip", listed())));
+        refuse(&none_of("ip saddr", listed()));
         refuse("ip saddr 0.0.0.0 udp dport != 67");
         refuse("ip saddr 0.0.0.0 meta l4proto != udp");
         // Guests may use any link-local address except the gateway's.
@@ -447,15 +487,9 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
             self.interface.ipv6_prefixes.iter().filter_map(|prefix| prefix.parse().ok()).collect();
         let singles = ipv6.iter().filter(|ip| prefixes.iter().all(|prefix| !prefix.contains(*ip)));
         let own = singles.map(ToString::to_string).chain(prefixes.iter().map(ToString::to_string));
-        let own: Vec<String> = own.collect();
-        let listed = [&["::".to_owned(), "fe80::/10".to_owned()], &own[..]].concat().join(", ");
-        refuse(&format!("ip6 saddr != {{ {listed} }}"));
+        refuse(&none_of("ip6 saddr", own.chain(["::".to_owned(), "fe80::/10".to_owned()])));
         let number = |ip: &Ipv6Addr| format!("{:#x}", u128::from(*ip));
-        let targets: Vec<String> = ipv6.iter().map(number).collect();
-        let others = match targets.is_empty() {
-            true => String::new(),
-            false => format!("@th,64,128 != {{ {} }} ", targets.join(", ")),
-        };
+        let others = none_of("@th,64,128", ipv6.iter().map(number));
         refuse(format!("icmpv6 type nd-neighbor-advert @th,64,10 != 0x3fa {others}").trim_end());
         if let Ok(gateway) = self.interface.ipv6_gateway.parse::<Ipv6Addr>() {
             refuse(&format!("ip6 saddr {gateway}"));
@@ -472,7 +506,7 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
         };
         let has_provider_rules = !self.provider_rules.is_empty();
         if !has_rules(self.firewall) && !has_provider_rules {
-            return self.rule(text, chain, &format!("goto {next}-{tap}"));
+            return self.rule(text, chain, &self.pass_to(next));
         }
         let deny = format!("counter name \"denied-{}\" drop", self.counters);
         if is_out && has_provider_rules {
@@ -485,7 +519,8 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
         let (client6, server6) = if is_out { (546, 547) } else { (547, 546) };
         for passes in [
             // Always allow neighbour discovery, echo replies, ICMP errors and established flows.
-            "ether type { arp, 0x8035 }".to_owned(),
+            "ether type arp".to_owned(),
+            "ether type 0x8035".to_owned(),
             "icmp type != echo-request".to_owned(),
             "icmpv6 type != echo-request".to_owned(),
             "tcp flags & (syn|ack) != syn".to_owned(),
@@ -496,7 +531,7 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
             format!("{ipv4} @udp4-{tap} update @udp4-{tap} {{ {ipv4} }}"),
             format!("{ipv6} @udp6-{tap} update @udp6-{tap} {{ {ipv6} }}"),
         ] {
-            self.rule(text, chain, &format!("{passes} goto {next}-{tap}"));
+            self.rule(text, chain, &format!("{passes} {}", self.pass_to(next)));
         }
         let mut add = |chain: &str, rules: &[FirewallRule], accept: &str| {
             for rule in rules.iter().filter(|rule| rule.direction() == direction) {
@@ -523,6 +558,12 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
         add(chain, &self.firewall.rules, &accept);
         add(chain, &always(default), &accept);
     }
+}
+
+/// Matches if a field has none of these values.
+fn none_of(field: &str, values: impl IntoIterator<Item = impl fmt::Display>) -> String {
+    let tests = values.into_iter().map(|value| format!("{field} != {value}"));
+    tests.collect::<Vec<_>>().join(" ")
 }
 
 /// A rule's match expressions: one for each IP version that it names, or one for both.

@@ -4,8 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use drover_proto::agent::v1::RoutedPrefix;
-use drover_proto::v1::NetworkInterface;
+use drover_proto::agent::v1::{AssignedInterface, RoutedPrefix};
+use drover_proto::v1::{
+    FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule, NetworkInterface,
+};
 
 use super::*;
 use crate::net::firewall::{DomainFirewall, Firewalls};
@@ -14,7 +16,7 @@ use crate::net::{ensure_taps, remove_taps};
 
 const RUNS: usize = 15;
 
-fn domain(number: usize) -> (DomainFirewall, Route) {
+fn domain(number: usize, has_rule: bool) -> (DomainFirewall, Route) {
     let (high, low) = (number / 250, number % 250 + 1);
     let (mac, address) =
         (format!("52:54:00:00:{high:02x}:{low:02x}"), format!("198.18.{high}.{low}"));
@@ -35,11 +37,21 @@ fn domain(number: usize) -> (DomainFirewall, Route) {
         prefixes: [format!("{address}/32"), format!("{prefix}/64")].map(announced).into(),
         ..Route::default()
     };
-    (DomainFirewall { interfaces: vec![nic], ..DomainFirewall::default() }, route)
+    let no_mail = FirewallRule {
+        direction: FirewallDirection::Outgoing.into(),
+        action: FirewallAction::Drop.into(),
+        protocol: FirewallProtocol::Tcp.into(),
+        ports: vec!["25".into()],
+        ..FirewallRule::default()
+    };
+    let provider_rules = Vec::from_iter(has_rule.then_some(no_mail));
+    let assigned = vec![AssignedInterface { provider_rules, ..AssignedInterface::default() }];
+    (DomainFirewall { interfaces: vec![nic], assigned, ..DomainFirewall::default() }, route)
 }
 
 /// The milliseconds for routes, rules and the tap in each run. Needs a thread of its own.
-async fn measure(count: usize) -> Vec<[f64; 3]> {
+async fn measure(count: usize, has_rule: bool) -> Vec<[f64; 3]> {
+    let domain = |number| domain(number, has_rule);
     crate::net::ensure_bridge("up0").unwrap();
     let dir = tempfile::tempdir().unwrap();
     let mut router = Router::new(RoutingConfig {
@@ -58,7 +70,12 @@ async fn measure(count: usize) -> Vec<[f64; 3]> {
         guards.insert(route.domain_uid.clone(), guard);
         routes.push(route);
     }
+    let start = Instant::now();
     firewalls.apply(&guards).await.unwrap();
+    println!(
+        "  {count} domains: all rules at once, as after a restart, take {:.1?}",
+        start.elapsed()
+    );
     let mut runs = Vec::new();
     for (guard, route) in (count..count + RUNS).map(domain) {
         router.set_routes(routes.clone(), &none).await;
@@ -90,17 +107,24 @@ fn quartiles(values: impl Iterator<Item = f64>) -> String {
 #[test]
 #[ignore = "a benchmark"]
 fn one_more_domain() {
+    for has_rule in [false, true] {
+        println!("{}:", if has_rule { "with a provider rule" } else { "with anti-spoofing only" });
+        compare(has_rule);
+    }
+}
+
+fn compare(has_rule: bool) {
     let [few, many] = [10, 1000].map(|count| {
         let node = std::thread::spawn(move || {
             assert!(own_network());
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.unwrap().block_on(measure(count))
+            runtime.unwrap().block_on(measure(count, has_rule))
         });
         let runs = node.join().unwrap();
         let [routes, rules, tap] =
             [0, 1, 2].map(|step| quartiles(runs.iter().map(|run| run[step])));
-        println!("{count} domains, ms: routes {routes}, rules {rules}, tap {tap}");
+        println!("  {count} domains, ms: routes {routes}, rules {rules}, tap {tap}");
         Vec::from_iter(runs.iter().map(|run| run.iter().sum::<f64>()))
     });
-    println!("1000 / 10: {}", quartiles(many.iter().zip(few).map(|(many, few)| many / few)));
+    println!("  1000 / 10: {}", quartiles(many.iter().zip(few).map(|(many, few)| many / few)));
 }

@@ -183,6 +183,9 @@ impl Router {
         if desired == *self.desired {
             return;
         }
+        let additions = desired
+            .additions_to(&self.desired)
+            .filter(|_| !self.config.uplinks.is_empty() && self.filter.is_some());
         (self.desired, self.is_idle) = (Arc::new(desired), false);
         let (file, draft) = (&self.config.state_file, self.config.state_file.with_extension("new"));
         let stored = std::fs::write(&draft, self.desired.encode_to_vec());
@@ -190,7 +193,16 @@ impl Router {
             tracing::warn!(%error, file = %file.display(), "cannot store the routes");
         }
         self.note_waiting_routes();
-        self.reconcile().await;
+        // A new domain does not wait for a comparison of all entries.
+        let config = self.config.clone();
+        let add = |additions| tokio::task::spawn_blocking(move || Pass::add(&config, &additions));
+        let is_added = match additions {
+            Some(additions) => add(additions).await.is_ok_and(|added| added.is_ok()),
+            None => false,
+        };
+        if !is_added {
+            self.reconcile().await;
+        }
     }
 
     fn note_waiting_routes(&mut self) {

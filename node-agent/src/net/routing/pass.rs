@@ -9,7 +9,7 @@ use drover_types::ManagedBridge;
 use super::entries::Tables;
 use super::plan::{DesiredRouting, Entry};
 use super::{RoutingConfig, WIREGUARD_BYTES, links, wireguard};
-use crate::net::{exists, ioctl, ports_of};
+use crate::net::{bridge_of, exists, ioctl, ports_of, tap_name};
 
 /// The results of one comparison with the kernel. It continues after an error, so that one faulty
 /// route does not hold up the others.
@@ -35,6 +35,16 @@ impl Pass {
         let names = ioctl::interfaces().unwrap_or_default();
         pass.has_bridges = names.iter().any(|name| ManagedBridge::from_name(name).is_some());
         pass
+    }
+
+    /// Only adds the entries of these routes. Blocks.
+    pub(super) fn add(config: &RoutingConfig, routes: &DesiredRouting) -> io::Result<()> {
+        let tables = Tables::open(&BTreeSet::new())?;
+        let taps =
+            routes.routes.iter().map(|route| tap_name(&route.domain_uid, route.interface as usize));
+        let taps = taps.filter(|tap| bridge_of(tap).is_some()).collect();
+        let plan = routes.plan(&config.uplinks, &taps, &BTreeSet::new());
+        plan.entries.iter().try_for_each(|entry| tables.add(entry))
     }
 
     fn check<T>(&mut self, action: &str, result: io::Result<T>) -> Option<T> {

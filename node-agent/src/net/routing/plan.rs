@@ -100,6 +100,22 @@ impl DesiredRouting {
         prefixes.filter_map(|own| Some((own.prefix.parse().ok()?, self.address_of(&own.via)?)))
     }
 
+    /// The new routes, if nothing else differs from `before` and they need neither a tunnel nor the
+    /// uplink.
+    pub(super) fn additions_to(&self, before: &Self) -> Option<Self> {
+        let mut kept = before.routes.iter().peekable();
+        let routes = self.routes.iter().filter(|route| kept.next_if_eq(route).is_none());
+        let routes: Vec<_> = routes.cloned().collect();
+        let is_plain = |route: &Route| {
+            let mut prefixes = route.prefixes.iter();
+            route.place() == RoutePlace::Local
+                && prefixes.all(|own| own.via.is_empty() && own.announce() != Upstream::OnLink)
+        };
+        let is_rest_same =
+            kept.next().is_none() && self.peers == before.peers && self.overlays == before.overlays;
+        (is_rest_same && routes.iter().all(is_plain)).then(|| Self { routes, ..Self::default() })
+    }
+
     /// `current` has the kernel's entries, and `taps` the ports of the routed bridge.
     pub(super) fn plan(
         &self,
@@ -168,7 +184,7 @@ impl DesiredRouting {
             };
             let Some(node) = node else {
                 let missing = if overlay.encrypted { "WireGuard key" } else { "tunnel address" };
-                plan.error.get_or_insert(format!("the {missing} of nodes/{id} is unknown"));
+                plan.error.get_or_insert_with(|| format!("the {missing} of nodes/{id} is unknown"));
                 continue;
             };
             let tunnel = tunnel_name(overlay.vni);
@@ -184,7 +200,7 @@ fn add_prefixes(entries: &mut BTreeSet<Entry>, route: &Route, mac: Mac, uplinks:
         };
         // With one next hop for a whole prefix, a scan of it fills no neighbour table.
         let next_hop = prefix.addr().is_ipv6().then(|| link_local(mac));
-        let address = next_hop.map_or(prefix.addr(), IpAddr::V6);
+        let address = next_hop.map_or_else(|| prefix.addr(), IpAddr::V6);
         entries.extend([Entry::Neighbour { address, mac }, Entry::Route { prefix, next_hop }]);
         match routed.announce() {
             Upstream::Bgp => {

@@ -34,13 +34,13 @@ type Work = Box<dyn FnOnce(&Runtime, &mut Agent) + Send>;
 
 /// A thread in a network namespace of its own.
 struct Namespace {
-    work: mpsc::Sender<Work>,
+    work: mpsc::SyncSender<Work>,
     thread_id: i32,
 }
 
 impl Namespace {
     fn new() -> Option<Self> {
-        let ((work, queue), (started, thread_id)) = (mpsc::channel::<Work>(), mpsc::channel());
+        let ((work, queue), (started, thread_id)) = (mpsc::sync_channel::<Work>(1), mpsc::sync_channel(1));
         std::thread::spawn(move || {
             if own_network() {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -58,7 +58,7 @@ impl Namespace {
         &self,
         work: impl FnOnce(&Runtime, &mut Agent) -> T + Send + 'static,
     ) -> T {
-        let (done, result) = mpsc::channel();
+        let (done, result) = mpsc::sync_channel(1);
         self.work
             .send(Box::new(move |runtime, agent| drop(done.send(work(runtime, agent)))))
             .unwrap();
