@@ -11,8 +11,8 @@ LAB := $(BIN)/drover-lab
 
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-build check scenario docs features build build-lab packages image test test-long demo \
-	bench-migration bench-disk bench-net bench-routing bench-boot bench-scale bench-store bench-api bench-backup \
-	bench-failover lab-up lab-down lint fmt
+	bench-migration bench-disk bench-net bench-routing bench-addresses bench-boot bench-scale bench-store bench-api \
+	bench-backup bench-failover lab-up lab-down lint fmt
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -66,6 +66,9 @@ bench-net: build-lab ## Compare network throughput, packet rate and latency with
 
 bench-routing: build-lab ## Compare a migration's ping gap in bridged, routed, BGP and private networks (RUNS=10, SWITCH_SECONDS=60)
 	$(LAB) --name bench bench routing $(if $(RUNS),--runs $(RUNS)) $(if $(SWITCH_SECONDS),--switch-seconds $(SWITCH_SECONDS))
+
+bench-addresses: setup ## Compare allocating an address, and connecting a domain, in full and empty networks and nodes
+	cargo test --workspace --lib -- --ignored --nocapture --test-threads 1 allocation_speed one_more_domain
 
 bench-boot: build-lab ## Compare boot time and memory overhead with QEMU: direct, BIOS and UEFI (RUNS=10)
 	$(LAB) --name bench bench boot $(if $(RUNS),--runs $(RUNS))

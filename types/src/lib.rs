@@ -65,9 +65,9 @@ pub use firewall::{
 pub use host_name::HostName;
 pub use host_port::{CONTROLLER_PORT, HostPort};
 pub use id::{
-    BackupId, BackupTargetId, DomainId, FloatingAddressId, ID_BYTES_MAX, ID_SYNTAX, ImageId, NetworkId, NodeId,
-    OperationId, PlanId, PoolId, SnapshotId, TenantId, TokenId, VOLUME_ID_BYTES_MAX, VolumeId,
-    WebhookId, is_request_id,
+    BackupId, BackupTargetId, DomainId, FloatingAddressId, ID_BYTES_MAX, ID_SYNTAX, ImageId,
+    NetworkId, NodeId, OperationId, PlanId, PoolId, SnapshotId, TenantId, TokenId,
+    VOLUME_ID_BYTES_MAX, VolumeId, WebhookId, is_request_id,
 };
 pub use image_format::{ImageFormat, Partition, Qcow2Compression, Qcow2Header, is_restored_disk};
 pub use image_url::ImageUrl;

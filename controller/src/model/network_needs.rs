@@ -261,17 +261,17 @@ impl World {
         let assigned = |(nic, index): (&NetworkInterface, u32)| {
             let network = self.network(&nic.network);
             // An address from another network does not escape that network's rules.
-            let others =
-                nic.from_other_networks.iter().filter_map(|other| self.network(&other.network));
+            let floating = domain.floating_addresses.iter().filter(|held| held.interface == index);
+            let others = nic.from_other_networks.iter().map(|other| &other.network);
+            let others = others.chain(floating.clone().map(|held| &held.network));
             let mut networks = Vec::from_iter(network);
-            for other in others {
+            for other in others.filter_map(|name| self.network(name)) {
                 if networks.iter().all(|known| known.name != other.name) {
                     networks.push(other);
                 }
             }
             let of_networks = networks.into_iter().filter_map(|held| held.provider_rules.as_ref());
             let layers = spec.provider_rules.iter().chain(of_plan).chain(of_networks);
-            let floating = domain.floating_addresses.iter().filter(|held| held.interface == index);
             AssignedInterface {
                 dhcp: network.is_some_and(|network| network.dhcp),
                 provider_rules: layers.flat_map(|layer| layer.rules.iter().cloned()).collect(),

@@ -23,6 +23,8 @@ use crate::store::Versioned;
 
 /// The quiet period for a domain whose network is unknown, as after a restore.
 const FORWARD_SECONDS_UNKNOWN: u32 = 30;
+/// The origin of `RoutedPrefix.held_since_seconds`, in Unix time.
+const YEAR_2020_SECONDS: i64 = 1_577_836_800;
 /// The maximum number of nodes that a placement prefers.
 const PREFERRED_MAX: usize = 4;
 
@@ -30,6 +32,8 @@ const PREFERRED_MAX: usize = 4;
 pub(super) struct Prefix<'a> {
     interface: usize,
     text: String,
+    /// The wall time at which the domain got it.
+    since_ms: i64,
     /// A bare id.
     pub(super) network: &'a str,
 }
@@ -43,20 +47,23 @@ pub(crate) fn has_routes(domain: &DomainRecord) -> bool {
 /// The domain's routed prefixes, including its floating addresses.
 pub(super) fn prefixes_of(domain: &DomainRecord) -> Vec<Prefix<'_>> {
     let mut prefixes: Vec<Prefix<'_>> = Vec::new();
+    let created_ms = domain.create_time.map_or(0, |time| time.seconds.saturating_mul(1000));
     let nics = domain.spec.iter().flat_map(|spec| &spec.interfaces).enumerate();
     for (interface, nic) in nics.filter(|(_, nic)| ManagedBridge::is_routed(&nic.bridge)) {
         let own = nic.addresses.iter().map(|address| {
             let other = nic.from_other_networks.iter().find(|other| other.address == *address);
             let prefix = nic.ipv6_prefixes.iter().find(|prefix| contains(prefix, address));
             let text = prefix.cloned().unwrap_or_else(|| host_prefix(address));
-            (text, other.map_or(&nic.network, |other| &other.network))
+            let since_ms = domain.address_since_ms.get(address).copied().unwrap_or(created_ms);
+            (text, since_ms, other.map_or(&nic.network, |other| &other.network))
         });
         let floating = domain.floating_addresses.iter();
         let floating = floating.filter(|held| held.interface as usize == interface);
-        let floating = floating.map(|held| (host_prefix(&held.address), &held.network));
-        for (text, network) in own.chain(floating) {
+        let floating =
+            floating.map(|held| (host_prefix(&held.address), held.since_ms, &held.network));
+        for (text, since_ms, network) in own.chain(floating) {
             if prefixes.iter().all(|known| known.text != text) {
-                prefixes.push(Prefix { interface, text, network: bare(network) });
+                prefixes.push(Prefix { interface, text, since_ms, network: bare(network) });
             }
         }
     }
@@ -192,6 +199,8 @@ impl World {
             prefix: prefix.text.clone(),
             announce: if announces { upstream } else { Upstream::Unspecified }.into(),
             via: via.unwrap_or_default().to_owned(),
+            held_since_seconds: u32::try_from(prefix.since_ms / 1000 - YEAR_2020_SECONDS)
+                .unwrap_or(0),
         }
     }
 

@@ -18,7 +18,7 @@ pub(crate) mod refresh;
 
 use std::collections::BTreeSet;
 
-use drover_proto::v1::{Finding, Network, NetworkMode, NodeState};
+use drover_proto::v1::{Finding, Network, NetworkMode, NodeState, Upstream};
 use drover_types::{
     DomainId, InterfaceAddress, ManagedBridge, NetworkId, NodeId, Reason, Rejection, Subnet,
 };
@@ -215,6 +215,18 @@ pub fn update(
         record.forwarders.retain(|old| old.node != before && old.node != now);
         let previous = Forwarder { node: before.to_owned(), ..Forwarder::default() };
         record.forwarders.extend((!before.is_empty()).then_some(previous));
+    }
+    let has_new_subnet =
+        (&held.subnet, &held.ipv6_subnet) != (&network.subnet, &network.ipv6_subnet);
+    let has_hook = network.routing.as_ref().is_some_and(|own| own.upstream() == Upstream::Failover);
+    if has_new_subnet && has_hook && !now.is_empty() && before == now {
+        // Nobody knows where the new subnet arrives, which makes a call of the hook due.
+        record.forwarders.retain(|old| old.node != now);
+        record.forwarders.push(Forwarder {
+            node: now.to_owned(),
+            announces: true,
+            ..Forwarder::default()
+        });
     }
     record.network = Some(network);
     let txn = txn.term_is(cx.term).unchanged(row).put(&record);

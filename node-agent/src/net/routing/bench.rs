@@ -1,4 +1,4 @@
-//! `make bench-node-network`: the time to connect one more routed domain on a node with 1,000, against
+//! `make bench-addresses`: the time to connect one more routed domain on a node with 1,000, against
 //! one with 10. It covers what the agent does to the host's network before it starts a VMM: the
 //! domain's routes, firewall rules and tap.
 
@@ -29,7 +29,7 @@ fn domain(number: usize, has_rule: bool) -> (DomainFirewall, Route) {
         ..NetworkInterface::default()
     };
     let announced =
-        |prefix| RoutedPrefix { prefix, announce: Upstream::Bgp.into(), via: String::new() };
+        |prefix| RoutedPrefix { prefix, announce: Upstream::Bgp.into(), ..RoutedPrefix::default() };
     let route = Route {
         domain_uid: format!("{number:08x}-6c6f-4d3b-8f1e-0c6f7a9b2d11"),
         mac,

@@ -14,7 +14,7 @@ use super::links::{ROUTED_TUNNEL, tunnel_name};
 use super::wireguard;
 use crate::net::tap_name;
 
-/// An announcement's metric is this minus the domain's epoch. The manual's BGP guide relies on it.
+/// An announcement's metric is this minus the route's precedence. The manual's BGP guide relies on it.
 const METRIC_BASE: u32 = 4_000_000_000;
 /// The address of a VXLAN entry that lists a recipient of broadcasts.
 pub(super) const FLOOD: Mac = [0; 6];
@@ -204,8 +204,10 @@ fn add_prefixes(entries: &mut BTreeSet<Entry>, route: &Route, mac: Mac, uplinks:
         entries.extend([Entry::Neighbour { address, mac }, Entry::Route { prefix, next_hop }]);
         match routed.announce() {
             Upstream::Bgp => {
-                let epoch = u32::try_from(route.epoch).unwrap_or(u32::MAX).min(METRIC_BASE - 1);
-                entries.insert(Entry::Announcement { prefix, metric: METRIC_BASE - epoch });
+                let epoch = u32::try_from(route.epoch).unwrap_or(u32::MAX);
+                let precedence =
+                    epoch.saturating_add(routed.held_since_seconds).min(METRIC_BASE - 1);
+                entries.insert(Entry::Announcement { prefix, metric: METRIC_BASE - precedence });
             }
             Upstream::OnLink => {
                 let address = prefix.addr();

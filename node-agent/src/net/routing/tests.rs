@@ -40,7 +40,8 @@ struct Namespace {
 
 impl Namespace {
     fn new() -> Option<Self> {
-        let ((work, queue), (started, thread_id)) = (mpsc::sync_channel::<Work>(1), mpsc::sync_channel(1));
+        let ((work, queue), (started, thread_id)) =
+            (mpsc::sync_channel::<Work>(1), mpsc::sync_channel(1));
         std::thread::spawn(move || {
             if own_network() {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -275,7 +276,12 @@ impl Guest {
             place: place.into(),
             peer: peer.into(),
             prefixes: prefixes
-                .map(|prefix| RoutedPrefix { prefix, via: via.into(), announce: 0 })
+                .map(|prefix| RoutedPrefix {
+                    prefix,
+                    via: via.into(),
+                    held_since_seconds: 100,
+                    announce: 0,
+                })
                 .into(),
             ..Route::default()
         }
@@ -404,7 +410,7 @@ fn addresses_are_announced_and_everything_is_repaired() {
     announced(Upstream::Bgp, 1);
     let table = announced(Upstream::Bgp, 2);
     assert!(
-        table.lines().count() == 2 && table.matches("metric 3999999998").count() == 2,
+        table.lines().count() == 2 && table.matches("metric 3999999898").count() == 2,
         "{table}"
     );
     assert_eq!(announced(Upstream::OnLink, 2), "");

@@ -245,6 +245,45 @@ fn an_operator_who_moves_the_subnets_manually_unblocks_the_drain() {
     assert_eq!((site.calls.len(), site.network().subnet_move), (2, None));
 }
 
+fn change_network(site: &mut Site, id: &str, change: impl Fn(Network) -> Network) {
+    let (id, change) = (NetworkId::trusted(id), |held: &Network| Ok(change(held.clone())));
+    site.sim.with(|cx| Ok((network::update(cx, &id, "", change)?, ()))).unwrap();
+}
+
+#[test]
+fn an_added_subnet_is_brought_to_the_networks_node() {
+    let mut site = with_guest(Upstream::Failover);
+    change_network(&mut site, "net", |held| Network {
+        ipv6_subnet: "2001:db8::/56".into(),
+        ..held
+    });
+    site.until(|site| site.calls.len() == 1 && site.network().subnet_move.is_none());
+    assert_eq!((site.subnets_node(), site.network().forwarders), ("nodes/a".into(), Vec::new()));
+}
+
+#[test]
+fn a_floating_address_brings_its_networks_rules_and_a_higher_precedence() {
+    let mut site = with_guest(Upstream::Bgp);
+    let other = Network { subnet: "198.51.100.0/24".into(), ..site.network().network.unwrap() };
+    site.add_network("other", other);
+    let mut domain = site.sim.domain("p");
+    domain.floating_addresses.push(HeldFloatingAddress {
+        address: "198.51.100.9".into(),
+        network: "networks/other".into(),
+        since_ms: 1_893_456_000_000,
+        ..Default::default()
+    });
+    assert!(site.sim.commit(&Txn::new().put(&domain)));
+    // From 2020 to 2030.
+    assert_eq!(only_route(&site, "a").prefixes[1].held_since_seconds, 3653 * 86_400);
+    let rules = drover_proto::v1::ProviderRules { rules: vec![Default::default()] };
+    change_network(&mut site, "other", |held| Network {
+        provider_rules: Some(rules.clone()),
+        ..held
+    });
+    assert_eq!(site.sim.assignment("a", "p").unwrap().interfaces[0].provider_rules, rules.rules);
+}
+
 #[test]
 fn a_call_on_a_lost_node_blocks_others_until_its_time_limit_across_leaders() {
     let mut site = with_guest(Upstream::Failover);
