@@ -246,7 +246,7 @@ async fn host_network(
 ) -> (HostNetwork, TunnelEndpoint) {
     let strict = !management.is_unspecified() && !net::is_on_loopback(management);
     let firewalls = Firewalls::new(&options.bridge, &options.domain_ports, strict)
-        .with_routing(!options.uplinks.is_empty());
+        .with_uplinks(&options.uplinks);
     let wireguard_key = WireGuardKey::load(&options.state_dir).await;
     let wireguard_key = wireguard_key
         .inspect_err(|why| tracing::info!(why, "the node cannot join encrypted private networks"))

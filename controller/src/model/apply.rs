@@ -6,13 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use drover_proto::v1::NetworkMode;
 use drover_proto::v1::{CpuFeatures, DomainState, NodeState, OperationState, VolumeState};
 use drover_types::{DomainId, MachineVersion, NodeId, OperationId};
 
 use super::backups::job_node;
 use super::loads::{Share, SharedVolume};
 use super::routes::{gateways, has_same_routes};
-use super::tunnels::peer_subnets;
 use super::world::{MigrationSample, Rows, World};
 use super::{
     AddressRecord, BackupRecord, BackupSeriesRecord, BackupTargetRecord, ClockRecord,
@@ -343,12 +343,14 @@ impl World {
         let rerouted = match change {
             RowChange::Network(id, now) => {
                 let (held, now) = (self.networks.get(id).map(|row| &row.value), now.as_deref());
-                let [had, has] = [held, now].map(|row| row.map(peer_subnets).unwrap_or_default());
-                changes.peers |= had != has;
-                if has_same_routes(held, now) {
+                let [had, has] = [held, now].map(|row| row?.network.as_ref());
+                if has.is_some_and(|has| has.mode() == NetworkMode::Private) && had != has {
+                    self.routing.private_members.keys(id).collect()
+                } else if has_same_routes(held, now) {
                     return;
+                } else {
+                    self.routing.members.keys(id).collect()
                 }
-                self.routing.members.keys(id).collect()
             }
             RowChange::Node(id, now) if self.routing.has_tunnels() => {
                 let rows = [self.nodes.get(id).map(|row| &row.value), now.as_deref()];
@@ -443,9 +445,9 @@ impl World {
                     let networks =
                         networks.zip(record.as_ref().and_then(|now| now.network.as_ref()));
                     dirty.all |= networks.is_some_and(|(held, now)| {
-                        held.dhcp != now.dhcp
-                            || held.allow_any_source != now.allow_any_source
-                            || held.provider_rules != now.provider_rules
+                        // Tenants change private networks, whose members are marked one by one.
+                        now.mode() != NetworkMode::Private
+                            && (held.dhcp != now.dhcp || held.provider_rules != now.provider_rules)
                     });
                 }
                 if let Some(record) = &record {

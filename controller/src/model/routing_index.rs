@@ -31,6 +31,8 @@ pub(super) struct RoutingIndex {
     pub(super) heading: Counts<String, NodeId>,
     /// The domains whose `forwarders` list each node.
     pub(super) forwarded: Counts<NodeId, DomainId>,
+    /// The domains with an interface in each private network, even if its row is missing.
+    pub(super) private_members: Counts<String, DomainId>,
     /// The nodes with an interface in each private network.
     pub(super) overlay_nodes: Counts<u32, NodeId>,
     /// The reverse of `overlay_nodes`.
@@ -47,11 +49,14 @@ struct Entries {
     networks: Vec<String>,
     forwarders: Vec<NodeId>,
     overlays: Vec<(u32, NodeId)>,
+    private_networks: Vec<String>,
 }
 
 impl Entries {
     fn of(domain: &DomainRecord) -> Option<Self> {
         let nics = domain.spec.iter().flat_map(|spec| &spec.interfaces);
+        let private = nics.clone().filter(|nic| ManagedBridge::is_private(&nic.bridge));
+        let private = private.map(|nic| nic.network.trim_start_matches("networks/").to_owned());
         let vnis = nics.filter_map(|nic| vni(&nic.bridge));
         let overlays: Vec<_> =
             vnis.flat_map(|vni| nodes_of(domain).into_iter().map(move |id| (vni, id))).collect();
@@ -67,6 +72,7 @@ impl Entries {
             networks: prefixes.map(|prefix| prefix.network.to_owned()).collect(),
             forwarders: domain.forwarders.iter().map(|held| NodeId::trusted(&held.node)).collect(),
             overlays,
+            private_networks: private.collect(),
         })
     }
 }
@@ -94,6 +100,9 @@ impl RoutingIndex {
             self.members.add(network, &entries.id, change);
             self.prefixes.add(network, &entries.owner, change);
             self.heading.add(network, &entries.heading, change);
+        }
+        for network in &entries.private_networks {
+            self.private_members.add(network, &entries.id, change);
         }
         for node in &entries.forwarders {
             self.forwarded.add(node, &entries.id, change);
@@ -135,7 +144,9 @@ impl RoutingIndex {
 
     /// Whether any network needs tunnels between nodes.
     pub(super) fn has_tunnels(&self) -> bool {
-        !self.routed.is_empty() || !self.private.is_empty()
+        // After a restore, domains may be in networks that have no row.
+        let has_members = !self.members.0.is_empty() || !self.private_members.0.is_empty();
+        has_members || !self.routed.is_empty() || !self.private.is_empty()
     }
 }
 

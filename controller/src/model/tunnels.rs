@@ -1,17 +1,10 @@
 //! The tunnel peers and the overlays of private networks that each node needs.
 
 use drover_proto::agent::v1::{Overlay, Overlays, Peers};
-use drover_proto::v1::{NodeState, Upstream};
-use drover_types::NodeId;
+use drover_proto::v1::NodeState;
+use drover_types::{ManagedBridge, NetworkId, NodeId};
 
-use super::routes::{routing, subnets};
-use super::{NetworkRecord, World};
-
-/// The network's entries in `Peers.subnets`.
-pub(super) fn peer_subnets(record: &NetworkRecord) -> Vec<String> {
-    let is_listed = routing(record).is_some_and(|held| held.upstream() != Upstream::OnLink);
-    if is_listed { subnets(record) } else { Vec::new() }
-}
+use super::{World, tenant_name};
 
 impl World {
     /// The node's tunnel peers; none in a cluster without routed and private networks. They change
@@ -23,11 +16,27 @@ impl World {
         }
         let others = self.nodes.iter().filter(|(id, _)| *id != node).map(|(_, row)| &row.value);
         let others = others.filter(|other| other.state() != NodeState::Dead);
-        let routed = self.routing.routed.iter().filter_map(|id| self.networks.get(id));
         Peers {
             nodes: others.filter_map(|row| Some((row.id.clone(), row.tunnel.clone()?))).collect(),
-            subnets: routed.flat_map(|row| peer_subnets(&row.value)).collect(),
         }
+    }
+
+    /// The bridge of a private network that a cluster restore has forgotten, if this tenant's domains
+    /// still name it.
+    #[must_use]
+    pub fn forgotten_bridge(&self, id: &NetworkId, tenant: &str) -> Option<&str> {
+        let members =
+            self.routing.private_members.keys(&id.as_str().to_owned()).collect::<Vec<_>>();
+        let members =
+            members.into_iter().filter_map(|id| self.domains.get(id)).map(|row| &row.value);
+        let specs =
+            members.filter(|domain| tenant_name(domain) == tenant).flat_map(|domain| &domain.spec);
+        let is_free = |bridge: &&str| {
+            matches!(ManagedBridge::from_name(bridge), Some(ManagedBridge::Private(vni))
+                if !self.routing.private.contains_key(&vni))
+        };
+        let nics = specs.flat_map(|spec| &spec.interfaces).filter(|nic| nic.network == id.name());
+        nics.map(|nic| nic.bridge.as_str()).find(is_free)
     }
 
     /// The private networks with an interface on the node.

@@ -61,7 +61,8 @@ pub fn create(cx: &Context<'_>, id: &NetworkId, network: &Network) -> Result<Txn
     }
     let bridge = match network.mode() {
         NetworkMode::Routed => ManagedBridge::Routed.to_string(),
-        NetworkMode::Private => private::new_bridge(cx),
+        NetworkMode::Private => (cx.world.forgotten_bridge(id, &network.tenant))
+            .map_or_else(|| private::new_bridge(cx), str::to_owned),
         NetworkMode::Unspecified | NetworkMode::Bridged => network.bridge.clone(),
     };
     let network = Network {

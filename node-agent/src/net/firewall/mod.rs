@@ -14,8 +14,8 @@ use drover_types::ManagedBridge;
 use serde::Deserialize;
 
 use super::tools::{NFT, nft, run};
-pub(super) use script::MARK;
 pub use script::{AllowedPort, DomainFirewall, parse_allowed_port};
+pub(super) use script::{BROADCAST_RATE, MARK};
 
 /// Frames that a domain's firewall has dropped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,8 +35,8 @@ pub struct Firewalls {
     ports: BTreeSet<AllowedPort>,
     /// Traffic from a guest network may reach only the node's addresses on that network.
     strict: bool,
-    /// The node forwards packets for routed networks.
-    routes: bool,
+    /// The interfaces through which routed guests reach other nodes.
+    uplinks: Vec<String>,
     /// The addresses of other nodes on guest networks.
     hosts: BTreeSet<IpAddr>,
     guards: BTreeMap<String, DomainFirewall>,
@@ -55,11 +55,10 @@ impl Firewalls {
         Self { bridges, ports: ports.iter().copied().collect(), strict, ..Self::default() }
     }
 
-    /// For a node that `routes`, keeps bridged guests from using it as their router, and other
-    /// nodes' guests from reaching any of its addresses.
+    /// Keeps the guests of other nodes from the addresses on these uplinks too.
     #[must_use]
-    pub fn with_routing(self, routes: bool) -> Self {
-        Self { routes, ..self }
+    pub fn with_uplinks(self, uplinks: &[String]) -> Self {
+        Self { uplinks: uplinks.to_vec(), ..self }
     }
 
     /// Applies the rules of these domains and leaves those of other domains unchanged.
@@ -117,7 +116,10 @@ impl Firewalls {
 
     /// This node's addresses that the guests of other nodes can reach.
     pub fn own_addresses(&self) -> Vec<IpAddr> {
-        let is_exposed = |name: &str| self.routes || self.bridges.contains(name);
+        // In a routed fabric, a node's main address is often on its loopback interface.
+        let is_routed =
+            |name: &str| self.uplinks.iter().any(|uplink| name == uplink || name == "lo");
+        let is_exposed = |name: &str| is_routed(name) || self.bridges.contains(name);
         let mut addresses =
             super::addresses(|name| is_exposed(name) && ManagedBridge::from_name(name).is_none());
         addresses.retain(|address| !address.is_loopback());
@@ -130,9 +132,6 @@ impl Firewalls {
         guards: &BTreeMap<String, DomainFirewall>,
     ) -> String {
         let mut text = script::tables(bridges, &self.ports, self.strict, &self.hosts);
-        if self.routes {
-            text.push_str(script::NO_ROUTING_FOR_BRIDGES);
-        }
         text.extend(guards.iter().map(|(uid, guard)| script::add(uid, guard)));
         text
     }

@@ -38,17 +38,9 @@ const BURST_PACKETS_MIN: u64 = 64;
 const BURST_MAX: u64 = u32::MAX as u64;
 /// Limits the frames that a routed guest makes the node answer, and that a guest in a private network
 /// has copied to other nodes.
-const BROADCAST_RATE: &str = "limit rate over 200/second burst 400 packets";
-/// Each solicitation can add an entry to the node's neighbour table, which has room for 1024.
-const SOLICITATION_RATE: &str = "limit rate over 10/second burst 20 packets";
-/// Forwarding is on for the sake of routed networks, whose own filter is in `routing/filter.rs`.
-pub(super) const NO_ROUTING_FOR_BRIDGES: &str = "table inet drover {
-  chain forward {
-    type filter hook forward priority -10; policy accept;
-    iifname @bridges iifname != \"dvrouted\" oifname != @bridges counter drop
-  }
-}
-";
+pub(in crate::net) const BROADCAST_RATE: &str = "limit rate over 200/second burst 400 packets";
+/// Each solicitation or link-local packet can add an entry to the node's neighbour table.
+const LINK_LOCAL_RATE: &str = "limit rate over 10/second burst 20 packets";
 const IPV4: &str = "ip saddr . udp sport . ip daddr . udp dport";
 const IPV4_BACK: &str = "ip daddr . udp dport . ip saddr . udp sport";
 const IPV6: &str = "ip6 saddr . udp sport . ip6 daddr . udp dport";
@@ -356,12 +348,12 @@ impl Interface<'_> {
             let is_broadcast = "ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00";
             self.rule(text, "from", &format!("{is_broadcast} {BROADCAST_RATE} {drop}"));
             if managed == Some(ManagedBridge::Routed) {
-                for kind in ["nd-router-solicit", "nd-neighbor-solicit"] {
-                    self.rule(
-                        text,
-                        "from",
-                        &format!("icmpv6 type {kind} {SOLICITATION_RATE} {drop}"),
-                    );
+                for kind in [
+                    "icmpv6 type nd-neighbor-solicit",
+                    "ip6 saddr fe80::/10",
+                    "ip6 daddr fe80::/10",
+                ] {
+                    self.rule(text, "from", &format!("{kind} {LINK_LOCAL_RATE} {drop}"));
                 }
             }
         }

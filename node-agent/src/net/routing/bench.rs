@@ -61,8 +61,7 @@ async fn measure(count: usize, has_rule: bool) -> Vec<[f64; 3]> {
         wireguard_key: None,
         state_file: dir.path().join("routing"),
     });
-    let (mut firewalls, none) =
-        (Firewalls::new("br0", &[], true).with_routing(true), BTreeSet::new());
+    let (mut firewalls, none) = (Firewalls::new("br0", &[], true), BTreeSet::new());
     let (mut guards, mut routes) = (BTreeMap::new(), Vec::new());
     router.tick().await;
     for (guard, route) in (0..count).map(domain) {

@@ -17,11 +17,14 @@ use serde_json::Value;
 use super::links::{GATEWAY_MAC, ROUTED_TUNNEL, WIREGUARD, tunnel_name};
 use super::plan::{DesiredRouting, node_mac};
 use super::{ENCRYPTED_VXLAN_PORT, RoutingConfig, VXLAN_PORT};
-use crate::net::firewall::MARK;
+use crate::net::firewall::{BROADCAST_RATE, MARK};
+use crate::net::is_bridge;
 use crate::net::tools::{NFT, run};
 
 /// Marks the packets that arrived on an uplink.
 const FROM_UPLINK: &str = "0x10000000";
+/// Marks the packets that a bridge has delivered to the node itself.
+const FROM_BRIDGE: &str = "0x08000000";
 const FOR_A_NODE: &str = "ether daddr & ff:ff:00:00:00:00 == fe:ff:00:00:00:00";
 const FIRST_HOP: &str = "fe:ff:00:00:00:01";
 const SECOND_HOP: &str = "fe:ff:00:00:00:02";
@@ -59,12 +62,10 @@ pub(super) fn script(config: &RoutingConfig, desired: &DesiredRouting, own: &[Ip
     let host = |address: IpAddr| (IpNet::from(address), String::new());
     let net = |prefix: IpNet| (prefix, String::new());
     let peers = desired.peers.nodes.keys().filter_map(|node| desired.address_of(node));
-    let subnets = desired.peers.subnets.iter().filter_map(|subnet| subnet.parse().ok());
     let management = config.management_networks.iter().copied().chain(LINK_LOCAL.parse());
     let returns = || desired.return_paths();
     let via = |(prefix, node)| (prefix, format!(" : {}", EthernetAddress(node_mac(node))));
     address_sets(&mut text, "set inet", "peers", peers.map(host));
-    address_sets(&mut text, "set inet", "subnets", subnets.map(net));
     address_sets(&mut text, "set inet", "management", management.map(net));
     address_sets(&mut text, "set bridge", "own", own.iter().copied().map(host));
     address_sets(&mut text, "set bridge", "returning", returns().map(|(prefix, _)| net(prefix)));
@@ -72,7 +73,7 @@ pub(super) fn script(config: &RoutingConfig, desired: &DesiredRouting, own: &[Ip
     let tunnels = desired.overlays.overlays.iter().map(|overlay| tunnel_name(overlay.vni));
     name_set(&mut text, "bridge", "private", tunnels);
     name_set(&mut text, "inet", "uplinks", config.uplinks.iter());
-    text + &inet_rules(&config.uplinks) + &bridge_rules()
+    text + &inet_rules(&desired.forwarding_interfaces) + &bridge_rules()
 }
 
 fn hook(family: &str, chain: &str) -> String {
@@ -85,11 +86,14 @@ fn hook(family: &str, chain: &str) -> String {
     format!("{{ type filter hook {chain} priority {priority}; policy accept; }}")
 }
 
-fn inet_rules(uplinks: &[String]) -> String {
+fn inet_rules(forwarding_interfaces: &[String]) -> String {
+    // With br_netfilter, frames that a bridge only passes on appear here too, without the mark.
     let mut others = String::new();
-    for uplink in uplinks {
-        // br_netfilter shows bridged frames here, with the bridge as both interfaces.
-        let _ = writeln!(others, "    iifname \"{uplink}\" oifname != \"{uplink}\" counter drop");
+    if !forwarding_interfaces.is_empty() {
+        let _ = writeln!(others, "    meta mark and {FROM_BRIDGE} != 0 counter drop");
+    }
+    for name in forwarding_interfaces.iter().filter(|name| !is_bridge(name)) {
+        let _ = writeln!(others, "    iifname \"{name}\" counter drop");
     }
     format!(
         r#"table inet drover_routing {{
@@ -116,8 +120,6 @@ fn inet_rules(uplinks: &[String]) -> String {
     oifname "dvrouted" iifname != @uplinks counter drop
     oifname "dvrouted" meta mark and {MARK} == 0 meta mark set meta mark or {FROM_UPLINK}
     oifname "dvrouted" accept
-    iifname @uplinks ip daddr @subnets4 counter drop
-    iifname @uplinks ip6 daddr @subnets6 counter drop
 {others}  }}
 }}
 "#
@@ -126,6 +128,9 @@ fn inet_rules(uplinks: &[String]) -> String {
 
 /// A packet from an uplink shows that the upstream router has switched: it puts the guest into a
 /// `direct` set, which ends the return path through the previous node.
+///
+/// A private network's tunnel copies a frame to every member node unless it has `learned` the
+/// destination, so such frames are limited like broadcasts.
 fn bridge_rules() -> String {
     let gateway = EthernetAddress(GATEWAY_MAC);
     let from_uplink = format!("meta mark and {FROM_UPLINK} != 0");
@@ -134,8 +139,11 @@ fn bridge_rules() -> String {
   set direct4 {{ type ipv4_addr; {DYNAMIC}; timeout 30s; }}
   set direct6 {{ type ether_addr; {DYNAMIC}; timeout 30s; }}
   set forwarded {{ type ether_addr; {DYNAMIC}; timeout {FORWARDED_SECONDS}s; }}
+  set learned {{ type ifname . ether_addr; {DYNAMIC}; timeout 5m; }}
+  set floods {{ type ifname; {DYNAMIC}; timeout 1m; }}
   chain prerouting {{
-    iifname @private meta mark set meta mark or {MARK} accept
+    iifname @private update @learned {{ iifname . ether saddr }}
+    iifname @private meta mark set {MARK} accept
     iifname "{ROUTED_TUNNEL}" meta mark set meta mark or {MARK}
     iifname "{ROUTED_TUNNEL}" {FOR_A_NODE} ether daddr set {gateway} meta pkttype set host accept
     ether daddr != {gateway} accept
@@ -144,8 +152,10 @@ fn bridge_rules() -> String {
   }}
   chain input {{
     iifname @private drop
+    meta mark set meta mark or {FROM_BRIDGE}
   }}
   chain forward {{
+    oifname @private oifname . ether daddr != @learned update @floods {{ iifname {BROADCAST_RATE} }} drop
     oifname != "{ROUTED_TUNNEL}" accept
     iifname "{ROUTED_TUNNEL}" ether saddr {FIRST_HOP} ether saddr set {SECOND_HOP} accept
     iifname "{ROUTED_TUNNEL}" counter drop

@@ -168,7 +168,7 @@ pub(super) fn ensure_wireguard(address: IpAddr, prefix_length: u8, mtu: u32) -> 
 pub(super) fn remove_others(wanted: &BTreeSet<String>) -> io::Result<()> {
     for name in ioctl::interfaces()?.into_iter().filter(|name| !wanted.contains(name)) {
         let is_unused = match ManagedBridge::from_name(&name) {
-            Some(_) => ports_of(&name).iter().all(|port| uid_part(port).is_none()),
+            Some(_) => !has_taps(&name),
             None => name == WIREGUARD || vni_of(&name).is_some(),
         };
         if is_unused {
@@ -176,6 +176,10 @@ pub(super) fn remove_others(wanted: &BTreeSet<String>) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+pub(super) fn has_taps(bridge: &str) -> bool {
+    ports_of(bridge).iter().any(|port| uid_part(port).is_some())
 }
 
 fn create(name: &str, info: Vec<LinkInfo>) -> io::Result<()> {

@@ -117,10 +117,14 @@ impl Router {
         let stored = std::fs::read(&config.state_file).ok();
         let stored = stored.and_then(|bytes| DesiredRouting::decode(&bytes[..]).ok());
         let status = RoutingStatus { uplinks: config.uplinks.clone(), ..RoutingStatus::default() };
+        let is_idle = stored.is_none() && config.uplinks.is_empty();
+        let mut desired = stored.unwrap_or_default();
+        desired.forwarding_interfaces.retain(|name| !config.uplinks.contains(name));
+        desired.forwarding_interfaces.extend_from_slice(&config.uplinks);
         let mut router = Self {
             config: Arc::new(config),
-            is_idle: stored.is_none(),
-            desired: Arc::new(stored.unwrap_or_default()),
+            is_idle,
+            desired: Arc::new(desired),
             waiting: BTreeMap::new(),
             filter: None,
             filter_check: Instant::now(),
@@ -128,6 +132,9 @@ impl Router {
             announcements: BTreeMap::new(),
             status: watch::Sender::new(status),
         };
+        if !is_idle {
+            router.store();
+        }
         router.note_waiting_routes();
         router
     }
@@ -142,8 +149,15 @@ impl Router {
         self.desire(DesiredRouting { peers, ..(*self.desired).clone() }).await;
     }
 
-    pub(crate) async fn set_overlays(&mut self, overlays: Overlays) {
-        self.desire(DesiredRouting { overlays, ..(*self.desired).clone() }).await;
+    /// An omitted network stays for as long as it has taps: a restored controller may not know it (I4).
+    pub(crate) async fn set_overlays(&mut self, mut overlays: Overlays) {
+        let is_omitted = |vni| overlays.overlays.iter().all(|listed| listed.vni != vni);
+        let kept = self.desired.overlays.overlays.iter();
+        let kept: Vec<_> =
+            kept.filter(|held| is_omitted(held.vni) && has_taps(held.vni)).cloned().collect();
+        let unlisted = kept.iter().map(|held| held.vni).collect();
+        overlays.overlays.extend(kept);
+        self.desire(DesiredRouting { overlays, unlisted, ..(*self.desired).clone() }).await;
     }
 
     /// Replaces the routes, except those of `unassigned` domains, which are left untouched (I4).
@@ -187,11 +201,7 @@ impl Router {
             .additions_to(&self.desired)
             .filter(|_| !self.config.uplinks.is_empty() && self.filter.is_some());
         (self.desired, self.is_idle) = (Arc::new(desired), false);
-        let (file, draft) = (&self.config.state_file, self.config.state_file.with_extension("new"));
-        let stored = std::fs::write(&draft, self.desired.encode_to_vec());
-        if let Err(error) = stored.and_then(|()| std::fs::rename(&draft, file)) {
-            tracing::warn!(%error, file = %file.display(), "cannot store the routes");
-        }
+        self.store();
         self.note_waiting_routes();
         // A new domain does not wait for a comparison of all entries.
         let config = self.config.clone();
@@ -202,6 +212,15 @@ impl Router {
         };
         if !is_added {
             self.reconcile().await;
+        }
+    }
+
+    fn store(&self) {
+        let (file, draft) = (&self.config.state_file, self.config.state_file.with_extension("new"));
+        let stored = file.parent().map_or(Ok(()), std::fs::create_dir_all);
+        let stored = stored.and_then(|()| std::fs::write(&draft, self.desired.encode_to_vec()));
+        if let Err(error) = stored.and_then(|()| std::fs::rename(&draft, file)) {
+            tracing::warn!(%error, file = %file.display(), "cannot store the routes");
         }
     }
 
@@ -224,10 +243,15 @@ impl Router {
     /// Repairs what was changed from outside, and finds the quiet domains. Returns whether there is
     /// something new to report.
     pub(crate) async fn tick(&mut self) -> bool {
-        if self.is_idle && self.config.uplinks.is_empty() {
+        if self.is_idle {
             return false;
         }
         let before = self.status.borrow().clone();
+        if !self.desired.unlisted.iter().all(|vni| has_taps(*vni)) {
+            let mut listed = self.desired.overlays.clone();
+            listed.overlays.retain(|held| !self.desired.unlisted.contains(&held.vni));
+            self.set_overlays(listed).await;
+        }
         if !self.waiting.is_empty() || self.filter_check.elapsed() >= FILTER_INTERVAL {
             self.filter_check = Instant::now();
             match filter::idle_times().await {
@@ -274,7 +298,8 @@ impl Router {
     /// The filter comes first: without it, neither forwarding nor a tunnel is safe.
     async fn apply(&mut self) -> Result<(), String> {
         let (config, desired) = (self.config.clone(), self.desired.clone());
-        let is_needed = !config.uplinks.is_empty() || !desired.overlays.overlays.is_empty();
+        let is_needed =
+            !desired.forwarding_interfaces.is_empty() || !desired.overlays.overlays.is_empty();
         if is_needed {
             let script = filter::script(&config, &desired, &addresses(|_| true));
             if self.filter.as_ref() != Some(&script) {
@@ -321,6 +346,10 @@ impl RoutingConfig {
         names.retain(|name| name != "lo");
         links::smallest_mtu(&names).or_else(|| links::smallest_mtu(&self.uplinks)).unwrap_or(1500)
     }
+}
+
+fn has_taps(vni: u32) -> bool {
+    links::has_taps(&ManagedBridge::Private(vni).to_string())
 }
 
 /// Makes the upstream router send an address's packets to this node.

@@ -21,7 +21,7 @@ pub(super) const FLOOD: Mac = [0; 6];
 
 pub(super) type Mac = [u8; 6];
 
-/// The routing state that the controller has sent.
+/// The routing state that the controller has sent, and what the agent keeps of earlier states.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct DesiredRouting {
     #[prost(message, required, tag = "1")]
@@ -30,6 +30,13 @@ pub(super) struct DesiredRouting {
     pub(super) overlays: Overlays,
     #[prost(message, repeated, tag = "3")]
     pub(super) routes: Vec<Route>,
+    /// The VNIs of the overlays that the controller no longer lists, but which still have taps.
+    #[prost(uint32, repeated, tag = "4")]
+    pub(super) unlisted: Vec<u32>,
+    /// The interfaces that have been uplinks since the host started. They still forward, so they stay
+    /// filtered.
+    #[prost(string, repeated, tag = "5")]
+    pub(super) forwarding_interfaces: Vec<String>,
 }
 
 /// An object in the kernel that belongs to the agent. They are added in this order, so that nothing
@@ -161,11 +168,8 @@ impl DesiredRouting {
         if route.place() == RoutePlace::Local {
             return;
         }
-        let Some(node) = self.address_of(&route.peer) else {
-            let error = format!("the tunnel address of nodes/{} is unknown", route.peer);
-            plan.error.get_or_insert(error);
-            return;
-        };
+        // A node that was declared dead is no peer, and nothing can be forwarded to it.
+        let Some(node) = self.address_of(&route.peer) else { return };
         // Both ends of a migration receive the announcements of the other.
         let flood = (route.place() != RoutePlace::Remote).then_some(FLOOD);
         let remote = |mac| Entry::Remote { tunnel: ROUTED_TUNNEL.to_owned(), mac, node };
@@ -173,7 +177,7 @@ impl DesiredRouting {
     }
 
     fn add_overlay(&self, plan: &mut Plan, overlay: &Overlay) {
-        for id in &overlay.nodes {
+        for id in overlay.nodes.iter().filter(|id| self.peers.nodes.contains_key(*id)) {
             let node = match overlay.encrypted {
                 true => self
                     .peers

@@ -162,23 +162,26 @@ impl Site {
                 |n| TunnelEndpoint { address: format!("10.0.{n}.2"), ..Default::default() };
             let others = (0..count).filter(|other| *other != n);
             let nodes = others.map(|other| (other.to_string(), endpoint(other))).collect();
-            let peers =
-                Peers { nodes, subnets: vec!["203.0.113.0/24".into(), "2001:db8:100::/48".into()] };
+            let peers = Peers { nodes };
             assert_eq!(node.router(async |router| router.set_peers(peers).await).error, "");
         }
         Some(site)
     }
 
     fn start_agent(&self, n: usize) {
+        self.start_agent_with(n, &["eth0".into()]);
+    }
+
+    fn start_agent_with(&self, n: usize, uplinks: &[String]) {
         let config = RoutingConfig {
-            uplinks: vec!["eth0".into()],
+            uplinks: uplinks.to_vec(),
             management_networks: vec!["10.9.0.0/16".parse().unwrap()],
             tunnel_address: [10, 0, n as u8, 2].into(),
             wireguard_key: None,
             state_file: self.dir.path().join(n.to_string()),
         };
         self.nodes[n].run(|_, agent| {
-            let firewalls = Firewalls::new("br0", &[], true).with_routing(true);
+            let firewalls = Firewalls::new("br0", &[], true);
             *agent = Agent { router: Some(Router::new(config)), firewalls };
         });
     }
@@ -341,8 +344,40 @@ fn routed_guests_reach_the_uplink_and_each_other_and_nothing_else() {
     client.send_to(b"x", "203.0.113.99:9").unwrap();
     assert!(
         node.sh("nft list chain inet drover_routing forward")
-            .contains("@subnets4 counter packets 1 ")
+            .contains("\"eth0\" counter packets 2 ")
     );
+
+    // Forwarding stays on without the flag, and so does its filter.
+    site.start_agent_with(0, &[]);
+    node.sh("nft flush ruleset");
+    assert!(node.tick().error.contains("no --uplink"));
+    blocked(&client, &management.socket("10.8.0.2"));
+}
+
+#[test]
+fn an_uplink_can_be_a_bridge() {
+    let Some(site) = Site::new(2) else { return };
+    let (gateway, other) = (&site.nodes[0], Namespace::new().unwrap());
+    gateway.link("lan0", &other, "eth0");
+    other.sh("ip addr add 10.8.0.2/24 dev eth0; ip route add default via 10.8.0.1");
+    gateway.sh(
+        "mac=$(cat /sys/class/net/eth0/address); ip addr flush eth0; ip link set eth0 down
+         ip link set eth0 name port0 up; ip link add eth0 address $mac up type bridge mcast_snooping 0
+         ip link set port0 master eth0; ip addr add 10.8.0.1/24 dev lan0
+         ip addr add 10.0.0.2/24 dev eth0; ip route add default via 10.0.0.1
+         ip addr add fd00:0::2/64 dev eth0; ip route add default via fd00:0::1
+         until grep -qx up /sys/class/net/eth0/operstate; do sleep 0.02; done",
+    );
+    site.point_upstream_to(0);
+    site.upstream.sh("ip route add 10.8.0.0/24 via 10.0.0.2");
+    let guest = site.routed_guest(1, 1);
+    // A domain that was left on a dead node is no error of this one.
+    let stranded =
+        Guest { namespace: Namespace::new().unwrap(), id: 2 }.route(RoutePlace::Remote, "9", "");
+    gateway.route(vec![guest.route(RoutePlace::Remote, "1", ""), stranded]);
+    site.nodes[1].route(vec![guest.route(RoutePlace::Local, "", "0")]);
+    guest.connect(&site)();
+    blocked(&site.upstream.socket(CLIENT), &other.socket("10.8.0.2"));
 }
 
 #[test]
@@ -497,8 +532,26 @@ fn private_networks_with_equal_subnets_stay_apart() {
             .contains("7411 } counter packets 1 ")
     );
 
+    // Frames for an unknown address would be copied to every node.
+    moving.namespace.sh("ip neigh add 10.0.0.8 dev eth0 lladdr 52:54:00:00:00:99");
+    let received = || {
+        let count = site.nodes[2].sh("cat /sys/class/net/dvx7/statistics/rx_packets");
+        count.trim().parse::<f64>().unwrap()
+    };
+    let (before, start) = (received(), Instant::now());
+    (0..3000).for_each(|_| drop(a2.send_to(b"x", "10.0.0.8:9")));
+    let copies = received() - before;
+    assert!(
+        copies > 0.0 && copies < start.elapsed().as_secs_f64().mul_add(200.0, 420.0),
+        "{copies}"
+    );
+    assert!(sends(a2, a1, 10, ARRIVAL));
+
+    // A network that the controller omits stays until its taps are gone.
     let node = &site.nodes[0];
-    node.sh("for tap in $(ls /sys/class/net/dvp8/brif | grep -e -0); do ip link del $tap; done");
     node.router(async |router| router.set_overlays(Overlays::default()).await);
-    assert_eq!(node.sh("ls /sys/class/net | grep -e dvp -e dvx"), "dvp7\ndvx1\n");
+    assert!(sends(b1, b2, 10, ARRIVAL));
+    node.sh("for tap in $(ls /sys/class/net/dvp8/brif | grep -e -0); do ip link del $tap; done");
+    node.tick();
+    assert_eq!(node.sh("ls /sys/class/net | grep -e dvp -e dvx"), "dvp7\ndvx1\ndvx7\n");
 }

@@ -396,6 +396,15 @@ fn an_overlay_spans_the_nodes_of_its_members_and_of_their_migrations() {
     );
     site.finish(&operation);
     assert_eq!(NODES.map(|node| overlays(&site, node)), [with(&["c"]), vec![], with(&["a"])]);
+
+    // A restore forgets the network. Only its owner gets its segment back.
+    assert!(site.sim.commit(&Txn::new().delete::<NetworkRecord>("inner")));
+    let id = NetworkId::trusted("inner");
+    assert_eq!(site.sim.world().forgotten_bridge(&id, "tenants/other"), None);
+    let again =
+        Network { subnet: "10.0.0.0/24".into(), mode, encrypted: true, ..Network::default() };
+    site.sim.with(|cx| Ok((network::create(cx, &id, &again)?, ()))).unwrap();
+    assert_eq!(overlays(&site, "a"), with(&["c"]));
 }
 
 #[test]
@@ -403,7 +412,6 @@ fn peers_exist_only_while_a_network_needs_tunnels() {
     let mut site = Site::new(Upstream::Bgp);
     let peers = |site: &Site| site.sim.world().peers(&NodeId::trusted("a"));
     assert_eq!(Vec::from_iter(peers(&site).nodes.into_keys()), ["b", "c"]);
-    assert_eq!(peers(&site).subnets, ["192.0.2.0/24"]);
     assert!(site.sim.commit(&Txn::new().delete::<NetworkRecord>("net")));
     assert_eq!(peers(&site), Peers::default());
 }
