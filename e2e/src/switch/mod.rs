@@ -126,7 +126,7 @@ pub struct PortReport {
     pub frames_in: u64,
     /// Bytes that came in.
     pub bytes_in: u64,
-    /// Frames that came in with [`MARK`].
+    /// Frames that came in with `MARK`.
     pub frames_marked: u64,
     /// Frames lost because of [`LinkState`].
     pub frames_lost: u64,

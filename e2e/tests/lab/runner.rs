@@ -86,7 +86,8 @@ fn run(scenario: Scenario, keep_guest: bool) -> Result<(), Failed> {
                 let state = topology::describe(world.lab(), &logs);
                 println!("{}", state.unwrap_or_else(|error| error.to_string()));
             }
-            if let Err(error) = saved.and(world.end()) {
+            let ended = world.end();
+            if let Err(error) = saved.and(ended) {
                 println!("  cannot save the logs and stop the lab: {error}");
             }
         }

@@ -494,8 +494,11 @@ impl<'a> MovesPass<'a> {
             return self.fail_drain(node, error(Reason::Blocked, message));
         }
         let is_empty = is_free && !on_its_way && leaving.is_empty();
-        let forwarding =
-            is_empty.then(|| Forwarding::of(world, self.cx.observed, node)).unwrap_or_default();
+        let forwarding = if is_empty {
+            Forwarding::of(world, self.cx.observed, node)
+        } else {
+            Forwarding::default()
+        };
         if !forwarding.permanent.is_empty() {
             let message = listed(forwarding.permanent.into_iter(), LEFT_NAMED_MAX, "; ");
             return self.fail_drain(node, error(Reason::Blocked, message));
