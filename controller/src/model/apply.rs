@@ -344,7 +344,7 @@ impl World {
             RowChange::Network(id, now) => {
                 let (held, now) = (self.networks.get(id).map(|row| &row.value), now.as_deref());
                 let [had, has] = [held, now].map(|row| row?.network.as_ref());
-                if has.is_some_and(|has| has.mode() == NetworkMode::Private) && had != has {
+                if has.or(had).is_some_and(|row| row.mode() == NetworkMode::Private) && had != has {
                     self.routing.private_members.keys(id).collect()
                 } else if has_same_routes(held, now) {
                     return;

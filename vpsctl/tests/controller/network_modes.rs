@@ -62,16 +62,16 @@ fn a_tenant_creates_private_networks_within_its_quota() {
         json!(["mode", "tenant", "dhcp", "encrypted", "allow_any_source"].map(|key| &network[key]))
     };
     assert_eq!(
-        settings(&format!("{create} a")),
+        settings(&format!("{create} acme--a")),
         json!(["private", "tenants/acme", true, false, false])
     );
-    tenant(&format!("{create} b --dhcp off --encrypted")).says(0, "");
+    tenant(&format!("{create} acme--b --dhcp off --encrypted")).says(0, "");
     assert_eq!(
-        settings("network set b --allow-any-source true -o json"),
+        settings("network set acme--b --allow-any-source true -o json"),
         json!(["private", "tenants/acme", false, true, true])
     );
-    tenant(&format!("{create} c")).says(5, "");
+    tenant(&format!("{create} acme--c")).says(5, "");
     assert!(run(ADMIN, "tenant show acme").stdout.contains("2 of 2"));
     // The role may make the call: only the domain is missing.
-    tenant("domain add-interface web1 network=a").says(3, "domains/web1");
+    tenant("domain add-interface web1 network=acme--a").says(3, "domains/web1");
 }

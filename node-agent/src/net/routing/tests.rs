@@ -158,6 +158,7 @@ impl Site {
                  ip addr add fd00:{n}::2/64 dev eth0; ip route add default via fd00:{n}::1"
             ));
             site.start_agent(n);
+            node.tick();
             let endpoint =
                 |n| TunnelEndpoint { address: format!("10.0.{n}.2"), ..Default::default() };
             let others = (0..count).filter(|other| *other != n);
