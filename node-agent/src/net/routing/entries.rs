@@ -161,6 +161,8 @@ impl Tables {
             match attribute {
                 NeighbourAttribute::Destination(destination) => address = ip_of(destination),
                 NeighbourAttribute::LinkLayerAddress(bytes) => mac = Mac::try_from(&bytes[..]).ok(),
+                // The kernel keeps an unused copy of each entry in the default VLAN.
+                NeighbourAttribute::Vlan(_) => return None,
                 NeighbourAttribute::Protocol(protocol) => is_ours = *protocol == PROTOCOL,
                 _ => {}
             }

@@ -8,6 +8,7 @@ use std::{fs, io};
 
 use drover_proto::agent::v1::Overlay;
 use drover_types::{ManagedBridge, ROUTED_GATEWAY, ROUTED_IPV6_GATEWAY};
+use drover_vmm_api::announce::EthernetAddress;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::address::{
     AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope,
@@ -53,9 +54,11 @@ pub(super) fn smallest_mtu(names: &[String]) -> Option<u32> {
 pub(super) fn ensure_routed(uplinks: &[String], local: IpAddr) -> io::Result<()> {
     let bridge = &ManagedBridge::Routed.to_string();
     if !exists(bridge) {
-        ioctl::add_bridge(bridge)?;
+        // udev replaces a random address, even if another one is set a moment later.
+        let kind = LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Bridge)]);
+        create_with(bridge, vec![kind, LinkAttribute::Address(GATEWAY_MAC.to_vec())])?;
     }
-    if !is_up(bridge) {
+    if read_attribute(bridge, "address") != EthernetAddress(GATEWAY_MAC).to_string() {
         ioctl::set_mac(bridge, GATEWAY_MAC)?;
     }
     set(attribute(bridge, "bridge/multicast_snooping"), "0")?;
@@ -183,8 +186,13 @@ pub(super) fn has_taps(bridge: &str) -> bool {
 }
 
 fn create(name: &str, info: Vec<LinkInfo>) -> io::Result<()> {
+    create_with(name, vec![LinkAttribute::LinkInfo(info)])
+}
+
+fn create_with(name: &str, attributes: Vec<LinkAttribute>) -> io::Result<()> {
     let mut link = LinkMessage::default();
-    link.attributes = vec![LinkAttribute::IfName(name.to_owned()), LinkAttribute::LinkInfo(info)];
+    link.attributes = attributes;
+    link.attributes.push(LinkAttribute::IfName(name.to_owned()));
     Netlink::open()?
         .request(Message::NewLink(link), NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL)
         .map(drop)

@@ -468,6 +468,11 @@ fn addresses_are_announced_and_everything_is_repaired() {
     assert_eq!(node.tick().error, "");
     is_reachable();
     assert!(node.sh("nft list tables").contains("inet drover_routing"));
+    // udev leaves an address alone if its type is "set".
+    assert_eq!(node.sh("cat /sys/class/net/dvrouted/addr_assign_type"), "3\n");
+    node.sh("ip link set dvrouted address 72:00:00:00:00:01");
+    node.tick();
+    is_reachable();
     node.sh("ip link set eth0 down; ip link set eth0 name eth1");
     assert_eq!(node.tick().error, "uplink eth0 does not exist");
 }
