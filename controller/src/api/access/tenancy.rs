@@ -340,6 +340,9 @@ fn reworded(status: &Status) -> Status {
         (_, Some(Reason::WrongState)) if status.message().contains(STOPPED_HINT) => {
             format!("{name} is not running: {STOPPED_HINT}")
         }
+        (_, Some(Reason::WrongState)) if status.message().ends_with("unassign it first") => {
+            format!("{name} is assigned: unassign it first")
+        }
         (_, Some(Reason::NoAddress)) => format!("{name} has no address left"),
         (_, Some(Reason::NetworkInUse)) => format!("{name} is in use: delete its domains first"),
         (_, Some(Reason::Saved)) => format!("{name} is saved: start it, then stop it"),

@@ -47,6 +47,14 @@ pub(super) fn settings(mut network: Network) -> Result<Network, Refusal> {
             return Err(invalid(&format!("network.{field}"), "a value", &expected));
         }
     }
+    for (field, gateway) in [("gateway", &network.gateway), ("ipv6_gateway", &network.ipv6_gateway)]
+    {
+        if mode == Private && !gateway.is_empty() {
+            let expected =
+                "none: a PRIVATE network has no router, and guests keep their default route";
+            return Err(invalid(&format!("network.{field}"), gateway, expected));
+        }
+    }
     match mode {
         Routed => network.routing = Some(routing(network.routing.unwrap_or_default())?),
         Private if network.mtu == 0 => network.mtu = private_mtu(network.encrypted),

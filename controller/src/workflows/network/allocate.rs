@@ -384,10 +384,17 @@ impl<'a> Addressing<'a> {
                 _ => String::new(),
             };
             let ranges = pool.describe();
+            let prefixes = match pool.host_bits {
+                0 => String::new(),
+                bits => format!(": each interface takes a /{}", 128 - bits),
+            };
             Refusal::Precondition {
                 subject: network.name.clone(),
                 reason: Reason::NoAddress,
-                message: format!("{} has no address left {ranges}{for_mac}", network.name),
+                message: format!(
+                    "{} has no address left {ranges}{for_mac}{prefixes}",
+                    network.name
+                ),
             }
         })
     }

@@ -17,6 +17,7 @@ pub(crate) mod private;
 pub(crate) mod refresh;
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
 use drover_proto::v1::{Finding, Network, NetworkMode, NodeState, Upstream};
 use drover_types::{
@@ -74,6 +75,7 @@ pub fn create(cx: &Context<'_>, id: &NetworkId, network: &Network) -> Result<Txn
     for pool in network_pools(&network) {
         check_overlap(cx.world, &network, pool.pool.subnet())?;
     }
+    check_node_addresses(cx.world, &network)?;
     let version = version_of(&network);
     let guards = quota::claim(
         cx,
@@ -88,6 +90,27 @@ pub fn create(cx: &Context<'_>, id: &NetworkId, network: &Network) -> Result<Txn
     };
     let txn = Txn::new().term_is(cx.term).absent::<NetworkRecord>(id.as_str()).put(&record);
     require_version(cx, version, write_cluster(cx, txn.and(guards)))
+}
+
+/// A route to a guest with a node's address would cut that node off.
+fn check_node_addresses(world: &World, network: &Network) -> Result<(), Refusal> {
+    let pools = network_pools(network);
+    let nodes = world.nodes.values().filter(|_| network.mode() == NetworkMode::Routed);
+    for node in nodes.map(|row| &row.value) {
+        let agent = node.address.parse().ok().map(|address: SocketAddr| address.ip());
+        let tunnel = node.tunnel.as_ref().and_then(|tunnel| tunnel.address.parse().ok());
+        for address in agent.into_iter().chain(tunnel).flat_map(InterfaceAddress::try_from) {
+            if let Some(pool) = pools.iter().find(|pool| pool.allocates(address)) {
+                let field = if pool.is_ipv4() { "network.subnet" } else { "network.ipv6_subnet" };
+                let expected = format!(
+                    "no node's address, unless it is blocked: nodes/{} has {address}",
+                    node.id
+                );
+                return Err(Rejection::new(pool.pool.subnet(), expected).at(field).into());
+            }
+        }
+    }
+    Ok(())
 }
 
 /// The bare id of `routing.node`; empty without one.
@@ -347,9 +370,11 @@ pub fn conflicts_finding(world: &World) -> Finding {
 pub fn present(world: &World, row: &Versioned<NetworkRecord>) -> Network {
     let mut network = row.value.network.clone().unwrap_or_default();
     let pools = network_pools(&network);
-    if let Some(pool) = pools.first() {
-        (network.addresses_used, network.addresses_total) = count(world, &network, pool);
-    }
+    // A routed network can run out of IPv6 prefixes before it runs out of IPv4 addresses.
+    let counted = if network.mode() == NetworkMode::Routed { pools.len() } else { 1 };
+    let counts = pools.iter().take(counted).map(|pool| count(world, &network, pool));
+    let scarcest = counts.min_by_key(|(used, total)| total.saturating_sub(*used));
+    (network.addresses_used, network.addresses_total) = scarcest.unwrap_or_default();
     for pool in &pools {
         let ranges = pool.ranges.iter().filter_map(|range| range.within(&pool.pool.assignable()));
         let mut ends = ranges.flat_map(|range| range.ends()).map(|ip| ip.to_string());

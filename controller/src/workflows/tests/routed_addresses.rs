@@ -170,6 +170,19 @@ fn every_address_of_a_routed_subnet_is_given_out_as_a_host_route() {
 }
 
 #[test]
+fn a_network_that_would_not_work_is_refused_or_shows_what_runs_out() {
+    let mut sim = cluster();
+    refused(add(&mut sim, "net", &routed("10.9.0.0/24")), "nodes/a has 10.9.0.97");
+    let with_gateway = Network { gateway: "10.0.0.1".into(), ..private("acme") };
+    refused(add(&mut sim, "inner", &with_gateway), "network.gateway");
+    let (blocked, ipv6_subnet) = (vec!["10.9.0.97-10.9.0.98".into()], "2001:db8::/64".into());
+    add(&mut sim, "net", &Network { blocked, ipv6_subnet, ..routed("10.9.0.0/24") }).unwrap();
+    assert_eq!(shown(&sim, "net").addresses_total, 1);
+    next(&mut sim, "p").unwrap();
+    refused(next(&mut sim, "q"), "each interface takes a /64");
+}
+
+#[test]
 fn prefixes_are_whole_and_avoid_reserved_and_blocked_addresses() {
     let mut sim = cluster();
     let network = Network {

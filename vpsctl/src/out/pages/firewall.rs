@@ -17,10 +17,15 @@ pub(crate) fn firewall(domain: &Domain, firewall: &Firewall) -> String {
     page.line("domain", short(&domain.name));
     page.line("incoming", &format!("{} by default", action(firewall.incoming())));
     page.line("outgoing", &format!("{} by default", action(firewall.outgoing())));
+    let mut interfaces = domain.spec.iter().flat_map(|spec| &spec.interfaces);
+    let is_managed = |nic: &drover_proto::v1::NetworkInterface| {
+        drover_types::ManagedBridge::from_name(&nic.bridge).is_some()
+    };
     page.line(
         "anti-spoofing",
         match firewall.source_check() {
             SourceCheck::On => "on",
+            _ if interfaces.any(is_managed) => "off, but always on in routed and private networks",
             SourceCheck::Off | SourceCheck::Unspecified => "off",
         },
     );
