@@ -38,6 +38,13 @@ pub fn shell(guest: Ipv4Addr, script: &str) -> Result<String> {
     fetch_slow(guest, &format!("/sh?{}", script.replace(' ', "%20")), SCRIPT_TIMEOUT)
 }
 
+/// Waits until the guest's iperf3 server, which closes its port after each test, is ready again.
+pub fn wait_for_iperf(guest: Ipv4Addr) -> Result<()> {
+    let is_busy = "netstat -tn | grep -qE ':5201.*(ESTABLISHED|CLOSE_WAIT)'";
+    let wait = format!("while {is_busy} || ! netstat -ltn | grep -q 5201; do sleep 1; done");
+    shell(guest, &wait).map(drop)
+}
+
 /// Starts an iperf3 server in the guest, and waits until it listens.
 pub fn serve_iperf(guest: Ipv4Addr) -> Result<()> {
     shell(guest, "iperf3 -s -D && until netstat -ltn | grep -q 5201; do sleep 1; done").map(drop)

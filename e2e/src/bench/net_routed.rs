@@ -27,7 +27,9 @@ pub(super) fn measure(name: &str, [warm_up, runs]: [u32; 2]) -> Result<()> {
             for round in 0..warm_up + runs {
                 let mut pair = [0.0; 2];
                 for side in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
-                    let bits = || received_bits(&iperf, guests[side].address(), 1, flags);
+                    let address = guests[side].address();
+                    cluster.lab().netns().run(|| tools::wait_for_iperf(address))?;
+                    let bits = || received_bits(&iperf, address, 1, flags);
                     pair[side] = cluster.lab().netns().run(bits)? / 1e6;
                 }
                 pairs.extend((round >= warm_up).then_some(pair));
