@@ -111,7 +111,7 @@ pub struct Options {
     #[arg(long, env = "DROVER_BRIDGE", value_name = "NAME", default_value = "br0")]
     pub bridge: String,
     /// Interface through which this node routes the traffic of routed networks; repeat for each.
-    /// Turns on IP forwarding, and blocks all other forwarding from these interfaces
+    /// Turns on IP forwarding, and blocks all other forwarding from uplinks and bridges
     #[arg(long = "uplink", env = "DROVER_UPLINKS", value_name = "NAME", value_delimiter = ',',
           value_parser = parse_uplink)]
     pub uplinks: Vec<String>,

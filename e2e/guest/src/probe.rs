@@ -71,7 +71,7 @@ impl Probe {
     }
 }
 
-/// What a [`Probe`] observed.
+/// The measurements of a [`Probe`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Report {
     /// The longest time without a reply to a ping.
@@ -128,7 +128,7 @@ pub fn serve_echo(listener: TcpListener) {
     });
 }
 
-/// A thread that is told to stop when this is dropped.
+/// A background thread. Dropping the handle sets its stop flag.
 struct Background<T> {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<T>>,

@@ -18,7 +18,7 @@ use crate::{Cluster, Error, Result, paths, tools};
 const TIMEOUT: Duration = Duration::from_secs(300);
 /// The guest alternates between these hosts.
 const HOSTS: [&str; 2] = ["host1", "host2"];
-/// Probing goes on for this long after a move.
+/// The time for which probing continues after a migration and its forwarding have ended.
 const AFTERMATH: Duration = Duration::from_secs(1);
 /// One subnet, so that each move needs one switch.
 pub(super) const BLOCK: Block = Block { index: 0, is_dual_stack: false };

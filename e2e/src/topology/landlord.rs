@@ -22,7 +22,7 @@ use crate::{Cluster, Error, Lab, Result, paths};
 const PROGRAM: &str = include_str!("landlord.py");
 const HOOK_FOLDER: &str = "/usr/local/lib/drover/failover";
 
-/// What the landlord does with a request to move a subnet.
+/// The simulated provider's response to a request to move a subnet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     /// Moves it after the delay, and then answers.

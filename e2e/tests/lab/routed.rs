@@ -116,7 +116,7 @@ fn move_a_floating_address(world: &World, [old, new]: [&Guest; 2]) -> Result<()>
         // Enough datagrams for the other guest to have sent some too.
         while heard.iter().filter(|name| **name == guest.name).count() < 4 {
             heard.push(receive(&socket)?);
-            ensure!(heard.len() < 1000, "{} is not heard", guest.name);
+            ensure!(heard.len() < 1000, "no datagrams arrive from {}", guest.name);
         }
     }
     heard.dedup();

@@ -68,7 +68,7 @@ impl Forwarding {
     }
 }
 
-/// What a gateway of the network waits for.
+/// The condition that ends the node's forwarding for a network, as a status message.
 fn subnets_wait(
     world: &World,
     observed: &Observed,
