@@ -131,6 +131,10 @@ id!(
     TenantId, "tenants", ID_SYNTAX, is_label
 );
 id!(
+    /// A site in which domains are sold.
+    LocationId, "locations", ID_SYNTAX, is_label
+);
+id!(
     /// A VPS plan.
     PlanId, "plans", ID_SYNTAX, is_label
 );

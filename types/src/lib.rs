@@ -66,8 +66,8 @@ pub use host_name::HostName;
 pub use host_port::{CONTROLLER_PORT, HostPort};
 pub use id::{
     BackupId, BackupTargetId, CatalogEntryId, DomainId, FloatingAddressId, ID_BYTES_MAX, ID_SYNTAX,
-    ImageId, NetworkId, NodeId, OperationId, PlanId, PoolId, SnapshotId, TenantId, TokenId,
-    VOLUME_ID_BYTES_MAX, VolumeId, WebhookId, is_request_id,
+    ImageId, LocationId, NetworkId, NodeId, OperationId, PlanId, PoolId, SnapshotId, TenantId,
+    TokenId, VOLUME_ID_BYTES_MAX, VolumeId, WebhookId, is_request_id,
 };
 pub use image_format::{
     FileFormat, ImageFormat, Partition, Qcow2Compression, Qcow2Header, is_restored_disk,

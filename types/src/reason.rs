@@ -84,6 +84,7 @@ reasons! {
         LastAddress,
         LedgerBehind,
         LinkEnded,
+        LocationInUse,
         Members,
         MemberRuns,
         MovesFailed,

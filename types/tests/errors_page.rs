@@ -340,6 +340,10 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "None: the agent retries.",
         ),
         R::LinkEnded => ("The sign-on link was already used or has expired.", "Create a new link."),
+        R::LocationInUse => (
+            "Domains or plans still name the location.",
+            "Give them another location, or delete them first.",
+        ),
         R::MaintenanceEnded => ("The node left maintenance.", ""),
         R::MemoryPressure => (
             "Domains are migrating off an overcommitted node that is short of memory.",

@@ -188,6 +188,7 @@ fn restore_request(name: String, args: RestoreBackupArgs) -> Result<RestoreBacku
         name,
         allow_restart: mode.allow_restart,
         new_domain: is_new.then(|| RestoreAsDomain {
+            location: String::new(),
             name: new.new.unwrap_or_default(),
             node: new.node.unwrap_or_default(),
             pool: new.pool.unwrap_or_default(),
