@@ -174,7 +174,7 @@ impl DomainService for Service {
         let domains = rows.into_iter().zip(usages);
         let domains =
             domains.map(|(row, usage)| present::domain_with_usage(row, &world, usage)).collect();
-        Ok(Response::new(ListDomainsResponse { domains, next_page_token }))
+        Ok(Response::new(ListDomainsResponse { domains, next_page_token, total_size: 0 }))
     }
 
     async fn delete_domain(

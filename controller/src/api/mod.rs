@@ -22,6 +22,7 @@
 //! - `catalog`: the handlers and the scheduled refresh of the image catalogue
 //! - `agents`, `http_client`: connections to node agents and to web servers
 
+mod abuse;
 pub mod access;
 mod agents;
 mod backup_quota;
@@ -32,14 +33,17 @@ mod changes;
 mod cluster;
 mod cluster_backup;
 mod console;
+mod diagnosis;
 mod disk_space;
 mod doctor;
+mod domain_actions;
 mod domains;
 pub mod errors;
 mod events;
 mod floating;
 mod follower_reads;
 mod forward;
+mod graphs;
 mod group_commit;
 mod guest;
 mod history;
@@ -47,6 +51,7 @@ mod http_client;
 mod identity;
 mod images;
 mod join;
+mod locations;
 mod members;
 pub(crate) mod network_health;
 mod networks;
@@ -60,7 +65,10 @@ mod protection;
 mod requests;
 pub(crate) mod routing_health;
 mod service;
+mod settings;
+mod sign_in;
 mod snapshots;
+mod ssh_keys;
 mod tenants;
 mod usage;
 pub(crate) mod validate;

@@ -131,6 +131,7 @@ pub(super) fn domain_with_usage(
         firmware_reason: record.firmware_reason.clone(),
         clock_offset_seconds: record.clock_offset_seconds,
         import_source: record.import_source.clone(),
+        media: Vec::new(),
     })
 }
 

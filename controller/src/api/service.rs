@@ -11,24 +11,32 @@ use drover_proto::agent::v1::session_service_server::SessionServiceServer;
 use drover_proto::agent::v1::shutdown_service_server::ShutdownServiceServer;
 use drover_proto::raft::v1::link_service_server::LinkServiceServer;
 use drover_proto::raft::v1::read_service_server::ReadServiceServer;
+use drover_proto::v1::abuse_service_server::AbuseServiceServer;
 use drover_proto::v1::access_service_server::AccessServiceServer;
 use drover_proto::v1::backup_service_server::BackupServiceServer;
 use drover_proto::v1::billing_service_server::BillingServiceServer;
 use drover_proto::v1::catalog_service_server::CatalogServiceServer;
 use drover_proto::v1::change_service_server::ChangeServiceServer;
 use drover_proto::v1::cluster_service_server::ClusterServiceServer;
+use drover_proto::v1::diagnosis_service_server::DiagnosisServiceServer;
 use drover_proto::v1::doctor_service_server::DoctorServiceServer;
+use drover_proto::v1::domain_action_service_server::DomainActionServiceServer;
 use drover_proto::v1::domain_service_server::DomainServiceServer;
 use drover_proto::v1::event_service_server::EventServiceServer;
 use drover_proto::v1::floating_address_service_server::FloatingAddressServiceServer;
 use drover_proto::v1::identity_service_server::IdentityServiceServer;
 use drover_proto::v1::image_service_server::ImageServiceServer;
+use drover_proto::v1::location_service_server::LocationServiceServer;
+use drover_proto::v1::metrics_service_server::MetricsServiceServer;
 use drover_proto::v1::network_service_server::NetworkServiceServer;
 use drover_proto::v1::node_service_server::NodeServiceServer;
 use drover_proto::v1::operation_service_server::OperationServiceServer;
 use drover_proto::v1::plan_service_server::PlanServiceServer;
 use drover_proto::v1::pool_service_server::PoolServiceServer;
+use drover_proto::v1::settings_service_server::SettingsServiceServer;
+use drover_proto::v1::sign_in_service_server::SignInServiceServer;
 use drover_proto::v1::snapshot_service_server::SnapshotServiceServer;
+use drover_proto::v1::ssh_key_service_server::SshKeyServiceServer;
 use drover_proto::v1::tenant_service_server::TenantServiceServer;
 use drover_proto::v1::usage_service_server::UsageServiceServer;
 use drover_proto::v1::volume_service_server::VolumeServiceServer;
@@ -356,6 +364,14 @@ pub fn routes(service: &Service) -> tonic::service::Routes {
         .add_service(public!(WebhookServiceServer))
         .add_service(public!(ChangeServiceServer))
         .add_service(public!(DoctorServiceServer))
+        .add_service(public!(AbuseServiceServer))
+        .add_service(public!(DiagnosisServiceServer))
+        .add_service(public!(DomainActionServiceServer))
+        .add_service(public!(LocationServiceServer))
+        .add_service(public!(MetricsServiceServer))
+        .add_service(public!(SettingsServiceServer))
+        .add_service(public!(SignInServiceServer))
+        .add_service(public!(SshKeyServiceServer))
         .add_service(ShutdownServiceServer::new(Sessions::new(service.clone())))
         .add_service(MeterServiceServer::new(Sessions::new(service.clone())))
         .add_service(forwarder.wrap(enrolment.max_decoding_message_size(ANONYMOUS_BYTES_MAX)))

@@ -34,6 +34,13 @@ const CLOSE_TICK: Duration = Duration::from_millis(250);
 
 #[tonic::async_trait]
 impl UsageService for Service {
+    async fn list_traffic_periods(
+        &self,
+        _request: Request<drover_proto::v1::ListTrafficPeriodsRequest>,
+    ) -> Result<Response<drover_proto::v1::ListTrafficPeriodsResponse>, Status> {
+        Err(Status::unimplemented("ListTrafficPeriods"))
+    }
+
     type ExportStream = Outputs<ExportResponse>;
 
     async fn export(
@@ -196,6 +203,8 @@ fn month(cluster: &ClusterSnapshot, domain: &DomainRecord, now: Now) -> MonthlyU
         disk_allocated_bytes: volumes
             .map(|reported| reported.allocated_bytes)
             .fold(0, u64::saturating_add),
+        traffic_reset_time: None,
+        traffic_start_time: None,
     }
 }
 

@@ -8,10 +8,10 @@ pub use drover_proto::store::v1::{
     BackupTargetRecord, BookingRecord, CatalogEntryRecord, CatalogRecord, ClockRecord,
     ClusterRecord, ConsoleRecord, DeletedDomainRecord, DeliveryRecord, DomainRecord, EventRecord,
     FloatingAddressRecord, Forwarder, GarbageRecord, HeldFloatingAddress, ImageRecord,
-    ImageVersion, LedgerPageRecord, LedgerRecord, MeterRecord, Migration, MigrationStage,
-    MoveRecord, NetworkRecord, NodeRecord, OperationRecord, PlanRecord, RequestRecord,
-    SecurityRecord, SnapshotPart, SnapshotRecord, SubnetMove, TenantRecord, TokenRecord,
-    VolumeRecord, WebhookRecord,
+    ImageVersion, LedgerPageRecord, LedgerRecord, LocationRecord, MeterRecord, Migration,
+    MigrationStage, MoveRecord, NetworkRecord, NodeRecord, OidcRecord, OperationRecord, PlanRecord,
+    RequestRecord, SecurityRecord, SettingsRecord, SnapshotPart, SnapshotRecord, SshKeyRecord,
+    SubnetMove, TenantRecord, TokenRecord, VolumeRecord, WebhookRecord,
 };
 use drover_proto::v1::{
     DomainState, Event, OperationKind, OperationState, PowerState, VolumeState,
@@ -70,6 +70,10 @@ record! {
     FloatingAddressRecord => FloatingAddresses,
     CatalogEntryRecord => CatalogEntries,
     CatalogRecord => Catalog,
+    LocationRecord => Locations,
+    OidcRecord => Oidc,
+    SettingsRecord => Settings,
+    SshKeyRecord => SshKeys,
 }
 
 impl Record for TokenRecord {

@@ -81,6 +81,14 @@ pub enum Table {
     CatalogEntries = 37,
     /// The settings of the image catalogue: one row.
     Catalog = 38,
+    /// The sites in which domains are sold.
+    Locations = 39,
+    /// The OpenID Connect provider: one row.
+    Oidc = 40,
+    /// The provider's branding and defaults: one row.
+    Settings = 41,
+    /// Tenants' public SSH keys.
+    SshKeys = 42,
 }
 
 impl Table {

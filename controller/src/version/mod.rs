@@ -49,13 +49,16 @@ pub enum ClusterVersion {
     Routing,
     /// 13: machine version 4, CD drives, the image catalogue and imports of running guests.
     Imports,
+    /// 14: locations, the limits and add-ons of plans, isolation, OpenID Connect, branding, SSH keys
+    /// and self-service operations.
+    SelfService,
     /// A number above [`Self::LATEST`], from a newer member or backup. Build it with `from`.
     Newer(u32),
 }
 
 impl ClusterVersion {
     /// The newest version that this controller supports.
-    pub const LATEST: Self = Self::Imports;
+    pub const LATEST: Self = Self::SelfService;
 
     /// The number that is stored and sent to other members.
     #[must_use]
@@ -75,6 +78,7 @@ impl ClusterVersion {
             Self::Networks => 11,
             Self::Routing => 12,
             Self::Imports => 13,
+            Self::SelfService => 14,
             Self::Newer(number) => number,
         }
     }
@@ -97,6 +101,7 @@ impl From<u32> for ClusterVersion {
             11 => Self::Networks,
             12 => Self::Routing,
             13 => Self::Imports,
+            14 => Self::SelfService,
             _ => Self::Newer(number),
         }
     }

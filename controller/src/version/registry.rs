@@ -203,6 +203,29 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
             "Quota: images image_bytes",
         ],
     ),
+    (
+        ClusterVersion::SelfService,
+        &[
+            "AddOns: memory_bytes disk_bytes ipv4_addresses",
+            "Branding: display_name logo color support_url",
+            "Contract: isolation add_ons traffic_reset_day",
+            "DomainSpec: location",
+            "GroupRole: group role",
+            "Isolation: reason time",
+            "Location: name display_name network node_count create_time etag",
+            "LocationRecord: id location",
+            "OidcProvider: issuer client_id client_secret redirect_urls display_name scopes",
+            "OidcProvider: groups_claim roles session_lifetime ca_pem",
+            "OidcRecord: id provider",
+            "Plan: locations cpu_cap_percent disk_limits packets_per_second ipv6_prefix_length",
+            "Plan: traffic_resets_on_order_day",
+            "Settings: branding rescue_image",
+            "SettingsRecord: id settings",
+            "SshKey: name tenant display_name public_key fingerprint create_time",
+            "SshKeyRecord: id ssh_key",
+            "TokenRecord: person",
+        ],
+    ),
 ];
 
 /// Fields that are stored without a version gate, and why.
@@ -218,7 +241,7 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
             "AddressHolder: address network domain domain_uid tenant external_id mac start_time",
             "AddressHolder: end_time",
             "AddressRecord: id holder bridge vlan",
-            "AuditEntry: time token role tenant method target outcome address count",
+            "AuditEntry: time token role tenant method target outcome address count person",
             "AuditRecord: id entry",
             "BookingRecord: id journal sequence",
             "ClusterIdentityRecord: uid after_restore previous_uid",

@@ -137,7 +137,8 @@ async fn call(rpc: &Rpc, which: u64, domain: &str, snapshot: &str, foreign: &str
             told(snapshots.list_snapshots(request).await)
         }
         10 => {
-            let request = RestoreSnapshotRequest { name: snapshot, request_id };
+            let request =
+                RestoreSnapshotRequest { name: snapshot, request_id, allow_restart: false };
             done(rpc, snapshots.restore_snapshot(request).await).await
         }
         11 => {

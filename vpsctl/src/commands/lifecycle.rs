@@ -75,6 +75,7 @@ pub(super) async fn reinstall(context: &Context, args: ReinstallArgs) -> Result<
         keep_image: false,
         root_password: String::new(),
         cloud_init,
+        allow_restart: false,
     };
     let operation = call!(context, DomainServiceClient::reinstall_domain, request)?;
     follow(context, operation, &args.detach).await
@@ -88,7 +89,7 @@ pub(super) async fn rescue(context: &Context, args: RescueArgs) -> Result<(), Er
             call!(context, DomainServiceClient::rescue_domain, request)?
         }
         None => {
-            let request = EndRescueRequest { name, request_id: request_id() };
+            let request = EndRescueRequest { name, request_id: request_id(), allow_restart: false };
             call!(context, DomainServiceClient::end_rescue, request)?
         }
     };

@@ -33,6 +33,7 @@ pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), E
                 etag: held.etag.clone(),
                 plan: Some(apply_flags(held, *args)?),
                 request_id: request_id(),
+                clear_locations: false,
             };
             call!(context, PlanServiceClient::update_plan, request)?
         }

@@ -79,6 +79,7 @@ async fn update(
             etag: plan.etag.clone(),
             plan: Some(plan),
             request_id: request_id(),
+            clear_locations: false,
         };
         call!(context, PlanServiceClient::update_plan, request)
     });

@@ -45,8 +45,11 @@ pub(super) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
                 yes,
                 &format!("all changes to the domain's disks since snapshot {id} will be lost"),
             )?;
-            let request =
-                RestoreSnapshotRequest { name: name.snapshot.clone(), request_id: request_id() };
+            let request = RestoreSnapshotRequest {
+                name: name.snapshot.clone(),
+                request_id: request_id(),
+                allow_restart: false,
+            };
             let operation = call!(context, SnapshotServiceClient::restore_snapshot, request)?;
             follow(context, operation, &detach).await
         }

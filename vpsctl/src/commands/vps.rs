@@ -51,6 +51,7 @@ pub(super) async fn run(context: &Context, command: VpsCommand) -> Result<(), Er
                 plan,
                 keep_disk,
                 validate_only: dry_run,
+                add_ons: None,
             };
             let changed = call!(context, BillingServiceClient::change_plan, request)?;
             if !dry_run {

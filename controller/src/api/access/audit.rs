@@ -76,6 +76,7 @@ fn entry(caller: &Caller, time: Timestamp, target: String, outcome: String) -> A
         outcome,
         address: caller.address.clone(),
         count: 1,
+        person: String::new(),
     }
 }
 

@@ -124,6 +124,26 @@ pub fn right(method: Method) -> Right {
         // Authorised by the link's secret.
         M::RedeemConsoleLink => Right::Everyone,
 
+        M::RestartDomain => POWER,
+        M::EnterRescue | M::InsertMedium | M::EjectMedium | M::SetFirewall => POWER,
+        M::SetHostName => OWNER,
+        M::GetMetrics | M::GetDiagnosis | M::ListTrafficPeriods => ALL_ROLES,
+        M::CreateSshKey | M::ListSshKeys | M::DeleteSshKey => OWNER,
+
+        M::GetBranding | M::GetSignInOptions | M::BeginSignIn | M::FinishSignIn => Right::Everyone,
+        M::SignOut | M::GetSettings => ALL_ROLES,
+        M::CreateTenantLink => BILLING,
+        // The controllers connect to whatever address the identity provider names.
+        M::GetOidcProvider | M::SetOidcProvider | M::DeleteOidcProvider => ADMINISTRATOR,
+        M::UpdateSettings => ADMINISTRATOR,
+
+        M::FindAbuseSource | M::ListTopSenders => ALL_BUT_TENANTS,
+        M::IsolateDomain | M::EndIsolation => ALL_BUT_TENANTS,
+
+        M::ListLocations => ALL_ROLES,
+        M::CreateLocation | M::UpdateLocation | M::DeleteLocation => OPERATOR,
+        M::ListStock => ALL_BUT_TENANTS,
+
         // The controllers call whatever address a webhook names.
         M::CreateWebhook | M::UpdateWebhook | M::DeleteWebhook => ADMINISTRATOR,
         M::ListWebhooks | M::ListDeliveries | M::RetryDeliveries => BILLING,

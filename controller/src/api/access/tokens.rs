@@ -99,7 +99,7 @@ impl AccessService for Service {
             .map_or(if closed { Role::Unspecified } else { Role::Administrator }, Token::role);
         let methods = Method::ALL.iter().filter(|method| right(**method).includes(role));
         let methods = methods.map(|method| method.name().to_owned()).collect();
-        Ok(Response::new(WhoAmIResponse { token, closed, methods }))
+        Ok(Response::new(WhoAmIResponse { token, closed, methods, domain: String::new() }))
     }
 
     async fn list_audit(
@@ -171,6 +171,7 @@ impl Service {
             last_use_time: record.last_use_time,
             calls_per_second: record.calls_per_second,
             valid: validity(record, clock_ms) == Validity::Valid,
+            person: String::new(),
         }
     }
 }

@@ -507,6 +507,7 @@ fn assign(domain: &DomainRecord, epoch: u64, role: Role, outgoing: Option<Outgoi
         generation_id: domain.generation_id.clone(),
         clock_offset_seconds: domain.clock_offset_seconds,
         direct_command_line,
+        isolated: false,
     }
 }
 

@@ -135,6 +135,7 @@ impl<'a> DiskRestore<'a> {
             keep_image: true,
             cloud_init: None,
             root_password: String::new(),
+            allow_restart: false,
         };
         let under_way = |operation: &str| Some((place, operation.to_owned(), image.clone()));
         self.state.borrow_mut().under_way = under_way("");
