@@ -1,8 +1,5 @@
 //! Handlers of `drover.v1.DomainService`: the domain lifecycle, migration and guest access.
 
-use std::collections::BTreeSet;
-use std::ops::Bound;
-
 use drover_proto::v1::domain_service_server::DomainService;
 use drover_proto::v1::{
     AddInterfaceRequest, ConsoleInput, ConsoleOutput, CreateDomainRequest, DeleteDomainRequest,
@@ -14,14 +11,13 @@ use drover_proto::v1::{
 };
 use tonic::{Request, Response, Status, Streaming};
 
-use super::access::{privileged, tenancy, tenant_networks};
+use super::access::{privileged, tenant_networks};
 use super::console::Outputs;
 use super::errors::{Fault, excerpt, invalid};
 use super::requests::Call;
 use super::service::Service;
-use super::{guest, page, present, validate};
-use crate::model::{DomainRecord, ip_addresses};
-use crate::store::Versioned;
+use super::{guest, present, validate};
+use crate::model::DomainRecord;
 use crate::workflows::billing::admission::admit;
 use crate::workflows::domain::create::{NewDomain, create_domain};
 use crate::workflows::domain::delete::delete_domain;
@@ -32,10 +28,7 @@ use crate::workflows::domain::update::update_domain;
 use crate::workflows::domain::{hot_add, rescue, resize, save};
 use crate::workflows::migration::migrate_to_pool;
 use crate::workflows::{AcceptedOperation, Context, Refusal, billing, network};
-use drover_types::{DomainId, GRACE_DEFAULT, GRACE_MAX, NodeId, check_line};
-
-/// Maximum number of domains scanned for one page of a search.
-const SEARCHED_MAX: usize = 20_000;
+use drover_types::{GRACE_DEFAULT, GRACE_MAX, NodeId};
 
 #[tonic::async_trait]
 impl DomainService for Service {
@@ -121,60 +114,7 @@ impl DomainService for Service {
         &self,
         request: Request<ListDomainsRequest>,
     ) -> Result<Response<ListDomainsResponse>, Status> {
-        let request = request.into_inner();
-        let size = page::size(request.page_size);
-        let node = validate::maybe_node("node", &request.node)?;
-        tenancy::check_filter("node", node.is_some())?;
-        tenancy::check_filter("labels", !request.labels.is_empty())?;
-        validate::label_filters(&request.labels)?;
-        let filter = match request.labels.as_slice() {
-            [] => format!("domains on {}", request.node),
-            labels => format!("domains on {} with {}", request.node, page::short(labels)),
-        };
-        let search = request.search.trim();
-        check_line(search).map_err(validate::at("search"))?;
-        let filter = if search.is_empty() { filter } else { format!("{filter} like {search}") };
-        let after = page::after(&request.page_token, &filter)?;
-        let world = self.cluster_snapshot().await?.world;
-        let has = |row: &Versioned<DomainRecord>, label: &String| {
-            row.value.spec.as_ref().is_some_and(|spec| validate::has_label(spec, label))
-        };
-        let is_listed = |row: &&Versioned<DomainRecord>| {
-            node.as_ref().is_none_or(|node| row.value.node == node.as_str())
-                && request.labels.iter().all(|label| has(row, label))
-        };
-        // Use the most selective index, starting after the previous page.
-        let ids = match (&node, request.labels.first()) {
-            (Some(node), _) => Some(world.concerning(node).map(domain_id).collect()),
-            (None, Some(label)) => Some(world.labelled(label)),
-            (None, None) => None,
-        };
-        let behind = (Bound::Excluded(DomainId::trusted(&after)), Bound::Unbounded);
-        let ids: Option<BTreeSet<DomainId>> = ids;
-        let candidates: Box<dyn Iterator<Item = &Versioned<DomainRecord>> + Send> = match &ids {
-            Some(ids) => Box::new(ids.range(behind).filter_map(|id| world.domains.get(id))),
-            None => Box::new(world.domains.range(behind).map(|(_, row)| row)),
-        };
-        let (mut rows, mut stopped_at) = (Vec::new(), None);
-        for (looked_at, row) in (1..).zip(candidates.filter(is_listed)) {
-            if search.is_empty() || matches_search(&row.value, search) {
-                rows.push(row);
-            }
-            if rows.len() > size || looked_at == SEARCHED_MAX {
-                stopped_at = Some(&row.value.id).filter(|_| rows.len() <= size);
-                break;
-            }
-        }
-        let (rows, next_page_token) = match stopped_at {
-            Some(id) => (rows, page::token(&filter, id)),
-            None => page::cut(rows, size, &filter, |row| row.value.id.clone()),
-        };
-        let records: Vec<_> = rows.iter().map(|row| &row.value).collect();
-        let usages = self.usages(&records).await;
-        let domains = rows.into_iter().zip(usages);
-        let domains =
-            domains.map(|(row, usage)| present::domain_with_usage(row, &world, usage)).collect();
-        Ok(Response::new(ListDomainsResponse { domains, next_page_token, total_size: 0 }))
+        Ok(Response::new(self.domain_list(request.into_inner()).await?))
     }
 
     async fn delete_domain(
@@ -387,29 +327,6 @@ impl DomainService for Service {
     ) -> Result<Response<Outputs<ScreenOutput>>, Status> {
         self.screen(request.into_inner()).await.map(Response::new)
     }
-}
-
-/// Whether the domain matches a search. Labels are hidden from tenants, so their searches ignore
-/// labels.
-fn matches_search(domain: &DomainRecord, search: &str) -> bool {
-    let has = |text: &String| {
-        text.as_bytes()
-            .windows(search.len())
-            .any(|part| part.eq_ignore_ascii_case(search.as_bytes()))
-    };
-    let Some(spec) = &domain.spec else { return false };
-    let host_name = spec.cloud_init.iter().map(|seed| &seed.host_name);
-    [&domain.id, &domain.external_id]
-        .into_iter()
-        .chain(host_name)
-        .chain(ip_addresses(domain))
-        .chain(domain.floating_addresses.iter().map(|held| &held.address))
-        .any(has)
-        || spec.labels.values().any(has) && !tenancy::is_tenant()
-}
-
-fn domain_id(row: &Versioned<DomainRecord>) -> DomainId {
-    DomainId::trusted(&row.value.id)
 }
 
 /// Builds the response to `validate_only`: the operation that would be created, without a name.

@@ -37,6 +37,7 @@ mod diagnosis;
 mod disk_space;
 mod doctor;
 mod domain_actions;
+mod domain_list;
 mod domains;
 pub mod errors;
 mod events;

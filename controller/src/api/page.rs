@@ -29,6 +29,11 @@ pub(super) fn after(token: &str, filter: &str) -> Result<String, Refusal> {
     })
 }
 
+/// Whether a text contains a non-empty search term, ignoring the case of ASCII letters.
+pub(super) fn contains(text: &str, term: &str) -> bool {
+    text.as_bytes().windows(term.len()).any(|part| part.eq_ignore_ascii_case(term.as_bytes()))
+}
+
 /// Hashes filter values, which may be long, for [`after`] and [`cut`].
 pub(super) fn short(texts: &[String]) -> String {
     let bytes = texts.iter().flat_map(|text| text.bytes().chain([0]));

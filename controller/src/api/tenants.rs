@@ -15,6 +15,7 @@ use super::errors::invalid;
 use super::requests::Call;
 use super::service::Service;
 use super::{page, validate};
+use crate::model::TenantRecord;
 use crate::workflows::billing::tenant;
 use crate::workflows::{Refusal, known_tenant};
 
@@ -51,13 +52,19 @@ impl TenantService for Service {
         request: Request<ListTenantsRequest>,
     ) -> Result<Response<ListTenantsResponse>, Status> {
         let request = request.into_inner();
-        let (size, after) =
-            (page::size(request.page_size), page::after(&request.page_token, "tenants")?);
+        let (size, search) = (page::size(request.page_size), request.search.trim());
+        drover_types::check_line(search).map_err(validate::at("search"))?;
+        let list = match search {
+            "" => "tenants".to_owned(),
+            search => format!("tenants like {search}"),
+        };
+        let after = page::after(&request.page_token, &list)?;
         let world = self.cluster_snapshot().await?.world;
-        let rows =
-            world.sales.tenants.range((Bound::Excluded(after), Bound::Unbounded)).take(size + 1);
+        let rows = world.sales.tenants.range((Bound::Excluded(after), Bound::Unbounded));
+        let search = search.to_lowercase();
+        let rows = rows.filter(|(_, row)| search.is_empty() || matches_search(&row.value, &search));
         let (rows, next_page_token) =
-            page::cut(rows.collect(), size, "tenants", |(id, _)| (*id).clone());
+            page::cut(rows.take(size + 1).collect(), size, &list, |(id, _)| (*id).clone());
         let tenants = rows.iter().map(|(_, row)| tenant::present(&world, &row.value)).collect();
         Ok(Response::new(ListTenantsResponse { tenants, next_page_token }))
     }
@@ -100,4 +107,13 @@ impl TenantService for Service {
             .await?;
         Ok(Response::new(DeleteTenantResponse {}))
     }
+}
+
+/// `search` is in lower case. Display names are people's names, so their case is not only ASCII's.
+fn matches_search(record: &TenantRecord, search: &str) -> bool {
+    page::contains(&record.id, search)
+        || record.tenant.as_ref().is_some_and(|tenant| {
+            page::contains(&tenant.external_id, search)
+                || tenant.display_name.to_lowercase().contains(search)
+        })
 }

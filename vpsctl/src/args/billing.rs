@@ -17,7 +17,11 @@ pub(crate) enum TenantCommand {
     /// Change a tenant
     Set(TenantArgs),
     /// List tenants and their quota usage
-    List,
+    List {
+        /// Only tenants with this text in their name, display name or external ID
+        #[arg(long, value_name = "TEXT")]
+        search: Option<String>,
+    },
     /// Show one tenant
     Show(TenantName),
     /// Delete a tenant that has no domains, and revoke its tokens

@@ -52,18 +52,7 @@ Examples:
 Examples:
   vpsctl domain list --label tier=gold --label customer=4711
   vpsctl domain list --label backup         match any value of the label")]
-    List {
-        /// Only domains on this node
-        #[arg(long, value_name = "NODE", value_parser = parse::node)]
-        node: Option<String>,
-        /// Only domains with this label; may be repeated, and all must match
-        #[arg(long, value_name = "KEY[=VALUE]", value_parser = parse::label_filter)]
-        label: Vec<String>,
-        /// Only domains with this text in their name, external ID, host name, addresses or label
-        /// values
-        #[arg(long, value_name = "TEXT")]
-        search: Option<String>,
-    },
+    List(super::domain_list::ListArgs),
     /// Show one domain, and how its node was chosen
     Show(DomainName),
     /// Change a domain's labels, placement rules, policies and boot settings, without restarting or

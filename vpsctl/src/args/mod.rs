@@ -8,6 +8,7 @@ mod billing;
 mod catalog;
 mod cluster;
 mod domain;
+mod domain_list;
 mod firewall;
 mod floating;
 mod import;
@@ -43,6 +44,7 @@ pub(crate) use self::{
         OnDrain, PlatformKind, ReinstallArgs, RescueArgs, ResizeArgs, Restart, SeedArgs,
         SetDomainArgs, VncArgs,
     },
+    domain_list::ListArgs,
     firewall::{AddRuleArgs, FirewallCommand, ProviderCommand, RuleArgs, SetFirewallArgs, Switch},
     floating::{CreateFloatingArgs, FloatingCommand},
     import::{ImportDomainArgs, SourcePlatform},

@@ -5,14 +5,14 @@ use std::time::SystemTime;
 use drover_proto::v1::{
     AddInterfaceRequest, Boot, BootOrder, CloudInit, CreateDomainRequest, DeleteDomainRequest,
     Disk, Domain, DomainSpec, DrainPolicy, Firmware, GetDomainRequest, GetPlanRequest,
-    ListDomainsRequest, MigrateDomainRequest, Operation, OperationState, Plan, Platform,
+    MigrateDomainRequest, Operation, OperationState, Plan, Platform,
     RestartPolicy, StartDomainRequest, StopDomainRequest, UpdateDomainRequest,
     domain_service_client::DomainServiceClient, plan_service_client::PlanServiceClient,
 };
 use drover_types::{CD_DRIVES, DISKS_MAX, INTERFACES_MAX, LABELS_MAX, MachineVersion, format_size};
 
 use super::{
-    Context, all_pages, call, cdrom, cluster_backup::require_support, console, files, import_xl,
+    Context, call, cdrom, cluster_backup::require_support, console, files, import_xl,
     lifecycle, operation::ended, prompt::confirm_or_warn, request_id, screen,
 };
 use crate::{
@@ -36,20 +36,7 @@ pub(super) async fn run(context: &Context, command: DomainCommand) -> Result<(),
     match command {
         DomainCommand::Set(args) => set(context, *args).await,
         DomainCommand::Create(args) => create(context, *args).await,
-        DomainCommand::List { node, label, search } => {
-            let request = ListDomainsRequest {
-                node: node.unwrap_or_default(),
-                labels: label.clone(),
-                search: search.unwrap_or_default(),
-                ..Default::default()
-            };
-            let mut domains =
-                all_pages!(context, DomainServiceClient::list_domains, request, domains);
-            // A controller that is older than this filter ignores it.
-            domains.retain(|domain| label.iter().all(|wanted| has_label(domain, wanted)));
-            let page = || pages::domains(&domains, SystemTime::now());
-            context.answer(|| json::array(&domains), page)
-        }
+        DomainCommand::List(args) => super::domain_list::run(context, args).await,
         DomainCommand::Show(name) => {
             let domain = get(context, &name.domain).await?;
             let plan = if context.json { None } else { plan_of(context, &domain).await };
@@ -253,14 +240,6 @@ async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
 }
 
 /// `KEY=VALUE`, or `KEY` with any value.
-fn has_label(domain: &Domain, wanted: &str) -> bool {
-    let labels = domain.spec.as_ref().map(|spec| &spec.labels);
-    labels.is_some_and(|labels| match wanted.split_once('=') {
-        Some((key, value)) => labels.get(key).is_some_and(|has| has == value),
-        None => labels.contains_key(wanted),
-    })
-}
-
 /// Asks for confirmation if the domain has disks, which are deleted with it.
 async fn confirm_delete(context: &Context, name: &str, yes: Yes) -> Result<(), Error> {
     if yes.yes {

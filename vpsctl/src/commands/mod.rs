@@ -9,6 +9,7 @@ mod cluster_backup;
 mod console;
 mod doctor;
 mod domain;
+mod domain_list;
 mod events;
 mod files;
 mod firewall;

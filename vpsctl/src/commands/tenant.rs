@@ -61,11 +61,14 @@ pub(super) async fn run(context: &Context, command: TenantCommand) -> Result<(),
         TenantCommand::Show(name) => {
             call!(context, TenantServiceClient::get_tenant, GetTenantRequest { name: name.tenant })?
         }
-        TenantCommand::List => {
+        TenantCommand::List { search } => {
             let all = all_pages!(
                 context,
                 TenantServiceClient::list_tenants,
-                ListTenantsRequest::default(),
+                ListTenantsRequest {
+                    search: search.clone().unwrap_or_default(),
+                    ..Default::default()
+                },
                 tenants
             );
             return context.answer(|| json::array(&all), || pages::tenants(&all));
