@@ -203,6 +203,8 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "See the message and [troubleshooting](troubleshooting.md).",
         ),
         R::DomainFound => ("A lost or unrecorded domain was found on a node.", ""),
+        R::DomainIsolated => ("The domain was [isolated](abuse.md) from all networks.", ""),
+        R::DomainIsolationEnded => ("The domain's isolation ended.", ""),
         R::DomainLost => (
             "The domain's node is unreachable. The guest may still be running.",
             "Check the node; see [recovery](recovery.md).",
@@ -284,10 +286,15 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "The limit on stored operations and request ids is reached.",
             "See [DroverHistoryFilling](alerts.md#droverhistoryfilling).",
         ),
+        R::IdentityProviderUnusable => (
+            "The identity provider is unreachable, or its response is invalid.",
+            "Check the provider and its [settings](sign-in.md#troubleshooting).",
+        ),
         R::ImageBeingRemoved => (
             "The node is still removing a deleted image with the same content.",
             "Import the image again.",
         ),
+        R::HostNameChanged => ("The guest gets a new host name at its next start.", ""),
         R::HotAddFailed => (
             "A running guest could not gain vCPUs or memory, and keeps its size.",
             "Repeat the resize, or reboot the guest to apply it.",
@@ -456,8 +463,8 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "Create one and start all controllers with `--tls-dir`; see [security](security.md).",
         ),
         R::NoCloudInit => (
-            "The domain does not use cloud-init, so a password cannot be set at boot.",
-            "Install `qemu-guest-agent` in the guest, or use rescue mode.",
+            "cloud-init cannot set a password or host name at boot, usually because the domain has no seed.",
+            "For a password, install `qemu-guest-agent` or use rescue mode. Change a host name in the guest.",
         ),
         R::NoDisks => ("The domain has no disks to snapshot or rescue.", ""),
         R::NoGuestAgent => (
@@ -465,10 +472,18 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "Start `qemu-guest-agent` in the guest. For a password, `allowRestart` uses \
              cloud-init instead.",
         ),
+        R::NoIdentityProvider => (
+            "OpenID Connect is not configured.",
+            "Sign in with a token, or [configure a provider](sign-in.md).",
+        ),
         R::NoOrphan => {
             ("The node reports no orphan with this uid.", "List orphans with `vpsctl doctor`.")
         }
         R::NoPool => ("No reachable node has a suitable pool.", "Check `vpsctl pool list`."),
+        R::NoRescueImage => (
+            "The request names no rescue image, and the cluster has no usable default.",
+            "Name an image. The provider sets `rescue_image` in the settings to a public cloud image.",
+        ),
         R::NoRoom => (
             "No eligible node has enough capacity. The details give the reason for each node.",
             "Free or add [capacity](capacity.md), or relax the placement rules.",
@@ -592,6 +607,14 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
         R::SaveFailed => {
             ("The guest's state could not be saved.", "Fix the cause in the message and retry.")
         }
+        R::SignInFailed => (
+            "The identity provider rejected the authorization code, or its ID token is invalid.",
+            "Sign in again. If this recurs, see [troubleshooting](sign-in.md#troubleshooting).",
+        ),
+        R::SignInNoRole => (
+            "None of the person's groups is mapped to a role.",
+            "Add the person to a group that `vpsctl oidc show` lists.",
+        ),
         R::SnapshotDeleted => ("A snapshot was deleted.", ""),
         R::SnapshotFailed => (
             "A snapshot could not be taken, or its data is missing.",

@@ -39,7 +39,12 @@ pub fn create(cx: &Context<'_>, id: &TenantId, given: &Tenant) -> Result<(Txn, T
         etag: String::new(),
         ..given.clone()
     };
-    let record = TenantRecord { id: id.to_string(), tenant: Some(tenant), edition: 1 };
+    let record = TenantRecord {
+        id: id.to_string(),
+        tenant: Some(tenant),
+        edition: 1,
+        token_hashes: Vec::new(),
+    };
     let txn = needs_version(cx, Txn::new().absent::<TenantRecord>(id.as_str()).put(&record))?;
     let txn =
         external_id::claim(cx, txn, (Collection::Tenants, id.as_str()), "", &given.external_id)?;
