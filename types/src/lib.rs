@@ -34,6 +34,7 @@ mod managed_bridge;
 mod migration;
 mod mtu;
 mod reason;
+mod report_time;
 mod size;
 mod ssh_key;
 mod subnet;
@@ -80,6 +81,7 @@ pub use managed_bridge::{ManagedBridge, PRIVATE_VNIS, ROUTED_GATEWAY, ROUTED_IPV
 pub use migration::{MigrationLimits, MigrationRequest, SEALED_TOKEN};
 pub use mtu::Mtu;
 pub use reason::Reason;
+pub use report_time::ReportTime;
 pub use size::{format_size, parse_size, parse_size_strict};
 pub use ssh_key::{SSH_KEY_BYTES_MAX, SSH_KEYS_BYTES_MAX, SSH_KEYS_MAX, SshKey};
 pub use subnet::{AddressPool, InterfaceAddress, Subnet};

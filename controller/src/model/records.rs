@@ -11,7 +11,8 @@ pub use drover_proto::store::v1::{
     ImageVersion, LedgerPageRecord, LedgerRecord, LocationRecord, MeterRecord, Migration,
     MigrationStage, MoveRecord, NetworkRecord, NodeRecord, OidcRecord, OperationRecord, PlanRecord,
     RequestRecord, SecurityRecord, SettingsRecord, SnapshotPart, SnapshotRecord, SshKeyRecord,
-    SubnetMove, TenantRecord, TokenRecord, VolumeRecord, WebhookRecord,
+    SubnetMove, TenantRecord, TokenRecord, TrafficCount, TrafficHistoryRecord, VolumeRecord,
+    WebhookRecord,
 };
 use drover_proto::v1::{
     DomainState, Event, OperationKind, OperationState, PowerState, VolumeState,
@@ -58,6 +59,7 @@ record! {
     ConsoleRecord => Consoles,
     BookingRecord => Bookings,
     MeterRecord => Meters,
+    TrafficHistoryRecord => TrafficHistories,
     DeletedDomainRecord => DeletedDomains,
     LedgerPageRecord => LedgerPages,
     LedgerRecord => Ledger,

@@ -89,6 +89,8 @@ pub enum Table {
     Settings = 41,
     /// Tenants' public SSH keys.
     SshKeys = 42,
+    /// Each domain's past traffic periods.
+    TrafficHistories = 43,
 }
 
 impl Table {

@@ -27,6 +27,7 @@ pub(super) const ROW_TYPES: &[(Table, &str)] = &[
     (Table::Consoles, "drover.store.v1.ConsoleRecord"),
     (Table::Bookings, "drover.store.v1.BookingRecord"),
     (Table::Meters, "drover.store.v1.MeterRecord"),
+    (Table::TrafficHistories, "drover.store.v1.TrafficHistoryRecord"),
     (Table::DeletedDomains, "drover.store.v1.DeletedDomainRecord"),
     (Table::LedgerPages, "drover.store.v1.LedgerPageRecord"),
     (Table::Ledger, "drover.store.v1.LedgerRecord"),

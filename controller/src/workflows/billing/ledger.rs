@@ -160,7 +160,11 @@ pub fn close(cx: &Context<'_>, view: &View) -> Txn {
         // Compression fails only when out of memory. The next attempt retries the same page.
         let Ok(records) = zstd::bulk::compress(&page.encode_to_vec(), 3) else { return Txn::new() };
         ledger.bytes += records.len() as u64;
-        txn = txn.put(&LedgerPageRecord { id: page_key(hour, &keys[0]), records: records.into() });
+        txn = txn.put(&LedgerPageRecord {
+            id: page_key(hour, &keys[0]),
+            records: records.into(),
+            late_hours: Vec::new(),
+        });
     }
     if keys.len() < PAGE_DOMAINS && keys.last().is_none_or(|last| *last == ledger.closed_up_to) {
         (ledger.hour, ledger.closed_up_to) = (hour + 1, String::new());
