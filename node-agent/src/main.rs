@@ -123,7 +123,7 @@ async fn run(options: Options) -> Result<(), Error> {
         can_recover: true,
         takes_changes: true,
         supports_failover: true,
-        network_version: 2,
+        network_version: 3,
         import_version: 1,
         tunnel: Some(tunnel),
         uplinks: options.uplinks,

@@ -295,6 +295,11 @@ async fn start_with(
         unassigned: BTreeSet::new(),
     };
     node.context.quiescer.release_leftovers(&uids);
+    if let Some(firewalls) = &mut node.firewalls {
+        let is_isolated =
+            |uid: &&String| node.assignments.of(uid).is_some_and(|held| held.isolated);
+        firewalls.keep_isolated(uids.iter().filter(is_isolated).cloned());
+    }
     for uid in uids {
         node.add(uid, DesiredDomain::Unknown);
     }
@@ -513,13 +518,18 @@ impl Node {
         };
         let unassigned: BTreeMap<_, _> = self.unassigned.iter().filter_map(last).collect();
         let guards = assigned.iter().chain(&unassigned).filter_map(|(uid, desired)| {
+            // Isolation applies even if the rest of the assignment is invalid.
+            if self.assignments.of(uid).is_some_and(|held| held.isolated) {
+                return Some((uid.clone(), DomainFirewall::isolated()));
+            }
             let spec = &desired.assigned()?.spec;
             let firewall = spec.firewall.clone().unwrap_or_default();
             let assigned =
                 self.assignments.of(uid).map(|held| held.interfaces.clone()).unwrap_or_default();
+            let interfaces = spec.interfaces.clone();
             Some((
                 uid.clone(),
-                DomainFirewall { interfaces: spec.interfaces.clone(), firewall, assigned },
+                DomainFirewall { interfaces, firewall, assigned, is_isolated: false },
             ))
         });
         let guards: BTreeMap<String, DomainFirewall> = guards.collect();

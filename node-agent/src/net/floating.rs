@@ -1,5 +1,8 @@
 //! Announces a floating address that an interface in a bridged network has just got, so that the
 //! router and other guests stop sending it to the previous holder.
+//!
+//! When a domain's isolation ends, all of its addresses are announced: it may have migrated while
+//! its own announcements were dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -27,29 +30,53 @@ struct HeldAddress {
 
 /// The floating addresses of the node's domains, each with the task that announces it.
 #[derive(Debug, Default)]
-pub(crate) struct FloatingAnnouncer(BTreeMap<HeldAddress, JoinHandle<()>>);
+pub(crate) struct FloatingAnnouncer {
+    tasks: BTreeMap<HeldAddress, JoinHandle<()>>,
+    /// The uids of the domains that are or were isolated on this node.
+    isolated: BTreeSet<String>,
+}
 
 impl FloatingAnnouncer {
     /// Announces the new addresses, and stops announcing those that are gone.
     pub(crate) fn update(&mut self, assignments: &[Assignment], default_bridge: &str) {
-        let held = assignments.iter().flat_map(|domain| held_addresses(domain, default_bridge));
-        let held = BTreeSet::from_iter(held);
-        self.0.extract_if(.., |known, _| !held.contains(known)).for_each(|(_, task)| task.abort());
-        for address in held {
-            self.0.entry(address.clone()).or_insert_with(|| tokio::spawn(announce(address)));
+        let (was_isolated, mut held) = (std::mem::take(&mut self.isolated), BTreeSet::new());
+        for domain in assignments {
+            let includes_own = domain.isolated || was_isolated.contains(&domain.uid);
+            self.isolated.extend(includes_own.then(|| domain.uid.clone()));
+            held.extend(held_addresses(domain, includes_own, default_bridge));
         }
+        self.tasks
+            .extract_if(.., |known, _| !held.contains(known))
+            .for_each(|(_, task)| task.abort());
+        for address in held {
+            self.tasks.entry(address.clone()).or_insert_with(|| tokio::spawn(announce(address)));
+        }
+    }
+
+    /// The addresses that are or were announced.
+    #[cfg(test)]
+    pub(super) fn addresses(&self) -> Vec<IpAddr> {
+        self.tasks.keys().map(|held| held.address).collect()
     }
 }
 
 /// During a migration, an announcement could draw the guest's traffic to the wrong node.
-fn held_addresses(domain: &Assignment, default_bridge: &str) -> Vec<HeldAddress> {
+fn held_addresses(
+    domain: &Assignment,
+    includes_own: bool,
+    default_bridge: &str,
+) -> Vec<HeldAddress> {
     let is_owner = matches!(domain.role, Some(assignment::Role::Owner(_)));
-    let spec = domain.spec.iter().filter(|_| is_owner && domain.outgoing.is_none());
+    let spec =
+        domain.spec.iter().filter(|_| is_owner && domain.outgoing.is_none() && !domain.isolated);
     let mut held = Vec::new();
-    for (nic, assigned) in spec.flat_map(|spec| &spec.interfaces).zip(&domain.interfaces) {
+    for (index, nic) in spec.flat_map(|spec| &spec.interfaces).enumerate() {
         let mac = nic.mac.parse::<MacAddress>().ok();
         let Some(mac) = mac.filter(|_| !ManagedBridge::is_routed(&nic.bridge)) else { continue };
-        let addresses = assigned.floating_addresses.iter().filter_map(|text| text.parse().ok());
+        let floating =
+            domain.interfaces.get(index).into_iter().flat_map(|held| &held.floating_addresses);
+        let own = nic.addresses.iter().filter(|_| includes_own);
+        let addresses = own.chain(floating).filter_map(|text| text.parse().ok());
         held.extend(addresses.map(|address| HeldAddress {
             address,
             mac: mac.bytes(),
@@ -64,7 +91,7 @@ async fn announce(held: HeldAddress) {
     for _ in 0..ROUNDS {
         let own = held.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || send(&own)).await {
-            tracing::warn!(address = %held.address, %error, "cannot announce a floating address");
+            tracing::warn!(address = %held.address, %error, "cannot announce an address");
         }
         tokio::time::sleep(ROUND_INTERVAL).await;
     }

@@ -13,6 +13,7 @@ use drover_proto::v1::DomainSpec;
 use etherparse::PacketBuilder;
 
 use super::*;
+use crate::net::firewall::{DomainFirewall, Firewalls};
 use crate::net::tests::{open_tap, own_network};
 use crate::net::{ensure_bridge, ensure_taps, remove_taps};
 
@@ -251,7 +252,7 @@ async fn exchange(tap: &mut std::fs::File, request: &[u8]) {
 }
 
 #[test]
-fn a_tap_is_served_after_a_flood_and_after_it_is_replaced() {
+fn a_tap_is_served_after_a_flood_a_replacement_and_during_isolation() {
     let serve = async || {
         ensure_bridge("br0").unwrap();
         let spec = Some(DomainSpec { interfaces: vec![nic()], ..DomainSpec::default() });
@@ -265,7 +266,11 @@ fn a_tap_is_served_after_a_flood_and_after_it_is_replaced() {
         let mut servers = DhcpServers::default();
         servers.serve(&assignment, &view);
         let discover = frame4(&message4(Kind4::Discover, NONE, &[]));
-        for _ in 0..2 {
+        for is_isolated in [false, true] {
+            if is_isolated {
+                let guards = [(UID.to_owned(), DomainFirewall::isolated())].into();
+                Firewalls::new("br0", &[], true).apply(&guards).await.unwrap();
+            }
             let mut tap = open_tap(&ensure_taps(UID, &[nic()], "br0", "host1", false).unwrap()[0]);
             rustix::io::ioctl_fionbio(&tap, true).unwrap();
             exchange(&mut tap, &discover).await;

@@ -61,6 +61,12 @@ impl Firewalls {
         Self { uplinks: uplinks.to_vec(), ..self }
     }
 
+    /// Notes the domains that were isolated when the agent last ran. They stay isolated if the tables
+    /// must be rebuilt before a controller is reached.
+    pub fn keep_isolated(&mut self, uids: impl Iterator<Item = String>) {
+        self.guards.extend(uids.map(|uid| (uid, DomainFirewall::isolated())));
+    }
+
     /// Applies the rules of these domains and leaves those of other domains unchanged.
     ///
     /// # Errors

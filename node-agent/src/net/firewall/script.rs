@@ -5,6 +5,8 @@
 //! frames pass `to-TAP` and `toward-TAP`. New connections pass the provider's rules, in
 //! `provider-out-TAP` or `provider-in-TAP`, before the domain's own.
 //!
+//! An isolated domain has no chains: the maps drop all of its frames.
+//!
 //! The rules avoid conntrack, whose state does not migrate with a domain. For TCP only the initial
 //! SYN is filtered. UDP flows are tracked in a set, which the domain's next packet repopulates
 //! after a migration.
@@ -21,7 +23,7 @@ use drover_proto::v1::{
     Firewall, FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule, NetworkInterface,
     SourceCheck,
 };
-use drover_types::{IpProtocol, MacAddress, ManagedBridge, PortRange, Remote};
+use drover_types::{INTERFACES_MAX, IpProtocol, MacAddress, ManagedBridge, PortRange, Remote};
 use ipnet::Ipv6Net;
 
 use super::super::tap_name;
@@ -55,12 +57,20 @@ pub struct DomainFirewall {
     pub firewall: Firewall,
     /// Further settings of the interfaces, in the same order. May be shorter.
     pub assigned: Vec<AssignedInterface>,
+    /// No frame passes, and the other fields are ignored.
+    pub is_isolated: bool,
 }
 
 impl DomainFirewall {
+    /// The firewall of an isolated domain.
+    pub fn isolated() -> Self {
+        Self { is_isolated: true, ..Self::default() }
+    }
+
     /// Whether the firewall has no anti-spoofing, rules or rate limits.
     pub fn is_open(&self) -> bool {
-        self.firewall.source_check() != SourceCheck::On
+        !self.is_isolated
+            && self.firewall.source_check() != SourceCheck::On
             && self.interfaces.iter().all(|nic| ManagedBridge::from_name(&nic.bridge).is_none())
             && !has_rules(&self.firewall)
             && self.assigned.iter().all(|assigned| assigned.provider_rules.is_empty())
@@ -251,6 +261,9 @@ pub(super) fn counter_suffix(uid: &str) -> String {
 
 /// A script that adds the chains of a domain's interfaces.
 pub(super) fn add(uid: &str, guard: &DomainFirewall) -> String {
+    if guard.is_isolated {
+        return isolation("add", uid);
+    }
     let mut text = String::new();
     let counters = counter_suffix(uid);
     for counter in ["foreign", "denied", "over"] {
@@ -276,6 +289,9 @@ pub(super) fn add(uid: &str, guard: &DomainFirewall) -> String {
 
 /// Removes what [`add`] has added.
 pub(super) fn remove(uid: &str, guard: &DomainFirewall) -> String {
+    if guard.is_isolated {
+        return isolation("delete", uid);
+    }
     let mut text = String::new();
     let taps: Vec<String> = (0..guard.interfaces.len()).map(|index| tap_name(uid, index)).collect();
     for (tap, interface) in taps.iter().zip(&guard.interfaces) {
@@ -299,6 +315,21 @@ pub(super) fn remove(uid: &str, guard: &DomainFirewall) -> String {
     }
     for counter in ["foreign", "denied", "over"] {
         let _ = writeln!(text, "delete counter bridge drover {counter}-{}", counter_suffix(uid));
+    }
+    text
+}
+
+/// Adds or deletes the elements that isolate a domain. They cover every tap that it can have, so they
+/// do not depend on its specification.
+///
+/// A bridge passes frames for the reserved addresses `01:80:c2:00:00:0x` to the node without the
+/// prerouting hook. The set `private` drops those.
+fn isolation(verb: &str, uid: &str) -> String {
+    let mut text = String::new();
+    for tap in (0..INTERFACES_MAX).map(|index| tap_name(uid, index)) {
+        for (set, verdict) in [("leaving", " : drop"), ("entering", " : drop"), ("private", "")] {
+            let _ = writeln!(text, "{verb} element bridge drover {set} {{ \"{tap}\"{verdict} }}");
+        }
     }
     text
 }

@@ -17,6 +17,8 @@ use super::*;
 use crate::net::tests::{open_tap, own_network};
 use crate::net::{ensure_bridge, ensure_taps, tap_name};
 
+mod isolation;
+
 const A: &str = "aaaaaaaa-6c6f-4d3b-8f1e-0c6f7a9b2d11";
 const B: &str = "bbbbbbbb-6c6f-4d3b-8f1e-0c6f7a9b2d22";
 const MAC_A: [u8; 6] = [0x52, 0x54, 0, 0, 0, 0xa];
@@ -34,7 +36,7 @@ fn guard(mac: &str, addresses: &[&str], firewall: Firewall) -> DomainFirewall {
         ipv6_gateway: "fe80::1".into(),
         ..NetworkInterface::default()
     };
-    DomainFirewall { interfaces: vec![interface], firewall, assigned: Vec::new() }
+    DomainFirewall { interfaces: vec![interface], firewall, ..DomainFirewall::default() }
 }
 
 fn checked() -> Firewall {

@@ -561,3 +561,48 @@ fn private_networks_with_equal_subnets_stay_apart() {
     node.tick();
     assert_eq!(node.sh("ls /sys/class/net | grep -e dvp -e dvx"), "dvp7\ndvx1\ndvx7\n");
 }
+
+#[test]
+fn an_isolated_guest_migrates_unreachable_and_is_reachable_when_the_isolation_ends() {
+    let Some(site) = Site::new(2) else { return };
+    for (n, node) in site.nodes.iter().enumerate() {
+        let overlays = vec![Overlay { vni: 7, encrypted: false, nodes: vec![(1 - n).to_string()] }];
+        node.router(async |router| router.set_overlays(Overlays { overlays }).await);
+    }
+    let [(private, inside), (_neighbour, other)] = [2, 3].map(|id| {
+        let address = format!("10.7.0.{id}");
+        let addresses = vec![address.clone()];
+        let nic = NetworkInterface { bridge: "dvp7".into(), addresses, ..Default::default() };
+        let guest = site.guest(id, 0, nic);
+        guest.namespace.sh(&format!("ip addr add {address}/24 dev eth0"));
+        let socket = guest.namespace.socket(&address);
+        (guest, socket)
+    });
+    site.point_upstream_to(0);
+    let routed = site.routed_guest(1, 0);
+    site.nodes[0].route(vec![routed.local()]);
+    let (own, client) = (routed.namespace.socket("203.0.113.1"), site.upstream.socket(CLIENT));
+    let paths = [(&own, &client), (&client, &own), (&inside, &other), (&other, &inside)];
+    assert!(paths.iter().all(|(from, to)| sends(from, to, 10, ARRIVAL)));
+    let set = |guard: fn() -> DomainFirewall| {
+        for node in &site.nodes {
+            let guards = [routed.uid(), private.uid()].map(|uid| (uid, guard())).into();
+            node.run(move |runtime, agent| {
+                runtime.block_on(agent.firewalls.apply(&guards)).unwrap()
+            });
+        }
+    };
+
+    set(DomainFirewall::isolated);
+    paths.iter().for_each(|(from, to)| blocked(from, to));
+    site.nodes[1].route(vec![routed.route(RoutePlace::Arriving, "0", "0")]);
+    site.nodes[0].route(vec![routed.route(RoutePlace::Leaving, "1", "")]);
+    routed.move_to(1);
+    private.move_to(1);
+    site.nodes[1].route(vec![routed.route(RoutePlace::Local, "", "0")]);
+    site.nodes[0].route(vec![routed.route(RoutePlace::Remote, "1", "")]);
+    paths.iter().for_each(|(from, to)| blocked(from, to));
+
+    set(|| DomainFirewall { interfaces: vec![Default::default()], ..Default::default() });
+    assert!(paths.iter().all(|(from, to)| sends(from, to, 10, ARRIVAL)));
+}
