@@ -705,7 +705,7 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             ("The plan's version history has reached its size limit.", "Create a new plan.")
         }
         R::TooManyWebhooks => ("The limit on webhooks is reached.", "Delete a webhook."),
-        R::TrafficThreshold => ("This month's traffic reached a threshold of the plan.", ""),
+        R::TrafficThreshold => ("A period's traffic reached a threshold of the plan.", ""),
         R::UefiVariables => (
             "The volume holds the UEFI variables of a running domain.",
             "Stop the domain before detaching the volume.",

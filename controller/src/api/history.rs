@@ -2,7 +2,7 @@
 //!
 //! Entries are never dropped before their retention ends. At the limit, only administrators and
 //! operators can add more; `vpsctl doctor` and a metric warn well in advance. A single tenant
-//! cannot exhaust the limit, and calls that stop or suspend a customer's domain are exempt.
+//! cannot exhaust the limit, and calls that stop, suspend or isolate a customer's domain are exempt.
 
 use drover_proto::Method;
 use drover_proto::v1::{Finding, Role};
@@ -43,6 +43,7 @@ fn is_exempt(caller: &caller::Caller) -> bool {
         (Some(Role::Administrator | Role::Operator), _)
             | (Some(Role::Support | Role::Billing), M::StopDomain | M::UpdateDomain)
             | (_, M::SuspendDomain | M::UnsuspendDomain | M::TerminateDomain | M::UndoTermination)
+            | (_, M::IsolateDomain | M::EndIsolation)
     )
 }
 

@@ -1,4 +1,4 @@
-//! Handlers of `drover.v1.UsageService`: hourly and monthly usage for billing.
+//! Handlers of `drover.v1.UsageService`: hourly and monthly usage, and traffic periods.
 
 use std::ops::Bound;
 use std::time::Duration;
@@ -6,7 +6,8 @@ use std::time::Duration;
 use drover_proto::v1::usage_service_server::UsageService;
 use drover_proto::v1::{
     ExportRequest, ExportResponse, GetUsageRequest, GetUsageResponse, ListMonthlyUsageRequest,
-    ListMonthlyUsageResponse, MonthlyUsage, UsageRecord,
+    ListMonthlyUsageResponse, ListTrafficPeriodsRequest, ListTrafficPeriodsResponse, MonthlyUsage,
+    UsageRecord,
 };
 use drover_types::{DomainId, Reason};
 use tokio::sync::mpsc;
@@ -15,14 +16,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use tonic_types::ErrorDetails;
 
-use super::access::redact;
+use super::access::{redact, tenancy};
 use super::console::Outputs;
 use super::errors::{invalid, with};
 use super::service::Service;
 use super::{page, validate};
 use crate::model::{DomainRecord, LedgerPageRecord, disk_bytes, domain_id, tenant_name};
 use crate::session::ClusterSnapshot;
-use crate::workflows::billing::{ledger, traffic};
+use crate::workflows::billing::{ledger, periods};
 use crate::workflows::{Now, Refusal};
 
 const HOURS_DEFAULT: u32 = 24;
@@ -34,13 +35,6 @@ const CLOSE_TICK: Duration = Duration::from_millis(250);
 
 #[tonic::async_trait]
 impl UsageService for Service {
-    async fn list_traffic_periods(
-        &self,
-        _request: Request<drover_proto::v1::ListTrafficPeriodsRequest>,
-    ) -> Result<Response<drover_proto::v1::ListTrafficPeriodsResponse>, Status> {
-        Err(Status::unimplemented("ListTrafficPeriods"))
-    }
-
     type ExportStream = Outputs<ExportResponse>;
 
     async fn export(
@@ -121,6 +115,19 @@ impl UsageService for Service {
         let usage = rows.iter().map(|(_, row)| month(&cluster, &row.value, now)).collect();
         Ok(Response::new(ListMonthlyUsageResponse { usage, next_page_token }))
     }
+
+    async fn list_traffic_periods(
+        &self,
+        request: Request<ListTrafficPeriodsRequest>,
+    ) -> Result<Response<ListTrafficPeriodsResponse>, Status> {
+        let id = validate::domain("name", &request.get_ref().name)?;
+        let ClusterSnapshot { view, world, .. } = self.cluster_snapshot().await?;
+        let row = world.domains.get(&id).ok_or_else(|| Refusal::NotFound { name: id.name() })?;
+        let tenant = tenancy::tenant();
+        let periods = periods::list(&world, &view, &row.value, tenant.as_deref(), self.hub.now());
+        let periods = periods.into_iter().map(redact::traffic_period).collect();
+        Ok(Response::new(ListTrafficPeriodsResponse { periods }))
+    }
 }
 
 impl Service {
@@ -186,8 +193,7 @@ async fn export(
 }
 
 fn month(cluster: &ClusterSnapshot, domain: &DomainRecord, now: Now) -> MonthlyUsage {
-    let (plan, consumed) =
-        (cluster.world.sales.plan_of(domain), ledger::month_so_far(&cluster.view, domain, now));
+    let period = periods::current(&cluster.world, &cluster.view, domain, now);
     let volumes = cluster
         .world
         .disks_of(domain)
@@ -196,18 +202,18 @@ fn month(cluster: &ClusterSnapshot, domain: &DomainRecord, now: Now) -> MonthlyU
         domain: domain_id(domain).name(),
         tenant: tenant_name(domain),
         external_id: domain.external_id.clone(),
-        consumed: Some(consumed),
-        traffic_bytes: traffic::counted(plan, consumed),
-        traffic_limit_bytes: plan.map_or(0, |plan| plan.traffic_bytes),
+        consumed: Some(ledger::month_so_far(&cluster.view, domain, now)),
+        traffic_bytes: period.traffic_bytes,
+        traffic_limit_bytes: period.traffic_limit_bytes,
+        traffic_start_time: period.start_time,
+        traffic_reset_time: period.end_time,
         disk_bytes: disk_bytes(domain),
         disk_allocated_bytes: volumes
             .map(|reported| reported.allocated_bytes)
             .fold(0, u64::saturating_add),
-        traffic_reset_time: None,
-        traffic_start_time: None,
     }
 }
 
-fn damaged(error: std::io::Error) -> Status {
+pub(super) fn damaged(error: std::io::Error) -> Status {
     Status::data_loss(format!("cannot read stored usage records: {error}"))
 }

@@ -40,7 +40,9 @@ pub(crate) use hardware::{
 pub use history::{History, HistoryKey};
 pub use loads::{Load, PoolAllocation};
 pub(crate) use memory_pressure::OvercommittedMemory;
-pub(crate) use network_needs::{NetworkNeeds, ROUTING_AGENT, has_newer_network_fields};
+pub(crate) use network_needs::{
+    ISOLATING_AGENT, NetworkNeeds, ROUTING_AGENT, has_newer_network_fields,
+};
 pub use network_pools::{NetworkPool, network_pools};
 pub use observed::{DomainReport, NodeObservation, Observed, ReportChanges};
 pub use records::*;

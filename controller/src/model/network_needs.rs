@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::agent::v1::AssignedInterface;
 use drover_proto::v1::{
-    DomainSpec, FirewallProtocol, FirewallRule, Network, NetworkInterface, NetworkMode, Plan,
-    ProviderRules, Upstream,
+    Contract, DomainSpec, FirewallProtocol, FirewallRule, Network, NetworkInterface, NetworkMode,
+    Plan, ProviderRules, Upstream,
 };
 use drover_types::{DomainId, ManagedBridge, NodeId};
 
@@ -15,6 +15,8 @@ use super::{
 
 /// The network version of agents with routed and private networks and floating addresses.
 pub(crate) const ROUTING_AGENT: u32 = 2;
+/// The network version of agents that isolate domains.
+pub(crate) const ISOLATING_AGENT: u32 = 3;
 
 /// One segment that a node must be connected to.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -38,6 +40,7 @@ pub(crate) struct NetworkNeeds<'a> {
     /// An agent without network version 1 would ignore a setting.
     newer_agent: bool,
     has_floating_addresses: bool,
+    is_isolated: bool,
 }
 
 impl<'a> NetworkNeeds<'a> {
@@ -60,6 +63,11 @@ impl<'a> NetworkNeeds<'a> {
         needs
     }
 
+    /// Adds the needs of a domain's contract.
+    pub(crate) fn with_contract(self, contract: Option<&Contract>) -> Self {
+        Self { is_isolated: contract.is_some_and(|held| held.isolation.is_some()), ..self }
+    }
+
     /// The needs of one network's domains.
     pub(crate) fn of_network(network: &'a Network) -> Self {
         let mut needs = Self::default();
@@ -80,7 +88,7 @@ impl<'a> NetworkNeeds<'a> {
         needs.has_floating_addresses = !domain.floating_addresses.is_empty();
         let floating = domain.floating_addresses.iter();
         floating.filter_map(|held| world.network(&held.network)).for_each(|held| needs.add(held));
-        needs
+        needs.with_contract(domain.contract.as_deref())
     }
 
     /// Why the domain cannot leave its node, with the remedy, if a STATIC network keeps it there.
@@ -116,6 +124,7 @@ impl<'a> NetworkNeeds<'a> {
         self.attachments.retain(|attachment| !before.attachments.contains(attachment));
         self.newer_agent &= !before.newer_agent;
         self.has_floating_addresses &= !before.has_floating_addresses;
+        self.is_isolated &= !before.is_isolated;
         self
     }
 
@@ -129,6 +138,9 @@ impl<'a> NetworkNeeds<'a> {
 
     /// Why the node does not meet the needs.
     pub(crate) fn unmet_by(&self, node: &NodeRecord, observed: &Observed) -> Option<String> {
+        if self.is_isolated && node.network_version < ISOLATING_AGENT {
+            return Some("does not support isolation: upgrade its agent".into());
+        }
         if self.newer_agent && node.network_version == 0 {
             let missing = "does not support VLANs, DHCP or these firewall rules";
             return Some(format!("{missing}: upgrade its agent"));

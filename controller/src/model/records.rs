@@ -308,6 +308,12 @@ pub fn is_out_of_service(record: &DomainRecord) -> bool {
         .is_some_and(|held| held.suspension.is_some() || held.terminate_time.is_some())
 }
 
+/// Whether the domain is isolated from all networks.
+#[must_use]
+pub fn is_isolated(record: &DomainRecord) -> bool {
+    record.contract.as_ref().is_some_and(|held| held.isolation.is_some())
+}
+
 /// The id of the domain's tenant; empty if it has no tenant.
 #[must_use]
 pub fn tenant_of(record: &DomainRecord) -> &str {

@@ -11,14 +11,16 @@ pub(super) fn checklist(view: &View) -> String {
     let valid =
         view.all::<TokenRecord>().filter(|row| validity(&row.value, clock_ms) == Validity::Valid);
     let tokens = valid.map(|row| format!("tokens/{}", row.value.id)).collect();
-    let (mut suspended, mut terminated) = (Vec::new(), Vec::new());
+    let (mut suspended, mut isolated, mut terminated) = (Vec::new(), Vec::new(), Vec::new());
     for row in view.all::<DomainRecord>() {
         let (contract, name) =
             (row.value.contract.unwrap_or_default(), format!("domains/{}", row.value.id));
         suspended.extend(contract.suspension.map(|_| name.clone()));
+        isolated.extend(contract.isolation.map(|_| name.clone()));
         terminated.extend(contract.terminate_time.map(|_| name));
     }
-    let [tokens, suspended, terminated] = [tokens, suspended, terminated].map(lines);
+    let [tokens, suspended, isolated, terminated] =
+        [tokens, suspended, isolated, terminated].map(lines);
     let tls = match view.get::<SecurityRecord>(SECURITY_KEY).is_some_and(|row| row.value.closed) {
         true => "",
         false => {
@@ -32,6 +34,7 @@ pub(super) fn checklist(view: &View) -> String {
 - Orders, plan changes, suspensions and terminations are recovered from the nodes. They are undone for domains
   whose node is gone or has an older agent. Compare the domains with the billing system, and see vpsctl events.
   Suspended in the backup:{suspended}
+  Isolated in the backup:{isolated}
 - No terminated domain is deleted until it is terminated again.
   Terminated in the backup:{terminated}
 - Changes to tenants, quotas, plans, networks, images, snapshots, labels and webhooks are undone, and usage that

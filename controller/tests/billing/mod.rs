@@ -1,5 +1,6 @@
 //! The billing API, tested through the web ports of real controllers.
 
+mod abuse;
 mod backups;
 mod catalog;
 mod clients;

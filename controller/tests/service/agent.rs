@@ -88,7 +88,7 @@ pub(crate) fn hello(node: &str) -> Hello {
         kernel_version: "test".into(),
         can_recover: true,
         supports_failover: true,
-        network_version: 2,
+        network_version: 3,
         import_version: 1,
         tunnel: Some(TunnelEndpoint { address: "127.0.0.1".into(), ..Default::default() }),
         uplinks: vec!["eth0".into()],

@@ -7,10 +7,10 @@
 #![allow(clippy::needless_update)]
 
 use drover_proto::v1::{
-    Address, Backup, BackupDisk, Boot, CloudInit, Contract, Disk, Domain, DomainSpec, DomainUsage,
-    FailoverPolicy, Firewall, FloatingAddress, GetUsageResponse, Image, ImageDetails, MonthlyUsage,
-    Network, NetworkInterface, Operation, OperationError, Placement, Role, Snapshot, SnapshotDisk,
-    Suspension, Tenant, UsageRecord,
+    Address, Backup, BackupDisk, BackupPolicy, Medium, Boot, CloudInit, Contract, Disk, Domain, DomainSpec, DomainUsage,
+    FailoverPolicy, Firewall, FloatingAddress, GetUsageResponse, Image, ImageDetails, Isolation,
+    MonthlyUsage, Network, NetworkInterface, Operation, OperationError, Placement, Role, Snapshot,
+    SnapshotDisk, Suspension, Tenant, TrafficPeriod, UsageRecord,
 };
 
 use super::caller;
@@ -41,6 +41,10 @@ impl<T> Nested<T> for Vec<T> {
     }
 }
 
+fn boxed<T>(filter: impl Fn(T) -> T) -> impl Fn(Box<T>) -> Box<T> {
+    move |message| Box::new(filter(*message))
+}
+
 fn for_tenants<T>(message: T, filter: impl Fn(T) -> T) -> T {
     if is_tenant() { filter(message) } else { message }
 }
@@ -64,6 +68,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
     let spec = allow!(DomainSpec:
         vcpus, memory_bytes, on_reboot, on_crash, guest_system, clock_zone, platform, cpu_cap_percent,
         failover: allow!(FailoverPolicy: mode),
+        backup: boxed(allow!(BackupPolicy: interval, window, keep_last, keep_daily, keep_weekly, keep_monthly, keep_manual)),
         boot: allow!(Boot: firmware, order),
         disks: allow!(Disk: volume, size_bytes, image, read_only, limits, uefi_variables, cdrom, cd_drive, xen_device),
         interfaces: allow!(NetworkInterface:
@@ -78,6 +83,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
         name, uid, state, desired_power, operation, create_time, last_exit, addresses, rescue_image, next_vcpus,
         next_memory_bytes, generation_id, firmware, machine_version, external_id, failover_ready, floating_addresses,
         clock_offset_seconds,
+        media: allow!(Medium: drive, image),
         spec: spec,
         contract: contract,
         usage: allow!(DomainUsage:
@@ -92,6 +98,8 @@ pub(in crate::api) fn contract(contract: Contract) -> Contract {
     let filter = allow!(Contract:
         plan, plan_version, terminate_time, delete_time, bits_per_second, traffic_percent, reverse_dns,
         suspension: allow!(Suspension: reason, time, for_traffic),
+        isolation: allow!(Isolation: reason, time),
+        traffic_reset_day,
     );
     for_tenants(contract, filter)
 }
@@ -177,7 +185,15 @@ pub(in crate::api) fn usage(mut usage: GetUsageResponse) -> GetUsageResponse {
         records: allow!(UsageRecord: domain, domain_uid, tenant, external_id, hour, consumed, provisioned),
         month: allow!(MonthlyUsage:
             domain, tenant, external_id, consumed, traffic_bytes, traffic_limit_bytes, disk_bytes, disk_allocated_bytes,
+            traffic_start_time, traffic_reset_time,
         ),
     );
     for_tenants(usage, filter)
+}
+
+pub(in crate::api) fn traffic_period(period: TrafficPeriod) -> TrafficPeriod {
+    let filter = allow!(TrafficPeriod:
+        start_time, end_time, net_in_bytes, net_out_bytes, traffic_bytes, traffic_limit_bytes,
+    );
+    for_tenants(period, filter)
 }

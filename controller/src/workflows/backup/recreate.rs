@@ -105,6 +105,15 @@ pub fn recreate(
         });
         new.addresses = new.addresses.present::<PlanRecord>(id.as_str());
     }
+    if let Some(stored) = &content.contract {
+        // The disks hold whatever the domain was isolated for.
+        if stored.isolation.is_some() {
+            new.contract.get_or_insert_default().isolation.clone_from(&stored.isolation);
+        }
+        if let Some(contract) = &mut new.contract {
+            contract.traffic_reset_day = stored.traffic_reset_day;
+        }
+    }
     let fill = |volumes: &mut [VolumeRecord]| {
         for (volume, disk) in volumes.iter_mut().zip(&content.disks) {
             (volume.backup, volume.backup_disk) = (backup.id.clone(), disk.volume.clone());

@@ -88,7 +88,7 @@ pub fn undo_termination(cx: &Context<'_>, id: &DomainId) -> Result<(Txn, Contrac
 }
 
 /// Writes the changes made by `edit`, if any, and an event with the message that it returns.
-fn change(
+pub(super) fn change(
     cx: &Context<'_>,
     id: &DomainId,
     reason: Reason,
@@ -159,7 +159,7 @@ pub fn change_plan(
         id,
         &mut contract,
         plan,
-        ledger::month_so_far(view, before, cx.now),
+        super::periods::so_far(view, before, cx.now),
     );
 
     let old = cx.world.sales.plan_of(before).cloned().unwrap_or_default();

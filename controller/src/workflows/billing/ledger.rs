@@ -18,10 +18,11 @@ use drover_types::{DomainId, NodeId, OperationId, Reason};
 use jiff::tz::Offset;
 use prost::Message;
 
+use super::periods::{self, PeriodUpdate};
 use super::traffic;
 use crate::model::{
     BookingRecord, DeletedDomainRecord, DomainRecord, LedgerPageRecord, LedgerRecord, MeterRecord,
-    NodeObservation, World, disk_bytes, provider_addresses, tenant_name,
+    NodeObservation, TrafficHistoryRecord, World, disk_bytes, provider_addresses, tenant_name,
 };
 use crate::store::{Record, TXN_BYTES_ENOUGH, Txn, Versioned, View};
 use crate::workflows::base::context::{Context, Now};
@@ -29,7 +30,8 @@ use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::{millis, timestamp};
 
 const LEDGER_KEY: &str = "ledger";
-const HOUR_MS: i64 = 3_600_000;
+/// The length of an hour.
+pub(crate) const HOUR_MS: i64 = 3_600_000;
 /// The delay before an hour is closed. Agents send batches at least every five minutes.
 const CLOSE_DELAY_MS: i64 = 6 * 60_000;
 /// Retention limits for pages, which every controller keeps in memory.
@@ -75,26 +77,30 @@ pub fn add(cx: &Context<'_>, view: &View, entries: &[UsageEntry]) -> Result<Txn,
         let id = entry.domain.trim_start_matches("domains/");
         by_meter.entry(key(id, &entry.domain_uid)).or_default().push(entry);
     }
-    let (mut txn, mut months) = (Txn::new().term_is(cx.term), Vec::new());
+    let (mut txn, mut totals) = (Txn::new().term_is(cx.term), Vec::new());
     for (key, entries) in by_meter {
         let row = view.get::<MeterRecord>(&key);
         let mut meter =
             MeterRecord { id: key, ..row.clone().map(|row| row.value).unwrap_or_default() };
+        let domain = existing_domain(cx.world, &meter.id);
+        let mut update = domain.map(|row| PeriodUpdate::new(cx.world, view, &row.value, &meter));
         for entry in entries {
             // A node's clock may be ahead.
             let (hour, consumed) =
                 (entry.hour.clamp(0, hour_of(cx.now).max(0)), entry.consumed.unwrap_or_default());
             *meter.open.entry(hour).or_default() += consumed;
-            if month_of(hour) > meter.month {
-                (meter.month, meter.of_month) = (month_of(hour), None);
-            }
+            advance_month(&mut meter, hour);
             if month_of(hour) == meter.month {
                 *meter.of_month.get_or_insert_default() += consumed;
             }
+            if let Some(update) = &mut update {
+                update.add(hour, consumed);
+            }
         }
-        months.extend(
-            existing_domain(cx.world, &meter.id).map(|domain| (domain, of_month(&meter, cx.now))),
-        );
+        if let Some((update, domain)) = update.zip(domain) {
+            txn = update.finish(txn, &mut meter);
+            totals.push((domain, periods::of_meter(&meter, &domain.value, cx.now)));
+        }
         txn = replace(txn, row.as_ref(), &meter);
     }
     if txn.bytes() > TXN_BYTES_ENOUGH {
@@ -109,9 +115,9 @@ pub fn add(cx: &Context<'_>, view: &View, entries: &[UsageEntry]) -> Result<Txn,
         });
     }
     // Once the transaction is full, enforcement is deferred to each domain's next batch.
-    for (domain, month) in months {
+    for (domain, period) in totals {
         if txn.bytes() <= TXN_BYTES_ENOUGH {
-            txn = traffic::enforce(cx, txn, domain, month);
+            txn = traffic::enforce(cx, txn, domain, period);
         }
     }
     Ok(txn)
@@ -153,17 +159,18 @@ pub fn close(cx: &Context<'_>, view: &View) -> Txn {
         }
         let account = Account::find(cx.world, view, key);
         page.records.extend(account.records(hour, hour));
-        txn = account.close(cx, txn, hour);
+        txn = account.close(cx, view, txn, hour);
         ledger.closed_up_to.clone_from(key);
     }
     if !page.records.is_empty() {
         // Compression fails only when out of memory. The next attempt retries the same page.
         let Ok(records) = zstd::bulk::compress(&page.encode_to_vec(), 3) else { return Txn::new() };
         ledger.bytes += records.len() as u64;
+        let hours: BTreeSet<i64> = page.records.iter().map(hour_of_record).collect();
         txn = txn.put(&LedgerPageRecord {
             id: page_key(hour, &keys[0]),
             records: records.into(),
-            late_hours: Vec::new(),
+            late_hours: hours.range(..hour).copied().collect(),
         });
     }
     if keys.len() < PAGE_DOMAINS && keys.last().is_none_or(|last| *last == ledger.closed_up_to) {
@@ -212,15 +219,37 @@ pub fn keys_after(world: &World, view: &View, after: &str) -> Vec<String> {
             .into_iter()
             .map(|row| row.value.id),
     );
+    // An older leader deletes a meter without its past periods.
+    keys.extend(
+        view.list::<TrafficHistoryRecord>("", after, PAGE_DOMAINS)
+            .into_iter()
+            .map(|row| row.value.id),
+    );
     keys.into_iter().take(PAGE_DOMAINS).collect()
 }
 
 /// A meter's records that have not been written to a page yet.
 #[must_use]
 pub fn open(world: &World, view: &View, key: &str, now: Now) -> Vec<UsageRecord> {
-    let ledger = state(view, now);
-    let first = ledger.hour + i64::from(key <= ledger.closed_up_to.as_str());
+    let first = first_open_hour(&state(view, now), key);
     Account::find(world, view, key).records(first.max(hour_of(now) - KEPT_HOURS), hour_of(now))
+}
+
+/// The first hour that is not closed for a meter.
+pub(super) fn first_open_hour(ledger: &LedgerRecord, key: &str) -> i64 {
+    ledger.hour + i64::from(key <= ledger.closed_up_to.as_str())
+}
+
+/// The page that has a meter's record of a closed hour, if there is such a record.
+pub(super) fn page_of(view: &View, key: &str, hour: i64) -> Option<LedgerPageRecord> {
+    // Find the hour's last page whose first key is not greater than the meter's.
+    let page = view.list_back::<LedgerPageRecord>(&page_key(hour, &format!("{key}~")), 1).pop();
+    page.map(|row| row.value).filter(|page| page.id > page_key(hour, ""))
+}
+
+/// A record that names a meter's domain and tenant.
+pub(super) fn identify(world: &World, view: &View, key: &str) -> UsageRecord {
+    Account::find(world, view, key).identity()
 }
 
 /// A domain's last hours, with one record each.
@@ -237,17 +266,14 @@ pub fn last_hours(
     let (key, first) = (key(&domain.id, &domain.uid), hour_of(now) + 1 - count);
     let mut records = open(world, view, &key, now);
     for hour in first..=hour_of(now) {
-        // Find the hour's last page whose first key is not greater than the domain's.
-        let page = view.list_back::<LedgerPageRecord>(&page_key(hour, &format!("{key}~")), 1).pop();
-        if let Some(page) = page.filter(|page| page.value.id > page_key(hour, "")) {
-            records.extend(
-                read(&page.value)?.into_iter().filter(|record| record.domain_uid == domain.uid),
-            );
+        if let Some(page) = page_of(view, &key, hour) {
+            records
+                .extend(read(&page)?.into_iter().filter(|record| record.domain_uid == domain.uid));
         }
     }
     let mut hours: BTreeMap<i64, UsageRecord> = BTreeMap::new();
     for mut record in records {
-        let hour = record.hour.as_ref().map_or(0, millis) / HOUR_MS;
+        let hour = hour_of_record(&record);
         if let Some(other) = hours.remove(&hour) {
             *record.consumed.get_or_insert_default() += other.consumed.unwrap_or_default();
             record.provisioned = record.provisioned.or(other.provisioned);
@@ -335,18 +361,22 @@ impl<'a> Account<'a> {
         Self { key, domain, described, meter: view.get(key) }
     }
 
+    /// A record without an hour and its usage.
+    fn identity(&self) -> UsageRecord {
+        let (id, uid) = split(self.key);
+        let described = self.described.last.clone().unwrap_or_default();
+        UsageRecord { domain: format!("domains/{id}"), domain_uid: uid.to_owned(), ..described }
+    }
+
     /// Records of the resources provisioned from `first` to `last`, and of all usage up to `last`.
     fn records(&self, first: i64, last: i64) -> Vec<UsageRecord> {
         let provided = first.max(self.described.create_hour)..=last.min(self.described.delete_hour);
         let mut hours: BTreeMap<i64, Consumed> =
             provided.clone().map(|hour| (hour, Consumed::default())).collect();
         hours.extend(self.meter.iter().flat_map(|row| row.value.open.range(..=last)));
-        let (id, uid) = split(self.key);
         let record = |(hour, consumed)| {
-            let described = self.described.last.clone().unwrap_or_default();
+            let described = self.identity();
             UsageRecord {
-                domain: format!("domains/{id}"),
-                domain_uid: uid.to_owned(),
                 hour: Some(timestamp(hour * HOUR_MS)),
                 consumed: Some(consumed),
                 provisioned: described.provisioned.filter(|_| provided.contains(&hour)),
@@ -357,16 +387,26 @@ impl<'a> Account<'a> {
     }
 
     /// Removes the usage up to this hour from the meter.
-    fn close(&self, cx: &Context<'_>, mut txn: Txn, hour: i64) -> Txn {
+    fn close(&self, cx: &Context<'_>, view: &View, mut txn: Txn, hour: i64) -> Txn {
         if self.described.delete_hour < hour - DELETED_KEPT_HOURS {
             txn = txn.delete::<DeletedDomainRecord>(self.key);
+        }
+        if self.domain.is_none() && view.get::<TrafficHistoryRecord>(self.key).is_some() {
+            txn = txn.delete::<TrafficHistoryRecord>(self.key);
         }
         let Some(row) = &self.meter else { return txn };
         let mut meter = row.value.clone();
         meter.open = meter.open.split_off(&(hour + 1));
         match self.domain {
-            // A new month lifts the previous month's traffic restrictions.
-            Some(domain) => txn = traffic::enforce(cx, txn, domain, of_month(&meter, cx.now)),
+            // A new period lifts the previous one's restrictions, even if the domain is stopped.
+            Some(domain) => {
+                let mut update = PeriodUpdate::new(cx.world, view, &domain.value, &meter);
+                update.advance(hour + 1);
+                advance_month(&mut meter, hour + 1);
+                txn = update.finish(txn, &mut meter);
+                let period = periods::of_meter(&meter, &domain.value, cx.now);
+                txn = traffic::enforce(cx, txn, domain, period);
+            }
             None if meter.open.is_empty() => {
                 return txn.unchanged(row).delete::<MeterRecord>(self.key);
             }
@@ -393,7 +433,7 @@ fn split(key: &str) -> (&str, &str) {
     key.split_once(' ').unwrap_or_default()
 }
 
-fn page_key(hour: i64, key: &str) -> String {
+pub(super) fn page_key(hour: i64, key: &str) -> String {
     format!("{hour:08}/{key}")
 }
 
@@ -402,7 +442,18 @@ fn existing_domain<'a>(world: &'a World, key: &str) -> Option<&'a Versioned<Doma
     world.domains.get(&DomainId::trusted(id)).filter(|row| row.value.uid == uid)
 }
 
-fn month_of(hour: i64) -> i32 {
+pub(super) fn hour_of_record(record: &UsageRecord) -> i64 {
+    record.hour.as_ref().map_or(0, millis) / HOUR_MS
+}
+
+fn advance_month(meter: &mut MeterRecord, hour: i64) {
+    if month_of(hour) > meter.month {
+        (meter.month, meter.of_month) = (month_of(hour), None);
+    }
+}
+
+/// Months since the year 0.
+pub(super) fn month_of(hour: i64) -> i32 {
     let date = Offset::UTC
         .to_datetime(jiff::Timestamp::from_millisecond(hour * HOUR_MS).unwrap_or_default());
     i32::from(date.year()) * 12 + i32::from(date.month()) - 1

@@ -5,13 +5,17 @@
 //! - [`contract`]: suspension, termination and plan changes
 //! - [`address`]: additional addresses and reverse DNS
 //! - [`ledger`]: records usage exactly once, and closes hours
-//! - [`traffic`]: enforces monthly traffic thresholds
+//! - [`periods`], [`traffic`]: count traffic between resets, and enforce its thresholds
+//! - [`hourly`], [`isolation`]: the abuse desk
 
 pub mod address;
 pub mod admission;
 pub mod contract;
 pub mod external_id;
+pub mod hourly;
+pub mod isolation;
 pub mod ledger;
+pub mod periods;
 pub mod plan;
 pub mod tenant;
 pub mod traffic;

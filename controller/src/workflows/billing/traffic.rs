@@ -1,5 +1,5 @@
-//! Enforces a plan's monthly traffic thresholds, which emit events, limit bandwidth or suspend the
-//! domain.
+//! Enforces a plan's traffic thresholds, which emit events, limit bandwidth or suspend the domain
+//! until its [period](super::periods) ends.
 
 use drover_proto::v1::{
     Consumed, Contract, EventSeverity, Plan, Suspension, TrafficAction, TrafficThreshold,
@@ -13,9 +13,13 @@ use crate::workflows::base::time::timestamp;
 
 /// The bytes that count as traffic.
 #[must_use]
-pub fn counted(plan: Option<&Plan>, month: Consumed) -> u64 {
-    let is_free = plan.is_some_and(|plan| plan.incoming_is_free);
-    month.net_out_bytes.saturating_add(if is_free { 0 } else { month.net_in_bytes })
+pub fn counted(plan: Option<&Plan>, period: Consumed) -> u64 {
+    sum(plan.is_some_and(|plan| plan.incoming_is_free), period)
+}
+
+/// Like [`counted`], for a period whose plan is no longer known.
+pub(super) fn sum(incoming_is_free: bool, period: Consumed) -> u64 {
+    period.net_out_bytes.saturating_add(if incoming_is_free { 0 } else { period.net_in_bytes })
 }
 
 /// The lower of two limits, where 0 means unlimited.
@@ -23,25 +27,25 @@ pub(crate) fn lower_limit(a: u64, b: u64) -> u64 {
     if a == 0 || b == 0 { a.max(b) } else { a.min(b) }
 }
 
-/// Writes the domain's row if the month's usage changes its contract.
+/// Writes the domain's row if the period's traffic changes its contract.
 pub(super) fn enforce(
     cx: &Context<'_>,
     txn: Txn,
     row: &Versioned<DomainRecord>,
-    month: Consumed,
+    period: Consumed,
 ) -> Txn {
     let (Some(plan), Some(held)) = (cx.world.sales.plan_of(&row.value), &row.value.contract) else {
         return txn;
     };
     let mut contract = held.clone();
-    let txn = apply(cx, txn, &domain_id(&row.value), &mut contract, plan, month);
+    let txn = apply(cx, txn, &domain_id(&row.value), &mut contract, plan, period);
     if contract == *held {
         return txn;
     }
     txn.unchanged(row).put(&DomainRecord { contract: Some(contract), ..row.value.clone() })
 }
 
-/// Makes a contract agree with the month's usage, and adds the events to the transaction. A
+/// Makes a contract agree with the period's traffic, and adds the events to the transaction. A
 /// threshold suspends only when it is crossed, so that billing can overrule it.
 pub(super) fn apply(
     cx: &Context<'_>,
@@ -49,16 +53,16 @@ pub(super) fn apply(
     id: &DomainId,
     contract: &mut Contract,
     plan: &Plan,
-    month: Consumed,
+    period: Consumed,
 ) -> Txn {
-    let bytes = counted(Some(plan), month);
+    let bytes = counted(Some(plan), period);
     let is_reached = |at: &&TrafficThreshold| {
         u128::from(bytes) * 100 >= u128::from(plan.traffic_bytes) * u128::from(at.percent)
     };
     let reached = || plan.thresholds.iter().filter(is_reached);
     for crossed in reached().filter(|at| at.percent > contract.traffic_percent) {
         let message = format!(
-            "this month's traffic has reached {} % of {}",
+            "this period's traffic has reached {} % of {}",
             crossed.percent,
             format_size(plan.traffic_bytes)
         );

@@ -108,7 +108,9 @@ pub(crate) fn create_domain_from(
         excluded.extend(hardware.excluded(cx.world, cx.observed));
     }
     let plan = new.contract.as_ref().and_then(|contract| cx.world.sales.plan_in(contract));
-    excluded.extend(NetworkNeeds::of_spec(cx.world, &spec, plan).excluded(cx.world, cx.observed));
+    let networks =
+        NetworkNeeds::of_spec(cx.world, &spec, plan).with_contract(new.contract.as_ref());
+    excluded.extend(networks.excluded(cx.world, cx.observed));
     let is_restored = volumes.iter().any(|volume| !volume.backup.is_empty());
     if is_restored {
         let old = cx.world.nodes.iter().filter(|(_, row)| !row.value.supports_failover);

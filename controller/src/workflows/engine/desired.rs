@@ -9,19 +9,21 @@ use drover_proto::agent::v1::{
     VolumeSource, WantedSnapshot, WantedSnapshotPart, WantedVolume,
 };
 use drover_proto::v1::{
-    Boot, Disk, DomainSpec, DomainState, NodeState, SnapshotState, VolumeState,
+    Boot, Disk, DomainSpec, DomainState, FirewallAction, FirewallDirection, FirewallRule,
+    NodeState, SnapshotState, VolumeState,
 };
 use drover_types::{DomainId, NodeId};
 use prost::Message as _;
 
 use crate::model::{
     DomainRecord, Migration, MigrationStage, SnapshotPart, SnapshotRecord, VolumeRecord, World,
-    has_memory, has_routes, is_rescued, is_withdrawn, on_node, serial,
+    has_memory, has_routes, is_isolated, is_rescued, is_withdrawn, on_node, serial,
 };
 use crate::store::Versioned;
 use crate::workflows::backup::{jobs, target};
 use crate::workflows::base::time::duration;
 use crate::workflows::billing::traffic::lower_limit;
+use crate::workflows::domain::rescue_seed;
 use crate::workflows::domain::resize::has_next_size;
 use crate::workflows::domain::snapshot::{relocate, transfer};
 use crate::workflows::node::failover::blocklist;
@@ -275,6 +277,9 @@ fn assignment_and_volumes(world: &World, node: &NodeId, domain: &DomainRecord) -
     }
     let Some(mut assignment) = assignment(domain, node.as_str()) else { return Part::default() };
     assignment.interfaces = world.assigned_interfaces(domain);
+    if assignment.isolated {
+        block_new_connections(&mut assignment);
+    }
     assignment.trace_parent = world.span_of(&domain.operation);
     let comes = matches!(assignment.role, Some(Role::Incoming(_)));
     // A volume that is being detached is the domain's until the guest has released it.
@@ -286,8 +291,9 @@ fn assignment_and_volumes(world: &World, node: &NodeId, domain: &DomainRecord) -
     }));
     let goes = |disk: &Disk| go.iter().any(|(other, _)| *other == Some(disk));
     assignment.spec.iter_mut().for_each(|spec| spec.disks.retain(|disk| !goes(disk)));
-    assignment.rescue = world.rescue_of(domain).is_some();
-    if assignment.rescue {
+    if let Some(disk) = world.rescue_of(domain) {
+        assignment.rescue = true;
+        rescue_seed::apply(&mut assignment, &disk.value.rescue_password_hash);
         // The rescue disk is `xvda`, and the domain's own follow it.
         assignment.disks.iter_mut().for_each(|disk| disk.xen_device.clear());
     }
@@ -300,6 +306,18 @@ fn assignment_and_volumes(world: &World, node: &NodeId, domain: &DomainRecord) -
     });
     let volumes = volumes.chain(transfer::destination_volumes(world, domain));
     Part { assignment: Some(assignment), volumes: volumes.collect(), ..Part::default() }
+}
+
+/// Limits the harm if the agent of an isolated domain's node is downgraded: it ignores `isolated`,
+/// but applies these rules.
+fn block_new_connections(assignment: &mut Assignment) {
+    let drops = [FirewallDirection::Outgoing, FirewallDirection::Incoming].map(|direction| {
+        let (direction, action) = (direction.into(), FirewallAction::Drop.into());
+        FirewallRule { direction, action, ..FirewallRule::default() }
+    });
+    let count = assignment.spec.as_ref().map_or(0, |spec| spec.interfaces.len());
+    assignment.interfaces.resize_with(count, Default::default);
+    assignment.interfaces.iter_mut().for_each(|nic| nic.provider_rules = drops.to_vec());
 }
 
 /// The source agent's address, if the node is the destination of the domain's cold migration.
@@ -507,7 +525,7 @@ fn assign(domain: &DomainRecord, epoch: u64, role: Role, outgoing: Option<Outgoi
         generation_id: domain.generation_id.clone(),
         clock_offset_seconds: domain.clock_offset_seconds,
         direct_command_line,
-        isolated: false,
+        isolated: is_isolated(domain),
     }
 }
 

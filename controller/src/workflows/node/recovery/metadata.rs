@@ -19,6 +19,7 @@ pub(crate) fn of(domain: &DomainRecord) -> RecoveryMetadata {
         next_memory_bytes: domain.next_memory_bytes,
         rescue_image: domain.rescue_image.clone(),
         import_source: domain.import_source.clone(),
+        rescue: None,
     }
 }
 
@@ -33,7 +34,13 @@ pub(super) fn apply(domain: &mut DomainRecord, stored: &RecoveryMetadata) {
         firewall.bits_per_second = stored.firewall_bits_per_second;
     }
     domain.external_id.clone_from(&stored.external_id);
-    domain.contract = stored.contract.clone().map(Box::new);
+    let backed_up = std::mem::replace(&mut domain.contract, stored.contract.clone().map(Box::new));
+    // Older agents drop the reset day, which changes only with the plan.
+    if let Some((new, old)) = domain.contract.as_mut().zip(backed_up)
+        && (&new.plan, new.plan_version, new.traffic_reset_day) == (&old.plan, old.plan_version, 0)
+    {
+        new.traffic_reset_day = old.traffic_reset_day;
+    }
     domain.resumes = stored.resumes;
     (domain.next_vcpus, domain.next_memory_bytes) = (stored.next_vcpus, stored.next_memory_bytes);
     domain.rescue_image.clone_from(&stored.rescue_image);
@@ -71,7 +78,8 @@ pub(super) fn summary(world: &World, domain: &DomainRecord) -> String {
         (None, Some(_)) => "suspended",
         (None, None) => "in service",
     };
-    format!("{tenant}, {plan}, {state}")
+    let isolated = if contract.isolation.is_some() { ", isolated" } else { "" };
+    format!("{tenant}, {plan}, {state}{isolated}")
 }
 
 /// Cancels the scheduled deletion of a terminated domain, which stays terminated.

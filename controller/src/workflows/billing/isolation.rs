@@ -1,0 +1,60 @@
+//! Isolation of a domain from all networks, in response to abuse.
+//!
+//! Like suspension, it is a state of the contract and not an operation, so it can be set whatever
+//! the domain is doing. Every assignment of the domain carries it, and the scheduler avoids nodes
+//! whose agent would ignore it.
+
+use drover_proto::v1::{Contract, Isolation};
+use drover_types::{DomainId, Reason};
+
+use super::contract::change;
+use crate::model::{DomainRecord, ISOLATING_AGENT};
+use crate::store::Txn;
+use crate::version::ClusterVersion;
+use crate::workflows::base::checks::known_domain;
+use crate::workflows::base::context::Context;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::time::timestamp;
+use crate::workflows::base::version_gate::require_version;
+
+/// Isolates a domain, or updates the reason of its isolation.
+///
+/// # Errors
+/// The domain does not exist or is being deleted, or a controller or its node's agent is too old.
+pub fn isolate(cx: &Context<'_>, id: &DomainId, reason: &str) -> Result<(Txn, Contract), Refusal> {
+    let (txn, contract) = change(cx, id, Reason::DomainIsolated, |domain| {
+        let held = &mut domain.contract.get_or_insert_default().isolation;
+        let time = held.as_ref().map_or_else(|| Some(timestamp(cx.now.wall_ms)), |held| held.time);
+        *held = Some(Isolation { reason: reason.to_owned(), time });
+        reason.to_owned()
+    })?;
+    check_agents(cx, id, &known_domain(cx, id)?.value)?;
+    Ok((require_version(cx, ClusterVersion::SelfService, txn)?, contract))
+}
+
+/// Ends a domain's isolation, if any.
+///
+/// # Errors
+/// The domain does not exist, or is being deleted.
+pub fn end(cx: &Context<'_>, id: &DomainId) -> Result<(Txn, Contract), Refusal> {
+    change(cx, id, Reason::DomainIsolationEnded, |domain| {
+        let held = domain.contract.as_mut().and_then(|contract| contract.isolation.take());
+        format!("isolation ended; its reason was: {}", held.unwrap_or_default().reason)
+    })
+}
+
+/// An older agent could only block new connections, which staff would mistake for isolation.
+fn check_agents(cx: &Context<'_>, id: &DomainId, domain: &DomainRecord) -> Result<(), Refusal> {
+    let ends = domain.migration.iter().flat_map(|migration| [&migration.from, &migration.to]);
+    let mut nodes = ends.chain([&domain.node]).filter_map(|node| cx.node(node));
+    let Some(old) = nodes.find(|row| row.value.network_version < ISOLATING_AGENT) else {
+        return Ok(());
+    };
+    let subject = format!("nodes/{}", old.value.id);
+    let message = format!(
+        "the agent of {subject} cannot isolate {}: upgrade it, migrate the domain to an upgraded \
+         node, or suspend the domain",
+        id.name()
+    );
+    Err(Refusal::Precondition { subject, reason: Reason::AgentTooOld, message })
+}
