@@ -205,9 +205,20 @@ api POST "$vps:suspend" '{"reason": "invoice 1042 is overdue"}'
 rejected SUSPENDED POST "$vps:start"
 api POST "$vps:unsuspend"
 
+# Abuse
+reported=$(api GET "$vps" | jq -r '.addresses[0]')
+api GET "abuse:find?address=$reported"
+api GET 'abuse/topSenders?count=5'
+api POST "$vps:isolate" '{"reason": "sends spam"}'
+vpsctl abuse find "$reported" | grep 'isolated .*sends spam'
+vpsctl abuse top --at "$(date -R)"
+api POST "$vps:endIsolation"
+
 # Usage
 api GET "$vps/usage?hours=24"
 api GET usage/month
+api GET "$vps/trafficPeriods"
+vpsctl usage periods "$vps"
 cursor=$(api GET usage:export | tee usage.ndjson | tail -n 1 | jq -r .cursor)
 api GET "usage:export?cursor=$cursor&includeOpen=true"
 vpsctl usage export --include-open > usage.csv

@@ -4,6 +4,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a test")]
 
+#[path = "controller/abuse.rs"]
+mod abuse;
 #[path = "controller/access.rs"]
 mod access;
 #[path = "../../controller/tests/group/address.rs"]

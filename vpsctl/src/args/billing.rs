@@ -152,6 +152,19 @@ pub(crate) enum VpsCommand {
     },
     /// Lift a suspension, and start the domain if it was running before
     Unsuspend(DomainName),
+    /// Cut all network traffic of a domain; the guest keeps running, and its consoles keep working
+    #[command(
+        after_help = "Example:\n  vpsctl vps isolate web1 --reason 'sends spam, ticket 4711'"
+    )]
+    Isolate {
+        #[command(flatten)]
+        name: DomainName,
+        /// The reason shown to the tenant
+        #[arg(long, value_name = "TEXT")]
+        reason: String,
+    },
+    /// Restore the network of an isolated domain
+    EndIsolation(DomainName),
     /// Switch a domain to the latest version of a plan, and list the changes that need a restart
     ChangePlan {
         #[command(flatten)]
@@ -239,10 +252,12 @@ pub(crate) struct OrderArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UsageCommand {
-    /// List each domain's usage in the current month
+    /// List each domain's usage in the current month, and its traffic since the last reset
     List,
     /// Show a domain's hourly usage for the last 24 hours
     Show(DomainName),
+    /// List a domain's traffic in its current period and up to 12 earlier ones
+    Periods(DomainName),
     /// Export final hourly usage records as CSV or JSON lines; prints the next cursor to stderr
     Export {
         /// Resume after this cursor

@@ -1,6 +1,7 @@
 //! The clap definitions of all commands and flags, grouped by resource. Their doc comments become
 //! `--help`, the man pages and the command list in `docs/vpsctl.md`.
 
+mod abuse;
 mod access;
 mod backup;
 mod backup_target;
@@ -27,6 +28,7 @@ use drover_proto::v1::MigrationLimits;
 use drover_types::{FieldError, MigrationRequest};
 
 pub(crate) use self::{
+    abuse::{AbuseCommand, ReportedTime},
     access::{AuditArgs, ContextCommand, LoginArgs, TokenCommand},
     backup::{BackupCommand, BackupPlace, NewDomainArgs, RestoreBackupArgs},
     backup_target::{
@@ -196,6 +198,9 @@ pub(crate) enum Command {
     /// Show and export metered usage
     #[command(subcommand)]
     Usage(UsageCommand),
+    /// Trace abuse reports to customers, and list the top senders of traffic
+    #[command(subcommand)]
+    Abuse(AbuseCommand),
     /// Manage webhooks, which post events to a URL
     #[command(subcommand)]
     Webhook(WebhookCommand),

@@ -1,5 +1,6 @@
 //! Command dispatch, and helpers shared by the command modules.
 
+mod abuse;
 mod access;
 mod backup;
 mod catalog;
@@ -179,6 +180,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
         Command::Plan(command) => plan::run(&context, command).await,
         Command::Vps(command) => vps::run(&context, command).await,
         Command::Usage(command) => usage::run(&context, command).await,
+        Command::Abuse(command) => abuse::run(&context, command).await,
         Command::Webhook(command) => webhook::run(&context, command).await,
         Command::Top { node, limit } => top::run(&context, node, limit).await,
         Command::Doctor { node, all } => doctor::run(&context, node, all).await,

@@ -1,7 +1,7 @@
 //! `vpsctl usage`.
 
 use drover_proto::v1::{
-    ExportRequest, GetUsageRequest, ListMonthlyUsageRequest,
+    ExportRequest, GetUsageRequest, ListMonthlyUsageRequest, ListTrafficPeriodsRequest,
     usage_service_client::UsageServiceClient,
 };
 
@@ -23,6 +23,11 @@ pub(super) async fn run(context: &Context, command: UsageCommand) -> Result<(), 
             let request = GetUsageRequest { name: name.domain, hours: 0 };
             let records = call!(context, UsageServiceClient::get_usage, request)?.records;
             context.answer(|| json::array(&records), || pages::hours(&records))
+        }
+        UsageCommand::Periods(name) => {
+            let request = ListTrafficPeriodsRequest { name: name.domain };
+            let all = call!(context, UsageServiceClient::list_traffic_periods, request)?.periods;
+            context.answer(|| json::array(&all), || pages::traffic_periods(&all))
         }
         UsageCommand::Export { cursor, tenant, include_open } => {
             let mut request = ExportRequest {

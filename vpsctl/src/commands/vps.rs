@@ -1,9 +1,10 @@
 //! `vpsctl vps`.
 
 use drover_proto::v1::{
-    AddAddressRequest, ChangePlanRequest, Contract, CreateConsoleLinkRequest, GetOperationRequest,
-    OrderDomainRequest, RemoveAddressRequest, SetReverseDnsRequest, SuspendDomainRequest,
-    TerminateDomainRequest, UndoTerminationRequest, UnsuspendDomainRequest,
+    AddAddressRequest, ChangePlanRequest, Contract, CreateConsoleLinkRequest, EndIsolationRequest,
+    GetOperationRequest, IsolateDomainRequest, OrderDomainRequest, RemoveAddressRequest,
+    SetReverseDnsRequest, SuspendDomainRequest, TerminateDomainRequest, UndoTerminationRequest,
+    UnsuspendDomainRequest, abuse_service_client::AbuseServiceClient,
     billing_service_client::BillingServiceClient, operation_service_client::OperationServiceClient,
 };
 
@@ -75,6 +76,14 @@ pub(super) async fn run(context: &Context, command: VpsCommand) -> Result<(), Er
                 undo_period: undo_period.map(proto_duration),
             };
             show(call!(context, BillingServiceClient::terminate_domain, request)?)
+        }
+        VpsCommand::Isolate { name, reason } => {
+            let request = IsolateDomainRequest { name: name.domain, request_id, reason };
+            show(call!(context, AbuseServiceClient::isolate_domain, request)?)
+        }
+        VpsCommand::EndIsolation(name) => {
+            let request = EndIsolationRequest { name: name.domain, request_id };
+            show(call!(context, AbuseServiceClient::end_isolation, request)?)
         }
         VpsCommand::Undo(name) => {
             let request = UndoTerminationRequest { name: name.domain, request_id };

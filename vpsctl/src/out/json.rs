@@ -29,6 +29,7 @@ macro_rules! view {
     };
 }
 view!(
+    AbuseSource,
     Address,
     AddressHolder,
     AuditEntry,
@@ -64,9 +65,11 @@ view!(
     Pool,
     ProviderRules,
     RebuiltDomain,
+    Sender,
     Snapshot,
     Tenant,
     Token,
+    TrafficPeriod,
     UsageRecord,
     Volume,
     Webhook,

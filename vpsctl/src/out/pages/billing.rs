@@ -111,6 +111,7 @@ pub(crate) fn contract(contract: &Contract) -> String {
             (None, None) => "in service".to_owned(),
         },
     );
+    page.line("isolated", &super::abuse::isolation(contract.isolation.as_ref()));
     if !contract.plan.is_empty() {
         page.line("plan", &format!("{}, version {}", short(&contract.plan), contract.plan_version));
     }
@@ -121,6 +122,9 @@ pub(crate) fn contract(contract: &Contract) -> String {
             format!("reached {percent} % of the allowance")
         }),
     );
+    if contract.traffic_reset_day != 0 {
+        page.line("traffic reset", &format!("on day {} of the month", contract.traffic_reset_day));
+    }
     for (address, name) in &contract.reverse_dns {
         page.line("reverse DNS", &format!("{address} is {name}"));
     }

@@ -144,6 +144,7 @@ fn state_text(domain: &Domain) -> String {
     match &domain.contract {
         Some(contract) if contract.terminate_time.is_some() => format!("{state} (terminated)"),
         Some(contract) if contract.suspension.is_some() => format!("{state} (suspended)"),
+        Some(contract) if contract.isolation.is_some() => format!("{state} (isolated)"),
         _ if !domain.rescue_image.is_empty() => format!("{state} (rescue)"),
         _ => state,
     }

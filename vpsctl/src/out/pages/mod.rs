@@ -1,5 +1,6 @@
 //! Human-readable output: a table for a list, and a page of labelled lines for a single resource.
 
+mod abuse;
 mod access;
 mod backup;
 mod backup_target;
@@ -23,6 +24,7 @@ mod usage;
 use std::fmt::Write;
 
 pub(crate) use self::{
+    abuse::{abuse_sources, top_senders},
     access::{audit, token_line, tokens, who},
     backup::{VerifyReport, backed_up, backups, verified},
     backup_target::{backup_target, backup_targets, target_content},
@@ -40,7 +42,7 @@ pub(crate) use self::{
     operation::{done, has_report, migration, operation, operations},
     snapshot::{snapshot, snapshots},
     storage::{image, images, imported, pools, volume, volumes},
-    usage::{hours, months, top},
+    usage::{hours, months, top, traffic_periods},
 };
 
 /// Lines of `label  value`; those without a value are left out.

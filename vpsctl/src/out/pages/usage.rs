@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use drover_proto::v1::{Domain, MonthlyUsage, Node, UsageRecord};
+use drover_proto::v1::{Domain, MonthlyUsage, Node, TrafficPeriod, UsageRecord};
 use drover_types::format_size;
+use prost_types::Timestamp;
 
 use super::{billing::of, cores};
 use crate::out::{
@@ -12,8 +13,9 @@ use crate::out::{
 };
 
 pub(crate) fn months(all: &[MonthlyUsage]) -> String {
-    let mut table =
-        Table::new(&["DOMAIN", "TENANT", "UPTIME", "CPU", "WRITTEN", "IN", "OUT", "TRAFFIC"]);
+    let mut table = Table::new(&[
+        "DOMAIN", "TENANT", "UPTIME", "CPU", "WRITTEN", "IN", "OUT", "TRAFFIC", "RESET",
+    ]);
     for month in all {
         let used = month.consumed.unwrap_or_default();
         table.row(vec![
@@ -24,14 +26,34 @@ pub(crate) fn months(all: &[MonthlyUsage]) -> String {
             format_size(used.disk_written_bytes),
             format_size(used.net_in_bytes),
             format_size(used.net_out_bytes),
-            of(
-                month.traffic_bytes,
-                Some(month.traffic_limit_bytes).filter(|limit| *limit > 0),
-                format_size,
-            ),
+            traffic(month.traffic_bytes, month.traffic_limit_bytes),
+            day(month.traffic_reset_time),
         ]);
     }
     table.render()
+}
+
+pub(crate) fn traffic_periods(all: &[TrafficPeriod]) -> String {
+    let mut table = Table::new(&["FROM", "RESET", "IN", "OUT", "TRAFFIC"]);
+    for period in all {
+        table.row(vec![
+            day(period.start_time),
+            day(period.end_time),
+            format_size(period.net_in_bytes),
+            format_size(period.net_out_bytes),
+            traffic(period.traffic_bytes, period.traffic_limit_bytes),
+        ]);
+    }
+    table.render()
+}
+
+fn traffic(bytes: u64, limit_bytes: u64) -> String {
+    of(bytes, Some(limit_bytes).filter(|limit| *limit > 0), format_size)
+}
+
+/// The date in UTC. Older controllers report none.
+fn day(time: Option<Timestamp>) -> String {
+    time.map_or_else(|| "-".to_owned(), |time| format!("{:.10}", time.to_string()))
 }
 
 pub(crate) fn hours(all: &[UsageRecord]) -> String {
