@@ -40,6 +40,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "drover/agent/v1/agent.proto",
         "drover/agent/v1/check.proto",
         "drover/agent/v1/enrolment.proto",
+        "drover/agent/v1/history.proto",
         "drover/agent/v1/jobs.proto",
         "drover/agent/v1/meter.proto",
         "drover/agent/v1/routing.proto",
@@ -65,6 +66,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // Large and rarely set. Controllers keep 100,000 of these messages in memory.
         .boxed(".drover.agent.v1.ObservedDomain.assignment")
         .boxed(".drover.agent.v1.ObservedDomain.migration")
+        .boxed(".drover.agent.v1.RecoveryMetadata.rescue")
+        .boxed(".drover.store.v1.OperationRecord.after_stop")
         .boxed(".drover.store.v1.DomainRecord.migration")
         .boxed(".drover.store.v1.DomainRecord.contract")
         .boxed(".drover.store.v1.DomainRecord.failover")

@@ -16,6 +16,8 @@ pub(crate) static NET_IN: ByteCounter = ByteCounter(AtomicU64::new(0));
 pub(crate) static NET_OUT: ByteCounter = ByteCounter(AtomicU64::new(0));
 /// Bytes written to disk by the guest.
 pub(crate) static DISK_WRITTEN: ByteCounter = ByteCounter(AtomicU64::new(0));
+/// Bytes read from disk by the guest. They are not billed, and start at zero after a handoff.
+pub(crate) static DISK_READ: ByteCounter = ByteCounter(AtomicU64::new(0));
 
 /// Total run time up to the last pause, and the time of the last resume.
 static RUNNING: Mutex<(Duration, Option<Instant>)> = Mutex::new((Duration::ZERO, None));
@@ -31,6 +33,10 @@ pub(crate) struct ByteCounter(AtomicU64);
 impl ByteCounter {
     pub(crate) fn add(&self, bytes: u64) {
         self.0.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
     }
 }
 
@@ -60,9 +66,9 @@ pub(crate) fn read(vcpus: u32, memory_bytes: u64) -> Consumed {
         vcpu_ms: running_ms.saturating_mul(vcpus.into()),
         memory_mib_ms: running_ms.saturating_mul(memory_bytes >> 20),
         cpu_ms: (cpu.tv_sec * 1000 + cpu.tv_nsec / 1_000_000) as u64,
-        disk_written_bytes: DISK_WRITTEN.0.load(Ordering::Relaxed),
-        net_in_bytes: NET_IN.0.load(Ordering::Relaxed),
-        net_out_bytes: NET_OUT.0.load(Ordering::Relaxed),
+        disk_written_bytes: DISK_WRITTEN.get(),
+        net_in_bytes: NET_IN.get(),
+        net_out_bytes: NET_OUT.get(),
         ..Consumed::default()
     }
     .zip(INHERITED.get().copied().unwrap_or_default(), u64::saturating_add)

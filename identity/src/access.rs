@@ -48,6 +48,8 @@ const TABLE: &[(&str, Callers)] = &[
     ("drover.agent.v1.AgentService/ReadImage", Callers::Machines),
     ("drover.agent.v1.AgentService/ReadVolume", Callers::Machines),
     ("drover.agent.v1.AgentService", Callers::Controllers),
+    ("drover.agent.v1.HistoryService/ExportHistory", Callers::Machines),
+    ("drover.agent.v1.HistoryService", Callers::Controllers),
     ("drover.v1.", Callers::Clients),
     ("grpc.health.v1.Health", Callers::Anybody),
     ("grpc.reflection.", Callers::Anybody),

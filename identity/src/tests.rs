@@ -143,7 +143,9 @@ fn machines_may_call_only_the_methods_of_their_role() {
             "agent.v1.EnrolmentService/Renew",
             "agent.v1.JoinService/GetJoinProgress",
             "agent.v1.JoinService/Join",
+            "agent.v1.HistoryService/ExportHistory",
             "agent.v1.MeterService/BookUsage",
+            "agent.v1.MeterService/OfferHistory",
             "agent.v1.SessionService/OpenSession",
             "agent.v1.ShutdownService/SetShutdown",
             "agent.v1.CheckService/Probe",
@@ -155,6 +157,7 @@ fn machines_may_call_only_the_methods_of_their_role() {
         not_controllers,
         [
             "agent.v1.MeterService/BookUsage",
+            "agent.v1.MeterService/OfferHistory",
             "agent.v1.SessionService/OpenSession",
             "agent.v1.ShutdownService/SetShutdown"
         ]

@@ -67,6 +67,18 @@ impl Remote {
     pub const fn is_ipv4(self) -> bool {
         self.network.is_ipv4()
     }
+
+    /// Whether the address is in this prefix.
+    #[must_use]
+    pub fn contains(self, address: IpAddr) -> bool {
+        Cidr { address, prefix_length: self.prefix_length }.network() == self.network
+    }
+
+    /// Whether the prefix has all addresses of its IP version.
+    #[must_use]
+    pub const fn is_everywhere(self) -> bool {
+        self.prefix_length == 0
+    }
 }
 
 impl FromStr for Remote {

@@ -144,7 +144,6 @@ async fn fetch_usages(
                     let _ = reader.send(usages.by_ref().take(count).collect());
                 }
             }
-            // An earlier release denies all calls that it does not know.
             Ok(Err(status)) if is_unknown_method(&status) => {}
             // Forward reads until another probe succeeds.
             Ok(Err(_)) | Err(_) => {
@@ -155,7 +154,8 @@ async fn fetch_usages(
     }
 }
 
-fn is_unknown_method(status: &Status) -> bool {
+/// Over TLS, an earlier release denies all calls that it does not know.
+pub(super) fn is_unknown_method(status: &Status) -> bool {
     matches!(status.code(), tonic::Code::Unimplemented | tonic::Code::PermissionDenied)
 }
 

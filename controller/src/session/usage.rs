@@ -1,10 +1,13 @@
-//! Handler of `drover.agent.v1.MeterService`, which records the agents' usage batches.
+//! Handler of `drover.agent.v1.MeterService`, which records the agents' usage batches and passes on
+//! the histories of domains that have moved.
 
 use std::time::Duration;
 
 use drover_proto::USAGE_ENTRIES_MAX;
 use drover_proto::agent::v1::meter_service_server::MeterService;
-use drover_proto::agent::v1::{BookUsageRequest, BookUsageResponse};
+use drover_proto::agent::v1::{
+    BookUsageRequest, BookUsageResponse, OfferHistoryRequest, OfferHistoryResponse,
+};
 use drover_types::{DomainId, is_request_id as is_uuid};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -37,5 +40,14 @@ impl MeterService for Sessions {
             })
             .await?;
         Ok(Response::new(BookUsageResponse {}))
+    }
+
+    async fn offer_history(
+        &self,
+        request: Request<OfferHistoryRequest>,
+    ) -> Result<Response<OfferHistoryResponse>, Status> {
+        let node = self.caller(&request.get_ref().node, request.extensions().get())?;
+        self.service.move_history(&node, request.into_inner()).await?;
+        Ok(Response::new(OfferHistoryResponse {}))
     }
 }

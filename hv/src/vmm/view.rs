@@ -102,6 +102,7 @@ impl VmmView {
             status.net_tx_bytes += counters.tx_bytes.load(Ordering::Relaxed);
         }
         status.consumed = Some(meter::read(status.vcpus, status.memory_bytes));
+        status.disk_read_bytes = Some(meter::DISK_READ.get());
         if status.state != VmmState::Incoming as i32 {
             let uptime = parts.uptime.as_ref().and_then(UptimeClock::uptime);
             status.uptime_ms = uptime.map_or(0, |uptime| uptime.as_millis() as u64);

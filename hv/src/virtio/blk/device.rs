@@ -345,6 +345,7 @@ impl Blk {
                 };
                 completion.written = data;
                 completion.response_bytes = parsed.writable_bytes;
+                crate::meter::DISK_READ.add(parsed.writable_bytes);
                 (Operation::Read { offset, buffers }, parsed.writable_bytes)
             }
             Ok(Request::Write { offset, data }) => {
