@@ -4,7 +4,6 @@
 //! HTTP/2 connection. Clients discard responses without parsing them, because they share this
 //! machine's cores with the controllers being measured.
 
-use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
@@ -26,9 +25,9 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use super::calls::{NETWORK, failed};
-use super::{Agents, Calls, FILL_CALLERS, Group, SETTLE_TIMEOUT, quantiles};
+use super::{Agents, Calls, FILL_CALLERS, Group, SETTLE_TIMEOUT, quantiles, web_ui};
 use crate::bench::stats::{Spread, heading, row};
-use crate::{Error, Result, paths, process};
+use crate::{Error, Result};
 
 const ROUND: Duration = Duration::from_secs(2);
 const TENANTS: usize = 1000;
@@ -52,6 +51,9 @@ pub(in crate::bench) struct ApiArgs {
     /// Calls at the same time.
     #[arg(long, default_value_t = 64)]
     callers: usize,
+    /// Time only the web UI's pages and queries.
+    #[arg(long)]
+    web_ui_only: bool,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -98,9 +100,14 @@ pub(in crate::bench) fn measure(args: &ApiArgs, runs: u32, warm_up: u32) -> Resu
         println!("{} domains; the leader has {memory} MiB\n{}", ordered(), heading());
         let mut line =
             json!({ "bench": "api", "domains": ordered(), "leader_mib": memory, "runs": runs });
-        let pages = first_pages(&all[0], &token(&calls, Role::Operator).await?, runs)?;
-        println!("{}", row("console's first page, ms", &pages));
-        line["first_page_ms"] = pages.json();
+        let administrator = token(&calls, Role::Administrator).await?;
+        let staff = Caller::new(&all[0], &administrator, Protocol::Rest);
+        line["query_ms"] =
+            web_ui::queries(async |path| staff.send("GET", path, Vec::new()).await, runs).await?;
+        line["page_ms"] = web_ui::pages(&all[0], &administrator, runs)?;
+        if args.web_ui_only {
+            return Ok(line);
+        }
         let both = [Protocol::Grpc, Protocol::Rest];
         let apart = |members| both.map(|protocol| callers(args.callers, members, protocol));
         let shared = Caller::new(&leader[0], &billing, Protocol::Grpc);
@@ -184,16 +191,6 @@ async fn prepare(calls: &Calls, rest: &Caller) -> Result<()> {
         .import_image(futures::stream::iter([request]))
         .await;
     answers.map_err(failed)?.into_inner().message().await.map(drop).map_err(failed)
-}
-
-/// Measures how long Chromium takes to show the node list with an empty cache.
-fn first_pages(address: &str, token: &str, runs: u32) -> Result<Spread> {
-    let mut node = Command::new("node");
-    node.arg(paths::source_dir()?.join("console/test/first-page.js")).arg(runs.to_string());
-    let times = process::run(
-        node.env("DROVER_URL", format!("http://{address}")).env("DROVER_TOKEN", token),
-    )?;
-    Ok(Spread::of(times.lines().filter_map(|line| line.parse().ok())))
 }
 
 /// Measures memory growth per operation. The first half of the operations is excluded, because it

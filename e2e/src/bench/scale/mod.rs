@@ -12,6 +12,7 @@ mod etcd;
 mod group;
 mod importer;
 pub(super) mod store;
+mod web_ui;
 
 use std::time::{Duration, Instant};
 
