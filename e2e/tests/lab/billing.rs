@@ -1,23 +1,20 @@
-//! Drover as billing systems and browsers use it. The clients are in `e2e/clients` and `console/test`.
+//! Drover as billing systems use it. The clients are in `e2e/clients`.
 
-use std::fs::{self, File};
 use std::net::UdpSocket;
-use std::process::{Command, Stdio};
 
-use drover_e2e::cluster::{CONTROLLERS, list, servers, web_address};
+use drover_e2e::cluster::list;
 use drover_e2e::guests::Guest;
-use drover_e2e::process::{run, wait_for};
+use drover_e2e::process::wait_for;
 use drover_e2e::secrets::Secrets;
-use drover_e2e::vps::{self, Vps};
-use drover_e2e::{Error, Result, paths};
+use drover_e2e::{Error, Result, vps};
 
+use crate::client_script::run_script;
 use crate::ensure;
 use crate::scenario::{Scenario, scenario};
 use crate::world::{TIMEOUT, World};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(traffic_is_counted_once).long(),
-    scenario!(the_web_ui_in_a_browser).long(),
     scenario!(the_manuals_commands_run).long(),
     scenario!(a_lifecycle_through_whmcs).long(),
     scenario!(a_lifecycle_through_python).long(),
@@ -36,77 +33,9 @@ fn a_lifecycle_through_python(world: &mut World) -> Result<()> {
     client(world, &["python3"], "e2e/clients/life.py")
 }
 
-/// Runs a script from the source tree against a follower. Its output and artifacts are kept in the
-/// cache's `logs`.
 fn client(world: &World, interpreter: &[&str], script: &str) -> Result<()> {
-    let (source, secrets) = (paths::source_dir()?, Secrets::of(world.lab().name()));
-    run(&mut Command::new(source.join("e2e/clients/setup")))?;
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
-    let script = source.join(script);
-    let folder =
-        paths::cache_dir().join("logs/clients").join(script.file_stem().unwrap_or_default());
-    let _ = fs::remove_dir_all(&folder);
-    fs::create_dir_all(&folder).map_err(Error::io("cannot create", &folder))?;
-    let log = folder.join("log");
-    let output = || {
-        File::options()
-            .create(true)
-            .append(true)
-            .open(&log)
-            .map_err(Error::io("cannot write", &log))
-    };
-    let token = fs::read_to_string(secrets.admin_token())
-        .map_err(Error::io("cannot read", secrets.admin_token()))?;
-    let follower = world.cluster.wait_leader(TIMEOUT)? % CONTROLLERS.len() as u64 + 1;
-    let path = format!(
-        "{}/venv-clients/bin:{}:{}",
-        paths::cache_dir().display(),
-        paths::program("").display(),
-        std::env::var("PATH").unwrap_or_default()
-    );
-    let mut command = world.lab().netns().command("timeout")?;
-    command
-        .arg(format!("{:.0}m", 40.0 * drover_e2e::speed::time_scale()))
-        .args(interpreter)
-        .arg(&script)
-        .current_dir(&folder);
-    // Drop any proxy settings, because a proxy cannot reach the lab.
-    command.env_clear().env("PATH", path).env("HOME", &folder).env("LANG", "C.UTF-8");
-    command
-        .env("DROVER_URL", format!("https://{}", web_address(follower)))
-        .env("DROVER_SERVER", servers());
-    command
-        .env("DROVER_TOKEN", token.trim())
-        .env("DROVER_CA", secrets.ca())
-        .env("CURL_CA_BUNDLE", secrets.ca());
-    let status = command.stdin(Stdio::null()).stdout(output()?).stderr(output()?).status();
-    let printed = fs::read_to_string(&log).unwrap_or_default();
-    let end = &printed[printed.floor_char_boundary(printed.len().saturating_sub(2000))..];
-    ensure!(
-        status.map_err(Error::io("cannot run", &script))?.success(),
-        "{} ends with:\n{end}",
-        log.display()
-    );
-    Ok(())
-}
-
-fn the_web_ui_in_a_browser(world: &mut World) -> Result<()> {
-    vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
-    let guests = [
-        ("blog", "host1"),
-        ("mail", "host1"),
-        ("wiki", "host1"),
-        ("forum", "host1"),
-        ("chat", "host2"),
-    ];
-    for ((name, host), number) in guests.into_iter().zip(11..) {
-        let guest = Guest { dirty_interval_ms: 5000, ..Guest::new(name, number) };
-        world.succeeds(&guest.create(&world.vpsctl(), Some(host))?)?;
-    }
-    let mut with_screen = Vps::new(&world.cluster, "desktop");
-    with_screen.flags = ["--firmware", "uefi", "--node", "host3"].map(str::to_owned).to_vec();
-    world.succeeds(&with_screen.create_stopped(&world.vpsctl())?)?;
-    client(world, &["node"], "console/test/story.js")
+    run_script(world, interpreter, script, &[])
 }
 
 /// Sends a guest a fixed amount of traffic immediately before each of several faults.

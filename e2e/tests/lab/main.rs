@@ -9,6 +9,7 @@ mod bgp;
 mod billing;
 mod bridge;
 mod ceph;
+mod client_script;
 mod cloud_image;
 mod cloud_init;
 mod density;
@@ -43,6 +44,7 @@ mod storage_faults;
 mod thin_migration;
 mod verify;
 mod vlans;
+mod web_ui;
 mod world;
 mod xen;
 mod xen_import;
@@ -86,6 +88,7 @@ fn main() -> std::process::ExitCode {
         installer::SCENARIOS,
         libvirt::SCENARIOS,
         // Last, because each of these uses up its lab.
+        web_ui::SCENARIOS,
         private::SCENARIOS,
         bgp::SCENARIOS,
         routed::SCENARIOS,

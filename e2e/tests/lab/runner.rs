@@ -72,13 +72,16 @@ fn run(scenario: Scenario, keep_guest: bool) -> Result<(), Failed> {
         println!("\n{report}");
         Failed::from(report)
     };
+    if let Some(used) = WORLD.lock().take_if(|_| scenario.needs_new_lab) {
+        used.end().map_err(failed)?;
+    }
     let mut world = WORLD.lock().take().map_or_else(|| World::start(&logs), Ok).map_err(failed)?;
     let started = Instant::now();
     let result = catch_unwind(AssertUnwindSafe(|| run_in(&mut world, scenario, keep_guest)))
         .unwrap_or_else(|_| Err(Error::other("the scenario panicked")));
     println!("  {:.1} s", started.elapsed().as_secs_f64());
     match result {
-        Ok(()) if scenario.changes_topology => world.end().map_err(failed)?,
+        Ok(()) if scenario.ends_lab() => world.end().map_err(failed)?,
         Ok(()) => *WORLD.lock() = Some(world),
         Err(_) => {
             let saved = world.save_logs(&logs);
@@ -104,7 +107,7 @@ fn run_in(world: &mut World, scenario: Scenario, keep_guest: bool) -> Result<()>
             body(world, guest, watch)?;
         }
     }
-    if scenario.changes_topology {
+    if scenario.ends_lab() {
         return Ok(());
     }
     if keep_guest { world.reset_shared_guest() } else { world.reset() }

@@ -22,11 +22,19 @@ pub(crate) struct Scenario {
     pub(crate) is_long: bool,
     pub(crate) needs_exact_timers: bool,
     pub(crate) changes_topology: bool,
+    pub(crate) needs_new_lab: bool,
 }
 
 impl Scenario {
     pub(crate) const fn new(path: &'static str, body: Body) -> Self {
-        Self { path, body, is_long: false, needs_exact_timers: false, changes_topology: false }
+        Self {
+            path,
+            body,
+            is_long: false,
+            needs_exact_timers: false,
+            changes_topology: false,
+            needs_new_lab: false,
+        }
     }
 
     /// Runs in `make test-long` instead of `make test`.
@@ -43,6 +51,16 @@ impl Scenario {
     /// For scenarios that rewire the hosts. The next scenario gets a new lab.
     pub(crate) const fn changes_topology(self) -> Self {
         Self { changes_topology: true, ..self }
+    }
+
+    /// For scenarios that set a cluster up from nothing. They get a lab of their own.
+    pub(crate) const fn needs_new_lab(self) -> Self {
+        Self { needs_new_lab: true, ..self }
+    }
+
+    /// Whether no other scenario can use the lab afterwards.
+    pub(crate) fn ends_lab(&self) -> bool {
+        self.changes_topology || self.needs_new_lab
     }
 
     /// `module::function`.
