@@ -1,7 +1,6 @@
 //! Times as abuse reports, mail headers and server logs write them.
 
 use std::str::FromStr;
-use std::time::SystemTime;
 
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
@@ -28,9 +27,11 @@ impl FromStr for ReportTime {
     }
 }
 
-impl From<ReportTime> for SystemTime {
-    fn from(time: ReportTime) -> Self {
-        time.0.into()
+impl ReportTime {
+    /// The Unix time.
+    #[must_use]
+    pub fn seconds(self) -> i64 {
+        self.0.as_second()
     }
 }
 

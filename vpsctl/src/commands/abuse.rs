@@ -1,7 +1,5 @@
 //! `vpsctl abuse`.
 
-use std::time::SystemTime;
-
 use drover_proto::v1::{
     FindAbuseSourceRequest, ListTopSendersRequest, abuse_service_client::AbuseServiceClient,
 };
@@ -39,5 +37,5 @@ pub(super) async fn run(context: &Context, command: AbuseCommand) -> Result<(), 
 }
 
 fn timestamp(time: &ReportedTime) -> Option<Timestamp> {
-    time.at.map(|time| SystemTime::from(time).into())
+    time.at.map(|time| Timestamp { seconds: time.seconds(), nanos: 0 })
 }
