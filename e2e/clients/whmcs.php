@@ -18,6 +18,8 @@ const WHMCS = true;
 
 require 'Illuminate/Database/autoload.php';
 require 'smarty4/Smarty.class.php';
+require __DIR__ . '/stand-ins/CustomAction.php';
+require __DIR__ . '/stand-ins/CustomActionCollection.php';
 require __DIR__ . '/../../integrations/whmcs/drover/drover.php';
 require __DIR__ . '/../../integrations/whmcs/drover/hooks.php';
 
@@ -28,14 +30,16 @@ $database = new Capsule();
 $database->addConnection(['driver' => 'sqlite', 'database' => realpath('whmcs.sqlite')]);
 $database->setAsGlobal();
 Capsule::statement('CREATE TABLE IF NOT EXISTS tblhosting
-    (id, server, username, dedicatedip, assignedips, diskusage, disklimit, bwusage, bwlimit, lastupdate)');
+    (id, server, userid, packageid, domainstatus, username, dedicatedip, assignedips, diskusage, disklimit, bwusage, bwlimit, lastupdate)');
 Capsule::table('tblhosting')->updateOrInsert(['id' => 42, 'server' => 1]);
 
 if ($argc > 2) {
     empty($argv[3]) || Capsule::unprepared($argv[3]);
-    $_SESSION['cart']['products'] = [['pid' => 1], ['pid' => 2]];
-    $result = ($hooks[$argv[1]] ?? "drover_$argv[1]")(json_decode($argv[2], true));
-    exit(json_encode(['result' => $result, 'service' => Capsule::table('tblhosting')->first()]));
+    $params = json_decode($argv[2], true);
+    $_SESSION['cart']['products'] = $params['cart'] ?? [['pid' => 1], ['pid' => 2]];
+    $result = ($hooks[$argv[1]] ?? "drover_$argv[1]")($params);
+    $stock = Capsule::schema()->hasTable('tblproducts') ? Capsule::table('tblproducts')->value('qty') : null;
+    exit(json_encode(['result' => $result, 'service' => Capsule::table('tblhosting')->first(), 'stock' => $stock]));
 }
 
 function add_hook(string $name, int $priority, callable $hook): void
@@ -140,6 +144,10 @@ has('&lt;b&gt;overdue', $page($params));
 same('success', drover_UnsuspendAccount($params));
 until('unsuspended, it runs', fn () => $ssh('second', 'cat mark') === 'kept');
 has('1 vCPU, 0.6 GiB</td>', $page($params));
+
+$boot = $ssh('second', 'cat /proc/sys/kernel/random/boot_id');
+same('success', drover_Reboot($params));
+until('rebooted, it runs', fn () => !in_array($ssh('second', 'cat /proc/sys/kernel/random/boot_id'), [null, $boot], true));
 
 same('success', drover_TerminateAccount($params));
 until('terminated, it stops', fn () => $state() === 'stopped');

@@ -19,9 +19,15 @@ final class ApiError extends \RuntimeException
     ) {
         parent::__construct($message, $status);
     }
+
+    /** Whether the controller is older than the call. */
+    public function isUnknownCall(): bool
+    {
+        return in_array($this->reason, ['NO_SUCH_PATH', 'NO_SUCH_METHOD'], true) || $this->getCode() === 501;
+    }
 }
 
-/** Calls of Drover's REST API, at the server that WHMCS names. */
+/** A client of Drover's REST API. The Paymenter extension uses this file too. */
 final class Api
 {
     /** Seconds between tries: longer than an election. */
@@ -31,19 +37,21 @@ final class Api
     public const CHECKOUT = 20;
     public const PAGE = 4;
 
-    public readonly string $url;
     private float $deadline;
     private string $token;
 
-    /** @param int $seconds the time limit of all calls together */
-    public function __construct(array $params, private readonly int $seconds = self::COMMAND)
-    {
+    /**
+     * @param int $seconds the time limit of all calls together
+     * @param string $ca a CA certificate in PEM format, to trust instead of the system's
+     */
+    public function __construct(
+        public readonly string $url,
+        string $token,
+        private readonly int $seconds = self::COMMAND,
+        private readonly string $ca = '',
+    ) {
         $this->deadline = microtime(true) + $seconds;
-        $host = trim(($params['serverhostname'] ?? '') ?: $params['serverip']);
-        $host = str_contains($host, ':') ? '[' . trim($host, '[]') . ']' : $host;
-        $port = ($params['serverport'] ?? 0) ?: 7443;
-        $this->url = (empty($params['serversecure']) ? 'http' : 'https') . "://$host:$port";
-        $this->token = preg_replace('/\s+/', '', ($params['serveraccesshash'] ?? '') ?: $params['serverpassword']);
+        $this->token = preg_replace('/\s+/', '', $token);
     }
 
     public function get(string $path, array $query = []): array
@@ -52,10 +60,10 @@ final class Api
     }
 
     /** Everything in a list, page by page. */
-    public function all(string $path, string $field): \Generator
+    public function all(string $path, string $field, array $query = []): \Generator
     {
         do {
-            $page = $this->get($path, ['pageSize' => 1000, 'pageToken' => $page['nextPageToken'] ?? '']);
+            $page = $this->get($path, ['pageSize' => 1000, 'pageToken' => $page['nextPageToken'] ?? ''] + $query);
             foreach ($page[$field] ?? [] as $item) {
                 yield $item;
             }
@@ -67,6 +75,26 @@ final class Api
     {
         $body['requestId'] = vsprintf('%s%s-%s-%s-%s-%s%s%s', str_split(bin2hex(random_bytes(16)), 4));
         return $this->persist($path, json_encode($body, JSON_THROW_ON_ERROR | JSON_INVALID_UTF8_SUBSTITUTE));
+    }
+
+    /** Makes a change. If one of $fields is rejected, repeats it with $fallback merged into the body. */
+    public function changeOr(string $path, array $body, array $fields, array $fallback): array
+    {
+        try {
+            return $this->change($path, $body);
+        } catch (ApiError $error) {
+            return in_array($error->field, $fields, true) ? $this->change($path, array_replace_recursive($body, $fallback)) : throw $error;
+        }
+    }
+
+    /** The call's response, or null if it fails with this reason. */
+    public static function unless(string $reason, callable $call): ?array
+    {
+        try {
+            return $call();
+        } catch (ApiError $error) {
+            return $error->reason === $reason ? null : throw $error;
+        }
     }
 
     /** Passes each message of a streamed response to $receive as it arrives. */
@@ -150,7 +178,9 @@ final class Api
             CURLOPT_TIMEOUT => max(1, (int) ceil($seconds)),
             CURLOPT_HTTPHEADER => ["Authorization: Bearer $this->token", 'Content-Type: application/json'],
         ]);
-        if (is_file(__DIR__ . '/ca.crt')) {
+        if ($this->ca !== '') {
+            curl_setopt($curl, CURLOPT_CAINFO_BLOB, $this->ca);
+        } elseif (is_file(__DIR__ . '/ca.crt')) {
             curl_setopt($curl, CURLOPT_CAINFO, __DIR__ . '/ca.crt');
         }
         return $curl;

@@ -1,7 +1,7 @@
 <?php
 
 /**
- * Drover's provisioning module for WHMCS. docs/billing.md says how it is set up.
+ * Drover's provisioning module for WHMCS. docs/whmcs.md says how it is set up.
  *
  * Client 7 is the tenant `whmcs-7` and service 42 the domain `whmcs-42`, so every command can be
  * run again. The server's user name, if there is one, stands in place of `whmcs`.
@@ -11,11 +11,17 @@ declare(strict_types=1);
 
 use Drover\Api;
 use Drover\ApiError;
+use Drover\Order;
+use Drover\Vps;
 use WHMCS\Database\Capsule;
+use WHMCS\Module\Server\CustomAction;
+use WHMCS\Module\Server\CustomActionCollection;
 
 defined('WHMCS') || exit;
 
 require_once __DIR__ . '/Api.php';
+require_once __DIR__ . '/Order.php';
+require_once __DIR__ . '/Vps.php';
 
 function drover_MetaData(): array
 {
@@ -34,6 +40,8 @@ function drover_ConfigOptions(): array
     return [
         'Plan' => ['Type' => 'text', 'Description' => 'A plan name from vpsctl plan list'],
         'Image' => ['Type' => 'text', 'Description' => 'An image name from vpsctl image list. The option "Image" overrides it'],
+        'Location' => ['Type' => 'text', 'Description' => 'Optional: a name from vpsctl location list. The option "Location" overrides it'],
+        'Stock' => ['Type' => 'yesno', 'Description' => 'Set the quantity in stock from the free capacity, at every cron run'],
     ];
 }
 
@@ -54,29 +62,10 @@ function drover_CreateAccount(array $params): string
     return _drover_run(__FUNCTION__, $params, function (Api $api, string $domain) use ($params, $atCheckout) {
         $client = $params['clientsdetails'];
         $name = html_entity_decode(($client['companyname'] ?? '') ?: "{$client['firstname']} {$client['lastname']}");
-        $order = ['name' => $domain, 'externalId' => (string) $params['serviceid']] + _drover_order($params);
-        _drover_create_tenant($api, $order['tenant'], $name);
-        // The order is paid: an unusable host name falls back to the domain's id.
-        $ordered = _drover_unless('EXTERNAL_ID_TAKEN', fn () => _drover_change_or(
-            $api,
-            'domains:order',
-            $order,
-            'cloud_init.host_name',
-            ['cloudInit' => ['hostName' => '']],
-        ));
-        if ($ordered === null) {
-            $api->change("$domain:undoTermination");
-            $api->change("$domain:unsuspend");
-        }
-        if ($operation = $ordered['name'] ?? $api->get($domain)['operation'] ?? null) {
-            $atCheckout ? _drover_unless('STILL_RUNNING', fn () => $api->wait($operation)) : $api->wait($operation);
-        }
-        $addresses = $api->get($domain)['addresses'];
-        Capsule::table('tblhosting')->where('id', $params['serviceid'])->update([
-            'username' => 'root',
-            'dedicatedip' => $addresses[0],
-            'assignedips' => implode("\n", array_slice($addresses, 1)),
-        ]);
+        $vps = new Vps($api, $domain);
+        $vps->create(_drover_order($params), _drover_tenant($params), $name, (string) $params['serviceid']);
+        $atCheckout ? Api::unless('STILL_RUNNING', $vps->wait(...)) : $vps->wait();
+        _drover_store_addresses($params, $vps, ['username' => 'root']);
     }, $atCheckout ? Api::CHECKOUT : Api::COMMAND);
 }
 
@@ -94,18 +83,17 @@ function drover_UnsuspendAccount(array $params): string
 /** For seven days, CreateAccount brings the VPS back with its data. */
 function drover_TerminateAccount(array $params): string
 {
-    return _drover_run(__FUNCTION__, $params, function (Api $api, string $domain) {
-        _drover_unless('NOT_FOUND', fn () => $api->change("$domain:terminate"));
-    });
+    return _drover_run(__FUNCTION__, $params, fn (Api $api, string $domain) => (new Vps($api, $domain))->terminate());
 }
 
-/** Runs after payment, so a plan with a smaller disk is applied too. The disk then keeps its size. */
+/** Runs after payment, for a change of the product or of its configurable options. */
 function drover_ChangePackage(array $params): string
 {
     return _drover_run(__FUNCTION__, $params, function (Api $api, string $domain) use ($params) {
-        $plan = _drover_name('plans', $params['configoption1']);
-        $changed = _drover_change_or($api, "$domain:changePlan", ['plan' => $plan], 'plan', ['keepDisk' => true]);
-        $api->wait($changed['operation']);
+        $vps = new Vps($api, $domain);
+        $operation = $vps->changePlan($params['configoption1'], _drover_add_ons($params));
+        _drover_store_addresses($params, $vps);
+        $api->wait($operation);
     });
 }
 
@@ -125,7 +113,7 @@ function drover_ChangePassword(array $params): string
 
 function drover_ClientAreaCustomButtonArray(): array
 {
-    return ['Start' => 'Start', 'Reboot' => 'Reboot', 'Shut down' => 'Shutdown', 'Power off' => 'PowerOff'];
+    return ['Start' => 'Start', 'Reboot' => 'Reboot', 'Shut down' => 'Shutdown', 'Power off' => 'PowerOff', 'Hard reset' => 'HardReset'];
 }
 
 function drover_AdminCustomButtonArray(): array
@@ -135,22 +123,27 @@ function drover_AdminCustomButtonArray(): array
 
 function drover_Start(array $params): string
 {
-    return _drover_power(__FUNCTION__, $params, ['start' => []]);
+    return _drover_power(__FUNCTION__, $params, 'start');
 }
 
 function drover_Reboot(array $params): string
 {
-    return _drover_power(__FUNCTION__, $params, ['stop' => [], 'start' => []]);
+    return _drover_power(__FUNCTION__, $params, 'restart');
+}
+
+function drover_HardReset(array $params): string
+{
+    return _drover_power(__FUNCTION__, $params, 'restart', force: true);
 }
 
 function drover_Shutdown(array $params): string
 {
-    return _drover_power(__FUNCTION__, $params, ['stop' => []]);
+    return _drover_power(__FUNCTION__, $params, 'stop');
 }
 
 function drover_PowerOff(array $params): string
 {
-    return _drover_power(__FUNCTION__, $params, ['stop' => ['force' => true]]);
+    return _drover_power(__FUNCTION__, $params, 'stop', force: true);
 }
 
 /** Once a day for each server. WHMCS counts in MiB. */
@@ -180,22 +173,7 @@ function drover_ClientArea(array $params): array
     // Errors are for the staff's log.
     $facts = ['State' => 'temporarily unavailable'];
     _drover_run(__FUNCTION__, $params, function (Api $api, string $name) use (&$facts, $params) {
-        [$domain, $month] = [$api->get($name), $api->get("$name/usage", ['hours' => 1])['month']];
-        $gib = fn (string|int $bytes) => round($bytes / 2 ** 30, 1) . ' GiB';
-        $limit = isset($month['trafficLimitBytes']) ? ' of ' . $gib($month['trafficLimitBytes']) : '';
-        $waits = isset($domain['nextVcpus']) || isset($domain['nextMemoryBytes']);
-        $image = basename($domain['spec']['disks'][0]['image'] ?? '');
-        $chosen = basename(strtolower(trim($params['configoptions']['Image'] ?? ''))) ?: $image;
-        $facts = array_filter([
-            'State' => strtolower(substr($domain['state'], strlen('DOMAIN_STATE_'))),
-            'Suspended' => $domain['contract']['suspension']['reason'] ?? null,
-            'Addresses' => implode(', ', $domain['addresses']),
-            'Size' => "{$domain['spec']['vcpus']} vCPU, {$gib($domain['spec']['memoryBytes'])}"
-                . ($waits ? ' (restart to apply the new size)' : ''),
-            'Image' => $image . (in_array($chosen, [$image, preg_replace('/-\d{8}-\d+$/', '', $image)], true) ? '' : " (to get $chosen, reinstall in the web UI)"),
-            'Disk' => $gib($month['diskBytes']),
-            'Traffic this month' => $gib($month['trafficBytes'] ?? 0) . $limit,
-        ]);
+        $facts = (new Vps($api, $name))->facts(_drover_option($params, 'Image'));
     }, Api::PAGE);
     $variables = ['facts' => $facts, 'service' => (int) $params['serviceid']];
     return ['tabOverviewModuleOutputTemplate' => 'overview.tpl', 'templateVariables' => $variables];
@@ -203,8 +181,28 @@ function drover_ClientArea(array $params): array
 
 function drover_ServiceSingleSignOn(array $params): array
 {
-    $outcome = _drover_run(__FUNCTION__, $params, function (Api $api, string $domain) use (&$link) {
-        $link = $api->url . $api->change("$domain:createConsoleLink")['path'];
+    return _drover_sign_on(__FUNCTION__, $params, fn (Vps $vps) => $vps->link());
+}
+
+/** WHMCS 8.5 and later show these in the sidebar and on the client area's home page. */
+function drover_CustomActions(array $params): CustomActionCollection
+{
+    $actions = new CustomActionCollection();
+    $actions->add(CustomAction::factory('drover', 'Manage all servers', 'drover_AccountSingleSignOn', [$params], ['productsso'], true));
+    return $actions;
+}
+
+function drover_AccountSingleSignOn(array $params): array
+{
+    $anyTransferred = fn (array $services) => Capsule::table('tblhosting')
+        ->whereIn('id', $services)->where('userid', '<>', (int) $params['userid'])->exists();
+    return _drover_sign_on(__FUNCTION__, $params, fn (Vps $vps) => $vps->accountLink(_drover_tenant($params), $anyTransferred));
+}
+
+function _drover_sign_on(string $function, array $params, callable $create): array
+{
+    $outcome = _drover_run($function, $params, function (Api $api, string $domain) use (&$link, $create) {
+        $link = $create(new Vps($api, $domain));
     }, Api::CHECKOUT);
     return $link ? ['success' => true, 'redirectTo' => $link] : ['success' => false, 'errorMsg' => $outcome];
 }
@@ -218,7 +216,7 @@ function _drover_run(string $function, array $params, callable $work, int $secon
         if (!empty($params['addonId'])) {
             throw new ApiError('Drover does not provision add-ons: set the module of this add-on to None');
         }
-        $work(new Api($params, $seconds), $domain);
+        $work(_drover_api($params, $seconds), $domain);
         return 'success';
     } catch (Exception $error) {
         logModuleCall('drover', $function, $domain, $error->getMessage());
@@ -227,129 +225,61 @@ function _drover_run(string $function, array $params, callable $work, int $secon
     }
 }
 
-/** The call's answer, or null for the one error that means it was done before. */
-function _drover_unless(string $reason, callable $call): ?array
+function _drover_api(array $params, int $seconds): Api
 {
-    try {
-        return $call();
-    } catch (ApiError $error) {
-        return $error->reason === $reason ? null : throw $error;
-    }
+    $host = trim(($params['serverhostname'] ?? '') ?: $params['serverip']);
+    $host = str_contains($host, ':') ? '[' . trim($host, '[]') . ']' : $host;
+    $port = ($params['serverport'] ?? 0) ?: 7443;
+    $url = (empty($params['serversecure']) ? 'http' : 'https') . "://$host:$port";
+    return new Api($url, ($params['serveraccesshash'] ?? '') ?: $params['serverpassword'], $seconds);
 }
 
-/** Makes a change. If $field is rejected, repeats it with $fallback merged into the body. */
-function _drover_change_or(Api $api, string $path, array $body, string $field, array $fallback): array
+function _drover_power(string $function, array $params, string $verb, bool $force = false): string
 {
-    try {
-        return $api->change($path, $body);
-    } catch (ApiError $error) {
-        return $error->field === $field ? $api->change($path, array_replace_recursive($body, $fallback)) : throw $error;
-    }
-}
-
-/** @param array<string, array> $steps the request body of each verb, in order */
-function _drover_power(string $function, array $params, array $steps): string
-{
-    // A closed browser tab must not leave a reboot half done.
-    ignore_user_abort(true);
-    $outcome = _drover_run($function, $params, function (Api $api, string $domain) use ($steps) {
-        foreach ($steps as $verb => $body) {
-            $goal = $verb === 'start' ? 'DOMAIN_STATE_RUNNING' : 'DOMAIN_STATE_STOPPED';
-            if ($api->get($domain)['state'] !== $goal) {
-                $api->wait($api->change("$domain:$verb", $body)['name']);
-            }
-        }
-    });
+    $outcome = _drover_run($function, $params, fn (Api $api, string $domain) => (new Vps($api, $domain))->power($verb, $force));
     // The error may name nodes, which customers do not see.
     $isShown = $outcome === 'success' || !defined('CLIENTAREA');
-    return $isShown ? $outcome : 'This is not possible at the moment. Try again in a minute, or contact support.';
+    return $isShown ? $outcome : Vps::TRY_AGAIN;
 }
 
-function _drover_create_tenant(Api $api, string $tenant, string $name): void
+function _drover_store_addresses(array $params, Vps $vps, array $more = []): void
 {
-    $described = ['name' => $tenant, 'displayName' => substr(preg_replace('/\p{Cc}/u', ' ', $name) ?? '', 0, 240)];
-    _drover_unless('ALREADY_EXISTS', fn () => $api->change('tenants', ['tenant' => $described]));
+    $addresses = $vps->addresses();
+    Capsule::table('tblhosting')->where('id', $params['serviceid'])
+        ->update(['dedicatedip' => $addresses[0], 'assignedips' => implode("\n", array_slice($addresses, 1))] + $more);
 }
 
-function _drover_order(array $params): array
+function _drover_order(array $params): Order
 {
-    return [
-        'tenant' => 'tenants/' . _drover_id($params, $params['userid']),
-        'plan' => _drover_name('plans', $params['configoption1']),
-        'image' => _drover_name('images', ($params['configoptions']['Image'] ?? '') ?: $params['configoption2']),
-        'cloudInit' => _drover_cloud_init($params),
-    ];
+    return new Order(
+        plan: $params['configoption1'],
+        image: _drover_option($params, 'Image') ?: $params['configoption2'],
+        location: _drover_option($params, 'Location') ?: $params['configoption3'] ?? '',
+        addOns: _drover_add_ons($params),
+        hostName: $params['domain'] ?? '',
+        sshKeys: html_entity_decode($params['customfields']['SSH keys'] ?? ''),
+        password: $params['password'] ?? '',
+    );
 }
 
-/**
- * Validates a product's order form before payment. Other failures, such as an unreachable cluster, block no sale.
- *
- * @return list<string> errors for the customer, as HTML
- */
-function _drover_validate_cart(array $form): array
+function _drover_add_ons(array $params): array
 {
-    $errors = [];
-    $params = _drover_cart_params($form);
-    $params && _drover_run(__FUNCTION__, $params, function (Api $api) use ($params, &$errors) {
-        $order = ['validateOnly' => true] + _drover_order($params);
-        if (!_drover_unless('NOT_FOUND', fn () => $api->get($order['tenant']))) {
-            _drover_create_tenant($api, $order['tenant'], 'WHMCS cart validation');
-        }
-        try {
-            $api->change('domains:order', $order);
-        } catch (ApiError $error) {
-            $problem = htmlspecialchars(substr($error->getMessage(), strlen($error->field)));
-            $errors[] = match (true) {
-                $error->field === 'cloud_init.host_name' => "Hostname$problem",
-                str_starts_with($error->field, 'cloud_init.ssh_authorized_keys') => "SSH keys$problem",
-                in_array($error->reason, ['NO_ROOM', 'NO_ADDRESS'], true) => 'This product is sold out at the moment.',
-                default => throw $error,
-            };
-        }
-    }, Api::PAGE);
-    return $errors;
+    return Order::addOns(
+        _drover_option($params, 'Extra memory'),
+        _drover_option($params, 'Extra disk'),
+        _drover_option($params, 'Extra IPv4 addresses'),
+    );
 }
 
-/** The module parameters for a cart item, which has no service yet; null for another module's product. */
-function _drover_cart_params(array $form): ?array
+/** The value of a configurable option, whose name may be in any case. */
+function _drover_option(array $params, string $name): string
 {
-    $item = $_SESSION['cart']['products'][(int) ($form['i'] ?? -1)] ?? [];
-    $product = Capsule::table('tblproducts')->where(['id' => (int) ($item['pid'] ?? 0), 'servertype' => 'drover'])->first();
-    $servers = Capsule::table('tblservers')->where(['type' => 'drover', 'disabled' => 0])->orderBy('active', 'desc');
-    if ($product?->servergroup) {
-        $servers->whereIn('id', Capsule::table('tblservergroupsrel')->where('groupid', $product->servergroup)->pluck('serverid'));
-    }
-    if (!$product || !$server = $servers->first()) {
-        return null;
-    }
-    $text = fn (mixed $value) => is_string($value) ? $value : '';
-    // WHMCS stores names as "name|label for customers".
-    $name = fn (?string $stored) => explode('|', $stored ?? '')[0];
-    $fields = $options = [];
-    foreach (Capsule::table('tblcustomfields')->where(['type' => 'product', 'relid' => $product->id])->get() as $field) {
-        $fields[$name($field->fieldname)] = $text($form['customfield'][$field->id] ?? '');
-    }
-    foreach (Capsule::table('tblproductconfigoptions')->where('optionname', 'like', 'Image%')->get() as $option) {
-        if ($choice = (int) ($form['configoption'][$option->id] ?? 0)) {
-            $stored = Capsule::table('tblproductconfigoptionssub')->where('id', $choice)->value('optionname');
-            $options[$name($option->optionname)] = $name($stored);
-        }
-    }
-    return [
-        'serverhostname' => $server->hostname,
-        'serverip' => $server->ipaddress,
-        'serverport' => $server->port,
-        'serversecure' => $server->secure,
-        'serverusername' => $server->username,
-        'serverpassword' => $server->accesshash ?: localAPI('DecryptPassword', ['password2' => $server->password])['password'] ?? '',
-        // The visitor may have no account yet.
-        'userid' => 0,
-        'domain' => $text($form['hostname'] ?? ''),
-        'configoption1' => $product->configoption1,
-        'configoption2' => $product->configoption2,
-        'customfields' => $fields,
-        'configoptions' => $options,
-    ];
+    return trim((string) (array_change_key_case($params['configoptions'] ?? [])[strtolower($name)] ?? ''));
+}
+
+function _drover_tenant(array $params): string
+{
+    return 'tenants/' . _drover_id($params, $params['userid']);
 }
 
 /**
@@ -399,7 +329,7 @@ function _drover_traffic(Api $api, int $server): array
         foreach ($totals as $domain => [$in, $out]) {
             [$plan, $version] = $plans[$domain] ?? ['', 0];
             $isFree["$plan/$version"] ??= $plan
-                && isset(_drover_unless('NOT_FOUND', fn () => $api->get($plan, ['version' => $version]))['incomingIsFree']);
+                && isset(Api::unless('NOT_FOUND', fn () => $api->get($plan, ['version' => $version]))['incomingIsFree']);
             $traffic[$domain] = max(0, $isFree["$plan/$version"] ? $out : $in + $out);
         }
         $state['reported'] = $totals;
@@ -416,33 +346,4 @@ function _drover_traffic(Api $api, int $server): array
 function _drover_id(array $params, int|string $number): string
 {
     return rawurlencode(strtolower(trim($params['serverusername'] ?? '')) ?: 'whmcs') . '-' . (int) $number;
-}
-
-function _drover_name(string $collection, string $typed): string
-{
-    return "$collection/" . basename(strtolower(trim($typed)));
-}
-
-/** Root's password goes to the guest as a hash. With keys, in a custom field "SSH keys", it is for the console alone. */
-function _drover_cloud_init(array $params): array
-{
-    $typed = html_entity_decode($params['customfields']['SSH keys'] ?? '');
-    $keys = array_values(array_filter(array_map('trim', preg_split('/[\r\n]+/', $typed))));
-    // Root is the only account: without `users`, FreeBSD creates the user freebsd with the password freebsd.
-    $config = ['disable_root' => false, 'users' => [['name' => 'root']]];
-    if (($params['password'] ?? '') !== '') {
-        $hash = crypt($params['password'], '$6$rounds=100000$' . bin2hex(random_bytes(8)));
-        // cloud-init before 22.3 ignores `chpasswd.users`, and FreeBSD ignores `hashed_passwd`.
-        $config['users'][0] += ['lock_passwd' => false, 'hashed_passwd' => $hash];
-        $config['chpasswd'] = ['expire' => false, 'users' => [['name' => 'root', 'password' => $hash]]];
-    }
-    if (!$keys) {
-        $config['ssh_pwauth'] = true;
-        $config['write_files'] = [['path' => '/etc/ssh/sshd_config.d/40-root.conf', 'content' => "PermitRootLogin yes\n"]];
-    }
-    return [
-        'hostName' => $params['domain'] ?? '',
-        'sshAuthorizedKeys' => $keys,
-        'userData' => "#cloud-config\n" . json_encode($config, JSON_UNESCAPED_SLASHES),
-    ];
 }

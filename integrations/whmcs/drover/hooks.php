@@ -1,12 +1,26 @@
 <?php
 
-/** Validates orders before payment. WHMCS loads this file on every page. */
+/** Validates orders before payment, and updates the stock. WHMCS loads this file on every page. */
 
 declare(strict_types=1);
 
+use Drover\Storefront;
+
 defined('WHMCS') || exit;
 
-add_hook('ShoppingCartValidateProductUpdate', 1, function (array $form): array {
-    require_once __DIR__ . '/drover.php';
-    return _drover_validate_cart($form);
-});
+// The closure keeps these variables out of WHMCS's scope.
+(function (): void {
+    $methods = [
+        'ShoppingCartValidateProductUpdate' => 'validateProduct',
+        'ShoppingCartValidateCheckout' => 'validateCheckout',
+        'ShoppingCartValidateUpgrade' => 'validateUpgrade',
+        'AfterCronJob' => 'updateStock',
+    ];
+    foreach ($methods as $hook => $method) {
+        add_hook($hook, 1, function (mixed $variables = []) use ($method): ?array {
+            require_once __DIR__ . '/drover.php';
+            require_once __DIR__ . '/Storefront.php';
+            return Storefront::$method($variables);
+        });
+    }
+})();

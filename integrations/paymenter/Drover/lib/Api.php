@@ -1,0 +1,1 @@
+../../../whmcs/drover/Api.php
