@@ -6,6 +6,13 @@ use std::{env, fs};
 
 /// Files and folders of `console/node_modules`. They are served unchanged, below `/lib/`.
 const LIBRARIES: &[&str] = &[
+    "@noble/hashes/LICENSE",
+    "@noble/hashes/_blake.js",
+    "@noble/hashes/_md.js",
+    "@noble/hashes/_u64.js",
+    "@noble/hashes/blake2.js",
+    "@noble/hashes/blake3.js",
+    "@noble/hashes/utils.js",
     "@novnc/novnc/LICENSE.txt",
     "@novnc/novnc/core",
     "@novnc/novnc/vendor",

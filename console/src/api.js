@@ -28,7 +28,9 @@ export const may = (method) => session.me?.methods.includes(method) ?? false;
 /** Makes one call. An error has the API's message, and the HTTP `status` (0: no answer). */
 export async function call(method, path, body) {
   const headers = { "Content-Type": "application/json" };
-  if (session.token) headers.Authorization = `Bearer ${session.token}`;
+  // An expired token is refused even by the calls that need none.
+  if (session.token && !/^(branding|signIn(:begin|:finish)?)$/.test(path))
+    headers.Authorization = `Bearer ${session.token}`;
   let response, answer;
   try {
     const signal = AbortSignal.timeout(ANSWER_MS);
@@ -38,13 +40,14 @@ export async function call(method, path, body) {
     throw Object.assign(new Error("The controller is not responding."), { status: 0 });
   }
   if (response.status === 401) session.end(answer.error.message);
-  if (!response.ok) throw Object.assign(new Error(answer.error.message), { status: response.status });
+  if (!response.ok)
+    throw Object.assign(new Error(answer.error.message), { status: response.status, details: answer.error.details });
   if (method !== "GET") dispatchEvent(new Event("changed"));
   return answer;
 }
 
 /** Repeats a call while no controller can answer it, as during an election. */
-async function persist(method, path, body) {
+export async function persist(method, path, body) {
   for (let tries = 1; ; tries++) {
     try {
       return await call(method, path, body);
@@ -55,19 +58,11 @@ async function persist(method, path, body) {
   }
 }
 
-/** Makes a change exactly once. */
-export function change(path, body = {}) {
+/** A new UUID, with which a repeated change is made only once. */
+export function requestId() {
   // crypto.randomUUID is missing without HTTPS.
   const digit = () => (crypto.getRandomValues(new Uint8Array(1))[0] % 16).toString(16);
-  return persist("POST", path, { ...body, requestId: "xxxxxxxx-xxxx-4xxx-8xxx-xxxxxxxxxxxx".replace(/x/g, digit) });
-}
-
-/** Waits for the end of an operation, and throws its error. */
-export async function finished(operation) {
-  while (!operation.finishTime) operation = await persist("GET", `${operation.name}:wait?timeout=30s`);
-  dispatchEvent(new Event("changed"));
-  if (operation.error) throw new Error(operation.error.message);
-  return operation;
+  return "xxxxxxxx-xxxx-4xxx-8xxx-xxxxxxxxxxxx".replace(/x/g, digit);
 }
 
 /** The answer at a path, asked for again and again while the page is seen, and after each change. */
@@ -100,19 +95,4 @@ export function useData(path, everyMs = 3000, load = (path) => call("GET", path)
     };
   }, [path]);
   return state.path === path ? state : {};
-}
-
-/** The first `count` of a collection, over as many pages as that takes; `more` when there may be others. */
-export function useList(collection, query = {}, count = 1000) {
-  const search = new URLSearchParams({ ...query, pageSize: count });
-  return useData(collection && `${collection}?${search}`, query.search ? 15_000 : 3000, async (path) => {
-    const items = [];
-    let token = "";
-    do {
-      const page = await call("GET", `${path}&pageToken=${token}`);
-      items.push(...(page[collection] ?? []));
-      token = page.nextPageToken;
-    } while (token && items.length < count);
-    return { items, more: Boolean(token) };
-  });
 }

@@ -4,6 +4,7 @@
 import { useEffect, useRef, useState } from "preact/hooks";
 import { session } from "./api.js";
 import { word } from "./format.js";
+import { messageOf } from "./ui/wording.js";
 import { html } from "./widgets.js";
 
 const RETRY_MS = 3000;
@@ -19,11 +20,11 @@ const isAtRest = (domain) => ["stopped", "failed", "saved"].includes(word(domain
 function keepConnected(domain, kind, setStatus, attach) {
   let socket, timer;
   const isLastRun = isAtRest(domain);
-  const connected = isLastRun ? "The domain is not running. This is the end of its last run." : "Connected.";
+  const connected = isLastRun ? "The server is not running. This is the end of its last run." : "Connected.";
   function closed(event) {
     if (isLastRun && event.code === NOT_FOUND) return setStatus("No output of the last run is available.");
     if (isLastRun && event.code === ENDED && kind === "console") return;
-    setStatus(`${event.reason || "Connection closed"}. Reconnecting…`);
+    setStatus(`${messageOf(event.reason || "Connection closed").replace(/\.$/, "")}. Reconnecting…`);
     timer = setTimeout(connect, RETRY_MS);
   }
   function connect() {

@@ -1,0 +1,127 @@
+// @ts-check
+// A customer's floating addresses.
+
+import { isPrivate, ServerLink } from "../server/model.js";
+import { editReverseDns } from "../server/networking.js";
+import {
+  api,
+  Button,
+  Code,
+  confirmLoss,
+  Copy,
+  html,
+  Menu,
+  notify,
+  openForm,
+  ownId,
+  PageHeader,
+  Select,
+  short,
+  Status,
+  Table,
+  useAll,
+  word,
+} from "../ui/kit.js";
+import { listServers, NameField, ownName, ServerField } from "./fields.js";
+
+const VERSIONS = [
+  { value: "4", label: "IPv4" },
+  { value: "6", label: "IPv6" },
+];
+
+export function FloatingAddresses() {
+  return html`${PageHeader({
+    title: "Floating addresses",
+    subtitle: "A floating address stays in your account, and can move from one server to another.",
+    actions: Button({ label: "Create floating address", icon: "plus", tone: "primary", run: create }),
+  })}
+  ${Table({
+    label: "Floating addresses",
+    from: useAll("ListFloatingAddresses", "floatingAddresses", {}),
+    rows: (all) => all,
+    columns: [
+      { title: "Name", cell: (floating) => html`<strong>${ownId(floating.name)}</strong>` },
+      { title: "Address", cell: (floating) => Copy(floating.address) },
+      { title: "Status", cell: ({ state }) => Status(word(state).replace("state ", "")) },
+      { title: "Server", cell: ({ domain }) => domain && ServerLink(domain) },
+      { title: "Reverse DNS", cell: (floating) => floating.reverseDns },
+      { title: "Actions", actions: true, cell: Actions },
+    ],
+    empty: {
+      icon: "globe",
+      title: "No floating addresses yet",
+      text: "Create one to replace a server without changing your DNS records.",
+    },
+  })}`;
+}
+
+/** @param {Api.FloatingAddress} floating */
+const Instructions = ({ address = "", domain }) =>
+  html`<p>
+      ${address} is assigned to ${short(domain)}. Add it in the server, using its interface's name instead of eth0:
+    </p>
+    ${Code(`ip address add ${address}/${address.includes(":") ? 128 : 32} dev eth0`)}
+    <small>To keep it after a reboot, add it to the server's network configuration too.</small>`;
+
+async function create() {
+  const [servers, { networks }] = await Promise.all([listServers(), api("ListNetworks", { pageSize: 1000 })]);
+  openForm({
+    title: "Create a floating address",
+    confirm: "Create",
+    body: html`${NameField()}
+      <div class="fields">
+        ${Select({ label: "Type", name: "version", options: VERSIONS })}${ServerField(servers)}
+      </div>`,
+    async run(form) {
+      const server = servers.find(({ name }) => name === form.text("server")) ?? {};
+      const network = server.spec?.interfaces?.find((nic) => nic.network && !isPrivate(server, nic, networks))?.network;
+      if (!network) throw new Error("This server is in no public network. Choose another one.");
+      const floatingAddress = {
+        name: ownName("floatingAddresses", form),
+        network,
+        domain: server.name,
+        ipv6: form.text("version") === "6",
+      };
+      return Instructions(await api("CreateFloatingAddress", { floatingAddress }));
+    },
+  });
+}
+
+/** @param {Api.FloatingAddress} floating */
+function Actions({ name, address, domain, reverseDns, state }) {
+  /** @param {string} domain */
+  const moveTo = (domain) => api("UpdateFloatingAddress", { floatingAddress: { name, domain }, updateMask: "domain" });
+  /** @param {string} reverseDns */
+  const saveName = (reverseDns) =>
+    api("UpdateFloatingAddress", { floatingAddress: { name, reverseDns }, updateMask: "reverseDns" });
+  const assign = async () =>
+    openForm({
+      title: `Assign ${address}`,
+      confirm: "Assign",
+      body: ServerField(await listServers(), domain),
+      run: async (form) => Instructions(await moveTo(form.text("server"))),
+    });
+  const unassign = () =>
+    confirmLoss({
+      title: `Unassign ${address}`,
+      confirm: "Unassign",
+      loses: `${short(domain)} can no longer be reached at this address. The address stays in your account.`,
+      run: () => moveTo("").then(() => notify(`${address} is being unassigned.`)),
+    });
+  const remove = () =>
+    confirmLoss({
+      title: `Delete ${address}`,
+      confirm: "Delete address",
+      loses: "You lose this address and its reverse DNS name. It may be given to another customer.",
+      run: () => api("DeleteFloatingAddress", { name }).then(() => notify(`${address} was deleted.`)),
+    });
+  return Menu({
+    name: `Actions for ${ownId(name)}`,
+    items: [
+      { label: domain ? "Move to another server" : "Assign to a server", run: assign },
+      { label: "Edit reverse DNS", run: () => editReverseDns(address, reverseDns, saveName) },
+      domain && { label: "Unassign", danger: true, run: unassign },
+      { label: "Delete", danger: true, disabled: state !== "FLOATING_ADDRESS_STATE_UNASSIGNED", run: remove },
+    ],
+  });
+}

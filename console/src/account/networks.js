@@ -1,0 +1,127 @@
+// @ts-check
+// A customer's private networks.
+
+import { track } from "../server/activity.js";
+import { ServerLink } from "../server/model.js";
+import {
+  api,
+  Button,
+  Checkbox,
+  confirmLoss,
+  html,
+  Menu,
+  notify,
+  openForm,
+  ownId,
+  PageHeader,
+  Select,
+  short,
+  Table,
+  TextField,
+  useAll,
+} from "../ui/kit.js";
+import { NameField, ownName, ServerField } from "./fields.js";
+
+export function Networks() {
+  const servers = useAll("ListDomains", "domains", {}, 15_000).data ?? [];
+  /** @param {Api.Network} network */
+  const membersOf = ({ name }) => servers.filter(({ spec }) => spec?.interfaces?.some((nic) => nic.network === name));
+  /** @param {Api.Network} network */
+  function actions(network) {
+    const members = membersOf(network);
+    const others = servers.filter((server) => !members.includes(server));
+    return Menu({
+      name: `Actions for ${ownId(network.name)}`,
+      items: [
+        { label: "Connect a server", run: () => connectServer(others, [network]) },
+        { label: "Delete", danger: true, run: () => remove(network) },
+      ],
+    });
+  }
+  return html`${PageHeader({
+    title: "Private networks",
+    subtitle: "Only your servers can join these networks, and their traffic is not counted.",
+    actions: Button({ label: "Create network", icon: "plus", tone: "primary", run: create }),
+  })}
+  ${Table({
+    label: "Private networks",
+    from: useAll("ListNetworks", "networks", {}),
+    rows: (all) => all,
+    columns: [
+      { title: "Name", cell: (network) => html`<strong>${ownId(network.name)}</strong>` },
+      {
+        title: "Subnet",
+        cell: ({ subnet, ipv6Subnet }) =>
+          html`<div class="mono">${subnet}</div>
+            <div class="mono">${ipv6Subnet}</div>`,
+      },
+      { title: "Encrypted", cell: ({ encrypted }) => (encrypted ? "Yes" : "No") },
+      {
+        title: "Servers",
+        cell: (network) => membersOf(network).map(({ name }, at) => [at > 0 && ", ", ServerLink(name)]),
+      },
+      { title: "Actions", actions: true, cell: actions },
+    ],
+    empty: {
+      icon: "network",
+      title: "No private networks yet",
+      text: "Create one to keep a database off the internet, for example.",
+    },
+  })}`;
+}
+
+function create() {
+  const hint = "Within 10.0.0.0/8, 172.16.0.0/12 or 192.168.0.0/16.";
+  openForm({
+    title: "Create a private network",
+    confirm: "Create network",
+    body: html`${NameField()}${TextField({ label: "Subnet", name: "subnet", value: "10.0.0.0/24", hint })}
+    ${Checkbox({ label: "Offer addresses by DHCP", name: "dhcp", checked: true })}
+    ${Checkbox({ label: "Encrypt the traffic", name: "encrypted", hint: "This cannot be changed later." })}`,
+    async run(form) {
+      const settings = {
+        subnet: form.text("subnet"),
+        dhcp: form.checked("dhcp"),
+        encrypted: form.checked("encrypted"),
+      };
+      await api("CreateNetwork", {
+        network: { name: ownName("networks", form), mode: "NETWORK_MODE_PRIVATE", ...settings },
+      });
+      notify("The network was created.");
+    },
+  });
+}
+
+/**
+ * Asks which of the servers joins which of the networks.
+ * @param {Api.Domain[]} servers
+ * @param {Api.Network[]} networks
+ */
+export function connectServer(servers, networks) {
+  const options = networks.map(({ name }) => ({ value: name, label: ownId(name) }));
+  openForm({
+    title: "Connect a server to a network",
+    confirm: "Connect",
+    body: html`<div class="fields">
+        ${ServerField(servers)}${Select({ label: "Network", name: "network", options })}
+      </div>
+      <p>
+        The server gets another network interface, which cannot be removed again. Configure it in the operating system,
+        with the address on the server's Networking tab.
+      </p>`,
+    async run(form) {
+      const request = { name: form.text("server"), interface: { network: form.text("network") } };
+      track(await api("AddInterface", request), `${short(request.name)} is connected.`);
+    },
+  });
+}
+
+/** @param {Api.Network} network */
+function remove({ name }) {
+  confirmLoss({
+    title: `Delete ${ownId(name)}`,
+    confirm: "Delete network",
+    loses: "The network and its settings will be lost. This is possible only if no server is connected to it.",
+    run: () => api("DeleteNetwork", { name }).then(() => notify(`${ownId(name)} was deleted.`)),
+  });
+}

@@ -1,0 +1,66 @@
+// @ts-check
+// The firewall that a server's owner controls.
+
+import {
+  api,
+  Banner,
+  Card,
+  describeRule,
+  Details,
+  FIREWALL_ACTIONS,
+  Form,
+  html,
+  notify,
+  readRules,
+  RuleEditor,
+  Select,
+  Table,
+} from "../ui/kit.js";
+import { can, pageOf } from "./model.js";
+
+const TEXT = "It filters new connections before they reach the server. Changes apply at once, also in rescue mode.";
+
+/** @param {import("./model.js").TabProps} props */
+export function Firewall({ domain }) {
+  const { incoming, outgoing, rules } = domain.spec?.firewall ?? {};
+  if (!can(domain, "SetFirewall"))
+    return Card({ title: "Firewall", text: TEXT, children: ReadOnly({ incoming, outgoing, rules }) });
+  /** @param {import("../ui/kit.js").FormValues} form */
+  async function save(form) {
+    /** @param {string} name */
+    const action = (name) => FIREWALL_ACTIONS.find(({ value }) => value === form.text(name))?.value;
+    const firewall = { incoming: action("incoming"), outgoing: action("outgoing"), rules: readRules(form, "rules") };
+    await api("SetFirewall", { name: domain.name, ...firewall });
+    notify("The firewall was saved.");
+  }
+  // The key resets the fields when the stored firewall changes.
+  const fields = html`<div class="stack" key=${JSON.stringify([incoming, outgoing, rules])}>
+    ${!rules && html`<p class="muted">There are no rules yet.</p>`} ${RuleEditor({ name: "rules", rules })}
+    <h3>When no rule matches</h3>
+    <div class="fields">
+      ${Select({ label: "Other incoming traffic", name: "incoming", options: FIREWALL_ACTIONS, value: incoming })}
+      ${Select({ label: "Other outgoing traffic", name: "outgoing", options: FIREWALL_ACTIONS, value: outgoing })}
+    </div>
+  </div>`;
+  return html`${Card({ title: "Firewall", text: TEXT, children: Form({ confirm: "Save firewall", run: save, children: fields }) })}
+  ${Banner({
+    tone: "busy",
+    children:
+      "A rule cannot lock you out of this page or of the console. The diagnosis finds the rule that blocks a port.",
+    actions: html`<a class="button" href=${pageOf(domain.name, "diagnosis")}>Check a port</a>`,
+  })}`;
+}
+
+/** @param {Api.Firewall} firewall */
+function ReadOnly({ incoming, outgoing, rules = [] }) {
+  /** @param {Api.FirewallAction} [action] */
+  const label = (action) => (action === "FIREWALL_ACTION_DROP" ? "Block" : "Allow");
+  return html`${Table({
+    label: "Firewall rules",
+    from: { data: rules },
+    rows: (rules) => rules,
+    columns: [{ title: "Rule", cell: (rule) => `${rules.indexOf(rule) + 1}. ${describeRule(rule)}` }],
+    empty: { title: "There are no rules", text: "The actions below apply to all traffic." },
+  })}
+  ${Details({ "Other incoming traffic": label(incoming), "Other outgoing traffic": label(outgoing) })}`;
+}

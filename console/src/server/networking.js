@@ -1,0 +1,205 @@
+// @ts-check
+// A server's addresses, reverse DNS, private networks, host name and traffic periods.
+
+import { connectServer } from "../account/networks.js";
+import {
+  api,
+  Button,
+  Card,
+  Copy,
+  Details,
+  hasAccount,
+  html,
+  may,
+  notify,
+  openForm,
+  ownId,
+  size,
+  Table,
+  TextField,
+  useAll,
+  useApi,
+} from "../ui/kit.js";
+import { can, dateOf, isPrivate } from "./model.js";
+
+/**
+ * @param {Api.NetworkInterface} nic
+ * @returns {Api.Address[]}
+ */
+const addressesOf = (nic) =>
+  (nic.addresses ?? []).map((address) => {
+    const ipv4 = { prefixLength: nic.prefixLength, gateway: nic.gateway };
+    const ipv6 = { prefixLength: nic.ipv6PrefixLength, gateway: nic.ipv6Gateway };
+    const other = nic.fromOtherNetworks?.find((other) => other.address === address);
+    return other ?? { address, network: nic.network, ...(address.includes(":") ? ipv6 : ipv4) };
+  });
+
+/** @param {import("./model.js").TabProps} props */
+export function Networking({ domain }) {
+  const networks = useAll("ListNetworks", "networks", hasAccount() ? {} : null, 30_000).data;
+  const nics = domain.spec?.interfaces ?? [];
+  const privateNics = nics.filter((nic) => isPrivate(domain, nic, networks));
+  const publicNics = nics.filter((nic) => !privateNics.includes(nic));
+  return html`${Addresses(domain, publicNics)}
+    <div class="cards">${HostName(domain)}${Floating(domain)}</div>
+    ${(hasAccount() || privateNics.length > 0) && PrivateNetworks(domain, privateNics, networks ?? [])}
+    ${may("ListTrafficPeriods") && html`<${TrafficPeriods} domain=${domain} />`}`;
+}
+
+/**
+ * Asks for the reverse DNS name of an address.
+ * @param {string | undefined} address
+ * @param {string | undefined} value
+ * @param {(hostName: string) => Promise<unknown>} save
+ */
+export function editReverseDns(address, value, save) {
+  const hint = "Mail servers expect this name to resolve to the address. Leave it empty to remove the record.";
+  openForm({
+    title: `Reverse DNS of ${address}`,
+    confirm: "Save",
+    body: TextField({
+      label: "Reverse DNS name",
+      name: "ptr",
+      value,
+      optional: true,
+      placeholder: "mail.example.com",
+      hint,
+    }),
+    run: (form) => save(form.text("ptr")).then(() => notify("The reverse DNS name was saved.")),
+  });
+}
+
+/**
+ * @param {Api.Domain} domain
+ * @param {Api.NetworkInterface[]} nics
+ */
+function Addresses(domain, nics) {
+  const { name, contract } = domain;
+  /** @param {Api.Address} row */
+  const edit = ({ address = "" }) =>
+    Button({
+      label: "Edit reverse DNS",
+      name: `Edit reverse DNS of ${address}`,
+      run: () =>
+        editReverseDns(address, contract?.reverseDns?.[address], (hostName) =>
+          api("SetReverseDns", { name, address, hostName }),
+        ),
+    });
+  /** @param {(string | undefined)[]} values */
+  const lines = (values) => values.length > 0 && [...new Set(values)].map((value) => html`<div>${Copy(value)}</div>`);
+  const table = Table({
+    label: "Addresses",
+    from: { data: nics },
+    rows: (nics) => nics.flatMap(addressesOf),
+    key: (row) => row.address,
+    columns: [
+      { title: "Address", cell: (row) => Copy(row.address) },
+      { title: "Prefix", cell: (row) => row.prefixLength && `/${row.prefixLength}` },
+      { title: "Gateway", cell: (row) => row.gateway && Copy(row.gateway) },
+      {
+        title: "Reverse DNS",
+        cell: (row) => contract?.reverseDns?.[row.address ?? ""] ?? html`<span class="muted">Not set</span>`,
+      },
+      can(domain, "SetReverseDns") && { title: "Actions", actions: true, cell: edit },
+    ],
+    empty: { title: "No address is assigned", text: "Contact support if this server needs one." },
+  });
+  const details = Details({
+    "IPv6 subnet": lines(nics.flatMap((nic) => nic.ipv6Prefixes ?? [])),
+    "DNS servers": lines(nics.flatMap((nic) => nic.nameServers ?? [])),
+    "MAC address": lines(nics.map((nic) => nic.mac)),
+  });
+  return Card({ title: "Addresses", children: html`${table}${details}` });
+}
+
+/** @param {Api.Domain} domain */
+function HostName(domain) {
+  const { name, spec } = domain;
+  const value = spec?.cloudInit?.hostName ?? ownId(name);
+  const hint = "The server takes the name at its next start, or when you reboot it from the Power menu.";
+  const edit = () =>
+    openForm({
+      title: "Change the host name",
+      confirm: "Save",
+      body: TextField({ label: "Host name", name: "hostName", value, maxLength: 253, hint }),
+      async run(form) {
+        await api("SetHostName", { name, hostName: form.text("hostName") });
+        notify("The host name was saved. Reboot the server from the Power menu to apply it.");
+      },
+    });
+  return Card({
+    title: "Host name",
+    actions:
+      spec?.cloudInit && can(domain, "SetHostName") && Button({ label: "Change", name: "Change host name", run: edit }),
+    children: html`<p>${spec?.cloudInit ? Copy(value) : "The operating system sets its own host name."}</p>`,
+  });
+}
+
+/** @param {Api.Domain} domain */
+const Floating = ({ floatingAddresses }) =>
+  Card({
+    title: "Floating addresses",
+    actions: hasAccount() && html`<a class="button" href="#/floating-addresses">Manage</a>`,
+    children:
+      floatingAddresses?.map((address) => html`<p>${Copy(address)}</p>`) ??
+      html`<p class="muted">None is assigned. A floating address can move between your servers.</p>`,
+  });
+
+/**
+ * @param {Api.Domain} domain
+ * @param {Api.NetworkInterface[]} nics
+ * @param {Api.Network[]} networks
+ */
+function PrivateNetworks(domain, nics, networks) {
+  const others = networks.filter(({ name }) => !nics.some((nic) => nic.network === name));
+  const connect = Button({ label: "Connect to a network", run: () => connectServer([domain], others) });
+  const manage = html`<a class="button" href="#/networks">Manage</a>`;
+  return Card({
+    title: "Private networks",
+    actions: hasAccount() && (others.length > 0 && can(domain, "AddInterface") ? connect : manage),
+    children: Table({
+      label: "Private networks",
+      from: { data: nics },
+      rows: (nics) => nics,
+      key: (nic) => nic.mac,
+      columns: [
+        { title: "Network", cell: (nic) => ownId(nic.network) },
+        {
+          title: "Address",
+          cell: (nic) => addressesOf(nic).map((row) => html`<div>${Copy(`${row.address}/${row.prefixLength}`)}</div>`),
+        },
+        { title: "MAC address", cell: (nic) => Copy(nic.mac) },
+        { title: "MTU", numeric: true, cell: (nic) => nic.mtu },
+      ],
+      empty: {
+        title: "Not connected",
+        text: "Servers in a private network reach each other without using their included traffic.",
+      },
+    }),
+  });
+}
+
+/** @param {{ domain: Api.Domain }} props */
+function TrafficPeriods({ domain }) {
+  return Card({
+    title: "Traffic",
+    children: Table({
+      label: "Traffic periods",
+      from: useApi("ListTrafficPeriods", { name: domain.name }, 60_000),
+      rows: (data) => data.periods,
+      key: (period) => period.startTime,
+      columns: [
+        { title: "Period", cell: (period) => `${dateOf(period.startTime)} – ${dateOf(period.endTime)}` },
+        { title: "Incoming", numeric: true, cell: (period) => size(period.netInBytes) },
+        { title: "Outgoing", numeric: true, cell: (period) => size(period.netOutBytes) },
+        { title: "Counted", numeric: true, cell: (period) => size(period.trafficBytes) },
+        {
+          title: "Included",
+          numeric: true,
+          cell: ({ trafficLimitBytes: limit }) => (limit ? size(limit) : "No limit"),
+        },
+      ],
+      empty: { title: "No traffic has been counted yet", text: "It appears here once the server has run." },
+    }),
+  });
+}

@@ -1,0 +1,131 @@
+// @ts-check
+// Replacing a server's operating system. One call does it, so the page may be closed meanwhile.
+
+import { checkPublicKey } from "../account/ssh-keys.js";
+import {
+  api,
+  Card,
+  Checkbox,
+  confirmLoss,
+  Empty,
+  Form,
+  html,
+  Loaded,
+  LoadError,
+  may,
+  navigate,
+  number,
+  short,
+  size,
+  SupportLink,
+  TextArea,
+  TextField,
+  useApi,
+} from "../ui/kit.js";
+import { track } from "./activity.js";
+import { dataDisks, tenantOf, titleOf, useImages } from "./model.js";
+
+/** @param {import("./model.js").TabProps} props */
+export function Reinstall({ domain }) {
+  const from = useImages(domain, "disk");
+  const tenant = tenantOf(domain);
+  const keys = useApi("ListSshKeys", tenant && may("ListSshKeys") ? { tenant: `tenants/${tenant}` } : null, 30_000);
+  /** @param {Api.Image[]} images */
+  function form(images) {
+    if (!images.length) {
+      return Empty({
+        icon: "disc",
+        title: "No images are available",
+        text: "Support can add one.",
+        action: SupportLink(),
+      });
+    }
+    const fields = html`<fieldset>
+        <legend>Operating system</legend>
+        <div class="choices">${images.map((image) => Choice(image, dataDisks(domain)[0]))}</div>
+      </fieldset>
+      ${keys.error && LoadError(keys.error)} ${keys.data?.sshKeys && StoredKeys(keys.data.sshKeys, domain)}
+      ${TextArea({
+        label: keys.data?.sshKeys ? "Other SSH keys" : "SSH keys",
+        name: "otherKeys",
+        optional: true,
+        rows: 2,
+        placeholder: "ssh-ed25519 AAAA…",
+        hint: "One public key per line. If you give no key at all, those from the last installation are used again.",
+      })}
+      ${TextField({ label: "Root password", name: "password", type: "password", autocomplete: "new-password", optional: true, hint: "You need one to sign in on the console. The old password is not kept." })}`;
+    return Form({
+      confirm: "Reinstall",
+      danger: true,
+      children: fields,
+      run: (values) => confirm(domain, images, values),
+    });
+  }
+  return Card({
+    title: "Reinstall",
+    text: "Installs a fresh system on the server's first disk, and erases everything on it. The IP addresses stay the same.",
+    children: Loaded({ from, children: form }),
+  });
+}
+
+/**
+ * @param {Api.Image} image
+ * @param {Api.Disk} [disk]
+ */
+function Choice(image, disk) {
+  const needed = Math.max(number(image.sizeBytes), number(image.details?.diskBytesMin));
+  const fits = needed <= number(disk?.sizeBytes);
+  const isCurrent = image.name === disk?.image;
+  const note = fits ? (isCurrent ? "Installed now" : image.owner && "Own image") : `Needs a disk of ${size(needed)}`;
+  return html`<label key=${image.name} class="choice">
+    <input type="radio" name="image" value=${image.name} required disabled=${!fits} defaultChecked=${isCurrent} />
+    <span><strong>${titleOf(image)}</strong><small>${note}</small></span>
+  </label>`;
+}
+
+/**
+ * @param {Api.SshKey[]} keys
+ * @param {Api.Domain} domain
+ */
+function StoredKeys(keys, { spec }) {
+  /** @param {Api.SshKey} key */
+  const choice = ({ displayName, fingerprint, publicKey = "" }) =>
+    Checkbox({
+      label: displayName ?? "Unnamed key",
+      name: "keys",
+      value: publicKey,
+      hint: fingerprint,
+      checked: spec?.cloudInit?.sshAuthorizedKeys?.includes(publicKey),
+    });
+  return html`<fieldset>
+    <legend>Stored SSH keys</legend>
+    <div class="stack">${keys.map(choice)}</div>
+  </fieldset>`;
+}
+
+/**
+ * @param {Api.Domain} domain
+ * @param {Api.Image[]} images
+ * @param {import("../ui/kit.js").FormValues} form
+ */
+function confirm({ name }, images, form) {
+  const id = short(name);
+  const image = images.find(({ name }) => name === form.text("image"));
+  if (!image) throw new Error("Choose an operating system that fits on the disk.");
+  const typed = checkPublicKey(form.text("otherKeys"));
+  // A key in PuTTY's format spans several lines.
+  const others = typed.startsWith("----") ? [typed] : form.lines("otherKeys").filter((line) => !line.startsWith("#"));
+  const sshAuthorizedKeys = [...new Set([...form.all("keys"), ...others])];
+  const request = { name, image: image.name, rootPassword: form.exact("password"), cloudInit: { sshAuthorizedKeys } };
+  confirmLoss({
+    title: `Reinstall ${id} with ${titleOf(image)}`,
+    confirm: "Erase and reinstall",
+    loses: `All data on the first disk of ${id} will be lost. Backups and snapshots are kept.`,
+    body: html`<p>The server is powered off, reinstalled and started. You can close this page meanwhile.</p>`,
+    typed: id,
+    async run() {
+      track(await api("ReinstallDomain", { ...request, allowRestart: true }), `${id} was reinstalled.`);
+      navigate(`servers/${id}`);
+    },
+  });
+}

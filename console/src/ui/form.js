@@ -1,0 +1,98 @@
+// @ts-check
+// Submits a form, and shows the API's error in it.
+
+import { useState } from "preact/hooks";
+import { Banner } from "./layout.js";
+import { component, html } from "./view.js";
+import { messageOf } from "./wording.js";
+
+/** @typedef {import("./view.js").View} View */
+
+/** The values of a submitted form, by the names of its fields. */
+export class FormValues {
+  /** @param {HTMLFormElement} form */
+  constructor(form) {
+    this.data = new FormData(form);
+  }
+
+  /**
+   * The text as it was typed, for passwords.
+   * @param {string} name
+   */
+  exact(name) {
+    return String(this.data.get(name) ?? "");
+  }
+
+  /** @param {string} name */
+  text(name) {
+    return this.exact(name).trim();
+  }
+
+  /**
+   * Zero if the field is empty.
+   * @param {string} name
+   */
+  number(name) {
+    return Number(this.text(name));
+  }
+
+  /** @param {string} name */
+  checked(name) {
+    return this.data.has(name);
+  }
+
+  /**
+   * The values of all fields with this name, such as the checked ones of a group.
+   * @param {string} name
+   */
+  all(name) {
+    return this.data.getAll(name).map(String);
+  }
+
+  /**
+   * The lines that are not empty.
+   * @param {string} name
+   */
+  lines(name) {
+    const lines = this.text(name).split("\n");
+    return lines.map((line) => line.trim()).filter(Boolean);
+  }
+
+  /** @param {string} name */
+  file(name) {
+    const file = this.data.get(name);
+    return file instanceof File && file.name ? file : undefined;
+  }
+}
+
+/**
+ * @typedef {object} FormProps
+ * @property {string} confirm The label of the submit button.
+ * @property {(form: FormValues) => unknown} run
+ * @property {View} [children]
+ * @property {boolean} [danger]
+ * @property {(busy: boolean) => View} [buttons] Further buttons.
+ */
+
+export const Form = component((/** @type {FormProps} */ { confirm, run, children, danger, buttons }) => {
+  const [{ busy, problem }, setState] = useState({ busy: false, problem: "" });
+  /** @param {SubmitEvent & { currentTarget: HTMLFormElement }} event */
+  async function submit(event) {
+    event.preventDefault();
+    if (busy) return;
+    setState({ busy: true, problem: "" });
+    try {
+      await run(new FormValues(event.currentTarget));
+      setState({ busy: false, problem: "" });
+    } catch (error) {
+      setState({ busy: false, problem: messageOf(error) });
+    }
+  }
+  return html`<form class="stack" onSubmit=${submit}>
+    ${children} ${problem && html`<div role="alert">${Banner({ tone: "bad", children: problem })}</div>`}
+    <div class="buttons form-buttons">
+      ${buttons?.(busy)}
+      <button class=${danger ? "danger" : "primary"} aria-busy=${busy}>${confirm}</button>
+    </div>
+  </form>`;
+});
