@@ -21,6 +21,18 @@ rejected() {
 # Authentication
 api GET whoami
 api GET openapi.json > ./openapi.json
+api GET signIn
+api GET oidcProvider
+rejected INVALID_ARGUMENT PUT oidcProvider '{"provider": {"clientId": "drover"}}'
+api DELETE oidcProvider
+rejected NO_IDENTITY_PROVIDER POST signIn:begin '{}'
+rejected NO_IDENTITY_PROVIDER POST signIn:finish '{}'
+api POST signIn:end
+
+# Settings
+api PATCH settings '{"settings": {"branding": {"supportUrl": "mailto:help@example.com"}}, "updateMask": "branding.supportUrl"}'
+api GET settings
+api GET branding
 
 # Networks and images
 api POST networks '{"network": {"name": "networks/back", "subnet": "192.168.7.0/24"}}'
@@ -58,6 +70,8 @@ rejected NOT_FOUND POST catalogEntries/coverage:pull
 api POST domains '{"domain": {"name": "domains/web2", "spec": {"vcpus": 1, "memoryBytes": 268435456,
   "disks": [{"image": "images/debian13"}], "interfaces": [{"network": "networks/lan"}], "cloudInit": {}}}}' | finished
 api GET domains/web2
+api GET 'domains/web2/metrics?range=METRICS_RANGE_LIVE' | jq -e '.step == "5s"'
+api GET 'domains/web2/diagnosis?port=443&source=203.0.113.7' | jq -e '.port == 443'
 api PATCH domains/web2 '{"domain": {"spec": {"labels": {"tier": "gold"}}}, "updateMask": "spec.labels"}'
 api GET 'domains?labels=tier=gold&search=web'
 api POST domains/web2:upgradeVmm || echo "no VMM"
@@ -70,6 +84,16 @@ api POST domains/web2:rescue '{"image": "images/debian13"}' | finished
 api POST domains/web2:stop '{"force": true}' | finished
 api POST domains/web2:endRescue | finished
 api POST domains/web2:migrate | finished
+
+# Self-service
+api POST domains/web2:setHostName '{"hostName": "www"}'
+api POST domains/web2:setFirewall '{"incoming": "FIREWALL_ACTION_ACCEPT"}'
+rejected INVALID_ARGUMENT POST domains/web2:insertMedium '{"image": "images/debian13", "drive": 3}'
+api POST domains/web2:ejectMedium | finished
+api POST domains/web2:enterRescue '{"image": "images/debian13"}' | jq '{name: .operation}' | finished
+api POST domains/web2:restart '{"force": true}' | finished
+api POST domains/web2:stop '{"force": true}' | finished
+api POST domains/web2:endRescue | finished
 
 # Volumes and snapshots
 api GET pools
@@ -160,6 +184,11 @@ plan='{"plan": {"name": "plans/coverage", "vcpus": 1, "memoryBytes": 536870912, 
     {"percent": 100, "action": "TRAFFIC_ACTION_SLOW", "bitsPerSecond": 10000000},
     {"percent": 150, "action": "TRAFFIC_ACTION_SUSPEND"}]}}'
 api POST plans "$plan"
+api POST locations '{"location": {"name": "locations/coverage"}}'
+api PUT locations/coverage '{"location": {"displayName": "Frankfurt"}}'
+api GET locations
+api GET 'stock?plan=plans/coverage' | jq -e '.stock[0].limitedBy == "nodes"'
+api DELETE locations/coverage
 api GET plans
 api POST tenants '{"tenant": {"name": "tenants/coverage", "displayName": "Acme Ltd", "externalId": "client 7"}}'
 api PATCH tenants/coverage '{"tenant": {"quota": {"domains": 5, "vcpus": 20}}, "updateMask": "quota"}'
@@ -187,6 +216,12 @@ restart=$(api POST "$vps:setGuestPassword" '{"user": "root", "password": "correc
 [ -z "$restart" ] || api GET "$restart" | finished
 path=$(api POST "$vps:createConsoleLink" | jq -r .path)
 api POST consoleLinks:redeem '{"secret": "'"${path#*=}"'"}'
+
+api POST tenants/coverage:createLink
+ssh-keygen -q -t ed25519 -N '' -f stored-key
+stored=$(api POST sshKeys '{"sshKey": {"tenant": "tenants/coverage", "publicKey": "'"$(cat stored-key.pub)"'"}}' | jq -r .name)
+api GET 'sshKeys?tenant=tenants/coverage'
+api DELETE "$stored"
 
 address=$(api POST "$vps:addAddress" | jq -r .address)
 api POST "$vps:setReverseDns" '{"address": "'"$address"'", "hostName": "mail.example.org"}'

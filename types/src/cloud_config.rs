@@ -1,4 +1,4 @@
-//! Checks cloud-config YAML for syntax errors and finds the users that it defines.
+//! Checks cloud-config YAML for syntax errors, and finds the users and the host name that it defines.
 //!
 //! Only parser events are read and aliases are never expanded, so a small document cannot consume a
 //! large amount of memory.
@@ -33,14 +33,7 @@ const DEFAULT: &str = "default";
 
 /// Returns `None` if the text defines no users or cannot be parsed.
 pub(crate) fn users(text: &str) -> Option<DefinedUsers> {
-    let mut events = Events(Parser::new_from_str(text));
-    loop {
-        match events.next()? {
-            Event::StreamStart | Event::DocumentStart(_) => {}
-            Event::MappingStart(..) => break,
-            _ => return None,
-        }
-    }
+    let mut events = Events::in_top_level_mapping(text)?;
     let (mut users, mut has_default) = (None, false);
     while let Some(key) = events.key()? {
         let value = events.next()?;
@@ -58,6 +51,22 @@ pub(crate) fn users(text: &str) -> Option<DefinedUsers> {
     has_default |= users.remove(DEFAULT).is_some();
     users.retain(|_, user| !user.has_key && !user.has_no_shell);
     Some(DefinedUsers { has_default, without_key: users.into_keys().collect() })
+}
+
+/// The first key that takes precedence over `local-hostname` (cloud-init's `get_hostname_fqdn` and
+/// `cc_set_hostname.py`).
+pub(crate) fn host_name_key(text: &str) -> Option<String> {
+    let mut events = Events::in_top_level_mapping(text)?;
+    while let Some(key) = events.key()? {
+        let value = events.next()?;
+        let is_true = matches!(&value, Event::Scalar(text, ..)
+            if ["true", "yes", "on", "1"].contains(&text.to_ascii_lowercase().as_str()));
+        if key == "hostname" || key == "fqdn" || key == "preserve_hostname" && is_true {
+            return Some(key);
+        }
+        events.skip(&value)?;
+    }
+    None
 }
 
 /// The line and the cause of the first error. cloud-init loads a single document that is a mapping.
@@ -89,6 +98,18 @@ fn is_null_or_false(scalar: &str) -> bool {
 struct Events<'a>(Parser<'a, StrInput<'a>>);
 
 impl<'a> Events<'a> {
+    /// The events from the first key on; `None` unless the document is a mapping.
+    fn in_top_level_mapping(text: &'a str) -> Option<Self> {
+        let mut events = Self(Parser::new_from_str(text));
+        loop {
+            match events.next()? {
+                Event::StreamStart | Event::DocumentStart(_) => {}
+                Event::MappingStart(..) => return Some(events),
+                _ => return None,
+            }
+        }
+    }
+
     /// Returns `None` on a syntax error.
     fn next(&mut self) -> Option<Event<'a>> {
         Some(self.0.next_event()?.ok()?.0)

@@ -13,6 +13,7 @@ pub const ID_BYTES_MAX: usize = 63;
 pub const VOLUME_ID_BYTES_MAX: usize = ID_BYTES_MAX + MEMORY.len();
 const MEMORY: &str = "-memory";
 const RESCUE: &str = "-rescue";
+const MEDIUM: &str = "medium-";
 
 /// The syntax of an id, for error messages.
 pub const ID_SYNTAX: &str =
@@ -191,6 +192,35 @@ impl DomainId {
     }
 }
 
+impl VolumeId {
+    /// The volume that the cluster creates for an ISO in a CD drive.
+    #[must_use]
+    pub fn medium(uuid: &str) -> Self {
+        Self(format!("{MEDIUM}{uuid}").into())
+    }
+
+    /// Whether `name` (`volumes/{id}`) is that of such a volume. Snapshots and backups omit it.
+    #[must_use]
+    pub fn is_medium(name: &str) -> bool {
+        let uuid = name.strip_prefix("volumes/").and_then(|id| id.strip_prefix(MEDIUM));
+        uuid.is_some_and(is_uuid)
+    }
+
+    /// Whether the volume was created for this domain's CD drive, by the cluster, by `vpsctl domain
+    /// cdrom` or together with the domain. Any other volume in a drive may hold the only copy of its
+    /// data, so ejecting it must not delete it.
+    #[must_use]
+    pub fn is_cd_of(&self, domain: &DomainId) -> bool {
+        let place = self.0.strip_prefix(domain.as_str()).and_then(|rest| rest.strip_prefix('-'));
+        Self::is_medium(&self.name())
+            || self.0.starts_with(Self::CDROM_PREFIX)
+            || place.is_some_and(|place| place.parse::<u8>().is_ok())
+    }
+
+    /// The prefix of the volumes that `vpsctl domain cdrom` creates.
+    pub const CDROM_PREFIX: &str = "cdrom-";
+}
+
 fn is_label(id: &str) -> bool {
     id.len() <= ID_BYTES_MAX && is_volume_label(id)
 }
@@ -232,6 +262,18 @@ mod tests {
         assert!(error.to_string().contains("UUID"), "{error}");
         assert!(NodeId::parse(&"a".repeat(63)).is_ok());
         assert!(NodeId::parse(&"a".repeat(64)).is_err());
+    }
+
+    #[test]
+    fn only_volumes_created_for_a_drive_count_as_its_own() {
+        let medium = VolumeId::medium("11111111-2222-4333-8444-555555555555");
+        let is_own = |id: &str| VolumeId::trusted(id).is_cd_of(&DomainId::trusted("web1"));
+        for own in [medium.as_str(), "cdrom-0123456789ab", "web1-1", "web1-12"] {
+            assert!(is_own(own), "{own}");
+        }
+        for other in ["data", "medium-data", "web1-data", "web10-1", "web1"] {
+            assert!(!is_own(other), "{other}");
+        }
     }
 
     /// A domain id of maximum length still yields valid disk, memory and rescue volume ids.

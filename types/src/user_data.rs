@@ -112,6 +112,12 @@ impl UserData {
         cloud_config::users(self.cloud_config()?)
     }
 
+    /// The key with which this cloud-config overrides the host name of the seed, if any.
+    #[must_use]
+    pub fn host_name_key(&self) -> Option<String> {
+        cloud_config::host_name_key(self.cloud_config()?)
+    }
+
     /// A warning that names the line, if the text is cloud-config with invalid YAML.
     #[must_use]
     pub fn syntax_warning(&self) -> Option<String> {

@@ -13,6 +13,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::access::{privileged, tenant_networks};
 use super::console::Outputs;
+use super::domain_actions::authorised;
 use super::errors::{Fault, excerpt, invalid};
 use super::requests::Call;
 use super::service::Service;
@@ -63,7 +64,8 @@ impl DomainService for Service {
             };
             let Some(contract) = contract else { return create_domain(cx, &new) };
             let plan = validate::plan_id("domain.contract.plan", &contract.plan)?;
-            billing::plan::create_domain_on(cx, new, &plan, contract.plan_version)
+            let add_ons = validate::add_ons("domain.contract.add_ons", contract.add_ons)?;
+            billing::order::create_domain_on(cx, new, (&plan, contract.plan_version), add_ons)
         };
         if request.validate_only {
             return Ok(Response::new(self.dry_run(|cx| unsaved(cx, create(cx)?)).await?));
@@ -250,8 +252,9 @@ impl DomainService for Service {
             .await?,
         };
         let operation = self
-            .begin("ReinstallDomain", &request_id, &request, |cx| {
-                reinstall::reinstall_domain(cx, &id, &reinstall)
+            .begin("ReinstallDomain", &request_id, &request, |cx| match request.allow_restart {
+                true => authorised(cx, reinstall::reinstall_and_start(cx, &id, &reinstall)?),
+                false => reinstall::reinstall_domain(cx, &id, &reinstall),
             })
             .await?;
         Ok(Response::new(operation))
@@ -281,7 +284,10 @@ impl DomainService for Service {
         let request_id = std::mem::take(&mut request.request_id);
         let id = validate::domain("name", &request.name)?;
         let operation = self
-            .begin("EndRescue", &request_id, &request, |cx| rescue::end_rescue(cx, &id))
+            .begin("EndRescue", &request_id, &request, |cx| match request.allow_restart {
+                true => rescue::end_rescue_and_start(cx, &id),
+                false => rescue::end_rescue(cx, &id),
+            })
             .await?;
         Ok(Response::new(operation))
     }

@@ -46,6 +46,16 @@ pub(super) async fn for_guest(password: String) -> Result<String, Status> {
         .ok_or_else(|| Status::internal("cannot hash the password"))
 }
 
+/// A random password of 80 bits. It may have to be typed on a console, so it has no capitals and
+/// none of the characters that are easily confused.
+pub(super) fn generate_password() -> Result<String, Status> {
+    const ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
+    let bytes: [u8; 16] = generate(&SystemRandom::new())
+        .map_err(|_| Status::internal("cannot generate a password"))?
+        .expose();
+    Ok(bytes.iter().map(|byte| char::from(ALPHABET[usize::from(byte % 32)])).collect())
+}
+
 /// Validates and hashes a request's optional `root_password`, and leaves its fingerprint in the
 /// request.
 pub(super) async fn take_root_password(

@@ -1,12 +1,12 @@
 //! Builds API responses from stored rows and agent reports.
 
 use drover_proto::v1::{
-    ClusterPolicy, Domain, DomainState, DomainUsage, Member, MigrationPhase, MigrationReport,
-    MoveState, Node, NodeCapacity, NodeState, Operation, OperationKind, OperationState,
-    PlannedMove,
+    ClusterPolicy, Domain, DomainState, DomainUsage, Medium, Member, MigrationPhase,
+    MigrationReport, MoveState, Node, NodeCapacity, NodeState, Operation, OperationKind,
+    OperationState, PlannedMove,
 };
 
-use super::access::redact;
+use super::access::{redact, tenancy};
 use super::disk_space;
 use super::follower_reads::reported_usage;
 use crate::model::{
@@ -14,6 +14,7 @@ use crate::model::{
     VolumeRecord, World,
 };
 use crate::store::{MemberStatus, Versioned, View};
+use crate::workflows::domain::media;
 use crate::workflows::migration::{cold, figures, merge_report};
 use crate::workflows::routing;
 use crate::workflows::{etag, is_cancellable};
@@ -98,7 +99,13 @@ pub(super) fn domain_with_usage(
     usage: Option<DomainUsage>,
 ) -> Domain {
     let record = &row.value;
-    let spec = record.spec.clone().unwrap_or_default();
+    let mut spec = record.spec.clone().unwrap_or_default();
+    // Tenants cannot read the plan that the policy may come from.
+    if tenancy::is_tenant() {
+        spec.backup = world.backup_policy(record).cloned().map(Box::new);
+    }
+    let media =
+        media::in_drives(record).map(|(drive, disk)| Medium { drive, image: disk.image.clone() });
     let addresses = spec.interfaces.iter().flat_map(|nic| nic.addresses.iter().cloned());
     let floating = record.floating_addresses.iter();
     redact::domain(Domain {
@@ -131,7 +138,7 @@ pub(super) fn domain_with_usage(
         firmware_reason: record.firmware_reason.clone(),
         clock_offset_seconds: record.clock_offset_seconds,
         import_source: record.import_source.clone(),
-        media: Vec::new(),
+        media: media.collect(),
     })
 }
 

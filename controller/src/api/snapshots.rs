@@ -122,8 +122,9 @@ impl SnapshotService for Service {
         let request_id = std::mem::take(&mut request.request_id);
         let id = validate::snapshot("name", &request.name)?;
         let operation = self
-            .begin("RestoreSnapshot", &request_id, &request, |cx| {
-                snapshot::restore_snapshot(cx, &id)
+            .begin("RestoreSnapshot", &request_id, &request, |cx| match request.allow_restart {
+                true => snapshot::restore_with_restart(cx, &id),
+                false => snapshot::restore_snapshot(cx, &id),
             })
             .await?;
         Ok(Response::new(operation))

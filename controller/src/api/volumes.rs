@@ -189,7 +189,13 @@ impl VolumeService for Service {
         let call = Call::new("DetachVolume", std::mem::take(&mut request.request_id), &request)?;
         let id = validate::volume("name", &request.name)?;
         self.once(&call, |cx| detach_volume(cx, &id, &request.etag)).await?;
-        Ok(Response::new(self.volume(&id).await?))
+        match self.volume(&id).await {
+            // A temporary volume is deleted as soon as it is detached.
+            Err(Fault::Refused(Refusal::NotFound { name })) => {
+                Ok(Response::new(Volume { name, ..Volume::default() }))
+            }
+            volume => Ok(Response::new(volume?)),
+        }
     }
 }
 

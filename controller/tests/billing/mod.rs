@@ -1,17 +1,22 @@
 //! The billing API, tested through the web ports of real controllers.
 
 mod abuse;
+mod accounts;
 mod backups;
 mod catalog;
 mod clients;
+mod graphs;
 mod images;
 mod lifecycle;
 mod limits;
+mod locations;
 mod month;
 mod networks;
+mod oidc;
 mod random;
 mod rest;
 mod roles;
+mod self_service;
 mod webhooks;
 
 use std::time::Duration;
@@ -113,6 +118,11 @@ impl Rest {
 
     async fn becomes(&self, path: &str, state: &str) -> Value {
         self.until(path, |domain| domain["state"] == format!("DOMAIN_STATE_{state}")).await
+    }
+
+    /// The same client without a token.
+    fn anonymous(&self) -> Self {
+        Self { token: String::new(), ..self.clone() }
     }
 
     /// The same client with a new token.

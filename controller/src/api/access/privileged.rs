@@ -86,8 +86,11 @@ pub(in crate::api) fn check_change(world: &World, txn: &Txn) -> Result<(), Refus
     }
     for volume in txn.records::<VolumeRecord>() {
         let domain = domains.iter().find(|domain| domain.id == volume.domain);
-        let tenant =
-            domain.map_or_else(|| world.owner(Collection::Domains, &volume.domain), tenant_of);
+        let tenant = match volume.domain.as_str() {
+            // InsertMedium fills its volume before it attaches it.
+            "" => &volume.last_tenant,
+            id => domain.map_or_else(|| world.owner(Collection::Domains, id), tenant_of),
+        };
         let before = world.volume_by_uid(&volume.uid);
         if !volume.domain.is_empty() && before.is_some_and(|row| row.value.domain.is_empty()) {
             let is_foreign = !volume.last_tenant.is_empty() && volume.last_tenant != tenant;

@@ -7,10 +7,11 @@
 #![allow(clippy::needless_update)]
 
 use drover_proto::v1::{
-    Address, Backup, BackupDisk, BackupPolicy, Medium, Boot, CloudInit, Contract, Disk, Domain, DomainSpec, DomainUsage,
-    FailoverPolicy, Firewall, FloatingAddress, GetUsageResponse, Image, ImageDetails, Isolation,
-    MonthlyUsage, Network, NetworkInterface, Operation, OperationError, Placement, Role, Snapshot,
-    SnapshotDisk, Suspension, Tenant, TrafficPeriod, UsageRecord,
+    Address, Backup, BackupDisk, BackupPolicy, Boot, CloudInit, Contract, Disk, Domain, DomainSpec,
+    DomainUsage, FailoverPolicy, Firewall, FloatingAddress, GetUsageResponse, Image, ImageDetails,
+    Isolation, Location, Medium, MonthlyUsage, Network, NetworkInterface, Operation,
+    OperationError, Placement, Role, Snapshot, SnapshotDisk, Suspension, Tenant, TrafficPeriod,
+    UsageRecord,
 };
 
 use super::caller;
@@ -67,6 +68,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
     }
     let spec = allow!(DomainSpec:
         vcpus, memory_bytes, on_reboot, on_crash, guest_system, clock_zone, platform, cpu_cap_percent,
+        location,
         failover: allow!(FailoverPolicy: mode),
         backup: boxed(allow!(BackupPolicy: interval, window, keep_last, keep_daily, keep_weekly, keep_monthly, keep_manual)),
         boot: allow!(Boot: firmware, order),
@@ -97,6 +99,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
 pub(in crate::api) fn contract(contract: Contract) -> Contract {
     let filter = allow!(Contract:
         plan, plan_version, terminate_time, delete_time, bits_per_second, traffic_percent, reverse_dns,
+        add_ons,
         suspension: allow!(Suspension: reason, time, for_traffic),
         isolation: allow!(Isolation: reason, time),
         traffic_reset_day,
@@ -165,6 +168,10 @@ pub(in crate::api) fn floating_address(mut floating: FloatingAddress) -> Floatin
         name, network, address, ipv6, tenant, domain, reverse_dns, state, state_reason, create_time,
     );
     for_tenants(floating, filter)
+}
+
+pub(in crate::api) fn location(location: Location) -> Location {
+    for_tenants(location, allow!(Location: name, display_name))
 }
 
 pub(in crate::api) fn tenant(tenant: Tenant) -> Tenant {

@@ -42,6 +42,8 @@ const SNAPSHOTS: Right = Right::Roles(&[Role::Operator, Role::Tenant]);
 const NETWORKS: Right = Right::Roles(&[Role::Operator, Role::Tenant]);
 /// Tenants manage only their own images.
 const IMAGES: Right = Right::Roles(&[Role::Operator, Role::Tenant]);
+/// Tenants manage only the tokens that they have created.
+const TOKENS: Right = Right::Roles(&[Role::Tenant]);
 const BACKUPS: Right = Right::Roles(&[Role::Operator, Role::Billing, Role::Tenant]);
 
 /// The permission required to call `method`.
@@ -52,7 +54,8 @@ pub fn right(method: Method) -> Right {
         // Unprivileged callers get a reduced response.
         M::GetStatus | M::WhoAmI => Right::Everyone,
 
-        M::CreateToken | M::ListTokens | M::RevokeToken | M::ListAudit => ADMINISTRATOR,
+        M::CreateToken | M::ListTokens | M::RevokeToken => TOKENS,
+        M::ListAudit => ADMINISTRATOR,
         // A backup contains the entire cluster state.
         M::BackupCluster | M::AddMember | M::RemoveMember | M::ReplaceMember => ADMINISTRATOR,
         // Declaring a live node dead would start its domains a second time.
@@ -75,7 +78,8 @@ pub fn right(method: Method) -> Right {
         M::UpgradeVmm => OPERATOR,
         M::StartDomain | M::StopDomain | M::SaveDomain => POWER,
         M::ReinstallDomain | M::SetGuestPassword => OWNER,
-        M::RescueDomain | M::EndRescue => RESCUE,
+        M::RescueDomain => RESCUE,
+        M::EndRescue => POWER,
         M::AttachConsole | M::AttachScreen => CONSOLE,
 
         M::GetVolume | M::ListVolumes => ALL_BUT_TENANTS,
@@ -148,6 +152,26 @@ pub fn right(method: Method) -> Right {
         M::CreateWebhook | M::UpdateWebhook | M::DeleteWebhook => ADMINISTRATOR,
         M::ListWebhooks | M::ListDeliveries | M::RetryDeliveries => BILLING,
     }
+}
+
+/// Whether a sign-on link for one domain permits a call that its tenant may make. It cannot change
+/// what belongs to the tenant as a whole.
+#[must_use]
+pub fn is_open_to_link(method: Method) -> bool {
+    use Method as M;
+    let changes_account = [
+        &[M::CreateToken, M::ListTokens, M::RevokeToken, M::CreateSshKey, M::DeleteSshKey][..],
+        &[M::ImportImage, M::DownloadImage, M::CreateImage, M::UpdateImage, M::DeleteImage],
+        &[M::CreateNetwork, M::UpdateNetwork, M::DeleteNetwork, M::AddInterface],
+        &[M::CreateFloatingAddress, M::UpdateFloatingAddress, M::DeleteFloatingAddress],
+    ];
+    !changes_account.iter().any(|methods| methods.contains(&method))
+}
+
+/// Whether the web port serves the call without a token: the calls of the sign-in page.
+#[must_use]
+pub fn precedes_sign_in(method: Method) -> bool {
+    right(method) == Right::Everyone && !matches!(method, Method::GetStatus | Method::WhoAmI)
 }
 
 /// Whether the call changes nothing. Only changes and refusals are audited.

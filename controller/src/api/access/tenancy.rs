@@ -36,7 +36,7 @@ pub(in crate::api) const SEPARATOR: &str = "--";
 /// The resources that a tenant token can access.
 struct Scope {
     tenant: String,
-    /// For a sign-on link: the id and uid of its domain.
+    /// For a sign-on link to one domain: the id and uid of its domain.
     only: Option<(DomainId, String)>,
 }
 
@@ -46,7 +46,8 @@ fn scope_of(caller: &Caller) -> Option<Scope> {
             Some(Scope { tenant: token.tenant.clone(), only: None })
         }
         Identity::Console(link) => {
-            let only = Some((DomainId::trusted(&link.domain), link.domain_uid.clone()));
+            let only = (!link.domain.is_empty())
+                .then(|| (DomainId::trusted(&link.domain), link.domain_uid.clone()));
             Some(Scope { tenant: link.tenant.clone(), only })
         }
         _ => None,
@@ -326,6 +327,7 @@ fn reworded(status: &Status) -> Status {
     let is_own = |name: &&String| {
         ["domains/", "snapshots/", "backups/", "images/", "networks/", "floatingAddresses/"]
             .iter()
+            .chain(&["tokens/", "sshKeys/"])
             .any(|own| name.starts_with(own))
     };
     let resource = given.resource_info().map(|info| &info.resource_name);
@@ -351,6 +353,8 @@ fn reworded(status: &Status) -> Status {
             "the disks of {name} were lost with their host: restore a backup or a snapshot, or reinstall it"
         ),
         (_, Some(Reason::NoCloudInit | Reason::TooManyUsers | Reason::BackupInUse | Reason::BackupNotReady)) => status.message().to_owned(),
+        (_, Some(Reason::NoRescueImage | Reason::Rescued | Reason::NotRescued | Reason::NoDisks | Reason::TooManyDisks)) => status.message().to_owned(),
+        (_, Some(Reason::WrongState)) if status.message().starts_with(&format!("{name} cannot boot from a CD")) => status.message().to_owned(),
         (_, Some(Reason::AgentTooOld)) => format!("{name} does not support this yet: ask the provider"),
         (_, Some(Reason::NoGuestAgent)) => {
             "no guest agent responds: install qemu-guest-agent or, to set a password, allow a restart"

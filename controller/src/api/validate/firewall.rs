@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use drover_proto::v1::{
     Firewall, FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule, ProviderRules,
-    SourceCheck,
+    SetFirewallRequest, SourceCheck,
 };
 use drover_types::{
     BITS_PER_SECOND_MAX, BITS_PER_SECOND_MIN, FIREWALL_RULE_PARTS_MAX, FIREWALL_RULES_MAX,
@@ -38,8 +38,18 @@ pub(super) fn firewall(given: Option<Firewall>) -> Result<Option<Firewall>, Refu
     limit(&format!("{FIELD}.bits_per_second"), given.bits_per_second, &bits)?;
     let packets = PACKETS_PER_SECOND_MIN..=PACKETS_PER_SECOND_MAX;
     limit(&format!("{FIELD}.packets_per_second"), given.packets_per_second, &packets)?;
-    rules(FIELD, &mut given.rules)?;
+    rules(&format!("{FIELD}.rules"), &mut given.rules)?;
     Ok(Some(given))
+}
+
+/// The default actions and the rules of a SetFirewall request, in their canonical form.
+pub(in crate::api) fn owners_firewall(request: &SetFirewallRequest) -> Result<Firewall, Refusal> {
+    let &SetFirewallRequest { incoming, outgoing, .. } = request;
+    policy::<FirewallAction>("incoming", incoming)?;
+    policy::<FirewallAction>("outgoing", outgoing)?;
+    let mut given = request.rules.clone();
+    rules("rules", &mut given)?;
+    Ok(Firewall { incoming, outgoing, rules: given, ..Firewall::default() })
 }
 
 /// The provider rules of `parent` in their canonical form; `None` if there are none.
@@ -48,14 +58,14 @@ pub(super) fn provider_rules(
     given: Option<ProviderRules>,
 ) -> Result<Option<ProviderRules>, Refusal> {
     let mut given = given.unwrap_or_default();
-    rules(&format!("{parent}.provider_rules"), &mut given.rules)?;
+    rules(&format!("{parent}.provider_rules.rules"), &mut given.rules)?;
     Ok(Some(given).filter(|given| !given.rules.is_empty()))
 }
 
-fn rules(parent: &str, given: &mut [FirewallRule]) -> Result<(), Refusal> {
-    at_most(&format!("{parent}.rules"), given.len(), FIREWALL_RULES_MAX)?;
+fn rules(field: &str, given: &mut [FirewallRule]) -> Result<(), Refusal> {
+    at_most(field, given.len(), FIREWALL_RULES_MAX)?;
     let mut all = given.iter_mut().enumerate();
-    all.try_for_each(|(index, given)| rule(&format!("{parent}.rules[{index}]"), given))
+    all.try_for_each(|(index, given)| rule(&format!("{field}[{index}]"), given))
 }
 
 /// Sets `protocol` from `ip_protocol`, which remains only for protocols without an enum value.

@@ -6,9 +6,10 @@
 //! - `domain`: domain specifications, updates, resizing and labels
 //! - `cluster`: the balancing policy
 //! - `disks`, `cloud_init`, `network`, `network_mode`, `floating`, `firewall`: parts of a specification, and related resources
-//! - `billing`: tenants, plans and webhooks
+//! - `billing`: tenants, plans, locations, add-ons and webhooks
 //! - `backup`: backup targets, and the policies for backups and automatic restart
 //! - `image`: image imports and details, and the catalogue
+//! - `self_service`: branding and stored SSH keys
 
 mod backup;
 mod billing;
@@ -21,6 +22,7 @@ mod floating;
 mod image;
 mod network;
 mod network_mode;
+mod self_service;
 
 use std::time::Duration;
 
@@ -34,16 +36,21 @@ use super::errors::invalid;
 use crate::workflows::{Refusal, duration as proto_duration};
 
 pub(super) use backup::{backup, backup_content, backup_target, backup_target_id};
-pub(super) use billing::{plan, plan_id, tenant, tenant_id, webhook};
+pub(super) use billing::{
+    add_ons, choices, location, location_id, maybe_location, plan, plan_id, tenant, tenant_id,
+    webhook,
+};
 pub(super) use cloud_init::cloud_init;
 pub(super) use cluster::policy;
 pub(super) use disks::{cd_drive, disk_limits, pool_change, volume_spec};
 pub(super) use domain::{has_label, import_source, label_filters, labels, resize, spec, update};
+pub(super) use firewall::owners_firewall;
 pub(super) use floating::{floating_address, floating_address_id, floating_change};
 pub(super) use image::{catalog_entry, catalog_entry_id, catalog_settings, image_details, import};
 pub(super) use network::interface_bridge;
 pub(crate) use network::{network, network_update};
 pub(super) use network_mode::private_mtu;
+pub(super) use self_service::{branding, short_name, ssh_key, ssh_key_id};
 
 /// Attaches a field name to a validation error.
 pub(super) fn at(field: &str) -> impl FnOnce(Rejection) -> Refusal {

@@ -89,10 +89,8 @@ pub fn attach_volume(
         ));
     }
     let mut txn = attachment_txn(cx, row, &volume, owner, &record, Reason::VolumeAttached);
-    // An installer booted from the ISO may write to the blank disks.
-    let others = cx.world.disks_of(&owner.value).map(|(_, disk)| disk);
-    for disk in others.filter(|disk| how.cdrom && disk.value.blank) {
-        txn = txn.unchanged(disk).put(&VolumeRecord { blank: false, ..disk.value.clone() });
+    if how.cdrom {
+        txn = content::forget_blank(cx, txn, &owner.value);
     }
     gated(txn)
 }
@@ -144,7 +142,7 @@ pub(crate) fn add_disk(
 }
 
 /// Detaches a volume from a running or stopped domain. It stays on the node, unless it is an
-/// attached backup.
+/// attached backup or an ISO from InsertMedium.
 ///
 /// # Errors
 /// The volume does not exist or is not attached, the etag is stale, the domain is busy or being
@@ -159,32 +157,15 @@ pub fn detach_volume(cx: &Context<'_>, id: &VolumeId, etag: &str) -> Result<Txn,
     }
     let domain = DomainId::trusted(&row.value.domain);
     let (owner, runs) = hotplug::owner(cx, &domain)?;
-    check_not_importing(&owner.value)?;
-    let mut record = owner.value.clone();
-    let disks = &mut record.spec.get_or_insert_default().disks;
-    let name = id.name();
-    let Some(place) = disks.iter().position(|disk| disk.volume == name) else {
-        let message =
-            format!("{name} is the rescue disk of {}: end the rescue instead", domain.name());
-        return refuse(Reason::NotADisk, message);
-    };
-    if runs {
-        hotplug::check_detachable(&owner.value, &row.value, place)?;
-    }
-    // A domain that has only CDs can change the first, because firmware tries every drive.
-    let only_media = disks.iter().all(|disk| disk.cd_drive != 0 || disk.uefi_variables);
-    if place == 0 && disks.len() > 1 && !only_media {
-        let message =
-            format!("{name} is the first disk of {}: detach the others first", domain.name());
-        return refuse(Reason::FirstDisk, message);
-    }
+    let place = check_removable(&owner.value, &row.value, runs)?;
+    let (mut record, name) = (owner.value.clone(), id.name());
     let mut volume = row.value.clone();
     volume.last_tenant = crate::model::tenant_of(&owner.value).to_owned();
     if runs {
         volume.detaching = true;
         return Ok(hotplug::begin(cx, OperationKind::DetachVolume, (row, volume), owner, record));
     }
-    disks.remove(place);
+    record.spec.get_or_insert_default().disks.remove(place);
     if volume.temporary {
         let event = cx.event(EventSeverity::Info, domain.name(), Reason::VolumeDetached, name);
         let txn = Txn::new().term_is(cx.term).unchanged(owner).put(&record).put(&event);
@@ -197,6 +178,33 @@ pub fn detach_volume(cx: &Context<'_>, id: &VolumeId, etag: &str) -> Result<Txn,
     holder.unwrap_or(&owner.value.node).clone_into(&mut volume.node);
     let txn = attachment_txn(cx, row, &volume, owner, &record, Reason::VolumeDetached);
     Ok(if holder.is_some() { content::discard_left(cx, txn, &row.value, holder) } else { txn })
+}
+
+/// Checks that the domain can do without this volume, and returns the index of its disk.
+pub(super) fn check_removable(
+    domain: &DomainRecord,
+    volume: &VolumeRecord,
+    runs: bool,
+) -> Result<usize, Refusal> {
+    check_not_importing(domain)?;
+    let (name, owner) = (format!("volumes/{}", volume.id), format!("domains/{}", domain.id));
+    let refuse =
+        |reason, message| Err(Refusal::Precondition { subject: name.clone(), reason, message });
+    let disks = domain.spec.as_ref().map_or(&[][..], |spec| &spec.disks);
+    let Some(place) = disks.iter().position(|disk| disk.volume == name) else {
+        let message = format!("{name} is the rescue disk of {owner}: end the rescue instead");
+        return refuse(Reason::NotADisk, message);
+    };
+    if runs {
+        hotplug::check_detachable(domain, volume, place)?;
+    }
+    // A domain that has only CDs can change the first, because firmware tries every drive.
+    let only_media = disks.iter().all(|disk| disk.cd_drive != 0 || disk.uefi_variables);
+    if place == 0 && disks.len() > 1 && !only_media {
+        let message = format!("{name} is the first disk of {owner}: detach the others first");
+        return refuse(Reason::FirstDisk, message);
+    }
+    Ok(place)
 }
 
 fn attachment_txn(

@@ -6,16 +6,21 @@
 //! agent reconciles the VMM's disks with the rows.
 
 use drover_proto::v1::{
-    DomainSpec, DomainState, EventSeverity, OperationKind, OperationState, PowerState,
+    DomainSpec, DomainState, EventSeverity, OperationError, OperationKind, OperationState,
+    PowerState,
 };
-use drover_types::{DomainId, Reason};
+use drover_types::{DomainId, Reason, VolumeId};
 
 use super::changes::DomainUpdate;
-use crate::model::{DomainRecord, FIRST_HOT_PLUG_SLOT, VolumeRecord, is_at_rest, serial};
+use crate::model::{
+    DomainRecord, FIRST_HOT_PLUG_SLOT, VolumeRecord, domain_id, is_at_rest, serial,
+};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{require_idle_domain, wrong_state};
 use crate::workflows::base::context::Context;
-use crate::workflows::base::operation::{error, hold, new_operation, resource_is_gone};
+use crate::workflows::base::operation::{
+    error, hold, new_operation, resource_is_gone, state_after,
+};
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::storage::content::{discard, not_saved};
 
@@ -120,13 +125,23 @@ pub(super) fn begin(
 /// Succeeds when the domain's VMM has attached or released the disk, or when the domain has
 /// stopped.
 pub(crate) fn step(update: &mut DomainUpdate<'_>, kind: OperationKind) {
+    match advance(update, kind == OperationKind::AttachVolume) {
+        None => {}
+        Some(Ok(())) => update.end(OperationState::Succeeded, None),
+        Some(Err(why)) => update.end(state_after(&why), Some(why)),
+    }
+}
+
+/// Completes or reverts the change of the operation's volume. `None` while the outcome is open.
+pub(super) fn advance(
+    update: &mut DomainUpdate<'_>,
+    attaches: bool,
+) -> Option<Result<(), OperationError>> {
     let id =
         update.operation.as_ref().map(|operation| operation.volume.clone()).unwrap_or_default();
     let Some(row) = update.cx.world.volumes.get(id.as_str()) else {
-        let why = resource_is_gone();
-        return update.end(OperationState::Failed, Some(why));
+        return Some(Err(resource_is_gone()));
     };
-    let attaches = kind == OperationKind::AttachVolume;
     let serial = match row.value.serial.as_str() {
         "" => serial(&row.value.uid),
         held => held.to_owned(),
@@ -147,7 +162,8 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>, kind: OperationKind) {
         None => false,
     };
     if done {
-        return succeed(update, row, attaches);
+        succeed(update, row, attaches);
+        return Some(Ok(()));
     }
     let trouble = reported.map_or("", |reported| reported.disk_error.as_str());
     let why = if !trouble.is_empty() {
@@ -164,12 +180,14 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>, kind: OperationKind) {
         error(Reason::DeadlineExceeded, format!("{what}; nothing was changed"))
     } else {
         let lost = if update.cx.is_lost(&node) { " (unreachable)" } else { "" };
-        return update.status(match (attaches, there) {
+        update.status(match (attaches, there) {
             (false, Some(Some(true))) => format!("waiting for the guest to release volumes/{id}"),
             _ => format!("waiting for nodes/{node}{lost}"),
         });
+        return None;
     };
-    fail(update, row, attaches, why);
+    fail(update, row, attaches, &why);
+    Some(Err(why))
 }
 
 fn succeed(update: &mut DomainUpdate<'_>, row: &Versioned<VolumeRecord>, attaches: bool) {
@@ -180,16 +198,18 @@ fn succeed(update: &mut DomainUpdate<'_>, row: &Versioned<VolumeRecord>, attache
         release(update, row);
         update.event(EventSeverity::Info, Reason::VolumeDetached, name);
     }
-    update.end(OperationState::Succeeded, None);
 }
 
-/// Detaches the volume from the domain, leaving it on the domain's node.
+/// Detaches the volume from the domain. It stays on the domain's node unless it is only a copy of a
+/// backup or an ISO.
 fn release(update: &mut DomainUpdate<'_>, row: &Versioned<VolumeRecord>) {
     let name = format!("volumes/{}", row.value.id);
     if let Some(spec) = &mut update.domain.spec {
         spec.disks.retain(|disk| disk.volume != name);
     }
-    if row.value.temporary {
+    let ejects = update.operation.as_ref().is_some_and(|operation| operation.cd_drive != 0);
+    let is_own_cd = || VolumeId::trusted(&row.value.id).is_cd_of(&domain_id(&update.domain));
+    if row.value.temporary || ejects && is_own_cd() {
         let (cx, node) = (update.cx, update.domain.node.clone());
         return update.write(|txn| discard(&cx, txn, &node, row));
     }
@@ -207,12 +227,12 @@ fn fail(
     update: &mut DomainUpdate<'_>,
     row: &Versioned<VolumeRecord>,
     attaches: bool,
-    why: drover_proto::v1::OperationError,
+    why: &OperationError,
 ) {
-    let (state, reason) = match (why.reason == Reason::Cancelled, attaches) {
-        (true, _) => (OperationState::Cancelled, Reason::VolumeChangeCancelled),
-        (_, true) => (OperationState::Failed, Reason::VolumeAttachFailed),
-        (_, false) => (OperationState::Failed, Reason::VolumeDetachFailed),
+    let reason = match (why.reason == Reason::Cancelled, attaches) {
+        (true, _) => Reason::VolumeChangeCancelled,
+        (_, true) => Reason::VolumeAttachFailed,
+        (_, false) => Reason::VolumeDetachFailed,
     };
     if attaches {
         release(update, row);
@@ -221,5 +241,4 @@ fn fail(
         update.write(|txn| txn.unchanged(row).put(&volume));
     }
     update.event(EventSeverity::Warning, reason, why.message.clone());
-    update.end(state, Some(why));
 }

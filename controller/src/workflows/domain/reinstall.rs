@@ -1,22 +1,22 @@
-//! Reinstalls a disk of a stopped domain from an image.
+//! Reinstalls a disk of a stopped domain from an image. `restart` stops a running one first.
 //!
 //! The transaction that accepts the operation already replaces the content (`storage/content.rs`)
 //! and turns the old volume into garbage. The operation only waits for the node to create the new
 //! one.
 
+use drover_proto::store::v1::PendingReinstall;
 use drover_proto::v1::{CloudInit, EventSeverity, OperationKind, OperationState, VolumeState};
 use drover_types::{DomainId, ImageId, Reason};
 
 use super::changes::DomainUpdate;
 use super::create::warn_of_user_data;
-use super::password;
-use crate::model::{DomainRecord, ImageRecord, VolumeRecord};
+use super::restart::{self, Change, Prepared, Restart};
+use super::{password, rescue};
+use crate::model::{DomainRecord, ImageRecord, VolumeRecord, domain_id, is_rescued};
 use crate::store::Txn;
-use crate::workflows::base::checks::{check_not_importing, wrong_state};
+use crate::workflows::base::checks::{check_not_importing, known_domain, wrong_state};
 use crate::workflows::base::context::Context;
-use crate::workflows::base::operation::{
-    AcceptedOperation, FILL_WAIT_MS, error, hold, new_operation,
-};
+use crate::workflows::base::operation::{AcceptedOperation, FILL_WAIT_MS, error, new_operation};
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::storage::content::{MIB, NewContent, replace_content, resting, volume_at};
 use crate::workflows::storage::{image_versions, install};
@@ -47,17 +47,69 @@ pub fn reinstall_domain(
     id: &DomainId,
     reinstall: &Reinstall,
 ) -> Result<AcceptedOperation, Refusal> {
-    let &Reinstall { disk, keep_image, .. } = reinstall;
     let row = resting(cx, id)?;
-    check_not_importing(&row.value)?;
-    if cx.is_lost(&row.value.node) {
+    Ok(prepare(cx, &row.value, reinstall)?.accept(cx, row))
+}
+
+/// Like [`reinstall_domain`], but stops a running domain first, and starts the domain afterwards.
+///
+/// # Errors
+/// Also if the domain is suspended, or a controller is too old.
+pub fn reinstall_and_start(
+    cx: &Context<'_>,
+    id: &DomainId,
+    reinstall: &Reinstall,
+) -> Result<Restart, Refusal> {
+    let disks = known_domain(cx, id)?.value.spec.as_ref().map_or(&[][..], |spec| &spec.disks);
+    let volume = volume_at(cx, disks, "disk", reinstall.disk)?;
+    let pending = PendingReinstall {
+        disk: reinstall.disk,
+        // Resolved now, among the images that the caller may use.
+        image: source(cx, &volume.value, reinstall.image.as_ref())?.id.clone(),
+        keep_image: reinstall.keep_image,
+        cloud_init: reinstall.cloud_init.clone(),
+        root_password_hash: reinstall.root_password_hash.clone().unwrap_or_default(),
+    };
+    restart::with_change(cx, id, Change::Reinstall(pending))
+}
+
+/// Decides [`reinstall_and_start`] for a stopped domain. A new system ends a rescue, so that the
+/// domain boots it.
+pub(super) fn prepare_pending(
+    cx: &Context<'_>,
+    before: &DomainRecord,
+    pending: &PendingReinstall,
+) -> Result<Prepared, Refusal> {
+    let reinstall = Reinstall {
+        disk: pending.disk,
+        image: Some(ImageId::trusted(&pending.image)),
+        keep_image: pending.keep_image,
+        cloud_init: pending.cloud_init.clone(),
+        root_password_hash: Some(pending.root_password_hash.clone())
+            .filter(|hash| !hash.is_empty()),
+    };
+    let mut prepared = prepare(cx, before, &reinstall)?;
+    if is_rescued(before) && pending.disk == 0 && !pending.keep_image {
+        prepared.txn = rescue::leave(cx, prepared.txn, &mut prepared.domain);
+    }
+    Ok(prepared)
+}
+
+fn prepare(
+    cx: &Context<'_>,
+    before: &DomainRecord,
+    reinstall: &Reinstall,
+) -> Result<Prepared, Refusal> {
+    let (&Reinstall { disk, keep_image, .. }, id) = (reinstall, &domain_id(before));
+    check_not_importing(before)?;
+    if cx.is_lost(&before.node) {
         return Err(wrong_state(
             id,
-            &row.value,
+            before,
             "its node is unreachable: try again when the node is READY",
         ));
     }
-    let mut domain = row.value.clone();
+    let mut domain = before.clone();
     let disks = domain.spec.as_mut().map(|spec| &mut spec.disks);
     let volume = volume_at(cx, disks.as_ref().map_or(&[], |disks| disks), "disk", disk)?;
     let image = source(cx, &volume.value, reinstall.image.as_ref())?;
@@ -109,7 +161,7 @@ pub fn reinstall_domain(
     operation.status_message.clone_from(&message);
     let event = cx.event(EventSeverity::Info, id.name(), Reason::DiskReinstalled, message);
     let txn = warn_of_user_data(cx, id, reinstall.cloud_init.as_ref(), txn);
-    Ok(hold(cx, txn.put(&event), row, domain, operation))
+    Ok(Prepared::new(txn.put(&event), domain, operation))
 }
 
 /// Updates the cloud-init data under a new instance id; an existing system would ignore it
@@ -152,14 +204,14 @@ fn source<'a>(
     Err(Refusal::Invalid { field: "image".into(), value: String::new(), expected })
 }
 
-/// Ends the operation when the node has created all pending volumes.
+/// Completes the reinstall when the node has created all pending volumes.
 pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     let node = update.domain.node.clone();
     let (world, row) = (update.cx.world, update.row);
     let mut rest =
         world.volumes_of(&row.value).filter(|volume| volume.value.state() == VolumeState::Creating);
     let Some(volume) = rest.next() else {
-        return update.end(OperationState::Succeeded, None);
+        return restart::finish(update);
     };
     let name = format!("volumes/{}", volume.value.id);
     let reported = update.cx.observed.volume(&node, &volume.value.uid);

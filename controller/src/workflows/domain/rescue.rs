@@ -2,27 +2,40 @@
 //!
 //! The rescue disk is a separate volume, `{id}-rescue`, and comes first. While the domain's row
 //! names a rescue image, every start boots that disk and migrations copy it. EndRescue deletes it.
+//!
+//! The hash of a one-time password is stored in that volume's row, and so cannot outlive the rescue.
+//! `rescue_seed` passes it to the rescue system.
 
-use drover_proto::v1::{EventSeverity, OperationKind, OperationState};
-use drover_types::{DomainId, ImageId, RESCUE_DISKS_MAX, Reason};
+use drover_proto::store::v1::PendingRescue;
+use drover_proto::v1::{
+    EventSeverity, ImageKind, OperationError, OperationKind, OperationState, VolumeState,
+};
+use drover_types::{DomainId, ImageId, RESCUE_DISKS_MAX, Reason, Rejection};
 
+use super::changes::DomainUpdate;
 use super::power::starts;
+use super::restart::{self, Change, Prepared, Restart};
+use super::start::{self, StartOptions};
 use super::uefi;
-use crate::model::{VolumeRecord, is_rescued};
+use crate::model::{DomainRecord, ImageRecord, VolumeRecord, domain_id, is_rescued};
 use crate::scheduler::{PoolNeeds, Resources};
 use crate::store::Txn;
-use crate::workflows::base::checks::{check_in_service, check_not_importing, wrong_state};
+use crate::workflows::base::checks::{
+    check_in_service, check_not_importing, known_domain, wrong_state,
+};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{
-    AcceptedOperation, FILL_WAIT_MS, end, hold, new_operation,
+    AcceptedOperation, FILL_WAIT_MS, end, error, new_operation,
 };
 use crate::workflows::base::placement::reserve_more;
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::storage::content::{MIB, NewContent, discard, new_volume, resting};
-use crate::workflows::storage::install;
+use crate::workflows::storage::content::{
+    MIB, NewContent, discard, forget_blank, new_volume, replace_content, resting,
+};
+use crate::workflows::storage::install::{self, OS_FAMILIES};
 use crate::workflows::storage::stranded::check_disks_available;
 
-/// Starts a domain from a rescue image.
+/// Starts a stopped domain from a rescue image, which gets the domain's own seed.
 ///
 /// # Errors
 /// The domain or image does not exist; the domain is busy, running, already in rescue mode, or has
@@ -34,56 +47,143 @@ pub fn rescue_domain(
 ) -> Result<AcceptedOperation, Refusal> {
     let row = resting(cx, id)?;
     check_in_service(&row.value)?;
-    check_not_importing(&row.value)?;
-    let refuse = |reason, message: String| {
-        Err(Refusal::Precondition { subject: id.name(), reason, message })
-    };
     if is_rescued(&row.value) {
         let held = &row.value.rescue_image;
         let message = format!(
             "{} is already in rescue mode with images/{held}: start it, or end the rescue first",
             id.name()
         );
-        return refuse(Reason::Rescued, message);
+        return Err(Refusal::Precondition { subject: id.name(), reason: Reason::Rescued, message });
     }
-    if cx.is_lost(&row.value.node) {
-        return Err(wrong_state(
-            id,
-            &row.value,
-            "its node is unreachable: try again when the node is READY",
-        ));
+    let pending = PendingRescue { image: image.to_string(), password_hash: String::new() };
+    Ok(prepare(cx, &row.value, &pending)?.accept(cx, row))
+}
+
+/// The image for [`enter_rescue`].
+#[derive(Clone, Copy, Debug)]
+pub enum RescueImage<'a> {
+    /// The caller's choice.
+    Chosen(&'a ImageId),
+    /// The name in the settings, which may be empty.
+    Default(&'a str),
+}
+
+/// Restarts a domain in a fresh rescue system whose root has this password hash.
+///
+/// # Errors
+/// As [`rescue_domain`], except that the domain may be running or in rescue mode. Also if the image
+/// cannot run cloud-init, or there is no usable default.
+pub fn enter_rescue(
+    cx: &Context<'_>,
+    id: &DomainId,
+    image: RescueImage<'_>,
+    password_hash: &str,
+) -> Result<Restart, Refusal> {
+    known_domain(cx, id)?;
+    let image = match image {
+        RescueImage::Chosen(image) => cloud_image(cx, image)?,
+        RescueImage::Default(name) => ImageId::from_name(name)
+            .ok()
+            .and_then(|image| cloud_image(cx, &image).ok())
+            .ok_or_else(|| Refusal::Precondition {
+                subject: id.name(),
+                reason: Reason::NoRescueImage,
+                message:
+                    "there is no default rescue image: choose an image, or ask the provider to \
+                          set rescue_image in the settings to a public Linux cloud image"
+                        .into(),
+            })?,
+    };
+    let pending = PendingRescue { image: image.id.clone(), password_hash: password_hash.into() };
+    restart::with_change(cx, id, Change::EnterRescue(pending))
+}
+
+/// Looks up an image, and refuses one that is known not to apply the password.
+fn cloud_image<'a>(cx: &Context<'a>, id: &ImageId) -> Result<&'a ImageRecord, Refusal> {
+    let image = install::source(cx, id.as_str())?;
+    let family = image.details.as_ref().map_or("", |details| &details.os_family);
+    if image.kind() == ImageKind::Iso || OS_FAMILIES.iter().any(|(other, _)| *other == family) {
+        let accepted = "a Linux cloud image (to boot an ISO, put it into a CD drive)";
+        return Err(Rejection::new(id.name(), accepted).at("image").into());
     }
-    check_disks_available(cx, &row.value)?;
-    let disks = row.value.spec.as_ref().map_or(0, |spec| uefi::disks_of_guest(&spec.disks));
+    Ok(image)
+}
+
+/// Decides the start of a stopped domain from a new rescue disk, which replaces an existing one.
+pub(super) fn prepare(
+    cx: &Context<'_>,
+    before: &DomainRecord,
+    pending: &PendingRescue,
+) -> Result<Prepared, Refusal> {
+    let id = domain_id(before);
+    let pool = check_rescuable(cx, &id, before)?;
+    let source = install::source(cx, &pending.image)?;
+    let size_bytes = source.size_bytes.next_multiple_of(MIB);
+    let old = cx.world.rescue_of(before);
+    let more = size_bytes.saturating_sub(old.map_or(0, |old| old.value.size_bytes));
+    let more = PoolNeeds::from([(pool.clone(), more)]);
+    let reservation = reserve_more(cx, Txn::new(), before, Resources::default(), &more)?;
+    let content = NewContent::Image(source);
+    let (txn, _) = match old {
+        // The domain's own disks are unchanged, so it keeps its generation id.
+        Some(old) => replace_content(cx, Txn::new(), &mut before.clone(), old, content),
+        None => {
+            new_volume(cx, Txn::new(), before, &id.rescue_volume(), (&pool, size_bytes), content)?
+        }
+    };
+    let txn = txn.amend(|volume: &mut VolumeRecord| {
+        volume.size_bytes = size_bytes;
+        volume.rescue_password_hash.clone_from(&pending.password_hash);
+    });
+    let mut domain = before.clone();
+    domain.rescue_image.clone_from(&source.id);
+    starts(cx, &mut domain);
+    let operation = new_operation(cx, OperationKind::RescueDomain, id.name(), FILL_WAIT_MS);
+    let message = format!("with images/{}", pending.image);
+    let event = cx.event(EventSeverity::Info, id.name(), Reason::DomainRescued, message);
+    let txn = forget_blank(cx, txn, before).put(&event);
+    Ok(Prepared { txn, reservation, domain, operation })
+}
+
+/// Returns the pool for the rescue disk.
+fn check_rescuable(
+    cx: &Context<'_>,
+    id: &DomainId,
+    domain: &DomainRecord,
+) -> Result<String, Refusal> {
+    check_not_importing(domain)?;
+    if cx.is_lost(&domain.node) {
+        let accepted = "its node is unreachable: try again when the node is READY";
+        return Err(wrong_state(id, domain, accepted));
+    }
+    check_disks_available(cx, domain)?;
+    let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
+    let disks = domain.spec.as_ref().map_or(0, |spec| uefi::disks_of_guest(&spec.disks));
     if disks > RESCUE_DISKS_MAX {
         let message = format!(
             "{} has {disks} disks, but rescue mode allows at most {RESCUE_DISKS_MAX}: detach one \
              first",
             id.name()
         );
-        return refuse(Reason::TooManyDisks, message);
+        return Err(refuse(Reason::TooManyDisks, message));
     }
-    let Some((_, first)) = cx.world.disks_of(&row.value).next() else {
-        return refuse(Reason::NoDisks, format!("{} has no disks to rescue", id.name()));
-    };
-    let source = install::source(cx, image.as_str())?;
-    let (pool, size_bytes) = (&first.value.pool, source.size_bytes.next_multiple_of(MIB));
-    let more = PoolNeeds::from([(pool.clone(), size_bytes)]);
-    let txn = reserve_more(cx, Txn::new(), &row.value, Resources::default(), &more)?;
-    let volume = id.rescue_volume();
-    let place = (pool.as_str(), size_bytes);
-    let (mut txn, _) = new_volume(cx, txn, &row.value, &volume, place, NewContent::Image(source))?;
-    // The rescue system may write to blank disks.
-    for (_, disk) in cx.world.disks_of(&row.value).filter(|(_, disk)| disk.value.blank) {
-        txn = txn.unchanged(disk).put(&VolumeRecord { blank: false, ..disk.value.clone() });
+    let first = cx.world.disks_of(domain).next().map(|(_, first)| first.value.pool.clone());
+    first.ok_or_else(|| refuse(Reason::NoDisks, format!("{} has no disks to rescue", id.name())))
+}
+
+/// The error of a rescue disk that cannot be created for a guest that was stopped for it. That guest
+/// must not stay down while the agent retries.
+pub(super) fn disk_failure(update: &DomainUpdate<'_>) -> Option<OperationError> {
+    let operation = update.operation.as_ref()?;
+    if operation.kind() != OperationKind::RescueDomain || !operation.starts_domain {
+        return None;
     }
-    let mut domain = row.value.clone();
-    domain.rescue_image.clone_from(&source.id);
-    starts(cx, &mut domain);
-    let operation = new_operation(cx, OperationKind::RescueDomain, id.name(), FILL_WAIT_MS);
-    let message = format!("with {}", image.name());
-    let event = cx.event(EventSeverity::Info, id.name(), Reason::DomainRescued, message);
-    Ok(hold(cx, txn.put(&event), row, domain, operation))
+    let (node, volume) = (&update.domain.node, &update.cx.world.rescue_of(&update.domain)?.value);
+    let seen = update.cx.observed.volume(node, &volume.uid)?;
+    (seen.state() == VolumeState::Failed).then(|| {
+        let message = format!("nodes/{node}: volumes/{}: {}", volume.id, seen.state_reason);
+        error(Reason::VolumeFailed, message)
+    })
 }
 
 /// Deletes the rescue disk of a stopped domain.
@@ -92,21 +192,51 @@ pub fn rescue_domain(
 /// The domain does not exist, is busy or running, or is not in rescue mode.
 pub fn end_rescue(cx: &Context<'_>, id: &DomainId) -> Result<AcceptedOperation, Refusal> {
     let row = resting(cx, id)?;
-    if !is_rescued(&row.value) {
-        return Err(Refusal::Precondition {
-            subject: id.name(),
-            reason: Reason::NotRescued,
-            message: format!("{} is not in rescue mode", id.name()),
-        });
-    }
+    check_rescued(&row.value)?;
     let mut domain = row.value.clone();
-    domain.rescue_image.clear();
+    let txn = leave(cx, Txn::new(), &mut domain);
     let mut operation = new_operation(cx, OperationKind::EndRescue, id.name(), 0);
     end(&mut operation, OperationState::Succeeded, None, cx.now);
-    let event = cx.event(EventSeverity::Info, id.name(), Reason::RescueEnded, String::new());
-    let mut txn = Txn::new().term_is(cx.term).unchanged(row).put(&domain).put(&operation);
-    if let Some(volume) = cx.world.rescue_of(&row.value) {
-        txn = discard(cx, txn, &row.value.node, volume);
+    let txn = txn.term_is(cx.term).unchanged(row).put(&domain).put(&operation);
+    Ok(AcceptedOperation { txn, operation })
+}
+
+/// Ends the rescue of a running or stopped domain, and starts it from its own disks.
+///
+/// # Errors
+/// The domain does not exist, is busy, suspended or not in rescue mode, or cannot start.
+pub fn end_rescue_and_start(cx: &Context<'_>, id: &DomainId) -> Result<AcceptedOperation, Refusal> {
+    Ok(restart::with_change(cx, id, Change::EndRescue(true))?.accepted)
+}
+
+/// Decides [`end_rescue_and_start`] for a stopped domain.
+pub(super) fn prepare_end(cx: &Context<'_>, before: &DomainRecord) -> Result<Prepared, Refusal> {
+    check_rescued(before)?;
+    let mut domain = before.clone();
+    let txn = leave(cx, Txn::new(), &mut domain);
+    let options = StartOptions { discard_saved: false, from_cd: false };
+    let mut prepared = start::prepare(cx, &domain, options)?;
+    prepared.txn = txn.and(prepared.txn);
+    prepared.operation.set_kind(OperationKind::EndRescue);
+    prepared.operation.awaits_start = true;
+    Ok(prepared)
+}
+
+fn check_rescued(domain: &DomainRecord) -> Result<(), Refusal> {
+    if is_rescued(domain) {
+        return Ok(());
     }
-    Ok(AcceptedOperation { txn: txn.put(&event), operation })
+    let subject = domain_id(domain).name();
+    let message = format!("{subject} is not in rescue mode");
+    Err(Refusal::Precondition { subject, reason: Reason::NotRescued, message })
+}
+
+/// Takes a stopped domain out of rescue mode. The caller writes its row.
+pub(super) fn leave(cx: &Context<'_>, mut txn: Txn, domain: &mut DomainRecord) -> Txn {
+    if let Some(volume) = cx.world.rescue_of(domain) {
+        txn = discard(cx, txn, &domain.node, volume);
+    }
+    domain.rescue_image.clear();
+    let name = domain_id(domain).name();
+    txn.put(&cx.event(EventSeverity::Info, name, Reason::RescueEnded, String::new()))
 }

@@ -1,21 +1,231 @@
-//! Restarts a domain in a new VMM, which gets a new seed: a start operation that first stops the
-//! domain.
+//! Restarts a domain in a new VMM, which gets a new seed, optionally with a change in between: a
+//! reinstall, a snapshot restore, or the start or end of a rescue.
+//!
+//! One operation, of the change's kind, passes through these stages:
+//!
+//! 1. The change is decided on a stopped copy of the row and discarded, so that a request that
+//!    cannot work leaves the guest running.
+//! 2. `awaits_stop`: the guest shuts down, and the change waits in `after_stop`.
+//! 3. The change is decided again, and committed. If it is refused now, the domain starts unchanged.
+//! 4. The kind's own step waits for new disk content, and calls [`finish`].
+//! 5. `awaits_start`: the operation ends like an ordinary start.
 
-use drover_proto::v1::{DomainState, OperationKind, OperationState, PowerState};
-use drover_types::Reason;
+use drover_proto::store::v1::PendingChange;
+pub use drover_proto::store::v1::pending_change::Change;
+use drover_proto::v1::{DomainState, OperationError, OperationKind, OperationState, PowerState};
+use drover_types::{DomainId, OperationId, Reason, SnapshotId};
 
 use super::changes::DomainUpdate;
-use super::progress::{report_progress, why_not_started};
-use super::{power, save};
-use crate::model::{DomainRecord, has_memory, is_at_rest, is_out_of_service};
+use super::progress::report_progress;
+use super::start::{self, StartOptions};
+use super::{reinstall, rescue, snapshot};
+use crate::model::{DomainRecord, OperationRecord, has_memory, is_at_rest, is_out_of_service};
 use crate::store::{Txn, Versioned};
+use crate::version::ClusterVersion;
+use crate::workflows::base::checks::{
+    check_in_service, known_domain, require_idle_domain, wrong_state,
+};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{
-    AcceptedOperation, error, hold, new_operation, state_after,
+    AcceptedOperation, START_WAIT_MS, error, hold, new_operation, set_deadline, state_after,
 };
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::version_gate::require_version;
+use crate::workflows::storage::content::{not_saved, resting};
 
 /// How long the guest may take to shut down; the default of a stop.
 const GRACE_MS: u64 = drover_types::GRACE_DEFAULT.as_secs() * 1000;
+
+/// A decided change of a stopped domain.
+pub(super) struct Prepared {
+    /// The guards and writes of rows other than the domain's and the operation's.
+    pub(super) txn: Txn,
+    /// A capacity reservation. A reconcile step omits it, because the steps of a pass must not
+    /// write the same node's row.
+    pub(super) reservation: Txn,
+    pub(super) domain: DomainRecord,
+    /// The operation that waits for the change.
+    pub(super) operation: OperationRecord,
+}
+
+impl Prepared {
+    pub(super) fn new(txn: Txn, domain: DomainRecord, operation: OperationRecord) -> Self {
+        Self { txn, reservation: Txn::new(), domain, operation }
+    }
+
+    /// Makes the change in a new operation.
+    pub(super) fn accept(
+        self,
+        cx: &Context<'_>,
+        row: &Versioned<DomainRecord>,
+    ) -> AcceptedOperation {
+        hold(cx, self.reservation.and(self.txn), row, self.domain, self.operation)
+    }
+
+    /// Makes the change in the operation that already holds the domain.
+    fn continue_in(self, update: &mut DomainUpdate<'_>) {
+        update.domain = self.domain;
+        update.write(|txn| txn.and(self.txn));
+        if let Some(operation) = &mut update.operation {
+            operation.deadline = self.operation.deadline;
+            operation.deadline_clock_ms = self.operation.deadline_clock_ms;
+            operation.status_message = self.operation.status_message;
+            operation.awaits_start = self.operation.awaits_start;
+        }
+    }
+}
+
+/// An accepted restart with a change.
+#[derive(Clone, Debug)]
+pub struct Restart {
+    /// The operation and its first transaction.
+    pub accepted: AcceptedOperation,
+    /// The writes that are expected after the stop. They are committed without a caller, so the API
+    /// has to authorise them now.
+    pub preview: Txn,
+}
+
+/// Restarts a domain, or starts a stopped one. A zero grace period is a hard reset.
+///
+/// # Errors
+/// The domain does not exist, is busy, suspended or saved, or could not start again.
+pub fn restart_domain(
+    cx: &Context<'_>,
+    id: &DomainId,
+    grace_ms: u64,
+    from_cd: bool,
+) -> Result<AcceptedOperation, Refusal> {
+    let row = known_domain(cx, id)?;
+    check_in_service(&row.value)?;
+    let change = from_cd.then_some(Change::BootFromCd(true));
+    if grace_ms == 0
+        && let Some(accepted) = force_pending_restart(cx, row, change.as_ref())
+    {
+        return Ok(accepted);
+    }
+    require_idle_domain(cx, id)?;
+    if is_at_rest(&row.value) {
+        if grace_ms != 0 {
+            not_saved(&row.value)?;
+        }
+        return start::start_domain_with(cx, id, StartOptions { discard_saved: true, from_cd });
+    }
+    prepare(cx, &as_stopped(id, &row.value)?, change.as_ref())?;
+    let version = if from_cd { ClusterVersion::SelfService } else { ClusterVersion::Recovery };
+    let txn = require_version(cx, version, Txn::new())?;
+    let mut domain = row.value.clone();
+    let operation = stop_first(cx, OperationKind::StartDomain, &mut domain, grace_ms, change);
+    Ok(hold(cx, txn, row, domain, operation))
+}
+
+/// Cancels the grace period of an equal restart in progress; `None` if there is none.
+fn force_pending_restart(
+    cx: &Context<'_>,
+    row: &Versioned<DomainRecord>,
+    change: Option<&Change>,
+) -> Option<AcceptedOperation> {
+    let held = cx.world.operations.get(&OperationId::trusted(&row.value.operation))?;
+    let pending = held.value.after_stop.as_ref().and_then(|pending| pending.change.as_ref());
+    (held.value.awaits_stop && pending == change).then(|| {
+        let domain = DomainRecord { grace_ms: 0, ..row.value.clone() };
+        let txn = Txn::new().term_is(cx.term).unchanged(row).put(&domain).unchanged(held);
+        AcceptedOperation { txn, operation: held.value.clone() }
+    })
+}
+
+/// Stops the domain if it runs, makes the change, and starts the domain.
+///
+/// # Errors
+/// The domain does not exist, or is busy, suspended or saved; the change is refused; or a
+/// controller is too old.
+pub(super) fn with_change(
+    cx: &Context<'_>,
+    id: &DomainId,
+    change: Change,
+) -> Result<Restart, Refusal> {
+    check_in_service(&known_domain(cx, id)?.value)?;
+    let row = require_idle_domain(cx, id)?;
+    let (mut accepted, preview) = if is_at_rest(&row.value) {
+        let mut prepared = prepare(cx, &resting(cx, id)?.value, Some(&change))?;
+        prepared.operation.starts_domain = matches!(change, Change::Reinstall(_));
+        (prepared.accept(cx, row), Txn::new())
+    } else {
+        let prepared = prepare(cx, &as_stopped(id, &row.value)?, Some(&change))?;
+        let (kind, grace_ms) = (prepared.operation.kind(), grace_ms(&row.value, &change));
+        let mut domain = row.value.clone();
+        let mut operation = stop_first(cx, kind, &mut domain, grace_ms, Some(change));
+        operation.starts_domain = true;
+        (hold(cx, Txn::new(), row, domain, operation), prepared.txn)
+    };
+    accepted.txn = require_version(cx, ClusterVersion::SelfService, accepted.txn)?;
+    Ok(Restart { accepted, preview })
+}
+
+/// A guest whose only disk is about to be overwritten has nothing to flush.
+fn grace_ms(domain: &DomainRecord, change: &Change) -> u64 {
+    let disks = domain.spec.iter().flat_map(|spec| &spec.disks).enumerate();
+    let writable: Vec<_> =
+        disks.filter(|(_, disk)| !disk.read_only && !disk.uefi_variables).collect();
+    match (change, writable.as_slice()) {
+        (Change::Reinstall(reinstall), [(index, _)]) if *index == reinstall.disk as usize => 0,
+        (Change::RestoreSnapshot(_), [_]) => 0,
+        _ => GRACE_MS,
+    }
+}
+
+/// The row that a running domain will have once it has stopped.
+fn as_stopped(id: &DomainId, domain: &DomainRecord) -> Result<DomainRecord, Refusal> {
+    let runs = matches!(
+        domain.state(),
+        DomainState::Running | DomainState::Starting | DomainState::Stopping
+    );
+    if !runs || domain.migration.is_some() || domain.failover.is_some() {
+        return Err(wrong_state(id, domain, "try again when it is RUNNING or STOPPED"));
+    }
+    let mut stopped = DomainRecord { memory_volume: String::new(), ..domain.clone() };
+    stopped.set_desired_power(PowerState::Stopped);
+    stopped.set_state(DomainState::Stopped);
+    Ok(stopped)
+}
+
+/// Decides the change for a stopped domain. Without one, the domain only starts.
+fn prepare(
+    cx: &Context<'_>,
+    domain: &DomainRecord,
+    change: Option<&Change>,
+) -> Result<Prepared, Refusal> {
+    let start =
+        |from_cd| start::prepare(cx, domain, StartOptions { discard_saved: false, from_cd });
+    match change {
+        None | Some(Change::Failure(_)) => start(false),
+        Some(Change::BootFromCd(_)) => start(true),
+        Some(Change::Reinstall(pending)) => reinstall::prepare_pending(cx, domain, pending),
+        Some(Change::RestoreSnapshot(id)) => {
+            snapshot::prepare_restore(cx, domain, &SnapshotId::trusted(id))
+        }
+        Some(Change::EnterRescue(pending)) => rescue::prepare(cx, domain, pending),
+        Some(Change::EndRescue(_)) => rescue::prepare_end(cx, domain),
+    }
+}
+
+/// Requests the stop, and returns the operation that waits for it.
+fn stop_first(
+    cx: &Context<'_>,
+    kind: OperationKind,
+    domain: &mut DomainRecord,
+    grace_ms: u64,
+    change: Option<Change>,
+) -> OperationRecord {
+    let wait_ms = START_WAIT_MS.saturating_add_unsigned(grace_ms);
+    let mut operation = new_operation(cx, kind, format!("domains/{}", domain.id), wait_ms);
+    operation.awaits_stop = true;
+    operation.after_stop = change.map(|change| Box::new(PendingChange { change: Some(change) }));
+    domain.set_desired_power(PowerState::Stopped);
+    domain.grace_ms = grace_ms;
+    domain.set_state(DomainState::Stopping);
+    domain.state_reason.clear();
+    operation
+}
 
 /// Begins the restart of a running domain. `txn` must require cluster version 6.
 pub(super) fn begin(
@@ -24,37 +234,108 @@ pub(super) fn begin(
     row: &Versioned<DomainRecord>,
     mut domain: DomainRecord,
 ) -> AcceptedOperation {
-    let wait_ms = save::wait_ms(&domain).saturating_add_unsigned(2 * GRACE_MS);
-    let target = format!("domains/{}", domain.id);
-    let mut operation = new_operation(cx, OperationKind::StartDomain, target, wait_ms);
-    operation.awaits_stop = true;
-    domain.set_desired_power(PowerState::Stopped);
-    domain.grace_ms = GRACE_MS;
-    domain.set_state(DomainState::Stopping);
-    domain.state_reason.clear();
+    let operation = stop_first(cx, OperationKind::StartDomain, &mut domain, GRACE_MS, None);
     hold(cx, txn, row, domain, operation)
 }
 
-/// Starts the domain once it has stopped. From then on the operation is an ordinary start.
-pub(super) fn step(update: &mut DomainUpdate<'_>) {
-    if let Some(why) = why_not_started(update) {
-        return update.end(state_after(&why), Some(why));
-    }
-    if !is_at_rest(&update.domain) {
+/// Makes the pending change once the domain has stopped.
+///
+/// A cancellation also waits for the stop, because a guest's shutdown cannot be called off.
+pub(crate) fn step(update: &mut DomainUpdate<'_>) {
+    let has_stopped = is_at_rest(&update.domain) && update.domain.failover.is_none();
+    if !has_stopped && !update.is_overdue(0) {
         return report_progress(update);
+    }
+    let Some(operation) = &mut update.operation else { return };
+    operation.awaits_stop = false;
+    // The change may hold user data and a password hash, which the operation's history must not.
+    let change = operation.after_stop.take().and_then(|pending| pending.change);
+    if !has_stopped {
+        return give_up(update);
     }
     // Left over from a cancelled save: the guest must boot.
     if has_memory(&update.domain) {
         update.drop_memory();
     }
-    if is_out_of_service(&update.domain) {
-        update.domain.resumes = true;
-        let message = "the domain was suspended or terminated: it starts when billing undoes that";
-        return update.end(OperationState::Failed, Some(error(Reason::Suspended, message)));
+    let decided = match change {
+        Some(Change::Failure(why)) => Err(why),
+        _ if update.is_cancelled() => Err(error(Reason::Cancelled, "cancelled on request")),
+        change => check_in_service(&update.domain)
+            .and_then(|()| prepare(&update.cx, &update.domain, change.as_ref()))
+            .map_err(as_error),
+    };
+    match decided {
+        Ok(prepared) => prepared.continue_in(update),
+        Err(why) => fail(update, why),
     }
+}
+
+/// Withdraws a stop that the node has not confirmed.
+fn give_up(update: &mut DomainUpdate<'_>) {
+    match is_out_of_service(&update.domain) {
+        true => update.domain.resumes = true,
+        false => update.domain.set_desired_power(PowerState::Running),
+    }
+    let node = &update.domain.node;
+    let message = format!("nodes/{node} did not stop the domain in time; nothing was changed");
+    update.end(OperationState::Failed, Some(error(Reason::DeadlineExceeded, message)));
+}
+
+/// Ends an operation that has stopped its domain in vain, and starts the domain if it can start.
+pub(super) fn fail(update: &mut DomainUpdate<'_>, why: OperationError) {
+    if let Ok(prepared) = prepare_start(update) {
+        update.domain = prepared.domain;
+    }
+    update.end(state_after(&why), Some(why));
+}
+
+/// Like [`fail`], for a domain that has yet to stop.
+pub(super) fn fail_after_stop(update: &mut DomainUpdate<'_>, why: OperationError) {
     if let Some(operation) = &mut update.operation {
-        operation.awaits_stop = false;
+        operation.awaits_stop = true;
+        operation.after_stop = Some(Box::new(PendingChange { change: Some(Change::Failure(why)) }));
+        set_deadline(&update.cx, operation, START_WAIT_MS);
     }
-    let cx = update.cx;
-    power::starts(&cx, &mut update.domain);
+}
+
+/// Whether the domain's operation has to leave the domain running.
+pub(super) fn is_restart(update: &DomainUpdate<'_>) -> bool {
+    update.operation.as_ref().is_some_and(|operation| operation.starts_domain)
+}
+
+/// Ends an operation whose disks are complete, or continues it with the start.
+pub(super) fn finish(update: &mut DomainUpdate<'_>) {
+    if !is_restart(update) {
+        return update.end(OperationState::Succeeded, None);
+    }
+    match prepare_start(update) {
+        Ok(mut prepared) => {
+            prepared.operation.awaits_start = true;
+            prepared.continue_in(update);
+        }
+        Err(refusal) => {
+            let mut why = as_error(refusal);
+            why.message.insert_str(0, "the disks were replaced, but ");
+            update.end(OperationState::Failed, Some(why));
+        }
+    }
+}
+
+/// A domain that was suspended or terminated meanwhile starts when billing undoes that.
+fn prepare_start(update: &mut DomainUpdate<'_>) -> Result<Prepared, Refusal> {
+    update.domain.resumes |= is_out_of_service(&update.domain);
+    check_in_service(&update.domain)?;
+    prepare(&update.cx, &update.domain, None)
+}
+
+fn as_error(refusal: Refusal) -> OperationError {
+    let reason = match refusal {
+        Refusal::Precondition { reason, .. } => reason,
+        Refusal::NotFound { .. } => Reason::NotFound,
+        Refusal::AlreadyExists { .. } => Reason::AlreadyExists,
+        Refusal::NoRoom { .. } | Refusal::NoRoomThere { .. } => Reason::NoRoom,
+        Refusal::Invalid { .. } => Reason::InvalidField,
+        _ => Reason::Internal,
+    };
+    error(reason, refusal.to_string())
 }

@@ -10,15 +10,16 @@ use super::changes::DomainUpdate;
 use super::create::{boots_from_blank, fill_first_disk};
 use super::power::starts;
 use super::progress::{report_progress, why_not_started};
-use super::{cd_drives, restart, save};
-use crate::model::{VolumeRecord, has_memory, is_at_rest};
+use super::restart::{self, Prepared};
+use super::{cd_drives, rescue, save};
+use crate::model::{DomainRecord, VolumeRecord, domain_id, has_memory, is_at_rest};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{
     check_in_service, check_not_importing, known_domain, require_idle_domain, wrong_state,
 };
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{
-    AcceptedOperation, FILL_WAIT_MS, hold, new_operation, state_after,
+    AcceptedOperation, FILL_WAIT_MS, new_operation, state_after,
 };
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::storage::content;
@@ -52,39 +53,49 @@ pub struct StartOptions {
 pub fn start_domain_with(
     cx: &Context<'_>,
     id: &DomainId,
-    StartOptions { discard_saved, from_cd }: StartOptions,
+    options: StartOptions,
 ) -> Result<AcceptedOperation, Refusal> {
     check_in_service(&known_domain(cx, id)?.value)?;
     let row = require_idle_domain(cx, id)?;
-    check_not_importing(&row.value)?;
-    if !is_at_rest(&row.value) {
+    Ok(prepare(cx, &row.value, options)?.accept(cx, row))
+}
+
+/// Decides the start of a domain that is in service.
+pub(super) fn prepare(
+    cx: &Context<'_>,
+    before: &DomainRecord,
+    StartOptions { discard_saved, from_cd }: StartOptions,
+) -> Result<Prepared, Refusal> {
+    let id = &domain_id(before);
+    check_not_importing(before)?;
+    if !is_at_rest(before) {
         let accepted = "only a STOPPED, SAVED or FAILED domain can be started";
-        return Err(wrong_state(id, &row.value, accepted));
+        return Err(wrong_state(id, before, accepted));
     }
     let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
-    if cx.is_lost(&row.value.node) {
-        let (name, node) = (id.name(), &row.value.node);
+    if cx.is_lost(&before.node) {
+        let (name, node) = (id.name(), &before.node);
         let message = format!(
             "{name} is on nodes/{node}, which is unreachable: start it when the node is \
                  READY"
         );
         return Err(refuse(Reason::NodeLost, message));
     }
-    check_disks_available(cx, &row.value)?;
-    let first_disk = cx.world.disks_of(&row.value).next().map(|(_, volume)| &volume.value);
-    if !from_cd && first_disk.is_some_and(|first| boots_from_blank(&row.value, first)) {
+    check_disks_available(cx, before)?;
+    let first_disk = cx.world.disks_of(before).next().map(|(_, volume)| &volume.value);
+    if !from_cd && first_disk.is_some_and(|first| boots_from_blank(before, first)) {
         let message = format!("{} cannot start: {}", id.name(), fill_first_disk(id));
         return Err(refuse(Reason::DiskBlank, message));
     }
-    let mut domain = row.value.clone();
+    let mut domain = before.clone();
     let mut txn = Txn::new();
-    if discard_saved && let Some(volume) = cx.world.memory_of(&row.value) {
+    if discard_saved && let Some(volume) = cx.world.memory_of(before) {
         txn = content::discard(cx, txn, &domain.node, volume);
         domain.memory_volume.clear();
     }
     let is_filled =
         |volume: &Versioned<VolumeRecord>| volume.value.state() != VolumeState::Creating;
-    let wait_ms = match cx.world.volumes_of(&row.value).all(is_filled) {
+    let wait_ms = match cx.world.volumes_of(before).all(is_filled) {
         true => save::wait_ms(&domain),
         false => FILL_WAIT_MS,
     };
@@ -92,25 +103,20 @@ pub fn start_domain_with(
     starts(cx, &mut domain);
     if from_cd {
         cd_drives::boot_once(&mut domain)?;
-        // The installer may write to blank disks.
-        for (_, disk) in cx.world.disks_of(&row.value).filter(|(_, disk)| disk.value.blank) {
-            txn = txn.unchanged(disk).put(&VolumeRecord { blank: false, ..disk.value.clone() });
-        }
+        txn = content::forget_blank(cx, txn, before);
     }
-    Ok(hold(cx, txn, row, domain, operation))
+    Ok(Prepared::new(txn, domain, operation))
 }
 
 /// Succeeds once the domain has run. After a failure the domain stays stopped, so that it does not
 /// start unexpectedly later.
 pub(crate) fn step(update: &mut DomainUpdate<'_>, kind: OperationKind) {
-    if update.operation.as_ref().is_some_and(|operation| operation.awaits_stop) {
-        return restart::step(update);
-    }
     // STOPPED: it has run, and its guest has powered itself off.
     if matches!(update.domain.state(), DomainState::Running | DomainState::Stopped) {
         return update.end(OperationState::Succeeded, None);
     }
-    let Some(why) = why_not_started(update) else { return report_progress(update) };
+    let why = why_not_started(update).or_else(|| rescue::disk_failure(update));
+    let Some(why) = why else { return report_progress(update) };
     // A FAILED domain already has an event with the cause.
     if update.domain.state() != DomainState::Failed && why.reason != Reason::Cancelled {
         update.event(EventSeverity::Error, Reason::DomainStartFailed, why.message.clone());
@@ -128,6 +134,9 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>, kind: OperationKind) {
     update.domain.grace_ms = 0;
     if kind == OperationKind::RescueDomain {
         update.drop_rescue();
+        if restart::is_restart(update) {
+            return restart::fail_after_stop(update, why);
+        }
     }
     update.end(state_after(&why), Some(why));
 }

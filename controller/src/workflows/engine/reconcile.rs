@@ -16,8 +16,8 @@ use crate::workflows::base::{clock, deadline};
 use crate::workflows::billing::contract;
 use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::domain::{
-    create, delete, hot_add, hotplug, power, reinstall, resize, save, snapshot, start, stop,
-    test_guest,
+    self, create, delete, hot_add, hotplug, media, power, reinstall, resize, save, snapshot, start,
+    stop, test_guest,
 };
 use crate::workflows::node::failover::{fence, lease, rebuild, restart};
 use crate::workflows::node::{balance, dead, drain, memory_pressure, recovery, registry};
@@ -203,11 +203,12 @@ fn end_orphan(cx: &Context<'_>, row: &Versioned<OperationRecord>) -> Step {
 #[deny(clippy::wildcard_enum_match_arm)]
 fn step_operation(update: &mut DomainUpdate<'_>, removed: bool) {
     let Some(operation) = &update.operation else { return };
-    match operation.kind() {
+    let kind = operation.kind();
+    match kind {
+        _ if operation.awaits_stop => domain::restart::step(update),
+        _ if operation.awaits_start => start::step(update, kind),
         OperationKind::CreateDomain => create::step(update, removed),
-        kind @ (OperationKind::StartDomain | OperationKind::RescueDomain) => {
-            start::step(update, kind);
-        }
+        OperationKind::StartDomain | OperationKind::RescueDomain => start::step(update, kind),
         OperationKind::StopDomain => stop::step(update),
         OperationKind::DeleteDomain => delete::step(update, removed),
         OperationKind::CreateSnapshot => snapshot::step_create(update),
@@ -217,9 +218,8 @@ fn step_operation(update: &mut DomainUpdate<'_>, removed: bool) {
         OperationKind::ReinstallDomain => reinstall::step(update),
         OperationKind::ResizeDomain => resize::step(update),
         OperationKind::SaveDomain => save::step(update),
-        kind @ (OperationKind::AttachVolume | OperationKind::DetachVolume) => {
-            hotplug::step(update, kind);
-        }
+        OperationKind::AttachVolume if !operation.staged.is_empty() => media::step(update),
+        OperationKind::AttachVolume | OperationKind::DetachVolume => hotplug::step(update, kind),
         // `migration::step` ends this operation.
         OperationKind::MigrateDomain => {}
         // These hold no domain: see `drain::step`, `volumes::steps` and `backup::jobs`.
@@ -228,7 +228,7 @@ fn step_operation(update: &mut DomainUpdate<'_>, removed: bool) {
         | OperationKind::EndMaintenance
         | OperationKind::VerifyBackup
         | OperationKind::CreateVolume => {}
-        // This ends in the transaction that accepts it.
+        // Without a restart, this ends in the transaction that accepts it.
         OperationKind::EndRescue => {}
         OperationKind::Unspecified => {}
     }

@@ -145,6 +145,14 @@ pub(crate) fn new_volume(
     Ok((txn, volume))
 }
 
+/// Records that an installer or a rescue system may write to the domain's blank disks.
+pub(crate) fn forget_blank(cx: &Context<'_>, txn: Txn, domain: &DomainRecord) -> Txn {
+    let blank = cx.world.disks_of(domain).filter(|(_, disk)| disk.value.blank);
+    blank.fold(txn, |txn, (_, disk)| {
+        txn.unchanged(disk).put(&VolumeRecord { blank: false, ..disk.value.clone() })
+    })
+}
+
 /// Deletes a volume's row, and schedules removal of its data from `node`.
 pub(crate) fn discard(
     cx: &Context<'_>,

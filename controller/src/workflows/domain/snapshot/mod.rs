@@ -24,7 +24,10 @@ use drover_proto::v1::{
 use drover_types::{DomainId, MigrationLimits, NodeId, OperationId, Reason, SnapshotId};
 
 use super::changes::DomainUpdate;
-use crate::model::{DomainRecord, SnapshotPart, SnapshotRecord, VolumeRecord, is_at_rest, unready};
+use super::restart::{self, Change, Prepared};
+use crate::model::{
+    DomainRecord, SnapshotPart, SnapshotRecord, VolumeRecord, domain_id, is_at_rest, unready,
+};
 use crate::scheduler::listed;
 use crate::store::{Txn, Versioned};
 use crate::version::ClusterVersion;
@@ -151,8 +154,8 @@ fn check_pool(cx: &Context<'_>, domain: &DomainRecord, pool: &str) -> Result<(),
     })
 }
 
-/// The disks of the domain's specification, without a rescue disk, saved memory or an attached
-/// backup.
+/// The disks of the domain's specification, without a rescue disk, saved memory, an attached
+/// backup or an ISO from InsertMedium.
 pub(crate) fn own_disks<'a>(
     cx: &Context<'a>,
     domain: &'a DomainRecord,
@@ -168,17 +171,53 @@ pub(crate) fn own_disks<'a>(
 /// The snapshot does not exist or is not READY; the domain is busy, running or saved; its node or
 /// the snapshot's is lost; or none of its disks is in the snapshot.
 pub fn restore_snapshot(cx: &Context<'_>, id: &SnapshotId) -> Result<AcceptedOperation, Refusal> {
+    let row = resting(cx, &domain_id(&known_owner(cx, id)?.value))?;
+    Ok(prepare_restore(cx, &row.value, id)?.accept(cx, row))
+}
+
+/// Like [`restore_snapshot`], but stops a running domain first, and starts it again afterwards.
+///
+/// # Errors
+/// Also if a running domain is suspended, or a controller is too old.
+pub fn restore_with_restart(
+    cx: &Context<'_>,
+    id: &SnapshotId,
+) -> Result<AcceptedOperation, Refusal> {
+    let domain = &known_owner(cx, id)?.value;
+    if is_at_rest(domain) {
+        return restore_snapshot(cx, id);
+    }
+    let change = Change::RestoreSnapshot(id.to_string());
+    Ok(restart::with_change(cx, &domain_id(domain), change)?.accepted)
+}
+
+fn known_owner<'a>(
+    cx: &Context<'a>,
+    id: &SnapshotId,
+) -> Result<&'a Versioned<DomainRecord>, Refusal> {
+    let record = &known(cx, id)?.value;
+    let name = || DomainId::trusted(&record.domain).name();
+    owner(cx, record).ok_or_else(|| Refusal::NotFound { name: name() })
+}
+
+/// Decides the restore of a stopped domain.
+pub(super) fn prepare_restore(
+    cx: &Context<'_>,
+    before: &DomainRecord,
+    id: &SnapshotId,
+) -> Result<Prepared, Refusal> {
     let snapshot = known(cx, id)?;
-    let record = &snapshot.value;
+    let (record, domain_id) = (&snapshot.value, domain_id(before));
+    // The name may have passed to another domain's snapshot while this domain was stopping.
+    if record.domain_uid != before.uid {
+        return Err(Refusal::NotFound { name: id.name() });
+    }
     let refuse =
         |reason, message| Err(Refusal::Precondition { subject: id.name(), reason, message });
-    let domain_id = DomainId::trusted(&record.domain);
-    owner(cx, record).ok_or_else(|| Refusal::NotFound { name: domain_id.name() })?;
-    let row = resting(cx, &domain_id)?;
     if record.state() != SnapshotState::Ready {
         return refuse(Reason::SnapshotNotReady, not_ready(record));
     }
-    let node = &row.value.node;
+    let node = &before.node;
     if cx.is_lost(node) {
         return refuse(
             Reason::NodeLost,
@@ -200,9 +239,8 @@ pub fn restore_snapshot(cx: &Context<'_>, id: &SnapshotId) -> Result<AcceptedOpe
         );
         return refuse(Reason::NodeLost, message);
     };
-    let disk = |part: &SnapshotPart| {
-        own_disks(cx, &row.value).find(|volume| volume.value.id == part.volume)
-    };
+    let disk =
+        |part: &SnapshotPart| own_disks(cx, before).find(|volume| volume.value.id == part.volume);
     let disks: Vec<_> = record.parts.iter().filter_map(|part| Some((part, disk(part)?))).collect();
     if disks.is_empty() {
         let parts = record.parts.iter().map(|part| format!("volumes/{}", part.volume));
@@ -223,7 +261,7 @@ pub fn restore_snapshot(cx: &Context<'_>, id: &SnapshotId) -> Result<AcceptedOpe
         );
         return refuse(Reason::SnapshotNotReady, message);
     }
-    begin_restore(cx, snapshot, source, row, &disks)
+    begin_restore(cx, snapshot, source, before, &disks)
 }
 
 /// A reachable node that has all parts of the snapshot, if possible the preferred one.
@@ -244,10 +282,10 @@ fn begin_restore(
     cx: &Context<'_>,
     snapshot: &Versioned<SnapshotRecord>,
     source: &str,
-    row: &Versioned<DomainRecord>,
+    before: &DomainRecord,
     disks: &[(&SnapshotPart, &Versioned<VolumeRecord>)],
-) -> Result<AcceptedOperation, Refusal> {
-    let (mut domain, name) = (row.value.clone(), format!("domains/{}", row.value.id));
+) -> Result<Prepared, Refusal> {
+    let (mut domain, name) = (before.clone(), format!("domains/{}", before.id));
     let mut record = SnapshotRecord { node: source.to_owned(), ..snapshot.value.clone() };
     let names: Vec<_> = disks.iter().map(|(part, _)| format!("volumes/{}", part.volume)).collect();
     let what = format!("{} from snapshots/{}", names.join(", "), record.id);
@@ -279,7 +317,7 @@ fn begin_restore(
     let wait_ms = i64::try_from(wait_ms).unwrap_or(i64::MAX);
     let mut operation = new_operation(cx, OperationKind::RestoreSnapshot, name, wait_ms);
     operation.status_message = format!("restoring {what} on nodes/{source}");
-    Ok(hold(cx, txn, row, domain, operation))
+    Ok(Prepared::new(txn, domain, operation))
 }
 
 /// Deletes a snapshot. The agent defers removing a part while it is being read.
@@ -439,7 +477,7 @@ fn give_up(update: &mut DomainUpdate<'_>, id: &str, why: OperationError) {
     update.end(OperationState::Failed, Some(why));
 }
 
-/// Ends the operation that restores a snapshot when the node has filled all disks.
+/// Completes the restore of a snapshot when the node has filled all disks.
 pub(crate) fn step_restore(update: &mut DomainUpdate<'_>) {
     let cx = update.cx;
     for row in cx.world.snapshots_of(&update.row.value) {
@@ -451,7 +489,7 @@ pub(crate) fn step_restore(update: &mut DomainUpdate<'_>) {
     let open = own_disks(&cx, &update.row.value)
         .find(|volume| volume.value.state() == VolumeState::Creating)
         .map(|volume| &volume.value);
-    let Some(volume) = open else { return update.end(OperationState::Succeeded, None) };
+    let Some(volume) = open else { return restart::finish(update) };
     let reported = cx.observed.volume(node, &volume.uid);
     let failed = reported.filter(|reported| {
         reported.state() == VolumeState::Failed && cx.observed.knows(node, update.row.mod_revision)

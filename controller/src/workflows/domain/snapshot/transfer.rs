@@ -17,6 +17,7 @@ use crate::store::Versioned;
 use crate::workflows::base::deadline;
 use crate::workflows::base::operation::error;
 use crate::workflows::domain::changes::DomainUpdate;
+use crate::workflows::domain::restart;
 use crate::workflows::storage::content::{NewContent, replace_content};
 use crate::workflows::storage::garbage::may_come_late;
 
@@ -170,7 +171,10 @@ fn replace_disks(
     set_transfer(update, row, None);
     let message = format!("from snapshots/{} on nodes/{from}", row.value.id);
     update.event(EventSeverity::Info, Reason::SnapshotRestored, message);
-    update.end(OperationState::Succeeded, None);
+    // A restart continues in the next pass, which reads the new volumes.
+    if !restart::is_restart(update) {
+        update.end(OperationState::Succeeded, None);
+    }
 }
 
 fn fail(
@@ -189,7 +193,10 @@ fn fail(
     set_transfer(update, row, None);
     why.message.push_str("; the domain's disks are unchanged");
     update.event(EventSeverity::Error, Reason::RestoreFailed, why.message.clone());
-    update.end(OperationState::Failed, Some(why));
+    match restart::is_restart(update) {
+        true => restart::fail(update, why),
+        false => update.end(OperationState::Failed, Some(why)),
+    }
 }
 
 fn set_transfer(

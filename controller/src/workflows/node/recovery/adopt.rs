@@ -5,7 +5,7 @@ use drover_proto::agent::v1::{AssignedDisk, Assignment};
 use drover_proto::v1::{
     Boot, Disk, DomainSpec, DomainState, EventSeverity, PowerState, VolumeState,
 };
-use drover_types::{DomainId, Reason};
+use drover_types::{DomainId, Reason, VolumeId};
 
 use super::metadata;
 use super::reports::{
@@ -16,6 +16,7 @@ use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::ownership;
 use crate::workflows::base::time::{ms, timestamp};
+use crate::workflows::domain::rescue_seed;
 
 /// The writes that make the rows agree with the report; empty when they do.
 pub(super) fn adopt(
@@ -51,7 +52,8 @@ pub(super) fn adopt(
     let mut txn = Txn::new();
     match &found.report.assignment {
         Some(assignment) => {
-            take_assignment(&mut domain, assignment);
+            let own = rescue_seed::revert(assignment, &domain);
+            take_assignment(&mut domain, &own);
             txn = write_volumes(cx, all, &domain, assignment);
         }
         None if found.runs() => {
@@ -140,6 +142,10 @@ fn take_assignment(domain: &mut DomainRecord, assignment: &Assignment) {
         }
         let order = spec.boot.as_ref().map_or(0, |boot| boot.order);
         let boot = held.map_or_else(|| spec.boot.clone(), |held| held.boot);
+        // An older agent does not store the location.
+        if spec.location.is_empty() {
+            spec.location = rest.location;
+        }
         domain.spec = Some(DomainSpec {
             labels: rest.labels,
             placement: rest.placement,
@@ -165,8 +171,11 @@ fn write_volumes(
     let own = domain.spec.iter().flat_map(|spec| &spec.disks);
     let disks = assignment.rescue.then_some(&rescue).into_iter().chain(own).zip(&assignment.disks);
     let disks = disks.chain(assignment.memory.iter().map(|assigned| (&memory, assigned)));
-    let volumes: Vec<_> =
+    let mut volumes: Vec<_> =
         disks.filter_map(|(disk, assigned)| volume(cx, domain, disk, assigned)).collect();
+    if let Some((disk, hash)) = volumes.first_mut().zip(rescue_seed::password_hash(assignment)) {
+        disk.rescue_password_hash.clone_from(hash);
+    }
 
     let mut txn = Txn::new();
     let before =
@@ -176,7 +185,7 @@ fn write_volumes(
             continue;
         }
         let name = format!("volumes/{}", held.id);
-        txn = match name == rescue.volume || name == memory.volume {
+        txn = match name == rescue.volume || name == memory.volume || VolumeId::is_medium(&name) {
             true => txn.delete::<VolumeRecord>(held.id.clone()),
             false => txn.put(&detached(cx, held, &domain.node)),
         };
@@ -246,6 +255,7 @@ fn volume(
     volume.serial.clone_from(&assigned.serial);
     (volume.slot, volume.detaching) = (assigned.slot, false);
     volume.temporary |= disk.read_only && volume.id == domain_id(domain).backup_volume().as_str();
+    volume.temporary |= disk.cdrom && VolumeId::is_medium(&disk.volume);
     // The guest may have written to it since.
     volume.blank = false;
     if is_absent(cx, &domain.node, &volume) {

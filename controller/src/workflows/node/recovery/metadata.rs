@@ -35,11 +35,12 @@ pub(super) fn apply(domain: &mut DomainRecord, stored: &RecoveryMetadata) {
     }
     domain.external_id.clone_from(&stored.external_id);
     let backed_up = std::mem::replace(&mut domain.contract, stored.contract.clone().map(Box::new));
-    // Older agents drop the reset day, which changes only with the plan.
+    // Older agents drop the reset day and the add-ons, which rarely change without the plan.
     if let Some((new, old)) = domain.contract.as_mut().zip(backed_up)
         && (&new.plan, new.plan_version, new.traffic_reset_day) == (&old.plan, old.plan_version, 0)
     {
         new.traffic_reset_day = old.traffic_reset_day;
+        new.add_ons = new.add_ons.or(old.add_ons);
     }
     domain.resumes = stored.resumes;
     (domain.next_vcpus, domain.next_memory_bytes) = (stored.next_vcpus, stored.next_memory_bytes);
