@@ -6,11 +6,10 @@ use std::time::Duration;
 use drover_proto::v1::billing_service_server::BillingService;
 use drover_proto::v1::{
     AddAddressRequest, Address, ChangePlanRequest, ChangePlanResponse, ConsoleLink, Contract,
-    CreateConsoleLinkRequest, Disk, DomainSpec, ExternalId, FindExternalIdRequest,
-    NetworkInterface, Operation, OrderDomainRequest, RedeemConsoleLinkRequest,
-    RedeemConsoleLinkResponse, RemoveAddressRequest, RemoveAddressResponse, RestartPolicy,
-    SetExternalIdRequest, SetReverseDnsRequest, SuspendDomainRequest, TerminateDomainRequest,
-    UndoTerminationRequest, UnsuspendDomainRequest,
+    CreateConsoleLinkRequest, DomainSpec, ExternalId, FindExternalIdRequest, Operation,
+    OrderDomainRequest, RedeemConsoleLinkRequest, RedeemConsoleLinkResponse, RemoveAddressRequest,
+    RemoveAddressResponse, SetExternalIdRequest, SetReverseDnsRequest, SuspendDomainRequest,
+    TerminateDomainRequest, UndoTerminationRequest, UnsuspendDomainRequest,
 };
 use drover_types::{DomainId, HostName, check_line};
 use tonic::{Request, Response, Status};
@@ -23,9 +22,11 @@ use super::service::Service;
 use super::validate::{self, at};
 use crate::model::{Collection, PlanRecord, TENANT_LABEL};
 use crate::workflows::billing::admission::admit;
+use crate::workflows::billing::change_plan::{PlanChange, change_plan};
+use crate::workflows::billing::order::Order;
 use crate::workflows::billing::{address, contract, external_id, plan};
-use crate::workflows::domain::create::{NewDomain, create_domain};
-use crate::workflows::{AcceptedOperation, Context, Refusal, known_tenant};
+use crate::workflows::domain::create::NewDomain;
+use crate::workflows::{AcceptedOperation, Context, Refusal, known_tenant, network};
 
 /// How long a termination can be undone.
 const UNDO_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -83,9 +84,12 @@ impl BillingService for Service {
         let call = Call::new("ChangePlan", take(&mut request.request_id), &request)?;
         let id = validate::domain("name", &request.name)?;
         let plan_id = validate::plan_id("plan", &request.plan)?;
+        validate::add_ons("add_ons", request.add_ons)?;
         let change = |cx: &Context<'_>, view: &_| {
             let plan = plan::get(cx.world, &plan_id, 0)?;
-            let (txn, answer) = contract::change_plan(cx, view, &id, &plan, request.keep_disk)?;
+            let ChangePlanRequest { add_ons, keep_disk, .. } = request;
+            let change = PlanChange { plan: &plan, add_ons, keep_disk };
+            let (txn, answer) = change_plan(cx, view, &id, change)?;
             Ok((txn.present::<PlanRecord>(plan_id.as_str()), answer))
         };
         if !request.validate_only {
@@ -93,7 +97,8 @@ impl BillingService for Service {
         }
         let answer = self.dry_run(|cx| {
             let (txn, answer) = change(cx, &self.view())?;
-            admit(cx, txn).map(|_| ChangePlanResponse { operation: String::new(), ..answer })
+            drop(network::admit(cx, admit(cx, txn)?)?);
+            Ok(ChangePlanResponse { operation: String::new(), ..answer })
         });
         Ok(Response::new(answer.await?))
     }
@@ -253,38 +258,16 @@ impl Service {
             });
         }
         let plan = plan::get(cx.world, &plan_id, 0)?;
-        let network = if order.network.is_empty() { plan.network } else { order.network.clone() };
-        if network.is_empty() {
-            return Err(invalid(
-                "network",
-                "",
-                &format!("networks/{{id}}, because {} has no default network", plan.name),
-            ));
-        }
+        let choices = validate::choices(&order.location, &order.network, order.add_ons)?;
+        let resolved = Order::new(cx.world, &plan, choices)?;
         let mut labels = order.labels.clone();
         labels.insert(TENANT_LABEL.to_owned(), tenant_id.to_string());
         let spec = DomainSpec {
-            vcpus: plan.vcpus,
-            memory_bytes: plan.memory_bytes,
-            disks: vec![Disk {
-                pool: plan.pool,
-                size_bytes: plan.disk_bytes,
-                image: order.image.clone(),
-                ..Disk::default()
-            }],
-            interfaces: vec![NetworkInterface { network, ..NetworkInterface::default() }],
             cloud_init: Some(order.cloud_init.clone().unwrap_or_default()),
-            on_crash: RestartPolicy::Restart.into(),
             labels,
-            ..DomainSpec::default()
+            ..resolved.spec(&order.image)
         };
         let (spec, addresses) = validate::spec(cx, Some(&spec))?;
-        let contract = Contract {
-            plan: plan.name,
-            plan_version: plan.version,
-            bits_per_second: plan.bits_per_second,
-            ..Contract::default()
-        };
         let new = NewDomain {
             id,
             spec,
@@ -293,11 +276,10 @@ impl Service {
             leave_stopped: false,
             strategy: self.strategy,
             external_id: order.external_id.clone(),
-            contract: Some(contract),
+            contract: None,
             import_source: String::new(),
         };
-        let begun = create_domain(cx, &new)?;
-        Ok(AcceptedOperation { txn: begun.txn.present::<PlanRecord>(plan_id.as_str()), ..begun })
+        resolved.place(cx, new)
     }
 }
 

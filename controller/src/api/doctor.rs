@@ -54,6 +54,7 @@ impl DoctorService for Service {
                     self.protection_findings(&cluster),
                     network_health::cluster_findings(&cluster),
                     routing_health::cluster_findings(&world),
+                    crate::workflows::billing::location::findings(&world),
                     self.check_progress().await,
                 ]
                 .concat(),

@@ -308,6 +308,7 @@ fn kind_of(name: &str) -> &'static str {
         Some("tenants") => "drover.v1.Tenant",
         Some("plans") => "drover.v1.Plan",
         Some("webhooks") => "drover.v1.Webhook",
+        Some("sshKeys") => "drover.v1.SshKey",
         _ => "drover.v1.Cluster",
     }
 }
@@ -329,7 +330,7 @@ mod tests {
     fn no_room(nodes: usize, reason: &str) -> Refusal {
         let rejected =
             |n| Rejection { node: NodeId::trusted(&format!("{n:063}")), reason: reason.to_owned() };
-        let no_room = NoRoom { rejected: (0..nodes).map(rejected).collect() };
+        let no_room = NoRoom { rejected: (0..nodes).map(rejected).collect(), location: None };
         Refusal::NoRoom { needs: Resources { vcpus: 1, memory_bytes: 1 << 20 }, no_room }
     }
 

@@ -11,6 +11,7 @@ use drover_proto::v1::{
 use drover_types::PlanId;
 use tonic::{Request, Response, Status};
 
+use super::errors::invalid;
 use super::requests::Call;
 use super::service::Service;
 use super::{page, validate};
@@ -62,9 +63,13 @@ impl PlanService for Service {
         let call = Call::new("UpdatePlan", take(&mut request.request_id), &request)?;
         let mut given = request.plan.unwrap_or_default();
         let id = validate::plan(&mut given)?;
-        Ok(Response::new(
-            self.answer_once(&call, |cx, _| plan::update(cx, &id, &given, &request.etag)).await?,
-        ))
+        let clears = request.clear_locations;
+        if clears && !given.locations.is_empty() {
+            return Err(invalid("clear_locations", "true", "false if plan.locations is set").into());
+        }
+        let updated =
+            self.answer_once(&call, |cx, _| plan::update(cx, &id, &given, clears, &request.etag));
+        Ok(Response::new(updated.await?))
     }
 
     async fn delete_plan(

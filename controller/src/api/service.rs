@@ -54,6 +54,7 @@ use super::forward::Forwarder;
 use super::group_commit::GroupCommit;
 use super::history::HISTORY_MAX;
 use super::join::SecretFiles;
+use super::sign_in::SignIns;
 use crate::model::{CLUSTER_KEY, OperationRecord};
 use crate::mtls::Mtls;
 use crate::scheduler::{Strategy, listed};
@@ -98,6 +99,7 @@ pub struct Service {
     pub(super) admin_token: Option<String>,
     pub(super) audit: Arc<Audit>,
     pub(super) rate_limits: Arc<RateLimits>,
+    pub(super) sign_ins: Arc<SignIns>,
     pub(super) stream_limits: StreamLimits,
 }
 
@@ -135,6 +137,7 @@ impl Service {
             admin_token,
             audit,
             rate_limits: Arc::default(),
+            sign_ins: Arc::default(),
             stream_limits: StreamLimits::default(),
         }
     }
@@ -306,17 +309,22 @@ impl Service {
 /// A new leader knows no pools until the agents report, which takes up to one lease. Until then,
 /// `NO_ROOM` would make a billing system abandon an order that only needs a retry.
 fn unless_premature(cx: &Context<'_>, fault: Fault) -> Fault {
-    let is_awaited = |id: &NodeId| {
-        !cx.is_lost(id.as_str()) && cx.observed.nodes.get(id).is_none_or(|seen| !seen.reported)
-    };
     match fault {
         Fault::Refused(
             Refusal::NoRoom { .. }
             | Refusal::NoRoomThere { .. }
             | Refusal::Precondition { reason: Reason::NoPool, .. },
-        ) if cx.world.nodes.keys().any(is_awaited) => Fault::AwaitsNodes,
+        ) if awaits_nodes(cx) => Fault::AwaitsNodes,
         fault => fault,
     }
+}
+
+/// Whether a READY node has yet to report to this leader.
+pub(super) fn awaits_nodes(cx: &Context<'_>) -> bool {
+    let is_awaited = |id: &NodeId| {
+        !cx.is_lost(id.as_str()) && cx.observed.nodes.get(id).is_none_or(|seen| !seen.reported)
+    };
+    cx.world.nodes.keys().any(is_awaited)
 }
 
 /// Links the operations that a transaction creates to the current call's trace.

@@ -273,6 +273,26 @@ impl AddressIndex {
         users.into_iter().flatten().map(|(_, users)| users.as_slice())
     }
 
+    /// The number of addresses in use in this range of numbers or, with `host_bits`, of prefixes.
+    #[must_use]
+    pub fn count_used(
+        &self,
+        segment: Segment<'_>,
+        host_bits: u32,
+        numbers: &RangeInclusive<u128>,
+    ) -> u128 {
+        let slots = numbers.start() >> host_bits..=numbers.end() >> host_bits;
+        self.get(segment, host_bits).map_or(0, |held| held.in_use.count_within(slots))
+    }
+
+    /// The networks on the segment.
+    pub fn networks_on<'a>(
+        &'a self,
+        segment: Segment<'_>,
+    ) -> impl Iterator<Item = &'a NetworkId> + use<'a> {
+        self.get(segment, 0).into_iter().flat_map(|held| held.networks.keys())
+    }
+
     /// The networks on the segment whose subnet contains the address.
     pub fn networks_of<'a>(
         &'a self,

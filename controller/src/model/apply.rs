@@ -62,6 +62,7 @@ enum RowChange {
     Clock(Option<ClockRecord>),
     Tenant(String, Option<TenantRecord>),
     Plan(String, Option<PlanRecord>),
+    Location(String, Option<super::LocationRecord>),
     BackupTarget(String, Option<Box<BackupTargetRecord>>),
     BackupSeries(String, Option<BackupSeriesRecord>),
     Backup(String, Option<Box<BackupRecord>>),
@@ -104,6 +105,9 @@ impl RowChange {
             table if table == Table::Group.number() => Self::Group(change.record()),
             table if table == Table::Tenants.number() => Self::Tenant(key.clone(), change.record()),
             table if table == Table::Plans.number() => Self::Plan(key.clone(), change.record()),
+            table if table == Table::Locations.number() => {
+                Self::Location(key.clone(), change.record())
+            }
             table if table == Table::BackupTargets.number() => {
                 Self::BackupTarget(key.clone(), change.record().map(Box::new))
             }
@@ -228,6 +232,7 @@ impl World {
         world.networks = by_key(view.all());
         world.sales.tenants = by_key(view.all());
         world.sales.plans = by_key(view.all());
+        world.sales.locations = by_key(view.all());
         world.backups.targets = by_key(view.all());
         world.backups.series = by_key(view.all());
         view.all::<BackupRecord>().for_each(|row| world.backups.put(row));
@@ -383,6 +388,9 @@ impl World {
         match change {
             RowChange::Tenant(id, record) => replace(&mut self.sales.tenants, id, record, revision),
             RowChange::Plan(id, record) => replace(&mut self.sales.plans, id, record, revision),
+            RowChange::Location(id, record) => {
+                replace(&mut self.sales.locations, id, record, revision);
+            }
             RowChange::Node(id, record) => {
                 self.change_node(&id, record.map(|record| *record), dirty)
             }

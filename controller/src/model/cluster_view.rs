@@ -145,14 +145,14 @@ impl World {
         }
     }
 
-    /// The domain's placement rules.
+    /// The domain's placement rules in a move whose destination the scheduler chooses.
     #[must_use]
     pub fn rules_of(&self, domain: &DomainRecord) -> Option<Arc<Rules>> {
-        let rules = domain.spec.as_ref()?.placement.clone()?;
-        Some(Arc::new(Rules { domain: Some(records::domain_id(domain)), rules }))
+        let rules = domain.spec.as_ref()?.placement.as_ref();
+        Rules::new(&records::domain_id(domain), rules, self.location_of(domain))
     }
 
-    /// Adds the locations of all domains in the groups that the rules name.
+    /// Adds the nodes of all domains in the groups that the rules name.
     pub fn add_groups(&self, view: &mut ClusterView, rules: &PlacementRules) {
         for rule in &rules.groups {
             if view.groups.contains_key(&rule.group) {

@@ -1,5 +1,7 @@
 //! Sets of integers that mostly consist of long ranges.
 
+use std::ops::RangeInclusive;
+
 use rpds::RedBlackTreeMapSync;
 
 /// A set of integers stored as contiguous ranges, mapping each start to its inclusive end. Cheap to
@@ -17,6 +19,14 @@ impl Runs {
     /// The end of the range that contains `number`.
     pub(super) fn end_of(&self, number: u128) -> Option<u128> {
         self.of(number).map(|(_, last)| last)
+    }
+
+    /// The number of members in a range that is not empty.
+    pub(super) fn count_within(&self, numbers: RangeInclusive<u128>) -> u128 {
+        let (start, end) = numbers.into_inner();
+        let from = self.of(start).map_or(start, |(first, _)| first);
+        let runs = self.0.range(from..=end);
+        runs.map(|(first, last)| end.min(*last) - start.max(*first) + 1).sum()
     }
 
     pub(super) fn insert(&mut self, number: u128) {
@@ -68,6 +78,7 @@ mod tests {
                 let end = (number..).take_while(|number| numbers.contains(number)).last();
                 assert_eq!(runs.end_of(number), end);
             }
+            assert_eq!(runs.count_within(7..=29), numbers.range(7..=29).count() as u128);
             let gaps = numbers.iter().filter(|number| !numbers.contains(&(**number + 1))).count();
             assert_eq!(runs.0.size(), gaps);
         }

@@ -1,4 +1,4 @@
-//! Tenants and plans, with the sums and indexes that billing's calls need.
+//! Tenants, plans and locations, with the sums and indexes that billing's calls need.
 
 use drover_proto::v1::{Contract, Plan, Quota};
 use drover_types::{DomainId, NodeId};
@@ -6,9 +6,10 @@ use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use smol_str::SmolStr;
 
 use super::{
-    DomainRecord, FloatingAddressRecord, ImageRecord, NetworkRecord, PlanRecord, Rows,
-    TenantRecord, World, records,
+    DomainRecord, FloatingAddressRecord, ImageRecord, LocationRecord, NetworkRecord, NodeRecord,
+    PlanRecord, Rows, TenantRecord, World, records,
 };
+use crate::scheduler::LOCATION_LABEL;
 
 /// The limit of a tenant whose quota has no `private_networks`.
 const PRIVATE_NETWORKS_DEFAULT: u64 = 16;
@@ -24,6 +25,10 @@ pub struct Sales {
     pub tenants: Rows<String, TenantRecord>,
     /// All plans, by id.
     pub plans: Rows<String, PlanRecord>,
+    /// All locations, by id.
+    pub locations: Rows<String, LocationRecord>,
+    /// Resource totals by the `spec.location` of domains.
+    located: RedBlackTreeMapSync<String, Amounts>,
     /// Resource totals by tenant id, including tenants without a row.
     used: RedBlackTreeMapSync<String, Amounts>,
     /// Resource totals by plan name.
@@ -174,6 +179,19 @@ impl Sales {
         self.sold.get(plan).map_or(0, |sum| sum.domains())
     }
 
+    /// The number of domains whose specification names `locations/{id}`.
+    #[must_use]
+    pub fn located_in(&self, location: &str) -> u64 {
+        self.located.get(location).map_or(0, |sum| sum.domains())
+    }
+
+    /// The id of the node's location. A label that names no location has no effect.
+    #[must_use]
+    pub fn location_of<'a>(&self, node: &'a NodeRecord) -> Option<&'a str> {
+        let id = node.labels.get(LOCATION_LABEL)?;
+        self.locations.contains_key(id).then_some(id.as_str())
+    }
+
     /// The plan version in the domain's contract.
     #[must_use]
     pub fn plan_of(&self, domain: &DomainRecord) -> Option<&Plan> {
@@ -229,18 +247,21 @@ impl Sales {
         before: Option<&DomainRecord>,
         now: Option<&DomainRecord>,
     ) {
-        fn counted(domain: &DomainRecord) -> (&str, &str, Amounts, i64) {
+        fn counted(domain: &DomainRecord) -> ([&str; 3], Amounts, i64) {
             let plan = domain.contract.as_ref().map_or("", |contract| &contract.plan);
-            (records::tenant_of(domain), plan, Amounts::of(domain), domain.delete_clock_ms)
+            let location = domain.spec.as_ref().map_or("", |spec| &spec.location);
+            let keys = [records::tenant_of(domain), plan, location];
+            (keys, Amounts::of(domain), domain.delete_clock_ms)
         }
         if before.map(counted) == now.map(counted) {
             return;
         }
         for (domain, is_added) in [(before, false), (now, true)] {
             let Some(domain) = domain else { continue };
-            let (tenant, plan, amounts, delete_clock_ms) = counted(domain);
+            let ([tenant, plan, location], amounts, delete_clock_ms) = counted(domain);
             count(&mut self.used, tenant, amounts, is_added);
             count(&mut self.sold, plan, amounts, is_added);
+            count(&mut self.located, location, amounts, is_added);
             let due = (delete_clock_ms, records::domain_id(domain));
             match is_added && delete_clock_ms != 0 {
                 true => self.terminated.insert_mut(due),
@@ -266,6 +287,15 @@ fn count(
 }
 
 impl World {
+    /// The id of the location in which automatic moves keep a domain: the one that it names, or else
+    /// that of its node.
+    #[must_use]
+    pub fn location_of<'a>(&'a self, domain: &'a DomainRecord) -> Option<&'a str> {
+        let named = domain.spec.as_ref().and_then(|spec| spec.location.strip_prefix("locations/"));
+        let node = || self.nodes.get(&NodeId::trusted(&domain.node));
+        named.or_else(|| self.sales.location_of(&node()?.value))
+    }
+
     /// Finds a tenant's resource by external id. An empty `tenant` selects the provider's
     /// resources.
     #[must_use]

@@ -6,6 +6,8 @@
 //! nodes with the idlest nodes that have capacity, so apart from ranking the nodes, a step's cost
 //! does not depend on the cluster's size.
 //!
+//! Each location is balanced by itself, and so are the nodes outside all locations.
+//!
 //! To avoid oscillation, nothing is proposed below [`BalanceOptions::imbalance_min`], a move must
 //! gain at least [`BalanceOptions::gain_min`], and each domain moves at most once. Domains that
 //! should stay with their subnets do not move.
@@ -34,11 +36,14 @@ pub struct BalanceOptions {
     pub gain_min: f64,
     /// Domains in their cooldown, which must not move.
     pub rests: BTreeSet<DomainId>,
+    /// The ids of the cluster's locations.
+    pub locations: BTreeSet<String>,
 }
 
 impl Default for BalanceOptions {
     fn default() -> Self {
-        Self { moves_max: 5, imbalance_min: 20.0, gain_min: 0.05, rests: BTreeSet::new() }
+        let (rests, locations) = (BTreeSet::new(), BTreeSet::new());
+        Self { moves_max: 5, imbalance_min: 20.0, gain_min: 0.05, rests, locations }
     }
 }
 
@@ -62,7 +67,8 @@ pub struct BalanceMove {
 pub struct BalanceProposal {
     /// In execution order.
     pub moves: Vec<BalanceMove>,
-    /// Standard deviation of the nodes' load before, in thousandths of their capacity.
+    /// Standard deviation of the nodes' load before, in thousandths of their capacity. With
+    /// locations, it is the largest of theirs.
     pub before: f64,
     /// The standard deviation after all moves.
     pub after: f64,
@@ -78,16 +84,22 @@ pub fn plan_balance(
 ) -> BalanceProposal {
     let (nodes, groups) = (view.nodes.clone(), view.groups.clone());
     let mut projected = ClusterView { nodes, groups, ..ClusterView::default() };
-    let mut loads = Loads::of(view, loads);
-    let before = loads.deviation();
+    let mut locations = Loads::by_location(view, loads, &options.locations);
+    let initial: Vec<f64> = locations.iter().map(Loads::deviation).collect();
     let mut moved = options.rests.clone();
     let mut moves = Vec::new();
-    while before >= options.imbalance_min && moves.len() < options.moves_max {
-        let now = loads.deviation();
-        let Some(best) = best_move(view, &projected, &loads, &moved) else { break };
-        if now - best.deviation < options.gain_min * before {
+    while moves.len() < options.moves_max {
+        let uneven = locations.iter_mut().zip(&initial);
+        let uneven = uneven.filter(|(_, before)| **before >= options.imbalance_min);
+        let candidates = uneven.filter_map(|(loads, before)| {
+            let best = best_move(view, &projected, loads, &moved)?;
+            let gain = loads.deviation() - best.deviation;
+            (gain >= options.gain_min * before).then_some((best, loads))
+        });
+        let Some((best, loads)) = candidates.max_by(|a, b| a.0.worth.total_cmp(&b.0.worth)) else {
             break;
-        }
+        };
+        let now = loads.deviation();
         let domain = &view.domains[&best.domain];
         let (there, here) = (loads.percent(&best.from), loads.percent(&best.to));
         loads.shift(&best.from, &best.to, f64::from(domain.cpu_millicores));
@@ -113,7 +125,9 @@ pub fn plan_balance(
             to: best.to,
         });
     }
-    BalanceProposal { moves, before, after: loads.deviation() }
+    let before = initial.into_iter().fold(0.0, f64::max);
+    let after = locations.iter().map(Loads::deviation).fold(0.0, f64::max);
+    BalanceProposal { moves, before, after }
 }
 
 struct Candidate {
@@ -173,6 +187,7 @@ pub(super) fn can_accept(projected: &ClusterView, to: &NodeId, domain: &DomainVi
 }
 
 /// Loads in thousandths, with their running sums.
+#[derive(Default)]
 struct Loads {
     /// Load and capacity in vCPUs.
     nodes: BTreeMap<NodeId, (f64, f64)>,
@@ -181,20 +196,25 @@ struct Loads {
 }
 
 impl Loads {
-    /// The loads of schedulable nodes. Domains on other nodes are not moved.
-    fn of(view: &ClusterView, loads: &BTreeMap<NodeId, u64>) -> Self {
+    /// The loads of each location's schedulable nodes. Domains on other nodes are not moved.
+    fn by_location(
+        view: &ClusterView,
+        loads: &BTreeMap<NodeId, u64>,
+        locations: &BTreeSet<String>,
+    ) -> Vec<Self> {
         let open = view.nodes.iter().filter(|(_, node)| {
             node.ready && !node.cordoned && !node.draining && node.capacity.vcpus > 0
         });
-        let nodes: BTreeMap<NodeId, (f64, f64)> = open
-            .map(|(id, node)| {
-                let vcpus = f64::from(node.capacity.vcpus);
-                (id.clone(), (loads.get(id).copied().unwrap_or(0) as f64 / vcpus, vcpus))
-            })
-            .collect();
-        let sum = nodes.values().map(|(load, _)| load).sum();
-        let squares = nodes.values().map(|(load, _)| load * load).sum();
-        Self { nodes, sum, squares }
+        let mut all: BTreeMap<Option<&str>, Self> = BTreeMap::new();
+        for (id, node) in open {
+            let own = all.entry(node.location().filter(|id| locations.contains(*id))).or_default();
+            let vcpus = f64::from(node.capacity.vcpus);
+            let load = loads.get(id).copied().unwrap_or(0) as f64 / vcpus;
+            own.nodes.insert(id.clone(), (load, vcpus));
+            own.sum += load;
+            own.squares += load * load;
+        }
+        all.into_values().collect()
     }
 
     /// The idlest node first.

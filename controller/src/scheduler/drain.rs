@@ -6,11 +6,13 @@
 //! and to one node if they fit there.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::place::{PlaceOptions, Strategy, place, shortage};
+use super::rules::Rules;
 use super::view::{
-    ClusterView, DomainView, Mobility, NodeView, Resources, snapshots_follow, vcpus,
+    ClusterView, DomainView, LOCATION_LABEL, Mobility, NodeView, Resources, snapshots_follow, vcpus,
 };
 use drover_types::{DomainId, NodeId, format_size};
 
@@ -149,7 +151,9 @@ fn common_destination(
         return Vec::new();
     };
     let mut needs = Resources::default();
+    let location = group.iter().find_map(|(_, domain)| domain.rules.as_ref()?.location.clone());
     let mut all = PlaceOptions {
+        rules: Some(Arc::new(Rules { location, ..Rules::default() })),
         strategy: options.strategy,
         preferred: subnets.nodes.clone(),
         is_terse: true,
@@ -270,9 +274,10 @@ fn plan_move(
         Err(none) => {
             let others = none.rejected.iter().filter(|r| r.node != *from);
             let others = others.map(|r| format!("{}: {}", r.node, r.reason));
+            let within = none.location.map(|id| format!(" in locations/{id}")).unwrap_or_default();
             let why = match listed(others, NODES_NAMED_MAX, "; ") {
-                names if names.is_empty() => "there is no other node".into(),
-                names => format!("no node fits ({names})"),
+                names if names.is_empty() => format!("there is no other node{within}"),
+                names => format!("no node{within} fits ({names})"),
             };
             blocked(format!("{why}; {}", suggest_fix(projected, domain.needs, &choice)))
         }
@@ -294,9 +299,10 @@ pub(crate) fn listed(
 
 /// The cheapest operator action that would unblock the move.
 fn suggest_fix(projected: &ClusterView, needs: Resources, choice: &PlaceOptions) -> String {
-    let open = |id: &&NodeId| !choice.excluded.contains_key(*id);
-    let candidates =
-        || projected.nodes.iter().filter(|(id, n)| open(id) && n.ready && n.capacity.holds(needs));
+    let open = |id: &NodeId, node| !choice.excluded.contains_key(id) && !choice.is_elsewhere(node);
+    let candidates = || {
+        projected.nodes.iter().filter(|(id, n)| open(id, n) && n.ready && n.capacity.holds(needs))
+    };
     let disks = &choice.disks;
     let origin = choice.origin.as_ref();
     let closed = candidates()
@@ -308,7 +314,13 @@ fn suggest_fix(projected: &ClusterView, needs: Resources, choice: &PlaceOptions)
         .filter(|(_, n)| !n.cordoned && !n.draining && shortage(n, needs, disks, origin).is_some())
         .min_by_key(|(_, n)| (needs.less(n.free()).memory_bytes, needs.less(n.free()).vcpus));
     let Some((id, node)) = least else {
-        return "add a node with enough capacity, or stop the domain and start it later".into();
+        return match choice.rules.as_ref().and_then(|rules| rules.location.as_ref()) {
+            Some(id) => format!(
+                "add a node with the label {LOCATION_LABEL}={id}, or give the domain another \
+                 location with vpsctl domain set --location"
+            ),
+            None => "add a node with enough capacity, or stop the domain and start it later".into(),
+        };
     };
     let lacks = needs.less(node.free());
     let mut parts = Vec::new();

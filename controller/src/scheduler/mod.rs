@@ -8,6 +8,7 @@
 //! - [`plan_drain`] assigns all domains of a node before any moves, and gives a reason and a fix
 //!   for each one that cannot move.
 //! - [`plan_balance`] proposes a few moves that balance the measured load.
+//! - [`count_stock`] counts how many equal domains a set of nodes can still accept.
 //!
 //! Start with `view.rs`, which defines the inputs.
 
@@ -16,6 +17,7 @@ mod drain;
 mod place;
 mod relief;
 mod rules;
+mod stock;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -30,8 +32,9 @@ pub(crate) use place::shortage;
 pub use place::{Decision, NoRoom, OTHER_NODE, PlaceOptions, Rejection, Strategy, place};
 pub use relief::plan_relief;
 pub use rules::{Group, Rules};
+pub use stock::{Limit, count_stock};
 pub use view::{
-    ClusterView, DomainView, LINK_BYTES_PER_SECOND, Mobility, NodeView, Origin, PoolNeeds,
-    PoolView, Resources, SubnetAffinity,
+    ClusterView, DomainView, LINK_BYTES_PER_SECOND, LOCATION_LABEL, Mobility, NodeView, Origin,
+    PoolNeeds, PoolView, Resources, SubnetAffinity,
 };
 pub(crate) use view::{snapshots_follow, vcpus};

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::rules::Rules;
-use super::view::{ClusterView, NodeView, Origin, PoolNeeds, PoolView, Resources, vcpus};
+use super::view::{
+    ClusterView, LOCATION_LABEL, NodeView, Origin, PoolNeeds, PoolView, Resources, vcpus,
+};
 use drover_types::{NodeId, format_size};
 
 /// The rejection reason for all nodes other than the requested one.
@@ -49,6 +51,15 @@ pub struct PlaceOptions {
     pub is_terse: bool,
 }
 
+impl PlaceOptions {
+    /// Whether the node is outside the domain's location, and was not requested. Such a node is not
+    /// listed as rejected, because it would hide the reasons of those in the location.
+    pub(super) fn is_elsewhere(&self, node: &NodeView) -> bool {
+        self.only.is_none()
+            && self.rules.as_ref().is_some_and(|rules| rules.missed_location(node).is_some())
+    }
+}
+
 /// A node that cannot accept the domain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rejection {
@@ -75,8 +86,10 @@ pub struct Decision {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no node is available: {}", self.reasons())]
 pub struct NoRoom {
-    /// One entry per node.
+    /// One entry per node that was considered.
     pub rejected: Vec<Rejection>,
+    /// The id of the location whose nodes were the only ones considered.
+    pub location: Option<String>,
 }
 
 impl NoRoom {
@@ -84,11 +97,15 @@ impl NoRoom {
     #[must_use]
     pub fn reasons(&self) -> String {
         if self.rejected.is_empty() {
-            return "the cluster has no nodes".into();
+            return self.location.as_ref().map_or_else(
+                || "the cluster has no nodes".into(),
+                |id| format!("no node has the label {LOCATION_LABEL}={id}"),
+            );
         }
         let lines =
             self.relevant_rejections().into_iter().map(|r| format!("{}: {}", r.node, r.reason));
-        lines.collect::<Vec<_>>().join("; ")
+        let others = self.location.iter().map(|id| format!("locations/{id} has no other node"));
+        lines.chain(others).collect::<Vec<_>>().join("; ")
     }
 
     /// The rejection of the requested node, or else all rejections.
@@ -123,7 +140,8 @@ pub fn place(
         let reason = unfit(view, id, node, needs, options)?;
         Some(Rejection { node: id.clone(), reason })
     };
-    for (id, node) in &view.nodes {
+    let considered = || view.nodes.iter().filter(|(_, node)| !options.is_elsewhere(node));
+    for (id, node) in considered() {
         let preference = options.preferred.iter().position(|one| one == id).unwrap_or(usize::MAX);
         let (rank, score) = ((violated(id, node).len(), preference), fullness(node, needs));
         // Compare strictly, so that ties always go to the lowest node id.
@@ -151,8 +169,9 @@ pub fn place(
             Ok(Decision { node, score, violated: violated.unwrap_or_default(), rejected })
         }
         None => {
-            let rejected = view.nodes.iter().filter_map(|(id, node)| reject(id, node)).collect();
-            Err(NoRoom { rejected })
+            let rejected = considered().filter_map(|(id, node)| reject(id, node)).collect();
+            let rules = options.rules.as_ref().filter(|_| options.only.is_none());
+            Err(NoRoom { rejected, location: rules.and_then(|rules| rules.location.clone()) })
         }
     }
 }
@@ -162,7 +181,7 @@ fn is_candidate(id: &NodeId, options: &PlaceOptions) -> bool {
 }
 
 /// Equivalent to `unfit(..).is_none()`, but faster because it builds no message.
-fn fits(
+pub(super) fn fits(
     view: &ClusterView,
     id: &NodeId,
     node: &NodeView,

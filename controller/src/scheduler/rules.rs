@@ -1,8 +1,10 @@
-//! Placement rules: required node labels, and affinity or anti-affinity within groups of domains.
+//! Placement rules: a location, required node labels, and affinity or anti-affinity within groups of
+//! domains.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use drover_proto::v1::{GroupRule, PlacementRules};
+use drover_proto::v1::{DomainSpec, GroupRule, PlacementRules};
 use drover_types::{DomainId, NodeId};
 
 use super::view::{ClusterView, NodeView};
@@ -17,12 +19,45 @@ pub struct Rules {
     pub domain: Option<DomainId>,
     /// The rules.
     pub rules: PlacementRules,
+    /// The id of the location that the domain must be in.
+    pub location: Option<String>,
 }
 
 impl Rules {
+    /// The rules of a domain; `None` if it can be on any node.
+    #[must_use]
+    pub fn new(
+        domain: &DomainId,
+        rules: Option<&PlacementRules>,
+        location: Option<&str>,
+    ) -> Option<Arc<Self>> {
+        (rules.is_some() || location.is_some()).then(|| {
+            Arc::new(Self {
+                domain: Some(domain.clone()),
+                rules: rules.cloned().unwrap_or_default(),
+                location: location.map(str::to_owned),
+            })
+        })
+    }
+
+    /// The rules that a domain's specification states.
+    #[must_use]
+    pub fn of_spec(domain: &DomainId, spec: &DomainSpec) -> Option<Arc<Self>> {
+        Self::new(domain, spec.placement.as_ref(), spec.location.strip_prefix("locations/"))
+    }
+
+    /// The id of the required location, if the node is outside it.
+    #[must_use]
+    pub fn missed_location(&self, node: &NodeView) -> Option<&str> {
+        self.location.as_deref().filter(|id| node.location() != Some(id))
+    }
+
     /// Describes the first hard rule that this node would violate, if any.
     #[must_use]
     pub fn forbid(&self, view: &ClusterView, id: &NodeId, node: &NodeView) -> Option<String> {
+        if let Some(location) = self.missed_location(node) {
+            return Some(format!("is not in locations/{location}"));
+        }
         let lacks = |label: &&String| {
             let (key, value) = label.split_once('=').unwrap_or((label, ""));
             node.labels.get(key).is_none_or(|held| held != value)

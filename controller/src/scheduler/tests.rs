@@ -337,7 +337,7 @@ fn racks() -> ClusterView {
 fn rules(domain: usize, labels: &[&str], groups: Vec<GroupRule>) -> Option<Arc<Rules>> {
     let node_labels = labels.iter().map(|label| (*label).to_owned()).collect();
     let rules = PlacementRules { node_labels, groups };
-    Some(Arc::new(Rules { domain: Some(domain_id(domain)), rules }))
+    Some(Arc::new(Rules { domain: Some(domain_id(domain)), rules, location: None }))
 }
 
 #[test]

@@ -9,6 +9,9 @@ use drover_types::{DomainId, NodeId};
 /// The assumed link bandwidth: 1 Gbit/s.
 pub const LINK_BYTES_PER_SECOND: u64 = 125_000_000;
 
+/// The node label whose value is the id of the node's location.
+pub const LOCATION_LABEL: &str = "location";
+
 /// An amount of vCPUs and memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Resources {
@@ -113,6 +116,12 @@ impl NodeView {
     #[must_use]
     pub fn free(&self) -> Resources {
         self.capacity.less(self.reserved)
+    }
+
+    /// The value of its label [`LOCATION_LABEL`].
+    #[must_use]
+    pub fn location(&self) -> Option<&str> {
+        self.labels.get(LOCATION_LABEL).map(String::as_str)
     }
 
     /// The disks that must be copied to this node, by pool.

@@ -61,9 +61,13 @@ impl Audit {
 }
 
 fn entry(caller: &Caller, time: Timestamp, target: String, outcome: String) -> AuditEntry {
-    let (token, tenant) = match &caller.identity {
-        Identity::Token(token) => (format!("tokens/{}", token.id), token.tenant.clone()),
-        Identity::Console(link) => ("a console link".to_owned(), link.tenant.clone()),
+    let (token, tenant, person) = match &caller.identity {
+        Identity::Token(token) => {
+            (format!("tokens/{}", token.id), token.tenant.clone(), token.person.clone())
+        }
+        Identity::Console(link) => {
+            ("a console link".to_owned(), link.tenant.clone(), String::new())
+        }
         Identity::Anonymous | Identity::Configured => Default::default(),
     };
     AuditEntry {
@@ -76,8 +80,25 @@ fn entry(caller: &Caller, time: Timestamp, target: String, outcome: String) -> A
         outcome,
         address: caller.address.clone(),
         count: 1,
-        person: String::new(),
+        person,
     }
+}
+
+fn refusal_entry(caller: &Caller, status: &Status) -> AuditEntry {
+    let details = status.get_error_details();
+    let info = details.error_info();
+    let reason = info.map(|info| info.reason.as_str()).unwrap_or_default();
+    let outcome = format!("{} {reason}", code_name(status.code()));
+    let target = details.resource_info().map(|info| info.resource_name.clone());
+    let violations = details.precondition_failure().map(|failure| &failure.violations);
+    let subject = violations.and_then(|found| found.first()).map(|found| found.subject.clone());
+    let target = target.or(subject).unwrap_or_default();
+    let mut entry = entry(caller, wall_time(), target, outcome.trim_end().to_owned());
+    // A revoked or expired token.
+    if let Some(token) = info.and_then(|info| info.metadata.get("token")) {
+        entry.token = format!("tokens/{token}");
+    }
+    entry
 }
 
 fn wall_time() -> Timestamp {
@@ -125,9 +146,13 @@ fn target(txn: &Txn) -> String {
             if is(Table::Consoles)
                 && let Ok(link) = <ConsoleRecord as prost::Message>::decode(value.clone())
             {
-                return format!("domains/{}", link.domain);
+                return match link.domain.as_str() {
+                    "" => format!("tenants/{}", link.tenant),
+                    domain => format!("domains/{domain}"),
+                };
             }
             if is(Table::Tokens)
+                && named.is_empty()
                 && let Ok(token) = <TokenRecord as prost::Message>::decode(value.clone())
             {
                 return format!("tokens/{}", token.id);
@@ -144,6 +169,7 @@ fn target(txn: &Txn) -> String {
             (Table::FloatingAddresses, "floatingAddresses"),
             (Table::Tenants, "tenants"),
             (Table::Plans, "plans"),
+            (Table::Locations, "locations"),
             (Table::Webhooks, "webhooks"),
             (Table::Backups, "backups"),
             (Table::BackupTargets, "backupTargets"),
@@ -151,6 +177,11 @@ fn target(txn: &Txn) -> String {
         let collection = collections.iter().find(|(other, _)| is(*other));
         match collection {
             Some((_, collection)) if named.is_empty() => named = format!("{collection}/{key}"),
+            None if named.is_empty() && is(Table::SshKeys) => {
+                named = format!("sshKeys/{}", key.rsplit('/').next().unwrap_or_default());
+            }
+            None if is(Table::Oidc) => return "oidcProvider".to_owned(),
+            None if is(Table::Settings) => return "settings".to_owned(),
             // Keys in this table have the form `members/{id}`.
             None if named.is_empty() && is(Table::Meta) => named.clone_from(key),
             _ => {}
@@ -185,20 +216,20 @@ impl Service {
     }
 
     pub(super) fn audit_refusal(&self, caller: &Caller, status: &Status) {
-        let details = status.get_error_details();
-        let info = details.error_info();
-        let reason = info.map(|info| info.reason.as_str()).unwrap_or_default();
-        let outcome = format!("{} {reason}", code_name(status.code()));
-        let target = details.resource_info().map(|info| info.resource_name.clone());
-        let violations = details.precondition_failure().map(|failure| &failure.violations);
-        let subject = violations.and_then(|found| found.first()).map(|found| found.subject.clone());
-        let target = target.or(subject).unwrap_or_default();
-        let mut entry = entry(caller, wall_time(), target, outcome.trim_end().to_owned());
-        // A revoked or expired token.
-        if let Some(token) = info.and_then(|info| info.metadata.get("token")) {
-            entry.token = format!("tokens/{token}");
+        self.collect(caller, refusal_entry(caller, status));
+    }
+
+    /// Records that the current caller could not sign in. `person` is known if the identity provider
+    /// has authenticated the caller.
+    pub(in crate::api) fn audit_refused_sign_in(&self, person: Option<&str>, status: &Status) {
+        let Some(caller) = current() else { return };
+        let entry = refusal_entry(&caller, status);
+        match person {
+            Some(person) => {
+                self.buffer(&Actor::WithoutRole, AuditEntry { person: person.into(), ..entry });
+            }
+            None => self.buffer(&Actor::Anonymous, entry),
         }
-        self.collect(caller, entry);
     }
 
     fn note_use(&self, token: &TokenRecord) {
@@ -218,9 +249,13 @@ impl Service {
             (_, Some(tenant)) => Actor::Tenant(tenant),
             (staff, None) => Actor::Staff(staff.id().to_owned()),
         };
+        self.buffer(&actor, entry);
+    }
+
+    fn buffer(&self, actor: &Actor, entry: AuditEntry) {
         let now_ms = self.hub.now().mono_ms;
         let mut pending = self.audit.lock();
-        pending.entries.add(&actor, entry, now_ms);
+        pending.entries.add(actor, entry, now_ms);
         self.schedule(&mut pending);
     }
 
@@ -246,8 +281,18 @@ impl Service {
             )
         };
         for entry in rows.iter().flat_map(|row| &row.entry).filter(|entry| entry.outcome != "OK") {
-            let AuditEntry { token, method, target, outcome, address, count, .. } = entry;
-            tracing::info!(token, method, target, outcome, address, count, "API call rejected");
+            let AuditEntry { token, person, method, target, outcome, address, count, .. } = entry;
+            let person = Some(person.as_str()).filter(|person| !person.is_empty());
+            tracing::info!(
+                token,
+                person,
+                method,
+                target,
+                outcome,
+                address,
+                count,
+                "API call rejected"
+            );
         }
         let mut batches = rows.chunks(BATCH_MAX);
         self.write_batch(batches.next().unwrap_or_default(), &used).await;

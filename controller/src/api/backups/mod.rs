@@ -233,6 +233,7 @@ impl Service {
         }
         privileged::check_node(&how.node)?;
         validate::volume_spec("new_domain", &how.pool, 0, "")?;
+        validate::maybe_location("new_domain.location", &how.location)?;
         let (name, spec) = recreate::request(cx.world, id, how)?;
         let domain = validate::domain("new_domain.name", &name)?;
         // Otherwise the error would be about the addresses that this domain still has.

@@ -1,20 +1,25 @@
-//! Validates tenants, plans and webhooks.
+//! Validates tenants, plans, locations, add-ons and webhooks.
 
-use drover_proto::v1::{Plan, Tenant, TrafficAction, Webhook};
+use drover_proto::v1::{AddOns, Location, Plan, Tenant, TrafficAction, Webhook};
 use drover_types::{
-    BITS_PER_SECOND_MAX, BITS_PER_SECOND_MIN, DiskBytes, ImageUrl, MemoryBytes, PlanId, PoolId,
+    ADDRESSES_MAX, BITS_PER_SECOND_MAX, BITS_PER_SECOND_MIN, CpuCap, DiskBytes, ImageUrl,
+    LocationId, MemoryBytes, PACKETS_PER_SECOND_MAX, PACKETS_PER_SECOND_MIN, PlanId, PoolId,
     TenantId, Vcpus, WebhookId, check_line,
 };
 
 use super::domain::policy;
 use super::firewall::{at_most, limit, provider_rules};
-use super::{at, labels, network_id};
+use super::{at, disk_limits, labels, network_id};
 use crate::api::access::tenancy::SEPARATOR;
 use crate::api::errors::invalid;
 use crate::workflows::Refusal;
+use crate::workflows::billing::location::LOCATIONS_MAX;
+use crate::workflows::billing::order::Choices;
 
 const THRESHOLDS_MAX: usize = 8;
 const PERCENT_MAX: u32 = 10_000;
+/// An interface has these beside its first address of each IP version.
+const MORE_ADDRESSES_MAX: usize = ADDRESSES_MAX - 2;
 const REASONS_MAX: usize = 64;
 const REASON_BYTES_MAX: usize = 64;
 
@@ -26,6 +31,52 @@ pub(in crate::api) fn tenant_id(field: &str, name: &str) -> Result<TenantId, Ref
 /// Parses `plans/{id}`.
 pub(in crate::api) fn plan_id(field: &str, name: &str) -> Result<PlanId, Refusal> {
     PlanId::from_name(name).map_err(at(field))
+}
+
+/// Parses `locations/{id}`.
+pub(in crate::api) fn location_id(field: &str, name: &str) -> Result<LocationId, Refusal> {
+    LocationId::from_name(name).map_err(at(field))
+}
+
+/// Accepts `locations/{id}` or an empty name.
+pub(in crate::api) fn maybe_location(field: &str, name: &str) -> Result<(), Refusal> {
+    if name.is_empty() { Ok(()) } else { location_id(field, name).map(drop) }
+}
+
+pub(in crate::api) fn location(given: &Location) -> Result<LocationId, Refusal> {
+    let id = location_id("location.name", &given.name)?;
+    check_line(&given.display_name).map_err(at("location.display_name"))?;
+    if !given.network.is_empty() {
+        network_id("location.network", &given.network)?;
+    }
+    Ok(id)
+}
+
+/// Validates add-ons. The workflow checks their sum with the plan.
+pub(in crate::api) fn add_ons(field: &str, given: Option<AddOns>) -> Result<AddOns, Refusal> {
+    let given = given.unwrap_or_default();
+    for (name, bytes) in [("memory_bytes", given.memory_bytes), ("disk_bytes", given.disk_bytes)] {
+        if !bytes.is_multiple_of(1 << 20) {
+            let field = format!("{field}.{name}");
+            return Err(invalid(&field, &bytes.to_string(), "a multiple of 1 MiB"));
+        }
+    }
+    at_most(&format!("{field}.ipv4_addresses"), given.ipv4_addresses as usize, MORE_ADDRESSES_MAX)?;
+    Ok(given)
+}
+
+/// Validates the fields that orders and stock requests have in common.
+pub(in crate::api) fn choices(
+    location: &str,
+    network: &str,
+    more: Option<AddOns>,
+) -> Result<Choices, Refusal> {
+    maybe_location("location", location)?;
+    if !network.is_empty() {
+        network_id("network", network)?;
+    }
+    let add_ons = add_ons("add_ons", more)?;
+    Ok(Choices { location: location.to_owned(), network: network.to_owned(), add_ons })
 }
 
 pub(in crate::api) fn tenant(given: &Tenant) -> Result<TenantId, Refusal> {
@@ -53,6 +104,8 @@ pub(in crate::api) fn plan(given: &mut Plan) -> Result<PlanId, Refusal> {
         // An empty list removes the rules, and an absent one keeps them.
         *rules = provider_rules("plan", Some(rules.clone()))?.unwrap_or_default();
     }
+    plan_locations(&given.locations)?;
+    plan_limits(given)?;
     labels("plan.metadata", &given.metadata)?;
     let speeds = BITS_PER_SECOND_MIN..=BITS_PER_SECOND_MAX;
     limit("plan.bits_per_second", given.bits_per_second, &speeds)?;
@@ -85,6 +138,31 @@ pub(in crate::api) fn plan(given: &mut Plan) -> Result<PlanId, Refusal> {
         }
     }
     Ok(id)
+}
+
+fn plan_locations(given: &[String]) -> Result<(), Refusal> {
+    at_most("plan.locations", given.len(), LOCATIONS_MAX)?;
+    for (index, name) in given.iter().enumerate() {
+        let field = format!("plan.locations[{index}]");
+        location_id(&field, name)?;
+        if given[..index].contains(name) {
+            return Err(invalid(&field, name, "each location at most once"));
+        }
+    }
+    Ok(())
+}
+
+fn plan_limits(given: &Plan) -> Result<(), Refusal> {
+    CpuCap::try_from(given.cpu_cap_percent()).map_err(at("plan.cpu_cap_percent"))?;
+    if let Some(limits) = &given.disk_limits {
+        disk_limits("plan.disk_limits", limits)?;
+    }
+    let packets = PACKETS_PER_SECOND_MIN..=PACKETS_PER_SECOND_MAX;
+    limit("plan.packets_per_second", given.packets_per_second(), &packets)?;
+    match given.ipv6_prefix_length() {
+        0 | 48..=128 => Ok(()),
+        length => Err(invalid("plan.ipv6_prefix_length", &length.to_string(), "0, or 48 to 128")),
+    }
 }
 
 /// Validates a webhook and normalises its URL and event reasons.

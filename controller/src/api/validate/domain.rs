@@ -12,7 +12,7 @@ use drover_types::{
 };
 
 use super::super::errors::{excerpt, invalid};
-use super::{at, backup, cloud_init, disks, firewall, network};
+use super::{at, backup, cloud_init, disks, firewall, maybe_location, network};
 use crate::store::Txn;
 use crate::workflows::domain::resize::Resize;
 use crate::workflows::domain::update::Fields;
@@ -48,6 +48,7 @@ pub(in crate::api) fn spec(
     }
     labels("domain.spec.labels", &spec.labels)?;
     placement("domain.spec.placement", spec.placement.as_ref())?;
+    maybe_location("domain.spec.location", &spec.location)?;
     backup::policies("domain.spec", spec.backup.as_deref(), spec.failover)?;
     disks::disks(&spec.disks)?;
     if let Some(given) = &mut spec.cloud_init {
@@ -254,13 +255,14 @@ fn placement(field: &str, rules: Option<&PlacementRules>) -> Result<(), Refusal>
 pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result<Fields, Refusal> {
     let accepted = "one or more of spec.labels, spec.placement, spec.on_reboot, spec.on_crash, \
          spec.drain_policy, spec.cpu_cap_percent, spec.backup, spec.failover, spec.provider_rules, \
-         spec.firewall (or spec.firewall.rules), spec.boot.order, spec.boot.firmware and \
-         import_source; use ResizeDomain to change sizes";
+         spec.firewall (or spec.firewall.rules), spec.boot.order, spec.boot.firmware, \
+         spec.location and import_source; use ResizeDomain to change sizes";
     let mut fields = Fields::default();
     for path in paths {
         match path.strip_prefix("spec.").unwrap_or(path) {
             "labels" => fields.labels = true,
             "placement" => fields.placement = true,
+            "location" => fields.location = true,
             "on_reboot" => fields.on_reboot = true,
             "on_crash" => fields.on_crash = true,
             "drain_policy" => fields.drain_policy = true,
@@ -282,6 +284,7 @@ pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result
     given.boot.iter().try_for_each(boot_enums)?;
     labels("domain.spec.labels", &given.labels)?;
     placement("domain.spec.placement", given.placement.as_ref())?;
+    maybe_location("domain.spec.location", &given.location)?;
     policy::<RestartPolicy>("domain.spec.on_reboot", given.on_reboot)?;
     policy::<RestartPolicy>("domain.spec.on_crash", given.on_crash)?;
     policy::<DrainPolicy>("domain.spec.drain_policy", given.drain_policy)?;

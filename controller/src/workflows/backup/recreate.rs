@@ -1,7 +1,9 @@
 //! Restores a backup as a new domain. This is an ordinary creation whose volumes are filled from the
 //! backup, so a failure rolls all of it back.
 
-use drover_proto::v1::{Address, Contract, Disk, DomainSpec, NetworkInterface, RestoreAsDomain};
+use drover_proto::v1::{
+    AddOns, Address, Contract, Disk, DomainSpec, NetworkInterface, RestoreAsDomain,
+};
 use drover_types::{BackupId, InterfaceAddress, NetworkId, PlanId, Rejection};
 
 use super::{manage, series};
@@ -45,6 +47,9 @@ pub fn request(
         && super::target::known(world, &policy.target).is_err()
     {
         policy.target = format!("backupTargets/{}", backup.target);
+    }
+    if !how.location.is_empty() || world.sales.locations.is_empty() {
+        spec.location.clone_from(&how.location);
     }
     // cloud-init treats a copy as a new machine, and would run the user data on its disks again.
     if let Some(seed) = spec.cloud_init.as_mut().filter(|_| how.new_identity) {
@@ -101,6 +106,11 @@ pub fn recreate(
             plan_version: plan.version,
             bits_per_second: plan.bits_per_second,
             reverse_dns: stored.reverse_dns.clone().into_iter().filter(|_| !new_identity).collect(),
+            // A copy has no additional addresses.
+            add_ons: stored.add_ons.map(|own| match new_identity {
+                true => AddOns { ipv4_addresses: 0, ..own },
+                false => own,
+            }),
             ..Contract::default()
         });
         new.addresses = new.addresses.present::<PlanRecord>(id.as_str());
@@ -132,6 +142,7 @@ pub fn recreate(
         }
     });
     let txn = txn.amend(|operation: &mut OperationRecord| operation.backup = id.to_string());
+    let txn = address::announce_reverse_dns(cx, txn);
     let operation = OperationRecord { backup: id.to_string(), ..operation };
     Ok(AcceptedOperation { txn: series::touch(cx, txn, content), operation })
 }

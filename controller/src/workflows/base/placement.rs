@@ -1,15 +1,73 @@
-//! Reserves capacity on nodes, and records the scheduler's decisions.
+//! Finds the nodes that a new domain can use, reserves capacity on them, and records the scheduler's
+//! decisions.
 
-use drover_proto::v1::{NodeRejection, Placement};
+use drover_proto::v1::{Contract, DomainSpec, FailoverMode, NodeRejection, Placement};
 use drover_types::{NodeId, Reason};
 
 use super::checks::known_node;
 use super::context::Context;
 use super::refusal::Refusal;
 use super::time::timestamp;
-use crate::model::{DomainRecord, NodeRecord};
+use super::version_gate::require_version;
+use crate::model::{DomainRecord, HardwareNeeds, LocationRecord, NetworkNeeds, NodeRecord, World};
 use crate::scheduler::{Decision, PoolNeeds, Resources, shortage};
 use crate::store::{Txn, Versioned};
+use crate::version::ClusterVersion;
+
+/// The features that a new domain requires of its node, apart from firmware.
+pub(crate) struct NodeNeeds<'a> {
+    hardware: Option<HardwareNeeds<'a>>,
+    networks: NetworkNeeds<'a>,
+    /// Its plan promises backups or automatic restart, which an old agent would not provide.
+    is_protected: bool,
+}
+
+impl<'a> NodeNeeds<'a> {
+    pub(crate) fn of(world: &'a World, spec: &'a DomainSpec, contract: Option<&Contract>) -> Self {
+        let plan = contract.and_then(|contract| world.sales.plan_in(contract));
+        let is_protected = plan.is_some_and(|plan| {
+            plan.backup.as_ref().is_some_and(|policy| !policy.target.is_empty())
+                || plan.failover.is_some_and(|policy| policy.mode() != FailoverMode::Unspecified)
+        });
+        let networks = NetworkNeeds::of_spec(world, spec, plan).with_contract(contract);
+        Self { hardware: HardwareNeeds::of_new(spec), networks, is_protected }
+    }
+
+    /// Why the node cannot run the domain.
+    pub(crate) fn unmet_by(&self, cx: &Context<'_>, node: &NodeRecord) -> Option<String> {
+        if self.is_protected && !node.supports_failover {
+            return Some(
+                "supports neither backups nor automatic restart: upgrade its agent".into(),
+            );
+        }
+        self.networks.unmet_by(node, cx.observed).or_else(|| {
+            let hardware = self.hardware.as_ref()?;
+            let seen = cx.observed.nodes.get(&NodeId::trusted(&node.id));
+            hardware.unmet_by(node, seen.map(AsRef::as_ref))
+        })
+    }
+
+    /// The nodes that cannot run the domain, each with the reason.
+    pub(crate) fn excluded(&self, cx: &Context<'_>) -> Vec<(NodeId, String)> {
+        let has_needs = self.is_protected
+            || self.hardware.is_some()
+            || self.networks != NetworkNeeds::default();
+        let nodes = cx.world.nodes.iter().take_while(|_| has_needs);
+        nodes.filter_map(|(id, row)| Some((id.clone(), self.unmet_by(cx, &row.value)?))).collect()
+    }
+}
+
+/// Guards a transaction that stores the name of a location, which may be empty.
+///
+/// # Errors
+/// The location does not exist.
+pub(crate) fn admit_location(cx: &Context<'_>, txn: Txn, name: &str) -> Result<Txn, Refusal> {
+    let Some(id) = name.strip_prefix("locations/") else { return Ok(txn) };
+    if !cx.world.sales.locations.contains_key(id) {
+        return Err(Refusal::NotFound { name: name.to_owned() });
+    }
+    require_version(cx, ClusterVersion::SelfService, txn.present::<LocationRecord>(id))
+}
 
 /// Guards a capacity reservation, so that only one of two concurrent ones on a node commits.
 pub(crate) fn reserve(txn: Txn, row: &Versioned<NodeRecord>) -> Txn {

@@ -9,7 +9,7 @@ use super::needs_version;
 use crate::model::{DomainRecord, EventRecord, World, domain_id, ip_addresses, provider_addresses};
 use crate::store::Txn;
 use crate::workflows::base::checks::{known_domain, require_idle_domain};
-use crate::workflows::base::context::Context;
+use crate::workflows::base::context::{Context, event_data};
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::network::{Addressing, prefixes};
 
@@ -45,13 +45,7 @@ pub fn add(
     let mut addressing = Addressing::new(cx);
     let added = addressing.another(nic, &network, wanted, request.ipv6)?;
     add_to_interface(cx.world, nic, &added);
-    let event = event(
-        cx,
-        &domain,
-        Reason::AddressAdded,
-        &added.address,
-        format!("added {}", added.address),
-    );
+    let event = added_event(cx, &domain, &added.address);
     Ok((
         needs_version(
             cx,
@@ -59,6 +53,10 @@ pub fn add(
         )?,
         added,
     ))
+}
+
+pub(super) fn added_event(cx: &Context<'_>, domain: &DomainRecord, address: &str) -> EventRecord {
+    event(cx, domain, Reason::AddressAdded, address, format!("added {address}"))
 }
 
 /// Lists an allocated address in an interface.
@@ -89,14 +87,25 @@ pub fn remove(cx: &Context<'_>, id: &DomainId, address: &str) -> Result<Txn, Ref
     let row = require_idle_domain(cx, id)?;
     let address = find_address(&row.value, address)?;
     let mut domain = row.value.clone();
+    let events = release(cx, &mut domain, &address)?;
+    Ok(events.term_is(cx.term).unchanged(row).put(&domain))
+}
+
+/// Takes one of its addresses from a domain, and returns the events.
+pub(super) fn release(
+    cx: &Context<'_>,
+    domain: &mut DomainRecord,
+    address: &String,
+) -> Result<Txn, Refusal> {
+    let before = domain.clone();
     for nic in domain
         .spec
         .iter_mut()
         .flat_map(|spec| &mut spec.interfaces)
-        .filter(|nic| nic.addresses.contains(&address))
+        .filter(|nic| nic.addresses.contains(address))
     {
-        nic.addresses.retain(|held| *held != address);
-        nic.from_other_networks.retain(|other| other.address != address);
+        nic.addresses.retain(|held| held != address);
+        nic.from_other_networks.retain(|other| other.address != *address);
         prefixes::update(cx.world, nic);
         // Anti-spoofing does not check an interface without addresses.
         if nic.addresses.len() == nic.from_other_networks.len() {
@@ -105,37 +114,31 @@ pub fn remove(cx: &Context<'_>, id: &DomainId, address: &str) -> Result<Txn, Ref
                  one first"
             );
             return Err(Refusal::Precondition {
-                subject: id.name(),
+                subject: domain_id(&before).name(),
                 reason: Reason::LastAddress,
                 message,
             });
         }
         // The first remaining address of this IP version determines the route.
-        let first = nic.addresses.iter().find(|held| is_ipv6(held) == is_ipv6(&address));
+        let first = nic.addresses.iter().find(|held| is_ipv6(held) == is_ipv6(address));
         let other = nic.from_other_networks.iter().find(|other| Some(&other.address) == first);
         if first.is_none() || other.is_some() {
-            let gateway = if is_ipv6(&address) { &mut nic.ipv6_gateway } else { &mut nic.gateway };
+            let gateway = if is_ipv6(address) { &mut nic.ipv6_gateway } else { &mut nic.gateway };
             *gateway = other.map(|other| other.gateway.clone()).unwrap_or_default();
         }
     }
-    let mut txn = Txn::new().term_is(cx.term).unchanged(row);
+    let mut txn = Txn::new();
     let names = domain.contract.iter().flat_map(|contract| contract.reverse_dns.keys());
     let is_gone = |named: &&String| {
-        **named == address
+        *named == address
             || parse(named)
-                .is_ok_and(|named| is_in_prefix(&row.value, named) && !is_in_prefix(&domain, named))
+                .is_ok_and(|named| is_in_prefix(&before, named) && !is_in_prefix(domain, named))
     };
     for named in names.filter(is_gone).cloned().collect::<Vec<_>>() {
         domain.contract.get_or_insert_default().reverse_dns.remove(&named);
-        txn = txn.put(&reverse_dns_event(cx, &domain, &named, ""));
+        txn = txn.put(&reverse_dns_event(cx, domain, &named, ""));
     }
-    Ok(txn.put(&domain).put(&event(
-        cx,
-        &domain,
-        Reason::AddressRemoved,
-        &address,
-        format!("removed {address}"),
-    )))
+    Ok(txn.put(&event(cx, domain, Reason::AddressRemoved, address, format!("removed {address}"))))
 }
 
 /// Sets the reverse DNS name of one of a domain's addresses, or of any address of its IPv6 prefixes.
@@ -175,6 +178,17 @@ pub fn set_reverse_dns(
     };
     let domain = DomainRecord { contract: Some(contract.clone()), ..row.value.clone() };
     Ok((needs_version(cx, Txn::new().unchanged(row).put(&domain).put(&event))?, *contract))
+}
+
+/// Adds an event for each reverse DNS name of the domain that the transaction creates.
+pub(crate) fn announce_reverse_dns(cx: &Context<'_>, mut txn: Txn) -> Txn {
+    let Some(domain) = txn.records::<DomainRecord>().next() else { return txn };
+    for (address, name) in domain.contract.iter().flat_map(|contract| &contract.reverse_dns) {
+        let mut event = reverse_dns_event(cx, &domain, address, name);
+        event.data.extend(event_data(&domain));
+        txn = txn.put(&event);
+    }
+    txn
 }
 
 pub(super) fn reverse_dns_event(

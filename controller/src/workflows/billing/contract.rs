@@ -1,24 +1,20 @@
-//! Suspension, termination and plan changes of a VPS.
+//! Suspension and termination of a VPS.
 //!
 //! Suspension and termination are states, not operations, because a billing system must be able to
 //! set them while the domain is migrating or its node is unreachable. A reconcile step adjusts the
 //! desired power state to match, so drains, balancing and restarts see an ordinary stopped domain.
 
-use drover_proto::v1::{
-    ChangePlanResponse, Contract, DiskResize, DomainState, EventSeverity, Plan, PowerState,
-    Suspension,
-};
-use drover_types::{DomainId, Reason, Rejection};
+use drover_proto::v1::{Contract, DomainState, EventSeverity, PowerState, Suspension};
+use drover_types::{DomainId, Reason};
 
-use super::{address, ledger, needs_version, traffic};
+use super::{address, ledger, needs_version};
 use crate::model::{DomainRecord, has_memory, is_at_rest, is_out_of_service};
-use crate::store::{Txn, View};
+use crate::store::Txn;
 use crate::workflows::base::checks::{known_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::domain::changes::DomainUpdate;
-use crate::workflows::domain::resize::{Resize, has_next_size, resize_domain};
 use crate::workflows::domain::{power, stop};
 use crate::workflows::storage::stranded::check_disks_available;
 
@@ -110,82 +106,6 @@ pub(super) fn change(
     }
     let event = cx.event(EventSeverity::Info, id.name(), reason, message);
     Ok((needs_version(cx, Txn::new().unchanged(row).put(&domain).put(&event))?, contract))
-}
-
-/// Switches a domain to the given plan version.
-///
-/// # Errors
-/// The plan's disk is smaller than the domain's, or the domain cannot be resized now.
-pub fn change_plan(
-    cx: &Context<'_>,
-    view: &View,
-    id: &DomainId,
-    plan: &Plan,
-    keep_disk: bool,
-) -> Result<(Txn, ChangePlanResponse), Refusal> {
-    let before = &known_domain(cx, id)?.value;
-    let spec = before.spec.clone().unwrap_or_default();
-    let disk_bytes =
-        spec.disks.first().filter(|_| !keep_disk).map_or(plan.disk_bytes, |disk| disk.size_bytes);
-    if plan.disk_bytes < disk_bytes {
-        let accepted = format!(
-            "a plan with a disk of at least {disk_bytes} bytes, or set keep_disk: disks cannot \
-             shrink"
-        );
-        return Err(Rejection::new(&plan.name, accepted).at("plan").into());
-    }
-    let grown = (plan.disk_bytes > disk_bytes).then_some(DiskResize {
-        disk: 0,
-        size_bytes: plan.disk_bytes,
-        limits: None,
-    });
-    let resize = Resize {
-        in_background: true,
-        vcpus: plan.vcpus,
-        memory_bytes: plan.memory_bytes,
-        disks: grown.into_iter().collect(),
-    };
-    let accepted = resize_domain(cx, id, &resize)?;
-
-    let mut contract = before.contract.clone().unwrap_or_default();
-    (contract.plan, contract.plan_version, contract.traffic_percent) =
-        (plan.name.clone(), plan.version, 0);
-    let message = format!("changed to {} version {}", plan.name, plan.version);
-    let txn =
-        accepted.txn.put(&cx.event(EventSeverity::Info, id.name(), Reason::PlanChanged, message));
-    let txn = traffic::apply(
-        cx,
-        txn,
-        id,
-        &mut contract,
-        plan,
-        super::periods::so_far(view, before, cx.now),
-    );
-
-    let old = cx.world.sales.plan_of(before).cloned().unwrap_or_default();
-    let is_pending = txn.records::<DomainRecord>().any(|domain| has_next_size(&domain));
-    let fields = [
-        ("vcpus", plan.vcpus != spec.vcpus, is_pending),
-        ("memory_bytes", plan.memory_bytes != spec.memory_bytes, is_pending),
-        ("disk_bytes", grown.is_some(), false),
-        ("bits_per_second", plan.bits_per_second != old.bits_per_second, false),
-        ("traffic_bytes", plan.traffic_bytes != old.traffic_bytes, false),
-        ("snapshots", plan.snapshots != old.snapshots, false),
-        ("backups", plan.backups != old.backups, false),
-    ];
-    let changed = |at_restart| {
-        fields
-            .iter()
-            .filter(|(_, differs, waits)| *differs && *waits == at_restart)
-            .map(|(name, ..)| (*name).to_owned())
-            .collect()
-    };
-    let answer = ChangePlanResponse {
-        operation: format!("operations/{}", accepted.operation.id),
-        changed_now: changed(false),
-        changed_at_restart: changed(true),
-    };
-    Ok((txn.amend(|domain: &mut DomainRecord| domain.contract = Some(contract.clone())), answer))
 }
 
 /// Reconciles the power state with the contract, and records a deletion for billing.

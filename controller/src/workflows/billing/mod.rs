@@ -1,8 +1,9 @@
 //! Billing: the products that a provider sells, and its customers' usage.
 //!
-//! - [`tenant`], [`plan`], [`external_id`]: rows managed by a billing system
+//! - [`tenant`], [`plan`], [`location`], [`external_id`]: rows managed by a billing system
 //! - [`admission`]: quota checks for every API call
-//! - [`contract`]: suspension, termination and plan changes
+//! - [`order`], [`change_plan`], [`stock`]: selling a plan; `supply` provides the addresses
+//! - [`contract`]: suspension and termination
 //! - [`address`]: additional addresses and reverse DNS
 //! - [`ledger`]: records usage exactly once, and closes hours
 //! - [`periods`], [`traffic`]: count traffic between resets, and enforce its thresholds
@@ -10,13 +11,19 @@
 
 pub mod address;
 pub mod admission;
+pub mod change_plan;
 pub mod contract;
 pub mod external_id;
 pub mod hourly;
 pub mod isolation;
 pub mod ledger;
+pub mod location;
+pub mod order;
 pub mod periods;
 pub mod plan;
+pub mod ssh_key;
+pub mod stock;
+mod supply;
 pub mod tenant;
 pub mod traffic;
 

@@ -1,7 +1,7 @@
 //! Plans and their versions. A version never changes.
 
 use drover_proto::v1::Plan;
-use drover_types::{PlanId, Reason, format_size};
+use drover_types::{PlanId, Reason, Rejection, format_size};
 use prost::Message;
 
 use super::{external_id, needs_version};
@@ -10,12 +10,11 @@ use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
 use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{check_etag, etag};
 use crate::workflows::base::context::Context;
-use crate::workflows::base::operation::AcceptedOperation;
+use crate::workflows::base::placement::admit_location;
 use crate::workflows::base::policies::admit_policies;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::base::version_gate::require_version;
-use crate::workflows::domain::create::{NewDomain, create_domain};
 
 fn find_plan<'a>(world: &'a World, id: &PlanId) -> Result<&'a Versioned<PlanRecord>, Refusal> {
     world.sales.plans.get(id.as_str()).ok_or_else(|| Refusal::NotFound { name: id.name() })
@@ -33,26 +32,21 @@ pub fn get(world: &World, id: &PlanId, version: u32) -> Result<Plan, Refusal> {
     Ok(Plan { external_id: record.external_id.clone(), ..plan.clone() })
 }
 
-/// Creates a domain that is billed by a version of a plan (the newest when 0), with the sizes of
-/// its own specification.
-///
-/// # Errors
-/// There is no such plan or version, or the domain cannot be created.
-pub fn create_domain_on(
-    cx: &Context<'_>,
-    new: NewDomain,
-    id: &PlanId,
-    version: u32,
-) -> Result<AcceptedOperation, Refusal> {
-    let plan = get(cx.world, id, version)?;
-    let contract = drover_proto::v1::Contract {
-        plan: plan.name,
-        plan_version: plan.version,
-        bits_per_second: plan.bits_per_second,
-        ..Default::default()
-    };
-    let accepted = create_domain(cx, &NewDomain { contract: Some(contract), ..new })?;
-    Ok(AcceptedOperation { txn: accepted.txn.present::<PlanRecord>(id.as_str()), ..accepted })
+/// Whether the plan can be ordered in `locations/{id}`.
+pub(super) fn is_sold_in(plan: &Plan, location: &str) -> bool {
+    plan.locations.is_empty() || plan.locations.iter().any(|own| own == location)
+}
+
+/// Checks the default network of a plan or location, which may be empty.
+pub(super) fn check_network(world: &World, field: &str, name: &str) -> Result<(), Refusal> {
+    if name.strip_prefix("networks/").is_some_and(|id| !world.networks.contains_key(id)) {
+        return Err(Refusal::NotFound { name: name.to_owned() });
+    }
+    if world.network(name).is_some_and(|network| !network.tenant.is_empty()) {
+        let expected = "a network without a tenant, because every tenant can order the plan";
+        return Err(Rejection::new(name, expected).at(field).into());
+    }
+    Ok(())
 }
 
 /// Creates a plan from a validated request.
@@ -67,7 +61,7 @@ pub fn create(cx: &Context<'_>, id: &PlanId, given: &Plan) -> Result<(Txn, Plan)
     add_version(cx, Txn::new().absent::<PlanRecord>(id.as_str()), record, given)
 }
 
-/// Adds a validated version to a plan.
+/// Adds a validated version to a plan. Without `clear_locations`, an empty list keeps its locations.
 ///
 /// # Errors
 /// The plan does not exist, the etag is stale, or the plan has reached its size limit.
@@ -75,6 +69,7 @@ pub fn update(
     cx: &Context<'_>,
     id: &PlanId,
     given: &Plan,
+    clear_locations: bool,
     etag: &str,
 ) -> Result<(Txn, Plan), Refusal> {
     let row = find_plan(cx.world, id)?;
@@ -91,7 +86,14 @@ pub fn update(
             message,
         });
     }
-    add_version(cx, Txn::new().unchanged(row), row.value.clone(), given)
+    let mut given = given.clone();
+    if let Some(last) = row.value.versions.last()
+        && given.locations.is_empty()
+        && !clear_locations
+    {
+        given.locations.clone_from(&last.locations);
+    }
+    add_version(cx, Txn::new().unchanged(row), row.value.clone(), &given)
 }
 
 fn add_version(
@@ -100,16 +102,7 @@ fn add_version(
     mut record: PlanRecord,
     given: &Plan,
 ) -> Result<(Txn, Plan), Refusal> {
-    if given.network.strip_prefix("networks/").is_some_and(|id| !cx.world.networks.contains_key(id))
-    {
-        return Err(Refusal::NotFound { name: given.network.clone() });
-    }
-    if cx.world.network(&given.network).is_some_and(|network| !network.tenant.is_empty()) {
-        let expected = "a network without a tenant, because every tenant can order the plan";
-        return Err(drover_types::Rejection::new(&given.network, expected)
-            .at("plan.network")
-            .into());
-    }
+    check_network(cx.world, "plan.network", &given.network)?;
     if !given.external_id.is_empty() {
         record.external_id.clone_from(&given.external_id);
     }
@@ -124,6 +117,11 @@ fn add_version(
         provider_rules: rules.filter(|held| !held.rules.is_empty()),
         backup,
         failover,
+        cpu_cap_percent: kept(given, last, |plan| plan.cpu_cap_percent),
+        disk_limits: kept(given, last, |plan| plan.disk_limits),
+        packets_per_second: kept(given, last, |plan| plan.packets_per_second),
+        ipv6_prefix_length: kept(given, last, |plan| plan.ipv6_prefix_length),
+        traffic_resets_on_order_day: kept(given, last, |plan| plan.traffic_resets_on_order_day),
         external_id: record.external_id.clone(),
         create_time: Some(timestamp(cx.now.wall_ms)),
         etag: etag(version.into()),
@@ -135,10 +133,29 @@ fn add_version(
     if plan.provider_rules.is_some() {
         txn = require_version(cx, ClusterVersion::Networks, txn)?;
     }
+    for location in &plan.locations {
+        txn = admit_location(cx, txn, location)?;
+    }
+    if plan.cpu_cap_percent.or(plan.ipv6_prefix_length).is_some()
+        || plan.disk_limits.is_some()
+        || plan.packets_per_second.is_some()
+        || plan.traffic_resets_on_order_day.is_some()
+    {
+        txn = require_version(cx, ClusterVersion::SelfService, txn)?;
+    }
     Ok((
         external_id::claim(cx, txn, (Collection::Plans, &record.id), "", &record.external_id)?,
         plan,
     ))
+}
+
+/// The value of a setting that an update keeps if it is absent, and removes if it is zero.
+fn kept<T: Default + PartialEq>(
+    given: &Plan,
+    last: Option<&Plan>,
+    setting: impl Fn(&Plan) -> Option<T>,
+) -> Option<T> {
+    setting(given).or_else(|| setting(last?)).filter(|value| *value != T::default())
 }
 
 /// Deletes a plan with all its versions.

@@ -2,20 +2,16 @@
 //!
 //! A failed creation is rolled back completely.
 
-use std::sync::Arc;
-
 use drover_proto::v1::{
-    CloudInit, Contract, Disk, DomainSpec, DomainState, EventSeverity, Firewall, GuestSystem,
-    OperationError, OperationKind, OperationState, Platform, PowerState, VolumeState,
+    CloudInit, Contract, Disk, DomainSpec, DomainState, EventSeverity, FailoverMode, Firewall,
+    GuestSystem, OperationError, OperationKind, OperationState, Platform, PowerState, VolumeState,
 };
 use drover_types::{DomainId, NodeId, Reason, UserData};
 
 use super::changes::DomainUpdate;
 use super::progress::{report_progress, why_not_started};
 use super::{cd_drives, hotplug, test_guest, uefi};
-use crate::model::{
-    DomainRecord, HardwareNeeds, ImageRecord, NetworkNeeds, VolumeRecord, boots_cd_first, serial,
-};
+use crate::model::{DomainRecord, ImageRecord, VolumeRecord, boots_cd_first, serial};
 use crate::scheduler::{NodeView, PlaceOptions, PoolNeeds, Resources, Rules, Strategy, place};
 use crate::store::Txn;
 use crate::version::ClusterVersion;
@@ -25,7 +21,7 @@ use crate::workflows::base::operation::{
     AcceptedOperation, FILL_WAIT_MS, START_WAIT_MS, end, error, new_operation, state_after,
 };
 use crate::workflows::base::ownership;
-use crate::workflows::base::placement::{placement, reserve};
+use crate::workflows::base::placement::{NodeNeeds, admit_location, placement, reserve};
 use crate::workflows::base::policies::admit_policies;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
@@ -86,6 +82,7 @@ pub(crate) fn create_domain_from(
     if let Some(only) = &new.only {
         known_node(cx, only)?;
     }
+    let in_location = admit_location(cx, Txn::new(), &new.spec.location)?;
     let mut spec = new.spec.clone();
     uefi::add_to(&mut spec);
     spec.disks.iter_mut().for_each(|disk| disk.read_only |= disk.cdrom);
@@ -98,19 +95,12 @@ pub(crate) fn create_domain_from(
     fill(&mut volumes);
     let needs = Resources { vcpus: spec.vcpus, memory_bytes: spec.memory_bytes };
     let mut view = cx.cluster_view();
-    let rules = spec.placement.clone().map(|rules| Rules { domain: Some(new.id.clone()), rules });
-    if let Some(rules) = &rules {
-        cx.world.add_groups(view.to_mut(), &rules.rules);
+    if let Some(rules) = spec.placement.as_ref() {
+        cx.world.add_groups(view.to_mut(), rules);
     }
     let firmware = spec.boot.clone().unwrap_or_default().firmware();
     let mut excluded = cx.world.without_machine(firmware, spec.platform());
-    if let Some(hardware) = HardwareNeeds::of_new(&spec) {
-        excluded.extend(hardware.excluded(cx.world, cx.observed));
-    }
-    let plan = new.contract.as_ref().and_then(|contract| cx.world.sales.plan_in(contract));
-    let networks =
-        NetworkNeeds::of_spec(cx.world, &spec, plan).with_contract(new.contract.as_ref());
-    excluded.extend(networks.excluded(cx.world, cx.observed));
+    excluded.extend(NodeNeeds::of(cx.world, &spec, new.contract.as_ref()).excluded(cx));
     let is_restored = volumes.iter().any(|volume| !volume.backup.is_empty());
     if is_restored {
         let old = cx.world.nodes.iter().filter(|(_, row)| !row.value.supports_failover);
@@ -130,7 +120,7 @@ pub(crate) fn create_domain_from(
         ignores_cordon: test_guest::ignores_cordon(cx, Some(&spec), new.only.as_ref()),
         disks: pool_needs(&volumes),
         excluded,
-        rules: rules.map(Arc::new),
+        rules: Rules::of_spec(&new.id, &spec),
         preferred: cx.world.preferred_nodes(&spec),
         ..PlaceOptions::default()
     };
@@ -168,6 +158,13 @@ pub(crate) fn create_domain_from(
     ownership::assign(&mut domain, &decision.node);
     cx.world.choose_hardware(cx.observed, &node.value, &mut domain);
     cd_drives::fill(cx, &mut domain);
+    // Otherwise the guest could start before a reconcile pass has given it its lease.
+    if cx.world.failover_policy(&domain).mode() != FailoverMode::Unspecified
+        && node.value.supports_failover
+        && volumes.iter().all(|volume| cx.world.can_fence(&domain.node, &volume.pool))
+    {
+        domain.lease_generation = cx.world.revision + 1;
+    }
     let nothing_boots = volumes.first().is_some_and(|first| boots_from_blank(&domain, first));
     if new.leave_stopped || nothing_boots {
         domain.set_state(DomainState::Stopped);
@@ -192,7 +189,7 @@ pub(crate) fn create_domain_from(
     }
     let mut event = cx.event(EventSeverity::Info, new.id.name(), Reason::DomainCreated, placed);
     event.data = event_data(&domain);
-    let mut txn = Txn::new()
+    let mut txn = in_location
         .term_is(cx.term)
         .absent::<DomainRecord>(new.id.as_str())
         .put(&domain)
@@ -231,6 +228,12 @@ pub(crate) fn create_domain_from(
     let is_freebsd = new.spec.guest_system() == GuestSystem::Freebsd;
     if is_imported || names_drives || is_freebsd || boots_cd_first(&new.spec) {
         txn = require_version(cx, ClusterVersion::Imports, txn)?;
+    }
+    let is_newer = |own: &Contract| {
+        own.add_ons.is_some() || own.isolation.is_some() || own.traffic_reset_day != 0
+    };
+    if new.contract.as_ref().is_some_and(is_newer) {
+        txn = require_version(cx, ClusterVersion::SelfService, txn)?;
     }
     Ok(AcceptedOperation { txn: reserve(txn, node), operation })
 }

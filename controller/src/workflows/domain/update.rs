@@ -1,8 +1,7 @@
-//! Updates a domain's labels, placement rules, policies, CPU cap, firewall and boot settings. Only a
-//! change of firmware needs a stopped domain.
+//! Updates a domain's labels, location, placement rules, policies, CPU cap, firewall and boot
+//! settings. Only a change of firmware needs a stopped domain.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use drover_proto::v1::{
     Boot, DomainSpec, EventSeverity, Firmware, NodeRejection, Placement, Platform, SourceCheck,
@@ -16,6 +15,7 @@ use crate::store::Txn;
 use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{check_etag, known_domain, require_hardware};
 use crate::workflows::base::context::Context;
+use crate::workflows::base::placement::admit_location;
 use crate::workflows::base::policies::admit_policies;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
@@ -29,6 +29,8 @@ pub struct Fields {
     pub labels: bool,
     /// `placement`.
     pub placement: bool,
+    /// `location`.
+    pub location: bool,
     /// `on_reboot`.
     pub on_reboot: bool,
     /// `on_crash`.
@@ -56,7 +58,7 @@ pub struct Fields {
 }
 
 /// Copies the selected fields from the validated `given`. A domain that violates its new placement
-/// rules is not moved; its placement records the violation.
+/// rules or location is not moved; its placement records the violation.
 ///
 /// # Errors
 /// The domain does not exist, the etag is stale, or a controller is too old.
@@ -111,11 +113,18 @@ pub fn update_domain(
     }
     if fields.placement {
         spec.placement.clone_from(&given.placement);
-        if let Some(rules) = spec.placement.clone() {
-            domain.placement =
-                Some(evaluate_placement(cx, &row.value, Rules { domain: Some(id.clone()), rules }));
+        if spec.placement.is_some() {
             txn = require_version(cx, ClusterVersion::ClusterManagement, txn)?;
         }
+    }
+    let changes_location = fields.location && spec.location != given.location;
+    if changes_location {
+        spec.location.clone_from(&given.location);
+        txn = admit_location(cx, txn, &spec.location)?;
+    }
+    let rules = Rules::of_spec(id, &spec);
+    if changes_location || fields.placement && rules.is_some() {
+        domain.placement = Some(evaluate_placement(cx, &row.value, &rules.unwrap_or_default()));
     }
     if fields.cpu_cap {
         spec.cpu_cap_percent = given.cpu_cap_percent;
@@ -228,10 +237,10 @@ fn labels(
 }
 
 /// Evaluates the rules for the current node, which is listed as rejected for each violation.
-fn evaluate_placement(cx: &Context<'_>, domain: &DomainRecord, rules: Rules) -> Placement {
+fn evaluate_placement(cx: &Context<'_>, domain: &DomainRecord, rules: &Rules) -> Placement {
     let mut view = cx.cluster_view().into_owned();
     cx.world.add_groups(&mut view, &rules.rules);
-    let (rules, id) = (Arc::new(rules), NodeId::trusted(&domain.node));
+    let id = NodeId::trusted(&domain.node);
     let held = domain.placement.clone().unwrap_or_default();
     let broken = view.nodes.get(&id).into_iter().flat_map(|node| {
         let hard = rules.forbid(&view, &id, node);

@@ -14,7 +14,7 @@ use crate::model::{
     DomainRecord, EventRecord, GarbageRecord, Migration, MigrationStage, NodeRecord,
     OperationRecord, is_at_rest, needs,
 };
-use crate::scheduler::{ClusterView, Mobility, PlaceOptions, PoolNeeds, place};
+use crate::scheduler::{ClusterView, Mobility, PlaceOptions, PoolNeeds, Rules, place};
 use crate::store::{Txn, Versioned};
 use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{known_node, require_idle_domain, wrong_state};
@@ -186,6 +186,12 @@ impl<'a> MigrationBatch<'a> {
             options.excluded.extend(domain.excluded.clone());
             options.rules.clone_from(&domain.rules);
             options.preferred = domain.preferred();
+        }
+        // A domain without a location leaves its node's only for a node that an operator has named,
+        // or to return to its own.
+        if options.only.is_some() && (parent.is_empty() || self.why == MoveCause::MigrateBack) {
+            let id = DomainId::trusted(&row.value.id);
+            options.rules = row.value.spec.as_ref().and_then(|spec| Rules::of_spec(&id, spec));
         }
         let moved = self.pool_change.volumes(&cx, &row.value)?;
         self.pool_change.adjust(&cx, &self.view, (&row.value, &moved), &mut options);

@@ -38,6 +38,15 @@ enum Mac {
     Changing,
 }
 
+/// The free addresses of a pool.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FreeAddresses {
+    /// Those that any interface can get.
+    pub(crate) for_any_mac: u64,
+    /// The unused MAC addresses to which the others are fixed. Each allows one more interface.
+    pub(crate) fixed_macs: u64,
+}
+
 /// Allocates addresses for a domain's interfaces, one interface at a time.
 pub struct Addressing<'a> {
     cx: Context<'a>,
@@ -78,6 +87,16 @@ impl<'a> Addressing<'a> {
     /// # Errors
     /// An address is not accepted or in use, there is no such network, or it has no address left.
     pub fn interface(&mut self, field: &str, nic: &mut NetworkInterface) -> Result<(), Refusal> {
+        self.interface_from(field, nic, |_| true)
+    }
+
+    /// Like [`Self::interface`], and allocates only from the pools that `is_used` selects.
+    pub(crate) fn interface_from(
+        &mut self,
+        field: &str,
+        nic: &mut NetworkInterface,
+        is_used: impl Fn(&NetworkPool) -> bool,
+    ) -> Result<(), Refusal> {
         let mac_field = format!("{field}.mac");
         let typed = (!nic.mac.is_empty()).then(|| self.claim_mac(&mac_field, &nic.mac));
         let mut mac = typed.transpose()?;
@@ -107,7 +126,7 @@ impl<'a> Addressing<'a> {
             self.take(segment, *address);
         }
         if let Some((network, pools)) = &network {
-            for pool in pools {
+            for pool in pools.iter().filter(|pool| is_used(pool)) {
                 if addresses.iter().all(|address| address.is_ipv4() != pool.is_ipv4()) {
                     let address = self.choose(network, pool, mac.map_or(Mac::Open, Mac::Given))?;
                     self.follow_fixed_mac(&mac_field, network, address, &mut mac)?;
@@ -186,6 +205,38 @@ impl<'a> Addressing<'a> {
         self.check_unused(FIELD, network.into(), pool.host_bits, address)?;
         self.take(network.into(), address);
         Ok(address)
+    }
+
+    /// The number of addresses or IPv6 prefixes of a pool that can be allocated automatically.
+    pub(crate) fn count_free(&self, network: &Network, pool: &NetworkPool) -> FreeAddresses {
+        let (index, segment) = (&self.cx.world.addresses, Segment::from(network));
+        let bits = pool.host_bits;
+        let free = pool.automatic.iter().map(|range| range.numbers()).map(|numbers| {
+            let total = ((numbers.end() - numbers.start()) >> bits) + 1;
+            total - index.count_used(segment, bits, &numbers)
+        });
+        let unused = |text: &String| {
+            let address = text.parse().ok().filter(|address| pool.allocates(*address))?;
+            index
+                .run_end(segment, bits, address.number())
+                .is_none()
+                .then(|| address.number() >> bits)
+        };
+        let orphans =
+            self.orphans.iter().filter(|nic| self.is_same_segment((**nic).into(), segment));
+        let mut withheld: BTreeSet<u128> =
+            orphans.flat_map(|nic| &nic.addresses).filter_map(unused).collect();
+        let mut macs = BTreeSet::new();
+        for (address, mac) in &network.macs {
+            if unused(address).is_some_and(|slot| withheld.insert(slot)) {
+                macs.extend(mac.parse::<MacAddress>().ok().filter(|mac| self.is_mac_unused(*mac)));
+            }
+        }
+        let for_any_mac = free.sum::<u128>().saturating_sub(withheld.len() as u128);
+        FreeAddresses {
+            for_any_mac: u64::try_from(for_any_mac).unwrap_or(u64::MAX),
+            fixed_macs: macs.len() as u64,
+        }
     }
 
     /// Returns the guards and writes that prevent concurrent allocation of the same addresses. The

@@ -29,6 +29,8 @@ const MEASURED_MS_MIN: u64 = 2 * 60_000;
 /// For this long after a migration, the domain's load may still be attributed to the source instead
 /// of the destination.
 const SETTLE_MS: u64 = 30_000;
+/// The locations share the budget of busy nodes, but each has at least this many considered.
+const SOURCES_PER_LOCATION_MIN: usize = 4;
 const HOUR_MS: i64 = 3_600_000;
 
 const MOVES_PER_HOUR_DEFAULT: u32 = 6;
@@ -43,13 +45,13 @@ pub fn propose_balance(cx: &Context<'_>, moves_max: usize) -> BalanceProposal {
         let usage = cx.observed.domain(node.as_str(), uid).and_then(|reported| reported.usage);
         usage.map_or(0, |usage| usage.cpu_millicores)
     };
-    propose(cx, &options, load)
+    propose(cx, options, load)
 }
 
 /// Considers only the domains of the busiest nodes, because no others would be moved.
 fn propose(
     cx: &Context<'_>,
-    options: &BalanceOptions,
+    options: BalanceOptions,
     load: impl Fn(&NodeId, &str) -> u32,
 ) -> BalanceProposal {
     let mut loads: BTreeMap<NodeId, u64> = BTreeMap::new();
@@ -62,9 +64,17 @@ fn propose(
             cx.node(node.as_str()).and_then(|row| row.value.capacity).map_or(0, |c| c.vcpus);
         loads.get(node).copied().unwrap_or(0) / u64::from(vcpus.max(1))
     };
-    let mut busiest: Vec<(u64, &NodeId)> = loads.keys().map(|node| (share(node), node)).collect();
-    busiest.sort_unstable_by(|a, b| b.cmp(a));
-    let busiest = busiest.into_iter().take(SOURCES_MAX).map(|(_, node)| node);
+    let mut by_location: BTreeMap<Option<&str>, Vec<(u64, &NodeId)>> = BTreeMap::new();
+    for node in loads.keys() {
+        let row = cx.world.nodes.get(node);
+        let location = row.and_then(|row| cx.world.sales.location_of(&row.value));
+        by_location.entry(location).or_default().push((share(node), node));
+    }
+    let sources = (SOURCES_MAX / by_location.len().max(1)).max(SOURCES_PER_LOCATION_MIN);
+    let busiest = by_location.into_values().flat_map(|mut nodes| {
+        nodes.sort_unstable_by(|a, b| b.cmp(a));
+        nodes.into_iter().take(sources).map(|(_, node)| node)
+    });
     let mut view = cx.cluster_view_with(busiest.flat_map(|node| cx.world.owned(node)));
     for (id, domain) in &mut view.domains {
         let row = cx.world.domains.get(id);
@@ -72,7 +82,8 @@ fn propose(
             domain.cpu_millicores = load(node, &row.value.uid);
         }
     }
-    plan_balance(&view, &loads, options)
+    let locations = cx.world.sales.locations.keys().cloned().collect();
+    plan_balance(&view, &loads, &BalanceOptions { locations, ..options })
 }
 
 /// Starts the migrations that [`propose_balance`] proposes.
@@ -164,7 +175,7 @@ pub(crate) fn step(cx: &Context<'_>) -> Option<Step> {
     let load = |node: &NodeId, uid: &str| {
         cx.observed.nodes.get(node).map_or(0, |seen| seen.smooth_millicores(uid))
     };
-    let proposal = propose(cx, &options, load);
+    let proposal = propose(cx, options, load);
     if proposal.moves.is_empty() {
         return None;
     }

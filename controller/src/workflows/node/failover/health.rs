@@ -1,7 +1,7 @@
 //! The state of automatic restart, for `doctor` and the metrics.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::v1::{DomainState, FailoverMode};
 use drover_types::{DomainId, NodeId};
@@ -16,6 +16,8 @@ use crate::workflows::node::reassign::Reassignments;
 
 /// The loss of this many of the fullest nodes is simulated, each by itself.
 const NODES_SIMULATED: usize = 3;
+/// So is the loss of the fullest node in each of this many locations.
+const LOCATIONS_SIMULATED: usize = 16;
 
 /// The state of automatic restart.
 #[derive(Debug, Default)]
@@ -62,7 +64,13 @@ impl FailoverHealth {
         nodes.sort_by_key(|(_, rows)| {
             Reverse(rows.iter().map(|row| needs(&row.value).memory_bytes).sum::<u64>())
         });
-        let losses = nodes.into_iter().take(NODES_SIMULATED).map(|(node, rows)| {
+        let mut locations = BTreeSet::new();
+        let simulated = nodes.into_iter().enumerate().filter(|(rank, (node, _))| {
+            let row = world.nodes.get(node).filter(|_| locations.len() < LOCATIONS_SIMULATED);
+            let location = row.and_then(|row| world.sales.location_of(&row.value));
+            location.is_some_and(|id| locations.insert(id)) || *rank < NODES_SIMULATED
+        });
+        let losses = simulated.map(|(_, (node, rows))| {
             let count = unplaceable(cx, &node, rows);
             (node, count)
         });

@@ -1,0 +1,250 @@
+//! Moves a domain to another plan version, or changes its add-ons.
+//!
+//! A limit that the two versions have in common is left alone, so an exception that staff made for
+//! the domain survives.
+
+use drover_proto::v1::{
+    AddOns, ChangePlanResponse, DiskResize, DomainSpec, EventSeverity, NetworkInterface, Plan,
+};
+use drover_types::{ADDRESSES_MAX, DomainId, FieldError, Reason, Rejection};
+
+use super::order::{self, nodes_in};
+use super::supply::Supply;
+use super::{address, periods, plan, traffic};
+use crate::model::DomainRecord;
+use crate::store::{Txn, View};
+use crate::version::ClusterVersion;
+use crate::workflows::base::checks::{known_domain, require_hardware};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::version_gate::require_version;
+use crate::workflows::domain::resize::{Resize, has_next_size, resize_domain};
+use crate::workflows::network::Addressing;
+
+/// A validated request.
+#[derive(Clone, Copy, Debug)]
+pub struct PlanChange<'a> {
+    /// The new plan version.
+    pub plan: &'a Plan,
+    /// The new add-ons; `None` keeps them.
+    pub add_ons: Option<AddOns>,
+    /// Keeps the size of the disk.
+    pub keep_disk: bool,
+}
+
+/// Switches a domain to the given plan version and add-ons.
+///
+/// # Errors
+/// The plan is not sold in the domain's location, the disk would shrink, no addresses are left, or
+/// the domain cannot be resized now.
+pub fn change_plan(
+    cx: &Context<'_>,
+    view: &View,
+    id: &DomainId,
+    change: PlanChange<'_>,
+) -> Result<(Txn, ChangePlanResponse), Refusal> {
+    let (before, plan) = (&known_domain(cx, id)?.value, change.plan);
+    let old = cx.world.sales.plan_of(before).cloned().unwrap_or_default();
+    check_location(cx, before, &old, plan)?;
+    let had = before.contract.as_ref().and_then(|held| held.add_ons).unwrap_or_default();
+    let add_ons = change.add_ons.unwrap_or(had);
+    let spec = before.spec.clone().unwrap_or_default();
+    let resize = resize(&spec, &old, change, (had, add_ons))?;
+    let accepted = resize_domain(cx, id, &resize)?;
+
+    let mut domain =
+        accepted.txn.records::<DomainRecord>().next().unwrap_or_else(|| before.clone());
+    let mut answer = ChangePlanResponse {
+        operation: format!("operations/{}", accepted.operation.id),
+        ..ChangePlanResponse::default()
+    };
+    change_limits(cx, &mut domain, &old, plan)?;
+    let mut txn = accepted.txn;
+    let counts = (had.ipv4_addresses, add_ons.ipv4_addresses);
+    txn = txn.and(release_addresses(cx, &mut domain, counts, &mut answer.released_addresses)?);
+    let length = Some(plan.ipv6_prefix_length()).filter(|new| *new != old.ipv6_prefix_length());
+    let wanted = (counts.1.saturating_sub(counts.0), length.unwrap_or_default());
+    txn = txn.and(add_addresses(cx, &mut domain, wanted, &mut answer.added_addresses)?);
+
+    let order_seconds = domain.create_time.unwrap_or_default().seconds;
+    let contract = domain.contract.get_or_insert_default();
+    (contract.plan, contract.plan_version, contract.traffic_percent) =
+        (plan.name.clone(), plan.version, 0);
+    contract.add_ons = order::stored(add_ons);
+    if plan.traffic_resets_on_order_day() != old.traffic_resets_on_order_day() {
+        contract.traffic_reset_day = order::traffic_reset_day(plan, order_seconds);
+    }
+    if contract.add_ons.is_some() {
+        txn = require_version(cx, ClusterVersion::SelfService, txn)?;
+    }
+    let message = format!("changed to {} version {}", plan.name, plan.version);
+    txn = txn.put(&cx.event(EventSeverity::Info, id.name(), Reason::PlanChanged, message));
+    txn = traffic::apply(cx, txn, id, contract, plan, periods::so_far(view, before, cx.now));
+
+    let sizes = [
+        ("vcpus", resize.vcpus != spec.vcpus),
+        ("memory_bytes", resize.memory_bytes != spec.memory_bytes),
+    ];
+    match has_next_size(&domain) {
+        true => answer.changed_at_restart.extend(names(sizes)),
+        false => answer.changed_now.extend(names(sizes)),
+    }
+    let grows = resize.disks.iter().any(|disk| disk.size_bytes != 0);
+    answer
+        .changed_now
+        .extend(names([("disk_bytes", grows), ("ipv4_addresses", counts.0 != counts.1)]));
+    answer.changed_now.extend(changed_settings(&old, plan));
+    Ok((txn.amend(|written: &mut DomainRecord| written.clone_from(&domain)), answer))
+}
+
+/// A domain can get a new version of its own plan even where that is no longer sold.
+fn check_location(
+    cx: &Context<'_>,
+    domain: &DomainRecord,
+    old: &Plan,
+    plan: &Plan,
+) -> Result<(), FieldError> {
+    match cx.world.location_of(domain).map(|id| format!("locations/{id}")) {
+        Some(location) if old.name != plan.name && !plan::is_sold_in(plan, &location) => {
+            Err(Rejection::new(&plan.name, format!("a plan that is sold in {location}")).at("plan"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The new vCPUs and memory, and the first disk's new size and limits.
+fn resize(
+    spec: &DomainSpec,
+    old: &Plan,
+    PlanChange { plan, keep_disk, .. }: PlanChange<'_>,
+    (had, add_ons): (AddOns, AddOns),
+) -> Result<Resize, FieldError> {
+    let (memory_bytes, disk_bytes) = order::sizes(plan, add_ons)?;
+    let disk = spec.disks.first();
+    let has = disk.filter(|_| !keep_disk).map_or(disk_bytes, |disk| disk.size_bytes);
+    if disk_bytes < has {
+        const REMEDY: &str = "or set keep_disk: disks cannot shrink";
+        if add_ons.disk_bytes < had.disk_bytes {
+            let accepted = format!("at least {} with this plan, {REMEDY}", has - plan.disk_bytes);
+            return Err(FieldError::new("add_ons.disk_bytes", add_ons.disk_bytes, accepted));
+        }
+        let least = has - add_ons.disk_bytes;
+        let accepted = format!("a plan with a disk of at least {least} bytes, {REMEDY}");
+        return Err(FieldError::new("plan", &plan.name, accepted));
+    }
+    let first = DiskResize {
+        disk: 0,
+        size_bytes: if disk_bytes > has { disk_bytes } else { 0 },
+        limits: (plan.disk_limits != old.disk_limits).then(|| plan.disk_limits.unwrap_or_default()),
+    };
+    let disks = Vec::from_iter((disk.is_some() && first != DiskResize::default()).then_some(first));
+    Ok(Resize { in_background: true, vcpus: plan.vcpus, memory_bytes, disks })
+}
+
+fn change_limits(
+    cx: &Context<'_>,
+    domain: &mut DomainRecord,
+    old: &Plan,
+    plan: &Plan,
+) -> Result<(), Refusal> {
+    let spec = domain.spec.get_or_insert_default();
+    if plan.packets_per_second != old.packets_per_second {
+        spec.firewall.get_or_insert_default().packets_per_second = plan.packets_per_second();
+    }
+    if plan.cpu_cap_percent != old.cpu_cap_percent {
+        spec.cpu_cap_percent = plan.cpu_cap_percent();
+        require_hardware(cx, domain)?;
+    }
+    Ok(())
+}
+
+/// The IPv4 addresses that an interface has from its own network, oldest first.
+fn own_ipv4(nic: &NetworkInterface) -> Vec<String> {
+    let is_own = |address: &&String| {
+        !address.contains(':')
+            && nic.from_other_networks.iter().all(|other| other.address != **address)
+    };
+    nic.addresses.iter().filter(is_own).cloned().collect()
+}
+
+/// Releases the newest addresses for a lower number of add-ons, as far as the domain has too many.
+fn release_addresses(
+    cx: &Context<'_>,
+    domain: &mut DomainRecord,
+    (had, now): (u32, u32),
+    released: &mut Vec<String>,
+) -> Result<Txn, Refusal> {
+    let nic = domain.spec.as_ref().and_then(|spec| spec.interfaces.first());
+    let surplus = nic.map(own_ipv4).unwrap_or_default().into_iter().skip(1 + now as usize);
+    released.extend(surplus.rev().take(had.saturating_sub(now) as usize));
+    let mut events = Txn::new();
+    for address in released {
+        events = events.and(address::release(cx, domain, address)?);
+    }
+    Ok(events)
+}
+
+/// Adds IPv4 addresses to the first interface, and a prefix unless its length is 0 or the interface
+/// has such a prefix. Earlier prefixes stay, because the guest is using them.
+fn add_addresses(
+    cx: &Context<'_>,
+    domain: &mut DomainRecord,
+    (ipv4, prefix_length): (u32, u32),
+    added: &mut Vec<String>,
+) -> Result<Txn, Refusal> {
+    let location = cx.world.location_of(domain).map(str::to_owned);
+    let nic = domain.spec.as_mut().and_then(|spec| spec.interfaces.first_mut());
+    let suffix = format!("/{prefix_length}");
+    let mut prefixes = nic.iter().flat_map(|nic| &nic.ipv6_prefixes);
+    let needs_prefix = prefix_length != 0 && !prefixes.any(|prefix| prefix.ends_with(&suffix));
+    let count = ipv4 as usize + usize::from(needs_prefix);
+    if count == 0 {
+        return Ok(Txn::new());
+    }
+    let has_room = |nic: &&mut NetworkInterface| {
+        !nic.network.is_empty() && nic.addresses.len() + count <= ADDRESSES_MAX
+    };
+    let Some(nic) = nic.filter(has_room) else {
+        let expected = format!(
+            "a domain whose first interface belongs to a network, and has at most {ADDRESSES_MAX} \
+             addresses with the {count} new ones"
+        );
+        return Err(FieldError::new("name", format!("domains/{}", domain.id), expected).into());
+    };
+    let length = if needs_prefix { prefix_length } else { 0 };
+    let supply = Supply::find(cx, &nic.network, length, nodes_in(cx.world, location.as_deref()))?;
+    let mut addressing = Addressing::new(cx);
+    for _ in 0..ipv4 {
+        added.push(supply.add_ipv4(cx, &mut addressing, nic)?);
+    }
+    if needs_prefix {
+        added.push(supply.add_prefix(cx, &mut addressing, nic)?);
+    }
+    let events = added.iter().map(|address| address::added_event(cx, domain, address));
+    Ok(events.fold(addressing.finish(), |txn, event| txn.put(&event)))
+}
+
+/// The fields other than sizes in which two plan versions differ. All take effect immediately.
+fn changed_settings(old: &Plan, plan: &Plan) -> impl Iterator<Item = String> {
+    macro_rules! differences {
+        ($($field:ident),*) => { [$((stringify!($field), plan.$field != old.$field)),*] };
+    }
+    names(differences!(
+        bits_per_second,
+        traffic_bytes,
+        snapshots,
+        backups,
+        provider_rules,
+        cpu_cap_percent,
+        disk_limits,
+        packets_per_second,
+        ipv6_prefix_length,
+        backup,
+        failover,
+        traffic_resets_on_order_day
+    ))
+}
+
+fn names<const N: usize>(fields: [(&'static str, bool); N]) -> impl Iterator<Item = String> {
+    fields.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name.to_owned())
+}

@@ -1,0 +1,198 @@
+//! Orders: a plan, a location and add-ons become a new domain, in one transaction.
+//!
+//! The plan's CPU cap, disk limits and packet limit are copied into the domain's specification, where
+//! staff can change them for one domain. Its provider rules and its backup and failover policies are
+//! read from the plan version that the contract names.
+
+use drover_proto::v1::{AddOns, Contract, Disk, DomainSpec, Plan, RestartPolicy};
+use drover_types::{DiskBytes, FieldError, MemoryBytes, PlanId, Rejection};
+use jiff::tz::Offset;
+
+use super::plan;
+use super::supply::Supply;
+use crate::model::{NodeRecord, PlanRecord, World};
+use crate::scheduler::LOCATION_LABEL;
+use crate::workflows::base::context::Context;
+use crate::workflows::base::operation::AcceptedOperation;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::domain::create::{NewDomain, create_domain};
+use crate::workflows::network::Addressing;
+
+/// A customer's validated choices, in addition to the plan.
+#[derive(Clone, Debug, Default)]
+pub struct Choices {
+    /// `locations/{id}`, or empty for the plan's first.
+    pub location: String,
+    /// `networks/{id}`, or empty for that of the location or the plan.
+    pub network: String,
+    /// Resources in addition to the plan's.
+    pub add_ons: AddOns,
+}
+
+/// A plan with the choices and their defaults applied.
+#[derive(Debug)]
+pub struct Order<'a> {
+    pub(super) plan: &'a Plan,
+    pub(super) choices: Choices,
+    /// The memory and disk size, including add-ons.
+    pub(super) sizes: (u64, u64),
+}
+
+impl<'a> Order<'a> {
+    /// Applies the defaults.
+    ///
+    /// # Errors
+    /// The location does not exist or does not sell the plan, no network is set, or the add-ons make
+    /// the domain too large.
+    pub fn new(world: &World, plan: &'a Plan, mut choices: Choices) -> Result<Self, Refusal> {
+        if choices.location.is_empty() {
+            choices.location = plan.locations.first().cloned().unwrap_or_default();
+        }
+        let mut location = None;
+        if let Some(id) = choices.location.strip_prefix("locations/") {
+            let missing = || Refusal::NotFound { name: choices.location.clone() };
+            location = world.sales.locations.get(id).ok_or_else(missing)?.value.location.as_ref();
+            if !plan::is_sold_in(plan, &choices.location) {
+                let expected =
+                    format!("a location that sells {}: {}", plan.name, plan.locations.join(", "));
+                return Err(Rejection::new(&choices.location, expected).at("location").into());
+            }
+        }
+        let sizes = sizes(plan, choices.add_ons)?;
+        let defaults =
+            location.map(|location| &location.network).into_iter().chain([&plan.network]);
+        let network = [&choices.network].into_iter().chain(defaults).find(|name| !name.is_empty());
+        let Some(network) = network.cloned() else {
+            let expected = format!("networks/{{id}}, because {} has no default network", plan.name);
+            return Err(Rejection::new("", expected).at("network").into());
+        };
+        Ok(Self { plan, choices: Choices { network, ..choices }, sizes })
+    }
+
+    /// The domain's specification, without its interface.
+    #[must_use]
+    pub fn spec(&self, image: &str) -> DomainSpec {
+        let (memory_bytes, size_bytes) = self.sizes;
+        let (pool, image) = (self.plan.pool.clone(), image.to_owned());
+        let mut spec = DomainSpec {
+            vcpus: self.plan.vcpus,
+            memory_bytes,
+            disks: vec![Disk { pool, size_bytes, image, ..Disk::default() }],
+            on_crash: RestartPolicy::Restart.into(),
+            location: self.choices.location.clone(),
+            ..DomainSpec::default()
+        };
+        add_limits(&mut spec, self.plan);
+        spec
+    }
+
+    /// Creates the domain. `new` has the validated specification from [`Self::spec`].
+    ///
+    /// # Errors
+    /// No addresses or no capacity are left, or the domain cannot be created.
+    pub fn place(
+        &self,
+        cx: &Context<'_>,
+        mut new: NewDomain,
+    ) -> Result<AcceptedOperation, Refusal> {
+        let Choices { location, network, add_ons } = &self.choices;
+        let nodes = nodes_in(cx.world, location.strip_prefix("locations/"));
+        let supply = Supply::find(cx, network, self.plan.ipv6_prefix_length(), nodes)?;
+        let mut addressing = Addressing::new(cx);
+        new.spec.interfaces =
+            vec![supply.interface(cx, &mut addressing, add_ons.ipv4_addresses)?];
+        new.addresses = addressing.finish();
+        create_with_contract(cx, new, self.plan, *add_ons)
+    }
+}
+
+/// Creates a domain that is billed by a version of a plan (the newest when 0), with the sizes and
+/// addresses of its own specification. The plan's limits apply where that has none.
+///
+/// # Errors
+/// There is no such plan or version, or the domain cannot be created.
+pub fn create_domain_on(
+    cx: &Context<'_>,
+    mut new: NewDomain,
+    (id, version): (&PlanId, u32),
+    add_ons: AddOns,
+) -> Result<AcceptedOperation, Refusal> {
+    let plan = plan::get(cx.world, id, version)?;
+    add_limits(&mut new.spec, &plan);
+    create_with_contract(cx, new, &plan, add_ons)
+}
+
+fn create_with_contract(
+    cx: &Context<'_>,
+    new: NewDomain,
+    plan: &Plan,
+    add_ons: AddOns,
+) -> Result<AcceptedOperation, Refusal> {
+    let contract = Contract {
+        plan: plan.name.clone(),
+        plan_version: plan.version,
+        bits_per_second: plan.bits_per_second,
+        add_ons: stored(add_ons),
+        traffic_reset_day: traffic_reset_day(plan, cx.now.wall_ms / 1000),
+        ..Contract::default()
+    };
+    let accepted = create_domain(cx, &NewDomain { contract: Some(contract), ..new })?;
+    let txn = accepted.txn.present::<PlanRecord>(plan.name.trim_start_matches("plans/"));
+    Ok(AcceptedOperation { txn, ..accepted })
+}
+
+/// Gives a specification those limits of the plan that it does not have itself.
+fn add_limits(spec: &mut DomainSpec, plan: &Plan) {
+    if spec.cpu_cap_percent == 0 {
+        spec.cpu_cap_percent = plan.cpu_cap_percent();
+    }
+    if let Some(disk) = spec.disks.first_mut() {
+        disk.limits = disk.limits.or(plan.disk_limits);
+    }
+    let own = spec.firewall.as_ref().map_or(0, |firewall| firewall.packets_per_second);
+    if own == 0 && plan.packets_per_second() != 0 {
+        spec.firewall.get_or_insert_default().packets_per_second = plan.packets_per_second();
+    }
+}
+
+/// The memory and disk size of a plan with add-ons.
+pub(super) fn sizes(plan: &Plan, add_ons: AddOns) -> Result<(u64, u64), FieldError> {
+    let memory_bytes = plan.memory_bytes.saturating_add(add_ons.memory_bytes);
+    let disk_bytes = plan.disk_bytes.saturating_add(add_ons.disk_bytes);
+    let refuse = |field: &str, more: u64, total: Rejection| {
+        let expected = format!("a size whose sum with the plan's is {}", total.accepted);
+        FieldError::new(field, more, expected)
+    };
+    if add_ons.memory_bytes != 0 {
+        MemoryBytes::try_from(memory_bytes)
+            .map_err(|why| refuse("add_ons.memory_bytes", add_ons.memory_bytes, why))?;
+    }
+    if add_ons.disk_bytes != 0 {
+        DiskBytes::try_from(disk_bytes)
+            .map_err(|why| refuse("add_ons.disk_bytes", add_ons.disk_bytes, why))?;
+    }
+    Ok((memory_bytes, disk_bytes))
+}
+
+/// Empty add-ons are not stored, because they would raise the cluster version.
+pub(super) fn stored(add_ons: AddOns) -> Option<AddOns> {
+    (add_ons != AddOns::default()).then_some(add_ons)
+}
+
+/// The contract's `traffic_reset_day` for an order at this Unix time.
+pub(super) fn traffic_reset_day(plan: &Plan, order_seconds: i64) -> u32 {
+    let time = jiff::Timestamp::from_second(order_seconds).unwrap_or_default();
+    let day = Offset::UTC.to_datetime(time).day().unsigned_abs();
+    if plan.traffic_resets_on_order_day() { day.into() } else { 0 }
+}
+
+/// The nodes of the location with this id, or else all.
+pub(super) fn nodes_in<'a>(
+    world: &'a World,
+    location: Option<&'a str>,
+) -> impl Iterator<Item = &'a NodeRecord> {
+    let is_inside = move |node: &&NodeRecord| {
+        location.is_none_or(|id| node.labels.get(LOCATION_LABEL).is_some_and(|own| own == id))
+    };
+    world.nodes.values().map(|row| &row.value).filter(is_inside)
+}
