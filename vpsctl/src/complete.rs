@@ -56,6 +56,7 @@ fn with_names(command: Command) -> Command {
             (noun @ ("operation" | "tenant" | "plan" | "webhook" | "context" | "floating"), _) => {
                 noun
             }
+            ("location", _) => "location",
             _ => return arg,
         }
         .to_owned();

@@ -303,7 +303,8 @@ fn missing_hint(message: &str) -> Option<String> {
     if message.contains("floatingAddresses/") {
         return Some("vpsctl floating list shows the existing floating addresses".to_owned());
     }
-    const NOUNS: [&str; 9] = [
+    const NOUNS: [&str; 10] = [
+        "location",
         "backup",
         "snapshot",
         "domain",

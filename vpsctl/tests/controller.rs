@@ -17,10 +17,14 @@ mod catalog;
 mod common;
 #[path = "controller/floating.rs"]
 mod floating;
+#[path = "controller/locations.rs"]
+mod locations;
 #[path = "controller/network_modes.rs"]
 mod network_modes;
 #[path = "controller/networks.rs"]
 mod networks;
+#[path = "controller/self_service.rs"]
+mod self_service;
 #[path = "controller/usability.rs"]
 mod usability;
 

@@ -233,6 +233,9 @@ pub(crate) struct NewDomainArgs {
     /// Place the domain on this node [default: chosen by the scheduler]
     #[arg(long, value_name = "NODE", value_parser = parse::node)]
     pub(crate) node: Option<String>,
+    /// Place and keep the domain in this location [default: the location in the backup]
+    #[arg(long, value_name = "LOCATION", value_parser = parse::location)]
+    pub(crate) location: Option<String>,
     /// Create its disks in this pool [default: the pool names in the backup]
     #[arg(long, value_name = "POOL", value_parser = parse::pool)]
     pub(crate) pool: Option<String>,
@@ -257,6 +260,7 @@ impl NewDomainArgs {
         let flags = [
             (self.stopped, "--stopped"),
             (self.node.is_some(), "--node"),
+            (self.location.is_some(), "--location"),
             (self.pool.is_some(), "--pool"),
         ];
         flags

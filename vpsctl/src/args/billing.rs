@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use drover_proto::v1::{Quota, TrafficThreshold};
+use drover_proto::v1::{DiskLimits, Quota, TrafficThreshold};
 use drover_types::{MemoryBytes, Vcpus};
 
-use super::{Detach, ProtectionArgs, SeedArgs, Yes, domain::DomainName};
+use super::{AddOnArgs, Detach, ProtectionArgs, SeedArgs, Yes, domain::DomainName};
 use crate::parse;
 
 #[derive(Debug, Subcommand)]
@@ -24,6 +24,8 @@ pub(crate) enum TenantCommand {
     },
     /// Show one tenant
     Show(TenantName),
+    /// Print the path of a single-use sign-on link to all of the tenant's resources in the web UI
+    Link(TenantName),
     /// Delete a tenant that has no domains, and revoke its tokens
     Delete(TenantName),
 }
@@ -58,7 +60,8 @@ pub(crate) enum PlanCommand {
         after_help = "\
 Example:
   vpsctl plan create small --memory 1GiB --disk 20GiB --network lan --port 1Gbit \\
-      --traffic 1TiB --threshold 80 --threshold 100=10Mbit --metadata month=4.00"
+      --traffic 1TiB --threshold 80 --threshold 100=10Mbit --metadata month=4.00 \\
+      --location fra,ams --cpu-cap 50 --disk-limits iops=2000 --block-mail true"
     )]
     Create(Box<PlanArgs>),
     /// Create a new version of a plan; existing domains keep their version
@@ -112,6 +115,31 @@ pub(crate) struct PlanArgs {
     /// Bandwidth limit (port speed), such as 1Gbit, or off
     #[arg(long, value_name = "RATE", value_parser = parse::firewall::bandwidth)]
     pub(crate) port: Option<u64>,
+    /// Sell it only in these locations, comma-separated; the first is the default for orders
+    #[arg(long, value_name = "LOCATION", value_delimiter = ',', value_parser = parse::location)]
+    pub(crate) location: Vec<String>,
+    /// Sell it in all locations
+    #[arg(long, conflicts_with = "location")]
+    pub(crate) all_locations: bool,
+    /// Limit all vCPUs together to this percentage of one host CPU; 0 removes the cap
+    #[arg(long, value_name = "PERCENT", value_parser = parse::cpu_cap)]
+    pub(crate) cpu_cap: Option<u32>,
+    /// I/O limits of the disk: iops=…, bps=… or both, comma-separated; or none
+    #[arg(long, value_name = "LIMITS", value_parser = parse::or_none(parse::limits))]
+    pub(crate) disk_limits: Option<DiskLimits>,
+    /// Limit in packets per second and direction, or off
+    #[arg(long, value_name = "N", value_parser = parse::firewall::packets)]
+    pub(crate) packets: Option<u64>,
+    /// Give each VPS a routed IPv6 prefix of this length, such as 56; none for what its network
+    /// provides
+    #[arg(long, value_name = "LENGTH", value_parser = parse::or_none(parse::billing::prefix_length))]
+    pub(crate) ipv6_prefix: Option<u32>,
+    /// Block outgoing mail (TCP port 25) until it is allowed with vpsctl vps allow-mail
+    #[arg(long, value_name = "BOOL")]
+    pub(crate) block_mail: Option<bool>,
+    /// Reset the traffic count on the order's day of the month, instead of the first
+    #[arg(long, value_name = "BOOL")]
+    pub(crate) traffic_resets_on_order_day: Option<bool>,
     /// Monthly traffic allowance, such as 1TiB
     #[arg(long, value_name = "SIZE", value_parser = parse::bytes)]
     pub(crate) traffic: Option<u64>,
@@ -166,6 +194,9 @@ pub(crate) enum VpsCommand {
     /// Restore the network of an isolated domain
     EndIsolation(DomainName),
     /// Switch a domain to the latest version of a plan, and list the changes that need a restart
+    ///
+    /// Each --extra flag sets the total of that add-on; the others stay. A lower --extra-ipv4
+    /// releases the addresses that were added last.
     ChangePlan {
         #[command(flatten)]
         name: DomainName,
@@ -178,6 +209,16 @@ pub(crate) enum VpsCommand {
         /// Show the changes without applying them
         #[arg(long)]
         dry_run: bool,
+        #[command(flatten)]
+        add_ons: AddOnArgs,
+    },
+    /// Let a domain send mail (TCP port 25), although its plan or network blocks it
+    AllowMail {
+        #[command(flatten)]
+        name: DomainName,
+        /// Remove the exception
+        #[arg(long)]
+        revoke: bool,
     },
     /// Stop a domain and schedule its deletion
     Terminate {
@@ -238,7 +279,15 @@ pub(crate) struct OrderArgs {
     /// The image to install
     #[arg(long, value_parser = parse::image)]
     pub(crate) image: String,
-    /// Network to assign addresses from [default: the plan's network]
+    /// The location [default: the plan's first]
+    #[arg(long, value_parser = parse::location)]
+    pub(crate) location: Option<String>,
+    #[command(flatten)]
+    pub(crate) add_ons: AddOnArgs,
+    /// Check quota, capacity and addresses without ordering
+    #[arg(long, conflicts_with = "detach")]
+    pub(crate) dry_run: bool,
+    /// Network to assign addresses from [default: the location's or the plan's network]
     #[arg(long, value_parser = parse::network)]
     pub(crate) network: Option<String>,
     /// The ID of this VPS in the billing system

@@ -55,6 +55,8 @@ Examples:
     List(super::domain_list::ListArgs),
     /// Show one domain, and how its node was chosen
     Show(DomainName),
+    Metrics(super::inspect::MetricsArgs),
+    Diagnose(super::inspect::DiagnoseArgs),
     /// Change a domain's labels, placement rules, policies and boot settings, without restarting or
     /// migrating it
     #[command(after_help = "\
@@ -79,6 +81,21 @@ Examples:
     },
     /// Shut a domain down gracefully, and power it off if the grace period expires
     Stop(StopArgs),
+    /// Shut a domain down and start it again; a stopped domain is started
+    ///
+    /// The controllers complete the restart even if vpsctl is interrupted.
+    #[command(after_help = "\
+Examples:
+  vpsctl domain restart web1
+  vpsctl domain restart web1 --force      a hard reset
+  vpsctl domain restart web1 --from-cd    boot the ISO in its CD drive once")]
+    Restart {
+        #[command(flatten)]
+        stop: StopArgs,
+        /// Try the CD drives before the disks, for this boot only; needs machine version 4
+        #[arg(long)]
+        from_cd: bool,
+    },
     /// Delete a domain with its disks and snapshots
     Delete {
         #[command(flatten)]
@@ -128,19 +145,22 @@ Examples:
     },
     /// Overwrite a disk with an image; all data on the disk is lost
     ///
-    /// The domain must be stopped and remains stopped. Passwords in its previous cloud-config are
-    /// removed: set a new one with `domain set-password --allow-restart`.
+    /// Without --allow-restart, the domain must be stopped and remains stopped. Passwords in its
+    /// previous cloud-config are removed: set a new one with `domain set-password --allow-restart`.
     #[command(after_help = "\
 Examples:
   vpsctl domain reinstall web1                            use the disk's original image
   vpsctl domain reinstall web1 --image debian13 --ssh-key new-owner.pub --user-data web.yaml")]
     Reinstall(ReinstallArgs),
-    /// Boot a stopped domain from a rescue image, with its own disks attached as additional disks
+    /// Boot a domain from a rescue image, with its own disks attached as additional disks
+    ///
+    /// With --allow-restart, the rescue system gets a root password that is printed once, and the
+    /// domain's SSH keys. Without it, the domain must be stopped.
     #[command(after_help = "\
 Examples:
-  vpsctl domain rescue web1 --image rescue    start it from the image
-  vpsctl domain stop web1
-  vpsctl domain rescue web1 --end             leave rescue mode")]
+  vpsctl domain rescue web1 --allow-restart          restart from the provider's rescue image
+  vpsctl domain rescue web1 --end --allow-restart    restart from its own disks
+  vpsctl domain rescue web1 --image debian13         start a stopped domain from this image")]
     Rescue(RescueArgs),
     /// Change or eject a domain's installation media (ISO), even while it is running
     ///
@@ -184,6 +204,18 @@ Examples:
         /// running
         #[arg(long)]
         allow_restart: bool,
+    },
+    /// Change the host name that cloud-init gives a Linux guest at its next start
+    ///
+    /// A reboot from inside the guest does not apply it; `domain restart` does. The guest keeps its
+    /// SSH host keys.
+    #[command(after_help = "Example:\n  vpsctl domain set-host-name web1 www.example.org")]
+    SetHostName {
+        #[command(flatten)]
+        name: DomainName,
+        /// The new host name
+        #[arg(value_name = "NAME", value_parser = parse::host_name)]
+        host_name: String,
     },
     /// Attach to a domain's serial console
     ///
@@ -256,6 +288,9 @@ pub(crate) struct SetDomainArgs {
     pub(crate) firmware: Option<FirmwareChoice>,
     #[command(flatten)]
     pub(crate) protection: ProtectionArgs,
+    /// The location in which it must run, or none; migrate it there afterwards
+    #[arg(long, value_name = "LOCATION", value_parser = parse::or_none(parse::location))]
+    pub(crate) location: Option<String>,
     /// Remove all placement rules
     #[arg(long, conflicts_with = "PlacementArgs")]
     pub(crate) anywhere: bool,
@@ -352,6 +387,9 @@ pub(crate) struct CreateArgs {
     pub(crate) detach: Detach,
     #[command(flatten)]
     pub(crate) placement: PlacementArgs,
+    /// Place and keep the domain in this location
+    #[arg(long, value_name = "LOCATION", value_parser = parse::location)]
+    pub(crate) location: Option<String>,
     /// Place the domain on this node [default: chosen by the scheduler]
     #[arg(long, value_name = "NODE", value_parser = parse::node)]
     pub(crate) node: Option<String>,
@@ -626,6 +664,9 @@ pub(crate) struct ReinstallArgs {
     /// The image to install [default: the disk's original image]
     #[arg(long, value_name = "IMAGE", value_parser = parse::image)]
     pub(crate) image: Option<String>,
+    /// Power the domain off first if it is running, and start it afterwards
+    #[arg(long)]
+    pub(crate) allow_restart: bool,
     #[command(flatten)]
     pub(crate) yes: Yes,
     #[command(flatten)]
@@ -635,16 +676,20 @@ pub(crate) struct ReinstallArgs {
 }
 
 #[derive(Args, Debug)]
-#[command(group = clap::ArgGroup::new("what").args(["image", "end"]).required(true))]
+#[command(group = clap::ArgGroup::new("what")
+    .args(["image", "end", "allow_restart"]).required(true).multiple(true))]
 pub(crate) struct RescueArgs {
     #[command(flatten)]
     pub(crate) name: DomainName,
-    /// The rescue image
+    /// The rescue image [default: the one in the cluster's settings]
     #[arg(long, value_name = "IMAGE", value_parser = parse::image)]
     pub(crate) image: Option<String>,
-    /// Remove the rescue disk of a stopped domain, so that its own first disk boots again
-    #[arg(long)]
+    /// Remove the rescue disk, so that the domain's own first disk boots again
+    #[arg(long, conflicts_with = "image")]
     pub(crate) end: bool,
+    /// Shut the domain down first if it is running; with --end, also start it afterwards
+    #[arg(long)]
+    pub(crate) allow_restart: bool,
     #[command(flatten)]
     pub(crate) detach: Detach,
 }

@@ -13,12 +13,17 @@ mod domain_list;
 mod firewall;
 mod floating;
 mod import;
+pub(crate) mod inspect;
+mod location;
 mod network;
 mod node;
 mod placement;
 mod protection;
 #[cfg(test)]
 mod reference;
+mod settings;
+mod sign_in;
+mod ssh_key;
 mod storage;
 
 use std::time::Duration;
@@ -44,12 +49,13 @@ pub(crate) use self::{
     domain::{
         CdromArgs, ConsoleArgs, CreateArgs, DomainCommand, FirmwareKind, GuestKind, ImportXlArgs,
         OnDrain, PlatformKind, ReinstallArgs, RescueArgs, ResizeArgs, Restart, SeedArgs,
-        SetDomainArgs, VncArgs,
+        SetDomainArgs, StopArgs, VncArgs,
     },
     domain_list::ListArgs,
     firewall::{AddRuleArgs, FirewallCommand, ProviderCommand, RuleArgs, SetFirewallArgs, Switch},
     floating::{CreateFloatingArgs, FloatingCommand},
     import::{ImportDomainArgs, SourcePlatform},
+    location::{AddOnArgs, LocationCommand, StockArgs},
     network::{
         CreateNetworkArgs, ModeArgs, NetworkCommand, NetworkSettings, SetNetworkArgs, UpstreamKind,
     },
@@ -59,6 +65,9 @@ pub(crate) use self::{
     },
     placement::PlacementArgs,
     protection::ProtectionArgs,
+    settings::{SetSettingsArgs, SettingsCommand},
+    sign_in::{OidcCommand, SetOidcArgs},
+    ssh_key::SshKeyCommand,
     storage::{
         CreateImageArgs, CreateVolumeArgs, Format, ImageCommand, ImageName, ImportArgs,
         PoolCommand, SetImageArgs, SnapshotCommand, VolumeCommand,
@@ -124,7 +133,7 @@ pub(crate) struct Global {
     #[arg(long, global = true, env = "DROVER_CONTEXT", value_name = "NAME", value_parser = parse::context)]
     pub(crate) context: Option<String>,
 
-    /// With list, show, status, top, events and audit: print updates until Ctrl-C or --timeout
+    /// With list, show, status, top, stock, events and audit: print updates until Ctrl-C or --timeout
     #[arg(short, long, global = true)]
     pub(crate) watch: bool,
 
@@ -192,6 +201,14 @@ pub(crate) enum Command {
     /// Manage VPS plans
     #[command(subcommand)]
     Plan(PlanCommand),
+    /// Manage locations, the sites in which VPSes are sold
+    #[command(subcommand)]
+    Location(LocationCommand),
+    /// Show how many more VPSes of each plan fit in each location
+    ///
+    /// Plans share the capacity, so the numbers cannot be added.
+    #[command(after_help = "Example:\n  vpsctl stock --location fra --extra-ipv4 1")]
+    Stock(StockArgs),
     /// Order, suspend, upgrade and terminate customers' VPSes
     #[command(subcommand)]
     Vps(VpsCommand),
@@ -243,6 +260,15 @@ pub(crate) enum Command {
     /// Manage API tokens
     #[command(subcommand)]
     Token(TokenCommand),
+    /// Manage the OpenID Connect provider through which staff sign in to the web UI
+    #[command(subcommand)]
+    Oidc(OidcCommand),
+    /// Manage tenants' stored SSH keys
+    #[command(subcommand)]
+    SshKey(SshKeyCommand),
+    /// Manage the web UI's branding and the default rescue image
+    #[command(subcommand)]
+    Settings(SettingsCommand),
     /// Show the audit log of changes and denied calls
     Audit(AuditArgs),
     /// Write a man page for each command

@@ -1,6 +1,6 @@
 //! The plan and external ID stored in a backup, so that billing resumes for a restored VPS.
 
-use drover_proto::v1::{Contract, Domain};
+use drover_proto::v1::{AddOns, Contract, Domain};
 use drover_types::Reason;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
@@ -16,18 +16,38 @@ pub(crate) struct Billing {
     plan: String,
     plan_version: u32,
     pub(crate) external_id: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    add_ons: Option<StoredAddOns>,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+struct StoredAddOns {
+    memory_bytes: u64,
+    disk_bytes: u64,
+    ipv4_addresses: u32,
 }
 
 impl Billing {
     pub(crate) fn of(domain: &Domain) -> Self {
-        let Contract { plan, plan_version, .. } = domain.contract.clone().unwrap_or_default();
-        Self { plan, plan_version, external_id: domain.external_id.clone() }
+        let Contract { plan, plan_version, add_ons, .. } =
+            domain.contract.clone().unwrap_or_default();
+        let add_ons = add_ons.map(|AddOns { memory_bytes, disk_bytes, ipv4_addresses }| {
+            StoredAddOns { memory_bytes, disk_bytes, ipv4_addresses }
+        });
+        Self { plan, plan_version, external_id: domain.external_id.clone(), add_ons }
     }
 
     pub(crate) fn contract(&self) -> Option<Contract> {
         (!self.plan.is_empty()).then(|| Contract {
             plan: self.plan.clone(),
             plan_version: self.plan_version,
+            add_ons: self.add_ons.map(
+                |StoredAddOns { memory_bytes, disk_bytes, ipv4_addresses }| AddOns {
+                    memory_bytes,
+                    disk_bytes,
+                    ipv4_addresses,
+                },
+            ),
             ..Contract::default()
         })
     }

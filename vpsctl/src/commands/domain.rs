@@ -5,15 +5,15 @@ use std::time::SystemTime;
 use drover_proto::v1::{
     AddInterfaceRequest, Boot, BootOrder, CloudInit, CreateDomainRequest, DeleteDomainRequest,
     Disk, Domain, DomainSpec, DrainPolicy, Firmware, GetDomainRequest, GetPlanRequest,
-    MigrateDomainRequest, Operation, OperationState, Plan, Platform,
-    RestartPolicy, StartDomainRequest, StopDomainRequest, UpdateDomainRequest,
+    MigrateDomainRequest, Operation, OperationState, Plan, Platform, RestartPolicy,
+    StartDomainRequest, StopDomainRequest, UpdateDomainRequest,
     domain_service_client::DomainServiceClient, plan_service_client::PlanServiceClient,
 };
 use drover_types::{CD_DRIVES, DISKS_MAX, INTERFACES_MAX, LABELS_MAX, MachineVersion, format_size};
 
 use super::{
-    Context, call, cdrom, cluster_backup::require_support, console, files, import_xl,
-    lifecycle, operation::ended, prompt::confirm_or_warn, request_id, screen,
+    Context, call, cdrom, cluster_backup::require_support, console, files, import_xl, lifecycle,
+    operation::ended, prompt::confirm_or_warn, request_id, screen, self_service,
 };
 use crate::{
     args::{
@@ -68,6 +68,9 @@ pub(super) async fn run(context: &Context, command: DomainCommand) -> Result<(),
             let operation = call!(context, DomainServiceClient::stop_domain, request)?;
             follow(context, operation, &args.detach).await
         }
+        DomainCommand::Restart { stop, from_cd } => {
+            self_service::restart(context, stop, from_cd).await
+        }
         DomainCommand::Delete { name, force, yes, detach } => {
             confirm_delete(context, &name.domain, yes).await?;
             let request = DeleteDomainRequest {
@@ -111,9 +114,14 @@ pub(super) async fn run(context: &Context, command: DomainCommand) -> Result<(),
         DomainCommand::Restore { name, detach } => {
             lifecycle::restore(context, name.domain, &detach).await
         }
+        DomainCommand::Metrics(args) => super::inspect::metrics(context, args).await,
+        DomainCommand::Diagnose(args) => super::inspect::diagnose(context, args).await,
         DomainCommand::Guest(name) => lifecycle::guest(context, name.domain).await,
         DomainCommand::SetPassword { name, user, allow_restart } => {
             lifecycle::set_password(context, name.domain, user, allow_restart).await
+        }
+        DomainCommand::SetHostName { name, host_name } => {
+            self_service::set_host_name(context, name.domain, host_name).await
         }
         DomainCommand::Console(args) => console::run(context, args).await,
         DomainCommand::Vnc(args) => screen::vnc(context, args).await,
@@ -171,6 +179,10 @@ async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
         }
         spec.labels.extend(args.label);
         paths.push("spec.labels");
+    }
+    if let Some(location) = args.location {
+        spec.location = location;
+        paths.push("spec.location");
     }
     let rules = args.placement.message();
     if args.anywhere || rules.is_some() {
@@ -261,6 +273,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Error> {
     let detach = Detach { detach: args.detach.detach };
     let policy_flag = args.protection.given();
     let is_cd_first = args.boot_order.map(BootOrder::from) == Some(BootOrder::CdFirst);
+    super::location::require_support(context, args.location.is_some()).await?;
     let request = create_request(args)?;
     require_support(context, policy_flag).await?;
     let is_blank = request.domain.as_ref().is_some_and(boots_nothing);
@@ -302,7 +315,7 @@ fn boots_nothing(domain: &Domain) -> bool {
 
 /// Prints a dry run's result. Its operation is not stored, and reports the node that would be
 /// chosen or why none fits.
-fn report_dry_run(context: &Context, operation: Operation) -> Result<(), Error> {
+pub(super) fn report_dry_run(context: &Context, operation: Operation) -> Result<(), Error> {
     let page = || match operation.status_message.as_str() {
         "" => format!("{} can be created\n", short(&operation.target)),
         message => format!("{}: {message}\n", short(&operation.target)),
@@ -328,6 +341,7 @@ fn create_request(args: CreateArgs) -> Result<CreateDomainRequest, Error> {
         cloud_init: seed(args.seed)?,
         labels: args.label.into_iter().collect(),
         placement: args.placement.message(),
+        location: args.location.unwrap_or_default(),
         clock_zone: args.clock_zone.map(|zone| zone.to_string()).unwrap_or_default(),
         backup: args.protection.backup.and_then(PolicyChoice::for_domain).map(Box::new),
         failover: args.protection.failover.and_then(PolicyChoice::for_domain),

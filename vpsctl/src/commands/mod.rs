@@ -20,7 +20,9 @@ mod image;
 mod import;
 mod import_domain;
 mod import_xl;
+mod inspect;
 mod lifecycle;
+mod location;
 mod maintenance;
 mod member;
 pub(crate) mod network;
@@ -30,7 +32,11 @@ mod plan;
 pub(crate) mod prompt;
 mod provider_rules;
 mod screen;
+mod self_service;
+mod settings;
+mod sign_in;
 mod snapshot;
+mod ssh_key;
 mod storage;
 mod tenant;
 mod top;
@@ -175,9 +181,14 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
         Command::Login(args) => access::login(&context, &args, &kept_as, ca).await,
         Command::Whoami => access::whoami(&context).await,
         Command::Token(command) => access::token(&context, command).await,
+        Command::Oidc(command) => sign_in::run(&context, command).await,
+        Command::SshKey(command) => ssh_key::run(&context, command).await,
+        Command::Settings(command) => settings::run(&context, command).await,
         Command::Audit(args) => access::audit(&context, &args).await,
         Command::Tenant(command) => tenant::run(&context, command).await,
         Command::Plan(command) => plan::run(&context, command).await,
+        Command::Location(command) => location::run(&context, command).await,
+        Command::Stock(args) => location::stock(&context, args).await,
         Command::Vps(command) => vps::run(&context, command).await,
         Command::Usage(command) => usage::run(&context, command).await,
         Command::Abuse(command) => abuse::run(&context, command).await,

@@ -1,11 +1,14 @@
 //! `vpsctl plan`.
 
 use drover_proto::v1::{
-    CreatePlanRequest, DeletePlanRequest, GetPlanRequest, ListPlansRequest, Plan,
+    CreatePlanRequest, DeletePlanRequest, FirewallAction, GetPlanRequest, ListPlansRequest, Plan,
     UpdatePlanRequest, plan_service_client::PlanServiceClient,
 };
 
-use super::{Context, all_pages, call, cluster_backup::require_support, request_id};
+use super::{
+    Context, all_pages, call, cluster_backup, location, network, provider_rules::set_mail_rule,
+    request_id,
+};
 use crate::{
     args::{PlanArgs, PlanCommand},
     error::Error,
@@ -18,7 +21,7 @@ pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), E
     };
     let plan = match command {
         PlanCommand::Create(args) => {
-            require_support(context, args.protection.given()).await?;
+            require_support(context, &args).await?;
             let plan = Some(apply_flags(Plan { vcpus: 1, ..Plan::default() }, *args)?);
             call!(
                 context,
@@ -27,13 +30,13 @@ pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), E
             )?
         }
         PlanCommand::Set(args) => {
-            require_support(context, args.protection.given()).await?;
+            require_support(context, &args).await?;
             let held = get(args.name.plan.clone(), 0).await?;
             let request = UpdatePlanRequest {
                 etag: held.etag.clone(),
+                clear_locations: args.all_locations,
                 plan: Some(apply_flags(held, *args)?),
                 request_id: request_id(),
-                clear_locations: false,
             };
             call!(context, PlanServiceClient::update_plan, request)?
         }
@@ -60,6 +63,18 @@ pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), E
     context.answer(|| json::object(&plan), || pages::plan(&plan))
 }
 
+/// Fails if the controllers would ignore a flag.
+async fn require_support(context: &Context, args: &PlanArgs) -> Result<(), Error> {
+    cluster_backup::require_support(context, args.protection.given()).await?;
+    network::require_support(context, args.block_mail.is_some()).await?;
+    let is_newer = !args.location.is_empty()
+        || args.cpu_cap.or(args.ipv6_prefix).is_some()
+        || args.disk_limits.is_some()
+        || args.packets.is_some()
+        || args.traffic_resets_on_order_day.is_some();
+    location::require_support(context, is_newer).await
+}
+
 /// Applies the flags to the plan.
 fn apply_flags(mut plan: Plan, mut args: PlanArgs) -> Result<Plan, Error> {
     plan.metadata.extend(args.metadata);
@@ -69,6 +84,12 @@ fn apply_flags(mut plan: Plan, mut args: PlanArgs) -> Result<Plan, Error> {
     }
     if let Some(choice) = args.protection.failover {
         plan.failover = Some(choice.for_plan("--failover").map_err(Error::Usage)?);
+    }
+    if let Some(blocks) = args.block_mail {
+        set_mail_rule(&mut plan.provider_rules, FirewallAction::Drop, blocks);
+    }
+    if args.all_locations || !args.location.is_empty() {
+        plan.locations = args.location;
     }
     Ok(Plan {
         name: args.name.plan,
@@ -84,6 +105,13 @@ fn apply_flags(mut plan: Plan, mut args: PlanArgs) -> Result<Plan, Error> {
         thresholds: if args.threshold.is_empty() { plan.thresholds } else { args.threshold },
         snapshots: args.snapshots.or(plan.snapshots),
         backups: args.backups.or(plan.backups),
+        cpu_cap_percent: args.cpu_cap.or(plan.cpu_cap_percent),
+        disk_limits: args.disk_limits.or(plan.disk_limits),
+        packets_per_second: args.packets.or(plan.packets_per_second),
+        ipv6_prefix_length: args.ipv6_prefix.or(plan.ipv6_prefix_length),
+        traffic_resets_on_order_day: args
+            .traffic_resets_on_order_day
+            .or(plan.traffic_resets_on_order_day),
         ..plan
     })
 }

@@ -1,8 +1,9 @@
-//! `vpsctl firewall provider`.
+//! `vpsctl firewall provider`, and the provider rules for outgoing mail.
 
 use drover_proto::v1::{
-    FirewallAction, GetNetworkRequest, GetPlanRequest, ProviderRules, UpdatePlanRequest,
-    network_service_client::NetworkServiceClient, plan_service_client::PlanServiceClient,
+    FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule, GetNetworkRequest,
+    GetPlanRequest, ProviderRules, UpdatePlanRequest, network_service_client::NetworkServiceClient,
+    plan_service_client::PlanServiceClient,
 };
 
 use super::{
@@ -38,6 +39,33 @@ pub(super) async fn run(context: &Context, command: ProviderCommand) -> Result<(
     };
     let held = held.unwrap_or_default();
     context.answer(|| json::object(&held), || pages::provider_rules(&owner.name, &held.rules))
+}
+
+/// Adds or removes the rule with this action for outgoing mail. An exception must come first; a block
+/// comes last, so that earlier exceptions still apply.
+pub(super) fn set_mail_rule(held: &mut Rules, action: FirewallAction, is_set: bool) {
+    let rule = FirewallRule {
+        action: action.into(),
+        direction: FirewallDirection::Outgoing.into(),
+        protocol: FirewallProtocol::Tcp.into(),
+        ports: vec!["25".into()],
+        ..FirewallRule::default()
+    };
+    let rules = &mut held.get_or_insert_default().rules;
+    rules.retain(|other| *other != rule);
+    if is_set {
+        rules.insert(if action == FirewallAction::Accept { 0 } else { rules.len() }, rule);
+    }
+}
+
+/// `vpsctl vps allow-mail`.
+pub(super) async fn allow_mail(context: &Context, name: &str, allows: bool) -> Result<(), Error> {
+    let change = |held: &mut Rules| {
+        set_mail_rule(held, FirewallAction::Accept, allows);
+        Ok(())
+    };
+    let held = update(context, name, change).await?.unwrap_or_default();
+    context.answer(|| json::object(&held), || pages::provider_rules(name, &held.rules))
 }
 
 async fn get(context: &Context, owner: &str) -> Result<Rules, Error> {

@@ -1,14 +1,14 @@
 //! `vpsctl vps`.
 
 use drover_proto::v1::{
-    AddAddressRequest, ChangePlanRequest, Contract, CreateConsoleLinkRequest, EndIsolationRequest,
-    GetOperationRequest, IsolateDomainRequest, OrderDomainRequest, RemoveAddressRequest,
-    SetReverseDnsRequest, SuspendDomainRequest, TerminateDomainRequest, UndoTerminationRequest,
-    UnsuspendDomainRequest, abuse_service_client::AbuseServiceClient,
+    AddAddressRequest, AddOns, ChangePlanRequest, Contract, CreateConsoleLinkRequest,
+    EndIsolationRequest, GetOperationRequest, IsolateDomainRequest, OrderDomainRequest,
+    RemoveAddressRequest, SetReverseDnsRequest, SuspendDomainRequest, TerminateDomainRequest,
+    UndoTerminationRequest, UnsuspendDomainRequest, abuse_service_client::AbuseServiceClient,
     billing_service_client::BillingServiceClient, operation_service_client::OperationServiceClient,
 };
 
-use super::{Context, call, domain, prompt, request_id};
+use super::{Context, call, domain, location, prompt, provider_rules, request_id};
 use crate::{
     args::{VpsCommand, proto_duration},
     error::Error,
@@ -23,6 +23,8 @@ pub(super) async fn run(context: &Context, command: VpsCommand) -> Result<(), Er
     };
     match command {
         VpsCommand::Order(args) => {
+            let is_newer = args.location.is_some() || args.add_ons.is_given();
+            location::require_support(context, is_newer).await?;
             let request = OrderDomainRequest {
                 request_id,
                 tenant: args.tenant,
@@ -32,9 +34,15 @@ pub(super) async fn run(context: &Context, command: VpsCommand) -> Result<(), Er
                 name: args.name.unwrap_or_default(),
                 network: args.network.unwrap_or_default(),
                 cloud_init: domain::seed(args.seed)?,
+                location: args.location.unwrap_or_default(),
+                add_ons: args.add_ons.applied_to(AddOns::default()),
+                validate_only: args.dry_run,
                 ..OrderDomainRequest::default()
             };
             let operation = call!(context, BillingServiceClient::order_domain, request)?;
+            if args.dry_run {
+                return domain::report_dry_run(context, operation);
+            }
             domain::follow(context, operation, &args.detach).await
         }
         VpsCommand::Suspend { name, reason } => {
@@ -45,14 +53,20 @@ pub(super) async fn run(context: &Context, command: VpsCommand) -> Result<(), Er
             let request = UnsuspendDomainRequest { name: name.domain, request_id };
             show(call!(context, BillingServiceClient::unsuspend_domain, request)?)
         }
-        VpsCommand::ChangePlan { name, plan, keep_disk, dry_run } => {
+        VpsCommand::ChangePlan { name, plan, keep_disk, dry_run, add_ons } => {
+            let mut held = None;
+            if add_ons.is_given() {
+                location::require_support(context, true).await?;
+                held =
+                    domain::get(context, &name.domain).await?.contract.and_then(|own| own.add_ons);
+            }
             let request = ChangePlanRequest {
                 name: name.domain,
                 request_id,
                 plan,
                 keep_disk,
                 validate_only: dry_run,
-                add_ons: None,
+                add_ons: add_ons.applied_to(held.unwrap_or_default()),
             };
             let changed = call!(context, BillingServiceClient::change_plan, request)?;
             if !dry_run {
@@ -61,6 +75,9 @@ pub(super) async fn run(context: &Context, command: VpsCommand) -> Result<(), Er
                 wait::succeeded(wait::finished(&context.cluster, operation).await?)?;
             }
             context.answer(|| json::object(&changed), || pages::plan_change(&changed))
+        }
+        VpsCommand::AllowMail { name, revoke } => {
+            provider_rules::allow_mail(context, &name.domain, !revoke).await
         }
         VpsCommand::Terminate { name, undo_period, yes } => {
             prompt::confirm(

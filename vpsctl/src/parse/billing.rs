@@ -1,8 +1,18 @@
-//! Parsers for quotas and traffic thresholds.
+//! Parsers for quotas, add-ons and traffic thresholds.
 
 use drover_proto::v1::{Quota, TrafficAction, TrafficThreshold};
 
-use super::{bytes, firewall::bandwidth};
+use super::{bytes, firewall::bandwidth, number, or_none};
+
+/// The size of an add-on: `2GiB`, `0` or `none`.
+pub(crate) fn extra_bytes(text: &str) -> Result<u64, String> {
+    if text.trim() == "0" { Ok(0) } else { or_none(bytes)(text) }
+}
+
+/// A prefix length: `56` or `/56`.
+pub(crate) fn prefix_length(text: &str) -> Result<u32, String> {
+    number(text.trim().trim_start_matches('/'))
+}
 
 /// `domains=5,vcpus=20,memory=64GiB,disk=1TiB,ipv4=8,private-networks=4`, some of them, or `none`.
 pub(crate) fn quota(text: &str) -> Result<Quota, String> {

@@ -26,7 +26,8 @@ use crate::guest_import::Content;
 pub(crate) use self::{
     name::{
         backup_target, catalog_entry, cluster_backup, context, domain, floating_address, image,
-        network, node, operation, plan, pool, snapshot, subject, tenant, token, volume, webhook,
+        location, network, node, operation, plan, pool, snapshot, subject, tenant, token, volume,
+        webhook,
     },
     network::{
         address_range, fixed_mac, interface_address, ipv6_address, ipv6_subnet, name_server,

@@ -1,8 +1,9 @@
 //! Parsers for resource names (`web1` or `domains/web1`), with the controller's validation rules.
 
 use drover_types::{
-    BackupId, BackupTargetId, CatalogEntryId, DomainId, FloatingAddressId, ImageId, NetworkId,
-    NodeId, OperationId, PlanId, PoolId, SnapshotId, TenantId, TokenId, VolumeId, WebhookId,
+    BackupId, BackupTargetId, CatalogEntryId, DomainId, FloatingAddressId, ImageId, LocationId,
+    NetworkId, NodeId, OperationId, PlanId, PoolId, SnapshotId, TenantId, TokenId, VolumeId,
+    WebhookId,
 };
 
 use super::accepted;
@@ -28,6 +29,7 @@ names! {
     floating_address: FloatingAddressId in "floatingAddresses", such as "www";
     token: TokenId in "tokens", such as "ci";
     tenant: TenantId in "tenants", such as "acme";
+    location: LocationId in "locations", such as "fra";
     plan: PlanId in "plans", such as "small";
     webhook: WebhookId in "webhooks", such as "dns";
     backup_target: BackupTargetId in "backupTargets", such as "offsite";
@@ -64,7 +66,8 @@ pub(crate) fn pool(text: &str) -> Result<String, String> {
     })
 }
 
-const COLLECTIONS: [&str; 14] = [
+const COLLECTIONS: [&str; 15] = [
+    "locations",
     "nodes",
     "domains",
     "operations",

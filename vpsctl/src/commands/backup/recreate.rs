@@ -262,6 +262,7 @@ fn new_spec(manifest: &Manifest, name: &str, args: NewDomainArgs) -> Result<Doma
     if let Some(vcpus) = args.vcpus {
         spec.vcpus = vcpus.get();
     }
+    spec.location = args.location.unwrap_or(spec.location);
     let pool = args.pool.as_deref();
     spec.disks = manifest.disks.iter().map(|disk| new_disk(disk, &spec.disks, pool)).collect();
     spec.interfaces = match args.interfaces.0 {

@@ -188,7 +188,7 @@ fn restore_request(name: String, args: RestoreBackupArgs) -> Result<RestoreBacku
         name,
         allow_restart: mode.allow_restart,
         new_domain: is_new.then(|| RestoreAsDomain {
-            location: String::new(),
+            location: new.location.unwrap_or_default(),
             name: new.new.unwrap_or_default(),
             node: new.node.unwrap_or_default(),
             pool: new.pool.unwrap_or_default(),
@@ -232,6 +232,7 @@ mod tests {
         assert_eq!((in_place.new_domain, in_place.extra_disk), (None, None));
         assert_eq!(request("--recreate").unwrap().new_domain, Some(RestoreAsDomain::default()));
         let copy = RestoreAsDomain {
+            location: String::new(),
             name: "domains/web2".to_owned(),
             node: "nodes/host2".to_owned(),
             pool: "ssd".to_owned(),

@@ -78,11 +78,30 @@ pub(crate) fn plan(plan: &Plan) -> String {
     );
     page.line("pool", &plan.pool);
     page.line("network", short(&plan.network));
+    let locations: Vec<_> = plan.locations.iter().map(|name| short(name)).collect();
+    page.line("locations", &locations.join(", "));
+    page.line("CPU cap", &limit(plan.cpu_cap_percent().into(), |percent| format!("{percent} %")));
+    let disk = plan.disk_limits.unwrap_or_default();
+    page.line("disk limit", &limit(disk.requests_per_second, |most| format!("{most} requests/s")));
+    page.line(
+        "disk limit",
+        &limit(disk.bytes_per_second, |most| format!("{}/s", format_size(most))),
+    );
+    page.line(
+        "IPv6 prefix",
+        &limit(plan.ipv6_prefix_length().into(), |length| format!("/{length}")),
+    );
+    let shown = format!("see vpsctl firewall provider show {}", plan.name);
+    page.line("firewall", if plan.provider_rules.is_some() { &shown } else { "" });
+    page.line("packets", &limit(plan.packets_per_second(), |most| format!("{most} per second")));
     page.line("port", &limit(plan.bits_per_second, bandwidth));
     page.line(
         if plan.incoming_is_free { "traffic out" } else { "traffic" },
         &limit(plan.traffic_bytes, format_size),
     );
+    if plan.traffic_resets_on_order_day() {
+        page.line("traffic reset", "on the order's day of the month");
+    }
     for threshold in &plan.thresholds {
         let action = match threshold.action() {
             TrafficAction::Unspecified => "event only".to_owned(),
@@ -115,6 +134,10 @@ pub(crate) fn contract(contract: &Contract) -> String {
     if !contract.plan.is_empty() {
         page.line("plan", &format!("{}, version {}", short(&contract.plan), contract.plan_version));
     }
+    let add_ons = contract.add_ons.unwrap_or_default();
+    page.line("extra memory", &limit(add_ons.memory_bytes, format_size));
+    page.line("extra disk", &limit(add_ons.disk_bytes, format_size));
+    page.line("extra IPv4", &limit(add_ons.ipv4_addresses.into(), count));
     page.line("port", &limit(contract.bits_per_second, bandwidth));
     page.line(
         "traffic",
@@ -138,6 +161,8 @@ pub(crate) fn plan_change(change: &ChangePlanResponse) -> String {
     {
         page.line(label, &if fields.is_empty() { "nothing".to_owned() } else { fields.join(", ") });
     }
+    page.line("added", &change.added_addresses.join(", "));
+    page.line("released", &change.released_addresses.join(", "));
     page.text
 }
 

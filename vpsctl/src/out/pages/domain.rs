@@ -109,6 +109,7 @@ pub(crate) fn domain(domain: &Domain, plan: Option<&Plan>, now: SystemTime) -> S
     for (key, value) in &spec.labels {
         page.line("label", &format!("{key}={value}"));
     }
+    page.line("location", short(&spec.location));
     let rules = spec.placement.clone().unwrap_or_default();
     for label in &rules.node_labels {
         page.line("node selector", label);

@@ -12,11 +12,14 @@ mod doctor;
 mod domain;
 mod firewall;
 mod floating;
+pub(crate) mod inspect;
+mod location;
 mod moves;
 mod network;
 mod node;
 mod operation;
 mod protection;
+mod self_service;
 mod snapshot;
 mod storage;
 mod usage;
@@ -25,7 +28,7 @@ use std::fmt::Write;
 
 pub(crate) use self::{
     abuse::{abuse_sources, top_senders},
-    access::{audit, token_line, tokens, who},
+    access::{audit, oidc_provider, token_line, tokens, who},
     backup::{VerifyReport, backed_up, backups, verified},
     backup_target::{backup_target, backup_targets, target_content},
     billing::{contract, deliveries, plan, plan_change, plans, tenants, webhooks},
@@ -36,10 +39,12 @@ pub(crate) use self::{
     domain::{domain, domains, guest},
     firewall::{firewall, provider_rules},
     floating::{floating_address, floating_addresses, floating_holder},
+    location::{locations, stock},
     moves::{balance_plan, blocked, drain_plan, left, moves_done},
     network::{address_holders, network, networks},
     node::{node, nodes},
     operation::{done, has_report, migration, operation, operations},
+    self_service::{settings, ssh_keys},
     snapshot::{snapshot, snapshots},
     storage::{image, images, imported, pools, volume, volumes},
     usage::{hours, months, top, traffic_periods},
