@@ -1,6 +1,7 @@
 // Calls of the REST API, and who makes them. The console uses nothing that other clients cannot.
 
 import { useEffect, useState } from "preact/hooks";
+import { reload } from "./ui/reload.js";
 
 const TRIES = 4;
 const ANSWER_MS = 45_000;
@@ -42,7 +43,7 @@ export async function call(method, path, body) {
   if (response.status === 401) session.end(answer.error.message);
   if (!response.ok)
     throw Object.assign(new Error(answer.error.message), { status: response.status, details: answer.error.details });
-  if (method !== "GET") dispatchEvent(new Event("changed"));
+  if (method !== "GET") reload();
   return answer;
 }
 

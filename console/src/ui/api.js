@@ -4,6 +4,7 @@
 import { useState } from "preact/hooks";
 import { call, persist, requestId, session, useData as useUntyped } from "../api.js";
 import { notify } from "../widgets.js";
+import { reload } from "./reload.js";
 import { ROUTES } from "./routes.js";
 import { messageOf, operationError } from "./wording.js";
 
@@ -73,7 +74,7 @@ export function api(method, request) {
 }
 
 /** Reloads the data of the page. */
-export const refresh = () => void dispatchEvent(new Event("changed"));
+export const refresh = reload;
 
 /**
  * Waits for the end of an operation, and throws its error.
