@@ -1,9 +1,11 @@
 // Operations, with migrations and their pauses, and events.
 
-import { call, may, useData, useList } from "../api.js";
 import { capital, duration, number, short, size, word } from "../format.js";
 import { Moves } from "../moves.js";
-import { Action, Ago, Badge, Facts, Gauge, html, Loaded, Name, Table } from "../widgets.js";
+import { Ago, api, Banner, Button, Card, Details, html, Loaded, may, Meter, Name, PageHeader } from "../ui/kit.js";
+import { Status, Table, useApi, usePaged } from "../ui/kit.js";
+
+const LIST_MS = 10_000;
 
 const stateOf = (operation) => (operation.finishTime ? word(operation.state) : "in progress");
 const kindOf = (operation) => capital(word(operation.kind).replace(/ (domain|node|cluster)$/, ""));
@@ -12,46 +14,57 @@ const took = ({ createTime, finishTime }) =>
 const pause = ({ migration }) => migration?.pauseUs && duration(migration.pauseUs / 1e6);
 const route = ({ migration }) => migration && `${short(migration.fromNode)} → ${short(migration.toNode)}`;
 
+const titled = (columns) => Object.entries(columns).map(([title, cell]) => cell && { title, cell });
+
 export const ActivityPage = () =>
-  html`<h1>Activity</h1>
-    <${Operations} count=${200} />`;
+  html`${PageHeader({ title: "Activity", subtitle: "The operations of the last 30 days." })}
+    <${Operations} count=${50} paged />`;
 
 export const EventsPage = () =>
-  html`<h1>Events</h1>
-    <${Events} count=${200} />`;
+  html`${PageHeader({ title: "Events", subtitle: "The latest 200 events." })} <${Events} count=${200} />`;
 
-export function Operations({ target = "", count }) {
+export function Operations({ target = "", count, paged }) {
   const columns = {
     Operation: (operation) => html`<a href="#/${operation.name}">${kindOf(operation)}</a>`,
     Target: !target && ((operation) => html`<${Name} of=${operation.target} />`),
-    State: (operation) => html`<${Badge} state=${stateOf(operation)} />`,
+    State: (operation) => Status(stateOf(operation)),
     Details: (operation) => operation.error?.message ?? route(operation) ?? operation.statusMessage,
     Downtime: may("ListEvents") && pause,
     Duration: took,
     Started: (operation) => html`<${Ago} at=${operation.createTime} />`,
   };
-  return html`<${Loaded} from=${useList("operations", { target }, count)}>
-    ${({ items }) => html`<${Table} rows=${items} columns=${columns} empty="No operations in the last 30 days." />`}
-  <//>`;
+  const list = usePaged("ListOperations", { target }, count, LIST_MS);
+  return Table({
+    label: "Operations",
+    from: list,
+    pager: paged && list.pager,
+    rows: (data) => data.operations,
+    columns: titled(columns),
+    empty: { icon: "activity", title: "No operations in the last 30 days" },
+  });
 }
 
 export function Events({ subject = "", count }) {
   const columns = {
     Event: (event) => capital(event.reason.replaceAll("_", " ").toLowerCase()),
     Subject: !subject && ((event) => html`<${Name} of=${event.subject} />`),
-    Severity: (event) => html`<${Badge} state=${word(event.severity)} />`,
+    Severity: (event) => Status(word(event.severity)),
     Message: (event) => event.message,
     Time: (event) => html`<${Ago} at=${event.time} />`,
   };
-  return html`<${Loaded} from=${useData(`events?subject=${subject}&pageSize=${count}`, 5000)}>
-    ${({ events }) => html`<${Table} rows=${events?.toReversed()} columns=${columns} empty="No events." />`}
-  <//>`;
+  return Table({
+    label: "Events",
+    from: useApi("ListEvents", { subject, pageSize: count }, LIST_MS),
+    rows: (data) => data.events?.toReversed(),
+    columns: titled(columns),
+    empty: { icon: "bell", title: "No events" },
+  });
 }
 
-export function OperationPage({ name }) {
-  return html`<${Loaded} from=${useData(name, 1000)}
-    >${(operation) => html`<${Operation} operation=${operation} />`}<//
-  >`;
+export function OperationPage({ id }) {
+  const held = useApi("GetOperation", { name: `operations/${id}` }, 1000);
+  return html`${!held.data && PageHeader({ title: "Operation" })}
+    <${Loaded} from=${held}>${(operation) => html`<${Operation} operation=${operation} />`}<//>`;
 }
 
 function Operation({ operation }) {
@@ -67,21 +80,20 @@ function Operation({ operation }) {
     "Pre-copy rounds": migration?.rounds,
     "Part of": operation.parent && html`<a href="#/${operation.parent}">a drain or balance</a>`,
   };
-  const cancel = html`<${Action} run=${() => call("POST", `${operation.name}:cancel`)}>Cancel<//>`;
-  return html`<div class="title">
-      <h1>${kindOf(operation)} <${Name} of=${target} /> <${Badge} state=${stateOf(operation)} /></h1>
-      ${operation.cancellable && may("CancelOperation") && cancel}
-    </div>
-    ${error && html`<p class="note bad" role="alert">${error.message}</p>`}
-    ${isDrained && html`<p class="note good" role="status">${short(target)} was drained. Open the node's page to return it to service.</p>`}
-    <div class="card progress">
-      <${Gauge}
-        label=${capital(operation.statusMessage ?? "progress")}
-        used=${percent}
-        total=${100}
-        text="${percent} %"
-      />
+  const cancel = Button({ label: "Cancel", run: () => api("CancelOperation", { name: operation.name }) });
+  const drained = html`${short(target)} was drained. Open <a href="#/${target}">its page</a> to return it to service.`;
+  const label = capital(operation.statusMessage ?? "progress");
+  return html`${PageHeader({
+      title: `${kindOf(operation)} ${short(target)}`,
+      badges: Status(stateOf(operation)),
+      actions: operation.cancellable && may("CancelOperation") && cancel,
+      back: { href: "#/operations", label: "Activity" },
+    })}
+    ${error && html`<div role="alert">${Banner({ tone: "bad", children: error.message })}</div>`}
+    ${isDrained && html`<div role="status">${Banner({ tone: "good", children: drained })}</div>`}
+    <div class="card">
+      ${Meter({ label, used: percent, total: 100, text: `${percent} %`, progress: true })}
       <${Moves} moves=${moves} />
     </div>
-    <${Facts} of=${facts} />`;
+    ${Card({ children: Details({ Target: html`<${Name} of=${target} />`, ...facts }) })}`;
 }

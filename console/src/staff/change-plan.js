@@ -1,0 +1,83 @@
+// @ts-check
+// The dialog that moves a domain to another plan, with a preview from a dry run.
+
+import { useEffect, useRef, useState } from "preact/hooks";
+import { api, Banner, Checkbox, component, Details, follow, FormValues, html, messageOf } from "../ui/kit.js";
+import { openForm, short } from "../ui/kit.js";
+import { AddOnFields, readAddOns } from "./parts/add-ons.js";
+import { useSettled } from "./parts/filters.js";
+import { PlanSelect } from "./parts/pickers.js";
+
+/** @typedef {import("../ui/kit.js").View} View */
+
+/** @type {Record<string, string | undefined>} */
+const FIELD_NAMES = {
+  vcpus: "vCPUs",
+  memory_bytes: "memory",
+  disk_bytes: "disk",
+  bits_per_second: "bandwidth",
+  traffic_bytes: "traffic allowance",
+  cpu_cap_percent: "CPU cap",
+  ipv4_addresses: "IPv4 addresses",
+};
+
+/**
+ * @param {Api.Domain} domain
+ * @param {FormValues} form
+ */
+const requestOf = ({ name, contract }, form) => ({
+  name,
+  plan: form.text("plan"),
+  keepDisk: form.checked("keepDisk"),
+  addOns: readAddOns(form) ?? (contract?.addOns && {}),
+});
+
+/** @param {Api.Domain} domain */
+export function changePlan(domain) {
+  const id = short(domain.name);
+  openForm({
+    title: `Change the plan of ${id}`,
+    confirm: "Change plan",
+    wide: true,
+    body: Fields({ domain }),
+    async run(form) {
+      const { operation, changedAtRestart } = await api("ChangePlan", requestOf(domain, form));
+      const rest = changedAtRestart ? ` After its next restart: ${describe(changedAtRestart)}.` : "";
+      follow(operation, `${id} now has the plan ${short(form.text("plan"))}.${rest}`);
+    },
+  });
+}
+
+/** @param {string[]} [fields] */
+const describe = (fields = []) => fields.map((field) => FIELD_NAMES[field] ?? field.replaceAll("_", " ")).join(", ");
+
+/** @param {Api.ChangePlanResponse} response */
+const Preview = ({ changedNow, changedAtRestart, addedAddresses, releasedAddresses }) =>
+  html`${Details({
+    "Changes now": describe(changedNow) || "Nothing",
+    "Changes at the next restart": describe(changedAtRestart) || "Nothing",
+    "New addresses": addedAddresses?.length,
+  })}
+  ${releasedAddresses && Banner({ tone: "warn", children: `The domain will lose ${releasedAddresses.join(", ")}.` })}`;
+
+const Fields = component((/** @type {{ domain: Api.Domain }} */ { domain }) => {
+  const box = useRef(/** @type {HTMLElement | null} */ (null));
+  const [edits, setEdits] = useState(0);
+  const [preview, setPreview] = useState(/** @type {View} */ (null));
+  useEffect(() => {
+    const form = box.current?.closest("form");
+    const request = form && requestOf(domain, new FormValues(form));
+    if (!request?.plan) return;
+    let isCurrent = true;
+    api("ChangePlan", { ...request, validateOnly: true })
+      .then(Preview, (error) => Banner({ tone: "warn", children: messageOf(error) }))
+      .then((view) => isCurrent && setPreview(view));
+    return () => void (isCurrent = false);
+  }, [useSettled(edits)]);
+  const hint = "Required if the new disk is smaller, because disks cannot shrink.";
+  return html`<div class="stack" ref=${box} onInput=${() => setEdits(edits + 1)}>
+    ${PlanSelect({ label: "Plan", name: "plan", value: domain.contract?.plan, hint: "Its newest version applies." })}
+    ${AddOnFields(domain.contract?.addOns)} ${Checkbox({ label: "Keep the current disk size", name: "keepDisk", hint })}
+    <div class="stack outcome" role="status">${preview}</div>
+  </div>`;
+});
