@@ -22,13 +22,14 @@ use drover_types::Reason;
 use crate::config::ConfigError;
 use crate::model::{
     BackupRecord, CLUSTER_KEY, ClusterRecord, ConsoleRecord, DomainRecord, GarbageRecord,
-    NodeRecord, OperationRecord, SnapshotRecord, VolumeRecord, is_active,
+    NodeRecord, OperationRecord, SnapshotRecord, TokenRecord, VolumeRecord, is_active,
 };
 use crate::raft::{IdentityError, RestoredGroup, SnapshotError, SnapshotReader};
 use crate::store::{MemberId, OpenError, Record, RocksEngine, State, Txn, View};
 use crate::version::ClusterVersion;
 use crate::workflows::node::recovery::metadata::hold_deletion;
 use crate::workflows::timestamp;
+use crate::workflows::tokens::is_session;
 
 /// The header of a cluster backup. A Raft snapshot in one zstd frame follows.
 pub const MAGIC: &[u8] = b"drover cluster backup 1\n";
@@ -213,6 +214,10 @@ pub(crate) fn prepare(mut state: State) -> State {
     // Single-use secrets may have been used since.
     for row in view.all::<ConsoleRecord>() {
         txn = txn.delete::<ConsoleRecord>(row.value.id);
+    }
+    // Sessions may have been ended since.
+    for row in view.all::<TokenRecord>().filter(|row| is_session(&row.value)) {
+        txn = txn.delete::<TokenRecord>(row.value.hash);
     }
     for row in view.all::<EnrolmentRecord>().filter(|row| row.value.used_by.is_empty()) {
         txn = txn.delete::<EnrolmentRecord>(row.value.key());

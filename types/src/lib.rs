@@ -28,6 +28,7 @@ mod id;
 mod image_format;
 mod image_url;
 mod label;
+mod logo;
 mod mac;
 mod machine_version;
 mod managed_bridge;
@@ -75,6 +76,7 @@ pub use image_format::{
 };
 pub use image_url::ImageUrl;
 pub use label::{LABELS_MAX, Label, check_line, to_line};
+pub use logo::Logo;
 pub use mac::MacAddress;
 pub use machine_version::MachineVersion;
 pub use managed_bridge::{ManagedBridge, PRIVATE_VNIS, ROUTED_GATEWAY, ROUTED_IPV6_GATEWAY};

@@ -2,8 +2,8 @@
 //! clients can verify.
 //!
 //! Each request becomes an in-process gRPC call, so it passes the same forwarding, authorisation,
-//! rate limits and audit. A token is always required here, even if the cluster allows anonymous
-//! calls, because any web page could make a browser call this port.
+//! rate limits and audit. Except for signing in, a token is required here even if the cluster allows
+//! anonymous calls, because any web page could make a browser call this port.
 //!
 //! - `routes`: maps paths to methods, using the `google.api.http` options
 //! - `rest`: translates requests to gRPC calls
@@ -55,6 +55,7 @@ use tonic::{Code, Status};
 use tonic_types::ErrorDetails;
 use tower::{Layer, ServiceExt};
 
+use crate::api::access::rights::precedes_sign_in;
 use crate::api::errors::with;
 
 /// An HTTP/1 connection's buffer, which must hold a request's head.
@@ -179,7 +180,7 @@ async fn grpc(
 /// Keeps only the required token and the trace context, so that clients cannot set internal
 /// headers.
 fn forwarded_headers(method: Method, headers: &HeaderMap) -> Result<HeaderMap, Status> {
-    if !headers.contains_key(AUTHORIZATION) && method != Method::RedeemConsoleLink {
+    if !headers.contains_key(AUTHORIZATION) && !precedes_sign_in(method) {
         let message = "the header \"Authorization: Bearer TOKEN\" is missing: create a token with \
              vpsctl token create";
         return Err(with(

@@ -2,12 +2,11 @@
 
 use std::sync::LazyLock;
 
-use drover_proto::Method;
 use prost_reflect::{FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
 use super::routes::{ROUTES, Route};
-use crate::api::access::rights::{Right, right, role_name};
+use crate::api::access::rights::{Right, precedes_sign_in, right, role_name};
 
 pub(super) static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
     let (mut paths, mut schemas) = (Value::Null, Schemas::default());
@@ -80,7 +79,7 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
         operation["requestBody"]["content"]["application/json"]["schema"] =
             schemas.message(&method.input());
     }
-    if route.method == Method::RedeemConsoleLink {
+    if precedes_sign_in(route.method) {
         operation["security"] = json!([]);
     }
     operation

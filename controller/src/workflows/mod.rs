@@ -19,7 +19,9 @@
 //! | --- | --- |
 //! | [`engine`] | the reconcile loop, and the desired state of each node |
 //! | [`node`] | registration, drains, load balancing, lost and dead nodes, recovery after a restore |
+//! | [`sessions`], [`tenant_tokens`] | the sessions of staff, and the tokens that tenants create |
 //! | [`tokens`], [`webhook`] | API tokens, and the queue of webhook deliveries |
+//! | [`settings`] | the provider's branding and defaults |
 //! | [`backup`] | backups to S3 or a directory, and restores |
 //! | [`billing`] | tenants, plans, contracts and usage |
 //! | [`migration`] | live and cold migration |
@@ -37,7 +39,10 @@ pub mod migration;
 pub mod network;
 pub mod node;
 pub mod routing;
+pub mod sessions;
+pub mod settings;
 pub mod storage;
+pub mod tenant_tokens;
 #[cfg(test)]
 mod tests;
 pub mod tokens;

@@ -3,6 +3,9 @@
 //! Tokens have their own table, which older controllers replicate without interpreting it. Until
 //! TLS is required, such a controller accepts calls without a token; afterwards it cannot be a
 //! member. Tokens therefore need no version gate unless they have a custom rate limit.
+//!
+//! The table also holds the [sessions](super::sessions) of staff and the
+//! [tokens that tenants create](super::tenant_tokens). Both have limits of their own.
 
 use drover_proto::v1::Role;
 use drover_types::{Reason, TenantId, TokenId};
@@ -14,10 +17,12 @@ use super::billing::needs_version;
 use crate::model::{CLUSTER_KEY, TokenRecord};
 use crate::store::{Txn, Versioned, View};
 
-/// The maximum number of stored tokens, including expired and revoked ones.
+/// The maximum number of tokens created by staff, including expired and revoked ones.
 pub const TOKENS_MAX: usize = 10_000;
 /// How long a token that expired or was revoked is still listed.
-pub const KEPT_MS: i64 = 30 * 24 * 3_600_000;
+const KEPT_MS: i64 = 30 * 24 * 3_600_000;
+/// How long an ended session is kept, so that its browser gets a specific error.
+const SESSION_KEPT_MS: i64 = 3_600_000;
 
 /// The parameters of a new token.
 #[derive(Clone, Debug)]
@@ -34,6 +39,25 @@ pub struct NewToken {
     pub lifetime_ms: Option<i64>,
     /// The rate limit; 0 selects the role's default.
     pub calls_per_second: u32,
+}
+
+impl NewToken {
+    /// The token's row.
+    pub(super) fn record(&self, cx: &Context<'_>) -> TokenRecord {
+        let lifetime_ms = self.lifetime_ms;
+        TokenRecord {
+            hash: self.hash.clone(),
+            id: self.id.to_string(),
+            role: self.role.into(),
+            tenant: self.tenant.as_ref().map(ToString::to_string).unwrap_or_default(),
+            create_time: Some(timestamp(cx.now.wall_ms)),
+            expire_time: lifetime_ms.map(|ms| timestamp(cx.now.wall_ms.saturating_add(ms))),
+            // 0 would mean that it does not expire.
+            expire_clock_ms: lifetime_ms.map_or(0, |ms| cx.clock_ms().saturating_add(ms).max(1)),
+            calls_per_second: self.calls_per_second,
+            ..TokenRecord::default()
+        }
+    }
 }
 
 /// Whether a token is accepted.
@@ -60,8 +84,7 @@ pub fn validity(token: &TokenRecord, clock_ms: i64) -> Validity {
 }
 
 /// The cluster time at which the token expired or was revoked, if it is invalid.
-#[must_use]
-pub fn ended_clock_ms(token: &TokenRecord, clock_ms: i64) -> Option<i64> {
+fn ended_clock_ms(token: &TokenRecord, clock_ms: i64) -> Option<i64> {
     match validity(token, clock_ms) {
         Validity::Valid => None,
         Validity::Revoked => Some(token.revoke_clock_ms),
@@ -69,10 +92,38 @@ pub fn ended_clock_ms(token: &TokenRecord, clock_ms: i64) -> Option<i64> {
     }
 }
 
-/// Finds a token by id with a linear scan. This is rare: authentication looks tokens up by hash.
+/// Whether the token has been invalid for long enough to be removed.
 #[must_use]
-pub fn find(view: &View, id: &TokenId) -> Option<Versioned<TokenRecord>> {
+pub fn is_obsolete(token: &TokenRecord, clock_ms: i64) -> bool {
+    let kept_ms = if is_session(token) { SESSION_KEPT_MS } else { KEPT_MS };
+    ended_clock_ms(token, clock_ms).is_some_and(|ended| clock_ms - ended > kept_ms)
+}
+
+/// Whether the token is the session of a person who signed in through OpenID Connect.
+#[must_use]
+pub fn is_session(token: &TokenRecord) -> bool {
+    !token.person.is_empty()
+}
+
+/// Finds a token by id with a linear scan. This is rare: authentication looks tokens up by hash.
+fn find(view: &View, id: &TokenId) -> Option<Versioned<TokenRecord>> {
     view.all::<TokenRecord>().find(|row| row.value.id == id.as_str())
+}
+
+/// The hash of the expired or revoked token that a new token with this id replaces.
+///
+/// The leader creates tokens serially, so the id needs no guard.
+pub(super) fn replaced(
+    cx: &Context<'_>,
+    view: &View,
+    id: &TokenId,
+) -> Result<Option<String>, Refusal> {
+    match find(view, id) {
+        Some(held) if validity(&held.value, cx.clock_ms()) == Validity::Valid => {
+            Err(Refusal::AlreadyExists { name: id.name() })
+        }
+        held => Ok(held.map(|row| row.value.hash)),
+    }
 }
 
 /// Creates a token, replacing an expired or revoked one with the same id.
@@ -84,15 +135,16 @@ pub fn create(
     view: &View,
     new: &NewToken,
 ) -> Result<(Txn, TokenRecord), Refusal> {
-    let held = find(view, &new.id);
-    // The leader creates tokens serially, so the id needs no guard.
+    let is_counted =
+        |row: &Versioned<TokenRecord>| !is_session(&row.value) && row.value.origin.is_empty();
+    let is_full = || {
+        view.count::<TokenRecord>() >= TOKENS_MAX
+            && view.all().filter(is_counted).count() >= TOKENS_MAX
+    };
     let mut txn = Txn::new().term_is(cx.term).absent::<TokenRecord>(&new.hash);
-    if let Some(held) = &held {
-        if validity(&held.value, cx.clock_ms()) == Validity::Valid {
-            return Err(Refusal::AlreadyExists { name: new.id.name() });
-        }
-        txn = txn.delete::<TokenRecord>(&held.value.hash);
-    } else if view.count::<TokenRecord>() >= TOKENS_MAX {
+    if let Some(hash) = replaced(cx, view, &new.id)? {
+        txn = txn.delete::<TokenRecord>(hash);
+    } else if is_full() {
         return Err(Refusal::Precondition {
             subject: CLUSTER_KEY.into(),
             reason: Reason::TooManyTokens,
@@ -103,39 +155,45 @@ pub fn create(
             ),
         });
     }
-    let record = TokenRecord {
-        hash: new.hash.clone(),
-        id: new.id.to_string(),
-        role: new.role.into(),
-        tenant: new.tenant.as_ref().map(ToString::to_string).unwrap_or_default(),
-        create_time: Some(timestamp(cx.now.wall_ms)),
-        expire_time: new.lifetime_ms.map(|ms| timestamp(cx.now.wall_ms.saturating_add(ms))),
-        // 0 would mean that it does not expire.
-        expire_clock_ms: new.lifetime_ms.map_or(0, |ms| cx.clock_ms().saturating_add(ms).max(1)),
-        calls_per_second: new.calls_per_second,
-        ..TokenRecord::default()
-    };
     if new.calls_per_second != 0 {
         txn = needs_version(cx, txn)?;
     }
+    let record = new.record(cx);
     Ok((txn.put(&record), record))
 }
 
-/// Revokes a token. This is idempotent.
+/// Revokes a token, and the tokens that a tenant has created with it. This is idempotent.
 ///
 /// # Errors
 /// Returns `NotFound` if the token does not exist.
 pub fn revoke(cx: &Context<'_>, view: &View, id: &TokenId) -> Result<(Txn, TokenRecord), Refusal> {
     let row = find(view, id).ok_or_else(|| Refusal::NotFound { name: id.name() })?;
+    let (txn, token) = revoke_row(cx, &row);
+    let descendants = view.all::<TokenRecord>().filter(|row| row.value.origin == token.hash);
+    Ok((revoke_all(cx, txn, descendants), token))
+}
+
+/// Revokes one token, unless it is revoked already.
+#[must_use]
+pub fn revoke_row(cx: &Context<'_>, row: &Versioned<TokenRecord>) -> (Txn, TokenRecord) {
     if row.value.revoke_time.is_some() {
-        return Ok((Txn::new(), row.value));
+        return (Txn::new(), row.value.clone());
     }
     let revoked = TokenRecord {
         revoke_time: Some(timestamp(cx.now.wall_ms)),
         revoke_clock_ms: cx.clock_ms(),
         ..row.value.clone()
     };
-    Ok((Txn::new().term_is(cx.term).unchanged(&row).put(&revoked), revoked))
+    (Txn::new().term_is(cx.term).unchanged(row).put(&revoked), revoked)
+}
+
+/// Adds the revocation of these tokens to a transaction.
+pub(super) fn revoke_all(
+    cx: &Context<'_>,
+    txn: Txn,
+    rows: impl Iterator<Item = Versioned<TokenRecord>>,
+) -> Txn {
+    rows.fold(txn, |txn, row| txn.and(revoke_row(cx, &row).0))
 }
 
 #[cfg(test)]
@@ -154,5 +212,14 @@ mod tests {
         token.revoke_clock_ms = 7;
         assert_eq!(validity(&token, 7), Validity::Revoked);
         assert_eq!(ended_clock_ms(&token, 7), Some(7));
+    }
+
+    #[test]
+    fn ended_sessions_are_removed_sooner_than_tokens() {
+        let token = TokenRecord { expire_clock_ms: 1, ..TokenRecord::default() };
+        let session = TokenRecord { person: "ada".into(), ..token.clone() };
+        assert!(!is_obsolete(&session, 1 + SESSION_KEPT_MS));
+        assert!(is_obsolete(&session, 2 + SESSION_KEPT_MS));
+        assert!(!is_obsolete(&token, 2 + SESSION_KEPT_MS));
     }
 }

@@ -115,7 +115,7 @@ impl Provider {
         Ok((requests, output.into_inner()))
     }
 
-    async fn read(&self, who: &Rest, id: &str) -> String {
+    pub(super) async fn read(&self, who: &Rest, id: &str) -> String {
         match self.start_read(who, id).await.map(|(_, blocks)| blocks) {
             Ok(blocks) => outcome(blocks).await,
             Err(status) => reason(&status),

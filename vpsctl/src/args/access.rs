@@ -47,11 +47,15 @@ Permissions by role:
                  snapshot contents, webhooks, tokens and the audit log
   billing        tenants, plans, orders; creates, resizes, stops and deletes domains and volumes
   tenant         power, consoles, snapshots and reinstallation of its own domains: those with the
-                 label tenant=TENANT; its images, private networks and floating addresses
+                 label tenant=TENANT; its images, private networks, floating addresses, SSH keys and
+                 tokens
+
+With a tenant's token, give only a name that starts with TENANT--, and optionally --expires.
 
 Examples:
   vpsctl token create whmcs --role billing --expires 365d
   vpsctl token create panel-acme --role tenant --tenant acme
+  vpsctl token create acme--terraform --expires 90d     as the tenant acme
   vpsctl -o json token create ci --role support | jq -r .secret")]
     Create(CreateTokenArgs),
     /// List tokens, without their secrets
@@ -71,9 +75,9 @@ pub(crate) struct TokenName {
 pub(crate) struct CreateTokenArgs {
     #[command(flatten)]
     pub(crate) name: TokenName,
-    /// The role that determines its permissions
+    /// The role that determines its permissions; required unless a tenant creates the token
     #[arg(long)]
-    pub(crate) role: Role,
+    pub(crate) role: Option<Role>,
     /// The tenant whose domains it can access; required with --role tenant
     #[arg(long, value_name = "TENANT", required_if_eq("role", "tenant"))]
     pub(crate) tenant: Option<String>,
@@ -115,11 +119,15 @@ successful reads, and the anonymous calls that a cluster without required authen
 
 Examples:
   vpsctl audit --since 2h
+  vpsctl audit --search ada@example.com
   vpsctl -o json audit --since 7d | jq '.[] | select(.token == \"tokens/ci\")'")]
 pub(crate) struct AuditArgs {
     /// Show all entries newer than this, such as 2h or 7d [default: only the most recent]
     #[arg(long, value_name = "DURATION", value_parser = parse::lifetime)]
     pub(crate) since: Option<Duration>,
+    /// Only entries with this text in their person, token, tenant, call, target, outcome or address
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) search: Option<String>,
     /// Number of recent entries to show, 1 to 1000
     #[arg(
         long,

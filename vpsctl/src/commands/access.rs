@@ -6,8 +6,9 @@ use std::{
 };
 
 use drover_proto::v1::{
-    CreateTokenRequest, ListAuditRequest, ListTokensRequest, RevokeTokenRequest, Token,
-    WhoAmIRequest, access_service_client::AccessServiceClient,
+    CreateTokenRequest, GetSignInOptionsRequest, ListAuditRequest, ListTokensRequest,
+    RevokeTokenRequest, Token, WhoAmIRequest, access_service_client::AccessServiceClient,
+    sign_in_service_client::SignInServiceClient,
 };
 
 use super::{Context, all_pages, call, prompt};
@@ -91,9 +92,13 @@ pub(super) async fn whoami(context: &Context) -> Result<(), Error> {
 pub(super) async fn token(context: &Context, command: TokenCommand) -> Result<(), Error> {
     match command {
         TokenCommand::Create(args) => {
+            if args.role.is_none() && !args.name.token.contains("--") {
+                let message = "--role is required; a tenant gives a name that starts with TENANT--";
+                return Err(Error::Usage(message.into()));
+            }
             let token = Token {
                 name: args.name.token,
-                role: drover_proto::v1::Role::from(args.role).into(),
+                role: args.role.map(drover_proto::v1::Role::from).unwrap_or_default().into(),
                 tenant: args.tenant.unwrap_or_default(),
                 calls_per_second: args.rate.unwrap_or_default(),
                 ..Token::default()
@@ -126,17 +131,26 @@ pub(super) async fn token(context: &Context, command: TokenCommand) -> Result<()
 }
 
 pub(super) async fn audit(context: &Context, args: &AuditArgs) -> Result<(), Error> {
-    let mut entries = match args.since {
-        Some(ago) => {
-            let since = SystemTime::now().checked_sub(ago).map(prost_types::Timestamp::from);
-            let request = ListAuditRequest { since, ..ListAuditRequest::default() };
-            all_pages!(context, AccessServiceClient::list_audit, request, entries)
+    if args.search.is_some() {
+        // Older controllers would ignore the search. They do not know this call either.
+        call!(context, SignInServiceClient::get_sign_in_options, GetSignInOptionsRequest {})?;
+    }
+    let since = args.since.and_then(|ago| SystemTime::now().checked_sub(ago)).map(Into::into);
+    let search = args.search.clone().unwrap_or_default();
+    let mut request =
+        ListAuditRequest { page_size: args.limit, since, search, ..ListAuditRequest::default() };
+    let limit = if args.since.is_some() { usize::MAX } else { args.limit as usize };
+    let mut entries = Vec::new();
+    // The pages of a search can be short.
+    while entries.len() < limit {
+        let page = call!(context, AccessServiceClient::list_audit, request.clone())?;
+        entries.extend(page.entries);
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() {
+            break;
         }
-        None => {
-            let request = ListAuditRequest { page_size: args.limit, ..ListAuditRequest::default() };
-            call!(context, AccessServiceClient::list_audit, request)?.entries
-        }
-    };
+    }
+    entries.truncate(limit);
     // Oldest first, like events.
     entries.reverse();
     context.answer(|| json::array(&entries), || pages::audit(&entries))

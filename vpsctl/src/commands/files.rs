@@ -71,17 +71,20 @@ fn warning_about_keys(text: &str) -> Option<&'static str> {
     }
 }
 
+/// The public keys in one file.
+pub(super) fn keys_in(flag: &str, path: &Path) -> Result<Vec<SshKey>, Error> {
+    SshKey::read_file(&read(flag, path, KEYS_BYTES_MAX)?).map_err(|rejection| {
+        let why = format!("contains {}; expected {}", rejection.value, rejection.accepted);
+        refused(flag, path, &why)
+    })
+}
+
 /// The public keys of these files, each one line as in authorized_keys.
 pub(super) fn public_keys(paths: &[PathBuf]) -> Result<Vec<String>, Error> {
     const FLAG: &str = "--ssh-key";
     let mut keys = Vec::new();
     for path in paths {
-        let bytes = read(FLAG, path, KEYS_BYTES_MAX)?;
-        let found = SshKey::read_file(&bytes).map_err(|rejection| {
-            let why = format!("contains {}; expected {}", rejection.value, rejection.accepted);
-            refused(FLAG, path, &why)
-        })?;
-        for (index, key) in found.into_iter().enumerate() {
+        for (index, key) in keys_in(FLAG, path)?.into_iter().enumerate() {
             if let Some(flaw) = key.flaw() {
                 let (path, number) = (path.display(), index + 1);
                 eprintln!(

@@ -73,6 +73,7 @@ pub(super) async fn run(context: &Context, command: TenantCommand) -> Result<(),
             );
             return context.answer(|| json::array(&all), || pages::tenants(&all));
         }
+        TenantCommand::Link(name) => return super::sign_in::link(context, name.tenant).await,
         TenantCommand::Delete(name) => {
             let request = DeleteTenantRequest {
                 name: name.tenant.clone(),

@@ -20,6 +20,9 @@ const WINDOW_MS: u64 = 3_600_000;
 /// Shared by all unauthenticated callers. Over the 90-day retention period, their entries can fill
 /// about a fifth of the audit log.
 const ANONYMOUS_REFUSALS_MAX: usize = 4;
+/// Shared by all people whom the identity provider has authenticated, but who have no role. With a
+/// public provider, that can be anybody.
+const SIGN_IN_REFUSALS_MAX: usize = 4;
 const REFUSALS_MAX: usize = 16;
 const TENANT_USES_MAX: usize = 32;
 
@@ -27,13 +30,14 @@ const TENANT_USES_MAX: usize = 32;
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Actor {
     Anonymous,
+    WithoutRole,
     Staff(String),
     Tenant(String),
 }
 
 #[derive(Default)]
 pub(super) struct AuditBuffer {
-    rows: BTreeMap<(Actor, [String; 5]), Row>,
+    rows: BTreeMap<(Actor, [String; 6]), Row>,
     /// Entries made in this window, by actor and by whether the call succeeded.
     made: BTreeMap<(Actor, bool), usize>,
     window: u64,
@@ -59,12 +63,13 @@ impl AuditBuffer {
                 .extend(std::mem::take(&mut self.rows).into_values().filter(|row| row.is_dirty));
         }
         let key = |entry: &AuditEntry| {
-            let AuditEntry { token, method, target, outcome, address, .. } = entry.clone();
-            (actor.clone(), [token, method, target, outcome, address])
+            let AuditEntry { token, method, target, outcome, address, person, .. } = entry.clone();
+            (actor.clone(), [token, method, target, outcome, address, person])
         };
         let succeeded = entry.outcome == "OK";
         let max = match (actor, succeeded) {
             (Actor::Anonymous, _) => ANONYMOUS_REFUSALS_MAX,
+            (Actor::WithoutRole, _) => SIGN_IN_REFUSALS_MAX,
             (_, false) => REFUSALS_MAX,
             (Actor::Tenant(_), true) => TENANT_USES_MAX,
             (Actor::Staff(_), true) => usize::MAX,
@@ -73,6 +78,9 @@ impl AuditBuffer {
         let is_summary = *made >= max && !self.rows.contains_key(&key(&entry));
         if is_summary {
             entry.address.clear();
+        }
+        if is_summary && *actor == Actor::WithoutRole {
+            entry.person.clear();
         }
         if is_summary && !succeeded {
             (entry.method, entry.target, entry.outcome) =

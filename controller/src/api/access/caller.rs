@@ -22,7 +22,7 @@ pub(in crate::api) enum Identity {
     Configured,
     /// A valid stored token.
     Token(TokenRecord),
-    /// A token from a sign-on link, with a tenant's permissions on one domain.
+    /// A token from a sign-on link, with a tenant's permissions on one domain or on all.
     Console(ConsoleRecord),
 }
 

@@ -11,9 +11,9 @@
 //! - `stream_limits`: limits on a tenant's concurrent streams
 //! - `caller`: the caller of the current request
 //! - `precheck`: limits on request bodies before authentication
-//! - `rate_limits`: call rates per token
+//! - `rate_limits`: call rates per token, and per address for the calls that need no token
 //! - `sign_on`: one-time links to the web UI
-//! - `audit`: the audit log
+//! - `audit`, `audit_search`: writing and reading the audit log
 //! - `tenancy`: tenant isolation
 //! - `tenant_images`: a tenant's own images
 //! - `tenant_networks`: a tenant's own networks and floating addresses
@@ -22,6 +22,7 @@
 mod admin;
 pub(super) mod audit;
 mod audit_buffer;
+mod audit_search;
 pub(super) mod caller;
 mod precheck;
 pub(super) mod privileged;
@@ -62,7 +63,7 @@ use self::caller::{Caller, Identity};
 pub use self::precheck::ANONYMOUS_BYTES_MAX;
 pub(super) use self::precheck::Precheck;
 pub(crate) use self::precheck::Transcoder;
-pub(super) use self::rate_limits::RateLimits;
+pub(super) use self::rate_limits::{RateLimits, limited};
 use self::rights::{Right, right};
 pub(super) use self::stream_limits::{Permit, StreamLimits};
 use super::follower_reads;
@@ -171,13 +172,11 @@ impl Service {
     /// Authenticates the caller and authorises the call.
     fn admit(&self, method: Method, bearer: &Bearer) -> Result<Identity, Status> {
         let identity = self.identify(bearer)?;
-        // Billing can redeem its own links, and must not download disks with them.
-        if method == Method::ReadSnapshot && matches!(identity, Identity::Console(_)) {
-            return Err(refusals::backup_from_link());
-        }
         let right = right(method);
         match identity.role() {
-            Some(role) if right.includes(role) => Ok(identity),
+            Some(role) if right.includes(role) => {
+                sign_on::restriction(&identity, method).map_or(Ok(identity), Err)
+            }
             Some(role) => Err(refusals::forbidden(&identity, role, method, right)),
             None if right == Right::Everyone => Ok(identity),
             // Requiring a token here prevents a lockout.

@@ -1,9 +1,11 @@
-//! Rate limits per token, so that one caller cannot slow down the others.
+//! Rate limits per token, or per address before sign-in, so that one caller cannot slow down the
+//! others.
 //!
 //! Each controller enforces them for the calls that it serves, in memory, with the generic cell
 //! rate algorithm (GCRA), which needs one timestamp per token.
 
 use std::collections::HashMap;
+use std::net::{IpAddr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
 use drover_proto::Method;
@@ -13,7 +15,7 @@ use parking_lot::Mutex;
 use tonic::{Code, Status};
 use tonic_types::ErrorDetails;
 
-use super::caller::Identity;
+use super::caller::{Identity, current};
 use super::rights::is_read;
 use crate::api::errors::with;
 
@@ -27,6 +29,11 @@ const BURST: Duration = Duration::from_secs(2);
 const TENANT_CHANGE_INTERVAL: Duration = Duration::from_secs(60);
 const TENANT_CHANGE_BURST: Duration = Duration::from_secs(300 * 60);
 
+/// The burst of [`RateLimits::take_by_address`].
+const ADDRESS_BURST: Duration = Duration::from_secs(30);
+/// All addresses together may make this many times the calls of one.
+const ADDRESSES_AT_FULL_RATE: u32 = 10;
+
 /// The GCRA arrival time of each caller. The flag selects a tenant's limit for changes.
 #[derive(Default)]
 pub(in crate::api) struct RateLimits(Mutex<HashMap<(String, bool), Instant>>);
@@ -34,11 +41,15 @@ pub(in crate::api) struct RateLimits(Mutex<HashMap<(String, bool), Instant>>);
 impl RateLimits {
     /// Counts a call, or refuses it.
     pub(super) fn take(&self, identity: &Identity, method: Method) -> Result<(), Status> {
-        // A tenant's links share one call limit, and all its tokens share one change limit.
+        // A tenant's links share one call limit, and so do the tokens with one origin. All of them
+        // share one change limit.
         let customer = identity.customer().unwrap_or_default();
         let (key, own_rate) = match identity {
             Identity::Anonymous | Identity::Configured => return Ok(()),
-            Identity::Token(token) => (&token.hash, token.calls_per_second),
+            Identity::Token(token) if token.origin.is_empty() => {
+                (&token.hash, token.calls_per_second)
+            }
+            Identity::Token(token) => (&token.origin, token.calls_per_second),
             Identity::Console(_) => (&customer, 0),
         };
         let rate = match (own_rate, identity.role()) {
@@ -48,17 +59,7 @@ impl RateLimits {
             (rate, _) => rate,
         };
         let refuse = |limit: &str, wait: Duration| {
-            let message = format!(
-                "the token {} is limited to {limit}: try again in {} ms",
-                identity.id(),
-                wait.as_millis() + 1
-            );
-            with(
-                Code::ResourceExhausted,
-                message,
-                Reason::RateLimited,
-                ErrorDetails::with_retry_info(Some(wait)),
-            )
+            limited(&format!("the token {} is limited to {limit}", identity.id()), wait)
         };
         let (interval, now) = (Duration::from_secs(1) / rate, Instant::now());
         self.count((key.clone(), false), interval, BURST, now)
@@ -67,12 +68,26 @@ impl RateLimits {
             && identity.role() == Some(Role::Tenant)
             && !is_read(method)
             && !method.is_streamed()
+            && method != Method::SignOut
         {
             let counted =
                 self.count((customer, true), TENANT_CHANGE_INTERVAL, TENANT_CHANGE_BURST, now);
             counted.map_err(|wait| refuse("a burst of 300 changes, then one per minute", wait))?;
         }
         Ok(())
+    }
+
+    /// Counts the current call, which needs no token, against a limit of `rate` calls per second
+    /// for the caller's address, and against a limit for all addresses.
+    pub(in crate::api) fn take_by_address(&self, rate: u32) -> Result<(), Status> {
+        let Some(caller) = current() else { return Ok(()) };
+        let (name, now) = (caller.method.name(), Instant::now());
+        let interval = Duration::from_secs(1) / rate;
+        let own = format!("{name} {}", client_network(&caller.address));
+        self.count((own, false), interval, ADDRESS_BURST, now)
+            .map_err(|wait| limited(&format!("too many {name} calls from this address"), wait))?;
+        self.count((name.to_owned(), false), interval / ADDRESSES_AT_FULL_RATE, ADDRESS_BURST, now)
+            .map_err(|wait| limited(&format!("too many {name} calls"), wait))
     }
 
     /// Counts a call. If it exceeds the limit, the error is the time to wait before retrying.
@@ -99,6 +114,22 @@ impl RateLimits {
     }
 }
 
+/// The error for a call that can be repeated after `wait`.
+pub(in crate::api) fn limited(cause: &str, wait: Duration) -> Status {
+    let message = format!("{cause}: try again in {} ms", wait.as_millis() + 1);
+    let retry = ErrorDetails::with_retry_info(Some(wait));
+    with(Code::ResourceExhausted, message, Reason::RateLimited, retry)
+}
+
+/// The first address of a chain. One IPv6 host usually has a whole /64.
+fn client_network(addresses: &str) -> String {
+    let first = addresses.split(' ').next().unwrap_or_default();
+    match first.parse() {
+        Ok(IpAddr::V6(address)) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).to_string(),
+        _ => first.to_owned(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -120,6 +151,12 @@ mod tests {
         assert!(rate_limits.take(&link("acme"), Method::StopDomain).is_err());
         assert!(rate_limits.take(&link("acme"), Method::GetDomain).is_ok());
         assert!(rate_limits.take(&link("bob"), Method::StopDomain).is_ok());
+    }
+
+    #[test]
+    fn an_ipv6_network_counts_as_one_address() {
+        assert_eq!(client_network("2001:db8:0:1::7 via 10.0.0.2"), "2001:db8:0:1::");
+        assert_eq!(client_network("10.0.0.9 via 10.0.0.2"), "10.0.0.9");
     }
 
     #[test]

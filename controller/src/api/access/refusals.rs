@@ -13,6 +13,7 @@ use super::caller::Identity;
 use super::rights::{Right, role_name};
 use crate::api::errors::ERROR_DOMAIN;
 use crate::model::TokenRecord;
+use crate::workflows::tokens::is_session;
 
 const HOW: &str = "an administrator can create a token (vpsctl token create NAME --role ROLE); \
      use it with vpsctl login or DROVER_TOKEN. If the admin token is lost, write a new one to the \
@@ -50,15 +51,24 @@ pub(super) fn unknown() -> Status {
     unauthenticated(Reason::TokenUnknown, message)
 }
 
+/// How to replace a token that is no longer valid.
+fn renewal(token: &TokenRecord) -> &'static str {
+    match token {
+        token if is_session(token) => "sign in again",
+        token if !token.origin.is_empty() => "create a new one in the web UI",
+        _ => HOW,
+    }
+}
+
 pub(super) fn revoked(token: &TokenRecord) -> Status {
     let when = token.revoke_time.map(|time| time.to_string()).unwrap_or_default();
-    let message = format!("the token {} was revoked at {when}: {HOW}", token.id);
+    let message = format!("the token {} was revoked at {when}: {}", token.id, renewal(token));
     unauthenticated(Reason::TokenRevoked, message)
 }
 
 pub(super) fn expired(token: &TokenRecord) -> Status {
     let when = token.expire_time.map(|time| time.to_string()).unwrap_or_default();
-    let message = format!("the token {} expired at {when}: {HOW}", token.id);
+    let message = format!("the token {} expired at {when}: {}", token.id, renewal(token));
     unauthenticated(Reason::TokenExpired, message)
 }
 
@@ -76,8 +86,18 @@ pub(super) fn link_from_link() -> Status {
 }
 
 pub(super) fn backup_from_link() -> Status {
-    let message = "a token from a sign-on link may not download a snapshot: use a tenant token";
+    let message = "a token from a sign-on link may not download a snapshot: use a tenant token \
+         from the provider";
     refuse(Code::PermissionDenied, Reason::Role, message.to_owned())
+}
+
+pub(super) fn beyond_link(method: Method) -> Status {
+    let message = format!(
+        "a sign-on link for one domain may not call {}: use a link for the whole account, or a \
+         tenant token",
+        method.name()
+    );
+    refuse(Code::PermissionDenied, Reason::Role, message)
 }
 
 pub(super) fn forbidden(identity: &Identity, role: Role, method: Method, right: Right) -> Status {

@@ -1,22 +1,27 @@
-//! Single sign-on for billing systems: one-time links that open one domain in the web UI.
+//! Single sign-on for billing systems: one-time links that open one domain, or all resources of a
+//! tenant, in the web UI.
 //!
-//! The link's secret is exchanged for a token with a tenant's permissions on that domain only. Both
-//! become invalid together with the token that created the link.
+//! The link's secret is exchanged for a token with the tenant's permissions. Both become invalid
+//! together with the token that created the link.
 
+use drover_proto::Method;
 use drover_proto::v1::{ConsoleLink, RedeemConsoleLinkResponse};
-use drover_types::DomainId;
+use drover_types::{DomainId, TenantId};
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::caller::{Identity, current};
+use super::rights::is_open_to_link;
 use super::{TOKEN_PREFIX, hash, refusals};
 use crate::api::errors::invalid;
 use crate::api::requests::Call;
 use crate::api::service::{CALL_WAIT, Service};
 use crate::model::{ConsoleRecord, TokenRecord, tenant_of};
 use crate::store::{Txn, View};
+use crate::version::ClusterVersion;
+use crate::workflows::tenant_tokens::descends_from_link;
 use crate::workflows::tokens::{Validity, validity};
-use crate::workflows::{Refusal, timestamp};
+use crate::workflows::{Context, Refusal, known_tenant, require_version, timestamp};
 
 const LINK_MS: i64 = 5 * 60_000;
 const TOKEN_MS: i64 = 60 * 60_000;
@@ -28,40 +33,75 @@ pub(super) fn is_valid(view: &View, link: &ConsoleRecord, clock_ms: i64) -> bool
     may && clock_ms < link.expire_clock_ms
 }
 
+/// The link's domain as `domains/{id}`; empty for a link to a whole tenant.
+pub(super) fn domain_name(link: &ConsoleRecord) -> String {
+    if link.domain.is_empty() { String::new() } else { format!("domains/{}", link.domain) }
+}
+
+/// The error for a call that a tenant may make, but not through this sign-on link.
+pub(super) fn restriction(identity: &Identity, method: Method) -> Option<Status> {
+    match (identity, method) {
+        // Otherwise a session could extend itself indefinitely.
+        (Identity::Console(_), Method::CreateConsoleLink) => Some(refusals::link_from_link()),
+        // Billing can redeem its own links, and must not download disks with them.
+        (Identity::Console(_), Method::ReadSnapshot) => Some(refusals::backup_from_link()),
+        (Identity::Token(token), Method::ReadSnapshot) if descends_from_link(token) => {
+            Some(refusals::backup_from_link())
+        }
+        (Identity::Console(link), _) if !link.domain.is_empty() && !is_open_to_link(method) => {
+            Some(refusals::beyond_link(method))
+        }
+        _ => None,
+    }
+}
+
+/// Creates a link to the tenant and domain in `target`.
+fn new_link(cx: &Context<'_>, target: ConsoleRecord) -> (Txn, ConsoleLink) {
+    let made_by = match current().as_deref().map(|caller| &caller.identity) {
+        Some(Identity::Token(token)) => token.hash.clone(),
+        _ => String::new(),
+    };
+    let secret = cx.ids.token();
+    let expire_clock_ms = cx.clock_ms() + LINK_MS;
+    let record = ConsoleRecord { id: hash(&secret), expire_clock_ms, made_by, ..target };
+    let link = ConsoleLink {
+        path: format!("/#link={secret}"),
+        expire_time: Some(timestamp(cx.now.wall_ms + LINK_MS)),
+    };
+    (Txn::new().term_is(cx.term).put(&record), link)
+}
+
 impl Service {
     pub(in crate::api) async fn create_link(
         &self,
         call: &Call,
         id: &DomainId,
     ) -> Result<ConsoleLink, Status> {
-        let made_by = match current().as_deref().map(|caller| &caller.identity) {
-            Some(Identity::Token(token)) => token.hash.clone(),
-            // Otherwise a session could extend itself indefinitely.
-            Some(Identity::Console(_)) => return Err(refusals::link_from_link()),
-            _ => String::new(),
-        };
         let made = self.answer_once(call, |cx, _| {
-            let domain = &cx
-                .world
-                .domains
-                .get(id)
-                .ok_or_else(|| Refusal::NotFound { name: id.name() })?
-                .value;
-            let secret = cx.ids.token();
-            let record = ConsoleRecord {
-                id: hash(&secret),
+            let row = cx.world.domains.get(id);
+            let domain = &row.ok_or_else(|| Refusal::NotFound { name: id.name() })?.value;
+            let target = ConsoleRecord {
                 domain: domain.id.clone(),
                 domain_uid: domain.uid.clone(),
                 tenant: tenant_of(domain).to_owned(),
-                is_redeemed: false,
-                expire_clock_ms: cx.clock_ms() + LINK_MS,
-                made_by: made_by.clone(),
+                ..ConsoleRecord::default()
             };
-            let link = ConsoleLink {
-                path: format!("/#link={secret}"),
-                expire_time: Some(timestamp(cx.now.wall_ms + LINK_MS)),
-            };
-            Ok((Txn::new().term_is(cx.term).put(&record), link))
+            Ok(new_link(cx, target))
+        });
+        Ok(made.await?)
+    }
+
+    pub(in crate::api) async fn create_link_to_tenant(
+        &self,
+        call: &Call,
+        id: &TenantId,
+    ) -> Result<ConsoleLink, Status> {
+        let made = self.answer_once(call, |cx, _| {
+            let tenant = known_tenant(cx.world, id)?;
+            let (txn, link) =
+                new_link(cx, ConsoleRecord { tenant: id.to_string(), ..ConsoleRecord::default() });
+            // An older leader would treat it as a link to a domain that does not exist.
+            Ok((require_version(cx, ClusterVersion::SelfService, txn.unchanged(tenant))?, link))
         });
         Ok(made.await?)
     }
@@ -89,7 +129,7 @@ impl Service {
                 ..row.value.clone()
             };
             let (domain, expire_time) =
-                (format!("domains/{}", record.domain), Some(timestamp(cx.now.wall_ms + TOKEN_MS)));
+                (domain_name(&record), Some(timestamp(cx.now.wall_ms + TOKEN_MS)));
             let txn = Txn::new().unchanged(&row).delete::<ConsoleRecord>(&key).put(&record);
             Ok((txn, Some(RedeemConsoleLinkResponse { token, domain, expire_time })))
         });

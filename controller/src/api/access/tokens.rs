@@ -15,15 +15,15 @@ use tonic::{Request, Response, Status};
 
 use super::caller::{Identity, current};
 use super::rights::right;
-use super::tenancy::SEPARATOR;
-use super::{TOKEN_PREFIX, hash};
+use super::tenancy::{SEPARATOR, whole_tenant};
+use super::{TOKEN_PREFIX, audit_search, hash, sign_on};
 use crate::api::errors::invalid;
 use crate::api::page;
 use crate::api::service::{CALL_WAIT, Service};
 use crate::api::validate::{at, duration};
-use crate::model::{AuditRecord, TokenRecord};
+use crate::model::TokenRecord;
 use crate::workflows::tokens::{self, NewToken, Validity, validity};
-use crate::workflows::{Ids, RandomIds, Refusal, millis};
+use crate::workflows::{Ids, RandomIds, Refusal, tenant_tokens, timestamp};
 
 const LIFETIME_MIN: Duration = Duration::from_secs(60);
 const LIFETIME_MAX: Duration = Duration::from_secs(10 * 366 * 24 * 3600);
@@ -34,12 +34,20 @@ impl AccessService for Service {
         &self,
         request: Request<CreateTokenRequest>,
     ) -> Result<Response<CreateTokenResponse>, Status> {
-        let request = request.into_inner();
+        let mut request = request.into_inner();
+        let (tenant, parent) = (own_tenant()?, own_token());
+        if let Some(tenant) = &tenant {
+            restrict(request.token.get_or_insert_default(), tenant, parent.as_ref())?;
+            self.check_disk_space()?;
+        }
         let secret = format!("{TOKEN_PREFIX}{}", RandomIds.token());
         let new = check(&request, hash(&secret))?;
         let (_, record) = self
             .decide_always(Instant::now() + CALL_WAIT, |cx, view| {
-                Ok(tokens::create(cx, view, &new)?)
+                Ok(match &tenant {
+                    Some(tenant) => tenant_tokens::create(cx, view, tenant, parent.as_ref(), &new)?,
+                    None => tokens::create(cx, view, &new)?,
+                })
             })
             .await?;
         let token = Some(self.present_token(&record));
@@ -53,8 +61,12 @@ impl AccessService for Service {
         let request = request.into_inner();
         let size = page::size(request.page_size);
         let after = page::after(&request.page_token, "tokens")?;
-        let mut rows: Vec<TokenRecord> =
-            self.read().await?.all::<TokenRecord>().map(|row| row.value).collect();
+        let view = self.read().await?;
+        let rows = match own_tenant()? {
+            Some(tenant) => tenant_tokens::list(&view, &tenant),
+            None => view.all().collect(),
+        };
+        let mut rows: Vec<TokenRecord> = rows.into_iter().map(|row| row.value).collect();
         rows.retain(|row| row.id > after);
         rows.sort_by(|a, b| a.id.cmp(&b.id));
         let (rows, next_page_token) = page::cut(rows, size, "tokens", |row| row.id.clone());
@@ -67,9 +79,13 @@ impl AccessService for Service {
         request: Request<RevokeTokenRequest>,
     ) -> Result<Response<Token>, Status> {
         let id = TokenId::from_name(&request.get_ref().name).map_err(at("name"))?;
+        let tenant = own_tenant()?;
         let (_, record) = self
             .decide_always(Instant::now() + CALL_WAIT, |cx, view| {
-                Ok(tokens::revoke(cx, view, &id)?)
+                Ok(match &tenant {
+                    Some(tenant) => tenant_tokens::revoke(cx, view, tenant, &id)?,
+                    None => tokens::revoke(cx, view, &id)?,
+                })
             })
             .await?;
         Ok(Response::new(self.present_token(&record)))
@@ -79,47 +95,81 @@ impl AccessService for Service {
         &self,
         _request: Request<WhoAmIRequest>,
     ) -> Result<Response<WhoAmIResponse>, Status> {
-        let token = match current().as_deref().map(|caller| &caller.identity) {
-            None | Some(Identity::Anonymous) => None,
-            Some(Identity::Configured) => {
+        let identity = current().map_or(Identity::Anonymous, |caller| caller.identity.clone());
+        let (mut domain, now) = (String::new(), self.hub.now());
+        let token = match &identity {
+            Identity::Anonymous => None,
+            Identity::Configured => {
                 let role = Role::Administrator.into();
                 Some(Token { role, valid: true, ..Token::default() })
             }
-            Some(Identity::Token(record)) => Some(self.present_token(record)),
-            Some(Identity::Console(link)) => Some(Token {
-                role: Role::Tenant.into(),
-                tenant: link.tenant.clone(),
-                valid: true,
-                ..Token::default()
-            }),
+            Identity::Token(record) => Some(self.present_token(record)),
+            Identity::Console(link) => {
+                domain = sign_on::domain_name(link);
+                Some(Token {
+                    role: Role::Tenant.into(),
+                    tenant: link.tenant.clone(),
+                    expire_time: Some(timestamp(now.wall_ms + link.expire_clock_ms - now.clock_ms)),
+                    valid: true,
+                    ..Token::default()
+                })
+            }
         };
         let closed = self.is_closed();
         let role = token
             .as_ref()
             .map_or(if closed { Role::Unspecified } else { Role::Administrator }, Token::role);
-        let methods = Method::ALL.iter().filter(|method| right(**method).includes(role));
+        let methods = Method::ALL.iter().filter(|method| {
+            right(**method).includes(role) && sign_on::restriction(&identity, **method).is_none()
+        });
         let methods = methods.map(|method| method.name().to_owned()).collect();
-        Ok(Response::new(WhoAmIResponse { token, closed, methods, domain: String::new() }))
+        Ok(Response::new(WhoAmIResponse { token, closed, methods, domain }))
     }
 
     async fn list_audit(
         &self,
         request: Request<ListAuditRequest>,
     ) -> Result<Response<ListAuditResponse>, Status> {
-        let request = request.into_inner();
-        let size = page::size(request.page_size);
-        let before = page::after(&request.page_token, "audit")?;
-        let since = request.since.as_ref().map_or(i64::MIN, millis);
-        let rows = self.read().await?.list_back::<AuditRecord>(&before, size + 1);
-        let is_newer = |row: &AuditRecord| {
-            let time = row.entry.as_ref().and_then(|entry| entry.time.as_ref());
-            time.is_none_or(|time| millis(time) >= since)
-        };
-        let rows = rows.into_iter().map(|row| row.value).take_while(is_newer).collect();
-        let (rows, next_page_token) = page::cut(rows, size, "audit", |row| row.id.clone());
-        let entries = rows.into_iter().filter_map(|row| row.entry).collect();
-        Ok(Response::new(ListAuditResponse { entries, next_page_token }))
+        Ok(Response::new(audit_search::list(&self.read().await?, request.get_ref())?))
     }
+}
+
+fn own_tenant() -> Result<Option<TenantId>, Refusal> {
+    Ok(whole_tenant()?.map(|id| TenantId::trusted(&id)))
+}
+
+fn own_token() -> Option<TokenRecord> {
+    match &current()?.identity {
+        Identity::Token(token) => Some(token.clone()),
+        _ => None,
+    }
+}
+
+/// Checks a tenant's request for a token, and sets its role and tenant. The name must be in the
+/// tenant's namespace: a conflict would reveal another token.
+fn restrict(
+    given: &mut Token,
+    tenant: &TenantId,
+    parent: Option<&TokenRecord>,
+) -> Result<(), Refusal> {
+    let prefix = format!("tokens/{tenant}{SEPARATOR}");
+    if !given.name.starts_with(&prefix) {
+        let expected = format!("{prefix}… (a tenant's token names start with the tenant id)");
+        return Err(invalid("token.name", &given.name, &expected));
+    }
+    let rate = parent.map_or(0, |parent| parent.calls_per_second);
+    for (field, is_permitted) in [
+        ("token.role", [0, Role::Tenant.into()].contains(&given.role)),
+        ("token.tenant", ["", tenant.as_str()].contains(&given.tenant.as_str())),
+        ("token.calls_per_second", [0, rate].contains(&given.calls_per_second)),
+    ] {
+        if !is_permitted {
+            let message = "a tenant's new token inherits this from the caller: omit it".into();
+            return Err(Refusal::Forbidden { field: field.into(), message });
+        }
+    }
+    (given.role, given.tenant) = (Role::Tenant.into(), tenant.to_string());
+    Ok(())
 }
 
 fn check(request: &CreateTokenRequest, hash: String) -> Result<NewToken, Refusal> {
@@ -171,7 +221,7 @@ impl Service {
             last_use_time: record.last_use_time,
             calls_per_second: record.calls_per_second,
             valid: validity(record, clock_ms) == Validity::Valid,
-            person: String::new(),
+            person: record.person.clone(),
         }
     }
 }

@@ -3,9 +3,10 @@
 use drover_proto::v1::Tenant;
 use drover_types::{Reason, TenantId};
 
-use super::{external_id, needs_version};
+use super::{external_id, needs_version, ssh_key};
 use crate::model::{
-    Amounts, Collection, DomainRecord, TenantRecord, TokenRecord, VolumeRecord, World, tenant_of,
+    Amounts, Collection, ConsoleRecord, DomainRecord, TenantRecord, TokenRecord, VolumeRecord,
+    World, tenant_of,
 };
 use crate::store::{Txn, View};
 use crate::version::ClusterVersion;
@@ -80,7 +81,8 @@ pub fn update(
     Ok((gate_quota(cx, txn, &record)?, present(cx.world, &record)))
 }
 
-/// Deletes a tenant with its private networks and revokes its tokens, because the id may be reused.
+/// Deletes a tenant with its private networks, SSH keys and sign-on links, and revokes its tokens,
+/// because the id may be reused.
 ///
 /// # Errors
 /// The tenant does not exist or still has domains or floating addresses, or the etag is stale.
@@ -108,7 +110,10 @@ pub fn delete(cx: &Context<'_>, view: &View, id: &TenantId, etag: &str) -> Resul
         });
     }
     let txn = Txn::new().term_is(cx.term).unchanged(row).delete::<TenantRecord>(id.as_str());
-    let mut txn = private::delete_all(cx.world, txn, &id.name());
+    let mut txn = ssh_key::delete_all(view, private::delete_all(cx.world, txn, &id.name()), id);
+    for link in view.all::<ConsoleRecord>().filter(|row| row.value.tenant == id.as_str()) {
+        txn = txn.delete::<ConsoleRecord>(link.value.id);
+    }
     for token in view
         .all::<TokenRecord>()
         .filter(|row| row.value.tenant == id.as_str() && row.value.revoke_time.is_none())

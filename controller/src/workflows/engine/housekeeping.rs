@@ -163,10 +163,7 @@ fn expire<T: Record>(view: &View, rows_max: usize, oldest_kept_ms: i64, tidy: &m
 }
 
 fn ended_tokens(view: &View, now: Now, tidy: &mut Cleanup) {
-    let is_due = |row: &Versioned<TokenRecord>| {
-        let ended = tokens::ended_clock_ms(&row.value, now.clock_ms);
-        ended.is_some_and(|ended| now.clock_ms - ended > tokens::KEPT_MS)
-    };
+    let is_due = |row: &Versioned<TokenRecord>| tokens::is_obsolete(&row.value, now.clock_ms);
     let due: Vec<_> = view.all::<TokenRecord>().filter(is_due).collect();
     let batch = tidy.batch(due.len());
     due.iter().take(batch).for_each(|row| tidy.delete(row));

@@ -166,6 +166,16 @@ fn billing_data_is_gated() {
 }
 
 #[test]
+fn settings_and_the_identity_provider_are_gated() {
+    use crate::workflows::{sessions, settings};
+    let version = ClusterVersion::SelfService;
+    assert_gate(cluster(), version, |cx, view| settings::update(cx, view, |_| {}));
+    assert_gate(cluster(), version, |cx, view| {
+        sessions::set_provider(cx, view, &Default::default())
+    });
+}
+
+#[test]
 fn cpu_caps_and_added_interfaces_are_gated() {
     let upgraded = || {
         let mut sim = cluster();

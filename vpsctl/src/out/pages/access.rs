@@ -1,13 +1,13 @@
-//! Text output for tokens and the audit log.
+//! Text output for tokens, the identity provider and the audit log.
 
 use std::time::SystemTime;
 
-use drover_proto::v1::{AuditEntry, Token, WhoAmIResponse};
+use drover_proto::v1::{AuditEntry, OidcProvider, Token, WhoAmIResponse};
 use prost_types::Timestamp;
 
 use super::{Page, cluster::seconds_only};
 use crate::out::{
-    human::{age, enum_name, or_dash, short, short_or_dash},
+    human::{age, enum_name, or_dash, period, short, short_or_dash},
     table::Table,
 };
 
@@ -34,14 +34,16 @@ pub(crate) fn token_line(token: &Token) -> String {
 
 /// The tokens, by name.
 pub(crate) fn tokens(tokens: &[Token], now: SystemTime) -> String {
-    let mut table = Table::new(&["NAME", "ROLE", "TENANT", "STATE", "EXPIRES", "LAST USE", "AGE"]);
+    let header = ["NAME", "ROLE", "TENANT", "STATE", "EXPIRES", "LAST USE", "AGE", "PERSON"];
+    let columns = header.len() - usize::from(tokens.iter().all(|token| token.person.is_empty()));
+    let mut table = Table::new(&header[..columns]);
     for token in tokens {
         let state = match token {
             token if token.valid => "valid",
             token if token.revoke_time.is_some() => "revoked",
             _ => "expired",
         };
-        table.row(vec![
+        let cells = [
             short(&token.name).to_owned(),
             role(token.role()),
             or_dash(&token.tenant),
@@ -49,7 +51,9 @@ pub(crate) fn tokens(tokens: &[Token], now: SystemTime) -> String {
             or_dash(&time(token.expire_time.as_ref())),
             or_dash(&time(token.last_use_time.as_ref())),
             age(token.create_time.as_ref(), now),
-        ]);
+            or_dash(&token.person),
+        ];
+        table.row(cells[..columns].to_vec());
     }
     table.render()
 }
@@ -59,10 +63,16 @@ pub(crate) fn who(me: &WhoAmIResponse) -> String {
     let mut page = Page::default();
     match &me.token {
         Some(token) => {
-            let name = if token.name.is_empty() { "admin token (--admin-token-file)" } else { "" };
-            page.line("token", if name.is_empty() { short(&token.name) } else { name });
+            let name = match short(&token.name) {
+                "" if token.role() == drover_proto::v1::Role::Tenant => "from a sign-on link",
+                "" => "admin token (--admin-token-file)",
+                name => name,
+            };
+            page.line("token", name);
+            page.line("person", &token.person);
             page.line("role", &role(token.role()));
             page.line("tenant", &token.tenant);
+            page.line("domain", short(&me.domain));
             page.line("expires", &time(token.expire_time.as_ref()));
         }
         None => page.line("token", "none"),
@@ -72,7 +82,29 @@ pub(crate) fn who(me: &WhoAmIResponse) -> String {
     page.text
 }
 
-/// The audit log, oldest first.
+/// The identity provider.
+pub(crate) fn oidc_provider(provider: &OidcProvider) -> String {
+    if provider.issuer.is_empty() {
+        return "no identity provider is configured: see vpsctl oidc set --help\n".to_owned();
+    }
+    let mut page = Page::default();
+    page.line("issuer", &provider.issuer);
+    page.line("client ID", &provider.client_id);
+    page.line("display name", &provider.display_name);
+    for url in &provider.redirect_urls {
+        page.line("redirect URL", url);
+    }
+    page.line("scopes", &provider.scopes.join(", "));
+    page.line("groups claim", &provider.groups_claim);
+    for entry in &provider.roles {
+        page.line("group", &format!("{}: {}", entry.group, role(entry.role())));
+    }
+    page.line("session", &provider.session_lifetime.as_ref().map(period).unwrap_or_default());
+    page.line("trusts", if provider.ca_pem.is_empty() { "system CAs" } else { "custom CAs" });
+    page.text
+}
+
+/// The audit log, oldest first. A session is shown by its person.
 pub(crate) fn audit(entries: &[AuditEntry]) -> String {
     let mut table = Table::new(&["TIME", "TOKEN", "ROLE", "CALL", "TARGET", "OUTCOME", "FROM"]);
     for entry in entries {
@@ -83,7 +115,11 @@ pub(crate) fn audit(entries: &[AuditEntry]) -> String {
         let role = if entry.role == 0 { String::new() } else { role(entry.role()) };
         table.row(vec![
             time(entry.time.as_ref()),
-            short_or_dash(&entry.token),
+            if entry.person.is_empty() {
+                short_or_dash(&entry.token)
+            } else {
+                entry.person.clone()
+            },
             or_dash(&role),
             entry.method.clone(),
             or_dash(&entry.target),

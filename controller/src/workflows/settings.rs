@@ -1,0 +1,45 @@
+//! The provider's branding and defaults.
+
+use drover_proto::v1::Settings;
+
+use super::base::context::Context;
+use super::base::refusal::Refusal;
+use super::base::version_gate::require_version;
+use super::storage::image_versions;
+use crate::model::{ImageRecord, SettingsRecord};
+use crate::store::{Txn, View};
+use crate::version::ClusterVersion;
+
+const KEY: &str = "settings";
+
+/// The stored settings, or the defaults.
+#[must_use]
+pub fn get(view: &View) -> Settings {
+    view.get::<SettingsRecord>(KEY).and_then(|row| row.value.settings).unwrap_or_default()
+}
+
+/// The image with this id or stable name, unless it is retired.
+#[must_use]
+pub fn installable_image(view: &View, id: &str) -> Option<ImageRecord> {
+    let image = view.get::<ImageRecord>(id).map(|row| row.value);
+    image.or_else(|| image_versions::current_in(view, id)).filter(|image| !image.retired)
+}
+
+/// Changes the settings.
+///
+/// # Errors
+/// A controller does not support settings.
+pub fn update(
+    cx: &Context<'_>,
+    view: &View,
+    change: impl FnOnce(&mut Settings),
+) -> Result<Txn, Refusal> {
+    let txn = match view.get::<SettingsRecord>(KEY) {
+        Some(row) => Txn::new().unchanged(&row),
+        None => Txn::new().absent::<SettingsRecord>(KEY),
+    };
+    let mut settings = get(view);
+    change(&mut settings);
+    let record = SettingsRecord { id: KEY.into(), settings: Some(settings) };
+    require_version(cx, ClusterVersion::SelfService, txn.term_is(cx.term).put(&record))
+}

@@ -1,0 +1,96 @@
+//! The API tokens that tenants create for themselves.
+//!
+//! Such a token is never more powerful than the one that created it. It inherits that token's
+//! expiry, rate limit and `origin`, and all tokens with one origin share the rate limit. The tenant's
+//! row lists them, so that listing them does not scan the tokens of all tenants.
+
+use drover_types::{TenantId, TokenId};
+
+use super::base::checks::known_tenant;
+use super::base::context::Context;
+use super::base::refusal::Refusal;
+use super::base::version_gate::require_version;
+use super::tokens::{self, NewToken, Validity, validity};
+use crate::model::{TenantRecord, TokenRecord};
+use crate::store::{Txn, Versioned, View};
+use crate::version::ClusterVersion;
+
+/// The maximum number of rows per tenant. A new token displaces the oldest invalid one.
+const TOKENS_MAX: usize = 16;
+
+/// The tokens that the tenant has created, oldest first.
+#[must_use]
+pub fn list(view: &View, tenant: &TenantId) -> Vec<Versioned<TokenRecord>> {
+    let row = view.get::<TenantRecord>(tenant.as_str());
+    let hashes = row.map(|row| row.value.token_hashes).unwrap_or_default();
+    hashes.iter().filter_map(|hash| view.get(hash)).collect()
+}
+
+/// Whether the token was created in the session of a sign-on link, or descends from such a token.
+#[must_use]
+pub fn descends_from_link(token: &TokenRecord) -> bool {
+    token.origin.starts_with("tenants/")
+}
+
+/// Creates a token. `parent` is the caller's token, or `None` in the session of a sign-on link.
+///
+/// # Errors
+/// The tenant does not exist or has too many valid tokens, or a valid token has this id.
+pub fn create(
+    cx: &Context<'_>,
+    view: &View,
+    tenant: &TenantId,
+    parent: Option<&TokenRecord>,
+    new: &NewToken,
+) -> Result<(Txn, TokenRecord), Refusal> {
+    let owner = known_tenant(cx.world, tenant)?;
+    let mut txn = Txn::new().term_is(cx.term).unchanged(owner).absent::<TokenRecord>(&new.hash);
+    let mut record = TokenRecord { origin: tenant.name(), ..new.record(cx) };
+    if let Some(parent) = parent {
+        // A concurrent revocation of the parent must not miss the new token.
+        let row = view.get::<TokenRecord>(&parent.hash);
+        let row = row.filter(|row| row.value.revoke_time.is_none());
+        let missing = || Refusal::NotFound { name: format!("tokens/{}", parent.id) };
+        txn = txn.unchanged(&row.ok_or_else(missing)?);
+        inherit(&mut record, parent);
+    }
+    let mut held: Vec<_> = list(view, tenant).into_iter().map(|row| row.value).collect();
+    if let Some(hash) = tokens::replaced(cx, view, &new.id)? {
+        held.retain(|token| token.hash != hash);
+        txn = txn.delete::<TokenRecord>(hash);
+    }
+    if held.len() >= TOKENS_MAX {
+        let ended = held.iter().position(|token| validity(token, cx.clock_ms()) != Validity::Valid);
+        let ended = ended.ok_or_else(|| Refusal::Quota {
+            subject: tenant.name(),
+            message: format!("an account can have {TOKENS_MAX} API tokens: revoke one first"),
+        })?;
+        txn = txn.delete::<TokenRecord>(held.remove(ended).hash);
+    }
+    let token_hashes = held.into_iter().map(|token| token.hash).chain([new.hash.clone()]).collect();
+    let txn = txn.put(&record).put(&TenantRecord { token_hashes, ..owner.value.clone() });
+    Ok((require_version(cx, ClusterVersion::SelfService, txn)?, record))
+}
+
+fn inherit(token: &mut TokenRecord, parent: &TokenRecord) {
+    token.origin.clone_from(if parent.origin.is_empty() { &parent.hash } else { &parent.origin });
+    token.calls_per_second = parent.calls_per_second;
+    let ends_in_time = (1..=parent.expire_clock_ms).contains(&token.expire_clock_ms);
+    if parent.expire_clock_ms != 0 && !ends_in_time {
+        (token.expire_clock_ms, token.expire_time) = (parent.expire_clock_ms, parent.expire_time);
+    }
+}
+
+/// Revokes a token that the tenant has created.
+///
+/// # Errors
+/// Returns `NotFound` for every other token.
+pub fn revoke(
+    cx: &Context<'_>,
+    view: &View,
+    tenant: &TenantId,
+    id: &TokenId,
+) -> Result<(Txn, TokenRecord), Refusal> {
+    let row = list(view, tenant).into_iter().find(|row| row.value.id == id.as_str());
+    Ok(tokens::revoke_row(cx, &row.ok_or_else(|| Refusal::NotFound { name: id.name() })?))
+}
