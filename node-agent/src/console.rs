@@ -4,6 +4,7 @@
 //! serves the files that the VMM has left (`last_run`, `last_screen`), if the controller requests
 //! that with [`LAST_RUN_KEY`]. Only the controller knows that the guest is not migrating.
 
+pub(crate) mod boot_problem;
 mod last_run;
 mod last_screen;
 #[cfg(test)]

@@ -30,7 +30,8 @@
 //! actions, [`node`] owns the domain tasks, and [`session`] communicates with the leader.
 //! [`records`] lists a domain's files, and [`process`] explains how a VMM is found after a restart.
 //! [`storage`] reconciles the node's pools in a separate task, with its own invariants, and `jobs`
-//! runs backups and fencing. Controllers and other agents call [`service`]. [`meter`] records usage.
+//! runs backups and fencing. Controllers and other agents call [`service`]. [`meter`] records usage
+//! for billing, and [`history`] for graphs.
 //! [`metrics`] and [`checks`] serve operators, and [`shutdown`] handles domains when the node shuts
 //! down.
 
@@ -46,6 +47,7 @@ pub mod desired;
 pub mod domain;
 pub mod error;
 pub mod grants;
+pub mod history;
 pub mod huge_pages;
 pub mod identity;
 mod jobs;

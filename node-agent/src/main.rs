@@ -15,6 +15,7 @@ use drover_agent::domain::guest::Guests;
 use drover_agent::domain::quiesce::Quiescer;
 use drover_agent::domain::{DataPath, NodeContext, STARTS_AT_ONCE_MAX};
 use drover_agent::error::Error;
+use drover_agent::history::{Histories, HistoryServer};
 use drover_agent::identity::StateDir;
 use drover_agent::lease::Leases;
 use drover_agent::lease::watchdog::Watchdog;
@@ -32,6 +33,7 @@ use drover_identity::Gate;
 use drover_proto::agent::v1::Hello;
 use drover_proto::agent::v1::TunnelEndpoint;
 use drover_proto::agent::v1::check_service_server::CheckServiceServer;
+use drover_proto::agent::v1::history_service_server::HistoryServiceServer;
 use drover_proto::agent::v1::upgrade_service_server::UpgradeServiceServer;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -156,6 +158,8 @@ async fn run(options: Options) -> Result<(), Error> {
         .with_controllers(&certificates);
     let meter = Meter::open(&options.state_dir, meter::now_us());
     tokio::spawn(meter.clone().keep_saved());
+    let histories = Histories::new(&options.state_dir);
+    tokio::spawn(histories.clone().keep_saved());
     let upgrades = VmmUpgrades::default();
     let numa = options.numa_placement.then(|| NumaPlacer::detect(capacity.memory_bytes));
     let leases = Leases::default();
@@ -169,6 +173,7 @@ async fn run(options: Options) -> Result<(), Error> {
         upgrades: upgrades.clone(),
         taps: net::TapMonitor::default(),
         meter,
+        histories: histories.clone(),
         node: options.node.clone(),
         quiescer,
         dirs: dirs.clone(),
@@ -203,6 +208,11 @@ async fn run(options: Options) -> Result<(), Error> {
             read,
         ));
     }
+    let history = HistoryServer {
+        histories: histories.clone(),
+        dirs: dirs.clone(),
+        dialer: certificates.dialer.clone(),
+    };
     let service = Service {
         console: Console::new(dirs.clone(), options.node.clone()),
         guests: Guests::new(dirs, options.node),
@@ -222,6 +232,7 @@ async fn run(options: Options) -> Result<(), Error> {
         .layer(Gate::new(certificates.links.clone()))
         .add_service(service.server())
         .add_service(CheckServiceServer::new(checks))
+        .add_service(HistoryServiceServer::new(history))
         .add_service(UpgradeServiceServer::new(upgrades))
         .serve_with_incoming(admission.limit(incoming, links));
     tokio::select! {
@@ -235,6 +246,8 @@ async fn run(options: Options) -> Result<(), Error> {
         _ = pools_task => Err(Error::Ended("storage task")),
         () = termination_signal() => {
             tracing::info!("drover-agent is stopping; domains keep running");
+            // A failure only leaves a gap in the graphs.
+            let _ = tokio::time::timeout(FINAL_SAVE_TIMEOUT, histories.save()).await;
             Ok(())
         }
     }
@@ -271,6 +284,8 @@ async fn host_network(
     )
 }
 
+/// Bounds the time for which a slow disk delays the agent's exit.
+const FINAL_SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval and timeout of HTTP/2 keep-alive pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 

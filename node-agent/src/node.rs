@@ -20,6 +20,7 @@ use crate::assignment_cache::AssignmentCache;
 use crate::desired::{DesiredDomain, is_uid};
 use crate::domain::{Domain, DomainView, NodeContext};
 use crate::error::{Error, blocking};
+use crate::history::{self, Histories};
 use crate::identity::StateDir;
 pub use crate::jobs::FailoverHook;
 use crate::jobs::Jobs;
@@ -50,6 +51,7 @@ pub struct NodeHandle {
     seals_migrations: bool,
     pub(crate) leases: Leases,
     pub(crate) meter: Meter,
+    pub(crate) histories: Histories,
     pub(crate) shutdown: Arc<ShutdownRelay>,
 }
 
@@ -307,10 +309,19 @@ async fn start_with(
     tracing::info!(domains = node.domains.len(), "loaded existing domains");
     let wants_encryption = node.context.migration_encryption;
     let (leases, meter) = (node.context.leases.clone(), node.context.meter.clone());
+    let histories = node.context.histories.clone();
     let shutdown = Arc::new(ShutdownRelay::new(&node.context.dirs));
     tokio::spawn(node.run(commands));
     let seals_migrations = blocking(move || Ok(wants_encryption && has_kernel_tls())).await?;
-    Ok(NodeHandle { commands: sender, changed, seals_migrations, leases, meter, shutdown })
+    Ok(NodeHandle {
+        commands: sender,
+        changed,
+        seals_migrations,
+        leases,
+        meter,
+        histories,
+        shutdown,
+    })
 }
 
 impl Node {
@@ -390,6 +401,7 @@ impl Node {
         let (desired, desired_source) = watch::channel(desired);
         let (view_sink, view) = watch::channel(DomainView::default());
         let task = Domain::new(self.context.clone(), uid.clone(), desired_source, view_sink);
+        self.context.histories.hold(&uid);
         self.tasks.spawn(task.run());
         self.domains.insert(uid, DomainTask { desired, view });
     }
@@ -552,6 +564,9 @@ impl Node {
     async fn refresh_firewalls(&mut self) {
         let Some(firewalls) = &mut self.firewalls else { return };
         firewalls.refresh().await;
+        for uid in self.domains.keys() {
+            self.context.histories.record_drops(uid, firewalls.dropped(uid), history::now());
+        }
         if self.held_back.is_empty() {
             return;
         }
@@ -573,8 +588,11 @@ impl Node {
                 if desired != DesiredDomain::Absent {
                     // The controller has assigned it again meanwhile.
                     self.add(uid, desired);
-                } else if let Some(firewalls) = &mut self.firewalls {
-                    firewalls.forget(&uid).await;
+                } else {
+                    self.context.histories.release(&uid);
+                    if let Some(firewalls) = &mut self.firewalls {
+                        firewalls.forget(&uid).await;
+                    }
                 }
             }
             Err(err) => {

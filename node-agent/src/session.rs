@@ -173,6 +173,7 @@ async fn run_session(
     tokio::select! {
         Err(reason) = serve(node, &welcome, &outbox, &mut inbox, certificates) => SessionEnd::Lost(reason),
         never = node.shutdown.run(&hello.node, channel.clone()) => match never {},
+        never = node.histories.keep_offered(&hello.node, channel.clone()) => match never {},
         never = node.meter.keep_booked(&hello.node, channel) => match never {},
     }
 }

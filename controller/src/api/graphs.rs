@@ -11,7 +11,7 @@ use drover_proto::v1::{DomainState, GetMetricsRequest, Metrics, MetricsRange, No
 use drover_types::{DomainId, NodeId, Reason};
 use tokio::time::timeout;
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use super::errors::invalid;
 use super::follower_reads::is_unknown_method;
@@ -61,12 +61,12 @@ impl MetricsService for Service {
                 let why = "whose agent is too old to record them: upgrade it";
                 Err(unavailable(Reason::AgentTooOld, why).into())
             }
+            Ok(Err(status)) if status.code() == Code::Unavailable => {
+                let why = format!("which is unreachable: {}", status.message());
+                Err(unavailable(Reason::NodeLost, &why).into())
+            }
             Ok(response) => response.map(|metrics| Response::new(metrics.into_inner())),
-            Err(_) => Err(Status::deadline_exceeded(format!(
-                "nodes/{} did not respond within {} s",
-                domain.node,
-                READ_WAIT.as_secs()
-            ))),
+            Err(_) => Err(unavailable(Reason::NodeLost, "which is not responding").into()),
         }
     }
 }

@@ -40,7 +40,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::agent::v1::{ObservedDomain, ObservedState, ObservedVolume};
-use drover_proto::vmm::v1::VmmState;
+use drover_proto::vmm::v1::{VmmState, VmmStatus};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -51,6 +51,7 @@ use crate::decide::{
 };
 use crate::desired::{DesiredDomain, DomainAssignment, disk_name};
 use crate::error::{Error, blocking};
+use crate::history::{self, Histories, Reading};
 use crate::lease::Leases;
 use crate::meter::{self, Meter};
 use crate::numa::{NumaPlacement, NumaPlacer};
@@ -104,6 +105,8 @@ pub struct NodeContext {
     pub leases: Leases,
     /// Meters the domains' usage.
     pub meter: Meter,
+    /// Records the domains' resource use for graphs.
+    pub histories: Histories,
     /// `ADDR:0`, where a destination's VMM listens.
     pub migration_listen: String,
     /// Live migrations may be encrypted.
@@ -397,9 +400,26 @@ impl Domain {
         if let Some(mut client) = self.vmm.client()
             && let Ok(Ok(status)) = tokio::time::timeout(STATUS_TIMEOUT, client.status()).await
         {
+            self.record_history(&status);
             self.vmm.set_status(status);
         }
         self.status_due = Instant::now() + STATUS_INTERVAL;
+    }
+
+    /// Without an assignment the tenant is unknown, so nothing is recorded.
+    fn record_history(&self, status: &VmmStatus) {
+        let assigned = self.desired.assigned().filter(|_| status.state() == VmmState::Running);
+        let Some(assigned) = assigned else { return };
+        let cd_generation = self.record.as_ref().and_then(|record| record.cd_generation);
+        let reading = Reading {
+            status: status.clone(),
+            interfaces: history::tap_counters(&self.uid, assigned.spec.interfaces.len()),
+            started_from_cd: (self.desired.owner())
+                .is_some_and(|owner| cd_generation == Some(owner.start_generation)),
+        };
+        let owner =
+            history::Owner { domain: assigned.name.clone(), tenant: assigned.tenant.clone() };
+        self.context.histories.record(&self.uid, owner, reading, history::now());
     }
 
     async fn bound_log(&mut self) {

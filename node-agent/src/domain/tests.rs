@@ -97,6 +97,7 @@ impl Host {
             upgrades: Default::default(),
             taps: Default::default(),
             meter: crate::meter::Meter::open(&dirs.state, 0),
+            histories: crate::history::Histories::new(&dirs.state),
             storage: storage.unwrap().0,
             node: "host1".into(),
             quiescer: quiescer.clone(),
@@ -357,6 +358,24 @@ fn reported_uptime_advances() {
         assert!(std::time::Instant::now() < deadline, "it stays at {first} s");
         std::thread::sleep(Duration::from_millis(50));
     }
+}
+
+#[test]
+fn the_history_of_a_running_guest_is_recorded_and_outlives_the_domain() {
+    let host = Host::new();
+    let agent = host.agent();
+    let assignment = host.run(1);
+    let file = host.dirs().state.join("history").join(&assignment.uid);
+    agent.wish(&host, vec![assignment]);
+    let deadline = std::time::Instant::now() + LONG;
+    while !file.exists() {
+        assert!(std::time::Instant::now() < deadline, "nothing is recorded");
+        std::thread::sleep(Duration::from_millis(50));
+        agent.block_on(agent.node.histories.save()).unwrap();
+    }
+    agent.wish(&host, Vec::new());
+    agent.until_nothing();
+    assert!(file.exists(), "only the leader knows whether the domain was moved or deleted");
 }
 
 const VOLUME: &str = "0193f2a5-7e3c-7000-8000-0123456789ab";

@@ -149,6 +149,7 @@ async fn a_node(dir: &tempfile::TempDir) -> NodeHandle {
         upgrades: Default::default(),
         taps: Default::default(),
         meter: crate::meter::Meter::open(dir.path(), 0),
+        histories: crate::history::Histories::new(dir.path()),
         storage,
         node: "host1".into(),
         quiescer,
