@@ -55,11 +55,13 @@ async fn repeat(redraws: bool) -> Result<(), Error> {
 fn check_reads() -> Result<(), Error> {
     let matches = Cli::command().get_matches();
     match std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand()).last() {
-        Some(("list" | "show" | "get" | "status" | "top" | "events" | "audit" | "stock", _)) => {
-            Ok(())
-        }
+        Some((
+            "list" | "show" | "get" | "status" | "top" | "events" | "audit" | "stock" | "metrics",
+            _,
+        )) => Ok(()),
         _ => Err(Error::Usage(
-            "--watch is supported only by list, show, status, top, stock, events and audit".into(),
+            "--watch is supported only by list, show, status, top, stock, metrics, events and audit"
+                .into(),
         )),
     }
 }

@@ -133,7 +133,8 @@ pub(crate) struct Global {
     #[arg(long, global = true, env = "DROVER_CONTEXT", value_name = "NAME", value_parser = parse::context)]
     pub(crate) context: Option<String>,
 
-    /// With list, show, status, top, stock, events and audit: print updates until Ctrl-C or --timeout
+    /// With list, show, status, top, stock, metrics, events and audit: print updates until Ctrl-C or
+    /// --timeout
     #[arg(short, long, global = true)]
     pub(crate) watch: bool,
 

@@ -1,0 +1,224 @@
+//! The checks of a domain's addresses, firewalls and traffic limits.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use drover_proto::v1::{
+    DiagnosisCheck, FirewallAction, FirewallRule, Guest, NetworkInterface, Remedy,
+};
+use drover_types::{ManagedBridge, Remote};
+
+use super::rules::{Effect, Probe, evaluate};
+use super::{ASK_PROVIDER, Facts, Outcome, error, passed, unknown, warning};
+use crate::model::is_isolated;
+
+/// A guest has configured its network by this time after its boot.
+const NETWORK_TIME: Duration = Duration::from_secs(120);
+/// Healthy guests send a few frames from other addresses, for example from containers.
+const FOREIGN_FRAMES_MIN: u64 = 20;
+/// TCP finds the available bandwidth by losing packets, so a few drops are normal.
+const LIMITED_FRAMES_MIN: u64 = 100;
+const LIMITED_PERCENT_MIN: u64 = 5;
+
+/// The interfaces through which customers reach the domain, with their indexes: those outside
+/// private networks, unless there are none or the source is in a private one.
+fn entrances(facts: &Facts, source: Option<IpAddr>) -> Vec<(usize, &NetworkInterface)> {
+    let all = facts.domain.spec.iter().flat_map(|spec| &spec.interfaces).enumerate();
+    let (mut private, public): (Vec<_>, Vec<_>) =
+        all.partition(|(_, nic)| ManagedBridge::is_private(&nic.bridge));
+    if public.is_empty() {
+        return private;
+    }
+    private.retain(|(_, nic)| source.is_some_and(|source| is_on_link(nic, source)));
+    if private.is_empty() { public } else { private }
+}
+
+fn is_on_link(nic: &NetworkInterface, source: IpAddr) -> bool {
+    own_addresses(nic).any(|address| {
+        let length = if address.is_ipv4() { nic.prefix_length } else { nic.ipv6_prefix_length };
+        format!("{address}/{length}").parse().is_ok_and(|subnet: Remote| subnet.contains(source))
+    })
+}
+
+fn own_addresses(nic: &NetworkInterface) -> impl Iterator<Item = IpAddr> {
+    nic.addresses.iter().filter_map(|text| text.parse().ok())
+}
+
+/// An interface's own and floating addresses.
+fn addresses(facts: &Facts, (index, nic): (usize, &NetworkInterface)) -> Vec<IpAddr> {
+    let floating = facts.interfaces.get(index).into_iter().flat_map(|nic| &nic.floating_addresses);
+    own_addresses(nic).chain(floating.filter_map(|text| text.parse().ok())).collect()
+}
+
+pub(super) fn address(facts: &Facts, probe: Probe) -> Outcome {
+    let entrances = entrances(facts, probe.source);
+    let all: Vec<IpAddr> = entrances.iter().flat_map(|nic| addresses(facts, *nic)).collect();
+    // On a bridge without a network, a guest can have addresses that are unknown here.
+    let is_unmanaged =
+        |(_, nic): &(usize, &NetworkInterface)| nic.network.is_empty() && nic.addresses.is_empty();
+    if entrances.is_empty() {
+        return error("The server has no network interface.", ASK_PROVIDER);
+    }
+    if entrances.iter().any(is_unmanaged) {
+        return unknown("The server configures its own IP address, which could not be checked.");
+    }
+    let usable =
+        |address: &&IpAddr| probe.source.is_none_or(|ip| ip.is_ipv4() == address.is_ipv4());
+    let is_private = entrances.iter().all(|(_, nic)| ManagedBridge::is_private(&nic.bridge));
+    let is_inside = |source| entrances.iter().any(|(_, nic)| is_on_link(nic, source));
+    match (all.iter().find(usable), all.first()) {
+        (_, None) => error("The server has no IP address.", ASK_PROVIDER),
+        (None, Some(other)) => {
+            let (has, lacks) = if other.is_ipv4() { ("IPv4", "IPv6") } else { ("IPv6", "IPv4") };
+            let advice =
+                format!("Connect over {has}, or ask your provider for an {lacks} address.");
+            error(
+                &format!("The server has no {lacks} address."),
+                (&advice, Remedy::ContactProvider),
+            )
+        }
+        _ if is_private && !probe.source.is_some_and(is_inside) => warning(
+            "The server has addresses only in private networks.",
+            ("Connect from another server in the same private network.", Remedy::Unspecified),
+        ),
+        (Some(address), _) => passed(&format!("The server has the address {address}.")),
+    }
+}
+
+/// Whether the guest has configured an address, or for a routed IPv6 prefix any address in it.
+fn uses(guest: &Guest, nic: &NetworkInterface, assigned: IpAddr) -> bool {
+    let prefixes = nic.ipv6_prefixes.iter().filter_map(|text| text.parse::<Remote>().ok());
+    let prefixes: Vec<Remote> = prefixes.filter(|prefix| prefix.contains(assigned)).collect();
+    let listed = guest.interfaces.iter().flat_map(|interface| &interface.addresses);
+    let mut listed = listed.filter_map(|text| text.split('/').next()?.parse::<IpAddr>().ok());
+    listed.any(|ip| ip == assigned || prefixes.iter().any(|prefix| prefix.contains(ip)))
+}
+
+pub(super) fn guest_network(facts: &Facts) -> Outcome {
+    let entrances = entrances(facts, None);
+    let (_, first) = entrances.first().filter(|_| facts.is_running())?;
+    let has_settled = facts.uptime() >= NETWORK_TIME;
+    let advice = |address: Option<IpAddr>| match address {
+        Some(address) => format!("Open the console and configure the address {address}."),
+        None => "Open the console and check the system's network configuration.".to_owned(),
+    };
+    // A guest agent that cannot list interfaces reports none. Further addresses and interfaces are
+    // the customer's to configure, so only the first address of each IP version is expected.
+    let guest = facts.guest.as_ref().filter(|guest| !guest.interfaces.is_empty());
+    let expected = [true, false].map(|v4| own_addresses(first).find(|ip| ip.is_ipv4() == v4));
+    let main = expected.into_iter().flatten().next();
+    if let Some((guest, main)) = guest.zip(main) {
+        let Some(missing) = expected.into_iter().flatten().find(|ip| !uses(guest, first, *ip))
+        else {
+            return passed("The server's operating system uses the assigned address.");
+        };
+        let message = format!("The server's operating system does not use its address {missing}.");
+        let report = if missing == main && has_settled { error } else { warning };
+        return report(&message, (&advice(Some(missing)), Remedy::OpenConsole));
+    }
+    let Some(symptoms) = facts.symptoms else {
+        return unknown("The server's network activity could not be checked.");
+    };
+    let (foreign, sent) = (symptoms.foreign_source_frames, symptoms.sent_frames);
+    if symptoms.is_silent && has_settled {
+        let message = "The server has sent nothing to the network since it booted.";
+        warning(message, (&advice(None), Remedy::OpenConsole))
+    } else if foreign >= FOREIGN_FRAMES_MIN && foreign.saturating_mul(2) >= sent {
+        let message = "In the last five minutes, most of the server's packets were dropped because \
+                       they came from an address that is not assigned to it.";
+        warning(message, (&advice(main), Remedy::OpenConsole))
+    } else if sent > 0 && !is_isolated(&facts.domain) {
+        passed("The server has sent packets in the last five minutes.")
+    } else {
+        None
+    }
+}
+
+/// The effect of rules on every interface and IP version by which the probe can arrive.
+fn effect<'a>(
+    facts: &Facts,
+    probe: Probe,
+    default: FirewallAction,
+    rules_of: impl Fn(usize) -> &'a [FirewallRule],
+) -> Option<Effect> {
+    let mut effects = Vec::new();
+    for entrance in entrances(facts, probe.source) {
+        let known = probe.source.map_or_else(|| addresses(facts, entrance), |source| vec![source]);
+        for is_ipv4 in [true, false] {
+            if known.is_empty() || known.iter().any(|address| address.is_ipv4() == is_ipv4) {
+                effects.push(evaluate(rules_of(entrance.0), default, probe, is_ipv4));
+            }
+        }
+    }
+    effects.into_iter().reduce(Effect::or)
+}
+
+/// Tenants do not see these rules, so the result has no rule number and no check is shown as passed.
+pub(super) fn provider_firewall(facts: &Facts, probe: Probe) -> Outcome {
+    let rules =
+        |index: usize| facts.interfaces.get(index).map_or(&[][..], |nic| &nic.provider_rules);
+    let blocks = format!("Your provider blocks {probe}");
+    match effect(facts, probe, FirewallAction::Accept, rules)? {
+        Effect::Accepted => None,
+        Effect::Dropped(_) => error(&format!("{blocks}."), ASK_PROVIDER),
+        Effect::PartlyDropped(_) | Effect::MostlyDropped(_) => {
+            warning(&format!("{blocks} in some cases."), ASK_PROVIDER)
+        }
+    }
+}
+
+pub(super) fn firewall(facts: &Facts, probe: Probe) -> Outcome {
+    let firewall = facts.domain.spec.as_ref()?.firewall.clone().unwrap_or_default();
+    let effect = effect(facts, probe, firewall.incoming(), |_| &firewall.rules)?;
+    let (rule, scope) = match effect {
+        Effect::Accepted => return passed(&format!("The server's firewall allows {probe}.")),
+        Effect::Dropped(rule) => (rule, ""),
+        Effect::MostlyDropped(rule) => (rule, ", except from the addresses that a rule allows"),
+        Effect::PartlyDropped(rule) => (rule, " from some addresses"),
+    };
+    let (message, advice) = match rule {
+        0 => (
+            format!("The server's firewall drops {probe} by default{scope}."),
+            "Add a rule that allows this traffic from your address.".to_owned(),
+        ),
+        _ => (
+            format!("Rule {rule} of the server's firewall drops {probe}{scope}."),
+            format!("Change or delete rule {rule}, or allow your address in an earlier rule."),
+        ),
+    };
+    let report = if matches!(effect, Effect::Dropped(_)) { error } else { warning };
+    let check = report(&message, (&advice, Remedy::EditFirewall))?;
+    Some(DiagnosisCheck { firewall_rule: rule, ..check })
+}
+
+pub(super) fn bandwidth(facts: &Facts) -> Outcome {
+    let (contract, normal) = facts.domain.contract.as_ref().zip(facts.plan_bits_per_second)?;
+    let limit = contract.bits_per_second;
+    if contract.traffic_percent == 0 || limit == 0 || limit == normal {
+        return passed("The server's bandwidth is not reduced.");
+    }
+    let message = format!(
+        "The server's bandwidth is reduced to {} Mbit/s because it has used {} % of its traffic \
+         allowance.",
+        limit as f64 / 1e6,
+        contract.traffic_percent
+    );
+    let advice = "Wait until the allowance resets, or ask your provider for a larger plan.";
+    warning(&message, (advice, Remedy::ContactProvider))
+}
+
+pub(super) fn rate_limit(facts: &Facts) -> Outcome {
+    let symptoms = facts.symptoms.filter(|_| facts.is_running())?;
+    let dropped = symptoms.over_limit_frames;
+    let frames = symptoms.sent_frames.saturating_add(symptoms.received_frames);
+    if dropped < LIMITED_FRAMES_MIN || dropped < frames / 100 * LIMITED_PERCENT_MIN {
+        return passed("The server's traffic is within its rate limits.");
+    }
+    let message = format!(
+        "In the last five minutes, {dropped} packets were dropped because the server's traffic \
+         exceeded its bandwidth or packet limit."
+    );
+    let advice = "Look for programs that cause heavy traffic. If there are none, the server may be \
+                  under attack, and you should contact your provider.";
+    warning(&message, (advice, Remedy::OpenConsole))
+}
