@@ -72,6 +72,7 @@ pub fn ensure_bridge(name: &str) -> Result<(), Error> {
             reason: format!("interface {name} is not a bridge; specify a bridge or an unused name"),
         });
     }
+    disable_link_local_learning(name);
     ioctl::set_up(name).map_err(fail("bring up", name))
 }
 
@@ -198,6 +199,7 @@ fn configure_tap(
 /// Adds a tap to a bridge. A routed tap and one with a VLAN are left down, because they reach the
 /// wrong ports until they are configured.
 fn attach(tap: &str, bridge: &str, vlan: Option<Vlan>) -> io::Result<()> {
+    disable_link_local_learning(bridge);
     if ManagedBridge::is_routed(bridge) {
         ioctl::set_down(tap)?;
         ioctl::join_bridge(bridge, tap)?;
@@ -311,6 +313,14 @@ fn disable_ipv6(name: &str) {
         && err.kind() != io::ErrorKind::NotFound
     {
         tracing::warn!(interface = name, %err, "cannot disable IPv6");
+    }
+}
+
+/// Frames for link-local addresses, such as LLDP's, skip the firewall. If the bridge learned from
+/// them, a guest could draw the traffic for another MAC address to its own tap.
+fn disable_link_local_learning(bridge: &str) {
+    if let Err(err) = fs::write(attribute(bridge, "bridge/no_linklocal_learn"), "1") {
+        tracing::warn!(bridge, %err, "cannot disable learning from link-local frames");
     }
 }
 

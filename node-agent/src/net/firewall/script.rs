@@ -26,7 +26,7 @@ use drover_proto::v1::{
 use drover_types::{INTERFACES_MAX, IpProtocol, MacAddress, ManagedBridge, PortRange, Remote};
 use ipnet::Ipv6Net;
 
-use super::super::tap_name;
+use super::super::{TAP_PREFIX, tap_name};
 
 /// Marks frames of domains on their way into the host's own network stack.
 pub(in crate::net) const MARK: &str = "0x20000000";
@@ -200,6 +200,8 @@ pub(super) fn tables(
         }
         false => "",
     };
+    // A bridge passes frames for the reserved addresses 01:80:c2:00:00:0x to the node without the
+    // prerouting hook. They arrive on the tap itself, which no other packet does.
     let _ = write!(
         text,
         "table inet drover {{
@@ -215,6 +217,7 @@ pub(super) fn tables(
 {others}  }}
   chain input {{
     type filter hook input priority -10; policy accept;
+    iifname \"{TAP_PREFIX}*\" meta iifkind \"tun\" counter drop
     meta mark and {MARK} == 0 goto others
     meta l4proto {{ icmp, icmpv6 }} accept
     tcp flags & (syn|ack) != syn accept
@@ -321,14 +324,11 @@ pub(super) fn remove(uid: &str, guard: &DomainFirewall) -> String {
 
 /// Adds or deletes the elements that isolate a domain. They cover every tap that it can have, so they
 /// do not depend on its specification.
-///
-/// A bridge passes frames for the reserved addresses `01:80:c2:00:00:0x` to the node without the
-/// prerouting hook. The set `private` drops those.
 fn isolation(verb: &str, uid: &str) -> String {
     let mut text = String::new();
     for tap in (0..INTERFACES_MAX).map(|index| tap_name(uid, index)) {
-        for (set, verdict) in [("leaving", " : drop"), ("entering", " : drop"), ("private", "")] {
-            let _ = writeln!(text, "{verb} element bridge drover {set} {{ \"{tap}\"{verdict} }}");
+        for map in ["leaving", "entering"] {
+            let _ = writeln!(text, "{verb} element bridge drover {map} {{ \"{tap}\" : drop }}");
         }
     }
     text

@@ -66,11 +66,17 @@ fn the_node_receives_nothing() {
         let socket = UdpSocket::bind("0.0.0.0:67").unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         net.apply(A, DomainFirewall::isolated());
-        // The second address is LLDP's, which the bridge does not forward.
-        for to in [bridge, [0x01, 0x80, 0xc2, 0, 0, 0x0e]] {
-            net.a.send(&ipv4((MAC_A, to), (IP_A, HOST), 17, &udp((1, 67))));
+        net.a.send(&ipv4((MAC_A, bridge), (IP_A, HOST), 17, &udp((1, 67))));
+        // Frames for link-local addresses skip the prerouting hook, with or without isolation.
+        for guard in [DomainFirewall::isolated(), usual()] {
+            net.apply(A, guard);
+            for last in 0..16 {
+                let macs = (MAC_B, [0x01, 0x80, 0xc2, 0, 0, last]);
+                net.a.send(&ipv4(macs, (IP_A, HOST), 17, &udp((1, 67))));
+            }
         }
-        net.apply(A, usual());
+        let to_b = ipv4(TO_B, (IP_A, IP_B), 17, &udp((1, 2)));
+        assert!(net.passes(&to_b), "the bridge has learned B's address on A's tap");
         net.a.send(&ipv4((MAC_A, bridge), (IP_A, HOST), 17, &udp((2, 67))));
         assert_eq!(socket.recv_from(&mut [0; 9]).unwrap().1.port(), 2);
     });
