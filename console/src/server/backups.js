@@ -63,7 +63,7 @@ export function Backups({ domain }) {
   return html`${domain.spec?.disks?.some(isBackupDisk) && Mounted(domain)}
   ${Card({
     title: "Backups",
-    text: `They are stored apart from the server. ${schedule(domain.spec?.backup)}`,
+    text: `Backups are stored apart from the server. ${schedule(domain.spec?.backup)}`,
     actions:
       isOffered &&
       can(domain, "CreateBackup") &&
@@ -153,7 +153,10 @@ function Mounted(domain) {
       run: async () => track((await api("EjectBackup", { name: domain.name })).operation, "The backup was ejected."),
     });
   const linux = html`<ol class="steps">
-    <li>Find the new disk. It is the last one, and has 1 in the column RO.${Code("lsblk -o NAME,SIZE,RO,FSTYPE")}</li>
+    <li>
+      In the server, become root (sudo -i) and find the new disk. It is the last one, and has 1 in the column RO.
+      ${Code("lsblk -o NAME,SIZE,RO,FSTYPE")}
+    </li>
     <li>
       Mount its largest partition, using its name instead of vdc1. For XFS, the options are ro,norecovery,nouuid.
       ${Code("mount -o ro,noload /dev/vdc1 /mnt")}

@@ -65,18 +65,38 @@ export function Diagnosis({ domain }) {
     ${TextField({ label: "Your IP address", name: "source", optional: true })}
   </div>`;
   /** @param {Api.Diagnosis} diagnosis */
-  const results = ({ checks = [], port }) =>
-    html`<div role="status">${Summary(checks)}</div>
-      <ul class="checks">
-        ${checks.map((check) => Check(check, check.verdict !== "VERDICT_OK" && Remedy(domain, check, { ...probe, port })))}
-      </ul>`;
-  return Card({
+  function results({ checks = [], port }) {
+    const open = checks.filter((check) => !hasPassed(check));
+    const items = open.map((check) => Check(check, Remedy(domain, check, { ...probe, port })));
+    return html`<div role="status">${Summary(checks)}</div>
+      ${
+        open.length > 0 &&
+        html`<ul class="checks">
+          ${items}
+        </ul>`
+      }`;
+  }
+  const card = Card({
     title: isCustomer() ? "Why can't I reach my server?" : "Why is this server unreachable?",
     text: "Checks the server's state, addresses, firewall and traffic limits for the port that you cannot reach.",
     children: html`<div class="inline-form">${Form({ confirm: "Check again", run: check, children: fields })}</div>
       ${Loaded({ from, children: results })}`,
   });
+  const passed = from.data?.checks?.filter(hasPassed).map((check) => Check(check, null)) ?? [];
+  return [
+    card,
+    passed.length > 0 &&
+      Card({
+        title: "Passed checks",
+        children: html`<ul class="passed">
+          ${passed}
+        </ul>`,
+      }),
+  ];
 }
+
+/** @param {Api.DiagnosisCheck} check */
+const hasPassed = ({ verdict }) => verdict === "VERDICT_OK";
 
 /** @param {Api.DiagnosisCheck[]} checks */
 function Summary(checks) {

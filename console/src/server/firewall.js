@@ -18,7 +18,7 @@ import {
 } from "../ui/kit.js";
 import { can, pageOf } from "./model.js";
 
-const TEXT = "It filters new connections before they reach the server. Changes apply at once, also in rescue mode.";
+const TEXT = "Filters new connections before they reach the server. Changes apply at once, also in rescue mode.";
 
 /** @param {import("./model.js").TabProps} props */
 export function Firewall({ domain }) {

@@ -59,9 +59,9 @@ export const sizeOf = (domain) =>
   [
     plural(domain.spec?.vcpus, "vCPU"),
     size(domain.spec?.memoryBytes),
-    diskBytes(domain) && `${size(diskBytes(domain))}\u00a0disk`,
+    diskBytes(domain) > 0 && `${size(diskBytes(domain))} disk`,
   ]
-    .filter(Boolean)
+    .flatMap((part) => (part ? part.replaceAll(" ", "\u00a0") : []))
     .join(" · ");
 
 /**

@@ -46,12 +46,10 @@ export function Overview({ domain }) {
       <a href=${pageOf(name, "graphs")}>All graphs</a>
     </div>
     ${Charts({ domain, range: "METRICS_RANGE_HOUR", only: ["CPU", "Network"] })}`;
-  return html`<div class="cards overview">
-      ${Connect(domain, image?.details?.defaultUser)}
-      <div class="stack">
-        ${Card({ title: "Configuration", children: configuration })}<${Traffic} domain=${domain} />
-      </div>
+  return html`<div class="cards">
+      ${Connect(domain, image?.details?.defaultUser)}${Card({ title: "Configuration", children: configuration })}
     </div>
+    <${Traffic} domain=${domain} />
     ${may("GetMetrics") && graphs}`;
 }
 
