@@ -6,12 +6,18 @@
  *     php paymenter.php METHOD INPUT
  *
  * Paymenter cannot be installed from Debian's packages, so this has minimal stand-ins for its classes, on Debian's
- * Laravel components. It passes the arguments that Paymenter passes. controller/tests/billing/shops.rs uses it.
+ * Laravel components. It passes the arguments that Paymenter passes. controller/tests/billing/clients/ uses it.
  */
 
 // phpcs:disable PSR1.Classes.ClassDeclaration.MultipleClasses, PSR1.Files.SideEffects
 
 declare(strict_types=1);
+
+namespace {
+    require 'Illuminate/Cache/autoload.php';
+    require 'Illuminate/Database/autoload.php';
+    require 'Illuminate/Events/autoload.php';
+}
 
 namespace App\Classes\Extension {
     class Server
@@ -87,9 +93,6 @@ namespace {
     use Illuminate\Support\Facades\Facade;
     use Paymenter\Extensions\Servers\Drover\Drover;
 
-    require 'Illuminate/Cache/autoload.php';
-    require 'Illuminate/Database/autoload.php';
-    require 'Illuminate/Events/autoload.php';
     require __DIR__ . '/../../integrations/paymenter/Drover/Drover.php';
     require __DIR__ . '/../../integrations/paymenter/Drover/Forms.php';
 

@@ -7,7 +7,7 @@
  * WHMCS gives them: Laravel's database and Smarty.
  *
  * With the arguments COMMAND PARAMS [SQL], it runs one command or hook instead, and prints the result and the service
- * as JSON. controller/tests/billing/clients.rs uses that.
+ * as JSON. controller/tests/billing/clients/ uses that.
  */
 
 declare(strict_types=1);

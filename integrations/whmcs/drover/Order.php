@@ -89,7 +89,7 @@ final class Order
             str_starts_with($error->field, 'cloud_init.ssh_authorized_keys') => "SSH keys$problem",
             in_array($error->reason, ['NO_ROOM', 'NO_ADDRESS'], true) => self::SOLD_OUT,
             $error->reason === 'QUOTA_EXCEEDED' => self::OVER_QUOTA,
-            $error->field === 'location', str_starts_with($error->field, 'add_ons') => self::BAD_OPTIONS,
+            in_array(explode('.', $error->field)[0], ['plan', 'location', 'add_ons'], true) => self::BAD_OPTIONS,
             default => null,
         };
     }
