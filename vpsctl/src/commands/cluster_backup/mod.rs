@@ -100,6 +100,7 @@ pub(super) async fn restore(
     args: RestoreBackupArgs,
 ) -> Result<(), Error> {
     let (yes, detach) = (args.yes, Detach { detach: args.mode.detach });
+    super::location::require_support(context, args.new.location.is_some()).await?;
     let request = restore_request(name, args)?;
     let is_extra_disk = request.extra_disk.is_some();
     let is_recreation = request.new_domain.as_ref().is_some_and(|new| !new.new_identity);
