@@ -46,7 +46,7 @@ impl Claims {
     /// The role of the first entry that names one of the person's groups.
     pub(super) fn role(&self, settings: &OidcProvider) -> Option<Role> {
         let claim = self.get(&settings.groups_claim)?;
-        let groups = claim.as_array().map_or(std::slice::from_ref(claim), Vec::as_slice);
+        let groups = claim.as_array().map_or_else(|| std::slice::from_ref(claim), Vec::as_slice);
         let mut entries = settings.roles.iter();
         entries.find(|entry| groups.iter().any(|group| *group == entry.group)).map(|e| e.role())
     }
