@@ -84,7 +84,7 @@ async fn a_report_leads_to_the_customer_even_after_the_deletion() {
         support.refuses(call, json!({}), &format!("400 INVALID_FIELD {field}")).await;
     }
 
-    let acme = json!({"name": "tokens/acme", "role": "ROLE_TENANT", "tenant": "tenants/acme"});
+    let acme = json!({"name": "tokens/acme", "role": "ROLE_TENANT", "tenant": "acme"});
     let acme = admin.with(acme).await;
     let (periods, usage) =
         (acme.get("domains/quiet/trafficPeriods").await, acme.get("domains/quiet/usage").await);
@@ -104,7 +104,7 @@ async fn a_tenant_can_clean_up_but_only_staff_end_an_isolation() {
     let controllers = Controllers::start(1).await;
     let (admin, hosts, _agents) = shop(&controllers).await;
     admin.run("POST domains:order", order(json!({"name": "domains/web"}))).await;
-    let acme = json!({"name": "tokens/acme", "role": "ROLE_TENANT", "tenant": "tenants/acme"});
+    let acme = json!({"name": "tokens/acme", "role": "ROLE_TENANT", "tenant": "acme"});
     let acme = admin.with(acme).await;
     let first = admin.ok("POST domains/web:isolate", json!({"reason": "spam"})).await;
     admin.ok("POST domains/web:isolate", json!({"reason": "port scans\r\n"})).await;
