@@ -93,10 +93,8 @@ impl Cluster {
         let create = json!({"domain": {"name": WEB, "spec": spec}, "node": "nodes/host7"});
         admin.run("POST domains", create).await;
         let uid = text(&admin.becomes(WEB, "RUNNING").await["uid"]);
-        let token = |id: &str| {
-            let (name, tenant) = (format!("tokens/{id}"), format!("tenants/{id}"));
-            json!({"name": name, "role": "ROLE_TENANT", "tenant": tenant})
-        };
+        let token =
+            |id: &str| json!({"name": format!("tokens/{id}"), "role": "ROLE_TENANT", "tenant": id});
         let (acme, other) = (admin.with(token("acme")).await, admin.with(token("other")).await);
         Self { controllers, nodes, admin, acme, other, uid, _agents: agents }
     }
@@ -171,7 +169,7 @@ async fn a_tenant_learns_why_its_server_is_unreachable() {
                "protocol": "FIREWALL_PROTOCOL_TCP", "ports": [port]})
     };
     cluster.update("spec.firewall", json!({"firewall": {"rules": [drop("80"), drop("22")]}})).await;
-    cluster.update("spec.provider_rules", json!({"providerRules": {"rules": [drop("445")]}})).await;
+    cluster.update("spec.providerRules", json!({"providerRules": {"rules": [drop("445")]}})).await;
     assert_eq!(errors("").await, ["firewall 2"]);
     assert_eq!(errors("?port=445").await, ["provider_firewall 0"]);
 
