@@ -65,7 +65,8 @@ impl DomainService for Service {
             let Some(contract) = contract else { return create_domain(cx, &new) };
             let plan = validate::plan_id("domain.contract.plan", &contract.plan)?;
             let add_ons = validate::add_ons("domain.contract.add_ons", contract.add_ons)?;
-            billing::order::create_domain_on(cx, new, (&plan, contract.plan_version), add_ons)
+            let (version, reset_day) = (contract.plan_version, contract.traffic_reset_day);
+            billing::order::create_domain_on(cx, new, (&plan, version), add_ons, reset_day)
         };
         if request.validate_only {
             return Ok(Response::new(self.dry_run(|cx| unsaved(cx, create(cx)?)).await?));

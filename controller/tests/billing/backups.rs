@@ -172,3 +172,18 @@ async fn leases_are_granted_only_while_a_quorum_confirms_them() {
     // The agent has reported dozens of times since, and two answers may have been under way.
     assert!(leases("a") <= before + 2, "{} after {before}", leases("a"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_domain_is_created_with_the_traffic_reset_day_of_its_local_backup() {
+    let controllers = Controllers::start(1).await;
+    let (admin, _, _agents) = shop(&controllers).await;
+    let request = |day: u32| {
+        let spec = json!({"vcpus": 1, "memoryBytes": 32 * MIB, "boot": {"kernel": "/k"}});
+        let contract = json!({"plan": "plans/small", "trafficResetDay": day});
+        json!({"domain": {"name": "domains/web", "spec": spec, "contract": contract}})
+    };
+    let invalid = "400 INVALID_FIELD domain.contract.traffic_reset_day";
+    admin.refuses("POST domains", request(32), invalid).await;
+    admin.run("POST domains", request(31)).await;
+    assert_eq!(admin.get("domains/web").await["contract"]["trafficResetDay"], 31);
+}

@@ -1,4 +1,4 @@
-//! The plan and external ID stored in a backup, so that billing resumes for a restored VPS.
+//! The contract and external ID stored in a backup, so that billing resumes for a restored VPS.
 
 use drover_proto::v1::{AddOns, Contract, Domain};
 use drover_types::Reason;
@@ -18,6 +18,11 @@ pub(crate) struct Billing {
     pub(crate) external_id: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     add_ons: Option<StoredAddOns>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    traffic_reset_day: Option<u32>,
+    /// Present if the domain was isolated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) isolation_reason: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
@@ -29,18 +34,26 @@ struct StoredAddOns {
 
 impl Billing {
     pub(crate) fn of(domain: &Domain) -> Self {
-        let Contract { plan, plan_version, add_ons, .. } =
+        let Contract { plan, plan_version, add_ons, traffic_reset_day, isolation, .. } =
             domain.contract.clone().unwrap_or_default();
         let add_ons = add_ons.map(|AddOns { memory_bytes, disk_bytes, ipv4_addresses }| {
             StoredAddOns { memory_bytes, disk_bytes, ipv4_addresses }
         });
-        Self { plan, plan_version, external_id: domain.external_id.clone(), add_ons }
+        Self {
+            plan,
+            plan_version,
+            external_id: domain.external_id.clone(),
+            add_ons,
+            traffic_reset_day: (traffic_reset_day != 0).then_some(traffic_reset_day),
+            isolation_reason: isolation.map(|isolation| isolation.reason),
+        }
     }
 
     pub(crate) fn contract(&self) -> Option<Contract> {
         (!self.plan.is_empty()).then(|| Contract {
             plan: self.plan.clone(),
             plan_version: self.plan_version,
+            traffic_reset_day: self.traffic_reset_day.unwrap_or_default(),
             add_ons: self.add_ons.map(
                 |StoredAddOns { memory_bytes, disk_bytes, ipv4_addresses }| AddOns {
                     memory_bytes,
@@ -93,5 +106,31 @@ impl Billing {
                 self.external_id
             );
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::Isolation;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_isolation_and_the_reset_day_are_stored_and_optional() {
+        let contract = Contract {
+            plan: "plans/small".to_owned(),
+            traffic_reset_day: 14,
+            isolation: Some(Isolation { reason: "spam".to_owned(), time: None }),
+            ..Contract::default()
+        };
+        let domain = Domain { contract: Some(contract), ..Domain::default() };
+        let read: Billing = serde_json::from_value(json!(Billing::of(&domain))).unwrap();
+        assert_eq!(read.contract().unwrap().traffic_reset_day, 14);
+        assert_eq!(read.isolation_reason.as_deref(), Some("spam"));
+
+        let old = json!({"plan": "plans/small", "plan_version": 1, "external_id": ""});
+        let read: Billing = serde_json::from_value(old.clone()).unwrap();
+        assert_eq!(json!(read), old);
     }
 }

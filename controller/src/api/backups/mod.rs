@@ -240,7 +240,9 @@ impl Service {
         if cx.world.domains.contains_key(&domain) {
             return Err(Refusal::AlreadyExists { name });
         }
-        let (spec, addresses) = validate::spec(cx, Some(&spec))?;
+        let (spec, addresses) = validate::spec_with_pools(cx, Some(&spec), |index, pool| {
+            recreate::uses_pool(cx.world, id, how.new_identity, index, pool)
+        })?;
         let new = NewDomain {
             id: domain,
             spec,

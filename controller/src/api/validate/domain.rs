@@ -13,6 +13,7 @@ use drover_types::{
 
 use super::super::errors::{excerpt, invalid};
 use super::{at, backup, cloud_init, disks, firewall, maybe_location, network};
+use crate::model::NetworkPool;
 use crate::store::Txn;
 use crate::workflows::domain::resize::Resize;
 use crate::workflows::domain::update::Fields;
@@ -27,6 +28,15 @@ const RULES_MAX: usize = 8;
 pub(in crate::api) fn spec(
     cx: &Context<'_>,
     given: Option<&DomainSpec>,
+) -> Result<(DomainSpec, Txn), Refusal> {
+    spec_with_pools(cx, given, |_, _| true)
+}
+
+/// Like [`spec`], and allocates only from the pools that `is_used` selects for an interface's index.
+pub(in crate::api) fn spec_with_pools(
+    cx: &Context<'_>,
+    given: Option<&DomainSpec>,
+    is_used: impl Fn(usize, &NetworkPool) -> bool,
 ) -> Result<(DomainSpec, Txn), Refusal> {
     let Some(given) = given else {
         return Err(invalid("domain.spec", "", "a spec with vcpus, memory_bytes and boot"));
@@ -56,7 +66,7 @@ pub(in crate::api) fn spec(
     }
     spec.firewall = firewall::new(spec.firewall.take())?;
     spec.provider_rules = firewall::provider_rules("domain.spec", spec.provider_rules.take())?;
-    let addresses = network::interfaces(cx, &mut spec.interfaces)?;
+    let addresses = network::interfaces(cx, &mut spec.interfaces, is_used)?;
     Ok((spec, addresses))
 }
 

@@ -43,7 +43,9 @@ pub(super) use billing::{
 pub(super) use cloud_init::cloud_init;
 pub(super) use cluster::policy;
 pub(super) use disks::{cd_drive, disk_limits, pool_change, volume_spec};
-pub(super) use domain::{has_label, import_source, label_filters, labels, resize, spec, update};
+pub(super) use domain::{
+    has_label, import_source, label_filters, labels, resize, spec, spec_with_pools, update,
+};
 pub(super) use firewall::owners_firewall;
 pub(super) use floating::{floating_address, floating_address_id, floating_change};
 pub(super) use image::{catalog_entry, catalog_entry_id, catalog_settings, image_details, import};

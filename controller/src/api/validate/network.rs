@@ -27,7 +27,11 @@ const EXCEPTIONS_MAX: usize = 256;
 
 /// Validates a new domain's interfaces and assigns addresses, which the returned transaction
 /// guards.
-pub(super) fn interfaces(cx: &Context<'_>, given: &mut [NetworkInterface]) -> Result<Txn, Refusal> {
+pub(super) fn interfaces(
+    cx: &Context<'_>,
+    given: &mut [NetworkInterface],
+    is_used: impl Fn(usize, &NetworkPool) -> bool,
+) -> Result<Txn, Refusal> {
     if given.len() > INTERFACES_MAX {
         let expected = format!("at most {INTERFACES_MAX}");
         return Err(invalid("domain.spec.interfaces", &given.len().to_string(), &expected));
@@ -44,7 +48,7 @@ pub(super) fn interfaces(cx: &Context<'_>, given: &mut [NetworkInterface]) -> Re
         }
         interface_bridge(&field, nic)?;
         Vlan::optional(nic.vlan).map_err(at(&format!("{field}.vlan")))?;
-        addressing.interface(&field, nic)?;
+        addressing.interface_from(&field, nic, |pool| is_used(index, pool))?;
     }
     Ok(addressing.finish())
 }

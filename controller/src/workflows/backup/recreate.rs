@@ -4,17 +4,19 @@
 use drover_proto::v1::{
     AddOns, Address, Contract, Disk, DomainSpec, NetworkInterface, RestoreAsDomain,
 };
-use drover_types::{BackupId, InterfaceAddress, NetworkId, PlanId, Rejection};
+use drover_types::{
+    ADDRESSES_MAX, BackupId, FieldError, InterfaceAddress, NetworkId, PlanId, Rejection,
+};
 
 use super::{manage, series};
 use crate::model::{
-    BackupContent, BackupRecord, DomainRecord, OperationRecord, PlanRecord, VolumeRecord, World,
-    content_of,
+    BackupContent, BackupRecord, DomainRecord, NetworkPool, OperationRecord, PlanRecord,
+    VolumeRecord, World, content_of,
 };
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::AcceptedOperation;
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::billing::{address, plan};
+use crate::workflows::billing::{address, order, plan};
 use crate::workflows::domain::create::{NewDomain, create_domain_from};
 use crate::workflows::network::Addressing;
 
@@ -75,6 +77,34 @@ fn requested_interface(stored: &NetworkInterface, is_new: bool) -> NetworkInterf
     }
 }
 
+/// Whether the interface at this index gets a new address from a pool of its own network.
+///
+/// A recreated interface keeps the addresses that it had. A copy gets no IPv6 prefix of a length
+/// that the original did not have, unless its network has no other addresses.
+pub(crate) fn uses_pool(
+    world: &World,
+    id: &BackupId,
+    new_identity: bool,
+    index: usize,
+    pool: &NetworkPool,
+) -> bool {
+    let spec =
+        manage::complete(world, id).ok().and_then(|row| content_of(&row.value).spec.as_ref());
+    let Some(stored) = spec.and_then(|spec| spec.interfaces.get(index)) else { return true };
+    if !new_identity {
+        return stored.addresses.len() <= stored.from_other_networks.len();
+    }
+    pool.is_ipv4()
+        || stored.ipv6_prefixes.is_empty()
+        || has_prefix(stored, pool.route().0)
+        || world.network(&stored.network).is_none_or(|network| network.subnet.is_empty())
+}
+
+fn has_prefix(nic: &NetworkInterface, length: u32) -> bool {
+    let suffix = format!("/{length}");
+    nic.ipv6_prefixes.iter().any(|prefix| prefix.ends_with(&suffix))
+}
+
 /// Creates the domain. `new` has the validated specification from [`request`].
 ///
 /// # Errors
@@ -101,6 +131,15 @@ pub fn recreate(
         // A plan that was entered again after a disaster has other version numbers.
         let plan = plan::get(cx.world, &id, stored.plan_version)
             .or_else(|_| plan::get(cx.world, &id, 0))?;
+        let length = plan.ipv6_prefix_length();
+        let has_plans_prefix =
+            |spec: &DomainSpec| spec.interfaces.first().is_some_and(|nic| has_prefix(nic, length));
+        if new_identity
+            && content.spec.as_ref().is_some_and(has_plans_prefix)
+            && !has_plans_prefix(&new.spec)
+        {
+            order::add_prefix(cx, &mut new, length)?;
+        }
         new.contract = Some(Contract {
             plan: plan.name,
             plan_version: plan.version,
@@ -156,6 +195,11 @@ fn add_other_addresses(
     let mut addressing = Addressing::new(cx);
     let stored = content.spec.iter().flat_map(|spec| &spec.interfaces);
     for (nic, stored) in new.spec.interfaces.iter_mut().zip(stored) {
+        let count = nic.addresses.len() + stored.from_other_networks.len();
+        if count > ADDRESSES_MAX {
+            let expected = format!("at most {ADDRESSES_MAX} addresses per interface");
+            return Err(FieldError::new("from_other_networks", count, expected).into());
+        }
         for Address { address, network, .. } in &stored.from_other_networks {
             let invalid = |why: Rejection| why.at("from_other_networks");
             let wanted: InterfaceAddress = address.parse().map_err(invalid)?;

@@ -301,7 +301,8 @@ fn plug(update: &mut DomainUpdate<'_>, held: &OperationRecord) {
     let is_steady = is_at_rest(&update.domain) || update.domain.state() == DomainState::Running;
     let Some(row) = row.filter(|_| is_steady) else { return };
     let mut volume = row.value.clone();
-    let how = AttachOptions { read_only: true, ..AttachOptions::default() };
+    let limits = update.domain.spec.as_ref().and_then(|spec| spec.disks.first()?.limits);
+    let how = AttachOptions { read_only: true, limits, ..AttachOptions::default() };
     attach::add_disk(&cx, &mut update.domain, &mut volume, &how);
     update.write(|txn| txn.unchanged(row).put(&volume));
     let message = format!("a disk of backups/{} is attached as volumes/{}", held.backup, volume.id);

@@ -94,6 +94,10 @@ pub fn change_plan(
         .changed_now
         .extend(names([("disk_bytes", grows), ("ipv4_addresses", counts.0 != counts.1)]));
     answer.changed_now.extend(changed_settings(&old, plan));
+    // These policies apply only after the node's agent has been upgraded.
+    if !cx.world.supports_failover(&domain.node) {
+        answer.changed_now.retain(|field| !matches!(field.as_str(), "backup" | "failover"));
+    }
     Ok((txn.amend(|written: &mut DomainRecord| written.clone_from(&domain)), answer))
 }
 
@@ -224,7 +228,7 @@ fn add_addresses(
     Ok(events.fold(addressing.finish(), |txn, event| txn.put(&event)))
 }
 
-/// The fields other than sizes in which two plan versions differ. All take effect immediately.
+/// The fields other than sizes in which two plan versions differ.
 fn changed_settings(old: &Plan, plan: &Plan) -> impl Iterator<Item = String> {
     macro_rules! differences {
         ($($field:ident),*) => { [$((stringify!($field), plan.$field != old.$field)),*] };

@@ -102,12 +102,28 @@ impl<'a> Order<'a> {
         new.spec.interfaces =
             vec![supply.interface(cx, &mut addressing, add_ons.ipv4_addresses)?];
         new.addresses = addressing.finish();
-        create_with_contract(cx, new, self.plan, *add_ons)
+        create_with_contract(cx, new, self.plan, *add_ons, 0)
     }
 }
 
+/// Adds an IPv6 prefix of this length to the first interface of a new domain, as an order does.
+pub(crate) fn add_prefix(
+    cx: &Context<'_>,
+    new: &mut NewDomain,
+    length: u32,
+) -> Result<(), Refusal> {
+    let Some(nic) = new.spec.interfaces.first_mut() else { return Ok(()) };
+    let nodes = nodes_in(cx.world, new.spec.location.strip_prefix("locations/"));
+    let supply = Supply::find(cx, &nic.network, length, nodes)?;
+    let mut addressing = Addressing::new(cx);
+    supply.add_prefix(cx, &mut addressing, nic)?;
+    new.addresses = std::mem::take(&mut new.addresses).and(addressing.finish());
+    Ok(())
+}
+
 /// Creates a domain that is billed by a version of a plan (the newest when 0), with the sizes and
-/// addresses of its own specification. The plan's limits apply where that has none.
+/// addresses of its own specification. The plan's limits apply where that has none. A `reset_day`
+/// of 0 leaves the traffic reset day to the plan.
 ///
 /// # Errors
 /// There is no such plan or version, or the domain cannot be created.
@@ -116,10 +132,17 @@ pub fn create_domain_on(
     mut new: NewDomain,
     (id, version): (&PlanId, u32),
     add_ons: AddOns,
+    reset_day: u32,
 ) -> Result<AcceptedOperation, Refusal> {
+    if reset_day > 31 {
+        let expected = "a day of the month from 1 to 31, or 0";
+        return Err(Rejection::new(reset_day, expected)
+            .at("domain.contract.traffic_reset_day")
+            .into());
+    }
     let plan = plan::get(cx.world, id, version)?;
     add_limits(&mut new.spec, &plan);
-    create_with_contract(cx, new, &plan, add_ons)
+    create_with_contract(cx, new, &plan, add_ons, reset_day)
 }
 
 fn create_with_contract(
@@ -127,13 +150,17 @@ fn create_with_contract(
     new: NewDomain,
     plan: &Plan,
     add_ons: AddOns,
+    reset_day: u32,
 ) -> Result<AcceptedOperation, Refusal> {
     let contract = Contract {
         plan: plan.name.clone(),
         plan_version: plan.version,
         bits_per_second: plan.bits_per_second,
         add_ons: stored(add_ons),
-        traffic_reset_day: traffic_reset_day(plan, cx.now.wall_ms / 1000),
+        traffic_reset_day: match reset_day {
+            0 => traffic_reset_day(plan, cx.now.wall_ms / 1000),
+            day => day,
+        },
         ..Contract::default()
     };
     let accepted = create_domain(cx, &NewDomain { contract: Some(contract), ..new })?;

@@ -1,12 +1,15 @@
 //! Backups: increments, schedules, retention, failures, and the three kinds of restore.
 
 use drover_proto::agent::v1::{CreateBackupJob, JobState, job::Work};
-use drover_proto::v1::{BackupState, DomainState, OperationState, RestoreAsDomain, VolumeState};
+use drover_proto::v1::{
+    BackupState, DiskLimits, DomainState, OperationState, RestoreAsDomain, VolumeState,
+};
 use drover_types::{BackupId, BackupTargetId, DomainId, VolumeId};
 
 use super::harness::{ended, new_domain, split};
 use super::obedient::{HOUR_MS, Obedient, policy};
 use crate::model::{OperationRecord, backup_ms, disk_bytes};
+use crate::store::Txn;
 use crate::workflows::backup::create::{Requester, create_backup};
 use crate::workflows::backup::health::BackupHealth;
 use crate::workflows::backup::manage::{delete_backup, verify_backup};
@@ -268,6 +271,10 @@ fn an_extra_disk_is_read_only_unbilled_left_out_of_backups_and_deleted_when_ejec
     let mut cluster = cluster(0);
     let backup = id_of(&cluster.back_up("web"));
     let billed = disk_bytes(&cluster.sim.domain("web"));
+    let limits = Some(DiskLimits { requests_per_second: 500, ..DiskLimits::default() });
+    let mut limited = cluster.sim.domain("web");
+    limited.spec.get_or_insert_default().disks[0].limits = limits;
+    assert!(cluster.sim.commit(&Txn::new().put(&limited)));
     let attach = |cluster: &mut Obedient, disk| {
         cluster.sim.with(|cx| restore::attach_backup(cx, &backup, disk).map(split))
     };
@@ -276,6 +283,7 @@ fn an_extra_disk_is_read_only_unbilled_left_out_of_backups_and_deleted_when_ejec
     cluster.work();
     assert_eq!(cluster.sim.operation(&operation.id).state(), OperationState::Succeeded);
     assert!(cluster.sim.assignment("a", "web").unwrap().disks[1].read_only);
+    assert_eq!(cluster.sim.assignment("a", "web").unwrap().disks[1].limits, limits);
     assert_eq!(disk_bytes(&cluster.sim.domain("web")), billed);
     assert!(attach(&mut cluster, 0).unwrap_err().to_string().contains("eject"));
     cluster.back_up("web");

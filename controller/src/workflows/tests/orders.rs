@@ -3,9 +3,9 @@
 use drover_proto::agent::v1::Hello;
 use drover_proto::v1::{
     AddOns, ChangePlanResponse, DiskLimits, FailoverMode, FailoverPolicy, FirewallAction,
-    FirewallRule, Network, Plan, ProviderRules, Quota, Tenant,
+    FirewallRule, Network, Plan, ProviderRules, Quota, RestoreAsDomain, Tenant,
 };
-use drover_types::{DomainId, NodeId, PlanId, TenantId};
+use drover_types::{BackupId, DomainId, NodeId, PlanId, TenantId};
 
 use super::harness::{MIB, SimCluster, hello, new_domain};
 use super::locations::{define, label};
@@ -15,9 +15,12 @@ use super::version_gates::assert_gate;
 use crate::model::{ImageRecord, TENANT_LABEL};
 use crate::store::Txn;
 use crate::version::ClusterVersion;
+use crate::workflows::backup::recreate;
 use crate::workflows::billing::change_plan::{PlanChange, change_plan};
 use crate::workflows::billing::order::{Choices, Order};
 use crate::workflows::billing::{address, plan, tenant};
+use crate::workflows::domain::create::NewDomain;
+use crate::workflows::network::Addressing;
 use crate::workflows::node::registry;
 
 /// The `Hello` of an agent that supports everything that a plan can need.
@@ -203,6 +206,46 @@ fn a_plan_change_applies_and_reports_the_limits() {
     assert_eq!(spec.firewall.unwrap().packets_per_second, 0);
     assert_eq!(spec.interfaces[0].ipv6_prefixes.len(), 2, "prefixes are never taken away");
     assert_eq!(domain.contract.unwrap().traffic_reset_day, 0);
+}
+
+#[test]
+fn a_plan_change_does_not_report_backups_that_the_agent_cannot_make() {
+    let mut cluster = shop();
+    let plain = sell(&mut cluster.sim, &small("plain"));
+    let backup = policy(24).map(|policy| *policy);
+    let plan = sell(&mut cluster.sim, &Plan { backup, ..small("safe") });
+    for node in ["a", "b"] {
+        let old = Hello { supports_failover: false, ..current_agent(node) };
+        register(&mut cluster.sim, node, &old);
+    }
+    order(&mut cluster.sim, "vps", &plain, &Choices::default()).unwrap();
+    assert_eq!(change(&mut cluster, &plan, None, false).unwrap().changed_now, [""; 0]);
+}
+
+#[test]
+fn a_restored_domain_gets_only_the_prefix_of_its_plan() {
+    let mut cluster = shop();
+    add(&mut cluster.sim, "wide", &with_prefixes("", "2001:db8:2::/48", 56)).unwrap();
+    let backup = policy(0).map(|policy| *policy);
+    let plan = Plan { ipv6_prefix_length: Some(56), backup, ..small("wide") };
+    let plan = sell(&mut cluster.sim, &plan);
+    order(&mut cluster.sim, "vps", &plan, &Choices::default()).unwrap();
+    cluster.work();
+    let id = BackupId::trusted(&cluster.back_up("vps").backup);
+    call(&mut cluster.sim, |cx| {
+        let how = RestoreAsDomain { new_identity: true, ..RestoreAsDomain::default() };
+        let (_, mut spec) = recreate::request(cx.world, &id, &how)?;
+        let mut addressing = Addressing::new(cx);
+        addressing.interface_from("interface", &mut spec.interfaces[0], |pool| {
+            assert!(!recreate::uses_pool(cx.world, &id, false, 0, pool));
+            recreate::uses_pool(cx.world, &id, true, 0, pool)
+        })?;
+        let new = NewDomain { spec, addresses: addressing.finish(), ..new_domain("copy", None) };
+        Ok(recreate::recreate(cx, &id, new, true)?.txn)
+    })
+    .unwrap();
+    let spec = cluster.sim.domain("copy").spec.unwrap();
+    assert_eq!(spec.interfaces[0].ipv6_prefixes, ["2001:db8:2:100::/56"]);
 }
 
 #[test]

@@ -2,7 +2,8 @@
 //! the backup.
 //!
 //! 1. The domain is created, stopped: the controller places it and reserves its addresses. A MAC or
-//!    IP address that is now in use is replaced by a new one.
+//!    IP address that is now in use is replaced by a new one. It then gets its isolation and its
+//!    addresses from other networks.
 //! 2. Its disks get the backup's content, as those of an existing domain do.
 //! 3. It is started.
 //!
@@ -15,8 +16,10 @@ use std::{
 };
 
 use drover_proto::v1::{
-    Boot, CloudInit, CreateDomainRequest, DeleteDomainRequest, Disk, Domain, DomainSpec,
-    NetworkInterface, StartDomainRequest, domain_service_client::DomainServiceClient,
+    AddAddressRequest, Boot, CloudInit, CreateDomainRequest, DeleteDomainRequest, Disk, DiskLimits,
+    Domain, DomainSpec, IsolateDomainRequest, NetworkInterface, RemoveAddressRequest,
+    StartDomainRequest, abuse_service_client::AbuseServiceClient,
+    billing_service_client::BillingServiceClient, domain_service_client::DomainServiceClient,
 };
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
@@ -55,6 +58,11 @@ pub(super) async fn run(
     let places: Vec<usize> = (0..manifest.disks.len()).collect();
     check_blocks_exist(directory, manifest, &places)?;
     let node = args.node.clone().unwrap_or_default();
+    let is_location_given = args.location.is_some();
+    let stored_interfaces = match &manifest.specification {
+        Some(kept) if args.interfaces.0.is_empty() => specification::from_json(kept)?.interfaces,
+        _ => Vec::new(),
+    };
     let wanted = new_spec(manifest, name, args)?;
     let original = wanted.clone();
     // A copy was not ordered, so it is not billed.
@@ -64,13 +72,26 @@ pub(super) async fn run(
         context,
         name,
         node,
+        is_location_given,
         spec: RefCell::new(wanted),
         request: RefCell::default(),
         is_created: Cell::default(),
     };
 
     let what = format!("creating {id} from {}", manifest.name);
-    let created = until_stopped(&context.cluster, &what, Box::pin(new.create(billing))).await;
+    let may_start = Cell::new(true);
+    let create = async {
+        let domain = new.create(billing).await?;
+        // The disks of a copy also hold whatever the domain was isolated for.
+        if let Some(reason) = &manifest.billing.isolation_reason {
+            may_start.set(isolate(context, name, reason).await);
+        } else if stored_interfaces.iter().all(|nic| nic.from_other_networks.is_empty()) {
+            return Ok(domain);
+        }
+        add_other_addresses(context, &domain, &stored_interfaces).await?;
+        get(context, name).await
+    };
+    let created = until_stopped(&context.cluster, &what, Box::pin(create)).await;
     let domain = match created {
         Ok(domain) => domain,
         Err(error) => return Err(new.roll_back(error).await),
@@ -91,6 +112,11 @@ pub(super) async fn run(
     let deleted = restore.delete_images().await;
     report_changed_addresses(&original.interfaces, &domain);
     warn_of_lost_policies(&original, &domain);
+    for limit in added_limits(&original, &domain) {
+        eprintln!(
+            "warning: {id} gets the {limit} of its plan, which it did not have in the backup"
+        );
+    }
     manifest.billing.warn_of_missing(&domain);
     let is_unchecked = has_lost_anti_spoofing(&original.interfaces, &domain);
     if is_unchecked {
@@ -102,6 +128,7 @@ pub(super) async fn run(
     }
     if !stopped
         && !is_unchecked
+        && may_start.get()
         && let Err(error) = start(context, name).await
     {
         eprintln!("{id} is created from {}, but has not started yet", manifest.name);
@@ -136,12 +163,77 @@ async fn start(context: &Context, name: &str) -> Result<(), Error> {
     wait::succeeded(wait::finished(&context.cluster, operation).await?).map(drop)
 }
 
+/// Isolates the domain. Warns and returns false if that fails.
+async fn isolate(context: &Context, name: &str, reason: &str) -> bool {
+    let request = IsolateDomainRequest {
+        name: name.to_owned(),
+        request_id: request_id(),
+        reason: reason.to_owned(),
+    };
+    let Err(error) = call!(context, AbuseServiceClient::isolate_domain, request) else {
+        return true;
+    };
+    let id = short(name);
+    eprintln!(
+        "warning: {id} is left stopped: it was isolated, and cannot be isolated again: {error}"
+    );
+    eprintln!("hint: vpsctl vps isolate {id} --reason REASON");
+    false
+}
+
+/// Gives the interfaces the addresses that they had from networks other than their own, if those
+/// are available.
+async fn add_other_addresses(
+    context: &Context,
+    domain: &Domain,
+    stored: &[NetworkInterface],
+) -> Result<(), Error> {
+    let got = domain.spec.as_ref().map(|spec| spec.interfaces.as_slice()).unwrap_or_default();
+    for (interface, (stored, got)) in (0_u32..).zip(stored.iter().zip(got)) {
+        let mut added_ipv6 = 0;
+        for other in &stored.from_other_networks {
+            let request = AddAddressRequest {
+                name: domain.name.clone(),
+                request_id: request_id(),
+                interface,
+                network: other.network.clone(),
+                address: other.address.clone(),
+                ipv6: false,
+            };
+            match call!(context, BillingServiceClient::add_address, request) {
+                Ok(_) => added_ipv6 += usize::from(other.address.contains(':')),
+                Err(Error::Refused(status)) => {
+                    eprintln!("warning: cannot add {}: {}", other.address, status.message());
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        // CreateDomain has allocated IPv6 from the interface's own network, even if it had none.
+        let had_ipv6 = stored.addresses.iter().filter(|address| address.contains(':')).count();
+        if added_ipv6 > 0
+            && added_ipv6 == had_ipv6
+            && let [_, .., surplus] = got.addresses.as_slice()
+            && surplus.contains(':')
+        {
+            let request = RemoveAddressRequest {
+                name: domain.name.clone(),
+                request_id: request_id(),
+                address: surplus.clone(),
+            };
+            call!(context, BillingServiceClient::remove_address, request)?;
+        }
+    }
+    Ok(())
+}
+
 /// A domain that is being created from a backup.
 struct NewDomain<'a> {
     context: &'a Context,
     name: &'a str,
     /// The requested node; empty lets the scheduler choose.
     node: String,
+    /// Whether `--location` was given.
+    is_location_given: bool,
     spec: RefCell<DomainSpec>,
     /// The request that may have created the domain; `None` if there is nothing to delete.
     request: RefCell<Option<CreateDomainRequest>>,
@@ -175,6 +267,11 @@ impl NewDomain<'_> {
                 }
                 Err(Error::Refused(status)) => {
                     self.request.take();
+                    if !self.is_location_given
+                        && clear_missing_location(&mut self.spec.borrow_mut(), &status)
+                    {
+                        continue;
+                    }
                     if !billing.drop_refused(&status)
                         && clear_rejected_field(&mut self.spec.borrow_mut(), &status).is_none()
                     {
@@ -329,6 +426,20 @@ fn new_seed(
     Some(seed)
 }
 
+/// Clears the location if `status` reports it missing, and returns whether it did.
+fn clear_missing_location(spec: &mut DomainSpec, status: &Status) -> bool {
+    let is_missing = status.code() == Code::NotFound
+        && !spec.location.is_empty()
+        && status
+            .get_details_resource_info()
+            .is_some_and(|info| info.resource_name == spec.location);
+    if is_missing {
+        let location = std::mem::take(&mut spec.location);
+        eprintln!("warning: the domain gets no location: this cluster has no {location}");
+    }
+    is_missing
+}
+
 /// Clears the field that the controller rejected: an address in use, a disk's original image, a
 /// backup policy whose target is missing, or a boot order that needs a newer machine version.
 /// Returns `None` for any other error.
@@ -405,6 +516,21 @@ fn warn_of_lost_policies(wanted: &DomainSpec, domain: &Domain) {
     }
 }
 
+/// The limits that the new domain has although the backup did not. They come from its plan.
+fn added_limits(wanted: &DomainSpec, domain: &Domain) -> Vec<&'static str> {
+    let limits = |spec: &DomainSpec| {
+        [
+            spec.cpu_cap_percent != 0,
+            spec.disks.first().and_then(|disk| disk.limits).unwrap_or_default()
+                != DiskLimits::default(),
+            spec.firewall.as_ref().is_some_and(|firewall| firewall.packets_per_second != 0),
+        ]
+    };
+    let (had, has) = (limits(wanted), domain.spec.as_ref().map(limits).unwrap_or_default());
+    let names = ["CPU cap", "disk limits", "packet limit"];
+    (0..names.len()).filter(|&index| has[index] && !had[index]).map(|index| names[index]).collect()
+}
+
 fn has_lost_anti_spoofing(wanted: &[NetworkInterface], domain: &Domain) -> bool {
     let mut pairs = wanted.iter().zip(domain.spec.iter().flat_map(|spec| &spec.interfaces));
     pairs.any(|(wanted, got)| !wanted.addresses.is_empty() && got.addresses.is_empty())
@@ -421,7 +547,7 @@ fn report_changed_addresses(wanted: &[NetworkInterface], domain: &Domain) {
                 wanted.mac, got.mac
             );
         }
-        if !before.is_empty() && before != now {
+        if wanted.addresses.iter().any(|address| !got.addresses.contains(address)) {
             let now =
                 if now.is_empty() { "it has no address now" } else { &format!("it now has {now}") };
             eprintln!("interface {place}: {before} is not available; {now}");
@@ -448,5 +574,25 @@ mod tests {
             ..request.clone()
         };
         assert_eq!(new_interface(stored), request);
+    }
+
+    #[test]
+    fn only_a_missing_location_is_cleared() {
+        let missing = |name: &str| {
+            let details = tonic_types::ErrorDetails::with_resource_info("", name, "", "");
+            Status::with_error_details(Code::NotFound, "not found", details)
+        };
+        let mut spec = DomainSpec { location: "locations/fra".to_owned(), ..DomainSpec::default() };
+        assert!(!clear_missing_location(&mut spec, &missing("networks/lan")));
+        assert!(clear_missing_location(&mut spec, &missing("locations/fra")));
+        assert!(!clear_missing_location(&mut spec, &missing("locations/fra")));
+    }
+
+    #[test]
+    fn a_limit_that_the_backup_lacks_is_reported() {
+        let capped = DomainSpec { cpu_cap_percent: 50, ..DomainSpec::default() };
+        let domain = Domain { spec: Some(capped.clone()), ..Domain::default() };
+        assert_eq!(added_limits(&DomainSpec::default(), &domain), ["CPU cap"]);
+        assert!(added_limits(&capped, &domain).is_empty());
     }
 }

@@ -11,7 +11,9 @@ use super::metadata;
 use super::reports::{
     ReportedDomain, ReportedDomains, is_absent, is_unconfirmed, mark_absent, warning,
 };
-use crate::model::{Collection, DomainRecord, SnapshotRecord, VolumeRecord, domain_id, is_rescued};
+use crate::model::{
+    Collection, DomainRecord, ISOLATING_AGENT, SnapshotRecord, VolumeRecord, domain_id, is_rescued,
+};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::ownership;
@@ -53,7 +55,10 @@ pub(super) fn adopt(
     match &found.report.assignment {
         Some(assignment) => {
             let own = rescue_seed::revert(assignment, &domain);
-            take_assignment(&mut domain, &own);
+            // Isolation, add-ons, reset days and locations arrived in the same release.
+            let node = cx.node(found.node.as_str());
+            let is_old_agent = node.is_none_or(|row| row.value.network_version < ISOLATING_AGENT);
+            take_assignment(&mut domain, &own, is_old_agent);
             txn = write_volumes(cx, all, &domain, assignment);
         }
         None if found.runs() => {
@@ -101,7 +106,7 @@ fn forget(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Txn {
     ))
 }
 
-fn take_assignment(domain: &mut DomainRecord, assignment: &Assignment) {
+fn take_assignment(domain: &mut DomainRecord, assignment: &Assignment, is_old_agent: bool) {
     match &assignment.role {
         Some(Role::Owner(owner)) => {
             domain.desired_power = owner.power;
@@ -143,7 +148,7 @@ fn take_assignment(domain: &mut DomainRecord, assignment: &Assignment) {
         let order = spec.boot.as_ref().map_or(0, |boot| boot.order);
         let boot = held.map_or_else(|| spec.boot.clone(), |held| held.boot);
         // An older agent does not store the location.
-        if spec.location.is_empty() {
+        if is_old_agent && spec.location.is_empty() {
             spec.location = rest.location;
         }
         domain.spec = Some(DomainSpec {
@@ -154,7 +159,7 @@ fn take_assignment(domain: &mut DomainRecord, assignment: &Assignment) {
         });
     }
     match &assignment.recovery {
-        Some(stored) => metadata::apply(domain, stored),
+        Some(stored) => metadata::apply(domain, stored, is_old_agent),
         None => metadata::infer(domain),
     }
 }

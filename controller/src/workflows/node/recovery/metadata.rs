@@ -23,8 +23,8 @@ pub(crate) fn of(domain: &DomainRecord) -> RecoveryMetadata {
     }
 }
 
-/// Replaces the backup's values with the node's.
-pub(super) fn apply(domain: &mut DomainRecord, stored: &RecoveryMetadata) {
+/// Replaces the backup's values with the node's, except those that an old agent does not store.
+pub(super) fn apply(domain: &mut DomainRecord, stored: &RecoveryMetadata, is_old_agent: bool) {
     let spec = domain.spec.get_or_insert_default();
     match stored.tenant.as_str() {
         "" => spec.labels.remove(TENANT_LABEL),
@@ -36,7 +36,8 @@ pub(super) fn apply(domain: &mut DomainRecord, stored: &RecoveryMetadata) {
     domain.external_id.clone_from(&stored.external_id);
     let backed_up = std::mem::replace(&mut domain.contract, stored.contract.clone().map(Box::new));
     // Older agents drop the reset day and the add-ons, which rarely change without the plan.
-    if let Some((new, old)) = domain.contract.as_mut().zip(backed_up)
+    if is_old_agent
+        && let Some((new, old)) = domain.contract.as_mut().zip(backed_up)
         && (&new.plan, new.plan_version, new.traffic_reset_day) == (&old.plan, old.plan_version, 0)
     {
         new.traffic_reset_day = old.traffic_reset_day;
@@ -88,5 +89,26 @@ pub(crate) fn hold_deletion(domain: &mut DomainRecord) {
     domain.delete_clock_ms = 0;
     if let Some(contract) = &mut domain.contract {
         contract.delete_time = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::{AddOns, Contract};
+
+    use super::*;
+
+    #[test]
+    fn add_ons_come_from_the_backup_only_for_an_old_agent() {
+        let cleared = Contract { plan: "plans/small".into(), ..Contract::default() };
+        let add_ons = Some(AddOns { ipv4_addresses: 1, ..AddOns::default() });
+        let backed_up = Contract { add_ons, ..cleared.clone() };
+        let stored = RecoveryMetadata { contract: Some(cleared), ..RecoveryMetadata::default() };
+        for (is_old_agent, expected) in [(true, add_ons), (false, None)] {
+            let contract = Some(Box::new(backed_up.clone()));
+            let mut domain = DomainRecord { contract, ..DomainRecord::default() };
+            apply(&mut domain, &stored, is_old_agent);
+            assert_eq!(domain.contract.unwrap().add_ons, expected);
+        }
     }
 }
