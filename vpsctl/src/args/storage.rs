@@ -140,10 +140,13 @@ pub(crate) enum SnapshotCommand {
     },
     /// Show one snapshot
     Show(SnapshotName),
-    /// Revert a stopped domain's disks to a snapshot; their current data is lost
+    /// Revert a domain's disks to a snapshot; their current data is lost
     Restore {
         #[command(flatten)]
         name: SnapshotName,
+        /// Power a running domain off first, and start it again afterwards
+        #[arg(long)]
+        allow_restart: bool,
         #[command(flatten)]
         yes: Yes,
         #[command(flatten)]

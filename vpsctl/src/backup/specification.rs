@@ -3,7 +3,8 @@
 //!
 //! Unknown fields, written by a newer vpsctl, are ignored when reading.
 
-use drover_proto::v1::{Boot, Domain, DomainSpec};
+use drover_proto::v1::{BackupPolicy, Boot, Disk, Domain, DomainSpec};
+use drover_types::VolumeId;
 use prost::Message;
 use prost_reflect::{DeserializeOptions, DynamicMessage, SerializeOptions};
 use serde_json::Value;
@@ -12,9 +13,18 @@ use crate::{error::Error, out::json::descriptor};
 
 const MESSAGE: &str = "drover.v1.DomainSpec";
 
+/// The disks that a backup holds, in its order, each with its index in the domain.
+pub(crate) fn backed_up_disks(domain: &Domain) -> impl Iterator<Item = (u32, &Disk)> {
+    let disks = (0..).zip(domain.spec.iter().flat_map(|spec| &spec.disks));
+    disks.filter(|(_, disk)| !VolumeId::is_medium(&disk.volume))
+}
+
 /// The specification that the domain has after its next start.
 pub(crate) fn to_json(domain: &Domain) -> Result<Option<Value>, Error> {
     let Some(mut spec) = domain.spec.clone() else { return Ok(None) };
+    spec.disks = backed_up_disks(domain).map(|(_, disk)| disk.clone()).collect();
+    // A tenant sees the policy without its target, which would turn backups off.
+    spec.backup.take_if(|policy| policy.target.is_empty() && **policy != BackupPolicy::default());
     if domain.next_vcpus > 0 {
         spec.vcpus = domain.next_vcpus;
     }

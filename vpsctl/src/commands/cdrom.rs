@@ -4,9 +4,9 @@ use drover_proto::v1::{
     AttachVolumeRequest, CreateVolumeRequest, DeleteVolumeRequest, DetachVolumeRequest, Disk,
     Domain, Volume, volume_service_client::VolumeServiceClient,
 };
-use drover_types::{CD_DRIVES, MachineVersion};
+use drover_types::{CD_DRIVES, DomainId, MachineVersion, VolumeId};
 
-use super::{Context, call, domain, request_id, storage::plugged};
+use super::{Context, call, domain, request_id, self_service, storage::plugged};
 use crate::{
     args::CdromArgs,
     error::Error,
@@ -14,31 +14,14 @@ use crate::{
     wait,
 };
 
-/// The name prefix of volumes that this command creates.
-const OWN_PREFIX: &str = "cdrom-";
-
-/// Changes the ISO. The new volume is created first, so that a missing image or a full pool changes
-/// nothing.
+/// Changes the ISO in one drive, or replaces all ISOs.
 pub(super) async fn change(context: &Context, args: CdromArgs) -> Result<(), Error> {
     let name = args.name.domain;
     let before = domain::get(context, &name).await?;
-    let new = match args.image {
-        Some(image) => Some(make(context, &name, image).await?),
-        None => None,
-    };
-    for old in media(&before, args.drive) {
-        if let Err(error) = eject(context, &old.volume, &name).await {
-            if let Some(new) = new {
-                discard(context, &new).await;
-            }
-            return Err(error);
-        }
-    }
-    if let Some(new) = new
-        && let Err(error) = insert(context, &new, &name, args.drive).await
-    {
-        discard(context, &new).await;
-        return Err(error);
+    if self_service::is_limited_to(context, "InsertMedium", "CreateVolume").await? {
+        change_media(context, &before, args.drive, args.image).await?;
+    } else {
+        change_volumes(context, &before, args.drive, args.image).await?;
     }
     let domain = domain::get(context, &name).await?;
     let place = args.drive.map(|drive| format!(" in drive {drive}")).unwrap_or_default();
@@ -50,6 +33,54 @@ pub(super) async fn change(context: &Context, args: CdromArgs) -> Result<(), Err
         None => format!("{} has no installation media{place}\n", short(&name)),
     };
     context.answer(|| json::object(&domain), page)
+}
+
+/// The controllers create and delete the volumes. They accept only ISO images.
+async fn change_media(
+    context: &Context,
+    domain: &Domain,
+    drive: Option<u32>,
+    image: Option<String>,
+) -> Result<(), Error> {
+    if drive.is_some() || image.is_some() {
+        let filled = drive.unwrap_or(1);
+        self_service::change_medium(context, &domain.name, filled, image.clone()).await?;
+    }
+    // From the last drive, because media without a drive move up.
+    let others = domain.media.iter().rev().filter(|medium| image.is_none() || medium.drive != 1);
+    for medium in others.filter(|_| drive.is_none()) {
+        self_service::change_medium(context, &domain.name, medium.drive, None).await?;
+    }
+    Ok(())
+}
+
+/// The new volume is created first, so that a missing image or a full pool changes nothing.
+async fn change_volumes(
+    context: &Context,
+    domain: &Domain,
+    drive: Option<u32>,
+    image: Option<String>,
+) -> Result<(), Error> {
+    let name = &domain.name;
+    let new = match image {
+        Some(image) => Some(make(context, name, image).await?),
+        None => None,
+    };
+    for old in media(domain, drive) {
+        if let Err(error) = eject(context, &old.volume, name).await {
+            if let Some(new) = new {
+                discard(context, &new).await;
+            }
+            return Err(error);
+        }
+    }
+    if let Some(new) = new
+        && let Err(error) = insert(context, &new, name, drive).await
+    {
+        discard(context, &new).await;
+        return Err(error);
+    }
+    Ok(())
 }
 
 /// The medium in this drive, or all media. Before machine version 4, those without a drive count as
@@ -68,7 +99,7 @@ fn media(domain: &Domain, drive: Option<u32>) -> Vec<&Disk> {
 /// Creates a volume from the image on the domain's node.
 async fn make(context: &Context, domain: &str, image: String) -> Result<String, Error> {
     let id = uuid::Uuid::new_v4().simple().to_string();
-    let name = format!("volumes/{OWN_PREFIX}{}", &id[..12]);
+    let name = format!("volumes/{}{}", VolumeId::CDROM_PREFIX, &id[..12]);
     let request = CreateVolumeRequest {
         volume: Some(Volume { name: name.clone(), image, ..Volume::default() }),
         request_id: request_id(),
@@ -106,14 +137,9 @@ async fn eject(context: &Context, volume: &str, domain: &str) -> Result<(), Erro
     };
     let detached = call!(context, VolumeServiceClient::detach_volume, request)?;
     plugged(context, &detached).await?;
-    if is_made_for(volume, domain) { delete(context, volume).await } else { Ok(()) }
-}
-
-/// Whether the volume was created by this command or together with the domain.
-fn is_made_for(volume: &str, domain: &str) -> bool {
-    let id = short(volume);
-    let place = id.strip_prefix(short(domain)).and_then(|rest| rest.strip_prefix('-'));
-    id.starts_with(OWN_PREFIX) || place.is_some_and(|place| place.parse::<u8>().is_ok())
+    let is_own = VolumeId::trusted(short(volume)).is_cd_of(&DomainId::trusted(short(domain)));
+    // The controllers delete the volumes that they have created.
+    if is_own && !VolumeId::is_medium(volume) { delete(context, volume).await } else { Ok(()) }
 }
 
 /// Deletes a new volume after a failure. The caller reports the original error.
@@ -155,16 +181,5 @@ mod tests {
         assert_eq!(found(4, &[2, 0], Some(1)), "");
         assert_eq!(found(3, &[0, 0], Some(2)), "1");
         assert_eq!(found(3, &[0, 1], Some(2)), "0");
-    }
-
-    /// A manually attached volume may hold the only copy of its data.
-    #[test]
-    fn only_its_own_media_are_deleted() {
-        for own in ["volumes/cdrom-0123456789ab", "volumes/web1-1", "volumes/web1-12"] {
-            assert!(is_made_for(own, "domains/web1"), "{own}");
-        }
-        for other in ["volumes/data", "volumes/web1-data", "volumes/web10-1", "volumes/web1"] {
-            assert!(!is_made_for(other, "domains/web1"), "{other}");
-        }
     }
 }

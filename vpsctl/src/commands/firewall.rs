@@ -4,9 +4,9 @@ use drover_proto::v1::{
     Domain, DomainSpec, Firewall, FirewallAction, FirewallRule, UpdateDomainRequest,
     domain_service_client::DomainServiceClient,
 };
-use tonic::Code;
+use tonic::{Code, Status};
 
-use super::{Context, call, domain, request_id};
+use super::{Context, call, domain, request_id, self_service};
 use crate::{
     args::{AddRuleArgs, FirewallCommand, RuleArgs, SetFirewallArgs},
     error::Error,
@@ -117,8 +117,29 @@ async fn change(
     name: &str,
     change: impl Fn(&mut Firewall) -> Result<(), Error>,
 ) -> Result<(), Error> {
+    if self_service::is_limited_to(context, "SetFirewall", "UpdateDomain").await? {
+        return show(context, &retried(async || change_rules(context, name, &change).await).await?);
+    }
     let change = |spec: &mut DomainSpec| change(spec.firewall.get_or_insert_default());
     show(context, &update_domain(context, name, "spec.firewall", change).await?)
+}
+
+/// Makes a change that only concerns the default actions and the rules.
+async fn change_rules(
+    context: &Context,
+    name: &str,
+    change: impl Fn(&mut Firewall) -> Result<(), Error>,
+) -> Result<Domain, Error> {
+    let domain = domain::get(context, name).await?;
+    let mut new = domain.spec.as_ref().and_then(|spec| spec.firewall.clone()).unwrap_or_default();
+    let limits = |all: &Firewall| (all.source_check, all.bits_per_second, all.packets_per_second);
+    let before = limits(&new);
+    change(&mut new)?;
+    if limits(&new) != before {
+        let message = "only the provider can change --source-check, --bandwidth and --packets";
+        return Err(Status::permission_denied(message).into());
+    }
+    self_service::set_firewall(context, domain, new).await
 }
 
 /// Reads a domain, and writes the changed field `path` of its specification.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use drover_proto::v1::{
-    DiskResize, DomainState, EndRescueRequest, GetGuestRequest, GetOperationRequest,
+    DiskResize, DomainState, EndRescueRequest, GetGuestRequest, GetOperationRequest, PowerState,
     ReinstallDomainRequest, RescueDomainRequest, ResizeDomainRequest, SaveDomainRequest,
     SetGuestPasswordRequest, StartDomainRequest, domain_service_client::DomainServiceClient,
     operation_service_client::OperationServiceClient,
@@ -15,7 +15,7 @@ use super::{
     Context, call,
     domain::{follow, get, seed},
     prompt::{confirm, new_password},
-    request_id,
+    request_id, self_service,
 };
 use crate::{
     args::{Detach, ReinstallArgs, RescueArgs, ResizeArgs},
@@ -66,6 +66,9 @@ fn given_twice(flag: &str, disk: u32) -> Error {
 pub(super) async fn reinstall(context: &Context, args: ReinstallArgs) -> Result<(), Error> {
     let (disk, id) = (args.disk, short(&args.name.domain));
     let cloud_init = seed(args.seed)?;
+    if args.allow_restart {
+        self_service::require_restarts(context, "ReinstallDomain").await?;
+    }
     confirm(args.yes, &format!("all data on disk {disk} of {id} will be lost"))?;
     let request = ReinstallDomainRequest {
         name: args.name.domain.clone(),
@@ -75,25 +78,34 @@ pub(super) async fn reinstall(context: &Context, args: ReinstallArgs) -> Result<
         keep_image: false,
         root_password: String::new(),
         cloud_init,
-        allow_restart: false,
+        allow_restart: args.allow_restart,
     };
     let operation = call!(context, DomainServiceClient::reinstall_domain, request)?;
     follow(context, operation, &args.detach).await
 }
 
 pub(super) async fn rescue(context: &Context, args: RescueArgs) -> Result<(), Error> {
-    let name = args.name.domain;
-    let operation = match args.image {
-        Some(image) => {
-            let request = RescueDomainRequest { name, request_id: request_id(), image };
-            call!(context, DomainServiceClient::rescue_domain, request)?
+    let RescueArgs { name, image, end, allow_restart, detach } = args;
+    let (name, image) = (name.domain, image.unwrap_or_default());
+    let operation = if end {
+        if allow_restart {
+            self_service::require_restarts(context, "EndRescue").await?;
         }
-        None => {
-            let request = EndRescueRequest { name, request_id: request_id(), allow_restart: false };
-            call!(context, DomainServiceClient::end_rescue, request)?
+        let request = EndRescueRequest { name, request_id: request_id(), allow_restart };
+        call!(context, DomainServiceClient::end_rescue, request)?
+    } else if allow_restart {
+        return self_service::enter_rescue(context, name, image, &detach).await;
+    } else if self_service::is_limited_to(context, "EnterRescue", "RescueDomain").await? {
+        if get(context, &name).await?.desired_power() == PowerState::Running {
+            let id = short(&name);
+            return Err(Error::Conflict(format!("{id} is running: add --allow-restart")));
         }
+        return self_service::enter_rescue(context, name, image, &detach).await;
+    } else {
+        let request = RescueDomainRequest { name, request_id: request_id(), image };
+        call!(context, DomainServiceClient::rescue_domain, request)?
     };
-    follow(context, operation, &args.detach).await
+    follow(context, operation, &detach).await
 }
 
 pub(super) async fn save(context: &Context, name: String, detach: &Detach) -> Result<(), Error> {

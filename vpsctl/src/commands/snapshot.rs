@@ -39,7 +39,7 @@ pub(super) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
             let page = || pages::snapshot(&snapshot, SystemTime::now());
             context.answer(|| json::object(&snapshot), page)
         }
-        SnapshotCommand::Restore { name, yes, detach } => {
+        SnapshotCommand::Restore { name, allow_restart, yes, detach } => {
             let id = short(&name.snapshot);
             confirm(
                 yes,
@@ -48,7 +48,7 @@ pub(super) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
             let request = RestoreSnapshotRequest {
                 name: name.snapshot.clone(),
                 request_id: request_id(),
-                allow_restart: false,
+                allow_restart,
             };
             let operation = call!(context, SnapshotServiceClient::restore_snapshot, request)?;
             follow(context, operation, &detach).await

@@ -9,7 +9,9 @@ use std::{
 };
 
 use drover_proto::v1::{
+    access_service_server::AccessServiceServer,
     backup_service_server::{BackupService, BackupServiceServer},
+    domain_action_service_server::DomainActionServiceServer,
     domain_service_server::{DomainService, DomainServiceServer},
     event_service_server::{EventService, EventServiceServer},
     image_service_server::ImageServiceServer,
@@ -64,6 +66,8 @@ pub(crate) struct Script {
     pub(crate) guest: Guest,
     /// Whether the controller is new enough to have the backup service.
     pub(crate) has_backups: bool,
+    /// The calls that the token may make. If empty, the controller has no tokens or self-service.
+    pub(crate) permitted: Vec<&'static str>,
     /// The domains of a dead node.
     pub(crate) rebuilt: Vec<RebuiltDomain>,
 }
@@ -109,7 +113,10 @@ impl Member {
             asked: Arc::default(),
             go_on: Arc::default(),
         };
+        let current = Some(scripted.clone()).filter(|_| !scripted.script.permitted.is_empty());
         let server = Server::builder()
+            .add_optional_service(current.clone().map(AccessServiceServer::new))
+            .add_optional_service(current.map(DomainActionServiceServer::new))
             .add_service(OperationServiceServer::new(scripted.clone()))
             .add_service(NodeServiceServer::new(scripted.clone()))
             .add_service(EventServiceServer::new(scripted.clone()))
@@ -224,6 +231,8 @@ macro_rules! not_scripted {
         })*
     };
 }
+
+pub(crate) use not_scripted;
 
 #[tonic::async_trait]
 impl OperationService for Scripted {

@@ -36,19 +36,19 @@ fn each_command_sends_one_request() {
         (
             OperationKind::ReinstallDomain,
             &["domain", "reinstall", "web1", "--yes"][..],
-            "web1 is reinstalled and remains stopped\n",
+            "web1 is reinstalled\n",
             "reinstall disk 0 of domains/web1 from \"\"",
         ),
         (
             OperationKind::ReinstallDomain,
             &["domain", "reinstall", "web1", "--disk=1", "--image=debian13", "--yes"],
-            "web1 is reinstalled and remains stopped\n",
+            "web1 is reinstalled\n",
             "reinstall disk 1 of domains/web1 from \"images/debian13\"",
         ),
         (
             OperationKind::ReinstallDomain,
             &["domain", "reinstall", "web1", "--host-name=www", "--yes"],
-            "web1 is reinstalled and remains stopped\n",
+            "web1 is reinstalled\n",
             "reinstall disk 0 of domains/web1 from \"\", as \"www\" with 0 keys and 0 bytes",
         ),
         (
@@ -272,7 +272,7 @@ fn destructive_commands_require_confirmation() {
     assert!(member.asked().did.is_empty());
     let mut asked = Running::on_a_terminal(member.address(), &["domain", "reinstall", "web1"]);
     asked.type_in("yes\n");
-    asked.wait_for("web1 is reinstalled and remains stopped");
+    asked.wait_for("web1 is reinstalled");
     assert_eq!(asked.end().0, 0);
     assert_eq!(member.asked().did.len(), 1);
 }
@@ -498,7 +498,7 @@ fn usage_errors_make_no_api_call() {
         ),
         ("domain reinstall web1 --disk one", "invalid digit"),
         ("domain reinstall web1 --image volumes/a", "has the wrong resource type (volumes)"),
-        ("domain rescue web1", "<--image <IMAGE>|--end>"),
+        ("domain rescue web1", "<--image <IMAGE>|--end|--allow-restart>"),
         ("domain rescue web1 --image a --end", "cannot be used with"),
         (
             "domain save nodes/a",

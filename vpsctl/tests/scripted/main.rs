@@ -19,6 +19,7 @@ mod offline;
 mod protection;
 mod recreate;
 mod screen;
+mod self_service;
 mod storage;
 
 use common::{Running, run};

@@ -15,7 +15,10 @@ use tonic::Code;
 
 use super::{Context, blocking};
 use crate::{
-    backup::{BLOCK_BYTES, Blocks, Digest, Directory, ImageDigester, Manifest},
+    backup::{
+        BLOCK_BYTES, Blocks, Digest, Directory, ImageDigester, Manifest,
+        specification::backed_up_disks,
+    },
     commands::{
         call,
         files::CHUNK_BYTES,
@@ -77,8 +80,8 @@ impl<'a> DiskRestore<'a> {
         place: usize,
     ) -> Result<String, Error> {
         let disk = &manifest.disks[place];
-        let disks = self.domain.spec.as_ref().map(|spec| spec.disks.as_slice());
-        let bytes = match disks.and_then(|disks| disks.get(place)) {
+        let target = backed_up_disks(self.domain).nth(place).map(|(_, disk)| disk);
+        let bytes = match target {
             // The UEFI variable store cannot be resized, and the firmware ignores the pool's
             // padding.
             Some(target) if target.uefi_variables && target.size_bytes > 0 => {
@@ -97,10 +100,7 @@ impl<'a> DiskRestore<'a> {
         let mut spec = ImportImageSpec {
             name: name.clone(),
             node: self.domain.node.clone(),
-            pool: disks
-                .and_then(|disks| disks.get(place))
-                .map(|disk| disk.pool.clone())
-                .unwrap_or_default(),
+            pool: target.map(|disk| disk.pool.clone()).unwrap_or_default(),
             file_bytes: bytes,
             request_id: request_id(),
             ..ImportImageSpec::default()
@@ -129,7 +129,7 @@ impl<'a> DiskRestore<'a> {
         let request = ReinstallDomainRequest {
             name: self.domain.name.clone(),
             request_id: request_id(),
-            disk: u32::try_from(place).unwrap_or(u32::MAX),
+            disk: backed_up_disks(self.domain).nth(place).map_or(u32::MAX, |(index, _)| index),
             image: image.clone(),
             // The image is temporary, so it must not be recorded as the disk's origin.
             keep_image: true,

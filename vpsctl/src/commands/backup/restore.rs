@@ -168,10 +168,10 @@ fn check_target(
             )));
         }
     }
-    let disks = domain.spec.as_ref().map(|spec| spec.disks.as_slice()).unwrap_or_default();
+    let disks: Vec<_> = specification::backed_up_disks(domain).collect();
     let mut rounded = Vec::new();
     for place in places {
-        let Some(disk) = disks.get(*place) else {
+        let Some(&(index, disk)) = disks.get(*place) else {
             return Err(Error::Conflict(format!(
                 "{id} has {}, so disk {place} of the backup cannot be restored: use --disk N \
                  to restore a single disk",
@@ -185,14 +185,13 @@ fn check_target(
         if nominal_bytes(manifest, *place).is_none_or(|nominal| disk.size_bytes < nominal) {
             return Err(Error::Conflict(format!(
                 "disk {place} of {id} is {}, but the backup needs {}: run vpsctl domain resize \
-                 {id} --disk {place}={needed}",
+                 {id} --disk {index}={needed}",
                 format_size(disk.size_bytes),
                 format_size(needed)
             )));
         }
         if !disk.uefi_variables {
-            let disk = u32::try_from(*place).unwrap_or(u32::MAX);
-            rounded.push(DiskResize { disk, size_bytes: needed, limits: None });
+            rounded.push(DiskResize { disk: index, size_bytes: needed, limits: None });
         }
     }
     Ok(rounded)

@@ -170,7 +170,7 @@ pub(crate) fn done(operation: &Operation, now: SystemTime) -> String {
             "" | "done" => format!("{target} is resized"),
             words => format!("{target}: {words}"),
         },
-        OperationKind::ReinstallDomain => format!("{target} is reinstalled and remains stopped"),
+        OperationKind::ReinstallDomain => format!("{target} is reinstalled"),
         OperationKind::RescueDomain => format!("{target} is running in rescue mode"),
         OperationKind::EndRescue => format!("{target} has left rescue mode"),
         OperationKind::SaveDomain => format!("{target} is saved"),

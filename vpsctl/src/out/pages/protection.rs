@@ -6,12 +6,13 @@ use crate::out::human::{enum_name, period, short};
 
 /// `target=offsite,every=1d,daily=7`, or `off`.
 pub(super) fn backup(policy: &BackupPolicy) -> String {
-    if policy.target.is_empty() {
-        return "off".to_owned();
-    }
+    if policy.target.is_empty() { "off".to_owned() } else { backup_settings(policy) }
+}
+
+fn backup_settings(policy: &BackupPolicy) -> String {
     let kept = |count: u32| (count > 0).then(|| count.to_string());
     let settings = [
-        ("target", Some(short(&policy.target).to_owned())),
+        ("target", Some(short(&policy.target).to_owned()).filter(|target| !target.is_empty())),
         ("every", policy.interval.as_ref().map(period)),
         ("window", Some(policy.window.clone()).filter(|window| !window.is_empty())),
         ("last", kept(policy.keep_last)),
@@ -37,6 +38,8 @@ pub(super) fn failover(policy: FailoverPolicy) -> String {
 /// The domain's backup policy or else its plan's; empty if it has neither.
 pub(super) fn domain_backup(spec: &DomainSpec, plan: Option<&Plan>) -> String {
     match (&spec.backup, plan.and_then(|plan| plan.backup.as_ref())) {
+        // Tenants do not see the target.
+        (Some(own), _) if *own.as_ref() != BackupPolicy::default() => backup_settings(own),
         (Some(own), _) => backup(own),
         (None, Some(inherited)) => format!("{} (from its plan)", backup(inherited)),
         (None, None) => String::new(),
