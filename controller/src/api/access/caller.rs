@@ -71,6 +71,8 @@ pub(in crate::api) struct Caller {
     pub(in crate::api) address: String,
     /// The domain whose console, screen or snapshot the call streams.
     pub(in crate::api) held: OnceLock<HeldDomain>,
+    /// The error that has ended one direction of the call's stream.
+    pub(super) revoked: OnceLock<tonic::Status>,
 }
 
 #[derive(Clone, Debug)]
@@ -81,7 +83,7 @@ pub(in crate::api) struct HeldDomain {
 
 impl Caller {
     pub(in crate::api) fn new(method: Method, identity: Identity, address: String) -> Self {
-        Self { method, identity, address, held: OnceLock::new() }
+        Self { method, identity, address, held: OnceLock::new(), revoked: OnceLock::new() }
     }
 }
 

@@ -39,18 +39,26 @@ impl<F: Future<Output = Status>> http_body::Body for RevocableBody<F> {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
         let Some(answers) = &mut this.answers else { return Poll::Ready(None) };
+        // The requests and the responses are checked separately. A handler whose input was cut off
+        // ends normally, which the client must not take for success.
         if let Poll::Ready(status) = this.refused.as_mut().poll(cx) {
+            this.caller.revoked.get_or_init(|| status);
+        }
+        let frame = match this.caller.revoked.get() {
+            None => Some(ready!(Pin::new(answers).poll_frame(cx))),
+            Some(_) => None,
+        };
+        if let Some(status) = this.caller.revoked.get() {
             // Dropping the body cancels its producer.
             this.answers = None;
             let mut trailers = HeaderMap::new();
             let added = status.add_header(&mut trailers);
             return Poll::Ready(Some(added.map(|()| Frame::trailers(trailers))));
         }
-        let frame = ready!(Pin::new(answers).poll_frame(cx));
         let redact = |frame: Frame<Bytes>| match frame.into_trailers() {
             Ok(trailers) => Frame::trailers(tenancy::trailers(&this.caller, trailers)),
             Err(data) => data,
         };
-        Poll::Ready(frame.map(|frame| frame.map(redact)))
+        Poll::Ready(frame.flatten().map(|frame| frame.map(redact)))
     }
 }
