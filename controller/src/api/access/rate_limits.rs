@@ -31,8 +31,6 @@ const TENANT_CHANGE_BURST: Duration = Duration::from_secs(300 * 60);
 
 /// The burst of [`RateLimits::take_by_address`].
 const ADDRESS_BURST: Duration = Duration::from_secs(30);
-/// All addresses together may make this many times the calls of one.
-const ADDRESSES_AT_FULL_RATE: u32 = 10;
 
 /// The GCRA arrival time of each caller. The flag selects a tenant's limit for changes.
 #[derive(Default)]
@@ -78,16 +76,15 @@ impl RateLimits {
     }
 
     /// Counts the current call, which needs no token, against a limit of `rate` calls per second
-    /// for the caller's address, and against a limit for all addresses.
+    /// for the caller's address. There is no limit for all addresses together, because a few callers
+    /// could use it up and lock everyone out.
     pub(in crate::api) fn take_by_address(&self, rate: u32) -> Result<(), Status> {
         let Some(caller) = current() else { return Ok(()) };
         let (name, now) = (caller.method.name(), Instant::now());
         let interval = Duration::from_secs(1) / rate;
         let own = format!("{name} {}", client_network(&caller.address));
         self.count((own, false), interval, ADDRESS_BURST, now)
-            .map_err(|wait| limited(&format!("too many {name} calls from this address"), wait))?;
-        self.count((name.to_owned(), false), interval / ADDRESSES_AT_FULL_RATE, ADDRESS_BURST, now)
-            .map_err(|wait| limited(&format!("too many {name} calls"), wait))
+            .map_err(|wait| limited(&format!("too many {name} calls from this address"), wait))
     }
 
     /// Counts a call. If it exceeds the limit, the error is the time to wait before retrying.
@@ -121,13 +118,14 @@ pub(in crate::api) fn limited(cause: &str, wait: Duration) -> Status {
     with(Code::ResourceExhausted, message, Reason::RateLimited, retry)
 }
 
-/// The first address of a chain. One IPv6 host usually has a whole /64.
+/// The whole chain, so that a caller cannot use up another's limit by claiming its address. One IPv6
+/// host usually has a whole /64.
 fn client_network(addresses: &str) -> String {
-    let first = addresses.split(' ').next().unwrap_or_default();
-    match first.parse() {
+    let network = |address: &str| match address.parse() {
         Ok(IpAddr::V6(address)) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).to_string(),
-        _ => first.to_owned(),
-    }
+        _ => address.to_owned(),
+    };
+    addresses.split(" via ").map(network).collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]
@@ -155,8 +153,8 @@ mod tests {
 
     #[test]
     fn an_ipv6_network_counts_as_one_address() {
-        assert_eq!(client_network("2001:db8:0:1::7 via 10.0.0.2"), "2001:db8:0:1::");
-        assert_eq!(client_network("10.0.0.9 via 10.0.0.2"), "10.0.0.9");
+        assert_eq!(client_network("2001:db8:0:1::7 via 10.0.0.2"), "2001:db8:0:1:: 10.0.0.2");
+        assert_ne!(client_network("10.0.0.9 via 192.0.2.1"), client_network("10.0.0.9"));
     }
 
     #[test]
