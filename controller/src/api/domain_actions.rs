@@ -56,7 +56,11 @@ impl DomainActionService for Service {
         let mut begun = Vec::new();
         let enter = |cx: &Context<'_>, view: &View| -> Result<AcceptedOperation, Refusal> {
             let default = settings::get(view).rescue_image;
-            let image = image.as_ref().map_or(RescueImage::Default(&default), RescueImage::Chosen);
+            let image = match &image {
+                None => RescueImage::Default(&default),
+                Some(image) if super::access::tenancy::is_tenant() => RescueImage::OfTenant(image),
+                Some(image) => RescueImage::Chosen(image),
+            };
             let accepted = authorised(cx, rescue::enter_rescue(cx, &id, image, &hash)?)?;
             begun.push(format!("operations/{}", accepted.operation.id));
             Ok(accepted)

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use drover_proto::v1::{CpuFeatures, Disk, VolumeState};
+use drover_proto::v1::{CpuFeatures, Disk, PowerState, VolumeState};
 use drover_types::{DomainId, MachineVersion, NodeId, OperationId};
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
@@ -181,6 +181,14 @@ impl World {
     #[must_use]
     pub fn operation(&self, id: &OperationId) -> Option<&OperationRecord> {
         self.operations.get(id).or_else(|| self.ended_moves.get(id)).map(|row| &row.value)
+    }
+
+    /// Whether a domain is meant to run, which includes the shutdown phase of a restart.
+    #[must_use]
+    pub fn should_run(&self, domain: &DomainRecord) -> bool {
+        let operation = self.operations.get(&OperationId::trusted(&domain.operation));
+        domain.desired_power() == PowerState::Running
+            || operation.is_some_and(|row| row.value.awaits_stop)
     }
 
     /// The span of the active operation with this bare id, as a W3C `traceparent`; empty without

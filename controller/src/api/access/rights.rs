@@ -129,8 +129,8 @@ pub fn right(method: Method) -> Right {
         M::RedeemConsoleLink => Right::Everyone,
 
         M::RestartDomain => POWER,
-        M::EnterRescue | M::InsertMedium | M::EjectMedium | M::SetFirewall => POWER,
-        M::SetHostName => OWNER,
+        M::EnterRescue | M::InsertMedium | M::EjectMedium => POWER,
+        M::SetFirewall | M::SetHostName => OWNER,
         M::GetMetrics | M::GetDiagnosis | M::ListTrafficPeriods => ALL_ROLES,
         M::CreateSshKey | M::ListSshKeys | M::DeleteSshKey => OWNER,
 

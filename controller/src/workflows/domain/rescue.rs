@@ -64,6 +64,8 @@ pub fn rescue_domain(
 pub enum RescueImage<'a> {
     /// The caller's choice.
     Chosen(&'a ImageId),
+    /// A tenant's choice. The rescue disk counts against no quota, so its size is limited.
+    OfTenant(&'a ImageId),
     /// The name in the settings, which may be empty.
     Default(&'a str),
 }
@@ -79,9 +81,20 @@ pub fn enter_rescue(
     image: RescueImage<'_>,
     password_hash: &str,
 ) -> Result<Restart, Refusal> {
-    known_domain(cx, id)?;
+    let domain = &known_domain(cx, id)?.value;
     let image = match image {
         RescueImage::Chosen(image) => cloud_image(cx, image)?,
+        RescueImage::OfTenant(chosen) => {
+            let image = cloud_image(cx, chosen)?;
+            let disks = domain.spec.iter().flat_map(|spec| &spec.disks);
+            let bytes_max = disks.map(|disk| disk.size_bytes).max().unwrap_or(0);
+            if !image.owner.is_empty() && image.size_bytes > bytes_max {
+                let accepted = "one of the provider's images, or an image of your own that is no \
+                                larger than the disk";
+                return Err(Rejection::new(chosen.name(), accepted).at("image").into());
+            }
+            image
+        }
         RescueImage::Default(name) => ImageId::from_name(name)
             .ok()
             .and_then(|image| cloud_image(cx, &image).ok())

@@ -29,6 +29,7 @@ use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{
     AcceptedOperation, START_WAIT_MS, error, hold, new_operation, set_deadline, state_after,
 };
+use crate::workflows::base::ownership;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::version_gate::require_version;
 use crate::workflows::storage::content::{not_saved, resting};
@@ -274,7 +275,13 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
 fn give_up(update: &mut DomainUpdate<'_>) {
     match is_out_of_service(&update.domain) {
         true => update.domain.resumes = true,
-        false => update.domain.set_desired_power(PowerState::Running),
+        false => {
+            // A new start, because the guest may have shut down while its node was unreachable. The
+            // report of that must not count as the guest's own decision.
+            ownership::renew(&mut update.domain);
+            update.domain.start_generation += 1;
+            update.domain.set_desired_power(PowerState::Running);
+        }
     }
     let node = &update.domain.node;
     let message = format!("nodes/{node} did not stop the domain in time; nothing was changed");

@@ -294,6 +294,10 @@ fn assignment_and_volumes(world: &World, node: &NodeId, domain: &DomainRecord) -
     if let Some(disk) = world.rescue_of(domain) {
         assignment.rescue = true;
         rescue_seed::apply(&mut assignment, &disk.value.rescue_password_hash);
+        // Otherwise a rescue system would escape the plan's I/O limits.
+        if let [rescue, first, ..] = &mut assignment.disks[..] {
+            rescue.limits = first.limits;
+        }
         // The rescue disk is `xvda`, and the domain's own follow it.
         assignment.disks.iter_mut().for_each(|disk| disk.xen_device.clear());
     }

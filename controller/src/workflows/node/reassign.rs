@@ -198,7 +198,7 @@ impl<'a> Reassignments<'a> {
             }
             // Older clusters have no backups to rebuild from.
             if cx.world.version() >= ClusterVersion::Failover {
-                domain.was_running |= domain.desired_power() == PowerState::Running;
+                domain.was_running |= cx.world.should_run(&row.value);
                 domain.rebuild |= cx.world.failover_policy(&domain).mode() == FailoverMode::Rebuild;
             }
             domain.set_desired_power(PowerState::Stopped);

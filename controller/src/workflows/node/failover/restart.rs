@@ -11,7 +11,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use drover_proto::store::v1::Failover;
-use drover_proto::v1::{DomainState, EventSeverity, NodeState, OperationState, PowerState};
+use drover_proto::v1::{DomainState, EventSeverity, NodeState, OperationState};
 use drover_types::{NodeId, Reason};
 
 use super::fence::{hold, is_fenced};
@@ -61,7 +61,7 @@ pub(super) fn may_take(world: &World, node: &NodeId, domain: &DomainRecord) -> b
         && is_stuck
         && runners(domain).last().is_some_and(|last| last == node.as_str())
         && lease::obstacle(world, domain).is_none()
-        && (is_shared || domain.desired_power() == PowerState::Running)
+        && (is_shared || world.should_run(domain))
 }
 
 /// The domains that can be taken from this node now.

@@ -1,6 +1,7 @@
 //! The rescue system with a one-time password.
 
 use drover_proto::agent::v1::ObservedDomain;
+use drover_proto::v1::DiskLimits;
 
 use super::*;
 use crate::workflows::domain::reinstall::{Reinstall, reinstall_and_start};
@@ -138,4 +139,28 @@ fn a_cluster_restore_does_not_adopt_the_seed_of_the_rescue_system() {
         cluster.run(end_rescue_and_start);
         assert_runs_its_own_system(&cluster, Some(&own_seed()));
     }
+}
+
+#[test]
+fn a_rescue_disk_stays_within_the_size_and_limits_of_the_plan() {
+    let mut cluster = cluster();
+    let limits = Some(DiskLimits { requests_per_second: 100, ..DiskLimits::default() });
+    cluster.edit(|vm| vm.spec.as_mut().unwrap().disks[0].limits = limits);
+    let own = ImageRecord {
+        id: "acme--large".into(),
+        owner: "acme".into(),
+        size_bytes: 16 * MIB,
+        ..ImageRecord::default()
+    };
+    assert!(cluster.sim.commit(&Txn::new().put(&own)));
+    let as_tenant = |cluster: &mut Obedient, name| {
+        let image = image(name);
+        cluster
+            .begin(|cx, id| Ok(enter_rescue(cx, id, RescueImage::OfTenant(&image), HASH)?.accepted))
+    };
+    assert_eq!(as_tenant(&mut cluster, "acme--large"), Err(Reason::InvalidField));
+    let operation = as_tenant(&mut cluster, "large").unwrap();
+    cluster.assert_ends(&operation, SUCCEEDED);
+    let disks = cluster.assigned().disks;
+    assert_eq!(disks.iter().map(|disk| disk.limits).collect::<Vec<_>>(), [limits, limits]);
 }

@@ -35,6 +35,24 @@ fn a_restart_ends_running_under_a_new_epoch() {
 }
 
 #[test]
+fn a_guest_that_shuts_down_after_its_restart_has_timed_out_starts_again() {
+    let mut cluster = cluster();
+    let epoch = cluster.vm().epoch;
+    let restart = cluster.begin(|cx, id| restart_domain(cx, id, 60_000, false)).unwrap();
+    assert!(cluster.sim.world().should_run(&cluster.vm()));
+    cluster.sim.pass_time(3_600_000);
+    cluster.sim.settle();
+    assert_eq!(cluster.sim.operation(&restart.id).state(), OperationState::Failed);
+    cluster.reconnect("a");
+    let mut stopped = cluster.sim.observed("vm", epoch, ObservedState::Stopped);
+    stopped.set_exit_reason(drover_proto::v1::ExitReason::Shutdown);
+    cluster.sim.report("a", vec![stopped]);
+    cluster.sim.settle();
+    assert_eq!(cluster.vm().desired_power(), PowerState::Running);
+    assert!(cluster.vm().epoch > epoch);
+}
+
+#[test]
 fn a_hard_reset_ends_the_grace_period_of_a_restart() {
     let mut cluster = cluster();
     let first = cluster.begin(|cx, id| restart_domain(cx, id, 3_600_000, false)).unwrap();
