@@ -7,6 +7,7 @@ mod catalog;
 mod clients;
 mod graphs;
 mod images;
+mod isolation_model;
 mod lifecycle;
 mod limits;
 mod locations;
