@@ -13,3 +13,14 @@ cargo_tool() {
         --root "$DROVER_CACHE/tools" --target-dir "$DROVER_CACHE/target-tools" || return
     rm -rf "$DROVER_CACHE/target-tools"
 }
+
+# prebuilt_cargo_tool CRATE: like cargo_tool, but saves minutes with conda-forge's build where micromamba is installed.
+prebuilt_cargo_tool() {
+    local prefix=$DROVER_CACHE/tools/conda-$1
+    if ! command -v "$1" >/dev/null && command -v micromamba >/dev/null &&
+        micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "$1" >&2; then
+        mkdir -p "$DROVER_CACHE/tools/bin"
+        ln -sf "$prefix/bin/$1" "$DROVER_CACHE/tools/bin/$1"
+    fi
+    cargo_tool "$1"
+}
