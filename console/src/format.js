@@ -13,6 +13,9 @@ export const word = (value = "") => value.split("_").slice(2).join(" ").toLowerC
 
 export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
+/** A message of the API with a capital letter, unless it begins with a name such as `nodes/host1`. */
+export const sentence = (text = "") => (/^[a-z']+( |$)/.test(text) ? capital(text) : text);
+
 export const plural = (count = 0, noun) => `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
 
 export function size(bytes) {

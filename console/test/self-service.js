@@ -43,10 +43,10 @@ async function customerAt(path) {
 }
 
 /** The login that the server's overview suggests. */
-async function suggestedLogin(key = "desktop-key") {
+async function suggestedLogin() {
   const [command] = await (await customerAt(SERVER)).commands();
   const [, user, address] = command.match(/^ssh (\w+)@(10\.78\.0\.1\d\d)$/) ?? assert.fail(command);
-  return { user, address, key };
+  return { user, address, key: "desktop-key" };
 }
 
 /** @param {import("./ssh.js").Login} login */
@@ -251,7 +251,7 @@ async function theRescueSystemAcceptsItsPassword() {
 
 /** The reinstall also ends the rescue, which saves a boot. */
 async function aReinstallOutlivesItsTab() {
-  const login = await suggestedLogin("laptop-key");
+  const login = { ...(await suggestedLogin()), user: "debian", key: "laptop-key" };
   const customer = await customerAt("ssh-keys");
   await customer.press("Add SSH key");
   await customer.confirm("Add SSH key", { "Public key": await publicKey(login.key), Name: `Laptop ${MARKUP}` });

@@ -201,6 +201,7 @@ export class User {
   /** @param {string} name */
   async screenshot(name) {
     await this.loaded();
+    await this.page.evaluate(() => scrollTo(0, 0));
     await this.page.screenshot({ path: `${name}.png`, fullPage: !(await this.dialog.count()) });
   }
 

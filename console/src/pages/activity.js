@@ -28,7 +28,8 @@ export function Operations({ target = "", count, paged }) {
     Operation: (operation) => html`<a href="#/${operation.name}">${kindOf(operation)}</a>`,
     Target: !target && ((operation) => html`<${Name} of=${operation.target} />`),
     State: (operation) => Status(stateOf(operation)),
-    Details: (operation) => operation.error?.message ?? route(operation) ?? operation.statusMessage,
+    Details: (operation) =>
+      operation.error?.message ?? route(operation) ?? operation.statusMessage?.replace(/^done$/, ""),
     Downtime: may("ListEvents") && pause,
     Duration: took,
     Started: (operation) => html`<${Ago} at=${operation.createTime} />`,
@@ -49,7 +50,7 @@ export function Events({ subject = "", count }) {
     Event: (event) => capital(event.reason.replaceAll("_", " ").toLowerCase()),
     Subject: !subject && ((event) => html`<${Name} of=${event.subject} />`),
     Severity: (event) => Status(word(event.severity)),
-    Message: (event) => event.message,
+    Message: (event) => event.message?.replace(/\b([0-9a-f]{12})[0-9a-f]{52}\b/g, "$1…"),
     Time: (event) => html`<${Ago} at=${event.time} />`,
   };
   return Table({

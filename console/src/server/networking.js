@@ -95,7 +95,7 @@ function Addresses(domain, nics) {
     columns: [
       { title: "Address", cell: (row) => Copy(row.address) },
       { title: "Prefix", cell: (row) => row.prefixLength && `/${row.prefixLength}` },
-      { title: "Gateway", cell: (row) => row.gateway && Copy(row.gateway) },
+      { title: "Gateway", cell: (row) => (row.gateway ? Copy(row.gateway) : html`<span class="muted">None</span>`) },
       {
         title: "Reverse DNS",
         cell: (row) => contract?.reverseDns?.[row.address ?? ""] ?? html`<span class="muted">Not set</span>`,
@@ -123,8 +123,8 @@ function HostName(domain) {
       confirm: "Save",
       body: TextField({ label: "Host name", name: "hostName", value, maxLength: 253, hint }),
       async run(form) {
-        await api("SetHostName", { name, hostName: form.text("hostName") });
-        notify("The host name was saved. Reboot the server from the Power menu to apply it.");
+        const { hostName } = await api("SetHostName", { name, hostName: form.text("hostName") });
+        notify(`The host name ${hostName} was saved. Reboot the server from the Power menu to apply it.`);
       },
     });
   return Card({

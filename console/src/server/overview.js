@@ -47,7 +47,7 @@ export function Overview({ domain }) {
     </div>
     ${Charts({ domain, range: "METRICS_RANGE_HOUR", only: ["CPU", "Network"] })}`;
   return html`<div class="cards">
-      ${Connect(domain, image?.details?.defaultUser)}${Card({ title: "Configuration", children: configuration })}
+      ${Connect(domain, domain.rescueImage ? "root" : image?.details?.defaultUser)}${Card({ title: "Configuration", children: configuration })}
     </div>
     <${Traffic} domain=${domain} />
     ${may("GetMetrics") && graphs}`;

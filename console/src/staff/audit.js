@@ -9,10 +9,16 @@ import { count } from "./parts/quantity.js";
 import { ROLES } from "./tokens.js";
 
 /** @param {Api.AuditEntry} entry */
-function Caller({ person, token, role, tenant, address }) {
-  const anonymous = role === "ROLE_ADMINISTRATOR" ? "Admin token" : tenant ? "Sign-on link" : "Not signed in";
-  const facts = [labelOf(ROLES, role), tenant, address].filter(Boolean).join(" · ");
+function Caller({ person, token, role, tenant }) {
+  const anonymous = role === "ROLE_ADMINISTRATOR" ? "Admin\u00a0token" : tenant ? "Sign-on link" : "Not signed in";
+  const facts = [labelOf(ROLES, role), tenant].filter(Boolean).join(" · ");
   return html`<span class="strong">${person || short(token) || anonymous}</span><small class="below">${facts}</small>`;
+}
+
+/** @param {string} address The client's, and after "via" that of the controller or proxy that forwarded the call. */
+function AddressOf(address) {
+  const [client, ...rest] = address.split(" ");
+  return html`${client}<small class="below">${rest.join("\u00a0")}</small>`;
 }
 
 /** @param {Api.AuditEntry} entry */
@@ -39,6 +45,7 @@ export function AuditPage({ query }) {
     columns: [
       { title: "Time", cell: (entry) => html`<time datetime=${entry.time}>${time(entry.time)}</time>` },
       { title: "Caller", cell: Caller },
+      { title: "From", cell: ({ address = "" }) => AddressOf(address) },
       {
         title: "Call",
         cell: ({ method, count: calls = 1 }) =>
@@ -46,7 +53,10 @@ export function AuditPage({ query }) {
       },
       {
         title: "Target",
-        cell: ({ target = "" }) => (/^(domains|nodes)\/[\w-]+$/.test(target) ? html`<${Name} of=${target} />` : target),
+        cell: ({ target = "" }) =>
+          /^(domains|nodes)\/[\w-]+$/.test(target)
+            ? html`<${Name} of=${target} />`
+            : html`<span class="long">${target}</span>`,
       },
       { title: "Outcome", cell: Outcome },
     ],

@@ -2,7 +2,19 @@
 // The health checks of `vpsctl doctor`, for the controllers and for nodes.
 
 import { useEffect, useState } from "preact/hooks";
-import { api, Button, capital, component, html, messageOf, Meter, Name, PageHeader, refresh } from "../ui/kit.js";
+import {
+  api,
+  Button,
+  capital,
+  sentence,
+  component,
+  html,
+  messageOf,
+  Meter,
+  Name,
+  PageHeader,
+  refresh,
+} from "../ui/kit.js";
 import { Status, Table, Tabs, useApi } from "../ui/kit.js";
 import { forEach } from "./parts/bulk.js";
 import { inBrowser, useFilters } from "./parts/filters.js";
@@ -32,10 +44,11 @@ const COLUMNS = [
     cell: (finding) =>
       isProblem(finding) ? Status(["", "warning", "error"][rank(finding)]) : Status("passed", "good"),
   },
-  { title: "Check", cell: ({ check = "" }) => capital(check) },
+  { title: "Check", cell: ({ check = "" }) => (check === "tls" ? "TLS" : capital(check.replace(/[-_]/g, " "))) },
   {
     title: "Details",
-    cell: ({ message, advice }) => html`${message}${advice && html`<small class="below">Advice: ${advice}</small>`}`,
+    cell: ({ message, advice }) =>
+      html`${sentence(message)}${advice && html`<small class="below">Advice: ${advice}</small>`}`,
   },
 ];
 

@@ -30,13 +30,23 @@ const Force = () => Checkbox({ label: "Power off immediately", name: "force", hi
 export const startMigration = (name, form) =>
   api("MigrateDomain", { name, toNode: nameOf("nodes", form.text("toNode")) });
 
+/**
+ * A selection may include domains that already have the requested state, which is no failure.
+ * @param {Api.DomainState} state
+ * @param {string} name
+ * @param {() => Promise<Api.Operation>} start
+ */
+async function unlessIn(state, name, start) {
+  if ((await api("GetDomain", { name })).state !== state) await finished(await start());
+}
+
 /** @satisfies {Record<string, Task>} */
 export const TASKS = {
   start: {
     label: "Start",
     needs: "StartDomain",
     text: "Stopped domains boot, and saved domains resume.",
-    work: (name) => api("StartDomain", { name }).then(finished),
+    work: (name) => unlessIn("DOMAIN_STATE_RUNNING", name, () => api("StartDomain", { name })),
   },
   stop: {
     label: "Stop",
@@ -44,7 +54,8 @@ export const TASKS = {
     text: "Each guest gets a shutdown signal, and is powered off if it still runs after one minute.",
     fields: Force,
     danger: true,
-    work: (name, form) => api("StopDomain", { name, force: form.checked("force") }).then(finished),
+    work: (name, form) =>
+      unlessIn("DOMAIN_STATE_STOPPED", name, () => api("StopDomain", { name, force: form.checked("force") })),
   },
   reboot: {
     label: "Reboot",

@@ -177,7 +177,14 @@ function Addresses(held, isRouted) {
    * @param {string} placeholder
    */
   const field = (label, name, placeholder, readOnly = false) =>
-    TextField({ label, name, value: held[name], optional: true, placeholder, readOnly });
+    TextField({
+      label,
+      name,
+      value: held[name],
+      optional: true,
+      placeholder: held.name ? "None" : placeholder,
+      readOnly,
+    });
   return Card({
     title: "Addresses",
     text: "Enter an IPv4 subnet, an IPv6 subnet, or both. A subnet cannot be changed later.",

@@ -4,7 +4,6 @@
 import { Operations } from "../pages/activity.js";
 import {
   Banner,
-  capital,
   component,
   html,
   Loaded,
@@ -12,6 +11,7 @@ import {
   messageOf,
   PageHeader,
   plural,
+  sentence,
   short,
   useApi,
 } from "../ui/kit.js";
@@ -90,8 +90,8 @@ const Problems = component((/** @type {{ cluster: Api.ClusterStatus }} */ { clus
   for (const { verdict, message = "", advice } of findings.data?.findings?.filter(isProblem) ?? []) {
     problems.push({
       tone: verdict === "VERDICT_ERROR" ? "bad" : "warn",
-      title: capital(message),
-      text: advice,
+      title: sentence(message),
+      text: sentence(advice),
       path: "doctor",
     });
   }

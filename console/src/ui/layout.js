@@ -42,10 +42,16 @@ export const PageHeader = component((/** @type {PageHeaderProps} */ { title, sub
 /** Links to the parts of a page. `base` is the page's address, such as `#/servers/web1`. */
 export const Tabs = component((/** @type {TabsProps} */ { label, base, current, tabs }) => {
   const bar = useRef(/** @type {HTMLElement | null} */ (null));
-  useLayoutEffect(() => {
+  function showCurrent() {
     const link = bar.current?.querySelector("[aria-current=page]");
     if (link instanceof HTMLElement) bar.current?.scrollTo(link.offsetLeft - (innerWidth - link.offsetWidth) / 2, 0);
-  }, [current]);
+  }
+  useLayoutEffect(showCurrent, [current]);
+  useEffect(() => {
+    const resized = new ResizeObserver(showCurrent);
+    if (bar.current) resized.observe(bar.current);
+    return () => resized.disconnect();
+  }, []);
   return html`<nav class="tabs" aria-label=${label} ref=${bar}>
     ${tabs.map(({ id, title }) => html`<a href="${base}/${id}" aria-current=${id === current && "page"}>${title}</a>`)}
   </nav>`;

@@ -83,8 +83,8 @@ function Sidebar(sections, current, onFollow) {
           ${group && html`<span class="group" aria-hidden="true">${group}</span>`}${members.map(link)}
         </div>`,
     )}
+    ${isCustomer() && SupportLink("support")}
     <div class="account">
-      ${SupportLink("")}
       <div class="who">
         <strong>${person || tenant || (isCustomer() ? short(me().domain) : short(name)) || roleName}</strong>
         ${!isCustomer() && (person || name) && html`<small>${roleName}</small>`}

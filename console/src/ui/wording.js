@@ -1,7 +1,7 @@
 // @ts-check
 // Turns the API's errors into sentences. Customers get them without internal terms.
 
-import { capital } from "../format.js";
+import { capital, sentence } from "../format.js";
 import { isCustomer, ownId, ownPrefix } from "./identity.js";
 
 /** @typedef {Error & { status?: number, details?: { reason?: string }[] }} ApiError */
@@ -109,7 +109,7 @@ function translate(message) {
 export function messageOf(thrown) {
   /** @type {ApiError} */
   const { message, status, details } = thrown instanceof Error ? thrown : new Error(String(thrown));
-  if (!isCustomer()) return message;
+  if (!isCustomer()) return sentence(message);
   if (status === 0) return UNAVAILABLE;
   const known = BY_REASON[details?.find((detail) => detail.reason)?.reason ?? ""];
   if (known) return known;
