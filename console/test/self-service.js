@@ -204,8 +204,8 @@ async function theGraphsHaveData() {
     await customer.follow(period);
     for (const title of ["CPU", "Memory", "Network", "Disk", "Packets"]) {
       const graph = customer.main.getByRole("figure").filter({ hasText: title });
-      // The guest may have been idle for the five minutes of the live graphs.
-      await customer.sees(period === "Live" ? /peak \d/ : /peak [\d.]*[1-9]/, { within: graph });
+      // In the other periods, the guest may have been idle, or its averages may round to zero.
+      await customer.sees(period === "Hour" ? /peak [\d.]*[1-9]/ : /peak \d/, { within: graph });
     }
   }
 }

@@ -90,7 +90,7 @@ async function anAdministratorSeesAScreen() {
 
 async function aCustomerComesByALinkOnAPhone() {
   const hardware = ["--memory", "512MiB", "--disk", "image=debian13,size=1GiB", "--network", "lan"];
-  vpsctl("domain", "create", "shop", ...hardware, "--label", "tenant=acme", "--stopped");
+  vpsctl("domain", "create", "shop", ...hardware, "--label", "tenant=acme", "--host-name", "shop", "--stopped");
   const { path } = vpsctl("vps", "link", "shop");
   await open(path, { viewport: PHONE, hasTouch: true });
   await user.follow("Rescue");

@@ -20,7 +20,7 @@ import {
   useApi,
 } from "../ui/kit.js";
 import { Charts } from "./graphs.js";
-import { bitRate, dataDisks, dateOf, pageOf, titleOf } from "./model.js";
+import { bitRate, dataDisks, dateOf, isPrivate, pageOf, titleOf } from "./model.js";
 
 const SLOW_MS = 60_000;
 
@@ -63,7 +63,10 @@ function Location({ name }) {
  * @param {Api.Domain} domain
  * @param {string} [user]
  */
-function Connect({ name, addresses = [], floatingAddresses = [], spec }, user = "root") {
+function Connect(domain, user = "root") {
+  const { name, addresses = [], floatingAddresses = [], spec } = domain;
+  const inPrivate = spec?.interfaces?.flatMap((nic) => (isPrivate(domain, nic) && nic.addresses) || []) ?? [];
+  const inPublic = addresses.filter((address) => !inPrivate.includes(address));
   /** @param {string[]} list */
   const lines = (list) => list.length > 0 && list.map((address) => html`<div>${Copy(address)}</div>`);
   const hasSsh = addresses.length > 0 && spec?.guestSystem !== "GUEST_SYSTEM_WINDOWS";
@@ -73,9 +76,10 @@ function Connect({ name, addresses = [], floatingAddresses = [], spec }, user = 
   return Card({
     title: "Connect",
     children: html`${Details({
-        IPv4: lines(addresses.filter((address) => !address.includes(":"))),
-        IPv6: lines(addresses.filter((address) => address.includes(":"))),
+        IPv4: lines(inPublic.filter((address) => !address.includes(":"))),
+        IPv6: lines(inPublic.filter((address) => address.includes(":"))),
         Floating: lines(floatingAddresses),
+        Private: lines(inPrivate),
         "Host name": spec?.cloudInit?.hostName,
       })}
       ${!addresses.length && html`<p class="muted">No IP address is assigned to this server.</p>`}

@@ -11,14 +11,22 @@ import { ROLES } from "./tokens.js";
 /** @param {Api.AuditEntry} entry */
 function Caller({ person, token, role, tenant }) {
   const anonymous = role === "ROLE_ADMINISTRATOR" ? "Admin\u00a0token" : tenant ? "Sign-on link" : "Not signed in";
+  const name = token === "a console link" ? "Sign-on link" : short(token);
   const facts = [labelOf(ROLES, role), tenant].filter(Boolean).join(" · ");
-  return html`<span class="strong">${person || short(token) || anonymous}</span><small class="below">${facts}</small>`;
+  return html`<span class="strong">${person || name || anonymous}</span><small class="below">${facts}</small>`;
 }
 
 /** @param {string} address The client's, and after "via" that of the controller or proxy that forwarded the call. */
 function AddressOf(address) {
   const [client, ...rest] = address.split(" ");
   return html`${client}<small class="below">${rest.join("\u00a0")}</small>`;
+}
+
+/** @param {Api.AuditEntry} entry */
+function Call({ method, count: calls = 1, target = "" }) {
+  const hasPage = /^(domains|nodes)\/[\w-]+$/.test(target);
+  return html`${method === "*" ? "Further rejected calls" : method}${calls > 1 && ` × ${count(calls)}`}
+    <small class="below long">${hasPage ? Name({ of: target }) : target}</small>`;
 }
 
 /** @param {Api.AuditEntry} entry */
@@ -46,18 +54,7 @@ export function AuditPage({ query }) {
       { title: "Time", cell: (entry) => html`<time datetime=${entry.time}>${time(entry.time)}</time>` },
       { title: "Caller", cell: Caller },
       { title: "From", cell: ({ address = "" }) => AddressOf(address) },
-      {
-        title: "Call",
-        cell: ({ method, count: calls = 1 }) =>
-          `${method === "*" ? "Further rejected calls" : method}${calls > 1 ? ` × ${count(calls)}` : ""}`,
-      },
-      {
-        title: "Target",
-        cell: ({ target = "" }) =>
-          /^(domains|nodes)\/[\w-]+$/.test(target)
-            ? html`<${Name} of=${target} />`
-            : html`<span class="long">${target}</span>`,
-      },
+      { title: "Call and target", cell: Call },
       { title: "Outcome", cell: Outcome },
     ],
     empty: older

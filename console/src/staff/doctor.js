@@ -26,6 +26,8 @@ export const CHECK_MS = 300_000;
 /** Up to this many nodes are checked without being asked. */
 const AT_ONCE_MAX = 20;
 
+const ACRONYMS = /\b(bgp|cpu|kvm|mtu|tls)\b/g;
+
 const TABS = [
   { id: "cluster", title: "Cluster" },
   { id: "nodes", title: "Nodes" },
@@ -44,7 +46,10 @@ const COLUMNS = [
     cell: (finding) =>
       isProblem(finding) ? Status(["", "warning", "error"][rank(finding)]) : Status("passed", "good"),
   },
-  { title: "Check", cell: ({ check = "" }) => (check === "tls" ? "TLS" : capital(check.replace(/[-_]/g, " "))) },
+  {
+    title: "Check",
+    cell: ({ check = "" }) => capital(check.replace(/[-_]/g, " ").replace(ACRONYMS, (word) => word.toUpperCase())),
+  },
   {
     title: "Details",
     cell: ({ message, advice }) =>
@@ -118,6 +123,6 @@ const AllNodes = component((/** @type {{ query: URLSearchParams }} */ { query })
       columns: [{ title: "Node", sort: "node", cell: ({ subject }) => html`<${Name} of=${subject} />` }, ...COLUMNS],
       empty: isDone
         ? { icon: "check", title: "All checks passed", text: hint }
-        : { title: isStarted ? "No problems so far" : "No node has been checked", text: hint },
+        : { title: isStarted ? "Checking…" : "No node has been checked", text: hint },
     })}`;
 });
