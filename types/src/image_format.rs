@@ -90,9 +90,8 @@ impl ImageFormat {
     #[must_use]
     pub fn note(self, head: &[u8]) -> Option<&'static str> {
         (self == Self::Raw && FileFormat::is_iso(head)).then_some(
-            "the file is an ISO 9660 image (a CD or DVD): an administrator or a billing system \
-             can insert it into a domain's CD drive (`vpsctl domain cdrom`, or --cdrom for a new \
-             domain); tenants ask their provider",
+            "the file is an ISO 9660 image (a CD or DVD): insert it into a domain's CD drive with \
+             `vpsctl domain cdrom`",
         )
     }
 }

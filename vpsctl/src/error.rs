@@ -216,7 +216,8 @@ impl Error {
             Self::Failed(operation) => {
                 let error = operation.error.as_ref()?;
                 (error.reason == Reason::NoRoom).then(|| {
-                    "check capacity with vpsctl node list, and test a placement with --dry-run".to_owned()
+                    let capacity = "check capacity with vpsctl node list, and test a placement with --dry-run";
+                    location_hint(&error.message).unwrap_or(capacity).to_owned()
                 })
             }
             _ => None,
@@ -280,7 +281,9 @@ fn refusal_hint(status: &Status) -> Option<String> {
         return Some(format!("vpsctl operation wait {id}"));
     }
     let hint = match (status.code(), reason(status)) {
-        (_, Some(Reason::NoRoom)) => "check capacity with vpsctl node list",
+        (_, Some(Reason::NoRoom)) => {
+            location_hint(status.message()).unwrap_or("check capacity with vpsctl node list")
+        }
         (_, Some(Reason::NoSuchDisks)) if status.message().contains("backups/") => {
             "--recreate restores a deleted domain, and --copy --name NAME makes a copy"
         }
@@ -293,6 +296,19 @@ fn refusal_hint(status: &Status) -> Option<String> {
         _ => return None,
     };
     Some(hint.to_owned())
+}
+
+/// The hint for a placement that a location has restricted.
+fn location_hint(message: &str) -> Option<&'static str> {
+    if message.contains("is not in locations/") || message.contains("has the label location=") {
+        return Some(
+            "see vpsctl location list; vpsctl domain set --location changes a domain's location",
+        );
+    }
+    message.contains(" has no other node").then_some(
+        "only the location's nodes were considered: see vpsctl location list and vpsctl node list; \
+         vpsctl domain set --location changes a domain's location",
+    )
 }
 
 /// The command that lists resources of the kind that is missing.
@@ -381,6 +397,18 @@ mod tests {
         let error = Error::Failed(Box::new(operation));
         assert_eq!(error.exit(), Exit::NoRoom);
         assert_eq!(error.to_string(), "create domain web1: failed: full (NO_ROOM)");
+    }
+
+    #[test]
+    fn a_placement_that_fails_for_its_location_hints_at_the_location() {
+        let hint = |message: &str| {
+            let details = ErrorDetails::with_error_info("NO_ROOM", "drover", []);
+            let status = Status::with_error_details(Code::ResourceExhausted, message, details);
+            Error::from(status).hint().unwrap()
+        };
+        assert!(hint("host2: is not in locations/fra").starts_with("see vpsctl location list"));
+        assert!(hint("host1: cordoned; locations/fra has no other node").contains("--location"));
+        assert_eq!(hint("host1: cordoned"), "check capacity with vpsctl node list");
     }
 
     #[test]

@@ -2,7 +2,8 @@
 //! router and other guests stop sending it to the previous holder.
 //!
 //! When a domain's isolation ends, all of its addresses are announced: it may have migrated while
-//! its own announcements were dropped.
+//! its own announcements were dropped. The node's own bridge learns nothing from frames that the
+//! node sends, so its forwarding entry is moved through netlink.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,9 +13,15 @@ use std::time::Duration;
 use drover_proto::agent::v1::{Assignment, assignment};
 use drover_types::{MacAddress, ManagedBridge, Vlan};
 use drover_vmm_api::announce::{EthernetAddress, address_frame};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE};
+use netlink_packet_route::neighbour::{
+    NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use tokio::task::JoinHandle;
 
-use super::{bridge_for, packet, vlan};
+use super::netlink::Netlink;
+use super::{bridge_for, index_of, packet, tap_name, vlan};
 
 /// Linux ignores an announcement that follows another change of the entry too closely.
 const ROUNDS: u32 = 3;
@@ -24,6 +31,7 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 struct HeldAddress {
     address: IpAddr,
     mac: [u8; 6],
+    tap: String,
     bridge: String,
     vlan: Option<Vlan>,
 }
@@ -80,6 +88,7 @@ fn held_addresses(
         held.extend(addresses.map(|address| HeldAddress {
             address,
             mac: mac.bytes(),
+            tap: tap_name(&domain.uid, index),
             bridge: bridge_for(nic, default_bridge).to_owned(),
             vlan: Vlan::optional(nic.vlan).unwrap_or_default(),
         }));
@@ -97,7 +106,25 @@ async fn announce(held: HeldAddress) {
     }
 }
 
+/// Makes the bridge learn the MAC address on the tap, as if the guest had sent a frame. After a
+/// migration, the entry points to the uplink, and the bridge discards the frames that arrive there.
+fn learn(held: &HeldAddress) -> io::Result<()> {
+    // The tap may not exist yet.
+    let Ok(index) = index_of(&held.tap) else { return Ok(()) };
+    let mut entry = NeighbourMessage::default();
+    let header = &mut entry.header;
+    (header.family, header.ifindex) = (AddressFamily::Bridge, index);
+    header.state = NeighbourState::Reachable;
+    header.flags = NeighbourFlags::Controller | NeighbourFlags::Use;
+    entry.attributes.push(NeighbourAttribute::LinkLayerAddress(held.mac.to_vec()));
+    let message = RouteNetlinkMessage::NewNeighbour(entry);
+    Netlink::open()?.request(message, NLM_F_ACK | NLM_F_CREATE).map(drop)
+}
+
 fn send(held: &HeldAddress) -> io::Result<()> {
+    if let Err(error) = learn(held) {
+        tracing::warn!(tap = %held.tap, %error, "cannot update the bridge's forwarding entry");
+    }
     let frame = address_frame(EthernetAddress(held.mac), held.address);
     let Some(vlan) = held.vlan else { return packet::send(&held.bridge, &frame) };
     // The bridge itself is not a member of the VLAN, so each port gets its own copy.

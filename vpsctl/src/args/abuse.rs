@@ -34,6 +34,6 @@ Examples:
 pub(crate) struct ReportedTime {
     /// A time with its time zone, as in RFC 3339, a mail header (RFC 2822) or a web server's log
     /// [default: now]
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", value_parser = parse::report_time)]
     pub(crate) at: Option<ReportTime>,
 }

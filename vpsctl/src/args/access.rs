@@ -46,16 +46,16 @@ Permissions by role:
   support        power, rescue and consoles of domains; reads everything except user data,
                  snapshot contents, webhooks, tokens and the audit log
   billing        tenants, plans, orders; creates, resizes, stops and deletes domains and volumes
-  tenant         power, consoles, snapshots and reinstallation of its own domains: those with the
-                 label tenant=TENANT; its images, private networks, floating addresses, SSH keys and
-                 tokens
+  tenant         power, consoles, rescue, ISOs, firewall rules, snapshots, backups and
+                 reinstallation of its own domains: those with the label tenant=TENANT; its images,
+                 private networks, floating addresses, SSH keys and tokens
 
-With a tenant's token, give only a name that starts with TENANT--, and optionally --expires.
+With a tenant's token, give only a name, and optionally --expires. It gets the prefix TENANT--.
 
 Examples:
   vpsctl token create whmcs --role billing --expires 365d
   vpsctl token create panel-acme --role tenant --tenant acme
-  vpsctl token create acme--terraform --expires 90d     as the tenant acme
+  vpsctl token create terraform --expires 90d     as the tenant acme: acme--terraform
   vpsctl -o json token create ci --role support | jq -r .secret")]
     Create(CreateTokenArgs),
     /// List tokens, without their secrets

@@ -5,6 +5,8 @@ use drover_proto::v1::DomainState;
 
 use crate::parse;
 
+const STANDINGS: [&str; 3] = ["suspended", "terminated", "isolated"];
+
 #[derive(Args, Debug)]
 pub(crate) struct ListArgs {
     /// Only domains on this node
@@ -20,6 +22,9 @@ pub(crate) struct ListArgs {
     /// Only domains in this state, such as running, stopped, failed or lost; may be repeated
     #[arg(long, value_name = "STATE", value_parser = state, value_delimiter = ',')]
     pub(crate) state: Vec<DomainState>,
+    /// Only domains of this tenant
+    #[arg(long, value_name = "TENANT", value_parser = parse::tenant)]
+    pub(crate) tenant: Option<String>,
     /// Only domains of this plan
     #[arg(long, value_name = "PLAN", value_parser = parse::plan)]
     pub(crate) plan: Option<String>,
@@ -27,11 +32,14 @@ pub(crate) struct ListArgs {
     #[arg(long, value_name = "LOCATION", value_parser = parse::location)]
     pub(crate) location: Option<String>,
     /// Only domains with this standing
-    #[arg(long, value_parser = ["suspended", "terminated", "isolated"])]
+    #[arg(long, value_parser = STANDINGS)]
     pub(crate) standing: Option<String>,
 }
 
 fn state(text: &str) -> Result<DomainState, &'static str> {
+    if STANDINGS.iter().any(|standing| standing.eq_ignore_ascii_case(text)) {
+        return Err("suspended, terminated and isolated are not states: use --standing");
+    }
     DomainState::from_str_name(&format!("DOMAIN_STATE_{}", text.to_ascii_uppercase()))
         .filter(|state| *state != DomainState::Unspecified)
         .ok_or(

@@ -24,9 +24,11 @@ pub(crate) enum SshKeyCommand {
     List(KeyOwner),
     /// Delete a key; guests that were installed with it keep it
     Delete {
-        /// The key's UUID, from vpsctl ssh-key list
+        /// The key's display name or UUID, from vpsctl ssh-key list
         #[arg(value_name = "KEY")]
         key: String,
+        #[command(flatten)]
+        owner: KeyOwner,
     },
 }
 

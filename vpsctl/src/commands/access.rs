@@ -7,7 +7,7 @@ use std::{
 
 use drover_proto::v1::{
     CreateTokenRequest, GetSignInOptionsRequest, ListAuditRequest, ListTokensRequest,
-    RevokeTokenRequest, Token, WhoAmIRequest, access_service_client::AccessServiceClient,
+    RevokeTokenRequest, Role, Token, WhoAmIRequest, access_service_client::AccessServiceClient,
     sign_in_service_client::SignInServiceClient,
 };
 
@@ -89,16 +89,28 @@ pub(super) async fn whoami(context: &Context) -> Result<(), Error> {
     context.answer(|| json::object(&me), || pages::who(&me))
 }
 
+/// The id of the caller's tenant; `None` for staff.
+pub(super) async fn own_tenant(context: &Context) -> Result<Option<String>, Error> {
+    let me = call!(context, AccessServiceClient::who_am_i, WhoAmIRequest {})?;
+    Ok(me.token.filter(|token| token.role() == Role::Tenant).map(|token| token.tenant))
+}
+
 pub(super) async fn token(context: &Context, command: TokenCommand) -> Result<(), Error> {
     match command {
         TokenCommand::Create(args) => {
-            if args.role.is_none() && !args.name.token.contains("--") {
-                let message = "--role is required; a tenant gives a name that starts with TENANT--";
-                return Err(Error::Usage(message.into()));
+            let role = args.role.map(Role::from);
+            let own = match role {
+                None | Some(Role::Tenant) => own_tenant(context).await?,
+                Some(_) => None,
+            };
+            if role.is_none() && own.is_none() {
+                return Err(Error::Usage("--role is required".into()));
             }
+            let id = short(&args.name.token);
+            let prefix = own.map(|tenant| format!("{tenant}--")).unwrap_or_default();
             let token = Token {
-                name: args.name.token,
-                role: args.role.map(drover_proto::v1::Role::from).unwrap_or_default().into(),
+                name: format!("tokens/{prefix}{}", id.strip_prefix(prefix.as_str()).unwrap_or(id)),
+                role: role.unwrap_or_default().into(),
                 tenant: args.tenant.unwrap_or_default(),
                 calls_per_second: args.rate.unwrap_or_default(),
                 ..Token::default()

@@ -8,13 +8,14 @@ use super::{Context, all_pages};
 use crate::{
     args::ListArgs,
     error::Error,
-    out::{json, pages},
+    out::{human::short, json, pages},
 };
 
 pub(super) async fn run(context: &Context, args: ListArgs) -> Result<(), Error> {
+    let tenant = args.tenant.map(|tenant| format!("tenant={}", short(&tenant)));
     let request = ListDomainsRequest {
         node: args.node.unwrap_or_default(),
-        labels: args.label,
+        labels: args.label.into_iter().chain(tenant).collect(),
         search: args.search.unwrap_or_default(),
         states: args.state.into_iter().map(i32::from).collect(),
         plan: args.plan.unwrap_or_default(),

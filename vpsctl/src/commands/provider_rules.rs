@@ -1,23 +1,28 @@
 //! `vpsctl firewall provider`, and the provider rules for outgoing mail.
 
 use drover_proto::v1::{
-    FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule, GetNetworkRequest,
+    Domain, FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule, GetNetworkRequest,
     GetPlanRequest, ProviderRules, UpdatePlanRequest, network_service_client::NetworkServiceClient,
     plan_service_client::PlanServiceClient,
 };
+use drover_types::PortRange;
 
 use super::{
-    Context, call, domain,
+    Context, access, call, domain,
     firewall::{insert, remove, retried, update_domain},
     network, request_id,
 };
 use crate::{
     args::ProviderCommand,
     error::Error,
-    out::{json, pages},
+    out::{human::short, json, pages, print},
 };
 
 type Rules = Option<ProviderRules>;
+/// The name of a domain, plan or network, and its rules.
+type Layer = (String, Vec<FirewallRule>);
+
+const SMTP_PORT: u16 = 25;
 
 pub(super) async fn run(context: &Context, command: ProviderCommand) -> Result<(), Error> {
     let (ProviderCommand::Show(owner)
@@ -38,7 +43,18 @@ pub(super) async fn run(context: &Context, command: ProviderCommand) -> Result<(
         _ => update(context, &owner.name, change).await?,
     };
     let held = held.unwrap_or_default();
-    context.answer(|| json::object(&held), || pages::provider_rules(&owner.name, &held.rules))
+    let page = if context.json {
+        String::new()
+    } else if held.rules.is_empty() && access::own_tenant(context).await?.is_some() {
+        "provider rules are not shown to tenants; vpsctl domain diagnose --port PORT shows \
+         whether they block a port\n"
+            .to_owned()
+    } else if owner.name.starts_with("domains/") {
+        layers_page(&layers(context, &owner.name).await?)
+    } else {
+        pages::provider_rules(&owner.name, &held.rules)
+    };
+    context.answer(|| json::object(&held), || page)
 }
 
 /// Adds or removes the rule with this action for outgoing mail. An exception must come first; a block
@@ -48,7 +64,7 @@ pub(super) fn set_mail_rule(held: &mut Rules, action: FirewallAction, is_set: bo
         action: action.into(),
         direction: FirewallDirection::Outgoing.into(),
         protocol: FirewallProtocol::Tcp.into(),
-        ports: vec!["25".into()],
+        ports: vec![SMTP_PORT.to_string()],
         ..FirewallRule::default()
     };
     let rules = &mut held.get_or_insert_default().rules;
@@ -65,7 +81,65 @@ pub(super) async fn allow_mail(context: &Context, name: &str, allows: bool) -> R
         Ok(())
     };
     let held = update(context, name, change).await?.unwrap_or_default();
-    context.answer(|| json::object(&held), || pages::provider_rules(name, &held.rules))
+    if context.json {
+        return context.answer(|| json::object(&held), String::new);
+    }
+    let layers = layers(context, name).await?;
+    let state = match mail_blocker(&layers) {
+        Some(owner) => format!("blocked by the provider rules of {owner}"),
+        None => "allowed by the provider rules".to_owned(),
+    };
+    let page = layers_page(&layers);
+    print(&format!("outgoing mail from {} is now {state}\n\n{page}", short(name)))
+}
+
+/// The rules of a domain, its plan and its interfaces' networks, in the order of evaluation.
+async fn layers(context: &Context, name: &str) -> Result<Vec<Layer>, Error> {
+    let Domain { spec, contract, .. } = domain::get(context, name).await?;
+    let spec = spec.unwrap_or_default();
+    let mut layers = vec![(name.to_owned(), spec.provider_rules.unwrap_or_default().rules)];
+    if let Some(contract) = contract.filter(|contract| !contract.plan.is_empty()) {
+        let request = GetPlanRequest { name: contract.plan, version: contract.plan_version };
+        let plan = call!(context, PlanServiceClient::get_plan, request)?;
+        let owner = format!("{} (version {})", plan.name, plan.version);
+        layers.push((owner, plan.provider_rules.unwrap_or_default().rules));
+    }
+    let mut networks = Vec::new();
+    for nic in spec.interfaces {
+        networks.push(nic.network);
+        networks.extend(nic.from_other_networks.into_iter().map(|other| other.network));
+    }
+    for network in networks {
+        if !network.is_empty() && layers.iter().all(|(owner, _)| *owner != network) {
+            let rules = get(context, &network).await?.unwrap_or_default().rules;
+            layers.push((network, rules));
+        }
+    }
+    Ok(layers)
+}
+
+fn layers_page(layers: &[Layer]) -> String {
+    let section = |(owner, rules): &Layer| {
+        let page = pages::provider_rules(owner, rules);
+        if rules.is_empty() { page } else { format!("{owner}:\n{page}") }
+    };
+    layers.iter().map(section).collect::<Vec<_>>().join("\n")
+}
+
+/// The owner of the rule that drops outgoing mail. Rules for particular destinations are ignored.
+fn mail_blocker(layers: &[Layer]) -> Option<&str> {
+    let applies = |rule: &FirewallRule| {
+        let mut ports = rule.ports.iter().filter_map(|text| text.parse::<PortRange>().ok());
+        rule.direction() == FirewallDirection::Outgoing
+            && matches!(rule.protocol(), FirewallProtocol::Unspecified | FirewallProtocol::Tcp)
+            && (rule.remotes.is_empty() || rule.remotes.iter().any(|remote| remote.ends_with("/0")))
+            && (rule.ports.is_empty()
+                || ports.any(|range| (range.first..=range.last).contains(&SMTP_PORT)))
+    };
+    let (owner, rule) = layers
+        .iter()
+        .find_map(|(owner, rules)| Some((owner, rules.iter().find(|rule| applies(rule))?)))?;
+    (rule.action() == FirewallAction::Drop).then_some(owner.as_str())
 }
 
 async fn get(context: &Context, owner: &str) -> Result<Rules, Error> {
@@ -117,4 +191,27 @@ async fn update(
         plan.version
     );
     Ok(plan.provider_rules)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plans_mail_block_is_shown_and_a_domains_exception_lifts_it() {
+        let layer = |owner: &str, action: FirewallAction, is_set: bool| {
+            let mut held = None;
+            set_mail_rule(&mut held, action, is_set);
+            (owner.to_owned(), held.unwrap().rules)
+        };
+        let mut layers = [
+            layer("domains/web1", FirewallAction::Accept, false),
+            layer("plans/small", FirewallAction::Drop, true),
+        ];
+        assert_eq!(mail_blocker(&layers), Some("plans/small"));
+        let page = layers_page(&layers);
+        assert!(page.contains("plans/small:\n") && page.contains("tcp/25"), "{page}");
+        layers[0] = layer("domains/web1", FirewallAction::Accept, true);
+        assert_eq!(mail_blocker(&layers), None);
+    }
 }

@@ -6,7 +6,11 @@ use super::{bytes, firewall::bandwidth, number, or_none};
 
 /// The size of an add-on: `2GiB`, `0` or `none`.
 pub(crate) fn extra_bytes(text: &str) -> Result<u64, String> {
-    if text.trim() == "0" { Ok(0) } else { or_none(bytes)(text) }
+    match text.trim().parse::<u64>() {
+        Ok(0) => Ok(0),
+        Ok(count) if count < 1 << 20 => Err(format!("add a unit, such as {count}GiB")),
+        _ => or_none(bytes)(text),
+    }
 }
 
 /// A prefix length: `56` or `/56`.

@@ -18,7 +18,7 @@ use std::{
 
 use drover_types::{
     CONTROLLER_PORT, CommandLine, DiskBytes, GRACE_MAX, GuestUser, HostName, HostPort, ImageUrl,
-    MemoryBytes, NodePath, Rejection, TimeZone, Vcpus, parse_size_strict,
+    MemoryBytes, NodePath, Rejection, ReportTime, TimeZone, Vcpus, parse_size_strict,
 };
 
 use crate::guest_import::Content;
@@ -94,6 +94,22 @@ pub(crate) fn time(text: &str) -> Result<prost_types::Timestamp, String> {
     // A date alone would silently mean midnight.
     let time = text.trim().parse().ok().filter(|_| text.contains(':'));
     time.ok_or_else(|| "expected a time such as 2026-11-03T14:05:00+01:00".to_owned())
+}
+
+/// A time from an abuse report. The error distinguishes a missing zone from an unknown zone name.
+pub(crate) fn report_time(text: &str) -> Result<ReportTime, String> {
+    const REMEDY: &str = "UTC or a numeric offset, such as +0100";
+    let lacks_zone = |local: &str| format!("{local} UTC").parse::<ReportTime>().is_ok();
+    text.parse::<ReportTime>().map_err(|rejection| {
+        let bare = text.split('(').next().unwrap_or(text).trim().trim_matches(['[', ']']);
+        match bare.rsplit_once(char::is_whitespace) {
+            _ if lacks_zone(bare) => format!("the time zone is missing: add {REMEDY}"),
+            Some((local, zone)) if zone.starts_with(char::is_alphabetic) && lacks_zone(local) => {
+                format!("the zone name {zone:?} is not accepted: replace it with {REMEDY}")
+            }
+            _ => accepted(&rejection),
+        }
+    })
 }
 
 /// A whole number.
@@ -256,6 +272,25 @@ mod tests {
         }
         assert_eq!(grace("1h"), Ok(GRACE_MAX));
         assert!(grace("61m").is_err() && grace("0s").unwrap_err().contains("--force"));
+    }
+
+    #[test]
+    fn report_times() {
+        assert!(report_time("3 Nov 2026 09:05 EST").is_ok());
+        for (text, expected) in [
+            ("2026-11-03 14:05:00", "zone is missing"),
+            ("[03/Nov/2026:15:05:00]", "zone is missing"),
+            ("Tue, 3 Nov 2026 15:05:00 CET", "zone name \"CET\""),
+            ("last night", "accepted: a date"),
+        ] {
+            assert!(report_time(text).unwrap_err().contains(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_add_on_needs_a_unit() {
+        assert!(billing::extra_bytes("10").unwrap_err().contains("10GiB"));
+        assert_eq!(["0", "1048576"].map(billing::extra_bytes), [Ok(0), Ok(1 << 20)]);
     }
 
     #[test]

@@ -32,10 +32,14 @@ fn settings_keys_and_tokens_are_managed_from_files_as_people_save_them() {
     let environment = [("DROVER_SERVER", &*controller.address), ("DROVER_TOKEN", token.trim())];
     let acme = |args: &[&str]| user(home.path(), &environment, args, "");
     acme(&["token", "create", "acme--ci"]).says(0, "acme--ci, role tenant of acme");
+    acme(&["token", "create", "terraform"]).says(0, "acme--terraform, role tenant of acme");
+    run(&["ssh-key", "list"]).says(2, "add --tenant");
     acme(&["ssh-key", "add", &private]).says(2, "a private key");
     assert!(acme(&["ssh-key", "add", &key]).stdout.contains("ann@desk"));
     let name = run(&["-o", "name", "ssh-key", "list", "--tenant", "acme"]).stdout;
-    assert_eq!(acme(&["ssh-key", "delete", name.trim()]).code, 0);
+    acme(&["ssh-key", "add", &key]).says(4, "already stored as \"ann@desk\"");
+    acme(&["ssh-key", "delete", "bob@desk"]).says(3, "no key is named");
+    assert_eq!(acme(&["ssh-key", "delete", "ann@desk"]).code, 0);
     let audit = run(&["-o", "json", "audit", "--search", "sshkeys/", "--limit", "1"]).json();
     assert_eq!(audit.as_array().unwrap().len(), 1);
     assert_eq!([&audit[0]["method"], &audit[0]["target"]], ["DeleteSshKey", name.trim()]);

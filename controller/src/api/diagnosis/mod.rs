@@ -147,6 +147,7 @@ fn diagnose(facts: &Facts, probe: Probe) -> Vec<DiagnosisCheck> {
         ("address", network::address(facts, probe)),
         ("guest_network", network::guest_network(facts)),
         ("provider_firewall", network::provider_firewall(facts, probe)),
+        ("provider_outgoing", network::provider_outgoing(facts, probe)),
         ("firewall", network::firewall(facts, probe)),
         ("bandwidth", network::bandwidth(facts)),
         ("rate_limit", network::rate_limit(facts)),
@@ -188,7 +189,7 @@ fn passed(message: &str) -> Outcome {
 }
 
 fn unknown(message: &str) -> Outcome {
-    outcome(Verdict::Unspecified, message, NO_ADVICE)
+    outcome(Verdict::Unspecified, message, ("Try again in a minute.", Remedy::Unspecified))
 }
 
 fn warning(message: &str, advice: Advice<'_>) -> Outcome {

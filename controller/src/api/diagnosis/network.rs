@@ -4,12 +4,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use drover_proto::v1::{
-    DiagnosisCheck, FirewallAction, FirewallRule, Guest, NetworkInterface, Remedy,
+    DiagnosisCheck, FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule, Guest,
+    NetworkInterface, Remedy, Verdict,
 };
 use drover_types::{ManagedBridge, Remote};
 
 use super::rules::{Effect, Probe, evaluate};
-use super::{ASK_PROVIDER, Facts, Outcome, error, passed, unknown, warning};
+use super::{ASK_PROVIDER, Facts, NO_ADVICE, Outcome, error, outcome, passed, unknown, warning};
 use crate::model::is_isolated;
 
 /// A guest has configured its network by this time after its boot.
@@ -60,7 +61,8 @@ pub(super) fn address(facts: &Facts, probe: Probe) -> Outcome {
         return error("The server has no network interface.", ASK_PROVIDER);
     }
     if entrances.iter().any(is_unmanaged) {
-        return unknown("The server configures its own IP address, which could not be checked.");
+        let message = "The server configures its own IP address, which could not be checked.";
+        return outcome(Verdict::Unspecified, message, NO_ADVICE);
     }
     let usable =
         |address: &&IpAddr| probe.source.is_none_or(|ip| ip.is_ipv4() == address.is_ipv4());
@@ -138,6 +140,7 @@ pub(super) fn guest_network(facts: &Facts) -> Outcome {
 fn effect<'a>(
     facts: &Facts,
     probe: Probe,
+    direction: FirewallDirection,
     default: FirewallAction,
     rules_of: impl Fn(usize) -> &'a [FirewallRule],
 ) -> Option<Effect> {
@@ -146,7 +149,7 @@ fn effect<'a>(
         let known = probe.source.map_or_else(|| addresses(facts, entrance), |source| vec![source]);
         for is_ipv4 in [true, false] {
             if known.is_empty() || known.iter().any(|address| address.is_ipv4() == is_ipv4) {
-                effects.push(evaluate(rules_of(entrance.0), default, probe, is_ipv4));
+                effects.push(evaluate(rules_of(entrance.0), default, probe, direction, is_ipv4));
             }
         }
     }
@@ -158,7 +161,7 @@ pub(super) fn provider_firewall(facts: &Facts, probe: Probe) -> Outcome {
     let rules =
         |index: usize| facts.interfaces.get(index).map_or(&[][..], |nic| &nic.provider_rules);
     let blocks = format!("Your provider blocks {probe}");
-    match effect(facts, probe, FirewallAction::Accept, rules)? {
+    match effect(facts, probe, FirewallDirection::Incoming, FirewallAction::Accept, rules)? {
         Effect::Accepted => None,
         Effect::Dropped(_) => error(&format!("{blocks}."), ASK_PROVIDER),
         Effect::PartlyDropped(_) | Effect::MostlyDropped(_) => {
@@ -167,9 +170,28 @@ pub(super) fn provider_firewall(facts: &Facts, probe: Probe) -> Outcome {
     }
 }
 
+/// A customer who checks port 25 usually cannot send mail. Blocks of particular destinations are
+/// not reported.
+pub(super) fn provider_outgoing(facts: &Facts, probe: Probe) -> Outcome {
+    if probe.protocol != FirewallProtocol::Tcp {
+        return None;
+    }
+    let probe = Probe { source: None, ..probe };
+    let rules =
+        |index: usize| facts.interfaces.get(index).map_or(&[][..], |nic| &nic.provider_rules);
+    match effect(facts, probe, FirewallDirection::Outgoing, FirewallAction::Accept, rules)? {
+        Effect::Accepted | Effect::PartlyDropped(_) => None,
+        Effect::Dropped(_) | Effect::MostlyDropped(_) => {
+            warning(&format!("Your provider blocks outgoing {probe}."), ASK_PROVIDER)
+        }
+    }
+}
+
 pub(super) fn firewall(facts: &Facts, probe: Probe) -> Outcome {
     let firewall = facts.domain.spec.as_ref()?.firewall.clone().unwrap_or_default();
-    let effect = effect(facts, probe, firewall.incoming(), |_| &firewall.rules)?;
+    let effect = effect(facts, probe, FirewallDirection::Incoming, firewall.incoming(), |_| {
+        &firewall.rules
+    })?;
     let (rule, scope) = match effect {
         Effect::Accepted => return passed(&format!("The server's firewall allows {probe}.")),
         Effect::Dropped(rule) => (rule, ""),

@@ -1,4 +1,4 @@
-//! Evaluates firewall rules for a new incoming connection, as the chains of
+//! Evaluates firewall rules for a new connection, as the chains of
 //! `node-agent/src/net/firewall/script.rs` do.
 
 use std::fmt;
@@ -56,7 +56,12 @@ impl Probe {
     }
 
     /// Whether a rule applies to this protocol and port, from some source.
-    fn is_subject_to(self, rule: &FirewallRule, is_ipv4: bool) -> bool {
+    fn is_subject_to(
+        self,
+        rule: &FirewallRule,
+        direction: FirewallDirection,
+        is_ipv4: bool,
+    ) -> bool {
         // IANA's protocol numbers.
         let number = IpProtocol(match self.protocol {
             FirewallProtocol::Icmp if is_ipv4 => 1,
@@ -72,7 +77,7 @@ impl Probe {
         let mut ports = rule.ports.iter().filter_map(|text| text.parse::<PortRange>().ok());
         let is_port = rule.ports.is_empty()
             || ports.any(|ports| (ports.first..=ports.last).contains(&self.port));
-        rule.direction() == FirewallDirection::Incoming && is_protocol && is_port
+        rule.direction() == direction && is_protocol && is_port
     }
 }
 
@@ -121,12 +126,15 @@ pub(super) fn evaluate(
     rules: &[FirewallRule],
     default: FirewallAction,
     probe: Probe,
+    direction: FirewallDirection,
     is_ipv4: bool,
 ) -> Effect {
     // Without a source, rules for particular addresses are exceptions to the deciding rule.
     let (mut accepts_some, mut drops_some) = (false, None);
     let mut deciding = (0, default);
-    for (number, rule) in (1..).zip(rules).filter(|(_, rule)| probe.is_subject_to(rule, is_ipv4)) {
+    for (number, rule) in
+        (1..).zip(rules).filter(|(_, rule)| probe.is_subject_to(rule, direction, is_ipv4))
+    {
         let remotes = rule.remotes.iter().filter_map(|text| text.parse::<Remote>().ok());
         let remotes: Vec<Remote> = remotes.filter(|remote| remote.is_ipv4() == is_ipv4).collect();
         let matches = |remote: &Remote| {

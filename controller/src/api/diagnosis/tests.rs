@@ -95,9 +95,12 @@ impl Facts {
 /// The failed checks as `VERDICT name REMEDY: message`. All texts must be fit for customers.
 fn problems(facts: &Facts, probe: Probe) -> Vec<String> {
     let checks = diagnose(facts, probe);
+    let has_failed =
+        |check: &DiagnosisCheck| matches!(check.verdict(), Verdict::Warning | Verdict::Error);
     for check in &checks {
-        let has_failed = matches!(check.verdict(), Verdict::Warning | Verdict::Error);
-        assert_eq!(has_failed, !check.advice.is_empty(), "{check:?}");
+        if check.verdict() != Verdict::Unspecified {
+            assert_eq!(has_failed(check), !check.advice.is_empty(), "{check:?}");
+        }
         for text in [&check.message, &check.advice].into_iter().filter(|text| !text.is_empty()) {
             assert!(text.starts_with(char::is_uppercase) && text.ends_with('.'), "{text}");
             let words = text.to_lowercase();
@@ -108,7 +111,7 @@ fn problems(facts: &Facts, probe: Probe) -> Vec<String> {
         let DiagnosisCheck { check: name, message, .. } = check;
         format!("{:?} {name} {:?}: {message}", check.verdict(), check.remedy())
     };
-    checks.iter().filter(|check| !check.advice.is_empty()).map(line).collect()
+    checks.iter().filter(|check| has_failed(check)).map(line).collect()
 }
 
 /// Each expected problem is the start of its line and, after `…`, a further part of it.
@@ -150,6 +153,7 @@ fn a_healthy_guest_raises_no_alarm() {
     let unchecked = diagnose(&Facts { symptoms: None, ..healthy() }, SSH);
     let verdicts: Vec<_> = unchecked.iter().map(|c| (c.check.as_str(), c.verdict())).collect();
     assert_eq!(verdicts[..2], ["boot", "guest_network"].map(|name| (name, Verdict::Unspecified)));
+    assert!(unchecked[0].advice.starts_with("Try again"));
 }
 
 #[test]
@@ -401,6 +405,20 @@ fn the_providers_rules_are_not_revealed() {
             &["Error firewall"],
         ),
     ]);
+}
+
+#[test]
+fn a_block_of_outgoing_connections_is_a_warning() {
+    let blocked = "Warning provider_outgoing ContactProvider…outgoing connections to TCP port 25.";
+    for (text, expected) in [
+        ("drop out tcp 25", &[blocked][..]),
+        ("accept out tcp 25; drop out tcp 25", &[]),
+        ("drop out 10.0.0.0/8", &[]),
+    ] {
+        let mut facts = healthy();
+        facts.interfaces[0].provider_rules = rules(text);
+        assert_problems(&facts, Probe { port: 25, ..SSH }, expected);
+    }
 }
 
 #[test]

@@ -42,7 +42,10 @@ pub(crate) fn domain(domain: &Domain, plan: Option<&Plan>, now: SystemTime) -> S
     page.line("state", &with_reason(&state_text(domain), &domain.state_reason));
     page.line("rescue", &rescue_text(domain));
     page.line("import source", &domain.import_source);
-    page.line("node", &format!("{}, epoch {}", short_or_dash(&domain.node), domain.epoch));
+    // Tenants see neither.
+    if !domain.node.is_empty() || domain.epoch != 0 {
+        page.line("node", &format!("{}, epoch {}", short_or_dash(&domain.node), domain.epoch));
+    }
     page.line("desired state", &enum_name(domain.desired_power().as_str_name(), "POWER_STATE_"));
     page.line("external id", &domain.external_id);
     page.text.extend(domain.contract.as_ref().map(super::contract));
@@ -194,8 +197,8 @@ fn disk_text(disk: &Disk) -> String {
         0 => "the image's size".to_owned(),
         bytes => format_size(bytes),
     };
-    let pool = if disk.pool.is_empty() { "the node's first pool" } else { &disk.pool };
-    let mut parts = vec![format!("{}: {size} in {pool}", short_or_dash(&disk.volume))];
+    let pool = if disk.pool.is_empty() { "" } else { &format!(" in {}", disk.pool) };
+    let mut parts = vec![format!("{}: {size}{pool}", short_or_dash(&disk.volume))];
     parts.push(match disk.image.as_str() {
         _ if disk.uefi_variables => "for UEFI variables".to_owned(),
         image if disk.cdrom => format!("installation media {}", short(image)),
@@ -391,7 +394,7 @@ mod tests {
         let text = domain(&domain_with_all, None, SystemTime::UNIX_EPOCH);
         for line in [
             "disk          web1-0: 10 GiB in ssd, from debian13",
-            "disk          web1-1: 5 GiB in the node's first pool, no image, read-only, \
+            "disk          web1-1: 5 GiB, no image, read-only, \
              500 requests/s, 100 MiB/s",
             "interface     52:54:00:00:00:01 in lan on br0: 10.0.0.5/24, 2001:db8::5/64, \
              prefix 2001:db8::/64, gateway 10.0.0.1, gateway fe80::1, name servers 10.0.0.53",
@@ -403,6 +406,6 @@ mod tests {
         ] {
             assert!(text.lines().any(|l| l == line), "no \"{line}\" in\n{text}");
         }
-        assert!(!text.contains("secret"), "{text}");
+        assert!(!text.contains("secret") && !text.contains("epoch"), "{text}");
     }
 }

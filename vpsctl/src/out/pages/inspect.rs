@@ -67,10 +67,16 @@ pub(crate) fn diagnosis(checks: &[DiagnosisCheck]) -> String {
             let _ = writeln!(text, "{:<8} hint: {}", "", check.advice);
         }
     }
-    if checks.iter().all(|check| check.advice.is_empty()) {
-        text += "No cause was found. Check that the service is running, and that no firewall inside \
-                 the server blocks it.\n";
+    let has = |verdict: Verdict| checks.iter().any(|check| check.verdict() == verdict);
+    if has(Verdict::Error) || has(Verdict::Warning) {
+        return text;
     }
+    text += if has(Verdict::Unspecified) {
+        "Some checks could not be made, and the others found no cause.\n"
+    } else {
+        "No cause was found. Check that the service is running, and that no firewall inside the \
+         server blocks it.\n"
+    };
     text
 }
 
@@ -99,7 +105,9 @@ mod tests {
     #[test]
     fn a_diagnosis_shows_advice_or_states_that_no_cause_was_found() {
         let mut check = DiagnosisCheck { message: "A\x1b[2J.".into(), ..Default::default() };
-        assert!(diagnosis(&[check.clone()]).starts_with("unknown  A [2J.\nNo cause was found."));
+        assert!(diagnosis(&[check.clone()]).starts_with("unknown  A [2J.\nSome checks could not"));
+        check.set_verdict(Verdict::Ok);
+        assert!(diagnosis(&[check.clone()]).contains("No cause was found."));
         check.set_verdict(Verdict::Error);
         check.advice = "Start it.".into();
         assert_eq!(diagnosis(&[check]), "error    A [2J.\n         hint: Start it.\n");

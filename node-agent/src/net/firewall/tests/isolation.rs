@@ -141,6 +141,9 @@ fn addresses_are_announced_only_when_it_ends() {
             announcer.addresses()
         };
         assert!(update(&assignment).is_empty());
+        // As after a migration, the bridge has learned the address on another port.
+        let (own, other) = (tap_name(A, 0), tap_name(B, 0));
+        sh(&format!("bridge fdb replace 52:54:00:00:00:0a dev {other} master dynamic"));
         assignment.isolated = false;
         assert_eq!(update(&assignment), [IP_A, FLOATING]);
 
@@ -154,5 +157,6 @@ fn addresses_are_announced_only_when_it_ends() {
         };
         let limit = Duration::from_secs(10);
         net.runtime.block_on(async { tokio::time::timeout(limit, arrives).await }).unwrap();
+        sh(&format!("bridge fdb show br br0 brport {own} dynamic | grep -q 52:54:00:00:00:0a"));
     });
 }
