@@ -91,7 +91,7 @@ impl ImageFormat {
     pub fn note(self, head: &[u8]) -> Option<&'static str> {
         (self == Self::Raw && FileFormat::is_iso(head)).then_some(
             "the file is an ISO 9660 image (a CD or DVD): insert it into a domain's CD drive with \
-             `vpsctl domain cdrom`",
+             `vpsctl domain cdrom`, or with --cdrom when a domain is created",
         )
     }
 }
