@@ -60,7 +60,6 @@ fn survives(role: i32, held: &OidcProvider, next: &OidcProvider) -> bool {
 }
 
 /// Removes the identity provider, if there is one, and ends all sessions.
-#[must_use]
 pub fn delete_provider(cx: &Context<'_>, view: &View) -> Txn {
     let Some(row) = view.get::<OidcRecord>(KEY) else { return Txn::new() };
     let txn = Txn::new().term_is(cx.term).unchanged(&row).delete::<OidcRecord>(KEY);

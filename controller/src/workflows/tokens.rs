@@ -174,7 +174,6 @@ pub fn revoke(cx: &Context<'_>, view: &View, id: &TokenId) -> Result<(Txn, Token
 }
 
 /// Revokes one token, unless it is revoked already.
-#[must_use]
 pub fn revoke_row(cx: &Context<'_>, row: &Versioned<TokenRecord>) -> (Txn, TokenRecord) {
     if row.value.revoke_time.is_some() {
         return (Txn::new(), row.value.clone());

@@ -8,7 +8,7 @@ use super::*;
 /// Makes the call, and checks that its operation succeeds.
 async fn succeeds(who: &Rest, call: &str, body: Value) {
     let answer = who.ok(call, body).await;
-    let name = text(answer.get("operation").unwrap_or(&answer["name"]));
+    let name = text(answer.get("operation").unwrap_or_else(|| &answer["name"]));
     let done = who.get(&format!("{name}:wait")).await;
     assert_eq!(done["state"], "OPERATION_STATE_SUCCEEDED", "{call}: {done}");
 }

@@ -168,10 +168,10 @@ pub(super) async fn update_domain(
 /// Repeats a read-modify-write while other clients change the resource in between.
 pub(super) async fn retried<T>(attempt: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
     for _ in 1..TRIES_MAX {
-        match attempt().await {
+        match Box::pin(attempt()).await {
             Err(Error::Refused(status)) if status.code() == Code::Aborted => {}
             ended => return ended,
         }
     }
-    attempt().await
+    Box::pin(attempt()).await
 }

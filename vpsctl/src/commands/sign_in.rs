@@ -24,7 +24,10 @@ pub(super) async fn run(context: &Context, command: OidcCommand) -> Result<(), E
         OidcCommand::Show => get(context).await?,
         OidcCommand::Set(args) => set(context, *args).await?,
         OidcCommand::Delete(yes) => {
-            prompt::confirm(yes, "the identity provider will be removed, and all its sessions ended")?;
+            prompt::confirm(
+                yes,
+                "the identity provider will be removed, and all its sessions ended",
+            )?;
             let request = DeleteOidcProviderRequest { request_id: request_id() };
             call!(context, SignInServiceClient::delete_oidc_provider, request)?;
             return context.gone("oidcProvider", "the identity provider is removed");

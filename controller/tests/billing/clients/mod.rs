@@ -93,7 +93,7 @@ async fn add_locations(admin: &Rest) {
 /// A domain's memory and disk in MiB, and its number of addresses.
 fn size(domain: &Value) -> (u64, u64, usize) {
     let mib = |bytes: &Value| text(bytes).parse::<u64>().unwrap() / MIB;
-    let memory = domain.get("nextMemoryBytes").unwrap_or(&domain["spec"]["memoryBytes"]);
+    let memory = domain.get("nextMemoryBytes").unwrap_or_else(|| &domain["spec"]["memoryBytes"]);
     (mib(memory), mib(&domain["spec"]["disks"][0]["sizeBytes"]), items(&domain["addresses"]).len())
 }
 

@@ -10,7 +10,7 @@ use crate::bench::stats::{Spread, row};
 use crate::{Result, paths, process};
 
 /// Each search examines every domain or tenant.
-const QUERIES: [(&str, &str); 8] = [
+const QUERIES: [(&str, &str); 9] = [
     ("search, one match", "/v1/domains?pageSize=50&orderBy=name&search=customer-099999"),
     ("search, no match", "/v1/domains?pageSize=50&orderBy=name&search=203.0.113"),
     ("search, all match", "/v1/domains?pageSize=50&orderBy=name&search=customer"),
@@ -18,6 +18,7 @@ const QUERIES: [(&str, &str); 8] = [
     ("search tenants", "/v1/tenants?pageSize=50&search=nobody"),
     ("list nodes", "/v1/nodes?pageSize=1000"),
     ("stock", "/v1/stock"),
+    ("abuse report", "/v1/abuse:find?address=10.0.1.1"),
     ("top senders", "/v1/abuse/topSenders"),
 ];
 

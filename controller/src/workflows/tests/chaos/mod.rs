@@ -39,9 +39,12 @@ use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::millis;
 use crate::workflows::base::work_queue::WorkQueue;
 use crate::workflows::domain::create::create_domain;
-use crate::workflows::domain::reinstall::{Reinstall, reinstall_domain};
-use crate::workflows::domain::rescue::{end_rescue, rescue_domain};
+use crate::workflows::domain::reinstall::{Reinstall, reinstall_and_start, reinstall_domain};
+use crate::workflows::domain::rescue::{
+    RescueImage, end_rescue, end_rescue_and_start, enter_rescue, rescue_domain,
+};
 use crate::workflows::domain::resize::{Resize, resize_domain};
+use crate::workflows::domain::restart::restart_domain;
 use crate::workflows::domain::save::save_domain;
 use crate::workflows::domain::snapshot::{create_snapshot, delete_snapshot, restore_snapshot};
 use crate::workflows::domain::start::start_domain;
@@ -552,9 +555,15 @@ impl Chaos {
         let disks = vec![DiskResize { size_bytes, ..DiskResize::default() }];
         let resize = Resize { vcpus: 1 + self.dice.below(2) as u32, disks, ..Resize::default() };
         let reinstall = Reinstall { image: Some(image.clone()), ..Reinstall::default() };
+        let restarts = self.dice.once_in(3);
         let begun = self.sim.with(|cx| {
             let begun = match verb {
                 0 => resize_domain(cx, domain, &resize),
+                1 if restarts => reinstall_and_start(cx, domain, &reinstall).map(|it| it.accepted),
+                2 if restarts => enter_rescue(cx, domain, RescueImage::Chosen(&image), "$6$hash")
+                    .map(|it| it.accepted),
+                3 if restarts => end_rescue_and_start(cx, domain),
+                5 if restarts => restart_domain(cx, domain, 0, false),
                 1 => reinstall_domain(cx, domain, &reinstall),
                 2 => rescue_domain(cx, domain, &image),
                 3 => end_rescue(cx, domain),
