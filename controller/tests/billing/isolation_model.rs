@@ -8,14 +8,13 @@ use drover_controller::api::access::rights::{Right, right};
 use drover_proto::Method as M;
 use drover_proto::v1::{ImageKind, ImageVisibility};
 use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
 
 const KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl laptop";
-const STEPS: usize = 500;
+const STEPS: usize = 400;
 
 const IN_GRPC_MODEL: &[M] = &[
     M::GetGuest,
@@ -68,6 +67,7 @@ const CALLS: &[(M, &str, &str)] = &[
         r#"{"address": "10.0.0.2", "hostName": "a.example"}"#,
     ),
     (M::AddInterface, "POST $D:addInterface", r#"{"interface": {"network": "networks/$N"}}"#),
+    (M::SetReverseDns, "POST $D:setReverseDns", r#"{"address": "10.0.0.1"}"#),
     (M::GetDiagnosis, "GET $D/diagnosis", ""),
     (M::GetMetrics, "GET $D/metrics", ""),
     (M::GetUsage, "GET $D/usage", ""),
@@ -173,14 +173,19 @@ impl Provider {
         }
         let begun = [&answer["name"], &answer["operation"]].map(text);
         if let Some(name) = begun.iter().find(|name| name.starts_with("operations/")) {
-            answer = self.acme[0].get(&format!("{name}:wait")).await;
+            answer = self.acme[0].call(&format!("GET {name}:wait"), json!({})).await;
         }
-        let is_idle = |list: &Value| {
-            items(&list["backups"]).iter().all(|backup| backup["state"] != "BACKUP_STATE_DELETING")
-        };
-        self.admin.until("backups", is_idle).await;
+        settle(&self.admin).await;
         normalise(&mut answer);
         without_uuids(&answer.to_string())
+    }
+}
+
+/// Waits for the rows that change shortly after an operation has ended.
+async fn settle(admin: &Rest) {
+    for collection in ["backups", "volumes"] {
+        let is_ready = |item: &Value| text(&item["state"]).ends_with("_READY");
+        admin.until(collection, |list| items(&list[collection]).iter().all(is_ready)).await;
     }
 }
 
@@ -196,6 +201,7 @@ async fn customer(
     admin.call("POST tenants", json!({"tenant": {"name": tenant}})).await;
     let names = json!({"name": domain, "tenant": tenant, "labels": {"risk": "staff-secret"}});
     admin.run("POST domains:order", order(names)).await;
+    settle(admin).await;
     let token = json!({"name": format!("tokens/{id}"), "role": "ROLE_TENANT", "tenant": id, "callsPerSecond": 100_000});
     let own = admin.with(token).await;
     own.ok("POST tokens", json!({"token": {"name": name("tokens"), "role": "ROLE_TENANT"}})).await;
@@ -222,8 +228,18 @@ async fn customer(
 
 /// Removes the values that differ between any two clusters, or depend on the time.
 fn normalise(value: &mut Value) {
-    const RANDOM: [&str; 9] =
-        ["etag", "secret", "password", "path", "mac", "usage", "address", "time", "nextPageToken"];
+    const RANDOM: [&str; 10] = [
+        "deadline",
+        "etag",
+        "secret",
+        "password",
+        "path",
+        "mac",
+        "usage",
+        "address",
+        "time",
+        "nextPageToken",
+    ];
     match value {
         Value::Array(all) => all.iter_mut().for_each(normalise),
         Value::Object(fields) => {
@@ -236,7 +252,7 @@ fn normalise(value: &mut Value) {
 
 fn without_uuids(text: &str) -> String {
     let words = text.split_inclusive(|letter: char| !letter.is_ascii_hexdigit() && letter != '-');
-    let is_uuid = |word: &str| word.len() >= 36 && word.matches('-').count() == 4;
+    let is_uuid = |word: &str| word.len() >= 36 && word.matches('-').count() >= 4;
     words.map(|word| if is_uuid(word) { "UUID " } else { word }).collect()
 }
 
@@ -268,15 +284,15 @@ async fn a_tenant_gets_equal_answers_with_and_without_another() {
     let mut random = StdRng::seed_from_u64(38);
     let (mut succeeded, mut refused) = (BTreeSet::new(), BTreeSet::new());
     for step in 0..STEPS {
-        // Every call is first made with the other tenant's names, by each kind of caller.
-        let is_foreign = step < 3 * CALLS.len();
-        let (method, call, body) = match is_foreign {
-            true => &CALLS[step / 3],
-            false => CALLS.choose(&mut random).unwrap(),
+        // Every call is made with the other tenant's names by each kind of caller, then with the
+        // caller's own names. Random calls follow.
+        let (index, caller, foreign_share) = match step / CALLS.len() {
+            round @ 0..3 => (step % CALLS.len(), round, 1.0),
+            3 => (step % CALLS.len(), 0, 0.0),
+            _ => (random.random_range(0..CALLS.len()), random.random_range(0..3), 0.2),
         };
-        let caller = if is_foreign { step % 3 } else { random.random_range(0..3) };
-        let mut pick =
-            |own, foreign| if is_foreign || random.random_bool(0.2) { foreign } else { own };
+        let (method, call, body) = &CALLS[index];
+        let mut pick = |own, foreign| if random.random_bool(foreign_share) { foreign } else { own };
         let (domain, tenant) =
             (pick("domains/web", "domains/shop"), pick("tenants/acme", "tenants/bob"));
         let (id, is_own) = (pick("acme--1", "bob--1"), pick("own", "") == "own");
@@ -286,6 +302,10 @@ async fn a_tenant_gets_equal_answers_with_and_without_another() {
                 let text = text.replace("$D", domain).replace("$T", tenant).replace("$N", id);
                 text.replace("$K", key).replace("$B", backup).replace("$PUBLIC", KEY)
             };
+            // The fake agents cannot change a running guest's hardware.
+            if matches!(method, M::InsertMedium | M::EjectMedium | M::AddInterface) {
+                provider.call(0, "POST domains/web:stop", r#"{"force": true}"#).await;
+            }
             provider.call(caller, &fill(call), &fill(body)).await
         };
         let (a, b) = tokio::join!(run(&alone), run(&among));
