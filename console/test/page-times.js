@@ -15,8 +15,7 @@ function shown(hash) {
     function check() {
       const heading = document.querySelector("main h1");
       const now = performance.now();
-      if (document.querySelector("main [role=alert]")) reject(new Error(document.querySelector("main").innerText));
-      else if (now - began > 30_000) reject(new Error(`${hash} did not load`));
+      if (now - began > 30_000) reject(new Error(`${hash} did not load`));
       else if (!heading || heading === before || document.querySelector("main .loading")) calmSince = undefined;
       // A part of a page can begin to load when another has finished.
       else if (now - (calmSince ??= now) > 200) return resolve(calmSince - began);
@@ -34,7 +33,9 @@ for (let run = 0; run < Number(process.argv[2]); run++) {
   const sections = await page.locator("nav a[href^='#/']").evaluateAll((links) => links.map((link) => link.hash));
   for (const hash of [...DETAILS.map((path) => `#/${path}`), ...new Set(sections)]) {
     await page.evaluate(shown, "#/missing");
-    console.log(`${await page.evaluate(shown, hash)} ${hash.slice(2)}`);
+    const time = await page.evaluate(shown, hash);
+    const hasError = await page.locator("main [role=alert]").count();
+    console.log(`${time} ${hash.slice(2)}${hasError ? " WITH AN ERROR" : ""}`);
   }
   await page.context().close();
 }

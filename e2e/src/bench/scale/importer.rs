@@ -1,4 +1,5 @@
-//! The simulated agents' image service. Every import succeeds, so that domains can be ordered.
+//! The simulated agents' server. Every import succeeds, so that domains can be ordered. Other calls,
+//! such as those for graphs, get an empty response.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -10,6 +11,7 @@ use tonic::body::Body;
 use tonic::server::{Grpc, UnaryService};
 use tonic::transport::server::{Server, TcpIncoming};
 use tonic::{Request, Response, Status};
+use tonic_prost::ProstCodec;
 
 use crate::{Error, Result};
 
@@ -37,7 +39,10 @@ impl tonic::codegen::Service<http::Request<Body>> for Importer {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         Box::pin(async {
-            Ok(Grpc::new(tonic_prost::ProstCodec::default()).unary(Imported, request).await)
+            Ok(match request.uri().path().ends_with("/ImportImage") {
+                true => Grpc::new(ProstCodec::default()).unary(Imported, request).await,
+                false => Grpc::new(ProstCodec::default()).unary(Empty, request).await,
+            })
         })
     }
 }
@@ -51,5 +56,16 @@ impl UnaryService<ImportImageRequest> for Imported {
     fn call(&mut self, _: Request<ImportImageRequest>) -> Self::Future {
         let image = Some(Image { digest: "0".repeat(64), size_bytes: 1 << 30, ..Image::default() });
         ok(Response::new(ImportImageResponse { image, ..ImportImageResponse::default() }))
+    }
+}
+
+struct Empty;
+
+impl UnaryService<()> for Empty {
+    type Response = ();
+    type Future = Ready<std::result::Result<Response<()>, Status>>;
+
+    fn call(&mut self, _: Request<()>) -> Self::Future {
+        ok(Response::new(()))
     }
 }
