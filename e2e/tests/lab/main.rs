@@ -23,6 +23,7 @@ mod handoff;
 mod hardware;
 mod hosts;
 mod installer;
+mod isolation;
 mod jail;
 mod leases;
 mod libvirt;
@@ -73,6 +74,7 @@ fn main() -> std::process::ExitCode {
         cloud_init::SCENARIOS,
         cloud_image::SCENARIOS,
         bridge::SCENARIOS,
+        isolation::SCENARIOS,
         firmware::SCENARIOS,
         screen::SCENARIOS,
         networks::SCENARIOS,
