@@ -420,7 +420,7 @@ class Start(unittest.TestCase):
         trust.check_hostname, trust.verify_flags = False, ssl.VERIFY_DEFAULT
         fetch = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=trust)).open
         for pod in pods:
-            self.assertIn(b"<title>Drover", fetch(f"https://{address(pod.number)}:7443/", timeout=20).read())
+            self.assertIn(b'src="/app.js"', fetch(f"https://{address(pod.number)}:7443/", timeout=20).read())
             metrics = fetch(f"http://{address(pod.number)}:7490/metrics", timeout=20).read()
             self.assertIn(b"\ndrover_raft_ready ", metrics)
             subprocess.run(["promtool", "check", "metrics"], input=metrics, check=True)

@@ -1,5 +1,5 @@
-// Prints the milliseconds until each page shows its data, as often as the argument says. The first line of a run is
-// for a browser with an empty cache; the others are for following a link.
+// Prints the milliseconds until each page shows its data. The argument is the number of runs. The first line of a run
+// is for a browser with an empty cache; the others are for following a link.
 
 import { browser, newPage } from "./browser.js";
 

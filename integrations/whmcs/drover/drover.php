@@ -1,7 +1,7 @@
 <?php
 
 /**
- * Drover's provisioning module for WHMCS. docs/whmcs.md says how it is set up.
+ * Drover's provisioning module for WHMCS. docs/whmcs.md describes its setup.
  *
  * Client 7 is the tenant `whmcs-7` and service 42 the domain `whmcs-42`, so every command can be
  * run again. The server's user name, if there is one, stands in place of `whmcs`.

@@ -166,7 +166,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
     let context = Context { cluster, json };
     match cli.command {
         Command::Node(command) => node::run(&context, command).await,
-        Command::Domain(command) => domain::run(&context, command).await,
+        Command::Domain(command) => Box::pin(domain::run(&context, command)).await,
         Command::Image(command) => image::run(&context, command).await,
         Command::Volume(command) => storage::volume(&context, command).await,
         Command::Snapshot(command) => snapshot::run(&context, command).await,

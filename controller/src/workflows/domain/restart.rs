@@ -7,7 +7,7 @@
 //!    cannot work leaves the guest running.
 //! 2. `awaits_stop`: the guest shuts down, and the change waits in `after_stop`.
 //! 3. The change is decided again, and committed. If it is refused now, the domain starts unchanged.
-//! 4. The kind's own step waits for new disk content, and calls [`finish`].
+//! 4. The kind's own step waits for new disk content, and calls `finish`.
 //! 5. `awaits_start`: the operation ends like an ordinary start.
 
 use drover_proto::store::v1::PendingChange;
