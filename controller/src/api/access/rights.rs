@@ -154,8 +154,8 @@ pub fn right(method: Method) -> Right {
     }
 }
 
-/// Whether a sign-on link for one domain permits a call that its tenant may make. It cannot change
-/// what belongs to the tenant as a whole.
+/// Whether a sign-on link for one domain permits a call that its tenant may make. Such a link
+/// cannot change account-wide resources, such as tokens, images and networks.
 #[must_use]
 pub fn is_open_to_link(method: Method) -> bool {
     use Method as M;

@@ -1,8 +1,8 @@
 //! Isolation of a domain from all networks, in response to abuse.
 //!
 //! Like suspension, it is a state of the contract and not an operation, so it can be set whatever
-//! the domain is doing. Every assignment of the domain carries it, and the scheduler avoids nodes
-//! whose agent would ignore it.
+//! the domain is doing. The domain's desired state includes it on every node. The scheduler excludes
+//! nodes with agents that are too old to enforce isolation.
 
 use drover_proto::v1::{Contract, Isolation};
 use drover_types::{DomainId, Reason};
