@@ -133,7 +133,7 @@ async fn uploads_have_checksums_unless_the_server_rejects_them() {
     }
 }
 
-/// The rule is the nodes' policy in `docs/backup-targets.md`.
+/// The nodes' policy in `docs/backup-targets.md`, with Amazon's status for a missing object.
 #[tokio::test]
 async fn a_node_needs_only_the_folders_whose_names_it_knows() {
     let policy = |head: &str| {

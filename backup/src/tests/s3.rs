@@ -31,6 +31,7 @@ async fn backups_in_s3() {
     a_failing_key_is_not_damage_and_stops_deletion(&server).await;
     a_slow_or_stopped_server_is_unreachable(&server).await;
     a_full_bucket_can_be_pruned(&server).await;
+    the_manuals_policy_protects_a_bucket_with_object_lock(&server).await;
 }
 
 struct Server {
@@ -59,6 +60,21 @@ impl Server {
 
     fn admin(&self, arguments: &str) {
         assert!(self.run("../e2e/ceph-cluster", &["run"], &format!("radosgw-admin {arguments}")));
+    }
+
+    /// Sends a request as `user`, and returns the response's body if it succeeds.
+    fn request(&self, user: &str, method: &str, path: &str, options: &[&str]) -> Option<String> {
+        let output = Command::new("curl")
+            .args("--disable --fail --silent --noproxy * --max-time 60".split(' '))
+            .args(["--aws-sigv4", "aws:amz:us-east-1:s3", "--request", method])
+            .args(["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"])
+            .args(["--header", "content-type: application/xml"])
+            .args(["--user", &format!("{user}:{user}-secret")])
+            .args(options)
+            .arg(format!("http://{}/{path}", self.address))
+            .output()
+            .unwrap();
+        output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
     }
 
     /// A new prefix in the bucket.
@@ -243,4 +259,70 @@ async fn a_full_bucket_can_be_pruned(server: &Server) {
     assert_fails(created, ErrorKind::Full, "QuotaExceeded");
     assert_eq!(domain.delete(first.id).await.unwrap(), first.stored_bytes);
     assert_restores(&domain, second, &disk.data).await;
+}
+
+/// Follows `docs/backup-targets.md`. The user `drover` is the bucket's administrator.
+async fn the_manuals_policy_protects_a_bucket_with_object_lock(server: &Server) {
+    const LOCK: &str = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>\
+        <Rule><DefaultRetention><Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule>\
+        </ObjectLockConfiguration>";
+    let [controller, node] = ["main", "main-node"].map(|user| {
+        let (access_key, secret_key) = (user.to_owned(), format!("{user}-secret"));
+        let keys = format!("--access-key {access_key} --secret-key {secret_key}");
+        server.admin(&format!("user create --uid {user} --display-name {user} {keys}"));
+        let (bucket, prefix) = ("locked".into(), String::new());
+        server.target(S3Location { access_key, secret_key, bucket, prefix, ..server.location() })
+    });
+    let manual = std::fs::read_to_string("../docs/backup-targets.md").unwrap();
+    let policy = between(&manual, "```json", "```")
+        .replace("ACCOUNT:user/drover", ":user/main")
+        .replace(":::backups", ":::locked");
+    for (path, options) in [
+        ("locked", ["--header", "x-amz-bucket-object-lock-enabled: true"]),
+        ("locked?object-lock=", ["--data-binary", LOCK]),
+        ("locked?policy=", ["--data-binary", &policy]),
+    ] {
+        server.request("drover", "PUT", path, &options).expect(path);
+    }
+    controller.init().await.unwrap();
+    controller.set_writer("main").await.unwrap();
+    let node = node.with_access(Access::Writer("main".into()));
+    node.check_as_node().await.unwrap();
+    exercise(&node.domain(Uuid::new_v4(), &DomainKey::generate()), 3 * MIB).await;
+
+    let (uid, mut disk) = (Uuid::new_v4(), Disk::full(1, 5000));
+    let domain = node.domain(uid, &DomainKey::generate());
+    let id = disk.back_up(&domain, None).await.id;
+    for folder in ["", "clusters", "domains", &format!("domains/{uid}")] {
+        assert_fails(node.store.list(folder).await, ErrorKind::Credentials, "cannot list");
+    }
+    for name in ["writer.json", "clusters/main/state"] {
+        assert_fails(
+            node.store.put(name, Vec::new()).await,
+            ErrorKind::Credentials,
+            "cannot write",
+        );
+    }
+
+    // A deleted backup returns when the administrator removes the delete markers.
+    domain.delete(id).await.unwrap();
+    let path = format!("locked?prefix=domains%2F{uid}&versions=");
+    let listing = server.request("drover", "GET", &path, &[]).unwrap();
+    let may_delete = |user, entry| {
+        let (key, version) = (between(entry, "<Key>", "<"), between(entry, "<VersionId>", "<"));
+        server.request(user, "DELETE", &format!("locked/{key}?versionId={version}"), &[]).is_some()
+    };
+    assert!(!may_delete("drover", between(&listing, "<Version>", "</Version>")));
+    for marker in listing.split("<DeleteMarker>").skip(1) {
+        let allowed = ["main-node", "main", "drover"].map(|user| may_delete(user, marker));
+        assert_eq!(allowed, [false, false, true]);
+    }
+    assert_restores(&domain, id, &disk.data).await;
+    // The domain's next deletion must leave it alone.
+    domain.delete(disk.back_up(&domain, None).await.id).await.unwrap();
+    assert_restores(&domain, id, &disk.data).await;
+}
+
+fn between<'a>(text: &'a str, start: &str, end: &str) -> &'a str {
+    text.split_once(start).unwrap().1.split_once(end).unwrap().0
 }
