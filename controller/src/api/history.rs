@@ -6,7 +6,7 @@
 
 use drover_proto::Method;
 use drover_proto::v1::{Finding, Role};
-use drover_types::{OperationId, Reason};
+use drover_types::Reason;
 
 use super::access::{caller, tenancy};
 use super::service::Service;
@@ -30,8 +30,7 @@ fn rows(view: &View) -> usize {
 /// Whether a tenant's request ids and its domains' operations number at least `share`.
 fn has_used(world: &World, view: &View, tenant: &str, share: usize) -> bool {
     let domains = world.labelled(&format!("{TENANT_LABEL}={tenant}"));
-    let end = (u64::MAX, OperationId::trusted(""));
-    let operations = domains.iter().flat_map(|id| world.history.on(&id.name(), 0, end.clone()));
+    let operations = domains.iter().flat_map(|id| world.history.all_on(&id.name()));
     let left = share - operations.take(share).count();
     view.list::<RequestRecord>(&format!("{tenant}/"), "", left).len() == left
 }

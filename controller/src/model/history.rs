@@ -38,6 +38,11 @@ impl History {
         self.by_target.range((target.into(), start)..(target.into(), end)).rev().map(|(_, key)| key)
     }
 
+    /// Iterates over all operations on `target`, newest first.
+    pub fn all_on(&self, target: &str) -> impl Iterator<Item = &OperationId> + use<'_> {
+        self.on(target, 0, (u64::MAX, OperationId::trusted(""))).map(|(_, id)| id)
+    }
+
     pub(super) fn put(&mut self, key: HistoryKey, target: &str) {
         self.by_target.insert_mut((target.into(), key.clone()));
         self.targets.insert_mut(key, target.into());

@@ -73,8 +73,8 @@ pub(crate) fn order_operations(cx: &Context<'_>, view: &View, mut txn: Txn) -> T
         if before.is_none_or(|row| row.value.transfer_clock_ms == domain.transfer_clock_ms) {
             continue;
         }
-        let name = domain_id(&domain).name();
-        let own = view.all::<OperationRecord>().filter(|row| row.value.target == name);
+        let ids = cx.world.history.all_on(&domain_id(&domain).name());
+        let own = ids.filter_map(|id| view.get::<OperationRecord>(id.as_str()));
         let ends = own.map(|row| row.value.finish_clock_ms);
         let transfer_ms = ends.fold(domain.transfer_clock_ms, i64::max);
         txn = txn.put(&ClockRecord { clock_ms: transfer_ms + 1 });
