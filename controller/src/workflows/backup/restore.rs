@@ -391,7 +391,7 @@ fn replace_disks(update: &mut DomainUpdate<'_>, operation: &OperationRecord) {
         return fail(update, operation, resource_is_gone());
     };
     let mut domain = update.domain.clone();
-    let mut is_complete = true;
+    let mut missing = Vec::new();
     for (disk, old) in cx.world.disks_of(&update.row.value) {
         let staged = operation.staged.iter().find(|(_, replaced)| **replaced == old.value.id);
         if let Some(new) = staged.and_then(|(id, _)| cx.world.volumes.get(id)) {
@@ -407,14 +407,19 @@ fn replace_disks(update: &mut DomainUpdate<'_>, operation: &OperationRecord) {
                 Some(disk) => {
                     update.write(|txn| stranded::dispose(&cx, txn, &mut domain, (disk, old)))
                 }
-                None => is_complete = false,
+                None => missing.push(format!("volumes/{}", old.value.id)),
             }
         }
     }
     update.domain = domain;
-    if is_complete {
+    if missing.is_empty() {
         update.set_state(DomainState::Stopped, "");
         start_again(update, operation.starts_domain);
+    } else {
+        update.domain.state_reason = format!(
+            "the backup does not contain these failed disks; detach them to start the domain: {}",
+            missing.join(", ")
+        );
     }
     let is_whole = operation.staged.len() == content_of(backup).disks.len();
     let severity = if is_whole { EventSeverity::Info } else { EventSeverity::Warning };

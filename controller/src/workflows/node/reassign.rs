@@ -168,13 +168,23 @@ impl<'a> Reassignments<'a> {
             );
             cx.event(EventSeverity::Warning, id.name(), Reason::DomainRestarted, message)
         } else {
-            let why = format!("its data is on {}, which {fate}", node.name());
+            // Disks that an earlier node took with it never reached this one.
+            let is_stranded = |volume: &&Versioned<VolumeRecord>| {
+                !row.value.left_on.is_empty() && volume.value.state() == VolumeState::Failed
+            };
+            let (stranded, left): (Vec<_>, Vec<_>) = left.into_iter().partition(is_stranded);
+            let why = match stranded.first().filter(|_| left.is_empty()) {
+                Some(volume) => volume.value.state_reason.clone(),
+                None => format!("its data is on {}, which {fate}", node.name()),
+            };
             let rescue = cx.world.rescue_of(&row.value);
             let unsaved = cx.world.memory_of(&row.value).filter(|volume| is_filling(volume));
             let gone: Vec<&String> =
                 rescue.iter().chain(&unsaved).map(|row| &row.value.id).collect();
             // Rescue mode and unfinished saves do not survive the loss of the node.
-            for volume in left.iter().filter(|volume| gone.contains(&&volume.value.id)) {
+            for volume in
+                left.iter().chain(&stranded).filter(|volume| gone.contains(&&volume.value.id))
+            {
                 txn = discard(cx, txn, node.as_str(), volume);
             }
             if rescue.is_some() {
@@ -193,9 +203,11 @@ impl<'a> Reassignments<'a> {
             let earlier = row.value.failover.iter().flat_map(|failover| &failover.from);
             let earlier = earlier.map(String::as_str).filter(|other| *other != node.as_str());
             let copies = older_copies(cx, node, &row.value);
-            for left in earlier.chain(copies.iter().chain([node]).map(NodeId::as_str)) {
-                if !domain.left_on.iter().any(|held| held == left) {
-                    domain.left_on.push(left.to_owned());
+            for other in earlier.chain(copies.iter().chain([node]).map(NodeId::as_str)) {
+                if !domain.left_on.iter().any(|listed| listed == other) {
+                    // The node with the newest data is the last.
+                    let index = if left.is_empty() { 0 } else { domain.left_on.len() };
+                    domain.left_on.insert(index, other.to_owned());
                 }
             }
             // Older clusters have no backups to rebuild from.

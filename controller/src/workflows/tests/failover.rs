@@ -248,6 +248,25 @@ fn one_request_rebuilds_a_dead_nodes_domains() {
     assert_eq!(at(&cluster, "unsaved").1, DomainState::Failed);
 }
 
+#[test]
+fn old_disks_stay_on_their_node_when_the_next_node_dies_too() {
+    let mut cluster = Obedient::new(&["a", "b", "c"]);
+    cluster.domain("web", "a", "ssd", |_| {});
+    cluster.back_up("web");
+    let old = cluster.volume("web-0").uid;
+    for node in ["a", "b"] {
+        assert_eq!(cluster.sim.domain("web").node, node);
+        cluster.lose(node);
+        cluster.sim.with(|cx| Ok((dead::declare(cx, &NodeId::trusted(node), true)?, ()))).unwrap();
+        cluster.work();
+    }
+    assert!(cluster.sim.domain("web").state_reason.contains("its data is on nodes/a"));
+    cluster.sim.with(|cx| rebuild_node(cx, &NodeId::trusted("a"))).unwrap();
+    cluster.work();
+    assert_eq!(at(&cluster, "web"), ("c".into(), DomainState::Running));
+    assert_eq!(cluster.sim.world().volume_by_uid(&old).unwrap().value.node, "a");
+}
+
 /// A domain with the mode REBUILD and one backup.
 fn protected() -> Obedient {
     let mut cluster = Obedient::new(&["a", "b"]);
