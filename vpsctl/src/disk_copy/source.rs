@@ -81,6 +81,15 @@ impl Source {
         self.reader().map(Disk::new)
     }
 
+    /// Checks that no file of the disk is truncated or corrupt, because QEMU reads missing parts as
+    /// zeros. No guest may be writing to it. Blocks.
+    pub(crate) fn verify(&self) -> io::Result<()> {
+        let Content::Chain(chain) = self.content()? else { return Ok(()) };
+        // An archive's member is checked whenever it is opened.
+        let mut files = chain.iter().filter(|layer| layer.window.is_none());
+        files.try_for_each(check).map_err(io::Error::other)
+    }
+
     pub(super) fn reader(&self) -> Result<Reader, Error> {
         let reader = self.content().and_then(Reader::new);
         reader.map_err(|error| Error::Local(format!("{self}: {error}")))

@@ -85,7 +85,7 @@ impl Prepared {
 impl Import<'_> {
     /// Checks the source, the guest and the cluster. `existing` is the domain of an unfinished import.
     pub(super) async fn prepare(&mut self, existing: Option<&Domain>) -> Result<Prepared, Error> {
-        let (guest, mut plan, findings) = Box::pin(self.examined_plan()).await?;
+        let (guest, mut plan, mut findings) = Box::pin(self.examined_plan()).await?;
         plan.notes.drain(..).for_each(|note| self.report.note(note));
         preflight::check_machine_version(self.context, &self.report.source, &plan).await?;
         let power = self.check_source().await?;
@@ -94,6 +94,11 @@ impl Import<'_> {
             let Content::Disk(source) = content else { continue };
             self.report.add_disk(label, source);
             disks.push(source.clone());
+            if matches!(power, Power::Stopped) || self.args.source_stopped {
+                let source = source.clone();
+                let verified = on_thread(move || source.verify()).await.map_err(Error::Local)?;
+                findings.damage.extend(verified.err().map(|error| format!("{label}: {error}")));
+            }
         }
         plan.variables = self.check_variables(&plan).await?;
         preflight::check_may_upload(self.context, "WriteVolume").await?;
@@ -107,18 +112,23 @@ impl Import<'_> {
         }
         let is_prepared = matches!(self.args.guest, Some(GuestKind::Windows));
         self.report.add_checks(inspect::checks(&guest, &plan, &findings, is_prepared));
-        let failed = self.report.checks.iter().filter(|check| check.outcome() == Outcome::Failed);
-        let mut reasons: Vec<String> = failed.map(|check| check.detail().to_owned()).collect();
+        let mut failed =
+            self.report.checks.iter().filter(|check| check.outcome() == Outcome::Failed);
+        let mut reasons: Vec<String> =
+            failed.clone().map(|check| check.detail().to_owned()).collect();
         if !reasons.is_empty() && !self.args.force {
-            if guest.is_from_xen && plan.spec.platform() == Platform::Virtio {
+            let is_damaged = failed.any(|check| check.subject == inspect::DISK_SIZE);
+            if !is_damaged && guest.is_from_xen && plan.spec.platform() == Platform::Virtio {
                 reasons.push(
                     "a Linux guest from Xen keeps its devices with --platform xen".to_owned(),
                 );
             }
-            reasons.push(
-                "prepare the guest on its old host, or pass --force and repair it afterwards"
-                    .to_owned(),
-            );
+            reasons.push(String::from(match is_damaged {
+                true => "--force imports a damaged disk without its missing data",
+                false => {
+                    "prepare the guest on its old host, or pass --force and repair it afterwards"
+                }
+            }));
             return Err(cannot_import(&self.report.source, &reasons));
         }
         Ok(Prepared { request: self.request(plan.spec), disks, variables: plan.variables, power })
@@ -210,6 +220,10 @@ impl Import<'_> {
                 };
                 cannot_import(&self.report.source, &[format!("disk {label}: {error}{hint}")])
             })?;
+            if disk.size() == 0 {
+                let reason = format!("disk {label} is empty: copy or export it again");
+                return Err(cannot_import(&self.report.source, &[reason]));
+            }
             spec.size_bytes = disk.size().max(spec.size_bytes).next_multiple_of(MIB);
             spec.pool = self.args.pool.clone().unwrap_or_default();
             opened.push(disk);

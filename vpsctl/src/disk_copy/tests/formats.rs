@@ -193,3 +193,23 @@ fn bad_sources_are_refused_by_name() {
     assert_eq!(shown("rbd:vms/web:id=admin:key=secret"), "rbd:vms/web");
     assert_eq!(shown("iscsi://admin%secret@san/target/1"), "iscsi://san/target/1");
 }
+
+#[test]
+fn a_truncated_file_or_backing_file_fails_verification() {
+    let fixture = Fixture::new();
+    for name in ["qcow2", "vmdk", "vdi"] {
+        fixture.run(&format!("qemu-img convert -f raw -O {name} disk.raw base"));
+        fixture.run(&format!("qemu-img create -f qcow2 -b base -F {name} top"));
+        let permitted = vec![fixture.dir.path().to_owned()];
+        let sources = [
+            fixture.source("base", crate::disk_copy::format_named(name).unwrap()),
+            Source { permitted, ..fixture.source("top", FileFormat::Qcow2) },
+        ];
+        sources.iter().for_each(|source| source.verify().unwrap());
+        fixture.run("truncate --size=-128K base");
+        for source in sources {
+            let error = source.verify().unwrap_err().to_string();
+            assert!(error.contains("a damaged"), "{name}: {error}");
+        }
+    }
+}

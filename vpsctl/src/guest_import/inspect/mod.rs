@@ -42,6 +42,8 @@ const BOOT_FILES: [&str; 7] = [
     "extlinux/extlinux.conf",
     "loader/entries/",
 ];
+/// The subject of the check for truncated and corrupt disks.
+pub(crate) const DISK_SIZE: &str = "disk size";
 /// The limit on the files that are kept of each kind.
 const FILES_MAX: usize = 128;
 /// The size of the boot code in an MBR.
@@ -67,10 +69,13 @@ pub(crate) struct Findings {
     network: Evidence<Network>,
     /// The static addresses on the cloud-init drives.
     seed_addresses: Vec<InterfaceAddress>,
+    /// The errors of the disks whose files are damaged. The caller checks those of a stopped guest.
+    pub(crate) damage: Vec<String>,
 }
 
 #[derive(Debug, Default)]
 struct DiskFacts {
+    bytes: u64,
     /// Whether its MBR has boot code. `None` if it could not be read.
     has_boot_code: Option<bool>,
     has_efi_partition: bool,
@@ -121,7 +126,16 @@ pub(crate) fn examine(disks: Vec<Disk>, seeds: &[usize]) -> Findings {
     let (fstab, network) = search.root.unwrap_or_else(|| {
         (Evidence::new(String::new(), no_root), Evidence::new(Network::default(), no_network))
     });
-    Findings { is_windows, disks, kernel, boot_files, fstab, network, seed_addresses }
+    Findings {
+        is_windows,
+        disks,
+        kernel,
+        boot_files,
+        fstab,
+        network,
+        seed_addresses,
+        damage: Vec::new(),
+    }
 }
 
 impl DiskFacts {
@@ -158,7 +172,7 @@ impl Search {
         let head = probe::head(probe::reader(&mut disk));
         let truncation =
             ImageFormat::Raw.check_length(&head, disk.size()).err().map(|wrong| wrong.value);
-        let mut facts = DiskFacts { truncation, ..DiskFacts::of(&head) };
+        let mut facts = DiskFacts { bytes: disk.size(), truncation, ..DiskFacts::of(&head) };
         let volumes = probe::volumes(probe::reader(&mut disk));
         let disk = Rc::new(RefCell::new(disk));
         for (start, system) in volumes {

@@ -419,6 +419,17 @@ fn the_firmware_needs_a_boot_loader() {
 }
 
 #[test]
+fn a_short_disk_gets_a_warning_and_a_damaged_file_fails() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    file.as_file().set_len(4 << 20).unwrap();
+    let (guest, plan) = on_proxmox(&format!("virtio0: {},size=8M", file.path().display()));
+    let check = |findings| about("disk size", checks(&guest, &plan, &findings, false));
+    assert_is(&check(findings_of(&plan)), Outcome::Warning, "configuration states 8 MiB");
+    let damaged = Findings { damage: vec!["virtio0: damaged".into()], ..Findings::default() };
+    assert_is(&check(damaged), Outcome::Failed, "virtio0: damaged");
+}
+
+#[test]
 fn a_disk_that_ends_before_its_partition_fails() {
     let mut file = tempfile::NamedTempFile::new().unwrap();
     std::io::Write::write_all(&mut file, &mbr(0xeb, 0x83)).unwrap();

@@ -61,19 +61,27 @@ pub(crate) fn checks(
     };
     verdicts.extend(boot_loader(plan, findings).map(|verdict| ("boot loader", verdict)));
     verdicts.extend(addresses::check(plan, findings).map(|verdict| ("addresses", verdict)));
-    verdicts.extend(disk_size(plan, findings).map(|verdict| ("disk size", verdict)));
+    verdicts.extend(disk_size(guest, plan, findings).map(|verdict| (super::DISK_SIZE, verdict)));
     verdicts.into_iter().map(|(subject, verdict)| Check { subject, verdict }).collect()
 }
 
-/// `None` unless a disk is known to be truncated.
-fn disk_size(plan: &Plan, findings: &Findings) -> Option<Verdict> {
+/// `None` unless a disk is damaged, or smaller than expected.
+fn disk_size(guest: &Description, plan: &Plan, findings: &Findings) -> Option<Verdict> {
     let disks = plan.disks.iter().zip(findings.disks.clues());
-    let verdicts = disks.filter_map(|((label, _), facts)| {
-        let reason = facts.truncation.as_ref()?;
-        let detail = format!("{label} is {reason}; copy or export it again");
-        Some(findings.disks.as_ref().judge(|_| (Outcome::Failed, detail)))
+    let short = disks.filter_map(|((label, _), facts)| {
+        if let Some(reason) = &facts.truncation {
+            return Some((Outcome::Failed, format!("{label} is {reason}; copy or export it again")));
+        }
+        let stated = guest.disks.iter().find(|disk| disk.label == *label)?.storage.capacity;
+        (1..stated).contains(&facts.bytes).then(|| {
+            let [size, stated] = [facts.bytes, stated].map(drover_types::format_size);
+            let detail = format!("{label} has {size}, but its configuration states {stated}: check that the file is complete");
+            (Outcome::Warning, detail)
+        })
     });
-    verdicts.reduce(Verdict::and)
+    let damaged = findings.damage.iter().map(|error| (Outcome::Failed, error.clone()));
+    let verdict = |found| Evidence::new(found, None).judge(|found| found);
+    damaged.chain(short).map(verdict).reduce(Verdict::and)
 }
 
 /// `None` if the guest does not boot with firmware.

@@ -37,8 +37,9 @@ pub(super) fn read_all<'a, 'b: 'a>(
     let order = |disk: &Node<'_, '_>| {
         disk.value_of("boot", "order").and_then(|order| order.parse::<u32>().ok())
     };
+    sort_by_target(&mut disks);
     let booted = disks.iter().min_by_key(|disk| order(disk).unwrap_or(u32::MAX)).copied();
-    sort(&mut disks);
+    sort_by_address(&mut disks);
     for element in disks {
         let label = label(element);
         let others =
@@ -63,20 +64,32 @@ pub(super) fn read_all<'a, 'b: 'a>(
     }
 }
 
-/// Groups the disks by bus. Within a bus, libvirt assigns addresses in the order of the targets
-/// (`virDomainDiskInsert`), and the guest finds the disks in the order of their addresses.
-fn sort(disks: &mut [Node<'_, '_>]) {
+/// Sorts the disks as libvirt does (`virDomainDiskInsert`): grouped by bus, and then by target. It
+/// assigns missing addresses in that order, and by default boots the first disk.
+fn sort_by_target(disks: &mut [Node<'_, '_>]) {
     let buses: Vec<&str> = disks.iter().copied().map(bus).collect();
     disks.sort_by_cached_key(|disk| {
         // `vdz` comes before `vdaa`.
         let letters = label(*disk).split_once('d').unwrap_or_default().1.to_owned();
         (buses.iter().position(|other| *other == bus(*disk)), letters.len(), letters)
     });
+}
+
+/// Sorts each bus in the order in which the guest finds its disks.
+fn sort_by_address(disks: &mut [Node<'_, '_>]) {
     for group in disks.chunk_by_mut(|one, other| bus(*one) == bus(*other)) {
         if group.iter().all(|disk| super::pci_address(*disk).is_some()) {
             group.sort_by_key(|disk| super::pci_address(*disk));
+        } else if group.iter().all(|disk| drive_address(*disk).is_some()) {
+            group.sort_by_key(|disk| drive_address(*disk));
         }
     }
+}
+
+fn drive_address(disk: Node<'_, '_>) -> Option<Vec<u32>> {
+    let address = disk.child("address").filter(|address| address.value("type") == Some("drive"))?;
+    let parts = ["controller", "bus", "target", "unit"].into_iter();
+    parts.map(|part| address.value(part).unwrap_or("0").parse().ok()).collect()
 }
 
 /// The disk's bus. By default, the name of its target implies it.

@@ -263,6 +263,16 @@ fn disks_are_ordered_within_each_bus() {
 }
 
 #[test]
+fn the_first_target_boots_and_scsi_disks_follow_their_units() {
+    let disks = [("sdb", 2), ("sda", 0), ("sdc", 1)].map(|(name, unit)| {
+        format!("<disk><target dev='{name}'/><address type='drive' unit='{unit}'/></disk>")
+    });
+    let guest = describe(&with("", &disks.concat())).unwrap();
+    let found = guest.disks.iter().map(|disk| (&*disk.label, disk.is_first_in_boot_order));
+    assert_eq!(found.collect::<Vec<_>>(), [("sda", true), ("sdc", false), ("sdb", false)]);
+}
+
+#[test]
 fn flags_choose_the_memory_the_mac_address_and_a_cd() {
     let text = PANEL.replace("<vcpu ", "<currentMemory unit='GiB'>1</currentMemory><vcpu ");
     assert!(import(&text, Options::default()).unwrap().notes.join("\n").contains("pass --memory"));

@@ -191,7 +191,12 @@ impl<'a> Planner<'a> {
             }
             let xen_device = if are_in_order || is_virtio { String::new() } else { name };
             spec.disks.push(Disk {
-                size_bytes: disk.storage.capacity,
+                // Proxmox only displays the stated size.
+                size_bytes: if self.guest.format.is_appliance() {
+                    disk.storage.capacity
+                } else {
+                    0
+                },
                 read_only: disk.read_only,
                 xen_device,
                 ..Disk::default()

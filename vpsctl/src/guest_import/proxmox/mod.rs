@@ -251,7 +251,8 @@ impl<'a> Reader<'a> {
     }
 
     fn storage(&self, options: &Options<'_>) -> Storage {
-        self.files.storages.locate(volume(options), options.get(&["format"]))
+        let storage = self.files.storages.locate(volume(options), options.get(&["format"]));
+        Storage { capacity: options.get(&["size"]).and_then(size_bytes).unwrap_or(0), ..storage }
     }
 
     fn disks(&mut self) {
@@ -359,6 +360,14 @@ fn static_addresses(value: Option<&str>) -> Vec<String> {
     let options = Options::of(value.unwrap_or_default());
     let address = |key| Some(options.get(&[key])?.split_once('/')?.0.to_owned());
     ["ip", "ip6"].into_iter().filter_map(address).collect()
+}
+
+/// A disk's `size`: a number of bytes, or with a binary unit such as `G`.
+fn size_bytes(size: &str) -> Option<u64> {
+    let mut units = "KMGT".chars().zip(1..);
+    let scaled = units.find_map(|(unit, power)| Some((size.strip_suffix(unit)?, power)));
+    let (number, power) = scaled.unwrap_or((size, 0));
+    number.parse::<u64>().ok()?.checked_mul(1024_u64.pow(power))
 }
 
 /// Whether a volume is named `vm-100-cloudinit`, with or without an extension.

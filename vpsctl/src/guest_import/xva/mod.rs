@@ -217,10 +217,12 @@ fn disk(
 /// Its addresses are those of port locking, and those that xapi configures in the guest.
 fn interface(guest: &mut Description, vif: Value<'_, '_>) {
     let lists = ["ipv4_allowed", "ipv6_allowed", "ipv4_addresses", "ipv6_addresses"];
-    // xapi keeps the allowed addresses in every mode, but applies them only in this one.
-    let is_locked = vif.get("locking_mode").text() == Some("locked");
-    let (used, unused): (Vec<&str>, Vec<&str>) =
-        lists.into_iter().partition(|list| is_locked || !list.ends_with("_allowed"));
+    // xapi keeps each list in every mode, but applies it only in one.
+    let applies = |list: &&str| match list.strip_suffix("_addresses") {
+        Some(family) => vif.get(&format!("{family}_configuration_mode")).text() == Some("Static"),
+        None => vif.get("locking_mode").text() == Some("locked"),
+    };
+    let (used, unused): (Vec<&str>, Vec<&str>) = lists.into_iter().partition(applies);
     let words = used.into_iter().flat_map(|list| vif.get(list).items()).filter_map(Value::text);
     let addresses: Vec<String> =
         words.filter_map(|word| word.split('/').next()).map(str::to_owned).collect();

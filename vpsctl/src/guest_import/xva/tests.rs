@@ -153,6 +153,16 @@ fn allowed_addresses_of_an_unlocked_interface_are_not_assigned() {
 }
 
 #[test]
+fn configured_addresses_are_assigned_only_in_static_mode() {
+    for (mode, expected) in [(">Static<", &["192.0.2.5"][..]), (">None<", &[])] {
+        let mut members = members();
+        let text = descriptor().replace("locking_mode", "ipv4_configuration_mode");
+        members[0].1 = text.replace(">locked<", mode).replace("_allowed", "_addresses").into();
+        assert_eq!(import(&archive(&members)).unwrap().0.spec.interfaces[0].addresses, expected);
+    }
+}
+
+#[test]
 fn a_damaged_export_is_refused() {
     type Damage = fn(&mut Members);
     let damages: [(Damage, &str); 7] = [
