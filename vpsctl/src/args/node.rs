@@ -81,7 +81,8 @@ Examples:
     ///
     /// The domains are restored on other nodes in the background, and started if they were running.
     /// They lose what was written after the backup; their old disks are kept as detached volumes.
-    /// Exits with status 7 if a domain has no backup, or its newest one lacks a disk.
+    /// Exits with status 7 if a domain has no backup, or if its newest one lacks a disk, was made
+    /// for another tenant, or belongs to a later domain with the same name.
     #[command(after_help = "\
 Examples:
   vpsctl node rebuild host3 --dry-run    list each domain with the age of its backup

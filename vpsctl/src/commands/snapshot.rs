@@ -9,7 +9,7 @@ use drover_proto::v1::{
 
 use super::{
     Context, all_pages,
-    backup::identity::{found, still_has},
+    backup::identity::{detached_disks, found},
     call,
     domain::{self, follow},
     prompt::confirm,
@@ -74,13 +74,11 @@ async fn warn_of_skipped_disks(context: &Context, name: &str) -> Result<(), Erro
     // The restore itself explains what is missing.
     let Some(snapshot) = found(get(context, name).await)? else { return Ok(()) };
     let Some(domain) = found(domain::get(context, &snapshot.domain).await)? else { return Ok(()) };
-    for disk in &snapshot.disks {
-        if !still_has(context, &domain, &disk.volume, snapshot.create_time).await? {
-            let id = short(&disk.volume);
-            eprintln!(
-                "warning: the snapshot's {id} is not restored, because it is no longer attached"
-            );
-        }
+    let volumes = snapshot.disks.iter().map(|disk| &disk.volume);
+    for (_, id) in detached_disks(context, &domain, volumes, snapshot.create_time).await? {
+        eprintln!(
+            "warning: the snapshot's {id} is not restored, because that volume was detached or deleted"
+        );
     }
     Ok(())
 }

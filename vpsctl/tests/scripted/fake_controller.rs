@@ -66,6 +66,7 @@ pub(crate) struct Script {
     pub(crate) guest: Guest,
     /// Whether the controller is new enough to have the backup service.
     pub(crate) has_backups: bool,
+    pub(crate) backup: Backup,
     /// The calls that the token may make. If empty, the controller has no tokens or self-service.
     pub(crate) permitted: Vec<&'static str>,
     /// The domains of a dead node.
@@ -265,12 +266,14 @@ impl BackupService for Scripted {
     ) -> Answer<ListBackupTargetsResponse> {
         Ok(Response::new(ListBackupTargetsResponse::default()))
     }
+    async fn get_backup(&self, _: Request<GetBackupRequest>) -> Answer<Backup> {
+        Ok(Response::new(self.script.backup.clone()))
+    }
     not_scripted! {
         create_backup_target: CreateBackupTargetRequest => BackupTarget,
         update_backup_target: UpdateBackupTargetRequest => BackupTarget,
         delete_backup_target: DeleteBackupTargetRequest => DeleteBackupTargetResponse,
         create_backup: CreateBackupRequest => Operation,
-        get_backup: GetBackupRequest => Backup,
         list_backups: ListBackupsRequest => ListBackupsResponse,
         restore_backup: RestoreBackupRequest => Operation,
         eject_backup: EjectBackupRequest => EjectBackupResponse,

@@ -3,7 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use drover_proto::v1::{
-    BackupPolicy, FailoverMode, FailoverPolicy, OperationKind, OperationState, RebuiltDomain,
+    Backup, BackupDisk, BackupPolicy, Disk, DomainSpec, FailoverMode, FailoverPolicy,
+    OperationKind, OperationState, RebuiltDomain, Volume,
 };
 
 use crate::{
@@ -89,6 +90,36 @@ fn a_rebuild_lists_each_domain_with_the_age_of_its_backup() {
     let real = vpsctl(&member, "node rebuild host3 --yes -o json");
     assert_eq!(real.says(7, "in the background").json()[0]["backup"], "backups/6f1c");
     assert_eq!(member.asked().did, ["rebuild nodes/host3"]);
+}
+
+/// Disk 0 is unchanged, a later volume has taken the name of disk 1, and disk 2 is detached.
+#[test]
+fn restores_and_rebuilds_warn_of_the_disks_that_they_skip() {
+    let (name, mut script) = (|index| format!("volumes/web1-{index}"), script());
+    let disks = (0..2).map(|index| Disk { volume: name(index), ..Disk::default() }).collect();
+    script.domain.spec = Some(DomainSpec { disks, ..DomainSpec::default() });
+    let create_time = Some((SystemTime::now() + Duration::from_secs(3600)).into());
+    script.volumes = vec![Volume { name: name(1), create_time, ..Volume::default() }];
+    let disk = |index| BackupDisk { volume: name(index), ..BackupDisk::default() };
+    script.backup = Backup {
+        domain: script.domain.name.clone(),
+        disks: (0..3).map(disk).collect(),
+        create_time: Some(SystemTime::now().into()),
+        ..Backup::default()
+    };
+    script.rebuilt = vec![RebuiltDomain { backup: "backups/6f1c".into(), ..Default::default() }];
+    let member = Member::start(script);
+    member.node().snapshots.insert("snapshots/before".into(), vec![Vec::new(); 3]);
+    for line in [
+        "backup restore 9a0747ea-f3ac-4fe7-b54d-8892c1a0f590",
+        "snapshot restore before",
+        "node rebuild host3",
+    ] {
+        let ended = vpsctl(&member, line);
+        ended.says(2, "--yes is required");
+        let is_named = ["web1-0", "web1-1", "web1-2"].map(|id| ended.stderr.contains(id));
+        assert_eq!(is_named, [false, true, true], "{line}: {}", ended.stderr);
+    }
 }
 
 /// A script's unset variable must not turn a local backup into one of the cluster's.

@@ -82,19 +82,25 @@ pub(super) async fn check_owner(
     )))
 }
 
-/// Whether the domain still has the volume that had this name when a snapshot or backup was taken.
-pub(in crate::commands) async fn still_has(
+/// Those volumes of a snapshot or backup that the domain no longer has: their indexes and bare ids.
+pub(in crate::commands) async fn detached_disks<'a>(
     context: &Context,
     domain: &Domain,
-    volume: &str,
+    volumes: impl Iterator<Item = &'a String>,
     taken: Option<Timestamp>,
-) -> Result<bool, Error> {
-    if !domain.spec.iter().flat_map(|spec| &spec.disks).any(|disk| disk.volume == volume) {
-        return Ok(false);
+) -> Result<Vec<(usize, &'a str)>, Error> {
+    let mut detached = Vec::new();
+    for (index, name) in volumes.enumerate() {
+        if domain.spec.iter().flat_map(|spec| &spec.disks).any(|disk| disk.volume == *name) {
+            let request = GetVolumeRequest { name: name.clone() };
+            let volume = found(call!(context, VolumeServiceClient::get_volume, request))?;
+            if !volume.is_some_and(|volume| follows(volume.create_time, taken)) {
+                continue;
+            }
+        }
+        detached.push((index, short(name)));
     }
-    let request = GetVolumeRequest { name: volume.to_owned() };
-    let volume = found(call!(context, VolumeServiceClient::get_volume, request))?;
-    Ok(!volume.is_some_and(|volume| follows(volume.create_time, taken)))
+    Ok(detached)
 }
 
 /// Leaves out the disks of the backup whose place in its domain another volume has taken.

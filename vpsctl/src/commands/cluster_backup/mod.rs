@@ -23,7 +23,7 @@ use tonic_types::StatusExt;
 
 use super::{
     Context, all_pages,
-    backup::identity::{found, still_has},
+    backup::identity::{detached_disks, found},
     call,
     domain::{self, follow},
     prompt::confirm,
@@ -31,7 +31,7 @@ use super::{
 };
 use crate::{
     args::{Detach, RestoreBackupArgs, Yes},
-    error::{Error, Exit},
+    error::Error,
     out::{
         human::{age, short},
         json, pages,
@@ -148,21 +148,11 @@ pub(super) async fn restore(
 /// Warns of the backup's disks that will not be restored, and asks for confirmation.
 async fn confirm_replacement(context: &Context, name: &str, yes: Yes) -> Result<(), Error> {
     let backup = get(context, name).await?;
-    match domain::get(context, &backup.domain).await {
-        Ok(domain) if domain.uid == backup.domain_uid => {
-            for (index, disk) in backup.disks.iter().enumerate() {
-                if !still_has(context, &domain, &disk.volume, backup.create_time).await? {
-                    eprintln!(
-                        "warning: disk {index} of the backup is not restored, because {} is no \
-                         longer attached; --extra-disk --disk {index} attaches a copy",
-                        short(&disk.volume)
-                    );
-                }
-            }
-        }
-        Err(error) if error.exit() != Exit::NotFound => return Err(error),
-        // The controller explains that the domain is gone.
-        _ => {}
+    for (index, id) in skipped_disks(context, &backup).await? {
+        eprintln!(
+            "warning: disk {index} of the backup is not restored, because its volume {id} was \
+             detached or deleted; --extra-disk --disk {index} attaches a copy"
+        );
     }
     let (id, age) = (short(&backup.domain), age(backup.create_time.as_ref(), SystemTime::now()));
     confirm(
@@ -174,19 +164,31 @@ async fn confirm_replacement(context: &Context, name: &str, yes: Yes) -> Result<
 /// Warns of the disks that a rebuild leaves out, because the cluster does not know them.
 pub(super) async fn warn_of_unknown_disks(context: &Context, name: &str) -> Result<(), Error> {
     let Some(backup) = found(get(context, name).await)? else { return Ok(()) };
-    let Some(domain) = found(domain::get(context, &backup.domain).await)? else { return Ok(()) };
-    for disk in &backup.disks {
-        if !still_has(context, &domain, &disk.volume, backup.create_time).await? {
-            eprintln!(
-                "warning: {} is rebuilt without {}, which is in its backup but is not attached. To \
-                 get all disks, delete the domain and run: vpsctl backup restore {} --recreate",
-                short(&domain.name),
-                short(&disk.volume),
-                short(name)
-            );
-        }
+    for (_, id) in skipped_disks(context, &backup).await? {
+        eprintln!(
+            "warning: {} is rebuilt without {id}, which is in its backup but is not attached. To \
+             get all disks, delete the domain, which gives up its disks on the dead node, and \
+             run: vpsctl backup restore {} --recreate",
+            short(&backup.domain),
+            short(name)
+        );
     }
     Ok(())
+}
+
+/// The disks that a restore onto the backup's domain leaves out.
+async fn skipped_disks<'a>(
+    context: &Context,
+    backup: &'a Backup,
+) -> Result<Vec<(usize, &'a str)>, Error> {
+    match found(domain::get(context, &backup.domain).await)? {
+        Some(domain) if domain.uid == backup.domain_uid => {
+            let volumes = backup.disks.iter().map(|disk| &disk.volume);
+            detached_disks(context, &domain, volumes, backup.create_time).await
+        }
+        // The controller explains that the domain is gone.
+        _ => Ok(Vec::new()),
+    }
 }
 
 /// Whether the controller has rejected an interface's MAC or IP address.
