@@ -22,6 +22,7 @@ pub(super) enum Invariant {
     Isolation,
     Backups,
     Accounts,
+    Keys,
 }
 
 impl fmt::Display for Invariant {
@@ -31,6 +32,7 @@ impl fmt::Display for Invariant {
             Self::Isolation => "no tenant receives another's data, keys, addresses or exceptions",
             Self::Backups => "every protected domain has its backups, or a reported reason",
             Self::Accounts => "allocation, quota, usage and contracts agree",
+            Self::Keys => "a node receives the backup keys of only its own domains",
         })
     }
 }

@@ -9,9 +9,11 @@ mod session;
 mod storage;
 mod target;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use drover_proto::agent::v1::{Desired, ObservedJob};
+use drover_proto::agent::v1::{Desired, ObservedJob, job::Work};
+
+use super::invariants::{Invariant, ensure};
 
 pub(super) use guests::Guest;
 pub(super) use storage::BLANK;
@@ -36,6 +38,8 @@ pub(super) struct Node {
     desired: Desired,
     /// By the domain's uid.
     pub(super) guests: BTreeMap<String, Guest>,
+    /// The uids of all domains that it has ever been assigned.
+    hosted: BTreeSet<String>,
     /// By uid.
     pub(super) volumes: BTreeMap<String, storage::Volume>,
     /// Why a desired volume does not exist, by uid.
@@ -82,7 +86,12 @@ impl Node {
         self.work_on_guests(&desired, peer);
         self.remove_garbage(&desired);
         self.jobs.retain(|id, _| desired.jobs.iter().any(|job| job.id == *id));
+        self.hosted.extend(desired.domains.iter().map(|domain| domain.uid.clone()));
         for job in &desired.jobs {
+            if let Some(Work::VerifyBackup(backup) | Work::DeleteBackup(backup)) = &job.work {
+                let (id, uid) = (self.id, &backup.domain_uid);
+                ensure!(Invariant::Keys, self.hosted.contains(uid), "{id} got the key of {uid}");
+            }
             if !self.jobs.contains_key(&job.id) {
                 self.jobs.insert(job.id.clone(), Box::pin(target.run(job, &self.parts)).await);
             }
