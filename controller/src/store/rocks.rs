@@ -39,7 +39,17 @@ pub struct RocksEngine {
     synced: WriteOptions,
     unsynced: WriteOptions,
     /// Held for as long as the database is open.
-    _lock: File,
+    _lock: DirectoryLock,
+}
+
+/// A locked file. Closing it does not release the lock while a child process, which another thread
+/// is just starting, has a copy of the descriptor.
+struct DirectoryLock(File);
+
+impl Drop for DirectoryLock {
+    fn drop(&mut self) {
+        let _ = self.0.unlock();
+    }
 }
 
 /// Why a data directory could not be opened.
@@ -107,6 +117,7 @@ impl RocksEngine {
             TryLockError::WouldBlock => OpenError::Locked(data_dir.to_owned()),
             TryLockError::Error(source) => OpenError::Io { path: lock_path, source },
         })?;
+        let lock = DirectoryLock(lock);
         let path = data_dir.join("db");
         let families = Family::ALL
             .map(|family| ColumnFamilyDescriptor::new(family.name(), family_options(family)));
@@ -191,4 +202,19 @@ impl Engine for RocksEngine {
 
 fn failed(error: rocksdb::Error) -> EngineError {
     EngineError(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_reopens_while_a_copy_of_the_locks_descriptor_exists() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(dir.path()).unwrap();
+        let _inherited = engine._lock.0.try_clone().unwrap();
+        assert!(matches!(RocksEngine::open(dir.path()), Err(OpenError::Locked(_))));
+        drop(engine);
+        RocksEngine::open(dir.path()).unwrap();
+    }
 }
