@@ -176,10 +176,9 @@ fn prepare(
     }
     // Otherwise these would keep the new system from starting.
     for (disk, row) in cx.world.disks_of(before) {
-        let is_stranded = !before.left_on.is_empty() && row.value.state() == VolumeState::Failed;
         if let Some(disk) = disk.filter(|disk| stranded::is_disposable(disk, &row.value))
             && is_new_system
-            && is_stranded
+            && row.value.state() == VolumeState::Failed
             && row.value.id != volume.value.id
         {
             txn = stranded::dispose(cx, txn, &mut domain, (disk, row));

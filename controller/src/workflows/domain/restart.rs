@@ -12,7 +12,9 @@
 
 use drover_proto::store::v1::PendingChange;
 pub use drover_proto::store::v1::pending_change::Change;
-use drover_proto::v1::{DomainState, OperationError, OperationKind, OperationState, PowerState};
+use drover_proto::v1::{
+    DomainState, OperationError, OperationKind, OperationState, PowerState, VolumeState,
+};
 use drover_types::{DomainId, OperationId, Reason, SnapshotId};
 
 use super::changes::DomainUpdate;
@@ -339,7 +341,7 @@ pub(super) fn finish(update: &mut DomainUpdate<'_>) {
     if !is_restart(update) {
         return update.end(OperationState::Succeeded, None);
     }
-    match prepare_start(update) {
+    match prepare_start(update).and_then(|start| check_other_disks(update).map(|()| start)) {
         Ok(mut prepared) => {
             prepared.operation.awaits_start = true;
             prepared.continue_in(update);
@@ -350,6 +352,17 @@ pub(super) fn finish(update: &mut DomainUpdate<'_>) {
             update.end(OperationState::Failed, Some(why));
         }
     }
+}
+
+/// A failed start would not tell the caller that the disks have been replaced.
+fn check_other_disks(update: &DomainUpdate<'_>) -> Result<(), Refusal> {
+    let mut volumes = update.cx.world.disks_of(&update.domain).map(|(_, row)| &row.value);
+    let Some(failed) = volumes.find(|volume| volume.state() == VolumeState::Failed) else {
+        return Ok(());
+    };
+    let subject = format!("volumes/{}", failed.id);
+    let message = format!("{subject} has failed: restore or detach it, then start the domain");
+    Err(Refusal::Precondition { subject, reason: Reason::VolumeFailed, message })
 }
 
 /// A domain that was suspended or terminated meanwhile starts when billing undoes that.
