@@ -149,3 +149,30 @@ fn a_reinstall_drops_the_uefi_variables_that_a_dead_node_has() {
     shop.reinstall(Some("linux"), Reinstall::default()).unwrap();
     assert_eq!((shop.vm().state(), shop.spec().disks.len()), (DomainState::Running, 1));
 }
+
+/// As after a dead node was readmitted with empty disks.
+#[test]
+fn a_reinstall_drops_failed_uefi_variables_and_names_a_failed_data_disk() {
+    for is_variables in [true, false] {
+        let mut cluster = Obedient::new(&["a"]);
+        cluster.domain("vm", "a", "ssd", |spec| spec.disks.push(spec.disks[0].clone()));
+        let mut shop = Shop(cluster);
+        shop.edit(|vm| vm.spec.as_mut().unwrap().disks[1].uefi_variables = is_variables);
+        shop.run(|cx| stop_domain(cx, &vm(), 0)).unwrap();
+        let image = ImageRecord { id: "linux".into(), size_bytes: MIB, ..ImageRecord::default() };
+        let mut lost = shop.0.volume("vm-1");
+        lost.set_state(drover_proto::v1::VolumeState::Failed);
+        shop.commit(&Txn::new().put(&image).put(&lost));
+        // The node reports before the next reconcile pass.
+        shop.0.reconnect("a");
+
+        let how = Reinstall { image: Some(ImageId::trusted("linux")), ..Reinstall::default() };
+        let begun = shop.begin(|cx| Ok(reinstall_and_start(cx, &vm(), &how)?.accepted)).unwrap();
+        shop.0.work();
+        let expected = match is_variables {
+            true => ((OperationState::Succeeded, String::new()), 1),
+            false => ((OperationState::Failed, "VOLUME_FAILED".into()), 2),
+        };
+        assert_eq!((ended(&shop.0.sim.operation(&begun.id)), shop.spec().disks.len()), expected);
+    }
+}
