@@ -31,7 +31,7 @@ use super::{
 };
 use crate::{
     args::{Detach, RestoreBackupArgs, Yes},
-    error::Error,
+    error::{Error, Exit},
     out::{
         human::{age, short},
         json, pages,
@@ -181,11 +181,12 @@ async fn skipped_disks<'a>(
     context: &Context,
     backup: &'a Backup,
 ) -> Result<Vec<(usize, &'a str)>, Error> {
-    match found(domain::get(context, &backup.domain).await)? {
-        Some(domain) if domain.uid == backup.domain_uid => {
+    match domain::get(context, &backup.domain).await {
+        Ok(domain) if domain.uid == backup.domain_uid => {
             let volumes = backup.disks.iter().map(|disk| &disk.volume);
             detached_disks(context, &domain, volumes, backup.create_time).await
         }
+        Err(error) if error.exit() != Exit::NotFound => return Err(error),
         // The controller explains that the domain is gone.
         _ => Ok(Vec::new()),
     }
