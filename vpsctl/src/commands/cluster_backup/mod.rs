@@ -186,7 +186,7 @@ async fn skipped_disks<'a>(
             let volumes = backup.disks.iter().map(|disk| &disk.volume);
             detached_disks(context, &domain, volumes, backup.create_time).await
         }
-        Err(error) if error.exit() != Exit::NotFound => return Err(error),
+        Err(error) if error.exit() != Exit::NotFound => Err(error),
         // The controller explains that the domain is gone.
         _ => Ok(Vec::new()),
     }
