@@ -181,17 +181,15 @@ fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
     let snapshot = vpsctl.json(&["snapshot", "show", "before"])?;
     ensure!(snapshot["quiesced"] == true, "it was not frozen: {snapshot:#}");
 
-    // Without a readable kernel, the VMM falls back to firmware and reports why.
+    // The image has no boot loader to fall back to, so without its kernel the start fails.
     vps.run(
         &world.cluster,
         "sudo mkdir /boot/away; sudo mv /boot/vmlinuz-* /boot/away; rm data; sync",
     )?;
     ends_well(&["domain", "stop", "vps1"])?;
-    ends_well(&["domain", "start", "vps1"])?;
-    let shown = vpsctl.run(&["domain", "show", "vps1"])?;
-    let why = shown.lines().find(|line| line.starts_with("firmware")).unwrap_or_default();
-    ensure!(why.contains("boot"), "the reason should say what is missing: {shown}");
-    ends_well(&["domain", "stop", "vps1", "--force"])?;
+    let failed = world.fails(&vpsctl.start(&["domain", "start", "vps1"])?)?;
+    let why = failed["error"]["message"].as_str().unwrap_or_default();
+    ensure!(why.contains("/boot/vmlinuz-"), "the error should name the missing file: {failed:#}");
 
     // In rescue mode, the VPS's own disk follows the rescue disk.
     ends_well(&["domain", "rescue", "vps1", "--image", vps::IMAGE])?;
