@@ -24,6 +24,7 @@ use crate::workflows::base::ownership;
 use crate::workflows::base::placement::{placement, reserve};
 use crate::workflows::domain::power::starts;
 use crate::workflows::storage::content::discard;
+use crate::workflows::storage::stranded::is_left_behind;
 
 /// The reassignments collected in one transaction.
 pub(super) struct Reassignments<'a> {
@@ -169,10 +170,8 @@ impl<'a> Reassignments<'a> {
             cx.event(EventSeverity::Warning, id.name(), Reason::DomainRestarted, message)
         } else {
             // Disks that an earlier node took with it never reached this one.
-            let is_stranded = |volume: &&Versioned<VolumeRecord>| {
-                !row.value.left_on.is_empty() && volume.value.state() == VolumeState::Failed
-            };
-            let (stranded, left): (Vec<_>, Vec<_>) = left.into_iter().partition(is_stranded);
+            let (stranded, left): (Vec<_>, Vec<_>) =
+                left.into_iter().partition(|volume| is_left_behind(&row.value, &volume.value));
             let why = match stranded.first().filter(|_| left.is_empty()) {
                 Some(volume) => volume.value.state_reason.clone(),
                 None => format!("its data is on {}, which {fate}", node.name()),

@@ -12,6 +12,11 @@ use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 
+/// Whether the volume's data stayed on a node that its domain has left.
+pub(crate) fn is_left_behind(domain: &DomainRecord, volume: &VolumeRecord) -> bool {
+    !domain.left_on.is_empty() && volume.state() == VolumeState::Failed
+}
+
 /// The node with the newest data of a volume that was left behind.
 pub(crate) fn holder<'a>(
     cx: &Context<'_>,
@@ -89,8 +94,8 @@ pub(crate) fn check_disks_available(
     cx: &Context<'_>,
     domain: &DomainRecord,
 ) -> Result<(), Refusal> {
-    let is_lost = |volume: &Versioned<VolumeRecord>| volume.value.state() == VolumeState::Failed;
-    if domain.left_on.is_empty() || !cx.world.volumes_of(domain).any(is_lost) {
+    let is_lost = |volume: &Versioned<VolumeRecord>| is_left_behind(domain, &volume.value);
+    if !cx.world.volumes_of(domain).any(is_lost) {
         return Ok(());
     }
     let name = DomainId::trusted(&domain.id).name();

@@ -13,6 +13,7 @@ use crate::model::{DomainRecord, VolumeRecord};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::work_queue::WorkQueue;
+use crate::workflows::storage::stranded::is_left_behind;
 
 /// Updates volumes whose state has changed. Those of `busy` domains wait for the next pass.
 pub(crate) fn steps(cx: &Context<'_>, queue: &WorkQueue, busy: &BTreeSet<&DomainId>) -> Vec<Step> {
@@ -25,10 +26,7 @@ pub(crate) fn steps(cx: &Context<'_>, queue: &WorkQueue, busy: &BTreeSet<&Domain
         let (node, subject) = (&row.value.node, format!("domains/{}", row.value.id));
         let volumes = cx.world.volumes_of(&row.value);
         // Volumes on a dead node recover only when it is readmitted: see `node/dead.rs`.
-        let is_away = |volume: &&Versioned<VolumeRecord>| {
-            !row.value.left_on.is_empty() && volume.value.state() == VolumeState::Failed
-        };
-        let volumes = volumes.filter(|volume| !is_away(volume));
+        let volumes = volumes.filter(|volume| !is_left_behind(&row.value, &volume.value));
         steps.extend(volumes.filter_map(|volume| follow(cx, node, &subject, volume)));
     }
     let left = queue.rows(&queue.volumes, &cx.world.volumes).map(|(_, row)| row);

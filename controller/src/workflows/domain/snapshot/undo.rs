@@ -15,6 +15,7 @@ use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::domain::{restart, system};
 use crate::workflows::storage::content::{discard_data, discard_left};
 use crate::workflows::storage::garbage::{gone_volume, may_come_late};
+use crate::workflows::storage::stranded::is_left_behind;
 
 /// A volume's previous and present row.
 type Replaced<'a> = (&'a VolumeRecord, &'a Versioned<VolumeRecord>);
@@ -82,7 +83,7 @@ fn put_back(update: &mut DomainUpdate<'_>, (old, new): Replaced<'_>) {
     let (cx, mut domain) = (update.cx, update.domain.clone());
     let mut volume = VolumeRecord { external_id: new.value.external_id.clone(), ..old.clone() };
     // The old content was left on the same dead node as the new.
-    if new.value.state() == VolumeState::Failed && !domain.left_on.is_empty() {
+    if is_left_behind(&domain, &new.value) {
         (volume.state, volume.state_reason) = (new.value.state, new.value.state_reason.clone());
     }
     update.write(|txn| {

@@ -4,9 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use drover_proto::v1::{
-    EventSeverity, FailoverMode, NodeState, OperationKind, RebuiltDomain, VolumeState,
-};
+use drover_proto::v1::{EventSeverity, FailoverMode, NodeState, OperationKind, RebuiltDomain};
 use drover_types::{DomainId, NodeId, Reason};
 
 use super::home;
@@ -19,12 +17,11 @@ use crate::workflows::base::checks::known_node;
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::node::drain::MovesStep;
+use crate::workflows::storage::stranded::is_left_behind;
 
 /// The domain's data disks that are on a lost node.
 pub(super) fn stranded<'a>(world: &'a World, domain: &'a DomainRecord) -> Vec<&'a VolumeRecord> {
-    source::data_disks(world, domain, |volume| {
-        !domain.left_on.is_empty() && volume.state() == VolumeState::Failed
-    })
+    source::data_disks(world, domain, |volume| is_left_behind(domain, volume))
 }
 
 /// Whether a domain that is leaving its lost node is rebuilt without a request.
