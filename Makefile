@@ -89,7 +89,7 @@ bench-api: setup ## Compare REST with gRPC at 100,000 domains, and time search a
 
 bench-backup: setup ## Compare backup and restore with restic on one S3 server (RUNS=5, RESTIC=another binary)
 	cargo build --package drover-backup --example bench_client
-	backup/bench --client $(BIN)/examples/bench_client $(if $(RUNS),--runs $(RUNS)) \
+	crates/backup/bench --client $(BIN)/examples/bench_client $(if $(RUNS),--runs $(RUNS)) \
 		--restic "$(or $(RESTIC),$$(scripts/tool restic)/usr/bin/restic)"
 
 bench-failover: build-lab ## Time a guest's automatic restart on another node after a power cut

@@ -1,5 +1,5 @@
 // @ts-check
-// Generates the master key of a backup target, in the format of backup/src/keys.rs. The secret half is never sent.
+// Generates the master key of a backup target, in the format of crates/backup/src/keys.rs. The secret half is never sent.
 
 const CHECKSUM_BYTES = 4;
 

@@ -59,7 +59,7 @@ impl Server {
     }
 
     fn admin(&self, arguments: &str) {
-        assert!(self.run("../e2e/ceph-cluster", &["run"], &format!("radosgw-admin {arguments}")));
+        assert!(self.run("../../e2e/ceph-cluster", &["run"], &format!("radosgw-admin {arguments}")));
     }
 
     /// Sends a request as `user`, and returns the response's body if it succeeds.
@@ -109,7 +109,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        self.run("../e2e/ceph-cluster", &["stop"], "");
+        self.run("../../e2e/ceph-cluster", &["stop"], "");
     }
 }
 
@@ -273,7 +273,7 @@ async fn the_manuals_policy_protects_a_bucket_with_object_lock(server: &Server) 
         let (bucket, prefix) = ("locked".into(), String::new());
         server.target(S3Location { access_key, secret_key, bucket, prefix, ..server.location() })
     });
-    let manual = std::fs::read_to_string("../docs/backup-targets.md").unwrap();
+    let manual = std::fs::read_to_string("../../docs/backup-targets.md").unwrap();
     let policy = between(&manual, "```json", "```")
         .replace("ACCOUNT:user/drover", ":user/main")
         .replace(":::backups", ":::locked");

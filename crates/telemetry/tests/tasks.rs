@@ -10,7 +10,7 @@ use std::process::Command;
 use drover_telemetry::tasks;
 
 /// The crates that run inside the daemons and start tasks for them.
-const SOURCES: [&str; 3] = ["controller/src", "identity/src", "node-agent/src"];
+const SOURCES: [&str; 3] = ["controller/src", "crates/identity/src", "node-agent/src"];
 const SPAWNS: [&str; 5] =
     ["tokio::spawn(", "task::spawn(", "runtime.spawn(", "thread::spawn(", "thread::Builder"];
 
@@ -31,8 +31,8 @@ const UNSUPERVISED: [(&str, &[&str]); 4] = [
             "controller/src/raft/service.rs",
             "controller/src/session/run.rs",
             "controller/src/web/mod.rs",
-            "identity/src/accept.rs",
-            "identity/src/admission.rs",
+            "crates/identity/src/accept.rs",
+            "crates/identity/src/admission.rs",
             "node-agent/src/checks/mod.rs",
             "node-agent/src/console.rs",
             "node-agent/src/storage/images.rs",
@@ -69,7 +69,7 @@ const UNSUPERVISED: [(&str, &[&str]); 4] = [
 
 #[test]
 fn every_other_task_is_supervised() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
     let listed: BTreeSet<_> = UNSUPERVISED.iter().flat_map(|(_, files)| *files).copied().collect();
     let (mut paths, mut unlisted) = (SOURCES.map(|dir| root.join(dir)).to_vec(), Vec::new());
     while let Some(path) = paths.pop() {

@@ -1,4 +1,4 @@
-//! One backup or restore for `backup/bench`, which measures this process.
+//! One backup or restore for `crates/backup/bench`, which measures this process.
 //!
 //! ```text
 //! bench_client ENDPOINT init
