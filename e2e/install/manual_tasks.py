@@ -115,10 +115,10 @@ def snapshots_and_backups() -> None:
 
     write("old")
     manual("storage.md#Snapshots", blocks=[1, 2])
-    manual("storage.md#Backups")
-    for section, blocks in (("Snapshots", [3, 4]), ("Restore a backup", None)):
+    manual("backups.md#Local backups")
+    for section, blocks in (("storage.md#Snapshots", [3, 4]), ("backups.md#Restore a local backup", None)):
         write("new")
-        manual(f"storage.md#{section}", blocks=blocks)
+        manual(section, blocks=blocks)
         assert sh(f"head -c 3 {disk()}", "host3") == "old"
         web1_boot_id()
     assert vpsctl("snapshot list") == []

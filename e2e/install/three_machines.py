@@ -150,7 +150,7 @@ def upgrade():
 
 @reboots_no_guest
 def a_controller_is_lost():
-    manual("recovery.md#Backup")
+    manual("backups.md#Back up the cluster")
     manual("recovery.md#Losing a controller", blocks=[1, 2, 3])
     wait("three voters", lambda: sorted(str(it["role"]) for it in vpsctl("cluster status")["members"]) == ["follower", "follower", "leader"])
     manual("recovery.md#Losing a controller", blocks=[4])
