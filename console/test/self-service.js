@@ -9,7 +9,7 @@ import { readFileSync, writeFileSync } from "node:fs";
 import { registerProvider, signInAs } from "./identity-provider.js";
 import { eventually, isReachable, publicKey, ssh } from "./ssh.js";
 import { sweep } from "./sweep.js";
-import { GUEST_MS, MARKUP, runParts, User } from "./user.js";
+import { DESKTOP, GUEST_MS, MARKUP, PHONE, runParts, User } from "./user.js";
 
 const SERVER = "servers/web1";
 const PERSON = "ada@example.com";
@@ -147,6 +147,34 @@ async function theFirstVpsIsSold() {
   await admin.sees("Frankfurt");
   await admin.visit("audit?q=OrderDomain");
   await admin.sees(PERSON, { within: admin.main.getByRole("row").filter({ hasText: "OrderDomain" }) });
+}
+
+async function theCustomerSeesThePlanName() {
+  for (const path of ["servers", SERVER]) await (await customerAt(path)).sees(/^Small$/);
+}
+
+async function noTabIsHidden() {
+  const { page, main } = await customerAt(`${SERVER}/reinstall`);
+  assert.deepEqual(await main.locator(".tabs [aria-current=true]").allInnerTexts(), ["System", "Reinstall"]);
+  for (const viewport of [PHONE, { ...DESKTOP, width: 1200 }, DESKTOP]) {
+    await page.setViewportSize(viewport);
+    const hidden = await main
+      .locator(".tabs")
+      .evaluateAll((bars) => bars.map((bar) => bar.scrollWidth - bar.clientWidth));
+    assert.deepEqual(hidden, [0, 0], `at ${viewport.width} pixels`);
+  }
+}
+
+async function anUnknownUserIsNotGuessed() {
+  for (const user of ["", "debian"]) {
+    await admin.visit("images");
+    await admin.press("Actions for debian13", "Edit details");
+    await admin.confirm("Save image", { "Default user": user });
+    const customer = await customerAt("servers");
+    await customer.follow("web1");
+    await customer.sees("Debian 13");
+    assert.equal((await customer.main.innerText()).match(/ssh (\S*)@/)?.[1], user || undefined);
+  }
 }
 
 async function theCustomerLogsIn() {
@@ -312,6 +340,9 @@ await runParts([
   setUpThePlan,
   setUpTheTenant,
   theFirstVpsIsSold,
+  theCustomerSeesThePlanName,
+  noTabIsHidden,
+  anUnknownUserIsNotGuessed,
   theCustomerLogsIn,
   aLockOutIsDiagnosedAndFixed,
   aFileIsRecoveredFromABackup,

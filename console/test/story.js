@@ -93,7 +93,7 @@ async function aCustomerComesByALinkOnAPhone() {
   vpsctl("domain", "create", "shop", ...hardware, "--label", "tenant=acme", "--host-name", "shop", "--stopped");
   const { path } = vpsctl("vps", "link", "shop");
   await open(path, { viewport: PHONE, hasTouch: true });
-  await user.follow("Rescue");
+  await user.follow("System");
   await user.press("Set password");
   await user.confirm("Set password", { "New password": "secret" });
   await user.isNotified("The password takes effect", GUEST_MS);
@@ -107,6 +107,7 @@ async function aCustomerComesByALinkOnAPhone() {
   await shoot("phone-console");
   await user.page.keyboard.press("Shift+Escape");
   await tabTo(user.button("Ctrl+C"));
+  await user.follow("Backups");
   await user.follow("Snapshots");
   await user.press("Take snapshot");
   await user.confirm("Take snapshot", { Name: "first" });

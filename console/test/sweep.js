@@ -71,7 +71,7 @@ export async function sweep(user, audience, others) {
     if (seenTabs.has(path)) continue;
     await user.visit(path);
     for (const tab of await paths(".tabs a")) pages.add(tab);
-    for (const tab of await paths(".tabs [aria-current=page]")) seenTabs.add(tab);
+    for (const tab of await paths(".tabs [aria-current=true]")) seenTabs.add(tab);
     for (const { name, viewport, colorScheme } of LOOKS) {
       await page.setViewportSize(viewport);
       await page.emulateMedia({ colorScheme });

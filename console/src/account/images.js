@@ -37,7 +37,7 @@ export function Images() {
   const tenant = useApi("GetTenant", { name: `tenants/${me().token?.tenant}` }, 30_000).data;
   return html`${PageHeader({
     title: "Images and ISOs",
-    subtitle: "Install a disk image on a server's Reinstall tab, or mount an ISO on its ISO tab.",
+    subtitle: "Install a disk image or mount an ISO on a server's System tab.",
     actions: html`${Button({ label: "Upload file", run: upload })}
     ${Button({ label: "Import from URL", icon: "plus", tone: "primary", run: download })}`,
   })}

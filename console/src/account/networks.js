@@ -107,7 +107,7 @@ export function connectServer(servers, networks) {
       </div>
       <p>
         The server gets another network interface, which cannot be removed again. Configure it in the operating system,
-        with the address on the server's Networking tab.
+        with the address on the server's Network tab.
       </p>`,
     async run(form) {
       const request = { name: form.text("server"), interface: { network: form.text("network") } };

@@ -85,8 +85,8 @@ function BootButton(domain) {
       title: `Boot ${short(name)} from the ISO`,
       confirm: "Boot from ISO",
       body: html`<p>
-        The server ${isAtRest(domain) ? "starts" : "is shut down and starts again"} from the CD drive. Follow it on the
-        Screen tab. After its next reboot, it starts from its disk again.
+        The server ${isAtRest(domain) ? "starts" : "is shut down and starts again"} from the CD drive. Follow it under
+        Console → Screen. After its next reboot, it starts from its disk again.
       </p>`,
       run: async () =>
         track(await api("RestartDomain", { name, bootFromCd: true }), `${short(name)} has started from the ISO.`),

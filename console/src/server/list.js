@@ -2,8 +2,8 @@
 // A customer's servers, and the search among them.
 
 import { useState } from "preact/hooks";
-import { Copy, html, ownId, PageHeader, short, SupportLink, Table, usePaged } from "../ui/kit.js";
-import { Badges, dateOf, ServerLink, sizeOf } from "./model.js";
+import { Copy, html, PageHeader, short, SupportLink, Table, usePaged } from "../ui/kit.js";
+import { Badges, dateOf, planOf, ServerLink, sizeOf } from "./model.js";
 
 /** @param {import("../ui/kit.js").PageProps} props */
 export function ServerList({ query }) {
@@ -28,7 +28,7 @@ export function ServerList({ query }) {
       {
         title: "Size",
         sort: "memory_bytes",
-        cell: (domain) => html`${sizeOf(domain)}<small>${ownId(domain.contract?.plan)}</small>`,
+        cell: (domain) => html`${sizeOf(domain)}<small>${planOf(domain)}</small>`,
       },
       { title: "Created", sort: "create_time", cell: ({ createTime }) => dateOf(createTime) },
     ],

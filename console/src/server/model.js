@@ -41,6 +41,9 @@ export function Badges({ state, contract, rescueImage }) {
   ${rescueImage && Status("rescue")}`;
 }
 
+/** @param {Api.Domain} domain */
+export const planOf = ({ planDisplayName, contract }) => planDisplayName || ownId(contract?.plan);
+
 /** @param {Api.Disk} disk */
 export const isBackupDisk = ({ volume, readOnly }) => Boolean(readOnly && volume?.endsWith("-backup"));
 

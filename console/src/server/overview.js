@@ -20,17 +20,17 @@ import {
   useApi,
 } from "../ui/kit.js";
 import { Charts } from "./graphs.js";
-import { bitRate, dataDisks, dateOf, isPrivate, pageOf, titleOf } from "./model.js";
+import { bitRate, dataDisks, dateOf, isPrivate, pageOf, planOf, titleOf } from "./model.js";
 
 const SLOW_MS = 60_000;
 
 /** @param {import("./model.js").TabProps} props */
 export function Overview({ domain }) {
-  const { name, spec, contract, usage } = domain;
+  const { name, spec, usage } = domain;
   const imageName = dataDisks(domain)[0]?.image;
   const image = useApi("GetImage", imageName && may("GetImage") ? { name: imageName } : null, SLOW_MS).data;
   const configuration = Details({
-    Plan: ownId(contract?.plan),
+    Plan: planOf(domain),
     System: image ? titleOf(image) : ownId(imageName),
     Processor: plural(spec?.vcpus, "vCPU"),
     Memory: size(spec?.memoryBytes),
@@ -61,9 +61,9 @@ function Location({ name }) {
 
 /**
  * @param {Api.Domain} domain
- * @param {string} [user]
+ * @param {string} [user] Without it, no SSH command is offered: most cloud images reject root.
  */
-function Connect(domain, user = "root") {
+function Connect(domain, user = "") {
   const { name, addresses = [], floatingAddresses = [], spec } = domain;
   const inPrivate = spec?.interfaces?.flatMap((nic) => (isPrivate(domain, nic) && nic.addresses) || []) ?? [];
   const inPublic = addresses.filter((address) => !inPrivate.includes(address));
@@ -71,7 +71,7 @@ function Connect(domain, user = "root") {
   const lines = (list) => list.length > 0 && list.map((address) => html`<div>${Copy(address)}</div>`);
   const hasSsh = addresses.length > 0 && spec?.guestSystem !== "GUEST_SYSTEM_WINDOWS";
   // The image's author chooses this name, and the command will be pasted into a shell.
-  const account = /^\w[\w.-]*$/.test(user) ? user : "root";
+  const hasUser = /^\w[\w.-]*$/.test(user);
   const question = isCustomer() ? "Why can't I reach my server?" : "Why is this server unreachable?";
   return Card({
     title: "Connect",
@@ -83,7 +83,7 @@ function Connect(domain, user = "root") {
         "Host name": spec?.cloudInit?.hostName,
       })}
       ${!addresses.length && html`<p class="muted">No IP address is assigned to this server.</p>`}
-      ${hasSsh && Code(`ssh ${account}@${addresses[0]}`)}
+      ${hasSsh && hasUser && Code(`ssh ${user}@${addresses[0]}`)}
       <div class="buttons">
         ${may("AttachConsole") && html`<a class="button" href=${pageOf(name, "console")}>${Icon("terminal")}Open console</a>`}
         ${may("GetDiagnosis") && html`<a class="button" href=${pageOf(name, "diagnosis")}>${Icon("help")}${question}</a>`}

@@ -25,23 +25,33 @@ const REFRESH_MS = 2000;
 
 /**
  * A tab needs one of its calls. With `changes`, it has nothing to show to a customer who cannot change the server.
- * @type {{ id: string, title: string, view: TabView, needs: Api.Method[], changes?: boolean }[]}
+ * @typedef {{ id: string, title: string, view: TabView, needs: Api.Method[], changes?: boolean }} Tab
  */
-const TABS = [
-  { id: "overview", title: "Overview", view: Overview, needs: ["GetDomain"] },
-  { id: "graphs", title: "Graphs", view: Graphs, needs: ["GetMetrics"] },
-  { id: "console", title: "Console", view: SerialConsole, needs: ["AttachConsole"], changes: true },
-  { id: "screen", title: "Screen", view: Screen, needs: ["AttachScreen"], changes: true },
-  { id: "networking", title: "Networking", view: Networking, needs: ["GetDomain"] },
-  { id: "firewall", title: "Firewall", view: Firewall, needs: ["GetDomain"] },
-  { id: "backups", title: "Backups", view: Backups, needs: ["ListBackups"] },
-  { id: "snapshots", title: "Snapshots", view: Snapshots, needs: ["ListSnapshots"] },
-  { id: "rescue", title: "Rescue", view: Rescue, needs: ["EnterRescue", "SetGuestPassword"], changes: true },
-  { id: "iso", title: "ISO", view: Iso, needs: ["InsertMedium"], changes: true },
-  { id: "reinstall", title: "Reinstall", view: Reinstall, needs: ["ReinstallDomain"], changes: true },
-  { id: "activity", title: "Activity", view: Activity, needs: ["ListOperations"] },
-  { id: "diagnosis", title: "Diagnosis", view: Diagnosis, needs: ["GetDiagnosis"] },
-];
+
+/** @type {Record<string, Tab[]>} */
+const TAB_GROUPS = {
+  Overview: [{ id: "overview", title: "Overview", view: Overview, needs: ["GetDomain"] }],
+  Graphs: [{ id: "graphs", title: "Graphs", view: Graphs, needs: ["GetMetrics"] }],
+  Console: [
+    { id: "console", title: "Serial console", view: SerialConsole, needs: ["AttachConsole"], changes: true },
+    { id: "screen", title: "Screen", view: Screen, needs: ["AttachScreen"], changes: true },
+  ],
+  Network: [
+    { id: "networking", title: "Networking", view: Networking, needs: ["GetDomain"] },
+    { id: "firewall", title: "Firewall", view: Firewall, needs: ["GetDomain"] },
+  ],
+  Backups: [
+    { id: "backups", title: "Backups", view: Backups, needs: ["ListBackups"] },
+    { id: "snapshots", title: "Snapshots", view: Snapshots, needs: ["ListSnapshots"] },
+  ],
+  System: [
+    { id: "rescue", title: "Rescue", view: Rescue, needs: ["EnterRescue", "SetGuestPassword"], changes: true },
+    { id: "iso", title: "ISO", view: Iso, needs: ["InsertMedium"], changes: true },
+    { id: "reinstall", title: "Reinstall", view: Reinstall, needs: ["ReinstallDomain"], changes: true },
+  ],
+  Activity: [{ id: "activity", title: "Activity", view: Activity, needs: ["ListOperations"] }],
+  Diagnosis: [{ id: "diagnosis", title: "Diagnosis", view: Diagnosis, needs: ["GetDiagnosis"] }],
+};
 
 /** The additions for staff, which customers do not download. */
 function useStaffParts() {
@@ -62,8 +72,12 @@ export function ServerPage({ id, tab, query }) {
     return html`${PageHeader({ title: "Server not found", back })}
     ${Card({ children: Empty({ icon: "server", title: `There is no server “${id}”`, text, action }) })}`;
   }
-  const tabs = TABS.filter(({ needs }) => needs.some(may));
-  const current = tabs.find((other) => other.id === tab) ?? TABS[0];
+  const groups = Object.entries(TAB_GROUPS).flatMap(([title, all]) => {
+    const tabs = all.filter(({ needs }) => needs.some(may));
+    return tabs.length ? [{ id: tabs[0].id, title, tabs }] : [];
+  });
+  const current = groups.flatMap(({ tabs }) => tabs).find((other) => other.id === tab) ?? TAB_GROUPS.Overview[0];
+  const group = groups.find(({ tabs }) => tabs.includes(current)) ?? groups[0];
   const hostName = domain?.spec?.cloudInit?.hostName;
   const header = PageHeader({
     title: id,
@@ -80,8 +94,10 @@ export function ServerPage({ id, tab, query }) {
     const isLocked = current.changes && !current.needs.some((method) => can(domain, method));
     const text = "This page is available again once the server is back in service.";
     const locked = Card({ children: Empty({ icon: "lock", title: "Not available", text, action: SupportLink() }) });
+    const base = pageOf(domain.name);
     return html`<div class="stack banners">${Banners(domain, current.id)}<${Tasks} domain=${domain} /></div>
-      ${Tabs({ label: "Server", base: pageOf(domain.name), current: current.id, tabs })}
+      ${Tabs({ label: "Server", base, current: group.id, tabs: groups })}
+      ${group.tabs.length > 1 && Tabs({ label: group.title, base, current: current.id, tabs: group.tabs })}
       ${isLocked ? locked : html`<${current.view} domain=${domain} query=${query} />`}
       ${current.id === "overview" && staff && html`<${staff.DomainFacts} domain=${domain} />`}`;
   }

@@ -1,7 +1,7 @@
 // @ts-check
 // The structure of a page: header, tabs, cards, banners, and the states of data that is being loaded.
 
-import { useEffect, useLayoutEffect, useRef } from "preact/hooks";
+import { useEffect } from "preact/hooks";
 import { capital, number } from "../format.js";
 import { refresh } from "./api.js";
 import { brandName } from "./branding.js";
@@ -37,25 +37,15 @@ export const PageHeader = component((/** @type {PageHeaderProps} */ { title, sub
   </div>`;
 });
 
-/** @typedef {{ label: string, base: string, current: string, tabs: { id: string, title: string }[] }} TabsProps */
-
-/** Links to the parts of a page. `base` is the page's address, such as `#/servers/web1`. */
-export const Tabs = component((/** @type {TabsProps} */ { label, base, current, tabs }) => {
-  const bar = useRef(/** @type {HTMLElement | null} */ (null));
-  function showCurrent() {
-    const link = bar.current?.querySelector("[aria-current=page]");
-    if (link instanceof HTMLElement) bar.current?.scrollTo(link.offsetLeft - (innerWidth - link.offsetWidth) / 2, 0);
-  }
-  useLayoutEffect(showCurrent, [current]);
-  useEffect(() => {
-    const resized = new ResizeObserver(showCurrent);
-    if (bar.current) resized.observe(bar.current);
-    return () => resized.disconnect();
-  }, []);
-  return html`<nav class="tabs" aria-label=${label} ref=${bar}>
-    ${tabs.map(({ id, title }) => html`<a href="${base}/${id}" aria-current=${id === current && "page"}>${title}</a>`)}
+/**
+ * Links to the parts of a page. `base` is the page's address, such as `#/servers/web1`. A second bar directly after
+ * the first divides the current part.
+ * @param {{ label: string, base: string, current: string, tabs: { id: string, title: string }[] }} props
+ */
+export const Tabs = ({ label, base, current, tabs }) =>
+  html`<nav class="tabs" aria-label=${label}>
+    ${tabs.map(({ id, title }) => html`<a href="${base}/${id}" aria-current=${id === current}>${title}</a>`)}
   </nav>`;
-});
 
 /** @param {{ title?: string, text?: View, actions?: View, children?: View }} props */
 export const Card = ({ title, text, actions, children }) =>
