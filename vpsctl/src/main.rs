@@ -31,6 +31,7 @@ mod login;
 mod parse;
 mod progress;
 mod setup;
+mod synonyms;
 mod transfer;
 mod wait;
 mod watch;
@@ -66,6 +67,10 @@ fn usage(error: &clap::Error) -> ExitCode {
     let _ = error.print();
     if !error.use_stderr() {
         return ExitCode::SUCCESS;
+    }
+    let arguments: Vec<_> = std::env::args_os().map(|word| word.display().to_string()).collect();
+    for hint in synonyms::hints(error, &arguments) {
+        eprintln!("hint: {hint}");
     }
     for name in ["DROVER_SERVER", "DROVER_CA", "DROVER_CONTEXT"] {
         if std::env::var_os(name).is_some_and(|value| value.is_empty()) {

@@ -52,8 +52,10 @@ Examples:
 Examples:
   vpsctl domain list --label tier=gold --label customer=4711
   vpsctl domain list --label backup         match any value of the label")]
+    #[command(aliases = ["ls"])]
     List(super::domain_list::ListArgs),
     /// Show one domain, and how its node was chosen
+    #[command(aliases = ["info", "status", "dominfo"])]
     Show(DomainName),
     Metrics(super::inspect::MetricsArgs),
     Diagnose(super::inspect::DiagnoseArgs),
@@ -80,6 +82,7 @@ Examples:
         detach: Detach,
     },
     /// Shut a domain down gracefully, and power it off if the grace period expires
+    #[command(aliases = ["shutdown"])]
     Stop(StopArgs),
     /// Shut a domain down and start it again; a stopped domain is started
     ///
@@ -89,6 +92,7 @@ Examples:
   vpsctl domain restart web1
   vpsctl domain restart web1 --force      a hard reset
   vpsctl domain restart web1 --from-cd    boot the ISO in its CD drive once")]
+    #[command(aliases = ["reboot"])]
     Restart {
         #[command(flatten)]
         stop: StopArgs,
