@@ -8,9 +8,10 @@ export CARGO_TARGET_DIR ?= $(CURDIR)/target
 export PATH := $(HOME)/.cargo/bin:$(CACHE)/tools/bin:$(PATH)
 BIN := $(CARGO_TARGET_DIR)/debug
 LAB := $(BIN)/drover-lab
+BENCH := --features drover-e2e/bench
 
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-build check scenario docs features build build-lab packages image test test-long demo \
+.PHONY: help setup setup-build check scenario docs features build build-lab build-bench packages image test test-long demo \
 	bench-migration bench-disk bench-net bench-routing bench-addresses bench-boot bench-scale bench-store bench-api \
 	bench-backup bench-failover bench-import lab-up lab-down lint fmt
 
@@ -31,6 +32,10 @@ build: setup-build ## Build all programs
 build-lab: setup
 	@scripts/build lab
 
+# The lab's switch and clients take part in the measurements, so they are optimised here.
+build-bench: setup
+	@scripts/build demo $(BENCH) --config profile.dev.package.drover-e2e.opt-level=1
+
 packages: setup-build ## Build the Debian packages, the controller's OCI image and the Helm chart in dist/
 	@packaging/build dist
 
@@ -49,42 +54,43 @@ test-long: setup ## Run or resume the long scenarios (ARGS=--report shows their 
 scenario: build-lab ## Run the lab scenarios whose name contains a word of NAME
 	cargo test --workspace --test lab -- --ignored $(or $(NAME),$(error give NAME=WORD; NAME=--list lists the scenarios))
 
-demo: build-lab ## Drain a node under load while the leader is killed, and report the downtime (KEEP=1 keeps the lab, NETWORK=bridged|rented|racks)
+demo: setup ## Drain a node under load while the leader is killed, and report the downtime (KEEP=1 keeps the lab, NETWORK=bridged|rented|racks)
+	@scripts/build demo
 	$(LAB) --name demo demo $(if $(KEEP),--keep) $(if $(NETWORK),--network $(NETWORK))
 
-bench-migration: build-lab ## Compare live migration with QEMU and in-place upgrades, and Xen with virtio guests (RUNS=10)
+bench-migration: build-bench ## Compare live migration with QEMU and in-place upgrades, and Xen with virtio guests (RUNS=10)
 	$(LAB) --name bench bench migration $(if $(RUNS),--runs $(RUNS))
 
-bench-disk: build-lab ## Compare disk I/O with QEMU, and Xen with virtio guests (RUNS=10)
+bench-disk: build-bench ## Compare disk I/O with QEMU, and Xen with virtio guests (RUNS=10)
 	$(LAB) --name bench bench disk $(if $(RUNS),--runs $(RUNS))
 	$(LAB) --name bench bench disk --direct --compare qemu $(if $(RUNS),--runs $(RUNS))
 
-bench-net: build-lab ## Compare network throughput, packet rate and latency with QEMU and vhost-net, and routed with bridged (RUNS=10, ONLY=qemu|routed)
+bench-net: build-bench ## Compare network throughput, packet rate and latency with QEMU and vhost-net, and routed with bridged (RUNS=10, ONLY=qemu|routed)
 	$(if $(filter-out qemu routed,$(ONLY)),$(error ONLY=$(ONLY): qemu or routed is accepted))
 	$(if $(filter qemu,$(ONLY)),,$(LAB) --name bench bench net-routed $(if $(RUNS),--runs $(RUNS)))
 	$(if $(filter routed,$(ONLY)),,$(LAB) --name bench bench net $(if $(RUNS),--runs $(RUNS)))
 
-bench-routing: build-lab ## Compare a migration's ping gap in bridged, routed, BGP and private networks (RUNS=10, SWITCH_SECONDS=60)
+bench-routing: build-bench ## Compare a migration's ping gap in bridged, routed, BGP and private networks (RUNS=10, SWITCH_SECONDS=60)
 	$(LAB) --name bench bench routing $(if $(RUNS),--runs $(RUNS)) $(if $(SWITCH_SECONDS),--switch-seconds $(SWITCH_SECONDS))
 
 bench-addresses: setup ## Compare allocating an address, and connecting a domain, in full and empty networks and nodes
 	cargo test --workspace --lib -- --ignored --nocapture --test-threads 1 allocation_speed one_more_domain
 
-bench-boot: build-lab ## Compare boot time and memory overhead with QEMU: direct, BIOS and UEFI (RUNS=10)
+bench-boot: build-bench ## Compare boot time and memory overhead with QEMU: direct, BIOS and UEFI (RUNS=10)
 	$(LAB) --name bench bench boot $(if $(RUNS),--runs $(RUNS))
 
 bench-scale: setup ## Measure the controllers with 1,000 simulated agents and up to 100,000 domains
-	@scripts/build release
+	@scripts/build release $(BENCH)
 	$(CARGO_TARGET_DIR)/release/drover-lab bench scale
 
 bench-store: setup ## Compare committed writes per second with etcd (RUNS=10)
 	@scripts/tool etcd-server >/dev/null
-	@scripts/build release
+	@scripts/build release $(BENCH)
 	$(CARGO_TARGET_DIR)/release/drover-lab bench store $(if $(RUNS),--runs $(RUNS))
 
 bench-api: setup ## Compare REST with gRPC at 100,000 domains, and time search and the web UI's pages (RUNS=10)
 	@e2e/clients/setup
-	@scripts/build release
+	@scripts/build release $(BENCH)
 	$(CARGO_TARGET_DIR)/release/drover-lab bench api $(if $(RUNS),--runs $(RUNS))
 
 bench-backup: setup ## Compare backup and restore with restic on one S3 server (RUNS=5, RESTIC=another binary)
@@ -92,11 +98,10 @@ bench-backup: setup ## Compare backup and restore with restic on one S3 server (
 	crates/backup/bench --client $(BIN)/examples/bench_client $(if $(RUNS),--runs $(RUNS)) \
 		--restic "$(or $(RESTIC),$$(scripts/tool restic)/usr/bin/restic)"
 
-bench-failover: build-lab ## Time a guest's automatic restart on another node after a power cut
+bench-failover: build-bench ## Time a guest's automatic restart on another node after a power cut
 	$(LAB) --name bench bench failover $(if $(RUNS),--runs $(RUNS))
 
-bench-import: setup ## Compare importing a .qcow2.xz with xz -d and qemu-img convert (RUNS=10)
-	@scripts/build
+bench-import: build-bench ## Compare importing a .qcow2.xz with xz -d and qemu-img convert (RUNS=10)
 	$(LAB) bench import $(if $(RUNS),--runs $(RUNS))
 
 lab-up: build-lab ## Start three empty lab hosts

@@ -16,6 +16,7 @@
 //!
 //! Start reading at [`lab`]. No other crate depends on this one.
 
+#[cfg(any(test, feature = "bench"))]
 pub mod bench;
 pub mod ceph;
 pub mod client;

@@ -98,6 +98,7 @@ enum Cmd {
     /// Build the guests' Debian image if it is not cached, and print its path.
     Image,
     /// Run a benchmark. The last line of output is JSON.
+    #[cfg(feature = "bench")]
     Bench(drover_e2e::bench::BenchArgs),
     /// Measure this machine, and print the factor by which the lab multiplies its deadlines.
     TimeScale,
@@ -207,6 +208,7 @@ fn run(cli: &Cli) -> Result<ExitCode> {
             let image = drover_e2e::image::GuestImage::ensure()?;
             println!("{}\n{}", image.raw().display(), image.qcow2().display());
         }
+        #[cfg(feature = "bench")]
         Cmd::Bench(args) => return drover_e2e::bench::main(&cli.name, args),
         Cmd::TimeScale => println!("{:.1}", drover_e2e::speed::time_scale()),
         Cmd::Switch => drover_e2e::switch::serve(&cli.name)?,

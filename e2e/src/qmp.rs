@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -60,6 +60,7 @@ impl Qmp {
     }
 
     /// Waits for a matching event, starting with those buffered since the last wait.
+    #[cfg(any(test, feature = "bench"))]
     pub(crate) fn wait_event<T>(
         &mut self,
         timeout: Duration,
