@@ -82,8 +82,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute(".drover.v1.CpuFeatureWord", SERDE)
         .file_descriptor_set_path(&descriptors)
         .compile_protos(&protos, &["."])?;
+    println!("cargo:descriptors={}", descriptors.display());
     let descriptors = FileDescriptorSet::decode(std::fs::read(descriptors)?.as_slice())?;
-    std::fs::write(out.join("methods.rs"), methods(&descriptors)?)?;
+    std::fs::write(out.join("methods.rs"), methods(&descriptors)? + &request_ids(&descriptors)?)?;
     println!("cargo:rerun-if-changed=drover");
     Ok(())
 }
@@ -127,4 +128,25 @@ fn methods(descriptors: &FileDescriptorSet) -> Result<String, std::fmt::Error> {
             pub fn is_streamed(self) -> bool {{ matches!(self, {streams}) }}
         }}"
     ))
+}
+
+/// Implements `IdempotentRequest` for each message with a `request_id`, which must be named after
+/// its method.
+fn request_ids(descriptors: &FileDescriptorSet) -> Result<String, std::fmt::Error> {
+    let mut code = String::new();
+    let files = descriptors.file.iter().filter(|file| file.package() == "drover.v1");
+    for message in files.flat_map(|file| &file.message_type) {
+        if message.field.iter().any(|field| field.name() == "request_id") {
+            let name = message.name();
+            let method = name.trim_end_matches("Request").trim_end_matches("Spec");
+            writeln!(
+                code,
+                "impl crate::IdempotentRequest for crate::v1::{name} {{
+                    const METHOD: Method = Method::{method};
+                    fn take_id(&mut self) -> String {{ std::mem::take(&mut self.request_id) }}
+                }}"
+            )?;
+        }
+    }
+    Ok(code)
 }

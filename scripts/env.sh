@@ -14,13 +14,21 @@ cargo_tool() {
     rm -rf "$DROVER_CACHE/target-tools"
 }
 
+# conda_package NAME [SPECIFICATION]: installs conda-forge's build in tools/conda-NAME. Fails without micromamba.
+conda_package() {
+    local prefix=$DROVER_CACHE/tools/conda-$1
+    [ ! -e "$prefix/.complete" ] || return 0
+    command -v micromamba >/dev/null || return
+    rm -rf "$prefix"
+    micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "${2:-$1}" >&2 &&
+        touch "$prefix/.complete"
+}
+
 # prebuilt_cargo_tool CRATE: like cargo_tool, but saves minutes with conda-forge's build where micromamba is installed.
 prebuilt_cargo_tool() {
-    local prefix=$DROVER_CACHE/tools/conda-$1
-    if ! command -v "$1" >/dev/null && command -v micromamba >/dev/null &&
-        micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "$1" >&2; then
+    if ! command -v "$1" >/dev/null && conda_package "$1"; then
         mkdir -p "$DROVER_CACHE/tools/bin"
-        ln -sf "$prefix/bin/$1" "$DROVER_CACHE/tools/bin/$1"
+        ln -sf "$DROVER_CACHE/tools/conda-$1/bin/$1" "$DROVER_CACHE/tools/bin/$1"
     fi
     cargo_tool "$1"
 }

@@ -1,4 +1,4 @@
-//! Compiles the RocksDB that `librocksdb-sys` carries, with that crate's own definitions.
+//! Finds a prebuilt RocksDB, or compiles the one in `librocksdb-sys` with that crate's definitions.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};
@@ -34,6 +34,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     let sources = PathBuf::from(env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?);
     let out = PathBuf::from(env::var("OUT_DIR")?);
+    println!("cargo:rustc-link-search=native={}", out.display());
+    // Only this library: the others in its directory must not replace those that crates compile.
+    let link = out.join("librocksdb.so");
+    let _ = fs::remove_file(&link);
+    if let Some(directory) = prebuilt(&sources) {
+        let library = directory.join("librocksdb.so");
+        println!("cargo:rerun-if-changed={}", library.display());
+        println!("cargo:rpath={}", directory.display());
+        return Ok(std::os::unix::fs::symlink(library, link)?);
+    }
     let mut build = cc::Build::new();
     build.cpp(true).std("c++20").warnings(false).debug(false);
     build.includes([&sources, &sources.join("rocksdb"), &sources.join("rocksdb/include")]);
@@ -54,8 +64,21 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         build.try_compile("rocksdb")?;
         fs::write(&compiled, recipe)?;
     }
-    println!("cargo:rustc-link-search=native={}", out.display());
     Ok(())
+}
+
+/// The directory in which `scripts/setup` has installed the version of RocksDB that is in `sources`.
+fn prebuilt(sources: &Path) -> Option<PathBuf> {
+    println!("cargo:rerun-if-env-changed=DROVER_STATIC_ROCKSDB");
+    if env::var("PROFILE").ok()? != "debug" || env::var_os("DROVER_STATIC_ROCKSDB").is_some() {
+        return None;
+    }
+    // The directory of the crate is named like librocksdb-sys-0.19.0+11.8.1.
+    let (_, version) = sources.file_name()?.to_str()?.split_once('+')?;
+    let cache = env::var_os("DROVER_CACHE").map(PathBuf::from);
+    let cache = cache.or_else(|| Some(env::home_dir()?.join(".cache/drover")))?;
+    let directory = cache.join(format!("tools/conda-rocksdb-{version}/lib"));
+    directory.join("librocksdb.so").exists().then_some(directory)
 }
 
 /// Writes files that include the sources in their own order, so that neighbours share a piece.

@@ -15,6 +15,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use std::sync::Arc;
 
+use drover_types::StablePhrase::NoGuestAgent;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use tokio::sync::Mutex;
@@ -55,8 +56,8 @@ pub enum AgentError {
         /// The call's timeout.
         waited: Duration,
     },
-    /// The guest agent did not respond. Node agents match on the prefix "no agent".
-    #[error("no agent in the guest answered within {waited:?}")]
+    /// The guest agent did not respond.
+    #[error("{NoGuestAgent} in the guest answered within {waited:?}")]
     NoAnswer {
         /// The call's timeout.
         waited: Duration,

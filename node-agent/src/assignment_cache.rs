@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use drover_atomic_file::AtomicFile;
 use drover_proto::agent::v1::Assignment;
 use prost::Message;
 
@@ -75,10 +76,11 @@ impl AssignmentCache {
             if self.assignments.get(uid) == Some(assignment) {
                 continue;
             }
-            // Write and rename, so that the replacement is atomic.
-            let (path, new) = (self.dir.join(uid), self.dir.join(format!("{uid}.new")));
-            let written = std::fs::write(&new, assignment.encode_to_vec());
-            self.log_failure(uid, written.and_then(|()| std::fs::rename(new, path)));
+            let path = self.dir.join(uid);
+            self.log_failure(
+                uid,
+                AtomicFile::new(&path).volatile().write(assignment.encode_to_vec()),
+            );
             self.assignments.insert(uid.to_owned(), assignment.clone());
         }
     }

@@ -7,13 +7,12 @@
 //!
 //! Running domains never depend on enrolment or renewal (I4).
 
-use std::fs::{self, File, OpenOptions};
-use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs::{self};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use drover_atomic_file::AtomicFile;
 use drover_identity::{
     Credentials, CredentialsWatch, Dialer, JoinToken, Links, Policy, SigningRequest,
     client_channel, with_causes,
@@ -98,18 +97,10 @@ impl CertificateFile {
     fn write(&self, path: &Path) -> Result<(), Error> {
         let json = serde_json::to_vec_pretty(self)
             .map_err(|error| Error::Record { path: path.to_owned(), reason: error.to_string() })?;
-        let new = path.with_extension("new");
-        // A leftover file might have the wrong permissions.
-        let _ = fs::remove_file(&new);
-        let write = || {
-            let mut file =
-                OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
-            file.write_all(&json)?;
-            file.sync_all()?;
-            fs::rename(&new, path)?;
-            File::open(path.parent().unwrap_or_else(|| Path::new("/")))?.sync_all()
-        };
-        write().map_err(|error| Error::io("write", path, error))
+        AtomicFile::new(path)
+            .mode(0o600)
+            .write(json)
+            .map_err(|error| Error::io("write", path, error))
     }
 
     fn credentials(&self) -> Result<Credentials, Error> {

@@ -21,6 +21,14 @@ mod methods {
 }
 pub use methods::Method;
 
+/// A request with a `request_id`.
+pub trait IdempotentRequest: prost::Message {
+    /// The method that the message is named after.
+    const METHOD: Method;
+    /// Removes the request id and returns it.
+    fn take_id(&mut self) -> String;
+}
+
 /// `drover.agent.v1`: the session between an agent and the leading controller.
 pub mod agent {
     pub mod v1 {

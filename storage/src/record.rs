@@ -13,9 +13,11 @@
 //! the old record or the new one. [`read`] verifies the length and checksum. It distinguishes a
 //! missing record (never written) from a corrupt one (content unknown).
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+
+use drover_atomic_file::AtomicFile;
 
 /// The maximum payload size in bytes. Records are for metadata only.
 pub const RECORD_BYTES_MAX: usize = 1 << 20;
@@ -91,21 +93,8 @@ pub fn write(path: &Path, version: u32, payload: &[u8]) -> Result<(), Error> {
     if payload.len() > RECORD_BYTES_MAX {
         return Err(Error::TooLong { path: path.to_owned(), bytes: payload.len() });
     }
-    let temporary = temporary_path(path);
-    let header = header(version, payload);
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .open(&temporary)
-        .map_err(Error::io("create", &temporary))?;
-    file.write_all(header.as_bytes())
-        .and_then(|()| file.write_all(payload))
-        .and_then(|()| file.sync_all())
-        .map_err(Error::io("write", &temporary))?;
-    drop(file);
-    fs::rename(&temporary, path).map_err(Error::io("replace", path))?;
-    sync_dir(parent(path))
+    let content = [header(version, payload).as_bytes(), payload].concat();
+    AtomicFile::new(path).via(temporary_path(path)).write(content).map_err(Error::io("write", path))
 }
 
 /// Durably removes a record or any other file. Succeeds if it does not exist.

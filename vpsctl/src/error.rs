@@ -2,6 +2,7 @@
 
 use drover_proto::v1::{Operation, OperationState};
 use drover_types::Reason;
+use drover_types::StablePhrase;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
@@ -188,12 +189,19 @@ impl Error {
         matches!(self, Self::Refused(status) if status.code() == Code::PermissionDenied)
     }
 
+    /// Whether the controller has rejected a field whose path ends with this name.
+    pub(crate) fn rejects_field(&self, name: &str) -> bool {
+        let Self::Refused(status) = self else { return false };
+        let violations = status.get_details_bad_request().map(|bad| bad.field_violations);
+        violations.iter().flatten().any(|bad| bad.field.rsplit('.').next() == Some(name))
+    }
+
     /// A next step, for errors whose message does not include one.
     pub(crate) fn hint(&self) -> Option<String> {
         match self {
             // A controller was reached, and the message names the next step.
-            Self::Unavailable { reason } if reason.contains("--renew") => None,
-            Self::Unavailable { reason } if reason.contains("is not a controller of") => Some(
+            Self::Unavailable { reason } if StablePhrase::RenewCa.is_in(reason) => None,
+            Self::Unavailable { reason } if StablePhrase::OtherCluster.is_in(reason) => Some(
                 "--server takes a controller's API port (7400 by default), not its web port; --ca takes that \
                  cluster's ca.crt".to_owned()),
             Self::Unavailable { .. } => Some(
@@ -284,10 +292,10 @@ fn refusal_hint(status: &Status) -> Option<String> {
         (_, Some(Reason::NoRoom)) => {
             location_hint(status.message()).unwrap_or("check capacity with vpsctl node list")
         }
-        (_, Some(Reason::NoSuchDisks)) if status.message().contains("backups/") => {
+        (_, Some(Reason::NoSuchDisks)) if subject(status)?.starts_with("backups/") => {
             "--recreate restores a deleted domain, and --copy --name NAME makes a copy"
         }
-        (Code::NotFound, _) => return missing_hint(status.message()),
+        (Code::NotFound, _) => return missing_hint(&subject(status)?),
         (Code::Aborted, _) => "vpsctl operation list --active shows the operations in progress",
         (Code::Unimplemented, _) if status.message().is_empty() => {
             "the controllers are older than this vpsctl: upgrade them first"
@@ -300,39 +308,15 @@ fn refusal_hint(status: &Status) -> Option<String> {
 
 /// The hint for a placement that a location has restricted.
 fn location_hint(message: &str) -> Option<&'static str> {
-    if message.contains("is not in locations/") || message.contains("has the label location=") {
+    if StablePhrase::OutsideLocation.is_in(message) || StablePhrase::EmptyLocation.is_in(message) {
         return Some(
             "see vpsctl location list; vpsctl domain set --location changes a domain's location",
         );
     }
-    message.contains(" has no other node").then_some(
+    StablePhrase::NoOtherNode.is_in(message).then_some(
         "only the location's nodes were considered: see vpsctl location list and vpsctl node list; \
          vpsctl domain set --location changes a domain's location",
     )
-}
-
-/// The command that lists resources of the kind that is missing.
-fn missing_hint(message: &str) -> Option<String> {
-    if message.contains("backupTargets/") {
-        return Some("vpsctl backup target list shows the existing targets".to_owned());
-    }
-    if message.contains("floatingAddresses/") {
-        return Some("vpsctl floating list shows the existing floating addresses".to_owned());
-    }
-    const NOUNS: [&str; 10] = [
-        "location",
-        "backup",
-        "snapshot",
-        "domain",
-        "image",
-        "volume",
-        "network",
-        "node",
-        "operation",
-        "token",
-    ];
-    let noun = NOUNS.iter().find(|noun| message.contains(&format!("{noun}s/")))?;
-    Some(format!("vpsctl {noun} list shows the existing {noun}s"))
 }
 
 fn operation_line(operation: &Operation) -> String {
@@ -347,6 +331,36 @@ fn operation_line(operation: &Operation) -> String {
         Some(error) => format!("{what}: {ended}: {} ({})", error.message, error.reason),
         None => format!("{what}: {ended}"),
     }
+}
+
+/// The command that lists resources of the kind that is missing.
+fn missing_hint(name: &str) -> Option<String> {
+    if name.starts_with("backupTargets/") {
+        return Some("vpsctl backup target list shows the existing targets".to_owned());
+    }
+    if name.starts_with("floatingAddresses/") {
+        return Some("vpsctl floating list shows the existing floating addresses".to_owned());
+    }
+    const NOUNS: [&str; 10] = [
+        "location",
+        "backup",
+        "snapshot",
+        "domain",
+        "image",
+        "volume",
+        "network",
+        "node",
+        "operation",
+        "token",
+    ];
+    let noun = NOUNS.iter().find(|noun| name.starts_with(&format!("{noun}s/")))?;
+    Some(format!("vpsctl {noun} list shows the existing {noun}s"))
+}
+
+/// The resource that a refusal is about.
+fn subject(status: &Status) -> Option<String> {
+    let resource = status.get_details_resource_info().map(|info| info.resource_name);
+    resource.or_else(|| Some(status.get_details_precondition_failure()?.violations.pop()?.subject))
 }
 
 #[cfg(test)]

@@ -4,11 +4,12 @@
 
 use std::{
     collections::BTreeMap,
-    io::{Read, Write},
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
+    io::Read,
+    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
 };
 
+use drover_atomic_file::AtomicFile;
 use drover_telemetry::TraceClient;
 use serde::{Deserialize, Serialize};
 use tonic::{
@@ -253,21 +254,7 @@ fn write(path: &Path, text: &str) -> std::io::Result<()> {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }
     let new = path.with_extension(format!("{}.new", std::process::id()));
-    let written = std::fs::OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&new)
-        .and_then(|mut file| {
-            file.write_all(text.as_bytes())?;
-            file.sync_all()
-        })
-        .and_then(|()| std::fs::rename(&new, path));
-    if written.is_err() {
-        // Do not leave a copy of the token.
-        let _ = std::fs::remove_file(&new);
-    }
-    written
+    AtomicFile::new(path).via(new).mode(0o600).write(text)
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
-//! RocksDB's static library, for `librocksdb-sys` to be linked with; there is no Rust in here.
+//! RocksDB's library, for `librocksdb-sys` to be linked with; there is no Rust in here.
+//!
+//! Development builds use conda-forge's shared library if `scripts/setup` has installed the same
+//! version. Release builds, and those with `DROVER_STATIC_ROCKSDB=1`, link a static one.
 //!
 //! `librocksdb-sys` would compile RocksDB's 343 files one by one, and the compiler would read the
 //! same headers 343 times. Here `build.rs` compiles the same sources in a few pieces that include

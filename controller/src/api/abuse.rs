@@ -1,7 +1,6 @@
 //! Handlers of `drover.v1.AbuseService`: tracing reports to customers, and isolating domains.
 
 use std::io;
-use std::mem::take;
 
 use drover_proto::v1::abuse_service_server::AbuseService;
 use drover_proto::v1::{
@@ -80,8 +79,7 @@ impl AbuseService for Service {
         &self,
         request: Request<IsolateDomainRequest>,
     ) -> Result<Response<Contract>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("IsolateDomain", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let reason = &drover_types::to_line(&request.reason);
         if reason.is_empty() {
@@ -96,8 +94,7 @@ impl AbuseService for Service {
         &self,
         request: Request<EndIsolationRequest>,
     ) -> Result<Response<Contract>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("EndIsolation", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         Ok(Response::new(self.answer_once(&call, |cx, _| isolation::end(cx, &id)).await?))
     }

@@ -5,10 +5,14 @@
 //! a request id, and so expires after a day. A backup is given back if the cluster fails to deliver its
 //! first disk. One that the client breaks off counts, because the client may have nearly all the data.
 
+use std::time::Duration;
+
 use drover_proto::agent::v1::UsageEntry;
 use drover_proto::v1::Consumed;
 use drover_types::DomainId;
+use drover_types::NodeId;
 use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt};
 
 use super::access::tenancy;
 use crate::model::{MeterRecord, RequestRecord, SnapshotRecord};
@@ -31,7 +35,7 @@ impl ReadEnd {
         match result {
             _ if has_client_left => Self::Abandoned,
             Ok(()) => Self::Complete,
-            Err(status) if status.message().starts_with("nodes/") => Self::Failed,
+            Err(status) if status.get_details_resource_info().is_some() => Self::Failed,
             Err(status) => match status.code() {
                 Code::InvalidArgument | Code::DeadlineExceeded | Code::Cancelled => Self::Abandoned,
                 _ => Self::Failed,
@@ -113,6 +117,14 @@ impl DiskRead {
     }
 }
 
+/// The error of a stalled node. [`ReadEnd::of`] recognises it by its resource.
+pub(super) fn node_timeout(node: &NodeId, waited: Duration) -> Status {
+    let seconds = waited.as_secs();
+    let message = format!("{}: the read made no progress for {seconds} s", node.name());
+    let details = ErrorDetails::with_resource_info("drover.v1.Node", node.name(), "", "");
+    Status::with_error_details(Code::DeadlineExceeded, message, details)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -128,7 +140,7 @@ mod tests {
                 ReadEnd::Abandoned,
             ),
             (Err(Status::invalid_argument("message")), false, ReadEnd::Abandoned),
-            (Err(Status::deadline_exceeded("nodes/a: no progress")), false, ReadEnd::Failed),
+            (Err(node_timeout(&NodeId::trusted("a"), Duration::ZERO)), false, ReadEnd::Failed),
             (Err(Status::unavailable("connection reset")), false, ReadEnd::Failed),
         ] {
             assert_eq!(ReadEnd::of(&result, has_client_left), expected, "{result:?}");

@@ -1,6 +1,5 @@
 //! Handlers of `drover.v1.BillingService`: orders, plan changes, suspension and termination.
 
-use std::mem::take;
 use std::time::Duration;
 
 use drover_proto::v1::billing_service_server::BillingService;
@@ -19,14 +18,14 @@ use super::domains::unsaved;
 use super::errors::{excerpt, invalid};
 use super::requests::Call;
 use super::service::Service;
+use super::service::preview;
 use super::validate::{self, at};
 use crate::model::{Collection, PlanRecord, TENANT_LABEL};
-use crate::workflows::billing::admission::admit;
 use crate::workflows::billing::change_plan::{PlanChange, change_plan};
 use crate::workflows::billing::order::Order;
 use crate::workflows::billing::{address, contract, external_id, plan};
 use crate::workflows::domain::create::NewDomain;
-use crate::workflows::{AcceptedOperation, Context, Refusal, known_tenant, network};
+use crate::workflows::{AcceptedOperation, Context, Refusal, known_tenant};
 
 /// How long a termination can be undone.
 const UNDO_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -38,13 +37,11 @@ impl BillingService for Service {
         &self,
         request: Request<OrderDomainRequest>,
     ) -> Result<Response<Operation>, Status> {
-        self.check_disk_space()?;
-        let mut request = request.into_inner();
-        let request_id = take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let order = |cx: &Context<'_>| self.order(cx, &request).map_err(with_order_field_names);
         Ok(Response::new(match request.validate_only {
             true => self.dry_run(|cx| unsaved(cx, order(cx)?)).await?,
-            false => self.begin("OrderDomain", &request_id, &request, order).await?,
+            false => self.begin(&call, order).await?,
         }))
     }
 
@@ -52,8 +49,7 @@ impl BillingService for Service {
         &self,
         request: Request<SuspendDomainRequest>,
     ) -> Result<Response<Contract>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("SuspendDomain", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let reason = &drover_types::to_line(&request.reason);
         if reason.is_empty() {
@@ -78,8 +74,7 @@ impl BillingService for Service {
         &self,
         request: Request<UnsuspendDomainRequest>,
     ) -> Result<Response<Contract>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("UnsuspendDomain", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let cause = SuspensionCause::try_from(request.cause)
             .map_err(|_| invalid("cause", &request.cause.to_string(), "a SuspensionCause"))?;
@@ -94,8 +89,7 @@ impl BillingService for Service {
         &self,
         request: Request<ChangePlanRequest>,
     ) -> Result<Response<ChangePlanResponse>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("ChangePlan", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let plan_id = validate::plan_id("plan", &request.plan)?;
         validate::add_ons("add_ons", request.add_ons)?;
@@ -113,7 +107,7 @@ impl BillingService for Service {
         }
         let answer = self.dry_run(|cx| {
             let (txn, answer) = change(cx, &self.view())?;
-            drop(network::admit(cx, admit(cx, txn)?)?);
+            drop(preview(cx, txn)?);
             Ok(ChangePlanResponse { operation: String::new(), ..answer })
         });
         Ok(Response::new(answer.await?))
@@ -123,8 +117,7 @@ impl BillingService for Service {
         &self,
         request: Request<TerminateDomainRequest>,
     ) -> Result<Response<Contract>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("TerminateDomain", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let undo = match &request.undo_period {
             Some(given) if *given == prost_types::Duration::default() => Duration::ZERO,
@@ -140,8 +133,7 @@ impl BillingService for Service {
         &self,
         request: Request<UndoTerminationRequest>,
     ) -> Result<Response<Contract>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("UndoTermination", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         Ok(Response::new(
             self.answer_once(&call, |cx, _| contract::undo_termination(cx, &id)).await?,
@@ -152,8 +144,7 @@ impl BillingService for Service {
         &self,
         request: Request<AddAddressRequest>,
     ) -> Result<Response<Address>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("AddAddress", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         Ok(Response::new(self.answer_once(&call, |cx, _| address::add(cx, &id, &request)).await?))
     }
@@ -162,8 +153,7 @@ impl BillingService for Service {
         &self,
         request: Request<RemoveAddressRequest>,
     ) -> Result<Response<RemoveAddressResponse>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("RemoveAddress", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         self.once(&call, |cx| address::remove(cx, &id, &request.address)).await?;
         Ok(Response::new(RemoveAddressResponse {}))
@@ -173,8 +163,7 @@ impl BillingService for Service {
         &self,
         request: Request<SetReverseDnsRequest>,
     ) -> Result<Response<Contract>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("SetReverseDns", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let name = match request.host_name.trim() {
             "" => String::new(),
@@ -193,8 +182,7 @@ impl BillingService for Service {
         &self,
         request: Request<CreateConsoleLinkRequest>,
     ) -> Result<Response<ConsoleLink>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("CreateConsoleLink", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         self.create_link(&call, &id).await.map(Response::new)
     }
@@ -210,8 +198,7 @@ impl BillingService for Service {
         &self,
         request: Request<SetExternalIdRequest>,
     ) -> Result<Response<ExternalId>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("SetExternalId", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let SetExternalIdRequest { name, external_id, .. } = request;
         check_line(&name).map_err(at("name"))?;
         let (kind, id) = name.split_once('/').unwrap_or((&name, ""));

@@ -15,6 +15,7 @@ use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::{Request, Response, Status};
 
 use super::errors::{Fault, invalid};
+use super::requests::Call;
 use super::service::{CALL_WAIT, Service};
 use super::{access, cluster_backup, present, validate};
 use crate::model::CLUSTER_KEY;
@@ -83,15 +84,11 @@ impl ClusterService for Service {
         &self,
         request: Request<BalanceClusterRequest>,
     ) -> Result<Response<Operation>, Status> {
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let moves_max = moves(request.moves_max)?;
         let limits = validate::limits(request.limits.as_ref())?;
-        let operation = self
-            .begin("BalanceCluster", &request_id, &request, |cx| {
-                balance::begin_balance(cx, moves_max, &limits)
-            })
-            .await?;
+        let operation =
+            self.begin(&call, |cx| balance::begin_balance(cx, moves_max, &limits)).await?;
         Ok(Response::new(operation))
     }
 

@@ -110,14 +110,14 @@ fn target(view: &View, id: &str, name: &str) -> Result<Target, Refusal> {
         .value;
     tenancy::check_in_service(&domain)?;
     if domain.state() == DomainState::Lost {
-        return Err(Refusal::Precondition {
-            subject: name.to_owned(),
-            reason: Reason::WrongState,
-            message: format!(
+        return Err(Refusal::precondition(
+            name.to_owned(),
+            Reason::WrongState,
+            format!(
                 "{name} is LOST ({}): it is unreachable until its node reconnects",
                 domain.state_reason
             ),
-        });
+        ));
     }
     let node = view
         .get::<NodeRecord>(&domain.node)

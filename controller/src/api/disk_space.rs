@@ -42,15 +42,15 @@ fn check(members: &[MemberStatus]) -> Result<(), Refusal> {
     let names = low.iter().map(|(member, disk)| {
         format!("{} at {} ({} free)", member.id, member.address, format_size(disk.free_bytes))
     });
-    Err(Refusal::Precondition {
-        subject: CLUSTER_KEY.into(),
-        reason: Reason::ControllerDiskLow,
-        message: format!(
+    Err(Refusal::precondition(
+        CLUSTER_KEY.into(),
+        Reason::ControllerDiskLow,
+        format!(
             "controllers {} are low on disk space: create requests are rejected until space is \
              freed",
             names.collect::<Vec<_>>().join(", ")
         ),
-    })
+    ))
 }
 
 impl Service {

@@ -28,23 +28,21 @@ impl DomainActionService for Service {
         &self,
         request: Request<RestartDomainRequest>,
     ) -> Result<Response<Operation>, Status> {
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let given = request.grace_period.as_ref();
         let grace = validate::duration("grace_period", given, GRACE_DEFAULT, GRACE_MAX)?;
         let grace_ms = if request.force { 0 } else { validate::ms(grace) };
         let restart =
             |cx: &Context<'_>| restart::restart_domain(cx, &id, grace_ms, request.boot_from_cd);
-        Ok(Response::new(self.begin("RestartDomain", &request_id, &request, restart).await?))
+        Ok(Response::new(self.begin(&call, restart).await?))
     }
 
     async fn enter_rescue(
         &self,
         request: Request<EnterRescueRequest>,
     ) -> Result<Response<EnterRescueResponse>, Status> {
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let image = match request.image.as_str() {
             "" => None,
@@ -65,7 +63,7 @@ impl DomainActionService for Service {
             begun.push(format!("operations/{}", accepted.operation.id));
             Ok(accepted)
         };
-        let operation = self.begin_with_view("EnterRescue", &request_id, &request, enter).await?;
+        let operation = self.begin_with_view(&call, enter).await?;
         Ok(Response::new(EnterRescueResponse {
             password: if begun.contains(&operation.name) { plain } else { String::new() },
             operation: operation.name,
@@ -77,32 +75,28 @@ impl DomainActionService for Service {
         &self,
         request: Request<InsertMediumRequest>,
     ) -> Result<Response<Operation>, Status> {
-        self.check_disk_space()?;
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let (image, drive) = (validate::image("image", &request.image)?, drive(request.drive)?);
         let insert = |cx: &Context<'_>| media::insert_medium(cx, &id, &image, drive);
-        Ok(Response::new(self.begin("InsertMedium", &request_id, &request, insert).await?))
+        Ok(Response::new(self.begin(&call, insert).await?))
     }
 
     async fn eject_medium(
         &self,
         request: Request<EjectMediumRequest>,
     ) -> Result<Response<Operation>, Status> {
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let (id, drive) = (validate::domain("name", &request.name)?, drive(request.drive)?);
         let eject = |cx: &Context<'_>| media::eject_medium(cx, &id, drive);
-        Ok(Response::new(self.begin("EjectMedium", &request_id, &request, eject).await?))
+        Ok(Response::new(self.begin(&call, eject).await?))
     }
 
     async fn set_firewall(
         &self,
         request: Request<SetFirewallRequest>,
     ) -> Result<Response<Domain>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("SetFirewall", std::mem::take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let firewall = validate::owners_firewall(&request)?;
         self.once(&call, |cx| set_firewall(cx, &id, &firewall, &request.etag)).await?;
@@ -116,8 +110,7 @@ impl DomainActionService for Service {
         &self,
         request: Request<SetHostNameRequest>,
     ) -> Result<Response<SetHostNameResponse>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("SetHostName", std::mem::take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let name = HostName::normalize(&request.host_name).map_err(validate::at("host_name"))?;
         self.once(&call, |cx| set_host_name(cx, &id, &name)).await?;

@@ -3,16 +3,15 @@
 use drover_proto::v1::Domain;
 use drover_types::DomainId;
 
-use super::access::privileged;
 use super::errors::Fault;
 use super::present;
 use super::requests::Call;
 use super::service::Service;
+use super::service::preview;
 use crate::model::DomainRecord;
 use crate::store::{Txn, Versioned};
 use crate::workflows::backup::expiry;
-use crate::workflows::billing::admission::admit;
-use crate::workflows::{Context, Refusal, network};
+use crate::workflows::{Context, Refusal};
 
 impl Service {
     /// Commits the update, and returns the domain.
@@ -34,8 +33,7 @@ impl Service {
     ) -> Result<Domain, Fault> {
         let preview = self.dry_run(|cx| {
             let (txn, count) = expiry::announce(cx, update(cx)?);
-            privileged::check_change(cx.world, &txn)?;
-            let txn = network::admit(cx, admit(cx, txn)?)?;
+            let txn = preview(cx, txn)?;
             let changed = txn.records::<DomainRecord>().find(|domain| domain.id == id.as_str());
             Ok((changed, count))
         });

@@ -18,9 +18,9 @@ use super::domain_actions::authorised;
 use super::errors::{Fault, excerpt, invalid};
 use super::requests::Call;
 use super::service::Service;
+use super::service::preview;
 use super::{guest, present, validate};
 use crate::model::DomainRecord;
-use crate::workflows::billing::admission::admit;
 use crate::workflows::domain::create::{NewDomain, create_domain};
 use crate::workflows::domain::delete::delete_domain;
 use crate::workflows::domain::reinstall::{self, Reinstall};
@@ -41,9 +41,7 @@ impl DomainService for Service {
         &self,
         request: Request<CreateDomainRequest>,
     ) -> Result<Response<Operation>, Status> {
-        self.check_disk_space()?;
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let given = request.domain.clone().unwrap_or_default();
         let id = validate::domain("domain.name", &given.name)?;
         let only = validate::maybe_node("node", &request.node)?;
@@ -73,7 +71,7 @@ impl DomainService for Service {
         if request.validate_only {
             return Ok(Response::new(self.dry_run(|cx| unsaved(cx, create(cx)?)).await?));
         }
-        let operation = self.begin("CreateDomain", &request_id, &request, create).await?;
+        let operation = self.begin(&call, create).await?;
         Ok(Response::new(operation))
     }
 
@@ -81,8 +79,7 @@ impl DomainService for Service {
         &self,
         request: Request<UpdateDomainRequest>,
     ) -> Result<Response<Domain>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("UpdateDomain", std::mem::take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let UpdateDomainRequest { domain, update_mask, etag, validate_only, .. } = request;
         let given = domain.unwrap_or_default();
         let id = validate::domain("domain.name", &given.name)?;
@@ -127,14 +124,10 @@ impl DomainService for Service {
         &self,
         request: Request<DeleteDomainRequest>,
     ) -> Result<Response<Operation>, Status> {
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
-        let operation = self
-            .begin("DeleteDomain", &request_id, &request, |cx| {
-                delete_domain(cx, &id, &request.etag, request.force)
-            })
-            .await?;
+        let operation =
+            self.begin(&call, |cx| delete_domain(cx, &id, &request.etag, request.force)).await?;
         Ok(Response::new(operation))
     }
 
@@ -142,11 +135,10 @@ impl DomainService for Service {
         &self,
         request: Request<StartDomainRequest>,
     ) -> Result<Response<Operation>, Status> {
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let operation = self
-            .begin("StartDomain", &request_id, &request, |cx| {
+            .begin(&call, |cx| {
                 let (discard_saved, from_cd) = (request.discard_saved, request.boot_from_cd);
                 start_domain_with(cx, &id, StartOptions { discard_saved, from_cd })
             })
@@ -158,15 +150,12 @@ impl DomainService for Service {
         &self,
         request: Request<StopDomainRequest>,
     ) -> Result<Response<Operation>, Status> {
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let given = request.grace_period.as_ref();
         let grace = validate::duration("grace_period", given, GRACE_DEFAULT, GRACE_MAX)?;
         let grace_ms = if request.force { 0 } else { validate::ms(grace) };
-        let operation = self
-            .begin("StopDomain", &request_id, &request, |cx| stop_domain(cx, &id, grace_ms))
-            .await?;
+        let operation = self.begin(&call, |cx| stop_domain(cx, &id, grace_ms)).await?;
         Ok(Response::new(operation))
     }
 
@@ -174,16 +163,13 @@ impl DomainService for Service {
         &self,
         request: Request<MigrateDomainRequest>,
     ) -> Result<Response<Operation>, Status> {
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let to: Option<NodeId> = validate::maybe_node("to_node", &request.to_node)?;
         let limits = validate::limits(request.limits.as_ref())?;
         let change = validate::pool_change(&request.pool, &request.disks)?;
         let operation = self
-            .begin("MigrateDomain", &request_id, &request, |cx| {
-                migrate_to_pool(cx, &id, to.as_ref(), &limits, change.clone())
-            })
+            .begin(&call, |cx| migrate_to_pool(cx, &id, to.as_ref(), &limits, change.clone()))
             .await?;
         Ok(Response::new(operation))
     }
@@ -202,8 +188,7 @@ impl DomainService for Service {
         &self,
         request: Request<AddInterfaceRequest>,
     ) -> Result<Response<Operation>, Status> {
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let nic = request.interface.clone().unwrap_or_default();
         validate::interface_bridge("interface", &nic)?;
@@ -212,22 +197,17 @@ impl DomainService for Service {
             tenant_networks::check_interface(cx.world, &nic)?;
             hot_add::add_interface(cx, &id, &nic)
         };
-        Ok(Response::new(self.begin("AddInterface", &request_id, &request, add).await?))
+        Ok(Response::new(self.begin(&call, add).await?))
     }
 
     async fn resize_domain(
         &self,
         request: Request<ResizeDomainRequest>,
     ) -> Result<Response<Operation>, Status> {
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let resize = validate::resize(&request)?;
-        let operation = self
-            .begin("ResizeDomain", &request_id, &request, |cx| {
-                resize::resize_domain(cx, &id, &resize)
-            })
-            .await?;
+        let operation = self.begin(&call, |cx| resize::resize_domain(cx, &id, &resize)).await?;
         Ok(Response::new(operation))
     }
 
@@ -236,7 +216,6 @@ impl DomainService for Service {
         request: Request<ReinstallDomainRequest>,
     ) -> Result<Response<Operation>, Status> {
         let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
         let id = validate::domain("name", &request.name)?;
         let image = match request.image.as_str() {
             "" => None,
@@ -253,13 +232,14 @@ impl DomainService for Service {
             clear_user_data: request.clear_user_data,
             system: restored_system(&request)?,
             root_password_hash: super::password_hash::take_root_password(
-                &request_id,
+                &request.request_id,
                 &mut request.root_password,
             )
             .await?,
         };
+        let call = Call::take(&mut request)?;
         let operation = self
-            .begin("ReinstallDomain", &request_id, &request, |cx| match request.allow_restart {
+            .begin(&call, |cx| match request.allow_restart {
                 true => authorised(cx, reinstall::reinstall_and_start(cx, &id, &reinstall)?),
                 false => reinstall::reinstall_domain(cx, &id, &reinstall),
             })
@@ -271,15 +251,10 @@ impl DomainService for Service {
         &self,
         request: Request<RescueDomainRequest>,
     ) -> Result<Response<Operation>, Status> {
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let image = validate::image("image", &request.image)?;
-        let operation = self
-            .begin("RescueDomain", &request_id, &request, |cx| {
-                rescue::rescue_domain(cx, &id, &image)
-            })
-            .await?;
+        let operation = self.begin(&call, |cx| rescue::rescue_domain(cx, &id, &image)).await?;
         Ok(Response::new(operation))
     }
 
@@ -287,11 +262,10 @@ impl DomainService for Service {
         &self,
         request: Request<EndRescueRequest>,
     ) -> Result<Response<Operation>, Status> {
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let operation = self
-            .begin("EndRescue", &request_id, &request, |cx| match request.allow_restart {
+            .begin(&call, |cx| match request.allow_restart {
                 true => rescue::end_rescue_and_start(cx, &id),
                 false => rescue::end_rescue(cx, &id),
             })
@@ -303,12 +277,9 @@ impl DomainService for Service {
         &self,
         request: Request<SaveDomainRequest>,
     ) -> Result<Response<Operation>, Status> {
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
-        let operation = self
-            .begin("SaveDomain", &request_id, &request, |cx| save::save_domain(cx, &id))
-            .await?;
+        let operation = self.begin(&call, |cx| save::save_domain(cx, &id)).await?;
         Ok(Response::new(operation))
     }
 
@@ -365,8 +336,7 @@ fn restored_system(request: &ReinstallDomainRequest) -> Result<Option<RestoredSy
 
 /// Builds the response to `validate_only`: the operation that would be created, without a name.
 pub(super) fn unsaved(cx: &Context<'_>, begun: AcceptedOperation) -> Result<Operation, Refusal> {
-    privileged::check_change(cx.world, &begun.txn)?;
-    drop(network::admit(cx, admit(cx, begun.txn)?)?);
+    drop(preview(cx, begun.txn)?);
     let record = &begun.operation;
     Ok(Operation {
         kind: record.kind,

@@ -29,6 +29,8 @@ use crate::workflows::{Refusal, cut};
 pub const ERROR_DOMAIN: &str = "drover";
 /// Metadata of UNAVAILABLE: the leader's address.
 pub const LEADER_METADATA: &str = "drover-leader";
+/// Metadata of an `ErrorInfo`: the text for tenants.
+pub(crate) const TENANT_MESSAGE: &str = "tenant_message";
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// The error of an API call.
@@ -94,7 +96,7 @@ impl From<CommitError> for Fault {
             CommitError::Members(_) | CommitError::MembersChange => {
                 let (subject, reason) = (CLUSTER_KEY.to_owned(), Reason::Members);
                 let message = error.to_string();
-                Self::Refused(Refusal::Precondition { subject, reason, message })
+                Self::Refused(Refusal::precondition(subject, reason, message))
             }
         }
     }
@@ -243,6 +245,9 @@ impl From<Refusal> for Status {
         if let Refusal::Busy { operation, .. } = &refusal {
             info.insert("operation".to_owned(), format!("operations/{operation}"));
         }
+        if let Some(text) = refusal.tenant_text() {
+            info.insert(TENANT_MESSAGE.to_owned(), cut(text, MESSAGE_BYTES_MAX));
+        }
         details.set_error_info(reason, ERROR_DOMAIN, info);
         Status::with_error_details(code, message, details)
     }
@@ -338,11 +343,8 @@ mod tests {
     fn every_refusal_fits_into_headers() {
         // Percent-encoding turns a three-byte character into nine bytes.
         let long = "€".repeat(100_000);
-        let precondition = Refusal::Precondition {
-            subject: "nodes/a".into(),
-            reason: Reason::NodeNotEmpty,
-            message: long.clone(),
-        };
+        let precondition =
+            Refusal::precondition("nodes/a".into(), Reason::NodeNotEmpty, long.clone());
         let changed =
             Refusal::Changed { name: "nodes/a".into(), given: long.clone(), etag: "1".into() };
         let odd = "\u{1}".repeat(100_000);

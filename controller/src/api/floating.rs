@@ -1,7 +1,5 @@
 //! Handlers of `drover.v1.FloatingAddressService`: addresses that move between a tenant's domains.
 
-use std::mem::take;
-
 use drover_proto::v1::floating_address_service_server::FloatingAddressService;
 use drover_proto::v1::{
     CreateFloatingAddressRequest, DeleteFloatingAddressRequest, DeleteFloatingAddressResponse,
@@ -29,9 +27,7 @@ impl FloatingAddressService for Service {
         &self,
         request: Request<CreateFloatingAddressRequest>,
     ) -> Result<Response<FloatingAddress>, Status> {
-        self.check_disk_space()?;
-        let mut request = request.into_inner();
-        let call = Call::new("CreateFloatingAddress", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let mut given = request.floating_address.unwrap_or_default();
         let id = validate::floating_address_id("floating_address.name", &given.name)?;
         tenant_networks::claim_floating(&mut given)?;
@@ -69,8 +65,7 @@ impl FloatingAddressService for Service {
         &self,
         request: Request<UpdateFloatingAddressRequest>,
     ) -> Result<Response<FloatingAddress>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("UpdateFloatingAddress", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let given = request.floating_address.unwrap_or_default();
         let id = validate::floating_address_id("floating_address.name", &given.name)?;
         let change =
@@ -87,8 +82,7 @@ impl FloatingAddressService for Service {
         &self,
         request: Request<DeleteFloatingAddressRequest>,
     ) -> Result<Response<DeleteFloatingAddressResponse>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("DeleteFloatingAddress", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::floating_address_id("name", &request.name)?;
         self.once(&call, |cx| {
             tenant_networks::check_floating(cx.world, &id)?;

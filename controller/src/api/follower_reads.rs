@@ -23,21 +23,11 @@ use tokio::time::{Instant, timeout};
 use tonic::codegen::http::HeaderMap;
 use tonic::{Request, Response, Status};
 
+use super::access::rights::declaration;
 use super::forward::LeaderChannel;
 use super::service::Service;
 use crate::model::{DomainRecord, Observed};
 
-/// The calls that need nothing but rows and usage.
-const METHODS: [Method; 8] = [
-    Method::GetDomain,
-    Method::ListDomains,
-    Method::GetNetwork,
-    Method::ListNetworks,
-    Method::GetPlan,
-    Method::ListPlans,
-    Method::GetTenant,
-    Method::ListTenants,
-];
 /// A read that waits longer for its read index is forwarded, which also waits for an election.
 const READ_INDEX_WAIT: Duration = Duration::from_secs(1);
 const USAGE_WAIT: Duration = Duration::from_secs(2);
@@ -88,7 +78,7 @@ impl FollowerReads {
         method: Method,
         headers: &HeaderMap,
     ) -> bool {
-        METHODS.contains(&method)
+        declaration(method).is_served_by_followers
             && !service.leads()
             && self.is_supported(service.store.term())
             && service.store.barrier(Instant::now() + READ_INDEX_WAIT).await.is_ok()

@@ -42,10 +42,12 @@ impl MetricsService for Service {
             let step = prost_types::Duration::try_from(step).ok();
             return Ok(Response::new(Metrics { step, ..Metrics::default() }));
         };
-        let unavailable = |reason, why: &str| Refusal::Precondition {
-            subject: id.name(),
-            reason,
-            message: format!("the metrics of {} are on nodes/{}, {why}", id.name(), domain.node),
+        let unavailable = |reason, why: &str| {
+            Refusal::precondition(
+                id.name(),
+                reason,
+                format!("the metrics of {} are on nodes/{}, {why}", id.name(), domain.node),
+            )
         };
         if node.value.state() != NodeState::Ready {
             return Err(unavailable(Reason::NodeLost, "which is unreachable").into());

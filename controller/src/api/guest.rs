@@ -9,6 +9,7 @@ use drover_proto::agent::v1::{CallGuestRequest, CallGuestResponse};
 use drover_proto::v1::{
     DomainState, GetGuestRequest, SetGuestPasswordRequest, SetGuestPasswordResponse,
 };
+use drover_types::StablePhrase::NoGuestAgent;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -18,6 +19,7 @@ use super::service::Service;
 use super::{password_hash, requests, validate};
 use crate::model::{DomainRecord, NodeRecord};
 use crate::store::View;
+use crate::workflows::Explanation;
 use crate::workflows::Refusal;
 use crate::workflows::domain::password;
 use drover_types::{DomainId, GuestPassword, GuestUser, Reason};
@@ -27,7 +29,7 @@ const GUEST_WAIT: Duration = Duration::from_secs(30);
 /// Far above the limit that nodes apply to guest responses.
 const ANSWER_BYTES_MAX: usize = 256 << 10;
 /// Appended to the error for setting a password on a domain that is not running.
-pub(super) const STOPPED_HINT: &str =
+const STOPPED_HINT: &str =
     "with allow_restart (--allow-restart), cloud-init sets the password at the next boot";
 
 impl Service {
@@ -39,12 +41,12 @@ impl Service {
     ) -> Result<SetGuestPasswordResponse, Status> {
         let asked = set_password(request.clone())?;
         let id = validate::domain("name", &request.name)?;
-        let request_id = std::mem::take(&mut request.request_id).to_ascii_lowercase();
         let plain = std::mem::take(&mut request.password);
-        if !request_id.is_empty() {
-            request.password = password_hash::fingerprint(&request_id, plain.clone()).await?;
+        if !request.request_id.is_empty() {
+            request.password =
+                password_hash::fingerprint(&request.request_id, plain.clone()).await?;
         }
-        let call = requests::Call::new("SetGuestPassword", request_id, &request)?;
+        let call = requests::Call::take(&mut request)?;
         let is_set = call.is_done(&self.read().await?)?
             || self.try_guest_agent(&id, &request, asked).await?;
         let hash = if is_set { None } else { Some(password_hash::for_guest(plain).await?) };
@@ -73,7 +75,10 @@ impl Service {
                 reason: reason @ Reason::WrongState,
                 message,
             }) => {
-                let message = format!("{message}; {STOPPED_HINT}");
+                let message = Explanation {
+                    text: format!("{}; {STOPPED_HINT}", message.text),
+                    for_tenants: Some(format!("{subject} is not running: {STOPPED_HINT}")),
+                };
                 return Err(Refusal::Precondition { subject, reason, message }.into());
             }
             _ => {}
@@ -136,7 +141,7 @@ impl Service {
 
 /// Marks a missing guest agent, which the nodes of all releases report only in the message.
 fn with_reason(status: Status) -> Status {
-    if status.code() != Code::Unavailable || !status.message().starts_with("no agent") {
+    if status.code() != Code::Unavailable || !NoGuestAgent.is_in(status.message()) {
         return status;
     }
     let details = ErrorDetails::with_error_info(Reason::NoGuestAgent, ERROR_DOMAIN, []);
@@ -170,14 +175,14 @@ fn target(view: &View, id: &DomainId) -> Result<(String, String), Refusal> {
     super::access::tenancy::check_in_service(&domain)?;
     if !matches!(domain.state(), DomainState::Running | DomainState::Migrating) {
         let state = domain.state().as_str_name().trim_start_matches("DOMAIN_STATE_");
-        return Err(Refusal::Precondition {
-            subject: id.name(),
-            reason: Reason::WrongState,
-            message: format!(
+        return Err(Refusal::precondition(
+            id.name(),
+            Reason::WrongState,
+            format!(
                 "{} is {state}: the guest agent is available only while the domain is RUNNING",
                 id.name()
             ),
-        });
+        ));
     }
     let node = view
         .get::<NodeRecord>(&domain.node)

@@ -68,11 +68,7 @@ impl Service {
              entries to expire, or {ADVICE}",
             self.history_max
         );
-        Err(Refusal::Precondition {
-            subject: CLUSTER_KEY.into(),
-            reason: Reason::HistoryFull,
-            message,
-        })
+        Err(Refusal::precondition(CLUSTER_KEY.into(), Reason::HistoryFull, message))
     }
 
     pub(super) fn history_finding(&self, view: &View) -> Finding {

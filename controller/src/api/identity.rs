@@ -35,8 +35,7 @@ use super::validate;
 use crate::model::{CLUSTER_KEY, NodeRecord, SECURITY_KEY, SecurityRecord};
 use crate::mtls::{self, EnrolmentRecord, MachineRecord, is_revoked};
 use crate::store::{MemberStatus, Txn, View};
-use crate::version::ClusterVersion;
-use crate::workflows::{Context, Refusal, millis, require_version, timestamp};
+use crate::workflows::{Context, Refusal, millis, timestamp};
 use drover_types::{NodeId, Reason, is_request_id};
 
 /// Lifetime of a join token.
@@ -57,7 +56,7 @@ const LINKS_WAIT: Duration = Duration::from_secs(3);
 const NAMED_MAX: usize = 20;
 
 pub(super) fn precondition(subject: String, reason: Reason, message: impl Into<String>) -> Refusal {
-    Refusal::Precondition { subject, reason, message: message.into() }
+    Refusal::precondition(subject, reason, message.into())
 }
 
 #[tonic::async_trait]
@@ -170,7 +169,7 @@ impl Service {
             let message = "the cluster now requires TLS and authentication".to_owned();
             let event =
                 cx.event(EventSeverity::Info, CLUSTER_KEY.into(), Reason::TlsRequired, message);
-            Ok((require_version(cx, ClusterVersion::Security, txn.put(&event))?, ()))
+            Ok((txn.put(&event), ()))
         });
         decide.await.map(drop)
     }
@@ -410,8 +409,7 @@ fn create_token(
         allow_controller: false,
     };
     let txn = swept.term_is(cx.term).put(&record);
-    let version = if replace { ClusterVersion::Recovery } else { ClusterVersion::Security };
-    Ok((require_version(cx, version, txn)?, cx.now.wall_ms + TOKEN_TIME_MS))
+    Ok((txn, cx.now.wall_ms + TOKEN_TIME_MS))
 }
 
 /// Refuses to replace a node whose agent still runs: its domains would run twice (I1).
@@ -508,7 +506,7 @@ fn enrol(
     // A node has one valid key. The previous one may be compromised.
     let txn = revoke_keys(cx, view, node, &machine.key, txn);
     let txn = txn.unchanged(&token).put(&used).put(&joined).put(&event);
-    require_version(cx, ClusterVersion::Security, txn)
+    Ok(txn)
 }
 
 /// Adds writes that revoke all of a node's keys except `kept`.
@@ -542,7 +540,7 @@ fn revoke(cx: &Context<'_>, view: &View, node: &NodeId) -> Result<Txn, Refusal> 
     }
     let message = "the node's certificate was revoked; its domains keep running".to_owned();
     let event = cx.event(EventSeverity::Warning, node.name(), Reason::NodeRevoked, message);
-    require_version(cx, ClusterVersion::Security, txn.put(&event))
+    Ok(txn.put(&event))
 }
 
 #[cfg(test)]

@@ -1,7 +1,5 @@
 //! Handlers of `drover.v1.LocationService`: the sites in which domains are sold, and their stock.
 
-use std::mem::take;
-
 use drover_proto::v1::location_service_server::LocationService;
 use drover_proto::v1::{
     CreateLocationRequest, DeleteLocationRequest, DeleteLocationResponse, ListLocationsRequest,
@@ -25,9 +23,7 @@ impl LocationService for Service {
         &self,
         request: Request<CreateLocationRequest>,
     ) -> Result<Response<Location>, Status> {
-        self.check_disk_space()?;
-        let mut request = request.into_inner();
-        let call = Call::new("CreateLocation", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let given = request.location.unwrap_or_default();
         let id = validate::location(&given)?;
         self.once(&call, |cx| location::create(cx, &id, &given)).await?;
@@ -48,8 +44,7 @@ impl LocationService for Service {
         &self,
         request: Request<UpdateLocationRequest>,
     ) -> Result<Response<Location>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("UpdateLocation", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let given = request.location.unwrap_or_default();
         let id = validate::location(&given)?;
         self.once(&call, |cx| location::update(cx, &id, &given, &request.etag)).await?;
@@ -60,8 +55,7 @@ impl LocationService for Service {
         &self,
         request: Request<DeleteLocationRequest>,
     ) -> Result<Response<DeleteLocationResponse>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("DeleteLocation", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::location_id("name", &request.name)?;
         self.once(&call, |cx| location::delete(cx, &id, &request.etag)).await?;
         Ok(Response::new(DeleteLocationResponse {}))

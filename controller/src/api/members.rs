@@ -28,7 +28,7 @@ fn name(id: MemberId) -> String {
 }
 
 fn refuse(id: MemberId, reason: Reason, message: String) -> Refusal {
-    Refusal::Precondition { subject: name(id), reason, message }
+    Refusal::precondition(name(id), reason, message)
 }
 
 impl Service {

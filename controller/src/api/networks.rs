@@ -26,10 +26,7 @@ impl NetworkService for Service {
         &self,
         request: Request<CreateNetworkRequest>,
     ) -> Result<Response<Network>, Status> {
-        self.check_disk_space()?;
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
-        let call = Call::new("CreateNetwork", request_id, &request)?;
+        let (call, request) = Call::split(request)?;
         let mut given = request.network.unwrap_or_default();
         let id = validate::network_id("network.name", &given.name)?;
         tenant_networks::claim_network(&mut given)?;
@@ -72,8 +69,7 @@ impl NetworkService for Service {
         &self,
         request: Request<UpdateNetworkRequest>,
     ) -> Result<Response<Network>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("UpdateNetwork", std::mem::take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let given = request.network.unwrap_or_default();
         let id = validate::network_id("network.name", &given.name)?;
         let paths = request.update_mask.unwrap_or_default().paths;
@@ -114,9 +110,7 @@ impl NetworkService for Service {
         &self,
         request: Request<DeleteNetworkRequest>,
     ) -> Result<Response<DeleteNetworkResponse>, Status> {
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
-        let call = Call::new("DeleteNetwork", request_id, &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::network_id("name", &request.name)?;
         self.once(&call, |cx| {
             tenant_networks::check_network(cx.world, &id)?;

@@ -1,5 +1,6 @@
 //! Handlers of `drover.v1.NodeService`: cordoning, draining, maintenance and dead nodes.
 
+use drover_proto::Method;
 use drover_proto::v1::node_service_server::NodeService;
 use drover_proto::v1::{
     CordonNodeRequest, DeclareNodeDeadRequest, DeleteNodeRequest, DeleteNodeResponse,
@@ -11,6 +12,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::errors::{Fault, invalid};
+use super::requests::Call;
 use super::service::{CALL_WAIT, Service};
 use super::{page, present, validate};
 use crate::model::NodeRecord;
@@ -82,22 +84,21 @@ impl NodeService for Service {
         &self,
         request: Request<DrainNodeRequest>,
     ) -> Result<Response<Operation>, Status> {
-        Ok(Response::new(self.drain("DrainNode", request.into_inner(), false).await?))
+        Ok(Response::new(self.drain(Method::DrainNode, request.into_inner(), false).await?))
     }
 
     async fn start_maintenance(
         &self,
         request: Request<DrainNodeRequest>,
     ) -> Result<Response<Operation>, Status> {
-        Ok(Response::new(self.drain("StartMaintenance", request.into_inner(), true).await?))
+        Ok(Response::new(self.drain(Method::StartMaintenance, request.into_inner(), true).await?))
     }
 
     async fn end_maintenance(
         &self,
         request: Request<EndMaintenanceRequest>,
     ) -> Result<Response<Operation>, Status> {
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let id = validate::node("name", &request.name)?;
         let limits = validate::limits(request.limits.as_ref())?;
         if request.run.len() > RUN_BYTES_MAX {
@@ -105,7 +106,7 @@ impl NodeService for Service {
             return Err(invalid("run", &request.run, &expected).into());
         }
         let operation = self
-            .begin("EndMaintenance", &request_id, &request, |cx| {
+            .begin(&call, |cx| {
                 drain::end_maintenance(cx, &id, &limits, &request.run, request.leave_domains)
             })
             .await?;
@@ -197,11 +198,11 @@ impl NodeService for Service {
 impl Service {
     async fn drain(
         &self,
-        method: &str,
+        method: Method,
         mut request: DrainNodeRequest,
         maintenance: bool,
     ) -> Result<Operation, Status> {
-        let request_id = std::mem::take(&mut request.request_id);
+        let call = Call::take_as(method, &mut request)?;
         let id = validate::node("name", &request.name)?;
         let given = request.deadline.as_ref();
         let wait =
@@ -211,7 +212,7 @@ impl Service {
         let begin = |cx: &Context<'_>| {
             drain::begin_drain(cx, &id, &limits, wait, self.strategy, maintenance)
         };
-        Ok(self.begin(method, &request_id, &request, begin).await?)
+        Ok(self.begin(&call, begin).await?)
     }
 
     /// Updates a node and returns its new state.

@@ -1,6 +1,5 @@
 //! Handlers of `drover.v1.PlanService`: the versioned products that a provider sells.
 
-use std::mem::take;
 use std::ops::Bound;
 
 use drover_proto::v1::plan_service_server::PlanService;
@@ -23,9 +22,7 @@ impl PlanService for Service {
         &self,
         request: Request<CreatePlanRequest>,
     ) -> Result<Response<Plan>, Status> {
-        self.check_disk_space()?;
-        let mut request = request.into_inner();
-        let call = Call::new("CreatePlan", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let mut given = request.plan.unwrap_or_default();
         let id = validate::plan(&mut given)?;
         Ok(Response::new(self.answer_once(&call, |cx, _| plan::create(cx, &id, &given)).await?))
@@ -58,9 +55,7 @@ impl PlanService for Service {
         &self,
         request: Request<UpdatePlanRequest>,
     ) -> Result<Response<Plan>, Status> {
-        self.check_disk_space()?;
-        let mut request = request.into_inner();
-        let call = Call::new("UpdatePlan", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let mut given = request.plan.unwrap_or_default();
         let id = validate::plan(&mut given)?;
         let clears = request.clear_locations;
@@ -76,8 +71,7 @@ impl PlanService for Service {
         &self,
         request: Request<DeletePlanRequest>,
     ) -> Result<Response<DeletePlanResponse>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("DeletePlan", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::plan_id("name", &request.name)?;
         self.once(&call, |cx| plan::delete(cx, &id, &request.etag)).await?;
         Ok(Response::new(DeletePlanResponse {}))

@@ -108,6 +108,7 @@ pub(super) fn domain_with_usage(
         media::in_drives(record).map(|(drive, disk)| Medium { drive, image: disk.image.clone() });
     let addresses = spec.interfaces.iter().flat_map(|nic| nic.addresses.iter().cloned());
     let floating = record.floating_addresses.iter();
+    let plan = world.sales.plan_of(record);
     redact::domain(Domain {
         name: format!("domains/{}", record.id),
         uid: record.uid.clone(),
@@ -140,6 +141,7 @@ pub(super) fn domain_with_usage(
         import_source: record.import_source.clone(),
         media: media.collect(),
         expiring_backups: None,
+        plan_display_name: plan.map(|plan| plan.display_name.clone()).unwrap_or_default(),
     })
 }
 

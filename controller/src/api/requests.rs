@@ -2,9 +2,12 @@
 //! on any controller, and does not repeat the change.
 
 use drover_proto::v1::Operation;
+use drover_proto::{IdempotentRequest, Method};
 use prost::Message;
 use tokio::time::Instant;
+use tonic::Request;
 
+use super::access::caller;
 use super::access::tenancy::request_key;
 use super::errors::{Fault, invalid};
 use super::page::fnv1a;
@@ -16,28 +19,22 @@ use crate::workflows::{AcceptedOperation, Context, Refusal, timestamp};
 use drover_types::{OperationId, Reason, is_request_id};
 
 impl Service {
-    /// Begins an operation, once for each request id. `request` is the request without its id.
+    /// Begins an operation, once for each request id.
     pub(super) async fn begin(
         &self,
-        method: &str,
-        request_id: &str,
-        request: &impl Message,
+        call: &Call,
         mut begin: impl FnMut(&Context<'_>) -> Result<AcceptedOperation, Refusal>,
     ) -> Result<Operation, Fault> {
-        self.begin_with_view(method, request_id, request, |cx, _| begin(cx)).await
+        self.begin_with_view(call, |cx, _| begin(cx)).await
     }
 
     /// Like [`Service::begin`], for decisions that read rows outside the world.
     pub(super) async fn begin_with_view(
         &self,
-        method: &str,
-        request_id: &str,
-        request: &impl Message,
+        call: &Call,
         mut begin: impl FnMut(&Context<'_>, &View) -> Result<AcceptedOperation, Refusal>,
     ) -> Result<Operation, Fault> {
-        check(request_id)?;
-        let (request_id, digest) =
-            (&request_key(request_id), digest(method, &request.encode_to_vec()));
+        let Call { request_id, digest } = call;
         let mut begun: Option<OperationId> = None;
         let deadline = Instant::now() + CALL_WAIT;
         let decided = self
@@ -47,7 +44,7 @@ impl Service {
                 if let Some(held) = held {
                     return Ok((Txn::new(), held.value));
                 }
-                if let Some(held) = find_operation(view, request_id, &digest)? {
+                if let Some(held) = find_operation(view, request_id, digest)? {
                     return Ok((Txn::new(), held));
                 }
                 self.check_history(cx.world, view)?;
@@ -58,7 +55,7 @@ impl Service {
                 begun = is_new.then(|| OperationId::trusted(&operation.id));
                 let row =
                     RequestRecord { operation: operation.id.clone(), ..RequestRecord::default() };
-                Ok((remember(cx, txn, request_id, &digest, row), operation))
+                Ok((remember(cx, txn, request_id, digest, row), operation))
             })
             .await;
         let (id, view) = match (decided, begun) {
@@ -72,23 +69,37 @@ impl Service {
     }
 }
 
-/// A call that begins no operation: its request id, and a digest of its request.
-#[derive(Clone)]
+/// The request id of a call, and a digest of the rest of its request. The default has no id.
+#[derive(Clone, Default)]
 pub(super) struct Call {
     request_id: String,
     digest: [u8; 16],
 }
 
 impl Call {
-    /// `request` is the request without its id.
-    pub(super) fn new(
-        method: &str,
-        request_id: String,
-        request: &impl Message,
+    /// Splits a request into its call and its other fields.
+    pub(super) fn split<R: IdempotentRequest>(request: Request<R>) -> Result<(Self, R), Refusal> {
+        let mut request = request.into_inner();
+        Ok((Self::take(&mut request)?, request))
+    }
+
+    /// Takes the id out of a request. Passwords must have been replaced, because the digest is stored.
+    pub(super) fn take<R: IdempotentRequest>(request: &mut R) -> Result<Self, Refusal> {
+        Self::take_as(R::METHOD, request)
+    }
+
+    /// Like [`Call::take`], for a message that several methods use.
+    pub(super) fn take_as(
+        method: Method,
+        request: &mut impl IdempotentRequest,
     ) -> Result<Self, Refusal> {
+        let request_id = request.take_id();
         check(&request_id)?;
+        if let Some(caller) = caller::current() {
+            caller.took_request_id.get_or_init(|| ());
+        }
         let request_id = request_key(&request_id);
-        Ok(Self { digest: digest(method, &request.encode_to_vec()), request_id })
+        Ok(Self { digest: digest(method.name(), &request.encode_to_vec()), request_id })
     }
 
     /// Whether a call with this request id has already been executed.
@@ -198,15 +209,15 @@ fn find_operation(
     let Some(row) = find_request(view, request_id, digest)? else { return Ok(None) };
     match view.get::<OperationRecord>(&row.operation) {
         Some(operation) => Ok(Some(operation.value)),
-        None => Err(Refusal::Precondition {
-            subject: format!("operations/{}", row.operation),
-            reason: Reason::RequestDone,
-            message: format!(
+        None => Err(Refusal::precondition(
+            format!("operations/{}", row.operation),
+            Reason::RequestDone,
+            format!(
                 "request_id: the request was already accepted as operations/{}, which has \
                  finished and is no longer stored: check the resource instead",
                 row.operation
             ),
-        }),
+        )),
     }
 }
 

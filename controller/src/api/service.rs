@@ -64,7 +64,7 @@ use crate::workflows::billing::admission::admit;
 use crate::workflows::billing::transfer;
 use crate::workflows::domain::transfer::order_operations;
 use crate::workflows::node::recovery;
-use crate::workflows::{Context, RandomIds, Refusal, Settings, network};
+use crate::workflows::{Context, RandomIds, Refusal, Settings, gate, network};
 use drover_types::{NodeId, Reason};
 
 /// The deadline of a call.
@@ -267,7 +267,7 @@ impl Service {
                  node declare-dead NAME"
             );
             let (subject, reason) = (CLUSTER_KEY.to_owned(), Reason::Restoring);
-            Err(Refusal::Precondition { subject, reason, message }.into())
+            Err(Refusal::precondition(subject, reason, message).into())
         };
         self.decide_always(deadline, decide).await
     }
@@ -291,6 +291,7 @@ impl Service {
             let mut decide = |cx: &Context<'_>, view: &View| {
                 let (txn, answer) =
                     decide(cx, view).map_err(|fault| unless_premature(cx, fault))?;
+                let txn = gate(cx, txn)?;
                 writes = !txn.is_empty();
                 Ok((audited(cx, traced(txn, view, trace_parent.as_deref())), answer))
             };
@@ -393,4 +394,10 @@ pub fn routes(service: &Service) -> tonic::service::Routes {
             SessionServiceServer::new(Sessions::new(service.clone()))
                 .max_decoding_message_size(MESSAGE_BYTES_MAX),
         )
+}
+
+/// Applies the checks of [`Service::decide`] to the transaction of a dry run.
+pub(super) fn preview(cx: &Context<'_>, txn: Txn) -> Result<Txn, Refusal> {
+    privileged::check_change(cx.world, &txn)?;
+    gate(cx, network::admit(cx, admit(cx, txn)?)?)
 }

@@ -1,7 +1,5 @@
 //! Handlers of `drover.v1.SettingsService`.
 
-use std::mem::take;
-
 use drover_proto::v1::settings_service_server::SettingsService;
 use drover_proto::v1::{
     Branding, GetBrandingRequest, GetSettingsRequest, ImageKind, ImageVisibility, Settings,
@@ -54,8 +52,7 @@ impl SettingsService for Service {
         &self,
         request: Request<UpdateSettingsRequest>,
     ) -> Result<Response<Settings>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("UpdateSettings", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let paths = request.update_mask.unwrap_or_default().paths;
         if paths.is_empty() || paths.iter().any(|path| !PATHS.contains(&path.as_str())) {
             let expected = format!("one or more of {}", PATHS.join(", "));
@@ -68,7 +65,7 @@ impl SettingsService for Service {
         // The response is not stored for retries, because it can contain the logo.
         self.answer_once(&call, |cx, view| {
             check_rescue_image(view, &given.rescue_image)?;
-            Ok((settings::update(cx, view, |held| copy(&paths, &given, held))?, ()))
+            Ok((settings::update(cx, view, |held| copy(&paths, &given, held)), ()))
         })
         .await?;
         Ok(Response::new(present(&self.view())))

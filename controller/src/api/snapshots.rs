@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::access::{caller, redact, tenancy};
-use super::backup_quota::{DiskRead, ReadEnd};
+use super::backup_quota::{DiskRead, ReadEnd, node_timeout};
 use super::errors::invalid;
 use super::requests::Call;
 use super::service::{CALL_WAIT, Service};
@@ -55,14 +55,12 @@ impl SnapshotService for Service {
         &self,
         request: Request<CreateSnapshotRequest>,
     ) -> Result<Response<Operation>, Status> {
-        self.check_disk_space()?;
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let id = validate::snapshot("name", &request.name)?;
         tenancy::check_snapshot(&id)?;
         let domain = validate::domain("domain", &request.domain)?;
         let operation = self
-            .begin("CreateSnapshot", &request_id, &request, |cx| {
+            .begin(&call, |cx| {
                 // A tenant does not see the snapshots that it had of a domain that it has lost.
                 if self.store.view().get::<SnapshotRecord>(id.as_str()).is_some() {
                     return Err(Refusal::AlreadyExists { name: id.name() });
@@ -122,11 +120,10 @@ impl SnapshotService for Service {
         &self,
         request: Request<RestoreSnapshotRequest>,
     ) -> Result<Response<Operation>, Status> {
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let id = validate::snapshot("name", &request.name)?;
         let operation = self
-            .begin("RestoreSnapshot", &request_id, &request, |cx| match request.allow_restart {
+            .begin(&call, |cx| match request.allow_restart {
                 true => snapshot::restore_with_restart(cx, &id),
                 false => snapshot::restore_snapshot(cx, &id),
             })
@@ -138,8 +135,7 @@ impl SnapshotService for Service {
         &self,
         request: Request<DeleteSnapshotRequest>,
     ) -> Result<Response<DeleteSnapshotResponse>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("DeleteSnapshot", std::mem::take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::snapshot("name", &request.name)?;
         self.once(&call, |cx| snapshot::delete_snapshot(cx, &id, &request.etag)).await?;
         Ok(Response::new(DeleteSnapshotResponse {}))
@@ -211,9 +207,9 @@ pub(super) fn source(
     disk: u32,
 ) -> Result<SnapshotSource, Refusal> {
     let record = &snapshot::known(cx, id)?.value;
-    let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
+    let refuse = |reason, message| Refusal::precondition(id.name(), reason, message);
     if record.state() != SnapshotState::Ready {
-        return Err(refuse(Reason::SnapshotNotReady, snapshot::not_ready(record)));
+        return Err(refuse(Reason::SnapshotNotReady, snapshot::not_ready(record).into()));
     }
     let index = usize::try_from(disk).unwrap_or(usize::MAX);
     let part: &SnapshotPart = record.parts.get(index).ok_or_else(|| {
@@ -267,11 +263,13 @@ async fn relay(
         };
         let mut outputs = tokio::select! {
             outputs = client.read_volume(ReceiverStream::new(inputs)) => outputs?.into_inner(),
-            () = silent => return Err(timeout_error(&node)),
+            () = silent => return Err(node_timeout(&node, IDLE_TIMEOUT)),
         };
         loop {
             let block = timeout(IDLE_TIMEOUT, outputs.message()).await;
-            let Some(block) = block.map_err(|_| timeout_error(&node))?? else { return Ok(()) };
+            let Some(block) = block.map_err(|_| node_timeout(&node, IDLE_TIMEOUT))?? else {
+                return Ok(());
+            };
             *sent_bytes += block.data.len() as u64;
             if answers.send_timeout(Ok(block), IDLE_TIMEOUT).await.is_err() {
                 return Err(Status::deadline_exceeded("the client stopped reading the snapshot"));
@@ -282,11 +280,6 @@ async fn relay(
         end = blocks => end,
         Err(status) = known => Err(status),
     }
-}
-
-fn timeout_error(node: &NodeId) -> Status {
-    let seconds = IDLE_TIMEOUT.as_secs();
-    Status::deadline_exceeded(format!("{}: the read made no progress for {seconds} s", node.name()))
 }
 
 /// Sends the agent the volume to read and the client's known digests. Returns when either side

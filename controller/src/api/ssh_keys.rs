@@ -1,7 +1,5 @@
 //! Handlers of `drover.v1.SshKeyService`.
 
-use std::mem::take;
-
 use drover_proto::v1::ssh_key_service_server::SshKeyService;
 use drover_proto::v1::{
     CreateSshKeyRequest, DeleteSshKeyRequest, DeleteSshKeyResponse, ListSshKeysRequest,
@@ -24,9 +22,7 @@ impl SshKeyService for Service {
         &self,
         request: Request<CreateSshKeyRequest>,
     ) -> Result<Response<SshKey>, Status> {
-        self.check_disk_space()?;
-        let mut request = request.into_inner();
-        let call = Call::new("CreateSshKey", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let given = request.ssh_key.unwrap_or_default();
         let (tenant, key) = (owner("ssh_key.tenant", &given.tenant)?, validate::ssh_key(&given)?);
         let created = self.answer_once(&call, |cx, view| ssh_key::create(cx, view, &tenant, &key));
@@ -50,8 +46,7 @@ impl SshKeyService for Service {
         &self,
         request: Request<DeleteSshKeyRequest>,
     ) -> Result<Response<DeleteSshKeyResponse>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("DeleteSshKey", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let (id, tenant) = (validate::ssh_key_id("name", &request.name)?, own_tenant());
         self.answer_once(&call, |cx, view| {
             Ok((ssh_key::delete(cx, view, tenant.as_ref(), &id)?, ()))

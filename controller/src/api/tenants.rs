@@ -1,6 +1,5 @@
 //! Handlers of `drover.v1.TenantService`: customers and their quotas.
 
-use std::mem::take;
 use std::ops::Bound;
 
 use drover_proto::v1::tenant_service_server::TenantService;
@@ -25,9 +24,7 @@ impl TenantService for Service {
         &self,
         request: Request<CreateTenantRequest>,
     ) -> Result<Response<Tenant>, Status> {
-        self.check_disk_space()?;
-        let mut request = request.into_inner();
-        let call = Call::new("CreateTenant", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let given = request.tenant.unwrap_or_default();
         let id = validate::tenant(&given)?;
         Ok(Response::new(self.answer_once(&call, |cx, _| tenant::create(cx, &id, &given)).await?))
@@ -73,8 +70,7 @@ impl TenantService for Service {
         &self,
         request: Request<UpdateTenantRequest>,
     ) -> Result<Response<Tenant>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("UpdateTenant", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let given = request.tenant.unwrap_or_default();
         let id = validate::tenant(&given)?;
         let paths = request.update_mask.unwrap_or_default().paths;
@@ -100,8 +96,7 @@ impl TenantService for Service {
         &self,
         request: Request<DeleteTenantRequest>,
     ) -> Result<Response<DeleteTenantResponse>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("DeleteTenant", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::tenant_id("name", &request.name)?;
         self.answer_once(&call, |cx, view| Ok((tenant::delete(cx, view, &id, &request.etag)?, ())))
             .await?;

@@ -19,6 +19,7 @@ use tonic::{Status, Streaming};
 use super::errors::invalid;
 use super::service::Service;
 use super::validate;
+use crate::model::AgentFeature;
 use crate::model::{DomainRecord, NodeRecord, VolumeRecord};
 use crate::store::View;
 use crate::workflows::Refusal;
@@ -149,14 +150,14 @@ fn check_unchanged(view: &View, before: &Target) -> Result<(), Refusal> {
     }
     let subject = before.id.name();
     let message = format!("{subject} was moved or replaced while it was written: copy it again");
-    Err(Refusal::Precondition { subject, reason: Reason::WrongState, message })
+    Err(Refusal::precondition(subject, Reason::WrongState, message))
 }
 
 fn target(view: &View, id: &VolumeId) -> Result<Target, Refusal> {
     let name = id.name();
     let refuse = |reason, problem: &str| {
         let message = format!("{name} cannot be written: {problem}");
-        Err(Refusal::Precondition { subject: name.clone(), reason, message })
+        Err(Refusal::precondition(name.clone(), reason, message))
     };
     let Some(volume) = view.get::<VolumeRecord>(id.as_str()).map(|row| row.value) else {
         return Err(Refusal::NotFound { name });
@@ -181,9 +182,11 @@ fn target(view: &View, id: &VolumeId) -> Result<Target, Refusal> {
             return refuse(Reason::WrongState, &problem);
         }
     }
-    if view.get::<NodeRecord>(node.as_str()).is_none_or(|row| row.value.import_version == 0) {
-        let problem = format!("the agent of {} is too old; upgrade it", node.name());
-        return refuse(Reason::AgentTooOld, &problem);
+    if view
+        .get::<NodeRecord>(node.as_str())
+        .is_none_or(|row| !AgentFeature::DomainImports.is_on(&row.value))
+    {
+        return Err(Refusal::agent_too_old(id.name(), node.as_str(), AgentFeature::DomainImports));
     }
     let volume = VolumeSource { pool: volume.pool, volume_uid: volume.uid, ..Default::default() };
     Ok(Target { id: id.clone(), node, volume })

@@ -125,9 +125,7 @@ impl VolumeService for Service {
         &self,
         request: Request<CreateVolumeRequest>,
     ) -> Result<Response<Operation>, Status> {
-        self.check_disk_space()?;
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let given = request.volume.clone().unwrap_or_default();
         validate::volume_spec("volume", &given.pool, given.size_bytes, &given.image)?;
         privileged::check_node(&request.node)?;
@@ -140,7 +138,7 @@ impl VolumeService for Service {
             domain: validate::maybe_domain("domain", &request.domain)?,
         };
         let operation = self
-            .begin("CreateVolume", &request_id, &request, |cx| {
+            .begin(&call, |cx| {
                 let mut begun = volumes::create_volume(cx, &new)?;
                 begun.txn = begun
                     .txn
@@ -155,8 +153,7 @@ impl VolumeService for Service {
         &self,
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("DeleteVolume", std::mem::take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::volume("name", &request.name)?;
         self.once(&call, |cx| volumes::delete_volume(cx, &id, &request.etag)).await?;
         Ok(Response::new(DeleteVolumeResponse {}))
@@ -166,8 +163,7 @@ impl VolumeService for Service {
         &self,
         request: Request<AttachVolumeRequest>,
     ) -> Result<Response<Volume>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("AttachVolume", std::mem::take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let AttachVolumeRequest { name, domain, read_only, etag, limits, cdrom, cd_drive, .. } =
             request;
         let id = validate::volume("name", &name)?;
@@ -185,8 +181,7 @@ impl VolumeService for Service {
         &self,
         request: Request<DetachVolumeRequest>,
     ) -> Result<Response<Volume>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("DetachVolume", std::mem::take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::volume("name", &request.name)?;
         self.once(&call, |cx| detach_volume(cx, &id, &request.etag)).await?;
         match self.volume(&id).await {

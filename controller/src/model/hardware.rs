@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use drover_proto::v1::{BootOrder, CpuFeatures, DomainSpec, GuestSystem};
 use drover_types::{MachineVersion, ManagedBridge, Mtu, NodeId};
 
+use super::agent_feature::AgentFeature;
 use super::{DomainRecord, NodeObservation, NodeRecord, Observed, World, records};
 
 /// The sector size of ordinary disks, and of all disks from machine version 2.
@@ -128,11 +129,11 @@ impl<'a> HardwareNeeds<'a> {
         if self.pc_devices && !MachineVersion::from(node.machine_version).has_pc_devices() {
             return Some("does not support machine version 4: upgrade its agent or kernel".into());
         }
-        if self.freebsd && node.import_version == 0 {
-            return Some("does not support FreeBSD guests: upgrade its agent".into());
+        if self.freebsd && !AgentFeature::FreeBsd.is_on(node) {
+            return Some(AgentFeature::FreeBsd.missing());
         }
-        if self.lease && !node.supports_failover {
-            return Some("does not support automatic restart: upgrade its agent".into());
+        if self.lease && !AgentFeature::AutomaticRestart.is_on(node) {
+            return Some(AgentFeature::AutomaticRestart.missing());
         }
         for (pool, needed) in &self.sector_bytes {
             if let Some(has) = sector_bytes(seen, pool).filter(|has| has != needed) {

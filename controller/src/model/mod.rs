@@ -6,6 +6,7 @@
 //! - [`Observed`]: the agents' latest reports, kept only in the leader's memory
 
 mod addresses;
+mod agent_feature;
 mod apply;
 mod backups;
 mod cluster_view;
@@ -31,20 +32,18 @@ mod tunnels;
 mod world;
 
 pub use addresses::{AddressIndex, AddressUser, Segment};
+pub(crate) use agent_feature::AgentFeature;
 pub use apply::DirtyNodes;
 pub use backups::{BackupKey, Backups, backup_key, backup_ms, content_of, is_future, is_refused};
 pub use desired_revisions::DesiredRevisions;
 pub(crate) use hardware::{
-    FIRST_HOT_PLUG_SLOT, HardwareNeeds, awaits_hot_add, boots_cd_first, bridge_mtu,
-    needs_hot_add_agent, node_cpu,
+    FIRST_HOT_PLUG_SLOT, HardwareNeeds, awaits_hot_add, boots_cd_first, bridge_mtu, node_cpu,
 };
 pub use history::{History, HistoryKey};
 pub use identity::{is_same_volume, serial_of, tenant_in};
 pub use loads::{Load, PoolAllocation};
 pub(crate) use memory_pressure::OvercommittedMemory;
-pub(crate) use network_needs::{
-    ISOLATING_AGENT, NetworkNeeds, ROUTING_AGENT, has_newer_network_fields,
-};
+pub(crate) use network_needs::NetworkNeeds;
 pub use network_pools::{NetworkPool, network_pools};
 pub use observed::{DomainReport, NodeObservation, Observed, ReportChanges};
 pub use records::*;

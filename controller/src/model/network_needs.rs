@@ -9,14 +9,10 @@ use drover_proto::v1::{
 };
 use drover_types::{DomainId, ManagedBridge, NodeId};
 
+use super::agent_feature::AgentFeature;
 use super::{
     AddressUser, DomainRecord, NodeObservation, NodeRecord, Observed, World, network_pools,
 };
-
-/// The network version of agents with routed and private networks and floating addresses.
-pub(crate) const ROUTING_AGENT: u32 = 2;
-/// The network version of agents that isolate domains.
-pub(crate) const ISOLATING_AGENT: u32 = 3;
 
 /// One segment that a node must be connected to.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -138,15 +134,14 @@ impl<'a> NetworkNeeds<'a> {
 
     /// Why the node does not meet the needs.
     pub(crate) fn unmet_by(&self, node: &NodeRecord, observed: &Observed) -> Option<String> {
-        if self.is_isolated && node.network_version < ISOLATING_AGENT {
-            return Some("does not support isolation: upgrade its agent".into());
+        if self.is_isolated && !AgentFeature::Isolation.is_on(node) {
+            return Some(AgentFeature::Isolation.missing());
         }
-        if self.newer_agent && node.network_version == 0 {
-            let missing = "does not support VLANs, DHCP or these firewall rules";
-            return Some(format!("{missing}: upgrade its agent"));
+        if self.newer_agent && !AgentFeature::NetworkSettings.is_on(node) {
+            return Some(AgentFeature::NetworkSettings.missing());
         }
-        if self.has_floating_addresses && node.network_version < ROUTING_AGENT {
-            return Some("does not support floating addresses: upgrade its agent".into());
+        if self.has_floating_addresses && !AgentFeature::FloatingAddresses.is_on(node) {
+            return Some(AgentFeature::FloatingAddresses.missing());
         }
         let seen = observed.nodes.get(&NodeId::trusted(&node.id)).map(AsRef::as_ref);
         self.attachments.iter().find_map(|attachment| {
@@ -189,8 +184,8 @@ impl<'a> Attachment<'a> {
                  network set {id} --allow-forwarding true"
             ));
         }
-        let why = if node.network_version < ROUTING_AGENT {
-            "does not support routed and private networks: upgrade its agent"
+        let why = if !AgentFeature::Routing.is_on(node) {
+            &AgentFeature::Routing.missing()
         } else if ManagedBridge::is_routed(self.bridge) && node.uplinks.is_empty() {
             "has no uplink: start its agent with --uplink"
         } else if self.needs_hook && !node.has_failover_hook {
@@ -228,7 +223,7 @@ impl<'a> Attachment<'a> {
 }
 
 /// Whether the specification has fields of cluster version 11.
-pub(crate) fn has_newer_network_fields(spec: &DomainSpec) -> bool {
+fn has_newer_network_fields(spec: &DomainSpec) -> bool {
     spec.provider_rules.is_some()
         || spec.interfaces.iter().any(|nic| nic.vlan != 0)
         || spec.firewall.iter().flat_map(|firewall| &firewall.rules).any(names_other_protocol)

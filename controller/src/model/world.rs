@@ -8,6 +8,7 @@ use drover_types::{DomainId, MachineVersion, NodeId, OperationId};
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use super::addresses::AddressIndex;
+use super::agent_feature::AgentFeature;
 use super::desired_revisions::DesiredRevisions;
 use super::floating::FloatingIndex;
 use super::index::Index;
@@ -381,10 +382,9 @@ impl World {
         row.is_some_and(|row| row.value.fencing_pools.iter().any(|id| id == pool))
     }
 
-    /// Whether a node's agent supports jobs, leases and the related kinds of volume.
-    #[must_use]
-    pub fn supports_failover(&self, node: &str) -> bool {
-        self.nodes.get(&NodeId::trusted(node)).is_some_and(|row| row.value.supports_failover)
+    /// Whether the node exists, and its agent has the feature.
+    pub(crate) fn supports(&self, node: &str, feature: AgentFeature) -> bool {
+        self.nodes.get(&NodeId::trusted(node)).is_some_and(|row| feature.is_on(&row.value))
     }
 
     /// How many snapshots must be copied after a migration, as a message; empty if none.

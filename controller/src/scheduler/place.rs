@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::rules::Rules;
-use super::view::{
-    ClusterView, LOCATION_LABEL, NodeView, Origin, PoolNeeds, PoolView, Resources, vcpus,
-};
+use super::view::{ClusterView, NodeView, Origin, PoolNeeds, PoolView, Resources, vcpus};
+use drover_types::StablePhrase::{EmptyLocation, NoOtherNode};
 use drover_types::{NodeId, format_size};
 
 /// The rejection reason for all nodes other than the requested one.
@@ -99,12 +98,12 @@ impl NoRoom {
         if self.rejected.is_empty() {
             return self.location.as_ref().map_or_else(
                 || "the cluster has no nodes".into(),
-                |id| format!("no node has the label {LOCATION_LABEL}={id}"),
+                |id| format!("no node {EmptyLocation}{id}"),
             );
         }
         let lines =
             self.relevant_rejections().into_iter().map(|r| format!("{}: {}", r.node, r.reason));
-        let others = self.location.iter().map(|id| format!("locations/{id} has no other node"));
+        let others = self.location.iter().map(|id| format!("locations/{id} {NoOtherNode}"));
         lines.chain(others).collect::<Vec<_>>().join("; ")
     }
 

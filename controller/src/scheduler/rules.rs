@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use drover_proto::v1::{DomainSpec, GroupRule, PlacementRules};
+use drover_types::StablePhrase::OutsideLocation;
 use drover_types::{DomainId, NodeId};
 
 use super::view::{ClusterView, NodeView};
@@ -56,7 +57,7 @@ impl Rules {
     #[must_use]
     pub fn forbid(&self, view: &ClusterView, id: &NodeId, node: &NodeView) -> Option<String> {
         if let Some(location) = self.missed_location(node) {
-            return Some(format!("is not in locations/{location}"));
+            return Some(format!("{OutsideLocation}{location}"));
         }
         let lacks = |label: &&String| {
             let (key, value) = label.split_once('=').unwrap_or((label, ""));

@@ -16,15 +16,15 @@ use drover_types::{HostPort, NodeId, Reason, is_request_id};
 /// Names the field and what is accepted.
 pub(super) fn check(hello: &Hello, cluster_id: &str) -> Result<NodeId, Status> {
     if hello.cluster_id != cluster_id {
-        return Err(Refusal::Precondition {
-            subject: "cluster".into(),
-            reason: Reason::ClusterIdMismatch,
-            message: format!(
+        return Err(Refusal::precondition(
+            "cluster".into(),
+            Reason::ClusterIdMismatch,
+            format!(
                 "cluster_id: {:?} is not accepted: this is cluster {cluster_id:?}. Start \
                  drover-agent with --cluster-id {cluster_id}, or point it at its own controllers",
                 hello.cluster_id
             ),
-        }
+        )
         .into());
     }
     let node = NodeId::from_name(&hello.node)

@@ -26,7 +26,8 @@ use super::tunnels::SentTunnels;
 use crate::api::Service;
 use crate::api::errors::{Fault, not_leading};
 use crate::config::is_address;
-use crate::model::{MigrationStage, NodeRecord, ROUTING_AGENT, World};
+use crate::model::AgentFeature;
+use crate::model::{MigrationStage, NodeRecord, World};
 use crate::store::{Leadership, Revision};
 use crate::workflows::domain::snapshot::{relocate, transfer};
 use crate::workflows::engine::desired::{DesiredTracker, NodeDesiredState};
@@ -135,6 +136,8 @@ impl SessionService for Sessions {
         let desired = self.service.hub.desired(&node);
         let open = self.service.hub.open(&node, &hello.boot_id);
         let (outbound, messages) = mpsc::channel(QUEUE);
+        let row = self.service.store.view().get::<NodeRecord>(node.as_str());
+        let has_routing = row.is_some_and(|row| AgentFeature::Routing.is_on(&row.value));
         let settings = self.service.settings;
         let welcome = Welcome {
             leader_id: self.service.member,
@@ -159,7 +162,7 @@ impl SessionService for Sessions {
             credentials: self.service.mtls.credentials.clone(),
             uses_tls,
             readers: None,
-            tunnels: (hello.network_version >= ROUTING_AGENT).then(SentTunnels::default),
+            tunnels: has_routing.then(SentTunnels::default),
             hosts: Vec::new(),
             controllers: Vec::new(),
             orphans: BTreeSet::new(),

@@ -34,6 +34,7 @@ pub use handle::{
 pub use rocks::{OpenError, RocksEngine};
 pub use state::{Outcome, Row, RowFilter, State, View};
 pub(crate) use state::{RowKey, data_key, parse_data_key};
+pub(crate) use table::ROW_TYPES;
 pub use table::{Record, Table, Versioned};
 pub use txn::{Guard, MalformedCommand, Txn, Write};
 pub use watch::{Change, ChangeSet, ChangeStream, Compacted, WatchError};

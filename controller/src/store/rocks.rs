@@ -4,8 +4,8 @@ use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 
 use rocksdb::{
-    ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode, Direction, IteratorMode, Options,
-    WriteBatch, WriteOptions,
+    ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode, Direction,
+    IteratorMode, Options, WriteBatch, WriteOptions,
 };
 
 use super::engine::{Batch, Engine, EngineError, Family, KeyValue, Op, remedy};
@@ -157,6 +157,8 @@ fn database_options() -> Options {
 
 fn family_options(_family: Family) -> Options {
     let mut options = Options::default();
+    // The default depends on how the library was built, and the packages' has no compression.
+    options.set_compression_type(DBCompressionType::None);
     options.set_write_buffer_size(WRITE_BUFFER_BYTES);
     options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
     options.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_TRIGGER);

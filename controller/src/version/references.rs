@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 
 use prost_reflect::{FieldDescriptor, Kind};
 
+use super::reflection::DESCRIPTORS;
 use super::registry::fields;
-use super::required::{DESCRIPTORS, ROW_TYPES};
+use crate::store::ROW_TYPES;
 
 /// The names of these objects, each with the field that tells them from a later object of that name.
 const WITH_IDENTITY: &[(&str, &str)] = &[

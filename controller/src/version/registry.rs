@@ -1,9 +1,8 @@
 //! The cluster version that each stored field and enum value requires.
 //!
-//! Add a new field to [`GATED`] under a new [`ClusterVersion`], and call
-//! `require_version` in every transaction that sets it. If an older leader can safely drop the
-//! field, add it to `EXEMPT` with the reason instead. `initial_fields.txt` lists the fields of
-//! version 0 and never changes.
+//! Add a new field to [`GATED`] under a new [`ClusterVersion`]: the build script generates the check
+//! from that list. If an older leader can safely drop the field, add it to `EXEMPT` with the reason
+//! instead. `initial_fields.txt` lists the fields of version 0 and never changes.
 
 use super::ClusterVersion;
 

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use prost_reflect::Kind;
 
 use super::ClusterVersion;
+use super::reflection::DESCRIPTORS;
 use super::registry::{EXEMPT, GATED, fields};
-use super::required::{DESCRIPTORS, ROW_TYPES};
+use crate::store::ROW_TYPES;
 
 fn initial() -> Vec<&'static str> {
     include_str!("initial_fields.txt").lines().collect()
@@ -64,7 +65,7 @@ fn every_record_type_is_inspected() {
             let prefix = format!("{name}.");
             assert!(
                 stored.iter().any(|field| field.starts_with(&prefix)),
-                "add {name} to ROW_TYPES"
+                "add {name} to store/table.rs"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! Serves the web UI files that `build.rs` embeds in the program.
+//! Serves the web UI files that `build/web_ui.rs` embeds in the program.
 
 use std::sync::LazyLock;
 

@@ -7,11 +7,9 @@ use drover_types::{Reason, TokenId};
 
 use super::base::context::Context;
 use super::base::refusal::Refusal;
-use super::base::version_gate::require_version;
 use super::tokens::{self, NewToken, Validity, is_session, validity};
 use crate::model::{CLUSTER_KEY, OidcRecord, TokenRecord};
 use crate::store::{Txn, Versioned, View};
-use crate::version::ClusterVersion;
 
 const KEY: &str = "oidc";
 /// A further sign-in ends the person's oldest session.
@@ -39,15 +37,12 @@ pub fn provider(view: &View) -> Option<OidcProvider> {
 }
 
 /// Replaces the identity provider, and ends the sessions that the new settings might not grant.
-///
-/// # Errors
-/// A controller does not support OpenID Connect.
-pub fn set_provider(cx: &Context<'_>, view: &View, next: &OidcProvider) -> Result<Txn, Refusal> {
+pub fn set_provider(cx: &Context<'_>, view: &View, next: &OidcProvider) -> Txn {
     let record = OidcRecord { id: KEY.into(), provider: Some(next.clone()) };
     let txn = Txn::new().term_is(cx.term).put(&record);
     let held = provider(view).unwrap_or_default();
     let ended = sessions(view).filter(|row| !survives(row.value.role, &held, next));
-    require_version(cx, ClusterVersion::SelfService, tokens::revoke_all(cx, txn, ended))
+    tokens::revoke_all(cx, txn, ended)
 }
 
 /// Whether everybody who got `role` from the `held` settings would get it from the `next` ones. The
@@ -80,8 +75,7 @@ pub fn start(
     settings: &OidcProvider,
     new: &NewSession,
 ) -> Result<(Txn, TokenRecord), Refusal> {
-    let refusal =
-        |reason, message| Refusal::Precondition { subject: CLUSTER_KEY.into(), reason, message };
+    let refusal = |reason, message| Refusal::precondition(CLUSTER_KEY.into(), reason, message);
     let row = view.get::<OidcRecord>(KEY);
     let Some(row) = row.filter(|row| row.value.provider.as_ref() == Some(settings)) else {
         let message = "the identity provider's settings have just changed: sign in again";
@@ -116,7 +110,7 @@ pub fn start(
         calls_per_second: 0,
     };
     let record = TokenRecord { person: new.person.clone(), ..token.record(cx) };
-    Ok((require_version(cx, ClusterVersion::SelfService, txn.put(&record))?, record))
+    Ok((txn.put(&record), record))
 }
 
 #[cfg(test)]

@@ -3,12 +3,9 @@
 use drover_proto::v1::Settings;
 
 use super::base::context::Context;
-use super::base::refusal::Refusal;
-use super::base::version_gate::require_version;
 use super::storage::image_versions;
 use crate::model::{ImageRecord, SettingsRecord};
 use crate::store::{Txn, View};
-use crate::version::ClusterVersion;
 
 const KEY: &str = "settings";
 
@@ -26,14 +23,7 @@ pub fn installable_image(view: &View, id: &str) -> Option<ImageRecord> {
 }
 
 /// Changes the settings.
-///
-/// # Errors
-/// A controller does not support settings.
-pub fn update(
-    cx: &Context<'_>,
-    view: &View,
-    change: impl FnOnce(&mut Settings),
-) -> Result<Txn, Refusal> {
+pub fn update(cx: &Context<'_>, view: &View, change: impl FnOnce(&mut Settings)) -> Txn {
     let txn = match view.get::<SettingsRecord>(KEY) {
         Some(row) => Txn::new().unchanged(&row),
         None => Txn::new().absent::<SettingsRecord>(KEY),
@@ -41,5 +31,5 @@ pub fn update(
     let mut settings = get(view);
     change(&mut settings);
     let record = SettingsRecord { id: KEY.into(), settings: Some(settings) };
-    require_version(cx, ClusterVersion::SelfService, txn.term_is(cx.term).put(&record))
+    txn.term_is(cx.term).put(&record)
 }

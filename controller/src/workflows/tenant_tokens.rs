@@ -9,11 +9,9 @@ use drover_types::{TenantId, TokenId};
 use super::base::checks::known_tenant;
 use super::base::context::Context;
 use super::base::refusal::Refusal;
-use super::base::version_gate::require_version;
 use super::tokens::{self, NewToken, Validity, validity};
 use crate::model::{TenantRecord, TokenRecord};
 use crate::store::{Txn, Versioned, View};
-use crate::version::ClusterVersion;
 
 /// The maximum number of rows per tenant. A new token displaces the oldest invalid one.
 const TOKENS_MAX: usize = 16;
@@ -69,7 +67,7 @@ pub fn create(
     }
     let token_hashes = held.into_iter().map(|token| token.hash).chain([new.hash.clone()]).collect();
     let txn = txn.put(&record).put(&TenantRecord { token_hashes, ..owner.value.clone() });
-    Ok((require_version(cx, ClusterVersion::SelfService, txn)?, record))
+    Ok((txn, record))
 }
 
 fn inherit(token: &mut TokenRecord, parent: &TokenRecord) {

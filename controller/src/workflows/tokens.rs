@@ -13,7 +13,6 @@ use drover_types::{Reason, TenantId, TokenId};
 use super::base::context::Context;
 use super::base::refusal::Refusal;
 use super::base::time::timestamp;
-use super::billing::needs_version;
 use crate::model::{CLUSTER_KEY, TokenRecord};
 use crate::store::{Txn, Versioned, View};
 
@@ -145,18 +144,15 @@ pub fn create(
     if let Some(hash) = replaced(cx, view, &new.id)? {
         txn = txn.delete::<TokenRecord>(hash);
     } else if is_full() {
-        return Err(Refusal::Precondition {
-            subject: CLUSTER_KEY.into(),
-            reason: Reason::TooManyTokens,
-            message: format!(
+        return Err(Refusal::precondition(
+            CLUSTER_KEY.into(),
+            Reason::TooManyTokens,
+            format!(
                 "the limit of {TOKENS_MAX} tokens is reached: revoke unused ones (vpsctl token \
                  revoke NAME); revoked and expired tokens count for another {} days",
                 KEPT_MS / (24 * 3_600_000)
             ),
-        });
-    }
-    if new.calls_per_second != 0 {
-        txn = needs_version(cx, txn)?;
+        ));
     }
     let record = new.record(cx);
     Ok((txn.put(&record), record))

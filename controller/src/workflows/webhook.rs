@@ -14,11 +14,8 @@ use drover_types::{Reason, WebhookId};
 use super::base::context::Context;
 use super::base::refusal::{Refusal, cut};
 use super::base::time::timestamp;
-use super::base::version_gate::require_version;
-use super::billing::needs_version;
 use crate::model::{DeliveryRecord, EventRecord, WebhookRecord};
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned, View};
-use crate::version::ClusterVersion;
 
 const WEBHOOKS_MAX: usize = 16;
 /// The maximum number of pending and failed deliveries per webhook.
@@ -69,11 +66,7 @@ pub fn create(
     }
     if view.count::<WebhookRecord>() >= WEBHOOKS_MAX {
         let message = format!("the limit of {WEBHOOKS_MAX} webhooks is reached: delete one first");
-        return Err(Refusal::Precondition {
-            subject: id.name(),
-            reason: Reason::TooManyWebhooks,
-            message,
-        });
+        return Err(Refusal::precondition(id.name(), Reason::TooManyWebhooks, message));
     }
     let webhook = Webhook {
         name: id.name(),
@@ -89,7 +82,7 @@ pub fn create(
         uid: cx.ids.uuid(),
         ..WebhookRecord::default()
     };
-    Ok((needs_version(cx, Txn::new().absent::<WebhookRecord>(id.as_str()).put(&record))?, webhook))
+    Ok((Txn::new().absent::<WebhookRecord>(id.as_str()).put(&record).term_is(cx.term), webhook))
 }
 
 /// Stores a webhook's validated settings and, if one is given, a new secret.
@@ -103,11 +96,10 @@ pub fn update(
     secret: Option<&[u8]>,
 ) -> Result<Txn, Refusal> {
     let mut record = WebhookRecord { webhook: Some(webhook), ..row.value.clone() };
-    let mut txn = Txn::new().term_is(cx.term).unchanged(row);
+    let txn = Txn::new().term_is(cx.term).unchanged(row);
     if let Some(secret) = secret {
         record.previous_secret = std::mem::replace(&mut record.secret, secret.to_vec().into());
         record.previous_secret_expire_clock_ms = cx.clock_ms() + DAY_SECONDS * 1000;
-        txn = require_version(cx, ClusterVersion::Recovery, txn)?;
     }
     Ok(txn.put(&record))
 }

@@ -41,6 +41,21 @@ pub struct S3Location {
     pub virtual_hosted: bool,
 }
 
+impl From<drover_proto::v1::S3Location> for Location {
+    fn from(s3: drover_proto::v1::S3Location) -> Self {
+        Self::S3(S3Location {
+            endpoint: s3.endpoint,
+            bucket: s3.bucket,
+            prefix: s3.prefix,
+            region: if s3.region.is_empty() { "us-east-1".into() } else { s3.region },
+            access_key: s3.access_key_id,
+            secret_key: s3.secret_access_key,
+            ca_pem: Some(s3.ca_pem).filter(|pem| !pem.is_empty()),
+            virtual_hosted: s3.virtual_hosted,
+        })
+    }
+}
+
 impl Location {
     /// Checks the settings without contacting the target.
     pub fn validate(&self) -> Result<()> {

@@ -6,6 +6,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use drover_types::StablePhrase::OtherCluster;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -270,7 +271,7 @@ fn anonymous(endpoint: &Endpoint, anchor: TrustAnchor) -> Channel {
                     "{place} does not use TLS ({error}): start that controller with --tls-dir"
                 ))),
                 Err(HandshakeError::Problem(problem)) => Err(wrong_peer(format!(
-                    "{place} is not a controller of the expected cluster: {problem}"
+                    "{place} {OtherCluster} the expected cluster: {problem}"
                 ))),
             }
         }

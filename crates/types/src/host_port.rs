@@ -52,6 +52,12 @@ impl HostPort {
         self.port
     }
 
+    /// Whether the text is a `HOST:PORT` that other machines can connect to.
+    #[must_use]
+    pub fn is_connectable(text: &str) -> bool {
+        text.parse::<Self>().is_ok_and(|address| !address.is_wildcard())
+    }
+
     /// Whether the host is `0.0.0.0` or `[::]`, which other machines cannot connect to.
     #[must_use]
     pub fn is_wildcard(&self) -> bool {

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 
+use drover_atomic_file::AtomicFile;
 use drover_proto::v1::Consumed;
 use serde::{Deserialize, Serialize};
 
@@ -61,21 +62,8 @@ impl ExitRecord {
     /// Writes the record durably: it survives a crash of the host.
     pub fn write(&self, state_dir: &Path) -> io::Result<()> {
         let json = serde_json::to_vec(self).map_err(io::Error::other)?;
-        write_durably(state_dir, EXIT_FILE, &json)
+        AtomicFile::new(&state_dir.join(EXIT_FILE)).write(json)
     }
-}
-
-/// Replaces a file atomically and durably: after a crash of the host it has either its old or its
-/// new content, and the new one once this has returned.
-fn write_durably(directory: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    use std::io::Write;
-    let temporary = directory.join(format!(".{name}.new"));
-    let mut file = std::fs::File::create(&temporary)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    drop(file);
-    std::fs::rename(&temporary, directory.join(name))?;
-    std::fs::File::open(directory)?.sync_all()
 }
 
 /// Removes the record of an earlier run, durably; does nothing when there is none.

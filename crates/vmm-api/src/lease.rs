@@ -13,12 +13,12 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use drover_atomic_file::AtomicFile;
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -104,14 +104,10 @@ pub struct LeaseFile(Mapping);
 impl LeaseFile {
     /// Creates a new file. A VMM that has mapped a previous file at this path keeps that one.
     pub fn create(path: &Path, deadline: Deadline) -> io::Result<Self> {
-        let temporary = path.with_extension("new");
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(true).mode(0o600);
-        let mut file = options.open(&temporary)?;
-        file.write_all(&[deadline.0.to_ne_bytes(), [0; 8]].concat())?;
-        let mapping = Mapping::new(&file, ProtFlags::READ | ProtFlags::WRITE)?;
-        std::fs::rename(temporary, path)?;
-        Ok(Self(mapping))
+        AtomicFile::new(path).mode(0o600).volatile().write_with(|file| {
+            file.write_all(&[deadline.0.to_ne_bytes(), [0; 8]].concat())?;
+            Mapping::new(file, ProtFlags::READ | ProtFlags::WRITE).map(Self)
+        })
     }
 
     /// Opens an existing file without changing it.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use drover_types::StablePhrase::NoBootableDisk;
 use drover_types::TimeZone;
 use parking_lot::Mutex;
 
@@ -124,8 +125,7 @@ impl PcPorts {
                 let ends = line.starts_with(NOTHING_BOOTS);
                 line.clear();
                 if ends {
-                    let why = "the BIOS found no bootable disk";
-                    return Some(GuestExit::Crash(why.into()));
+                    return Some(GuestExit::Crash(format!("the BIOS {NoBootableDisk}")));
                 }
             } else if line.len() < LOG_LINE_BYTES_MAX {
                 line.push(byte);

@@ -43,7 +43,7 @@ mod tests {
     #[test]
     fn files_can_be_created_only_in_the_state_directory() {
         if !drover_vmm_api::host::has_landlock() {
-            return;
+            return drover_test_skip::skip(drover_test_skip::Requirement::Landlock);
         }
         let dir = tempfile::tempdir().unwrap();
         let (state, volume) = (dir.path().join("state"), dir.path().join("volume"));

@@ -194,7 +194,7 @@ mod tests {
         if let Some(dir) = std::env::var_os(CHILD) {
             return enter_and_report(Path::new(&dir));
         }
-        if !rustix::process::geteuid().is_root() {
+        if !drover_test_skip::is_root_or_skip() {
             return;
         }
         for (mode, has_mount_point, expected) in [

@@ -5,13 +5,13 @@
 //! disk never delays the guest. The screen is read only at exit, as polling it would cost CPU time.
 //! Nothing is flushed to disk, and a failure is only logged.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use drover_atomic_file::AtomicFile;
 use drover_vmm_api::last_run::{LOG_BYTES, LOG_FILE, SCREEN_FILE};
 use parking_lot::Mutex;
 
@@ -107,13 +107,10 @@ impl Recorder {
 
     /// Replaces a file atomically, and returns it open.
     fn replace(&self, name: &str, content: &[u8]) -> io::Result<File> {
-        let temporary = self.directory.join(format!(".{name}.new"));
-        let mut options = File::options();
-        let mut file =
-            options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-        file.write_all(content)?;
-        fs::rename(temporary, self.directory.join(name))?;
-        Ok(file)
+        AtomicFile::new(&self.directory.join(name)).mode(0o600).volatile().write_with(|file| {
+            file.write_all(content)?;
+            file.try_clone()
+        })
     }
 }
 
@@ -123,6 +120,8 @@ mod tests {
 
     use rand::rngs::StdRng;
     use rand::{Rng, RngExt, SeedableRng};
+
+    use std::fs;
 
     use super::*;
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use drover_proto::agent::v1::ObservedMigration;
 use drover_proto::v1::Firmware;
 use drover_proto::vmm::v1::{DiskStatus, VmmState, VmmStatus};
+use drover_types::StablePhrase::DiskErrors;
 use drover_types::XenDisk;
 use drover_vmm_api::config::{DomainConfig, FirmwareConfig};
 use parking_lot::Mutex;
@@ -259,8 +260,10 @@ fn fault(panic: Option<String>, has_failed_disk: bool, disks_unused_ms: u64) -> 
         return Some(format!("the serial console reports: {panic}"));
     }
     let fault = if has_failed_disk {
-        "a disk had I/O errors on the node (failed storage, or a lost NFS lock): check \
+        &format!(
+            "{DiskErrors} on the node (failed storage, or a lost NFS lock): check \
          the pool, then stop and start the domain"
+        )
     } else if disks_unused_ms >= DISK_DRIVER_WAIT_MS {
         "the guest has connected none of its Xen disks: it needs xen-blkfront in its initramfs, \
          and a kernel with CONFIG_XEN_PVHVM (CONFIG_XEN_PVH before machine version 4)"

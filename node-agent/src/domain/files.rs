@@ -6,6 +6,7 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use drover_atomic_file::AtomicFile;
 use drover_proto::v1::{Firmware, GuestSystem, Platform};
 use drover_vmm_api::config::{
     BootDiskConfig, BootOrder, DirectBoot, DiskConfig, DiskLimits, DomainConfig, FirmwareConfig,
@@ -333,9 +334,7 @@ fn check_boot_file(field: &str, path: &Path, node: &str) -> Result<(), Error> {
 pub(crate) fn write_config(path: &Path, config: &DomainConfig) -> Result<(), Error> {
     let json = serde_json::to_vec_pretty(config)
         .map_err(|err| Error::Record { path: path.to_owned(), reason: err.to_string() })?;
-    let temporary = path.with_extension("json.new");
-    fs::write(&temporary, json).map_err(|err| Error::io("write", &temporary, err))?;
-    fs::rename(&temporary, path).map_err(|err| Error::io("replace", path, err))
+    AtomicFile::new(path).volatile().write(json).map_err(|err| Error::io("write", path, err))
 }
 
 /// Opens a VMM's log in append mode, so that it can be truncated while the VMM has it open.

@@ -2,7 +2,7 @@
 //! password.
 //!
 //! An unsupported command leaves its fields empty. A missing or unresponsive guest agent is an
-//! error. Controllers recognise a missing one by the message prefix "no agent", which must stay.
+//! error. Controllers recognise a missing one by [`NoGuestAgent`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use drover_proto::agent::v1::{CallGuestRequest, CallGuestResponse, call_guest_request::Call};
 use drover_proto::v1::{Guest, GuestInterface, SetGuestPasswordRequest};
+use drover_types::StablePhrase::NoGuestAgent;
 use drover_types::{FieldError, GuestPassword, GuestUser};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -131,7 +132,7 @@ impl GuestQueries {
         // The guest agent supports none of the queries, or the VMM cannot reach it.
         if let (Err(_), Err(_), Err(refused)) = (&name, &system, &interfaces) {
             return Err(Status::unavailable(format!(
-                "no agent in the guest accepts queries: {refused}"
+                "{NoGuestAgent} in the guest accepts queries: {refused}"
             )));
         }
         let system = system.unwrap_or_default();
@@ -187,7 +188,7 @@ fn to_api_status(error: &Error) -> Status {
     };
     match status.code() {
         Code::Unavailable => Status::unavailable(format!(
-            "no agent is responding in the guest: install and start qemu-guest-agent ({})",
+            "{NoGuestAgent} is responding in the guest: install and start qemu-guest-agent ({})",
             status.message()
         )),
         Code::DeadlineExceeded => Status::deadline_exceeded(format!("guest: {}", status.message())),

@@ -2,10 +2,10 @@
 //! addresses. It depends only on the specification, so every node builds the same one. It is stored
 //! with the domain's other files.
 
-use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 
+use drover_atomic_file::AtomicFile;
 use drover_proto::v1::{GuestSystem, NetworkInterface, Platform, SourceCheck};
 use drover_types::{FieldError, HostName, Mtu, SshKey, UserData};
 
@@ -133,9 +133,7 @@ fn seed_interface(
 pub(super) fn place(path: &Path, seed: Option<&[u8]>) -> Result<(), Error> {
     let Some(bytes) = seed else { return Ok(drover_storage::remove(path)?) };
     // Replace by rename: an exiting VMM may still have the old file open.
-    let temporary = path.with_extension("img.new");
-    fs::write(&temporary, bytes).map_err(|err| Error::io("write", &temporary, err))?;
-    fs::rename(&temporary, path).map_err(|err| Error::io("replace", path, err))
+    AtomicFile::new(path).volatile().write(bytes).map_err(|err| Error::io("write", path, err))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use drover_backup::{Access, DomainBackups, DomainKey, Location, S3Location, Target};
+use drover_backup::{Access, DomainBackups, DomainKey, Location, Target};
 use drover_proto::agent::v1::BackupLocation;
 use uuid::Uuid;
 
@@ -33,16 +33,7 @@ impl BackupAddress {
         let target = target.clone().unwrap_or_default();
         let location = match target.s3 {
             None => Location::Directory(target.directory.into()),
-            Some(s3) => Location::S3(S3Location {
-                endpoint: s3.endpoint,
-                bucket: s3.bucket,
-                prefix: s3.prefix,
-                region: s3.region,
-                access_key: s3.access_key_id,
-                secret_key: s3.secret_access_key,
-                ca_pem: Some(s3.ca_pem).filter(|pem| !pem.is_empty()),
-                virtual_hosted: s3.virtual_hosted,
-            }),
+            Some(s3) => Location::from(s3),
         };
         let access = match writer.as_str() {
             _ if *read_only => Access::ReadOnly,

@@ -1,5 +1,7 @@
 //! Tests of tap names, and of real taps and bridges in a private network namespace.
 
+use drover_test_skip::{Requirement, skip};
+
 use super::*;
 use std::process::Command;
 
@@ -26,12 +28,13 @@ fn a_port_never_gives_the_bridge_its_address() {
 }
 
 /// Moves this thread into private network and mount namespaces with a fresh /sys. Without root and
-/// /dev/net/tun, prints a notice and returns false so that the test is skipped.
+/// /dev/net/tun, reports a skip and returns false.
 pub(crate) fn own_network() -> bool {
-    // SAFETY: geteuid has no preconditions.
-    let root = unsafe { libc::geteuid() } == 0;
-    if !root || !std::path::Path::new("/dev/net/tun").exists() {
-        eprintln!("not tried: needs root and /dev/net/tun");
+    if !drover_test_skip::is_root_or_skip() {
+        return false;
+    }
+    if !std::path::Path::new("/dev/net/tun").exists() {
+        skip(Requirement::Tun);
         return false;
     }
     // SAFETY: unshare changes the calling thread only, which is this test's own.

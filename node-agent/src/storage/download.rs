@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use drover_types::ImageUrl;
+use drover_types::StablePhrase::DownloadFailed;
 use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, LOCATION, USER_AGENT};
 use http::uri::Scheme;
 use http::{Request, Response, StatusCode, Uri};
@@ -96,7 +97,7 @@ fn is_public(address: IpAddr) -> bool {
 pub(super) async fn get(url: &ImageUrl, filter: &Filter) -> Result<Download, String> {
     let mut at = url.clone();
     for _ in 0..=REDIRECTS_MAX {
-        let wrong = |what: &str| format!("url: {at}: {what}");
+        let wrong = |what: &str| format!("{DownloadFailed}{at}: {what}");
         if at.uri().port_u16().is_some_and(|port| !(filter.allows_port)(port)) {
             return Err(wrong("this import requires port 80 or 443 of a public address"));
         }
@@ -122,18 +123,21 @@ pub(super) async fn get(url: &ImageUrl, filter: &Filter) -> Result<Download, Str
         let bytes = header(CONTENT_LENGTH).and_then(|value| value.parse().ok());
         return Ok(Download { body: response.into_body(), bytes });
     }
-    Err(format!("url: {url}: more than {REDIRECTS_MAX} redirects"))
+    Err(format!("{DownloadFailed}{url}: more than {REDIRECTS_MAX} redirects"))
 }
 
 impl Download {
     /// The next chunk of the body; `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, String> {
         loop {
-            let silence = || format!("url: no data received for {} s", IDLE_TIMEOUT.as_secs());
+            let silence =
+                || format!("{DownloadFailed}no data received for {} s", IDLE_TIMEOUT.as_secs());
             let frame = timeout(IDLE_TIMEOUT, self.body.frame()).await.map_err(|_| silence())?;
             match frame {
                 None => return Ok(None),
-                Some(Err(err)) => return Err(format!("url: the download was interrupted: {err}")),
+                Some(Err(err)) => {
+                    return Err(format!("{DownloadFailed}the download was interrupted: {err}"));
+                }
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
                         return Ok(Some(data));
@@ -159,7 +163,7 @@ async fn resolve(host: &str, filter: &Filter) -> io::Result<std::vec::IntoIter<S
 
 async fn send_request(uri: &Uri, filter: &Filter) -> Result<Response<Incoming>, String> {
     let wrong = |err: &dyn std::error::Error| {
-        let mut text = format!("url: {uri}: {err}");
+        let mut text = format!("{DownloadFailed}{uri}: {err}");
         let mut source = err.source();
         while let Some(cause) = source {
             text = format!("{text}: {cause}");
@@ -193,7 +197,7 @@ async fn send_request(uri: &Uri, filter: &Filter) -> Result<Response<Incoming>, 
         .with_provider_and_native_roots(rustls::crypto::ring::default_provider())
         .map_err(|err| {
             format!(
-                "url: {uri}: the node's trust store has no certificates (install ca-certificates): \
+                "{DownloadFailed}{uri}: the node's trust store has no certificates (install ca-certificates): \
              {err}"
             )
         })?
@@ -206,11 +210,13 @@ async fn send_request(uri: &Uri, filter: &Filter) -> Result<Response<Incoming>, 
 /// The target of a redirect, which may be relative.
 fn follow(from: &ImageUrl, to: &str) -> Result<ImageUrl, String> {
     let uri = from.uri();
-    let next = from
-        .join(to)
-        .map_err(|rejection| format!("url: {from}: cannot follow the redirect: {rejection}"))?;
+    let next = from.join(to).map_err(|rejection| {
+        format!("{DownloadFailed}{from}: cannot follow the redirect: {rejection}")
+    })?;
     if uri.scheme() == Some(&Scheme::HTTPS) && next.uri().scheme() == Some(&Scheme::HTTP) {
-        return Err(format!("url: {from}: refused an insecure redirect from https to {next}"));
+        return Err(format!(
+            "{DownloadFailed}{from}: refused an insecure redirect from https to {next}"
+        ));
     }
     Ok(next)
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use drover_proto::v1::{ImportImageRequest, ImportImageResponse, import_image_request};
 use drover_storage::image::{ImportOptions, ImportedImage, import};
 use drover_storage::pool::{FillThresholds, Pool, PoolUsage};
+use drover_types::StablePhrase::DataRequired;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
@@ -130,7 +131,7 @@ async fn receive(origin: Origin, writer: StreamWriter) -> Result<(), Status> {
                 }
                 // vpsctl recognises this text when an older controller has dropped `zeros`.
                 Some(_) => {
-                    let text = "data: required in every message after the first";
+                    let text = format!("{DataRequired} in every message after the first");
                     return Err(Status::invalid_argument(text));
                 }
                 None => break,

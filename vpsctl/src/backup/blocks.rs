@@ -12,7 +12,9 @@ use std::{
     },
 };
 
-use super::{BLOCK_BYTES, Digest, failed, sync_folder, write_synced};
+use drover_atomic_file::AtomicFile;
+
+use super::{BLOCK_BYTES, Digest, failed, sync_folder};
 use crate::error::Error;
 
 /// zstd's default level, a good trade-off between speed and size.
@@ -73,15 +75,14 @@ impl Blocks {
                 Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
                 _ => {}
             }
-            // The parent directory's mode restricts access.
-            write_synced(&temporary, &zstd::bulk::compress(data, LEVEL)?, 0o666)?;
-            fs::rename(&temporary, &path)
+            let packed = zstd::bulk::compress(data, LEVEL)?;
+            // The parent directory's mode restricts access. `sync` syncs each directory once.
+            AtomicFile::new(&path).via(temporary).volatile().write_with(|file| {
+                io::Write::write_all(file, &packed)?;
+                file.sync_all()
+            })
         };
-        write().map_err(|e| {
-            // Best effort: readers ignore temporary files.
-            let _ = fs::remove_file(&temporary);
-            failed(&path, &e)
-        })?;
+        write().map_err(|e| failed(&path, &e))?;
         Ok(true)
     }
 

@@ -14,11 +14,12 @@ pub(crate) mod specification;
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions},
-    io::{self, Write},
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt},
+    io::{self},
+    os::unix::fs::{DirBuilderExt, PermissionsExt},
     path::{Path, PathBuf},
 };
 
+use drover_atomic_file::AtomicFile;
 use rustix::fs::{FlockOperation, flock};
 
 pub(crate) use self::{
@@ -146,10 +147,8 @@ impl Directory {
         let temporary = folder.join(format!(".{}.tmp", manifest.name));
         // User data may hold passwords.
         let mode = 0o600 | (mode(&folder)? & 0o040);
-        write_synced(&temporary, &manifest.to_bytes()?, mode)
-            .and_then(|()| fs::rename(&temporary, &path))
-            .map_err(|e| failed(&path, &e))?;
-        sync_folder(Some(&folder))
+        let file = AtomicFile::new(&path).via(temporary).mode(mode);
+        file.write(manifest.to_bytes()?).map_err(|e| failed(&path, &e))
     }
 
     /// Deletes a backup and all unreferenced blocks, and returns the bytes freed. Deletes nothing
@@ -231,13 +230,6 @@ fn unusable(path: &Path, error: &io::Error) -> Error {
 
 fn failed(path: &Path, error: &io::Error) -> Error {
     Error::Local(format!("\"{}\": {error}", path.display()))
-}
-
-fn write_synced(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let mut file =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(path)?;
-    file.write_all(bytes)?;
-    file.sync_all()
 }
 
 /// Syncs a directory, making created, renamed and removed entries durable.

@@ -2,13 +2,13 @@
 //! require-tls`, `node token` and `node revoke`.
 
 use std::{
-    fs::{self, DirBuilder, OpenOptions},
-    io::Write,
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
+    fs::{self, DirBuilder},
+    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     time::Duration,
 };
 
+use drover_atomic_file::AtomicFile;
 use drover_identity::{Trust, create_intermediate, create_root};
 use drover_proto::v1::{
     CreateJoinTokenRequest, ListLinksRequest, ListLinksResponse, RequireTlsRequest,
@@ -144,17 +144,10 @@ fn read(path: &Path) -> Result<String, Error> {
 
 /// Replaces the file atomically.
 pub(crate) fn write(path: &Path, text: &str, mode: u32) -> Result<(), Error> {
-    let mut new = PathBuf::from(path);
-    new.as_mut_os_string().push(".new");
-    let write = || {
-        // A leftover temporary file might have different permissions.
-        let _ = fs::remove_file(&new);
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&new, path)
-    };
-    write().map_err(|e: std::io::Error| Error::Local(format!("{}: {e}", path.display())))
+    AtomicFile::new(path)
+        .mode(mode)
+        .write(text)
+        .map_err(|e| Error::Local(format!("{}: {e}", path.display())))
 }
 
 pub(super) async fn create_token(

@@ -13,6 +13,7 @@ use drover_proto::v1::{
     self, Image, ImportImageRequest, ImportImageResponse, ImportImageSpec,
     image_service_client::ImageServiceClient, import_image_request::Message,
 };
+use drover_types::StablePhrase::DataRequired;
 use drover_types::{ImageFormat, Rejection, Sha256Sum, Sha512Sum, decode_text};
 use futures::{Stream, StreamExt, stream};
 use tokio::{sync::mpsc, time::timeout};
@@ -163,7 +164,7 @@ pub(super) async fn upload<S: Source>(
     let image = async {
         match attempt(true).await {
             // An older controller or agent takes `zeros` for an empty message.
-            Err(Error::Refused(status)) if status.message().starts_with("data: required") => {
+            Err(Error::Refused(status)) if DataRequired.is_in(status.message()) => {
                 attempt(false).await
             }
             result => result,

@@ -5,19 +5,15 @@
 //! viewer's pixel format and encodings to the new VMM, which sends the screen size again. In the
 //! same way, it switches to the last screen when the domain stops, and back when it starts.
 
-use std::{
-    cell::RefCell,
-    io,
-    net::Ipv4Addr,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{cell::RefCell, io, net::Ipv4Addr, path::Path, time::Duration};
 
+use drover_atomic_file::AtomicFile;
 use drover_proto::v1::{ScreenInput, ScreenOutput, domain_service_client::DomainServiceClient};
 use drover_rfb::{
     ClientMessage, Output, Picture, PixelFormat, Rectangle, RfbError, Viewer, encoding,
     handshake::{self, ServerInit},
 };
+use drover_types::StablePhrase::NoScreen;
 use futures::{StreamExt, TryStreamExt, stream::FuturesUnordered};
 use tokio::{
     io::{AsyncRead, AsyncWriteExt},
@@ -168,8 +164,7 @@ async fn open(
 async fn without_screen(context: &Context, name: &str, error: Error) -> Error {
     match explain(context, name, error).await {
         Error::Refused(status)
-            if status.code() == Code::FailedPrecondition
-                && status.message().contains("no screen") =>
+            if status.code() == Code::FailedPrecondition && NoScreen.is_in(status.message()) =>
         {
             let (message, id) = (status.message(), short(name));
             Error::Conflict(format!("{message}\nhint: vpsctl domain console {id}"))
@@ -403,12 +398,6 @@ fn encode(picture: &Picture) -> Result<Vec<u8>, png::EncodingError> {
 
 /// Replaces the file atomically.
 fn write_atomically(file: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut temporary = PathBuf::from(file).into_os_string();
-    temporary.push(format!(".{}.part", std::process::id()));
-    let written =
-        std::fs::write(&temporary, bytes).and_then(|()| std::fs::rename(&temporary, file));
-    if written.is_err() {
-        let _ = std::fs::remove_file(&temporary);
-    }
-    written
+    let temporary = file.with_added_extension(format!("{}.part", std::process::id()));
+    AtomicFile::new(file).via(temporary).volatile().write(bytes)
 }

@@ -57,8 +57,7 @@ async fn list(context: &Context, tenant: &str) -> Result<Vec<SshKey>, Error> {
 
 /// Replaces the rejection of an empty tenant, which only a tenant's token may omit.
 fn explain_tenant(error: Error, tenant: &str) -> Error {
-    let text = error.to_string();
-    if tenant.is_empty() && (text.starts_with("tenant: ") || text.starts_with("ssh_key.tenant: ")) {
+    if tenant.is_empty() && error.rejects_field("tenant") {
         return Error::Usage("SSH keys belong to a tenant: add --tenant TENANT".into());
     }
     error

@@ -177,7 +177,7 @@ impl Source {
             return Ok(real);
         }
         Err(io::Error::other(format!(
-            "{} is not among the files that this disk may refer to",
+            "{} is not among the files that this disk may refer to; pass --backing-dir",
             real.display()
         )))
     }

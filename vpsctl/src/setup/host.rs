@@ -84,9 +84,7 @@ impl Host {
 
     /// Replaces a file atomically and durably. Only its owner can read it.
     pub(super) fn write(&self, path: &str, text: &str) -> Result<(), Error> {
-        let path = self.path(path);
-        identity::write(&path, text, 0o600)?;
-        sync_parent(&path)
+        identity::write(&self.path(path), text, 0o600)
     }
 
     pub(super) fn rename(&self, from: &str, to: &str) -> Result<(), Error> {

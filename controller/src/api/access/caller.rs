@@ -71,6 +71,8 @@ pub(in crate::api) struct Caller {
     pub(in crate::api) address: String,
     /// The domain whose console, screen or snapshot the call streams.
     pub(in crate::api) held: OnceLock<HeldDomain>,
+    /// Set once the handler has taken the request's id.
+    pub(in crate::api) took_request_id: OnceLock<()>,
     /// The error that has ended one direction of the call's stream.
     pub(super) revoked: OnceLock<tonic::Status>,
 }
@@ -83,7 +85,14 @@ pub(in crate::api) struct HeldDomain {
 
 impl Caller {
     pub(in crate::api) fn new(method: Method, identity: Identity, address: String) -> Self {
-        Self { method, identity, address, held: OnceLock::new(), revoked: OnceLock::new() }
+        Self {
+            method,
+            identity,
+            address,
+            held: OnceLock::new(),
+            took_request_id: OnceLock::new(),
+            revoked: OnceLock::new(),
+        }
     }
 }
 

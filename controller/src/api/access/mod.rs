@@ -7,7 +7,7 @@
 //!
 //! - [`rights`]: the roles that may call each method
 //! - `privileged`: values that only administrators and operators may set
-//! - `redact`: the response fields that each role receives
+//! - `redact`, `redact_errors`: the response fields and errors that each role receives
 //! - `stream_limits`: limits on a tenant's concurrent streams
 //! - `caller`: the caller of the current request
 //! - `precheck`: limits on request bodies before authentication
@@ -28,6 +28,7 @@ mod precheck;
 pub(super) mod privileged;
 mod rate_limits;
 pub(super) mod redact;
+mod redact_errors;
 mod refusals;
 pub mod rights;
 pub(super) mod sign_on;
@@ -64,7 +65,7 @@ pub use self::precheck::ANONYMOUS_BYTES_MAX;
 pub(super) use self::precheck::Precheck;
 pub(crate) use self::precheck::Transcoder;
 pub(super) use self::rate_limits::{RateLimits, limited};
-use self::rights::{Right, right};
+use self::rights::{Effect, Right, declaration, right};
 pub(super) use self::stream_limits::{Permit, StreamLimits};
 use super::follower_reads;
 use super::service::Service;
@@ -282,7 +283,18 @@ where
             let refused = service.clone().until_refused(caller.clone(), bearer.clone());
             request = request.map(|body| stream::until(body, caller.clone(), refused));
         }
-        let answer = caller::scope(caller.clone(), self.inner.call(request));
+        let declared = declaration(method);
+        let has_space = match declared.effect {
+            Effect::Create => service.check_disk_space(),
+            Effect::Read | Effect::Change => Ok(()),
+        };
+        let handled = has_space.map(|()| self.inner.call(request));
+        let answer = caller::scope(caller.clone(), async {
+            match handled {
+                Ok(answer) => answer.await,
+                Err(refusal) => Ok(Status::from(refusal).into_http()),
+            }
+        });
         Box::pin(async move {
             let refused = service.clone().until_refused(caller.clone(), bearer.clone());
             let answer = tokio::select! {
@@ -290,8 +302,13 @@ where
                 answer = answer => answer?,
                 status = refused => return Ok(status.into_http()),
             };
+            debug_assert!(
+                answer.headers().contains_key(Status::GRPC_STATUS)
+                    || caller.took_request_id.get().is_some() == declared.has_request_id,
+                "the handler of {method:?} and its declaration disagree about request_id"
+            );
             service.audit_answer(&caller, &answer);
-            if let Some(status) = tenancy::refusal(&caller, answer.headers()) {
+            if let Some(status) = redact_errors::refusal(&caller, answer.headers()) {
                 return Ok(status.into_http());
             }
             Ok(match method.is_streamed() {

@@ -84,7 +84,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
     let filter = allow!(Domain:
         name, uid, state, desired_power, operation, create_time, last_exit, addresses, rescue_image, next_vcpus,
         next_memory_bytes, generation_id, firmware, machine_version, external_id, failover_ready, floating_addresses,
-        clock_offset_seconds,
+        clock_offset_seconds, plan_display_name,
         media: allow!(Medium: drive, image),
         spec: spec,
         contract: contract,

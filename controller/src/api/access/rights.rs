@@ -1,4 +1,5 @@
-//! The roles that may call each method. A method without an entry is a compile error.
+//! Declares each method: who may call it, and how the pipeline audits, limits and repeats it. A
+//! method without an entry is a compile error.
 
 use drover_proto::Method;
 use drover_proto::v1::Role;
@@ -46,140 +47,225 @@ const IMAGES: Right = Right::Roles(&[Role::Operator, Role::Tenant]);
 const TOKENS: Right = Right::Roles(&[Role::Tenant]);
 const BACKUPS: Right = Right::Roles(&[Role::Operator, Role::Billing, Role::Tenant]);
 
-/// The permission required to call `method`.
-#[must_use]
-pub fn right(method: Method) -> Right {
-    use Method as M;
-    match method {
-        // Unprivileged callers get a reduced response.
-        M::GetStatus | M::WhoAmI => Right::Everyone,
+/// The effect of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::api) enum Effect {
+    /// Only refusals are audited.
+    Read,
+    /// It is audited, because it changes something or gives access to a guest's data.
+    Change,
+    /// A change that is refused while the controllers are low on disk space.
+    Create,
+}
 
-        M::CreateToken | M::ListTokens | M::RevokeToken => TOKENS,
-        M::ListAudit => ADMINISTRATOR,
-        // A backup contains the entire cluster state.
-        M::BackupCluster | M::AddMember | M::RemoveMember | M::ReplaceMember => ADMINISTRATOR,
-        // Declaring a live node dead would start its domains a second time.
-        M::DeclareNodeDead | M::RebuildNode | M::ReadmitNode => ADMINISTRATOR,
+/// The rules for a method.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::api) struct Declaration {
+    right: Right,
+    pub effect: Effect,
+    /// A `request_id` makes it idempotent. Development builds check that the handler takes it.
+    pub has_request_id: bool,
+    /// It concerns a whole account, so a sign-on link for one domain does not permit it.
+    pub is_account_wide: bool,
+    /// It needs only rows and usage, so followers serve it too.
+    pub is_served_by_followers: bool,
+}
 
-        M::RequireTls | M::ResolveOrphan => ADMINISTRATOR,
-        M::ListLinks | M::ListFindings => STAFF,
-        M::CreateJoinToken | M::RevokeNode => OPERATOR,
+fn read(right: Right) -> Declaration {
+    Declaration { effect: Effect::Read, ..change(right).without_request_id() }
+}
 
-        M::GetPolicy | M::PlanBalance => STAFF,
-        M::SetPolicy | M::BalanceCluster => OPERATOR,
-
-        M::GetNode | M::ListNodes | M::PlanDrain | M::ListPools => STAFF,
-        M::CordonNode | M::UncordonNode | M::UpdateNode | M::DeleteNode => OPERATOR,
-        M::DrainNode | M::StartMaintenance | M::EndMaintenance | M::MigrateDomain => OPERATOR,
-
-        M::GetDomain | M::ListDomains | M::GetGuest => ALL_ROLES,
-        M::CreateDomain | M::UpdateDomain | M::ResizeDomain | M::DeleteDomain => BILLING,
-        M::AddInterface => OWNER,
-        M::UpgradeVmm => OPERATOR,
-        M::StartDomain | M::StopDomain | M::SaveDomain => POWER,
-        M::ReinstallDomain | M::SetGuestPassword => OWNER,
-        M::RescueDomain => RESCUE,
-        M::EndRescue => POWER,
-        M::AttachConsole | M::AttachScreen => CONSOLE,
-
-        M::GetVolume | M::ListVolumes => ALL_BUT_TENANTS,
-        M::CreateVolume | M::DeleteVolume | M::AttachVolume | M::DetachVolume => BILLING,
-
-        M::WriteVolume => ADMINISTRATOR,
-        M::GetSnapshot | M::ListSnapshots => ALL_ROLES,
-        M::CreateSnapshot | M::RestoreSnapshot | M::DeleteSnapshot | M::ReadSnapshot => SNAPSHOTS,
-
-        // The controllers and nodes connect to whatever address a target names.
-        M::CreateBackupTarget | M::UpdateBackupTarget | M::DeleteBackupTarget => ADMINISTRATOR,
-        M::ImportBackup | M::TakeOverCluster => ADMINISTRATOR,
-        M::ListBackupTargets => ALL_BUT_TENANTS,
-        M::GetBackup | M::ListBackups => ALL_ROLES,
-        M::CreateBackup | M::RestoreBackup | M::EjectBackup | M::DeleteBackup => BACKUPS,
-        M::VerifyBackup => OPERATOR,
-
-        M::GetImage | M::ListImages => ALL_ROLES,
-        M::ImportImage | M::DownloadImage | M::CreateImage => IMAGES,
-        M::UpdateImage | M::DeleteImage => IMAGES,
-        M::ListCatalog => STAFF,
-        M::PullImage => OPERATOR,
-        // The controllers connect to whatever address an entry or the mirror names.
-        M::SetCatalogEntry | M::DeleteCatalogEntry | M::UpdateCatalogSettings => ADMINISTRATOR,
-
-        M::GetNetwork | M::ListNetworks => ALL_ROLES,
-        M::ListAddressHolders => ALL_BUT_TENANTS,
-        M::CreateNetwork | M::UpdateNetwork | M::DeleteNetwork => NETWORKS,
-
-        M::GetFloatingAddress | M::ListFloatingAddresses => ALL_ROLES,
-        M::CreateFloatingAddress | M::UpdateFloatingAddress | M::DeleteFloatingAddress => OWNER,
-
-        M::GetOperation | M::WaitOperation | M::WatchOperation | M::ListOperations => ALL_ROLES,
-        M::CancelOperation => OPERATOR,
-
-        M::ListEvents | M::WatchEvents | M::WatchChanges => ALL_BUT_TENANTS,
-
-        M::GetTenant | M::GetUsage => ALL_ROLES,
-        M::ListTenants | M::GetPlan | M::ListPlans | M::FindExternalId => ALL_BUT_TENANTS,
-        M::Export | M::ListMonthlyUsage => ALL_BUT_TENANTS,
-        M::CreateTenant | M::UpdateTenant | M::DeleteTenant => BILLING,
-        M::CreatePlan | M::UpdatePlan | M::DeletePlan | M::SetExternalId => BILLING,
-        M::OrderDomain | M::ChangePlan | M::AddAddress | M::RemoveAddress => BILLING,
-        M::SuspendDomain | M::UnsuspendDomain | M::TerminateDomain | M::UndoTermination => BILLING,
-        M::SetReverseDns | M::CreateConsoleLink => OWNER,
-        // Authorised by the link's secret.
-        M::RedeemConsoleLink => Right::Everyone,
-
-        M::RestartDomain => POWER,
-        M::EnterRescue | M::InsertMedium | M::EjectMedium => POWER,
-        M::SetFirewall | M::SetHostName => OWNER,
-        M::GetMetrics | M::GetDiagnosis | M::ListTrafficPeriods => ALL_ROLES,
-        M::CreateSshKey | M::ListSshKeys | M::DeleteSshKey => OWNER,
-
-        M::GetBranding | M::GetSignInOptions | M::BeginSignIn | M::FinishSignIn => Right::Everyone,
-        M::SignOut | M::GetSettings => ALL_ROLES,
-        M::CreateTenantLink => BILLING,
-        // The controllers connect to whatever address the identity provider names.
-        M::GetOidcProvider | M::SetOidcProvider | M::DeleteOidcProvider => ADMINISTRATOR,
-        M::UpdateSettings => ADMINISTRATOR,
-
-        M::FindAbuseSource | M::ListTopSenders => ALL_BUT_TENANTS,
-        M::IsolateDomain | M::EndIsolation => ALL_BUT_TENANTS,
-
-        M::ListLocations => ALL_ROLES,
-        M::CreateLocation | M::UpdateLocation | M::DeleteLocation => OPERATOR,
-        M::ListStock => ALL_BUT_TENANTS,
-
-        // The controllers call whatever address a webhook names.
-        M::CreateWebhook | M::UpdateWebhook | M::DeleteWebhook => ADMINISTRATOR,
-        M::ListWebhooks | M::ListDeliveries | M::RetryDeliveries => BILLING,
+fn change(right: Right) -> Declaration {
+    Declaration {
+        right,
+        effect: Effect::Change,
+        has_request_id: true,
+        is_account_wide: false,
+        is_served_by_followers: false,
     }
 }
 
-/// Whether a sign-on link for one domain permits a call that its tenant may make. Such a link
-/// cannot change account-wide resources, such as tokens, images and networks.
-#[must_use]
-pub fn is_open_to_link(method: Method) -> bool {
+fn create(right: Right) -> Declaration {
+    Declaration { effect: Effect::Create, ..change(right) }
+}
+
+impl Declaration {
+    fn without_request_id(self) -> Self {
+        Self { has_request_id: false, ..self }
+    }
+
+    fn account_wide(self) -> Self {
+        Self { is_account_wide: true, ..self }
+    }
+
+    fn on_followers(self) -> Self {
+        Self { is_served_by_followers: true, ..self }
+    }
+}
+
+pub(in crate::api) fn declaration(method: Method) -> Declaration {
     use Method as M;
-    let changes_account = [
-        &[M::CreateToken, M::ListTokens, M::RevokeToken, M::CreateSshKey, M::DeleteSshKey][..],
-        &[M::ImportImage, M::DownloadImage, M::CreateImage, M::UpdateImage, M::DeleteImage],
-        &[M::CreateNetwork, M::UpdateNetwork, M::DeleteNetwork, M::AddInterface],
-        &[M::CreateFloatingAddress, M::UpdateFloatingAddress, M::DeleteFloatingAddress],
-    ];
-    !changes_account.iter().any(|methods| methods.contains(&method))
+    match method {
+        // Unprivileged callers get a reduced response.
+        M::GetStatus | M::WhoAmI => read(Right::Everyone),
+
+        M::CreateToken => create(TOKENS).without_request_id().account_wide(),
+        M::ListTokens => read(TOKENS).account_wide(),
+        M::RevokeToken => change(TOKENS).without_request_id().account_wide(),
+        M::ListAudit => read(ADMINISTRATOR),
+        // A backup contains the entire cluster state.
+        M::BackupCluster | M::AddMember | M::RemoveMember | M::ReplaceMember => {
+            change(ADMINISTRATOR).without_request_id()
+        }
+        // Declaring a live node dead would start its domains a second time.
+        M::DeclareNodeDead | M::RebuildNode | M::ReadmitNode => {
+            change(ADMINISTRATOR).without_request_id()
+        }
+
+        M::RequireTls | M::ResolveOrphan => change(ADMINISTRATOR).without_request_id(),
+        M::ListLinks | M::ListFindings => read(STAFF),
+        M::CreateJoinToken | M::RevokeNode => change(OPERATOR).without_request_id(),
+
+        M::GetPolicy | M::PlanBalance => read(STAFF),
+        M::SetPolicy => change(OPERATOR).without_request_id(),
+        M::BalanceCluster => change(OPERATOR),
+
+        M::GetNode | M::ListNodes | M::PlanDrain | M::ListPools => read(STAFF),
+        M::CordonNode | M::UncordonNode | M::UpdateNode | M::DeleteNode => {
+            change(OPERATOR).without_request_id()
+        }
+        M::DrainNode | M::StartMaintenance | M::EndMaintenance | M::MigrateDomain => {
+            change(OPERATOR)
+        }
+
+        M::GetDomain | M::ListDomains => read(ALL_ROLES).on_followers(),
+        M::GetGuest => read(ALL_ROLES),
+        M::CreateDomain => create(BILLING),
+        M::UpdateDomain | M::ResizeDomain | M::DeleteDomain => change(BILLING),
+        M::AddInterface => change(OWNER).account_wide(),
+        M::UpgradeVmm => change(OPERATOR).without_request_id(),
+        M::StartDomain | M::StopDomain | M::SaveDomain => change(POWER),
+        M::ReinstallDomain | M::SetGuestPassword => change(OWNER),
+        M::RescueDomain => change(RESCUE),
+        M::EndRescue => change(POWER),
+        M::AttachConsole | M::AttachScreen => change(CONSOLE).without_request_id(),
+
+        M::GetVolume | M::ListVolumes => read(ALL_BUT_TENANTS),
+        M::CreateVolume => create(BILLING),
+        M::DeleteVolume | M::AttachVolume | M::DetachVolume => change(BILLING),
+
+        M::WriteVolume => change(ADMINISTRATOR).without_request_id(),
+        M::GetSnapshot | M::ListSnapshots => read(ALL_ROLES),
+        M::CreateSnapshot => create(SNAPSHOTS),
+        M::RestoreSnapshot | M::DeleteSnapshot => change(SNAPSHOTS),
+        M::ReadSnapshot => change(SNAPSHOTS).without_request_id(),
+
+        // The controllers and nodes connect to whatever address a target names.
+        M::CreateBackupTarget => create(ADMINISTRATOR),
+        M::UpdateBackupTarget => change(ADMINISTRATOR),
+        M::DeleteBackupTarget => change(ADMINISTRATOR).without_request_id(),
+        M::ImportBackup => create(ADMINISTRATOR).without_request_id(),
+        M::TakeOverCluster => change(ADMINISTRATOR),
+        M::ListBackupTargets => read(ALL_BUT_TENANTS),
+        M::GetBackup | M::ListBackups => read(ALL_ROLES),
+        M::CreateBackup | M::RestoreBackup => create(BACKUPS),
+        M::EjectBackup | M::DeleteBackup => change(BACKUPS),
+        M::VerifyBackup => change(OPERATOR),
+
+        M::GetImage | M::ListImages => read(ALL_ROLES),
+        M::ImportImage | M::DownloadImage | M::CreateImage => create(IMAGES).account_wide(),
+        M::UpdateImage | M::DeleteImage => change(IMAGES).account_wide(),
+        M::ListCatalog => read(STAFF),
+        M::PullImage => create(OPERATOR).without_request_id(),
+        // The controllers connect to whatever address an entry or the mirror names.
+        M::SetCatalogEntry => create(ADMINISTRATOR),
+        M::DeleteCatalogEntry | M::UpdateCatalogSettings => change(ADMINISTRATOR),
+
+        M::GetNetwork | M::ListNetworks => read(ALL_ROLES).on_followers(),
+        M::ListAddressHolders => read(ALL_BUT_TENANTS),
+        M::CreateNetwork => create(NETWORKS).account_wide(),
+        M::UpdateNetwork | M::DeleteNetwork => change(NETWORKS).account_wide(),
+
+        M::GetFloatingAddress | M::ListFloatingAddresses => read(ALL_ROLES),
+        M::CreateFloatingAddress => create(OWNER).account_wide(),
+        M::UpdateFloatingAddress | M::DeleteFloatingAddress => change(OWNER).account_wide(),
+
+        M::GetOperation | M::WaitOperation | M::WatchOperation | M::ListOperations => {
+            read(ALL_ROLES)
+        }
+        M::CancelOperation => change(OPERATOR).without_request_id(),
+
+        M::ListEvents | M::WatchEvents | M::WatchChanges => read(ALL_BUT_TENANTS),
+
+        M::GetTenant => read(ALL_ROLES).on_followers(),
+        M::GetUsage => read(ALL_ROLES),
+        M::ListTenants | M::GetPlan | M::ListPlans => read(ALL_BUT_TENANTS).on_followers(),
+        M::FindExternalId => read(ALL_BUT_TENANTS),
+        M::Export | M::ListMonthlyUsage => read(ALL_BUT_TENANTS),
+        M::CreateTenant => create(BILLING),
+        M::UpdateTenant | M::DeleteTenant => change(BILLING),
+        M::CreatePlan | M::UpdatePlan => create(BILLING),
+        M::DeletePlan | M::SetExternalId => change(BILLING),
+        M::OrderDomain => create(BILLING),
+        M::ChangePlan | M::AddAddress | M::RemoveAddress => change(BILLING),
+        M::SuspendDomain | M::UnsuspendDomain | M::TerminateDomain | M::UndoTermination => {
+            change(BILLING)
+        }
+        M::SetReverseDns | M::CreateConsoleLink => change(OWNER),
+        // Authorised by the link's secret.
+        M::RedeemConsoleLink => change(Right::Everyone).without_request_id(),
+
+        M::RestartDomain => change(POWER),
+        M::EnterRescue | M::EjectMedium => change(POWER),
+        M::InsertMedium => create(POWER),
+        M::SetFirewall | M::SetHostName => change(OWNER),
+        M::GetMetrics | M::GetDiagnosis | M::ListTrafficPeriods => read(ALL_ROLES),
+        M::CreateSshKey => create(OWNER).account_wide(),
+        M::ListSshKeys => read(OWNER),
+        M::DeleteSshKey => change(OWNER).account_wide(),
+
+        M::GetBranding | M::GetSignInOptions => read(Right::Everyone),
+        M::BeginSignIn | M::FinishSignIn => change(Right::Everyone).without_request_id(),
+        M::SignOut => change(ALL_ROLES).without_request_id(),
+        M::GetSettings => read(ALL_ROLES),
+        M::CreateTenantLink => change(BILLING),
+        // The controllers connect to whatever address the identity provider names.
+        M::GetOidcProvider => read(ADMINISTRATOR),
+        M::SetOidcProvider | M::DeleteOidcProvider => change(ADMINISTRATOR),
+        M::UpdateSettings => change(ADMINISTRATOR),
+
+        M::FindAbuseSource | M::ListTopSenders => read(ALL_BUT_TENANTS),
+        M::IsolateDomain | M::EndIsolation => change(ALL_BUT_TENANTS),
+
+        M::ListLocations => read(ALL_ROLES),
+        M::CreateLocation => create(OPERATOR),
+        M::UpdateLocation | M::DeleteLocation => change(OPERATOR),
+        M::ListStock => read(ALL_BUT_TENANTS),
+
+        // The controllers call whatever address a webhook names.
+        M::CreateWebhook => create(ADMINISTRATOR),
+        M::UpdateWebhook | M::DeleteWebhook => change(ADMINISTRATOR),
+        M::ListWebhooks | M::ListDeliveries => read(BILLING),
+        M::RetryDeliveries => change(BILLING).without_request_id(),
+    }
+}
+
+/// The permission required to call `method`.
+#[must_use]
+pub fn right(method: Method) -> Right {
+    declaration(method).right
+}
+
+/// Whether the call changes nothing.
+#[must_use]
+pub fn is_read(method: Method) -> bool {
+    declaration(method).effect == Effect::Read
 }
 
 /// Whether the web port serves the call without a token: the calls of the sign-in page.
 #[must_use]
 pub fn precedes_sign_in(method: Method) -> bool {
     right(method) == Right::Everyone && !matches!(method, Method::GetStatus | Method::WhoAmI)
-}
-
-/// Whether the call changes nothing. Only changes and refusals are audited.
-#[must_use]
-pub fn is_read(method: Method) -> bool {
-    ["Export", "Find", "Get", "List", "Plan", "Wait", "Watch", "WhoAmI"]
-        .iter()
-        .any(|verb| method.name().starts_with(verb))
 }
 
 /// The human-readable name of a role.

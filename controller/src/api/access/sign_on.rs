@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::caller::{Identity, current};
-use super::rights::is_open_to_link;
+use super::rights::declaration;
 use super::{TOKEN_PREFIX, hash, refusals};
 use crate::api::errors::invalid;
 use crate::api::requests::Call;
@@ -48,7 +48,9 @@ pub(super) fn restriction(identity: &Identity, method: Method) -> Option<Status>
         (Identity::Token(token), Method::ReadSnapshot) if descends_from_link(token) => {
             Some(refusals::backup_from_link())
         }
-        (Identity::Console(link), _) if !link.domain.is_empty() && !is_open_to_link(method) => {
+        (Identity::Console(link), _)
+            if !link.domain.is_empty() && declaration(method).is_account_wide =>
+        {
             Some(refusals::beyond_link(method))
         }
         _ => None,

@@ -12,7 +12,7 @@ use tonic::codegen::Bytes;
 use tonic::codegen::http::HeaderMap;
 
 use super::caller::Caller;
-use super::tenancy;
+use super::redact_errors;
 
 struct RevocableBody<F> {
     caller: Arc<Caller>,
@@ -56,7 +56,7 @@ impl<F: Future<Output = Status>> http_body::Body for RevocableBody<F> {
             return Poll::Ready(Some(added.map(|()| Frame::trailers(trailers))));
         }
         let redact = |frame: Frame<Bytes>| match frame.into_trailers() {
-            Ok(trailers) => Frame::trailers(tenancy::trailers(&this.caller, trailers)),
+            Ok(trailers) => Frame::trailers(redact_errors::trailers(&this.caller, trailers)),
             Err(data) => data,
         };
         Poll::Ready(frame.flatten().map(|frame| frame.map(redact)))

@@ -2,24 +2,20 @@
 //!
 //! A domain belongs to the tenant named by its `tenant` label. A tenant's calls are served from a
 //! [`View`] and a [`World`] without other tenants' domains, snapshots, operations and private
-//! images, so those are indistinguishable from resources that do not exist. This module also
-//! removes internal details from errors; [`redact`](super::redact) filters the fields of responses.
+//! images, so those are indistinguishable from resources that do not exist.
+//! [`redact`](super::redact) and [`redact_errors`](super::redact_errors) remove internal details.
 //! Only the view hides networks and floating addresses; see [`tenant_networks`](super::tenant_networks).
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use drover_proto::Method;
-use drover_proto::v1::{DomainState, OperationKind, Plan, Role};
-use drover_types::{DomainId, Reason, SnapshotId};
-use tonic::codegen::http::HeaderMap;
-use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, StatusExt};
+use drover_proto::v1::{OperationKind, Plan, Role};
+use drover_types::{DomainId, SnapshotId};
+use tonic::Status;
 
 use super::caller::{Caller, Identity, current, role};
 use super::rights::is_read;
-use crate::api::errors::{ERROR_DOMAIN, invalid, with};
-use crate::api::guest::STOPPED_HINT;
+use crate::api::errors::invalid;
 use crate::model::{
     BackupRecord, DomainRecord, FloatingAddressRecord, ImageRecord, NetworkRecord, OperationRecord,
     Rows, SnapshotRecord, TENANT_LABEL, World, content_of, domain_id, tenant_of,
@@ -308,169 +304,5 @@ pub(in crate::api) fn check_filter(field: &str, is_set: bool) -> Result<(), Refu
     match is_set && tenant().is_some() {
         true => Err(invalid(field, "a filter", "no filter when using a tenant token")),
         false => Ok(()),
-    }
-}
-
-/// Returns the redacted error for a tenant or billing caller, or `None` if the response can be sent
-/// unchanged.
-pub(super) fn refusal(caller: &Caller, headers: &HeaderMap) -> Option<Status> {
-    let status = Status::from_header_map(headers).filter(|status| status.code() != Code::Ok)?;
-    match caller.identity.role()? {
-        Role::Tenant => Some(reworded(&status)),
-        Role::Billing if status.get_details_error_info()?.reason == Reason::NoRoom => {
-            // Nodes and their free capacity follow the colon.
-            let summary = status.message().split(": ").next().unwrap_or_default();
-            let message = format!("{summary}: ask an operator to check the nodes' capacity");
-            Some(with(status.code(), message, Reason::NoRoom, ErrorDetails::new()))
-        }
-        _ => None,
-    }
-}
-
-/// Redacts an error in the trailers of a tenant's stream.
-pub(super) fn trailers(caller: &Caller, trailers: HeaderMap) -> HeaderMap {
-    let status = Status::from_header_map(&trailers).filter(|status| status.code() != Code::Ok);
-    let (Some(_), Some(status)) = (scope_of(caller), status) else { return trailers };
-    let mut reworded_trailers = HeaderMap::new();
-    match reworded(&status).add_header(&mut reworded_trailers) {
-        Ok(()) => reworded_trailers,
-        Err(_) => HeaderMap::new(),
-    }
-}
-
-/// Rewrites an error for a tenant. Keeps the code, the reason and the tenant's own input, and hides
-/// nodes, capacity and other tenants.
-fn reworded(status: &Status) -> Status {
-    let given = status.get_error_details();
-    let reason = given.error_info().map(|info| info.reason.clone()).unwrap_or_default();
-    let is_own = |name: &&String| {
-        ["domains/", "snapshots/", "backups/", "images/", "networks/", "floatingAddresses/"]
-            .iter()
-            .chain(&["tokens/", "sshKeys/"])
-            .any(|own| name.starts_with(own))
-    };
-    let resource = given.resource_info().map(|info| &info.resource_name);
-    let violations = given.precondition_failure().map(|failure| &failure.violations);
-    let subject = violations.and_then(|all| all.first()).map(|violation| &violation.subject);
-    let name = resource.or(subject).filter(is_own).map_or("the resource", String::as_str);
-    let is_named = matches!(status.code(), Code::NotFound)
-        && resource
-            .is_some_and(|name| !name.starts_with("nodes/") && !name.starts_with("volumes/"));
-    if is_named || matches!(status.code(), Code::InvalidArgument | Code::Unauthenticated) {
-        return status.clone();
-    }
-    let message = match (status.code(), reason.parse().ok()) {
-        (Code::PermissionDenied, _)
-        | (_, Some(Reason::Suspended | Reason::Terminated | Reason::QuotaExceeded | Reason::TooManyStreams | Reason::ImageRetired)) => {
-            status.message().to_owned()
-        }
-        // The response of the server that the tenant has named in an import.
-        (_, None) if status.message().starts_with("url: ") => status.message().to_owned(),
-        (_, Some(Reason::ImageBeingRemoved)) => "the import could not be completed: try again".to_owned(),
-        (_, Some(Reason::HistoryFull)) => "too many changes were made recently: ask the provider".to_owned(),
-        (_, Some(Reason::DisksLeft)) => format!(
-            "the disks of {name} were lost with their host: restore a backup or a snapshot, or reinstall it"
-        ),
-        (_, Some(Reason::NoCloudInit | Reason::TooManyUsers | Reason::BackupInUse | Reason::BackupNotReady)) => status.message().to_owned(),
-        (_, Some(Reason::NoRescueImage | Reason::Rescued | Reason::NotRescued | Reason::NoDisks | Reason::TooManyDisks)) => status.message().to_owned(),
-        (_, Some(Reason::WrongState)) if status.message().starts_with(&format!("{name} cannot boot from a CD")) => status.message().to_owned(),
-        (_, Some(Reason::AgentTooOld)) => format!("{name} does not support this yet: ask the provider"),
-        (_, Some(Reason::NoGuestAgent)) => {
-            "no guest agent responds: install qemu-guest-agent or, to set a password, allow a restart"
-                .to_owned()
-        }
-        (_, Some(Reason::WrongState)) if status.message().contains(STOPPED_HINT) => {
-            format!("{name} is not running: {STOPPED_HINT}")
-        }
-        (_, Some(Reason::WrongState)) if status.message().ends_with("unassign it first") => {
-            format!("{name} is assigned: unassign it first")
-        }
-        (_, Some(Reason::NoAddress)) => format!("{name} has no address left"),
-        (_, Some(Reason::NetworkInUse)) => format!("{name} is in use: delete its domains first"),
-        (_, Some(Reason::Saved)) => format!("{name} is saved: start it, then stop it"),
-        (_, Some(Reason::NodeLost | Reason::PoolClosed | Reason::ClusterVersion)) => {
-            format!("{name} is temporarily unavailable: try again later, or ask the provider")
-        }
-        (_, Some(Reason::OperationRunning)) => format!("another operation is running on {name}: try again when it has finished"),
-        (_, Some(Reason::NoRoom | Reason::NoPool)) => format!("not enough capacity for {name}: ask the provider"),
-        (Code::AlreadyExists, _) => format!("{name} already exists"),
-        (Code::FailedPrecondition, _) if name != "the resource" && !reason.is_empty() => {
-            must_stop(name, status.message()).unwrap_or_else(|| {
-                format!("the current state of {name} does not allow this request ({reason})")
-            })
-        }
-        (Code::FailedPrecondition | Code::Unavailable | Code::Aborted, _) => {
-            "the request cannot be processed now: try again".to_owned()
-        }
-        (Code::DeadlineExceeded, _) => format!("{name} did not respond in time"),
-        _ => "the request failed: ask the provider".to_owned(),
-    };
-    let details = ErrorDetails::with_error_info(reason, ERROR_DOMAIN, HashMap::new());
-    Status::with_error_details(status.code(), message, details)
-}
-
-/// The refusal of a domain that must be stopped, without the free-form reason for its state.
-fn must_stop(name: &str, message: &str) -> Option<String> {
-    let state = message.strip_prefix(name)?.strip_prefix(" is ")?.split([' ', ':']).next()?;
-    let is_state = DomainState::from_str_name(&format!("DOMAIN_STATE_{state}")).is_some();
-    let (_, remedy) = message.rsplit_once(": ")?;
-    let is_known = matches!(remedy, "stop it first" | "stop it first, or allow a restart");
-    (is_state && is_known).then(|| format!("{name} is {state}: {remedy}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Errors for tenants contain no node names, addresses or capacity figures.
-    #[test]
-    fn refusals_are_reworded() {
-        let secret = "nodes/host7 at 10.0.0.7 has 12 domains";
-        let refuse = |reason| Refusal::Precondition {
-            subject: "domains/web".into(),
-            reason,
-            message: secret.into(),
-        };
-        let gone = Refusal::NotFound { name: "nodes/host7".into() };
-        for status in [
-            Status::from(refuse(Reason::NodeLost)),
-            Status::from(refuse(Reason::WrongState)),
-            Status::from(gone),
-            Status::unavailable(secret),
-            Status::deadline_exceeded(secret),
-            Status::internal(secret),
-            Status::failed_precondition(secret),
-        ] {
-            let told = reworded(&status);
-            assert_eq!(told.code(), status.code());
-            let all = format!("{told:?} {:?}", told.get_error_details());
-            assert!(!all.contains("host7") && !all.contains("10.0.0.7"), "{all}");
-            assert!(!told.message().is_empty());
-        }
-        let own = Status::from(Refusal::NotFound { name: "domains/web".into() });
-        assert_eq!(reworded(&own).message(), "domains/web does not exist");
-    }
-
-    #[test]
-    fn a_domain_that_must_be_stopped_shows_only_its_state() {
-        for why in ["", " (nodes/host7: failed)"] {
-            let refusal = Refusal::Precondition {
-                subject: "domains/web".into(),
-                reason: Reason::WrongState,
-                message: format!("domains/web is RUNNING{why}: stop it first"),
-            };
-            let told = reworded(&refusal.into());
-            assert_eq!(told.message(), "domains/web is RUNNING: stop it first");
-        }
-    }
-
-    #[test]
-    fn the_hint_for_a_stopped_domain_is_kept() {
-        let refusal = Refusal::Precondition {
-            subject: "domains/web".into(),
-            reason: Reason::WrongState,
-            message: format!("domains/web is STOPPED; {STOPPED_HINT}"),
-        };
-        assert!(reworded(&refusal.into()).message().contains("--allow-restart"));
     }
 }

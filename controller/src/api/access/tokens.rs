@@ -38,7 +38,6 @@ impl AccessService for Service {
         let (tenant, parent) = (own_tenant()?, own_token());
         if let Some(tenant) = &tenant {
             restrict(request.token.get_or_insert_default(), tenant, parent.as_ref())?;
-            self.check_disk_space()?;
         }
         let secret = format!("{TOKEN_PREFIX}{}", RandomIds.token());
         let new = check(&request, hash(&secret))?;

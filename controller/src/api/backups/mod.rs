@@ -10,8 +10,6 @@ mod leader_jobs;
 mod takeover;
 mod targets;
 
-use std::mem::take;
-
 use drover_proto::Method;
 use drover_proto::v1::backup_service_server::BackupService;
 use drover_proto::v1::{
@@ -91,9 +89,7 @@ impl BackupService for Service {
         &self,
         request: Request<CreateBackupRequest>,
     ) -> Result<Response<Operation>, Status> {
-        self.check_disk_space()?;
-        let mut request = request.into_inner();
-        let request_id = take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("domain", &request.domain)?;
         if !request.target.is_empty() {
             forbid_tenants("target", "choose a target")?;
@@ -111,7 +107,7 @@ impl BackupService for Service {
                 ..begun
             })
         };
-        Ok(Response::new(self.begin_with_view("CreateBackup", &request_id, &request, begin).await?))
+        Ok(Response::new(self.begin_with_view(&call, begin).await?))
     }
 
     async fn get_backup(
@@ -149,9 +145,7 @@ impl BackupService for Service {
         &self,
         request: Request<RestoreBackupRequest>,
     ) -> Result<Response<Operation>, Status> {
-        self.check_disk_space()?;
-        let mut request = request.into_inner();
-        let request_id = take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let id = validate::backup("name", &request.name)?;
         let begin = |cx: &Context<'_>| {
             visible(cx.world, &id)?;
@@ -164,15 +158,14 @@ impl BackupService for Service {
                 }
             }
         };
-        Ok(Response::new(self.begin("RestoreBackup", &request_id, &request, begin).await?))
+        Ok(Response::new(self.begin(&call, begin).await?))
     }
 
     async fn eject_backup(
         &self,
         request: Request<EjectBackupRequest>,
     ) -> Result<Response<EjectBackupResponse>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("EjectBackup", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let ejected = self.answer_once(&call, |cx, _| {
             let txn = restore::eject_backup(cx, &id)?;
@@ -189,19 +182,17 @@ impl BackupService for Service {
         &self,
         request: Request<VerifyBackupRequest>,
     ) -> Result<Response<Operation>, Status> {
-        let mut request = request.into_inner();
-        let request_id = take(&mut request.request_id);
+        let (call, request) = Call::split(request)?;
         let id = validate::backup("name", &request.name)?;
         let begin = |cx: &Context<'_>| manage::verify_backup(cx, &id);
-        Ok(Response::new(self.begin("VerifyBackup", &request_id, &request, begin).await?))
+        Ok(Response::new(self.begin(&call, begin).await?))
     }
 
     async fn delete_backup(
         &self,
         request: Request<DeleteBackupRequest>,
     ) -> Result<Response<DeleteBackupResponse>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("DeleteBackup", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::backup("name", &request.name)?;
         self.once(&call, |cx| {
             let content = content_of(&visible(cx.world, &id)?.value);
@@ -221,7 +212,6 @@ impl BackupService for Service {
         &self,
         request: Request<ImportBackupRequest>,
     ) -> Result<Response<Backup>, Status> {
-        self.check_disk_space()?;
         let ImportBackupRequest { name, target, key, description, trust_new_key } =
             request.into_inner();
         let id = validate::backup("name", &name)?;

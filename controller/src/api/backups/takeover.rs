@@ -34,7 +34,7 @@ impl Service {
         &self,
         mut request: TakeOverClusterRequest,
     ) -> Result<Vec<BackupTarget>, Fault> {
-        let call = Call::new("TakeOverCluster", std::mem::take(&mut request.request_id), &request)?;
+        let call = Call::take(&mut request)?;
         if !request.target.is_empty() {
             validate::backup_target_id("target", &request.target)?;
         }

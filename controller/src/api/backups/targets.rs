@@ -31,8 +31,7 @@ impl Service {
         &self,
         mut request: CreateBackupTargetRequest,
     ) -> Result<BackupTarget, Status> {
-        self.check_disk_space()?;
-        let call = Call::new("CreateBackupTarget", take(&mut request.request_id), &request)?;
+        let call = Call::take(&mut request)?;
         let given = request.target.unwrap_or_default();
         let mut given = BackupTarget {
             cluster_state_time: None,
@@ -63,7 +62,7 @@ impl Service {
         &self,
         mut request: UpdateBackupTargetRequest,
     ) -> Result<BackupTarget, Status> {
-        let call = Call::new("UpdateBackupTarget", take(&mut request.request_id), &request)?;
+        let call = Call::take(&mut request)?;
         let (given, paths) =
             (request.target.unwrap_or_default(), request.update_mask.unwrap_or_default().paths);
         let id = validate::backup_target_id("target.name", &given.name)?;
@@ -83,7 +82,7 @@ impl Service {
         }
         self.once(&call, |cx| {
             let row = target::known(cx.world, &given.name)?;
-            target::update(cx, row, changed(&row.value.target)?)
+            Ok(target::update(cx, row, changed(&row.value.target)?))
         })
         .await?;
         self.stored_target(&id).await
@@ -185,7 +184,7 @@ async fn test<T>(
         ),
     };
     let message = format!("{} cannot be used: {why}", id.name());
-    Err(Refusal::Precondition { subject: id.name(), reason: Reason::BackupTargetUnusable, message })
+    Err(Refusal::precondition(id.name(), Reason::BackupTargetUnusable, message))
 }
 
 fn merge(

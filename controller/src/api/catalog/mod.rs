@@ -6,8 +6,6 @@
 mod published;
 mod pull;
 
-use std::mem::take;
-
 use drover_proto::v1::catalog_service_server::CatalogService;
 use drover_proto::v1::{
     CatalogEntry, CatalogSettings, DeleteCatalogEntryRequest, DeleteCatalogEntryResponse,
@@ -52,7 +50,6 @@ impl CatalogService for Service {
         &self,
         request: Request<PullImageRequest>,
     ) -> Result<Response<Self::PullImageStream>, Status> {
-        self.check_disk_space()?;
         let request = request.into_inner();
         let id = validate::catalog_entry_id("name", &request.name)?;
         validate::maybe_node("node", &request.node)?;
@@ -79,9 +76,7 @@ impl CatalogService for Service {
         &self,
         request: Request<SetCatalogEntryRequest>,
     ) -> Result<Response<CatalogEntry>, Status> {
-        self.check_disk_space()?;
-        let mut request = request.into_inner();
-        let call = Call::new("SetCatalogEntry", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let (id, source) = validate::catalog_entry(request.entry.unwrap_or_default())?;
         self.answer_once(&call, |cx, view| Ok((catalog::set_entry(cx, view, &id, &source)?, ())))
             .await?;
@@ -93,8 +88,7 @@ impl CatalogService for Service {
         &self,
         request: Request<DeleteCatalogEntryRequest>,
     ) -> Result<Response<DeleteCatalogEntryResponse>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("DeleteCatalogEntry", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::catalog_entry_id("name", &request.name)?;
         self.answer_once(&call, |cx, view| Ok((catalog::delete_entry(cx, view, &id)?, ()))).await?;
         Ok(Response::new(DeleteCatalogEntryResponse {}))
@@ -104,8 +98,7 @@ impl CatalogService for Service {
         &self,
         request: Request<UpdateCatalogSettingsRequest>,
     ) -> Result<Response<CatalogSettings>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("UpdateCatalogSettings", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let given = validate::catalog_settings(request.settings.unwrap_or_default())?;
         let paths = request.update_mask.unwrap_or_default().paths;
         if paths.is_empty() || paths.iter().any(|path| !PATHS.contains(&path.as_str())) {
@@ -121,7 +114,7 @@ impl CatalogService for Service {
                 }
             }
         };
-        self.answer_once(&call, |cx, view| Ok((catalog::update_settings(cx, view, change)?, ())))
+        self.answer_once(&call, |cx, view| Ok((catalog::update_settings(cx, view, change), ())))
             .await?;
         Ok(Response::new(catalog::settings(&self.read().await?)))
     }

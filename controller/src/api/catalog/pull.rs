@@ -112,9 +112,8 @@ impl Service {
             Checksum::Sha256(_) => spec.sha256 = digits,
             Checksum::Sha512(_) => spec.sha512 = digits,
         }
-        let call = Call::new("PullImage", String::new(), &spec)?;
         let import_failed = |status: Status| failed(status.message().to_owned());
-        let import = self.start_import(call, new, spec, Upload::new(stream::empty()));
+        let import = self.start_import(Call::default(), new, spec, Upload::new(stream::empty()));
         let mut import = import.await.map_err(import_failed)?;
         while let Some(message) = import.next().await {
             let ImportImageResponse { bytes_done, bytes_total, image } =

@@ -6,6 +6,7 @@ use drover_proto::agent::v1::{BootProblem, ObservedPool, ObservedState};
 use drover_proto::v1::{
     BootOrder, DomainState, ExitReason, OperationKind as Kind, PoolState, Remedy,
 };
+use drover_types::StablePhrase::{DiskErrors, NoBootableDisk};
 
 use super::{ASK_PROVIDER, Advice, Facts, Outcome, error, passed, unknown, warning};
 use crate::model::is_rescued;
@@ -14,9 +15,6 @@ use crate::model::is_rescued;
 const BOOT_TIME: Duration = Duration::from_secs(60);
 /// A pool with less free space rejects writes. LVM reports this as a fault; a filesystem does not.
 const FREE_BYTES_MIN: u64 = 64 << 20;
-/// VMMs report these only in their state reason.
-const NO_BOOTABLE_DISK: &str = "found no bootable disk";
-const DISK_ERRORS: &str = "a disk had I/O errors";
 
 const WAIT: Advice<'static> = ("Wait a few minutes, then try again.", Remedy::Unspecified);
 
@@ -97,7 +95,7 @@ pub(super) fn storage(facts: &Facts) -> Outcome {
         let message = "Your provider's storage for the server is full or has failed, so the server \
                        may be unable to write to its disks.";
         error(message, ASK_PROVIDER)
-    } else if facts.is_running() && facts.domain.state_reason.starts_with(DISK_ERRORS) {
+    } else if facts.is_running() && DiskErrors.is_in(&facts.domain.state_reason) {
         let advice = "Stop and start the server. If the errors return, contact your provider.";
         let message = "Your provider's storage has reported errors for one of the server's disks.";
         warning(message, (advice, Remedy::ContactProvider))
@@ -199,7 +197,7 @@ pub(super) fn boot(facts: &Facts) -> Outcome {
     if facts.guest.is_some() {
         return passed("The server's operating system is responding.");
     }
-    let problem = match has_failed && facts.domain.state_reason.contains(NO_BOOTABLE_DISK) {
+    let problem = match has_failed && NoBootableDisk.is_in(&facts.domain.state_reason) {
         true => Some(BootProblem::NoBootableDevice),
         false => facts.symptoms.map(|symptoms| symptoms.boot_problem()),
     };

@@ -2,7 +2,7 @@
 
 use drover_proto::agent::v1::agent_service_client::AgentServiceClient;
 use drover_proto::v1::{CreateImageRequest, ImageDetails, ImageVisibility};
-use drover_types::{Reason, SnapshotId, TenantId};
+use drover_types::{SnapshotId, TenantId};
 use tonic::Status;
 
 use super::import::{Import, Progress};
@@ -13,6 +13,7 @@ use crate::api::requests::Call;
 use crate::api::service::Service;
 use crate::api::snapshots::{self, SnapshotSource};
 use crate::api::validate;
+use crate::model::AgentFeature;
 use crate::model::{DomainRecord, ImageRecord, domain_id, tenant_of};
 use crate::workflows::domain::snapshot;
 use crate::workflows::storage::image::NewImage;
@@ -24,8 +25,7 @@ impl Service {
         &self,
         mut request: CreateImageRequest,
     ) -> Result<Progress, Status> {
-        self.check_disk_space()?;
-        let call = Call::new("CreateImage", std::mem::take(&mut request.request_id), &request)?;
+        let call = Call::take(&mut request)?;
         let id = validate::image("name", &request.name)?;
         let snapshot = validate::snapshot("snapshot", &request.snapshot)?;
         validate::image_details("details", &mut request.details)?;
@@ -60,15 +60,12 @@ fn plan(
     let domain = &domain.ok_or_else(|| Refusal::NotFound { name: id.name() })?.value;
     tenancy::check_in_service(domain)?;
     caller::hold(&domain_id(domain), &domain.uid);
-    if cx.node(&record.node).is_some_and(|node| node.value.import_version == 0) {
-        return Err(Refusal::Precondition {
-            subject: id.name(),
-            reason: Reason::AgentTooOld,
-            message: format!(
-                "the agent of {} cannot create images: upgrade it",
-                source.node.name()
-            ),
-        });
+    if !cx.world.supports(&record.node, AgentFeature::ImagesFromSnapshots) {
+        return Err(Refusal::agent_too_old(
+            id.name(),
+            &record.node,
+            AgentFeature::ImagesFromSnapshots,
+        ));
     }
     let volume = record.parts.get(disk as usize).map(|part| format!("volumes/{}", part.volume));
     let mut disks = domain.spec.iter().flat_map(|spec| &spec.disks);

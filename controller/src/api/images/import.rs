@@ -11,6 +11,7 @@ use drover_proto::v1::import_image_request::Message;
 use drover_proto::v1::{
     Image, ImageFormat, ImportImageRequest, ImportImageResponse, ImportImageSpec, NodeState,
 };
+use drover_types::StablePhrase::DiskTooLarge;
 use drover_types::{ImageId, MIB, NodeId, Reason, format_size};
 use futures::stream::{self, BoxStream, Stream, StreamExt};
 use tokio::sync::{mpsc, oneshot};
@@ -24,6 +25,7 @@ use crate::api::errors::Fault;
 use crate::api::requests::Call;
 use crate::api::service::{CALL_WAIT, Service};
 use crate::api::validate;
+use crate::model::AgentFeature;
 use crate::model::ImageRecord;
 use crate::scheduler::NodeView;
 use crate::workflows::storage::image::{self, NewImage};
@@ -76,7 +78,7 @@ pub(super) struct Import {
 pub(in crate::api) struct Target {
     node: NodeId,
     pool: String,
-    /// The agent predates `import_version` 1.
+    /// The agent lacks [`AgentFeature::ImageFormats`].
     is_old: bool,
 }
 
@@ -87,13 +89,12 @@ impl Service {
         spec: ImportImageSpec,
         file: Upload,
     ) -> Result<Progress, Status> {
-        self.check_disk_space()?;
         let (id, mut spec) = validate::import(spec)?;
         let access = new_access("spec.", spec.visibility, &spec.owner)?;
         let mut new = NewImage { access, details: spec.details.clone(), ..NewImage::new(id) };
         tenant_images::restrict("spec.", &mut new)?;
         tenant_images::restrict_import(&mut spec)?;
-        let call = Call::new("ImportImage", std::mem::take(&mut spec.request_id), &spec)?;
+        let call = Call::take(&mut spec)?;
         if call.is_done(&self.read().await?)? {
             return self.finished_import(&new.id, spec.file_bytes).await;
         }
@@ -122,10 +123,8 @@ impl Service {
         let permit = self.stream_limits.import()?;
         // The quota also bounds an upload's file, which the node may have to store for a while.
         let quota_left = self.dry_run(|cx| new.check(cx, spec.file_bytes)).await?;
-        if let Some(left) = quota_left {
-            let asked = Some(spec.size_bytes_max).filter(|asked| *asked != 0);
-            spec.size_bytes_max = asked.map_or(left, |asked| asked.min(left));
-        }
+        let quota_left = quota_left.filter(|left| !(1..*left).contains(&spec.size_bytes_max));
+        spec.size_bytes_max = quota_left.unwrap_or(spec.size_bytes_max);
         self.check_image_name(&new.id)?;
         let targets = self.dry_run(|cx| targets(cx, &spec)).await?;
         let (Target { node, pool, is_old }, node_permit) = self.first_free(targets)?;
@@ -289,8 +288,7 @@ async fn drain(mut outputs: Streaming<ImportImageResponse>, is_upload: bool) -> 
 /// Turns the agent's refusal of a disk's size into a quota refusal, if the quota set the limit.
 fn blame_quota(status: Status, new: &NewImage, quota_left: Option<u64>) -> Status {
     let (Some(left), Some(Some(owner))) = (quota_left, &new.access.owner) else { return status };
-    if !status.message().contains(&format!("size_bytes_max: the disk is larger than {left} bytes"))
-    {
+    if !status.message().contains(&format!("{DiskTooLarge} {left} ")) {
         return status;
     }
     let subject = owner.name();
@@ -340,7 +338,7 @@ pub(in crate::api) fn targets(
     let target = |(id, node): (&NodeId, &NodeView)| {
         let pool = node.pool_id(&spec.pool)?;
         let space = node.pools.get(&pool).filter(|space| node.ready && space.closed.is_none())?;
-        let is_old = cx.world.nodes.get(id)?.value.import_version == 0;
+        let is_old = !cx.world.supports(id.as_str(), AgentFeature::ImageFormats);
         let free = space.capacity_bytes.saturating_sub(space.allocated_bytes);
         Some((free, Target { node: id.clone(), pool, is_old }))
     };
@@ -348,8 +346,7 @@ pub(in crate::api) fn targets(
     let mut found: Vec<_> = candidates.filter_map(target).collect();
     found.sort_by_key(|(free, _)| *free);
     let mut targets: Vec<_> = found.into_iter().rev().map(|(_, target)| target).collect();
-    let refuse =
-        |reason, message| Refusal::Precondition { subject: spec.name.clone(), reason, message };
+    let refuse = |reason, message| Refusal::precondition(spec.name.clone(), reason, message);
     if let (Some(feature), Some(best)) = (newer_feature(spec), targets.first()) {
         let message = format!("the agent of {} cannot {feature}: upgrade it", best.node.name());
         targets.retain(|target| !target.is_old);
@@ -369,11 +366,11 @@ pub(in crate::api) fn targets(
         NodeState::Ready => "has no such pool, or the pool is unavailable",
         _ => "is unreachable",
     };
-    Err(Refusal::Precondition {
-        subject: only.name(),
-        reason: Reason::NoPool,
-        message: format!("{} {why}: see vpsctl pool list", only.name()),
-    })
+    Err(Refusal::precondition(
+        only.name(),
+        Reason::NoPool,
+        format!("{} {why}: see vpsctl pool list", only.name()),
+    ))
 }
 
 #[cfg(test)]

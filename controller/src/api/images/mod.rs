@@ -116,8 +116,7 @@ impl ImageService for Service {
         &self,
         request: Request<UpdateImageRequest>,
     ) -> Result<Response<Image>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("UpdateImage", std::mem::take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let mut given = request.image.unwrap_or_default();
         let id = validate::image("image.name", &given.name)?;
         let paths = request.update_mask.unwrap_or_default().paths;
@@ -136,9 +135,7 @@ impl ImageService for Service {
         &self,
         request: Request<DeleteImageRequest>,
     ) -> Result<Response<DeleteImageResponse>, Status> {
-        let mut request = request.into_inner();
-        let request_id = std::mem::take(&mut request.request_id);
-        let call = Call::new("DeleteImage", request_id, &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::image("name", &request.name)?;
         self.once(&call, |cx| {
             tenant_images::check_own(cx, &id)?;

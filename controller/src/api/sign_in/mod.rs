@@ -12,7 +12,6 @@ mod flow;
 mod settings;
 mod transport;
 
-use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -133,8 +132,7 @@ impl SignInService for Service {
         &self,
         request: Request<CreateTenantLinkRequest>,
     ) -> Result<Response<ConsoleLink>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("CreateTenantLink", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = validate::tenant_id("name", &request.name)?;
         self.create_link_to_tenant(&call, &id).await.map(Response::new)
     }
@@ -151,8 +149,7 @@ impl SignInService for Service {
         &self,
         request: Request<SetOidcProviderRequest>,
     ) -> Result<Response<OidcProvider>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("SetOidcProvider", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let (given, view) = (request.provider.unwrap_or_default(), self.read().await?);
         let check =
             |view: &_| settings::check(&given, &sessions::provider(view).unwrap_or_default());
@@ -161,7 +158,7 @@ impl SignInService for Service {
         }
         let stored = self.answer_once(&call, |cx, view| {
             let settings = check(view)?;
-            Ok((sessions::set_provider(cx, view, &settings)?, without_secret(settings)))
+            Ok((sessions::set_provider(cx, view, &settings), without_secret(settings)))
         });
         Ok(Response::new(stored.await?))
     }
@@ -170,8 +167,7 @@ impl SignInService for Service {
         &self,
         request: Request<DeleteOidcProviderRequest>,
     ) -> Result<Response<DeleteOidcProviderResponse>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("DeleteOidcProvider", take(&mut request.request_id), &request)?;
+        let (call, _) = Call::split(request)?;
         self.answer_once(&call, |cx, view| Ok((sessions::delete_provider(cx, view), ()))).await?;
         Ok(Response::new(DeleteOidcProviderResponse {}))
     }

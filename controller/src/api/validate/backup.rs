@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use drover_backup::{Location, MasterPublicKey, S3Location, Target};
+use drover_backup::{Location, MasterPublicKey, Target};
 use drover_proto::v1::{BackupPolicy, BackupTarget, ClusterPolicy, FailoverMode, FailoverPolicy};
 use drover_types::{
     BackupId, BackupTargetId, DISKS_MAX, DayHours, DiskBytes, DomainId, MIB, is_request_id,
@@ -125,19 +125,7 @@ pub(in crate::api) fn backup_target(given: &BackupTarget) -> Result<Target, Refu
         )
     })?;
     let (field, location) = match (given.s3.clone(), given.directory.as_str()) {
-        (Some(s3), "") => (
-            "target.s3",
-            Location::S3(S3Location {
-                endpoint: s3.endpoint,
-                bucket: s3.bucket,
-                prefix: s3.prefix,
-                region: if s3.region.is_empty() { "us-east-1".into() } else { s3.region },
-                access_key: s3.access_key_id,
-                secret_key: s3.secret_access_key,
-                ca_pem: Some(s3.ca_pem).filter(|pem| !pem.is_empty()),
-                virtual_hosted: s3.virtual_hosted,
-            }),
-        ),
+        (Some(s3), "") => ("target.s3", Location::from(s3)),
         (None, path) if !path.is_empty() => ("target.directory", Location::Directory(path.into())),
         (_, path) => {
             return Err(invalid("target.directory", &excerpt(path), "either a directory or s3"));

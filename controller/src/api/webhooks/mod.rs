@@ -2,8 +2,6 @@
 
 mod post;
 
-use std::mem::take;
-
 use base64::prelude::{BASE64_STANDARD, Engine};
 use drover_proto::v1::webhook_service_server::WebhookService;
 use drover_proto::v1::{
@@ -29,9 +27,7 @@ impl WebhookService for Service {
         &self,
         request: Request<CreateWebhookRequest>,
     ) -> Result<Response<CreateWebhookResponse>, Status> {
-        self.check_disk_space()?;
-        let mut request = request.into_inner();
-        let call = Call::new("CreateWebhook", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let mut given = request.webhook.unwrap_or_default();
         let id = validate::webhook(&mut given)?;
         let key: [u8; 32] = rand::random();
@@ -47,8 +43,7 @@ impl WebhookService for Service {
         &self,
         request: Request<UpdateWebhookRequest>,
     ) -> Result<Response<UpdateWebhookResponse>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("UpdateWebhook", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let given = request.webhook.unwrap_or_default();
         let id = WebhookId::from_name(&given.name).map_err(validate::at("webhook.name"))?;
         let paths = request.update_mask.unwrap_or_default().paths;
@@ -88,8 +83,7 @@ impl WebhookService for Service {
         &self,
         request: Request<DeleteWebhookRequest>,
     ) -> Result<Response<DeleteWebhookResponse>, Status> {
-        let mut request = request.into_inner();
-        let call = Call::new("DeleteWebhook", take(&mut request.request_id), &request)?;
+        let (call, request) = Call::split(request)?;
         let id = WebhookId::from_name(&request.name).map_err(validate::at("name"))?;
         self.answer_once(&call, |cx, view| {
             webhook::known(view, &id)?;

@@ -8,6 +8,7 @@ use drover_proto::v1::{
 use drover_types::{DomainId, Reason};
 
 use super::{DAY_MS, health, jobs, manage, series, target};
+use crate::model::AgentFeature;
 use crate::model::{
     BackupContent, BackupJob, BackupRecord, BackupSeriesRecord, BackupTargetRecord, DomainRecord,
     SnapshotRecord, VolumeRecord, World, backup_ms, content_of, is_future, is_refused,
@@ -59,7 +60,7 @@ pub fn create_backup(
 ) -> Result<AcceptedOperation, Refusal> {
     let row = require_idle_domain(cx, id)?;
     let domain = &row.value;
-    let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
+    let refuse = |reason, message| Refusal::precondition(id.name(), reason, message);
     let target = choose_target(cx.world, domain, target)?;
     target::require_writable(cx.world, &target.value.id)?;
     let earlier = cx.world.backups.of(&domain.id, &domain.uid);
@@ -80,8 +81,8 @@ pub fn create_backup(
     let backup_id = cx.ids.uuid();
     let mut snapshot = snapshot::new_snapshot(cx, snapshot_id(&backup_id), domain, &volumes)?;
     snapshot.backup.clone_from(&backup_id);
-    if !cx.world.supports_failover(&domain.node) {
-        let message = format!("the agent of nodes/{} cannot make backups: upgrade it", domain.node);
+    if !cx.world.supports(&domain.node, AgentFeature::Backups) {
+        let message = format!("nodes/{} {}", domain.node, AgentFeature::Backups.missing());
         return Err(refuse(Reason::AgentTooOld, message));
     }
 
@@ -126,16 +127,17 @@ fn choose_target<'a>(
     match (given, world.backup_policy(domain), targets.values().next()) {
         ("", Some(policy), _) => target::known(world, &policy.target),
         ("", None, Some(only)) if targets.size() == 1 => Ok(only),
-        ("", None, any) => Err(Refusal::Precondition {
-            subject: format!("domains/{}", domain.id),
-            reason: Reason::NoBackupTarget,
-            message: match any {
+        ("", None, any) => Err(Refusal::precondition(
+            format!("domains/{}", domain.id),
+            Reason::NoBackupTarget,
+            match any {
                 Some(_) => {
                     format!("domains/{} has no backup policy: give a target (--target)", domain.id)
+                        .into()
                 }
                 None => "the cluster has no backup target: see vpsctl backup target create".into(),
             },
-        }),
+        )),
         (name, ..) => target::known(world, name),
     }
 }

@@ -13,6 +13,7 @@ use prost::Message;
 
 use super::create::snapshot_id;
 use super::{health, series, target};
+use crate::model::AgentFeature;
 use crate::model::{
     BackupJob, BackupRecord, BackupSeriesRecord, OperationRecord, SnapshotPart, SnapshotRecord,
     TENANT_LABEL, World, backup_ms, content_of,
@@ -59,7 +60,7 @@ impl<'a> JobSlots<'a> {
     }
 
     fn is_able(&self, node: &str) -> bool {
-        !self.cx.is_lost(node) && self.cx.world.supports_failover(node)
+        !self.cx.is_lost(node) && self.cx.world.supports(node, AgentFeature::Backups)
     }
 
     fn take_on(&mut self, node: &str) -> Option<BackupJob> {

@@ -35,7 +35,7 @@ pub(super) fn complete<'a>(
         BackupState::Failed | BackupState::Unspecified => "has failed: choose another backup",
     };
     let (subject, message) = (id.name(), format!("{} {why}", id.name()));
-    Err(Refusal::Precondition { subject, reason: Reason::BackupNotReady, message })
+    Err(Refusal::precondition(subject, Reason::BackupNotReady, message))
 }
 
 /// Whether an operation creates, verifies or restores the backup, or a running backup builds on it. A
@@ -50,7 +50,7 @@ pub(super) fn is_in_use(world: &World, backup: &BackupRecord) -> bool {
 
 fn in_use(id: &BackupId, why: &str) -> Refusal {
     let message = format!("{} {why}: try again when that has finished", id.name());
-    Refusal::Precondition { subject: id.name(), reason: Reason::BackupInUse, message }
+    Refusal::precondition(id.name(), Reason::BackupInUse, message)
 }
 
 /// Queues the verification of a backup.
@@ -166,7 +166,7 @@ pub fn require_known_key(
          compromised node may have forged it. If it is genuine, import it with --trust-new-keys",
         content.domain
     );
-    Err(Refusal::Precondition { subject: id.name(), reason: Reason::BackupKeyUnknown, message })
+    Err(Refusal::precondition(id.name(), Reason::BackupKeyUnknown, message))
 }
 
 /// Registers a backup that is in a target. No later backup builds on it, and it expires only if its

@@ -131,7 +131,7 @@ fn was_deleted(backup: &BackupRecord, kind: &str, name: &str) -> Refusal {
         "{name} was deleted after {subject} was made, and a later {kind} with its name is another \
          {kind}: name the new domain's {kind} (--{kind})"
     );
-    Refusal::Precondition { subject, reason: Reason::OwnerChanged, message }
+    Refusal::precondition(subject, Reason::OwnerChanged, message)
 }
 
 /// Whether a restore for this tenant takes the domain from another.

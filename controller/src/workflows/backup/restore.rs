@@ -14,13 +14,15 @@ use drover_proto::v1::{
 use drover_types::{BackupId, DomainId, Reason, Rejection, VolumeId};
 
 use super::{create, manage, series};
+use crate::model::AgentFeature;
 use crate::model::{
     BackupRecord, DomainRecord, OperationRecord, VolumeRecord, content_of, domain_id, is_at_rest,
     is_out_of_service, is_same_volume, serial, tenant_in, tenant_of,
 };
 use crate::scheduler::{PoolNeeds, Resources};
 use crate::store::{Txn, Versioned};
-use crate::workflows::base::checks::{known_domain, require_idle_domain, wrong_state};
+use crate::workflows::base::checks::must_stop;
+use crate::workflows::base::checks::{known_domain, require_idle_domain};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::deadline;
 use crate::workflows::base::operation::{
@@ -46,7 +48,7 @@ fn source<'a>(
 ) -> Result<(&'a BackupRecord, &'a Versioned<DomainRecord>), Refusal> {
     let backup = &manage::complete(cx.world, id)?.value;
     let content = content_of(backup);
-    let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
+    let refuse = |reason, message| Refusal::precondition(id.name(), reason, message);
     let Some(row) = cx.world.same_domain(&content.domain, &content.domain_uid) else {
         let message = format!(
             "the domain of {} was deleted, and a later one with its name is another domain: restore \
@@ -57,9 +59,8 @@ fn source<'a>(
     };
     check_owner(cx, backup, &row.value)?;
     require_idle_domain(cx, &domain_id(&row.value))?;
-    if !cx.world.supports_failover(&row.value.node) {
-        let message =
-            format!("the agent of nodes/{} cannot restore backups: upgrade it", row.value.node);
+    if !cx.world.supports(&row.value.node, AgentFeature::Backups) {
+        let message = format!("nodes/{} {}", row.value.node, AgentFeature::Backups.missing());
         return Err(refuse(Reason::AgentTooOld, message));
     }
     Ok((backup, row))
@@ -82,7 +83,7 @@ fn check_owner(
          domain (--copy)",
         domain.id
     );
-    Err(Refusal::Precondition { subject, reason: Reason::OwnerChanged, message })
+    Err(Refusal::precondition(subject, Reason::OwnerChanged, message))
 }
 
 /// Replaces the disks of the backup's domain, and the settings of their content. Disks that are not
@@ -101,7 +102,7 @@ pub fn restore_backup(
     match row.value.state() {
         DomainState::Running if allow_restart => content::not_saved(&row.value)?,
         DomainState::Running => {
-            return Err(wrong_state(&domain, &row.value, "stop it first, or allow a restart"));
+            return Err(must_stop(&domain, &row.value, "stop it first, or allow a restart"));
         }
         _ => drop(content::resting(cx, &domain)?),
     }
@@ -109,11 +110,7 @@ pub fn restore_backup(
     let disks: Vec<_> = disks.filter_map(|disk| Some((disk_for(backup, disk)?, disk))).collect();
     if disks.is_empty() {
         let message = format!("no disk in {} is still attached to {}", id.name(), domain.name());
-        return Err(Refusal::Precondition {
-            subject: id.name(),
-            reason: Reason::NoSuchDisks,
-            message,
-        });
+        return Err(Refusal::precondition(id.name(), Reason::NoSuchDisks, message));
     }
     if let Some(saved) = disks.iter().find_map(|(disk, _)| saved_system(backup, disk, &row.value)) {
         system::check_firmware(cx, &row.value, &saved)?;
@@ -213,11 +210,7 @@ pub fn attach_backup(
     let volume = owner.backup_volume();
     if cx.world.volumes.contains_key(volume.as_str()) {
         let message = format!("{} exists: eject the attached backup first", volume.name());
-        return Err(Refusal::Precondition {
-            subject: owner.name(),
-            reason: Reason::BackupInUse,
-            message,
-        });
+        return Err(Refusal::precondition(owner.name(), Reason::BackupInUse, message));
     }
     attach::check_disk_count(&row.value)?;
     let first = snapshot::own_disks(cx, &row.value).next().map(|row| row.value.pool.as_str());
@@ -238,11 +231,7 @@ pub fn eject_backup(cx: &Context<'_>, id: &DomainId) -> Result<Txn, Refusal> {
     let row = cx.world.volumes.get(volume.as_str());
     if !row.is_some_and(|row| row.value.temporary && row.value.domain == id.as_str()) {
         let message = format!("{} has no backup attached", id.name());
-        return Err(Refusal::Precondition {
-            subject: id.name(),
-            reason: Reason::NotAttached,
-            message,
-        });
+        return Err(Refusal::precondition(id.name(), Reason::NotAttached, message));
     }
     attach::detach_volume(cx, &volume, "")
 }

@@ -14,6 +14,7 @@ use super::create::{FULL_READ_MS, Requester, create_backup, snapshot_id};
 use super::jobs::{JobSlots, RETRY_MS, failed};
 use super::manage::{begin_deletion, is_in_use};
 use super::{DAY_MS, duration_ms, expiry, series, source};
+use crate::model::AgentFeature;
 use crate::model::{
     BackupContent, BackupRecord, BackupSeriesRecord, DomainRecord, World, backup_ms, content_of,
     domain_id, is_future, is_importing, is_refused,
@@ -126,7 +127,8 @@ fn back_up(
     slots: &mut JobSlots<'_>,
 ) -> Option<Txn> {
     let node = &domain.node;
-    let is_queued = !slots.is_free(node) && !cx.is_lost(node) && cx.world.supports_failover(node);
+    let is_queued =
+        !slots.is_free(node) && !cx.is_lost(node) && cx.world.supports(node, AgentFeature::Backups);
     if is_queued || !is_due(cx, domain) {
         return None;
     }

@@ -40,7 +40,7 @@ pub fn advice(world: &World) -> &'static str {
 /// The refusal of a change that needs the takeover.
 pub(super) fn refusal(world: &World) -> Refusal {
     let message = format!("{WAITING}. Next step: {}", advice(world));
-    Refusal::Precondition { subject: CLUSTER_KEY.into(), reason: Reason::AwaitsTakeover, message }
+    Refusal::precondition(CLUSTER_KEY.into(), Reason::AwaitsTakeover, message)
 }
 
 /// Whether the domains that a node has lost may be rebuilt without a request. If it was declared dead

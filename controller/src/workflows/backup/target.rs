@@ -10,11 +10,10 @@ use super::manage::is_in_use;
 use super::takeover;
 use crate::model::{BackupRecord, BackupTargetRecord, World, content_of};
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
-use crate::version::ClusterVersion;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
-use crate::workflows::base::version_gate::require_version;
+use crate::workflows::base::version_gate::gate;
 
 /// The leader uploads the cluster's state to each target.
 const TARGETS_MAX: usize = 32;
@@ -41,13 +40,13 @@ pub fn require_writable(world: &World, id: &str) -> Result<(), Refusal> {
     }
     let target = world.backups.targets.get(id).and_then(|row| row.value.target.as_ref());
     let Some(why) = target.and_then(taken_over) else { return Ok(()) };
-    Err(Refusal::Precondition {
-        subject: format!("backupTargets/{id}"),
-        reason: Reason::BackupTargetTakenOver,
-        message: format!(
+    Err(Refusal::precondition(
+        format!("backupTargets/{id}"),
+        Reason::BackupTargetTakenOver,
+        format!(
             "{why}. If this cluster should use it instead, run vpsctl cluster take-over --target {id}"
         ),
-    })
+    ))
 }
 
 /// Describes the target if it has another writer.
@@ -83,11 +82,6 @@ pub fn has_node_credentials(target: &BackupTarget) -> bool {
     s3.is_some_and(|s3| !s3.node_access_key_id.is_empty() || !s3.node_secret_access_key.is_empty())
 }
 
-/// An older leader would hand the controllers' credentials to nodes.
-fn version_of(target: &BackupTarget) -> ClusterVersion {
-    if has_node_credentials(target) { ClusterVersion::Lifecycle } else { ClusterVersion::Failover }
-}
-
 /// Adds a validated target.
 ///
 /// # Errors
@@ -100,27 +94,21 @@ pub fn create(cx: &Context<'_>, id: &BackupTargetId, given: &BackupTarget) -> Re
     if targets.size() >= TARGETS_MAX {
         let message = format!("the cluster has the maximum of {TARGETS_MAX} backup targets");
         let (subject, reason) = (id.name(), Reason::TooManyBackups);
-        return Err(Refusal::Precondition { subject, reason, message });
+        return Err(Refusal::precondition(subject, reason, message));
     }
     let target = BackupTarget { create_time: Some(timestamp(cx.now.wall_ms)), ..given.clone() };
     let record =
         BackupTargetRecord { id: id.to_string(), target: Some(target), cluster_state_clock_ms: 0 };
     let txn = Txn::new().term_is(cx.term).absent::<BackupTargetRecord>(id.as_str()).put(&record);
-    require_version(cx, version_of(given), txn)
+    // Its dry run must fail before the leader writes to the target.
+    gate(cx, txn)
 }
 
 /// Replaces a target's settings. The cluster's state is stored at once, which also tests them.
-///
-/// # Errors
-/// A controller is too old.
-pub fn update(
-    cx: &Context<'_>,
-    row: &Versioned<BackupTargetRecord>,
-    target: BackupTarget,
-) -> Result<Txn, Refusal> {
-    let (id, version) = (row.value.id.clone(), version_of(&target));
+pub fn update(cx: &Context<'_>, row: &Versioned<BackupTargetRecord>, target: BackupTarget) -> Txn {
+    let id = row.value.id.clone();
     let record = BackupTargetRecord { id, target: Some(target), cluster_state_clock_ms: 0 };
-    require_version(cx, version, Txn::new().term_is(cx.term).unchanged(row).put(&record))
+    Txn::new().term_is(cx.term).unchanged(row).put(&record)
 }
 
 /// The next transaction that deletes a target, and whether it is the last. With `forget`, the
@@ -131,10 +119,12 @@ pub fn update(
 pub fn delete(cx: &Context<'_>, id: &BackupTargetId, forget: bool) -> Result<(Txn, bool), Refusal> {
     let (world, name) = (cx.world, id.name());
     let row = known(world, &name)?;
-    let in_use = |user: String, hint: &str| Refusal::Precondition {
-        subject: name.clone(),
-        reason: Reason::BackupTargetInUse,
-        message: format!("{name} is used by {user}: {hint}"),
+    let in_use = |user: String, hint: &str| {
+        Refusal::precondition(
+            name.clone(),
+            Reason::BackupTargetInUse,
+            format!("{name} is used by {user}: {hint}"),
+        )
     };
     let names_it = |policy: Option<&BackupPolicy>| policy.is_some_and(|held| held.target == name);
     let plans = world.sales.plans.values().filter_map(|row| row.value.versions.last());

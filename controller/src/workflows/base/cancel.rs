@@ -20,10 +20,8 @@ pub fn cancel_operation(
 ) -> Result<AcceptedOperation, Refusal> {
     let mut operation = row.value.clone();
     let name = format!("operations/{}", operation.id);
-    let refuse = |reason, message: String| Refusal::Precondition {
-        subject: name.clone(),
-        reason,
-        message: format!("{name}: {message}"),
+    let refuse = |reason, message: String| {
+        Refusal::precondition(name.clone(), reason, format!("{name}: {message}"))
     };
     if !is_active(&operation) {
         let state = operation.state().as_str_name().trim_start_matches("OPERATION_STATE_");

@@ -80,11 +80,21 @@ pub(crate) fn wrong_state(id: &DomainId, domain: &DomainRecord, accepted: &str) 
         "" => String::new(),
         reason => format!(" ({reason})"),
     };
-    Refusal::Precondition {
-        subject: id.name(),
-        reason: Reason::WrongState,
-        message: format!("{} is {state}{why}: {accepted}", id.name()),
+    Refusal::precondition(
+        id.name(),
+        Reason::WrongState,
+        format!("{} is {state}{why}: {accepted}", id.name()),
+    )
+}
+
+/// Like [`wrong_state`], with a remedy that tenants can apply. They do not get the state's reason.
+pub(crate) fn must_stop(id: &DomainId, domain: &DomainRecord, remedy: &str) -> Refusal {
+    let refusal = wrong_state(id, domain, remedy);
+    if matches!(domain.state(), DomainState::Lost | DomainState::Deleting) {
+        return refusal;
     }
+    let state = domain.state().as_str_name().trim_start_matches("DOMAIN_STATE_");
+    refusal.for_tenants(format!("{} is {state}: {remedy}", id.name()))
 }
 
 /// Refuses a domain that is suspended or terminated.
@@ -106,7 +116,7 @@ pub fn check_in_service(domain: &DomainRecord) -> Result<(), Refusal> {
             format!("{subject} is terminated: billing must undo the termination first"),
         ),
     };
-    Err(Refusal::Precondition { subject, reason, message })
+    Err(Refusal::precondition(subject, reason, message))
 }
 
 /// Refuses a domain whose disks are incomplete because it is being imported.
@@ -119,7 +129,7 @@ pub(crate) fn check_not_importing(domain: &DomainRecord) -> Result<(), Refusal> 
         "{subject} is being imported: finish the import (run vpsctl domain import again), or \
          delete the domain"
     );
-    Err(Refusal::Precondition { subject, reason: Reason::WrongState, message })
+    Err(Refusal::precondition(subject, Reason::WrongState, message))
 }
 
 /// Looks up a tenant.
@@ -145,11 +155,7 @@ pub(crate) fn require_hardware(cx: &Context<'_>, domain: &DomainRecord) -> Resul
             needs.unmet_by(&node.value, cx.observed.nodes.get(&id).map(AsRef::as_ref))
         {
             let message = format!("{}: {why}", id.name());
-            return Err(Refusal::Precondition {
-                subject: id.name(),
-                reason: Reason::WrongState,
-                message,
-            });
+            return Err(Refusal::precondition(id.name(), Reason::WrongState, message));
         }
     }
     Ok(())

@@ -8,11 +8,10 @@ use super::checks::known_node;
 use super::context::Context;
 use super::refusal::Refusal;
 use super::time::timestamp;
-use super::version_gate::require_version;
+use crate::model::AgentFeature;
 use crate::model::{DomainRecord, HardwareNeeds, LocationRecord, NetworkNeeds, NodeRecord, World};
 use crate::scheduler::{Decision, PoolNeeds, Resources, shortage};
 use crate::store::{Txn, Versioned};
-use crate::version::ClusterVersion;
 
 /// The features that a new domain requires of its node, apart from firmware.
 pub(crate) struct NodeNeeds<'a> {
@@ -35,7 +34,7 @@ impl<'a> NodeNeeds<'a> {
 
     /// Why the node cannot run the domain.
     pub(crate) fn unmet_by(&self, cx: &Context<'_>, node: &NodeRecord) -> Option<String> {
-        if self.is_protected && !node.supports_failover {
+        if self.is_protected && !AgentFeature::Backups.is_on(node) {
             return Some(
                 "supports neither backups nor automatic restart: upgrade its agent".into(),
             );
@@ -66,7 +65,7 @@ pub(crate) fn admit_location(cx: &Context<'_>, txn: Txn, name: &str) -> Result<T
     if !cx.world.sales.locations.contains_key(id) {
         return Err(Refusal::NotFound { name: name.to_owned() });
     }
-    require_version(cx, ClusterVersion::SelfService, txn.present::<LocationRecord>(id))
+    Ok(txn.present::<LocationRecord>(id))
 }
 
 /// Guards a capacity reservation, so that only one of two concurrent ones on a node commits.
@@ -110,7 +109,8 @@ pub(crate) fn reserve_more(
             message: format!(
                 "{name} is on {}, which is unreachable: try again when the node is READY",
                 id.name()
-            ),
+            )
+            .into(),
             subject: name,
             reason: Reason::NodeLost,
         });

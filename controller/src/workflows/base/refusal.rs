@@ -3,6 +3,7 @@
 
 use drover_types::{FieldError, Reason, format_size};
 
+use crate::model::AgentFeature;
 use crate::scheduler::{NoRoom, Resources, vcpus};
 
 /// A request that was refused. Nothing was changed.
@@ -52,14 +53,14 @@ pub enum Refusal {
         cancellable: bool,
     },
     /// The resource's state does not allow the request.
-    #[error("{message}")]
+    #[error("{}", message.text)]
     Precondition {
         /// The resource.
         subject: String,
         /// The machine-readable reason.
         reason: Reason,
         /// The human-readable message.
-        message: String,
+        message: Explanation,
     },
     /// The resource has changed since the caller read it.
     #[error("{name} has changed: its etag is {etag}, not {given}")]
@@ -110,6 +111,53 @@ pub enum Refusal {
         /// The reason each node was rejected.
         no_room: NoRoom,
     },
+}
+
+/// The texts of a refusal. One that is made from a string has none for tenants, who then get a
+/// general text for its [`Reason`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Explanation {
+    /// The text for staff.
+    pub text: String,
+    /// A text that names no node, capacity or other tenant.
+    pub for_tenants: Option<String>,
+}
+
+impl<T: Into<String>> From<T> for Explanation {
+    fn from(text: T) -> Self {
+        Self { text: text.into(), for_tenants: None }
+    }
+}
+
+impl Refusal {
+    /// The state of `subject` does not allow the request. The message is for staff.
+    #[must_use]
+    pub fn precondition(subject: String, reason: Reason, message: String) -> Self {
+        Self::Precondition { subject, reason, message: message.into() }
+    }
+
+    /// Sets the text that tenants get for a failed precondition.
+    #[must_use]
+    pub(crate) fn for_tenants(mut self, text: String) -> Self {
+        if let Self::Precondition { message, .. } = &mut self {
+            message.for_tenants = Some(text);
+        }
+        self
+    }
+
+    /// The text for tenants, if there is a specific one.
+    pub(crate) fn tenant_text(&self) -> Option<&str> {
+        match self {
+            Self::Precondition { message, .. } => message.for_tenants.as_deref(),
+            _ => None,
+        }
+    }
+
+    /// The request about `subject` needs a feature that the node with this id lacks.
+    pub(crate) fn agent_too_old(subject: String, node: &str, feature: AgentFeature) -> Self {
+        let message = format!("nodes/{node} {}", feature.missing()).into();
+        Self::Precondition { subject, reason: Reason::AgentTooOld, message }
+    }
 }
 
 impl From<FieldError> for Refusal {

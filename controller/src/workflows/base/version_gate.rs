@@ -7,9 +7,22 @@ use super::refusal::Refusal;
 use crate::model::{CLUSTER_KEY, GroupRecord, MemberRecord};
 use crate::raft::GROUP_KEY;
 use crate::store::Txn;
-use crate::version::ClusterVersion;
+use crate::version::{ClusterVersion, required};
 
-/// Extends the transaction to raise the cluster version to `version`, if it is lower.
+/// Extends the transaction to raise the cluster version as far as its rows need. The API applies this
+/// to every decision.
+///
+/// # Errors
+/// A member does not support that version.
+pub fn gate(cx: &Context<'_>, txn: Txn) -> Result<Txn, Refusal> {
+    match cx.world.version() < ClusterVersion::LATEST {
+        true => require_version(cx, required(&txn), txn),
+        false => Ok(txn),
+    }
+}
+
+/// Raises the cluster version for a change that [`gate`] cannot see: one that gives existing fields a
+/// value or a meaning that older controllers do not know.
 ///
 /// # Errors
 /// A member does not support that version.
@@ -29,15 +42,15 @@ pub fn require_version(
     let lacks =
         |row: &&MemberRecord| !row.removed && !row.storage_id.is_empty() && row.version < version;
     if let Some(member) = cx.world.members.values().map(|row| &row.value).find(lacks) {
-        return Err(Refusal::Precondition {
-            subject: CLUSTER_KEY.into(),
-            reason: Reason::ClusterVersion,
-            message: format!(
+        return Err(Refusal::precondition(
+            CLUSTER_KEY.into(),
+            Reason::ClusterVersion,
+            format!(
                 "controller {} runs an older release that does not support this feature: upgrade \
                  it first, or remove it if it no longer exists (vpsctl cluster member remove {})",
                 member.id, member.id
             ),
-        });
+        ));
     }
     Ok(match &cx.world.group {
         None => txn

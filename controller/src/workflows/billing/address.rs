@@ -5,7 +5,6 @@ use drover_types::{
     ADDRESSES_MAX, DomainId, FieldError, InterfaceAddress, NetworkId, Reason, Rejection,
 };
 
-use super::needs_version;
 use crate::model::{DomainRecord, EventRecord, World, domain_id, ip_addresses, provider_addresses};
 use crate::store::Txn;
 use crate::workflows::base::checks::{known_domain, require_idle_domain};
@@ -47,10 +46,12 @@ pub fn add(
     add_to_interface(cx.world, nic, &added);
     let event = added_event(cx, &domain, &added.address);
     Ok((
-        needs_version(
-            cx,
-            Txn::new().unchanged(row).put(&domain).put(&event).and(addressing.finish()),
-        )?,
+        Txn::new()
+            .unchanged(row)
+            .put(&domain)
+            .put(&event)
+            .and(addressing.finish())
+            .term_is(cx.term),
         added,
     ))
 }
@@ -113,11 +114,11 @@ pub(super) fn release(
                 "{address} is the interface's last address from its primary network: add another \
                  one first"
             );
-            return Err(Refusal::Precondition {
-                subject: domain_id(&before).name(),
-                reason: Reason::LastAddress,
+            return Err(Refusal::precondition(
+                domain_id(&before).name(),
+                Reason::LastAddress,
                 message,
-            });
+            ));
         }
         // The first remaining address of this IP version determines the route.
         let first = nic.addresses.iter().find(|held| is_ipv6(held) == is_ipv6(address));
@@ -187,7 +188,7 @@ pub fn set_reverse_dns(
         name => contract.reverse_dns.insert(address, name.to_owned()),
     };
     let domain = DomainRecord { contract: Some(contract.clone()), ..row.value.clone() };
-    Ok((needs_version(cx, Txn::new().unchanged(row).put(&domain).put(&event))?, *contract))
+    Ok((Txn::new().unchanged(row).put(&domain).put(&event).term_is(cx.term), *contract))
 }
 
 /// Adds an event for each reverse DNS name of the domain that the transaction creates.

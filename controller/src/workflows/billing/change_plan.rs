@@ -12,13 +12,12 @@ use drover_types::{ADDRESSES_MAX, DomainId, FieldError, Reason, Rejection};
 use super::order::{self, nodes_in};
 use super::supply::Supply;
 use super::{address, periods, plan, suspension, traffic};
+use crate::model::AgentFeature;
 use crate::model::DomainRecord;
 use crate::store::{Txn, View};
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{known_domain, require_hardware};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::base::version_gate::require_version;
 use crate::workflows::domain::resize::{Resize, has_next_size, resize_domain};
 use crate::workflows::network::Addressing;
 
@@ -74,9 +73,6 @@ pub fn change_plan(
     if plan.traffic_resets_on_order_day() != old.traffic_resets_on_order_day() {
         contract.traffic_reset_day = order::traffic_reset_day(plan, order_seconds);
     }
-    if contract.add_ons.is_some() {
-        txn = require_version(cx, ClusterVersion::SelfService, txn)?;
-    }
     let message = format!("changed to {} version {}", plan.name, plan.version);
     txn = txn.put(&cx.event(EventSeverity::Info, id.name(), Reason::PlanChanged, message));
     let (held, used) = (contract.clone(), periods::so_far(view, before, cx.now));
@@ -97,7 +93,7 @@ pub fn change_plan(
         .extend(names([("disk_bytes", grows), ("ipv4_addresses", counts.0 != counts.1)]));
     answer.changed_now.extend(changed_settings(&old, plan));
     // These policies apply only after the node's agent has been upgraded.
-    if !cx.world.supports_failover(&domain.node) {
+    if !cx.world.supports(&domain.node, AgentFeature::Backups) {
         answer.changed_now.retain(|field| !matches!(field.as_str(), "backup" | "failover"));
     }
     Ok((txn.amend(|written: &mut DomainRecord| written.clone_from(&domain)), answer))

@@ -9,15 +9,13 @@ use drover_proto::v1::{
 };
 use drover_types::{DomainId, Reason};
 
-use super::{address, ledger, needs_version, suspension};
+use super::{address, ledger, suspension};
 use crate::model::{DomainRecord, OperationRecord, has_memory, is_at_rest, is_out_of_service};
 use crate::store::Txn;
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{known_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
-use crate::workflows::base::version_gate::require_version;
 use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::domain::{power, stop};
 use crate::workflows::storage::stranded::check_disks_available;
@@ -36,14 +34,13 @@ pub fn suspend(cx: &Context<'_>, id: &DomainId, reason: &str) -> Result<(Txn, Co
 /// Like [`suspend`], for abuse.
 ///
 /// # Errors
-/// Also if a controller is too old: as leader, it would let the billing system lift the suspension.
+/// Those of [`suspend`].
 pub fn suspend_for_abuse(
     cx: &Context<'_>,
     id: &DomainId,
     reason: &str,
 ) -> Result<(Txn, Contract), Refusal> {
-    let (txn, contract) = impose(cx, id, SuspensionCause::Abuse, reason)?;
-    Ok((require_version(cx, ClusterVersion::Lifecycle, txn)?, contract))
+    impose(cx, id, SuspensionCause::Abuse, reason)
 }
 
 fn impose(
@@ -150,7 +147,7 @@ pub(super) fn change(
         ));
     }
     let event = cx.event(EventSeverity::Info, id.name(), reason, message);
-    Ok((needs_version(cx, Txn::new().unchanged(row).put(&domain).put(&event))?, contract))
+    Ok((Txn::new().unchanged(row).put(&domain).put(&event).term_is(cx.term), contract))
 }
 
 /// Reconciles the power state with the contract, and records a deletion for billing.

@@ -2,7 +2,6 @@
 
 use drover_types::check_line;
 
-use super::needs_version;
 use crate::model::{
     Collection, DomainRecord, ImageRecord, NetworkRecord, NodeRecord, PlanRecord, SnapshotRecord,
     TenantRecord, VolumeRecord,
@@ -76,7 +75,7 @@ pub fn claim(
         // retried.
         None => match cx.world.sales.tenants.get(tenant) {
             Some(row) => Ok(txn.unchanged(row).put(&row.value)),
-            None => needs_version(cx, write_cluster(cx, txn)),
+            None => Ok(write_cluster(cx, txn).term_is(cx.term)),
         },
     }
 }

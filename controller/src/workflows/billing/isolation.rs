@@ -8,19 +8,18 @@ use drover_proto::v1::{Contract, Isolation};
 use drover_types::{DomainId, Reason};
 
 use super::contract::change;
-use crate::model::{DomainRecord, ISOLATING_AGENT};
+use crate::model::AgentFeature;
+use crate::model::DomainRecord;
 use crate::store::Txn;
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::known_domain;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
-use crate::workflows::base::version_gate::require_version;
 
 /// Isolates a domain, or updates the reason of its isolation.
 ///
 /// # Errors
-/// The domain does not exist or is being deleted, or a controller or its node's agent is too old.
+/// The domain does not exist or is being deleted, or its node's agent is too old.
 pub fn isolate(cx: &Context<'_>, id: &DomainId, reason: &str) -> Result<(Txn, Contract), Refusal> {
     let (txn, contract) = change(cx, id, Reason::DomainIsolated, |domain| {
         let held = &mut domain.contract.get_or_insert_default().isolation;
@@ -29,7 +28,7 @@ pub fn isolate(cx: &Context<'_>, id: &DomainId, reason: &str) -> Result<(Txn, Co
         reason.to_owned()
     })?;
     check_agents(cx, id, &known_domain(cx, id)?.value)?;
-    Ok((require_version(cx, ClusterVersion::SelfService, txn)?, contract))
+    Ok((txn, contract))
 }
 
 /// Ends a domain's isolation, if any.
@@ -47,7 +46,7 @@ pub fn end(cx: &Context<'_>, id: &DomainId) -> Result<(Txn, Contract), Refusal> 
 fn check_agents(cx: &Context<'_>, id: &DomainId, domain: &DomainRecord) -> Result<(), Refusal> {
     let ends = domain.migration.iter().flat_map(|migration| [&migration.from, &migration.to]);
     let mut nodes = ends.chain([&domain.node]).filter_map(|node| cx.node(node));
-    let Some(old) = nodes.find(|row| row.value.network_version < ISOLATING_AGENT) else {
+    let Some(old) = nodes.find(|row| !AgentFeature::Isolation.is_on(&row.value)) else {
         return Ok(());
     };
     let subject = format!("nodes/{}", old.value.id);
@@ -56,5 +55,5 @@ fn check_agents(cx: &Context<'_>, id: &DomainId, domain: &DomainRecord) -> Resul
          node, or suspend the domain",
         id.name()
     );
-    Err(Refusal::Precondition { subject, reason: Reason::AgentTooOld, message })
+    Err(Refusal::precondition(subject, Reason::AgentTooOld, message))
 }

@@ -110,11 +110,7 @@ pub fn add(cx: &Context<'_>, view: &View, entries: &[UsageEntry]) -> Result<Txn,
             "the usage ledger is behind: new usage is accepted once the next hour has been \
              closed"
                 .to_owned();
-        return Err(Refusal::Precondition {
-            subject: LEDGER_KEY.into(),
-            reason: Reason::LedgerBehind,
-            message,
-        });
+        return Err(Refusal::precondition(LEDGER_KEY.into(), Reason::LedgerBehind, message));
     }
     // Once the transaction is full, enforcement is deferred to each domain's next batch.
     for (domain, period) in totals {

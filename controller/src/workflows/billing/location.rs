@@ -10,12 +10,10 @@ use super::plan::check_network;
 use crate::model::{LocationRecord, World};
 use crate::scheduler::{LOCATION_LABEL, listed};
 use crate::store::{Txn, Versioned};
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{check_etag, etag};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
-use crate::workflows::base::version_gate::require_version;
 
 /// The most locations in a cluster.
 pub const LOCATIONS_MAX: usize = 256;
@@ -92,7 +90,7 @@ fn write(
         ..Location::default()
     };
     let record = LocationRecord { id: id.to_string(), location: Some(location) };
-    require_version(cx, ClusterVersion::SelfService, txn.term_is(cx.term).put(&record))
+    Ok(txn.term_is(cx.term).put(&record))
 }
 
 /// Deletes a location. Its nodes keep their label.
@@ -116,7 +114,7 @@ pub fn delete(cx: &Context<'_>, id: &LocationId, etag: &str) -> Result<Txn, Refu
             )
         }
     };
-    Err(Refusal::Precondition { subject: name, reason: Reason::LocationInUse, message })
+    Err(Refusal::precondition(name, Reason::LocationInUse, message))
 }
 
 /// Reports domains outside their location, and whether each location can drain any of its nodes.

@@ -35,14 +35,3 @@ mod suspension;
 pub mod tenant;
 pub mod traffic;
 pub mod transfer;
-
-use super::base::context::Context;
-use super::base::refusal::Refusal;
-use super::base::version_gate::require_version;
-use crate::store::Txn;
-use crate::version::ClusterVersion;
-
-/// Adds the term guard and the version gate for billing data.
-pub(super) fn needs_version(cx: &Context<'_>, txn: Txn) -> Result<Txn, Refusal> {
-    require_version(cx, ClusterVersion::Billing, txn.term_is(cx.term))
-}

@@ -4,17 +4,15 @@ use drover_proto::v1::Plan;
 use drover_types::{PlanId, Reason, Rejection, format_size};
 use prost::Message;
 
-use super::{external_id, needs_version};
+use super::external_id;
 use crate::model::{Collection, PlanRecord, World};
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{check_etag, etag};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::placement::admit_location;
-use crate::workflows::base::policies::admit_policies;
+use crate::workflows::base::policies::admit_backup_policy;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
-use crate::workflows::base::version_gate::require_version;
 
 fn find_plan<'a>(world: &'a World, id: &PlanId) -> Result<&'a Versioned<PlanRecord>, Refusal> {
     world.sales.plans.get(id.as_str()).ok_or_else(|| Refusal::NotFound { name: id.name() })
@@ -80,11 +78,7 @@ pub fn update(
             id.name(),
             format_size(TXN_BYTES_ENOUGH as u64)
         );
-        return Err(Refusal::Precondition {
-            subject: id.name(),
-            reason: Reason::TooManyVersions,
-            message,
-        });
+        return Err(Refusal::precondition(id.name(), Reason::TooManyVersions, message));
     }
     let mut given = given.clone();
     if let Some(last) = row.value.versions.last()
@@ -128,20 +122,10 @@ fn add_version(
         ..given.clone()
     };
     record.versions.push(plan.clone());
-    let txn = needs_version(cx, txn.put(&record))?;
-    let mut txn = admit_policies(cx, txn, plan.backup.as_ref(), plan.failover)?;
-    if plan.provider_rules.is_some() {
-        txn = require_version(cx, ClusterVersion::Networks, txn)?;
-    }
+    let txn = txn.put(&record).term_is(cx.term);
+    let mut txn = admit_backup_policy(cx, txn, plan.backup.as_ref())?;
     for location in &plan.locations {
         txn = admit_location(cx, txn, location)?;
-    }
-    if plan.cpu_cap_percent.or(plan.ipv6_prefix_length).is_some()
-        || plan.disk_limits.is_some()
-        || plan.packets_per_second.is_some()
-        || plan.traffic_resets_on_order_day.is_some()
-    {
-        txn = require_version(cx, ClusterVersion::SelfService, txn)?;
     }
     Ok((
         external_id::claim(cx, txn, (Collection::Plans, &record.id), "", &record.external_id)?,
@@ -170,11 +154,7 @@ pub fn delete(cx: &Context<'_>, id: &PlanId, etag: &str) -> Result<Txn, Refusal>
             "{} is still used by domains ({count}): change their plan or delete them first",
             id.name()
         );
-        return Err(Refusal::Precondition {
-            subject: id.name(),
-            reason: Reason::PlanInUse,
-            message,
-        });
+        return Err(Refusal::precondition(id.name(), Reason::PlanInUse, message));
     }
     Ok(Txn::new().term_is(cx.term).unchanged(row).delete::<PlanRecord>(id.as_str()))
 }

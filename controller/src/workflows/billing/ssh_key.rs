@@ -5,12 +5,10 @@ use drover_types::{SSH_KEYS_MAX, TenantId};
 
 use crate::model::SshKeyRecord;
 use crate::store::{Txn, Versioned, View};
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::known_tenant;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
-use crate::workflows::base::version_gate::require_version;
 
 fn rows(view: &View, tenant: &TenantId) -> Vec<Versioned<SshKeyRecord>> {
     view.list(&format!("{tenant}/"), "", usize::MAX)
@@ -53,7 +51,7 @@ pub fn create(
     let record = SshKeyRecord { id: format!("{tenant}/{id}"), ssh_key: Some(key.clone()) };
     // Rewriting the tenant's row conflicts with a concurrent creation or with its deletion.
     let txn = Txn::new().term_is(cx.term).put(&record).unchanged(owner).put(&owner.value);
-    Ok((require_version(cx, ClusterVersion::SelfService, txn)?, key))
+    Ok((txn, key))
 }
 
 /// Deletes a key of `tenant`. Staff name no tenant, so their rare deletions scan the table.

@@ -3,19 +3,17 @@
 use drover_proto::v1::Tenant;
 use drover_types::{Reason, TenantId};
 
-use super::{address, external_id, needs_version, ssh_key};
+use super::{address, external_id, ssh_key};
 use crate::model::{
     Amounts, Collection, ConsoleRecord, DomainRecord, TenantRecord, TokenRecord, VolumeRecord,
     World, tenant_of,
 };
 use crate::store::{Txn, View};
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{check_etag, etag, known_tenant};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::quota;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
-use crate::workflows::base::version_gate::require_version;
 use crate::workflows::network::private;
 use crate::workflows::storage::image;
 
@@ -46,21 +44,10 @@ pub fn create(cx: &Context<'_>, id: &TenantId, given: &Tenant) -> Result<(Txn, T
         edition: 1,
         token_hashes: Vec::new(),
     };
-    let txn = needs_version(cx, Txn::new().absent::<TenantRecord>(id.as_str()).put(&record))?;
+    let txn = Txn::new().absent::<TenantRecord>(id.as_str()).put(&record).term_is(cx.term);
     let txn =
         external_id::claim(cx, txn, (Collection::Tenants, id.as_str()), "", &given.external_id)?;
-    Ok((gate_quota(cx, txn, &record)?, present(cx.world, &record)))
-}
-
-fn gate_quota(cx: &Context<'_>, txn: Txn, record: &TenantRecord) -> Result<Txn, Refusal> {
-    let quota = record.tenant.as_ref().and_then(|tenant| tenant.quota).unwrap_or_default();
-    if quota.images.or(quota.image_bytes).is_some() {
-        return require_version(cx, ClusterVersion::Imports, txn);
-    }
-    match quota.private_networks {
-        Some(_) => require_version(cx, ClusterVersion::Routing, txn),
-        None => Ok(txn),
-    }
+    Ok((txn, present(cx.world, &record)))
 }
 
 /// Updates a tenant.
@@ -78,7 +65,7 @@ pub fn update(
     let mut record = TenantRecord { edition: row.value.edition + 1, ..row.value.clone() };
     change(record.tenant.get_or_insert_default());
     let txn = Txn::new().term_is(cx.term).unchanged(row).put(&record);
-    Ok((gate_quota(cx, txn, &record)?, present(cx.world, &record)))
+    Ok((txn, present(cx.world, &record)))
 }
 
 /// Deletes a tenant with its private networks, SSH keys and sign-on links, and revokes its tokens,
@@ -94,20 +81,12 @@ pub fn delete(cx: &Context<'_>, view: &View, id: &TenantId, etag: &str) -> Resul
             "{} still has domains ({count}), terminated ones included: delete them first",
             id.name()
         );
-        return Err(Refusal::Precondition {
-            subject: id.name(),
-            reason: Reason::TenantInUse,
-            message,
-        });
+        return Err(Refusal::precondition(id.name(), Reason::TenantInUse, message));
     }
     if let count @ 1.. = cx.world.floating_address_count(&id.name()) {
         let message =
             format!("{} still has floating addresses ({count}): delete them first", id.name());
-        return Err(Refusal::Precondition {
-            subject: id.name(),
-            reason: Reason::TenantInUse,
-            message,
-        });
+        return Err(Refusal::precondition(id.name(), Reason::TenantInUse, message));
     }
     let txn = Txn::new().term_is(cx.term).unchanged(row).delete::<TenantRecord>(id.as_str());
     let mut txn = ssh_key::delete_all(view, private::delete_all(cx.world, txn, &id.name()), id);

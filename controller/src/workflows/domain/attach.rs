@@ -9,11 +9,9 @@ use super::{cd_drives, hotplug, uefi};
 use crate::model::{DomainRecord, VolumeRecord, is_rescued};
 
 use crate::store::{Txn, Versioned};
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{check_etag, check_not_importing, known_domain};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::base::version_gate::require_version;
 use crate::workflows::storage::volumes::{check_unused, known_volume};
 use crate::workflows::storage::{content, stranded};
 
@@ -44,8 +42,7 @@ pub fn attach_volume(
 ) -> Result<Txn, Refusal> {
     let row = known_volume(cx, id)?;
     check_etag(&id.name(), etag, row.mod_revision)?;
-    let refuse =
-        |reason, message| Err(Refusal::Precondition { subject: id.name(), reason, message });
+    let refuse = |reason, message| Err(Refusal::precondition(id.name(), reason, message));
     known_domain(cx, domain)?;
     check_unused(cx, id, row)?;
     if row.value.state() != VolumeState::Ready {
@@ -74,25 +71,15 @@ pub fn attach_volume(
     check_disk_count(&owner.value)?;
     let (mut record, mut volume) = (owner.value.clone(), row.value.clone());
     let cd_drive = if how.cdrom { cd_drives::choose(cx, &record, how.cd_drive)? } else { 0 };
-    let gated = |txn| match cd_drive {
-        0 => Ok(txn),
-        _ => require_version(cx, ClusterVersion::Imports, txn),
-    };
     add_disk(cx, &mut record, &mut volume, &AttachOptions { cd_drive, ..*how });
     if runs {
-        return gated(hotplug::begin(
-            cx,
-            OperationKind::AttachVolume,
-            (row, volume),
-            owner,
-            record,
-        ));
+        return Ok(hotplug::begin(cx, OperationKind::AttachVolume, (row, volume), owner, record));
     }
     let mut txn = attachment_txn(cx, row, &volume, owner, &record, Reason::VolumeAttached);
     if how.cdrom {
         txn = content::forget_blank(cx, txn, &owner.value);
     }
-    gated(txn)
+    Ok(txn)
 }
 
 /// Refuses a domain that can have no further disk.
@@ -104,7 +91,7 @@ pub(crate) fn check_disk_count(domain: &DomainRecord) -> Result<(), Refusal> {
     }
     let subject = format!("domains/{}", domain.id);
     let message = format!("{subject} already has the maximum of {count} disks: detach one first");
-    Err(Refusal::Precondition { subject, reason: Reason::TooManyDisks, message })
+    Err(Refusal::precondition(subject, Reason::TooManyDisks, message))
 }
 
 /// Makes a detached volume the domain's last disk. The caller writes both rows.
@@ -150,8 +137,7 @@ pub(crate) fn add_disk(
 pub fn detach_volume(cx: &Context<'_>, id: &VolumeId, etag: &str) -> Result<Txn, Refusal> {
     let row = known_volume(cx, id)?;
     check_etag(&id.name(), etag, row.mod_revision)?;
-    let refuse =
-        |reason, message| Err(Refusal::Precondition { subject: id.name(), reason, message });
+    let refuse = |reason, message| Err(Refusal::precondition(id.name(), reason, message));
     if row.value.domain.is_empty() {
         return refuse(Reason::NotAttached, format!("{} is not attached to a domain", id.name()));
     }
@@ -188,8 +174,7 @@ pub(super) fn check_removable(
 ) -> Result<usize, Refusal> {
     check_not_importing(domain)?;
     let (name, owner) = (format!("volumes/{}", volume.id), format!("domains/{}", domain.id));
-    let refuse =
-        |reason, message| Err(Refusal::Precondition { subject: name.clone(), reason, message });
+    let refuse = |reason, message| Err(Refusal::precondition(name.clone(), reason, message));
     let disks = domain.spec.as_ref().map_or(&[][..], |spec| &spec.disks);
     let Some(place) = disks.iter().position(|disk| disk.volume == name) else {
         let message = format!("{name} is the rescue disk of {owner}: end the rescue instead");

@@ -100,5 +100,5 @@ pub(super) fn boot_once(domain: &mut DomainRecord) -> Result<(), Refusal> {
         return Ok(());
     };
     let message = format!("{name} cannot boot from a CD, because {obstacle}");
-    Err(Refusal::Precondition { subject: name, reason, message })
+    Err(Refusal::precondition(name, reason, message.clone()).for_tenants(message))
 }

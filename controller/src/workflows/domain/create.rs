@@ -3,18 +3,18 @@
 //! A failed creation is rolled back completely.
 
 use drover_proto::v1::{
-    CloudInit, Contract, Disk, DomainSpec, DomainState, EventSeverity, FailoverMode, Firewall,
-    GuestSystem, OperationError, OperationKind, OperationState, Platform, PowerState, VolumeState,
+    CloudInit, Contract, Disk, DomainSpec, DomainState, EventSeverity, FailoverMode,
+    OperationError, OperationKind, OperationState, PowerState, VolumeState,
 };
 use drover_types::{DomainId, NodeId, Reason, UserData};
 
 use super::changes::DomainUpdate;
 use super::progress::{report_progress, why_not_started};
 use super::{cd_drives, hotplug, test_guest, uefi};
+use crate::model::AgentFeature;
 use crate::model::{DomainRecord, ImageRecord, VolumeRecord, boots_cd_first, serial};
 use crate::scheduler::{NodeView, PlaceOptions, PoolNeeds, Resources, Rules, Strategy, place};
 use crate::store::Txn;
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{busy, known_node};
 use crate::workflows::base::context::{Context, event_data};
 use crate::workflows::base::operation::{
@@ -22,10 +22,9 @@ use crate::workflows::base::operation::{
 };
 use crate::workflows::base::ownership;
 use crate::workflows::base::placement::{NodeNeeds, admit_location, placement, reserve};
-use crate::workflows::base::policies::admit_policies;
+use crate::workflows::base::policies::admit_backup_policy;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
-use crate::workflows::base::version_gate::require_version;
 use crate::workflows::storage::content::source;
 use crate::workflows::storage::install;
 
@@ -102,16 +101,14 @@ pub(crate) fn create_domain_from(
     let mut excluded = cx.world.without_machine(firmware, spec.platform());
     excluded.extend(NodeNeeds::of(cx.world, &spec, new.contract.as_ref()).excluded(cx));
     let is_restored = volumes.iter().any(|volume| !volume.backup.is_empty());
-    if is_restored {
-        let old = cx.world.nodes.iter().filter(|(_, row)| !row.value.supports_failover);
+    let features = [
+        is_restored.then_some(AgentFeature::Backups),
+        is_imported.then_some(AgentFeature::DomainImports),
+    ];
+    for feature in features.into_iter().flatten() {
+        let nodes = cx.world.nodes.iter();
         excluded.extend(
-            old.map(|(id, _)| (id.clone(), "cannot restore backups: upgrade its agent".into())),
-        );
-    }
-    if is_imported {
-        let old = cx.world.nodes.iter().filter(|(_, row)| row.value.import_version == 0);
-        excluded.extend(
-            old.map(|(id, _)| (id.clone(), "cannot import domains: upgrade its agent".into())),
+            nodes.filter_map(|(id, row)| Some((id.clone(), feature.missing_on(&row.value)?))),
         );
     }
     let options = PlaceOptions {
@@ -160,7 +157,7 @@ pub(crate) fn create_domain_from(
     cd_drives::fill(cx, &mut domain);
     // Otherwise the guest could start before a reconcile pass has given it its lease.
     if cx.world.failover_policy(&domain).mode() != FailoverMode::Unspecified
-        && node.value.supports_failover
+        && AgentFeature::AutomaticRestart.is_on(&node.value)
         && volumes.iter().all(|volume| cx.world.can_fence(&domain.node, &volume.pool))
     {
         domain.lease_generation = cx.world.revision + 1;
@@ -203,38 +200,8 @@ pub(crate) fn create_domain_from(
     }
     txn = warn_of_user_data(cx, &new.id, new.spec.cloud_init.as_ref(), txn);
     txn = install::warn_of_kinds(cx, &new.id, &new.spec.disks, txn);
-    txn = admit_policies(cx, txn, new.spec.backup.as_deref(), new.spec.failover)?;
-    if new.spec.placement.is_some() {
-        txn = require_version(cx, ClusterVersion::ClusterManagement, txn)?;
-    }
-    if crate::model::needs_hot_add_agent(&new.spec) {
-        txn = require_version(cx, ClusterVersion::HotAdd, txn)?;
-    }
-    // Anti-spoofing alone is the default, and must not prevent the rollback of an upgrade.
-    let only_checked = |held: &Firewall| {
-        *held == Firewall { source_check: held.source_check, ..Firewall::default() }
-    };
-    if new.spec.firewall.as_ref().is_some_and(|held| !only_checked(held)) {
-        txn = require_version(cx, ClusterVersion::Security, txn)?;
-    }
-    if new.spec.platform() == Platform::Xen {
-        let names_disks = new.spec.disks.iter().any(|disk| !disk.xen_device.is_empty());
-        let version =
-            if names_disks { ClusterVersion::XenDiskNames } else { ClusterVersion::XenPlatform };
-        txn = require_version(cx, version, txn)?;
-    }
+    txn = admit_backup_policy(cx, txn, new.spec.backup.as_deref())?;
     txn = txn.and(new.addresses.clone());
-    let names_drives = new.spec.disks.iter().any(|disk| disk.cd_drive != 0);
-    let is_freebsd = new.spec.guest_system() == GuestSystem::Freebsd;
-    if is_imported || names_drives || is_freebsd || boots_cd_first(&new.spec) {
-        txn = require_version(cx, ClusterVersion::Imports, txn)?;
-    }
-    let is_newer = |own: &Contract| {
-        own.add_ons.is_some() || own.isolation.is_some() || own.traffic_reset_day != 0
-    };
-    if new.contract.as_ref().is_some_and(is_newer) {
-        txn = require_version(cx, ClusterVersion::SelfService, txn)?;
-    }
     Ok(AcceptedOperation { txn: reserve(txn, node), operation })
 }
 

@@ -21,10 +21,12 @@ pub fn set_host_name(cx: &Context<'_>, id: &DomainId, name: &HostName) -> Result
     if row.value.state() == DomainState::Deleting {
         return Err(wrong_state(id, &row.value, "its host name cannot be changed"));
     }
-    let refuse = |why: &str| Refusal::Precondition {
-        subject: id.name(),
-        reason: Reason::NoCloudInit,
-        message: format!("{} {why}: change the host name inside the guest", id.name()),
+    let refuse = |why: &str| {
+        Refusal::precondition(
+            id.name(),
+            Reason::NoCloudInit,
+            format!("{} {why}: change the host name inside the guest", id.name()),
+        )
     };
     let mut domain = row.value.clone();
     let spec = domain.spec.get_or_insert_default();

@@ -18,14 +18,12 @@ use super::hotplug;
 use super::resize::size_of;
 use crate::model::{DomainRecord, is_at_rest};
 use crate::store::Txn;
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{
     check_in_service, require_hardware, require_idle_domain, wrong_state,
 };
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{AcceptedOperation, end, error, hold, new_operation};
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::base::version_gate::require_version;
 use crate::workflows::network::Addressing;
 use crate::workflows::storage::content::not_saved;
 
@@ -170,7 +168,6 @@ pub fn add_interface(
 
     let event = cx.event(EventSeverity::Info, id.name(), Reason::InterfaceAdded, message);
     let txn = Txn::new().put(&event).and(addressing.finish());
-    let txn = require_version(cx, ClusterVersion::HotAdd, txn)?;
     let mut operation = new_operation(cx, OperationKind::ResizeDomain, id.name(), GROW_WAIT_MS);
     if runs {
         return Ok(hold(cx, txn, row, domain, operation));

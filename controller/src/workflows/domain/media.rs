@@ -19,7 +19,6 @@ use super::hotplug::{self, PLUG_WAIT_MS};
 use crate::model::{Amounts, DomainRecord, VolumeRecord, is_at_rest, tenant_of};
 use crate::scheduler::{PoolNeeds, Resources};
 use crate::store::{Txn, Versioned};
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::check_not_importing;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::deadline;
@@ -30,7 +29,6 @@ use crate::workflows::base::operation::{
 use crate::workflows::base::placement::reserve_more;
 use crate::workflows::base::quota;
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::base::version_gate::require_version;
 use crate::workflows::storage::content::{self, MIB, NewContent};
 use crate::workflows::storage::install;
 use crate::workflows::storage::stranded::check_disks_available;
@@ -107,7 +105,7 @@ pub fn insert_medium(
         .staged
         .insert(new.to_string(), old.map(|old| old.value.id.clone()).unwrap_or_default());
     operation.status_message = format!("copying images/{} on nodes/{}", source.id, domain.node);
-    let txn = require_version(cx, ClusterVersion::SelfService, txn.and(claim))?;
+    let txn = txn.and(claim);
     Ok(hold(cx, txn, row, domain.clone(), operation))
 }
 
@@ -160,7 +158,6 @@ pub fn eject_medium(
     operation.cd_drive = drive;
     operation.volume.clone_from(&old.value.id);
     let txn = begin_ejection(Txn::new(), &row.value, old);
-    let txn = require_version(cx, ClusterVersion::SelfService, txn)?;
     Ok(hold(cx, txn, row, row.value.clone(), operation))
 }
 

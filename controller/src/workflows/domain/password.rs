@@ -7,13 +7,11 @@ use drover_types::{DomainId, Reason, UserData};
 use super::restart;
 use crate::model::{DomainRecord, is_at_rest};
 use crate::store::Txn;
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{
     check_in_service, known_domain, require_idle_domain, wrong_state,
 };
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::base::version_gate::require_version;
 
 /// The administrator of a Unix guest.
 pub const ROOT: &str = "root";
@@ -23,7 +21,7 @@ const USERS_MAX: usize = 16;
 /// Stores a password hash for the next boot, and restarts the domain if it is running.
 ///
 /// # Errors
-/// The domain is busy, suspended or without a seed, or its agent or a controller is too old.
+/// The domain is busy, suspended or without a seed, or its agent is too old.
 pub fn reset(
     cx: &Context<'_>,
     id: &DomainId,
@@ -42,11 +40,7 @@ pub fn reset(
              qemu-guest-agent in the guest, or change the password on its console",
             id.name()
         );
-        return Err(Refusal::Precondition {
-            subject: id.name(),
-            reason: Reason::NoCloudInit,
-            message,
-        });
+        return Err(Refusal::precondition(id.name(), Reason::NoCloudInit, message));
     }
     let mut domain = row.value.clone();
     let message = format!("cloud-init sets the password of {user} at the next boot");
@@ -70,11 +64,7 @@ pub(super) fn add_to_seed(
 ) -> Result<Txn, Refusal> {
     let name = format!("domains/{}", domain.id);
     let refuse = |reason, why: &str| {
-        Err(Refusal::Precondition {
-            subject: name.clone(),
-            reason,
-            message: format!("{name} {why}"),
-        })
+        Err(Refusal::precondition(name.clone(), reason, format!("{name} {why}")))
     };
     let spec = domain.spec.as_ref();
     if spec
@@ -103,7 +93,7 @@ pub(super) fn add_to_seed(
         return refuse(Reason::TooManyUsers, &why);
     }
     hashes.insert(user.to_owned(), hash.to_owned());
-    require_version(cx, ClusterVersion::Recovery, Txn::new())
+    Ok(Txn::new())
 }
 
 /// Removes a user's old password from the seed after the guest agent has set a new one, so that a

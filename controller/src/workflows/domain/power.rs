@@ -6,6 +6,7 @@
 use drover_proto::agent::v1::{ObservedDomain, ObservedState};
 use drover_proto::v1::{DomainState, EventSeverity, ExitReason, PowerState, RestartPolicy};
 use drover_types::Reason;
+use drover_types::StablePhrase::NetworkDown;
 
 use super::changes::DomainUpdate;
 use super::resize::{has_next_size, size_of, take_next};
@@ -18,8 +19,6 @@ use crate::workflows::base::operation::{error, extend_deadline};
 use crate::workflows::base::ownership;
 use crate::workflows::network::refresh;
 
-/// The state reason prefix of a running domain with a disconnected interface.
-const NETWORK_DOWN: &str = "network is down";
 /// Smaller changes of the clock offset are not stored: they are rounding, or drift that the guest
 /// corrects.
 const CLOCK_CHANGE_MIN_SECONDS: u64 = 2;
@@ -217,7 +216,7 @@ fn handle_running(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
     record_network_change(update, &domain.network_error);
     let reason = match domain.state() {
         _ if !domain.network_error.is_empty() => {
-            format!("{NETWORK_DOWN}: {}", domain.network_error)
+            format!("{NetworkDown}: {}", domain.network_error)
         }
         _ if domain.lease_expired => "paused until its lease is renewed".to_owned(),
         _ if saves => "its state is being saved".to_owned(),
@@ -234,7 +233,7 @@ fn handle_running(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
 }
 
 fn record_network_change(update: &mut DomainUpdate<'_>, error: &str) {
-    let was_down = update.domain.state_reason.starts_with(NETWORK_DOWN);
+    let was_down = NetworkDown.is_in(&update.domain.state_reason);
     if was_down && error.is_empty() {
         let message = "all interfaces are connected again".to_owned();
         update.event(EventSeverity::Info, Reason::DomainNetworkRestored, message);

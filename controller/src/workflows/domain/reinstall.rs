@@ -6,8 +6,7 @@
 
 use drover_proto::store::v1::PendingReinstall;
 use drover_proto::v1::{
-    CloudInit, EventSeverity, GuestSystem, OperationKind, OperationState, RestoredSystem,
-    VolumeState,
+    CloudInit, EventSeverity, OperationKind, OperationState, RestoredSystem, VolumeState,
 };
 use drover_types::{DomainId, ImageId, Reason};
 
@@ -15,14 +14,12 @@ use super::changes::DomainUpdate;
 use super::create::warn_of_user_data;
 use super::restart::{self, Change, Prepared, Restart};
 use super::{password, rescue, system};
-use crate::model::{DomainRecord, ImageRecord, VolumeRecord, domain_id, is_at_rest, is_rescued};
+use crate::model::{DomainRecord, ImageRecord, VolumeRecord, domain_id, is_rescued};
 use crate::store::{Txn, Versioned};
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{check_not_importing, known_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{AcceptedOperation, FILL_WAIT_MS, error, new_operation};
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::base::version_gate::require_version;
 use crate::workflows::storage::content::{MIB, NewContent, replace_content, resting, volume_at};
 use crate::workflows::storage::{install, stranded};
 
@@ -85,12 +82,7 @@ pub fn reinstall_and_start(
         clear_ssh_keys: reinstall.clear_ssh_keys,
         clear_user_data: reinstall.clear_user_data,
     };
-    let mut restart = restart::with_change(cx, id, Change::Reinstall(pending))?;
-    if (reinstall.clear_ssh_keys || reinstall.clear_user_data) && !is_at_rest(domain) {
-        restart.accepted.txn =
-            require_version(cx, ClusterVersion::Lifecycle, restart.accepted.txn)?;
-    }
-    Ok(restart)
+    restart::with_change(cx, id, Change::Reinstall(pending))
 }
 
 /// Decides [`reinstall_and_start`] for a stopped domain. A new system ends a rescue, so that the
@@ -202,7 +194,7 @@ fn prepare(
 /// Applies the settings that a client has kept with its backup of the first disk.
 fn restore_system(
     cx: &Context<'_>,
-    mut txn: Txn,
+    txn: Txn,
     domain: &mut DomainRecord,
     volume: &VolumeRecord,
     restored: &RestoredSystem,
@@ -211,9 +203,6 @@ fn restore_system(
         let before = domain.clone();
         system::reset(domain, restored.guest_system(), restored.firmware());
         system::check_firmware(cx, &before, domain)?;
-        if restored.guest_system() == GuestSystem::Freebsd {
-            txn = require_version(cx, ClusterVersion::Imports, txn)?;
-        }
     }
     let image = restored.image.trim_start_matches("images/");
     if image == volume.image {

@@ -53,7 +53,7 @@ pub fn rescue_domain(
             "{} is already in rescue mode with images/{held}: start it, or end the rescue first",
             id.name()
         );
-        return Err(Refusal::Precondition { subject: id.name(), reason: Reason::Rescued, message });
+        return Err(Refusal::precondition(id.name(), Reason::Rescued, message));
     }
     let pending = PendingRescue { image: image.to_string(), password_hash: String::new() };
     Ok(prepare(cx, &row.value, &pending)?.accept(cx, row))
@@ -98,13 +98,14 @@ pub fn enter_rescue(
         RescueImage::Default(name) => ImageId::from_name(name)
             .ok()
             .and_then(|image| cloud_image(cx, &image).ok())
-            .ok_or_else(|| Refusal::Precondition {
-                subject: id.name(),
-                reason: Reason::NoRescueImage,
-                message:
+            .ok_or_else(|| {
+                Refusal::precondition(
+                    id.name(),
+                    Reason::NoRescueImage,
                     "there is no default rescue image: choose an image, or ask the provider to \
                           set rescue_image in the settings to a public Linux cloud image"
                         .into(),
+                )
             })?,
     };
     let pending = PendingRescue { image: image.id.clone(), password_hash: password_hash.into() };
@@ -170,7 +171,7 @@ fn check_rescuable(
         return Err(wrong_state(id, domain, accepted));
     }
     check_disks_available(cx, domain)?;
-    let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
+    let refuse = |reason, message| Refusal::precondition(id.name(), reason, message);
     let disks = domain.spec.as_ref().map_or(0, |spec| uefi::disks_of_guest(&spec.disks));
     if disks > RESCUE_DISKS_MAX {
         let message = format!(
@@ -241,7 +242,7 @@ fn check_rescued(domain: &DomainRecord) -> Result<(), Refusal> {
     }
     let subject = domain_id(domain).name();
     let message = format!("{subject} is not in rescue mode");
-    Err(Refusal::Precondition { subject, reason: Reason::NotRescued, message })
+    Err(Refusal::precondition(subject, Reason::NotRescued, message))
 }
 
 /// Takes a stopped domain out of rescue mode. The caller writes its row.

@@ -21,7 +21,6 @@ use super::hot_add::{self, GROW_WAIT_MS};
 use crate::model::{DomainRecord, VolumeRecord, is_at_rest, needs, serial_of};
 use crate::scheduler::{PoolNeeds, Resources, vcpus};
 use crate::store::{Txn, Versioned};
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{require_idle_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{
@@ -29,7 +28,6 @@ use crate::workflows::base::operation::{
 };
 use crate::workflows::base::placement::reserve_more;
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::base::version_gate::require_version;
 use crate::workflows::storage::content::{not_saved, volume_at};
 
 /// How long a guest may take to grow its filesystem before the operation ends without it.
@@ -95,9 +93,6 @@ pub fn resize_domain(
     let grows = after.less(before);
     if grows != Resources::default() || !more.is_empty() {
         txn = reserve_more(cx, txn, &row.value, grows, &more)?;
-    }
-    if boot_size.is_some() {
-        txn = require_version(cx, ClusterVersion::HotAdd, txn)?;
     }
     if grown.is_empty() && (boot_size.is_none() || resize.in_background) {
         end(&mut operation, OperationState::Succeeded, None, cx.now);
@@ -203,7 +198,8 @@ fn disks<'a>(
                 message: format!(
                     "{name} is FAILED ({}) and cannot be resized: reinstall the disk first",
                     held.value.state_reason
-                ),
+                )
+                .into(),
                 subject: name,
                 reason: Reason::WrongState,
             });

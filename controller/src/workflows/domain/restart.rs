@@ -115,11 +115,9 @@ pub fn restart_domain(
         return start::start_domain_with(cx, id, StartOptions { discard_saved: true, from_cd });
     }
     prepare(cx, &as_stopped(id, &row.value)?, change.as_ref())?;
-    let version = if from_cd { ClusterVersion::SelfService } else { ClusterVersion::Recovery };
-    let txn = require_version(cx, version, Txn::new())?;
     let mut domain = row.value.clone();
     let operation = stop_first(cx, OperationKind::StartDomain, &mut domain, grace_ms, change);
-    Ok(hold(cx, txn, row, domain, operation))
+    Ok(hold(cx, Txn::new(), row, domain, operation))
 }
 
 /// Cancels the grace period of an equal restart in progress; `None` if there is none.
@@ -362,7 +360,7 @@ fn check_other_disks(update: &DomainUpdate<'_>) -> Result<(), Refusal> {
     };
     let subject = format!("volumes/{}", failed.id);
     let message = format!("{subject} has failed: restore or detach it, then start the domain");
-    Err(Refusal::Precondition { subject, reason: Reason::VolumeFailed, message })
+    Err(Refusal::precondition(subject, Reason::VolumeFailed, message))
 }
 
 /// A domain that was suspended or terminated meanwhile starts when billing undoes that.

@@ -61,15 +61,15 @@ pub fn save_domain(cx: &Context<'_>, id: &DomainId) -> Result<AcceptedOperation,
         }
     };
     let Some(pool) = pool else {
-        return Err(Refusal::Precondition {
-            subject: id.name(),
-            reason: Reason::NoPool,
-            message: format!(
+        return Err(Refusal::precondition(
+            id.name(),
+            Reason::NoPool,
+            format!(
                 "nodes/{} has no pool to save {} to: see vpsctl pool list",
                 domain.node,
                 id.name()
             ),
-        });
+        ));
     };
     let size_bytes = memory_bytes(domain).next_multiple_of(MIB) + STATE_BYTES;
     let more = PoolNeeds::from([(pool.clone(), size_bytes)]);

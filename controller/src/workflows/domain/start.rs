@@ -72,7 +72,7 @@ pub(super) fn prepare(
         let accepted = "only a STOPPED, SAVED or FAILED domain can be started";
         return Err(wrong_state(id, before, accepted));
     }
-    let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
+    let refuse = |reason, message| Refusal::precondition(id.name(), reason, message);
     if cx.is_lost(&before.node) {
         let (name, node) = (id.name(), &before.node);
         let message = format!(

@@ -62,7 +62,7 @@ pub(crate) fn check_firmware(
         "the restored system of {subject} could not boot, because {} {why}: migrate the domain first",
         node.name()
     );
-    Err(Refusal::Precondition { subject, reason: Reason::WrongState, message })
+    Err(Refusal::precondition(subject, Reason::WrongState, message))
 }
 
 /// Records the image that a disk's content was installed from, by its id and digest. `txn` writes

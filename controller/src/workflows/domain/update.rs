@@ -16,7 +16,7 @@ use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{check_etag, known_domain, require_hardware};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::placement::admit_location;
-use crate::workflows::base::policies::admit_policies;
+use crate::workflows::base::policies::admit_backup_policy;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::base::version_gate::require_version;
@@ -91,11 +91,10 @@ pub fn update_domain(
     }
     if fields.backup {
         spec.backup.clone_from(&given.backup);
-        txn = admit_policies(cx, txn, spec.backup.as_deref(), None)?;
+        txn = admit_backup_policy(cx, txn, spec.backup.as_deref())?;
     }
     if fields.failover {
         spec.failover = given.failover;
-        txn = admit_policies(cx, txn, None, spec.failover)?;
     }
     let mut firewall = if fields.firewall { given.firewall.clone() } else { spec.firewall.clone() };
     if fields.firewall_rules {
@@ -116,9 +115,6 @@ pub fn update_domain(
     }
     if fields.placement {
         spec.placement.clone_from(&given.placement);
-        if spec.placement.is_some() {
-            txn = require_version(cx, ClusterVersion::ClusterManagement, txn)?;
-        }
     }
     let changes_location = fields.location && spec.location != given.location;
     if changes_location {
@@ -149,13 +145,11 @@ pub fn update_domain(
     }
     if fields.cpu_cap && given.cpu_cap_percent != 0 {
         require_hardware(cx, &domain)?;
-        txn = require_version(cx, ClusterVersion::HotAdd, txn)?;
     }
     if let Some(spec) = domain.spec.as_ref().filter(|_| fields.boot_order && boots_cd_first(given))
     {
         cd_drives::check_bootable(spec, cx.world.machine_version(), cd_drives::CD_FIRST)?;
         require_hardware(cx, &domain)?;
-        txn = require_version(cx, ClusterVersion::Imports, txn)?;
     }
     if domain == row.value {
         return Ok(Txn::new());

@@ -15,6 +15,7 @@ use drover_proto::v1::{
 use drover_types::{DomainId, NodeId};
 use prost::Message as _;
 
+use crate::model::AgentFeature;
 use crate::model::{
     DomainRecord, Migration, MigrationStage, SnapshotPart, SnapshotRecord, VolumeRecord, World,
     has_memory, has_routes, is_isolated, is_rescued, is_withdrawn, on_node, serial,
@@ -374,7 +375,7 @@ fn owned(world: &World, node: &NodeId, volume: &VolumeRecord) -> WantedVolume {
         backup =
             world.backups.get(&volume.backup).and_then(|row| target::location(world, &row.value));
         // Without a source that it understands, an agent would create a blank volume.
-        create = backup.is_some() && world.supports_failover(node.as_str());
+        create = backup.is_some() && world.supports(node.as_str(), AgentFeature::Backups);
     }
     // Match by digest, because the image name may have been reused.
     let images =

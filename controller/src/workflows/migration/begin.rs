@@ -24,7 +24,6 @@ use crate::workflows::base::ownership;
 use crate::workflows::base::placement::{placement, reserve};
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::{duration, ms, timestamp};
-use crate::workflows::base::version_gate::require_version;
 use crate::workflows::domain::test_guest;
 use crate::workflows::storage::garbage;
 
@@ -48,7 +47,7 @@ pub fn migrate_domain(
 /// Like [`migrate_domain`], and moves disks into another pool.
 ///
 /// # Errors
-/// Also if the disks are in that pool already, or an agent, VMM or controller is too old.
+/// Also if the disks are in that pool already, or an agent or VMM is too old.
 pub fn migrate_to_pool(
     cx: &Context<'_>,
     id: &DomainId,
@@ -60,19 +59,19 @@ pub fn migrate_to_pool(
     if let Some(to) = to {
         known_node(cx, to)?;
         if to.as_str() == row.value.node {
-            return Err(Refusal::Precondition {
-                subject: id.name(),
-                reason: Reason::AlreadyThere,
-                message: format!(
+            return Err(Refusal::precondition(
+                id.name(),
+                Reason::AlreadyThere,
+                format!(
                     "to_node: {} is already on {}: specify another node, or omit it to let the \
                      scheduler choose",
                     id.name(),
                     to.name()
                 ),
-            });
+            ));
         }
     }
-    let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
+    let refuse = |reason, message| Refusal::precondition(id.name(), reason, message);
     match cx.world.mobility(&row.value, cx.observed) {
         Mobility::Live | Mobility::Cold => {}
         Mobility::Unreachable(why) => {
@@ -103,10 +102,7 @@ pub fn migrate_to_pool(
         ..PlaceOptions::default()
     };
     let mut moving = MigrationBatch::new(cx, cx.cluster_view_with([row].into_iter()));
-    let mut txn = Txn::new().term_is(cx.term);
-    if !change.pool.is_empty() {
-        txn = require_version(cx, ClusterVersion::Failover, txn)?;
-    }
+    let txn = Txn::new().term_is(cx.term);
     moving.pool_change = change;
     let operation = moving.add(row, &options, limits, None, "")?;
     Ok(AcceptedOperation { txn: moving.finish(txn), operation })

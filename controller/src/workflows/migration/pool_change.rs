@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use drover_types::{MachineVersion, NodeId, Reason, Rejection};
 
+use crate::model::AgentFeature;
 use crate::model::{DomainRecord, Migration, VolumeRecord, is_at_rest, on_node};
 use crate::scheduler::{ClusterView, PlaceOptions, PoolNeeds, Resources, shortage};
 use crate::workflows::base::context::Context;
@@ -53,13 +54,13 @@ impl PoolChange {
         }
         let reported = cx.observed.domain(&domain.node, &domain.uid);
         let is_able = is_at_rest(domain) || reported.is_some_and(|vmm| vmm.supports_pool_change);
-        if !is_able || !cx.world.supports_failover(&domain.node) {
+        if !is_able || !cx.world.supports(&domain.node, AgentFeature::PoolChange) {
             let subject = format!("domains/{}", domain.id);
             let message = format!(
                 "{subject} cannot change its pool yet: upgrade the agent of nodes/{}, and then its VMMs",
                 domain.node
             );
-            return Err(Refusal::Precondition { subject, reason: Reason::AgentTooOld, message });
+            return Err(Refusal::precondition(subject, Reason::AgentTooOld, message));
         }
         Ok(moved)
     }
@@ -90,8 +91,8 @@ impl PoolChange {
         let sees_sectors = !MachineVersion::from(domain.machine_version).has_fixed_sector_size();
         let from = NodeId::trusted(&domain.node);
         for (id, node) in &view.nodes {
-            let why = if !cx.world.supports_failover(id.as_str()) {
-                Some("cannot receive disks in another pool: upgrade its agent".into())
+            let why = if !cx.world.supports(id.as_str(), AgentFeature::PoolChange) {
+                Some(AgentFeature::PoolChange.missing())
             } else if let Some(why) = shortage(node, Resources::default(), &needs, None) {
                 Some(why)
             } else {

@@ -3,26 +3,19 @@
 use drover_types::Reason;
 
 use super::{floating, history, overlap, private};
-use crate::model::{
-    DomainRecord, NetworkNeeds, OperationRecord, domain_id, has_newer_network_fields, tenant_of,
-};
+use crate::model::{DomainRecord, NetworkNeeds, OperationRecord, domain_id, tenant_of};
 use crate::store::Txn;
-use crate::version::ClusterVersion;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::base::version_gate::require_version;
 
 /// Checks that the controllers and each changed domain's nodes support its new network settings, and
 /// records the addresses that it gains and loses. The scheduler has checked a new domain's node.
 ///
 /// # Errors
-/// A controller or agent is too old, a node is not in an added network, a private network belongs to
+/// An agent is too old, a node is not in an added network, a private network belongs to
 /// another tenant, or the subnets of two interfaces would overlap.
 pub fn admit(cx: &Context<'_>, mut txn: Txn) -> Result<Txn, Refusal> {
     for domain in txn.records::<DomainRecord>().collect::<Vec<_>>() {
-        if domain.spec.as_ref().is_some_and(has_newer_network_fields) {
-            txn = require_version(cx, ClusterVersion::Networks, txn)?;
-        }
         let before = cx.world.domains.get(&domain_id(&domain)).map(|row| &row.value);
         private::check_members(cx.world, before, &domain)?;
         check_subnets(cx, &txn, before, &domain)?;
@@ -74,7 +67,7 @@ pub(super) fn check_nodes(
         if let Some(why) = needs.unmet_by(&node.value, cx.observed) {
             let subject = format!("nodes/{}", node.value.id);
             let message = format!("{subject} {why}");
-            return Err(Refusal::Precondition { subject, reason: Reason::WrongState, message });
+            return Err(Refusal::precondition(subject, Reason::WrongState, message));
         }
     }
     Ok(())

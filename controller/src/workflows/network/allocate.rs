@@ -439,14 +439,11 @@ impl<'a> Addressing<'a> {
                 0 => String::new(),
                 bits => format!(": each interface takes a /{}", 128 - bits),
             };
-            Refusal::Precondition {
-                subject: network.name.clone(),
-                reason: Reason::NoAddress,
-                message: format!(
-                    "{} has no address left {ranges}{for_mac}{prefixes}",
-                    network.name
-                ),
-            }
+            Refusal::precondition(
+                network.name.clone(),
+                Reason::NoAddress,
+                format!("{} has no address left {ranges}{for_mac}{prefixes}", network.name),
+            )
         })
     }
 

@@ -35,6 +35,7 @@ use super::base::quota;
 use super::base::refusal::Refusal;
 use super::base::time::timestamp;
 use super::base::version_gate::require_version;
+use crate::model::AgentFeature;
 use crate::model::{
     AddressUser, Amounts, CLUSTER_KEY, ClusterRecord, Forwarder, NetworkPool, NetworkRecord,
     NodeRecord, World, network_pools,
@@ -157,25 +158,14 @@ fn check_overlap(world: &World, network: &Network, subnet: Subnet) -> Result<(),
     Ok(())
 }
 
-/// The cluster version that a new network needs.
+/// The cluster version that the values of a new network's ranges need.
 fn version_of(network: &Network) -> ClusterVersion {
-    let lists = [&network.ranges, &network.reserved, &network.blocked, &network.node_labels];
     // Older controllers cannot read a range that includes the subnet's first or last address.
     let has_edges = network_pools(network).iter().any(|NetworkPool { pool, .. }| {
         let (usual, own) = (pool.subnet().interface_addresses(), pool.addresses());
         !usual.contains(own.start()) || !usual.contains(own.end())
     });
-    let is_newer = network.vlan != 0
-        || network.dhcp
-        || network.provider_rules.is_some()
-        || !network.macs.is_empty()
-        || lists.iter().any(|list| !list.is_empty());
-    match network.mtu {
-        _ if network.mode() != NetworkMode::Unspecified => ClusterVersion::Routing,
-        _ if is_newer || has_edges => ClusterVersion::Networks,
-        0 => ClusterVersion::Initial,
-        _ => ClusterVersion::MachineVersions,
-    }
+    if has_edges { ClusterVersion::Networks } else { ClusterVersion::Initial }
 }
 
 /// Extends the default IPv4 range of a new network to all addresses that its gateway allows, unless
@@ -260,7 +250,7 @@ pub fn update(
     }
     record.network = Some(network);
     let txn = txn.term_is(cx.term).unchanged(row).put(&record);
-    require_version(cx, ClusterVersion::Networks, write_cluster(cx, txn))
+    Ok(write_cluster(cx, txn))
 }
 
 /// A new gateway must not be a domain's address, and a new fixed MAC address must be the one that
@@ -302,7 +292,7 @@ fn check_agents(cx: &Context<'_>, network: &Network) -> Result<(), Refusal> {
     }
     let is_old = |id: &&String| {
         cx.node(id).is_some_and(|row| {
-            row.value.network_version == 0 && row.value.state() != NodeState::Dead
+            !AgentFeature::NetworkSettings.is_on(&row.value) && row.value.state() != NodeState::Dead
         })
     };
     let domains =
@@ -310,14 +300,14 @@ fn check_agents(cx: &Context<'_>, network: &Network) -> Result<(), Refusal> {
     let mut nodes =
         domains.flat_map(|row| row.value.migration.iter().map(|m| &m.to).chain([&row.value.node]));
     let Some(node) = nodes.find(is_old) else { return Ok(()) };
-    Err(Refusal::Precondition {
-        subject: format!("nodes/{node}"),
-        reason: Reason::AgentTooOld,
-        message: format!(
+    Err(Refusal::precondition(
+        format!("nodes/{node}"),
+        Reason::AgentTooOld,
+        format!(
             "nodes/{node} has domains in {}, but supports neither DHCP nor provider rules: upgrade its agent",
             network.name
         ),
-    })
+    ))
 }
 
 /// Deletes a network in which no domain has an interface.
@@ -333,14 +323,14 @@ pub fn delete(cx: &Context<'_>, id: &NetworkId, given: &str) -> Result<Txn, Refu
     let inside: Vec<String> =
         networks.flat_map(|network| cx.world.domains_in(network)).map(DomainId::name).collect();
     if !inside.is_empty() {
-        return Err(Refusal::Precondition {
-            subject: id.name(),
-            reason: Reason::NetworkInUse,
-            message: format!(
+        return Err(Refusal::precondition(
+            id.name(),
+            Reason::NetworkInUse,
+            format!(
                 "{name} is in use by {}: delete these domains first",
                 listed(inside.into_iter(), NAMED_MAX, ", ")
             ),
-        });
+        ));
     }
     let floating =
         cx.world.floating_addresses.values().filter_map(|row| row.value.floating_address.as_ref());
@@ -350,7 +340,7 @@ pub fn delete(cx: &Context<'_>, id: &NetworkId, given: &str) -> Result<Txn, Refu
         let inside = listed(inside.into_iter(), NAMED_MAX, ", ");
         let message =
             format!("{name} is in use by {inside}: delete these floating addresses first");
-        return Err(Refusal::Precondition { subject: name, reason: Reason::NetworkInUse, message });
+        return Err(Refusal::precondition(name, Reason::NetworkInUse, message));
     }
     Ok(Txn::new().term_is(cx.term).unchanged(row).delete::<NetworkRecord>(id.as_str()))
 }

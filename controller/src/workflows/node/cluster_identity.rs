@@ -71,15 +71,15 @@ pub(crate) fn admit(
         };
         return Ok((guard.term_is(cx.term).put(&identity), identity));
     }
-    Err(Refusal::Precondition {
-        subject: node.name(),
-        reason: Reason::ClusterUidMismatch,
-        message: format!(
+    Err(Refusal::precondition(
+        node.name(),
+        Reason::ClusterUidMismatch,
+        format!(
             "{} belongs to another cluster of the same name; its domains keep running. This controller was \
              probably started on an empty data directory: stop it, then restore a backup (drover-controller \
              restore --help) or let it join the remaining members (vpsctl cluster member replace --help). Without \
              a backup, see \"Moving a node to a new cluster\" in the manual",
             node.name()
         ),
-    })
+    ))
 }

@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::v1::{DomainState, EventSeverity, NodeState, VolumeState};
+use drover_types::StablePhrase::AwaitsCapacity;
 use drover_types::{NodeId, Reason};
 
 use super::drain::MovesStep;
@@ -23,18 +24,13 @@ use super::recovery;
 use crate::model::{DomainRecord, NodeRecord, VolumeRecord, has_memory, is_at_rest};
 use crate::scheduler::Strategy;
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::known_node;
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::ownership;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
-use crate::workflows::base::version_gate::require_version;
 use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::storage::garbage::gone_volume;
-
-/// Part of the reason of a domain that waits for capacity on another node.
-pub(super) const NO_TAKER: &str = "no node can take it";
 
 /// Declares a lost node dead.
 ///
@@ -42,7 +38,7 @@ pub(super) const NO_TAKER: &str = "no node can take it";
 /// The node does not exist or is reachable, or `is_off` is false.
 pub fn declare(cx: &Context<'_>, id: &NodeId, is_off: bool) -> Result<Txn, Refusal> {
     let row = known_node(cx, id)?;
-    let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
+    let refuse = |reason, message| Refusal::precondition(id.name(), reason, message);
     if row.value.state() == NodeState::Dead && !row.value.readmitted {
         return Ok(Txn::new());
     }
@@ -72,7 +68,7 @@ pub fn declare(cx: &Context<'_>, id: &NodeId, is_off: bool) -> Result<Txn, Refus
     let message = format!("reassigning its {} domains to other nodes", cx.world.owned(id).count());
     let event = cx.event(EventSeverity::Warning, id.name(), Reason::NodeDead, message);
     let txn = Txn::new().term_is(cx.term).unchanged(row).put(&node).put(&event);
-    require_version(cx, ClusterVersion::ClusterManagement, txn)
+    Ok(txn)
 }
 
 /// Readmits a node that was declared dead.
@@ -81,7 +77,7 @@ pub fn declare(cx: &Context<'_>, id: &NodeId, is_off: bool) -> Result<Txn, Refus
 /// The node does not exist, was not declared dead, or is unreachable.
 pub fn readmit(cx: &Context<'_>, id: &NodeId) -> Result<Txn, Refusal> {
     let row = known_node(cx, id)?;
-    let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
+    let refuse = |reason, message| Refusal::precondition(id.name(), reason, message);
     // A dead node that was deleted and has registered again still holds the disks that were left on
     // it.
     let holds_disks = || {
@@ -137,7 +133,10 @@ fn take(cx: &Context<'_>, node: &NodeId) -> Option<MovesStep> {
             Ok(decision) => moves.reassign(node, row, &decision),
             Err(no_room) => {
                 let reasons = no_room.reasons();
-                moves.explain(row, format!("{} is dead, and {NO_TAKER}: {reasons}", node.name()));
+                moves.explain(
+                    row,
+                    format!("{} is dead, and {AwaitsCapacity}: {reasons}", node.name()),
+                );
             }
         }
     }
@@ -184,7 +183,7 @@ pub(crate) fn forget_waiting(update: &mut DomainUpdate<'_>) {
     if is_back
         && domain.failover.is_none()
         && is_at_rest(domain)
-        && domain.state_reason.contains(NO_TAKER)
+        && AwaitsCapacity.is_in(&domain.state_reason)
     {
         domain.state_reason.clear();
     }

@@ -15,14 +15,11 @@ use super::recovery;
 use crate::model::{DeletedDomainRecord, DomainRecord, Observed, VolumeRecord, World};
 use crate::scheduler::listed;
 use crate::store::{Txn, View};
-use crate::version::ClusterVersion;
-use crate::version::required::gated_fields;
 use crate::workflows::base::checks::known_node;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::ownership;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
-use crate::workflows::base::version_gate::require_version;
 use crate::workflows::billing::ledger;
 use crate::workflows::storage::garbage::gone_volume;
 use crate::workflows::storage::unknown_data;
@@ -146,7 +143,7 @@ pub(crate) fn resolve(
     discard: bool,
 ) -> Result<Txn, Refusal> {
     known_node(cx, node)?;
-    let refuse = |reason, message| Refusal::Precondition { subject: node.name(), reason, message };
+    let refuse = |reason, message| Refusal::precondition(node.name(), reason, message);
     let unknown = unknown_data::find(cx.world, cx.observed, node);
     if let Some(data) = unknown.into_iter().find(|data| data.uid == uid) {
         if !discard {
@@ -187,12 +184,7 @@ pub(crate) fn resolve(
         Some(assignment) => conflict(cx.world, assignment),
     };
     match problem {
-        None => {
-            // The orphan may use features that this cluster has not used yet.
-            let txn = recovery::adopt_orphan(cx, node, orphan);
-            let version = gated_fields(&txn).into_values().max();
-            require_version(cx, version.unwrap_or(ClusterVersion::Initial), txn)
-        }
+        None => Ok(recovery::adopt_orphan(cx, node, orphan)),
         Some(problem) => {
             let other = format!("To delete the orphan: vpsctl node orphan delete {node} {uid}");
             let message = format!("{} cannot be adopted: {problem}. {other}", orphan.name);
@@ -215,11 +207,11 @@ fn check_only_copy(cx: &Context<'_>, node: &NodeId, uid: &str) -> Result<(), Ref
     };
     match cx.observed.nodes.keys().find(|other| runs_on(other) && !runs_on(node)) {
         None => Ok(()),
-        Some(other) => Err(Refusal::Precondition {
-            subject: node.name(),
-            reason: Reason::OrphanConflict,
-            message: format!("this orphan runs on {}: adopt or delete it there", other.name()),
-        }),
+        Some(other) => Err(Refusal::precondition(
+            node.name(),
+            Reason::OrphanConflict,
+            format!("this orphan runs on {}: adopt or delete it there", other.name()),
+        )),
     }
 }
 

@@ -47,15 +47,9 @@ pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Resul
         None => txn.absent::<ClusterRecord>(CLUSTER_KEY),
     };
     let version = match machine {
-        _ if failover.is_some_and(|limits| limits.backup_age_hours != 0) => {
-            ClusterVersion::Lifecycle
-        }
         _ if machine.has_pc_devices() => ClusterVersion::Imports,
-        _ if address_history_days != 0 => ClusterVersion::Networks,
-        _ if failover.is_some() || backups.is_some() => ClusterVersion::Failover,
-        MachineVersion::FIRST => ClusterVersion::ClusterManagement,
         _ if machine.has_hot_add() => ClusterVersion::HotAdd,
-        _ => ClusterVersion::MachineVersions,
+        _ => ClusterVersion::Initial,
     };
     require_version(cx, version, txn)
 }

@@ -17,12 +17,10 @@ use super::policy;
 use crate::model::{EventRecord, NodeRecord, SnapshotRecord, VolumeRecord, node_cpu};
 use crate::scheduler::listed;
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{busy, check_etag, known_node, lost_node_hint};
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
-use crate::workflows::base::version_gate::require_version;
 use crate::workflows::domain::power::starts;
 use crate::workflows::routing::Forwarding;
 
@@ -78,10 +76,10 @@ pub(crate) fn step(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) -
 pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<Txn>, Refusal> {
     let row = cx.world.nodes.get(id);
     if let Some(row) = row.filter(|row| row.value.uid != hello.node_uid) {
-        return Err(Refusal::Precondition {
-            subject: id.name(),
-            reason: Reason::NodeUidMismatch,
-            message: format!(
+        return Err(Refusal::precondition(
+            id.name(),
+            Reason::NodeUidMismatch,
+            format!(
                 "{} is registered with node_uid {}, but this agent has {}: another machine uses \
                  the name, or the agent's state directory was removed. Give this machine another \
                  name. If the node was reinstalled, keep its domains and disks with vpsctl node \
@@ -91,22 +89,22 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
                 row.value.uid,
                 hello.node_uid
             ),
-        });
+        ));
     }
     let now = Some(timestamp(cx.now.wall_ms));
     let held = row.map(|row| row.value.clone()).unwrap_or_default();
     let is_dead = held.state() == NodeState::Dead;
     let is_restored = cx.world.cluster.as_ref().is_some_and(|row| row.value.restored);
     if (held.awaited || row.is_none() && is_restored) && !hello.can_recover {
-        return Err(Refusal::Precondition {
-            subject: id.name(),
-            reason: Reason::AgentTooOld,
-            message: format!(
+        return Err(Refusal::precondition(
+            id.name(),
+            Reason::AgentTooOld,
+            format!(
                 "the cluster was restored from a backup, and drover-agent on {} is too old to \
                  report its domains for recovery: upgrade it; the domains keep running",
                 id.name()
             ),
-        });
+        ));
     }
     let mut node = NodeRecord {
         id: id.as_str().to_owned(),
@@ -259,7 +257,7 @@ pub fn set_cordon(
 /// Replaces a node's labels.
 ///
 /// # Errors
-/// The node does not exist, the etag is stale, or a controller is too old.
+/// The node does not exist, or the etag is stale.
 pub fn set_labels(
     cx: &Context<'_>,
     id: &NodeId,
@@ -272,11 +270,7 @@ pub fn set_labels(
     if node == row.value {
         return Ok(Txn::new());
     }
-    require_version(
-        cx,
-        ClusterVersion::ClusterManagement,
-        Txn::new().term_is(cx.term).unchanged(row).put(&node),
-    )
+    Ok(Txn::new().term_is(cx.term).unchanged(row).put(&node))
 }
 
 /// Deletes an empty node. A dead node's volume and snapshot records are deleted with it.
@@ -287,7 +281,7 @@ pub fn set_labels(
 pub fn delete_node(cx: &Context<'_>, id: &NodeId, etag: &str) -> Result<Txn, Refusal> {
     let row = known_node(cx, id)?;
     check_etag(&id.name(), etag, row.mod_revision)?;
-    let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
+    let refuse = |reason, message| Refusal::precondition(id.name(), reason, message);
     let held: Vec<String> =
         cx.world.concerning(id).map(|row| format!("domains/{}", row.value.id)).collect();
     if !held.is_empty() {

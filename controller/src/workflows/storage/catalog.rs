@@ -78,14 +78,11 @@ pub fn settings(view: &View) -> CatalogSettings {
 }
 
 /// Changes the settings.
-///
-/// # Errors
-/// A controller is too old.
 pub fn update_settings(
     cx: &Context<'_>,
     view: &View,
     change: impl FnOnce(&mut CatalogSettings),
-) -> Result<Txn, Refusal> {
+) -> Txn {
     let mut settings = settings(view);
     change(&mut settings);
     let txn = match view.get::<CatalogRecord>(KEY) {
@@ -93,7 +90,7 @@ pub fn update_settings(
         None => Txn::new().absent::<CatalogRecord>(KEY),
     };
     let txn = txn.term_is(cx.term).put(&CatalogRecord { id: KEY.into(), settings: Some(settings) });
-    require_version(cx, ClusterVersion::Imports, txn)
+    txn
 }
 
 /// An entry with its state. The URLs of a built-in entry point to the mirror, if there is one.
@@ -137,7 +134,7 @@ fn change_row(
     view: &View,
     id: &CatalogEntryId,
     change: impl FnOnce(&mut CatalogEntryRecord),
-) -> Result<Txn, Refusal> {
+) -> Txn {
     let (txn, mut record) = match view.get::<CatalogEntryRecord>(id.as_str()) {
         Some(row) => (Txn::new().unchanged(&row), row.value),
         None => (
@@ -146,13 +143,13 @@ fn change_row(
         ),
     };
     change(&mut record);
-    require_version(cx, ClusterVersion::Imports, txn.term_is(cx.term).put(&record))
+    txn.term_is(cx.term).put(&record)
 }
 
 /// Creates or replaces a custom entry from a validated source.
 ///
 /// # Errors
-/// There are too many custom entries, or a controller is too old.
+/// There are too many custom entries.
 pub fn set_entry(
     cx: &Context<'_>,
     view: &View,
@@ -168,11 +165,11 @@ pub fn set_entry(
             ),
         });
     }
-    change_row(cx, view, id, |row| {
+    Ok(change_row(cx, view, id, |row| {
         row.source = Some(source.clone());
         // It was about the previous URLs.
         row.error.clear();
-    })
+    }))
 }
 
 /// Deletes a custom entry.
@@ -218,7 +215,7 @@ pub fn source(
 /// The error of a pull.
 #[must_use]
 pub fn pull_failed(id: &CatalogEntryId, message: String) -> Refusal {
-    Refusal::Precondition { subject: id.name(), reason: Reason::ImagePullFailed, message }
+    Refusal::precondition(id.name(), Reason::ImagePullFailed, message)
 }
 
 /// The entry's version with this checksum. A retired one counts, so that no refresh brings it back.
@@ -257,7 +254,7 @@ pub fn next_version(
 /// Records the end of a pull. `error` is empty if it succeeded. A repeated error makes no new event.
 ///
 /// # Errors
-/// The entry was deleted, or a controller is too old.
+/// The entry was deleted.
 pub fn record_pull(
     cx: &Context<'_>,
     view: &View,
@@ -270,7 +267,7 @@ pub fn record_pull(
         row.check_time = Some(timestamp(cx.now.wall_ms));
         row.check_clock_ms = cx.clock_ms();
         row.error.clone_from(&error);
-    })?;
+    });
     Ok(match is_news {
         true => txn.put(&cx.event(EventSeverity::Error, id.name(), Reason::ImagePullFailed, error)),
         false => txn,

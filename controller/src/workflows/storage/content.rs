@@ -22,6 +22,7 @@ use crate::model::{
     serial_of,
 };
 use crate::store::{Txn, Versioned};
+use crate::workflows::base::checks::must_stop;
 use crate::workflows::base::checks::{require_idle_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
@@ -236,7 +237,7 @@ pub(crate) fn resting<'a>(
         not_saved(&row.value)?;
     }
     if !is_at_rest(&row.value) {
-        return Err(wrong_state(id, &row.value, "stop it first"));
+        return Err(must_stop(id, &row.value, "stop it first"));
     }
     if row.value.failover.is_some() {
         return Err(wrong_state(id, &row.value, "wait until it has moved to another node"));
@@ -260,7 +261,8 @@ pub(crate) fn not_saved(domain: &DomainRecord) -> Result<(), Refusal> {
             "{name} is saved (volumes/{}), so its disks and hardware cannot change: start it first \
              (with --discard-saved for a fresh boot)",
             domain.memory_volume
-        ),
+        )
+        .into(),
         subject: name,
     })
 }

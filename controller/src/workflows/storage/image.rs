@@ -11,13 +11,12 @@ use drover_types::{ImageId, NodeId, Reason, TenantId, XenDisk, is_restored_disk}
 use super::image_versions;
 use crate::model::{Amounts, GarbageRecord, ImageRecord, ImageVersion, TenantRecord, garbage};
 use crate::store::{Txn, Versioned};
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{check_etag, known_tenant};
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::quota;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
-use crate::workflows::base::version_gate::require_version;
+use crate::workflows::base::version_gate::gate;
 use crate::workflows::base::work_queue::WorkQueue;
 
 /// A change of who may use an image. `None` keeps the current value.
@@ -68,13 +67,8 @@ impl ImageAccess {
             None => {}
         }
         image.details.take_if(|details| *details == ImageDetails::default());
-        if image.details.is_some() || image.hidden || image.retired || image.version.is_some() {
-            return require_version(cx, ClusterVersion::Imports, txn);
-        }
-        match image.visibility() == ImageVisibility::Unspecified && image.owner.is_empty() {
-            true => Ok(txn),
-            false => require_version(cx, ClusterVersion::Recovery, txn),
-        }
+        // An import must be refused before its upload.
+        gate(cx, Txn::new().put(image)).map(|_| txn)
     }
 }
 
@@ -233,14 +227,14 @@ pub fn register(
 }
 
 fn being_removed(id: &ImageId, node: &NodeId) -> Refusal {
-    Refusal::Precondition {
-        subject: id.name(),
-        reason: Reason::ImageBeingRemoved,
-        message: format!(
+    Refusal::precondition(
+        id.name(),
+        Reason::ImageBeingRemoved,
+        format!(
             "{} is still removing a deleted image with the same content: retry the import",
             node.name()
         ),
-    }
+    )
 }
 
 /// Removes what `node` has imported, if the import was cancelled or [`register`] failed.

@@ -7,6 +7,7 @@ use drover_proto::v1::{
 use drover_types::{DomainId, NodeId, Reason};
 
 use super::image_versions;
+use crate::model::AgentFeature;
 use crate::model::{DomainRecord, ImageRecord, VolumeRecord, World};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
@@ -35,7 +36,7 @@ pub(crate) fn source<'a>(cx: &Context<'a>, id: &str) -> Result<&'a ImageRecord, 
             Err(Refusal::NotFound { name })
         }
         _ => Err(Refusal::Precondition {
-            message: format!("{name} is retired: choose another image"),
+            message: format!("{name} is retired: choose another image").into(),
             subject: name,
             reason: Reason::ImageRetired,
         }),
@@ -183,7 +184,8 @@ pub(crate) fn system_after(
     {
         return refuse("an image whose firmware is installed on the domain's node".into());
     }
-    let is_old = cx.node(&domain.node).is_some_and(|node| node.value.import_version == 0);
+    let is_old =
+        cx.node(&domain.node).is_some_and(|node| !AgentFeature::FreeBsd.is_on(&node.value));
     if guest_system(&new) == GuestSystem::Freebsd && is_old {
         return refuse("another system than FreeBSD, until the node's agent is upgraded".into());
     }

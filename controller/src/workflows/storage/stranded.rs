@@ -115,7 +115,8 @@ pub(crate) fn check_disks_available(
         message: format!(
             "the disks of {name} are on {}, declared dead ({lost}): {hint}",
             nodes.collect::<Vec<_>>().join(", ")
-        ),
+        )
+        .into(),
         subject: name,
         reason: Reason::DisksLeft,
     })

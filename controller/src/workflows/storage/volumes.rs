@@ -116,15 +116,15 @@ fn home<'a>(
         return Err(Rejection::new(asked.name(), accepted).at("node").into());
     }
     if cx.is_lost(node.as_str()) {
-        return Err(Refusal::Precondition {
-            subject: domain.name(),
-            reason: Reason::NodeLost,
-            message: format!(
+        return Err(Refusal::precondition(
+            domain.name(),
+            Reason::NodeLost,
+            format!(
                 "{} is on {}, which is unreachable: create the volume when the node is READY",
                 domain.name(),
                 node.name()
             ),
-        });
+        ));
     }
     Ok((node, row))
 }
@@ -186,15 +186,11 @@ pub(crate) fn check_unused(
     row: &Versioned<VolumeRecord>,
 ) -> Result<(), Refusal> {
     if !row.value.domain.is_empty() {
-        return Err(Refusal::Precondition {
-            subject: id.name(),
-            reason: Reason::VolumeInUse,
-            message: format!(
-                "{} is attached to domains/{}: detach it first",
-                id.name(),
-                row.value.domain
-            ),
-        });
+        return Err(Refusal::precondition(
+            id.name(),
+            Reason::VolumeInUse,
+            format!("{} is attached to domains/{}: detach it first", id.name(), row.value.domain),
+        ));
     }
     let name = id.name();
     let mut makes = cx.world.operations.values().map(|row| &row.value);

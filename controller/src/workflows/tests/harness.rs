@@ -21,7 +21,7 @@ use crate::model::{
 use crate::scheduler::{ClusterView, Strategy};
 use crate::store::{Change, ChangeSet, Outcome, Record, State, TXN_BYTES_MAX, Txn, View, Write};
 use crate::version::ClusterVersion;
-use crate::version::required::gated_fields;
+use crate::version::{reflection::gated_fields, required};
 use crate::workflows::base::cancel::cancel_operation;
 use crate::workflows::base::context::{Context, Ids, Now, Settings, Step};
 use crate::workflows::base::operation::AcceptedOperation;
@@ -133,6 +133,7 @@ impl SimCluster {
     ) -> Result<T, Refusal> {
         let world = self.world();
         let (txn, answer) = ask(&self.context(&world))?;
+        let txn = crate::workflows::gate(&self.context(&world), txn)?;
         assert!(self.commit(&txn), "a fresh decision is not outdated");
         Ok(answer)
     }
@@ -224,10 +225,13 @@ impl SimCluster {
 
     /// A committed transaction must leave the cluster at a version that covers all of its fields.
     fn check_version_gates(&self, txn: &Txn) {
-        for (field, version) in gated_fields(txn) {
+        let fields = gated_fields(txn);
+        let highest = fields.values().map(|version| version.number()).max();
+        assert_eq!(required(txn).number(), highest.unwrap_or(0), "{fields:?}");
+        for (field, version) in fields {
             assert!(
                 self.live.version() >= version,
-                "{field} was written without require_version(ClusterVersion::{version:?})"
+                "{field} was written without the gate of version {version}"
             );
         }
     }

@@ -72,7 +72,7 @@ fn only_the_new_features_raise_the_cluster_version() {
         image::update(cx, &ImageId::trusted("os"), &access, "", |image| image.retired = true)
     });
     assert_gate(disks::sim(), ClusterVersion::Imports, |cx, view| {
-        catalog::update_settings(cx, view, |settings| settings.keep_versions = Some(1))
+        Ok(catalog::update_settings(cx, view, |settings| settings.keep_versions = Some(1)))
     });
 }
 
@@ -82,10 +82,8 @@ fn a_restored_cluster_keeps_its_catalogue() {
     let (id, view) = (CatalogEntryId::trusted("shop"), sim.view());
     let source = CatalogSource { url: "http://images.invalid/a".into(), ..Default::default() };
     sim.with(|cx| Ok((catalog::set_entry(cx, &view, &id, &source)?, ()))).unwrap();
-    sim.with(|cx| {
-        Ok((catalog::update_settings(cx, &view, |all| all.keep_versions = Some(7))?, ()))
-    })
-    .unwrap();
+    sim.with(|cx| Ok((catalog::update_settings(cx, &view, |all| all.keep_versions = Some(7)), ())))
+        .unwrap();
     let new = catalog::next_version(&sim.context(&sim.world()), &id, &source, "ab");
     register(&mut sim, &new, "a").unwrap();
 
@@ -114,7 +112,7 @@ fn retired_versions_are_pruned_separately() {
     for (keep, expected) in [(2, vec![2, 3, 4, 6, 7]), (0, vec![4, 7])] {
         let view = sim.view();
         sim.with(|cx| {
-            Ok((catalog::update_settings(cx, &view, |all| all.keep_versions = Some(keep))?, ()))
+            Ok((catalog::update_settings(cx, &view, |all| all.keep_versions = Some(keep)), ()))
         })
         .unwrap();
         let view = sim.view();

@@ -54,7 +54,7 @@ pub(super) fn assert_gate(
 }
 
 #[test]
-#[should_panic(expected = "NodeRecord.in_maintenance was written without require_version")]
+#[should_panic(expected = "NodeRecord.in_maintenance was written without the gate")]
 fn the_harness_rejects_a_transaction_without_its_gate() {
     let mut sim = cluster();
     let node = NodeRecord { in_maintenance: true, ..sim.node("a") };
@@ -169,9 +169,9 @@ fn billing_data_is_gated() {
 fn settings_and_the_identity_provider_are_gated() {
     use crate::workflows::{sessions, settings};
     let version = ClusterVersion::SelfService;
-    assert_gate(cluster(), version, |cx, view| settings::update(cx, view, |_| {}));
+    assert_gate(cluster(), version, |cx, view| Ok(settings::update(cx, view, |_| {})));
     assert_gate(cluster(), version, |cx, view| {
-        sessions::set_provider(cx, view, &Default::default())
+        Ok(sessions::set_provider(cx, view, &Default::default()))
     });
 }
 

@@ -454,7 +454,7 @@ fn boot_disk_cannot_be_hot_unplugged() {
         let refused = detach(&mut sim, "vm-0").unwrap_err();
         let Refusal::Precondition { reason, message, .. } = &refused else { panic!("{refused}") };
         assert_eq!(*reason, "BOOT_DISK");
-        assert_eq!(message, "domains/vm boots from volumes/vm-0: stop the domain first");
+        assert_eq!(message.text, "domains/vm boots from volumes/vm-0: stop the domain first");
         assert_eq!((sim.domain("vm"), row(&sim, "vm-0").unwrap().detaching), (before, false));
     }
     // Nor can a disk that predates fixed slots be hot-unplugged.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use drover_atomic_file::{AtomicFile, sync_directory};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -61,12 +62,9 @@ impl Store for DirectoryStore {
             create_folder(parent(path))?;
             let temporary =
                 path.with_added_extension(format!("{:016x}.tmp", rand::random::<u64>()));
-            let written = write_synced(&temporary, &parts);
-            if let Err(error) = written.and_then(|()| fs::rename(&temporary, path)) {
-                let _ = fs::remove_file(&temporary);
-                return Err(error);
-            }
-            sync_parent(path)
+            AtomicFile::new(path)
+                .via(temporary)
+                .write_with(|file| parts.iter().try_for_each(|part| file.write_all(part)))
         })
         .await
     }
@@ -105,16 +103,10 @@ impl Store for DirectoryStore {
         self.run("delete", name, |path| {
             if_exists(fs::remove_file(path))?;
             // Also if the file is gone: an interrupted deletion may not be durable yet.
-            if_exists(sync_parent(path)).map(drop)
+            if_exists(sync_directory(parent(path))).map(drop)
         })
         .await
     }
-}
-
-fn write_synced(path: &Path, parts: &[Bytes]) -> io::Result<()> {
-    let mut file = File::create_new(path)?;
-    parts.iter().try_for_each(|part| file.write_all(part))?;
-    file.sync_all()
 }
 
 fn create_folder(path: &Path) -> io::Result<()> {
@@ -124,20 +116,12 @@ fn create_folder(path: &Path) -> io::Result<()> {
     create_folder(parent(path))?;
     match fs::create_dir(path) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-        _ => sync_parent(path),
+        _ => sync_directory(parent(path)),
     }
 }
 
 fn parent(path: &Path) -> &Path {
     path.parent().unwrap_or(path)
-}
-
-fn sync_parent(path: &Path) -> io::Result<()> {
-    match File::open(parent(path))?.sync_all() {
-        // Some network filesystems cannot sync a directory; their servers commit its changes.
-        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
-        other => other,
-    }
 }
 
 fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {

@@ -59,7 +59,11 @@ impl Server {
     }
 
     fn admin(&self, arguments: &str) {
-        assert!(self.run("../../e2e/ceph-cluster", &["run"], &format!("radosgw-admin {arguments}")));
+        assert!(self.run(
+            "../../e2e/ceph-cluster",
+            &["run"],
+            &format!("radosgw-admin {arguments}")
+        ));
     }
 
     /// Sends a request as `user`, and returns the response's body if it succeeds.

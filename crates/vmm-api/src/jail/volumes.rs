@@ -98,7 +98,7 @@ mod tests {
     /// Requires root, like starting a VMM.
     #[test]
     fn a_volume_has_one_user_at_a_time() {
-        if !rustix::process::geteuid().is_root() {
+        if !drover_test_skip::is_root_or_skip() {
             return;
         }
         let file = tempfile::NamedTempFile::new().unwrap();

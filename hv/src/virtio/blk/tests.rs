@@ -101,6 +101,7 @@ fn backends() -> Vec<BackendKind> {
         }
         Err(error) => {
             println!("io_uring is not tested here: {error}");
+            drover_test_skip::skip(drover_test_skip::Requirement::IoUring);
             vec![BackendKind::ThreadBackend]
         }
     }

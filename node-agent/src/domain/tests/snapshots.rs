@@ -8,6 +8,7 @@ use std::path::Path;
 use drover_proto::agent::v1::{ObservedSnapshot, WantedSnapshot, WantedSnapshotPart};
 use drover_proto::v1::SnapshotState;
 use drover_proto::vmm::v1::{DiskCopyProgress, DiskCopyStage};
+use drover_test_skip::{Requirement, skip};
 use drover_vmm_api::sockets;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -95,7 +96,7 @@ impl Guest {
         let host = Host::new();
         let pool = drover_storage::pool::open(&host.pools()[0].spec, "host1").unwrap();
         if pool.has_live_snapshots() {
-            println!("skipped: the temporary directory has reflinks");
+            skip(Requirement::NoReflinks);
             return None;
         }
         let guest = Self { agent: host.agent(), host, behaviour };

@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use drover_proto::v1::{DomainSpec, NetworkInterface, Verdict};
+use drover_test_skip::{Requirement, skip};
 
 use super::*;
 use crate::net::tests::{open_tap, own_network};
@@ -114,7 +115,7 @@ fn doctor_warns_of_br_netfilter() {
             assert_eq!(verdict(monitor, "bridge-netfilter"), Some(Verdict::Warning));
             set("iptables", "0").and_then(|()| set("ip6tables", "0")).unwrap();
         } else {
-            eprintln!("not tested: br_netfilter is not loaded");
+            skip(Requirement::BridgeNetfilter);
         }
         assert_eq!(verdict(monitor, "bridge-netfilter"), None);
     });

@@ -31,6 +31,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use drover_atomic_file::AtomicFile;
 use drover_proto::agent::v1::{Assignment, Overlays, Peers, Route, RoutePlace};
 use drover_proto::v1::Upstream;
 use drover_types::{MacAddress, ManagedBridge};
@@ -216,10 +217,10 @@ impl Router {
     }
 
     fn store(&self) {
-        let (file, draft) = (&self.config.state_file, self.config.state_file.with_extension("new"));
-        let stored = file.parent().map_or(Ok(()), std::fs::create_dir_all);
-        let stored = stored.and_then(|()| std::fs::write(&draft, self.desired.encode_to_vec()));
-        if let Err(error) = stored.and_then(|()| std::fs::rename(&draft, file)) {
+        let file = &self.config.state_file;
+        let created = file.parent().map_or(Ok(()), std::fs::create_dir_all);
+        let write = |()| AtomicFile::new(file).volatile().write(self.desired.encode_to_vec());
+        if let Err(error) = created.and_then(write) {
             tracing::warn!(%error, file = %file.display(), "cannot store the routes");
         }
     }

@@ -4,13 +4,13 @@
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
-use std::io::Write as _;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use drover_atomic_file::AtomicFile;
 
 use super::WIREGUARD_PORT;
 use super::links::WIREGUARD;
@@ -46,10 +46,7 @@ impl WireGuardKey {
         let failed = |error: std::io::Error| format!("{}: {error}", path.display());
         if !path.exists() {
             let key = run(WG, &["genkey"], "").await?;
-            // Only its owner can read a temporary file.
-            let mut file = tempfile::NamedTempFile::new_in(state_dir).map_err(failed)?;
-            file.write_all(&key).and_then(|()| file.as_file().sync_all()).map_err(failed)?;
-            file.persist(&path).map_err(|error| failed(error.error))?;
+            AtomicFile::new(&path).mode(0o600).write(key).map_err(failed)?;
         }
         let private = std::fs::read_to_string(&path).map_err(failed)?.trim().to_owned();
         let cache = cache_path(&path, run_dir).map_err(failed)?;

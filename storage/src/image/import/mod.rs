@@ -23,6 +23,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use drover_types::StablePhrase::DiskTooLarge;
 use drover_types::{FileFormat, ImageFormat, Qcow2Header, Rejection, Sha256Sum, Sha512Sum};
 
 use super::{ImageLimits, ImageWriter};
@@ -246,9 +247,8 @@ impl Import<'_> {
         }
     }
 
-    /// The controller recognizes this text, to report a limit that came from a quota.
     fn too_large(&self) -> PoolError {
-        let value = format!("the disk is larger than {} bytes", self.options.limits.bytes_max);
+        let value = format!("{DiskTooLarge} {} bytes", self.options.limits.bytes_max);
         PoolError::invalid("size_bytes_max", value, "a smaller disk, or a higher limit")
     }
 

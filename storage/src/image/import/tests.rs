@@ -315,7 +315,7 @@ fn the_headers_of_an_archive_are_bounded() {
 /// A file system of 8 MiB in this thread's own mount namespace. Needs root.
 #[test]
 fn a_full_pool_or_temporary_directory_ends_the_import() {
-    if !rustix::process::geteuid().is_root() {
+    if !drover_test_skip::is_root_or_skip() {
         return;
     }
     // SAFETY: the file descriptor table is not unshared.

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use drover_backup::{Location, MasterSecretKey, S3Location, Target};
+use drover_backup::{Location, MasterSecretKey, Target};
 use drover_proto::v1;
 use drover_types::decode_text;
 
@@ -98,16 +98,7 @@ pub(super) fn open(
     key: &MasterSecretKey,
 ) -> Result<Target, Error> {
     let location = match bucket {
-        Some(s3) => Location::S3(S3Location {
-            endpoint: s3.endpoint,
-            bucket: s3.bucket,
-            prefix: s3.prefix,
-            region: s3.region,
-            access_key: s3.access_key_id,
-            secret_key: s3.secret_access_key,
-            ca_pem: Some(s3.ca_pem).filter(|pem| !pem.is_empty()),
-            virtual_hosted: s3.virtual_hosted,
-        }),
+        Some(s3) => Location::from(s3),
         None => Location::Directory(directory.canonicalize().map_err(|error| {
             let path = directory.display();
             Error::Missing(format!(

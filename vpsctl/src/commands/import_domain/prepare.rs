@@ -7,7 +7,6 @@ use drover_proto::v1::{
     domain_service_client::DomainServiceClient,
 };
 use drover_types::{MIB, format_size};
-use tonic::Code;
 
 use super::{
     Import,
@@ -213,12 +212,7 @@ impl Import<'_> {
             let Content::Disk(source) = content.clone() else { continue };
             let disk = on_thread(move || source.open()).await.map_err(Error::Local)?;
             let disk = disk.map_err(|error| {
-                let hint = if error.to_string().contains("may refer to") {
-                    "; pass --backing-dir"
-                } else {
-                    ""
-                };
-                cannot_import(&self.report.source, &[format!("disk {label}: {error}{hint}")])
+                cannot_import(&self.report.source, &[format!("disk {label}: {error}")])
             })?;
             if disk.size() == 0 {
                 let reason = format!("disk {label} is empty: copy or export it again");
@@ -275,10 +269,7 @@ impl Import<'_> {
             call!(self.context, DomainServiceClient::create_domain, request)
         };
         let operation = match validate(spec).await {
-            Err(Error::Refused(status))
-                if status.code() == Code::InvalidArgument
-                    && status.message().contains("].slot") =>
-            {
+            Err(error) if error.rejects_field("slot") => {
                 spec.interfaces.iter_mut().for_each(|interface| interface.slot = 0);
                 validate(spec).await?
             }

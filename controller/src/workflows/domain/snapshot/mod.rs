@@ -34,7 +34,6 @@ use crate::model::{
 };
 use crate::scheduler::listed;
 use crate::store::{Txn, Versioned};
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{
     busy, check_etag, check_not_importing, lost_node_hint, require_idle_domain, wrong_state,
 };
@@ -44,7 +43,6 @@ use crate::workflows::base::operation::{
 };
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
-use crate::workflows::base::version_gate::require_version;
 use crate::workflows::base::work_queue::WorkQueue;
 use crate::workflows::storage::content::{NewContent, refill, replace_content, resting};
 use crate::workflows::storage::garbage::discard_snapshot;
@@ -81,7 +79,7 @@ pub fn create_snapshot(
         let message = format!(
             "{subject} has {held} snapshots, and the limit is {SNAPSHOTS_MAX}: delete one first"
         );
-        return Err(Refusal::Precondition { subject, reason, message });
+        return Err(Refusal::precondition(subject, reason, message));
     }
     let kind = OperationKind::CreateSnapshot;
     let mut operation = new_operation(cx, kind, domain.name(), TAKE_WAIT_MS);
@@ -104,8 +102,7 @@ pub(crate) fn new_snapshot(
         let accepted = "a snapshot requires a RUNNING, STOPPED, FAILED or SAVED domain";
         return Err(wrong_state(domain, record, accepted));
     }
-    let refuse =
-        |reason, message| Err(Refusal::Precondition { subject: domain.name(), reason, message });
+    let refuse = |reason, message| Err(Refusal::precondition(domain.name(), reason, message));
     let node = &record.node;
     if cx.is_lost(node) || record.failover.is_some() {
         return refuse(
@@ -118,7 +115,7 @@ pub(crate) fn new_snapshot(
     }
     for volume in volumes {
         if volume.state() != VolumeState::Ready {
-            return refuse(Reason::VolumeNotReady, unready(volume));
+            return refuse(Reason::VolumeNotReady, unready(volume).into());
         }
         // Blocks that the guest overwrites from now on need additional space.
         check_pool(cx, record, &volume.pool)?;
@@ -158,14 +155,11 @@ fn check_pool(cx: &Context<'_>, domain: &DomainRecord, pool: &str) -> Result<(),
         PoolState::Filling => "its usage threshold is exceeded",
         _ => pool.state_reason.as_str(),
     };
-    Err(Refusal::Precondition {
-        subject: format!("domains/{}", domain.id),
-        reason: Reason::PoolClosed,
-        message: format!(
-            "pool {} of nodes/{node} accepts no new volumes or snapshots: {why}",
-            pool.id
-        ),
-    })
+    Err(Refusal::precondition(
+        format!("domains/{}", domain.id),
+        Reason::PoolClosed,
+        format!("pool {} of nodes/{node} accepts no new volumes or snapshots: {why}", pool.id),
+    ))
 }
 
 /// The disks of the domain's specification, without a rescue disk, saved memory, an attached
@@ -243,10 +237,9 @@ pub(super) fn prepare_restore(
     if record.domain_uid != before.uid {
         return Err(Refusal::NotFound { name: id.name() });
     }
-    let refuse =
-        |reason, message| Err(Refusal::Precondition { subject: id.name(), reason, message });
+    let refuse = |reason, message| Err(Refusal::precondition(id.name(), reason, message));
     if record.state() != SnapshotState::Ready {
-        return refuse(Reason::SnapshotNotReady, not_ready(record));
+        return refuse(Reason::SnapshotNotReady, not_ready(record).into());
     }
     let node = &before.node;
     if cx.is_lost(node) {
@@ -380,7 +373,6 @@ fn begin_restore(
         let clones = disks.iter().map(|(part, _)| (part.uid.clone(), cx.ids.uuid())).collect();
         record.transfer =
             Some(SnapshotTransfer { to: domain.node.clone(), clones, copying: false });
-        txn = require_version(cx, ClusterVersion::Recovery, txn)?;
         bytes = bytes.saturating_mul(2);
     }
     if record != snapshot.value {
@@ -412,15 +404,15 @@ pub fn delete_snapshot(cx: &Context<'_>, id: &SnapshotId, etag: &str) -> Result<
                 && row.value.parts.iter().any(|part| part.uid == volume.value.snapshot_part)
         });
         if let Some(volume) = filling {
-            return Err(Refusal::Precondition {
-                subject: id.name(),
-                reason: Reason::SnapshotInUse,
-                message: format!(
+            return Err(Refusal::precondition(
+                id.name(),
+                Reason::SnapshotInUse,
+                format!(
                     "{} is being restored to volumes/{}: wait until that has finished",
                     id.name(),
                     volume.value.id
                 ),
-            });
+            ));
         }
         // A restore that begins at the same time writes the domain's row.
         txn = txn.unchanged(domain);

@@ -15,6 +15,7 @@ use drover_proto::v1::{EventSeverity, SnapshotState};
 use drover_types::{NodeId, Reason};
 
 use super::{check_pool, source_node};
+use crate::model::AgentFeature;
 use crate::model::{DomainRecord, SnapshotPart, SnapshotRecord, World, snapshot_garbage};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
@@ -42,7 +43,7 @@ fn destination<'a>(
     let has_other_pool = snapshot.parts.iter().any(|part| part.pool != pool_for(domain, part));
     let follows = (is_elsewhere || has_other_pool)
         && snapshot.state() == SnapshotState::Ready
-        && world.supports_failover(&domain.node);
+        && world.supports(&domain.node, AgentFeature::SnapshotRelocation);
     follows.then_some(row)
 }
 

@@ -13,13 +13,12 @@ pub(super) use self::moves::{drop_foreign, take_all, target};
 use super::Addressing;
 use crate::model::{Amounts, EventRecord, FloatingAddressRecord};
 use crate::store::{Txn, Versioned};
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{check_etag, etag};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::quota;
+use crate::workflows::base::refusal::Explanation;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
-use crate::workflows::base::version_gate::require_version;
 
 /// The validated fields of an update. `None` keeps a field.
 #[derive(Clone, Debug, Default)]
@@ -71,7 +70,7 @@ pub fn create(
     let change =
         Change { domain: Some(given.domain.clone()), reverse_dns: Some(given.reverse_dns.clone()) };
     let txn = write(cx, record, &change)?.absent::<FloatingAddressRecord>(id.as_str());
-    require_version(cx, ClusterVersion::Routing, txn.and(guards))
+    Ok(txn.and(guards))
 }
 
 /// Moves a floating address, or sets its reverse DNS name.
@@ -126,7 +125,9 @@ pub fn delete(cx: &Context<'_>, id: &FloatingAddressId, given_etag: &str) -> Res
         FloatingAddressState::Unassigned | FloatingAddressState::Unspecified => None,
     };
     if let Some(why) = why {
-        let message = format!("{} {why}", id.name());
+        let for_tenants = (floating.state() == FloatingAddressState::Assigned)
+            .then(|| format!("{} is assigned: unassign it first", id.name()));
+        let message = Explanation { text: format!("{} {why}", id.name()), for_tenants };
         return Err(Refusal::Precondition {
             subject: id.name(),
             reason: Reason::WrongState,

@@ -199,11 +199,7 @@ fn with_address(
             "{} went to a domain before a cluster restore: delete {}",
             floating.address, floating.name
         );
-        return Err(Refusal::Precondition {
-            subject: floating.name,
-            reason: Reason::WrongState,
-            message,
-        });
+        return Err(Refusal::precondition(floating.name, Reason::WrongState, message));
     }
     let mut nics = (0..).zip(domain.spec.iter().flat_map(|spec| &spec.interfaces));
     let Some((interface, _)) =

@@ -35,7 +35,6 @@ use crate::scheduler::{
     parallel_moves, plan_drain,
 };
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
-use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{busy, known_node};
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::deadline;
@@ -44,7 +43,6 @@ use crate::workflows::base::operation::{
 };
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::{duration, ms, timestamp};
-use crate::workflows::base::version_gate::require_version;
 use crate::workflows::domain::snapshot::relocate;
 use crate::workflows::migration::{MigrationBatch, MoveCause};
 use crate::workflows::routing::{self, Forwarding};
@@ -132,15 +130,15 @@ pub fn begin_drain(
     operation.moves = rows(&proposal, id);
     operation.status_message = summary(&operation.moves);
     if !fits(&mut operation) {
-        return Err(Refusal::Precondition {
-            subject: id.name(),
-            reason: Reason::TooManyDomains,
-            message: format!(
+        return Err(Refusal::precondition(
+            id.name(),
+            Reason::TooManyDomains,
+            format!(
                 "{} has {} domains, too many for one drain: migrate some of them first",
                 id.name(),
                 operation.moves.len()
             ),
-        });
+        ));
     }
     let mut node = row.value.clone();
     node.cordoned = true;
@@ -150,11 +148,6 @@ pub fn begin_drain(
     let message = format!("{} domains to move", operation.moves.len());
     let event = cx.event(EventSeverity::Info, id.name(), Reason::DrainStarted, message);
     let txn = Txn::new().term_is(cx.term).unchanged(row).put(&node).put(&operation).put(&event);
-    let txn = if maintenance {
-        require_version(cx, ClusterVersion::ClusterManagement, txn)?
-    } else {
-        txn
-    };
     Ok(AcceptedOperation { txn, operation })
 }
 
@@ -171,7 +164,7 @@ pub fn end_maintenance(
     leave_domains: bool,
 ) -> Result<AcceptedOperation, Refusal> {
     let row = known_node(cx, id)?;
-    let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
+    let refuse = |reason, message| Refusal::precondition(id.name(), reason, message);
     if !row.value.in_maintenance {
         let message = format!("{} is not in maintenance", id.name());
         return Err(refuse(Reason::NotInMaintenance, message));

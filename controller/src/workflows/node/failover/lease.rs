@@ -10,6 +10,7 @@ use drover_proto::v1::{DomainState, FailoverMode};
 use drover_types::NodeId;
 
 use super::home;
+use crate::model::AgentFeature;
 use crate::model::{DomainRecord, World};
 use crate::workflows::backup::{source, takeover};
 use crate::workflows::base::context::Context;
@@ -30,8 +31,8 @@ fn unfit(world: &World, domain: &DomainRecord) -> Option<String> {
     if home::is_stranded(domain) {
         return Some("its disks are still on a node that was lost".into());
     }
-    if !world.supports_failover(node) {
-        return Some(format!("the agent of nodes/{node} is too old"));
+    if !world.supports(node, AgentFeature::AutomaticRestart) {
+        return Some(format!("nodes/{node} {}", AgentFeature::AutomaticRestart.missing()));
     }
     let mut pools = world.volumes_of(domain).map(|row| &row.value.pool);
     pools.find_map(|pool| match mode {

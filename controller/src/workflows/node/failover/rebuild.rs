@@ -8,6 +8,7 @@ use drover_proto::v1::{EventSeverity, FailoverMode, NodeState, OperationKind, Re
 use drover_types::{DomainId, NodeId, Reason};
 
 use super::home;
+use crate::model::AgentFeature;
 use crate::model::{
     DomainRecord, OperationRecord, VolumeRecord, World, content_of, domain_id, is_at_rest,
 };
@@ -42,11 +43,7 @@ pub fn rebuild_node(cx: &Context<'_>, id: &NodeId) -> Result<(Txn, Vec<RebuiltDo
              node declare-dead {id} first",
             id.name()
         );
-        return Err(Refusal::Precondition {
-            subject: id.name(),
-            reason: Reason::NodeNotDead,
-            message,
-        });
+        return Err(Refusal::precondition(id.name(), Reason::NodeNotDead, message));
     }
     let (mut txn, mut domains) = (Txn::new().term_is(cx.term), Vec::new());
     for (name, row) in &cx.world.domains {
@@ -133,8 +130,8 @@ fn begin(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Txn {
     };
     let begun = match backup {
         Err(why) => Err(why),
-        Ok(_) if !cx.world.supports_failover(&domain.node) => {
-            Err(format!("the agent of nodes/{} is too old", domain.node))
+        Ok(_) if !cx.world.supports(&domain.node, AgentFeature::Backups) => {
+            Err(format!("nodes/{} {}", domain.node, AgentFeature::Backups.missing()))
         }
         Ok(backup) => {
             let pairs = disks

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 use drover_proto::store::v1::Failover;
 use drover_proto::v1::{DomainState, EventSeverity, NodeState, OperationState};
+use drover_types::StablePhrase::AwaitsCapacity;
 use drover_types::{NodeId, Reason};
 
 use super::fence::{hold, is_fenced};
@@ -19,10 +20,9 @@ use super::{blocklist, lease};
 use crate::model::{DomainRecord, DomainReport, MigrationStage, NodeRecord, World, is_at_rest};
 use crate::scheduler::{Decision, Strategy};
 use crate::store::{Txn, Versioned};
-use crate::version::ClusterVersion;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::error;
-use crate::workflows::base::version_gate::require_version;
+use crate::workflows::base::version_gate::gate;
 use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::node::dead;
 use crate::workflows::node::drain::MovesStep;
@@ -140,7 +140,7 @@ pub(crate) fn step(cx: &Context<'_>) -> Option<MovesStep> {
             (_, Err(_)) if domain.migration.is_some() => {}
             (_, Err(no_room)) => {
                 let (node, reasons) = (last.name(), no_room.reasons());
-                moves.explain(row, format!("{node} is lost, and {}: {reasons}", dead::NO_TAKER));
+                moves.explain(row, format!("{node} is lost, and {AwaitsCapacity}: {reasons}"));
             }
         }
     }
@@ -202,7 +202,7 @@ fn take(cx: &Context<'_>, row: &Row, from: Vec<String>) -> Option<Txn> {
     update.set_state(state, message.clone());
     update.event(EventSeverity::Warning, Reason::FailoverStarted, message);
     // The node must not have returned, and received a lease, since this decision.
-    require_version(cx, ClusterVersion::Failover, update.finish()?.txn.unchanged(node)).ok()
+    gate(cx, update.finish()?.txn.unchanged(node)).ok()
 }
 
 /// Advances a taken domain until no earlier node can run it or write to its disks.

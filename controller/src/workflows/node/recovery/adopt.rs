@@ -11,9 +11,8 @@ use super::metadata;
 use super::reports::{
     ReportedDomain, ReportedDomains, is_absent, is_unconfirmed, mark_absent, warning,
 };
-use crate::model::{
-    Collection, DomainRecord, ISOLATING_AGENT, SnapshotRecord, VolumeRecord, domain_id, is_rescued,
-};
+use crate::model::AgentFeature;
+use crate::model::{Collection, DomainRecord, SnapshotRecord, VolumeRecord, domain_id, is_rescued};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::ownership;
@@ -55,9 +54,8 @@ pub(super) fn adopt(
     match &found.report.assignment {
         Some(assignment) => {
             let own = rescue_seed::revert(assignment, &domain);
-            // Isolation, add-ons, reset days and locations arrived in the same release.
-            let node = cx.node(found.node.as_str());
-            let is_old_agent = node.is_none_or(|row| row.value.network_version < ISOLATING_AGENT);
+            let is_old_agent =
+                !cx.world.supports(found.node.as_str(), AgentFeature::WholeContracts);
             take_assignment(&mut domain, &own, is_old_agent);
             txn = write_volumes(cx, all, &domain, assignment);
         }

@@ -2,6 +2,8 @@
 
 use std::time::Instant;
 
+use drover_test_skip::{Requirement, skip};
+
 use super::backend::{Buffers, Completion, wait_readable};
 use super::*;
 
@@ -135,7 +137,7 @@ fn drain(backend: &mut UringBackend) -> usize {
 fn a_pause_waits_only_for_the_read_that_the_worker_has_begun() {
     let file = file(SECTORS);
     let volume = open(&file, false);
-    let Ok(backend) = UringBackend::new(&volume, 8) else { return };
+    let Ok(backend) = UringBackend::new(&volume, 8) else { return skip(Requirement::IoUring) };
     let mut backend = backend.with_deferred_cached_reads();
     let bytes = SECTORS * 512;
     let mut rooms = [vec![0; bytes], vec![0; bytes]];

@@ -4,6 +4,8 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
+use crate::Outcome;
+
 /// Files and folders of `console/node_modules`. They are served unchanged, below `/lib/`.
 const LIBRARIES: &[&str] = &[
     "@noble/hashes/LICENSE",
@@ -31,9 +33,7 @@ const LIBRARIES: &[&str] = &[
     "uplot/dist/uPlot.min.css",
 ];
 
-type Outcome = Result<(), Box<dyn std::error::Error>>;
-
-fn main() -> Outcome {
+pub(crate) fn embed() -> Outcome {
     let console = Path::new(&env::var("CARGO_MANIFEST_DIR")?).join("../console");
     println!("cargo:rerun-if-changed=../console/src");
     println!("cargo:rerun-if-changed=../console/node_modules/.package-lock.json");

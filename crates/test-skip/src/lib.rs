@@ -1,0 +1,53 @@
+//! Reports tests that cannot run on this machine.
+//!
+//! Rust's test harness cannot skip a test at run time, and counts an early return as a pass. A test
+//! therefore records its skip in the file `$DROVER_SKIP_LOG`. `scripts/test` counts these tests as
+//! skipped, and fails for a skip that it does not expect. Without that file the test fails.
+
+use std::fs::File;
+use std::io::Write;
+
+/// A property of the machine that some tests need. `scripts/test` knows these names.
+#[derive(Clone, Copy, Debug)]
+pub enum Requirement {
+    /// The tests run as root.
+    Root,
+    /// `/dev/net/tun` exists.
+    Tun,
+    /// The kernel allows io_uring.
+    IoUring,
+    /// The kernel has Landlock.
+    Landlock,
+    /// The module `br_netfilter` is loaded.
+    BridgeNetfilter,
+    /// The temporary directory cannot clone files.
+    NoReflinks,
+}
+
+/// Reports that the current test, or a part of it, does not run.
+///
+/// # Panics
+/// There is no log to report it in.
+pub fn skip(missing: Requirement) {
+    let Some(log) = std::env::var_os("DROVER_SKIP_LOG") else {
+        panic!(
+            "this test needs {missing:?}: to skip it, run make check or set DROVER_SKIP_LOG=FILE"
+        );
+    };
+    // cargo-nextest runs each test in a process, and `cargo test` in a thread with the test's name.
+    let test = std::env::var("NEXTEST_TEST_NAME")
+        .unwrap_or_else(|_| std::thread::current().name().unwrap_or("unnamed").to_owned());
+    let line = format!("{missing:?} {test}\n");
+    let file = File::options().append(true).create(true).open(log);
+    file.and_then(|mut file| file.write_all(line.as_bytes())).expect("a writable DROVER_SKIP_LOG");
+}
+
+/// Whether this process runs as root. Reports a [`skip`] otherwise.
+#[must_use]
+pub fn is_root_or_skip() -> bool {
+    let is_root = rustix::process::geteuid().is_root();
+    if !is_root {
+        skip(Requirement::Root);
+    }
+    is_root
+}
