@@ -2,7 +2,7 @@
 //!
 //! A host runs this process once for each domain, so it is kept small: one thread serves the API,
 //! the heap has a single arena, and there is no exporter of metrics or traces, because the node
-//! agent reads the VMM's status. `SPECIFICATION.md` promises how much private memory a VMM needs.
+//! agent reads the VMM's status. `docs/benchmarks.md` promises how much private memory a VMM needs.
 
 use std::io::IsTerminal;
 use std::os::fd::OwnedFd;

@@ -1,5 +1,8 @@
 //! Relays the serial console and the VNC screen between a client and the domain's agent.
 //! For a domain that is not running, the agent is asked for the output of its last run.
+//!
+//! The request for the last run is explicit and names the tenant: only the controller knows that a
+//! missing VMM is not due to a migration, and a domain can pass to another tenant.
 
 use std::pin::Pin;
 use std::time::Duration;

@@ -3,6 +3,9 @@
 //! The HTTP/2 request is proxied unparsed, including bidirectional streams. Two headers are added:
 //! the trace context, and a marker that prevents a second forwarding. If no leader is known, the
 //! call waits a few seconds for an election.
+//!
+//! A forwarded request is authorised by the client's token, never by the forwarding controller's
+//! certificate. Otherwise every client of a follower would have a controller's rights.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

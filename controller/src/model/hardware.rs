@@ -1,5 +1,8 @@
 //! A domain's virtual hardware: the machine version and CPU that it gets at a cold start, and the
 //! nodes that can provide that hardware afterwards.
+//!
+//! An upgraded cluster keeps its machine version until an operator raises it. Otherwise the first
+//! domain to start would prevent a rollback.
 
 use std::collections::BTreeMap;
 

@@ -3,6 +3,9 @@
 //! Sessions, workflows and the API share it. It is updated incrementally, so a snapshot costs only
 //! the changes since the previous one. A change wakes only the tasks that wait for the affected
 //! rows.
+//!
+//! A new leader staggers the agents' full state exchanges over a third of a lease, because a
+//! thousand simultaneous exchanges would delay API calls.
 
 use std::collections::BTreeMap;
 use std::mem;

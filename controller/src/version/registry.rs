@@ -3,6 +3,9 @@
 //! Add a new field to [`GATED`] under a new [`ClusterVersion`]: the build script generates the check
 //! from that list. If an older leader can safely drop the field, add it to `EXEMPT` with the reason
 //! instead. `initial_fields.txt` lists the fields of version 0 and never changes.
+//!
+//! An operation's trace and the cluster's identity are exempt because ordinary operation writes
+//! them: gating them would prevent any rollback, and losing them is harmless.
 
 use super::ClusterVersion;
 

@@ -1,6 +1,8 @@
 //! The identity provider for staff, and the sessions of the people whom it has authenticated.
 //!
 //! A session is a token with a `person`. It stores the role, but not the groups that led to it.
+//!
+//! Because sessions are tokens, one mechanism authorises, limits, audits and revokes all callers.
 
 use drover_proto::v1::{OidcProvider, Role};
 use drover_types::{Reason, TokenId};

@@ -1,6 +1,9 @@
 //! The master key pair, the domains' keys, and their text forms.
 //!
 //! A secret is wrapped to the master public key with the one-way Noise pattern `N`.
+//!
+//! A domain's folder name derives from its key, and nodes cannot list the folders. A static bucket
+//! policy therefore confines the nodes, without STS or a signing service.
 
 use std::fmt;
 use std::str::FromStr;

@@ -10,6 +10,9 @@
 //! | [`archive`] | the disks in a tar or OVA archive |
 //!
 //! [`FileFormat::detect`](drover_types::FileFormat::detect) identifies a file. All calls block.
+//!
+//! QEMU's tools get an explicit format and no write access, so one writer of ours enforces the
+//! limits and computes the digest.
 
 pub mod archive;
 mod disk_file;

@@ -26,6 +26,12 @@
 //! `DROVER_FUZZ_RUNS=300000 cargo test -p drover-hv bootdisk`.
 //!
 //! Start reading at [`find`].
+//!
+//! Existing readers trust sizes that a guest controls. We therefore have our own FAT and LVM
+//! readers, validate input before passing it to `ext4-view`, and give `lamxfs` a read budget.
+//!
+//! Only Xen guests boot directly from XFS or LVM. Virtio guests keep their boot path, and with it
+//! their interface names.
 
 mod bls;
 mod ext4;

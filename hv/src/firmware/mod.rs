@@ -24,6 +24,10 @@
 //!   [`fw_cfg`]. From that version there are a [VGA card](crate::vga), [CD drives](crate::ide) and a
 //!   [tablet](crate::usb).
 //! - [`ports`](PcPorts) routes the accesses to them.
+//!
+//! Xen guests never use firmware, because SeaBIOS expects Xen's own loader when it sees Xen's
+//! CPUID. A guest that has only ever booted through firmware, or has booted from a CD, keeps its
+//! firmware: its network configuration may depend on PCI slots, which differ under direct boot.
 
 mod boot_loader;
 mod boot_order;

@@ -4,6 +4,8 @@
 //! and the handler sets `immediate_exit`, which also covers a thread that has checked the lease but
 //! not yet entered the guest. No other thread is involved, so neither a hung disk nor a stopped
 //! agent can delay it. A VMM that was stopped with SIGSTOP handles the signal before it continues.
+//!
+//! The guest is paused and not killed, so an outage of the controllers costs only its duration.
 
 use std::io;
 

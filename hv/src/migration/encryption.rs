@@ -9,6 +9,9 @@
 //! TLS changes such a key after 2^24.5 records (RFC 8446, 5.5), which keeps an attacker's advantage
 //! below 2^-57. It grows with the square of the data: a migration of 4 TiB, which is 2^28 records,
 //! stays below 2^-50.
+//!
+//! The VMMs encrypt, not the agents, so a migration survives an agent restart, and a compromised
+//! VMM exposes only its own guest's key.
 
 use drover_types::SEALED_TOKEN;
 use drover_vmm_api::ktls::encrypt;

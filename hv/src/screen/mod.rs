@@ -14,6 +14,9 @@
 //!
 //! `viewer` implements the protocol, `keys` maps keysyms to keys, and `pointer` maps pointer events
 //! to the tablet.
+//!
+//! A directly booted guest gets the terminal, because cloud kernels have no display drivers and a
+//! terminal costs nothing at boot.
 
 mod canvas;
 mod keys;

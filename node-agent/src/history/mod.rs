@@ -9,6 +9,9 @@
 //!
 //! Each history belongs to one tenant. It is never returned for another, and is erased when the
 //! domain runs under another (I8).
+//!
+//! The files have a fixed size and are not replicated: samples would dominate Raft's load, and
+//! losing them with a node costs no money.
 
 mod bucket;
 mod file;

@@ -1,4 +1,7 @@
 //! Runs the operator's program that has the provider route a subnet to this node.
+//!
+//! The hook is a flag of the agent, not a field of the network, because an API token must not be
+//! able to run a program as root.
 
 use std::path::PathBuf;
 use std::process::Stdio;

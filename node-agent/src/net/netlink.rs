@@ -1,4 +1,7 @@
 //! Requests to the kernel's routing netlink. All calls block.
+//!
+//! This uses the packet crates that underlie `rtnetlink`, because taps are configured by blocking
+//! code and `rtnetlink` is asynchronous.
 
 use std::io;
 use std::time::Duration;

@@ -10,6 +10,9 @@
 //! The last step needs neither the agent nor a controller. The agent starts no VMM while the notice
 //! file exists. Once a reboot or a start of the unit has removed the file, the agent asks the
 //! leader to undo its steps.
+//!
+//! The unit is separate because the agent's unit restarts at every upgrade. The last step stands
+//! alone because a UPS also shuts down the controllers.
 
 mod guests;
 pub mod mounts;

@@ -12,6 +12,9 @@
 //! - `scanner`: reads and hashes ahead on several threads
 //! - `differences`: turns two lists of digests into requests
 //! - `call`: the WriteVolume call
+//!
+//! The digests cover 4 KiB each and are keyed, so a guest cannot prepare collisions. The source
+//! needs no change tracking, but the final pass must read all data.
 
 mod blocks;
 mod call;

@@ -10,6 +10,9 @@
 //!
 //! [`host`] runs the source platform's own tools, [`uefi`] converts firmware variables, and
 //! [`guest_list`] reads the operator's CSV file. Nothing here calls the API.
+//!
+//! After the inspection has corrected the description, the import plans again. One mechanism thus
+//! serves all source formats.
 
 mod description;
 pub(crate) mod guest_list;

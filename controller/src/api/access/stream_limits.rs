@@ -2,6 +2,8 @@
 //! reserved for staff and for copies between nodes.
 //!
 //! All streams pass through the leader, which counts them in memory.
+//!
+//! Only the leader knows the caller, so agents enforce just their node's total.
 
 use std::collections::HashMap;
 use std::sync::Arc;

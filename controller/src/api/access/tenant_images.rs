@@ -1,4 +1,6 @@
 //! A tenant's own images, which are private and count against its quota. Staff pass every check.
+//!
+//! A tenant imports one image at a time, so unfinished imports cannot exceed its quota.
 
 use drover_proto::v1::{ImageVisibility, ImportImageSpec};
 use drover_types::{ImageId, TenantId};

@@ -2,6 +2,8 @@
 //!
 //! - `pull`: imports a new version, on request or by the schedule
 //! - `published`: finds the current file and its checksum on the publisher's server
+//!
+//! Only administrators define entries, because the leader connects to their URLs.
 
 mod published;
 mod pull;

@@ -3,6 +3,8 @@
 //! The browser keeps the state and the PKCE verifier. The nonce is a hash of the verifier, so only
 //! that browser can use the ID token, even if the provider ignores PKCE, and the controllers store
 //! nothing between the two steps.
+//!
+//! Anonymous callers therefore cannot fill the store, and any leader can finish the flow.
 
 use std::borrow::Cow;
 

@@ -1,5 +1,8 @@
 //! The deterministic core of a Raft member, without threads or sockets. [`Core::step`] accepts
 //! inputs, and [`Core::turn`] persists their effects and emits outputs.
+//!
+//! Followers learn of a commit with the next entry, or after 3 ms. Under load this halves Raft's
+//! messages and the followers' writes.
 
 mod divergence;
 mod interface;

@@ -1,4 +1,7 @@
 //! Postpones the deadlines of operations that copy data for as long as the copy advances.
+//!
+//! A fixed limit that suits 1 TiB on a slow link would let a stalled copy block a drain for days. A
+//! deadline that the caller chose is not postponed.
 
 use drover_proto::v1::{OperationKind, SnapshotState};
 use drover_types::NodeId;

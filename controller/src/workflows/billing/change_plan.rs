@@ -2,6 +2,9 @@
 //!
 //! A limit that the two versions have in common is left alone, so an exception that staff made for
 //! the domain survives.
+//!
+//! A plan's CPU, disk and packet limits are copied into the domain, so they apply from its first
+//! packet.
 
 use drover_proto::v1::{
     AddOns, ChangePlanResponse, Contract, DiskResize, DomainSpec, EventSeverity, NetworkInterface,

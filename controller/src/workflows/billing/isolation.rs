@@ -3,6 +3,8 @@
 //! Like suspension, it is a state of the contract and not an operation, so it can be set whatever
 //! the domain is doing. The domain's desired state includes it on every node. The scheduler excludes
 //! nodes with agents that are too old to enforce isolation.
+//!
+//! Those agents can block only new connections, which would be mistaken for isolation.
 
 use drover_proto::v1::{Contract, Isolation};
 use drover_types::{DomainId, Reason};

@@ -1,4 +1,7 @@
 //! Locations: the sites in which domains are sold. The scheduler's `Rules` keep domains in them.
+//!
+//! A domain without a location stays in its node's location, unless staff name the destination.
+//! VPSes that were sold before locations existed must not change their site.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,8 @@
 //! Guest passwords in the cloud-init seed: the reset that needs no guest agent, and the removal of
 //! outdated passwords, which cloud-init would set again in each new instance.
+//!
+//! The new password is a hash in vendor data that the guest applies once. A new instance id would
+//! replace the SSH host keys.
 
 use drover_proto::v1::{DomainState, EventSeverity, GuestSystem, SetGuestPasswordResponse};
 use drover_types::{DomainId, Reason, UserData};

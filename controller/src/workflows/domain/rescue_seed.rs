@@ -5,6 +5,8 @@
 //! data, which agents of every release write to the seed, and which gives a seed to a domain that
 //! has none. Of the domain's own settings only the SSH keys are passed on: its user data could
 //! format the disks that are to be repaired.
+//!
+//! The password's hash is in the rescue disk's row, so it ends with the rescue.
 
 use std::borrow::Cow;
 

@@ -3,6 +3,9 @@
 //!
 //! The checks of every API call do the rest: they unassign floating addresses, announce the removed
 //! reverse DNS names, and refuse a domain in a private network.
+//!
+//! The seller's snapshots are hidden, not deleted, and the firewall's restrictions stay: a mistyped
+//! label must neither delete data nor open ports.
 
 use drover_proto::v1::{
     CloudInit, DiskLimits, DomainSpec, Firewall, FirewallAction, Plan, SourceCheck,

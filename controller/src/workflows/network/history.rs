@@ -4,6 +4,8 @@
 //! or the domain from its tenant, writes the period that has ended as an [`AddressRecord`]. An IPv6
 //! prefix has one period for all of its addresses. Private networks have no history, because many
 //! tenants use the same addresses in them.
+//!
+//! The same records give the order in which released addresses are reused.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -5,6 +5,9 @@
 //! | true | 0 | forwards, and announces BGP prefixes | the new owner confirms its routes |
 //! | true | set | the same | [`OVERLAP_MS`] pass |
 //! | false | set | forwards | it reports the domain as quiet, and the entry is removed |
+//!
+//! Forwarding ends when it has been idle, not after a fixed time, because no upstream reports when
+//! all of its routers have switched.
 
 use drover_proto::store::v1::Forwarder;
 use drover_proto::v1::DomainState;

@@ -3,6 +3,9 @@
 //!
 //! The `vhost` crate does not fit: it opens the device itself and ties it to one guest memory, while
 //! a jailed VMM cannot open it, and replaces the memory at each reboot.
+//!
+//! The VMM takes its queues back before it migrates or pauses. It therefore needs no second dirty
+//! log, and stopping vhost-net stays out of the downtime.
 
 use std::fs::{File, OpenOptions};
 use std::io;

@@ -20,6 +20,9 @@
 //! The agent starts the successor and connects the two, but they finish without it (I4). The
 //! predecessor may be compromised, so the successor takes its configuration from the agent, and
 //! enters its jail before it reads anything.
+//!
+//! Hardware is added by a handoff because a jailed VMM cannot open taps, and so that devices can
+//! rely on a fixed memory map.
 
 mod channel;
 mod predecessor;

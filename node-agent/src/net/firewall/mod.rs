@@ -4,6 +4,9 @@
 //! A domain's rules are installed before its interfaces are created and removed after them. If the
 //! ruleset is flushed, as a restart of the host firewall does, [`Firewalls::refresh`] reinstalls
 //! it.
+//!
+//! Domain firewalls track connections themselves instead of using conntrack: the kernel's table
+//! does not migrate, and one guest could fill it for all.
 
 mod script;
 

@@ -16,6 +16,13 @@
 //! - `pass`: applies the difference
 //! - `entries`, `links`, `filter`, `wireguard`: the kernel's objects
 //! - `checks`: findings for `vpsctl doctor`
+//!
+//! Because routed taps are bridge ports, one firewall serves all modes. A migrated guest's packets
+//! return through its previous node until one arrives on the new node's uplink: hosting providers
+//! check source addresses, and only the traffic shows when they switch.
+//!
+//! Private networks flood and learn so that a migration's announcement updates all members at once.
+//! EVPN implementations report gaps of 20 to 30 s (FRR issues 2129 and 4904).
 
 pub(crate) mod checks;
 mod entries;

@@ -2,6 +2,8 @@
 //!
 //! Other platforms do not need to know a guest's addresses, but anti-spoofing does. An import that would
 //! certainly cut the guest off is refused, and one that might gets a note.
+//!
+//! An imported interface requests its old PCI slot, because guests name it after the slot.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;

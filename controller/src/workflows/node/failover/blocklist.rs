@@ -1,5 +1,10 @@
 //! Has a surviving node block the old nodes' Ceph clients before a domain gets a new epoch. A guest
 //! that stands still may have writes in flight, which could otherwise arrive at any later time.
+//!
+//! Ceph blocklists the clients that the lost node recorded for a volume, not the node's addresses.
+//! The node's other guests keep their disks, and no administrator has to lift the entry when it
+//! returns. An NFS server cannot be made to refuse an old node's cached writes, so domains on NFS
+//! never restart automatically.
 
 use drover_proto::agent::v1::{FenceJob, FencedVolume, Job, JobState, job::Work};
 use drover_proto::store::v1::Failover;

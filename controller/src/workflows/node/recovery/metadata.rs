@@ -1,5 +1,7 @@
 //! The tenant and the contract of a domain: stored on its node, and taken back from there after a
 //! restore.
+//!
+//! Agents store them because their copy is newer than the backup's.
 
 use drover_proto::agent::v1::RecoveryMetadata;
 use drover_proto::v1::PowerState;
