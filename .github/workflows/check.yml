@@ -18,6 +18,7 @@ jobs:
     timeout-minutes: 60
     env:
       CARGO_INCREMENTAL: "0"
+      DROVER_REQUIRE_ADVISORIES: "1"
     steps:
       - uses: actions/checkout@v4
         with:
