@@ -93,6 +93,7 @@ fn run_steps(lab: &Lab, topology: Topology, narrator: &Narrator) -> Result<()> {
     // Timer slack halves the boot time. It is disabled before downtime is measured.
     lab.set_timers_late(true)?;
     vps::prepare(&cluster, FIRST, |line| narrator.say(line))?;
+    cluster.vpsctl().run(&["image", "set", vps::IMAGE, "--default-user", "debian"])?;
     build_topology(&cluster, topology, narrator)?;
     let sites = create_sites(&cluster, topology, narrator)?;
 

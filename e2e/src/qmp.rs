@@ -66,7 +66,7 @@ impl Qmp {
         timeout: Duration,
         mut wanted: impl FnMut(&Value) -> Result<Option<T>>,
     ) -> Result<T> {
-        let start = Instant::now();
+        let start = std::time::Instant::now();
         for event in std::mem::take(&mut self.events) {
             if let Some(found) = wanted(&event)? {
                 return Ok(found);

@@ -1,5 +1,6 @@
 // @ts-check
 // Applies a task to the selected domains.
+// Each domain gets an ordinary API call, and with it its own authorisation, audit entry and result.
 
 import { Button, html, may, Menu, openForm, plural } from "../ui/kit.js";
 import { TASKS } from "./domain-tasks.js";

@@ -14,12 +14,11 @@ use std::time::Instant;
 use clap::ValueEnum;
 use serde_json::{Map, Value, json};
 
-use super::child::Owned;
+use super::child::ChildProcess;
 use super::drover::{self, Vmm};
-use super::guest;
-use super::qemu;
-use super::stage::{Firmware, Guest, Stage, Who, command_line};
+use super::stage::{Contender, Firmware, Guest, Stage, command_line};
 use super::stats::{Spread, heading, rounded, row};
+use super::{guest, qemu};
 use crate::image::{RootImage, make_medium};
 use crate::{Error, Lab, Result, paths};
 
@@ -74,10 +73,10 @@ pub(super) fn guest(loader: Loader) -> Guest {
 /// Copies each VMM's boot disk to the host.
 pub(super) fn push_media(lab: &Lab, host: &str) -> Result<()> {
     let (kernel, disks) = (RootImage::ensure()?.kernel(), paths::disk_dir(lab.name()));
-    for who in [Who::Drover, Who::Qemu] {
-        let words = command_line(who, &Guest::small().words);
+    for contender in [Contender::Drover, Contender::Qemu] {
+        let words = command_line(contender, &Guest::small().words);
         let medium = make_medium(&kernel, &disks.join("initramfs.img"), &words, &disks)?;
-        lab.ssh(host)?.push(&medium, &who.medium())?;
+        lab.ssh(host)?.push(&medium, &contender.medium())?;
     }
     Ok(())
 }
@@ -97,11 +96,11 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32) -> Result<Map<Stri
         let pair = [boot_drover(stage)?, boot_qemu(stage, machine)?];
         let counted = run > warm_up;
         let label = if counted { format!("{}", run - warm_up) } else { "warm-up".to_owned() };
-        for (who, booted) in [Who::Drover, Who::Qemu].into_iter().zip(&pair) {
+        for (contender, booted) in [Contender::Drover, Contender::Qemu].into_iter().zip(&pair) {
             println!(
                 "{label:>7} {:<7} init after {:>8.1} ms ({:.0} ms before the guest's clock began)  \
                  memory {:>8.0} KiB",
-                who.name(),
+                contender.name(),
                 booted.time_ms,
                 booted.time_ms - booted.guest_uptime_ms,
                 booted.memory_kib
@@ -117,7 +116,7 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32) -> Result<Map<Stri
 fn boot_drover(stage: &Stage) -> Result<Booted> {
     let runtime = drover::runtime()?;
     let start = Instant::now();
-    let mut vmm = runtime.block_on(Vmm::start(stage, Who::Drover, 0, 1, false))?;
+    let mut vmm = runtime.block_on(Vmm::start(stage, Contender::Drover, 0, 1, false))?;
     let mut printed = Console::default();
     let reading = async {
         let mut console = vmm.console().await?;
@@ -133,7 +132,7 @@ fn boot_drover(stage: &Stage) -> Result<Booted> {
     };
     let time = runtime.block_on(async { tokio::time::timeout(BOOT_TIMEOUT, reading).await });
     let time = time.map_err(|_| Error::other(format!("the guest does not boot: {printed}")))??;
-    guest::page(Who::Drover.address())?;
+    guest::page(Contender::Drover.address())?;
     let memory_kib = private_kib(vmm.process.pid(), stage)?;
     let guest_uptime_ms = printed.uptime_ms();
     runtime.block_on(vmm.quit())?;
@@ -144,7 +143,7 @@ fn boot_qemu(stage: &Stage, machine: &str) -> Result<Booted> {
     let mut command = qemu::command(stage, machine, 0, false, "stdio");
     command.stdout(Stdio::piped());
     let start = Instant::now();
-    let mut process = Owned::start(command, &stage.path("qemu.log"))?;
+    let mut process = ChildProcess::start(command, &stage.path("qemu.log"))?;
     let mut output = process.stdout()?;
     let mut printed = Console::default();
     let mut chunk = [0; 4096];
@@ -157,7 +156,7 @@ fn boot_qemu(stage: &Stage, machine: &str) -> Result<Booted> {
         printed.append(&chunk[..read])?;
     }
     let time_ms = start.elapsed().as_secs_f64() * 1000.0;
-    guest::page(Who::Qemu.address())?;
+    guest::page(Contender::Qemu.address())?;
     let memory_kib = private_kib(process.pid(), stage)?;
     Ok(Booted { time_ms, memory_kib, guest_uptime_ms: printed.uptime_ms() })
 }
@@ -225,7 +224,9 @@ fn private_dirty_kib(smaps: &str, guest_kib: u64) -> (u64, usize) {
 }
 
 fn summary(pairs: &[[Booted; 2]]) -> Map<String, Value> {
-    let of = |who: usize, what: fn(&Booted) -> f64| Spread::of(pairs.iter().map(|p| what(&p[who])));
+    let of = |contender: usize, what: fn(&Booted) -> f64| {
+        Spread::of(pairs.iter().map(|p| what(&p[contender])))
+    };
     let ratio =
         |what: fn(&Booted) -> f64| Spread::of(pairs.iter().map(|p| what(&p[0]) / what(&p[1])));
     let (time, memory) = (|b: &Booted| b.time_ms, |b: &Booted| b.memory_kib);

@@ -10,13 +10,13 @@ use crate::{Error, Result};
 const END_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A child process; killed when dropped.
-pub(super) struct Owned {
+pub(super) struct ChildProcess {
     child: Child,
     name: String,
     log: std::path::PathBuf,
 }
 
-impl Owned {
+impl ChildProcess {
     /// Starts the process with empty standard input, and standard error in `log`.
     pub(super) fn start(command: Command, log: &Path) -> Result<Self> {
         Self::with_input(command, Stdio::null(), log)
@@ -75,7 +75,7 @@ impl Owned {
     }
 }
 
-impl Drop for Owned {
+impl Drop for ChildProcess {
     fn drop(&mut self) {
         // The process may already have exited.
         let _ = self.child.kill();

@@ -15,12 +15,11 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::costs::Costs;
-use super::guest;
 use super::migration::{self, Mover};
-use super::qemu;
-use super::stage::{Guest, Stage, Who};
+use super::stage::{Contender, Guest, Stage};
 use super::stats::{self, Spread, heading, rounded};
 use super::volume::{self, Volume};
+use super::{guest, qemu};
 use crate::client::{fetch_path, fetch_slow};
 use crate::{Error, Result};
 
@@ -41,7 +40,7 @@ pub(super) struct Options {
     pub(super) is_direct: bool,
     pub(super) is_qemu_direct: bool,
     /// The configuration under test and its baseline.
-    pub(super) pair: [Who; 2],
+    pub(super) pair: [Contender; 2],
     /// The workloads to run. Empty selects all.
     pub(super) only: Vec<String>,
 }
@@ -112,7 +111,7 @@ struct Row {
 impl Row {
     /// The distributions of our samples, the baseline's, and their ratios.
     fn spreads(&self) -> [Spread; 3] {
-        let of = |who: usize| Spread::of(self.pairs.iter().map(|pair| pair[who]));
+        let of = |contender: usize| Spread::of(self.pairs.iter().map(|pair| pair[contender]));
         let ratios = self.pairs.iter().map(|[ours, peer]| self.work.ratio(*ours, *peer));
         [of(0), of(1), Spread::of(ratios)]
     }
@@ -176,8 +175,8 @@ impl Metric {
 }
 
 /// Each Drover VMM locks its volume, so the Xen guest needs a separate one.
-fn volume_of(who: Who) -> &'static str {
-    if who == Who::Xen { "bench-disk-xen" } else { "bench-disk" }
+fn volume_of(contender: Contender) -> &'static str {
+    if contender == Contender::Xen { "bench-disk-xen" } else { "bench-disk" }
 }
 
 /// An idle guest that runs fio on request. `fio` is the archive that contains the program.
@@ -189,7 +188,7 @@ pub(super) fn guest(fio: &Path, options: &Options) -> Result<Guest> {
         memory_mib: GUEST_MEMORY_MIB,
         words: String::new(),
         more: Some(fio.to_owned()),
-        volume: Some(|who, _| volume_of(who).to_owned()),
+        volume: Some(|contender, _| volume_of(contender).to_owned()),
         is_direct: options.is_direct,
         is_qemu_direct: options.is_qemu_direct,
         ..Guest::small()
@@ -210,7 +209,7 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32, options: &Options)
     );
     let path = if options.is_direct { "bypassing" } else { "through" };
     println!("drover: io_uring, {path} the host's page cache");
-    if options.pair.contains(&Who::Qemu) {
+    if options.pair.contains(&Contender::Qemu) {
         println!(
             "qemu: {}, {}, io_uring, an iothread, cache={cache}",
             qemu::version()?,
@@ -226,9 +225,9 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32, options: &Options)
         volume::fill(&volume.path(), volume_bytes).map(|()| volume)
     };
     let volumes = volumes.into_iter().map(make).collect::<Result<Vec<_>>>()?;
-    let boot = |who: Who| {
-        let mut mover = migration::boot(stage, who, false)?;
-        guest::page(who.address())?;
+    let boot = |contender: Contender| {
+        let mut mover = migration::boot(stage, contender, false)?;
+        guest::page(contender.address())?;
         mover.pause().map(|()| mover)
     };
     let (mut peer, mut ours) = (boot(options.pair[1])?, boot(options.pair[0])?);
@@ -251,7 +250,7 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32, options: &Options)
     let mut line = line(&rows, options);
     for Row { work, .. } in &rows {
         for mover in [&mut ours, &mut peer] {
-            let (name, costs) = (mover.who().name(), costs(stage, mover.as_mut(), work)?);
+            let (name, costs) = (mover.contender().name(), costs(stage, mover.as_mut(), work)?);
             println!("{:<20} {name:<6} per request: {costs}", work.name);
             line[format!("{name}_{}_per_request", work.name)] = costs;
         }
@@ -262,10 +261,11 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32, options: &Options)
 /// The costs per request. Those of starting fio are measured with a single request, and subtracted.
 fn costs(stage: &Stage, mover: &mut dyn Mover, work: &Workload) -> Result<Value> {
     mover.resume()?;
-    let (who, pid) = (mover.who(), mover.pid());
+    let (contender, pid) = (mover.contender(), mover.pid());
     let count = |requests: u32| {
-        let path = format!("{}&--number_ios={requests}", work.path(stage.has_xen(who), 0));
-        Costs::of(pid, || fetch_slow(who.address(), &path, FIO_TIMEOUT)).map(|(costs, _)| costs)
+        let path = format!("{}&--number_ios={requests}", work.path(stage.has_xen(contender), 0));
+        Costs::of(pid, || fetch_slow(contender.address(), &path, FIO_TIMEOUT))
+            .map(|(costs, _)| costs)
     };
     let costs = count(COUNTED_REQUESTS + 1)?.less(count(1)?);
     mover.pause().map(|()| costs.per(COUNTED_REQUESTS.into()))
@@ -280,7 +280,7 @@ fn rounds(
     [warm_up, runs]: [u32; 2],
     options: &Options,
 ) -> Result<()> {
-    let [our_name, peer_name] = options.pair.map(Who::name);
+    let [our_name, peer_name] = options.pair.map(Contender::name);
     for run in 1..=warm_up + runs {
         let counted = run > warm_up;
         let label = if counted { format!("{}", run - warm_up) } else { "warm-up".to_owned() };
@@ -321,8 +321,8 @@ fn run_workload(
         std::fs::write(path, "1").map_err(Error::io("cannot write", path))?;
     }
     mover.resume()?;
-    let address = mover.who().address();
-    let path = work.path(stage.has_xen(mover.who()), seed);
+    let address = mover.contender().address();
+    let path = work.path(stage.has_xen(mover.contender()), seed);
     let path = format!("{path}&--time_based&--runtime={RUNTIME}&--ramp_time={RAMP}");
     let text = fetch_slow(address, &path, FIO_TIMEOUT).map_err(|error| {
         // Other guest threads serve this page, which distinguishes a hung guest from a hung disk.
@@ -330,15 +330,15 @@ fn run_workload(
             Ok(_) => "answers".to_owned(),
             Err(error) => format!("does not: {error}"),
         };
-        let who = mover.who().name();
-        Error::other(format!("{who}, {}: {error}; the guest's page {page}", work.name))
+        let contender = mover.contender().name();
+        Error::other(format!("{contender}, {}: {error}; the guest's page {page}", work.name))
     })?;
     mover.pause()?;
     work.figure.read(&text)
 }
 
 fn summary(rows: &[Row], options: &Options) {
-    let [our_name, peer_name] = options.pair.map(Who::name);
+    let [our_name, peer_name] = options.pair.map(Contender::name);
     println!("{}", heading());
     for row in rows {
         let [ours, peer, ratio] = row.spreads();
@@ -351,7 +351,7 @@ fn summary(rows: &[Row], options: &Options) {
 
 /// Builds the JSON summary.
 fn line(rows: &[Row], options: &Options) -> Value {
-    let [our_name, peer_name] = options.pair.map(Who::name);
+    let [our_name, peer_name] = options.pair.map(Contender::name);
     let mut line = json!({
         "bench": "disk",
         "runs": rows.first().map_or(0, |row| row.pairs.len()),

@@ -20,9 +20,9 @@ use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
-use super::child::Owned;
+use super::child::ChildProcess;
 use super::migration::{DOWNTIME, Moved, Mover};
-use super::stage::{BIOS, Firmware, Stage, UEFI_CODE, UEFI_VARIABLES, Who};
+use super::stage::{BIOS, Contender, Firmware, Stage, UEFI_CODE, UEFI_VARIABLES};
 use crate::{Error, Result};
 
 /// An unused user id.
@@ -34,7 +34,7 @@ const CONNECT_INTERVAL: Duration = Duration::from_millis(2);
 
 /// One VMM process and its API.
 pub(super) struct Vmm {
-    pub(super) process: Owned,
+    pub(super) process: ChildProcess,
     client: VmmServiceClient<Channel>,
 }
 
@@ -42,24 +42,24 @@ impl Vmm {
     /// Starts a VMM that boots its guest or, with `incoming`, waits for a migration.
     pub(super) async fn start(
         stage: &Stage,
-        who: Who,
+        contender: Contender,
         end: usize,
         epoch: u64,
         incoming: bool,
     ) -> Result<Self> {
-        let path = |kind: &str| file(stage, who, end, kind);
+        let path = |kind: &str| file(stage, contender, end, kind);
         let (config, socket, state_dir) = (path("json"), path("sock"), path("state"));
-        write_config(stage, who, end, epoch, incoming, &config)?;
+        write_config(stage, contender, end, epoch, incoming, &config)?;
         // Remove the previous process's files.
         let _ = std::fs::remove_dir_all(&state_dir);
         let _ = std::fs::remove_file(&socket);
         let _ = std::fs::remove_file(path("receiver"));
         std::fs::create_dir_all(&state_dir).map_err(Error::io("cannot create", &state_dir))?;
-        let mut command = command(stage, who, end);
+        let mut command = command(stage, contender, end);
         if incoming {
             command.arg("--incoming");
         }
-        let mut process = Owned::start(command, &path("log"))?;
+        let mut process = ChildProcess::start(command, &path("log"))?;
         let connecting = async {
             loop {
                 process.still_runs()?;
@@ -95,16 +95,16 @@ impl Vmm {
     }
 }
 
-fn file(stage: &Stage, who: Who, end: usize, kind: &str) -> PathBuf {
-    stage.path(&format!("{}{end}.{kind}", who.name()))
+fn file(stage: &Stage, contender: Contender, end: usize, kind: &str) -> PathBuf {
+    stage.path(&format!("{}{end}.{kind}", contender.name()))
 }
 
-fn command(stage: &Stage, who: Who, end: usize) -> Command {
-    let path = |kind: &str| file(stage, who, end, kind);
+fn command(stage: &Stage, contender: Contender, end: usize) -> Command {
+    let path = |kind: &str| file(stage, contender, end, kind);
     let mut command = Command::new(&stage.vmm);
     command.arg("run").arg("--config").arg(path("json")).arg("--state-dir").arg(path("state"));
     command.arg("--socket").arg(path("sock"));
-    if who == Who::Upgraded {
+    if contender == Contender::Upgraded {
         command.arg("--socket-receiver").arg(path("receiver"));
     }
     if stage.is_jailed {
@@ -124,7 +124,7 @@ async fn connect(socket: &std::path::Path) -> Result<VmmServiceClient<Channel>> 
 
 fn write_config(
     stage: &Stage,
-    who: Who,
+    contender: Contender,
     end: usize,
     epoch: u64,
     incoming: bool,
@@ -138,14 +138,14 @@ fn write_config(
         "machine_version": drover_types::MachineVersion::LATEST.number(),
         "vhost_net": true,
         "memory_bytes": stage.guest.memory_mib << 20,
-        "interfaces": [{ "mac": who.mac(), "tap": who.tap(end), "addresses": [who.address()] }],
+        "interfaces": [{ "mac": contender.mac(), "tap": contender.tap(end), "addresses": [contender.address()] }],
     });
     let boot = match stage.guest.firmware {
         None => json!({
             "kernel": stage.kernel,
             "initramfs": stage.initramfs,
-            "command_line": stage.command_line(who),
-            "xen": stage.has_xen(who),
+            "command_line": stage.command_line(contender),
+            "xen": stage.has_xen(contender),
         }),
         Some(firmware) => {
             let uefi = json!({ "code": UEFI_CODE, "variables": UEFI_VARIABLES });
@@ -153,14 +153,14 @@ fn write_config(
                 Firmware::Bios => json!({ "bios": { "image": BIOS } }),
                 Firmware::Uefi => json!({ "uefi": uefi }),
             };
-            let medium = json!({ "path": who.medium(), "read_only": true });
+            let medium = json!({ "path": contender.medium(), "read_only": true });
             json!({ "firmware": firmware, "disks": [medium] })
         }
     };
     if let (Some(config), Value::Object(mut boot)) = (config.as_object_mut(), boot) {
         config.append(&mut boot);
     }
-    if let Some(disk) = stage.guest.disk(who, end) {
+    if let Some(disk) = stage.guest.disk(contender, end) {
         // A migration's destination gets a new, zeroed volume.
         config["disks"] =
             json!([{ "path": disk, "zeroed": incoming, "direct": stage.guest.is_direct }]);
@@ -189,7 +189,7 @@ pub(super) fn runtime() -> Result<Runtime> {
 /// A migratable guest running under Drover.
 pub(super) struct Drover<'a> {
     stage: &'a Stage,
-    who: Who,
+    contender: Contender,
     runtime: Runtime,
     end: usize,
     epoch: u64,
@@ -198,31 +198,32 @@ pub(super) struct Drover<'a> {
 
 impl<'a> Drover<'a> {
     /// Boots the guest.
-    pub(super) fn boot(stage: &'a Stage, who: Who) -> Result<Self> {
+    pub(super) fn boot(stage: &'a Stage, contender: Contender) -> Result<Self> {
         let runtime = runtime()?;
         let vmm = runtime.block_on(async {
-            let mut vmm = Vmm::start(stage, who, 0, 1, false).await?;
+            let mut vmm = Vmm::start(stage, contender, 0, 1, false).await?;
             let watch = vmm.client.watch_status(GetStatusRequest {}).await.map_err(refused)?;
             // Report a VMM that exits at startup now, instead of timing out on its guest.
             let running = wait_running(watch.into_inner());
             within("drover-vmm to report a running guest", CALL_TIMEOUT, running).await??;
             Ok::<_, Error>(vmm)
         })?;
-        Ok(Self { stage, who, runtime, end: 0, epoch: 1, vmm })
+        Ok(Self { stage, contender, runtime, end: 0, epoch: 1, vmm })
     }
 
     /// Hands the guest to a new VMM process, and returns the downtime in milliseconds.
     pub(super) fn upgrade(&mut self) -> Result<f64> {
-        let (stage, who, end, id) = (self.stage, self.who, self.end, "upgrade");
-        let path = |kind: &str| file(stage, who, end, kind);
-        write_config(stage, who, end, self.epoch, false, &path("json"))?;
+        let (stage, contender, end, id) = (self.stage, self.contender, self.end, "upgrade");
+        let path = |kind: &str| file(stage, contender, end, kind);
+        write_config(stage, contender, end, self.epoch, false, &path("json"))?;
         let receiver = path("receiver");
         let (old, new) = UnixStream::pair().map_err(Error::io("no socket for", &receiver))?;
         sockets::pass(&receiver, id, &[old.as_fd()]).map_err(Error::io("cannot use", &receiver))?;
         drop(old);
-        let mut command = command(stage, who, end);
+        let mut command = command(stage, contender, end);
         command.arg("--successor=1");
-        let successor = Owned::with_input(command, OwnedFd::from(new).into(), &path("next.log"))?;
+        let successor =
+            ChildProcess::with_input(command, OwnedFd::from(new).into(), &path("next.log"))?;
         let call = self.vmm.client.hand_off(HandOffRequest { id: id.to_owned() });
         // The VMM responds only if it keeps the guest.
         match self.runtime.block_on(within("HandOff", CALL_TIMEOUT, call))? {
@@ -239,8 +240,8 @@ impl<'a> Drover<'a> {
 }
 
 impl Mover for Drover<'_> {
-    fn who(&self) -> Who {
-        self.who
+    fn contender(&self) -> Contender {
+        self.contender
     }
 
     fn pid(&self) -> u32 {
@@ -249,8 +250,13 @@ impl Mover for Drover<'_> {
 
     fn migrate(&mut self) -> Result<Moved> {
         let (end, epoch) = (1 - self.end, self.epoch + 1);
-        let (new, moved) =
-            self.runtime.block_on(migrate(self.stage, self.who, &mut self.vmm, end, epoch))?;
+        let (new, moved) = self.runtime.block_on(migrate(
+            self.stage,
+            self.contender,
+            &mut self.vmm,
+            end,
+            epoch,
+        ))?;
         let mut old = std::mem::replace(&mut self.vmm, new);
         self.runtime.block_on(old.quit())?;
         (self.end, self.epoch) = (end, epoch);
@@ -270,7 +276,7 @@ impl Mover for Drover<'_> {
 
 async fn migrate(
     stage: &Stage,
-    who: Who,
+    contender: Contender,
     from: &mut Vmm,
     end: usize,
     epoch: u64,
@@ -278,7 +284,7 @@ async fn migrate(
     let migration_id = format!("b0000000-0000-4000-8000-{epoch:012x}");
     let prefix = if stage.guest.is_encrypted { drover_types::SEALED_TOKEN } else { "" };
     let token = format!("{prefix}bench-{}-{epoch}", std::process::id());
-    let mut to = Vmm::start(stage, who, end, epoch, true).await?;
+    let mut to = Vmm::start(stage, contender, end, epoch, true).await?;
     let begin = Instant::now();
     let prepare = PrepareIncomingRequest {
         migration_id: migration_id.clone(),

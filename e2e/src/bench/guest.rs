@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use super::stage::{Stage, Who};
+use super::stage::{Contender, Stage};
 use crate::client::fetch_path;
 use crate::process::wait_for;
 use crate::{Error, Result};
@@ -73,10 +73,10 @@ pub(super) fn page(address: Ipv4Addr) -> Result<Page> {
 }
 
 /// Waits until the guest's memory workload and any disk workload make progress.
-pub(super) fn wait_at_work(stage: &Stage, who: Who) -> Result<Page> {
-    let address = who.address();
+pub(super) fn wait_at_work(stage: &Stage, contender: Contender) -> Result<Page> {
+    let address = contender.address();
     let first = page(address)?;
-    let writes = if stage.guest.disk(who, 0).is_some() { ACTIVE_DISK_WRITES_MIN } else { 0 };
+    let writes = if stage.guest.disk(contender, 0).is_some() { ACTIVE_DISK_WRITES_MIN } else { 0 };
     wait_for(&format!("the guest at {address} to be at work"), ALIVE_TIMEOUT, || {
         let now = page(address)?;
         first.check_goes_on(&now)?;

@@ -14,7 +14,7 @@ use super::drover::Drover;
 use super::guest;
 use super::qemu::{self, Qemu};
 use super::rounds::{self, Measured};
-use super::stage::{GUEST_DIRTY_MIB, GUEST_MEMORY_MIB, Stage, Who};
+use super::stage::{Contender, GUEST_DIRTY_MIB, GUEST_MEMORY_MIB, Stage};
 use super::stats::{Spread, heading, rounded, row};
 use crate::{Error, Result};
 
@@ -33,7 +33,7 @@ pub(super) struct Moved {
 
 /// A migratable guest.
 pub(super) trait Mover {
-    fn who(&self) -> Who;
+    fn contender(&self) -> Contender;
     /// The id of the VMM's process.
     fn pid(&self) -> u32;
     /// Migrates the guest to a new VMM process, which replaces the old one.
@@ -47,7 +47,7 @@ pub(super) trait Mover {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Options {
     /// The configuration under test and its baseline.
-    pub(super) pair: [Who; 2],
+    pub(super) pair: [Contender; 2],
     pub(super) vhost: bool,
     pub(super) probe: bool,
 }
@@ -65,7 +65,7 @@ pub(super) fn measure(
         if stage.guest.is_encrypted { "TLS" } else { "TCP" },
         DOWNTIME.as_millis()
     );
-    if options.pair.contains(&Who::Qemu) {
+    if options.pair.contains(&Contender::Qemu) {
         println!(
             "qemu: {}, {}, vhost {}",
             qemu::version()?,
@@ -87,17 +87,27 @@ pub(super) fn measure(
 }
 
 /// Boots a guest under the given VMM. `vhost` applies only to QEMU.
-pub(super) fn boot(stage: &Stage, who: Who, vhost: bool) -> Result<Box<dyn Mover + '_>> {
-    Ok(match who {
-        Who::Drover | Who::Xen | Who::Upgraded => Box::new(Drover::boot(stage, who)?),
-        Who::Qemu => Box::new(Qemu::boot(stage, vhost)?),
+pub(super) fn boot(
+    stage: &Stage,
+    contender: Contender,
+    vhost: bool,
+) -> Result<Box<dyn Mover + '_>> {
+    Ok(match contender {
+        Contender::Drover | Contender::Xen | Contender::Upgraded => {
+            Box::new(Drover::boot(stage, contender)?)
+        }
+        Contender::Qemu => Box::new(Qemu::boot(stage, vhost)?),
     })
 }
 
 /// Boots a guest, waits for its workload to start, and pauses it.
-pub(super) fn ready(stage: &Stage, who: Who, vhost: bool) -> Result<Box<dyn Mover + '_>> {
-    let mut mover = boot(stage, who, vhost)?;
-    guest::wait_at_work(stage, mover.who())?;
+pub(super) fn ready(
+    stage: &Stage,
+    contender: Contender,
+    vhost: bool,
+) -> Result<Box<dyn Mover + '_>> {
+    let mut mover = boot(stage, contender, vhost)?;
+    guest::wait_at_work(stage, mover.contender())?;
     mover.pause()?;
     Ok(mover)
 }
@@ -109,20 +119,20 @@ fn measure_once(
     label: &str,
     options: Options,
 ) -> Result<[f64; 3]> {
-    let who = mover.who();
+    let contender = mover.contender();
     mover.resume()?;
-    let before = guest::wait_at_work(stage, who)?;
-    let probe = options.probe.then(|| Pings::start(who.address()));
+    let before = guest::wait_at_work(stage, contender)?;
+    let probe = options.probe.then(|| Pings::start(contender.address()));
     let probe = probe.transpose().map_err(Error::probe)?;
     let moved = mover.migrate()?;
-    let after = guest::wait_at_work(stage, who)?;
+    let after = guest::wait_at_work(stage, contender)?;
     before.check_goes_on(&after)?;
     let silence = probe.map(Pings::finish).transpose().map_err(Error::probe)?;
     mover.pause()?;
     let silence_ms = silence.map_or(f64::NAN, |s| s.as_secs_f64() * 1000.0);
     println!(
         "{label:>7} {:<7} total {:>8.1} ms  pause {:>6.1} ms {} ({})",
-        who.name(),
+        contender.name(),
         moved.total_ms,
         moved.pause_ms,
         silence.map_or_else(String::new, |_| format!(" silence {silence_ms:>6.1} ms ")),
@@ -132,9 +142,10 @@ fn measure_once(
 }
 
 fn summary(measured: &Measured<3>, options: Options) -> Map<String, Value> {
-    let [ours, peer] = options.pair.map(Who::name);
+    let [ours, peer] = options.pair.map(Contender::name);
     let pairs = &measured.pairs;
-    let of = |who: usize, what: usize| Spread::of(pairs.iter().map(|pair| pair[who][what]));
+    let of =
+        |contender: usize, what: usize| Spread::of(pairs.iter().map(|pair| pair[contender][what]));
     let ratio = |what: usize| Spread::of(pairs.iter().map(|p| p[0][what] / p[1][what]));
     println!("{}", heading());
     println!("{}", row(&format!("{ours} total (ms)"), &of(0, 0)));

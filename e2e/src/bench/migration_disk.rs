@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use super::guest;
 use super::migration::{self, Mover};
 use super::rounds::{self, Measured};
-use super::stage::{GUEST_DIRTY_MIB, GUEST_MEMORY_MIB, Guest, Stage, Who};
+use super::stage::{Contender, GUEST_DIRTY_MIB, GUEST_MEMORY_MIB, Guest, Stage};
 use super::stats::{Spread, heading, rounded, row};
 use super::volume::{self, Volume};
 use crate::{Error, Result};
@@ -36,8 +36,8 @@ pub(super) fn guest(is_qemu_zero_blind: bool) -> Guest {
     guest
 }
 
-fn name(who: Who, end: usize) -> String {
-    format!("bench-{}{end}", who.name())
+fn name(contender: Contender, end: usize) -> String {
+    format!("bench-{}{end}", contender.name())
 }
 
 /// A guest and its current volume.
@@ -61,10 +61,10 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32) -> Result<Map<Stri
     let mut contestants = [None, None];
     let measured = rounds::measure(runs, warm_up, |label| {
         let mut pair = [[0.0; FIGURES.len()]; 2];
-        let places = contestants.iter_mut().zip([Who::Drover, Who::Qemu]);
-        for ((place, who), figures) in places.zip(&mut pair) {
+        let places = contestants.iter_mut().zip([Contender::Drover, Contender::Qemu]);
+        for ((place, contender), figures) in places.zip(&mut pair) {
             let work = |contestant: &mut _| measure_once(stage, contestant, label);
-            *figures = rounds::with(place, || boot(stage, who), work)?;
+            *figures = rounds::with(place, || boot(stage, contender), work)?;
         }
         Ok(pair)
     })?;
@@ -75,10 +75,10 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32) -> Result<Map<Stri
     Ok(summary(&measured))
 }
 
-fn boot(stage: &Stage, who: Who) -> Result<Contestant<'_>> {
-    let volume = Volume::make(&name(who, 0), DISK_BYTES)?;
+fn boot(stage: &Stage, contender: Contender) -> Result<Contestant<'_>> {
+    let volume = Volume::make(&name(contender, 0), DISK_BYTES)?;
     volume::fill(&volume.path(), FILLED_BYTES)?;
-    let mover = migration::ready(stage, who, false)?;
+    let mover = migration::ready(stage, contender, false)?;
     Ok(Contestant { mover, end: 0, volume })
 }
 
@@ -89,17 +89,17 @@ fn measure_once(
     label: &str,
 ) -> Result<[f64; FIGURES.len()]> {
     let Contestant { mover, end, volume } = contestant;
-    let who = mover.who();
-    let blank = Volume::make(&name(who, 1 - *end), DISK_BYTES)?;
+    let contender = mover.contender();
+    let blank = Volume::make(&name(contender, 1 - *end), DISK_BYTES)?;
     // Flush the dirty pages of the previous measurement.
     rustix::fs::sync();
     mover.resume()?;
-    let before = guest::wait_at_work(stage, who)?;
-    let probe = Pings::start(who.address()).map_err(Error::probe)?;
+    let before = guest::wait_at_work(stage, contender)?;
+    let probe = Pings::start(contender.address()).map_err(Error::probe)?;
     let sent = loopback_bytes()?;
     let moved = mover.migrate()?;
     let sent = loopback_bytes()? - sent;
-    let after = guest::wait_at_work(stage, who)?;
+    let after = guest::wait_at_work(stage, contender)?;
     before.check_goes_on(&after)?;
     let silence_ms = probe.finish().map_err(Error::probe)?.as_secs_f64() * 1000.0;
     mover.pause()?;
@@ -110,7 +110,7 @@ fn measure_once(
     println!(
         "{label:>7} {:<7} total {:>8.1} ms  sent {sent_mib:>7.1} MiB  silence {silence_ms:>6.1} ms  \
          own pause {:>6.1} ms ({})",
-        who.name(),
+        contender.name(),
         moved.wall_ms,
         moved.pause_ms,
         moved.detail
@@ -128,7 +128,7 @@ fn summary(measured: &Measured<{ FIGURES.len() }>) -> Map<String, Value> {
     let mut line = Map::new();
     println!("{}", heading());
     for (what, (label, key)) in FIGURES.into_iter().zip(KEYS).enumerate() {
-        let of = |who: usize| Spread::of(pairs.iter().map(|pair| pair[who][what]));
+        let of = |contender: usize| Spread::of(pairs.iter().map(|pair| pair[contender][what]));
         let ratio = Spread::of(pairs.iter().map(|pair| pair[0][what] / pair[1][what]));
         println!("{label}, with a disk");
         println!("{}", row("  drover", &of(0)));

@@ -41,7 +41,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Map, Value};
 
-use stage::{Guest, Stage, Who};
+use stage::{Contender, Guest, Stage};
 
 use crate::image::ensure_fio;
 use crate::lab::{Lab, LabOptions};
@@ -236,16 +236,22 @@ fn measure(args: &BenchArgs) -> Result<()> {
             };
             let runs_part = |part| only.is_none_or(|only| only == part);
             if with_qemu && runs_part(Part::Memory) {
-                line.append(&mut compare([Who::Drover, Who::Qemu], false)?);
+                line.append(&mut compare([Contender::Drover, Contender::Qemu], false)?);
             }
             if with_qemu && runs_part(Part::Encrypted) {
                 // A jailed VMM cannot load the first module. A normal host's udev loads the second,
                 // without which the kernel's AES is several times slower.
                 run(Command::new("modprobe").args(["--all", "tls", "aesni_intel"]))?;
-                line.insert("encrypted".into(), compare([Who::Drover, Who::Qemu], true)?.into());
+                line.insert(
+                    "encrypted".into(),
+                    compare([Contender::Drover, Contender::Qemu], true)?.into(),
+                );
             }
             if with_xen && runs_part(Part::Memory) {
-                line.insert("xen".to_owned(), compare([Who::Xen, Who::Drover], false)?.into());
+                line.insert(
+                    "xen".to_owned(),
+                    compare([Contender::Xen, Contender::Drover], false)?.into(),
+                );
             }
             if args.compare.is_none() && runs_part(Part::Upgrade) {
                 line.insert("upgrade".to_owned(), upgrade::measure(stage, runs, warm_up)?.into());
@@ -279,11 +285,11 @@ fn measure(args: &BenchArgs) -> Result<()> {
                 disk::measure(&stage(disk::guest(&args.fio, &options)?)?, runs, warm_up, &options)
             };
             let mut line = match with_qemu {
-                true => compare([Who::Drover, Who::Qemu])?,
+                true => compare([Contender::Drover, Contender::Qemu])?,
                 false => serde_json::json!({ "bench": "disk" }),
             };
             if with_xen {
-                line["xen"] = compare([Who::Xen, Who::Drover])?;
+                line["xen"] = compare([Contender::Xen, Contender::Drover])?;
             }
             println!("{line}");
             Ok(())

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use super::costs::{Costs, read_number};
 use super::migration::{self, Mover};
-use super::stage::{Guest, Stage, Who};
+use super::stage::{Contender, Guest, Stage};
 use super::stats::{Spread, heading, row};
 use super::{disk, guest, qemu};
 use crate::process::run;
@@ -43,8 +43,8 @@ const WORKLOADS: [(&str, Workload); 6] = [
 ];
 
 impl Workload {
-    fn run(self, stage: &Stage, iperf: &[String], who: Who) -> Result<f64> {
-        let (address, streams) = (who.address(), stage.guest.vcpus);
+    fn run(self, stage: &Stage, iperf: &[String], contender: Contender) -> Result<f64> {
+        let (address, streams) = (contender.address(), stage.guest.vcpus);
         let received_bits = |flags: &str| received_bits(iperf, address, streams, flags);
         match self {
             Self::Throughput(flags) => Ok(received_bits(flags)? / 1e6),
@@ -53,9 +53,9 @@ impl Workload {
                 Ok(received_bits(&flags)? / 8.0 / PACKET_BYTES)
             }
             Self::DeliveryRate => {
-                let before = frames(who, "tx_packets")?;
-                Self::PacketRate("").run(stage, iperf, who)?;
-                Ok((frames(who, "tx_packets")? - before) / f64::from(SECONDS))
+                let before = frames(contender, "tx_packets")?;
+                Self::PacketRate("").run(stage, iperf, contender)?;
+                Ok((frames(contender, "tx_packets")? - before) / f64::from(SECONDS))
             }
             Self::RoundTrip => {
                 let text = client(&[], &format!("ping -n -c 50 -i 0.02 {address}"))?;
@@ -95,24 +95,24 @@ pub(super) fn work_names() -> [&'static str; WORKLOADS.len()] {
 }
 
 /// A counter of the guest's tap, where `tx_packets` are the frames read from it.
-fn frames(who: Who, counter: &str) -> Result<f64> {
-    read_number(&format!("/sys/class/net/{}/statistics/{counter}", who.tap(0)))
+fn frames(contender: Contender, counter: &str) -> Result<f64> {
+    read_number(&format!("/sys/class/net/{}/statistics/{counter}", contender.tap(0)))
 }
 
 /// The frames that the guest has sent and received.
-fn all_frames(who: Who) -> Result<f64> {
-    Ok(frames(who, "rx_packets")? + frames(who, "tx_packets")?)
+fn all_frames(contender: Contender) -> Result<f64> {
+    Ok(frames(contender, "rx_packets")? + frames(contender, "tx_packets")?)
 }
 
 /// Runs the workload once more, and returns its costs per frame.
 fn costs(mover: &mut dyn Mover, work: impl FnOnce() -> Result<f64>) -> Result<Value> {
     mover.resume()?;
-    guest::page(mover.who().address())?;
-    let before = all_frames(mover.who())?;
+    guest::page(mover.contender().address())?;
+    let before = all_frames(mover.contender())?;
     let (costs, _) = Costs::of(mover.pid(), work)?;
-    let frames = all_frames(mover.who())? - before;
+    let frames = all_frames(mover.contender())? - before;
     mover.pause()?;
-    println!("  {}, per frame of {frames}: {}", mover.who().name(), costs.per(frames));
+    println!("  {}, per frame of {frames}: {}", mover.contender().name(), costs.per(frames));
     Ok(costs.per(frames))
 }
 
@@ -122,10 +122,10 @@ pub(super) fn guest(archive: &Path, vcpus: u32) -> Guest {
     Guest { memory_mib, vcpus, words: String::new(), more, ..Guest::small() }
 }
 
-fn boot(stage: &Stage, who: Who) -> Result<Box<dyn Mover + '_>> {
-    let mut mover = migration::boot(stage, who, true)?;
-    guest::page(who.address())?;
-    tools::serve_iperf(who.address())?;
+fn boot(stage: &Stage, contender: Contender) -> Result<Box<dyn Mover + '_>> {
+    let mut mover = migration::boot(stage, contender, true)?;
+    guest::page(contender.address())?;
+    tools::serve_iperf(contender.address())?;
     mover.pause().map(|()| mover)
 }
 
@@ -138,7 +138,7 @@ pub(super) fn measure(
 ) -> Result<Map<String, Value>> {
     println!("vCPUs and streams: {}; qemu: {}, vhost on", stage.guest.vcpus, qemu::version()?);
     let iperf = tools::unpack_iperf(archive, &stage.path("tools"))?;
-    let mut movers = [boot(stage, Who::Drover)?, boot(stage, Who::Qemu)?];
+    let mut movers = [boot(stage, Contender::Drover)?, boot(stage, Contender::Qemu)?];
     let mut line = Map::new();
     println!("{}", heading());
     let is_wanted = |name: &str| only.is_empty() || only.iter().any(|wanted| wanted == name);
@@ -148,8 +148,8 @@ pub(super) fn measure(
             let mut pair = [0.0; 2];
             for side in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
                 movers[side].resume()?;
-                guest::page(movers[side].who().address())?;
-                pair[side] = work.run(stage, &iperf, movers[side].who())?;
+                guest::page(movers[side].contender().address())?;
+                pair[side] = work.run(stage, &iperf, movers[side].contender())?;
                 movers[side].pause()?;
             }
             pairs.extend((round >= warm_up).then_some(pair));
@@ -162,9 +162,9 @@ pub(super) fn measure(
         println!("{}", row("  ratio, above 1: better", &ratio));
         line.insert(format!("{name}_ratio"), ratio.json());
         for mover in &mut movers {
-            let who = mover.who();
-            let costs = costs(mover.as_mut(), || work.run(stage, &iperf, who))?;
-            line.insert(format!("{}_{name}_per_frame", who.name()), costs);
+            let contender = mover.contender();
+            let costs = costs(mover.as_mut(), || work.run(stage, &iperf, contender))?;
+            line.insert(format!("{}_{name}_per_frame", contender.name()), costs);
         }
     }
     Ok(line)

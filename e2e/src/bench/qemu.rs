@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::child::Owned;
+use super::child::ChildProcess;
 use super::migration::{DOWNTIME, Moved, Mover};
-use super::stage::{BIOS, Firmware, Stage, UEFI_CODE, UEFI_VARIABLES, Who};
+use super::stage::{BIOS, Contender, Firmware, Stage, UEFI_CODE, UEFI_VARIABLES};
 use crate::process::run;
 use crate::qmp::Qmp;
 use crate::{Error, Result};
 
 const PROGRAM: &str = "qemu-system-x86_64";
-const WHO: Who = Who::Qemu;
+const WHO: Contender = Contender::Qemu;
 const MOVE_TIMEOUT: Duration = Duration::from_secs(300);
 const MIGRATION_ADDRESS: &str = "tcp:127.0.0.1:47910";
 const NBD_HOST: &str = "127.0.0.1";
@@ -122,7 +122,7 @@ pub(super) struct Qemu<'a> {
     stage: &'a Stage,
     vhost: bool,
     end: usize,
-    process: Owned,
+    process: ChildProcess,
     qmp: Qmp,
 }
 
@@ -134,7 +134,7 @@ impl<'a> Qemu<'a> {
     }
 }
 
-fn start(stage: &Stage, vhost: bool, end: usize, incoming: bool) -> Result<(Owned, Qmp)> {
+fn start(stage: &Stage, vhost: bool, end: usize, incoming: bool) -> Result<(ChildProcess, Qmp)> {
     let socket = stage.path(&format!("qemu{end}.qmp"));
     let serial = format!("file:{}", file(stage, end, "console").display());
     let mut command = command(stage, MACHINE, end, vhost, &serial);
@@ -143,7 +143,7 @@ fn start(stage: &Stage, vhost: bool, end: usize, incoming: bool) -> Result<(Owne
         command.args(["-incoming", "defer"]);
     }
     command.stdout(Stdio::null());
-    let mut process = Owned::start(command, &file(stage, end, "log"))?;
+    let mut process = ChildProcess::start(command, &file(stage, end, "log"))?;
     let qmp = Qmp::connect(&socket, || process.still_runs())?;
     Ok((process, qmp))
 }
@@ -222,7 +222,7 @@ impl Qemu<'_> {
 }
 
 impl Mover for Qemu<'_> {
-    fn who(&self) -> Who {
+    fn contender(&self) -> Contender {
         WHO
     }
 

@@ -28,7 +28,7 @@ pub(super) struct Guest {
     /// An archive that is unpacked over its initramfs.
     pub(super) more: Option<PathBuf>,
     /// Returns the name of the guest's volume at either end of a migration.
-    pub(super) volume: Option<fn(Who, usize) -> String>,
+    pub(super) volume: Option<fn(Contender, usize) -> String>,
     /// Firmware for booting from an ISO, or `None` for direct kernel boot.
     pub(super) firmware: Option<Firmware>,
     /// Whether Drover bypasses the host's page cache.
@@ -60,8 +60,8 @@ impl Guest {
     }
 
     /// The path of the guest's disk, if it has one.
-    pub(super) fn disk(&self, who: Who, end: usize) -> Option<PathBuf> {
-        self.volume.map(|name| volume::path_of(&name(who, end)))
+    pub(super) fn disk(&self, contender: Contender, end: usize) -> Option<PathBuf> {
+        self.volume.map(|name| volume::path_of(&name(contender, end)))
     }
 }
 
@@ -93,7 +93,7 @@ pub(super) struct Stage {
 
 /// The side of the comparison that a guest belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Who {
+pub(super) enum Contender {
     Drover,
     Qemu,
     /// Drover with the Xen platform.
@@ -102,7 +102,7 @@ pub(super) enum Who {
     Upgraded,
 }
 
-impl Who {
+impl Contender {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Drover => "drover",
@@ -194,13 +194,13 @@ impl Stage {
     }
 
     /// The kernel command line, the same for both.
-    pub(super) fn command_line(&self, who: Who) -> String {
-        command_line(who, &self.guest.words)
+    pub(super) fn command_line(&self, contender: Contender) -> String {
+        command_line(contender, &self.guest.words)
     }
 
     /// Whether this guest has Xen's devices.
-    pub(super) fn has_xen(&self, who: Who) -> bool {
-        who == Who::Xen || who == Who::Drover && self.is_xen
+    pub(super) fn has_xen(&self, contender: Contender) -> bool {
+        contender == Contender::Xen || contender == Contender::Drover && self.is_xen
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -209,8 +209,8 @@ impl Stage {
 }
 
 /// The kernel command line for one side of the comparison.
-pub(super) fn command_line(who: Who, words: &str) -> String {
-    format!("console=ttyS0 quiet panic=-1 drover.ip={}/24 {words}", who.address())
+pub(super) fn command_line(contender: Contender, words: &str) -> String {
+    format!("console=ttyS0 quiet panic=-1 drover.ip={}/24 {words}", contender.address())
 }
 
 impl Drop for Stage {
@@ -222,9 +222,9 @@ impl Drop for Stage {
 }
 
 fn taps() -> impl Iterator<Item = String> {
-    [Who::Drover, Who::Qemu, Who::Xen, Who::Upgraded]
+    [Contender::Drover, Contender::Qemu, Contender::Xen, Contender::Upgraded]
         .into_iter()
-        .flat_map(|who| [who.tap(0), who.tap(1)])
+        .flat_map(|contender| [contender.tap(0), contender.tap(1)])
 }
 
 fn remove_network() {

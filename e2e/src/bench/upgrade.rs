@@ -7,11 +7,10 @@
 use serde_json::{Map, Value, json};
 
 use super::drover::Drover;
-use super::guest;
 use super::migration::Mover;
-use super::rounds;
-use super::stage::{GUEST_MEMORY_MIB, Guest, Stage, Who};
+use super::stage::{Contender, GUEST_MEMORY_MIB, Guest, Stage};
 use super::stats::{Spread, heading, row};
+use super::{guest, rounds};
 use crate::Result;
 
 const HUGE_MEMORY_MIB: u64 = 512 << 10;
@@ -29,8 +28,10 @@ pub(super) fn measure(
         let (mut upgraded, mut migrated) = (None, None);
         let measured = rounds::measure(runs, warm_up, |_| {
             Ok([
-                downtime_ms(&stage, Who::Upgraded, &mut upgraded, Drover::upgrade)?,
-                downtime_ms(&stage, Who::Drover, &mut migrated, |vmm| Ok(vmm.migrate()?.pause_ms))?,
+                downtime_ms(&stage, Contender::Upgraded, &mut upgraded, Drover::upgrade)?,
+                downtime_ms(&stage, Contender::Drover, &mut migrated, |vmm| {
+                    Ok(vmm.migrate()?.pause_ms)
+                })?,
             ])
         })?;
         let pairs = || measured.pairs.iter().map(|[[upgrade], [migration]]| (upgrade, migration));
@@ -52,16 +53,16 @@ pub(super) fn measure(
 /// Measures one downtime, checking the guest's health. The guest is paused afterwards.
 fn downtime_ms<'a>(
     stage: &'a Stage,
-    who: Who,
+    contender: Contender,
     running: &mut Option<Drover<'a>>,
     replace_vmm: impl FnOnce(&mut Drover<'a>) -> Result<f64>,
 ) -> Result<[f64; 1]> {
-    let boot = || Drover::boot(stage, who).and_then(|mut vmm| vmm.pause().map(|()| vmm));
+    let boot = || Drover::boot(stage, contender).and_then(|mut vmm| vmm.pause().map(|()| vmm));
     rounds::with(running, boot, |vmm| {
         vmm.resume()?;
-        let before = guest::wait_at_work(stage, who)?;
+        let before = guest::wait_at_work(stage, contender)?;
         let downtime_ms = replace_vmm(vmm)?;
-        before.check_goes_on(&guest::wait_at_work(stage, who)?)?;
+        before.check_goes_on(&guest::wait_at_work(stage, contender)?)?;
         vmm.pause().map(|()| [downtime_ms])
     })
 }

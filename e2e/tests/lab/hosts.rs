@@ -84,7 +84,7 @@ fn a_controller_and_a_host_are_lost_for_good(world: &mut World) -> Result<()> {
     world.lab().start("host3")?;
     world.cluster.wait_agent("host3", None)?;
     ensure!(world.cluster.vmm_pids("host3")?.is_empty(), "host3 runs what it has lost");
-    wait_for("host3's agent being heard", TIMEOUT, || {
+    wait_for("host3 to reconnect", TIMEOUT, || {
         Ok((vpsctl.call(&["node", "readmit", "host3"])?.code == 0).then_some(()))
     })?;
     world.cluster.wait_nodes_ready(3, TIMEOUT)?;
@@ -207,7 +207,7 @@ fn automatic_balancing_converges(world: &mut World) -> Result<()> {
     })?;
     let begun = Instant::now();
     while begun.elapsed() < QUIET_PERIOD {
-        ensure!(hosts(world)? == ["host1", "host2", "host3"], "they go on moving");
+        ensure!(hosts(world)? == ["host1", "host2", "host3"], "migrations continue");
         std::thread::sleep(Duration::from_secs(5));
     }
     vpsctl.run(&["cluster", "policy", "set", "balance=off"])?;

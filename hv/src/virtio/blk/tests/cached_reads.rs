@@ -82,7 +82,7 @@ fn throttled_queues_continue_within_a_turn() {
         bench.driver.offer(0, 0);
     }
     bench.driver.kick(0);
-    wait_until("as many as may be are in flight", || gate.submitted() == bound);
+    wait_until("the in-flight limit is reached", || gate.submitted() == bound);
     for _ in 0..bound {
         gate.release_untold(0, Ok(()));
     }

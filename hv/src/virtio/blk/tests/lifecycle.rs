@@ -252,7 +252,7 @@ fn bytes_in_flight_are_bounded() {
     for done in 0..20 {
         // The limit is reached each time, before one request is completed.
         let most = bound.min(20 - done);
-        wait_until("as many as may be are in flight", || gate.held() >= most);
+        wait_until("the in-flight limit is reached", || gate.held() >= most);
         gate.release(0, Ok(()));
     }
     for queue in 0..2 {
