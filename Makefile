@@ -11,7 +11,7 @@ LAB := $(BIN)/drover-lab
 BENCH := --features drover-e2e/bench
 
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-build check scenario docs features build build-lab build-bench packages image test test-long demo \
+.PHONY: help setup setup-build check scenario docs site features build build-lab build-bench packages image test test-long demo \
 	bench-migration bench-disk bench-net bench-routing bench-addresses bench-boot bench-scale bench-store bench-api \
 	bench-backup bench-failover bench-import lab-up lab-down lint fmt
 
@@ -119,6 +119,9 @@ fmt: ## Format the code
 
 docs: setup-build ## Regenerate the reference pages in docs/
 	UPDATE_EXPECT=1 cargo test --quiet --workspace --tests generated_page
+
+site: ## Build the manual as a searchable site in target/site
+	@scripts/site
 
 features: ## Regenerate build/features/Cargo.toml after changing dependencies
 	@. scripts/lib.sh && . scripts/env.sh && cargo_tool cargo-hakari && cargo hakari generate

@@ -404,12 +404,6 @@ fn parse_member(text: &str) -> Result<(MemberId, String), ConfigError> {
     Ok((id, address.to_owned()))
 }
 
-/// Whether this is a valid `host:port` and not a wildcard address.
-#[must_use]
-pub fn is_address(address: &str) -> bool {
-    check_address("", address).is_ok()
-}
-
 fn check_address(flag: &'static str, address: &str) -> Result<(), ConfigError> {
     if parse_value::<HostPort>(flag, address)?.is_wildcard() {
         return Err(invalid_flag(

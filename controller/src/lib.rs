@@ -64,6 +64,9 @@
 
 pub mod api;
 pub mod config;
+pub mod driver;
+#[cfg(test)]
+mod layers;
 pub mod model;
 pub mod monitoring;
 pub mod mtls;

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use drover_controller::api::{self, Service, ServiceOptions, access::ANONYMOUS_BYTES_MAX};
-use drover_controller::config::{Args, Config, is_address};
-use drover_controller::monitoring::{metrics, readiness};
+use drover_controller::api::{self, ANONYMOUS_BYTES_MAX, Service, ServiceOptions, metrics};
+use drover_controller::config::{Args, Config};
+use drover_controller::monitoring::readiness;
 use drover_controller::mtls::Mtls;
 use drover_controller::offline_backup::{self, BackupArgs};
 use drover_controller::raft::{
@@ -16,12 +16,12 @@ use drover_controller::raft::{
 use drover_controller::restore::{self, RestoreArgs, RestoreError};
 use drover_controller::scheduler::Strategy;
 use drover_controller::session::Hub;
-use drover_controller::web;
 use drover_controller::workflows::Settings;
-use drover_controller::workflows::engine::driver;
+use drover_controller::{driver, web};
 use drover_identity::Gate;
 use drover_identity::admission::Admission;
 use drover_telemetry::{TraceServer, tasks};
+use drover_types::HostPort;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
@@ -149,7 +149,7 @@ async fn run(config: Config) -> Result<(), Error> {
         )),
         None => None,
     };
-    if !is_address(&config.advertise) {
+    if !HostPort::is_connectable(&config.advertise) {
         tracing::warn!(
             address = config.advertise,
             "other machines cannot reach this address: set --advertise"

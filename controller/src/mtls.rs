@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::interval;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::model::{SECURITY_KEY, SecurityRecord};
+use crate::model::{SECURITY_KEY, SecurityRecord, machines};
 use crate::store::{MemberId, Record, Store, Table, Versioned, View};
 
 /// Interval for closing connections whose certificates have expired.
@@ -144,11 +144,6 @@ impl Mtls {
 
 pub(crate) fn is_revoked(row: &MachineRecord) -> bool {
     row.revoke_time.is_some()
-}
-
-/// The records of a node's keys. A node that has rejoined has several.
-pub(crate) fn machines(view: &View, node: &str) -> Vec<Versioned<MachineRecord>> {
-    view.list::<MachineRecord>(&format!("{node}/"), "", usize::MAX)
 }
 
 /// The record of a node's current key.

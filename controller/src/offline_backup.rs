@@ -8,8 +8,7 @@ use std::path::PathBuf;
 use clap::Parser;
 
 use crate::model::{DomainRecord, NodeRecord};
-use crate::raft::{Fatal, SnapshotPieces, read_offline};
-use crate::restore::MAGIC;
+use crate::raft::{BACKUP_MAGIC, Fatal, SnapshotPieces, read_offline};
 use crate::store::{OpenError, RocksEngine, View};
 
 /// Writes a cluster backup from the data directory of a stopped controller.
@@ -78,7 +77,7 @@ pub fn backup(args: &BackupArgs) -> Result<String, BackupError> {
 }
 
 fn write(mut file: File, pieces: SnapshotPieces) -> std::io::Result<()> {
-    file.write_all(MAGIC)?;
+    file.write_all(BACKUP_MAGIC)?;
     let mut encoder = zstd::Encoder::new(file, zstd::DEFAULT_COMPRESSION_LEVEL)?;
     encoder.include_checksum(true)?;
     for piece in pieces {

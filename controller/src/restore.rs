@@ -25,7 +25,7 @@ use crate::model::{
     EventRecord, GarbageRecord, NodeRecord, OperationRecord, SnapshotRecord, TokenRecord,
     VolumeRecord, is_active,
 };
-use crate::raft::{IdentityError, RestoredGroup, SnapshotError, SnapshotReader};
+use crate::raft::{BACKUP_MAGIC, IdentityError, RestoredGroup, SnapshotError, SnapshotReader};
 use crate::store::{MemberId, OpenError, Record, RocksEngine, State, Txn, View};
 use crate::version::ClusterVersion;
 use crate::workflows::backup::takeover;
@@ -33,8 +33,6 @@ use crate::workflows::node::recovery::metadata::hold_deletion;
 use crate::workflows::timestamp;
 use crate::workflows::tokens::is_session;
 
-/// The header of a cluster backup. A Raft snapshot in one zstd frame follows.
-pub const MAGIC: &[u8] = b"drover cluster backup 1\n";
 const READ_BYTES: usize = 256 << 10;
 
 /// Restores a cluster backup into the data directory of a new controller.
@@ -175,9 +173,9 @@ fn has_data(dir: &Path) -> bool {
 fn read(path: &Path) -> Result<(String, State), RestoreError> {
     let failed = |source| RestoreError::File { path: path.to_owned(), source };
     let mut file = BufReader::new(File::open(path).map_err(failed)?);
-    let mut magic = [0; MAGIC.len()];
+    let mut magic = [0; BACKUP_MAGIC.len()];
     match file.read_exact(&mut magic) {
-        Ok(()) if magic == MAGIC => {}
+        Ok(()) if magic == BACKUP_MAGIC => {}
         Ok(()) => return Err(RestoreError::Other(path.to_owned())),
         Err(e) if e.kind() == std::io::ErrorKind::UnexpectedEof => {
             return Err(RestoreError::Other(path.to_owned()));

@@ -17,7 +17,7 @@
 //! # Invariants
 //!
 //! - State is persisted before it is acted on. After a crash in between, the records may be too
-//!   restrictive, but never too permissive ([`records`]).
+//!   restrictive, but never too permissive ([`state::records`]).
 //! - The agent stops no guest and deletes no volume until it has received the desired state from a
 //!   controller (I4).
 //! - A guest that the controller may restart elsewhere runs only while it has a [`lease`] (I1).
@@ -30,45 +30,36 @@
 //!
 //! [`decide`] is the pure function with all rules about domains. [`mod@domain`] executes its
 //! actions, [`node`] owns the domain tasks, and [`session`] communicates with the leader.
-//! [`records`] lists a domain's files, and [`process`] explains how a VMM is found after a restart.
+//! [`state::records`] lists a domain's files, and [`host::process`] explains how a VMM is found after a restart.
 //! [`storage`] reconciles the node's pools in a separate task, with its own invariants, and `jobs`
 //! runs backups and fencing. Controllers and other agents call [`service`]. [`meter`] records usage
 //! for billing, and [`history`] for graphs.
 //! [`metrics`] and [`checks`] serve operators, and [`shutdown`] handles domains when the node shuts
 //! down.
 
-pub mod assignment_cache;
-pub mod certificates;
 pub mod checks;
 pub mod cli;
+pub mod cluster;
 pub mod console;
-mod controllers;
-mod core_scheduling;
 pub mod decide;
 pub mod desired;
 pub mod domain;
 pub mod error;
-pub mod grants;
 pub mod history;
-pub mod huge_pages;
-pub mod identity;
+pub mod host;
 mod jobs;
 pub mod lease;
-mod membership;
 pub mod meter;
 pub mod metrics;
 pub mod net;
 pub mod node;
-pub mod numa;
 pub mod observe;
-pub mod process;
-pub mod records;
 pub mod seed;
 pub mod service;
 pub mod session;
 pub mod shutdown;
 pub mod startup;
-mod state_entry;
+pub mod state;
 pub mod storage;
 pub mod upgrades;
 pub mod usage;

@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
 use crate::error::{Error, blocking};
-use crate::state_entry::StateEntry;
+use crate::state::state_entry::StateEntry;
 
 const FILE_VERSION: u32 = 1;
 /// A power failure loses the usage of up to this interval, plus the two seconds between VMM

@@ -21,28 +21,27 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::assignment_cache::AssignmentCache;
+use crate::cluster::membership::{Membership, StateRejection};
 use crate::desired::{DesiredDomain, is_uid};
 use crate::domain::{Domain, DomainView, NodeContext};
 use crate::error::{Error, blocking};
 use crate::history::{self, Histories};
-use crate::identity::StateDir;
 pub use crate::jobs::FailoverHook;
 use crate::jobs::Jobs;
 use crate::lease::Leases;
-use crate::membership::{Membership, StateRejection};
 use crate::meter::Meter;
-use crate::net;
 use crate::net::dhcp::DhcpServers;
 use crate::net::firewall::{DomainFirewall, DropCounters, Firewalls};
 use crate::net::floating::FloatingAnnouncer;
 use crate::net::routing::{self, Router};
 use crate::observe::{note_newer_sizes, shorten};
 use crate::shutdown::ShutdownRelay;
-use crate::startup;
-use crate::state_entry::StateEntry;
+use crate::state::assignment_cache::AssignmentCache;
+use crate::state::identity::StateDir;
+use crate::state::state_entry::StateEntry;
 use crate::storage::{DesiredStorage, View as StorageView, VolumeUser};
 use crate::usage::Sampler;
+use crate::{net, startup};
 
 /// Timeout for the initial observation of all domains; the first report does not wait for hung
 /// ones.

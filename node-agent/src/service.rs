@@ -9,9 +9,9 @@ use drover_proto::agent::v1::{
 use drover_proto::v1::{ConsoleInput, ImportImageRequest, ScreenInput};
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::cluster::grants::Grants;
 use crate::console::{Console, ConsoleResponses, ScreenResponses};
 use crate::domain::guest::Guests;
-use crate::grants::Grants;
 use crate::storage::{
     ImageResponses, Images, ImportResponses, VolumeResponses, Volumes, WriteResponses,
 };

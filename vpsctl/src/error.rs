@@ -1,8 +1,7 @@
 //! The error type of all commands, with each error's message, hint and exit code.
 
 use drover_proto::v1::{Operation, OperationState};
-use drover_types::Reason;
-use drover_types::StablePhrase;
+use drover_types::{Reason, StablePhrase};
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 

@@ -46,6 +46,7 @@ pub(crate) use memory_pressure::OvercommittedMemory;
 pub(crate) use network_needs::NetworkNeeds;
 pub use network_pools::{NetworkPool, network_pools};
 pub use observed::{DomainReport, NodeObservation, Observed, ReportChanges};
+pub(crate) use records::machines;
 pub use records::*;
 pub(crate) use routes::{has_routes, one_node_routing, receives_subnets, subnets, subnets_node};
 pub use sales::{Amounts, Collection, Sales, disk_bytes};

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 pub use drover_proto::raft::v1::{GroupRecord, MemberRecord};
+use drover_proto::store::v1::MachineRecord;
 pub use drover_proto::store::v1::OverdueRecord;
 pub use drover_proto::store::v1::{
     AddressRecord, AuditRecord, BackupContent, BackupJob, BackupRecord, BackupSeriesRecord,
@@ -21,7 +22,7 @@ use drover_proto::v1::{
 use drover_types::{DomainId, ManagedBridge, NodeId, OperationId};
 
 use crate::scheduler::Resources;
-use crate::store::{Record, Table, Versioned};
+use crate::store::{Record, Table, Versioned, View};
 
 /// The label that names a domain's tenant.
 pub const TENANT_LABEL: &str = "tenant";
@@ -353,4 +354,9 @@ pub fn span_id(operation: &OperationRecord) -> u64 {
 #[must_use]
 pub fn span_of(operation: &OperationRecord) -> String {
     drover_telemetry::with_span_id(&operation.trace_parent, span_id(operation))
+}
+
+/// The records of a node's keys. A node that has rejoined has several.
+pub(crate) fn machines(view: &View, node: &str) -> Vec<Versioned<MachineRecord>> {
+    view.list::<MachineRecord>(&format!("{node}/"), "", usize::MAX)
 }

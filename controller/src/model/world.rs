@@ -13,12 +13,11 @@ use super::desired_revisions::DesiredRevisions;
 use super::floating::FloatingIndex;
 use super::index::Index;
 use super::loads::{Load, Loads, PoolAllocation};
-use super::records;
 use super::routing_index::RoutingIndex;
 use super::{
     Backups, ClusterRecord, DomainRecord, FloatingAddressRecord, GarbageRecord, GroupRecord,
     History, ImageRecord, MemberRecord, NetworkRecord, NodeRecord, OperationRecord, Sales,
-    SnapshotRecord, VolumeRecord,
+    SnapshotRecord, VolumeRecord, records,
 };
 use crate::scheduler::{Origin, PoolNeeds, snapshots_follow};
 use crate::store::{MemberId, Versioned};

@@ -8,12 +8,33 @@ use std::time::{Duration, SystemTime};
 
 use drover_proto::v1::{EventSeverity, OperationState};
 use drover_telemetry::PastSpan;
+use drover_telemetry::metrics::Durations;
 use tokio::time::Instant;
 
-use super::metrics::{COMMITS, OPERATIONS, PAUSES};
 use super::word;
 use crate::model::{EventRecord, OperationRecord, is_active, span_id, span_of};
 use crate::store::{CommitError, Revision, Store, Txn};
+
+pub(crate) static COMMITS: Durations<0> = Durations::new(
+    "drover_raft_commit_duration_seconds",
+    "Time until a write is on disk on a quorum of controllers",
+    [],
+    Duration::from_micros(500),
+);
+
+pub(crate) static OPERATIONS: Durations<2> = Durations::new(
+    "drover_operation_duration_seconds",
+    "Duration of operations completed by this controller",
+    ["drover_operation_kind", "drover_operation_state"],
+    Duration::from_millis(250),
+);
+
+pub(crate) static PAUSES: Durations<0> = Durations::new(
+    "drover_migration_pause_duration_seconds",
+    "Guest downtime during live migrations",
+    [],
+    Duration::from_millis(1),
+);
 
 /// Calls [`Store::commit`] and emits logs, metrics and spans for the transaction.
 pub(crate) async fn commit(

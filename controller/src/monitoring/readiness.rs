@@ -31,7 +31,7 @@ pub async fn report(health: HealthReporter, store: Store) -> Infallible {
     }
 }
 
-pub(super) async fn is_ready(store: &Store) -> bool {
+pub(crate) async fn is_ready(store: &Store) -> bool {
     let status = store.status();
     let votes = status.members.iter().any(|member| {
         member.id == status.member && matches!(member.role, Role::Leader | Role::Follower)

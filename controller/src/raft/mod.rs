@@ -58,3 +58,6 @@ pub use node::{
 pub use peers::PeerRejection;
 pub use service::{RaftReceiver, RaftServer};
 pub use snapshot::{SnapshotError, SnapshotPieces, SnapshotReader};
+
+/// The header of a cluster backup. A Raft snapshot in one zstd frame follows.
+pub const BACKUP_MAGIC: &[u8] = b"drover cluster backup 1\n";

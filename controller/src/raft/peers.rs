@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use drover_proto::raft::v1 as pb;
+use drover_types::HostPort;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
@@ -24,7 +25,6 @@ use tonic::{Code, Status};
 
 use super::admission::{Caller, Standing};
 use super::identity::{GROUP_KEY, Identity, member_key};
-use crate::config::is_address;
 use crate::store::{MemberId, MemberStatus, REPLACE_MEMBER, State, Store, Txn, Versioned, View};
 use crate::version::ClusterVersion;
 
@@ -390,7 +390,8 @@ impl Peers {
                 *streams.entry(*id).or_default() += 1;
                 return false;
             }
-            let contact = contacts.get(id).filter(|contact| is_address(&contact.address));
+            let contact =
+                contacts.get(id).filter(|contact| HostPort::is_connectable(&contact.address));
             match contact {
                 Some(contact) if caller.has_state => {
                     drop(peers.insert(*id, contact.address.clone()))

@@ -57,7 +57,7 @@ pub struct Hub {
 }
 
 /// Addresses by node. Nodes without any are omitted.
-pub(super) type HostAddresses = BTreeMap<NodeId, Vec<String>>;
+pub(crate) type HostAddresses = BTreeMap<NodeId, Vec<String>>;
 
 struct Inner {
     clock: ClusterClock,
@@ -82,12 +82,12 @@ struct Session {
 }
 
 /// An open session. Dropping it marks the node as disconnected.
-pub(super) struct OpenSession {
+pub(crate) struct OpenSession {
     hub: Arc<Hub>,
     node: NodeId,
     id: u64,
     /// Closed when a newer session of the node replaces this one.
-    pub(super) replaced: watch::Receiver<()>,
+    pub(crate) replaced: watch::Receiver<()>,
 }
 
 impl Hub {
@@ -146,7 +146,7 @@ impl Hub {
     }
 
     /// Records whether a connecting node belongs to another cluster.
-    pub(super) fn record_foreign(&self, node: &NodeId, is_foreign: bool) {
+    pub(crate) fn record_foreign(&self, node: &NodeId, is_foreign: bool) {
         let now_ms = self.now().mono_ms;
         self.lock().foreign.record(node, is_foreign, now_ms);
     }
@@ -288,7 +288,7 @@ impl Hub {
     }
 
     /// Subscribes to possible changes of a node's desired state.
-    pub(super) fn desired(&self, node: &NodeId) -> Listener<NodeId> {
+    pub(crate) fn desired(&self, node: &NodeId) -> Listener<NodeId> {
         self.desired.listen(node.clone())
     }
 
@@ -310,7 +310,7 @@ impl Hub {
     }
 
     /// The nodes' own addresses on guest networks.
-    pub(super) fn host_addresses(&self) -> watch::Receiver<Arc<HostAddresses>> {
+    pub(crate) fn host_addresses(&self) -> watch::Receiver<Arc<HostAddresses>> {
         self.host_addresses.subscribe()
     }
 
@@ -330,7 +330,7 @@ impl Hub {
 
     /// Renews a node's lease on Hello, before its first report. Otherwise the node would be marked
     /// lost again as soon as it is registered as READY.
-    pub(super) fn renew_lease(&self, node: &NodeId) {
+    pub(crate) fn renew_lease(&self, node: &NodeId) {
         let now_ms = self.now().mono_ms;
         self.lock().observed.node_mut(node).last_seen_ms = now_ms;
     }
@@ -338,7 +338,7 @@ impl Hub {
     /// Schedules a slot of length `time` for a new session's full state exchange, at most
     /// `wait_max` away. All agents reconnect to a new leader at once, and would otherwise delay API
     /// calls.
-    pub(super) fn first_turn(&self, time: Duration, wait_max: Duration) -> Instant {
+    pub(crate) fn first_turn(&self, time: Duration, wait_max: Duration) -> Instant {
         let (now, mut inner) = (Instant::now(), self.lock());
         let turn = inner.turns_end.clamp(now, now + wait_max);
         inner.turns_end = turn + time;
@@ -346,7 +346,7 @@ impl Hub {
     }
 
     /// Opens a session. An older one of the same node ends.
-    pub(super) fn open(self: &Arc<Self>, node: &NodeId, boot_id: &str) -> OpenSession {
+    pub(crate) fn open(self: &Arc<Self>, node: &NodeId, boot_id: &str) -> OpenSession {
         let now_ms = self.now().mono_ms;
         let (alive, replaced) = watch::channel(());
         let mut inner = self.lock();
@@ -412,7 +412,7 @@ impl Hub {
 
 impl OpenSession {
     /// Replaces the node's last report.
-    pub(super) fn report(&self, mut report: Report, taken_in: u64) {
+    pub(crate) fn report(&self, mut report: Report, taken_in: u64) {
         let now_ms = self.hub.now().mono_ms;
         let mut inner = self.hub.lock();
         if !self.is_current(&inner) || !inner.observed.nodes.contains_key(&self.node) {
@@ -424,7 +424,7 @@ impl OpenSession {
     }
 
     /// Renews the node's lease, and leaves its last report as it is.
-    pub(super) fn heartbeat(&self) {
+    pub(crate) fn heartbeat(&self) {
         let now_ms = self.hub.now().mono_ms;
         let mut inner = self.hub.lock();
         if self.is_current(&inner) {
@@ -434,7 +434,7 @@ impl OpenSession {
 
     /// Advances the acknowledged revision, because the desired state that the agent confirmed is
     /// unchanged up to `taken_in`.
-    pub(super) fn knows_until(&self, taken_in: u64) {
+    pub(crate) fn knows_until(&self, taken_in: u64) {
         let mut inner = self.hub.lock();
         let held = inner.observed.nodes.get(&self.node);
         let knew = held.map_or(taken_in, |held| held.acked_revision);

@@ -1,26 +1,10 @@
-//! Agent sessions: each agent keeps one ordered stream to the leader.
-//!
-//! The agent reports the node's actual state, and the controller sends its desired state. A session
-//! starts with the full state and continues with deltas. After a broken stream, a restart or a
-//! leader change, the next session resynchronises both sides.
-//!
-//! - [`Hub`]: the rows and the agents' latest reports
-//! - [`Sessions`]: the gRPC service
-//! - `run`: the lifecycle of one session
-//! - `leases`: confirms requests for the leases of guests with automatic restart
-//! - `usage`: usage batches from agents
-//! - `shutdown`: notifications that a node is shutting down
+//! The state that agents' sessions, the reconcile loop and the API share: the [`Hub`]. The sessions
+//! themselves are served by `api/handlers/agent_session`.
 
 mod foreign;
-mod hello;
 mod hub;
 mod keyed_notify;
-mod leases;
-mod run;
-mod shutdown;
-mod tunnels;
-mod usage;
 
 pub use hub::{ClusterSnapshot, Hub};
+pub(crate) use hub::{HostAddresses, OpenSession};
 pub use keyed_notify::Listener;
-pub use run::Sessions;

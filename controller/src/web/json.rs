@@ -8,13 +8,7 @@ use serde_json::{Value, json};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetail, StatusExt};
 
-use super::transcode::to_json;
 use crate::api::errors::code_name;
-
-/// Serialises an API message as JSON. `name` is its fully qualified protobuf type.
-pub(crate) fn of_message(name: &str, message: &impl prost::Message) -> Result<Vec<u8>, Status> {
-    to_json(name, &message.encode_to_vec())
-}
 
 pub(super) fn response(text: impl Into<Body>) -> Response {
     let mut response = Response::new(text.into());

@@ -7,7 +7,7 @@
 //!
 //! - `routes`: maps paths to methods, using the `google.api.http` options
 //! - `rest`: translates requests to gRPC calls
-//! - [`transcode`], `json`: messages and errors as JSON
+//! - `json`: responses and errors as JSON
 //! - `openapi`: the OpenAPI document
 //! - `socket`: the serial console and the VNC screen over WebSockets
 //! - `upload`: an image file in the body of a request
@@ -15,14 +15,13 @@
 //! - [`tls`]: the HTTPS certificate
 
 mod assets;
-pub(crate) mod json;
+mod json;
 mod openapi;
 mod rest;
 mod routes;
 mod socket;
 pub mod tls;
-pub mod transcode;
-mod upload;
+pub mod upload;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -81,7 +80,7 @@ impl Gateway {
     }
 }
 
-/// Accepts connections forever. `api` comes from [`routes`](crate::api::routes).
+/// Accepts connections forever. `api` comes from [`routes`](crate::api::routes()).
 pub async fn serve(listener: TcpListener, tls: Option<watch::Receiver<TlsAcceptor>>, api: Routes) {
     let (admission, api) = (Admission::default(), TraceServer.layer(api.prepare()));
     loop {

@@ -24,10 +24,10 @@ use tonic::{Code, Status};
 use tonic_types::ErrorDetails;
 
 use super::routes::{ROUTES, Route};
-use super::transcode::to_json;
 use super::{Gateway, forwarded_headers, json};
-use crate::api::access::Transcoder;
+use crate::api::Transcoder;
 use crate::api::errors::{excerpt, invalid, with};
+use crate::api::transcode::to_json;
 use crate::workflows::{Refusal, cut};
 
 pub(super) async fn answer(gateway: Gateway, request: Request) -> Response {

@@ -5,9 +5,7 @@ use std::sync::LazyLock;
 use drover_proto::Method;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 
-pub(super) static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(drover_proto::FILE_DESCRIPTOR_SET).expect("protoc has written them")
-});
+use crate::api::transcode::POOL;
 
 pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     let methods = POOL.services().flat_map(|service| service.methods().collect::<Vec<_>>());

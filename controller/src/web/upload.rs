@@ -18,6 +18,7 @@ use super::routes::ROUTES;
 use super::{Gateway, forwarded_headers, json, rest};
 use crate::api::Upload;
 use crate::api::errors::invalid;
+use crate::api::transcode::of_message;
 
 const SUFFIX: &str = ":upload";
 
@@ -45,7 +46,7 @@ async fn upload(gateway: Gateway, request: Request) -> Result<Response, Status> 
     let mut answers = ImageServiceClient::new(gateway.api).import_image(call).await?.into_inner();
     while let Some(answer) = answers.message().await? {
         if let Some(image) = answer.image {
-            return Ok(json::response(json::of_message("drover.v1.Image", &image)?));
+            return Ok(json::response(of_message("drover.v1.Image", &image)?));
         }
     }
     Err(Status::aborted("the import ended without an image"))

@@ -40,7 +40,7 @@ async fn a_target_is_tested_and_receives_a_state_that_restores() {
     let stored = Target::new(&Location::Directory(directory.path().into()), key.public()).unwrap();
     let mut file = Vec::new();
     stored.get_state(&stored.states().await.unwrap()[0], &key, &mut file).await.unwrap();
-    assert!(file.starts_with(drover_controller::restore::MAGIC));
+    assert!(file.starts_with(drover_controller::raft::BACKUP_MAGIC));
 
     // An unmounted target is an error, not an empty place to write to.
     std::fs::remove_dir_all(directory.path()).unwrap();

@@ -1,7 +1,7 @@
 //! Metrics and the diagnosis, with the real history service of two agents.
 
 use drover_agent::history::{self, Histories, HistoryServer, Owner, Reading};
-use drover_agent::records::AgentDirs;
+use drover_agent::state::records::AgentDirs;
 use drover_identity::Dialer;
 use drover_proto::agent::v1::history_service_server::HistoryServiceServer;
 use drover_proto::v1::Consumed;

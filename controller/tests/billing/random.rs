@@ -1,6 +1,6 @@
 //! Calls every API method with random messages generated from its descriptor.
 
-use drover_controller::web::transcode::to_json;
+use drover_controller::api::transcode::to_json;
 use drover_proto::Method;
 use prost::Message;
 use prost_reflect::{

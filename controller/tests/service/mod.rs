@@ -12,12 +12,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use drover_controller::api::{self, Service, ServiceOptions};
+use drover_controller::driver;
 use drover_controller::raft::{self, Claim, Limits, RunningMember, StartOptions};
 use drover_controller::scheduler::Strategy;
 use drover_controller::session::Hub;
 use drover_controller::store::Store;
 use drover_controller::workflows::Settings;
-use drover_controller::workflows::engine::driver;
 use drover_proto::v1::domain_service_client::DomainServiceClient;
 use drover_proto::v1::node_service_client::NodeServiceClient;
 use drover_proto::v1::operation_service_client::OperationServiceClient;

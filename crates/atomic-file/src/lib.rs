@@ -107,7 +107,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         AtomicFile::new(&path).write("old").unwrap();
-        let fill = |file: &mut File| file.write_all(b"half").and(Err(io::Error::other("full")));
+        let fill = |file: &mut File| {
+            file.write_all(b"half")?;
+            Err(io::Error::other("full"))
+        };
         AtomicFile::new(&path).write_with::<()>(fill).unwrap_err();
         assert_eq!(fs::read_to_string(&path).unwrap(), "old");
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);

@@ -15,8 +15,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::certificate::{self, SigningRequest, Times};
 use crate::credentials::{certificates, now};
-use crate::key;
-use crate::{Credentials, CredentialsWatch, Error, Identity};
+use crate::{Credentials, CredentialsWatch, Error, Identity, key};
 
 /// Lifetime of a machine certificate. Renewal starts halfway through.
 pub const LEAF_LIFE: Duration = Duration::from_secs(7 * 24 * 3600);

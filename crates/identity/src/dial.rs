@@ -1,10 +1,9 @@
 //! Outgoing connections: uses TLS where the peer supports it, and verifies the peer's identity.
 
-use std::fmt;
 use std::future::Future;
-use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use drover_types::StablePhrase::OtherCluster;
 use hyper_util::rt::TokioIo;

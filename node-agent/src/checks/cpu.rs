@@ -5,7 +5,7 @@ use std::path::Path;
 
 use drover_proto::v1::Finding;
 
-use crate::core_scheduling;
+use crate::host::core_scheduling;
 
 /// Runs all CPU checks. Blocks.
 pub(super) fn check(wants_core_scheduling: bool) -> Vec<Finding> {

@@ -7,7 +7,8 @@ use drover_identity::Credentials;
 use drover_proto::v1::Finding;
 
 use crate::domain::{NodeContext, has_bios, has_uefi};
-use crate::{huge_pages, shutdown};
+use crate::host::huge_pages;
+use crate::shutdown;
 
 /// A certificate is renewed with three and a half days left.
 const VALIDITY_MIN: Duration = Duration::from_secs(48 * 3600);

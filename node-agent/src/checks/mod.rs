@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::transport::Endpoint;
 use tonic::{Code, Request, Response, Status};
 
-use crate::certificates::Certificates;
+use crate::cluster::certificates::Certificates;
 use crate::domain::NodeContext;
 use crate::error::blocking;
 use crate::lease::watchdog::Watchdog;

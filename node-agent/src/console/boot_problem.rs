@@ -6,7 +6,7 @@
 use drover_proto::agent::v1::BootProblem;
 
 use super::last_run::LastRun;
-use crate::records::DomainFiles;
+use crate::state::records::DomainFiles;
 
 /// Enough for a kernel's stack trace and register dump after a panic.
 const TAIL_BYTES: usize = 16 << 10;

@@ -15,7 +15,7 @@ use drover_vmm_api::last_run::{LOG_BYTES, LOG_FILE, SCREEN_FILE};
 use super::last_screen::LastScreen;
 use crate::domain::open_untrusted;
 use crate::error::Error;
-use crate::records::DomainFiles;
+use crate::state::records::DomainFiles;
 
 const TENANT_FILE: &str = "run-tenant";
 /// The interval at which a viewer's connection checks whether the output has been deleted.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{millis, restores};
 use crate::desired::{DomainAssignment, Role};
-use crate::records::DomainRecord;
+use crate::state::records::DomainRecord;
 
 /// A guest can set its clock at any rate, and the controller stores each reported change.
 const CLOCK_REPORT_INTERVAL: Duration = Duration::from_secs(60);

@@ -43,7 +43,7 @@ use drover_proto::v1::RestartPolicy;
 use drover_proto::vmm::v1::{DiskStatus, VmmState};
 
 use crate::desired::{DesiredDomain, DomainAssignment, Outgoing, Owner, Power, Role};
-use crate::records::{DomainRecord, End, EndReason};
+use crate::state::records::{DomainRecord, End, EndReason};
 pub use boot::{ClockOffset, cd_generation, final_clock_offset};
 pub use hardware::{adjust_hardware, is_settled, lacks_hardware};
 pub use plug::{LiveDisk, SEED_SERIAL, plug};

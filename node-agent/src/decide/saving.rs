@@ -5,7 +5,7 @@
 
 use super::{Action, Disks, Facts, Migration, is_leaving, is_new_start};
 use crate::desired::{Disk, DomainAssignment, Owner, Role};
-use crate::records::{DomainRecord, SaveRecord};
+use crate::state::records::{DomainRecord, SaveRecord};
 
 /// Decides for a running guest that should be saved. The save is attempted once, when its volume is
 /// ready. After a failure the guest keeps running until the desired state changes.

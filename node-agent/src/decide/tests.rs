@@ -5,7 +5,7 @@ mod rules;
 
 use super::*;
 use crate::desired::Disk;
-use crate::records::{Handover, OutgoingRecord, Run};
+use crate::state::records::{Handover, OutgoingRecord, Run};
 use drover_proto::v1::{DiskLimits, DomainSpec};
 
 const NOW: u64 = 1_000_000;

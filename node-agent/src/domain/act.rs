@@ -9,7 +9,7 @@ use super::client::VmmClient;
 use crate::decide::Action;
 use crate::desired::{DomainAssignment, Role};
 use crate::error::Error;
-use crate::records::DomainRecord;
+use crate::state::records::DomainRecord;
 
 /// The delay after a failed hot-add. Each attempt starts a process, and may pause the guest.
 const GROW_RETRY_MS: u64 = 30_000;

@@ -17,7 +17,7 @@ use serde::Deserialize;
 use crate::decide::SEED_SERIAL;
 use crate::desired::{Disk, DomainAssignment, Role, disk_name};
 use crate::error::Error;
-use crate::records::{DomainFiles, EndReason, Handover};
+use crate::state::records::{DomainFiles, EndReason, Handover};
 
 /// A VMM's log is rotated above the first size, and its tail of the second size is kept.
 const LOG_BYTES_MAX: u64 = 1 << 20;
@@ -414,7 +414,8 @@ mod tests {
 
     /// Creates the VMM's output directory and returns the domain's paths.
     fn files_in(dir: &tempfile::TempDir) -> DomainFiles {
-        let dirs = crate::records::AgentDirs { state: dir.path().into(), run: dir.path().into() };
+        let dirs =
+            crate::state::records::AgentDirs { state: dir.path().into(), run: dir.path().into() };
         let files = dirs.domain("4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11");
         fs::create_dir_all(&files.out).unwrap();
         files

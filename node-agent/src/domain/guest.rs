@@ -24,7 +24,7 @@ use super::client;
 use super::guest_agent::{Failure, GuestAgent, failure, printable};
 use crate::desired::is_uid;
 use crate::error::Error;
-use crate::records::AgentDirs;
+use crate::state::records::AgentDirs;
 
 /// Timeout of one guest agent query.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -22,7 +22,7 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 use super::Domain;
 use crate::error::{Error, blocking};
-use crate::process::has_as_stdin;
+use crate::host::process::has_as_stdin;
 
 /// The length of a UUID.
 const UID_BYTES: usize = 36;

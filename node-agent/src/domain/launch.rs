@@ -7,10 +7,10 @@ use std::process::{Child, Command, Stdio};
 use drover_vmm_api::config::DomainConfig;
 
 use super::{NodeContext, cgroup, files, jail};
-use crate::core_scheduling;
 use crate::error::Error;
-use crate::numa::NumaNode;
-use crate::records::DomainFiles;
+use crate::host::core_scheduling;
+use crate::host::numa::NumaNode;
+use crate::state::records::DomainFiles;
 
 /// Where a new VMM's guest comes from.
 #[derive(Debug, Clone, Copy)]

@@ -7,7 +7,7 @@ use super::Domain;
 use super::client::is_refusal;
 use crate::desired::{Disk, Outgoing, Role};
 use crate::error::Error;
-use crate::records::OutgoingRecord;
+use crate::state::records::OutgoingRecord;
 
 impl Domain {
     /// Destination: has the VMM listen for the source.

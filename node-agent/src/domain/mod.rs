@@ -54,12 +54,12 @@ use crate::decide::{
 use crate::desired::{DesiredDomain, DomainAssignment, disk_name};
 use crate::error::{Error, blocking};
 use crate::history::{self, Histories, Reading};
+use crate::host::numa::{NumaPlacement, NumaPlacer};
 use crate::lease::Leases;
 use crate::meter::{self, Meter};
-use crate::numa::{NumaPlacement, NumaPlacer};
 use crate::observe::{differs, handed_over, observe, shorten};
-use crate::records::{AgentDirs, DomainFiles, DomainRecord, Handover};
 use crate::shutdown;
+use crate::state::records::{AgentDirs, DomainFiles, DomainRecord, Handover};
 use crate::storage::StorageHandle;
 use crate::upgrades::{UpgradeRequest, VmmUpgrades};
 pub use data_path::DataPath;

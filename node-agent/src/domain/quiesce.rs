@@ -37,8 +37,8 @@ use super::disk_copy::DiskUser;
 use super::guest_agent::{Failure, GuestAgent, failure};
 use crate::desired::is_uid;
 use crate::error::{Error, blocking};
-use crate::process::try_lock;
-use crate::records::{AgentDirs, DomainFiles, load_json, save_json};
+use crate::host::process::try_lock;
+use crate::state::records::{AgentDirs, DomainFiles, load_json, save_json};
 
 /// Timeout for acquiring the domain's lock, and for a thaw in progress.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);

@@ -17,7 +17,7 @@ use crate::decide::lacks_hardware;
 use crate::desired::Role;
 use crate::error::{Error, blocking};
 use crate::observe::shorten;
-use crate::records::SaveRecord;
+use crate::state::records::SaveRecord;
 
 /// Retry delay for a Save request whose outcome is unknown.
 const RETRY_DELAY: Duration = Duration::from_secs(5);

@@ -13,7 +13,7 @@ use crate::decide::{VmmHistory, cd_generation, final_clock_offset, restores};
 use crate::desired::{Disk, DomainAssignment, Role, disk_name};
 use crate::error::{Error, blocking};
 use crate::net;
-use crate::records::{DomainRecord, End, EndReason, Run};
+use crate::state::records::{DomainRecord, End, EndReason, Run};
 
 /// Maximum time for which an unresponsive new VMM holds its slot in the start queue.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(20);

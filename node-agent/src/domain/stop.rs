@@ -14,7 +14,7 @@ use super::{Domain, cgroup, files};
 use crate::decide::{CRASH_FORGIVEN_AFTER, OnReboot, VmmHistory};
 use crate::desired::DesiredDomain;
 use crate::error::{Error, blocking};
-use crate::records::{End, EndReason, Run};
+use crate::state::records::{End, EndReason, Run};
 use crate::{meter, net};
 
 impl Domain {

@@ -26,8 +26,8 @@ use drover_proto::v1::{
     Boot, CloudInit, Disk, DiskLimits, DomainSpec, ExitReason, PowerState, RestartPolicy,
 };
 
-use crate::identity::StateDir;
 use crate::node::{NodeHandle, start_without_network};
+use crate::state::identity::StateDir;
 
 const UID: &str = "4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11";
 const LONG: Duration = Duration::from_secs(60);
@@ -212,7 +212,7 @@ impl Drop for Host {
     fn drop(&mut self) {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let _guard = runtime.enter();
-        if let Ok(Some(process)) = crate::process::Process::find(&self.files().lock) {
+        if let Ok(Some(process)) = crate::host::process::Process::find(&self.files().lock) {
             let _ = process.kill();
         }
     }
@@ -499,7 +499,7 @@ fn exit_reasons_are_reported() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         runtime.block_on(async {
             let process =
-                crate::process::Process::follow(pid, &host.files().lock).unwrap().unwrap();
+                crate::host::process::Process::follow(pid, &host.files().lock).unwrap().unwrap();
             process.kill().unwrap();
             tokio::time::timeout(LONG, process.ended()).await.unwrap();
         });
@@ -671,7 +671,7 @@ fn a_damaged_record_starts_nothing() {
 fn kill(host: &Host) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        let found = crate::process::Process::find(&host.files().lock).unwrap().unwrap();
+        let found = crate::host::process::Process::find(&host.files().lock).unwrap().unwrap();
         found.kill().unwrap();
         tokio::time::timeout(LONG, found.ended()).await.unwrap();
     });

@@ -16,9 +16,9 @@ use super::launch::{self, LaunchMode};
 use super::{Domain, NodeContext, files, lease};
 use crate::decide::{Migration, Vmm};
 use crate::error::{Error, blocking};
-use crate::numa::{NumaNode, NumaPlacement};
-use crate::process::{Process, try_lock};
-use crate::records::{DomainFiles, DomainRecord, Run};
+use crate::host::numa::{NumaNode, NumaPlacement};
+use crate::host::process::{Process, try_lock};
+use crate::state::records::{DomainFiles, DomainRecord, Run};
 
 /// The known state of a domain's VMM, which may be absent.
 #[derive(Debug)]

@@ -36,7 +36,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::{Error, blocking};
 use crate::net::firewall::DropCounters;
-use crate::state_entry::StateEntry;
+use crate::state::state_entry::StateEntry;
 use bucket::{Bucket, add_to, is_within};
 use file::{Content, Ring, Writer};
 pub use reading::Reading;

@@ -19,7 +19,7 @@ use super::{Histories, now};
 use crate::console::boot_problem;
 use crate::desired::is_uid;
 use crate::error::{Error, blocking};
-use crate::records::AgentDirs;
+use crate::state::records::AgentDirs;
 
 const DISK_TIMEOUT: Duration = Duration::from_secs(4);
 /// The timeout for connecting to another agent and reading its file.

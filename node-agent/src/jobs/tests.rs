@@ -13,7 +13,7 @@ use drover_types::MIB;
 
 use super::*;
 use crate::domain::quiesce::Quiescer;
-use crate::records::AgentDirs;
+use crate::state::records::AgentDirs;
 use crate::storage::DesiredStorage;
 
 const DISK_BYTES: u64 = 16 * MIB;

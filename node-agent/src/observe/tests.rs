@@ -3,7 +3,7 @@
 use super::*;
 use crate::decide::{Growth, Migration, VmmHistory};
 use crate::desired::{DesiredDomain, DomainAssignment, Owner};
-use crate::records::{OutgoingRecord, Run};
+use crate::state::records::{OutgoingRecord, Run};
 use drover_proto::v1::{DiskLimits, DomainSpec};
 use std::time::Duration;
 

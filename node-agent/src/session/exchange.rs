@@ -25,7 +25,7 @@ use tonic::Streaming;
 
 use super::delta::{DesiredState, LastReport};
 use super::outbox::Outbox;
-use crate::certificates::Certificates;
+use crate::cluster::certificates::Certificates;
 use crate::node::{NodeHandle, NodeReport};
 use crate::startup;
 

@@ -20,11 +20,11 @@ use tokio::sync::{Semaphore, watch};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response};
 
+use crate::cluster::membership::StateRejection;
 use crate::domain::NodeContext;
-use crate::identity::StateDir;
-use crate::membership::StateRejection;
 use crate::node;
-use crate::records::AgentDirs;
+use crate::state::identity::StateDir;
+use crate::state::records::AgentDirs;
 use crate::storage::PoolFlag;
 
 const UID: &str = "4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11";
@@ -114,7 +114,8 @@ impl SessionService for Controller {
 
 fn plain(dir: &tempfile::TempDir, controllers: Vec<String>) -> Certificates {
     let mut certificates = Certificates::none();
-    certificates.controllers = crate::controllers::Controllers::open(dir.path(), controllers);
+    certificates.controllers =
+        crate::cluster::controllers::Controllers::open(dir.path(), controllers);
     certificates
 }
 
@@ -180,7 +181,7 @@ async fn starting_node(dir: &Path, pools: &[PoolFlag]) -> NodeHandle {
         migration_listen: "127.0.0.1:0".into(),
         migration_encryption: true,
         core_scheduling: true,
-        boot_id: crate::process::boot_id().unwrap(),
+        boot_id: crate::host::process::boot_id().unwrap(),
         starts: Semaphore::new(1),
         clock: Instant::now(),
         changed,

@@ -15,7 +15,7 @@ use crate::domain::client::{VmmClient, connect};
 use crate::domain::guest_agent::GuestAgent;
 use crate::domain::log_span;
 use crate::error::Error;
-use crate::records::{AgentDirs, DomainFiles, DomainRecord};
+use crate::state::records::{AgentDirs, DomainFiles, DomainRecord};
 
 /// The power button is pressed repeatedly, because a guest that is still booting ignores it.
 const PRESS_INTERVAL: Duration = Duration::from_secs(15);

@@ -29,7 +29,7 @@ use prost::Message;
 use tokio::time::{Instant, sleep};
 
 use crate::error::Error;
-use crate::records::AgentDirs;
+use crate::state::records::AgentDirs;
 pub(crate) use relay::ShutdownRelay;
 
 /// The file in the run directory that holds a `SetShutdownRequest`.

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
 use super::{ANSWER, DONE, NOTICE, POLL};
-use crate::records::AgentDirs;
+use crate::state::records::AgentDirs;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY: Duration = Duration::from_secs(5);

@@ -6,8 +6,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::POLL;
 use crate::error::{Error, blocking};
-use crate::process::Process;
-use crate::records::AgentDirs;
+use crate::host::process::Process;
+use crate::state::records::AgentDirs;
 
 const DEVICES: &str = "/sys/bus/rbd/devices";
 /// The time for the agent, which also removes each mapping's record in Ceph.

@@ -25,8 +25,8 @@ use tonic::{Status, Streaming};
 use super::create_image::SnapshotCopy;
 use super::import::{ImportJob, Origin, check_free_space};
 use super::{Command, NodePool, StorageHandle, TransferProgress, download};
-use crate::certificates::Certificates;
-use crate::controllers::Controllers;
+use crate::cluster::certificates::Certificates;
+use crate::cluster::controllers::Controllers;
 use crate::error::{Error, blocking};
 
 /// Maximum number of concurrent imports.

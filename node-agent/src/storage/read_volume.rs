@@ -19,8 +19,8 @@ use tonic::{Status, Streaming};
 use super::StorageHandle;
 use super::images::status;
 use super::write_volume::VolumeWrites;
+use crate::cluster::grants::Grants;
 use crate::error::{Error, blocking};
-use crate::grants::Grants;
 
 /// Maximum number of concurrent readers. Each reads at full speed, competing with guests for the
 /// disks.

@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 use drover_storage::record;
 
 use crate::error::Error;
-use crate::state_entry::StateEntry;
+use crate::state::state_entry::StateEntry;
 
 const VERSION: u32 = 1;
 

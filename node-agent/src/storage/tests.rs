@@ -27,8 +27,8 @@ use tonic::{Code, Status};
 
 use crate::console::Console;
 use crate::domain::quiesce::Quiescer;
-use crate::records::AgentDirs;
 use crate::service::Service;
+use crate::state::records::AgentDirs;
 
 const LONG: Duration = Duration::from_secs(30);
 const MIB: usize = 1 << 20;
@@ -92,7 +92,7 @@ async fn node_in(dir: tempfile::TempDir) -> Node {
         guests: crate::domain::guest::Guests::new(dirs, "host1".into()),
         images: Images::new(handle.clone(), "host1".into(), spool),
         volumes: Volumes::new(handle.clone(), "host1".into()),
-        grants: crate::grants::Grants::default(),
+        grants: crate::cluster::grants::Grants::default(),
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

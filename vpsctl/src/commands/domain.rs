@@ -36,7 +36,7 @@ const COMMAND_LINE_DEFAULT: &str = "console=ttyS0";
 pub(super) async fn run(context: &Context, command: DomainCommand) -> Result<(), Error> {
     match command {
         DomainCommand::Set(args) => Box::pin(set(context, *args)).await,
-        DomainCommand::Create(args) => create(context, *args).await,
+        DomainCommand::Create(args) => Box::pin(create(context, *args)).await,
         DomainCommand::List(args) => super::domain_list::run(context, args).await,
         DomainCommand::Show(name) => {
             let domain = get(context, &name.domain).await?;

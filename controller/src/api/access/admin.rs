@@ -7,7 +7,7 @@ use std::io::Read;
 use std::path::Path;
 use std::sync::OnceLock;
 
-use super::{TOKEN_BYTES_MAX, hash};
+use super::bearer::{TOKEN_BYTES_MAX, hash};
 
 /// Minimum token length. A shorter token could be guessed.
 const BYTES_MIN: usize = 32;

@@ -10,9 +10,10 @@
 //! Every call is counted in some entry. The buffer is bounded by the number of tokens and domains,
 //! and by call rates.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::v1::AuditEntry;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::model::AuditRecord;
 
@@ -28,7 +29,7 @@ const TENANT_USES_MAX: usize = 32;
 
 /// The allowance of audit entries that a call counts against.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Actor {
+pub(in crate::api) enum Actor {
     Anonymous,
     WithoutRole,
     Staff(String),
@@ -36,7 +37,7 @@ pub(super) enum Actor {
 }
 
 #[derive(Default)]
-pub(super) struct AuditBuffer {
+pub(in crate::api) struct AuditBuffer {
     rows: BTreeMap<(Actor, [String; 6]), Row>,
     /// Entries made in this window, by actor and by whether the call succeeded.
     made: BTreeMap<(Actor, bool), usize>,
@@ -55,7 +56,7 @@ struct Row {
 }
 
 impl AuditBuffer {
-    pub(super) fn add(&mut self, actor: &Actor, mut entry: AuditEntry, now_ms: u64) {
+    pub(in crate::api) fn add(&mut self, actor: &Actor, mut entry: AuditEntry, now_ms: u64) {
         if self.window != now_ms / WINDOW_MS {
             self.window = now_ms / WINDOW_MS;
             self.made.clear();
@@ -96,7 +97,7 @@ impl AuditBuffer {
     }
 
     /// The rows that have changed since the last call.
-    pub(super) fn take(&mut self, mut new_id: impl FnMut() -> String) -> Vec<AuditRecord> {
+    pub(in crate::api) fn take(&mut self, mut new_id: impl FnMut() -> String) -> Vec<AuditRecord> {
         let mut records = Vec::new();
         for row in self.closed.iter_mut().chain(self.rows.values_mut()) {
             if std::mem::take(&mut row.is_dirty) {
@@ -107,6 +108,25 @@ impl AuditBuffer {
         self.closed.clear();
         self.rows.retain(|_, row| row.stays_open);
         records
+    }
+}
+
+/// Audit entries and token usage waiting to be written.
+#[derive(Default)]
+pub(in crate::api) struct Audit(Mutex<PendingWrites>);
+
+#[derive(Default)]
+pub(in crate::api) struct PendingWrites {
+    pub(in crate::api) entries: AuditBuffer,
+    /// Hashes of tokens that were used.
+    pub(in crate::api) used: BTreeSet<String>,
+    /// Whether a flush task is already scheduled.
+    pub(in crate::api) is_scheduled: bool,
+}
+
+impl Audit {
+    pub(in crate::api) fn lock(&self) -> MutexGuard<'_, PendingWrites> {
+        self.0.lock()
     }
 }
 

@@ -74,7 +74,7 @@ pub(in crate::api) struct Caller {
     /// Set once the handler has taken the request's id.
     pub(in crate::api) took_request_id: OnceLock<()>,
     /// The error that has ended one direction of the call's stream.
-    pub(super) revoked: OnceLock<tonic::Status>,
+    pub(in crate::api) revoked: OnceLock<tonic::Status>,
 }
 
 #[derive(Clone, Debug)]
@@ -105,7 +105,10 @@ pub(in crate::api) fn hold(id: &DomainId, uid: &str) {
 }
 
 /// Runs `call` with `caller` as the current caller.
-pub(super) fn scope<F: Future>(caller: Arc<Caller>, call: F) -> impl Future<Output = F::Output> {
+pub(in crate::api) fn scope<F: Future>(
+    caller: Arc<Caller>,
+    call: F,
+) -> impl Future<Output = F::Output> {
     CALLER.scope(caller, call)
 }
 

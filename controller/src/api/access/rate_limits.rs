@@ -38,7 +38,7 @@ pub(in crate::api) struct RateLimits(Mutex<HashMap<(String, bool), Instant>>);
 
 impl RateLimits {
     /// Counts a call, or refuses it.
-    pub(super) fn take(&self, identity: &Identity, method: Method) -> Result<(), Status> {
+    pub(in crate::api) fn take(&self, identity: &Identity, method: Method) -> Result<(), Status> {
         // A tenant's links share one call limit, and so do the tokens with one origin. All of them
         // share one change limit.
         let customer = identity.customer().unwrap_or_default();

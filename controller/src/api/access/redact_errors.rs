@@ -15,7 +15,7 @@ use crate::api::errors::{ERROR_DOMAIN, TENANT_MESSAGE, with};
 
 /// Returns the redacted error for a tenant or billing caller, or `None` if the response can be sent
 /// unchanged.
-pub(super) fn refusal(caller: &Caller, headers: &HeaderMap) -> Option<Status> {
+pub(in crate::api) fn refusal(caller: &Caller, headers: &HeaderMap) -> Option<Status> {
     let status = Status::from_header_map(headers).filter(|status| status.code() != Code::Ok)?;
     match caller.identity.role()? {
         Role::Tenant => Some(reworded(&status)),
@@ -28,7 +28,7 @@ pub(super) fn refusal(caller: &Caller, headers: &HeaderMap) -> Option<Status> {
 }
 
 /// Redacts an error in the trailers of a tenant's stream.
-pub(super) fn trailers(caller: &Caller, trailers: HeaderMap) -> HeaderMap {
+pub(in crate::api) fn trailers(caller: &Caller, trailers: HeaderMap) -> HeaderMap {
     let status = Status::from_header_map(&trailers).filter(|status| status.code() != Code::Ok);
     let (Some(Role::Tenant), Some(status)) = (caller.identity.role(), status) else {
         return trailers;

@@ -8,7 +8,7 @@ use drover_types::Reason;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use super::TOKEN_PREFIX;
+use super::bearer::TOKEN_PREFIX;
 use super::caller::Identity;
 use super::rights::{Right, role_name};
 use crate::api::errors::ERROR_DOMAIN;
@@ -28,24 +28,24 @@ fn unauthenticated(reason: Reason, message: String) -> Status {
     refuse(Code::Unauthenticated, reason, message)
 }
 
-pub(super) fn missing() -> Status {
+pub(in crate::api) fn missing() -> Status {
     unauthenticated(Reason::NoToken, format!("this cluster requires a token: {HOW}"))
 }
 
-pub(super) fn closing() -> Status {
+pub(in crate::api) fn closing() -> Status {
     let message = "requiring authentication now would lock you out: create an administrator token \
          (vpsctl token create NAME --role administrator) and log in with it (vpsctl login) first";
     unauthenticated(Reason::NoToken, message.to_owned())
 }
 
-pub(super) fn malformed() -> Status {
+pub(in crate::api) fn malformed() -> Status {
     let message = format!(
         "expected exactly one authorization header of the form \"Bearer {TOKEN_PREFIX}…\": {HOW}"
     );
     unauthenticated(Reason::TokenMalformed, message)
 }
 
-pub(super) fn unknown() -> Status {
+pub(in crate::api) fn unknown() -> Status {
     let message =
         format!("unknown token: it is mistyped, was deleted, or belongs to another cluster; {HOW}");
     unauthenticated(Reason::TokenUnknown, message)
@@ -60,24 +60,24 @@ fn renewal(token: &TokenRecord) -> &'static str {
     }
 }
 
-pub(super) fn revoked(token: &TokenRecord) -> Status {
+pub(in crate::api) fn revoked(token: &TokenRecord) -> Status {
     let when = token.revoke_time.map(|time| time.to_string()).unwrap_or_default();
     let message = format!("the token {} was revoked at {when}: {}", token.id, renewal(token));
     unauthenticated(Reason::TokenRevoked, message)
 }
 
-pub(super) fn expired(token: &TokenRecord) -> Status {
+pub(in crate::api) fn expired(token: &TokenRecord) -> Status {
     let when = token.expire_time.map(|time| time.to_string()).unwrap_or_default();
     let message = format!("the token {} expired at {when}: {}", token.id, renewal(token));
     unauthenticated(Reason::TokenExpired, message)
 }
 
-pub(super) fn link_ended() -> Status {
+pub(in crate::api) fn link_ended() -> Status {
     let message = "this sign-on link has expired or was already used: request a new one";
     unauthenticated(Reason::LinkEnded, message.to_owned())
 }
 
-pub(super) fn link_from_link() -> Status {
+pub(in crate::api) fn link_from_link() -> Status {
     refuse(
         Code::PermissionDenied,
         Reason::Role,
@@ -85,13 +85,13 @@ pub(super) fn link_from_link() -> Status {
     )
 }
 
-pub(super) fn backup_from_link() -> Status {
+pub(in crate::api) fn backup_from_link() -> Status {
     let message = "a token from a sign-on link may not download a snapshot: use a tenant token \
          from the provider";
     refuse(Code::PermissionDenied, Reason::Role, message.to_owned())
 }
 
-pub(super) fn beyond_link(method: Method) -> Status {
+pub(in crate::api) fn beyond_link(method: Method) -> Status {
     let message = format!(
         "a sign-on link for one domain may not call {}: use a link for the whole account, or a \
          tenant token",
@@ -100,7 +100,12 @@ pub(super) fn beyond_link(method: Method) -> Status {
     refuse(Code::PermissionDenied, Reason::Role, message)
 }
 
-pub(super) fn forbidden(identity: &Identity, role: Role, method: Method, right: Right) -> Status {
+pub(in crate::api) fn forbidden(
+    identity: &Identity,
+    role: Role,
+    method: Method,
+    right: Right,
+) -> Status {
     let name = method.name();
     let others = match right {
         Right::Roles(roles) => roles,

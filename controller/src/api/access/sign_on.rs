@@ -5,28 +5,17 @@
 //! together with the token that created the link.
 
 use drover_proto::Method;
-use drover_proto::v1::{ConsoleLink, RedeemConsoleLinkResponse};
-use drover_types::{DomainId, TenantId};
-use tokio::time::Instant;
 use tonic::Status;
 
-use super::caller::{Identity, current};
+use super::caller::Identity;
+use super::refusals;
 use super::rights::declaration;
-use super::{TOKEN_PREFIX, hash, refusals};
-use crate::api::errors::invalid;
-use crate::api::requests::Call;
-use crate::api::service::{CALL_WAIT, Service};
-use crate::model::{ConsoleRecord, TokenRecord, tenant_of};
-use crate::store::{Txn, View};
-use crate::version::ClusterVersion;
+use crate::model::{ConsoleRecord, TokenRecord};
+use crate::store::View;
 use crate::workflows::tenant_tokens::descends_from_link;
 use crate::workflows::tokens::{Validity, validity};
-use crate::workflows::{Context, Refusal, known_tenant, require_version, timestamp};
 
-const LINK_MS: i64 = 5 * 60_000;
-const TOKEN_MS: i64 = 60 * 60_000;
-
-pub(super) fn is_valid(view: &View, link: &ConsoleRecord, clock_ms: i64) -> bool {
+pub(in crate::api) fn is_valid(view: &View, link: &ConsoleRecord, clock_ms: i64) -> bool {
     let maker = view.get::<TokenRecord>(&link.made_by);
     let may = link.made_by.is_empty()
         || maker.is_some_and(|row| validity(&row.value, clock_ms) == Validity::Valid);
@@ -34,12 +23,12 @@ pub(super) fn is_valid(view: &View, link: &ConsoleRecord, clock_ms: i64) -> bool
 }
 
 /// The link's domain as `domains/{id}`; empty for a link to a whole tenant.
-pub(super) fn domain_name(link: &ConsoleRecord) -> String {
+pub(in crate::api) fn domain_name(link: &ConsoleRecord) -> String {
     if link.domain.is_empty() { String::new() } else { format!("domains/{}", link.domain) }
 }
 
 /// The error for a call that a tenant may make, but not through this sign-on link.
-pub(super) fn restriction(identity: &Identity, method: Method) -> Option<Status> {
+pub(in crate::api) fn restriction(identity: &Identity, method: Method) -> Option<Status> {
     match (identity, method) {
         // Otherwise a session could extend itself indefinitely.
         (Identity::Console(_), Method::CreateConsoleLink) => Some(refusals::link_from_link()),
@@ -54,87 +43,5 @@ pub(super) fn restriction(identity: &Identity, method: Method) -> Option<Status>
             Some(refusals::beyond_link(method))
         }
         _ => None,
-    }
-}
-
-/// Creates a link to the tenant and domain in `target`.
-fn new_link(cx: &Context<'_>, target: ConsoleRecord) -> (Txn, ConsoleLink) {
-    let made_by = match current().as_deref().map(|caller| &caller.identity) {
-        Some(Identity::Token(token)) => token.hash.clone(),
-        _ => String::new(),
-    };
-    let secret = cx.ids.token();
-    let expire_clock_ms = cx.clock_ms() + LINK_MS;
-    let record = ConsoleRecord { id: hash(&secret), expire_clock_ms, made_by, ..target };
-    let link = ConsoleLink {
-        path: format!("/#link={secret}"),
-        expire_time: Some(timestamp(cx.now.wall_ms + LINK_MS)),
-    };
-    (Txn::new().term_is(cx.term).put(&record), link)
-}
-
-impl Service {
-    pub(in crate::api) async fn create_link(
-        &self,
-        call: &Call,
-        id: &DomainId,
-    ) -> Result<ConsoleLink, Status> {
-        let made = self.answer_once(call, |cx, _| {
-            let row = cx.world.domains.get(id);
-            let domain = &row.ok_or_else(|| Refusal::NotFound { name: id.name() })?.value;
-            let target = ConsoleRecord {
-                domain: domain.id.clone(),
-                domain_uid: domain.uid.clone(),
-                tenant: tenant_of(domain).to_owned(),
-                ..ConsoleRecord::default()
-            };
-            Ok(new_link(cx, target))
-        });
-        Ok(made.await?)
-    }
-
-    pub(in crate::api) async fn create_link_to_tenant(
-        &self,
-        call: &Call,
-        id: &TenantId,
-    ) -> Result<ConsoleLink, Status> {
-        let made = self.answer_once(call, |cx, _| {
-            let tenant = known_tenant(cx.world, id)?;
-            let (txn, link) =
-                new_link(cx, ConsoleRecord { tenant: id.to_string(), ..ConsoleRecord::default() });
-            // An older leader would treat it as a link to a domain that does not exist.
-            Ok((require_version(cx, ClusterVersion::SelfService, txn.unchanged(tenant))?, link))
-        });
-        Ok(made.await?)
-    }
-
-    pub(in crate::api) async fn redeem_link(
-        &self,
-        secret: &str,
-    ) -> Result<RedeemConsoleLinkResponse, Status> {
-        if secret.is_empty() {
-            return Err(invalid("secret", "", "the text after #link= in the sign-on link").into());
-        }
-        let key = hash(secret);
-        // This call is unauthenticated, so reject wrong guesses cheaply.
-        self.store.view().get::<ConsoleRecord>(&key).ok_or_else(refusals::link_ended)?;
-        let redeemed = self.decide(Instant::now() + CALL_WAIT, |cx, view| {
-            let row = view
-                .get::<ConsoleRecord>(&key)
-                .filter(|row| !row.value.is_redeemed && is_valid(view, &row.value, cx.clock_ms()));
-            let Some(row) = row else { return Ok((Txn::new(), None)) };
-            let token = format!("{TOKEN_PREFIX}{}", cx.ids.token());
-            let record = ConsoleRecord {
-                id: hash(&token),
-                is_redeemed: true,
-                expire_clock_ms: cx.clock_ms() + TOKEN_MS,
-                ..row.value.clone()
-            };
-            let (domain, expire_time) =
-                (domain_name(&record), Some(timestamp(cx.now.wall_ms + TOKEN_MS)));
-            let txn = Txn::new().unchanged(&row).delete::<ConsoleRecord>(&key).put(&record);
-            Ok((txn, Some(RedeemConsoleLinkResponse { token, domain, expire_time })))
-        });
-        redeemed.await?.1.ok_or_else(refusals::link_ended)
     }
 }

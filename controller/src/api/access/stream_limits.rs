@@ -55,7 +55,7 @@ fn customer() -> Option<String> {
 
 impl StreamLimits {
     /// Counts any call. Staff need no permit.
-    pub(super) fn call(&self, identity: &Identity) -> Result<Option<Permit>, Status> {
+    pub(in crate::api) fn call(&self, identity: &Identity) -> Result<Option<Permit>, Status> {
         identity.customer().map(|tenant| self.take(vec![(CALLS_OF_TENANT, tenant)])).transpose()
     }
 

@@ -65,7 +65,7 @@ pub(in crate::api) fn is_tenant() -> bool {
 
 /// Like [`tenant`], for changes to resources of the tenant as a whole, which a sign-on link for one
 /// domain may not make.
-pub(super) fn whole_tenant() -> Result<Option<String>, Refusal> {
+pub(in crate::api) fn whole_tenant() -> Result<Option<String>, Refusal> {
     match scope() {
         Some(Scope { only: Some(_), .. }) => Err(Refusal::Forbidden {
             field: "name".into(),
@@ -105,7 +105,7 @@ pub(in crate::api) fn check_change(world: &World, txn: &Txn) -> Result<(), Refus
             _ => None,
         };
         if let Some(row) = id.and_then(|id| world.domains.get(&DomainId::trusted(id)))
-            && !super::tenant_networks::leaves_terminated(world, txn, &row.value)
+            && !leaves_terminated(world, txn, &row.value)
         {
             workflows::check_in_service(&row.value)?;
         }
@@ -269,7 +269,7 @@ pub(in crate::api) fn cluster_snapshot(cluster: ClusterSnapshot) -> ClusterSnaps
 
 /// The error that ends a tenant's stream once its domain is reassigned, suspended, terminated or
 /// deleted.
-pub(super) fn lost(caller: &Caller, all: &View) -> Option<Status> {
+pub(in crate::api) fn lost(caller: &Caller, all: &View) -> Option<Status> {
     let (tenant, held) = (scope_of(caller)?, caller.held.get()?);
     let row = all.get::<DomainRecord>(held.id.as_str());
     match row.filter(|row| row.value.uid == held.uid && owns(&tenant, &row.value)) {
@@ -305,4 +305,14 @@ pub(in crate::api) fn check_filter(field: &str, is_set: bool) -> Result<(), Refu
         true => Err(invalid(field, "a filter", "no filter when using a tenant token")),
         false => Ok(()),
     }
+}
+
+/// Whether a transaction takes a floating address from this domain, and the domain is terminated. Its
+/// tenant may do that, in order to keep the address of a server that was replaced.
+fn leaves_terminated(world: &World, txn: &Txn, domain: &DomainRecord) -> bool {
+    domain.contract.as_ref().is_some_and(|contract| contract.terminate_time.is_some())
+        && txn.records::<FloatingAddressRecord>().any(|next| {
+            next.domain_uid != domain.uid
+                && world.floating_addresses_of(domain).any(|held| held.value.id == next.id)
+        })
 }

@@ -11,8 +11,7 @@ use drover_types::{FloatingAddressId, NetworkId, Subnet};
 use super::tenancy::{SEPARATOR, whole_tenant};
 use crate::api::errors::invalid;
 use crate::api::validate::{self, private_mtu};
-use crate::model::{DomainRecord, FloatingAddressRecord, World};
-use crate::store::Txn;
+use crate::model::{DomainRecord, World};
 use crate::workflows::{Refusal, check_in_service};
 
 /// The floating addresses up to which a tenant allocates those that no quota limits. Without a limit,
@@ -137,16 +136,6 @@ pub(in crate::api) fn claim_floating(given: &mut FloatingAddress) -> Result<(), 
     let Some(own) = owner()? else { return Ok(()) };
     forbid("floating_address.address", !given.address.is_empty())?;
     claim("floating_address", &given.name, &mut given.tenant, own)
-}
-
-/// Whether a transaction takes a floating address from this domain, and the domain is terminated. Its
-/// tenant may do that, in order to keep the address of a server that was replaced.
-pub(super) fn leaves_terminated(world: &World, txn: &Txn, domain: &DomainRecord) -> bool {
-    domain.contract.as_ref().is_some_and(|contract| contract.terminate_time.is_some())
-        && txn.records::<FloatingAddressRecord>().any(|next| {
-            next.domain_uid != domain.uid
-                && world.floating_addresses_of(domain).any(|held| held.value.id == next.id)
-        })
 }
 
 /// A tenant allocates only from networks in which it has a domain in service. `world` is the caller's

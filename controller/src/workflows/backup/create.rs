@@ -8,10 +8,10 @@ use drover_proto::v1::{
 use drover_types::{DomainId, Reason};
 
 use super::{DAY_MS, health, jobs, manage, series, target};
-use crate::model::AgentFeature;
 use crate::model::{
-    BackupContent, BackupJob, BackupRecord, BackupSeriesRecord, BackupTargetRecord, DomainRecord,
-    SnapshotRecord, VolumeRecord, World, backup_ms, content_of, is_future, is_refused,
+    AgentFeature, BackupContent, BackupJob, BackupRecord, BackupSeriesRecord, BackupTargetRecord,
+    DomainRecord, SnapshotRecord, VolumeRecord, World, backup_ms, content_of, is_future,
+    is_refused,
 };
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::require_idle_domain;
@@ -133,7 +133,6 @@ fn choose_target<'a>(
             match any {
                 Some(_) => {
                     format!("domains/{} has no backup policy: give a target (--target)", domain.id)
-                        .into()
                 }
                 None => "the cluster has no backup target: see vpsctl backup target create".into(),
             },

@@ -13,10 +13,9 @@ use prost::Message;
 
 use super::create::snapshot_id;
 use super::{health, series, target};
-use crate::model::AgentFeature;
 use crate::model::{
-    BackupJob, BackupRecord, BackupSeriesRecord, OperationRecord, SnapshotPart, SnapshotRecord,
-    TENANT_LABEL, World, backup_ms, content_of,
+    AgentFeature, BackupJob, BackupRecord, BackupSeriesRecord, OperationRecord, SnapshotPart,
+    SnapshotRecord, TENANT_LABEL, World, backup_ms, content_of,
 };
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::{Context, Step};

@@ -14,15 +14,13 @@ use drover_proto::v1::{
 use drover_types::{BackupId, DomainId, Reason, Rejection, VolumeId};
 
 use super::{create, manage, series};
-use crate::model::AgentFeature;
 use crate::model::{
-    BackupRecord, DomainRecord, OperationRecord, VolumeRecord, content_of, domain_id, is_at_rest,
-    is_out_of_service, is_same_volume, serial, tenant_in, tenant_of,
+    AgentFeature, BackupRecord, DomainRecord, OperationRecord, VolumeRecord, content_of, domain_id,
+    is_at_rest, is_out_of_service, is_same_volume, serial, tenant_in, tenant_of,
 };
 use crate::scheduler::{PoolNeeds, Resources};
 use crate::store::{Txn, Versioned};
-use crate::workflows::base::checks::must_stop;
-use crate::workflows::base::checks::{known_domain, require_idle_domain};
+use crate::workflows::base::checks::{known_domain, must_stop, require_idle_domain};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::deadline;
 use crate::workflows::base::operation::{

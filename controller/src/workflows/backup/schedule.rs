@@ -14,10 +14,9 @@ use super::create::{FULL_READ_MS, Requester, create_backup, snapshot_id};
 use super::jobs::{JobSlots, RETRY_MS, failed};
 use super::manage::{begin_deletion, is_in_use};
 use super::{DAY_MS, duration_ms, expiry, series, source};
-use crate::model::AgentFeature;
 use crate::model::{
-    BackupContent, BackupRecord, BackupSeriesRecord, DomainRecord, World, backup_ms, content_of,
-    domain_id, is_future, is_importing, is_refused,
+    AgentFeature, BackupContent, BackupRecord, BackupSeriesRecord, DomainRecord, World, backup_ms,
+    content_of, domain_id, is_future, is_importing, is_refused,
 };
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::{Context, Step};

@@ -8,8 +8,9 @@ use super::checks::known_node;
 use super::context::Context;
 use super::refusal::Refusal;
 use super::time::timestamp;
-use crate::model::AgentFeature;
-use crate::model::{DomainRecord, HardwareNeeds, LocationRecord, NetworkNeeds, NodeRecord, World};
+use crate::model::{
+    AgentFeature, DomainRecord, HardwareNeeds, LocationRecord, NetworkNeeds, NodeRecord, World,
+};
 use crate::scheduler::{Decision, PoolNeeds, Resources, shortage};
 use crate::store::{Txn, Versioned};
 

@@ -10,8 +10,7 @@ use drover_proto::v1::{Contract, Isolation};
 use drover_types::{DomainId, Reason};
 
 use super::contract::change;
-use crate::model::AgentFeature;
-use crate::model::DomainRecord;
+use crate::model::{AgentFeature, DomainRecord};
 use crate::store::Txn;
 use crate::workflows::base::checks::known_domain;
 use crate::workflows::base::context::Context;

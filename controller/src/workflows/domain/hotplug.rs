@@ -86,8 +86,7 @@ pub(super) fn check_detachable(
     let boot = domain.spec.as_ref().and_then(|spec| spec.boot.as_ref());
     let boots_from_disk = boot.is_none_or(|boot| boot.kernel.is_empty());
     let (subject, name) = (format!("volumes/{}", volume.id), format!("domains/{}", domain.id));
-    let refuse =
-        |reason, why: String| Err(Refusal::precondition(subject.clone(), reason, why.into()));
+    let refuse = |reason, why: String| Err(Refusal::precondition(subject.clone(), reason, why));
     if place == 0 && boots_from_disk {
         return refuse(
             Reason::BootDisk,

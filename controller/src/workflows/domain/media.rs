@@ -21,14 +21,13 @@ use crate::scheduler::{PoolNeeds, Resources};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::check_not_importing;
 use crate::workflows::base::context::Context;
-use crate::workflows::base::deadline;
 use crate::workflows::base::operation::{
     AcceptedOperation, FILL_WAIT_MS, end, error, hold, new_operation, resource_is_gone,
     set_deadline, state_after,
 };
 use crate::workflows::base::placement::reserve_more;
-use crate::workflows::base::quota;
 use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::{deadline, quota};
 use crate::workflows::storage::content::{self, MIB, NewContent};
 use crate::workflows::storage::install;
 use crate::workflows::storage::stranded::check_disks_available;

@@ -18,6 +18,7 @@ pub mod host_name;
 pub mod hot_add;
 pub(crate) mod hotplug;
 pub mod media;
+pub(crate) mod network_changes;
 pub mod password;
 pub(super) mod power;
 mod progress;

@@ -15,10 +15,10 @@ use drover_proto::v1::{
 use drover_types::{DomainId, NodeId};
 use prost::Message as _;
 
-use crate::model::AgentFeature;
 use crate::model::{
-    DomainRecord, Migration, MigrationStage, SnapshotPart, SnapshotRecord, VolumeRecord, World,
-    has_memory, has_routes, is_isolated, is_rescued, is_withdrawn, on_node, serial,
+    AgentFeature, DomainRecord, Migration, MigrationStage, SnapshotPart, SnapshotRecord,
+    VolumeRecord, World, has_memory, has_routes, is_isolated, is_rescued, is_withdrawn, on_node,
+    serial,
 };
 use crate::store::Versioned;
 use crate::workflows::backup::{jobs, target};

@@ -1,6 +1,5 @@
-//! The leader's reconcile loop. In `workflows`, only `overdue` depends on this folder.
+//! The passes that [`driver`](crate::driver) runs. In `workflows`, only `overdue` depends on this folder.
 //!
-//! - [`driver`]: the loop, and the only module that reads a clock or waits
 //! - [`reconcile`]: one pass, from rows and reports to transactions
 //! - `batch`: merges the steps of a pass into a few transactions
 //! - [`desired`]: derives the desired state of each node from the rows
@@ -8,6 +7,5 @@
 
 pub(crate) mod batch;
 pub mod desired;
-pub mod driver;
 pub mod housekeeping;
 pub mod reconcile;

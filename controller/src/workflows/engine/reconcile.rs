@@ -16,8 +16,8 @@ use crate::workflows::base::{clock, deadline};
 use crate::workflows::billing::contract;
 use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::domain::{
-    self, create, delete, hot_add, hotplug, media, power, reinstall, resize, save, snapshot, start,
-    stop, test_guest,
+    self, create, delete, hot_add, hotplug, media, network_changes, power, reinstall, resize, save,
+    snapshot, start, stop, test_guest,
 };
 use crate::workflows::node::failover::{fence, lease, rebuild, restart};
 use crate::workflows::node::{balance, dead, drain, memory_pressure, recovery, registry};
@@ -148,7 +148,7 @@ fn domain(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Option<Step> {
     contract::step(&mut update);
     test_guest::step(&mut update);
     lease::step(&mut update);
-    network::refresh::step(&mut update);
+    network_changes::step(&mut update);
     routing::forwarders::step(&mut update);
     backup::note_deletion(&mut update);
     backup::manage::note_failed_restore(&mut update);

@@ -183,7 +183,7 @@ impl<'a> MigrationBatch<'a> {
             options.rules.clone_from(&domain.rules);
             options.preferred = domain.preferred();
         }
-        // A domain without a location leaves its node's only for a node that an operator has named,
+        // A domain without a location leaves its node's location only for a node that an operator has named,
         // or to return to its own.
         if options.only.is_some() && (parent.is_empty() || self.why == MoveCause::MigrateBack) {
             let id = DomainId::trusted(&row.value.id);

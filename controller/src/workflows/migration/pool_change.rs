@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 
 use drover_types::{MachineVersion, NodeId, Reason, Rejection};
 
-use crate::model::AgentFeature;
-use crate::model::{DomainRecord, Migration, VolumeRecord, is_at_rest, on_node};
+use crate::model::{AgentFeature, DomainRecord, Migration, VolumeRecord, is_at_rest, on_node};
 use crate::scheduler::{ClusterView, PlaceOptions, PoolNeeds, Resources, shortage};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;

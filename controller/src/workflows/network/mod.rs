@@ -35,10 +35,9 @@ use super::base::quota;
 use super::base::refusal::Refusal;
 use super::base::time::timestamp;
 use super::base::version_gate::require_version;
-use crate::model::AgentFeature;
 use crate::model::{
-    AddressUser, Amounts, CLUSTER_KEY, ClusterRecord, Forwarder, NetworkPool, NetworkRecord,
-    NodeRecord, World, network_pools,
+    AddressUser, AgentFeature, Amounts, CLUSTER_KEY, ClusterRecord, Forwarder, NetworkPool,
+    NetworkRecord, NodeRecord, World, network_pools,
 };
 use crate::scheduler::listed;
 use crate::store::{Txn, Versioned};

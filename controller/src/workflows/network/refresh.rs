@@ -2,19 +2,8 @@
 
 use drover_proto::v1::{Network, NetworkInterface};
 
-use super::{floating, prefixes};
-use crate::model::{DomainRecord, World, has_memory, is_at_rest, network_pools};
-use crate::workflows::domain::changes::DomainUpdate;
-
-/// A busy domain is left alone until its operation has ended.
-pub(crate) fn step(update: &mut DomainUpdate<'_>) {
-    floating::drop_foreign(update);
-    let domain = &mut update.domain;
-    if domain.operation.is_empty() && domain.migration.is_none() {
-        let is_cold = is_at_rest(domain) && !has_memory(domain);
-        interfaces(update.cx.world, domain, is_cold);
-    }
-}
+use super::prefixes;
+use crate::model::{DomainRecord, World, network_pools};
 
 /// The MTU is part of a guest's device state, so it changes only if the guest `is_cold`.
 pub(crate) fn interfaces(world: &World, domain: &mut DomainRecord, is_cold: bool) {

@@ -7,7 +7,7 @@ use drover_proto::agent::v1::Hello;
 use drover_proto::raft::v1::ClusterIdentityRecord;
 use drover_types::{NodeId, Reason};
 
-use crate::mtls::machines;
+use crate::model::machines;
 use crate::store::{Record, Table, Txn, View};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;

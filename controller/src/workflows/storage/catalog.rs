@@ -89,8 +89,7 @@ pub fn update_settings(
         Some(row) => Txn::new().unchanged(&row),
         None => Txn::new().absent::<CatalogRecord>(KEY),
     };
-    let txn = txn.term_is(cx.term).put(&CatalogRecord { id: KEY.into(), settings: Some(settings) });
-    txn
+    txn.term_is(cx.term).put(&CatalogRecord { id: KEY.into(), settings: Some(settings) })
 }
 
 /// An entry with its state. The URLs of a built-in entry point to the mirror, if there is one.

@@ -22,8 +22,7 @@ use crate::model::{
     serial_of,
 };
 use crate::store::{Txn, Versioned};
-use crate::workflows::base::checks::must_stop;
-use crate::workflows::base::checks::{require_idle_domain, wrong_state};
+use crate::workflows::base::checks::{must_stop, require_idle_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;

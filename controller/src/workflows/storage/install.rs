@@ -7,8 +7,7 @@ use drover_proto::v1::{
 use drover_types::{DomainId, NodeId, Reason};
 
 use super::image_versions;
-use crate::model::AgentFeature;
-use crate::model::{DomainRecord, ImageRecord, VolumeRecord, World};
+use crate::model::{AgentFeature, DomainRecord, ImageRecord, VolumeRecord, World};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;

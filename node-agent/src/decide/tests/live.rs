@@ -1,7 +1,7 @@
 //! Decisions about disk updates of a running VMM, and about saving and restoring a guest.
 
 use super::*;
-use crate::records::SaveRecord;
+use crate::state::records::SaveRecord;
 
 fn ask_about(
     live_disks: &[LiveDisk],

@@ -160,7 +160,7 @@ fn a_vmm_that_dies_starts_with_its_disk() {
     agent.wish_with(&host, vec![desired], volumes());
     host.until_told(|told| !told.is_empty(), &["AttachDisk"]);
     agent.block_on(async {
-        crate::process::Process::find(&host.files().lock).unwrap().unwrap().kill().unwrap();
+        crate::host::process::Process::find(&host.files().lock).unwrap().unwrap().kill().unwrap();
     });
     agent.until("another VMM with the disk", |domains| {
         let other = host.record().run.and_then(|run| run.pid).is_some_and(|other| other != pid);

@@ -220,7 +220,7 @@ fn a_copy_continues_without_its_crashed_vmm() {
     guest.want_snapshot(true);
     guest.steps(1);
     guest.agent.block_on(async {
-        let process = crate::process::Process::find(&guest.host.files().lock);
+        let process = crate::host::process::Process::find(&guest.host.files().lock);
         process.unwrap().unwrap().kill().unwrap();
     });
     guest.assert_snapshot(1);

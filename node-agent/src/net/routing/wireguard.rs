@@ -16,7 +16,7 @@ use super::WIREGUARD_PORT;
 use super::links::WIREGUARD;
 use super::plan::DesiredRouting;
 use crate::net::tools::{WG, run};
-use crate::state_entry::StateEntry;
+use crate::state::state_entry::StateEntry;
 
 /// A unique local prefix, followed in each address by the first bytes of the key.
 const PREFIX: [u8; 4] = [0xfd, 0x64, 0x76, 0x72];

@@ -212,7 +212,7 @@ async fn until_full(job: &Arc<Job>) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::records::AgentDirs;
+    use crate::state::records::AgentDirs;
 
     const UID: &str = "4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11";
 

@@ -115,7 +115,7 @@ pub(crate) fn new_snapshot(
     }
     for volume in volumes {
         if volume.state() != VolumeState::Ready {
-            return refuse(Reason::VolumeNotReady, unready(volume).into());
+            return refuse(Reason::VolumeNotReady, unready(volume));
         }
         // Blocks that the guest overwrites from now on need additional space.
         check_pool(cx, record, &volume.pool)?;
@@ -239,7 +239,7 @@ pub(super) fn prepare_restore(
     }
     let refuse = |reason, message| Err(Refusal::precondition(id.name(), reason, message));
     if record.state() != SnapshotState::Ready {
-        return refuse(Reason::SnapshotNotReady, not_ready(record).into());
+        return refuse(Reason::SnapshotNotReady, not_ready(record));
     }
     let node = &before.node;
     if cx.is_lost(node) {

@@ -15,8 +15,9 @@ use drover_proto::v1::{EventSeverity, SnapshotState};
 use drover_types::{NodeId, Reason};
 
 use super::{check_pool, source_node};
-use crate::model::AgentFeature;
-use crate::model::{DomainRecord, SnapshotPart, SnapshotRecord, World, snapshot_garbage};
+use crate::model::{
+    AgentFeature, DomainRecord, SnapshotPart, SnapshotRecord, World, snapshot_garbage,
+};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
 use crate::workflows::storage::garbage::discard_copies;

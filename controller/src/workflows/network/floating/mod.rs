@@ -9,15 +9,15 @@ use drover_proto::v1::{EventSeverity, FloatingAddress, FloatingAddressState, Net
 use drover_types::{DomainId, FloatingAddressId, Reason, Rejection};
 
 pub(crate) use self::moves::steps;
-pub(super) use self::moves::{drop_foreign, take_all, target};
+pub(crate) use self::moves::{is_foreign, take};
+pub(super) use self::moves::{take_all, target};
 use super::Addressing;
 use crate::model::{Amounts, EventRecord, FloatingAddressRecord};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{check_etag, etag};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::quota;
-use crate::workflows::base::refusal::Explanation;
-use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::refusal::{Explanation, Refusal};
 use crate::workflows::base::time::timestamp;
 
 /// The validated fields of an update. `None` keeps a field.

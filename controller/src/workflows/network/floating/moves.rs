@@ -17,7 +17,6 @@ use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{known_domain, wrong_state};
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::network::{admit, history, overlap};
 
 /// The floating addresses of one domain. Each is a route and a firewall entry on its node.
@@ -74,22 +73,15 @@ pub(crate) fn take_all(cx: &Context<'_>, txn: Txn, domain: &DomainRecord) -> Txn
     })
 }
 
-/// Unassigns addresses that a cluster restore has made another tenant's or domain's. Recovery takes
+/// Whether a cluster restore has made the domain's address another tenant's or domain's. Recovery takes
 /// the tenants and addresses of domains from the nodes, but floating addresses from the backup.
-pub(crate) fn drop_foreign(update: &mut DomainUpdate<'_>) {
-    let (cx, stored) = (update.cx, update.row);
-    for row in cx.world.floating_addresses_of(&stored.value) {
-        let tenant = row.value.floating_address.as_ref().map(|floating| &floating.tenant);
-        let is_foreign =
-            tenant != Some(&tenant_name(&stored.value)) || is_claimed(cx.world, &row.value);
-        if is_foreign && !update.is_removed() {
-            let mut record = row.value.clone();
-            update.domain.floating_addresses.retain(|held| held.id != record.id);
-            update.write(|txn| {
-                take(&cx, txn, &mut record, &stored.value).unchanged(row).put(&record)
-            });
-        }
-    }
+pub(crate) fn is_foreign(
+    world: &World,
+    record: &FloatingAddressRecord,
+    domain: &DomainRecord,
+) -> bool {
+    let tenant = record.floating_address.as_ref().map(|floating| &floating.tenant);
+    tenant != Some(&tenant_name(domain)) || is_claimed(world, record)
 }
 
 /// Whether an interface has the address as its own.
@@ -102,7 +94,7 @@ fn is_claimed(world: &World, record: &FloatingAddressRecord) -> bool {
 }
 
 /// The first step, for an address that `domain` has or is about to get.
-fn take(
+pub(crate) fn take(
     cx: &Context<'_>,
     txn: Txn,
     record: &mut FloatingAddressRecord,

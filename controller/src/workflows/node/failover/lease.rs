@@ -10,8 +10,7 @@ use drover_proto::v1::{DomainState, FailoverMode};
 use drover_types::NodeId;
 
 use super::home;
-use crate::model::AgentFeature;
-use crate::model::{DomainRecord, World};
+use crate::model::{AgentFeature, DomainRecord, World};
 use crate::workflows::backup::{source, takeover};
 use crate::workflows::base::context::Context;
 use crate::workflows::domain::changes::DomainUpdate;

@@ -8,9 +8,9 @@ use drover_proto::v1::{EventSeverity, FailoverMode, NodeState, OperationKind, Re
 use drover_types::{DomainId, NodeId, Reason};
 
 use super::home;
-use crate::model::AgentFeature;
 use crate::model::{
-    DomainRecord, OperationRecord, VolumeRecord, World, content_of, domain_id, is_at_rest,
+    AgentFeature, DomainRecord, OperationRecord, VolumeRecord, World, content_of, domain_id,
+    is_at_rest,
 };
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
 use crate::workflows::backup::{manage, restore, source};

@@ -11,8 +11,9 @@ use super::metadata;
 use super::reports::{
     ReportedDomain, ReportedDomains, is_absent, is_unconfirmed, mark_absent, warning,
 };
-use crate::model::AgentFeature;
-use crate::model::{Collection, DomainRecord, SnapshotRecord, VolumeRecord, domain_id, is_rescued};
+use crate::model::{
+    AgentFeature, Collection, DomainRecord, SnapshotRecord, VolumeRecord, domain_id, is_rescued,
+};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::ownership;

@@ -11,7 +11,7 @@ use drover_types::{DomainId, NetworkId, NodeId};
 
 use self::site::{FORWARD_SECONDS, NODES, Site};
 use super::harness::{SimCluster, ended, limits, split};
-use crate::api::routing_health;
+use crate::api::handlers::routing_health;
 use crate::model::{HeldFloatingAddress, NetworkRecord};
 use crate::scheduler::Strategy;
 use crate::store::Txn;

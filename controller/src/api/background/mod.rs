@@ -1,0 +1,10 @@
+//! The leader's loops that need I/O or whole tables, and so cannot be part of a reconcile pass.
+
+mod backup_jobs;
+mod backup_writers;
+mod backups;
+mod billing;
+mod catalog;
+mod disk_space;
+mod overdue;
+mod webhooks;

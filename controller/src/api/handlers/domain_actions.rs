@@ -1,0 +1,136 @@
+//! Handlers of `drover.v1.DomainActionService`.
+
+use drover_proto::v1::domain_action_service_server::DomainActionService;
+use drover_proto::v1::{
+    Domain, EjectMediumRequest, EnterRescueRequest, EnterRescueResponse, InsertMediumRequest,
+    Operation, RestartDomainRequest, SetFirewallRequest, SetHostNameRequest, SetHostNameResponse,
+};
+use drover_types::{CD_DRIVES, GRACE_DEFAULT, GRACE_MAX, HostName};
+use tonic::{Request, Response, Status};
+
+use super::password_hash;
+use crate::api::access::privileged;
+use crate::api::errors::{Fault, invalid};
+use crate::api::pipeline::present;
+use crate::api::pipeline::requests::Call;
+use crate::api::pipeline::service::Service;
+use crate::api::validate;
+use crate::model::DomainRecord;
+use crate::store::View;
+use crate::workflows::domain::firewall::set_firewall;
+use crate::workflows::domain::host_name::set_host_name;
+use crate::workflows::domain::rescue::{self, RescueImage};
+use crate::workflows::domain::restart::{self, Restart};
+use crate::workflows::domain::{media, password};
+use crate::workflows::{AcceptedOperation, Context, Refusal, settings};
+
+#[tonic::async_trait]
+impl DomainActionService for Service {
+    async fn restart_domain(
+        &self,
+        request: Request<RestartDomainRequest>,
+    ) -> Result<Response<Operation>, Status> {
+        let (call, request) = Call::split(request)?;
+        let id = validate::domain("name", &request.name)?;
+        let given = request.grace_period.as_ref();
+        let grace = validate::duration("grace_period", given, GRACE_DEFAULT, GRACE_MAX)?;
+        let grace_ms = if request.force { 0 } else { validate::ms(grace) };
+        let restart =
+            |cx: &Context<'_>| restart::restart_domain(cx, &id, grace_ms, request.boot_from_cd);
+        Ok(Response::new(self.begin(&call, restart).await?))
+    }
+
+    async fn enter_rescue(
+        &self,
+        request: Request<EnterRescueRequest>,
+    ) -> Result<Response<EnterRescueResponse>, Status> {
+        let (call, request) = Call::split(request)?;
+        let id = validate::domain("name", &request.name)?;
+        let image = match request.image.as_str() {
+            "" => None,
+            name => Some(validate::image("image", name)?),
+        };
+        let plain = password_hash::generate_password()?;
+        let hash = password_hash::for_guest(plain.clone()).await?;
+        // The operation of an earlier call with this request id has another password.
+        let mut begun = Vec::new();
+        let enter = |cx: &Context<'_>, view: &View| -> Result<AcceptedOperation, Refusal> {
+            let default = settings::get(view).rescue_image;
+            let image = match &image {
+                None => RescueImage::Default(&default),
+                Some(image) if crate::api::access::tenancy::is_tenant() => {
+                    RescueImage::OfTenant(image)
+                }
+                Some(image) => RescueImage::Chosen(image),
+            };
+            let accepted = authorised(cx, rescue::enter_rescue(cx, &id, image, &hash)?)?;
+            begun.push(format!("operations/{}", accepted.operation.id));
+            Ok(accepted)
+        };
+        let operation = self.begin_with_view(&call, enter).await?;
+        Ok(Response::new(EnterRescueResponse {
+            password: if begun.contains(&operation.name) { plain } else { String::new() },
+            operation: operation.name,
+            user: password::ROOT.to_owned(),
+        }))
+    }
+
+    async fn insert_medium(
+        &self,
+        request: Request<InsertMediumRequest>,
+    ) -> Result<Response<Operation>, Status> {
+        let (call, request) = Call::split(request)?;
+        let id = validate::domain("name", &request.name)?;
+        let (image, drive) = (validate::image("image", &request.image)?, drive(request.drive)?);
+        let insert = |cx: &Context<'_>| media::insert_medium(cx, &id, &image, drive);
+        Ok(Response::new(self.begin(&call, insert).await?))
+    }
+
+    async fn eject_medium(
+        &self,
+        request: Request<EjectMediumRequest>,
+    ) -> Result<Response<Operation>, Status> {
+        let (call, request) = Call::split(request)?;
+        let (id, drive) = (validate::domain("name", &request.name)?, drive(request.drive)?);
+        let eject = |cx: &Context<'_>| media::eject_medium(cx, &id, drive);
+        Ok(Response::new(self.begin(&call, eject).await?))
+    }
+
+    async fn set_firewall(
+        &self,
+        request: Request<SetFirewallRequest>,
+    ) -> Result<Response<Domain>, Status> {
+        let (call, request) = Call::split(request)?;
+        let id = validate::domain("name", &request.name)?;
+        let firewall = validate::owners_firewall(&request)?;
+        self.once(&call, |cx| set_firewall(cx, &id, &firewall, &request.etag)).await?;
+        let row = self.view().get::<DomainRecord>(id.as_str());
+        let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
+        let cluster = self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?;
+        Ok(Response::new(present::domain(&row, &cluster.world, &cluster.observed)))
+    }
+
+    async fn set_host_name(
+        &self,
+        request: Request<SetHostNameRequest>,
+    ) -> Result<Response<SetHostNameResponse>, Status> {
+        let (call, request) = Call::split(request)?;
+        let id = validate::domain("name", &request.name)?;
+        let name = HostName::normalize(&request.host_name).map_err(validate::at("host_name"))?;
+        self.once(&call, |cx| set_host_name(cx, &id, &name)).await?;
+        Ok(Response::new(SetHostNameResponse { host_name: name.as_str().to_owned() }))
+    }
+}
+
+/// Checks that the caller may make the change that a restart defers.
+pub(super) fn authorised(cx: &Context<'_>, restart: Restart) -> Result<AcceptedOperation, Refusal> {
+    privileged::check_change(cx.world, &restart.preview)?;
+    Ok(restart.accepted)
+}
+
+fn drive(given: u32) -> Result<u32, Refusal> {
+    match given <= u32::from(CD_DRIVES) {
+        true => Ok(given.max(1)),
+        false => Err(invalid("drive", &given.to_string(), &format!("1 to {CD_DRIVES}"))),
+    }
+}

@@ -1,0 +1,105 @@
+//! Handlers of `drover.v1.FloatingAddressService`: addresses that move between a tenant's domains.
+
+use drover_proto::v1::floating_address_service_server::FloatingAddressService;
+use drover_proto::v1::{
+    CreateFloatingAddressRequest, DeleteFloatingAddressRequest, DeleteFloatingAddressResponse,
+    FloatingAddress, GetFloatingAddressRequest, ListFloatingAddressesRequest,
+    ListFloatingAddressesResponse, UpdateFloatingAddressRequest,
+};
+use drover_types::FloatingAddressId;
+use tonic::{Request, Response, Status};
+
+use crate::api::access::{redact, tenant_networks};
+use crate::api::errors::Fault;
+use crate::api::pipeline::requests::Call;
+use crate::api::pipeline::service::Service;
+use crate::api::{page, validate};
+use crate::model::FloatingAddressRecord;
+use crate::store::Versioned;
+use crate::workflows::Refusal;
+use crate::workflows::network::floating;
+
+const COLLECTION: &str = "floatingAddresses";
+
+#[tonic::async_trait]
+impl FloatingAddressService for Service {
+    async fn create_floating_address(
+        &self,
+        request: Request<CreateFloatingAddressRequest>,
+    ) -> Result<Response<FloatingAddress>, Status> {
+        let (call, request) = Call::split(request)?;
+        let mut given = request.floating_address.unwrap_or_default();
+        let id = validate::floating_address_id("floating_address.name", &given.name)?;
+        tenant_networks::claim_floating(&mut given)?;
+        let given = validate::floating_address(given)?;
+        self.once(&call, |cx| {
+            tenant_networks::check_allocation(cx.world, &given)?;
+            floating::create(cx, &id, &given)
+        })
+        .await?;
+        Ok(Response::new(self.floating_address(&id).await?))
+    }
+
+    async fn get_floating_address(
+        &self,
+        request: Request<GetFloatingAddressRequest>,
+    ) -> Result<Response<FloatingAddress>, Status> {
+        let id = validate::floating_address_id("name", &request.get_ref().name)?;
+        Ok(Response::new(self.floating_address(&id).await?))
+    }
+
+    async fn list_floating_addresses(
+        &self,
+        request: Request<ListFloatingAddressesRequest>,
+    ) -> Result<Response<ListFloatingAddressesResponse>, Status> {
+        let request = request.into_inner();
+        let size = page::size(request.page_size);
+        let after = page::after(&request.page_token, COLLECTION)?;
+        let rows = self.read().await?.list::<FloatingAddressRecord>("", &after, size + 1);
+        let (rows, next_page_token) = page::cut(rows, size, COLLECTION, |row| row.value.id.clone());
+        let floating_addresses = rows.iter().map(present).collect();
+        Ok(Response::new(ListFloatingAddressesResponse { floating_addresses, next_page_token }))
+    }
+
+    async fn update_floating_address(
+        &self,
+        request: Request<UpdateFloatingAddressRequest>,
+    ) -> Result<Response<FloatingAddress>, Status> {
+        let (call, request) = Call::split(request)?;
+        let given = request.floating_address.unwrap_or_default();
+        let id = validate::floating_address_id("floating_address.name", &given.name)?;
+        let change =
+            validate::floating_change(&given, &request.update_mask.unwrap_or_default().paths)?;
+        self.once(&call, |cx| {
+            tenant_networks::check_floating(cx.world, &id)?;
+            floating::update(cx, &id, &request.etag, &change)
+        })
+        .await?;
+        Ok(Response::new(self.floating_address(&id).await?))
+    }
+
+    async fn delete_floating_address(
+        &self,
+        request: Request<DeleteFloatingAddressRequest>,
+    ) -> Result<Response<DeleteFloatingAddressResponse>, Status> {
+        let (call, request) = Call::split(request)?;
+        let id = validate::floating_address_id("name", &request.name)?;
+        self.once(&call, |cx| {
+            tenant_networks::check_floating(cx.world, &id)?;
+            floating::delete(cx, &id, &request.etag)
+        })
+        .await?;
+        Ok(Response::new(DeleteFloatingAddressResponse {}))
+    }
+}
+
+impl Service {
+    async fn floating_address(&self, id: &FloatingAddressId) -> Result<FloatingAddress, Fault> {
+        let row = self.read().await?.get(id.as_str());
+        Ok(present(&row.ok_or_else(|| Refusal::NotFound { name: id.name() })?))
+    }
+}
+
+fn present(row: &Versioned<FloatingAddressRecord>) -> FloatingAddress {
+    redact::floating_address(floating::present(row))
+}

@@ -1,0 +1,116 @@
+//! Creates an image from a disk of a snapshot, on the snapshot's node and in its pool.
+
+use drover_proto::agent::v1::agent_service_client::AgentServiceClient;
+use drover_proto::v1::{CreateImageRequest, ImageDetails, ImageVisibility};
+use drover_types::{SnapshotId, TenantId};
+use tonic::Status;
+
+use super::import::{Import, Progress};
+use super::new_access;
+use crate::api::access::{caller, tenancy, tenant_images};
+use crate::api::errors::invalid;
+use crate::api::handlers::snapshots::{self, SnapshotSource};
+use crate::api::pipeline::requests::Call;
+use crate::api::pipeline::service::Service;
+use crate::api::validate;
+use crate::model::{AgentFeature, DomainRecord, ImageRecord, domain_id, tenant_of};
+use crate::workflows::domain::snapshot;
+use crate::workflows::storage::image::NewImage;
+use crate::workflows::storage::install;
+use crate::workflows::{Context, Refusal, known_tenant};
+
+impl Service {
+    pub(super) async fn copy_snapshot(
+        &self,
+        mut request: CreateImageRequest,
+    ) -> Result<Progress, Status> {
+        let call = Call::take(&mut request)?;
+        let id = validate::image("name", &request.name)?;
+        let snapshot = validate::snapshot("snapshot", &request.snapshot)?;
+        validate::image_details("details", &mut request.details)?;
+        let access = new_access("", request.visibility, &request.owner)?;
+        let mut new = NewImage { access, details: request.details, ..NewImage::new(id) };
+        tenant_images::restrict("", &mut new)?;
+        if call.is_done(&self.read().await?)? {
+            return self.finished_import(&new.id, 0).await;
+        }
+        let permit = self.stream_limits.import()?;
+        let (new, SnapshotSource { node, volume, .. }) =
+            self.dry_run(|cx| plan(cx, new.clone(), &snapshot, request.disk)).await?;
+        self.check_image_name(&new.id)?;
+        let _permits = [permit, self.stream_limits.import_to(node.as_str())?];
+        let channel = self.connect_agent(node.as_str()).await?;
+        let outputs = AgentServiceClient::new(channel).create_image(volume).await?.into_inner();
+        let import = Import { call, new, node, quota_left: None, _permits, stop: None };
+        Ok(self.follow_import(import, outputs))
+    }
+}
+
+/// Finds the disk, and fills in the defaults that come from its domain.
+fn plan(
+    cx: &Context<'_>,
+    mut new: NewImage,
+    id: &SnapshotId,
+    disk: u32,
+) -> Result<(NewImage, SnapshotSource), Refusal> {
+    let source = snapshots::source(cx, id, "disk", disk)?;
+    let record = &snapshot::known(cx, id)?.value;
+    let domain = cx.world.same_domain(&record.domain, &record.domain_uid);
+    let domain = &domain.ok_or_else(|| Refusal::NotFound { name: id.name() })?.value;
+    tenancy::check_in_service(domain)?;
+    caller::hold(&domain_id(domain), &domain.uid);
+    if !cx.world.supports(&record.node, AgentFeature::ImagesFromSnapshots) {
+        return Err(Refusal::agent_too_old(
+            id.name(),
+            &record.node,
+            AgentFeature::ImagesFromSnapshots,
+        ));
+    }
+    let volume = record.parts.get(disk as usize).map(|part| format!("volumes/{}", part.volume));
+    let mut disks = domain.spec.iter().flat_map(|spec| &spec.disks);
+    let held = disks.find(|held| Some(&held.volume) == volume.as_ref());
+    if held.is_some_and(|held| held.uefi_variables) {
+        let expected = "the index of a disk of the guest: this one holds UEFI variables";
+        return Err(invalid("disk", &disk.to_string(), expected));
+    }
+    // The disk is a customer's data.
+    if *new.access.visibility.get_or_insert(ImageVisibility::Private) == ImageVisibility::Private
+        && matches!(new.access.owner, Some(None))
+    {
+        let tenant = TenantId::trusted(tenant_of(domain));
+        new.access.owner = Some(known_tenant(cx.world, &tenant).is_ok().then_some(tenant));
+    }
+    if disk == 0 {
+        let (then, image) = snapshot::system_of(cx, record, domain);
+        let inherited = system_details(&then, image);
+        new.details = Some(or_inherited(new.details.unwrap_or_default(), inherited));
+    }
+    new.check(cx, source.size_bytes)?;
+    Ok((new, source))
+}
+
+/// The details of the system on the domain's first disk, which was installed from `image`.
+fn system_details(domain: &DomainRecord, image: Option<&ImageRecord>) -> ImageDetails {
+    let mut details = image.and_then(|image| image.details.clone()).unwrap_or_default();
+    let Some(spec) = &domain.spec else { return details };
+    let mut families = install::OS_FAMILIES.iter();
+    if let Some((family, _)) = families.find(|(_, system)| *system == spec.guest_system()) {
+        details.os_family = (*family).to_owned();
+    }
+    details.firmware = spec.boot.as_ref().map_or(0, |boot| boot.firmware);
+    details
+}
+
+/// Fills the empty details, except the title.
+fn or_inherited(given: ImageDetails, inherited: ImageDetails) -> ImageDetails {
+    fn or<T: Default + PartialEq>(given: T, inherited: T) -> T {
+        if given == T::default() { inherited } else { given }
+    }
+    ImageDetails {
+        title: given.title,
+        os_family: or(given.os_family, inherited.os_family),
+        default_user: or(given.default_user, inherited.default_user),
+        disk_bytes_min: or(given.disk_bytes_min, inherited.disk_bytes_min),
+        firmware: or(given.firmware, inherited.firmware),
+    }
+}

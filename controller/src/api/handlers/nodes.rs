@@ -1,0 +1,248 @@
+//! Handlers of `drover.v1.NodeService`: cordoning, draining, maintenance and dead nodes.
+
+use drover_proto::Method;
+use drover_proto::v1::node_service_server::NodeService;
+use drover_proto::v1::{
+    CordonNodeRequest, DeclareNodeDeadRequest, DeleteNodeRequest, DeleteNodeResponse,
+    DrainNodeRequest, DrainPlan, EndMaintenanceRequest, GetNodeRequest, ListNodesRequest,
+    ListNodesResponse, Node, Operation, PlanDrainRequest, ReadmitNodeRequest, RebuildNodeRequest,
+    RebuildNodeResponse, ResolveOrphanRequest, UncordonNodeRequest, UpdateNodeRequest,
+};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use crate::api::errors::{Fault, invalid};
+use crate::api::pipeline::present;
+use crate::api::pipeline::requests::Call;
+use crate::api::pipeline::service::{CALL_WAIT, Service};
+use crate::api::{page, validate};
+use crate::model::NodeRecord;
+use crate::session::ClusterSnapshot;
+use crate::store::{TXN_BYTES_ENOUGH, Txn};
+use crate::workflows::node::failover::rebuild;
+use crate::workflows::node::{dead, drain, orphans, registry};
+use crate::workflows::{Context, Refusal, duration};
+use drover_types::NodeId;
+
+/// Maximum length of the name of a rolling maintenance run.
+const RUN_BYTES_MAX: usize = 100;
+
+#[tonic::async_trait]
+impl NodeService for Service {
+    async fn get_node(&self, request: Request<GetNodeRequest>) -> Result<Response<Node>, Status> {
+        let id = validate::node("name", &request.get_ref().name)?;
+        Ok(Response::new(self.node(&id).await?))
+    }
+
+    async fn list_nodes(
+        &self,
+        request: Request<ListNodesRequest>,
+    ) -> Result<Response<ListNodesResponse>, Status> {
+        let request = request.into_inner();
+        let size = page::size(request.page_size);
+        let after = page::after(&request.page_token, "nodes")?;
+        let ClusterSnapshot { view, world, observed } = self.cluster_snapshot().await?;
+        let rows = view.list::<NodeRecord>("", &after, size + 1);
+        let (rows, next_page_token) = page::cut(rows, size, "nodes", |row| row.value.id.clone());
+        let nodes = rows.iter().map(|row| present::node(row, &world, &observed)).collect();
+        Ok(Response::new(ListNodesResponse { nodes, next_page_token }))
+    }
+
+    async fn cordon_node(
+        &self,
+        request: Request<CordonNodeRequest>,
+    ) -> Result<Response<Node>, Status> {
+        let id = validate::node("name", &request.get_ref().name)?;
+        Ok(Response::new(self.set_cordon(&id, true).await?))
+    }
+
+    async fn uncordon_node(
+        &self,
+        request: Request<UncordonNodeRequest>,
+    ) -> Result<Response<Node>, Status> {
+        let id = validate::node("name", &request.get_ref().name)?;
+        Ok(Response::new(self.set_cordon(&id, false).await?))
+    }
+
+    async fn plan_drain(
+        &self,
+        request: Request<PlanDrainRequest>,
+    ) -> Result<Response<DrainPlan>, Status> {
+        let id = validate::node("name", &request.get_ref().name)?;
+        let limits = validate::limits(None)?;
+        let plan = self.dry_run(|cx| drain::propose_drain(cx, &id, &limits, self.strategy)).await?;
+        let moves = plan.moves.iter().map(|line| drain::planned_move(line, &id)).collect();
+        Ok(Response::new(DrainPlan {
+            node: id.name(),
+            moves,
+            expected_time: Some(duration(validate::ms(plan.expected_time))),
+            parallel_moves: plan.parallel,
+        }))
+    }
+
+    async fn drain_node(
+        &self,
+        request: Request<DrainNodeRequest>,
+    ) -> Result<Response<Operation>, Status> {
+        Ok(Response::new(self.drain(Method::DrainNode, request.into_inner(), false).await?))
+    }
+
+    async fn start_maintenance(
+        &self,
+        request: Request<DrainNodeRequest>,
+    ) -> Result<Response<Operation>, Status> {
+        Ok(Response::new(self.drain(Method::StartMaintenance, request.into_inner(), true).await?))
+    }
+
+    async fn end_maintenance(
+        &self,
+        request: Request<EndMaintenanceRequest>,
+    ) -> Result<Response<Operation>, Status> {
+        let (call, request) = Call::split(request)?;
+        let id = validate::node("name", &request.name)?;
+        let limits = validate::limits(request.limits.as_ref())?;
+        if request.run.len() > RUN_BYTES_MAX {
+            let expected = format!("at most {RUN_BYTES_MAX} bytes");
+            return Err(invalid("run", &request.run, &expected).into());
+        }
+        let operation = self
+            .begin(&call, |cx| {
+                drain::end_maintenance(cx, &id, &limits, &request.run, request.leave_domains)
+            })
+            .await?;
+        Ok(Response::new(operation))
+    }
+
+    async fn update_node(
+        &self,
+        request: Request<UpdateNodeRequest>,
+    ) -> Result<Response<Node>, Status> {
+        let UpdateNodeRequest { node, etag } = request.into_inner();
+        let given = node.unwrap_or_default();
+        let id = validate::node("node.name", &given.name)?;
+        validate::labels("node.labels", &given.labels)?;
+        self.change(&id, |cx| registry::set_labels(cx, &id, &given.labels, &etag)).await
+    }
+
+    async fn declare_node_dead(
+        &self,
+        request: Request<DeclareNodeDeadRequest>,
+    ) -> Result<Response<Node>, Status> {
+        let DeclareNodeDeadRequest { name, is_off } = request.into_inner();
+        let id = validate::node("name", &name)?;
+        // Allowed during recovery after a restore, which waits for every node.
+        self.decide_always(Instant::now() + CALL_WAIT, |cx, _| {
+            Ok((dead::declare(cx, &id, is_off)?, ()))
+        })
+        .await?;
+        Ok(Response::new(find_node(
+            &self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?,
+            &id,
+        )?))
+    }
+
+    async fn rebuild_node(
+        &self,
+        request: Request<RebuildNodeRequest>,
+    ) -> Result<Response<RebuildNodeResponse>, Status> {
+        let RebuildNodeRequest { name, validate_only } = request.into_inner();
+        let id = validate::node("name", &name)?;
+        let (_, domains) = self.dry_run(|cx| rebuild::rebuild_node(cx, &id)).await?;
+        let (deadline, mut is_done) = (Instant::now() + CALL_WAIT, validate_only);
+        while !is_done {
+            let marked = self.decide(deadline, |cx, _| {
+                let (txn, _) = rebuild::rebuild_node(cx, &id)?;
+                let is_last = txn.bytes() < TXN_BYTES_ENOUGH;
+                Ok((txn, is_last))
+            });
+            (_, is_done) = marked.await?;
+        }
+        Ok(Response::new(RebuildNodeResponse { domains }))
+    }
+
+    async fn readmit_node(
+        &self,
+        request: Request<ReadmitNodeRequest>,
+    ) -> Result<Response<Node>, Status> {
+        let id = validate::node("name", &request.get_ref().name)?;
+        self.change(&id, |cx| dead::readmit(cx, &id)).await
+    }
+
+    async fn resolve_orphan(
+        &self,
+        request: Request<ResolveOrphanRequest>,
+    ) -> Result<Response<Node>, Status> {
+        let ResolveOrphanRequest { name, uid, discard } = request.into_inner();
+        let id = validate::node("name", &name)?;
+        self.decide(Instant::now() + CALL_WAIT, |cx, view| {
+            Ok((orphans::resolve(cx, view, &id, &uid, discard)?, ()))
+        })
+        .await?;
+        Ok(Response::new(self.node(&id).await?))
+    }
+
+    async fn delete_node(
+        &self,
+        request: Request<DeleteNodeRequest>,
+    ) -> Result<Response<DeleteNodeResponse>, Status> {
+        let request = request.into_inner();
+        let id = validate::node("name", &request.name)?;
+        self.decide(Instant::now() + CALL_WAIT, |cx, _| {
+            Ok((registry::delete_node(cx, &id, &request.etag)?, ()))
+        })
+        .await?;
+        Ok(Response::new(DeleteNodeResponse {}))
+    }
+}
+
+impl Service {
+    async fn drain(
+        &self,
+        method: Method,
+        mut request: DrainNodeRequest,
+        maintenance: bool,
+    ) -> Result<Operation, Status> {
+        let call = Call::take_as(method, &mut request)?;
+        let id = validate::node("name", &request.name)?;
+        let given = request.deadline.as_ref();
+        let wait =
+            validate::duration("deadline", given, drain::DEADLINE_DEFAULT, drain::DEADLINE_MAX)?;
+        let limits = validate::limits(request.limits.as_ref())?;
+        let wait = given.map(|_| i64::try_from(wait.as_millis()).unwrap_or(i64::MAX));
+        let begin = |cx: &Context<'_>| {
+            drain::begin_drain(cx, &id, &limits, wait, self.strategy, maintenance)
+        };
+        Ok(self.begin(&call, begin).await?)
+    }
+
+    /// Updates a node and returns its new state.
+    async fn change(
+        &self,
+        id: &NodeId,
+        change: impl Fn(&Context<'_>) -> Result<Txn, Refusal>,
+    ) -> Result<Response<Node>, Status> {
+        self.decide(Instant::now() + CALL_WAIT, |cx, _| Ok((change(cx)?, ()))).await?;
+        Ok(Response::new(find_node(
+            &self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?,
+            id,
+        )?))
+    }
+
+    async fn node(&self, id: &NodeId) -> Result<Node, Fault> {
+        find_node(&self.cluster_snapshot().await?, id)
+    }
+
+    async fn set_cordon(&self, id: &NodeId, cordoned: bool) -> Result<Node, Fault> {
+        self.decide(Instant::now() + CALL_WAIT, |cx, _| {
+            Ok(registry::set_cordon(cx, id, cordoned)?)
+        })
+        .await?;
+        // The write is already applied locally, so no read barrier is needed.
+        find_node(&self.hub.cluster_snapshot(&self.store)?, id)
+    }
+}
+
+fn find_node(cluster: &ClusterSnapshot, id: &NodeId) -> Result<Node, Fault> {
+    let row = cluster.world.nodes.get(id).ok_or_else(|| Refusal::NotFound { name: id.name() })?;
+    Ok(present::node(row, &cluster.world, &cluster.observed))
+}

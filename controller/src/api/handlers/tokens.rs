@@ -1,0 +1,227 @@
+//! Handlers of `drover.v1.AccessService`: API tokens and the audit log.
+
+use std::time::Duration;
+
+use drover_proto::Method;
+use drover_proto::v1::access_service_server::AccessService;
+use drover_proto::v1::{
+    CreateTokenRequest, CreateTokenResponse, ListAuditRequest, ListAuditResponse,
+    ListTokensRequest, ListTokensResponse, RevokeTokenRequest, Role, Token, WhoAmIRequest,
+    WhoAmIResponse,
+};
+use drover_types::{TenantId, TokenId};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use super::audit_search;
+use crate::api::access::caller::{Identity, current};
+use crate::api::access::rights::right;
+use crate::api::access::tenancy::{SEPARATOR, whole_tenant};
+use crate::api::access::{TOKEN_PREFIX, hash, sign_on};
+use crate::api::errors::invalid;
+use crate::api::page;
+use crate::api::pipeline::service::{CALL_WAIT, Service};
+use crate::api::validate::{at, duration};
+use crate::model::TokenRecord;
+use crate::workflows::tokens::{self, NewToken, Validity, validity};
+use crate::workflows::{Ids, RandomIds, Refusal, tenant_tokens, timestamp};
+
+const LIFETIME_MIN: Duration = Duration::from_secs(60);
+const LIFETIME_MAX: Duration = Duration::from_secs(10 * 366 * 24 * 3600);
+
+#[tonic::async_trait]
+impl AccessService for Service {
+    async fn create_token(
+        &self,
+        request: Request<CreateTokenRequest>,
+    ) -> Result<Response<CreateTokenResponse>, Status> {
+        let mut request = request.into_inner();
+        let (tenant, parent) = (own_tenant()?, own_token());
+        if let Some(tenant) = &tenant {
+            restrict(request.token.get_or_insert_default(), tenant, parent.as_ref())?;
+        }
+        let secret = format!("{TOKEN_PREFIX}{}", RandomIds.token());
+        let new = check(&request, hash(&secret))?;
+        let (_, record) = self
+            .decide_always(Instant::now() + CALL_WAIT, |cx, view| {
+                Ok(match &tenant {
+                    Some(tenant) => tenant_tokens::create(cx, view, tenant, parent.as_ref(), &new)?,
+                    None => tokens::create(cx, view, &new)?,
+                })
+            })
+            .await?;
+        let token = Some(self.present_token(&record));
+        Ok(Response::new(CreateTokenResponse { token, secret }))
+    }
+
+    async fn list_tokens(
+        &self,
+        request: Request<ListTokensRequest>,
+    ) -> Result<Response<ListTokensResponse>, Status> {
+        let request = request.into_inner();
+        let size = page::size(request.page_size);
+        let after = page::after(&request.page_token, "tokens")?;
+        let view = self.read().await?;
+        let rows = match own_tenant()? {
+            Some(tenant) => tenant_tokens::list(&view, &tenant),
+            None => view.all().collect(),
+        };
+        let mut rows: Vec<TokenRecord> = rows.into_iter().map(|row| row.value).collect();
+        rows.retain(|row| row.id > after);
+        rows.sort_by(|a, b| a.id.cmp(&b.id));
+        let (rows, next_page_token) = page::cut(rows, size, "tokens", |row| row.id.clone());
+        let tokens = rows.iter().map(|row| self.present_token(row)).collect();
+        Ok(Response::new(ListTokensResponse { tokens, next_page_token }))
+    }
+
+    async fn revoke_token(
+        &self,
+        request: Request<RevokeTokenRequest>,
+    ) -> Result<Response<Token>, Status> {
+        let id = TokenId::from_name(&request.get_ref().name).map_err(at("name"))?;
+        let tenant = own_tenant()?;
+        let (_, record) = self
+            .decide_always(Instant::now() + CALL_WAIT, |cx, view| {
+                Ok(match &tenant {
+                    Some(tenant) => tenant_tokens::revoke(cx, view, tenant, &id)?,
+                    None => tokens::revoke(cx, view, &id)?,
+                })
+            })
+            .await?;
+        Ok(Response::new(self.present_token(&record)))
+    }
+
+    async fn who_am_i(
+        &self,
+        _request: Request<WhoAmIRequest>,
+    ) -> Result<Response<WhoAmIResponse>, Status> {
+        let identity = current().map_or(Identity::Anonymous, |caller| caller.identity.clone());
+        let (mut domain, now) = (String::new(), self.hub.now());
+        let token = match &identity {
+            Identity::Anonymous => None,
+            Identity::Configured => {
+                let role = Role::Administrator.into();
+                Some(Token { role, valid: true, ..Token::default() })
+            }
+            Identity::Token(record) => Some(self.present_token(record)),
+            Identity::Console(link) => {
+                domain = sign_on::domain_name(link);
+                Some(Token {
+                    role: Role::Tenant.into(),
+                    tenant: link.tenant.clone(),
+                    expire_time: Some(timestamp(now.wall_ms + link.expire_clock_ms - now.clock_ms)),
+                    valid: true,
+                    ..Token::default()
+                })
+            }
+        };
+        let closed = self.is_closed();
+        let role = token
+            .as_ref()
+            .map_or(if closed { Role::Unspecified } else { Role::Administrator }, Token::role);
+        let methods = Method::ALL.iter().filter(|method| {
+            right(**method).includes(role) && sign_on::restriction(&identity, **method).is_none()
+        });
+        let methods = methods.map(|method| method.name().to_owned()).collect();
+        Ok(Response::new(WhoAmIResponse { token, closed, methods, domain }))
+    }
+
+    async fn list_audit(
+        &self,
+        request: Request<ListAuditRequest>,
+    ) -> Result<Response<ListAuditResponse>, Status> {
+        Ok(Response::new(audit_search::list(&self.read().await?, request.get_ref())?))
+    }
+}
+
+fn own_tenant() -> Result<Option<TenantId>, Refusal> {
+    Ok(whole_tenant()?.map(|id| TenantId::trusted(&id)))
+}
+
+fn own_token() -> Option<TokenRecord> {
+    match &current()?.identity {
+        Identity::Token(token) => Some(token.clone()),
+        _ => None,
+    }
+}
+
+/// Checks a tenant's request for a token, and sets its role and tenant. The name must be in the
+/// tenant's namespace: a conflict would reveal another token.
+fn restrict(
+    given: &mut Token,
+    tenant: &TenantId,
+    parent: Option<&TokenRecord>,
+) -> Result<(), Refusal> {
+    let prefix = format!("tokens/{tenant}{SEPARATOR}");
+    if !given.name.starts_with(&prefix) {
+        let expected = format!("{prefix}… (a tenant's token names start with the tenant id)");
+        return Err(invalid("token.name", &given.name, &expected));
+    }
+    let rate = parent.map_or(0, |parent| parent.calls_per_second);
+    for (field, is_permitted) in [
+        ("token.role", [0, Role::Tenant.into()].contains(&given.role)),
+        ("token.tenant", ["", tenant.as_str()].contains(&given.tenant.as_str())),
+        ("token.calls_per_second", [0, rate].contains(&given.calls_per_second)),
+    ] {
+        if !is_permitted {
+            let message = "a tenant's new token inherits this from the caller: omit it".into();
+            return Err(Refusal::Forbidden { field: field.into(), message });
+        }
+    }
+    (given.role, given.tenant) = (Role::Tenant.into(), tenant.to_string());
+    Ok(())
+}
+
+fn check(request: &CreateTokenRequest, hash: String) -> Result<NewToken, Refusal> {
+    let given = request.token.clone().unwrap_or_default();
+    let id = TokenId::from_name(&given.name).map_err(at("token.name"))?;
+    let role = Role::try_from(given.role).unwrap_or_default();
+    let tenant = match (role, given.tenant.as_str()) {
+        (Role::Unspecified, _) => {
+            let expected = "a role: administrator, operator, support, billing or tenant";
+            return Err(invalid("token.role", &given.role.to_string(), expected));
+        }
+        (Role::Tenant, tenant) if tenant.contains(SEPARATOR) => {
+            return Err(invalid("token.tenant", tenant, "an id without consecutive dashes"));
+        }
+        (Role::Tenant, tenant) => Some(TenantId::parse(tenant).map_err(at("token.tenant"))?),
+        (_, "") => None,
+        (_, tenant) => {
+            return Err(invalid(
+                "token.tenant",
+                tenant,
+                "an empty value unless the role is tenant",
+            ));
+        }
+    };
+    let lifetime_ms = match &request.lifetime {
+        None => None,
+        given => {
+            let lifetime = duration("lifetime", given.as_ref(), Duration::ZERO, Duration::MAX)?;
+            if !(LIFETIME_MIN..=LIFETIME_MAX).contains(&lifetime) {
+                let value = format!("{} s", lifetime.as_secs());
+                return Err(invalid("lifetime", &value, "1 minute to 10 years, or none"));
+            }
+            i64::try_from(lifetime.as_millis()).ok()
+        }
+    };
+    Ok(NewToken { id, hash, role, tenant, lifetime_ms, calls_per_second: given.calls_per_second })
+}
+
+impl Service {
+    fn present_token(&self, record: &TokenRecord) -> Token {
+        let clock_ms = self.hub.now().clock_ms;
+        Token {
+            name: format!("tokens/{}", record.id),
+            role: record.role,
+            tenant: record.tenant.clone(),
+            create_time: record.create_time,
+            expire_time: record.expire_time,
+            revoke_time: record.revoke_time,
+            last_use_time: record.last_use_time,
+            calls_per_second: record.calls_per_second,
+            valid: validity(record, clock_ms) == Validity::Valid,
+            person: record.person.clone(),
+        }
+    }
+}

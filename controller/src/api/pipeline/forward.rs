@@ -1,0 +1,125 @@
+//! Forwards calls to the leader, so that clients may call any controller.
+//!
+//! The HTTP/2 request is proxied unparsed, including bidirectional streams. Two headers are added:
+//! the trace context, and a marker that prevents a second forwarding. If no leader is known, the
+//! call waits a few seconds for an election.
+//!
+//! A forwarded request is authorised by the client's token, never by the forwarding controller's
+//! certificate. Otherwise every client of a follower would have a controller's rights.
+
+use std::convert::Infallible;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use drover_proto::Method;
+use drover_telemetry::metrics::Durations;
+use tokio::time::Instant;
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+use tonic::server::NamedService;
+use tonic::{Code, Status};
+use tower::Service;
+
+use super::follower_reads::FollowerReads;
+use super::leader_channel::{FORWARDED_BY, LeaderChannel};
+use super::service;
+use crate::api::errors::code_name;
+
+/// Calls that are not forwarded: every controller answers for itself.
+const LOCAL: [&str; 1] = ["/drover.v1.ClusterService/GetStatus"];
+
+/// Decides which controller serves a call.
+pub(in crate::api) struct Forwarder {
+    leader: LeaderChannel,
+    reads: FollowerReads,
+    service: service::Service,
+}
+
+/// A service whose calls run on the leader.
+#[derive(Clone)]
+pub(in crate::api) struct Forward<S> {
+    inner: S,
+    forwarder: Arc<Forwarder>,
+}
+
+impl Forwarder {
+    pub(in crate::api) fn new(service: &service::Service) -> Arc<Self> {
+        let (store, member, mtls) = (service.store.clone(), service.member, service.mtls.clone());
+        let leader = LeaderChannel::new(store, member, mtls);
+        let reads = FollowerReads::start(leader.clone());
+        Arc::new(Self { leader, reads, service: service.clone() })
+    }
+
+    pub(in crate::api) fn wrap<S>(self: &Arc<Self>, inner: S) -> Forward<S> {
+        Forward { inner, forwarder: Arc::clone(self) }
+    }
+}
+
+impl<S> Service<Request<Body>> for Forward<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>
+        + Clone
+        + Send
+        + 'static,
+    S::Future: Send,
+{
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.inner.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        // This call needs the service that was polled ready, and leaves the clone for the next one.
+        let clone = self.inner.clone();
+        let mut inner = std::mem::replace(&mut self.inner, clone);
+        let forwarder = self.forwarder.clone();
+        Box::pin(async move {
+            let forwarded = request.headers().contains_key(FORWARDED_BY);
+            let (began, path) = (Instant::now(), request.uri().path());
+            let (method, is_local) = (Method::from_path(path), LOCAL.contains(&path));
+            let Forwarder { leader, reads, service } = &*forwarder;
+            let response = match method {
+                _ if is_local => inner.call(request).await?,
+                Some(method) if reads.accepts(service, method, request.headers()).await => {
+                    reads.serve(move || inner.call(request)).await?
+                }
+                _ => match leader.connect(forwarded).await {
+                    Ok(None) => inner.call(request).await?,
+                    // Boxed, because this future is large and most calls do not need it.
+                    Ok(Some(channel)) => Box::pin(leader.send(channel, request)).await,
+                    Err(status) => status.into_http(),
+                },
+            };
+            if let Some(method) = method.filter(|_| !forwarded) {
+                let code = response
+                    .headers()
+                    .get(Status::GRPC_STATUS)
+                    .map_or(Code::Ok, |code| Code::from_bytes(code.as_bytes()));
+                count_call(method, code, began.elapsed());
+            }
+            Ok(response)
+        })
+    }
+}
+
+impl<S: NamedService> NamedService for Forward<S> {
+    const NAME: &'static str = S::NAME;
+}
+
+static CALLS: Durations<3> = Durations::new(
+    "rpc_server_call_duration_seconds",
+    "Latency of gRPC and REST calls, until the response or the start of the stream",
+    ["rpc_system_name", "rpc_method", "rpc_response_status_code"],
+    Duration::from_millis(1),
+);
+
+/// Records a call on the member that received it from the client.
+fn count_call(method: Method, code: Code, took: Duration) {
+    CALLS.observe(["grpc", method.path().trim_start_matches('/'), &code_name(code)], took);
+}

@@ -1,0 +1,329 @@
+//! Builds API responses from stored rows and agent reports.
+
+use drover_proto::v1::{
+    ClusterPolicy, Domain, DomainState, DomainUsage, Medium, Member, MigrationPhase,
+    MigrationReport, MoveState, Node, NodeCapacity, NodeState, Operation, OperationKind,
+    OperationState, PlannedMove,
+};
+
+use super::disk_space;
+use crate::api::access::{redact, tenancy};
+use crate::model::{
+    BackupRecord, DomainRecord, MigrationStage, MoveRecord, NodeRecord, Observed, OperationRecord,
+    VolumeRecord, World,
+};
+use crate::store::{MemberStatus, Versioned, View};
+use crate::workflows::domain::media;
+use crate::workflows::migration::{cold, figures, merge_report};
+use crate::workflows::{etag, is_cancellable, routing};
+use drover_types::{DomainId, MachineVersion, NodeId, OperationId};
+
+/// The share of a migration's progress bar for the first pre-copy round, which takes most of the
+/// time.
+const COPIED_PERCENT: u64 = 90;
+
+pub(in crate::api) fn member(status: &MemberStatus, world: &World) -> Member {
+    let disk = status.disk.unwrap_or_default();
+    Member {
+        id: status.id,
+        address: status.address.clone(),
+        reachable: status.reachable,
+        applied_index: status.index.unwrap_or(0),
+        role: status.role.name().into(),
+        version: world.members.get(&status.id).map_or(0, |row| row.value.version),
+        refusal: status.refusal.clone(),
+        disk_free_bytes: disk.free_bytes,
+        disk_bytes: disk.bytes,
+        disk_low: status.disk.as_ref().is_some_and(disk_space::is_low),
+    }
+}
+
+pub(in crate::api) fn policy(world: &World) -> ClusterPolicy {
+    let row = world.cluster.as_ref();
+    let held = row.and_then(|row| row.value.policy.clone()).unwrap_or_default();
+    let machine_version = world.machine_version().number();
+    ClusterPolicy { etag: etag(row.map_or(0, |row| row.mod_revision)), machine_version, ..held }
+}
+
+pub(in crate::api) fn node(
+    row: &Versioned<NodeRecord>,
+    world: &World,
+    observed: &Observed,
+) -> Node {
+    let record = &row.value;
+    let id = NodeId::trusted(&record.id);
+    let load = world.load_of(&id);
+    let reserved = load.map(|load| load.reserved).unwrap_or_default();
+    let seen = observed.nodes.get(&id);
+    Node {
+        name: id.name(),
+        uid: record.uid.clone(),
+        state: record.state,
+        state_reason: record.state_reason.clone(),
+        cordoned: record.cordoned,
+        drain_state: record.drain_state,
+        address: record.address.clone(),
+        capacity: record.capacity,
+        cpu: record.cpu.clone(),
+        cpu_model: record.cpu_model.clone(),
+        machine_version: MachineVersion::from(record.machine_version).number(),
+        reserved: Some(NodeCapacity {
+            vcpus: reserved.vcpus,
+            memory_bytes: reserved.memory_bytes,
+            ..NodeCapacity::default()
+        }),
+        usage: seen
+            .filter(|seen| seen.reported && record.state() == NodeState::Ready)
+            .map(|seen| seen.usage),
+        domain_count: load.map_or(0, |load| load.owned),
+        register_time: record.register_time,
+        state_time: record.state_time,
+        agent_version: record.agent_version.clone(),
+        kernel_version: record.kernel_version.clone(),
+        etag: etag(row.mod_revision),
+        external_id: record.external_id.clone(),
+        labels: record.labels.clone(),
+        in_maintenance: record.in_maintenance,
+        maintenance_run: record.maintenance_run.clone(),
+        boot_id: record.boot_id.clone(),
+        uplinks: record.uplinks.clone(),
+        encrypts_migrations: seen.is_some_and(|seen| seen.seals_migrations),
+    }
+}
+
+pub(in crate::api) fn domain(
+    row: &Versioned<DomainRecord>,
+    world: &World,
+    observed: &Observed,
+) -> Domain {
+    domain_with_usage(row, world, reported_usage(observed, &row.value.node, &row.value.uid))
+}
+
+pub(in crate::api) fn domain_with_usage(
+    row: &Versioned<DomainRecord>,
+    world: &World,
+    usage: Option<DomainUsage>,
+) -> Domain {
+    let record = &row.value;
+    let mut spec = record.spec.clone().unwrap_or_default();
+    // Tenants cannot read the plan that the policy may come from.
+    if tenancy::is_tenant() {
+        spec.backup = world.backup_policy(record).cloned().map(Box::new);
+    }
+    let media =
+        media::in_drives(record).map(|(drive, disk)| Medium { drive, image: disk.image.clone() });
+    let addresses = spec.interfaces.iter().flat_map(|nic| nic.addresses.iter().cloned());
+    let floating = record.floating_addresses.iter();
+    let plan = world.sales.plan_of(record);
+    redact::domain(Domain {
+        name: format!("domains/{}", record.id),
+        uid: record.uid.clone(),
+        state: record.state,
+        state_reason: record.state_reason.clone(),
+        node: resource_name("nodes", &record.node),
+        epoch: record.epoch,
+        desired_power: record.desired_power,
+        operation: resource_name("operations", &record.operation),
+        create_time: record.create_time,
+        etag: etag(row.mod_revision),
+        placement: record.placement.clone(),
+        usage: usage.filter(|_| record.state() != DomainState::Lost),
+        last_exit: record.last_exit,
+        addresses: addresses.collect(),
+        floating_addresses: floating.map(|held| held.address.clone()).collect(),
+        forwarding_nodes: routing::forwarding_nodes(world, record),
+        spec: Some(spec),
+        rescue_image: resource_name("images", &record.rescue_image),
+        next_vcpus: record.next_vcpus,
+        next_memory_bytes: record.next_memory_bytes,
+        generation_id: record.generation_id.clone(),
+        external_id: record.external_id.clone(),
+        contract: record.contract.as_deref().cloned(),
+        machine_version: MachineVersion::from(record.machine_version).number(),
+        failover_ready: record.lease_confirmed,
+        firmware: record.firmware,
+        firmware_reason: record.firmware_reason.clone(),
+        clock_offset_seconds: record.clock_offset_seconds,
+        import_source: record.import_source.clone(),
+        media: media.collect(),
+        expiring_backups: None,
+        plan_display_name: plan.map(|plan| plan.display_name.clone()).unwrap_or_default(),
+    })
+}
+
+/// Builds an operation response, with live statistics from the agents while it runs.
+pub(in crate::api) fn operation(
+    row: &Versioned<OperationRecord>,
+    view: &View,
+    observed: &Observed,
+) -> Operation {
+    let record = &row.value;
+    let target = DomainId::from_name(&record.target).ok();
+    let target = target.and_then(|id| view.get::<DomainRecord>(id.as_str()));
+    let migration = live_report(record, view, observed);
+    let moves: Vec<PlannedMove> =
+        record.moves.iter().filter_map(|row| live_move(row, view, observed)).collect();
+    redact::operation(Operation {
+        name: resource_name("operations", &record.id),
+        kind: record.kind,
+        target: record.target.clone(),
+        state: record.state,
+        status_message: status(record, view, observed),
+        progress_percent: backup_percent(record, view, observed)
+            .unwrap_or_else(|| progress(record, migration.as_ref(), &moves)),
+        backup: resource_name("backups", &record.backup),
+        error: record.error.clone(),
+        create_time: record.create_time,
+        update_time: record.update_time,
+        finish_time: record.finish_time,
+        deadline: record.deadline,
+        cancel_requested: record.cancel_requested,
+        parent: resource_name("operations", &record.parent),
+        migration,
+        moves,
+        etag: etag(row.mod_revision),
+        resumed_count: record.resumed_count,
+        cancellable: is_cancellable(record, target.as_ref().map(|row| &row.value)),
+    })
+}
+
+/// The progress of a running backup, verification or restore.
+fn backup_percent(record: &OperationRecord, view: &View, observed: &Observed) -> Option<u32> {
+    if record.backup.is_empty() || !is_running(record) {
+        return None;
+    }
+    let filled = record.staged.keys().filter_map(|id| {
+        let volume = view.get::<VolumeRecord>(id)?.value;
+        let reason = &observed.volume(&volume.node, &volume.uid)?.state_reason;
+        reason.strip_suffix('%')?.split_whitespace().next_back()?.parse().ok()
+    });
+    let percent = filled.min().or_else(|| {
+        let job = view.get::<BackupRecord>(&record.backup)?.value.job?;
+        let reported = observed.job(&job.node, &job.id)?;
+        u32::try_from(reported.done_bytes.saturating_mul(100) / reported.total_bytes.max(1)).ok()
+    });
+    Some(percent?.min(99))
+}
+
+/// The status message, plus the copy progress of a cold migration, which is not stored.
+fn status(record: &OperationRecord, view: &View, observed: &Observed) -> String {
+    let held = record.status_message.clone();
+    if record.kind() != OperationKind::MigrateDomain || !is_running(record) {
+        return held;
+    }
+    let domain = DomainId::from_name(&record.target)
+        .ok()
+        .and_then(|id| view.get::<DomainRecord>(id.as_str()));
+    let Some(domain) = domain.map(|row| row.value) else { return held };
+    let copied = domain
+        .migration
+        .as_ref()
+        .filter(|m| m.id == record.id && m.stage() == MigrationStage::ColdCopying);
+    let Some(migration) = copied else { return held };
+    let volumes: Vec<VolumeRecord> = domain
+        .spec
+        .iter()
+        .flat_map(|spec| &spec.disks)
+        .filter_map(|disk| disk.volume.strip_prefix("volumes/"))
+        .filter_map(|id| view.get::<VolumeRecord>(id).map(|row| row.value))
+        .collect();
+    match cold::progress(observed, migration, volumes.iter()) {
+        Some(text) => format!("{held}; {text}"),
+        None => held,
+    }
+}
+
+fn live_report(
+    record: &OperationRecord,
+    view: &View,
+    observed: &Observed,
+) -> Option<MigrationReport> {
+    let held = record.migration.clone();
+    if record.kind() != OperationKind::MigrateDomain || !is_running(record) {
+        return held;
+    }
+    let domain = DomainId::from_name(&record.target)
+        .ok()
+        .and_then(|id| view.get::<DomainRecord>(id.as_str()));
+    let Some(domain) = domain else { return held };
+    let Some(migration) = domain.value.migration.filter(|m| m.id == record.id) else {
+        return held;
+    };
+    let reported = figures(observed, &migration, &domain.value.uid);
+    Some(merge_report(held.unwrap_or_default(), reported, &migration))
+}
+
+fn live_move(row: &MoveRecord, view: &View, observed: &Observed) -> Option<PlannedMove> {
+    let mut line = row.r#move.clone()?;
+    if line.state() == MoveState::Moving
+        && let Ok(id) = OperationId::from_name(&line.operation)
+        && let Some(child) = view.get::<OperationRecord>(id.as_str())
+    {
+        let report = live_report(&child.value, view, observed);
+        line.progress_percent = progress(&child.value, report.as_ref(), &[]);
+        if let Some(report) = report {
+            line.pause_us = report.pause_us;
+            line.total_us = report.total_us;
+        }
+    }
+    Some(line)
+}
+
+fn progress(
+    record: &OperationRecord,
+    migration: Option<&MigrationReport>,
+    moves: &[PlannedMove],
+) -> u32 {
+    let percent = match record.state() {
+        OperationState::Succeeded => 100,
+        _ if !moves.is_empty() => {
+            let done = |line: &PlannedMove| match line.state() {
+                MoveState::Moved | MoveState::Skipped => 100,
+                _ => u64::from(line.progress_percent),
+            };
+            moves.iter().map(done).sum::<u64>() / moves.len() as u64
+        }
+        _ => migration.map_or(0, copied),
+    };
+    u32::try_from(percent.min(100)).unwrap_or(100)
+}
+
+fn copied(report: &MigrationReport) -> u64 {
+    match report.phase() {
+        MigrationPhase::Unspecified | MigrationPhase::Preparing => 0,
+        MigrationPhase::HandedOver => 95,
+        MigrationPhase::Done => 100,
+        MigrationPhase::CopyingDisks => {
+            let left = report.disk_remaining_bytes.min(report.disk_bytes_total);
+            let done = report.disk_bytes_total - left;
+            done.saturating_mul(COPIED_PERCENT) / report.disk_bytes_total.max(1)
+        }
+        MigrationPhase::Copying | MigrationPhase::Aborting => {
+            if report.memory_bytes == 0 {
+                return 0;
+            }
+            if report.rounds > 1 {
+                return COPIED_PERCENT;
+            }
+            let left = report.remaining_bytes.min(report.memory_bytes);
+            (report.memory_bytes - left).saturating_mul(COPIED_PERCENT) / report.memory_bytes
+        }
+    }
+}
+
+fn is_running(record: &OperationRecord) -> bool {
+    crate::model::is_active(record)
+}
+
+fn resource_name(collection: &str, id: &str) -> String {
+    if id.is_empty() { String::new() } else { format!("{collection}/{id}") }
+}
+
+/// A domain's usage in the leader's reports.
+pub(in crate::api) fn reported_usage(
+    observed: &Observed,
+    node: &str,
+    uid: &str,
+) -> Option<DomainUsage> {
+    observed.domain(node, uid)?.usage
+}

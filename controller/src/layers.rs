@@ -1,0 +1,81 @@
+//! Checks that imports point from higher layers to lower ones. Tests may import anything.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+
+/// The children of some modules, each of which may import only those after it.
+const LAYERS: &[(&str, &str)] = &[
+    (
+        "",
+        "offline_backup restore web config api driver monitoring session mtls workflows model scheduler raft version store",
+    ),
+    (
+        "api",
+        "routes metrics background handlers pipeline oidc validate access transcode page http_client errors",
+    ),
+    (
+        "api/pipeline",
+        "forward precheck gate requests history decisions follower_reads leader_channel audit stream present disk_space agents service group_commit",
+    ),
+    (
+        "workflows",
+        "overdue engine node sessions tenant_tokens tokens webhook settings backup billing migration routing domain storage network base",
+    ),
+];
+
+/// The absolute paths of everything that a module names through `crate::` or `super::`.
+fn imports<'a>(module: &[&'a str], code: &'a str) -> Vec<Vec<&'a str>> {
+    let path_end = |text: &str| text.find(|c: char| !c.is_alphanumeric() && !"_:".contains(c));
+    let starts = code.match_indices("crate::").chain(code.match_indices("super::"));
+    let mut found = Vec::new();
+    for (start, _) in starts.filter(|(start, _)| !code[..*start].ends_with(':')) {
+        let (text, rest) = code[start..].split_at(path_end(&code[start..]).unwrap());
+        let mut path = module.to_vec();
+        for part in text.split_terminator("::") {
+            match part {
+                "crate" => path.clear(),
+                "super" => path.truncate(path.len() - 1),
+                name => path.push(name),
+            }
+        }
+        let group = rest.strip_prefix('{').map_or("", |rest| rest.split_once('}').unwrap().0);
+        for member in group.split(',') {
+            found.push(path.iter().copied().chain(member.trim().split("::")).collect());
+        }
+    }
+    found
+}
+
+#[test]
+fn no_module_imports_a_higher_layer() {
+    let (mut files, mut faults) = (vec![PathBuf::from("src")], BTreeSet::new());
+    while let Some(file) = files.pop() {
+        if file.is_dir() {
+            files.extend(fs::read_dir(&file).unwrap().map(|entry| entry.unwrap().path()));
+        }
+        let Some(name) = file.to_str().unwrap().strip_suffix(".rs") else { continue };
+        let module: Vec<_> = name.split('/').skip(1).filter(|part| *part != "mod").collect();
+        if module.contains(&"tests") || matches!(module[..], ["lib" | "main" | "layers"]) {
+            continue;
+        }
+        let text = fs::read_to_string(&file).unwrap();
+        let lines = text.lines().take_while(|line| *line != "mod tests {");
+        let code =
+            lines.filter(|line| !line.trim().starts_with("//")).collect::<Vec<_>>().join("\n");
+        for (parent, children) in LAYERS {
+            let parent: Vec<_> = parent.split_terminator('/').collect();
+            let rank = |child: &str| children.split(' ').position(|listed| listed == child);
+            let Some([own, ..]) = module.strip_prefix(&parent[..]) else { continue };
+            let own = rank(own).unwrap_or_else(|| panic!("add {name} to LAYERS"));
+            for path in imports(&module, &code) {
+                if let Some([other, ..]) = path.strip_prefix(&parent[..])
+                    && rank(other).is_some_and(|other| other < own)
+                {
+                    faults.insert(format!("{name} imports {other}"));
+                }
+            }
+        }
+    }
+    assert!(faults.is_empty(), "{faults:#?}");
+}

@@ -1,0 +1,6 @@
+//! The files in the agent's state directory.
+
+pub mod assignment_cache;
+pub mod identity;
+pub mod records;
+pub(crate) mod state_entry;
