@@ -12,7 +12,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "api",
-        "routes metrics background handlers pipeline oidc validate access transcode page http_client errors",
+        "routes metrics background handlers pipeline oidc access validate transcode page http_client errors",
     ),
     (
         "api/pipeline",

@@ -2,7 +2,7 @@
 //! of enrolled and revoked nodes.
 //!
 //! Without `--tls-dir`, a controller has no certificate and uses plaintext. Enrolment is
-//! implemented in `api/identity.rs`.
+//! implemented in `api/handlers/identity.rs`.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -270,7 +270,7 @@ mod tests {
     fn errors_name_the_file() {
         let (dir, _) = place();
         let err = write(&dir.path().join("no/such/dir"), 1, b"x").unwrap_err();
-        assert!(err.to_string().contains("no/such/.dir.new: cannot create"), "{err}");
+        assert!(err.to_string().contains("no/such/dir: cannot write"), "{err}");
         let err = read(dir.path()).unwrap_err();
         assert!(matches!(err, Error::Io { action: "read", .. }), "{err}");
     }

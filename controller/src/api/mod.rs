@@ -9,8 +9,8 @@
 //! | `handlers` | one module for each service |
 //! | `pipeline` | forwarding, admission, idempotency and commits |
 //! | `oidc` | the client for an identity provider |
-//! | `validate` | request validation |
 //! | [`access`] | the rules for each role |
+//! | `validate` | request validation |
 //! | `transcode`, `page`, `http_client` | JSON, pagination, and calls to web servers |
 //! | [`errors`] | conversion of errors to gRPC statuses |
 

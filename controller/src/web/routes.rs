@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use drover_proto::Method;
-use prost_reflect::{DescriptorPool, MethodDescriptor};
+use prost_reflect::MethodDescriptor;
 
 use crate::api::transcode::POOL;
 

@@ -4,7 +4,8 @@ use drover_proto::v1::{
     AddOns, CreateLocationRequest, DeleteLocationRequest, ListLocationsRequest, ListStockRequest,
     Location, UpdateLocationRequest, location_service_client::LocationServiceClient,
 };
-use tonic::Status;
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt};
 
 use super::{Context, call, network::is_implemented, request_id};
 use crate::{
@@ -35,7 +36,12 @@ pub(super) async fn run(context: &Context, command: LocationCommand) -> Result<(
             let name = args.name.location;
             let Some(mut held) = list(context).await?.into_iter().find(|one| one.name == name)
             else {
-                let status = Status::not_found(format!("{name} does not exist"));
+                let details = ErrorDetails::with_resource_info("drover.v1.Location", &name, "", "");
+                let status = Status::with_error_details(
+                    Code::NotFound,
+                    format!("{name} does not exist"),
+                    details,
+                );
                 return Err(Error::Refused(Box::new(status)));
             };
             held.display_name = args.display_name.unwrap_or(held.display_name);

@@ -8,6 +8,7 @@ use drover_proto::v1::{
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
+use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::{
     common::WAIT_MAX,
@@ -145,7 +146,10 @@ impl Scripted {
 
 fn found<T: Clone>(items: &[T], is_it: impl Fn(&T) -> bool, name: &str) -> Answer<T> {
     let item = items.iter().find(|item| is_it(item)).cloned();
-    item.map(Response::new).ok_or_else(|| Status::not_found(format!("there is no {name}")))
+    item.map(Response::new).ok_or_else(|| {
+        let details = ErrorDetails::with_resource_info("", name, "", "");
+        Status::with_error_details(tonic::Code::NotFound, format!("there is no {name}"), details)
+    })
 }
 
 /// Returns one item per page, to exercise pagination.

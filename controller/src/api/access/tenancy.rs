@@ -16,6 +16,7 @@ use tonic::Status;
 use super::caller::{Caller, Identity, current, role};
 use super::rights::is_read;
 use crate::api::errors::invalid;
+pub(in crate::api) use crate::api::validate::SEPARATOR;
 use crate::model::{
     BackupRecord, DomainRecord, FloatingAddressRecord, ImageRecord, NetworkRecord, OperationRecord,
     Rows, SnapshotRecord, TENANT_LABEL, World, content_of, domain_id, tenant_of,
@@ -24,10 +25,6 @@ use crate::session::ClusterSnapshot;
 use crate::store::{Table, Txn, Versioned, View, Write};
 use crate::workflows::storage::{image, image_versions};
 use crate::workflows::{self, Refusal};
-
-/// Follows the tenant id in a snapshot or image id. Tenant ids cannot contain it, so the ids of two
-/// tenants never collide.
-pub(in crate::api) const SEPARATOR: &str = "--";
 
 /// The resources that a tenant token can access.
 struct Scope {

@@ -7,10 +7,10 @@ use drover_types::{
     TenantId, Vcpus, WebhookId, check_line,
 };
 
+use super::SEPARATOR;
 use super::domain::policy;
 use super::firewall::{at_most, limit, provider_rules};
 use super::{at, disk_limits, labels, network_id};
-use crate::api::access::tenancy::SEPARATOR;
 use crate::api::errors::invalid;
 use crate::workflows::Refusal;
 use crate::workflows::billing::location::LOCATIONS_MAX;

@@ -189,3 +189,7 @@ fn to_proto(duration: Duration) -> prost_types::Duration {
     // Round up to 1 ms, because zero selects the default.
     proto_duration(ms(duration).max(1))
 }
+
+/// Follows the tenant id in a snapshot or image id. Tenant ids cannot contain it, so the ids of two
+/// tenants never collide.
+pub(in crate::api) const SEPARATOR: &str = "--";

@@ -2,7 +2,7 @@
 //!
 //! The built-in entries are in `catalog.json`, so that a new release can update them. Rows hold only
 //! custom entries and the outcome of each entry's last pull, from which any leader computes the next
-//! refresh. `api/catalog` does the downloads.
+//! refresh. `api/handlers/catalog` does the downloads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;

@@ -305,9 +305,8 @@ fn deliveries_back_off_and_the_queue_is_bounded() {
         decide(sim, |cx, _| (0..count).fold(Txn::new(), |txn, _| txn.put(&event(cx))));
         (0..).take_while(|_| decide(sim, |cx, view| webhook::enqueue(cx, view, &row(view)))).count()
     };
-    decide(&mut sim, |cx, view| {
-        webhook::create(cx, view, &id, &Webhook::default(), b"key").unwrap().0
-    });
+    let view = sim.view();
+    sim.with(|cx| webhook::create(cx, &view, &id, &Webhook::default(), b"key")).unwrap();
     happen(&mut sim, 1);
     let mut attempts = Vec::new();
     for second in (0..350_000).step_by(5) {

@@ -278,11 +278,11 @@ fn an_abandoned_delivery_is_reported() {
 
 /// Background work that `overdue` checks: a module of the reconcile pass, or a file with a loop.
 const CHECKED: &[(&str, Task)] = &[
-    ("api/backups/background.rs", Task::ClusterState),
-    ("api/backups/leader_jobs.rs", Task::Pruning),
-    ("api/catalog/pull.rs", Task::CatalogRefresh),
-    ("api/usage.rs", Task::UsageHour),
-    ("api/webhooks/post.rs", Task::Webhook),
+    ("api/background/backups.rs", Task::ClusterState),
+    ("api/background/backup_jobs.rs", Task::Pruning),
+    ("api/background/catalog.rs", Task::CatalogRefresh),
+    ("api/background/billing.rs", Task::UsageHour),
+    ("api/background/webhooks.rs", Task::Webhook),
     ("contract", Task::Deletion),
     ("garbage", Task::Garbage),
     ("jobs", Task::Backup),
@@ -304,10 +304,13 @@ const SELF_REPORTING: &[(&str, &str)] = &[
     ),
     (
         "`doctor` has findings of its own for them.",
-        "api/backups/takeover.rs forwarders lease subnets",
+        "api/background/backup_writers.rs forwarders lease subnets",
     ),
-    ("Nothing can refuse them, or nothing is due.", "balance clock refresh test_guest"),
-    ("They are the mechanism.", "api/overdue.rs api/service.rs"),
+    ("Nothing can refuse them, or nothing is due.", "balance clock network_changes test_guest"),
+    (
+        "They are the mechanism.",
+        "api/background/overdue.rs api/pipeline/decisions.rs api/pipeline/service.rs",
+    ),
 ];
 
 fn loops(src: &Path, folder: &Path, found: &mut BTreeSet<String>) {

@@ -13,7 +13,7 @@ fn advance(sim: &mut SimCluster, policy: ShutdownPolicy) -> bool {
         let world = sim.world();
         match next(&sim.context(&world), &NodeId::trusted("a"), policy, &limits(), 60_000).unwrap()
         {
-            Next::Commit(txn) => assert!(sim.commit(&txn)),
+            Next::Commit(txn) => sim.with(|_| Ok((txn, ()))).unwrap(),
             Next::Wait => return false,
             Next::Done => return true,
         }
