@@ -32,9 +32,8 @@ build: setup-build ## Build all programs
 build-lab: setup
 	@scripts/build lab
 
-# The lab's switch and clients take part in the measurements, so they are optimised here.
 build-bench: setup
-	@scripts/build demo $(BENCH) --config profile.dev.package.drover-e2e.opt-level=1
+	@scripts/build demo $(BENCH)
 
 packages: setup-build ## Build the Debian packages, the controller's OCI image and the Helm chart in dist/
 	@packaging/build dist

@@ -48,7 +48,8 @@ pub fn reset(
     let mut domain = row.value.clone();
     let message = format!("cloud-init sets the password of {user} at the next boot");
     let event = cx.event(EventSeverity::Info, id.name(), Reason::PasswordReset, message);
-    let txn = add_to_seed(cx, &mut domain, user, hash)?.put(&event);
+    add_to_seed(cx, &mut domain, user, hash)?;
+    let txn = Txn::new().put(&event);
     let (txn, operation) = if is_running {
         let accepted = restart::begin(cx, txn, row, domain);
         (accepted.txn, format!("operations/{}", accepted.operation.id))
@@ -58,13 +59,13 @@ pub fn reset(
     Ok((txn, SetGuestPasswordResponse { at_next_boot: true, operation }))
 }
 
-/// Adds a hash to the domain's seed. The caller writes the row in the returned transaction.
+/// Adds a hash to the domain's seed. The caller writes the row.
 pub(super) fn add_to_seed(
     cx: &Context<'_>,
     domain: &mut DomainRecord,
     user: &str,
     hash: &str,
-) -> Result<Txn, Refusal> {
+) -> Result<(), Refusal> {
     let name = format!("domains/{}", domain.id);
     let refuse = |reason, why: &str| {
         Err(Refusal::precondition(name.clone(), reason, format!("{name} {why}")))
@@ -96,7 +97,7 @@ pub(super) fn add_to_seed(
         return refuse(Reason::TooManyUsers, &why);
     }
     hashes.insert(user.to_owned(), hash.to_owned());
-    Ok(Txn::new())
+    Ok(())
 }
 
 /// Removes a user's old password from the seed after the guest agent has set a new one, so that a

@@ -177,7 +177,7 @@ fn prepare(
         }
     }
     if let Some(hash) = &reinstall.root_password_hash {
-        txn = txn.and(password::add_to_seed(cx, &mut domain, password::ROOT, hash)?);
+        password::add_to_seed(cx, &mut domain, password::ROOT, hash)?;
     }
     let (mut txn, new) = replace_content(cx, txn, &mut domain, volume, source);
     if let Some(restored) = &reinstall.system {
