@@ -8,7 +8,7 @@ use std::hint::black_box;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-/// Duration of [`workload`] on the machine whose test times are in `CONTRIBUTING.md`.
+/// Duration of [`workload`] on the reference machine, an idle AMD EPYC.
 const REFERENCE: Duration = Duration::from_millis(42);
 /// Keeps a hung scenario from waiting for hours after one unlucky measurement.
 const SCALE_MAX: f64 = 8.0;

@@ -42,7 +42,7 @@ pub(crate) fn bridge_mtu<'a>(
 }
 
 /// Whether the specification has settings that agents without machine version 3 would ignore.
-pub(crate) fn needs_hot_add_agent(spec: &DomainSpec) -> bool {
+fn needs_hot_add_agent(spec: &DomainSpec) -> bool {
     spec.cpu_cap_percent != 0 || spec.interfaces.iter().any(|nic| nic.slot != 0)
 }
 

@@ -60,5 +60,5 @@ pub use base::operation::AcceptedOperation;
 pub(crate) use base::refusal::cut;
 pub use base::refusal::{Explanation, Refusal};
 pub use base::time::{duration, millis, timestamp};
-pub use base::version_gate::{gate, require_version};
+pub use base::version_gate::{require_row_versions, require_version};
 pub use base::work_queue::WorkQueue;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use drover_types::StablePhrase::RenewCa;
 use rustls::RootCertStore;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -21,7 +22,7 @@ pub enum Problem {
     /// The certificate has expired.
     #[error(
         "the certificate of {name} expired on {since} (this host's date is {now}). If the clocks are right and \
-         this persists, the controllers' certificate authority has expired: run vpsctl cluster init --renew, and \
+         this persists, the controllers' certificate authority has expired: run vpsctl cluster init {RenewCa}, and \
          copy the new files to each controller"
     )]
     Expired {

@@ -1,7 +1,7 @@
 //! The causes that released programs and stored rows report only as text.
 //!
 //! A cluster mixes releases, so these phrases are part of the protocol: the sender formats one into
-//! its message, and the receiver looks for it. No other code may depend on a message's wording. A
+//! its message, and the receiver looks for it. No other Rust code may depend on a message's wording. A
 //! new cause gets a [`Reason`](crate::Reason) or a field instead.
 
 /// A part of a message that must never be reworded.
@@ -64,5 +64,35 @@ impl StablePhrase {
             | Self::NetworkDown => message.starts_with(phrase),
             _ => message.contains(phrase),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::StablePhrase::*;
+
+    /// Sender and receiver share the enum, so only this test notices a reworded phrase.
+    #[test]
+    fn the_messages_of_released_programs_are_recognised() {
+        for (phrase, message) in [
+            (NoGuestAgent, "no agent is responding in the guest"),
+            (DiskErrors, "a disk had I/O errors on the node"),
+            (NoBootableDisk, "the BIOS found no bootable disk"),
+            (NoScreen, "the domain has no screen"),
+            (DownloadFailed, "url: no data received for 60 s"),
+            (DiskTooLarge, "size_bytes_max: the disk is larger than 1 bytes"),
+            (DataRequired, "data: required in every message after the first"),
+            (NetworkDown, "network is down: "),
+            (AwaitsCapacity, "nodes/a is dead, and no node can take it: "),
+            (OutsideLocation, "a: is not in locations/fra"),
+            (EmptyLocation, "no node has the label location=fra"),
+            (NoOtherNode, "locations/fra has no other node"),
+            (RenewCa, "run vpsctl cluster init --renew, and"),
+            (OtherCluster, "a:1 is not a controller of the expected cluster"),
+        ] {
+            assert!(phrase.is_in(message), "{phrase:?}");
+        }
+        // Tenants receive such errors unchanged.
+        assert!(!DownloadFailed.is_in("nodes/a: url: refused"));
     }
 }

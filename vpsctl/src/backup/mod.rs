@@ -14,7 +14,7 @@ pub(crate) mod specification;
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions},
-    io::{self},
+    io,
     os::unix::fs::{DirBuilderExt, PermissionsExt},
     path::{Path, PathBuf},
 };

@@ -2,7 +2,8 @@
 //!
 //! These are the rules. `pipeline/gate.rs` and the handlers apply them.
 //!
-//! - [`rights`]: the roles that may call each method
+//! - [`rights`]: each method's roles, auditing and idempotency
+//! - `bearer`: the token of a request
 //! - `privileged`: values that only administrators and operators may set
 //! - `redact`, `redact_errors`: the response fields and errors that each role receives
 //! - `stream_limits`: limits on a tenant's concurrent streams
@@ -10,7 +11,7 @@
 //! - `rate_limits`: call rates per token, and per address for the calls that need no token
 //! - `sign_on`: one-time links to the web UI
 //! - `audit_buffer`: audit entries that wait to be written
-//! - `tenancy`: tenant isolation
+//! - `tenancy`: tenant separation
 //! - `tenant_images`: a tenant's own images
 //! - `tenant_networks`: a tenant's own networks and floating addresses
 

@@ -1,4 +1,4 @@
-//! Tenant isolation.
+//! Tenant separation.
 //!
 //! A domain belongs to the tenant named by its `tenant` label. A tenant's calls are served from a
 //! [`View`] and a [`World`] without other tenants' domains, snapshots, operations and private

@@ -1,4 +1,4 @@
-//! Closes the hours of usage.
+//! The leader's loops for billing systems.
 
 use std::time::Duration;
 

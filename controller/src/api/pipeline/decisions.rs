@@ -16,7 +16,7 @@ use crate::workflows::billing::admission::admit;
 use crate::workflows::billing::transfer;
 use crate::workflows::domain::transfer::order_operations;
 use crate::workflows::node::recovery;
-use crate::workflows::{Context, Refusal, gate, network};
+use crate::workflows::{Context, Refusal, network, require_row_versions};
 use drover_types::{NodeId, Reason};
 
 /// Maximum number of attempts when a decision conflicts with concurrent writes.
@@ -139,7 +139,7 @@ impl Service {
             let mut decide = |cx: &Context<'_>, view: &View| {
                 let (txn, answer) =
                     decide(cx, view).map_err(|fault| unless_premature(cx, fault))?;
-                let txn = gate(cx, txn)?;
+                let txn = require_row_versions(cx, txn)?;
                 writes = !txn.is_empty();
                 Ok((audited(cx, traced(txn, view, trace_parent.as_deref())), answer))
             };
@@ -161,7 +161,7 @@ impl Service {
 /// Applies the checks of [`Service::decide`] to the transaction of a dry run.
 pub(in crate::api) fn preview(cx: &Context<'_>, txn: Txn) -> Result<Txn, Refusal> {
     privileged::check_change(cx.world, &txn)?;
-    gate(cx, network::admit(cx, admit(cx, txn)?)?)
+    require_row_versions(cx, network::admit(cx, admit(cx, txn)?)?)
 }
 
 /// A new leader knows no pools until the agents report, which takes up to one lease. Until then,

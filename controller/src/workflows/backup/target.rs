@@ -13,7 +13,7 @@ use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
-use crate::workflows::base::version_gate::gate;
+use crate::workflows::base::version_gate::require_row_versions;
 
 /// The leader uploads the cluster's state to each target.
 const TARGETS_MAX: usize = 32;
@@ -101,7 +101,7 @@ pub fn create(cx: &Context<'_>, id: &BackupTargetId, given: &BackupTarget) -> Re
         BackupTargetRecord { id: id.to_string(), target: Some(target), cluster_state_clock_ms: 0 };
     let txn = Txn::new().term_is(cx.term).absent::<BackupTargetRecord>(id.as_str()).put(&record);
     // Its dry run must fail before the leader writes to the target.
-    gate(cx, txn)
+    require_row_versions(cx, txn)
 }
 
 /// Replaces a target's settings. The cluster's state is stored at once, which also tests them.

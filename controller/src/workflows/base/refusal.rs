@@ -155,8 +155,8 @@ impl Refusal {
 
     /// The request about `subject` needs a feature that the node with this id lacks.
     pub(crate) fn agent_too_old(subject: String, node: &str, feature: AgentFeature) -> Self {
-        let message = format!("nodes/{node} {}", feature.missing()).into();
-        Self::Precondition { subject, reason: Reason::AgentTooOld, message }
+        let message = format!("nodes/{node} {}", feature.missing());
+        Self::precondition(subject, Reason::AgentTooOld, message)
     }
 }
 

@@ -14,14 +14,14 @@ use crate::version::{ClusterVersion, required};
 ///
 /// # Errors
 /// A member does not support that version.
-pub fn gate(cx: &Context<'_>, txn: Txn) -> Result<Txn, Refusal> {
+pub fn require_row_versions(cx: &Context<'_>, txn: Txn) -> Result<Txn, Refusal> {
     match cx.world.version() < ClusterVersion::LATEST {
         true => require_version(cx, required(&txn), txn),
         false => Ok(txn),
     }
 }
 
-/// Raises the cluster version for a change that [`gate`] cannot see: one that gives existing fields a
+/// Raises the cluster version for a change that [`require_row_versions`] cannot see: one that gives existing fields a
 /// value or a meaning that older controllers do not know.
 ///
 /// # Errors

@@ -108,6 +108,7 @@ pub fn update_domain(
     }
     if spec.firewall != firewall {
         spec.firewall = firewall;
+        // `source_check` is exempt from the gate only as the default of a new domain.
         txn = require_version(cx, ClusterVersion::Security, txn)?;
     }
     if fields.provider_rules {

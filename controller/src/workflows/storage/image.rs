@@ -16,7 +16,7 @@ use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::quota;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
-use crate::workflows::base::version_gate::gate;
+use crate::workflows::base::version_gate::require_row_versions;
 use crate::workflows::base::work_queue::WorkQueue;
 
 /// A change of who may use an image. `None` keeps the current value.
@@ -68,7 +68,7 @@ impl ImageAccess {
         }
         image.details.take_if(|details| *details == ImageDetails::default());
         // An import must be refused before its upload.
-        gate(cx, Txn::new().put(image)).map(|_| txn)
+        require_row_versions(cx, Txn::new().put(image)).map(|_| txn)
     }
 }
 

@@ -133,7 +133,7 @@ impl SimCluster {
     ) -> Result<T, Refusal> {
         let world = self.world();
         let (txn, answer) = ask(&self.context(&world))?;
-        let txn = crate::workflows::gate(&self.context(&world), txn)?;
+        let txn = crate::workflows::require_row_versions(&self.context(&world), txn)?;
         assert!(self.commit(&txn), "a fresh decision is not outdated");
         Ok(answer)
     }

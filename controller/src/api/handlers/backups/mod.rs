@@ -1,9 +1,8 @@
 //! Handlers of `drover.v1.BackupService`.
 //!
 //! - `targets`: the calls on targets
-//! - `background`: the leader's loops, which run the schedules and store the cluster's state
-//! - `leader_jobs`: the deletions and verifications that no node may run
-//! - `takeover`: the targets' records of their writer
+//! - `takeover`: a restored cluster takes over its targets
+//! - `writer`: the targets' records of their writer
 
 mod takeover;
 mod targets;

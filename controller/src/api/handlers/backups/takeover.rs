@@ -1,4 +1,4 @@
-//! The leader's side of [`takeover`]: it reads and writes the targets' records of their writer.
+//! The leader's side of [`takeover`]: the call, this cluster's name as a writer, and `doctor`'s findings.
 
 use drover_proto::raft::v1::ClusterIdentityRecord;
 use drover_proto::v1::{BackupTarget, Finding, TakeOverClusterRequest};

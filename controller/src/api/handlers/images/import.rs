@@ -122,8 +122,10 @@ impl Service {
         let permit = self.stream_limits.import()?;
         // The quota also bounds an upload's file, which the node may have to store for a while.
         let quota_left = self.dry_run(|cx| new.check(cx, spec.file_bytes)).await?;
-        let quota_left = quota_left.filter(|left| !(1..*left).contains(&spec.size_bytes_max));
-        spec.size_bytes_max = quota_left.unwrap_or(spec.size_bytes_max);
+        if let Some(left) = quota_left {
+            let asked = Some(spec.size_bytes_max).filter(|asked| *asked != 0);
+            spec.size_bytes_max = asked.map_or(left, |asked| asked.min(left));
+        }
         self.check_image_name(&new.id)?;
         let targets = self.dry_run(|cx| targets(cx, &spec)).await?;
         let (Target { node, pool, is_old }, node_permit) = self.first_free(targets)?;

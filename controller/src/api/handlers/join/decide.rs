@@ -86,6 +86,7 @@ pub(super) fn create_token(
         allow_controller: request.allow_controller,
         ..EnrolmentRecord::default()
     };
+    // An older leader does not know `ANY_NODE`.
     require_version(cx, ClusterVersion::ReusableJoinTokens, txn.term_is(cx.term).put(&record))
 }
 

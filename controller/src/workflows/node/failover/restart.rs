@@ -22,7 +22,7 @@ use crate::scheduler::{Decision, Strategy};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::error;
-use crate::workflows::base::version_gate::gate;
+use crate::workflows::base::version_gate::require_row_versions;
 use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::node::dead;
 use crate::workflows::node::drain::MovesStep;
@@ -202,7 +202,7 @@ fn take(cx: &Context<'_>, row: &Row, from: Vec<String>) -> Option<Txn> {
     update.set_state(state, message.clone());
     update.event(EventSeverity::Warning, Reason::FailoverStarted, message);
     // The node must not have returned, and received a lease, since this decision.
-    gate(cx, update.finish()?.txn.unchanged(node)).ok()
+    require_row_versions(cx, update.finish()?.txn.unchanged(node)).ok()
 }
 
 /// Advances a taken domain until no earlier node can run it or write to its disks.
