@@ -128,6 +128,7 @@ rejected NOT_FOUND POST "$backup:restore" '{"extraDisk": {}}'
 rejected NOT_FOUND DELETE "$backup"
 rejected NOT_FOUND POST domains/web9:ejectBackup
 rejected INVALID_ARGUMENT POST backups:import '{"name": "'"$backup"'", "target": "backupTargets/coverage"}'
+rejected INVALID_ARGUMENT POST domains:recreate '{"domain": {"name": "domains/web9"}}'
 api DELETE backupTargets/coverage
 api DELETE domains/web2 | finished
 

@@ -119,6 +119,7 @@ export const ROUTES = {
   PullImage: "POST {name}:pull",
   ReadmitNode: "POST {name}:readmit",
   RebuildNode: "POST {name}:rebuild",
+  RecreateDomain: "POST domains:recreate requestId",
   RedeemConsoleLink: "POST consoleLinks:redeem",
   ReinstallDomain: "POST {name}:reinstall requestId",
   RemoveAddress: "POST {name}:removeAddress requestId",

@@ -12,7 +12,6 @@ use super::{
     BackupContent, BackupRecord, DomainRecord, TENANT_LABEL, VolumeRecord, World, content_of,
     serial, tenant_of,
 };
-use crate::store::Versioned;
 
 /// The serial number that a volume's guest sees. The oldest volumes do not store it.
 #[must_use]
@@ -51,16 +50,19 @@ impl Creation {
     }
 
     /// Whether this is the object that the backup knows by `identity`, which may be empty.
-    fn is_known_to(&self, backup: &Versioned<BackupRecord>, identity: &str) -> bool {
+    fn is_known_to(&self, world: &World, backup: &BackupRecord, identity: &str) -> bool {
         if !identity.is_empty() {
             return identity == self.identity();
         }
-        // The row of an imported backup is younger than the backup.
-        self.revision <= backup.create_revision && precedes(self.time, &backup.value)
+        // The row of an imported backup is younger than the backup, and a local backup has none.
+        world.backups.get(&backup.id).is_none_or(|row| self.revision <= row.create_revision)
+            && precedes(self.time, backup)
     }
 }
 
-fn precedes(time: Option<Timestamp>, backup: &BackupRecord) -> bool {
+/// Whether this time is not after the backup's.
+#[must_use]
+pub fn precedes(time: Option<Timestamp>, backup: &BackupRecord) -> bool {
     let key = |time: Option<Timestamp>| time.map(|time| (time.seconds, time.nanos));
     key(time) <= key(content_of(backup).time)
 }
@@ -89,8 +91,8 @@ impl World {
     /// Whether the backup's label `tenant` still names the tenant that it was made for.
     fn is_tenants_backup(&self, backup: &BackupRecord) -> bool {
         let content = content_of(backup);
-        match (self.tenant_creation(tenant_in(content)), self.backups.get(&backup.id)) {
-            (Some(tenant), Some(row)) => tenant.is_known_to(row, &content.tenant_identity),
+        match self.tenant_creation(tenant_in(content)) {
+            Some(tenant) => tenant.is_known_to(self, backup, &content.tenant_identity),
             _ if tenant_in(content).is_empty() => true,
             // A tenant can be a mere label. In an older backup, only an order shows that it was not.
             _ if content.system.is_none() => content.contract.iter().all(|own| own.plan.is_empty()),
@@ -103,8 +105,7 @@ impl World {
     pub fn is_plans_backup(&self, backup: &BackupRecord) -> bool {
         let content = content_of(backup);
         let plan = content.contract.as_ref().and_then(|own| self.plan_creation(&own.plan));
-        let both = plan.zip(self.backups.get(&backup.id));
-        both.is_some_and(|(plan, row)| plan.is_known_to(row, &content.plan_identity))
+        plan.is_some_and(|plan| plan.is_known_to(self, backup, &content.plan_identity))
     }
 
     /// Whether this is a backup of the domain that was made for its present tenant.

@@ -40,7 +40,7 @@ pub(crate) use hardware::{
     FIRST_HOT_PLUG_SLOT, HardwareNeeds, awaits_hot_add, boots_cd_first, bridge_mtu, node_cpu,
 };
 pub use history::{History, HistoryKey};
-pub use identity::{is_same_volume, serial_of, tenant_in};
+pub use identity::{is_same_volume, precedes, serial_of, tenant_in};
 pub use loads::{Load, PoolAllocation};
 pub(crate) use memory_pressure::OvercommittedMemory;
 pub(crate) use network_needs::NetworkNeeds;

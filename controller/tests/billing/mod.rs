@@ -16,6 +16,7 @@ mod month;
 mod networks;
 mod oidc;
 mod random;
+mod recreate;
 mod rest;
 mod roles;
 mod self_service;

@@ -1,12 +1,9 @@
 //! The contract and external ID stored in a backup, so that billing resumes for a restored VPS.
 
-use drover_proto::v1::{AddOns, Contract, Domain};
-use drover_types::Reason;
+use drover_proto::v1::{AddOns, Contract, Domain, Isolation};
 use serde::{Deserialize, Serialize};
-use tonic::{Code, Status};
-use tonic_types::StatusExt;
 
-use crate::{error::reason, out::human::short};
+use crate::out::human::short;
 
 /// A field is empty if the domain had no such value, or if the backup is older than the field.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -22,7 +19,7 @@ pub(crate) struct Billing {
     traffic_reset_day: Option<u32>,
     /// Present if the domain was isolated.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) isolation_reason: Option<String>,
+    isolation_reason: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
@@ -49,8 +46,8 @@ impl Billing {
         }
     }
 
-    pub(crate) fn contract(&self) -> Option<Contract> {
-        (!self.plan.is_empty()).then(|| Contract {
+    pub(crate) fn contract(&self) -> Contract {
+        Contract {
             plan: self.plan.clone(),
             plan_version: self.plan_version,
             traffic_reset_day: self.traffic_reset_day.unwrap_or_default(),
@@ -61,28 +58,12 @@ impl Billing {
                     ipv4_addresses,
                 },
             ),
+            isolation: self.isolation_reason.clone().map(|reason| Isolation { reason, time: None }),
             ..Contract::default()
-        })
+        }
     }
 
-    /// Clears the plan if `status` reports it missing, or the external id if it is already in use.
-    /// Returns whether a field was cleared.
-    pub(crate) fn drop_refused(&mut self, status: &Status) -> bool {
-        let resource = status.get_details_resource_info().map(|info| info.resource_name);
-        let refused = if reason(status) == Some(Reason::ExternalIdTaken) {
-            &mut self.external_id
-        } else if status.code() == Code::NotFound
-            && resource.is_some_and(|name| name.starts_with("plans/"))
-        {
-            &mut self.plan
-        } else {
-            return false;
-        };
-        !std::mem::take(refused).is_empty()
-    }
-
-    /// Warns about each value that the new domain lacks. An older controller ignores the plan
-    /// without an error.
+    /// Warns about each value that the new domain lacks.
     pub(crate) fn warn_of_missing(&self, domain: &Domain) {
         let (id, now) = (short(&domain.name), Self::of(domain));
         let has_tenant = domain.spec.iter().any(|spec| spec.labels.contains_key("tenant"));
@@ -111,7 +92,6 @@ impl Billing {
 
 #[cfg(test)]
 mod tests {
-    use drover_proto::v1::Isolation;
     use serde_json::json;
 
     use super::*;
@@ -126,8 +106,7 @@ mod tests {
         };
         let domain = Domain { contract: Some(contract), ..Domain::default() };
         let read: Billing = serde_json::from_value(json!(Billing::of(&domain))).unwrap();
-        assert_eq!(read.contract().unwrap().traffic_reset_day, 14);
-        assert_eq!(read.isolation_reason.as_deref(), Some("spam"));
+        assert_eq!(Some(read.contract()), domain.contract);
 
         let old = json!({"plan": "plans/small", "plan_version": 1, "external_id": ""});
         let read: Billing = serde_json::from_value(old.clone()).unwrap();

@@ -77,6 +77,7 @@ pub(crate) struct Script {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Asked {
     pub(crate) domains: Vec<CreateDomainRequest>,
+    pub(crate) recreations: Vec<RecreateDomainRequest>,
     pub(crate) networks: Vec<Network>,
     /// Names from delete requests, and filters from list requests.
     pub(crate) names: Vec<String>,
@@ -268,6 +269,13 @@ impl BackupService for Scripted {
     }
     async fn get_backup(&self, _: Request<GetBackupRequest>) -> Answer<Backup> {
         Ok(Response::new(self.script.backup.clone()))
+    }
+    async fn recreate_domain(&self, request: Request<RecreateDomainRequest>) -> Answer<Operation> {
+        let request = request.into_inner();
+        self.asked.lock().unwrap().recreations.push(request.clone());
+        let name = request.new_domain.unwrap().name;
+        self.node.lock().unwrap().create(Domain { name, ..request.domain.unwrap() })?;
+        self.accepted()
     }
     not_scripted! {
         create_backup_target: CreateBackupTargetRequest => BackupTarget,

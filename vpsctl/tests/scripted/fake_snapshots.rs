@@ -45,7 +45,7 @@ pub(crate) struct Content {
     /// Domains by name, updated by create and delete. If `None`, every lookup returns the scripted
     /// domain.
     pub(crate) domains: Option<BTreeMap<String, Domain>>,
-    /// MAC and IP addresses, images and networks that a new domain cannot have.
+    /// MAC and IP addresses, plans, backup targets and networks that a new domain cannot have.
     pub(crate) taken: Vec<String>,
 }
 
@@ -91,45 +91,26 @@ pub(crate) fn missing(name: &str) -> Status {
 }
 
 impl Content {
-    /// Creates a domain with zeroed disks, filling in unset interface fields.
+    /// Creates a domain with zeroed disks. It gets nothing that is `taken`, and new addresses instead.
     pub(crate) fn create(&mut self, mut domain: Domain) -> Result<(), Status> {
         let spec = domain.spec.as_mut().unwrap();
-        let is_taken = |taken: &[String], value: &String| taken.contains(value);
-        if let Some(gone) = domain.contract.iter().find(|it| is_taken(&self.taken, &it.plan)) {
-            return Err(missing(&gone.plan));
-        }
-        if let Some(gone) = spec.backup.iter().find(|it| is_taken(&self.taken, &it.target)) {
-            return Err(missing(&gone.target));
-        }
-        for (index, interface) in spec.interfaces.iter_mut().enumerate() {
-            if is_taken(&self.taken, &interface.network) {
+        let is_taken = |value: &String| self.taken.contains(value);
+        domain.contract.take_if(|contract| is_taken(&contract.plan));
+        spec.backup.take_if(|policy| is_taken(&policy.target));
+        for interface in &mut spec.interfaces {
+            if is_taken(&interface.network) {
                 return Err(missing(&interface.network));
             }
-            let refused = |part: &str| {
-                let mut details = ErrorDetails::new();
-                let field = format!("domain.spec.interfaces[{index}].{part}");
-                details.add_bad_request_violation(field, "is taken");
-                Status::with_error_details(Code::InvalidArgument, "is taken", details)
-            };
-            if is_taken(&self.taken, &interface.mac) {
-                return Err(refused("mac"));
-            }
-            if interface.addresses.iter().any(|address| is_taken(&self.taken, address)) {
-                return Err(refused("addresses"));
-            }
-            if interface.mac.is_empty() {
+            if interface.mac.is_empty() || is_taken(&interface.mac) {
                 interface.mac = "52:54:00:00:00:99".to_owned();
             }
+            interface.addresses.retain(|address| !is_taken(address));
             if interface.addresses.is_empty() && !interface.network.is_empty() {
                 interface.addresses.push("10.0.0.99".to_owned());
             }
             domain.addresses.extend(interface.addresses.clone());
         }
         for (place, disk) in spec.disks.iter_mut().enumerate() {
-            if is_taken(&self.taken, &disk.image) {
-                return Err(missing(&disk.image));
-            }
-            assert_eq!(disk.volume, "", "the API does not take it");
             disk.volume = format!("volumes/web1-{place}");
         }
         self.disks = spec.disks.iter().map(|disk| vec![0; disk.size_bytes as usize]).collect();

@@ -1,4 +1,5 @@
 //! `backup restore` recreates a deleted domain from its backup, and cleans up if it is interrupted.
+//! The controller decides what the domain inherits: see `controller/tests/billing/recreate.rs`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -103,7 +104,7 @@ impl Deleted {
         disks: Vec<Vec<u8>>,
     ) -> Self {
         let accepted = operation(OperationKind::ReinstallDomain, OperationState::Succeeded, "");
-        let member = Member::start(Script { accepted, node, ..Script::default() });
+        let member = Member::start(Script { accepted, node, has_backups: true, ..Script::default() });
         Self { member, folder, spec, disks }
     }
 
@@ -166,18 +167,14 @@ fn a_deleted_domain_comes_back_as_it_was() {
 
 #[test]
 fn a_vps_keeps_its_plan_and_external_id_or_the_command_warns() {
-    for (name, is_plan_deleted, expected) in [
-        ("web1", false, (Some(contract()), "42")),
-        ("web1", true, (None, "42")),
-        ("copy", false, (None, "")),
-    ] {
+    for is_plan_deleted in [false, true] {
         let world = Deleted::new();
         world.member.node().taken.extend(is_plan_deleted.then(|| contract().plan));
-        let ended = world.restore(&["--name", name]);
+        let ended = world.restore(&[]);
         assert_eq!(ended.code, 0, "{ended:#?}");
-        assert_eq!(ended.stderr.contains("has no plan and is not billed"), expected.0.is_none());
-        let domain = world.domain(&format!("domains/{name}")).unwrap();
-        assert_eq!((domain.contract, domain.external_id.as_str()), expected);
+        assert_eq!(ended.stderr.contains("has no plan and is not billed"), is_plan_deleted);
+        let sent = world.member.asked().recreations[0].domain.clone().unwrap();
+        assert_eq!((sent.contract, sent.external_id.as_str()), (Some(contract()), "42"));
     }
 }
 
@@ -199,22 +196,22 @@ fn a_copy_may_differ() {
     assert_eq!(ended.code, 0, "{ended:#?}");
     let json = ended.json();
     assert_eq!((&json["state"], &json["created"]), (&"stopped".into(), &true.into()));
-    assert_eq!(json["addresses"][0], "10.0.0.99");
     assert!(world.domain("domains/web1").is_none());
     let spec = world.domain("domains/web2").unwrap().spec.unwrap();
     assert_eq!((spec.memory_bytes, spec.vcpus), (2 << 30, 4));
-    assert_eq!(spec.interfaces[0].network, "networks/dmz");
-    assert!(spec.disks.iter().all(|disk| disk.pool == "hdd"));
-    let seed = spec.cloud_init.unwrap();
-    assert_eq!((&*seed.host_name, &*seed.user_data), ("new", USER_DATA));
+    assert_eq!(spec.cloud_init.unwrap().user_data, USER_DATA);
+    let sent = world.member.asked().recreations.remove(0);
+    assert_eq!(sent.interfaces[0].network, "networks/dmz");
+    assert_eq!(sent.new_domain.unwrap().pool, "hdd");
+    assert_eq!(sent.cloud_init.unwrap().host_name, "new");
     world.restore(&["--name=web2"]).says(4, "error: web2 already exists: choose another --name");
 }
 
-/// Unavailable addresses and images are replaced, and the changes are reported.
+/// Replaced addresses are reported.
 #[test]
 fn unavailable_resources_are_replaced() {
     let world = Deleted::new();
-    let taken = ["52:54:00:00:00:01", "10.0.0.5", "images/debian13"];
+    let taken = ["52:54:00:00:00:01", "10.0.0.5"];
     world.member.node().taken = taken.map(str::to_owned).to_vec();
     let ended = world.restore(&[]);
     assert_eq!(ended.code, 0, "{ended:#?}");
@@ -225,7 +222,6 @@ fn unavailable_resources_are_replaced() {
         assert!(ended.stderr.contains(said), "no \"{said}\": {ended:#?}");
     }
     assert!(world.member.node().disks == world.disks);
-    assert_eq!(world.domain("domains/web1").unwrap().spec.unwrap().disks[0].image, "");
 
     let world = Deleted::new();
     world.member.node().taken = vec!["networks/lan".to_owned()];
@@ -279,6 +275,7 @@ fn an_aborted_restore_is_rolled_back() {
         filling: Some(running.clone()),
         watch: vec![running],
         node: node.clone(),
+        has_backups: true,
         ..Script::default()
     };
     let world = Deleted { member: Member::start(script), folder, spec, disks };

@@ -165,6 +165,7 @@ pub(in crate::api) fn declaration(method: Method) -> Declaration {
         M::UpdateBackupTarget => change(ADMINISTRATOR),
         M::DeleteBackupTarget => change(ADMINISTRATOR).without_request_id(),
         M::ImportBackup => create(ADMINISTRATOR).without_request_id(),
+        M::RecreateDomain => create(ADMINISTRATOR),
         M::TakeOverCluster => change(ADMINISTRATOR),
         M::ListBackupTargets => read(ALL_BUT_TENANTS),
         M::GetBackup | M::ListBackups => read(ALL_ROLES),

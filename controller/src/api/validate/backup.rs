@@ -3,13 +3,14 @@
 use std::ops::RangeInclusive;
 
 use drover_backup::{Location, MasterPublicKey, Target};
-use drover_proto::v1::{BackupPolicy, BackupTarget, ClusterPolicy, FailoverMode, FailoverPolicy};
+use drover_proto::v1::{BackupPolicy, BackupTarget, ClusterPolicy, FailoverMode, FailoverPolicy, RecreateDomainRequest};
 use drover_types::{
-    BackupId, BackupTargetId, DISKS_MAX, DayHours, DiskBytes, DomainId, MIB, is_request_id,
+    ADDRESSES_MAX, BackupId, BackupTargetId, DISKS_MAX, DayHours, DiskBytes, DomainId, INTERFACES_MAX, MIB, check_line, is_request_id,
 };
 use prost::Message;
 
 use super::at;
+use super::billing::add_ons;
 use super::domain::policy;
 use crate::api::errors::{excerpt, invalid};
 use crate::model::BackupContent;
@@ -153,4 +154,27 @@ pub(in crate::api) fn backup_content(description: &[u8]) -> Result<BackupContent
         let size = format!("{} bytes", description.len());
         invalid("description", &size, "the unchanged description in the backup's manifest")
     })
+}
+
+/// Validates the description of a local backup. Its specification is validated as the new domain's.
+pub(in crate::api) fn local_backup(given: &RecreateDomainRequest) -> Result<(), Refusal> {
+    let domain = given.domain.clone().unwrap_or_default();
+    super::domain("domain.name", &domain.name)?;
+    let Some(spec) = domain.spec else {
+        return Err(invalid("domain.spec", "", "the specification in the backup"));
+    };
+    for (field, nics) in
+        [("domain.spec.interfaces", &spec.interfaces), ("interfaces", &given.interfaces)]
+    {
+        super::firewall::at_most(field, nics.len(), INTERFACES_MAX)?;
+        for nic in nics {
+            let addresses = nic.addresses.len().max(nic.from_other_networks.len());
+            super::firewall::at_most(&format!("{field}.addresses"), addresses, ADDRESSES_MAX)?;
+        }
+    }
+    let contract = domain.contract.unwrap_or_default();
+    add_ons("domain.contract.add_ons", contract.add_ons)?;
+    at_most("domain.contract.traffic_reset_day", contract.traffic_reset_day, 31)?;
+    let reason = contract.isolation.unwrap_or_default().reason;
+    check_line(&reason).map_err(at("domain.contract.isolation.reason"))
 }

@@ -35,7 +35,7 @@ use drover_types::{
 use super::errors::invalid;
 use crate::workflows::{Refusal, duration as proto_duration};
 
-pub(super) use backup::{backup, backup_content, backup_target, backup_target_id};
+pub(super) use backup::{backup, backup_content, backup_target, backup_target_id, local_backup};
 pub(super) use billing::{
     add_ons, choices, location, location_id, maybe_location, plan, plan_id, tenant, tenant_id,
     webhook,

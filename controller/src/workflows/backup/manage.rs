@@ -23,7 +23,7 @@ pub fn known<'a>(world: &'a World, id: &BackupId) -> Result<&'a Versioned<Backup
 }
 
 /// Looks up a backup that was completed. The undamaged disks of a damaged one can still be read.
-pub(super) fn complete<'a>(
+pub(crate) fn complete<'a>(
     world: &'a World,
     id: &BackupId,
 ) -> Result<&'a Versioned<BackupRecord>, Refusal> {

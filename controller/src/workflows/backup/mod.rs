@@ -15,6 +15,7 @@
 //! - [`takeover`]: whether this cluster may change its targets
 //! - [`create`], [`manage`]: requests to create, verify, delete and import
 //! - [`restore`], [`recreate`]: restores onto the same domain, as an extra disk, or as a new domain
+//! - [`local`]: describes a backup from `vpsctl`'s own directories, for [`recreate`]
 //! - `jobs`: assigns the work to nodes, and follows their reports
 //! - [`schedule`]: what is due
 //! - [`expiry`], `retention`: which backups are deleted, and when
@@ -25,6 +26,7 @@ pub mod create;
 pub mod expiry;
 pub mod health;
 pub(crate) mod jobs;
+pub mod local;
 pub mod manage;
 pub mod recreate;
 pub mod restore;

@@ -1,16 +1,18 @@
 //! Restores a backup as a new domain. This is an ordinary creation whose volumes are filled from the
 //! backup, so a failure rolls all of it back. `domain/fields.rs` lists what the new domain inherits.
+//!
+//! The backup is a row, or the description of a [`local`] one, whose volumes the client fills.
 
 use drover_proto::store::v1::BackupContentDisk;
 use drover_proto::v1::{
-    Address, Contract, Disk, DomainSpec, NetworkInterface, Plan, RestoreAsDomain,
+    Address, BackupPolicy, Contract, Disk, DomainSpec, NetworkInterface, Plan, RestoreAsDomain,
 };
 use drover_types::{
-    ADDRESSES_MAX, BackupId, FieldError, InterfaceAddress, NetworkId, PlanId, Reason, Rejection,
+    ADDRESSES_MAX, FieldError, InterfaceAddress, NetworkId, PlanId, Reason, Rejection,
     TenantId,
 };
 
-use super::{create, manage, series};
+use super::{create, local, series};
 use crate::model::{
     BackupContent, BackupRecord, DomainRecord, NetworkPool, OperationRecord, PlanRecord,
     TENANT_LABEL, VolumeRecord, World, content_of, tenant_in,
@@ -31,13 +33,12 @@ use crate::workflows::storage::install;
 /// The name and specification to request for the new domain. The caller validates them.
 ///
 /// # Errors
-/// The backup does not exist or is incomplete, or the tenant does not exist any more.
+/// The tenant or the chosen plan does not exist.
 pub fn request(
     world: &World,
-    id: &BackupId,
+    backup: &BackupRecord,
     how: &RestoreAsDomain,
 ) -> Result<(String, DomainSpec), Refusal> {
-    let backup = &manage::complete(world, id)?.value;
     let content = content_of(backup);
     let tenant = choose_tenant(world, backup, &how.tenant)?;
     let mut spec = inherited(world, backup, &tenant).spec.unwrap_or_default();
@@ -71,9 +72,7 @@ pub fn request(
         boot.order = 0;
     }
     // Another cluster may know the target by another name.
-    if let Some(policy) = spec.backup.as_mut().filter(|policy| !policy.target.is_empty())
-        && super::target::known(world, &policy.target).is_err()
-    {
+    if let Some(policy) = spec.backup.as_mut().filter(|policy| has_unknown_target(world, policy)) {
         policy.target = format!("backupTargets/{}", backup.target);
     }
     if !how.location.is_empty() || world.sales.locations.is_empty() {
@@ -86,6 +85,10 @@ pub fn request(
     let name =
         if how.name.is_empty() { format!("domains/{}", content.domain) } else { how.name.clone() };
     Ok((name, spec))
+}
+
+pub(super) fn has_unknown_target(world: &World, policy: &BackupPolicy) -> bool {
+    !policy.target.is_empty() && super::target::known(world, &policy.target).is_err()
 }
 
 /// The id of the new domain's tenant: the chosen one, or else the backup's if it still exists.
@@ -108,7 +111,7 @@ pub fn chosen_plan(how: &RestoreAsDomain) -> Option<Contract> {
 }
 
 /// The new domain's plan: the newest version of the chosen one, or else the backup's.
-fn choose_plan(
+pub(super) fn choose_plan(
     world: &World,
     backup: &BackupRecord,
     chosen: Option<&Contract>,
@@ -126,9 +129,12 @@ fn choose_plan(
 }
 
 fn was_deleted(backup: &BackupRecord, kind: &str, name: &str) -> Refusal {
-    let subject = format!("backups/{}", backup.id);
+    let (subject, described) = match local::is_local(backup) {
+        true => (name.to_owned(), "the backup".to_owned()),
+        false => (format!("backups/{}", backup.id), format!("backups/{}", backup.id)),
+    };
     let message = format!(
-        "{name} was deleted after {subject} was made, and a later {kind} with its name is another \
+        "{name} was deleted after {described} was made, and a later {kind} with its name is another \
          {kind}: name the new domain's {kind} (--{kind})"
     );
     Refusal::precondition(subject, Reason::OwnerChanged, message)
@@ -148,7 +154,7 @@ fn inherited(world: &World, backup: &BackupRecord, tenant: &str) -> DomainRecord
     domain
 }
 
-fn requested_interface(stored: &NetworkInterface, is_new: bool) -> NetworkInterface {
+pub(super) fn requested_interface(stored: &NetworkInterface, is_new: bool) -> NetworkInterface {
     let mut nic = stored.only(&[Class::Contract]);
     if !is_new {
         nic.copy_classes(stored, &[Class::Identity]);
@@ -167,13 +173,12 @@ fn requested_interface(stored: &NetworkInterface, is_new: bool) -> NetworkInterf
 /// that the original did not have, unless its network has no other addresses.
 pub(crate) fn uses_pool(
     world: &World,
-    id: &BackupId,
+    backup: &BackupRecord,
     new_identity: bool,
     index: usize,
     pool: &NetworkPool,
 ) -> bool {
-    let spec =
-        manage::complete(world, id).ok().and_then(|row| content_of(&row.value).spec.as_ref());
+    let spec = content_of(backup).spec.as_ref();
     let Some(stored) = spec.and_then(|spec| spec.interfaces.get(index)) else { return true };
     if !new_identity {
         return stored.addresses.len() <= stored.from_other_networks.len();
@@ -197,12 +202,12 @@ fn has_prefix(nic: &NetworkInterface, length: u32) -> bool {
 /// be created.
 pub fn recreate(
     cx: &Context<'_>,
-    id: &BackupId,
+    backup: &BackupRecord,
     mut new: NewDomain,
     new_identity: bool,
 ) -> Result<AcceptedOperation, Refusal> {
-    let backup: &BackupRecord = &manage::complete(cx.world, id)?.value;
-    let content = content_of(backup);
+    let (content, is_local) = (content_of(backup), local::is_local(backup));
+    new.leave_stopped |= is_local;
     let tenant = new.spec.labels.get(TENANT_LABEL).cloned().unwrap_or_default();
     let mut stored = inherited(cx.world, backup, &tenant);
     let is_transfer = is_transfer(cx.world, backup, &tenant);
@@ -236,8 +241,10 @@ pub fn recreate(
     };
     let fill = |volumes: &mut [VolumeRecord]| {
         for (volume, disk) in volumes.iter_mut().zip(&content.disks) {
-            (volume.backup, volume.backup_disk) = (backup.id.clone(), disk.volume.clone());
-            (volume.serial, volume.blank) = (disk.serial.clone(), false);
+            if !is_local {
+                (volume.backup, volume.backup_disk) = (backup.id.clone(), disk.volume.clone());
+                (volume.serial, volume.blank) = (disk.serial.clone(), false);
+            }
             volume.slot = if disk.slot == 0 { volume.slot } else { disk.slot };
             let (image, digest) = create::origin(cx.world, backup, disk);
             digest.clone_into(&mut volume.origin_digest);
@@ -248,16 +255,22 @@ pub fn recreate(
     };
     let AcceptedOperation { txn, operation } = create_domain_from(cx, &new, fill)?;
     let txn = txn.amend(|domain: &mut DomainRecord| {
-        domain.copy_classes(&stored, &[Class::Content]);
+        // A local backup has only the specification, so the rest stays as for any new domain.
+        if !is_local {
+            domain.copy_classes(&stored, &[Class::Content]);
+        }
         let disks = domain.spec.iter_mut().flat_map(|spec| &mut spec.disks);
         let saved = stored.spec.iter().flat_map(|spec| &spec.disks).zip(&content.disks);
         for (disk, (saved, _)) in disks.zip(saved).filter(|(_, (_, disk))| knows_image(disk)) {
             disk.copy_classes(saved, &[Class::Content]);
         }
     });
-    let txn = txn.amend(|operation: &mut OperationRecord| operation.backup = id.to_string());
+    if is_local {
+        return Ok(AcceptedOperation { txn, operation });
+    }
+    let txn = txn.amend(|operation: &mut OperationRecord| operation.backup.clone_from(&backup.id));
     let txn = address::announce_reverse_dns(cx, txn);
-    let operation = OperationRecord { backup: id.to_string(), ..operation };
+    let operation = OperationRecord { backup: backup.id.clone(), ..operation };
     Ok(AcceptedOperation { txn: series::touch(cx, txn, content), operation })
 }
 
@@ -309,14 +322,24 @@ fn add_other_addresses(
             let expected = format!("at most {ADDRESSES_MAX} addresses per interface");
             return Err(FieldError::new("from_other_networks", count, expected).into());
         }
-        for Address { address, network, .. } in &stored.from_other_networks {
-            let invalid = |why: Rejection| why.at("from_other_networks");
-            let wanted: InterfaceAddress = address.parse().map_err(invalid)?;
-            let network = NetworkId::from_name(network).map_err(invalid)?;
-            let added = addressing.another(nic, &network, Some(wanted), false)?;
-            address::add_to_interface(cx.world, nic, &added);
+        for other in &stored.from_other_networks {
+            add_other_address(cx.world, &mut addressing, nic, other)?;
         }
     }
     new.addresses = std::mem::take(&mut new.addresses).and(addressing.finish());
+    Ok(())
+}
+
+pub(super) fn add_other_address(
+    world: &World,
+    addressing: &mut Addressing<'_>,
+    nic: &mut NetworkInterface,
+    Address { address, network, .. }: &Address,
+) -> Result<(), Refusal> {
+    let invalid = |why: Rejection| why.at("from_other_networks");
+    let wanted: InterfaceAddress = address.parse().map_err(invalid)?;
+    let network = NetworkId::from_name(network).map_err(invalid)?;
+    let added = addressing.another(nic, &network, Some(wanted), false)?;
+    address::add_to_interface(world, nic, &added);
     Ok(())
 }

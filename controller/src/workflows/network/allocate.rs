@@ -48,6 +48,7 @@ pub(crate) struct FreeAddresses {
 }
 
 /// Allocates addresses for a domain's interfaces, one interface at a time.
+#[derive(Clone)]
 pub struct Addressing<'a> {
     cx: Context<'a>,
     macs: BTreeSet<MacAddress>,

@@ -12,7 +12,7 @@ use crate::model::{OperationRecord, backup_ms, disk_bytes};
 use crate::store::Txn;
 use crate::workflows::backup::create::{Requester, create_backup};
 use crate::workflows::backup::health::BackupHealth;
-use crate::workflows::backup::manage::{delete_backup, verify_backup};
+use crate::workflows::backup::manage::{complete, delete_backup, verify_backup};
 use crate::workflows::backup::{recreate, restore, target};
 use crate::workflows::domain::create::NewDomain;
 use crate::workflows::domain::delete::delete_domain;
@@ -303,9 +303,10 @@ fn a_deleted_domain_returns_from_its_backup_until_that_expires() {
     cluster.wait(29 * 24 * HOUR_MS);
     let recreate = |cluster: &mut Obedient, leave_stopped| {
         let begun = cluster.sim.with(|cx| {
-            let (_, spec) = recreate::request(cx.world, &backup, &RestoreAsDomain::default())?;
+            let backup = &complete(cx.world, &backup)?.value;
+            let (_, spec) = recreate::request(cx.world, backup, &RestoreAsDomain::default())?;
             let new = NewDomain { spec, leave_stopped, ..new_domain("web", None) };
-            recreate::recreate(cx, &backup, new, false).map(split)
+            recreate::recreate(cx, backup, new, false).map(split)
         });
         cluster.work();
         ended(&cluster.sim.operation(&begun.unwrap().id))

@@ -16,7 +16,7 @@ use super::version_gates::assert_gate;
 use crate::model::{ImageRecord, TENANT_LABEL};
 use crate::store::Txn;
 use crate::version::ClusterVersion;
-use crate::workflows::backup::recreate;
+use crate::workflows::backup::{manage, recreate};
 use crate::workflows::billing::change_plan::{PlanChange, change_plan};
 use crate::workflows::billing::order::{Choices, Order};
 use crate::workflows::billing::{address, contract, ledger, plan, tenant};
@@ -235,14 +235,15 @@ fn a_restored_domain_gets_only_the_prefix_of_its_plan() {
     let id = BackupId::trusted(&cluster.back_up("vps").backup);
     call(&mut cluster.sim, |cx| {
         let how = RestoreAsDomain { new_identity: true, ..RestoreAsDomain::default() };
-        let (_, mut spec) = recreate::request(cx.world, &id, &how)?;
+        let backup = &manage::complete(cx.world, &id)?.value;
+        let (_, mut spec) = recreate::request(cx.world, backup, &how)?;
         let mut addressing = Addressing::new(cx);
         addressing.interface_from("interface", &mut spec.interfaces[0], |pool| {
-            assert!(!recreate::uses_pool(cx.world, &id, false, 0, pool));
-            recreate::uses_pool(cx.world, &id, true, 0, pool)
+            assert!(!recreate::uses_pool(cx.world, backup, false, 0, pool));
+            recreate::uses_pool(cx.world, backup, true, 0, pool)
         })?;
         let new = NewDomain { spec, addresses: addressing.finish(), ..new_domain("copy", None) };
-        Ok(recreate::recreate(cx, &id, new, true)?.txn)
+        Ok(recreate::recreate(cx, backup, new, true)?.txn)
     })
     .unwrap();
     let spec = cluster.sim.domain("copy").spec.unwrap();

@@ -18,7 +18,7 @@ impl Model {
         let name = text(&r["name"]);
         match method {
             M::OrderDomain => self.order(r),
-            M::CreateDomain => self.create(&r["domain"]),
+            M::CreateDomain | M::RecreateDomain => self.create(&r["domain"]),
             M::UpdateDomain => self.update(&r["domain"], &text(&r["updateMask"])),
             M::ReinstallDomain => self.reinstall(r),
             M::ChangePlan => self.change_plan(r),
@@ -166,7 +166,8 @@ impl Model {
     }
 
     fn new_system(&self, image: &Value) -> System {
-        System { image: text(image), instance: None, ..self.images[&text(image)].system.clone() }
+        let system = self.images.get(&text(image)).map(|image| image.system.clone());
+        System { image: text(image), instance: None, ..system.unwrap_or_default() }
     }
 
     /// The newest version of a plan.

@@ -1,8 +1,8 @@
-//! The settings that return with the first disk of a local backup, and those that another domain does
-//! not inherit. The cluster's own restores follow `controller/src/workflows/domain/fields.rs`.
+//! The settings that return with the first disk of a local backup. The cluster's own restores follow
+//! `controller/src/workflows/domain/fields.rs`.
 
 use drover_proto::v1::{
-    CloudInit, Domain, DomainSpec, FirewallAction, GetImageRequest, RestoredSystem, SourceCheck,
+    CloudInit, Domain, DomainSpec, GetImageRequest, RestoredSystem,
     image_service_client::ImageServiceClient,
 };
 use drover_types::UserData;
@@ -69,33 +69,9 @@ impl SystemChanges {
     }
 }
 
-/// Removes what the provider has allowed only the original domain.
-pub(super) fn revoke_exceptions(spec: &mut DomainSpec) {
-    if let Some(own) = &mut spec.provider_rules {
-        own.rules.retain(|rule| rule.action() == FirewallAction::Drop);
-    }
-    spec.provider_rules.take_if(|own| own.rules.is_empty());
-    if let Some(own) = spec.firewall.as_mut().filter(|own| own.source_check() == SourceCheck::Off) {
-        own.set_source_check(SourceCheck::On);
-    }
-}
-
-/// Gives the domain to the tenant with this id, without a previous tenant's access.
-pub(super) fn set_tenant(spec: &mut DomainSpec, id: &str) {
-    if !["", id].contains(&identity::tenant_of(spec)) {
-        spec.cloud_init.iter_mut().for_each(|seed| *seed = CloudInit::default());
-        if let Some(own) = &mut spec.firewall {
-            own.rules
-                .retain(|rule| rule.action() == FirewallAction::Drop || rule.remotes.is_empty());
-        }
-        revoke_exceptions(spec);
-    }
-    spec.labels.insert("tenant".to_owned(), id.to_owned());
-}
-
 #[cfg(test)]
 mod tests {
-    use drover_proto::v1::{FirewallRule, GuestSystem, ProviderRules};
+    use drover_proto::v1::GuestSystem;
 
     use super::*;
 
@@ -120,16 +96,5 @@ mod tests {
         let seed = with_seed("old", KEEP_HOST_KEYS).cloud_init;
         let expected = SystemChanges { system: Some(RestoredSystem::default()), seed };
         assert_eq!(SystemChanges::between(&later, &stored), expected);
-    }
-
-    #[test]
-    fn another_tenant_gets_no_keys_or_exceptions() {
-        let mut sold = with_seed("key", "data");
-        sold.provider_rules = Some(ProviderRules { rules: vec![FirewallRule::default()] });
-        set_tenant(&mut sold, "acme");
-        set_tenant(&mut sold, "acme");
-        assert!(sold.provider_rules.is_some());
-        set_tenant(&mut sold, "bob");
-        assert_eq!((sold.cloud_init, sold.provider_rules), (Some(CloudInit::default()), None));
     }
 }

@@ -11,11 +11,11 @@ pub(in crate::api) mod writer;
 use drover_proto::Method;
 use drover_proto::v1::backup_service_server::BackupService;
 use drover_proto::v1::{
-    Backup, BackupDisk, BackupState, BackupTarget, CreateBackupRequest, CreateBackupTargetRequest,
+    Backup, BackupDisk, BackupState, BackupTarget, CloudInit, CreateBackupRequest, CreateBackupTargetRequest,
     DeleteBackupRequest, DeleteBackupResponse, DeleteBackupTargetRequest,
     DeleteBackupTargetResponse, EjectBackupRequest, EjectBackupResponse, GetBackupRequest,
     ImportBackupRequest, ListBackupTargetsRequest, ListBackupTargetsResponse, ListBackupsRequest,
-    ListBackupsResponse, Operation, RestoreAsDomain, RestoreBackupRequest, TakeOverClusterRequest,
+    ListBackupsResponse, Operation, RecreateDomainRequest, RestoreAsDomain, RestoreBackupRequest, TakeOverClusterRequest,
     TakeOverClusterResponse, UpdateBackupTargetRequest, VerifyBackupRequest,
 };
 use drover_types::{BackupId, DomainId};
@@ -33,7 +33,7 @@ use crate::model::{
 };
 use crate::store::{Versioned, View};
 use crate::workflows::backup::create::{self, Requester};
-use crate::workflows::backup::{expiry, manage, recreate, restore};
+use crate::workflows::backup::{expiry, local, manage, recreate, restore};
 use crate::workflows::billing::{ledger, pending_backups};
 use crate::workflows::domain::create::NewDomain;
 use crate::workflows::{AcceptedOperation, Context, Refusal, timestamp};
@@ -150,11 +150,28 @@ impl BackupService for Service {
             match (&request.new_domain, request.extra_disk) {
                 (None, None) => restore::restore_backup(cx, &id, request.allow_restart),
                 (None, Some(extra)) => restore::attach_backup(cx, &id, extra.disk),
-                (Some(how), None) => self.restore_as_domain(cx, &id, how),
+                (Some(how), None) => {
+                    check_may_create_domains()?;
+                    self.restore_as_domain(cx, &manage::complete(cx.world, &id)?.value, how, None)
+                }
                 (Some(_), Some(_)) => {
                     Err(invalid("extra_disk", "set", "either new_domain or extra_disk"))
                 }
             }
+        };
+        Ok(Response::new(self.begin(&call, begin).await?))
+    }
+
+    async fn recreate_domain(
+        &self,
+        request: Request<RecreateDomainRequest>,
+    ) -> Result<Response<Operation>, Status> {
+        let (call, request) = Call::split(request)?;
+        validate::local_backup(&request)?;
+        let how = request.new_domain.clone().unwrap_or_default();
+        let begin = |cx: &Context<'_>| {
+            let backup = local::describe(cx, &request)?;
+            self.restore_as_domain(cx, &backup, &how, request.cloud_init.as_ref())
         };
         Ok(Response::new(self.begin(&call, begin).await?))
     }
@@ -234,24 +251,24 @@ impl Service {
     fn restore_as_domain(
         &self,
         cx: &Context<'_>,
-        id: &BackupId,
+        backup: &BackupRecord,
         how: &RestoreAsDomain,
+        seed: Option<&CloudInit>,
     ) -> Result<AcceptedOperation, Refusal> {
-        if caller::role().is_some_and(|role| !rights::right(Method::CreateDomain).includes(role)) {
-            let message = "only an administrator or billing may create a domain".into();
-            return Err(Refusal::Forbidden { field: "new_domain".into(), message });
-        }
         privileged::check_node(&how.node)?;
         validate::volume_spec("new_domain", &how.pool, 0, "")?;
         validate::maybe_location("new_domain.location", &how.location)?;
-        let (name, spec) = recreate::request(cx.world, id, how)?;
+        let (name, mut spec) = recreate::request(cx.world, backup, how)?;
+        if let Some(seed) = seed {
+            local::change_seed(&mut spec, seed);
+        }
         let domain = validate::domain("new_domain.name", &name)?;
         // Otherwise the error would be about the addresses that this domain still has.
         if cx.world.domains.contains_key(&domain) {
             return Err(Refusal::AlreadyExists { name });
         }
         let (spec, addresses) = validate::spec_with_pools(cx, Some(&spec), |index, pool| {
-            recreate::uses_pool(cx.world, id, how.new_identity, index, pool)
+            recreate::uses_pool(cx.world, backup, how.new_identity, index, pool)
         })?;
         let new = NewDomain {
             id: domain,
@@ -264,8 +281,16 @@ impl Service {
             contract: recreate::chosen_plan(how),
             import_source: String::new(),
         };
-        recreate::recreate(cx, id, new, how.new_identity)
+        recreate::recreate(cx, backup, new, how.new_identity)
     }
+}
+
+fn check_may_create_domains() -> Result<(), Refusal> {
+    if caller::role().is_none_or(|role| rights::right(Method::CreateDomain).includes(role)) {
+        return Ok(());
+    }
+    let message = "only an administrator or billing may create a domain".into();
+    Err(Refusal::Forbidden { field: "new_domain".into(), message })
 }
 
 fn forbid_tenants(field: &str, action: &str) -> Result<(), Refusal> {

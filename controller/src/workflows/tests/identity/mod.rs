@@ -15,7 +15,7 @@ use super::harness::{MIB, ended, new_domain, split};
 use super::obedient::Obedient;
 use crate::model::{DomainRecord, ImageRecord, OperationRecord, TENANT_LABEL};
 use crate::store::Txn;
-use crate::workflows::backup::{recreate, restore};
+use crate::workflows::backup::{manage, recreate, restore};
 use crate::workflows::billing::{admission, tenant};
 use crate::workflows::domain::create::NewDomain;
 use crate::workflows::domain::reinstall::{Reinstall, reinstall_and_start};
@@ -162,10 +162,11 @@ impl Shop {
     fn recreate(&self, id: &BackupId, how: &RestoreAsDomain) -> Result<DomainRecord, Reason> {
         let world = self.0.sim.world();
         let cx = self.0.sim.context(&world);
-        let (_, spec) = recreate::request(&world, id, how).map_err(reason)?;
+        let backup = &manage::complete(&world, id).map_err(reason)?.value;
+        let (_, spec) = recreate::request(&world, backup, how).map_err(reason)?;
         let contract = recreate::chosen_plan(how);
         let new = NewDomain { spec, contract, ..new_domain("new", None) };
-        let begun = recreate::recreate(&cx, id, new, how.new_identity).map_err(reason)?;
+        let begun = recreate::recreate(&cx, backup, new, how.new_identity).map_err(reason)?;
         let domains: Vec<DomainRecord> = begun.txn.records().collect();
         Ok(domains[0].clone())
     }

@@ -193,6 +193,19 @@ pub(super) const STORIES: &[Story] = &[
             |c| c.transfer(),
             |c| c.attach_volume(c.focus.domain),
             |_| named("billing", M::DeleteVolume, "volumes/data"),
+            // The first domain may have this address.
+            |c| {
+                let spec = json!({
+                    "vcpus": 1,
+                    "memoryBytes": 32 * MIB,
+                    "labels": {"tenant": c.pick(&Vec::from_iter(c.model.tenants.keys()))},
+                    "disks": [{"sizeBytes": 4 * MIB}],
+                    "interfaces": [{"bridge": "br0", "addresses": ["10.0.0.40"]}],
+                });
+                let domain = json!({"name": c.focus.second_domain, "spec": spec});
+                call("admin", M::RecreateDomain, json!({"domain": domain}))
+            },
+            |c| call("admin", M::DeleteDomain, json!({"name": c.focus.second_domain})),
         ],
     ),
     (
