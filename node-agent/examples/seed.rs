@@ -2,7 +2,7 @@
 //!
 //! Useful for testing images without an agent.
 
-use drover_agent::seed::{Addressing, Interface, Prefix, Seed};
+use drover_agent::seed::{Addressing, Interface, Seed};
 use drover_proto::v1::GuestSystem;
 use drover_types::{HostName, SshKey};
 
@@ -17,7 +17,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let addressing = match address.split_once('/') {
         None => Addressing::Dhcp,
         Some((address, bits)) => Addressing::Static {
-            addresses: vec![Prefix { address: address.parse()?, bits: bits.parse()? }],
+            addresses: vec![ipnet::IpNet::new(address.parse()?, bits.parse()?)?],
             gateways: gateway.iter().map(|text| text.parse()).collect::<Result<_, _>>()?,
             name_servers: Vec::new(),
             anti_spoofing: false,

@@ -6,8 +6,6 @@ use std::path::PathBuf;
 
 use http::Uri;
 use rustls::RootCertStore;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 
 use crate::{Error, Result};
 
@@ -147,15 +145,10 @@ impl S3Location {
     }
 
     pub(crate) fn custom_roots(&self) -> Result<Option<RootCertStore>> {
-        let Some(pem) = &self.ca_pem else { return Ok(None) };
         let malformed =
             || Error::invalid("the S3 CA is not a certificate: give one or more in PEM format");
-        let mut roots = RootCertStore::empty();
-        let pem = pem.trim_start_matches('\u{feff}');
-        for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
-            roots.add(certificate.map_err(|_| malformed())?).map_err(|_| malformed())?;
-        }
-        if roots.is_empty() { Err(malformed()) } else { Ok(Some(roots)) }
+        let parse = |pem| drover_https::parse_roots(pem).ok_or_else(malformed);
+        self.ca_pem.as_deref().map(parse).transpose()
     }
 }
 

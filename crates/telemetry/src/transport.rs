@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use drover_https::RootCertStore;
 use http::{HeaderMap, HeaderName, Request, Uri, header::CONTENT_TYPE};
 use http_body_util::Full;
 use hyper::body::Bytes;
-use hyper_rustls::{ConfigBuilderExt, HttpsConnector};
+use hyper_rustls::HttpsConnector;
 use hyper_util::{
     client::legacy::{Client, connect::HttpConnector},
     rt::TokioExecutor,
@@ -25,10 +26,6 @@ use opentelemetry_sdk::{
 };
 use percent_encoding::percent_decode_str;
 use prost::Message;
-use rustls::{
-    ClientConfig, RootCertStore,
-    pki_types::{CertificateDer, pem::PemObject},
-};
 use tokio::{runtime::Handle, time::timeout};
 use tonic::transport::Endpoint;
 use tower::BoxError;
@@ -69,18 +66,14 @@ fn uses_http(endpoint: &Uri, protocol: Option<&str>) -> bool {
 }
 
 fn connector(endpoint: &Uri, alpn: &str) -> Result<HttpsConnector<HttpConnector>, BoxError> {
-    let builder =
-        ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
-            .with_safe_default_protocol_versions()?;
-    let builder = match (endpoint.scheme_str(), setting("CERTIFICATE")) {
-        (Some("https"), None) => builder.with_native_roots()?,
-        (Some("https"), Some(file)) => builder.with_root_certificates(
+    let mut tls = match (endpoint.scheme_str(), setting("CERTIFICATE")) {
+        (Some("https"), None) => drover_https::trusting_system()?,
+        (Some("https"), Some(file)) => drover_https::trusting(
             read_roots(&file)
                 .map_err(|e| format!("OTEL_EXPORTER_OTLP_CERTIFICATE: {file}: {e}"))?,
         ),
-        _ => builder.with_root_certificates(RootCertStore::empty()),
+        _ => drover_https::trusting(RootCertStore::empty()),
     };
-    let mut tls = builder.with_no_client_auth();
     tls.alpn_protocols = vec![alpn.into()];
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
@@ -89,11 +82,8 @@ fn connector(endpoint: &Uri, alpn: &str) -> Result<HttpsConnector<HttpConnector>
 }
 
 fn read_roots(file: &str) -> Result<RootCertStore, BoxError> {
-    let (text, mut roots) = (std::fs::read_to_string(file)?, RootCertStore::empty());
-    for root in CertificateDer::pem_slice_iter(text.trim_start_matches('\u{feff}').as_bytes()) {
-        roots.add(root?)?;
-    }
-    if roots.is_empty() { Err("it contains no PEM certificate".into()) } else { Ok(roots) }
+    let roots = drover_https::parse_roots(&std::fs::read_to_string(file)?);
+    Ok(roots.ok_or("it contains no PEM certificate")?)
 }
 
 /// OTLP/HTTP with binary protobuf. The library's hyper client needs a runtime on the batch thread,

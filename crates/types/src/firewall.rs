@@ -4,7 +4,9 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use crate::{Rejection, cidr::Cidr};
+use ipnet::IpNet;
+
+use crate::{Rejection, cidr};
 
 /// Maximum number of rules per domain.
 pub const FIREWALL_RULES_MAX: usize = 64;
@@ -71,7 +73,7 @@ impl Remote {
     /// Whether the address is in this prefix.
     #[must_use]
     pub fn contains(self, address: IpAddr) -> bool {
-        Cidr { address, prefix_length: self.prefix_length }.network() == self.network
+        IpNet::new(self.network, self.prefix_length).is_ok_and(|own| own.contains(&address))
     }
 
     /// Whether the prefix has all addresses of its IP version.
@@ -88,8 +90,8 @@ impl FromStr for Remote {
     fn from_str(text: &str) -> Result<Self, Rejection> {
         let rejection =
             || Rejection::new(text, "an address or a subnet, such as 203.0.113.7 or 10.0.0.0/8");
-        let cidr = Cidr::parse(text).ok_or_else(rejection)?;
-        Ok(Self { network: cidr.network(), prefix_length: cidr.prefix_length })
+        let cidr = cidr::parse(text).ok_or_else(rejection)?;
+        Ok(Self { network: cidr.network(), prefix_length: cidr.prefix_len() })
     }
 }
 

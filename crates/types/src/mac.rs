@@ -5,11 +5,17 @@ use std::str::FromStr;
 
 use crate::Rejection;
 
-/// A unicast Ethernet address.
+/// An Ethernet address. One that is parsed from text is unicast, and not zero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MacAddress([u8; 6]);
 
 impl MacAddress {
+    /// The address with these bytes in network order, such as one that a guest has chosen.
+    #[must_use]
+    pub const fn from_bytes(bytes: [u8; 6]) -> Self {
+        Self(bytes)
+    }
+
     /// The six bytes in network order.
     #[must_use]
     pub const fn bytes(self) -> [u8; 6] {

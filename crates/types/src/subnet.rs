@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
-use crate::{AddressRange, FieldError, Rejection, cidr::Cidr};
+use crate::{AddressRange, FieldError, Rejection, cidr};
 
 const ADDRESS_SYNTAX: &str = "an IPv4 or IPv6 unicast address, such as 10.0.0.5 or 2001:db8::5";
 
@@ -172,8 +172,8 @@ impl FromStr for Subnet {
             );
             Rejection::new(text, accepted)
         };
-        let cidr = Cidr::parse_subnet(text).ok_or_else(rejection)?;
-        let Cidr { address, prefix_length } = cidr;
+        let cidr = cidr::parse_subnet(text).ok_or_else(rejection)?;
+        let (address, prefix_length) = (cidr.addr(), cidr.prefix_len());
         let shortest = match address {
             IpAddr::V4(_) => Self::IPV4_PREFIX_MIN,
             IpAddr::V6(_) => Self::IPV6_PREFIX_MIN,

@@ -5,9 +5,10 @@
 //! is the traditional announcement for guests whose IP addresses are unknown. These functions do no
 //! I/O.
 
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
+
+use drover_types::MacAddress;
 
 /// When each round of announcements is sent, relative to the guest resuming on this host.
 pub const SCHEDULE: [Duration; 5] = [
@@ -32,36 +33,25 @@ const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 const NA_OVERRIDE: u32 = 0x2000_0000;
 const OPTION_TARGET_LINK_ADDRESS: u8 = 2;
 
-/// An Ethernet address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct EthernetAddress(pub [u8; 6]);
-
-impl fmt::Display for EthernetAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [a, b, c, d, e, g] = self.0;
-        write!(f, "{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}:{g:02x}")
-    }
-}
-
 /// The frames of one round: one RARP, and one for each address.
-pub fn frames(mac: EthernetAddress, addresses: &[IpAddr]) -> Vec<Vec<u8>> {
+pub fn frames(mac: MacAddress, addresses: &[IpAddr]) -> Vec<Vec<u8>> {
     let mut frames = vec![rarp(mac)];
     frames.extend(addresses.iter().map(|address| address_frame(mac, *address)));
     frames
 }
 
 /// The frame that makes neighbours send an IP address's packets to this Ethernet address.
-pub fn address_frame(mac: EthernetAddress, address: IpAddr) -> Vec<u8> {
+pub fn address_frame(mac: MacAddress, address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => gratuitous_arp(mac, address),
         IpAddr::V6(address) => neighbour_advertisement(mac, address),
     }
 }
 
-fn ethernet(destination: [u8; 6], source: EthernetAddress, ethertype: u16) -> Vec<u8> {
+fn ethernet(destination: [u8; 6], source: MacAddress, ethertype: u16) -> Vec<u8> {
     let mut frame = Vec::with_capacity(90);
     frame.extend_from_slice(&destination);
-    frame.extend_from_slice(&source.0);
+    frame.extend_from_slice(&source.bytes());
     frame.extend_from_slice(&ethertype.to_be_bytes());
     frame
 }
@@ -69,14 +59,14 @@ fn ethernet(destination: [u8; 6], source: EthernetAddress, ethertype: u16) -> Ve
 fn arp_body(
     frame: &mut Vec<u8>,
     operation: u16,
-    mac: EthernetAddress,
+    mac: MacAddress,
     ip: Ipv4Addr,
     target: [u8; 6],
 ) {
     // Ethernet (1), IPv4 (0x0800), addresses of 6 and 4 bytes.
     frame.extend_from_slice(&[0, 1, 8, 0, 6, 4]);
     frame.extend_from_slice(&operation.to_be_bytes());
-    frame.extend_from_slice(&mac.0);
+    frame.extend_from_slice(&mac.bytes());
     frame.extend_from_slice(&ip.octets());
     frame.extend_from_slice(&target);
     frame.extend_from_slice(&ip.octets());
@@ -85,25 +75,25 @@ fn arp_body(
 }
 
 /// A RARP request for the guest's own address: a broadcast from which switches learn the port.
-fn rarp(mac: EthernetAddress) -> Vec<u8> {
+fn rarp(mac: MacAddress) -> Vec<u8> {
     let mut frame = ethernet(BROADCAST, mac, ETHERTYPE_RARP);
-    arp_body(&mut frame, RARP_REQUEST, mac, Ipv4Addr::UNSPECIFIED, mac.0);
+    arp_body(&mut frame, RARP_REQUEST, mac, Ipv4Addr::UNSPECIFIED, mac.bytes());
     frame
 }
 
 /// An ARP announcement: a request for one's own address.
-fn gratuitous_arp(mac: EthernetAddress, ip: Ipv4Addr) -> Vec<u8> {
+fn gratuitous_arp(mac: MacAddress, ip: Ipv4Addr) -> Vec<u8> {
     let mut frame = ethernet(BROADCAST, mac, ETHERTYPE_ARP);
     arp_body(&mut frame, ARP_REQUEST, mac, ip, [0; 6]);
     frame
 }
 
-fn neighbour_advertisement(mac: EthernetAddress, ip: Ipv6Addr) -> Vec<u8> {
+fn neighbour_advertisement(mac: MacAddress, ip: Ipv6Addr) -> Vec<u8> {
     let mut icmp = vec![NEIGHBOUR_ADVERTISEMENT, 0, 0, 0];
     icmp.extend_from_slice(&NA_OVERRIDE.to_be_bytes());
     icmp.extend_from_slice(&ip.octets());
     icmp.extend_from_slice(&[OPTION_TARGET_LINK_ADDRESS, 1]);
-    icmp.extend_from_slice(&mac.0);
+    icmp.extend_from_slice(&mac.bytes());
     let checksum = icmpv6_checksum(ip, ALL_NODES, &icmp);
     icmp[2..4].copy_from_slice(&checksum.to_be_bytes());
 
@@ -141,7 +131,7 @@ fn icmpv6_checksum(source: Ipv6Addr, destination: Ipv6Addr, message: &[u8]) -> u
 mod tests {
     use super::*;
 
-    const MAC: EthernetAddress = EthernetAddress([0x52, 0x54, 0, 0x12, 0x34, 0x56]);
+    const MAC: MacAddress = MacAddress::from_bytes([0x52, 0x54, 0, 0x12, 0x34, 0x56]);
 
     fn hex(bytes: &[u8]) -> String {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()

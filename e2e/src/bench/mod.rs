@@ -166,7 +166,7 @@ enum What {
     /// takes a few minutes.
     Failover,
     /// Run three controllers with a thousand simulated agents on this machine: calls per second,
-    /// the leader's memory and CPU use, and failover time.
+    /// the leader's memory and CPU use, and the time of a leader change.
     Scale(scale::ScaleArgs),
     /// Import a .qcow2.xz on this machine, against `xz -d` and `qemu-img convert`.
     Import {

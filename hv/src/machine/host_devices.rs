@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use super::MachineError;
 use super::error::kvm;
-use crate::virtio::net::{EthernetAddress, Net, Tap, TapStatistics, Vhost, VhostQueuePair};
+use crate::virtio::net::{Net, Tap, TapStatistics, Vhost, VhostQueuePair};
 use drover_types::FieldError;
 
 /// Open handles to KVM and to one domain's taps and lease.
@@ -108,7 +108,7 @@ impl HostDevices {
     /// Creates the device for the interface at this index.
     pub(super) fn net(&self, config: &DomainConfig, index: usize) -> Result<Net, FieldError> {
         let (interface, host) = (&config.interfaces[index], &self.interfaces[index]);
-        let mac = EthernetAddress(interface.mac_address()?.bytes());
+        let mac = interface.mac_address()?;
         let vhost = host.vhost.clone().map(|(pairs, statistics)| {
             Vhost::new(pairs.into_iter().zip(host.queues.clone()).collect(), statistics)
         });

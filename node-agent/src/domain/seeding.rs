@@ -11,7 +11,7 @@ use drover_types::{FieldError, HostName, Mtu, SshKey, UserData};
 
 use crate::desired::DomainAssignment;
 use crate::error::Error;
-use crate::seed::{Addressing, Interface, Prefix, Seed};
+use crate::seed::{Addressing, Interface, Seed};
 
 /// Builds the seed disk image; `None` if the domain does not use cloud-init.
 ///
@@ -101,10 +101,9 @@ fn seed_interface(
         };
         let other = interface.from_other_networks.iter().find(|other| other.address == *text);
         let bits = other.map_or(bits, |other| other.prefix_length);
-        match u8::try_from(bits) {
-            Ok(bits) if (1..=bits_max).contains(&bits) => Ok(Prefix { address, bits }),
-            _ => Err(FieldError::new(field(name), bits, format!("1 to {bits_max}"))),
-        }
+        let prefix = u8::try_from(bits).ok().and_then(|bits| ipnet::IpNet::new(address, bits).ok());
+        (prefix.filter(|_| bits != 0))
+            .ok_or_else(|| FieldError::new(field(name), bits, format!("1 to {bits_max}")))
     });
     let addresses = addresses.collect::<Result<Vec<_>, FieldError>>()?;
     if addresses.is_empty() {

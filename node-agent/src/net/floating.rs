@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use drover_proto::agent::v1::{Assignment, assignment};
 use drover_types::{MacAddress, ManagedBridge, Vlan};
-use drover_vmm_api::announce::{EthernetAddress, address_frame};
+use drover_vmm_api::announce::address_frame;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE};
 use netlink_packet_route::neighbour::{
     NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
@@ -125,7 +125,7 @@ fn send(held: &HeldAddress) -> io::Result<()> {
     if let Err(error) = learn(held) {
         tracing::warn!(tap = %held.tap, %error, "cannot update the bridge's forwarding entry");
     }
-    let frame = address_frame(EthernetAddress(held.mac), held.address);
+    let frame = address_frame(MacAddress::from_bytes(held.mac), held.address);
     let Some(vlan) = held.vlan else { return packet::send(&held.bridge, &frame) };
     // The bridge itself is not a member of the VLAN, so each port gets its own copy.
     let tagged = [&frame[..12], &[0x81, 0], &vlan.id().to_be_bytes(), &frame[12..]].concat();

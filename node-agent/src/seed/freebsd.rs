@@ -17,11 +17,12 @@ use std::net::IpAddr;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use drover_types::{FieldError, UserData};
+use ipnet::IpNet;
 use serde_json::{Map, Value, json};
 
 use super::network::{Route, split_addresses};
 use super::vendor_data::KEYLESS_USERS_MAX;
-use super::{Addressing, Files, Interface, Prefix, Seed, yaml};
+use super::{Addressing, Files, Interface, Seed, yaml};
 
 /// The first version finds only a label in lower case.
 pub(super) const LABEL: [u8; 11] = *b"cidata     ";
@@ -164,9 +165,9 @@ fn add_network(config: &mut Config, interfaces: &[Interface]) {
             continue;
         };
         let (primary, further) = split_addresses(addresses);
-        ethernet["addresses"] = primary.iter().map(Prefix::to_string).collect();
+        ethernet["addresses"] = primary.iter().map(IpNet::to_string).collect();
         aliases.extend(further.iter().enumerate().map(|(index, prefix)| {
-            let family = if prefix.address.is_ipv4() { "inet" } else { "inet6" };
+            let family = if prefix.addr().is_ipv4() { "inet" } else { "inet6" };
             format!("ifconfig_{name}_alias{index}='{family} {prefix}'\n")
         }));
         if !name_servers.is_empty() {

@@ -39,7 +39,7 @@ use drover_proto::v1::GuestSystem;
 use drover_types::{FieldError, HostName, SSH_KEYS_BYTES_MAX, SSH_KEYS_MAX, SshKey, UserData};
 use serde_json::{Value, json};
 
-pub use network::{Addressing, Interface, Prefix};
+pub use network::{Addressing, Interface};
 
 /// Size of the disk, enough for any valid seed. It must not change, because a migrating guest must
 /// see the same size on every node.

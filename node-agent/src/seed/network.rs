@@ -19,10 +19,10 @@
 //! - Without netplan, `gateway4` and `gateway6` make cloud-init log a deprecation from 22.4 on.
 //! - 22.x writes all routes for networkd into one section, of which the last gateway counts.
 
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use drover_types::{ADDRESSES_MAX, FieldError, INTERFACES_MAX, MacAddress, Mtu};
+use ipnet::IpNet;
 use serde_json::{Map, Value, json};
 
 use super::at_most;
@@ -56,7 +56,7 @@ pub enum Addressing {
     /// Static configuration.
     Static {
         /// The interface's addresses; at least one.
-        addresses: Vec<Prefix>,
+        addresses: Vec<IpNet>,
         /// At most one default gateway per IP version. It may be outside the subnet, as with routed
         /// /32 addresses.
         gateways: Vec<IpAddr>,
@@ -65,39 +65,6 @@ pub enum Addressing {
         /// The host drops packets from other addresses, such as those that SLAAC would add.
         anti_spoofing: bool,
     },
-}
-
-/// An address with its prefix length.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Prefix {
-    /// The interface's address.
-    pub address: IpAddr,
-    /// The prefix length: at most 32 for IPv4, 128 for IPv6.
-    pub bits: u8,
-}
-
-impl Prefix {
-    /// Whether another address is in the same subnet.
-    pub(super) fn contains(&self, other: IpAddr) -> bool {
-        let bits = u32::from(self.bits);
-        match (self.address, other) {
-            (IpAddr::V4(own), IpAddr::V4(other)) => {
-                let differ = own.to_bits() ^ other.to_bits();
-                differ.leading_zeros() >= bits
-            }
-            (IpAddr::V6(own), IpAddr::V6(other)) => {
-                let differ = own.to_bits() ^ other.to_bits();
-                differ.leading_zeros() >= bits
-            }
-            _ => false,
-        }
-    }
-}
-
-impl fmt::Display for Prefix {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.bits)
-    }
 }
 
 /// The route to a gateway that an interface has without further configuration.
@@ -109,9 +76,9 @@ pub(super) enum Route {
 }
 
 impl Route {
-    pub(super) fn to(gateway: IpAddr, addresses: &[Prefix]) -> Self {
+    pub(super) fn to(gateway: IpAddr, addresses: &[IpNet]) -> Self {
         match gateway {
-            _ if addresses.iter().any(|prefix| prefix.contains(gateway)) => Self::Subnet,
+            _ if addresses.iter().any(|prefix| prefix.contains(&gateway)) => Self::Subnet,
             IpAddr::V6(six) if six.is_unicast_link_local() => Self::LinkLocal,
             _ => Self::Missing,
         }
@@ -119,10 +86,10 @@ impl Route {
 }
 
 /// The first address of each IP version, and the others.
-pub(super) fn split_addresses(addresses: &[Prefix]) -> (Vec<Prefix>, Vec<Prefix>) {
+pub(super) fn split_addresses(addresses: &[IpNet]) -> (Vec<IpNet>, Vec<IpNet>) {
     let mut seen = [false; 2];
     addresses.iter().partition(|prefix| {
-        !std::mem::replace(&mut seen[usize::from(prefix.address.is_ipv6())], true)
+        !std::mem::replace(&mut seen[usize::from(prefix.addr().is_ipv6())], true)
     })
 }
 
@@ -155,19 +122,9 @@ impl Interface {
             return Err(FieldError::new(format!("{field}.addresses"), "", accepted));
         }
         at_most(&format!("{field}.addresses"), addresses.len(), ADDRESSES_MAX, "")?;
-        for (index, prefix) in addresses.iter().enumerate() {
-            let bits_max = if prefix.address.is_ipv4() { 32 } else { 128 };
-            if prefix.bits > bits_max {
-                return Err(FieldError::new(
-                    format!("{field}.addresses[{index}]"),
-                    prefix,
-                    format!("a prefix of at most {bits_max} bits"),
-                ));
-            }
-        }
         for (index, gateway) in gateways.iter().enumerate() {
             let same = |other: &IpAddr| other.is_ipv4() == gateway.is_ipv4();
-            if gateways[..index].iter().any(same) || !addresses.iter().any(|p| same(&p.address)) {
+            if gateways[..index].iter().any(same) || !addresses.iter().any(|p| same(&p.addr())) {
                 return Err(FieldError::new(
                     format!("{field}.gateways[{index}]"),
                     gateway,
@@ -201,14 +158,14 @@ pub(super) fn config(interfaces: &[Interface]) -> Value {
             }
             Addressing::Static { addresses, gateways, name_servers, anti_spoofing } => {
                 // Without an IPv6 gateway, the default route comes from router advertisements.
-                let needs_router = addresses.iter().any(|prefix| prefix.address.is_ipv6())
+                let needs_router = addresses.iter().any(|prefix| prefix.addr().is_ipv6())
                     && !gateways.iter().any(IpAddr::is_ipv6);
                 if *anti_spoofing && !needs_router {
                     ethernet.insert("accept-ra".into(), false.into());
                 }
                 ethernet.insert("dhcp4".into(), false.into());
                 ethernet
-                    .insert("addresses".into(), addresses.iter().map(Prefix::to_string).collect());
+                    .insert("addresses".into(), addresses.iter().map(IpNet::to_string).collect());
                 add_gateways(&mut ethernet, addresses, gateways);
                 if !name_servers.is_empty() {
                     let servers: Vec<String> = name_servers.iter().map(IpAddr::to_string).collect();
@@ -221,7 +178,7 @@ pub(super) fn config(interfaces: &[Interface]) -> Value {
     json!({ "version": 2, "ethernets": ethernets.collect::<Map<_, _>>() })
 }
 
-fn add_gateways(ethernet: &mut Map<String, Value>, addresses: &[Prefix], gateways: &[IpAddr]) {
+fn add_gateways(ethernet: &mut Map<String, Value>, addresses: &[IpNet], gateways: &[IpAddr]) {
     let mut routes = Vec::new();
     for gateway in gateways {
         let text = gateway.to_string();

@@ -5,6 +5,7 @@ use std::io::Read as _;
 use std::net::IpAddr;
 
 use drover_types::{ADDRESSES_MAX, INTERFACES_MAX, MacAddress, SSH_KEY_BYTES_MAX};
+use ipnet::IpNet;
 
 use super::network::NAME_SERVERS_MAX;
 use super::vendor_data::KEYLESS_USERS_MAX;
@@ -55,8 +56,8 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-fn prefix(address: &str, bits: u8) -> Prefix {
-    Prefix { address: ip(address), bits }
+fn prefix(address: &str, bits: u8) -> IpNet {
+    IpNet::new(ip(address), bits).unwrap()
 }
 
 fn interface(place: usize, addresses: &[(&str, u8)], gateways: &[&str]) -> Interface {
@@ -272,7 +273,7 @@ fn invalid_fields_are_rejected_by_name() {
 
 #[test]
 fn invalid_addresses_are_rejected_by_name() {
-    let with = |addresses: &[Prefix], gateways: &[&str], name_servers: usize| {
+    let with = |addresses: &[IpNet], gateways: &[&str], name_servers: usize| {
         let addressing = Addressing::Static {
             addresses: addresses.to_vec(),
             gateways: gateways.iter().map(|text| ip(text)).collect(),
@@ -284,8 +285,6 @@ fn invalid_addresses_are_rejected_by_name() {
     let (four, six) = (prefix("192.0.2.7", 24), prefix("2001:db8::7", 64));
     assert_eq!(with(&[], &[], 0), "interfaces[1].addresses");
     assert_eq!(with(&[four; ADDRESSES_MAX + 1], &[], 0), "interfaces[1].addresses");
-    assert_eq!(with(&[four, prefix("192.0.2.8", 33)], &[], 0), "interfaces[1].addresses[1]");
-    assert_eq!(with(&[prefix("::1", 129)], &[], 0), "interfaces[1].addresses[0]");
     assert_eq!(with(&[four], &["2001:db8::1"], 0), "interfaces[1].gateways[0]");
     assert_eq!(with(&[six], &["2001:db8::1", "2001:db8::2"], 0), "interfaces[1].gateways[1]");
     assert_eq!(with(&[six], &[], NAME_SERVERS_MAX + 1), "interfaces[1].name_servers");

@@ -16,7 +16,7 @@ use drover_types::UserData;
 use serde_json::{Value, json};
 
 use super::network::{Route, split_addresses};
-use super::{Addressing, Files, Interface, Prefix, Seed, text};
+use super::{Addressing, Files, Interface, Seed, text};
 
 const BOUNDARY: &str = "drover-seed-boundary";
 const SCRIPT: &str = "text/x-shellscript";
@@ -49,7 +49,8 @@ fn link(interface: &Interface, commands: &mut Vec<String>) -> Value {
         return link;
     };
     let (primary, further) = split_addresses(addresses);
-    commands.extend(further.iter().map(|Prefix { address, bits }| {
+    commands.extend(further.iter().map(|prefix| {
+        let (address, bits) = (prefix.addr(), prefix.prefix_len());
         format!(
             "New-NetIPAddress -InterfaceAlias {name} -IPAddress '{address}' -PrefixLength {bits} \
              -SkipAsSource $true"
@@ -57,11 +58,11 @@ fn link(interface: &Interface, commands: &mut Vec<String>) -> Value {
     }));
     let subnets = primary.iter().map(|prefix| {
         let mut subnet = json!({
-            "type": if prefix.address.is_ipv4() { "static" } else { "static6" },
+            "type": if prefix.addr().is_ipv4() { "static" } else { "static6" },
             "address": prefix.to_string(),
             "dns_nameservers": name_servers,
         });
-        if let Some(gateway) = gateways.iter().find(|gateway| prefix.contains(**gateway)) {
+        if let Some(gateway) = gateways.iter().find(|gateway| prefix.contains(*gateway)) {
             subnet["gateway"] = json!(gateway);
         }
         subnet

@@ -192,18 +192,14 @@ async fn send_request(uri: &Uri, filter: &Filter) -> Result<Response<Incoming>, 
         return builder.build(tcp).request(request).await.map_err(|err| wrong(&err));
     }
     tcp.enforce_http(false);
-    // Select the crypto provider explicitly, in case others are linked in.
-    let tls = HttpsConnectorBuilder::new()
-        .with_provider_and_native_roots(rustls::crypto::ring::default_provider())
-        .map_err(|err| {
-            format!(
-                "{DownloadFailed}{uri}: the node's trust store has no certificates (install ca-certificates): \
-             {err}"
-            )
-        })?
-        .https_only()
-        .enable_http1()
-        .wrap_connector(tcp);
+    let config = drover_https::trusting_system().map_err(|err| {
+        format!(
+            "{DownloadFailed}{uri}: the node's trust store has no certificates (install \
+             ca-certificates): {err}"
+        )
+    })?;
+    let tls = HttpsConnectorBuilder::new().with_tls_config(config);
+    let tls = tls.https_only().enable_http1().wrap_connector(tcp);
     builder.build(tls).request(request).await.map_err(|err| wrong(&err))
 }
 

@@ -124,7 +124,7 @@ Examples:
 #[derive(Args, Debug)]
 pub(crate) struct BackupName {
     /// The backup's UUID, as `vpsctl backup list` shows it
-    #[arg(value_name = "BACKUP", value_parser = parse::cluster_backup)]
+    #[arg(value_name = "BACKUP", value_parser = parse::target_backup)]
     pub(crate) backup: String,
 }
 
@@ -151,7 +151,7 @@ impl BackupSource {
     /// A lone UUID is the cluster's backup, unless a local directory has that name.
     pub(crate) fn place(&self) -> BackupPlace {
         let path = &self.backup_or_directory;
-        match path.to_str().map(parse::cluster_backup) {
+        match path.to_str().map(parse::target_backup) {
             Some(Ok(name)) if self.local_backup.is_none() && !path.is_dir() => {
                 BackupPlace::Cluster(name)
             }

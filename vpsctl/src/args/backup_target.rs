@@ -225,7 +225,7 @@ Example:
       --key-file master.key --directory /mnt/backups")]
     Extract {
         /// The backup's UUID, as `vpsctl backup offline list` shows it
-        #[arg(value_name = "BACKUP", value_parser = parse::cluster_backup)]
+        #[arg(value_name = "BACKUP", value_parser = parse::target_backup)]
         stored_backup: String,
         /// The new file; an existing file is never overwritten
         #[arg(value_name = "FILE")]

@@ -10,7 +10,7 @@ use drover_types::format_size;
 use tokio::time::timeout;
 
 use super::{
-    Context, call, cluster_backup::require_support, identity, maintenance, member,
+    Context, call, target_backup::require_support, identity, maintenance, member,
     node::moves_ended, request_id,
 };
 use crate::{
@@ -34,7 +34,7 @@ pub(super) async fn run(context: &Context, command: ClusterCommand) -> Result<()
         ClusterCommand::Member(command) => member::run(context, command).await,
         ClusterCommand::Backup { file, keep } => backup(context, &file, keep).await,
         ClusterCommand::TakeOver(args) => {
-            super::cluster_backup::target::take_over(context, args).await
+            super::target_backup::target::take_over(context, args).await
         }
         ClusterCommand::Policy(command) => policy(context, command).await,
         ClusterCommand::Maintenance(args) => maintenance::run(context, args).await,

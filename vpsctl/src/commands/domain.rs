@@ -12,7 +12,7 @@ use drover_proto::v1::{
 use drover_types::{CD_DRIVES, DISKS_MAX, INTERFACES_MAX, LABELS_MAX, MachineVersion, format_size};
 
 use super::{
-    Context, backup::identity::tenant_of, call, cdrom, cluster_backup::require_support, console,
+    Context, backup::identity::tenant_of, call, cdrom, target_backup::require_support, console,
     files, import_xl, lifecycle, operation::ended, prompt::confirm_or_warn, request_id, screen,
     self_service,
 };
@@ -171,7 +171,7 @@ fn drain_policy(policy: Option<OnDrain>) -> DrainPolicy {
 async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
     let mut domain = get(context, &args.name.domain).await?;
     if args.dry_run {
-        super::cluster_backup::require_dry_run(context, &domain).await?;
+        super::target_backup::require_dry_run(context, &domain).await?;
     }
     let mut spec = domain.spec.take().unwrap_or_default();
     let mut paths = Vec::new();

@@ -6,7 +6,7 @@ mod backup;
 mod catalog;
 mod cdrom;
 mod cluster;
-mod cluster_backup;
+mod target_backup;
 mod console;
 mod doctor;
 mod domain;
@@ -148,10 +148,10 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
             return identity::init(&without_cluster()?, args);
         }
         Command::Backup(BackupCommand::Key(command)) => {
-            return cluster_backup::key::run(&without_cluster()?, command);
+            return target_backup::key::run(&without_cluster()?, command);
         }
         Command::Backup(BackupCommand::Offline(command)) => {
-            return Box::pin(cluster_backup::offline::run(&without_cluster()?, command)).await;
+            return Box::pin(target_backup::offline::run(&without_cluster()?, command)).await;
         }
         _ => {}
     }

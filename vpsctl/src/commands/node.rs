@@ -164,7 +164,7 @@ async fn rebuild(context: &Context, name: &str, dry_run: bool, yes: Yes) -> Resu
     let mut domains = send(true).await?;
     let restorable = domains.iter().filter(|domain| !domain.backup.is_empty()).count();
     for domain in domains.iter().filter(|domain| !domain.backup.is_empty()) {
-        super::cluster_backup::warn_of_unknown_disks(context, &domain.backup).await?;
+        super::target_backup::warn_of_unknown_disks(context, &domain.backup).await?;
     }
     let starts = !dry_run && restorable > 0;
     if starts {

@@ -6,7 +6,7 @@ use drover_proto::v1::{
 };
 
 use super::{
-    Context, all_pages, call, cluster_backup, location, network, provider_rules::set_mail_rule,
+    Context, all_pages, call, target_backup, location, network, provider_rules::set_mail_rule,
     request_id,
 };
 use crate::{
@@ -65,7 +65,7 @@ pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), E
 
 /// Fails if the controllers would ignore a flag.
 async fn require_support(context: &Context, args: &PlanArgs) -> Result<(), Error> {
-    cluster_backup::require_support(context, args.protection.given()).await?;
+    target_backup::require_support(context, args.protection.given()).await?;
     network::require_support(context, args.block_mail.is_some()).await?;
     let is_newer = !args.location.is_empty()
         || args.cpu_cap.or(args.ipv6_prefix).is_some()

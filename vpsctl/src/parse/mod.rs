@@ -25,7 +25,7 @@ use crate::guest_import::Content;
 
 pub(crate) use self::{
     name::{
-        backup_target, catalog_entry, cluster_backup, context, domain, floating_address, image,
+        backup_target, catalog_entry, target_backup, context, domain, floating_address, image,
         location, network, node, operation, plan, pool, snapshot, subject, tenant, token, volume,
         webhook,
     },

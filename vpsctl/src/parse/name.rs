@@ -44,7 +44,7 @@ pub(crate) fn operation(text: &str) -> Result<String, String> {
 }
 
 /// `backups/{uuid}`, from the UUID or the whole name.
-pub(crate) fn cluster_backup(text: &str) -> Result<String, String> {
+pub(crate) fn target_backup(text: &str) -> Result<String, String> {
     let id = id_in("backups", "UUID", text)?.to_ascii_lowercase();
     BackupId::parse(&id)
         .map(|id| id.name())

@@ -108,10 +108,7 @@ impl Service {
         let (begun, mut ends, mut pause) = (Instant::now(), Vec::new(), None);
         for row in due {
             let delivery = row.delivery.unwrap_or_default();
-            let end = match &client {
-                Ok(client) => post(client, &hook, delivery, self.hub.now()).await,
-                Err(error) => Err(Failure { message: error.to_string(), ..Failure::default() }),
-            };
+            let end = post(&client, &hook, delivery, self.hub.now()).await;
             if let Err(failure) = &end {
                 tracing::info!(
                     webhook = hook.id,

@@ -69,7 +69,7 @@ pub(in crate::api) struct Provider {
 impl Provider {
     /// Reads the discovery document and the signing keys.
     pub(in crate::api) async fn discover(settings: OidcProvider) -> Result<Self, Failure> {
-        let transport = Transport::new(&settings).map_err(unusable)?;
+        let transport = Transport::new(&settings);
         let issuer = IssuerUrl::new(settings.issuer.clone()).map_err(unusable)?;
         let metadata =
             CoreProviderMetadata::discover_async(issuer, &transport).await.map_err(unusable)?;

@@ -9,7 +9,6 @@ use openidconnect::url::Url;
 
 use super::transport::is_protected;
 use crate::api::errors::invalid;
-use crate::api::http_client;
 use crate::api::validate::{self, at};
 use crate::workflows::{Refusal, duration};
 
@@ -126,7 +125,7 @@ fn certificates(given: &str) -> Result<String, Refusal> {
     let is_valid = || {
         pem.len() <= CA_BYTES_MAX
             && !pem.contains("PRIVATE KEY")
-            && http_client::roots(&pem).is_some()
+            && drover_https::parse_roots(&pem).is_some()
     };
     if pem.is_empty() || is_valid() {
         return Ok(pem);

@@ -34,11 +34,11 @@ pub(super) struct Transport {
 }
 
 impl Transport {
-    pub(super) fn new(settings: &OidcProvider) -> Result<Self, rustls::Error> {
-        let roots = http_client::roots(&settings.ca_pem);
-        let client = roots.map_or_else(http_client::new, http_client::trusting)?;
+    pub(super) fn new(settings: &OidcProvider) -> Self {
+        let roots = drover_https::parse_roots(&settings.ca_pem);
+        let client = roots.map_or_else(http_client::new, http_client::trusting);
         let is_local = Url::parse(&settings.issuer).is_ok_and(|url| is_loopback(&url));
-        Ok(Self { client, is_local })
+        Self { client, is_local }
     }
 
     /// Checks a URL from the discovery document.
@@ -109,7 +109,7 @@ mod tests {
             ("http://localhost:8080", [true, true, false, false]),
         ] {
             let settings = OidcProvider { issuer: issuer.into(), ..OidcProvider::default() };
-            let transport = Transport::new(&settings).unwrap();
+            let transport = Transport::new(&settings);
             assert_eq!(urls.map(|url| transport.check(url).is_ok()), expected, "{issuer}");
         }
     }

@@ -5,13 +5,12 @@
 
 use std::error::Error as _;
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use http::StatusCode;
 use http_body_util::BodyExt;
-use hyper_rustls::{ConfigBuilderExt, HttpsConnector, HttpsConnectorBuilder};
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::{Client, connect};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use object_store::ClientOptions;
@@ -79,20 +78,15 @@ impl Transport {
 }
 
 fn tls_config(location: &S3Location) -> Result<ClientConfig> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .expect("ring supports the default versions");
-    let builder = match location.custom_roots()? {
-        Some(roots) => builder.with_root_certificates(roots),
+    match location.custom_roots()? {
+        Some(roots) => Ok(drover_https::trusting(roots)),
         None if location.request_endpoint()?.starts_with("http:") => {
-            builder.with_root_certificates(RootCertStore::empty())
+            Ok(drover_https::trusting(RootCertStore::empty()))
         }
-        None => builder.with_native_roots().map_err(|error| {
+        None => drover_https::trusting_system().map_err(|error| {
             Error::invalid(format!("{location}: {error}: install ca-certificates, or give a CA"))
-        })?,
-    };
-    Ok(builder.with_no_client_auth())
+        }),
+    }
 }
 
 impl HttpConnector for Transport {

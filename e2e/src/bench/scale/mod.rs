@@ -2,7 +2,7 @@
 //!
 //! The agents use the real protocol and report every second, but run no guests. Each domain has a
 //! disk and an address. For each cluster size the benchmark measures call rate and latency, the
-//! leader's memory and CPU use, and failover time. Clients, agents and controllers share this
+//! leader's memory and CPU use, and the time of a leader change. Clients, agents and controllers share this
 //! machine, so more cores give better figures.
 
 mod agents;

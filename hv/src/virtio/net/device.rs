@@ -8,6 +8,7 @@ use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use drover_types::MacAddress;
 use drover_vmm_api::lease::Lease;
 use virtio_bindings::virtio_net::{
     VIRTIO_NET_CTRL_ANNOUNCE, VIRTIO_NET_CTRL_ANNOUNCE_ACK, VIRTIO_NET_CTRL_GUEST_OFFLOADS,
@@ -25,7 +26,7 @@ use virtio_queue::QueueT;
 use vm_memory::{Bytes, GuestAddress};
 use vmm_sys_util::eventfd::EventFd;
 
-use super::announce::{self, EthernetAddress};
+use super::announce;
 use super::tap::{Backend, Offloads};
 use super::{NetCounters, Vhost};
 use crate::log_limit::limited;
@@ -103,8 +104,8 @@ const MULTI_QUEUE_FEATURES: u64 = 1 << VIRTIO_NET_F_MQ
 /// A virtio network device.
 pub struct Net {
     backend: Box<dyn Backend>,
-    mac: EthernetAddress,
-    initial_mac: EthernetAddress,
+    mac: MacAddress,
+    initial_mac: MacAddress,
     mtu: Option<u16>,
     addresses: Vec<IpAddr>,
     /// A receive and a transmit queue for each pair, then the control queue.
@@ -188,7 +189,7 @@ impl std::fmt::Debug for Net {
 impl Net {
     /// A device with this address, whose frames go through `backend`. `addresses` are announced
     /// after a migration.
-    pub fn new(backend: Box<dyn Backend>, mac: EthernetAddress, addresses: Vec<IpAddr>) -> Self {
+    pub fn new(backend: Box<dyn Backend>, mac: MacAddress, addresses: Vec<IpAddr>) -> Self {
         Self {
             backend,
             mac,
@@ -520,7 +521,7 @@ impl Net {
                 let mac: [u8; 6] = std::array::from_fn(|i| bytes[2 + i]);
                 let unicast = mac[0] & 1 == 0 && mac != [0; 6];
                 if unicast {
-                    self.mac = EthernetAddress(mac);
+                    self.mac = MacAddress::from_bytes(mac);
                 }
                 unicast
             }
@@ -647,7 +648,7 @@ impl VirtioDevice for Net {
     /// `virtio_net_config`, up to the last field of an offered feature.
     fn config(&self) -> Vec<u8> {
         let mut out = Encoder::new();
-        out.raw(&self.mac.0);
+        out.raw(&self.mac.bytes());
         out.u16(self.status);
         if self.is_multi_queue || self.mtu.is_some() {
             out.u16(self.pairs());
@@ -763,7 +764,7 @@ impl VirtioDevice for Net {
     }
 
     fn save(&self, out: &mut Encoder) {
-        out.raw(&self.mac.0);
+        out.raw(&self.mac.bytes());
         out.u16(self.status);
         out.bool(self.has_buffers);
         if self.is_multi_queue {
@@ -778,7 +779,7 @@ impl VirtioDevice for Net {
         fields: &mut Decoder<'_>,
         features: Option<u64>,
     ) -> Result<(), StateError> {
-        self.mac = EthernetAddress(fields.array("net mac")?);
+        self.mac = MacAddress::from_bytes(fields.array("net mac")?);
         self.status = fields.u16("net status")?;
         self.has_buffers = fields.bool("net has_buffers")?;
         self.features = features.unwrap_or(0);

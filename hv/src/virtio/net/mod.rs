@@ -38,6 +38,6 @@ mod vhost;
 
 pub use counters::{NetCounters, TapStatistics};
 pub use device::Net;
-pub use drover_vmm_api::announce::{self, EthernetAddress};
+pub use drover_vmm_api::announce;
 pub use tap::{Tap, TapError};
 pub use vhost::{Vhost, VhostQueuePair};

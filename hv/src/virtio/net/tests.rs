@@ -8,6 +8,7 @@ use std::os::unix::net::UnixDatagram;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
+use drover_types::MacAddress;
 use drover_vmm_api::lease::Lease;
 use proptest::prelude::*;
 use rustix::io::Errno;
@@ -30,7 +31,7 @@ use crate::virtio::tests::{
     BUFFERS, EVENT_IDX, MEMORY_BYTES, NEXT, TestDriver, VERSION_1, WRITE, wait_until,
 };
 
-const MAC: EthernetAddress = EthernetAddress([0x52, 0x54, 0, 1, 2, 3]);
+const MAC: MacAddress = MacAddress::from_bytes([0x52, 0x54, 0, 1, 2, 3]);
 const MERGE: u64 = 1 << VIRTIO_NET_F_MRG_RXBUF;
 const ANNOUNCE: u64 =
     1 << VIRTIO_NET_F_CTRL_VQ | 1 << VIRTIO_NET_F_GUEST_ANNOUNCE | 1 << VIRTIO_NET_F_STATUS;
@@ -405,7 +406,7 @@ fn offloads_follow_what_was_negotiated() {
 #[test]
 fn the_guest_can_change_its_mac_address() {
     let mut bench = bench(ANNOUNCE);
-    assert_eq!(bench.config()[..6], MAC.0);
+    assert_eq!(bench.config()[..6], MAC.bytes());
     assert_eq!(bench.command(&[1, 1, 0x52, 0x54, 0, 9, 9, 9]), 0);
     assert_eq!(bench.config()[..6], [0x52, 0x54, 0, 9, 9, 9]);
     assert_eq!(bench.command(&[1, 1, 1, 0, 0, 9, 9, 9]), 1, "a multicast address");
@@ -424,7 +425,7 @@ fn addresses_are_announced_after_a_migration() {
     for _ in 0..6 {
         let frame = bench.sent();
         assert_eq!(frame[..HEADER_BYTES], [0; HEADER_BYTES]);
-        assert_eq!(frame[HEADER_BYTES + 6..HEADER_BYTES + 12], MAC.0);
+        assert_eq!(frame[HEADER_BYTES + 6..HEADER_BYTES + 12], MAC.bytes());
         kinds.insert([frame[HEADER_BYTES + 12], frame[HEADER_BYTES + 13]]);
     }
     assert_eq!(kinds, BTreeSet::from([[0x80, 0x35], [0x08, 0x06], [0x86, 0xdd]]));
@@ -472,7 +473,7 @@ fn redirected_frames_wait_for_the_guest() {
     moved.driver.device.redirect_traffic();
     for _ in 0..3 {
         let announced = moved.sent();
-        assert_eq!(announced[HEADER_BYTES + 6..HEADER_BYTES + 12], MAC.0);
+        assert_eq!(announced[HEADER_BYTES + 6..HEADER_BYTES + 12], MAC.bytes());
     }
     moved.wire.send(&frame(61, 2)).unwrap();
     moved.driver.device.restore(1, &state).unwrap();
@@ -501,7 +502,7 @@ fn frames_and_announcements_wait_for_the_lease() {
 
     file.set_deadline(test_lease::distant());
     let sent: Vec<_> = (0..4).map(|_| bench.sent()).collect();
-    assert!(sent.iter().any(|sent| sent[HEADER_BYTES + 6..HEADER_BYTES + 12] == MAC.0));
+    assert!(sent.iter().any(|sent| sent[HEADER_BYTES + 6..HEADER_BYTES + 12] == MAC.bytes()));
     wait_until("the guest's frame", || sent.contains(&bytes) || bench.sent() == bytes);
 }
 

@@ -10,7 +10,7 @@ use std::fmt::{Display, Write};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use drover_vmm_api::announce::EthernetAddress;
+use drover_types::MacAddress;
 use ipnet::IpNet;
 use serde_json::Value;
 
@@ -64,7 +64,7 @@ pub(super) fn script(config: &RoutingConfig, desired: &DesiredRouting, own: &[Ip
     let peers = desired.peers.nodes.keys().filter_map(|node| desired.address_of(node));
     let management = config.management_networks.iter().copied().chain(LINK_LOCAL.parse());
     let returns = || desired.return_paths();
-    let via = |(prefix, node)| (prefix, format!(" : {}", EthernetAddress(node_mac(node))));
+    let via = |(prefix, node)| (prefix, format!(" : {}", MacAddress::from_bytes(node_mac(node))));
     address_sets(&mut text, "set inet", "peers", peers.map(host));
     address_sets(&mut text, "set inet", "management", management.map(net));
     address_sets(&mut text, "set bridge", "own", own.iter().copied().map(host));
@@ -132,7 +132,7 @@ fn inet_rules(forwarding_interfaces: &[String]) -> String {
 /// A private network's tunnel copies a frame to every member node unless it has `learned` the
 /// destination, so such frames are limited like broadcasts.
 fn bridge_rules() -> String {
-    let gateway = EthernetAddress(GATEWAY_MAC);
+    let gateway = MacAddress::from_bytes(GATEWAY_MAC);
     let from_uplink = format!("meta mark and {FROM_UPLINK} != 0");
     format!(
         r#"table bridge drover_routing {{

@@ -7,8 +7,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use drover_proto::agent::v1::Overlay;
-use drover_types::{ManagedBridge, ROUTED_GATEWAY, ROUTED_IPV6_GATEWAY};
-use drover_vmm_api::announce::EthernetAddress;
+use drover_types::{MacAddress, ManagedBridge, ROUTED_GATEWAY, ROUTED_IPV6_GATEWAY};
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::address::{
     AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope,
@@ -58,7 +57,7 @@ pub(super) fn ensure_routed(uplinks: &[String], local: IpAddr) -> io::Result<()>
         let kind = LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Bridge)]);
         create_with(bridge, vec![kind, LinkAttribute::Address(GATEWAY_MAC.to_vec())])?;
     }
-    if read_attribute(bridge, "address") != EthernetAddress(GATEWAY_MAC).to_string() {
+    if read_attribute(bridge, "address") != MacAddress::from_bytes(GATEWAY_MAC).to_string() {
         ioctl::set_mac(bridge, GATEWAY_MAC)?;
     }
     set(attribute(bridge, "bridge/multicast_snooping"), "0")?;

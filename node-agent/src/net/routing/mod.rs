@@ -42,7 +42,7 @@ use drover_atomic_file::AtomicFile;
 use drover_proto::agent::v1::{Assignment, Overlays, Peers, Route, RoutePlace};
 use drover_proto::v1::Upstream;
 use drover_types::{MacAddress, ManagedBridge};
-use drover_vmm_api::announce::{EthernetAddress, address_frame};
+use drover_vmm_api::announce::address_frame;
 use ipnet::IpNet;
 use prost::Message;
 use tokio::sync::watch;
@@ -363,7 +363,7 @@ fn has_taps(vni: u32) -> bool {
 /// Makes the upstream router send an address's packets to this node.
 fn announce(uplink: &str, address: IpAddr) {
     let Ok(mac) = read_attribute(uplink, "address").parse::<MacAddress>() else { return };
-    if let Err(error) = packet::send(uplink, &address_frame(EthernetAddress(mac.bytes()), address))
+    if let Err(error) = packet::send(uplink, &address_frame(mac, address))
     {
         tracing::warn!(uplink, %address, %error, "cannot announce an address");
     }

@@ -7,6 +7,7 @@ use std::net::UdpSocket;
 use std::process::Command;
 use std::sync::mpsc;
 
+use drover_types::MacAddress;
 use drover_proto::agent::v1::{AssignedInterface, Overlay, RoutedPrefix, TunnelEndpoint};
 use drover_proto::v1::NetworkInterface;
 use drover_vmm_api::announce::frames;
@@ -256,8 +257,8 @@ impl Guest {
         format!("000000{:02x}-6c6f-4d3b-8f1e-0c6f7a9b2d11", self.id)
     }
 
-    fn mac(&self) -> EthernetAddress {
-        EthernetAddress([0x52, 0x54, 0, 0, 0, self.id])
+    fn mac(&self) -> MacAddress {
+        MacAddress::from_bytes([0x52, 0x54, 0, 0, 0, self.id])
     }
 
     /// Does what a VMM does at the end of a migration.

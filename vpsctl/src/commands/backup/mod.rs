@@ -1,5 +1,5 @@
 //! `vpsctl backup`: backs domains up to a local directory and restores them. Commands without a
-//! directory are passed to [`cluster_backup`].
+//! directory are passed to [`target_backup`].
 //!
 //! Local backups run in the client and use only public API calls. [`create`] reads a temporary snapshot.
 //! [`disks`] uploads the blocks as temporary images and installs them, either in an existing domain
@@ -21,7 +21,7 @@ use std::{
 
 use drover_types::format_size;
 
-use super::{Context, cluster_backup};
+use super::{Context, target_backup};
 use crate::{
     args::{BackupCommand, BackupPlace},
     backup::{BLOCK_BYTES, BlockError, Digest, Directory, Manifest, ManifestDisk},
@@ -42,23 +42,23 @@ pub(super) async fn run(context: &Context, command: BackupCommand) -> Result<(),
             match args.directory {
                 Some(directory) => create::run(context, &domain, &directory, args.name).await,
                 None => {
-                    cluster_backup::create(context, domain, args.backup_target, &args.detach).await
+                    target_backup::create(context, domain, args.backup_target, &args.detach).await
                 }
             }
         }
         BackupCommand::List { directory: Some(directory), .. } => list(context, &directory),
-        BackupCommand::List { domain, .. } => cluster_backup::list(context, domain).await,
-        BackupCommand::Show(name) => cluster_backup::show(context, &name.backup).await,
+        BackupCommand::List { domain, .. } => target_backup::list(context, domain).await,
+        BackupCommand::Show(name) => target_backup::show(context, &name.backup).await,
         BackupCommand::Restore(args) => match args.source.place() {
-            BackupPlace::Cluster(name) => cluster_backup::restore(context, name, *args).await,
+            BackupPlace::Cluster(name) => target_backup::restore(context, name, *args).await,
             BackupPlace::Local(directory, name) => {
                 let name = required(&directory, name)?;
                 Box::pin(restore::run(context, &directory, &name, *args)).await
             }
         },
-        BackupCommand::Eject(name) => cluster_backup::eject(context, name.domain).await,
+        BackupCommand::Eject(name) => target_backup::eject(context, name.domain).await,
         BackupCommand::Delete { source, yes } => match source.place() {
-            BackupPlace::Cluster(name) => cluster_backup::delete(context, &name, yes).await,
+            BackupPlace::Cluster(name) => target_backup::delete(context, &name, yes).await,
             BackupPlace::Local(directory, name) => {
                 delete(context, &directory, &required(&directory, name)?)
             }
@@ -67,7 +67,7 @@ pub(super) async fn run(context: &Context, command: BackupCommand) -> Result<(),
             BackupPlace::Cluster(_) if remove_damaged => {
                 Err(Error::Usage("--remove-damaged: applies only to a local directory".to_owned()))
             }
-            BackupPlace::Cluster(name) => cluster_backup::verify(context, name, &detach).await,
+            BackupPlace::Cluster(name) => target_backup::verify(context, name, &detach).await,
             BackupPlace::Local(..) if detach.detach => {
                 Err(Error::Usage("--detach: applies only to the cluster's backups".to_owned()))
             }
@@ -75,8 +75,8 @@ pub(super) async fn run(context: &Context, command: BackupCommand) -> Result<(),
                 verify(context, directory, name, remove_damaged).await
             }
         },
-        BackupCommand::Target(command) => cluster_backup::target::run(context, command).await,
-        BackupCommand::Import(args) => Box::pin(cluster_backup::import::run(context, args)).await,
+        BackupCommand::Target(command) => target_backup::target::run(context, command).await,
+        BackupCommand::Import(args) => Box::pin(target_backup::import::run(context, args)).await,
         // `commands::run` handles these before it looks for a login.
         BackupCommand::Key(_) | BackupCommand::Offline(_) => Ok(()),
     }

@@ -7,7 +7,7 @@ mod backup_target;
 mod billing;
 mod catalog;
 mod cluster;
-mod cluster_backup;
+mod target_backup;
 mod doctor;
 mod domain;
 mod firewall;
@@ -34,7 +34,7 @@ pub(crate) use self::{
     billing::{contract, deliveries, plan, plan_change, plans, tenants, webhooks},
     catalog::{catalog, catalog_settings, pulled},
     cluster::{cluster, event, links, members, policy},
-    cluster_backup::{cluster_backup, cluster_backups, expiring_backups, rebuilt},
+    target_backup::{target_backup, target_backups, expiring_backups, rebuilt},
     doctor::findings,
     domain::{domain, domains, guest},
     firewall::{firewall, provider_rules},

@@ -111,7 +111,7 @@ async fn get_text(url: &ImageUrl) -> Result<String, String> {
 }
 
 async fn follow(mut url: ImageUrl) -> Result<String, String> {
-    let client = http_client::new().map_err(|error| error.to_string())?;
+    let client = http_client::new();
     for _ in 0..=REDIRECTS_MAX {
         let request = Request::get(url.uri()).header(USER_AGENT, http_client::NAME);
         let request = request.body(Full::default()).map_err(|error| error.to_string())?;

@@ -2,9 +2,10 @@
 
 use std::net::UdpSocket;
 
+use drover_types::MacAddress;
 use drover_proto::agent::v1::{Assignment, Owner, assignment::Role};
 use drover_proto::v1::DomainSpec;
-use drover_vmm_api::announce::{EthernetAddress, address_frame};
+use drover_vmm_api::announce::address_frame;
 
 use super::*;
 use crate::net::floating::FloatingAnnouncer;
@@ -147,7 +148,7 @@ fn addresses_are_announced_only_when_it_ends() {
         assignment.isolated = false;
         assert_eq!(update(&assignment), [IP_A, FLOATING]);
 
-        let announcement = address_frame(EthernetAddress(MAC_A), IP_A.into());
+        let announcement = address_frame(MacAddress::from_bytes(MAC_A), IP_A.into());
         let mut buffer = [0; 2048];
         let arrives = async {
             while !net.b.0.read(&mut buffer).is_ok_and(|length| buffer[10..length] == announcement)

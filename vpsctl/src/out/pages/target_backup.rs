@@ -12,7 +12,7 @@ use crate::out::{
 };
 
 /// The backups, as the controller orders them.
-pub(crate) fn cluster_backups(backups: &[Backup], now: SystemTime) -> String {
+pub(crate) fn target_backups(backups: &[Backup], now: SystemTime) -> String {
     let header = ["ID", "DOMAIN", "STATE", "AGE", "KIND", "SIZE", "TARGET", "VERIFIED", "REASON"];
     let mut table = Table::new(&header);
     for backup in backups {
@@ -67,7 +67,7 @@ fn kind(backup: &Backup) -> &'static str {
 }
 
 /// One backup.
-pub(crate) fn cluster_backup(backup: &Backup, now: SystemTime) -> String {
+pub(crate) fn target_backup(backup: &Backup, now: SystemTime) -> String {
     let when = |time: Option<prost_types::Timestamp>| {
         time.map(|time| {
             format!("{}, {} ago", seconds_only(&time.to_string()), age(Some(&time), now))
@@ -132,9 +132,9 @@ mod tests {
             expire_time: Some(prost_types::Timestamp { seconds: 86_400, nanos: 0 }),
             ..Backup::default()
         };
-        let page = cluster_backup(&backup, SystemTime::UNIX_EPOCH);
+        let page = target_backup(&backup, SystemTime::UNIX_EPOCH);
         assert!(page.contains("web (deleted)") && page.contains("1970-01-02"), "{page}");
-        let list = cluster_backups(&[backup], SystemTime::UNIX_EPOCH);
+        let list = target_backups(&[backup], SystemTime::UNIX_EPOCH);
         assert!(list.contains("domain deleted; expires 1970-01-02"), "{list}");
     }
 }

@@ -71,7 +71,7 @@ async fn import(
     let stored: BTreeSet<_> = stored.map(|backup| format!("backups/{}", backup.id)).collect();
     let absent: Vec<_> = known.iter().filter(|backup| !stored.contains(&backup.name)).collect();
     mark_absent(context, &absent).await?;
-    let page = || pages::cluster_backups(&imported, SystemTime::now());
+    let page = || pages::target_backups(&imported, SystemTime::now());
     context.answer(|| json::array(&imported), page)?;
     report_absent_domains(context, &imported).await?;
     all_readable(failures)

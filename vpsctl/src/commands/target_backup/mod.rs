@@ -82,7 +82,7 @@ pub(super) async fn create(
 pub(super) async fn list(context: &Context, domain: Option<String>) -> Result<(), Error> {
     let request = ListBackupsRequest { domain: domain.unwrap_or_default(), ..Default::default() };
     let backups = all_pages!(context, BackupServiceClient::list_backups, request, backups);
-    context.answer(|| json::array(&backups), || pages::cluster_backups(&backups, SystemTime::now()))
+    context.answer(|| json::array(&backups), || pages::target_backups(&backups, SystemTime::now()))
 }
 
 async fn get(context: &Context, name: &str) -> Result<Backup, Error> {
@@ -91,7 +91,7 @@ async fn get(context: &Context, name: &str) -> Result<Backup, Error> {
 
 pub(super) async fn show(context: &Context, name: &str) -> Result<(), Error> {
     let backup = get(context, name).await?;
-    context.answer(|| json::object(&backup), || pages::cluster_backup(&backup, SystemTime::now()))
+    context.answer(|| json::object(&backup), || pages::target_backup(&backup, SystemTime::now()))
 }
 
 pub(super) async fn verify(context: &Context, name: String, detach: &Detach) -> Result<(), Error> {
