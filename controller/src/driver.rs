@@ -36,8 +36,8 @@ pub async fn run(store: Store, hub: Arc<Hub>, settings: Settings) {
     let mut leadership = store.leadership();
     loop {
         let term = {
-            let held = leadership.borrow_and_update();
-            held.is_leader.then_some(held.term)
+            let current = leadership.borrow_and_update();
+            current.is_leader.then_some(current.term)
         };
         if let Some(term) = term {
             info!(term, "elected leader: starting workflows");
@@ -160,8 +160,8 @@ impl Leader<'_> {
     }
 
     fn still_leads(&self, leadership: &mut watch::Receiver<Leadership>) -> bool {
-        let held = leadership.borrow_and_update();
-        held.is_leader && held.term == self.term
+        let current = leadership.borrow_and_update();
+        current.is_leader && current.term == self.term
     }
 
     /// Commits steps that do not depend on each other; returns how many were written.

@@ -207,10 +207,10 @@ fn read(path: &Path) -> Result<(String, State), RestoreError> {
 /// Turns a prepared state into a rehearsal. Agents pin their cluster's identity, so they are rejected
 /// by a copy with another one, which could otherwise stop their guests.
 pub(crate) fn isolate(mut state: State) -> State {
-    let held = View::from(state.clone()).get::<ClusterRecord>(CLUSTER_KEY).map(|row| row.value);
+    let current = View::from(state.clone()).get::<ClusterRecord>(CLUSTER_KEY).map(|row| row.value);
     let uid = uuid::Uuid::new_v4().to_string();
     let txn = Txn::new()
-        .put(&ClusterRecord { rehearsal: true, ..held.unwrap_or_default() })
+        .put(&ClusterRecord { rehearsal: true, ..current.unwrap_or_default() })
         .put(&ClusterIdentityRecord { uid, ..ClusterIdentityRecord::default() });
     state.apply(0, &txn, |_, _| {});
     state
@@ -224,13 +224,13 @@ fn await_takeover(view: &View, now_ms: i64) -> Txn {
         row.value.cluster_state_clock_ms = 0;
         txn = txn.put(&row.value);
     }
-    let held = view.get::<ClusterRecord>(CLUSTER_KEY).map(|row| row.value).unwrap_or_default();
+    let current = view.get::<ClusterRecord>(CLUSTER_KEY).map(|row| row.value).unwrap_or_default();
     txn.put(&ClusterRecord {
         balance_operation: String::new(),
         restored: true,
         awaits_takeover: true,
         rehearsal: false,
-        ..held
+        ..current
     })
     .put(&EventRecord {
         id: format!("{now_ms:013}-{}", uuid::Uuid::new_v4()),

@@ -65,14 +65,14 @@ impl Meter {
                     .transpose()
                     .map_err(|error| error.to_string())
             });
-        let held = read.unwrap_or_else(|error| {
+        let current = read.unwrap_or_else(|error| {
             tracing::error!(
                 error,
                 "cannot read the usage journal; usage not yet sent to the controllers is lost"
             );
             None
         });
-        let journal = held.clone().unwrap_or_else(|| UsageJournal {
+        let journal = current.clone().unwrap_or_else(|| UsageJournal {
             id: uuid::Uuid::new_v4().to_string(),
             created_us: now_us,
             ..UsageJournal::default()
@@ -80,7 +80,7 @@ impl Meter {
         Self {
             path,
             journal: Arc::new(journal.into()),
-            saved: Arc::new(held.unwrap_or_default().into()),
+            saved: Arc::new(current.unwrap_or_default().into()),
         }
     }
 
@@ -92,7 +92,7 @@ impl Meter {
     pub fn take(&self, domain: &str, uid: &str, reading: MeterReading) {
         let mut journal = self.lock();
         let before = match journal.readings.get(uid) {
-            Some(held) if held.started_us == reading.started_us => *held,
+            Some(current) if current.started_us == reading.started_us => *current,
             // An earlier journal may have counted this VMM up to here.
             _ if reading.started_us < journal.created_us => reading,
             _ => MeterReading { total: None, read_us: reading.started_us, ..reading },

@@ -312,7 +312,7 @@ impl Node {
         self.context.quiescer.release_leftovers(&uids);
         if let Some(firewalls) = &mut self.firewalls {
             let is_isolated =
-                |uid: &&String| self.assignments.of(uid).is_some_and(|held| held.isolated);
+                |uid: &&String| self.assignments.of(uid).is_some_and(|current| current.isolated);
             firewalls.keep_isolated(uids.iter().filter(is_isolated).cloned());
         }
         for uid in &uids {
@@ -522,13 +522,16 @@ impl Node {
         let unassigned: BTreeMap<_, _> = self.unassigned.iter().filter_map(last).collect();
         let guards = assigned.iter().chain(&unassigned).filter_map(|(uid, desired)| {
             // Isolation applies even if the rest of the assignment is invalid.
-            if self.assignments.of(uid).is_some_and(|held| held.isolated) {
+            if self.assignments.of(uid).is_some_and(|current| current.isolated) {
                 return Some((uid.clone(), DomainFirewall::isolated()));
             }
             let spec = &desired.assigned()?.spec;
             let firewall = spec.firewall.clone().unwrap_or_default();
-            let assigned =
-                self.assignments.of(uid).map(|held| held.interfaces.clone()).unwrap_or_default();
+            let assigned = self
+                .assignments
+                .of(uid)
+                .map(|current| current.interfaces.clone())
+                .unwrap_or_default();
             let interfaces = spec.interfaces.clone();
             Some((
                 uid.clone(),
@@ -546,8 +549,8 @@ impl Node {
             if let Some(desired) = assigned.get_mut(&uid) {
                 let reason =
                     format!("cannot apply the firewall rules on node {}: {why}", self.context.node);
-                let held = std::mem::replace(desired, DesiredDomain::Invalid(reason));
-                self.held_back.insert(uid, held);
+                let current = std::mem::replace(desired, DesiredDomain::Invalid(reason));
+                self.held_back.insert(uid, current);
             }
         }
     }

@@ -18,7 +18,8 @@ pub(super) type HttpClient = Client<HttpsConnector<HttpConnector>, Full<Bytes>>;
 
 /// Trusts the system's root CAs. Without any, `http://` URLs still work.
 static TLS: LazyLock<ClientConfig> = LazyLock::new(|| {
-    drover_https::trusting_system().unwrap_or_else(|_| drover_https::trusting(RootCertStore::empty()))
+    drover_https::trusting_system()
+        .unwrap_or_else(|_| drover_https::trusting(RootCertStore::empty()))
 });
 
 pub(super) fn new() -> HttpClient {

@@ -203,7 +203,7 @@ impl AddressIndex {
         address: InterfaceAddress,
     ) -> &[AddressUser] {
         let number = address.number() >> host_bits;
-        let users = self.get(segment, host_bits).and_then(|held| held.users.get(&number));
+        let users = self.get(segment, host_bits).and_then(|stored| stored.users.get(&number));
         users.map_or(&[], Vec::as_slice)
     }
 
@@ -212,8 +212,8 @@ impl AddressIndex {
         let public =
             self.segments.iter().filter(|((bridge, ..), _)| !ManagedBridge::is_private(bridge));
         public
-            .filter_map(move |((.., host_bits), held)| {
-                held.users.get(&(address.number() >> host_bits))
+            .filter_map(move |((.., host_bits), stored)| {
+                stored.users.get(&(address.number() >> host_bits))
             })
             .flatten()
     }
@@ -259,7 +259,7 @@ impl AddressIndex {
     ) -> impl Iterator<Item = u128> + use<'a> {
         let (first, last) =
             ((network.clone(), is_ipv4, 0, 0), (network.clone(), is_ipv4, u64::MAX, u128::MAX));
-        let entries = self.get(segment, host_bits).map(|held| held.queue.range(first..=last));
+        let entries = self.get(segment, host_bits).map(|stored| stored.queue.range(first..=last));
         entries.into_iter().flatten().map(move |(.., number)| number << host_bits)
     }
 
@@ -269,7 +269,7 @@ impl AddressIndex {
         segment: Segment<'_>,
         numbers: RangeInclusive<u128>,
     ) -> impl Iterator<Item = &'a [AddressUser]> + use<'a> {
-        let users = self.get(segment, 0).map(|held| held.users.range(numbers));
+        let users = self.get(segment, 0).map(|stored| stored.users.range(numbers));
         users.into_iter().flatten().map(|(_, users)| users.as_slice())
     }
 
@@ -282,7 +282,7 @@ impl AddressIndex {
         numbers: &RangeInclusive<u128>,
     ) -> u128 {
         let slots = numbers.start() >> host_bits..=numbers.end() >> host_bits;
-        self.get(segment, host_bits).map_or(0, |held| held.in_use.count_within(slots))
+        self.get(segment, host_bits).map_or(0, |stored| stored.in_use.count_within(slots))
     }
 
     /// The networks on the segment.
@@ -290,7 +290,7 @@ impl AddressIndex {
         &'a self,
         segment: Segment<'_>,
     ) -> impl Iterator<Item = &'a NetworkId> + use<'a> {
-        self.get(segment, 0).into_iter().flat_map(|held| held.networks.keys())
+        self.get(segment, 0).into_iter().flat_map(|stored| stored.networks.keys())
     }
 
     /// The networks on the segment whose subnet contains the address.
@@ -299,7 +299,7 @@ impl AddressIndex {
         segment: Segment<'_>,
         address: InterfaceAddress,
     ) -> impl Iterator<Item = &'a NetworkId> + use<'a> {
-        let networks = self.get(segment, 0).into_iter().flat_map(|held| &held.networks);
+        let networks = self.get(segment, 0).into_iter().flat_map(|stored| &stored.networks);
         let contains = move |subnets: &[Subnet]| subnets.iter().any(|own| own.contains(address));
         networks.filter(move |(_, (subnets, _))| contains(subnets)).map(|(id, _)| id)
     }
@@ -367,7 +367,7 @@ impl AddressIndex {
         let Some(floating) = &record.floating_address else { return };
         let Ok(address) = floating.address.parse() else { return };
         let network = NetworkId::trusted(floating.network.trim_start_matches("networks/"));
-        let network = self.get(record.into(), 0).and_then(|held| held.networks.get(&network));
+        let network = self.get(record.into(), 0).and_then(|stored| stored.networks.get(&network));
         for slot in Slot::both(address, network.map_or(0, |(_, host_bits)| *host_bits)) {
             let user = AddressUser::Floating(FloatingAddressId::trusted(&record.id));
             self.put_user(record.into(), slot, user);
@@ -387,11 +387,11 @@ impl AddressIndex {
     }
 
     fn put_user(&mut self, segment: Segment<'_>, slot: Slot, user: AddressUser) {
-        self.change(segment, slot, |held| insert_sorted(&mut held.users, slot.number, user));
+        self.change(segment, slot, |stored| insert_sorted(&mut stored.users, slot.number, user));
     }
 
     fn remove_user(&mut self, segment: Segment<'_>, slot: Slot, user: &AddressUser) {
-        self.change(segment, slot, |held| remove_one(&mut held.users, slot.number, user));
+        self.change(segment, slot, |stored| remove_one(&mut stored.users, slot.number, user));
     }
 
     fn change(&mut self, segment: Segment<'_>, slot: Slot, change: impl FnOnce(&mut SegmentIndex)) {
@@ -411,8 +411,8 @@ impl AddressIndex {
 
     fn index_release(&mut self, key: SmolStr, release: Release) {
         let Release { slot, bridge, vlan, when } = &release;
-        self.change(Segment { bridge, vlan: *vlan }, *slot, |held| {
-            insert_sorted(&mut held.released, slot.number, when.clone());
+        self.change(Segment { bridge, vlan: *vlan }, *slot, |stored| {
+            insert_sorted(&mut stored.released, slot.number, when.clone());
         });
         self.release_keys.insert_mut((*slot, key.clone()));
         self.releases.insert_mut(key, release);
@@ -423,7 +423,7 @@ impl AddressIndex {
             return;
         };
         let segment = Segment { bridge: &bridge, vlan };
-        self.change(segment, slot, |held| remove_one(&mut held.released, slot.number, &when));
+        self.change(segment, slot, |stored| remove_one(&mut stored.released, slot.number, &when));
         self.release_keys.remove_mut(&(slot, SmolStr::new(key)));
         self.releases.remove_mut(key);
     }
@@ -470,8 +470,8 @@ impl AddressIndex {
     }
 
     fn forget_if_empty(&mut self, segment: Segment<'_>, host_bits: u32) {
-        let is_empty = |held: &SegmentIndex| {
-            held.users.is_empty() && held.released.is_empty() && held.networks.is_empty()
+        let is_empty = |stored: &SegmentIndex| {
+            stored.users.is_empty() && stored.released.is_empty() && stored.networks.is_empty()
         };
         if self.get(segment, host_bits).is_some_and(is_empty) {
             let key = self.canonical(segment, host_bits);

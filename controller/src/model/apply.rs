@@ -326,8 +326,8 @@ impl World {
                     desired_changes.domains.entry(id.clone()).or_default();
                 }
                 RowChange::Volume(id, now) => {
-                    let held = self.volumes.get(id).map(|row| &row.value);
-                    let domains = held.into_iter().chain(now).map(|volume| &volume.domain);
+                    let stored = self.volumes.get(id).map(|row| &row.value);
+                    let domains = stored.into_iter().chain(now).map(|volume| &volume.domain);
                     for id in domains.filter(|id| !id.is_empty()) {
                         desired_changes.domains.entry(DomainId::trusted(id)).or_default();
                     }
@@ -352,11 +352,11 @@ impl World {
     fn add_routing_changes(&self, change: &RowChange, changes: &mut DesiredChanges) {
         let rerouted = match change {
             RowChange::Network(id, now) => {
-                let (held, now) = (self.networks.get(id).map(|row| &row.value), now.as_deref());
-                let [had, has] = [held, now].map(|row| row?.network.as_ref());
+                let (stored, now) = (self.networks.get(id).map(|row| &row.value), now.as_deref());
+                let [had, has] = [stored, now].map(|row| row?.network.as_ref());
                 if has.or(had).is_some_and(|row| row.mode() == NetworkMode::Private) && had != has {
                     self.routing.private_members.keys(id).collect()
-                } else if has_same_routes(held, now) {
+                } else if has_same_routes(stored, now) {
                     return;
                 } else {
                     self.routing.members.keys(id).collect()
@@ -404,10 +404,10 @@ impl World {
                 self.change_volume(id, record);
             }
             RowChange::Snapshot(id, record) => {
-                let held = self.remove_snapshot(&id);
-                let created = held.as_ref().map(|held| held.create_revision);
+                let stored = self.remove_snapshot(&id);
+                let created = stored.as_ref().map(|stored| stored.create_revision);
                 let row = versioned(record, created, revision);
-                for snapshot in held.iter().chain(&row).map(|row| &row.value) {
+                for snapshot in stored.iter().chain(&row).map(|row| &row.value) {
                     dirty.nodes.insert(NodeId::trusted(&snapshot.node));
                     dirty.nodes.extend(copier(snapshot));
                 }
@@ -420,24 +420,26 @@ impl World {
                 let access = |row: &BackupTargetRecord| {
                     row.target.as_ref().map(|target| (target.s3.clone(), target.writer.clone()))
                 };
-                let held = self.backups.targets.get(&id).map(|row| access(&row.value));
-                dirty.all |= held.is_some() && held != record.as_deref().map(access);
+                let stored = self.backups.targets.get(&id).map(|row| access(&row.value));
+                dirty.all |= stored.is_some() && stored != record.as_deref().map(access);
                 replace(&mut self.backups.targets, id, record.map(|record| *record), revision);
             }
             RowChange::BackupSeries(id, record) => {
                 replace(&mut self.backups.series, id, record, revision);
             }
             RowChange::Backup(id, record) => {
-                let held = self.backups.remove(&id);
-                let created = held.as_ref().map(|held| held.create_revision);
+                let stored = self.backups.remove(&id);
+                let created = stored.as_ref().map(|stored| stored.create_revision);
                 let row = versioned(record.map(|record| *record), created, revision);
-                dirty.nodes.extend(held.iter().chain(&row).filter_map(|row| job_node(&row.value)));
+                dirty
+                    .nodes
+                    .extend(stored.iter().chain(&row).filter_map(|row| job_node(&row.value)));
                 row.into_iter().for_each(|row| self.backups.put(row));
             }
             RowChange::Image(id, record) => {
                 dirty.nodes.extend(self.nodes_using_image(&id, record.as_deref()));
-                if let Some(held) = self.images.get(&id).cloned() {
-                    self.index_image(&held.value, false);
+                if let Some(stored) = self.images.get(&id).cloned() {
+                    self.index_image(&stored.value, false);
                 }
                 if let Some(image) = &record {
                     self.index_image(image, true);
@@ -450,25 +452,26 @@ impl World {
                 replace(&mut self.garbage, id, record, revision);
             }
             RowChange::Network(id, record) => {
-                let held = self.networks.get(&id).map(|row| &row.value);
-                self.sales.change_network(held, record.as_deref());
-                self.routing.change_network(held, record.as_deref());
+                let stored = self.networks.get(&id).map(|row| &row.value);
+                self.sales.change_network(stored, record.as_deref());
+                self.routing.change_network(stored, record.as_deref());
                 // A gateway may have the job that runs the failover hook.
-                let rows = [held, record.as_deref()];
+                let rows = [stored, record.as_deref()];
                 let [had, has] = rows.map(|row| row.map(|row| (&row.subnet_move, &row.network)));
                 if had != has {
                     dirty.nodes.extend(rows.into_iter().flatten().flat_map(gateways));
                 }
-                if let Some(held) = self.networks.get(&id) {
-                    self.addresses.remove_network(&held.value);
+                if let Some(stored) = self.networks.get(&id) {
+                    self.addresses.remove_network(&stored.value);
                     // Assignments include these settings.
-                    let networks = held.value.network.as_ref();
+                    let networks = stored.value.network.as_ref();
                     let networks =
                         networks.zip(record.as_ref().and_then(|now| now.network.as_ref()));
-                    dirty.all |= networks.is_some_and(|(held, now)| {
+                    dirty.all |= networks.is_some_and(|(stored, now)| {
                         // Tenants change private networks, whose members are marked one by one.
                         now.mode() != NetworkMode::Private
-                            && (held.dhcp != now.dhcp || held.provider_rules != now.provider_rules)
+                            && (stored.dhcp != now.dhcp
+                                || stored.provider_rules != now.provider_rules)
                     });
                 }
                 if let Some(record) = &record {
@@ -501,25 +504,25 @@ impl World {
     }
 
     fn change_node(&mut self, id: &NodeId, record: Option<NodeRecord>, dirty: &mut DirtyNodes) {
-        let held = self.nodes.get(id).map(|row| &row.value);
+        let stored = self.nodes.get(id).map(|row| &row.value);
         let [before, after] =
-            [held, record.as_ref()].map(|row| row.map(|row| (&row.cpu, &row.cpu_model)));
+            [stored, record.as_ref()].map(|row| row.map(|row| (&row.cpu, &row.cpu_model)));
         let same_cpu = before == after;
         let same_bridge =
-            held.map(|row| &row.default_bridge) == record.as_ref().map(|row| &row.default_bridge);
+            stored.map(|row| &row.default_bridge) == record.as_ref().map(|row| &row.default_bridge);
         // Desired states include other nodes' addresses and the uids of shared pools.
-        dirty.all |= held.is_some_and(|held| {
+        dirty.all |= stored.is_some_and(|stored| {
             record.as_ref().is_none_or(|now| {
                 let is_dead = |row: &NodeRecord| row.state() == NodeState::Dead;
-                now.address != held.address
-                    || now.shared_pools != held.shared_pools
-                    || now.fencing_pools != held.fencing_pools
-                    || now.supports_failover != held.supports_failover
-                    || now.awaited != held.awaited
-                    || is_dead(now) != is_dead(held)
+                now.address != stored.address
+                    || now.shared_pools != stored.shared_pools
+                    || now.fencing_pools != stored.fencing_pools
+                    || now.supports_failover != stored.supports_failover
+                    || now.awaited != stored.awaited
+                    || is_dead(now) != is_dead(stored)
             })
         });
-        if held.is_none() || record.is_none() {
+        if stored.is_none() || record.is_none() {
             dirty.nodes.insert(id.clone());
         }
         match record.as_ref().is_some_and(is_awaited) {
@@ -568,8 +571,9 @@ impl World {
 
     /// The nodes that are creating volumes from the image, and so depend on its sources.
     fn nodes_using_image(&self, id: &str, image: Option<&ImageRecord>) -> BTreeSet<NodeId> {
-        let held = self.images.get(id).map(|row| &row.value);
-        let digests: Vec<&String> = held.into_iter().chain(image).map(|row| &row.digest).collect();
+        let stored = self.images.get(id).map(|row| &row.value);
+        let digests: Vec<&String> =
+            stored.into_iter().chain(image).map(|row| &row.digest).collect();
         let volumes = self.creating.iter().filter_map(|id| self.volumes.get(id));
         let volumes = volumes.filter(|row| digests.contains(&&row.value.image_digest));
         let nodes = volumes.flat_map(|row| {
@@ -585,25 +589,25 @@ impl World {
         for change in changes {
             match change {
                 RowChange::Domain(id, now) => {
-                    let held = self.domains.get(id).map(|row| &row.value);
-                    let both = held.zip(now.as_deref());
-                    if !both.is_some_and(|(held, now)| has_same_load(held, now)) {
+                    let stored = self.domains.get(id).map(|row| &row.value);
+                    let both = stored.zip(now.as_deref());
+                    if !both.is_some_and(|(stored, now)| has_same_load(stored, now)) {
                         load_delta.domains.insert(id.clone());
                     }
                 }
                 RowChange::Volume(id, now) => {
-                    let held = self.volumes.get(id).map(|row| &row.value);
-                    let domains = held.into_iter().chain(now).map(|volume| &volume.domain);
+                    let stored = self.volumes.get(id).map(|row| &row.value);
+                    let domains = stored.into_iter().chain(now).map(|volume| &volume.domain);
                     let domains = domains.filter(|id| !id.is_empty());
                     load_delta.domains.extend(domains.map(|id| DomainId::trusted(id)));
                     load_delta.volumes.insert(id.clone());
                 }
                 RowChange::Node(id, now) => {
-                    let held = self.nodes.get(id).map(|row| &row.value.shared_pools);
+                    let stored = self.nodes.get(id).map(|row| &row.value.shared_pools);
                     let now = now.as_ref().map(|node| &node.shared_pools);
                     let is_none =
                         |pools: Option<&BTreeMap<_, _>>| pools.is_none_or(BTreeMap::is_empty);
-                    if held != now && !(is_none(held) && is_none(now)) {
+                    if stored != now && !(is_none(stored) && is_none(now)) {
                         load_delta.domains.extend(self.by_node.of(id).cloned());
                         load_delta.volumes.extend(self.left.of(id).cloned());
                     }
@@ -747,26 +751,28 @@ impl World {
         record: Option<DomainRecord>,
         dirty: &mut DirtyNodes,
     ) {
-        let held = self.domains.get(id);
-        self.sales.change_domain(held.map(|row| &row.value), record.as_ref());
-        dirty.nodes.extend(self.routing.change_domain(held.map(|row| &row.value), record.as_ref()));
-        let row = versioned(record, held.map(|row| row.create_revision), self.revision);
+        let stored = self.domains.get(id);
+        self.sales.change_domain(stored.map(|row| &row.value), record.as_ref());
+        dirty
+            .nodes
+            .extend(self.routing.change_domain(stored.map(|row| &row.value), record.as_ref()));
+        let row = versioned(record, stored.map(|row| row.create_revision), self.revision);
         dirty.nodes.extend(row.iter().flat_map(|row| nodes_of(&row.value)));
         self.unsettled.remove_mut(id);
         let count = |row: Option<&Versioned<DomainRecord>>| row.map_or(0, |row| runs(&row.value));
-        self.running = self.running + count(row.as_ref()) - count(held);
-        let both = held.zip(row.as_ref());
-        let is_state = both.is_some_and(|(held, row)| has_same_load(&held.value, &row.value));
-        if let Some(held) = held.filter(|_| !is_state) {
+        self.running = self.running + count(row.as_ref()) - count(stored);
+        let both = stored.zip(row.as_ref());
+        let is_state = both.is_some_and(|(stored, row)| has_same_load(&stored.value, &row.value));
+        if let Some(stored) = stored.filter(|_| !is_state) {
             self.failing_over.remove_mut(id);
-            self.addresses.remove_domain(&held.value);
-            for node in nodes_of(&held.value) {
+            self.addresses.remove_domain(&stored.value);
+            for node in nodes_of(&stored.value) {
                 self.by_node.remove(&node, id);
             }
-            for label in labels_of(&held.value) {
+            for label in labels_of(&stored.value) {
                 self.by_label.remove(&label, id);
             }
-            for group in groups_of(&held.value) {
+            for group in groups_of(&stored.value) {
                 self.by_group.remove(group, id);
             }
         }
@@ -800,15 +806,15 @@ impl World {
     }
 
     fn change_volume(&mut self, id: String, record: Option<VolumeRecord>) {
-        let held = self.volumes.get(&id);
-        let row = versioned(record, held.map(|row| row.create_revision), self.revision);
-        match (held, row) {
+        let stored = self.volumes.get(&id);
+        let row = versioned(record, stored.map(|row| row.create_revision), self.revision);
+        match (stored, row) {
             // Most changes only mark the volume READY, and need not update the large indexes.
-            (Some(held), Some(row))
-                if (&held.value.uid, &held.value.node) == (&row.value.uid, &row.value.node)
+            (Some(stored), Some(row))
+                if (&stored.value.uid, &stored.value.node) == (&row.value.uid, &row.value.node)
                     && row.value.state() != VolumeState::Creating =>
             {
-                self.sales.count_image_copy(&held.value, false);
+                self.sales.count_image_copy(&stored.value, false);
                 self.sales.count_image_copy(&row.value, true);
                 self.creating.remove_mut(&id);
                 self.volumes.insert_mut(id, row);

@@ -50,7 +50,7 @@ impl History {
 
     /// Operations are removed when they are old, so the search ends near the beginning.
     pub(super) fn remove(&mut self, id: &OperationId) {
-        let found = self.targets.iter().find(|((_, held), _)| held == id);
+        let found = self.targets.iter().find(|((_, stored), _)| stored == id);
         if let Some(entry) = found.map(|(key, target)| (target.clone(), key.clone())) {
             self.targets.remove_mut(&entry.1);
             self.by_target.remove_mut(&entry);

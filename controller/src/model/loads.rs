@@ -77,10 +77,10 @@ impl Loads {
         }
         for volume in &share.volumes {
             for uid in &volume.uids {
-                let held = self.shared(uid);
-                let bytes = held.bytes + volume.bytes;
+                let stored = self.shared(uid);
+                let bytes = stored.bytes + volume.bytes;
                 self.shared
-                    .insert_mut(uid.clone(), PoolAllocation { bytes, volumes: held.volumes + 1 });
+                    .insert_mut(uid.clone(), PoolAllocation { bytes, volumes: stored.volumes + 1 });
             }
         }
     }
@@ -104,11 +104,11 @@ impl Loads {
         }
         for volume in &share.volumes {
             for uid in &volume.uids {
-                let held = self.shared(uid);
-                match held.volumes {
+                let stored = self.shared(uid);
+                match stored.volumes {
                     0 | 1 => drop(self.shared.remove_mut(uid)),
                     volumes => {
-                        let bytes = held.bytes.saturating_sub(volume.bytes);
+                        let bytes = stored.bytes.saturating_sub(volume.bytes);
                         let less = PoolAllocation { bytes, volumes: volumes - 1 };
                         self.shared.insert_mut(uid.clone(), less);
                     }

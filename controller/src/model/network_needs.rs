@@ -61,7 +61,7 @@ impl<'a> NetworkNeeds<'a> {
 
     /// Adds the needs of a domain's contract.
     pub(crate) fn with_contract(self, contract: Option<&Contract>) -> Self {
-        Self { is_isolated: contract.is_some_and(|held| held.isolation.is_some()), ..self }
+        Self { is_isolated: contract.is_some_and(|contract| contract.isolation.is_some()), ..self }
     }
 
     /// The needs of one network's domains.
@@ -83,14 +83,16 @@ impl<'a> NetworkNeeds<'a> {
         }
         needs.has_floating_addresses = !domain.floating_addresses.is_empty();
         let floating = domain.floating_addresses.iter();
-        floating.filter_map(|held| world.network(&held.network)).for_each(|held| needs.add(held));
+        floating
+            .filter_map(|stored| world.network(&stored.network))
+            .for_each(|stored| needs.add(stored));
         needs.with_contract(domain.contract.as_deref())
     }
 
     /// Why the domain cannot leave its node, with the remedy, if a STATIC network keeps it there.
     pub(crate) fn pinned_to(&self, node: &str) -> Option<String> {
-        let is_here = |held: &&Attachment<'_>| {
-            held.only_node.and_then(|name| name.strip_prefix("nodes/")) == Some(node)
+        let is_here = |stored: &&Attachment<'_>| {
+            stored.only_node.and_then(|name| name.strip_prefix("nodes/")) == Some(node)
         };
         let network = self.attachments.iter().find(is_here)?.network;
         Some(format!(
@@ -158,9 +160,9 @@ impl<'a> Attachment<'a> {
     fn of(network: &'a Network) -> Self {
         let Network { name, bridge, vlan, node_labels, encrypted, .. } = network;
         let routing = network.routing.as_ref().filter(|_| network.mode() == NetworkMode::Routed);
-        let fixed = routing.filter(|held| {
-            matches!(held.upstream(), Upstream::Static | Upstream::Unspecified)
-                && !held.allow_forwarding
+        let fixed = routing.filter(|routing| {
+            matches!(routing.upstream(), Upstream::Static | Upstream::Unspecified)
+                && !routing.allow_forwarding
         });
         Self {
             network: name,
@@ -168,8 +170,8 @@ impl<'a> Attachment<'a> {
             has_vlan: *vlan != 0,
             node_labels,
             encrypted: *encrypted,
-            needs_hook: routing.is_some_and(|held| held.upstream() == Upstream::Failover),
-            only_node: fixed.map(|held| held.node.as_str()),
+            needs_hook: routing.is_some_and(|routing| routing.upstream() == Upstream::Failover),
+            only_node: fixed.map(|stored| stored.node.as_str()),
         }
     }
 
@@ -203,7 +205,7 @@ impl<'a> Attachment<'a> {
     fn unmet_by(&self, node: &NodeRecord, seen: Option<&NodeObservation>) -> Option<String> {
         let lacks = |label: &&String| {
             let (key, value) = label.split_once('=').unwrap_or((label, ""));
-            node.labels.get(key).is_none_or(|held| held != value)
+            node.labels.get(key).is_none_or(|stored| stored != value)
         };
         if let Some(label) = self.node_labels.iter().find(lacks) {
             return Some(format!("lacks the label {label}"));
@@ -235,7 +237,7 @@ fn names_other_protocol(rule: &FirewallRule) -> bool {
 }
 
 fn has_rules(rules: Option<&ProviderRules>) -> bool {
-    rules.is_some_and(|held| !held.rules.is_empty())
+    rules.is_some_and(|rules| !rules.rules.is_empty())
 }
 
 impl World {
@@ -268,21 +270,25 @@ impl World {
         let assigned = |(nic, index): (&NetworkInterface, u32)| {
             let network = self.network(&nic.network);
             // An address from another network does not escape that network's rules.
-            let floating = domain.floating_addresses.iter().filter(|held| held.interface == index);
+            let floating = domain
+                .floating_addresses
+                .iter()
+                .filter(|floating_address| floating_address.interface == index);
             let others = nic.from_other_networks.iter().map(|other| &other.network);
-            let others = others.chain(floating.clone().map(|held| &held.network));
+            let others = others.chain(floating.clone().map(|stored| &stored.network));
             let mut networks = Vec::from_iter(network);
             for other in others.filter_map(|name| self.network(name)) {
                 if networks.iter().all(|known| known.name != other.name) {
                     networks.push(other);
                 }
             }
-            let of_networks = networks.into_iter().filter_map(|held| held.provider_rules.as_ref());
+            let of_networks =
+                networks.into_iter().filter_map(|network| network.provider_rules.as_ref());
             let layers = spec.provider_rules.iter().chain(of_plan).chain(of_networks);
             AssignedInterface {
                 dhcp: network.is_some_and(|network| network.dhcp),
                 provider_rules: layers.flat_map(|layer| layer.rules.iter().cloned()).collect(),
-                floating_addresses: floating.map(|held| held.address.clone()).collect(),
+                floating_addresses: floating.map(|stored| stored.address.clone()).collect(),
                 allow_any_source: network.is_some_and(|network| network.allow_any_source),
             }
         };

@@ -86,19 +86,20 @@ impl SmoothLoads {
     /// Adds the current usage. `are_others`: the set of domains may have changed.
     fn take(&mut self, domains: &ReportEntries<ObservedDomain>, are_others: bool, now_ms: u64) {
         if are_others {
-            let held: BTreeMap<String, Option<f32>> =
+            let current: BTreeMap<String, Option<f32>> =
                 mem::take(&mut self.millicores).into_iter().collect();
-            let load = |uid: &str| (uid.to_owned(), held.get(uid).copied().flatten());
+            let load = |uid: &str| (uid.to_owned(), current.get(uid).copied().flatten());
             self.millicores = domains.keys().map(load).collect();
         }
         let passed = now_ms.saturating_sub(mem::replace(&mut self.taken_ms, now_ms)) as f32;
         let weight = 1.0 - (-passed / SMOOTH_MS).exp();
-        for ((_, held), reported) in self.millicores.iter_mut().zip(domains.values()) {
+        for ((_, current), reported) in self.millicores.iter_mut().zip(domains.values()) {
             // The usage of a VMM that is receiving a migration does not represent its guest.
             let usage =
                 reported.usage.as_ref().filter(|_| reported.state() != ObservedState::Incoming);
             let now = usage.map(|usage| usage.cpu_millicores as f32);
-            *held = now.map(|now| held.map_or(now, |held| held + (now - held) * weight));
+            *current =
+                now.map(|now| current.map_or(now, |current| current + (now - current) * weight));
         }
         if self.since_ms == 0 {
             self.since_ms = now_ms;
@@ -106,7 +107,7 @@ impl SmoothLoads {
     }
 
     fn of(&self, uid: &str) -> f32 {
-        let at = self.millicores.binary_search_by(|(held, _)| held.as_str().cmp(uid));
+        let at = self.millicores.binary_search_by(|(current, _)| current.as_str().cmp(uid));
         at.ok().and_then(|at| self.millicores[at].1).unwrap_or_default()
     }
 }
@@ -257,28 +258,28 @@ fn changed<T: Keyed + PartialEq>(
 }
 
 /// Replaces the value, and returns whether it changed.
-fn replace_any<T: PartialEq>(held: &mut T, reported: T) -> bool {
-    let is_other = *held != reported;
+fn replace_any<T: PartialEq>(current: &mut T, reported: T) -> bool {
+    let is_other = *current != reported;
     if is_other {
-        *held = reported;
+        *current = reported;
     }
     is_other
 }
 
 /// Usage does not count as a change: only balancing reads it, and that scans all domains.
-fn replace_domain(held: &mut ObservedDomain, reported: ObservedDomain) -> bool {
-    held.usage = reported.usage;
-    replace_any(held, reported)
+fn replace_domain(current: &mut ObservedDomain, reported: ObservedDomain) -> bool {
+    current.usage = reported.usage;
+    replace_any(current, reported)
 }
 
-fn replace_volume(held: &mut ObservedVolume, reported: ObservedVolume) -> bool {
-    held.allocated_bytes = reported.allocated_bytes;
-    replace_any(held, reported)
+fn replace_volume(current: &mut ObservedVolume, reported: ObservedVolume) -> bool {
+    current.allocated_bytes = reported.allocated_bytes;
+    replace_any(current, reported)
 }
 
-fn replace_pool(held: &mut ObservedPool, reported: ObservedPool) -> bool {
-    held.used_bytes = reported.used_bytes;
-    replace_any(held, reported)
+fn replace_pool(current: &mut ObservedPool, reported: ObservedPool) -> bool {
+    current.used_bytes = reported.used_bytes;
+    replace_any(current, reported)
 }
 
 /// The last reports of all nodes. Cheap to clone.

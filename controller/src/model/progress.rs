@@ -59,8 +59,8 @@ impl Transfers {
             (None, Some(position)) => {
                 self.0.insert(uid.to_owned(), Transfer { position, advanced_ms: None });
             }
-            (Some(held), Some(position)) if held.position != position => {
-                *held = Transfer { position, advanced_ms: Some(now_ms) };
+            (Some(stored), Some(position)) if stored.position != position => {
+                *stored = Transfer { position, advanced_ms: Some(now_ms) };
             }
             (Some(_), Some(_)) => {}
         }

@@ -308,13 +308,13 @@ pub fn is_out_of_service(record: &DomainRecord) -> bool {
     record
         .contract
         .as_ref()
-        .is_some_and(|held| held.suspension.is_some() || held.terminate_time.is_some())
+        .is_some_and(|contract| contract.suspension.is_some() || contract.terminate_time.is_some())
 }
 
 /// Whether the domain is isolated from all networks.
 #[must_use]
 pub fn is_isolated(record: &DomainRecord) -> bool {
-    record.contract.as_ref().is_some_and(|held| held.isolation.is_some())
+    record.contract.as_ref().is_some_and(|contract| contract.isolation.is_some())
 }
 
 /// The id of the domain's tenant; empty if it has no tenant.

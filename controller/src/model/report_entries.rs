@@ -92,7 +92,7 @@ impl<T: Keyed> ReportEntries<T> {
         let mut changed = BTreeSet::new();
         for one in reported {
             let key = one.key().to_owned();
-            let is_other = match self.0.binary_search_by(|held| held.key().cmp(&key)) {
+            let is_other = match self.0.binary_search_by(|stored| stored.key().cmp(&key)) {
                 Ok(at) => replace(&mut self.0[at], one),
                 Err(at) => {
                     self.0.insert(at, one);
@@ -104,7 +104,7 @@ impl<T: Keyed> ReportEntries<T> {
             }
         }
         for key in gone {
-            if let Ok(at) = self.0.binary_search_by(|held| held.key().cmp(key)) {
+            if let Ok(at) = self.0.binary_search_by(|stored| stored.key().cmp(key)) {
                 self.0.remove(at);
                 changed.insert(key.clone());
             }
@@ -122,16 +122,16 @@ impl<T: Keyed> ReportEntries<T> {
         reported.sort_by(|a, b| a.key().cmp(b.key()));
         let (mut changed, mut new) = (BTreeSet::new(), Vec::new());
         let mut reported = reported.into_iter().peekable();
-        self.0.retain_mut(|held| {
+        self.0.retain_mut(|stored| {
             let is_other = loop {
-                match reported.peek().map(|one| one.key().cmp(held.key())) {
+                match reported.peek().map(|one| one.key().cmp(stored.key())) {
                     Some(Ordering::Less) => new.extend(reported.next()),
-                    Some(Ordering::Equal) => break reported.next().map(|one| replace(held, one)),
+                    Some(Ordering::Equal) => break reported.next().map(|one| replace(stored, one)),
                     Some(Ordering::Greater) | None => break None,
                 }
             };
             if is_other != Some(false) {
-                changed.insert(held.key().to_owned());
+                changed.insert(stored.key().to_owned());
             }
             is_other.is_some()
         });

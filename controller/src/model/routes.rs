@@ -58,9 +58,9 @@ pub(super) fn prefixes_of(domain: &DomainRecord) -> Vec<Prefix<'_>> {
             (text, since_ms, other.map_or(&nic.network, |other| &other.network))
         });
         let floating = domain.floating_addresses.iter();
-        let floating = floating.filter(|held| held.interface as usize == interface);
+        let floating = floating.filter(|stored| stored.interface as usize == interface);
         let floating =
-            floating.map(|held| (host_prefix(&held.address), held.since_ms, &held.network));
+            floating.map(|stored| (host_prefix(&stored.address), stored.since_ms, &stored.network));
         for (text, since_ms, network) in own.chain(floating) {
             if prefixes.iter().all(|known| known.text != text) {
                 prefixes.push(Prefix { interface, text, since_ms, network: bare(network) });
@@ -90,30 +90,31 @@ fn bare(name: &str) -> &str {
 
 /// The settings of a ROUTED network.
 pub(super) fn routing(record: &NetworkRecord) -> Option<&Routing> {
-    let network = record.network.as_ref().filter(|held| held.mode() == NetworkMode::Routed)?;
+    let network =
+        record.network.as_ref().filter(|network| network.mode() == NetworkMode::Routed)?;
     network.routing.as_ref()
 }
 
 /// The settings of a STATIC or FAILOVER network, whose subnets arrive at one node.
 pub(crate) fn one_node_routing(record: &NetworkRecord) -> Option<&Routing> {
-    routing(record).filter(|held| !matches!(held.upstream(), Upstream::Bgp | Upstream::OnLink))
+    routing(record).filter(|stored| !matches!(stored.upstream(), Upstream::Bgp | Upstream::OnLink))
 }
 
 /// The bare id of the node at which a STATIC or FAILOVER network's subnets arrive.
 pub(crate) fn subnets_node(record: &NetworkRecord) -> Option<&str> {
-    one_node_routing(record).map(|held| bare(&held.node)).filter(|id| !id.is_empty())
+    one_node_routing(record).map(|stored| bare(&stored.node)).filter(|id| !id.is_empty())
 }
 
 /// The network's subnets, IPv4 first.
 pub(crate) fn subnets(record: &NetworkRecord) -> Vec<String> {
-    let both = record.network.iter().flat_map(|held| [&held.subnet, &held.ipv6_subnet]);
+    let both = record.network.iter().flat_map(|network| [&network.subnet, &network.ipv6_subnet]);
     both.filter(|subnet| !subnet.is_empty()).cloned().collect()
 }
 
 /// The nodes that have routes for all of the network's prefixes.
 pub(super) fn gateways(record: &NetworkRecord) -> BTreeSet<NodeId> {
     let next = record.subnet_move.iter().map(|next| next.to.as_str());
-    let former = record.forwarders.iter().map(|held| held.node.as_str());
+    let former = record.forwarders.iter().map(|forwarder| forwarder.node.as_str());
     subnets_node(record).into_iter().chain(next).chain(former).map(NodeId::trusted).collect()
 }
 
@@ -121,7 +122,10 @@ pub(super) fn gateways(record: &NetworkRecord) -> BTreeSet<NodeId> {
 pub(crate) fn receives_subnets(record: &NetworkRecord, node: &str) -> bool {
     subnets_node(record) == Some(node)
         || record.subnet_move.as_ref().is_some_and(|next| next.to == node)
-        || record.forwarders.iter().any(|held| held.node == node && held.confirmed_clock_ms == 0)
+        || record
+            .forwarders
+            .iter()
+            .any(|forwarder| forwarder.node == node && forwarder.confirmed_clock_ms == 0)
 }
 
 /// Whether two versions of a network's row give the same routes.
@@ -140,7 +144,7 @@ impl World {
         if !has_routes(domain) || domain.state() == DomainState::Deleting {
             return Vec::new();
         }
-        let forwarder = domain.forwarders.iter().find(|held| held.node == node.as_str());
+        let forwarder = domain.forwarders.iter().find(|forwarder| forwarder.node == node.as_str());
         let Some(mut route) = placed(domain, node.as_str(), forwarder) else { return Vec::new() };
         let is_remote = route.place() == RoutePlace::Remote;
         let mut prefixes = prefixes_of(domain);
@@ -149,7 +153,7 @@ impl World {
             prefixes.retain(|prefix| self.networks.get(prefix.network).is_some_and(is_gateway));
         }
         if is_remote
-            && forwarder.is_none_or(|held| !held.announces)
+            && forwarder.is_none_or(|forwarder| !forwarder.announces)
             && !self.receives_subnets_of(domain, node.as_str())
         {
             route.quiet_seconds = self.forward_seconds(domain);
@@ -174,11 +178,11 @@ impl World {
         let record = self.networks.get(prefix.network).map(|row| &row.value);
         let upstream = record.and_then(routing).map(Routing::upstream).unwrap_or_default();
         let is_announced = matches!(upstream, Upstream::Bgp | Upstream::OnLink);
-        let mut announcers = domain.forwarders.iter().rev().filter(|held| held.announces);
+        let mut announcers = domain.forwarders.iter().rev().filter(|forwarder| forwarder.announces);
         let announces = match route.place() {
             RoutePlace::Local | RoutePlace::Leaving => is_announced,
             RoutePlace::Remote if upstream == Upstream::Bgp => {
-                announcers.clone().any(|held| held.node == node.as_str())
+                announcers.clone().any(|announcer| announcer.node == node.as_str())
             }
             _ => false,
         };
@@ -186,8 +190,8 @@ impl World {
         let via = match (route.place(), upstream) {
             (RoutePlace::Remote, _) => None,
             (RoutePlace::Arriving, _) if is_announced => Some(route.peer.as_str()),
-            (_, Upstream::Bgp) => announcers.find_map(|held| {
-                Some(held.node.as_str()).filter(|id| *id != node.as_str()).filter(is_ready)
+            (_, Upstream::Bgp) => announcers.find_map(|announcer| {
+                Some(announcer.node.as_str()).filter(|id| *id != node.as_str()).filter(is_ready)
             }),
             // A node whose agent is unreachable may still forward, and no other gets these subnets.
             _ => record.and_then(subnets_node).filter(|id| {
@@ -223,12 +227,12 @@ impl World {
     /// How long a node must have forwarded nothing to the domain before it may stop.
     pub(crate) fn forward_seconds(&self, domain: &DomainRecord) -> u32 {
         let all = self.routed_networks_of(domain).into_iter().filter_map(routing);
-        all.map(|held| held.forward_seconds.max(1)).max().unwrap_or(FORWARD_SECONDS_UNKNOWN)
+        all.map(|stored| stored.forward_seconds.max(1)).max().unwrap_or(FORWARD_SECONDS_UNKNOWN)
     }
 
     /// The nodes that have routes for the domain in the roles of forwarder and gateway.
     pub(crate) fn forwarders_of(&self, domain: &DomainRecord) -> BTreeSet<NodeId> {
-        let former = domain.forwarders.iter().map(|held| NodeId::trusted(&held.node));
+        let former = domain.forwarders.iter().map(|forwarder| NodeId::trusted(&forwarder.node));
         let gateways = self.routed_networks_of(domain).into_iter().flat_map(gateways);
         former.chain(gateways).filter(|id| id.as_str() != domain.node).collect()
     }
@@ -347,7 +351,11 @@ fn placed(domain: &DomainRecord, node: &str, forwarder: Option<&Forwarder>) -> O
         _ if domain.node == node && domain.failover.is_some() => return None,
         _ if domain.node == node => (RoutePlace::Local, "", domain.epoch),
         // A gateway has no epoch, so a restart of the guest does not restart its quiet period.
-        _ => (RoutePlace::Remote, domain.node.as_str(), forwarder.map_or(0, |held| held.epoch)),
+        _ => (
+            RoutePlace::Remote,
+            domain.node.as_str(),
+            forwarder.map_or(0, |forwarder| forwarder.epoch),
+        ),
     };
     let (domain_uid, peer) = (domain.uid.clone(), peer.to_owned());
     Some(Route { domain_uid, epoch, place: place.into(), peer, ..Route::default() })

@@ -70,7 +70,11 @@ impl Entries {
             owner: NodeId::trusted(&domain.node),
             heading: NodeId::trusted(domain.migration.as_ref().map_or(&domain.node, |m| &m.to)),
             networks: prefixes.map(|prefix| prefix.network.to_owned()).collect(),
-            forwarders: domain.forwarders.iter().map(|held| NodeId::trusted(&held.node)).collect(),
+            forwarders: domain
+                .forwarders
+                .iter()
+                .map(|forwarder| NodeId::trusted(&forwarder.node))
+                .collect(),
             overlays,
             private_networks: private.collect(),
         })

@@ -316,8 +316,8 @@ fn count(
     is_added: bool,
 ) {
     let combine = if is_added { u64::wrapping_add } else { u64::wrapping_sub };
-    let held = sums.get(key).copied().unwrap_or_default();
-    let sum = Amounts(std::array::from_fn(|at| combine(held.0[at], amounts.0[at])));
+    let stored = sums.get(key).copied().unwrap_or_default();
+    let sum = Amounts(std::array::from_fn(|at| combine(stored.0[at], amounts.0[at])));
     match key.is_empty() || sum == Amounts::default() {
         true => drop(sums.remove_mut(key)),
         false => sums.insert_mut(key.to_owned(), sum),
@@ -386,9 +386,9 @@ impl World {
         if next.is_empty() && self.sales.external_ids.is_empty() {
             return;
         }
-        let held = SmolStr::new(self.external_id(collection, id).unwrap_or_default());
-        if held != next {
-            self.sales.external_ids.remove_mut(&(collection, held, id.into()));
+        let stored = SmolStr::new(self.external_id(collection, id).unwrap_or_default());
+        if stored != next {
+            self.sales.external_ids.remove_mut(&(collection, stored, id.into()));
             if !next.is_empty() {
                 self.sales.external_ids.insert_mut((collection, next.into(), id.into()));
             }

@@ -451,7 +451,8 @@ impl World {
 
     /// The nodes that share a pool, sorted by id.
     pub fn sharers<'a>(&'a self, uid: &'a str) -> impl Iterator<Item = &'a NodeId> {
-        let shares = move |row: &NodeRecord| row.shared_pools.values().any(|held| held == uid);
+        let shares =
+            move |row: &NodeRecord| row.shared_pools.values().any(|shared_pool| shared_pool == uid);
         self.nodes.iter().filter(move |(_, row)| shares(&row.value)).map(|(id, _)| id)
     }
 

@@ -446,8 +446,8 @@ impl Peers {
             // A certificate problem, which an operator must fix.
             if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) {
                 let reported = status.message().to_owned();
-                let held = self.known().refusals.insert(peer, (Instant::now(), reported));
-                if held.is_none_or(|(_, reported)| reported != status.message()) {
+                let current = self.known().refusals.insert(peer, (Instant::now(), reported));
+                if current.is_none_or(|(_, reported)| reported != status.message()) {
                     tracing::error!(
                         peer,
                         address,
@@ -543,8 +543,8 @@ impl Peers {
         for (id, contact) in contacts {
             let Contact { storage_id, address, version, record } = contact;
             let row = self.recorded(id);
-            let held = row.as_ref().map(|row| row.value.clone()).unwrap_or_default();
-            if !held.storage_id.is_empty() && held.storage_id != storage_id {
+            let current = row.as_ref().map(|row| row.value.clone()).unwrap_or_default();
+            if !current.storage_id.is_empty() && current.storage_id != storage_id {
                 self.disconnect(id);
                 continue;
             }
@@ -555,12 +555,12 @@ impl Peers {
                 continue;
             }
             let is_gone = row.as_ref().is_some_and(|row| record < row.mod_revision);
-            if held.storage_id.is_empty() && is_gone {
+            if current.storage_id.is_empty() && is_gone {
                 continue;
             }
-            let address = if address.is_empty() { held.address.clone() } else { address };
+            let address = if address.is_empty() { current.address.clone() } else { address };
             let record = pb::MemberRecord { id, storage_id, address, version, removed: false };
-            if record == held || held.removed {
+            if record == current || current.removed {
                 continue;
             }
             let txn = match &row {

@@ -190,9 +190,9 @@ impl Link {
     }
 
     fn set_address(&self, address: &str) {
-        let mut held = self.address.lock();
-        if *held != address {
-            address.clone_into(&mut held);
+        let mut current = self.address.lock();
+        if *current != address {
+            address.clone_into(&mut current);
         }
     }
 

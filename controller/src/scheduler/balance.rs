@@ -167,7 +167,7 @@ fn best_move(
                 projected.nodes[*to].copied(&domain.disks, &domain.origin).values().sum::<u64>();
             let bytes = domain.disk_bytes.min(copied) + domain.needs.memory_bytes;
             let worth = (now - deviation) / (1.0 + bytes as f64 / HALF_VALUE_BYTES);
-            if best.as_ref().is_none_or(|held| worth > held.worth) {
+            if best.as_ref().is_none_or(|best| worth > best.worth) {
                 let (domain, from, to) = (id.clone(), from.clone(), (*to).clone());
                 best = Some(Candidate { domain, from, to, deviation, worth });
             }
@@ -257,8 +257,8 @@ impl Loads {
         let (a, b, sum, squares) = self.after(from, to, millicores);
         (self.sum, self.squares) = (sum, squares);
         for (node, load) in [(from, a), (to, b)] {
-            if let Some(held) = self.nodes.get_mut(node) {
-                held.0 = load;
+            if let Some(current) = self.nodes.get_mut(node) {
+                current.0 = load;
             }
         }
     }

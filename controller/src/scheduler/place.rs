@@ -146,9 +146,9 @@ pub fn place(
         // Compare strictly, so that ties always go to the lowest node id.
         let better = match (&best, options.strategy) {
             (None, _) => true,
-            (Some((_, held, _)), _) if *held != rank => rank < *held,
-            (Some((_, _, held)), Strategy::BestFit) => score > *held,
-            (Some((_, _, held)), Strategy::Spread) => score < *held,
+            (Some((_, current, _)), _) if *current != rank => rank < *current,
+            (Some((_, _, current)), Strategy::BestFit) => score > *current,
+            (Some((_, _, current)), Strategy::Spread) => score < *current,
         };
         let is_named = !options.is_terse && rejected.len() < rejections_max;
         if !better && !is_named {

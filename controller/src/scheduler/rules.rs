@@ -61,7 +61,7 @@ impl Rules {
         }
         let lacks = |label: &&String| {
             let (key, value) = label.split_once('=').unwrap_or((label, ""));
-            node.labels.get(key).is_none_or(|held| held != value)
+            node.labels.get(key).is_none_or(|current| current != value)
         };
         if let Some(label) = self.rules.node_labels.iter().find(lacks) {
             return Some(format!("has no label {label}"));

@@ -106,8 +106,8 @@ fn any_cluster() -> impl AnyOf<Value = ClusterView> {
 /// Sums the resources that the moves add to each destination.
 fn added(moves: impl Iterator<Item = (NodeId, Resources)>) -> BTreeMap<NodeId, Resources> {
     moves.fold(BTreeMap::new(), |mut sum, (node, needs)| {
-        let held = sum.entry(node).or_insert_with(Resources::default);
-        *held = held.plus(needs);
+        let current = sum.entry(node).or_insert_with(Resources::default);
+        *current = current.plus(needs);
         sum
     })
 }

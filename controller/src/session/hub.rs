@@ -436,8 +436,8 @@ impl OpenSession {
     /// unchanged up to `taken_in`.
     pub(crate) fn knows_until(&self, taken_in: u64) {
         let mut inner = self.hub.lock();
-        let held = inner.observed.nodes.get(&self.node);
-        let knew = held.map_or(taken_in, |held| held.acked_revision);
+        let current = inner.observed.nodes.get(&self.node);
+        let knew = current.map_or(taken_in, |current| current.acked_revision);
         if self.is_current(&inner) && knew < taken_in {
             inner.observed.node_mut(&self.node).acked_revision = taken_in;
             self.hub.publish_changes(

@@ -58,7 +58,7 @@ pub(super) fn answer(request: &Request) -> Response {
         (CACHE_CONTROL, "no-cache"),
         (CONTENT_SECURITY_POLICY, &POLICY),
     ];
-    match request.headers().get(IF_NONE_MATCH).is_some_and(|held| *held == etag) {
+    match request.headers().get(IF_NONE_MATCH).is_some_and(|current| *current == etag) {
         true => (StatusCode::NOT_MODIFIED, headers).into_response(),
         false => (headers, text).into_response(),
     }

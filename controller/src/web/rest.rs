@@ -160,13 +160,13 @@ fn set(
         .get_field_by_json_name(name)
         .or_else(|| message.get_field_by_name(name))
         .ok_or_else(unknown)?;
-    let held = fields.entry(field.json_name()).or_insert(Value::Null);
+    let current = fields.entry(field.json_name()).or_insert(Value::Null);
     let value = match (field.kind(), text.to_ascii_lowercase().as_str()) {
         (Kind::Message(inner), _) if !rest.is_empty() => {
-            if held.is_null() {
-                *held = Map::new().into();
+            if current.is_null() {
+                *current = Map::new().into();
             }
-            let object = held
+            let object = current
                 .as_object_mut()
                 .ok_or_else(|| invalid(name, "not an object", "a JSON object"))?;
             return set(object, &inner, rest, text);
@@ -177,10 +177,10 @@ fn set(
         // Protobuf's JSON takes numbers as strings, too.
         _ => Value::from(text),
     };
-    match held {
+    match current {
         Value::Array(list) if field.is_list() => list.push(value),
-        _ if field.is_list() => *held = vec![value].into(),
-        _ => *held = value,
+        _ if field.is_list() => *current = vec![value].into(),
+        _ => *current = value,
     }
     Ok(())
 }

@@ -42,18 +42,18 @@ pub fn provider(view: &View) -> Option<OidcProvider> {
 pub fn set_provider(cx: &Context<'_>, view: &View, next: &OidcProvider) -> Txn {
     let record = OidcRecord { id: KEY.into(), provider: Some(next.clone()) };
     let txn = Txn::new().term_is(cx.term).put(&record);
-    let held = provider(view).unwrap_or_default();
-    let ended = sessions(view).filter(|row| !survives(row.value.role, &held, next));
+    let current = provider(view).unwrap_or_default();
+    let ended = sessions(view).filter(|row| !survives(row.value.role, &current, next));
     tokens::revoke_all(cx, txn, ended)
 }
 
-/// Whether everybody who got `role` from the `held` settings would get it from the `next` ones. The
+/// Whether everybody who got `role` from the `current` settings would get it from the `next` ones. The
 /// first matching entry applies, so this is certain only for the entries before the first change.
-fn survives(role: i32, held: &OidcProvider, next: &OidcProvider) -> bool {
-    let unchanged = held.roles.iter().zip(&next.roles).take_while(|(a, b)| a == b).count();
-    (&held.issuer, &held.client_id, &held.groups_claim)
+fn survives(role: i32, current: &OidcProvider, next: &OidcProvider) -> bool {
+    let unchanged = current.roles.iter().zip(&next.roles).take_while(|(a, b)| a == b).count();
+    (&current.issuer, &current.client_id, &current.groups_claim)
         == (&next.issuer, &next.client_id, &next.groups_claim)
-        && held.roles[unchanged..].iter().all(|entry| entry.role != role)
+        && current.roles[unchanged..].iter().all(|entry| entry.role != role)
 }
 
 /// Removes the identity provider, if there is one, and ends all sessions.
@@ -130,16 +130,16 @@ mod tests {
     #[test]
     fn a_session_survives_only_changes_that_cannot_affect_its_role() {
         let (admins, desk) = (("admins", Role::Administrator), ("desk", Role::Support));
-        let held = mapping(&[admins, desk]);
+        let current = mapping(&[admins, desk]);
         for (next, expected) in [
             (mapping(&[admins, desk, ("shop", Role::Billing)]), [true, true]),
             (mapping(&[admins]), [true, false]),
             (mapping(&[desk, admins]), [false, false]),
-            (OidcProvider { client_secret: "new".into(), ..held.clone() }, [true, true]),
-            (OidcProvider { issuer: "other".into(), ..held.clone() }, [false, false]),
-            (OidcProvider { groups_claim: "roles".into(), ..held.clone() }, [false, false]),
+            (OidcProvider { client_secret: "new".into(), ..current.clone() }, [true, true]),
+            (OidcProvider { issuer: "other".into(), ..current.clone() }, [false, false]),
+            (OidcProvider { groups_claim: "roles".into(), ..current.clone() }, [false, false]),
         ] {
-            let found = [admins.1, desk.1].map(|role| survives(role.into(), &held, &next));
+            let found = [admins.1, desk.1].map(|role| survives(role.into(), &current, &next));
             assert_eq!(found, expected, "{next:?}");
         }
     }

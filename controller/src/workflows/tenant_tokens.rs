@@ -52,20 +52,22 @@ pub fn create(
         txn = txn.unchanged(&row.ok_or_else(missing)?);
         inherit(&mut record, parent);
     }
-    let mut held: Vec<_> = list(view, tenant).into_iter().map(|row| row.value).collect();
+    let mut stored: Vec<_> = list(view, tenant).into_iter().map(|row| row.value).collect();
     if let Some(hash) = tokens::replaced(cx, view, &new.id)? {
-        held.retain(|token| token.hash != hash);
+        stored.retain(|token| token.hash != hash);
         txn = txn.delete::<TokenRecord>(hash);
     }
-    if held.len() >= TOKENS_MAX {
-        let ended = held.iter().position(|token| validity(token, cx.clock_ms()) != Validity::Valid);
+    if stored.len() >= TOKENS_MAX {
+        let ended =
+            stored.iter().position(|token| validity(token, cx.clock_ms()) != Validity::Valid);
         let ended = ended.ok_or_else(|| Refusal::Quota {
             subject: tenant.name(),
             message: format!("an account can have {TOKENS_MAX} API tokens: revoke one first"),
         })?;
-        txn = txn.delete::<TokenRecord>(held.remove(ended).hash);
+        txn = txn.delete::<TokenRecord>(stored.remove(ended).hash);
     }
-    let token_hashes = held.into_iter().map(|token| token.hash).chain([new.hash.clone()]).collect();
+    let token_hashes =
+        stored.into_iter().map(|token| token.hash).chain([new.hash.clone()]).collect();
     let txn = txn.put(&record).put(&TenantRecord { token_hashes, ..owner.value.clone() });
     Ok((txn, record))
 }

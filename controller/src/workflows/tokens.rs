@@ -118,10 +118,10 @@ pub(super) fn replaced(
     id: &TokenId,
 ) -> Result<Option<String>, Refusal> {
     match find(view, id) {
-        Some(held) if validity(&held.value, cx.clock_ms()) == Validity::Valid => {
+        Some(stored) if validity(&stored.value, cx.clock_ms()) == Validity::Valid => {
             Err(Refusal::AlreadyExists { name: id.name() })
         }
-        held => Ok(held.map(|row| row.value.hash)),
+        stored => Ok(stored.map(|row| row.value.hash)),
     }
 }
 

@@ -218,12 +218,12 @@ pub fn retry(cx: &Context<'_>, view: &View, row: &Versioned<WebhookRecord>) -> T
     let webhook = record.webhook.get_or_insert_default();
     let later = format!("{}/due/{:015}", record.uid, cx.clock_ms() + 1);
     let mut txn = Txn::new().term_is(cx.term);
-    for held in view.list::<DeliveryRecord>(&record.uid, &later, BATCH_MAX) {
-        let delivery = Delivery { attempts: 0, ..held.value.delivery.unwrap_or_default() };
+    for stored in view.list::<DeliveryRecord>(&record.uid, &later, BATCH_MAX) {
+        let delivery = Delivery { attempts: 0, ..stored.value.delivery.unwrap_or_default() };
         if delivery.next_attempt_time.is_none() {
             (webhook.failed, webhook.pending) = (webhook.failed - 1, webhook.pending + 1);
         }
-        txn = txn.delete::<DeliveryRecord>(held.value.id).put(&queue(
+        txn = txn.delete::<DeliveryRecord>(stored.value.id).put(&queue(
             cx,
             &record.uid,
             delivery,

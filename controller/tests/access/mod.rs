@@ -211,7 +211,7 @@ async fn open_streams_end_with_their_token() {
     assert!(revoked.elapsed() < Duration::from_secs(1), "{:?}", revoked.elapsed());
     assert_eq!((status.code(), &*reason(&status)), (Code::Unauthenticated, "TOKEN_REVOKED"));
     let silent = timeout(Duration::from_millis(900), others.message()).await;
-    assert!(silent.is_err(), "another token's stream goes on: {silent:?}");
+    assert!(silent.is_err(), "another token's stream continues: {silent:?}");
 
     // Every member serves this call, with a reduced response for anonymous callers.
     let mut status = ClusterServiceClient::new(rpc(&controllers, follower, ""));

@@ -197,7 +197,8 @@ async fn a_tenant_moves_only_its_own_floating_addresses() {
     admin.refuses(update, merged(assign(""), json!({"etag": "1"})), "409 ETAG_MISMATCH").await;
 
     let becomes = async |state: &str| {
-        acme.until(NAME, |held| held["state"] == format!("FLOATING_ADDRESS_STATE_{state}")).await
+        acme.until(NAME, |current| current["state"] == format!("FLOATING_ADDRESS_STATE_{state}"))
+            .await
     };
     let moving = acme.ok(update, assign("domains/spare")).await;
     assert!(!moving.to_string().contains("nodes/"), "{moving}");

@@ -2,7 +2,8 @@
 
 use super::*;
 
-const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl";
+const KEY: &str =
+    "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl";
 
 /// Orders `domains/web` with an address of a second network, and isolates it. Returns the request
 /// for a backup that is made now.
@@ -83,7 +84,8 @@ async fn what_the_cluster_lacks_is_omitted_except_a_network() {
     delete(&admin, "domains/web").await;
     backup["domain"]["spec"]["interfaces"][0]["network"] = "networks/gone".into();
     admin.refuses("POST domains:recreate", backup.clone(), "404").await;
-    let new = recreate(&admin, &backup, json!({"interfaces": [{"network": "networks/extra"}]})).await;
+    let new =
+        recreate(&admin, &backup, json!({"interfaces": [{"network": "networks/extra"}]})).await;
     assert_eq!(new["addresses"], json!(["10.9.0.1"]));
 }
 
@@ -119,7 +121,9 @@ async fn an_invalid_description_is_refused() {
     ] {
         let mut request = backup.clone();
         *request["domain"].pointer_mut(path).unwrap() = value;
-        admin.refuses("POST domains:recreate", request, &format!("400 INVALID_FIELD {field}")).await;
+        admin
+            .refuses("POST domains:recreate", request, &format!("400 INVALID_FIELD {field}"))
+            .await;
     }
     let billing = admin.with(json!({"name": "tokens/shop", "role": "ROLE_BILLING"})).await;
     billing.refuses("POST domains:recreate", backup, "403").await;

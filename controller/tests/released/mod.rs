@@ -131,8 +131,8 @@ async fn opens_whole(file: &Path) {
     let channel = client.channel();
     let name = "snapshots/one".to_owned();
     let mut snapshots = SnapshotServiceClient::new(channel.clone());
-    let held = snapshots.get_snapshot(GetSnapshotRequest { name }).await.unwrap().into_inner();
-    assert_eq!((held.state(), held.domain.as_str()), (SnapshotState::Ready, "domains/idle"));
+    let current = snapshots.get_snapshot(GetSnapshotRequest { name }).await.unwrap().into_inner();
+    assert_eq!((current.state(), current.domain.as_str()), (SnapshotState::Ready, "domains/idle"));
     for name in ["volumes/web-0", "volumes/idle-0", "volumes/data"] {
         let request = GetVolumeRequest { name: name.into() };
         let volume = VolumeServiceClient::new(channel.clone()).get_volume(request).await.unwrap();

@@ -263,9 +263,9 @@ impl Hosts {
 
     fn work_on(&mut self, node: &str, a: &Assignment) {
         let key = (node.to_owned(), a.uid.clone());
-        let held = self.domains.get(&key).cloned();
+        let current = self.domains.get(&key).cloned();
         let kernel = a.spec.as_ref().and_then(|spec| spec.boot.clone()).unwrap_or_default().kernel;
-        let mut domain = held.unwrap_or_else(|| ObservedDomain {
+        let mut domain = current.unwrap_or_else(|| ObservedDomain {
             supports_password_hashes: true,
             uid: a.uid.clone(),
             name: a.name.clone(),

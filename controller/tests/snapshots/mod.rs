@@ -116,11 +116,11 @@ async fn snapshot_is_taken_read_restored_and_deleted() {
     let mut client = snapshots(&world);
     let name = "snapshots/one".to_owned();
     let get = GetSnapshotRequest { name: name.clone() };
-    let held = client.get_snapshot(get.clone()).await.unwrap().into_inner();
-    assert_eq!((held.state(), held.quiesced), (SnapshotState::Ready, true));
-    assert_eq!((held.domain.as_str(), held.node.as_str()), ("domains/vm", "nodes/a"));
-    assert_eq!(held.disks.len(), 1);
-    assert_eq!((held.disks[0].size_bytes, held.disks[0].allocated_bytes), (2 * MIB, MIB));
+    let current = client.get_snapshot(get.clone()).await.unwrap().into_inner();
+    assert_eq!((current.state(), current.quiesced), (SnapshotState::Ready, true));
+    assert_eq!((current.domain.as_str(), current.node.as_str()), ("domains/vm", "nodes/a"));
+    assert_eq!(current.disks.len(), 1);
+    assert_eq!((current.disks[0].size_bytes, current.disks[0].allocated_bytes), (2 * MIB, MIB));
     for (domain, count) in [("", 1), ("domains/vm", 1), ("domains/other", 0)] {
         let list = ListSnapshotsRequest { domain: domain.into(), ..Default::default() };
         let list = client.list_snapshots(list).await.unwrap().into_inner();
@@ -221,9 +221,9 @@ async fn volume_is_created_attached_detached_and_deleted() {
         read_only: true,
         ..AttachVolumeRequest::default()
     };
-    let held = client.attach_volume(attach).await.unwrap().into_inner();
-    assert_eq!((held.domain.as_str(), held.node.as_str()), ("domains/vm", "nodes/a"));
-    assert_eq!(held.state(), VolumeState::Ready);
+    let current = client.attach_volume(attach).await.unwrap().into_inner();
+    assert_eq!((current.domain.as_str(), current.node.as_str()), ("domains/vm", "nodes/a"));
+    assert_eq!(current.state(), VolumeState::Ready);
     let spec = world.controllers.client(1).domain("vm").await.spec.unwrap();
     assert!(spec.disks.len() == 2 && spec.disks[1].volume == name && spec.disks[1].read_only);
     let delete =
@@ -231,8 +231,8 @@ async fn volume_is_created_attached_detached_and_deleted() {
     let refused = client.delete_volume(delete.clone()).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);
     let detach = DetachVolumeRequest { name, etag: String::new(), request_id: String::new() };
-    let held = client.detach_volume(detach).await.unwrap().into_inner();
-    assert_eq!((held.domain.as_str(), held.node.as_str()), ("", "nodes/a"));
+    let current = client.detach_volume(detach).await.unwrap().into_inner();
+    assert_eq!((current.domain.as_str(), current.node.as_str()), ("", "nodes/a"));
     client.delete_volume(delete).await.unwrap();
 
     for (bad, node, field) in [

@@ -37,7 +37,8 @@ pub fn trusting_system() -> io::Result<ClientConfig> {
 pub fn parse_roots(pem: &str) -> Option<RootCertStore> {
     let mut roots = RootCertStore::empty();
     // Some editors put a byte-order mark in front.
-    for certificate in CertificateDer::pem_slice_iter(pem.trim_start_matches('\u{feff}').as_bytes()) {
+    for certificate in CertificateDer::pem_slice_iter(pem.trim_start_matches('\u{feff}').as_bytes())
+    {
         roots.add(certificate.ok()?).ok()?;
     }
     (!roots.is_empty()).then_some(roots)

@@ -136,9 +136,9 @@ impl Links {
 
     /// Sets the policy and closes the connections that violate it.
     pub fn set_policy(&self, policy: Policy) {
-        let changed = self.0.policy.send_if_modified(|held| {
-            let changed = *held != policy;
-            held.clone_from(&policy);
+        let changed = self.0.policy.send_if_modified(|current| {
+            let changed = *current != policy;
+            current.clone_from(&policy);
             changed
         });
         if changed {

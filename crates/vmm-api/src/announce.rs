@@ -56,13 +56,7 @@ fn ethernet(destination: [u8; 6], source: MacAddress, ethertype: u16) -> Vec<u8>
     frame
 }
 
-fn arp_body(
-    frame: &mut Vec<u8>,
-    operation: u16,
-    mac: MacAddress,
-    ip: Ipv4Addr,
-    target: [u8; 6],
-) {
+fn arp_body(frame: &mut Vec<u8>, operation: u16, mac: MacAddress, ip: Ipv4Addr, target: [u8; 6]) {
     // Ethernet (1), IPv4 (0x0800), addresses of 6 and 4 bytes.
     frame.extend_from_slice(&[0, 1, 8, 0, 6, 4]);
     frame.extend_from_slice(&operation.to_be_bytes());

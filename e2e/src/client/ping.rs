@@ -229,6 +229,6 @@ mod tests {
         assert_eq!(track.stats.longest_gap, Duration::from_secs(1));
         let shared = Arc::new(Mutex::new(track));
         let later = snapshot(&shared, at(4020));
-        assert_eq!(later.longest_gap, Duration::from_secs(3), "the one that goes on");
+        assert_eq!(later.longest_gap, Duration::from_secs(3), "the gap that is still open");
     }
 }

@@ -642,7 +642,7 @@ proptest! {
         });
     }
 
-    /// A damaged state is refused or accepted, without a panic, and the worker goes on.
+    /// A damaged state is refused or accepted, without a panic, and the worker continues.
     #[test]
     fn damaged_states_never_panic(
         section in 0usize..3,

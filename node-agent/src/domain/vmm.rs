@@ -384,8 +384,9 @@ fn find_process(files: &DomainFiles) -> Result<ProcessLookup, Error> {
     if !files.lock.exists() {
         return Ok(ProcessLookup::NoProcess);
     }
-    let held = try_lock(&files.lock).map_err(|err| Error::io("lock", &files.lock, err))?.is_none();
-    if !held {
+    let current =
+        try_lock(&files.lock).map_err(|err| Error::io("lock", &files.lock, err))?.is_none();
+    if !current {
         return Ok(ProcessLookup::NoProcess);
     }
     match Process::find(&files.lock) {

@@ -30,8 +30,8 @@ pub(super) fn is_within(range: MetricsRange, now: u64, index: u32) -> bool {
 
 /// Merges a bucket into the one of the same interval, or appends it.
 pub(super) fn add_to(buckets: &mut Vec<Bucket>, bucket: Bucket) {
-    match buckets.iter_mut().rfind(|held| held.index == bucket.index) {
-        Some(held) => *held = held.merged(bucket),
+    match buckets.iter_mut().rfind(|current| current.index == bucket.index) {
+        Some(current) => *current = current.merged(bucket),
         None => buckets.push(bucket),
     }
 }

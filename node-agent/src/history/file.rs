@@ -99,9 +99,11 @@ impl Writer {
         let file = options.read(true).write(true).create(true).mode(0o600).open(path)?;
         let mut header = Vec::new();
         (&file).take(HEADER_BYTES as u64).read_to_end(&mut header)?;
-        let held = Content(header).owner();
-        if held.as_ref() != Some(owner) {
-            if held.is_none_or(|held| held.tenant != owner.tenant) && file.metadata()?.len() > 0 {
+        let current = Content(header).owner();
+        if current.as_ref() != Some(owner) {
+            if current.is_none_or(|current| current.tenant != owner.tenant)
+                && file.metadata()?.len() > 0
+            {
                 file.set_len(0)?;
                 // After a power failure, the new header must not precede the old tenant's slots.
                 file.sync_all()?;
@@ -120,8 +122,9 @@ impl Writer {
     pub(super) fn add(&self, ring: Ring, bucket: Bucket) -> io::Result<()> {
         let (offset, mut slot) = (ring.offset(bucket.index), [0; SLOT_BYTES]);
         self.0.read_exact_at(&mut slot, offset)?;
-        let held = decode(&slot).filter(|held| held.index == bucket.index);
-        self.0.write_all_at(&encode(held.map_or(bucket, |held| held.merged(bucket))), offset)
+        let current = decode(&slot).filter(|current| current.index == bucket.index);
+        self.0
+            .write_all_at(&encode(current.map_or(bucket, |current| current.merged(bucket))), offset)
     }
 }
 

@@ -171,7 +171,8 @@ impl Histories {
             // An interval outside the range would displace one within it.
             let current = |ring: Ring| {
                 let buckets = content.buckets(ring);
-                let buckets = buckets.filter(move |held| is_within(ring.range(), now, held.index));
+                let buckets =
+                    buckets.filter(move |buckets| is_within(ring.range(), now, buckets.index));
                 buckets.map(move |bucket| (ring, bucket))
             };
             histories.write(&uid, &owner, current(Ring::Minutes).chain(current(Ring::Hours)))

@@ -47,7 +47,7 @@ fn state(name: &str) -> Finding {
 /// Warns if no uplink carries a VLAN that domains use.
 fn trunk(bridge: &str, vlan: Vlan) -> Option<Finding> {
     let (ports, uplinks, id) = (vlan::memberships().ok()?, uplinks(bridge), vlan.id());
-    let carries = |port: &&String| ports.get(*port).is_some_and(|held| held.contains(vlan));
+    let carries = |port: &&String| ports.get(*port).is_some_and(|current| current.contains(vlan));
     Some(match uplinks.iter().find(carries) {
         Some(port) => {
             Finding::new("bridge-vlan", format!("port {port} of {bridge} carries VLAN {id}"))

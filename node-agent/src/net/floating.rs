@@ -47,16 +47,16 @@ pub(crate) struct FloatingAnnouncer {
 impl FloatingAnnouncer {
     /// Announces the new addresses, and stops announcing those that are gone.
     pub(crate) fn update(&mut self, assignments: &[Assignment], default_bridge: &str) {
-        let (was_isolated, mut held) = (std::mem::take(&mut self.isolated), BTreeSet::new());
+        let (was_isolated, mut current) = (std::mem::take(&mut self.isolated), BTreeSet::new());
         for domain in assignments {
             let includes_own = domain.isolated || was_isolated.contains(&domain.uid);
             self.isolated.extend(includes_own.then(|| domain.uid.clone()));
-            held.extend(held_addresses(domain, includes_own, default_bridge));
+            current.extend(held_addresses(domain, includes_own, default_bridge));
         }
         self.tasks
-            .extract_if(.., |known, _| !held.contains(known))
+            .extract_if(.., |known, _| !current.contains(known))
             .for_each(|(_, task)| task.abort());
-        for address in held {
+        for address in current {
             self.tasks.entry(address.clone()).or_insert_with(|| tokio::spawn(announce(address)));
         }
     }
@@ -64,7 +64,7 @@ impl FloatingAnnouncer {
     /// The addresses that are or were announced.
     #[cfg(test)]
     pub(super) fn addresses(&self) -> Vec<IpAddr> {
-        self.tasks.keys().map(|held| held.address).collect()
+        self.tasks.keys().map(|current| current.address).collect()
     }
 }
 
@@ -77,15 +77,18 @@ fn held_addresses(
     let is_owner = matches!(domain.role, Some(assignment::Role::Owner(_)));
     let spec =
         domain.spec.iter().filter(|_| is_owner && domain.outgoing.is_none() && !domain.isolated);
-    let mut held = Vec::new();
+    let mut current = Vec::new();
     for (index, nic) in spec.flat_map(|spec| &spec.interfaces).enumerate() {
         let mac = nic.mac.parse::<MacAddress>().ok();
         let Some(mac) = mac.filter(|_| !ManagedBridge::is_routed(&nic.bridge)) else { continue };
-        let floating =
-            domain.interfaces.get(index).into_iter().flat_map(|held| &held.floating_addresses);
+        let floating = domain
+            .interfaces
+            .get(index)
+            .into_iter()
+            .flat_map(|current| &current.floating_addresses);
         let own = nic.addresses.iter().filter(|_| includes_own);
         let addresses = own.chain(floating).filter_map(|text| text.parse().ok());
-        held.extend(addresses.map(|address| HeldAddress {
+        current.extend(addresses.map(|address| HeldAddress {
             address,
             mac: mac.bytes(),
             tap: tap_name(&domain.uid, index),
@@ -93,14 +96,14 @@ fn held_addresses(
             vlan: Vlan::optional(nic.vlan).unwrap_or_default(),
         }));
     }
-    held
+    current
 }
 
-async fn announce(held: HeldAddress) {
+async fn announce(current: HeldAddress) {
     for _ in 0..ROUNDS {
-        let own = held.clone();
+        let own = current.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || send(&own)).await {
-            tracing::warn!(address = %held.address, %error, "cannot announce an address");
+            tracing::warn!(address = %current.address, %error, "cannot announce an address");
         }
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
@@ -108,29 +111,29 @@ async fn announce(held: HeldAddress) {
 
 /// Makes the bridge learn the MAC address on the tap, as if the guest had sent a frame. After a
 /// migration, the entry points to the uplink, and the bridge discards the frames that arrive there.
-fn learn(held: &HeldAddress) -> io::Result<()> {
+fn learn(current: &HeldAddress) -> io::Result<()> {
     // The tap may not exist yet.
-    let Ok(index) = index_of(&held.tap) else { return Ok(()) };
+    let Ok(index) = index_of(&current.tap) else { return Ok(()) };
     let mut entry = NeighbourMessage::default();
     let header = &mut entry.header;
     (header.family, header.ifindex) = (AddressFamily::Bridge, index);
     header.state = NeighbourState::Reachable;
     header.flags = NeighbourFlags::Controller | NeighbourFlags::Use;
-    entry.attributes.push(NeighbourAttribute::LinkLayerAddress(held.mac.to_vec()));
+    entry.attributes.push(NeighbourAttribute::LinkLayerAddress(current.mac.to_vec()));
     let message = RouteNetlinkMessage::NewNeighbour(entry);
     Netlink::open()?.request(message, NLM_F_ACK | NLM_F_CREATE).map(drop)
 }
 
-fn send(held: &HeldAddress) -> io::Result<()> {
-    if let Err(error) = learn(held) {
-        tracing::warn!(tap = %held.tap, %error, "cannot update the bridge's forwarding entry");
+fn send(current: &HeldAddress) -> io::Result<()> {
+    if let Err(error) = learn(current) {
+        tracing::warn!(tap = %current.tap, %error, "cannot update the bridge's forwarding entry");
     }
-    let frame = address_frame(MacAddress::from_bytes(held.mac), held.address);
-    let Some(vlan) = held.vlan else { return packet::send(&held.bridge, &frame) };
+    let frame = address_frame(MacAddress::from_bytes(current.mac), current.address);
+    let Some(vlan) = current.vlan else { return packet::send(&current.bridge, &frame) };
     // The bridge itself is not a member of the VLAN, so each port gets its own copy.
     let tagged = [&frame[..12], &[0x81, 0], &vlan.id().to_be_bytes(), &frame[12..]].concat();
     let memberships = vlan::memberships()?;
-    for port in super::ports_of(&held.bridge) {
+    for port in super::ports_of(&current.bridge) {
         if let Some(vlans) = memberships.get(&port).filter(|vlans| vlans.contains(vlan)) {
             // The tap of a stopped domain is down.
             let _ = packet::send(&port, if vlans.is_untagged(vlan) { &frame } else { &tagged });

@@ -88,8 +88,8 @@ impl TapMonitor {
         let mut domains = self.lock();
         let known = domains.get(&assignment.uid);
         if known.is_some_and(|known| {
-            let held = known.segments.iter().map(|(bridge, vlan)| (bridge.as_str(), *vlan));
-            known.view.same_channel(view) && segments.clone().eq(held)
+            let current = known.segments.iter().map(|(bridge, vlan)| (bridge.as_str(), *vlan));
+            known.view.same_channel(view) && segments.clone().eq(current)
         }) {
             return;
         }
@@ -208,9 +208,9 @@ fn repair<'a>(
         attach(tap, &bridge, *vlan).map_err(|error| failed(&error))?;
         tracing::info!(uid, tap, bridge, "reattached the tap");
     } else if let Some(vlan) = *vlan {
-        let held = ports().map_err(failed)?.get(tap).cloned().unwrap_or_default();
-        if !held.is_only(vlan) {
-            vlan::isolate(tap, &held, vlan).map_err(|error| failed(&error))?;
+        let existing = ports().map_err(failed)?.get(tap).cloned().unwrap_or_default();
+        if !existing.is_only(vlan) {
+            vlan::isolate(tap, &existing, vlan).map_err(|error| failed(&error))?;
             tracing::info!(uid, tap, vlan = vlan.id(), "restored the tap's VLAN");
         }
     }

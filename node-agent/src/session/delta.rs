@@ -57,14 +57,14 @@ impl LastReport {
     pub(super) fn shorten(&mut self, mut report: Report, with_stats: bool) -> Report {
         let mut gone = Vec::new();
         let ignores = !with_stats;
-        let domain = |held: &ObservedDomain, now: &mut ObservedDomain| {
+        let domain = |current: &ObservedDomain, now: &mut ObservedDomain| {
             if ignores {
-                now.usage.clone_from(&held.usage);
+                now.usage.clone_from(&current.usage);
             }
         };
-        let volume = |held: &ObservedVolume, now: &mut ObservedVolume| {
+        let volume = |current: &ObservedVolume, now: &mut ObservedVolume| {
             if ignores {
-                now.allocated_bytes = held.allocated_bytes;
+                now.allocated_bytes = current.allocated_bytes;
             }
         };
         keep_new(&mut self.domains, &mut report.domains, |d| &d.uid, domain, &mut gone);
@@ -83,26 +83,26 @@ impl LastReport {
     }
 }
 
-/// Keeps in `now` the entries that differ from `held`, updates `held`, and adds removed keys to
+/// Keeps in `now` the entries that differ from `current`, updates `current`, and adds removed keys to
 /// `gone`. `ignore` copies the fields that should not be compared from the held entry.
 fn keep_new<T: Clone + PartialEq>(
-    held: &mut BTreeMap<String, T>,
+    current: &mut BTreeMap<String, T>,
     now: &mut Vec<T>,
     key: fn(&T) -> &String,
     ignore: impl Fn(&T, &mut T),
     gone: &mut Vec<String>,
 ) {
     let here: BTreeSet<String> = now.iter().map(|one| key(one).clone()).collect();
-    gone.extend(held.keys().filter(|key| !here.contains(*key)).cloned());
-    held.retain(|key, _| here.contains(key));
+    gone.extend(current.keys().filter(|key| !here.contains(*key)).cloned());
+    current.retain(|key, _| here.contains(key));
     now.retain(|one| {
-        let is_same = held.get(key(one)).is_some_and(|held| {
+        let is_same = current.get(key(one)).is_some_and(|current| {
             let mut other = one.clone();
-            ignore(held, &mut other);
-            other == *held
+            ignore(current, &mut other);
+            other == *current
         });
         if !is_same {
-            held.insert(key(one).clone(), one.clone());
+            current.insert(key(one).clone(), one.clone());
         }
         !is_same
     });

@@ -99,12 +99,14 @@ impl Exchange<'_> {
                 Some(Message::Desired(desired)) => self.accept(desired).await?,
                 Some(Message::Lease(lease)) => self.outbox.take_lease(&lease),
                 Some(Message::Readers(readers)) => self.certificates.grants.set(readers),
-                Some(Message::Trust(new)) => self.defer(|held| held.trust = Some(new)),
-                Some(Message::Controllers(new)) => self.defer(|held| held.controllers = Some(new)),
-                Some(Message::Hosts(new)) => self.defer(|held| held.hosts = Some(new)),
-                Some(Message::Peers(new)) => self.defer(|held| held.peers = Some(new)),
-                Some(Message::Overlays(new)) => self.defer(|held| held.overlays = Some(new)),
-                Some(Message::Release(new)) => self.defer(|held| held.release = Some(new)),
+                Some(Message::Trust(new)) => self.defer(|current| current.trust = Some(new)),
+                Some(Message::Controllers(new)) => {
+                    self.defer(|current| current.controllers = Some(new))
+                }
+                Some(Message::Hosts(new)) => self.defer(|current| current.hosts = Some(new)),
+                Some(Message::Peers(new)) => self.defer(|current| current.peers = Some(new)),
+                Some(Message::Overlays(new)) => self.defer(|current| current.overlays = Some(new)),
+                Some(Message::Release(new)) => self.defer(|current| current.release = Some(new)),
                 Some(Message::Welcome(_)) | None => {}
             }
         }
@@ -117,7 +119,7 @@ impl Exchange<'_> {
             // After a restart or a leader change, little may be left of the last lease.
             self.outbox.request_lease();
         }
-        self.defer(|held| held.desired = Some(desired));
+        self.defer(|current| current.desired = Some(desired));
         Ok(())
     }
 

@@ -25,9 +25,9 @@ impl SharedPoolRecord {
     pub(super) fn read(state_dir: &Path, id: &str) -> Result<Self, Error> {
         let path = StateEntry::SharedPools.path(state_dir).join(id);
         let uid = OnceLock::new();
-        if let Some(held) = record::read(&path)? {
+        if let Some(current) = record::read(&path)? {
             // The identity is the first line; newer agents may append more.
-            let text = String::from_utf8_lossy(&held.payload).into_owned();
+            let text = String::from_utf8_lossy(&current.payload).into_owned();
             let _ = uid.set(text.lines().next().unwrap_or_default().to_owned());
         }
         Ok(Self { path, uid })

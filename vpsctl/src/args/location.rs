@@ -75,11 +75,11 @@ impl AddOnArgs {
     }
 
     /// Applies the flags to the current add-ons; `None` without any flag.
-    pub(crate) fn applied_to(&self, held: AddOns) -> Option<AddOns> {
+    pub(crate) fn applied_to(&self, stored: AddOns) -> Option<AddOns> {
         self.is_given().then(|| AddOns {
-            memory_bytes: self.extra_memory.unwrap_or(held.memory_bytes),
-            disk_bytes: self.extra_disk.unwrap_or(held.disk_bytes),
-            ipv4_addresses: self.extra_ipv4.unwrap_or(held.ipv4_addresses),
+            memory_bytes: self.extra_memory.unwrap_or(stored.memory_bytes),
+            disk_bytes: self.extra_disk.unwrap_or(stored.disk_bytes),
+            ipv4_addresses: self.extra_ipv4.unwrap_or(stored.ipv4_addresses),
         })
     }
 }

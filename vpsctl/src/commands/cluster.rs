@@ -10,8 +10,8 @@ use drover_types::format_size;
 use tokio::time::timeout;
 
 use super::{
-    Context, call, target_backup::require_support, identity, maintenance, member,
-    node::moves_ended, request_id,
+    Context, call, identity, maintenance, member, node::moves_ended, request_id,
+    target_backup::require_support,
 };
 use crate::{
     args::{BalanceArgs, ClusterCommand, PolicyCommand},
@@ -170,8 +170,8 @@ mod tests {
             super::rotate(&dir.path().join("c.bak"), 2).unwrap();
             fs::write(dir.path().join("c.bak"), [day]).unwrap();
         }
-        let held = ["c.bak", "c.bak.1", "c.bak.2", "c.bak.3"]
+        let stored = ["c.bak", "c.bak.1", "c.bak.2", "c.bak.3"]
             .map(|name| fs::read(dir.path().join(name)).ok());
-        assert_eq!(held, [Some(vec![5]), Some(vec![4]), Some(vec![3]), None]);
+        assert_eq!(stored, [Some(vec![5]), Some(vec![4]), Some(vec![3]), None]);
     }
 }

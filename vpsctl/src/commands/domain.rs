@@ -12,9 +12,9 @@ use drover_proto::v1::{
 use drover_types::{CD_DRIVES, DISKS_MAX, INTERFACES_MAX, LABELS_MAX, MachineVersion, format_size};
 
 use super::{
-    Context, backup::identity::tenant_of, call, cdrom, target_backup::require_support, console,
-    files, import_xl, lifecycle, operation::ended, prompt::confirm_or_warn, request_id, screen,
-    self_service,
+    Context, backup::identity::tenant_of, call, cdrom, console, files, import_xl, lifecycle,
+    operation::ended, prompt::confirm_or_warn, request_id, screen, self_service,
+    target_backup::require_support,
 };
 use crate::{
     args::{

@@ -34,7 +34,7 @@ pub(super) async fn run(context: &Context, command: LocationCommand) -> Result<(
                 ));
             }
             let name = args.name.location;
-            let Some(mut held) = list(context).await?.into_iter().find(|one| one.name == name)
+            let Some(mut stored) = list(context).await?.into_iter().find(|one| one.name == name)
             else {
                 let details = ErrorDetails::with_resource_info("drover.v1.Location", &name, "", "");
                 let status = Status::with_error_details(
@@ -44,10 +44,13 @@ pub(super) async fn run(context: &Context, command: LocationCommand) -> Result<(
                 );
                 return Err(Error::Refused(Box::new(status)));
             };
-            held.display_name = args.display_name.unwrap_or(held.display_name);
-            held.network = args.network.unwrap_or(held.network);
-            let request =
-                UpdateLocationRequest { etag: held.etag.clone(), location: Some(held), request_id };
+            stored.display_name = args.display_name.unwrap_or(stored.display_name);
+            stored.network = args.network.unwrap_or(stored.network);
+            let request = UpdateLocationRequest {
+                etag: stored.etag.clone(),
+                location: Some(stored),
+                request_id,
+            };
             call!(context, LocationServiceClient::update_location, request)?
         }
         LocationCommand::List => {

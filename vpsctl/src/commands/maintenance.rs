@@ -36,7 +36,7 @@ pub(super) async fn run(context: &Context, args: ClusterMaintenanceArgs) -> Resu
     let has = |node: &Node, label: &String| {
         label
             .split_once('=')
-            .is_some_and(|(key, value)| node.labels.get(key).is_some_and(|held| held == value))
+            .is_some_and(|(key, value)| node.labels.get(key).is_some_and(|stored| stored == value))
     };
     let (mut chosen, mut done) = (Vec::new(), 0);
     for node in nodes.into_iter().filter(|node| args.label.iter().all(|label| has(node, label))) {

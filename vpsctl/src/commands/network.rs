@@ -314,7 +314,7 @@ fn apply(network: &mut Network, settings: &NetworkSettings) -> Result<Vec<&'stat
     }
     network
         .ranges
-        .retain(|held| held.parse().is_ok_and(|held| !has_version(&settings.range, held)));
+        .retain(|range| range.parse().is_ok_and(|range| !has_version(&settings.range, range)));
     for (path, list, added) in [
         ("ranges", &mut network.ranges, &settings.range),
         ("reserved", &mut network.reserved, &settings.reserve),

@@ -6,8 +6,8 @@ use drover_proto::v1::{
 };
 
 use super::{
-    Context, all_pages, call, target_backup, location, network, provider_rules::set_mail_rule,
-    request_id,
+    Context, all_pages, call, location, network, provider_rules::set_mail_rule, request_id,
+    target_backup,
 };
 use crate::{
     args::{PlanArgs, PlanCommand},
@@ -31,11 +31,11 @@ pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), E
         }
         PlanCommand::Set(args) => {
             require_support(context, &args).await?;
-            let held = get(args.name.plan.clone(), 0).await?;
+            let stored = get(args.name.plan.clone(), 0).await?;
             let request = UpdatePlanRequest {
-                etag: held.etag.clone(),
+                etag: stored.etag.clone(),
                 clear_locations: args.all_locations,
-                plan: Some(apply_flags(held, *args)?),
+                plan: Some(apply_flags(stored, *args)?),
                 request_id: request_id(),
             };
             call!(context, PlanServiceClient::update_plan, request)?

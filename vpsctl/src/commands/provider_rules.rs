@@ -29,8 +29,8 @@ pub(super) async fn run(context: &Context, command: ProviderCommand) -> Result<(
     | ProviderCommand::Allow { owner, .. }
     | ProviderCommand::Deny { owner, .. }
     | ProviderCommand::Remove { owner, .. }) = &command;
-    let change = |held: &mut Rules| {
-        let rules = &mut held.get_or_insert_default().rules;
+    let change = |stored: &mut Rules| {
+        let rules = &mut stored.get_or_insert_default().rules;
         match &command {
             ProviderCommand::Show(_) => Ok(()),
             ProviderCommand::Allow { rule, .. } => insert(rules, rule, FirewallAction::Accept),
@@ -38,28 +38,28 @@ pub(super) async fn run(context: &Context, command: ProviderCommand) -> Result<(
             ProviderCommand::Remove { number, .. } => remove(rules, number),
         }
     };
-    let held = match command {
+    let stored = match command {
         ProviderCommand::Show(_) => get(context, &owner.name).await?,
         _ => update(context, &owner.name, change).await?,
     };
-    let held = held.unwrap_or_default();
+    let stored = stored.unwrap_or_default();
     let page = if context.json {
         String::new()
-    } else if held.rules.is_empty() && access::own_tenant(context).await?.is_some() {
+    } else if stored.rules.is_empty() && access::own_tenant(context).await?.is_some() {
         "provider rules are not shown to tenants; vpsctl domain diagnose --port PORT shows \
          whether they block a port\n"
             .to_owned()
     } else if owner.name.starts_with("domains/") {
         layers_page(&layers(context, &owner.name).await?)
     } else {
-        pages::provider_rules(&owner.name, &held.rules)
+        pages::provider_rules(&owner.name, &stored.rules)
     };
-    context.answer(|| json::object(&held), || page)
+    context.answer(|| json::object(&stored), || page)
 }
 
 /// Adds or removes the rule with this action for outgoing mail. An exception must come first; a block
 /// comes last, so that earlier exceptions still apply.
-pub(super) fn set_mail_rule(held: &mut Rules, action: FirewallAction, is_set: bool) {
+pub(super) fn set_mail_rule(stored: &mut Rules, action: FirewallAction, is_set: bool) {
     let rule = FirewallRule {
         action: action.into(),
         direction: FirewallDirection::Outgoing.into(),
@@ -67,7 +67,7 @@ pub(super) fn set_mail_rule(held: &mut Rules, action: FirewallAction, is_set: bo
         ports: vec![SMTP_PORT.to_string()],
         ..FirewallRule::default()
     };
-    let rules = &mut held.get_or_insert_default().rules;
+    let rules = &mut stored.get_or_insert_default().rules;
     rules.retain(|other| *other != rule);
     if is_set {
         rules.insert(if action == FirewallAction::Accept { 0 } else { rules.len() }, rule);
@@ -76,13 +76,13 @@ pub(super) fn set_mail_rule(held: &mut Rules, action: FirewallAction, is_set: bo
 
 /// `vpsctl vps allow-mail`.
 pub(super) async fn allow_mail(context: &Context, name: &str, allows: bool) -> Result<(), Error> {
-    let change = |held: &mut Rules| {
-        set_mail_rule(held, FirewallAction::Accept, allows);
+    let change = |stored: &mut Rules| {
+        set_mail_rule(stored, FirewallAction::Accept, allows);
         Ok(())
     };
-    let held = update(context, name, change).await?.unwrap_or_default();
+    let stored = update(context, name, change).await?.unwrap_or_default();
     if context.json {
-        return context.answer(|| json::object(&held), String::new);
+        return context.answer(|| json::object(&stored), String::new);
     }
     let layers = layers(context, name).await?;
     let state = match mail_blocker(&layers) {
@@ -200,9 +200,9 @@ mod tests {
     #[test]
     fn a_plans_mail_block_is_shown_and_a_domains_exception_lifts_it() {
         let layer = |owner: &str, action: FirewallAction, is_set: bool| {
-            let mut held = None;
-            set_mail_rule(&mut held, action, is_set);
-            (owner.to_owned(), held.unwrap().rules)
+            let mut stored = None;
+            set_mail_rule(&mut stored, action, is_set);
+            (owner.to_owned(), stored.unwrap().rules)
         };
         let mut layers = [
             layer("domains/web1", FirewallAction::Accept, false),

@@ -49,18 +49,18 @@ async fn get(context: &Context) -> Result<OidcProvider, Error> {
 async fn set(context: &Context, args: SetOidcArgs) -> Result<OidcProvider, Error> {
     let client_secret = secret(args.client_secret_file.as_deref())?;
     let ca_pem = args.ca_file.as_deref().map(certificates).transpose()?;
-    let held = get(context).await?;
+    let stored = get(context).await?;
     let provider = OidcProvider {
-        issuer: args.issuer.unwrap_or(held.issuer),
-        client_id: args.client_id.unwrap_or(held.client_id),
+        issuer: args.issuer.unwrap_or(stored.issuer),
+        client_id: args.client_id.unwrap_or(stored.client_id),
         client_secret,
-        redirect_urls: or_held(args.redirect_url, held.redirect_urls),
-        display_name: args.display_name.unwrap_or(held.display_name),
-        scopes: or_held(args.scope, held.scopes),
-        groups_claim: args.groups_claim.unwrap_or(held.groups_claim),
-        roles: or_held(args.group, held.roles),
-        session_lifetime: args.session_lifetime.map(proto_duration).or(held.session_lifetime),
-        ca_pem: ca_pem.unwrap_or(held.ca_pem),
+        redirect_urls: or_stored(args.redirect_url, stored.redirect_urls),
+        display_name: args.display_name.unwrap_or(stored.display_name),
+        scopes: or_stored(args.scope, stored.scopes),
+        groups_claim: args.groups_claim.unwrap_or(stored.groups_claim),
+        roles: or_stored(args.group, stored.roles),
+        session_lifetime: args.session_lifetime.map(proto_duration).or(stored.session_lifetime),
+        ca_pem: ca_pem.unwrap_or(stored.ca_pem),
     };
     let required = [
         ("--issuer", provider.issuer.is_empty()),
@@ -77,8 +77,8 @@ async fn set(context: &Context, args: SetOidcArgs) -> Result<OidcProvider, Error
     call!(context, SignInServiceClient::set_oidc_provider, request)
 }
 
-fn or_held<T>(given: Vec<T>, held: Vec<T>) -> Vec<T> {
-    if given.is_empty() { held } else { given }
+fn or_stored<T>(given: Vec<T>, stored: Vec<T>) -> Vec<T> {
+    if given.is_empty() { stored } else { given }
 }
 
 /// The client secret from its file or the environment; empty if there is none.

@@ -67,7 +67,7 @@ fn explain_tenant(error: Error, tenant: &str) -> Error {
 async fn duplicate(context: &Context, key: &SshKey) -> Option<Error> {
     let data = key.public_key.split_whitespace().nth(1)?;
     let keys = list(context, &key.tenant).await.ok()?;
-    let same = keys.iter().find(|held| held.public_key.split_whitespace().nth(1) == Some(data))?;
+    let same = keys.iter().find(|key| key.public_key.split_whitespace().nth(1) == Some(data))?;
     let (name, id) = (&same.display_name, short(&same.name));
     Some(Error::Conflict(format!("this key is already stored as {name:?} ({id})")))
 }

@@ -58,9 +58,9 @@ pub(super) async fn run(context: &Context, command: VpsCommand) -> Result<(), Er
         VpsCommand::Unsuspend { name, cause } => {
             // An older controller ignores the cause, and would lift a suspension with another one.
             if let Some(cause) = cause {
-                let held = domain::get(context, &name.domain).await?.contract.unwrap_or_default();
-                if !is_suspended(&held, cause) {
-                    return show(held);
+                let stored = domain::get(context, &name.domain).await?.contract.unwrap_or_default();
+                if !is_suspended(&stored, cause) {
+                    return show(stored);
                 }
             }
             let cause = cause.unwrap_or_default().into();
@@ -72,10 +72,10 @@ pub(super) async fn run(context: &Context, command: VpsCommand) -> Result<(), Er
             show(contract)
         }
         VpsCommand::ChangePlan { name, plan, keep_disk, dry_run, add_ons } => {
-            let mut held = None;
+            let mut stored = None;
             if add_ons.is_given() {
                 location::require_support(context, true).await?;
-                held =
+                stored =
                     domain::get(context, &name.domain).await?.contract.and_then(|own| own.add_ons);
             }
             let request = ChangePlanRequest {
@@ -84,7 +84,7 @@ pub(super) async fn run(context: &Context, command: VpsCommand) -> Result<(), Er
                 plan,
                 keep_disk,
                 validate_only: dry_run,
-                add_ons: add_ons.applied_to(held.unwrap_or_default()),
+                add_ons: add_ons.applied_to(stored.unwrap_or_default()),
             };
             let changed = call!(context, BillingServiceClient::change_plan, request)?;
             if !dry_run {
@@ -165,8 +165,8 @@ pub(super) async fn run(context: &Context, command: VpsCommand) -> Result<(), Er
 
 fn is_suspended(contract: &Contract, cause: SuspensionCause) -> bool {
     let mut all = contract.suspension.iter().chain(&contract.other_suspensions);
-    all.any(|held| match held.cause() {
-        SuspensionCause::Unspecified if held.for_traffic => cause == SuspensionCause::Traffic,
+    all.any(|stored| match stored.cause() {
+        SuspensionCause::Unspecified if stored.for_traffic => cause == SuspensionCause::Traffic,
         SuspensionCause::Unspecified => cause == SuspensionCause::Billing,
         own => own == cause,
     })

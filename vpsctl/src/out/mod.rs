@@ -67,7 +67,7 @@ pub(crate) fn print(text: &str) -> Result<(), Error> {
 
 fn print_unescaped(text: &str) -> Result<(), Error> {
     CAPTURED
-        .try_with(|held| held.borrow_mut().push_str(text))
+        .try_with(|stored| stored.borrow_mut().push_str(text))
         .or_else(|_| print_bytes(text.as_bytes()))
 }
 

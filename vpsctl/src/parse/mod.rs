@@ -25,8 +25,8 @@ use crate::guest_import::Content;
 
 pub(crate) use self::{
     name::{
-        backup_target, catalog_entry, target_backup, context, domain, floating_address, image,
-        location, network, node, operation, plan, pool, snapshot, subject, tenant, token, volume,
+        backup_target, catalog_entry, context, domain, floating_address, image, location, network,
+        node, operation, plan, pool, snapshot, subject, target_backup, tenant, token, volume,
         webhook,
     },
     network::{

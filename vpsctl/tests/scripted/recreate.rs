@@ -104,7 +104,8 @@ impl Deleted {
         disks: Vec<Vec<u8>>,
     ) -> Self {
         let accepted = operation(OperationKind::ReinstallDomain, OperationState::Succeeded, "");
-        let member = Member::start(Script { accepted, node, has_backups: true, ..Script::default() });
+        let member =
+            Member::start(Script { accepted, node, has_backups: true, ..Script::default() });
         Self { member, folder, spec, disks }
     }
 

@@ -98,8 +98,8 @@ impl RateLimits {
         let mut all = self.0.lock();
         if all.len() == all.capacity() {
             all.retain(|_, until| *until > now);
-            let held = all.len();
-            all.reserve(held + 1);
+            let stored = all.len();
+            all.reserve(stored + 1);
         }
         let until = all.entry(key).or_insert(now);
         let next = (*until).max(now) + interval;

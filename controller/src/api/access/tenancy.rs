@@ -139,10 +139,10 @@ pub(in crate::api) fn check_plan(
     domain: &DomainRecord,
     what: &str,
     limit: fn(&Plan) -> Option<u32>,
-    held: u64,
+    stored: u64,
 ) -> Result<(), Refusal> {
     match world.sales.plan_of(domain).and_then(limit) {
-        Some(limit) if is_tenant() && held >= limit.into() => {
+        Some(limit) if is_tenant() && stored >= limit.into() => {
             let subject = domain_id(domain).name();
             Err(Refusal::Quota {
                 message: format!("the plan of {subject} limits {what} to {limit}"),
@@ -267,11 +267,11 @@ pub(in crate::api) fn cluster_snapshot(cluster: ClusterSnapshot) -> ClusterSnaps
 /// The error that ends a tenant's stream once its domain is reassigned, suspended, terminated or
 /// deleted.
 pub(in crate::api) fn lost(caller: &Caller, all: &View) -> Option<Status> {
-    let (tenant, held) = (scope_of(caller)?, caller.held.get()?);
-    let row = all.get::<DomainRecord>(held.id.as_str());
-    match row.filter(|row| row.value.uid == held.uid && owns(&tenant, &row.value)) {
+    let (tenant, stored) = (scope_of(caller)?, caller.held.get()?);
+    let row = all.get::<DomainRecord>(stored.id.as_str());
+    match row.filter(|row| row.value.uid == stored.uid && owns(&tenant, &row.value)) {
         Some(row) => workflows::check_in_service(&row.value).err().map(Status::from),
-        None => Some(Refusal::NotFound { name: held.id.name() }.into()),
+        None => Some(Refusal::NotFound { name: stored.id.name() }.into()),
     }
 }
 
@@ -310,6 +310,6 @@ fn leaves_terminated(world: &World, txn: &Txn, domain: &DomainRecord) -> bool {
     domain.contract.as_ref().is_some_and(|contract| contract.terminate_time.is_some())
         && txn.records::<FloatingAddressRecord>().any(|next| {
             next.domain_uid != domain.uid
-                && world.floating_addresses_of(domain).any(|held| held.value.id == next.id)
+                && world.floating_addresses_of(domain).any(|stored| stored.value.id == next.id)
         })
 }

@@ -56,21 +56,21 @@ pub(in crate::api) fn claim_network(given: &mut Network) -> Result<(), Refusal> 
     claim("network", &given.name, &mut given.tenant, own)
 }
 
-/// Checks the validated settings that a call changes. `held` is empty for a new network.
-pub(in crate::api) fn check_settings(held: &Network, next: &Network) -> Result<(), Refusal> {
+/// Checks the validated settings that a call changes. `stored` is empty for a new network.
+pub(in crate::api) fn check_settings(stored: &Network, next: &Network) -> Result<(), Refusal> {
     if owner()?.is_none() {
         return Ok(());
     }
     // Only the provider knows whether the underlay carries more.
-    let mtu_max = private_mtu(next.encrypted).max(held.mtu);
+    let mtu_max = private_mtu(next.encrypted).max(stored.mtu);
     if next.mtu > mtu_max {
         return Err(invalid("network.mtu", &next.mtu.to_string(), &format!("at most {mtu_max}")));
     }
-    for (field, held, next) in [
-        ("network.subnet", &held.subnet, &next.subnet),
-        ("network.ipv6_subnet", &held.ipv6_subnet, &next.ipv6_subnet),
+    for (field, stored, next) in [
+        ("network.subnet", &stored.subnet, &next.subnet),
+        ("network.ipv6_subnet", &stored.ipv6_subnet, &next.ipv6_subnet),
     ] {
-        if held != next && !next.parse().is_ok_and(is_private) {
+        if stored != next && !next.parse().is_ok_and(is_private) {
             let expected = "a subnet of 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16 or fc00::/7";
             return Err(invalid(field, next, expected));
         }

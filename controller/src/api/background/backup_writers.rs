@@ -28,22 +28,22 @@ impl Service {
             let Some(own) = self.writer_id(world, &cluster.view) else { continue };
             let rows = world.backups.targets.values().map(|row| &row.value);
             let rows = rows.filter_map(|row| Some((&row.id, row.target.as_ref()?)));
-            join_all(rows.map(|(id, held)| self.refresh_writer(id, held, &own))).await;
+            join_all(rows.map(|(id, stored)| self.refresh_writer(id, stored, &own))).await;
             sleep(READ_INTERVAL).await;
         }
     }
 
     /// A target that cannot be read keeps its writer. The jobs and the hourly state report the failure.
-    async fn refresh_writer(&self, id: &str, held: &BackupTarget, own: &str) {
-        let Ok(client) = client(held, Access::Unchecked) else { return };
-        let known = held.writer.as_ref().map_or("", |writer| &writer.other);
+    async fn refresh_writer(&self, id: &str, stored: &BackupTarget, own: &str) {
+        let Ok(client) = client(stored, Access::Unchecked) else { return };
+        let known = stored.writer.as_ref().map_or("", |writer| &writer.other);
         let read = timeout(TEST_WAIT, find_writer(&client, own, known)).await;
         let Ok(Ok(writer)) = read else { return };
         self.commit_alone(|cx, _| {
             // A takeover during the read is newer.
             let now = cx.world.backups.targets.get(id).and_then(|row| row.value.target.as_ref());
             let is_current = now.is_some_and(|now| {
-                (now.create_time, &now.writer) == (held.create_time, &held.writer)
+                (now.create_time, &now.writer) == (stored.create_time, &stored.writer)
             });
             if is_current { takeover::note_writer(cx, id, &writer) } else { Txn::new() }
         })

@@ -252,11 +252,11 @@ impl Service {
         known_tenant(cx.world, &tenant_id)?;
         // Check for a duplicate first: the original order may have used up the quota, capacity or
         // addresses.
-        if let Some(held) =
+        if let Some(stored) =
             cx.world.find_external_id(Collection::Domains, tenant_id.as_str(), &order.external_id)
         {
             return Err(Refusal::ExternalIdTaken {
-                name: format!("domains/{held}"),
+                name: format!("domains/{stored}"),
                 external_id: order.external_id.clone(),
             });
         }

@@ -155,7 +155,9 @@ impl Query {
             .into_iter()
             .chain(host_name)
             .chain(ip_addresses(domain))
-            .chain(domain.floating_addresses.iter().map(|held| &held.address))
+            .chain(
+                domain.floating_addresses.iter().map(|floating_address| &floating_address.address),
+            )
             .any(has)
             || self.searches_labels && spec.labels.values().any(has)
     }

@@ -92,9 +92,9 @@ impl Service {
             .map_err(|_| invalid("domain", &offer.domain, "domains/{id}"))?;
         let view = self.read().await?;
         let domain = view.get::<DomainRecord>(id.as_str()).map(|row| row.value);
-        let Some(domain) = domain
-            .filter(|held| held.uid == offer.domain_uid && held.state() != DomainState::Deleting)
-        else {
+        let Some(domain) = domain.filter(|domain| {
+            domain.uid == offer.domain_uid && domain.state() != DomainState::Deleting
+        }) else {
             return Ok(());
         };
         let is_elsewhere = !domain.node.is_empty() && domain.node != from.as_str();

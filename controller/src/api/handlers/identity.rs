@@ -165,7 +165,8 @@ impl Service {
             if security.as_ref().is_some_and(|row| row.value.closed) {
                 return Ok((Txn::new(), ()));
             }
-            let txn = change_security(Txn::new().term_is(cx.term), view, |held| held.closed = true);
+            let txn =
+                change_security(Txn::new().term_is(cx.term), view, |stored| stored.closed = true);
             let message = "the cluster now requires TLS and authentication".to_owned();
             let event =
                 cx.event(EventSeverity::Info, CLUSTER_KEY.into(), Reason::TlsRequired, message);
@@ -478,21 +479,21 @@ fn enrol(
         return Err(refuse(Reason::JoinTokenExpired, "has expired (it is valid for one hour)"));
     }
     let (id, mut txn) = (NodeId::trusted(node), Txn::new().term_is(cx.term));
-    if let Some(held) = cx.world.nodes.get(&id).filter(|held| held.value.uid != machine.uid) {
+    if let Some(stored) = cx.world.nodes.get(&id).filter(|stored| stored.value.uid != machine.uid) {
         if !token.value.replace {
             let message = format!(
                 "{name} is registered with node_uid {}, this agent has {}. If the host was reinstalled, it gets \
                  its domains and disks back with a token from: vpsctl node token {node} --replace. If this is \
                  another machine, give it another name",
-                held.value.uid, machine.uid
+                stored.value.uid, machine.uid
             );
             return Err(precondition(name, Reason::NodeUidMismatch, message));
         }
         check_replaceable(cx, &id)?;
         let message = "a new installation has taken over the node's domains and volumes".into();
         let event = cx.event(EventSeverity::Warning, id.name(), Reason::NodeReplaced, message);
-        let replaced = NodeRecord { uid: machine.uid.clone(), ..held.value.clone() };
-        txn = txn.unchanged(held).put(&replaced).put(&event);
+        let replaced = NodeRecord { uid: machine.uid.clone(), ..stored.value.clone() };
+        txn = txn.unchanged(stored).put(&replaced).put(&event);
     }
     let now = Some(timestamp(cx.now.wall_ms));
     let used = EnrolmentRecord { used_by: machine.key.clone(), ..token.value.clone() };
@@ -521,7 +522,7 @@ fn revoke_keys(cx: &Context<'_>, view: &View, node: &str, kept: &str, mut txn: T
         let revoke_time = Some(timestamp(cx.now.wall_ms));
         txn = txn.unchanged(&row).put(&MachineRecord { revoke_time, ..row.value.clone() });
     }
-    change_security(txn, view, |held| held.revocations += 1)
+    change_security(txn, view, |stored| stored.revocations += 1)
 }
 
 fn revoke(cx: &Context<'_>, view: &View, node: &NodeId) -> Result<Txn, Refusal> {

@@ -36,8 +36,8 @@ impl Service {
             return Err(invalid("id", "0", "a member id of 1 or more").into());
         }
         check_address(address)?;
-        if let Some(held) = self.member_status(id) {
-            if held.address != address {
+        if let Some(stored) = self.member_status(id) {
+            if stored.address != address {
                 return Err(Refusal::AlreadyExists { name: name(id) }.into());
             }
             return self.present_member(id).await;
@@ -60,16 +60,16 @@ impl Service {
             }
             return self.hand_over().await?.remove_member(request).await.map(drop);
         }
-        let held = self.read().await?.get::<MemberRecord>(&member_key(id));
+        let stored = self.read().await?.get::<MemberRecord>(&member_key(id));
         let is_member = self.member_status(id).is_some();
-        if !is_member && held.as_ref().is_none_or(|row| row.value.removed) {
+        if !is_member && stored.as_ref().is_none_or(|row| row.value.removed) {
             return Err(Refusal::NotFound { name: name(id) }.into());
         }
         if is_member {
             self.change_members(MemberChange::Remove(id)).await?;
         }
         // If the member is still running, its peers now reject it with this reason.
-        self.record(|held| MemberRecord { id, removed: true, ..held }, id).await?;
+        self.record(|stored| MemberRecord { id, removed: true, ..stored }, id).await?;
         Ok(())
     }
 
@@ -78,13 +78,13 @@ impl Service {
         if !address.is_empty() {
             check_address(address)?;
         }
-        let held = self.read().await?.get::<MemberRecord>(&member_key(id));
+        let stored = self.read().await?.get::<MemberRecord>(&member_key(id));
         let status = self.member_status(id);
-        let Some(held) = held.filter(|row| !row.value.removed || status.is_some()) else {
+        let Some(stored) = stored.filter(|row| !row.value.removed || status.is_some()) else {
             return Err(Refusal::NotFound { name: name(id) }.into());
         };
         if let Some(status) = status {
-            if status.reachable && !held.value.storage_id.is_empty() {
+            if status.reachable && !stored.value.storage_id.is_empty() {
                 let message = format!(
                     "member {id} is running and still has its data directory: stop it first if \
                      you want to discard its data"
@@ -92,14 +92,15 @@ impl Service {
                 return Err(refuse(id, Reason::MemberRuns, message).into());
             }
             // The replacement is already pending.
-            if held.value.storage_id.is_empty() && (address.is_empty() || status.address == address)
+            if stored.value.storage_id.is_empty()
+                && (address.is_empty() || status.address == address)
             {
                 return self.present_member(id).await;
             }
             // Remove it first, so that no member accepts the empty data directory as a voter.
             self.change_members(MemberChange::Remove(id)).await?;
         }
-        let address = if address.is_empty() { &held.value.address } else { address };
+        let address = if address.is_empty() { &stored.value.address } else { address };
         self.expect(id, address).await?;
         self.change_members(MemberChange::AddLearner(id)).await?;
         self.present_member(id).await
@@ -129,8 +130,8 @@ impl Service {
                 Some(row) => Txn::new().unchanged(row),
                 None => Txn::new().absent::<MemberRecord>(member_key(id)),
             };
-            let held = row.map(|row| row.value).unwrap_or_default();
-            let txn = txn.term_is(cx.term).put(&change(held));
+            let stored = row.map(|row| row.value).unwrap_or_default();
+            let txn = txn.term_is(cx.term).put(&change(stored));
             Ok((require_version(cx, ClusterVersion::ClusterManagement, txn)?, ()))
         });
         decide.await.map(drop)

@@ -74,9 +74,9 @@ impl NetworkService for Service {
         let id = validate::network_id("network.name", &given.name)?;
         let paths = request.update_mask.unwrap_or_default().paths;
         tenant_networks::check_paths(&paths)?;
-        let change = |held: &Network| {
-            let next = validate::network_update(held, &given, &paths)?;
-            tenant_networks::check_settings(held, &next).map(|()| next)
+        let change = |stored: &Network| {
+            let next = validate::network_update(stored, &given, &paths)?;
+            tenant_networks::check_settings(stored, &next).map(|()| next)
         };
         self.once(&call, |cx| {
             tenant_networks::check_network(cx.world, &id)?;

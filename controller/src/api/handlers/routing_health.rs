@@ -39,7 +39,8 @@ fn hook_error(record: &NetworkRecord) -> Option<&str> {
 
 fn check_tunnel_addresses(world: &World) -> Option<Finding> {
     let mut networks = world.networks.values().filter_map(|row| row.value.network.as_ref());
-    networks.find(|held| matches!(held.mode(), NetworkMode::Routed | NetworkMode::Private))?;
+    networks
+        .find(|network| matches!(network.mode(), NetworkMode::Routed | NetworkMode::Private))?;
     let first_with = |is_ipv6: bool| {
         let alive = world.nodes.values().filter(|row| row.value.state() != NodeState::Dead);
         let mut ends = alive.filter_map(|row| Some((&row.value.id, row.value.tunnel.as_ref()?)));
@@ -79,7 +80,7 @@ pub(crate) fn metrics(scrape: &mut Scrape, world: &World) {
         );
     }
     let has_hook = |record: &&NetworkRecord| {
-        one_node_routing(record).is_some_and(|held| held.upstream() == Upstream::Failover)
+        one_node_routing(record).is_some_and(|stored| stored.upstream() == Upstream::Failover)
     };
     for record in world.one_node_networks().map(|row| &row.value).filter(has_hook) {
         let network = [("drover_network_name", record.id.as_str())];

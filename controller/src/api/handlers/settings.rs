@@ -65,7 +65,7 @@ impl SettingsService for Service {
         // The response is not stored for retries, because it can contain the logo.
         self.answer_once(&call, |cx, view| {
             check_rescue_image(view, &given.rescue_image)?;
-            Ok((settings::update(cx, view, |held| copy(&paths, &given, held)), ()))
+            Ok((settings::update(cx, view, |stored| copy(&paths, &given, stored)), ()))
         })
         .await?;
         Ok(Response::new(present(&self.view())))

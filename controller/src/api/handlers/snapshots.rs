@@ -66,8 +66,8 @@ impl SnapshotService for Service {
                     return Err(Refusal::AlreadyExists { name: id.name() });
                 }
                 if let Some(row) = cx.world.domains.get(&domain) {
-                    let held = cx.world.visible_snapshots_of(&row.value);
-                    let held = held
+                    let stored = cx.world.visible_snapshots_of(&row.value);
+                    let stored = stored
                         .filter(|row| !tenancy::is_for_provider_backup(&row.value.id))
                         .count() as u64;
                     tenancy::check_plan(
@@ -75,7 +75,7 @@ impl SnapshotService for Service {
                         &row.value,
                         "snapshots",
                         |plan| plan.snapshots,
-                        held,
+                        stored,
                     )?;
                 }
                 snapshot::create_snapshot(cx, &id, &domain)

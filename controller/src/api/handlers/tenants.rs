@@ -79,11 +79,11 @@ impl TenantService for Service {
                 invalid("update_mask", &paths.join(","), "display_name, quota, or both").into()
             );
         }
-        let change = |held: &mut Tenant| {
+        let change = |stored: &mut Tenant| {
             for path in &paths {
                 match path.as_str() {
-                    "quota" => held.quota = given.quota,
-                    _ => held.display_name.clone_from(&given.display_name),
+                    "quota" => stored.quota = given.quota,
+                    _ => stored.display_name.clone_from(&given.display_name),
                 }
             }
         };

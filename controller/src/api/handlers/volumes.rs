@@ -205,10 +205,10 @@ impl Service {
 
 /// The operation that attaches the volume to a running domain, or detaches it.
 fn hotplug_operation(world: &World, domain: &DomainId, record: &VolumeRecord) -> String {
-    let held = world.domains.get(domain).map(|row| row.value.operation.as_str());
-    let held = held.and_then(|id| world.operation(&OperationId::trusted(id)));
-    let its = held.filter(|held| held.volume == record.id);
-    its.map(|held| format!("operations/{}", held.id)).unwrap_or_default()
+    let stored = world.domains.get(domain).map(|row| row.value.operation.as_str());
+    let stored = stored.and_then(|id| world.operation(&OperationId::trusted(id)));
+    let its = stored.filter(|stored| stored.volume == record.id);
+    its.map(|stored| format!("operations/{}", stored.id)).unwrap_or_default()
 }
 
 fn present(row: &Versioned<VolumeRecord>, world: &World, observed: &Observed) -> Volume {

@@ -41,8 +41,8 @@ impl Entry {
 impl DiscoveryCache {
     /// The provider with these settings.
     pub(in crate::api) fn get(&self, settings: &OidcProvider) -> Discovery {
-        let mut held = self.0.lock();
-        if let Some(entry) = held.as_ref().filter(|entry| entry.is_current(settings)) {
+        let mut stored = self.0.lock();
+        if let Some(entry) = stored.as_ref().filter(|entry| entry.is_current(settings)) {
             return entry.discovery.clone();
         }
         let discovery = Provider::discover(settings.clone()).map(|found| found.map(Arc::new));
@@ -50,7 +50,7 @@ impl DiscoveryCache {
         // It must finish even if its callers disconnect.
         tokio::spawn(discovery.clone());
         let (settings, start) = (settings.clone(), Instant::now());
-        *held = Some(Entry { settings, start, discovery: discovery.clone() });
+        *stored = Some(Entry { settings, start, discovery: discovery.clone() });
         discovery
     }
 

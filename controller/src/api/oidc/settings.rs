@@ -19,10 +19,10 @@ const LIFETIMES: RangeInclusive<Duration> =
     Duration::from_secs(5 * 60)..=Duration::from_secs(7 * 24 * 3600);
 const LIFETIME_DEFAULT: Duration = Duration::from_secs(12 * 3600);
 
-/// Returns the settings to store. `held` supplies the client secret if `given` has none.
+/// Returns the settings to store. `stored` supplies the client secret if `given` has none.
 pub(in crate::api) fn check(
     given: &OidcProvider,
-    held: &OidcProvider,
+    stored: &OidcProvider,
 ) -> Result<OidcProvider, Refusal> {
     let issuer = given.issuer.trim().to_owned();
     if url("provider.issuer", &issuer)?.query().is_some() {
@@ -30,7 +30,7 @@ pub(in crate::api) fn check(
     }
     let client_id = line("provider.client_id", &given.client_id)?;
     let client_secret = match given.client_secret.trim() {
-        "" if (&issuer, &client_id) == (&held.issuer, &held.client_id) => &held.client_secret,
+        "" if (&issuer, &client_id) == (&stored.issuer, &stored.client_id) => &stored.client_secret,
         secret => secret,
     };
     if client_secret.len() > SECRET_BYTES_MAX || client_secret.contains(char::is_control) {
@@ -151,13 +151,13 @@ mod tests {
 
     #[test]
     fn the_secret_is_kept_only_for_the_same_issuer_and_client() {
-        let held = OidcProvider { client_secret: "hunter2".into(), ..minimal() };
-        let same = check(&minimal(), &held).unwrap();
+        let stored = OidcProvider { client_secret: "hunter2".into(), ..minimal() };
+        let same = check(&minimal(), &stored).unwrap();
         assert_eq!(same.client_secret, "hunter2");
         assert_eq!(same.redirect_urls, ["https://panel.example/"]);
-        assert_eq!(check(&same, &held).unwrap(), same);
+        assert_eq!(check(&same, &stored).unwrap(), same);
         let other = OidcProvider { issuer: "https://other.example".into(), ..minimal() };
-        assert_eq!(check(&other, &held).unwrap().client_secret, "");
+        assert_eq!(check(&other, &stored).unwrap().client_secret, "");
     }
 
     #[test]

@@ -102,7 +102,7 @@ pub(in crate::api) fn audited(cx: &Context<'_>, txn: Txn) -> Txn {
     match caller {
         Some(caller) if !txn.is_empty() => {
             let now = timestamp(cx.now.wall_ms);
-            let target = caller.held.get().map_or_else(|| target(&txn), |held| held.id.name());
+            let target = caller.held.get().map_or_else(|| target(&txn), |stored| stored.id.name());
             let entry = Some(entry(&caller, now, target, "OK".to_owned()));
             txn.put(&AuditRecord { id: record_id(cx.clock_ms(), cx.ids), entry })
         }

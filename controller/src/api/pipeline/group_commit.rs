@@ -322,9 +322,9 @@ impl Batch {
     fn write(&mut self, write: Write) {
         let (Write::Put { table, key, .. } | Write::Delete { table, key }) = &write;
         let row = (*table, key.clone());
-        let held = self.written.get(&row).and_then(|place| self.writes.get_mut(*place));
-        match (held, &write) {
-            (Some(held @ Write::Put { .. }), Write::Put { .. }) => *held = write,
+        let stored = self.written.get(&row).and_then(|place| self.writes.get_mut(*place));
+        match (stored, &write) {
+            (Some(stored @ Write::Put { .. }), Write::Put { .. }) => *stored = write,
             _ => {
                 self.written.insert(row, self.writes.len());
                 self.writes.push(write);

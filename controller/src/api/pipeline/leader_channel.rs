@@ -55,11 +55,11 @@ impl LeaderChannel {
             return Ok(None);
         }
         let mut leadership = self.store.leadership();
-        let known = |held: &Leadership| {
-            held.is_leader || held.leader.is_some_and(|leader| leader != self.member)
+        let known = |current: &Leadership| {
+            current.is_leader || current.leader.is_some_and(|leader| leader != self.member)
         };
-        let held = match timeout(LEADER_WAIT, leadership.wait_for(known)).await {
-            Ok(Ok(held)) => held.clone(),
+        let current = match timeout(LEADER_WAIT, leadership.wait_for(known)).await {
+            Ok(Ok(current)) => current.clone(),
             _ => {
                 return Err(Status::unavailable(format!(
                     "the cluster has no leader; waited {} s for an election",
@@ -67,10 +67,10 @@ impl LeaderChannel {
                 )));
             }
         };
-        if held.is_leader {
+        if current.is_leader {
             return Ok(None);
         }
-        let address = held.leader_address.as_deref();
+        let address = current.leader_address.as_deref();
         if forwarded {
             return Err(not_leading(address));
         }
@@ -101,7 +101,8 @@ impl LeaderChannel {
     pub(super) async fn leader_is_replaced(&self) {
         let mut leadership = self.store.leadership();
         let leader = leadership.borrow_and_update().leader;
-        let replaced = leadership.wait_for(|held| held.leader.is_some() && held.leader != leader);
+        let replaced =
+            leadership.wait_for(|current| current.leader.is_some() && current.leader != leader);
         if replaced.await.is_err() {
             std::future::pending::<()>().await;
         }

@@ -40,9 +40,9 @@ pub(in crate::api) fn member(status: &MemberStatus, world: &World) -> Member {
 
 pub(in crate::api) fn policy(world: &World) -> ClusterPolicy {
     let row = world.cluster.as_ref();
-    let held = row.and_then(|row| row.value.policy.clone()).unwrap_or_default();
+    let stored = row.and_then(|row| row.value.policy.clone()).unwrap_or_default();
     let machine_version = world.machine_version().number();
-    ClusterPolicy { etag: etag(row.map_or(0, |row| row.mod_revision)), machine_version, ..held }
+    ClusterPolicy { etag: etag(row.map_or(0, |row| row.mod_revision)), machine_version, ..stored }
 }
 
 pub(in crate::api) fn node(
@@ -130,7 +130,7 @@ pub(in crate::api) fn domain_with_usage(
         usage: usage.filter(|_| record.state() != DomainState::Lost),
         last_exit: record.last_exit,
         addresses: addresses.collect(),
-        floating_addresses: floating.map(|held| held.address.clone()).collect(),
+        floating_addresses: floating.map(|stored| stored.address.clone()).collect(),
         forwarding_nodes: routing::forwarding_nodes(world, record),
         spec: Some(spec),
         rescue_image: resource_name("images", &record.rescue_image),
@@ -207,19 +207,19 @@ fn backup_percent(record: &OperationRecord, view: &View, observed: &Observed) ->
 
 /// The status message, plus the copy progress of a cold migration, which is not stored.
 fn status(record: &OperationRecord, view: &View, observed: &Observed) -> String {
-    let held = record.status_message.clone();
+    let stored = record.status_message.clone();
     if record.kind() != OperationKind::MigrateDomain || !is_running(record) {
-        return held;
+        return stored;
     }
     let domain = DomainId::from_name(&record.target)
         .ok()
         .and_then(|id| view.get::<DomainRecord>(id.as_str()));
-    let Some(domain) = domain.map(|row| row.value) else { return held };
+    let Some(domain) = domain.map(|row| row.value) else { return stored };
     let copied = domain
         .migration
         .as_ref()
         .filter(|m| m.id == record.id && m.stage() == MigrationStage::ColdCopying);
-    let Some(migration) = copied else { return held };
+    let Some(migration) = copied else { return stored };
     let volumes: Vec<VolumeRecord> = domain
         .spec
         .iter()
@@ -228,8 +228,8 @@ fn status(record: &OperationRecord, view: &View, observed: &Observed) -> String 
         .filter_map(|id| view.get::<VolumeRecord>(id).map(|row| row.value))
         .collect();
     match cold::progress(observed, migration, volumes.iter()) {
-        Some(text) => format!("{held}; {text}"),
-        None => held,
+        Some(text) => format!("{stored}; {text}"),
+        None => stored,
     }
 }
 
@@ -238,19 +238,19 @@ fn live_report(
     view: &View,
     observed: &Observed,
 ) -> Option<MigrationReport> {
-    let held = record.migration.clone();
+    let stored = record.migration.clone();
     if record.kind() != OperationKind::MigrateDomain || !is_running(record) {
-        return held;
+        return stored;
     }
     let domain = DomainId::from_name(&record.target)
         .ok()
         .and_then(|id| view.get::<DomainRecord>(id.as_str()));
-    let Some(domain) = domain else { return held };
+    let Some(domain) = domain else { return stored };
     let Some(migration) = domain.value.migration.filter(|m| m.id == record.id) else {
-        return held;
+        return stored;
     };
     let reported = figures(observed, &migration, &domain.value.uid);
-    Some(merge_report(held.unwrap_or_default(), reported, &migration))
+    Some(merge_report(stored.unwrap_or_default(), reported, &migration))
 }
 
 fn live_move(row: &MoveRecord, view: &View, observed: &Observed) -> Option<PlannedMove> {

@@ -40,12 +40,12 @@ impl Service {
         let decided = self
             .decide(deadline, |cx, view| {
                 // An earlier attempt may have committed even though its result was lost.
-                let held = begun.as_ref().and_then(|id| view.get::<OperationRecord>(id.as_str()));
-                if let Some(held) = held {
-                    return Ok((Txn::new(), held.value));
+                let stored = begun.as_ref().and_then(|id| view.get::<OperationRecord>(id.as_str()));
+                if let Some(stored) = stored {
+                    return Ok((Txn::new(), stored.value));
                 }
-                if let Some(held) = find_operation(view, request_id, digest)? {
-                    return Ok((Txn::new(), held));
+                if let Some(stored) = find_operation(view, request_id, digest)? {
+                    return Ok((Txn::new(), stored));
                 }
                 self.check_history(cx.world, view)?;
                 let AcceptedOperation { txn, operation } = begin(cx, view)?;

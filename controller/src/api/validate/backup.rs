@@ -3,9 +3,12 @@
 use std::ops::RangeInclusive;
 
 use drover_backup::{Location, MasterPublicKey, Target};
-use drover_proto::v1::{BackupPolicy, BackupTarget, ClusterPolicy, FailoverMode, FailoverPolicy, RecreateDomainRequest};
+use drover_proto::v1::{
+    BackupPolicy, BackupTarget, ClusterPolicy, FailoverMode, FailoverPolicy, RecreateDomainRequest,
+};
 use drover_types::{
-    ADDRESSES_MAX, BackupId, BackupTargetId, DISKS_MAX, DayHours, DiskBytes, DomainId, INTERFACES_MAX, MIB, check_line, is_request_id,
+    ADDRESSES_MAX, BackupId, BackupTargetId, DISKS_MAX, DayHours, DiskBytes, DomainId,
+    INTERFACES_MAX, MIB, check_line, is_request_id,
 };
 use prost::Message;
 

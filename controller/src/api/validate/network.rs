@@ -132,11 +132,11 @@ pub(crate) fn network(given: Option<&Network>) -> Result<Network, Refusal> {
 /// The stored network with the fields of `given` that `paths` names, checked and in its canonical
 /// form.
 pub(crate) fn network_update(
-    held: &Network,
+    stored: &Network,
     given: &Network,
     paths: &[String],
 ) -> Result<Network, Refusal> {
-    let mut next = held.clone();
+    let mut next = stored.clone();
     macro_rules! replace {
         ($($field:ident)+; $($routing:ident)+) => {
             let accepted = [$(stringify!($field),)+ $(concat!("routing.", stringify!($routing))),+];
@@ -167,13 +167,13 @@ pub(crate) fn network_update(
         (&mut next.first_address, &mut next.ipv6_first_address),
         (&mut next.last_address, &mut next.ipv6_last_address),
     ] {
-        if either.contains(':') && held.subnet.is_empty() {
+        if either.contains(':') && stored.subnet.is_empty() {
             *ipv6 = std::mem::take(either);
         }
     }
     let keeps_ranges = !paths.iter().any(|path| path == "ranges");
     for field in by_version(&next)?.iter().flat_map(|fields| &fields[FIRST..]) {
-        if keeps_ranges && !field.value.is_empty() && has_ranges(held, is_ipv6(field)) {
+        if keeps_ranges && !field.value.is_empty() && has_ranges(stored, is_ipv6(field)) {
             let expected = "an empty value, because the network has ranges: change those";
             return Err(invalid(field.name, &excerpt(field.value), expected));
         }
@@ -181,12 +181,12 @@ pub(crate) fn network_update(
     // The bridge cannot change, and may be one that no request can name.
     let bridge = std::mem::take(&mut next.bridge);
     let next = Network { bridge, ..network(Some(&next))? };
-    for (field, held, now) in [
-        ("network.subnet", &held.subnet, &next.subnet),
-        ("network.ipv6_subnet", &held.ipv6_subnet, &next.ipv6_subnet),
+    for (field, stored, now) in [
+        ("network.subnet", &stored.subnet, &next.subnet),
+        ("network.ipv6_subnet", &stored.ipv6_subnet, &next.ipv6_subnet),
     ] {
-        if !held.is_empty() && held != now {
-            return Err(invalid(field, now, &format!("{held}: a subnet cannot be changed")));
+        if !stored.is_empty() && stored != now {
+            return Err(invalid(field, now, &format!("{stored}: a subnet cannot be changed")));
         }
     }
     Ok(next)
@@ -208,7 +208,7 @@ fn ranges(
     let parse = |(index, text): (usize, &String)| {
         let field = format!("{field}[{index}]");
         let range: AddressRange = text.parse().map_err(at(&field))?;
-        let mut pools = pools.iter().map(|held| held.pool);
+        let mut pools = pools.iter().map(|pool| pool.pool);
         let pool = pools.find(|pool| range.within(&pool.subnet().addresses()) == Some(range));
         let usable = pool.and_then(|pool| range.within(&pool.assignable()));
         usable.ok_or_else(|| {
@@ -227,7 +227,7 @@ fn macs(
     at_most(FIELD, given.len(), EXCEPTIONS_MAX)?;
     let parse = |(address, mac): (&String, &String)| {
         let address: InterfaceAddress = address.parse().map_err(at(FIELD))?;
-        if !pools.iter().any(|held| held.pool.subnet().contains(address)) {
+        if !pools.iter().any(|pool| pool.pool.subnet().contains(address)) {
             return Err(invalid(
                 FIELD,
                 &address.to_string(),
@@ -406,16 +406,16 @@ mod tests {
 
     #[test]
     fn an_update_replaces_only_the_masked_fields() {
-        let held =
+        let stored =
             given(&[("subnet", "10.0.0.0/24"), ("gateway", "10.0.0.1"), ("last", "10.0.0.9")]);
         let change = Network {
             ranges: texts(&["10.0.0.128/25", "10.0.0.20-10.0.0.29", "10.0.0.30"]),
             ..given(&[("gateway", "10.0.0.2"), ("last", "10.0.0.50"), ("subnet", "10.0.1.0/24")])
         };
-        let update = |held, path| network_update(held, &change, &texts(&[path]));
-        let expected = Network { last_address: "10.0.0.50".into(), ..held.clone() };
-        assert_eq!(update(&held, "last_address"), Ok(expected));
-        let ranged = update(&held, "ranges").unwrap();
+        let update = |stored, path| network_update(stored, &change, &texts(&[path]));
+        let expected = Network { last_address: "10.0.0.50".into(), ..stored.clone() };
+        assert_eq!(update(&stored, "last_address"), Ok(expected));
+        let ranged = update(&stored, "ranges").unwrap();
         assert_eq!(ranged.ranges, ["10.0.0.20-10.0.0.30", "10.0.0.128-10.0.0.254"]);
         assert_eq!((ranged.gateway.as_str(), ranged.last_address.as_str()), ("10.0.0.1", ""));
         for (path, field) in [

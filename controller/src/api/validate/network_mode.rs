@@ -234,15 +234,17 @@ mod tests {
 
     #[test]
     fn an_update_keeps_the_bridge_and_the_upstream() {
-        let held = Network { bridge: "dvrouted".into(), ..network(Some(&routed(|_| ()))).unwrap() };
+        let stored =
+            Network { bridge: "dvrouted".into(), ..network(Some(&routed(|_| ()))).unwrap() };
         let given = routed(|routing| (routing.upstream, routing.forward_seconds) = (1, 5));
-        let update = |held: &Network, path: &str| network_update(held, &given, &[path.to_owned()]);
-        let mut expected = held.clone();
+        let update =
+            |stored: &Network, path: &str| network_update(stored, &given, &[path.to_owned()]);
+        let mut expected = stored.clone();
         expected.routing.get_or_insert_default().forward_seconds = 5;
-        assert_eq!(update(&held, "routing.forward_seconds"), Ok(expected));
+        assert_eq!(update(&stored, "routing.forward_seconds"), Ok(expected));
         for path in ["routing", "routing.upstream", "routing.ipv6_prefix_length", "mode", "tenant"]
         {
-            assert!(update(&held, path).unwrap_err().to_string().starts_with("update_mask: "));
+            assert!(update(&stored, path).unwrap_err().to_string().starts_with("update_mask: "));
         }
         let refused = update(&with_mode(NetworkMode::Unspecified), "routing.node").unwrap_err();
         assert!(refused.to_string().starts_with("network.routing: "), "{refused}");

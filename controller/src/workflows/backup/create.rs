@@ -220,8 +220,8 @@ pub(super) fn origin<'a>(
     disk: &'a BackupContentDisk,
 ) -> (&'a str, &'a str) {
     let mut disks = content_of(backup).spec.iter().flat_map(|spec| &spec.disks);
-    let held = disks.find(|held| held.volume.strip_prefix("volumes/") == Some(&disk.volume));
-    let image = held.map_or("", |held| held.image.trim_start_matches("images/"));
+    let stored = disks.find(|stored| stored.volume.strip_prefix("volumes/") == Some(&disk.volume));
+    let image = stored.map_or("", |stored| stored.image.trim_start_matches("images/"));
     let revision = world.backups.get(&backup.id).map_or(0, |row| row.create_revision);
     match disk.origin_digest.as_str() {
         "" => (image, install::digest_at(world, image, revision)),
@@ -232,7 +232,8 @@ pub(super) fn origin<'a>(
 /// Releases the domain and queues the upload once the snapshot is taken.
 pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     let cx = update.cx;
-    let id = update.operation.as_ref().map(|held| held.backup.clone()).unwrap_or_default();
+    let id =
+        update.operation.as_ref().map(|operation| operation.backup.clone()).unwrap_or_default();
     let Some(row) = cx.world.backups.get(&id) else {
         return update.end(OperationState::Failed, Some(resource_is_gone()));
     };
@@ -251,7 +252,10 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
                 txn.unchanged(row).put(&BackupRecord { content, job, ..row.value.clone() })
             });
             update.status("queued on its node");
-            update.operation.iter_mut().for_each(|held| set_deadline(&cx, held, QUEUE_WAIT_MS));
+            update
+                .operation
+                .iter_mut()
+                .for_each(|operation| set_deadline(&cx, operation, QUEUE_WAIT_MS));
             update.domain.operation.clear();
         }
     }

@@ -51,8 +51,8 @@ pub(super) fn refresh(cx: &Context<'_>, series: &mut BackupSeriesRecord, rows: &
         series.clock_offset_ms = offset_ms;
     } else if series.clock_offset_ms.abs_diff(offset_ms) > JUMP_MS {
         series.clock_offset_ms = offset_ms;
-        let held = ready(rows).map(|row| (row.value.id.clone(), cx.clock_ms() + GRACE_MS));
-        series.kept_until_clock_ms.extend(held);
+        let stored = ready(rows).map(|row| (row.value.id.clone(), cx.clock_ms() + GRACE_MS));
+        series.kept_until_clock_ms.extend(stored);
     }
     // The clock has been steady for a whole grace period, so this time is the wrong one.
     if series.kept_until_clock_ms.is_empty() && is_future(series.damaged_ms, cx.now.wall_ms) {

@@ -399,21 +399,21 @@ impl<'a> JobUpdate<'a> {
     }
 
     fn succeed(&self, job: &BackupJob, reported: &ObservedJob) -> Txn {
-        let (cx, held) = (&self.cx, &self.row.value);
+        let (cx, stored) = (&self.cx, &self.row.value);
         let mut backup = BackupRecord { state_reason: String::new(), ..self.without_job() };
         backup.set_state(BackupState::Ready);
         let mut txn = self.end_operation(None);
-        match held.state() {
+        match stored.state() {
             BackupState::Deleting => {
                 let txn = self.event(txn, EventSeverity::Info, Reason::BackupDeleted, "deleted");
-                return self.unblock_sibling(txn).delete::<BackupRecord>(held.id.clone());
+                return self.unblock_sibling(txn).delete::<BackupRecord>(stored.id.clone());
             }
             BackupState::Creating => {
                 (backup.read_bytes, backup.uploaded_bytes) =
                     (reported.read_bytes, reported.uploaded_bytes);
                 let [read, uploaded] = [backup.read_bytes, backup.uploaded_bytes].map(format_size);
                 let message =
-                    format!("read {read}, uploaded {uploaded} to backupTargets/{}", held.target);
+                    format!("read {read}, uploaded {uploaded} to backupTargets/{}", stored.target);
                 txn = self.event(txn, EventSeverity::Info, Reason::BackupCreated, &message);
                 if let Some(snapshot) =
                     self.snapshot().filter(|row| !self.can_compare(job, &row.value))
@@ -448,16 +448,16 @@ impl<'a> JobUpdate<'a> {
 
     /// Ends the job. The schedule repeats a verification or deletion later.
     fn fail(&self, why: OperationError) -> Txn {
-        let held = &self.row.value;
-        let mut backup = failed(&self.cx, held, &why.message);
-        if held.state() != BackupState::Creating {
-            backup.state = held.state;
+        let stored = &self.row.value;
+        let mut backup = failed(&self.cx, stored, &why.message);
+        if stored.state() != BackupState::Creating {
+            backup.state = stored.state;
         }
-        if held.state() == BackupState::Damaged {
-            backup.state_reason.clone_from(&held.state_reason);
+        if stored.state() == BackupState::Damaged {
+            backup.state_reason.clone_from(&stored.state_reason);
         }
         let mut txn = Txn::new().put(&backup);
-        if why.reason != Reason::Cancelled && !health::is_retry(self.cx.world, held) {
+        if why.reason != Reason::Cancelled && !health::is_retry(self.cx.world, stored) {
             txn = self.event(txn, EventSeverity::Error, Reason::BackupFailed, &why.message);
         }
         txn.and(self.end_operation(Some(why)))

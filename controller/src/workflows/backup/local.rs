@@ -43,7 +43,13 @@ pub fn describe(
         domain: domain.name.trim_start_matches("domains/").to_owned(),
         domain_uid: domain.uid,
         time: request.backup_time,
-        contract: Some(Contract { plan, plan_version, add_ons, traffic_reset_day, ..unsold.clone() }),
+        contract: Some(Contract {
+            plan,
+            plan_version,
+            add_ons,
+            traffic_reset_day,
+            ..unsold.clone()
+        }),
         external_id: domain.external_id,
         ..BackupContent::default()
     };

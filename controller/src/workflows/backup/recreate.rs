@@ -8,8 +8,7 @@ use drover_proto::v1::{
     Address, BackupPolicy, Contract, Disk, DomainSpec, NetworkInterface, Plan, RestoreAsDomain,
 };
 use drover_types::{
-    ADDRESSES_MAX, FieldError, InterfaceAddress, NetworkId, PlanId, Reason, Rejection,
-    TenantId,
+    ADDRESSES_MAX, FieldError, InterfaceAddress, NetworkId, PlanId, Reason, Rejection, TenantId,
 };
 
 use super::{create, local, series};

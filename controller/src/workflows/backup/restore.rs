@@ -353,9 +353,9 @@ fn stop(update: &mut DomainUpdate<'_>) {
     }
 }
 
-fn plug(update: &mut DomainUpdate<'_>, held: &OperationRecord) {
+fn plug(update: &mut DomainUpdate<'_>, stored: &OperationRecord) {
     let cx = update.cx;
-    let row = held.staged.keys().find_map(|id| cx.world.volumes.get(id));
+    let row = stored.staged.keys().find_map(|id| cx.world.volumes.get(id));
     let is_steady = is_at_rest(&update.domain) || update.domain.state() == DomainState::Running;
     let Some(row) = row.filter(|_| is_steady) else { return };
     let mut volume = row.value.clone();
@@ -363,7 +363,8 @@ fn plug(update: &mut DomainUpdate<'_>, held: &OperationRecord) {
     let how = AttachOptions { read_only: true, limits, ..AttachOptions::default() };
     attach::add_disk(&cx, &mut update.domain, &mut volume, &how);
     update.write(|txn| txn.unchanged(row).put(&volume));
-    let message = format!("a disk of backups/{} is attached as volumes/{}", held.backup, volume.id);
+    let message =
+        format!("a disk of backups/{} is attached as volumes/{}", stored.backup, volume.id);
     update.event(EventSeverity::Info, Reason::BackupRestored, message);
     if let Some(operation) = &mut update.operation {
         operation.staged.clear();

@@ -75,19 +75,19 @@ mod tests {
         let policy =
             BackupPolicy { keep_daily: 3, keep_weekly: 2, keep_monthly: 3, ..Default::default() };
         let start = "2026-01-01T02:00:00Z".parse::<Timestamp>().unwrap().as_millisecond();
-        let (mut all, mut held) = (Vec::new(), Vec::new());
+        let (mut all, mut stored) = (Vec::new(), Vec::new());
         // Twice a day until Wednesday, 15 April.
         for number in 0..2 * 105 {
             all.push(start + number * DAY_MS / 2);
-            held.extend(all.last());
-            held = kept(&policy, &held).into_iter().map(|index| held[index]).collect();
+            stored.extend(all.last());
+            stored = kept(&policy, &stored).into_iter().map(|index| stored[index]).collect();
             let at_once: Vec<_> = kept(&policy, &all).into_iter().map(|index| all[index]).collect();
-            assert_eq!(held, at_once);
+            assert_eq!(stored, at_once);
         }
         let text =
             |ms: &i64| Timestamp::from_millisecond(*ms).unwrap().to_string()[5..13].to_owned();
         let expected = ["02-28T14", "03-31T14", "04-12T14", "04-13T14", "04-14T14", "04-15T14"];
-        assert_eq!(held.iter().map(text).collect::<Vec<_>>(), expected);
+        assert_eq!(stored.iter().map(text).collect::<Vec<_>>(), expected);
     }
 
     #[test]

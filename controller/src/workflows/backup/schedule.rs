@@ -83,7 +83,8 @@ pub(crate) fn schedule_of<'a>(
     world: &'a World,
     domain: &'a DomainRecord,
 ) -> Option<&'a BackupPolicy> {
-    let is_terminated = domain.contract.as_ref().is_some_and(|held| held.terminate_time.is_some());
+    let is_terminated =
+        domain.contract.as_ref().is_some_and(|contract| contract.terminate_time.is_some());
     let applies =
         !is_terminated && !is_importing(domain) && domain.state() != DomainState::Deleting;
     world.backup_policy(domain).filter(|policy| applies && policy.interval.is_some())
@@ -270,15 +271,15 @@ fn maintain(
 }
 
 /// Updates the fields of a series that depend on the time and on its domain's policies.
-fn refresh(cx: &Context<'_>, held: &BackupSeriesRecord, rows: &[&Row]) -> Option<Txn> {
-    let mut series = held.clone();
+fn refresh(cx: &Context<'_>, stored: &BackupSeriesRecord, rows: &[&Row]) -> Option<Txn> {
+    let mut series = stored.clone();
     let txn = expiry::refresh(cx, &mut series, rows).term_is(cx.term);
     // A lost node could not confirm a new lease, so a passing obstacle must not withdraw the old one.
-    let domain = cx.world.same_domain(&held.domain, &held.id);
+    let domain = cx.world.same_domain(&stored.domain, &stored.id);
     if let Some(row) = domain.filter(|row| !cx.is_lost(&row.value.node)) {
         series.blocks_rebuild = source::is_blocked(cx, &row.value);
     }
-    (series != *held).then(|| series::write(cx, txn, &series))
+    (series != *stored).then(|| series::write(cx, txn, &series))
 }
 
 /// The backup that the schedule verifies.

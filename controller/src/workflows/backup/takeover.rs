@@ -91,12 +91,12 @@ pub fn take_over(cx: &Context<'_>, writers: &[(String, TargetWriter)]) -> Result
 /// Stores the writer that a target records. Empty if that is known.
 pub fn note_writer(cx: &Context<'_>, id: &str, writer: &TargetWriter) -> Txn {
     let Some(row) = cx.world.backups.targets.get(id) else { return Txn::new() };
-    let held = row.value.target.clone().unwrap_or_default();
-    if held.writer.as_ref() == Some(writer) {
+    let stored = row.value.target.clone().unwrap_or_default();
+    if stored.writer.as_ref() == Some(writer) {
         return Txn::new();
     }
     let mut txn = Txn::new().term_is(cx.term).unchanged(row);
-    let mut changed = BackupTarget { writer: Some(writer.clone()), ..held };
+    let mut changed = BackupTarget { writer: Some(writer.clone()), ..stored };
     let mut cluster_state_clock_ms = row.value.cluster_state_clock_ms;
     if let Some(message) = target::taken_over(&changed) {
         let reason = Reason::BackupTargetTakenOver;

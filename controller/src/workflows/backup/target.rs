@@ -126,7 +126,8 @@ pub fn delete(cx: &Context<'_>, id: &BackupTargetId, forget: bool) -> Result<(Tx
             format!("{name} is used by {user}: {hint}"),
         )
     };
-    let names_it = |policy: Option<&BackupPolicy>| policy.is_some_and(|held| held.target == name);
+    let names_it =
+        |policy: Option<&BackupPolicy>| policy.is_some_and(|policy| policy.target == name);
     let plans = world.sales.plans.values().filter_map(|row| row.value.versions.last());
     let plans = plans.filter(|plan| names_it(plan.backup.as_ref())).map(|plan| plan.name.clone());
     let domains = world.domains.iter().filter(|(_, row)| names_it(world.backup_policy(&row.value)));

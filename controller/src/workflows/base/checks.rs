@@ -54,8 +54,8 @@ pub(crate) fn require_idle_domain<'a>(
 
 /// The error for a resource that an operation holds, including whether that can be cancelled.
 pub(crate) fn busy(cx: &Context<'_>, name: String, operation: &str) -> Refusal {
-    let held = cx.world.operation(&OperationId::trusted(operation));
-    let cancellable = held.is_some_and(|held| is_cancellable(held, target(cx, held)));
+    let stored = cx.world.operation(&OperationId::trusted(operation));
+    let cancellable = stored.is_some_and(|stored| is_cancellable(stored, target(cx, stored)));
     Refusal::Busy { name, operation: operation.to_owned(), cancellable }
 }
 
@@ -107,9 +107,9 @@ pub fn check_in_service(domain: &DomainRecord) -> Result<(), Refusal> {
     };
     let subject = domain_id(domain).name();
     let (reason, message) = match &contract.suspension {
-        Some(held) if contract.terminate_time.is_none() => (
+        Some(stored) if contract.terminate_time.is_none() => (
             Reason::Suspended,
-            format!("{subject} is suspended ({}): billing must unsuspend it first", held.reason),
+            format!("{subject} is suspended ({}): billing must unsuspend it first", stored.reason),
         ),
         _ => (
             Reason::Terminated,

@@ -132,9 +132,9 @@ impl WorkQueue {
             } else if change.is::<GarbageRecord>() {
                 self.add_garbage(now, change);
             } else if change.is::<NetworkRecord>() {
-                let [held, network] =
+                let [stored, network] =
                     [before, now].map(|world| world.networks.get(key)?.value.network.as_ref());
-                if let Some(network) = network.filter(|_| held.is_some() && held != network) {
+                if let Some(network) = network.filter(|_| stored.is_some() && stored != network) {
                     self.domains.extend(now.domains_in(network).into_iter().cloned());
                 }
             } else if change.is::<ImageRecord>() {

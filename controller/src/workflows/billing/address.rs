@@ -64,7 +64,7 @@ pub(super) fn added_event(cx: &Context<'_>, domain: &DomainRecord, address: &str
 pub(crate) fn add_to_interface(world: &World, nic: &mut NetworkInterface, added: &Address) {
     // The first address of an IP version determines the route.
     match is_ipv6(&added.address) {
-        version if nic.addresses.iter().any(|held| is_ipv6(held) == version) => {}
+        version if nic.addresses.iter().any(|address| is_ipv6(address) == version) => {}
         true => {
             (nic.ipv6_prefix_length, nic.ipv6_gateway) =
                 (added.prefix_length, added.gateway.clone())
@@ -105,7 +105,7 @@ pub(super) fn release(
         .flat_map(|spec| &mut spec.interfaces)
         .filter(|nic| nic.addresses.contains(address))
     {
-        nic.addresses.retain(|held| held != address);
+        nic.addresses.retain(|stored| stored != address);
         nic.from_other_networks.retain(|other| other.address != *address);
         prefixes::update(cx.world, nic);
         // Anti-spoofing does not check an interface without addresses.
@@ -121,7 +121,7 @@ pub(super) fn release(
             ));
         }
         // The first remaining address of this IP version determines the route.
-        let first = nic.addresses.iter().find(|held| is_ipv6(held) == is_ipv6(address));
+        let first = nic.addresses.iter().find(|stored| is_ipv6(stored) == is_ipv6(address));
         let other = nic.from_other_networks.iter().find(|other| Some(&other.address) == first);
         if first.is_none() || other.is_some() {
             let gateway = if is_ipv6(address) { &mut nic.ipv6_gateway } else { &mut nic.gateway };
@@ -157,11 +157,11 @@ pub fn set_reverse_dns(
     let row = known_domain(cx, id)?;
     let parsed = parse(address)?;
     let mut floating = row.value.floating_addresses.iter();
-    if let Some(held) = floating.find(|held| held.address.parse() == Ok(parsed)) {
+    if let Some(stored) = floating.find(|stored| stored.address.parse() == Ok(parsed)) {
         let expected = format!(
             "an address that is not floating: set reverse_dns of floatingAddresses/{0} with \
              UpdateFloatingAddress (vpsctl floating reverse-dns {0} NAME)",
-            held.id
+            stored.id
         );
         return Err(FieldError::new("address", address, expected).into());
     }
@@ -169,8 +169,8 @@ pub fn set_reverse_dns(
         address if is_in_prefix(&row.value, address) => address.to_string(),
         _ => find_address(&row.value, address)?,
     };
-    let is_private = ip_addresses(&row.value).any(|held| *held == address)
-        && provider_addresses(&row.value).all(|held| *held != address);
+    let is_private = ip_addresses(&row.value).any(|stored| *stored == address)
+        && provider_addresses(&row.value).all(|stored| *stored != address);
     if is_private {
         return Err(
             FieldError::new("address", address, "an address outside private networks").into()
@@ -232,8 +232,8 @@ fn event(
 /// Finds the address among the domain's addresses, and returns its stored form.
 fn find_address(domain: &DomainRecord, text: &str) -> Result<String, FieldError> {
     let address = parse(text)?;
-    let held = ip_addresses(domain).find(|held| held.parse() == Ok(address));
-    held.cloned().ok_or_else(|| FieldError::new("address", text, "one of the domain's addresses"))
+    let stored = ip_addresses(domain).find(|stored| stored.parse() == Ok(address));
+    stored.cloned().ok_or_else(|| FieldError::new("address", text, "one of the domain's addresses"))
 }
 
 fn is_in_prefix(domain: &DomainRecord, address: InterfaceAddress) -> bool {

@@ -48,7 +48,7 @@ pub fn change_plan(
     let (before, plan) = (&known_domain(cx, id)?.value, change.plan);
     let old = cx.world.sales.plan_of(before).cloned().unwrap_or_default();
     check_location(cx, before, &old, plan)?;
-    let had = before.contract.as_ref().and_then(|held| held.add_ons).unwrap_or_default();
+    let had = before.contract.as_ref().and_then(|contract| contract.add_ons).unwrap_or_default();
     let add_ons = change.add_ons.unwrap_or(had);
     let spec = before.spec.clone().unwrap_or_default();
     let resize = resize(&spec, &old, change, (had, add_ons))?;
@@ -77,9 +77,9 @@ pub fn change_plan(
     }
     let message = format!("changed to {} version {}", plan.name, plan.version);
     txn = txn.put(&cx.event(EventSeverity::Info, id.name(), Reason::PlanChanged, message));
-    let (held, used) = (contract.clone(), periods::so_far(view, before, cx.now));
+    let (existing, used) = (contract.clone(), periods::so_far(view, before, cx.now));
     txn = traffic::apply(cx, txn, id, contract, (&old, plan), used);
-    report_thresholds(&held, contract, plan, &mut answer);
+    report_thresholds(&existing, contract, plan, &mut answer);
 
     let sizes = [
         ("vcpus", resize.vcpus != spec.vcpus),
@@ -108,7 +108,7 @@ fn report_thresholds(
     plan: &Plan,
     answer: &mut ChangePlanResponse,
 ) {
-    let [was, is] = [before, now].map(|held| suspension::has(held, SuspensionCause::Traffic));
+    let [was, is] = [before, now].map(|stored| suspension::has(stored, SuspensionCause::Traffic));
     answer.suspends_for_traffic = is && !was;
     let (had, has) = (before.bits_per_second, now.bits_per_second);
     if has != plan.bits_per_second && traffic::lower_limit(had, has) != had {

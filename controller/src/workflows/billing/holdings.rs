@@ -36,8 +36,9 @@ pub(super) fn records(
     let hour_of = |time: Option<&prost_types::Timestamp>| time.map_or(0, millis) / HOUR_MS;
     let first = hour_of(tenant.and_then(|tenant| tenant.create_time.as_ref()));
     let record = |hour: i64| {
-        let held = unassigned.iter().filter(|held| hour_of(held.create_time.as_ref()) <= hour);
-        let count = |ipv6| held.clone().filter(|held| held.ipv6 == ipv6).count() as u32;
+        let stored =
+            unassigned.iter().filter(|stored| hour_of(stored.create_time.as_ref()) <= hour);
+        let count = |ipv6| stored.clone().filter(|stored| stored.ipv6 == ipv6).count() as u32;
         let amounts = TenantUsageRecord {
             unassigned_ipv4_addresses: count(false),
             unassigned_ipv6_addresses: count(true),

@@ -23,9 +23,10 @@ use crate::workflows::base::time::timestamp;
 /// The domain does not exist or is being deleted, or its node's agent is too old.
 pub fn isolate(cx: &Context<'_>, id: &DomainId, reason: &str) -> Result<(Txn, Contract), Refusal> {
     let (txn, contract) = change(cx, id, Reason::DomainIsolated, |domain| {
-        let held = &mut domain.contract.get_or_insert_default().isolation;
-        let time = held.as_ref().map_or_else(|| Some(timestamp(cx.now.wall_ms)), |held| held.time);
-        *held = Some(Isolation { reason: reason.to_owned(), time });
+        let stored = &mut domain.contract.get_or_insert_default().isolation;
+        let time =
+            stored.as_ref().map_or_else(|| Some(timestamp(cx.now.wall_ms)), |stored| stored.time);
+        *stored = Some(Isolation { reason: reason.to_owned(), time });
         reason.to_owned()
     })?;
     check_agents(cx, id, &known_domain(cx, id)?.value)?;
@@ -38,8 +39,8 @@ pub fn isolate(cx: &Context<'_>, id: &DomainId, reason: &str) -> Result<(Txn, Co
 /// The domain does not exist, or is being deleted.
 pub fn end(cx: &Context<'_>, id: &DomainId) -> Result<(Txn, Contract), Refusal> {
     change(cx, id, Reason::DomainIsolationEnded, |domain| {
-        let held = domain.contract.as_mut().and_then(|contract| contract.isolation.take());
-        format!("isolation ended; its reason was: {}", held.unwrap_or_default().reason)
+        let stored = domain.contract.as_mut().and_then(|contract| contract.isolation.take());
+        format!("isolation ended; its reason was: {}", stored.unwrap_or_default().reason)
     })
 }
 

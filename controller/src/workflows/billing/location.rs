@@ -73,7 +73,7 @@ pub fn update(
 ) -> Result<Txn, Refusal> {
     let row = find(cx.world, id)?;
     check_etag(&id.name(), etag, row.mod_revision)?;
-    let create_time = row.value.location.as_ref().and_then(|held| held.create_time);
+    let create_time = row.value.location.as_ref().and_then(|location| location.create_time);
     write(cx, Txn::new().unchanged(row), id, given, create_time)
 }
 

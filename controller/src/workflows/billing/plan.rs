@@ -108,7 +108,7 @@ fn add_version(
     let rules = given.provider_rules.clone().or_else(|| last?.provider_rules.clone());
     let plan = Plan {
         version,
-        provider_rules: rules.filter(|held| !held.rules.is_empty()),
+        provider_rules: rules.filter(|rules| !rules.rules.is_empty()),
         backup,
         failover,
         cpu_cap_percent: kept(given, last, |plan| plan.cpu_cap_percent),

@@ -8,7 +8,8 @@ use crate::model::{BackupRecord, DomainRecord, World, content_of, disk_bytes, pr
 pub(super) fn provisioned(world: &World, domain: &DomainRecord) -> Provisioned {
     let contract = domain.contract.clone().unwrap_or_default();
     let addresses = |ipv6| {
-        let floating = domain.floating_addresses.iter().map(|held| &held.address);
+        let floating =
+            domain.floating_addresses.iter().map(|floating_address| &floating_address.address);
         let all = provider_addresses(domain).chain(floating);
         all.filter(|address| address.contains(':') == ipv6).count() as u32
     };

@@ -33,11 +33,11 @@ pub fn create(
     given: &SshKey,
 ) -> Result<(Txn, SshKey), Refusal> {
     let owner = known_tenant(cx.world, tenant)?;
-    let held = list(view, tenant);
-    if let Some(same) = held.iter().find(|key| key.fingerprint == given.fingerprint) {
+    let stored = list(view, tenant);
+    if let Some(same) = stored.iter().find(|key| key.fingerprint == given.fingerprint) {
         return Err(Refusal::AlreadyExists { name: same.name.clone() });
     }
-    if held.len() >= SSH_KEYS_MAX {
+    if stored.len() >= SSH_KEYS_MAX {
         let message = format!("an account can have {SSH_KEYS_MAX} SSH keys: delete one first");
         return Err(Refusal::Quota { subject: tenant.name(), message });
     }

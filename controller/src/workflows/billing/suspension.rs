@@ -25,13 +25,13 @@ pub(super) fn cause_of(suspension: &Suspension) -> Cause {
 
 pub(super) fn has(contract: &Contract, cause: Cause) -> bool {
     let mut all = contract.suspension.iter().chain(&contract.other_suspensions);
-    all.any(|held| cause_of(held) == cause)
+    all.any(|stored| cause_of(stored) == cause)
 }
 
 /// Adds a suspension, or updates the reason of the one with this cause.
 pub(super) fn impose(contract: &mut Contract, cause: Cause, reason: &str, now: Now) {
-    edit(contract, |all| match all.iter_mut().find(|held| cause_of(held) == cause) {
-        Some(held) => reason.clone_into(&mut held.reason),
+    edit(contract, |all| match all.iter_mut().find(|stored| cause_of(stored) == cause) {
+        Some(stored) => reason.clone_into(&mut stored.reason),
         None => all.push(Suspension {
             reason: reason.to_owned(),
             time: Some(timestamp(now.wall_ms)),
@@ -45,7 +45,7 @@ pub(super) fn impose(contract: &mut Contract, cause: Cause, reason: &str, now: N
 /// Receivers of `DOMAIN_UNSUSPENDED` expect that the domain can run again.
 pub(super) fn lift(contract: &mut Contract, cause: Cause) -> Option<(Reason, String)> {
     let lifted = edit(contract, |all| {
-        all.iter().position(|held| cause_of(held) == cause).map(|at| all.remove(at))
+        all.iter().position(|stored| cause_of(stored) == cause).map(|at| all.remove(at))
     })?;
     let name = |cause| CAUSES.iter().find(|(other, _)| *other == cause).map_or("", |own| own.1);
     let news = format!("the suspension for {} was lifted", name(cause));
@@ -62,7 +62,7 @@ fn edit<T>(contract: &mut Contract, change: impl FnOnce(&mut Vec<Suspension>) ->
     let mut all = Vec::from_iter(contract.suspension.take());
     all.append(&mut contract.other_suspensions);
     let result = change(&mut all);
-    all.sort_by_key(|held| CAUSES.iter().position(|(cause, _)| *cause == cause_of(held)));
+    all.sort_by_key(|stored| CAUSES.iter().position(|(cause, _)| *cause == cause_of(stored)));
     let mut all = all.into_iter();
     (contract.suspension, contract.other_suspensions) = (all.next(), all.collect());
     result

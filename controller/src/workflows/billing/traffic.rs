@@ -34,12 +34,13 @@ pub(super) fn enforce(
     row: &Versioned<DomainRecord>,
     period: Consumed,
 ) -> Txn {
-    let (Some(plan), Some(held)) = (cx.world.sales.plan_of(&row.value), &row.value.contract) else {
+    let (Some(plan), Some(stored)) = (cx.world.sales.plan_of(&row.value), &row.value.contract)
+    else {
         return txn;
     };
-    let mut contract = held.clone();
+    let mut contract = stored.clone();
     let txn = apply(cx, txn, &domain_id(&row.value), &mut contract, (plan, plan), period);
-    if contract == *held {
+    if contract == *stored {
         return txn;
     }
     txn.unchanged(row).put(&DomainRecord { contract: Some(contract), ..row.value.clone() })

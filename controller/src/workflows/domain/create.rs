@@ -71,9 +71,9 @@ pub(crate) fn create_domain_from(
     if let Some(row) = cx.world.domains.get(&new.id) {
         let name = new.id.name();
         // A failed creation keeps the name until it has been rolled back.
-        let held = row.value.operation.clone();
+        let stored = row.value.operation.clone();
         return Err(match row.value.state() {
-            DomainState::Deleting if !held.is_empty() => busy(cx, name, &held),
+            DomainState::Deleting if !stored.is_empty() => busy(cx, name, &stored),
             _ => Refusal::AlreadyExists { name },
         });
     }

@@ -20,12 +20,12 @@ pub fn set_firewall(
     given: &Firewall,
     etag: &str,
 ) -> Result<Txn, Refusal> {
-    let held = known_domain(cx, id)?.value.spec.as_ref().and_then(|spec| spec.firewall.clone());
+    let stored = known_domain(cx, id)?.value.spec.as_ref().and_then(|spec| spec.firewall.clone());
     let firewall = Firewall {
         incoming: given.incoming,
         outgoing: given.outgoing,
         rules: given.rules.clone(),
-        ..held.unwrap_or_default()
+        ..stored.unwrap_or_default()
     };
     let spec = DomainSpec { firewall: Some(firewall), ..DomainSpec::default() };
     update_domain(cx, id, &spec, Fields { firewall: true, ..Fields::default() }, etag)

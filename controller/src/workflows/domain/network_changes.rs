@@ -19,7 +19,10 @@ fn drop_foreign(update: &mut DomainUpdate<'_>) {
     for row in cx.world.floating_addresses_of(&stored.value) {
         if floating::is_foreign(cx.world, &row.value, &stored.value) && !update.is_removed() {
             let mut record = row.value.clone();
-            update.domain.floating_addresses.retain(|held| held.id != record.id);
+            update
+                .domain
+                .floating_addresses
+                .retain(|floating_address| floating_address.id != record.id);
             update.write(|txn| {
                 floating::take(&cx, txn, &mut record, &stored.value).unchanged(row).put(&record)
             });

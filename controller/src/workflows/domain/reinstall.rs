@@ -216,12 +216,12 @@ fn restore_system(
 /// ignore it otherwise. Only a restore may also change that id, because cloud-init then regenerates
 /// the SSH host keys.
 fn update_seed(cx: &Context<'_>, domain: &mut DomainRecord, reinstall: &Reinstall) {
-    if let Some(held) = domain.spec.as_mut().and_then(|spec| spec.cloud_init.as_mut()) {
+    if let Some(stored) = domain.spec.as_mut().and_then(|spec| spec.cloud_init.as_mut()) {
         if reinstall.clear_ssh_keys {
-            held.ssh_authorized_keys.clear();
+            stored.ssh_authorized_keys.clear();
         }
         if reinstall.clear_user_data {
-            held.user_data.clear();
+            stored.user_data.clear();
         }
     }
     let Some(CloudInit { host_name, ssh_authorized_keys, user_data }) = &reinstall.cloud_init

@@ -48,9 +48,9 @@ pub fn rescue_domain(
     let row = resting(cx, id)?;
     check_in_service(&row.value)?;
     if is_rescued(&row.value) {
-        let held = &row.value.rescue_image;
+        let stored = &row.value.rescue_image;
         let message = format!(
-            "{} is already in rescue mode with images/{held}: start it, or end the rescue first",
+            "{} is already in rescue mode with images/{stored}: start it, or end the rescue first",
             id.name()
         );
         return Err(Refusal::precondition(id.name(), Reason::Rescued, message));

@@ -85,8 +85,8 @@ pub fn resize_domain(
 
     let mut operation = new_operation(cx, OperationKind::ResizeDomain, id.name(), GROW_WAIT_MS);
     let mut txn = Txn::new();
-    for (held, volume) in &grown {
-        txn = txn.unchanged(held).put(volume);
+    for (stored, volume) in &grown {
+        txn = txn.unchanged(stored).put(volume);
     }
     let before = needs(&row.value);
     let after = needs(&domain);
@@ -163,12 +163,12 @@ fn disks<'a>(
     let (mut grown, mut more) = (Vec::new(), PoolNeeds::new());
     let Some(spec) = &mut domain.spec else { return Ok((grown, more)) };
     for (index, resize) in wanted.iter().enumerate() {
-        let held = volume_at(cx, &spec.disks, &format!("disks[{index}].disk"), resize.disk)?;
+        let stored = volume_at(cx, &spec.disks, &format!("disks[{index}].disk"), resize.disk)?;
         let Some(disk) = spec.disks.get_mut(resize.disk as usize) else { continue };
         if let Some(limits) = resize.limits {
             disk.limits = (limits != Default::default()).then_some(limits);
         }
-        let has = held.value.size_bytes;
+        let has = stored.value.size_bytes;
         if resize.size_bytes == 0 || resize.size_bytes == has {
             continue;
         }
@@ -178,7 +178,7 @@ fn disks<'a>(
                 value: resize.size_bytes.to_string(),
                 expected: format!(
                     "{has}: volumes/{} stores UEFI variables and cannot be resized",
-                    held.value.id
+                    stored.value.id
                 ),
             });
         }
@@ -188,16 +188,16 @@ fn disks<'a>(
                 value: resize.size_bytes.to_string(),
                 expected: format!(
                     "at least {has}, the current size of volumes/{}: volumes cannot shrink",
-                    held.value.id
+                    stored.value.id
                 ),
             });
         }
-        if held.value.state() == VolumeState::Failed {
-            let name = format!("volumes/{}", held.value.id);
+        if stored.value.state() == VolumeState::Failed {
+            let name = format!("volumes/{}", stored.value.id);
             return Err(Refusal::Precondition {
                 message: format!(
                     "{name} is FAILED ({}) and cannot be resized: reinstall the disk first",
-                    held.value.state_reason
+                    stored.value.state_reason
                 )
                 .into(),
                 subject: name,
@@ -205,8 +205,9 @@ fn disks<'a>(
             });
         }
         disk.size_bytes = resize.size_bytes;
-        *more.entry(held.value.pool.clone()).or_default() += resize.size_bytes - has;
-        grown.push((held, VolumeRecord { size_bytes: resize.size_bytes, ..held.value.clone() }));
+        *more.entry(stored.value.pool.clone()).or_default() += resize.size_bytes - has;
+        grown
+            .push((stored, VolumeRecord { size_bytes: resize.size_bytes, ..stored.value.clone() }));
     }
     Ok((grown, more))
 }
@@ -262,8 +263,8 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
 /// Waits a limited time for the filesystems on the resized volumes to grow.
 fn await_filesystems(update: &mut DomainUpdate<'_>) {
     let (cx, row) = (update.cx, update.row);
-    let held = cx.world.operations.get(&OperationId::trusted(&row.value.operation));
-    let start_revision = held.map_or(0, |held| held.create_revision);
+    let stored = cx.world.operations.get(&OperationId::trusted(&row.value.operation));
+    let start_revision = stored.map_or(0, |stored| stored.create_revision);
     let reported =
         cx.observed.domain(&row.value.node, &row.value.uid).filter(|reported| reported.disks_known);
     let runs = update.domain.state() == DomainState::Running;

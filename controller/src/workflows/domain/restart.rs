@@ -126,12 +126,12 @@ fn force_pending_restart(
     row: &Versioned<DomainRecord>,
     change: Option<&Change>,
 ) -> Option<AcceptedOperation> {
-    let held = cx.world.operations.get(&OperationId::trusted(&row.value.operation))?;
-    let pending = held.value.after_stop.as_ref().and_then(|pending| pending.change.as_ref());
-    (held.value.awaits_stop && pending == change).then(|| {
+    let stored = cx.world.operations.get(&OperationId::trusted(&row.value.operation))?;
+    let pending = stored.value.after_stop.as_ref().and_then(|pending| pending.change.as_ref());
+    (stored.value.awaits_stop && pending == change).then(|| {
         let domain = DomainRecord { grace_ms: 0, ..row.value.clone() };
-        let txn = Txn::new().term_is(cx.term).unchanged(row).put(&domain).unchanged(held);
-        AcceptedOperation { txn, operation: held.value.clone() }
+        let txn = Txn::new().term_is(cx.term).unchanged(row).put(&domain).unchanged(stored);
+        AcceptedOperation { txn, operation: stored.value.clone() }
     })
 }
 

@@ -64,18 +64,18 @@ fn force_pending_stop(
     cx: &Context<'_>,
     row: &Versioned<DomainRecord>,
 ) -> Option<AcceptedOperation> {
-    let held = cx.world.operations.get(&OperationId::trusted(&row.value.operation))?;
-    if held.value.kind() != OperationKind::StopDomain {
+    let stored = cx.world.operations.get(&OperationId::trusted(&row.value.operation))?;
+    if stored.value.kind() != OperationKind::StopDomain {
         return None;
     }
-    let mut operation = held.value.clone();
+    let mut operation = stored.value.clone();
     let mut txn = Txn::new();
     if row.value.grace_ms > 0 {
         shorten_deadline(cx, &mut operation, STOP_WAIT_MS);
         operation.update_time = Some(timestamp(cx.now.wall_ms));
         let mut domain = row.value.clone();
         domain.grace_ms = 0;
-        txn = txn.term_is(cx.term).unchanged(row).put(&domain).unchanged(held).put(&operation);
+        txn = txn.term_is(cx.term).unchanged(row).put(&domain).unchanged(stored).put(&operation);
     }
     Some(AcceptedOperation { txn, operation })
 }
@@ -88,7 +88,7 @@ pub(crate) fn limit_grace(update: &mut DomainUpdate<'_>, grace_ms: u64) {
     }
     update.domain.grace_ms = grace_ms;
     if let Some(stop) =
-        update.operation.as_mut().filter(|held| held.kind() == OperationKind::StopDomain)
+        update.operation.as_mut().filter(|operation| operation.kind() == OperationKind::StopDomain)
     {
         shorten_deadline(&update.cx, stop, STOP_WAIT_MS.saturating_add_unsigned(grace_ms));
     }

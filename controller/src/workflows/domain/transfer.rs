@@ -113,8 +113,12 @@ pub(crate) fn reset_owner(domain: &mut DomainRecord) {
     // These were written for the previous tenant, and the next one can read them.
     if let Some(contract) = &mut domain.contract {
         let suspensions = contract.suspension.iter_mut().chain(&mut contract.other_suspensions);
-        let reasons = suspensions.filter(|held| !held.for_traffic).map(|held| &mut held.reason);
-        for reason in reasons.chain(contract.isolation.iter_mut().map(|held| &mut held.reason)) {
+        let reasons = suspensions
+            .filter(|suspension| !suspension.for_traffic)
+            .map(|suspension| &mut suspension.reason);
+        for reason in
+            reasons.chain(contract.isolation.iter_mut().map(|isolation| &mut isolation.reason))
+        {
             "in force since before the domain was transferred".clone_into(reason);
         }
     }

@@ -247,11 +247,11 @@ fn evaluate_placement(cx: &Context<'_>, domain: &DomainRecord, rules: &Rules) ->
     let mut view = cx.cluster_view().into_owned();
     cx.world.add_groups(&mut view, &rules.rules);
     let id = NodeId::trusted(&domain.node);
-    let held = domain.placement.clone().unwrap_or_default();
+    let stored = domain.placement.clone().unwrap_or_default();
     let broken = view.nodes.get(&id).into_iter().flat_map(|node| {
         let hard = rules.forbid(&view, &id, node);
         hard.into_iter().chain(rules.violated(&view, &id, node)).collect::<Vec<_>>()
     });
     let rejected = broken.map(|reason| NodeRejection { node: id.name(), reason }).collect();
-    Placement { node: id.name(), rejected, time: Some(timestamp(cx.now.wall_ms)), ..held }
+    Placement { node: id.name(), rejected, time: Some(timestamp(cx.now.wall_ms)), ..stored }
 }

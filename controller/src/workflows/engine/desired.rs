@@ -164,15 +164,15 @@ impl DesiredTracker {
         row: &Versioned<DomainRecord>,
     ) -> Option<DesiredPart> {
         let basis = basis(world, row);
-        let held = self.parts.get_mut(id);
-        if basis.is_some() && held.as_ref().is_some_and(|(held, _)| *held == basis) {
+        let stored = self.parts.get_mut(id);
+        if basis.is_some() && stored.as_ref().is_some_and(|(stored, _)| *stored == basis) {
             return None;
         }
         let part = part(world, node, &row.value);
         let digest = self.digests.hash_one(part.encoded());
-        let is_same = held.as_ref().is_some_and(|held| held.1 == digest);
-        match held {
-            Some(held) => *held = (basis, digest),
+        let is_same = stored.as_ref().is_some_and(|stored| stored.1 == digest);
+        match stored {
+            Some(stored) => *stored = (basis, digest),
             None => drop(self.parts.insert(id.clone(), (basis, digest))),
         }
         let domains = part.assignment.into_iter().collect();
@@ -358,7 +358,7 @@ fn assigned(disk: Option<&Disk>, volume: &VolumeRecord) -> AssignedDisk {
         serial: match volume.serial.as_str() {
             // The volume predates stored serial numbers.
             "" => serial(&volume.uid),
-            held => held.to_owned(),
+            stored => stored.to_owned(),
         },
         slot: volume.slot,
         uefi_variables: disk.is_some_and(|disk| disk.uefi_variables),

@@ -79,10 +79,10 @@ fn events(view: &View, tidy: &mut Cleanup) {
     if over == 0 {
         return;
     }
-    let held = view.get::<ClusterRecord>(CLUSTER_KEY);
-    let mut cluster = held.as_ref().map(|row| row.value.clone()).unwrap_or_default();
+    let stored = view.get::<ClusterRecord>(CLUSTER_KEY);
+    let mut cluster = stored.as_ref().map(|row| row.value.clone()).unwrap_or_default();
     let txn = std::mem::take(&mut tidy.txn);
-    tidy.txn = match &held {
+    tidy.txn = match &stored {
         Some(row) => txn.unchanged(row),
         None => txn.absent::<ClusterRecord>(CLUSTER_KEY),
     };

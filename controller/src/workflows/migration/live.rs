@@ -471,8 +471,8 @@ fn report_progress(update: &mut DomainUpdate<'_>) {
 fn store_report(update: &mut DomainUpdate<'_>, m: &Migration) {
     let reported = figures(update.cx.observed, m, &update.domain.uid);
     let Some(operation) = &mut update.operation else { return };
-    let held = operation.migration.take().unwrap_or_default();
-    operation.migration = Some(merge_report(held, reported, m));
+    let stored = operation.migration.take().unwrap_or_default();
+    operation.migration = Some(merge_report(stored, reported, m));
 }
 
 /// The reported migration statistics. Prefers the source's, because it takes part in every stage.
@@ -493,7 +493,7 @@ pub fn figures(
 /// record.
 #[must_use]
 pub fn merge_report(
-    held: MigrationReport,
+    stored: MigrationReport,
     reported: Option<MigrationReport>,
     m: &Migration,
 ) -> MigrationReport {
@@ -512,7 +512,7 @@ pub fn merge_report(
         MigrationStage::ColdCopying => MigrationPhase::CopyingDisks,
         MigrationStage::Settling => MigrationPhase::Done,
     };
-    let mut report = reported.unwrap_or(held);
+    let mut report = reported.unwrap_or(stored);
     report.from_node = format!("nodes/{}", m.from);
     report.to_node = format!("nodes/{}", m.to);
     report.set_phase(phase);

@@ -64,10 +64,10 @@ pub(super) fn note_floating_end(
     cx: &Context<'_>,
     txn: Txn,
     domain: &DomainRecord,
-    held: &HeldFloatingAddress,
+    stored: &HeldFloatingAddress,
 ) -> Txn {
-    match floating_period(cx.world, domain, held) {
-        Some(period) => txn.put(&ended(cx, period, &format!("floating-{}", held.id))),
+    match floating_period(cx.world, domain, stored) {
+        Some(period) => txn.put(&ended(cx, period, &format!("floating-{}", stored.id))),
         None => txn,
     }
 }
@@ -123,16 +123,16 @@ fn periods<'a>(world: &'a World, domain: &'a DomainRecord) -> impl Iterator<Item
 fn floating_period<'a>(
     world: &World,
     domain: &'a DomainRecord,
-    held: &'a HeldFloatingAddress,
+    stored: &'a HeldFloatingAddress,
 ) -> Option<Period<'a>> {
-    let nic = domain.spec.as_ref()?.interfaces.get(held.interface as usize)?;
-    let prefix = prefixes::in_network(world, &held.network, held.address.parse().ok()?);
+    let nic = domain.spec.as_ref()?.interfaces.get(stored.interface as usize)?;
+    let prefix = prefixes::in_network(world, &stored.network, stored.address.parse().ok()?);
     let holder = AddressHolder {
-        network: held.network.clone(),
-        start_time: Some(timestamp(held.since_ms)),
-        ..holder(domain, nic, &held.address, prefix)
+        network: stored.network.clone(),
+        start_time: Some(timestamp(stored.since_ms)),
+        ..holder(domain, nic, &stored.address, prefix)
     };
-    Some(Period { nic, address: &held.address, holder })
+    Some(Period { nic, address: &stored.address, holder })
 }
 
 fn holder(
@@ -174,7 +174,7 @@ pub fn holders(
     let open = domains.flat_map(|domain| {
         let floating = domain.floating_addresses.iter();
         periods(world, domain)
-            .chain(floating.filter_map(|held| floating_period(world, domain, held)))
+            .chain(floating.filter_map(|stored| floating_period(world, domain, stored)))
     });
     let includes = |holder: &AddressHolder| match holder.address.parse::<Subnet>() {
         Ok(prefix) if holder.address.contains('/') => prefix.contains(address),

@@ -137,9 +137,9 @@ fn check_overlap(world: &World, network: &Network, subnet: Subnet) -> Result<(),
     let others = world.networks.values().filter_map(|row| row.value.network.as_ref());
     for other in others.filter(|other| other.mode() != NetworkMode::Private) {
         let is_same_segment = world.addresses.is_same_segment(other.into(), network.into());
-        let mut held =
+        let mut stored =
             [&other.subnet, &other.ipv6_subnet].into_iter().flat_map(|text| text.parse());
-        let Some(held) = held.find(|held: &Subnet| held.overlaps(subnet)) else { continue };
+        let Some(stored) = stored.find(|stored: &Subnet| stored.overlaps(subnet)) else { continue };
         if is_same_segment || subnet.is_public() {
             let field = if subnet.is_ipv4() { "network.subnet" } else { "network.ipv6_subnet" };
             let place = match network.mode() {
@@ -148,7 +148,7 @@ fn check_overlap(world: &World, network: &Network, subnet: Subnet) -> Result<(),
                 _ => "on the same bridge and VLAN",
             };
             let expected = format!(
-                "a subnet that overlaps no other {place}: {} has {held}, and can be given more ranges",
+                "a subnet that overlaps no other {place}: {} has {stored}, and can be given more ranges",
                 other.name
             );
             return Err(Rejection::new(subnet, expected).at(field).into());
@@ -205,26 +205,26 @@ pub fn update(
     let row = cx.world.networks.get(id.as_str());
     let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
     check_etag(&id.name(), given_etag, row.mod_revision)?;
-    let held = row.value.network.clone().unwrap_or_default();
-    let (name, create_time, update_time) = (id.name(), held.create_time, held.update_time);
-    let mut network = Network { name, create_time, update_time, ..change(&held)? };
+    let stored = row.value.network.clone().unwrap_or_default();
+    let (name, create_time, update_time) = (id.name(), stored.create_time, stored.update_time);
+    let mut network = Network { name, create_time, update_time, ..change(&stored)? };
     if network.mode() == NetworkMode::Routed {
         network = with_whole_subnet(cx, network);
     }
-    if network == held {
+    if network == stored {
         return Ok(Txn::new());
     }
     for NetworkPool { pool, .. } in network_pools(&network) {
         let subnet = pool.subnet();
-        if if subnet.is_ipv4() { &held.subnet } else { &held.ipv6_subnet }.is_empty() {
+        if if subnet.is_ipv4() { &stored.subnet } else { &stored.ipv6_subnet }.is_empty() {
             check_overlap(cx.world, &network, subnet)?;
         }
     }
-    check_holders(cx.world, &held, &network)?;
+    check_holders(cx.world, &stored, &network)?;
     check_agents(cx, &network)?;
     network.update_time = Some(timestamp(cx.now.wall_ms));
     let (mut record, mut txn) = (row.value.clone(), Txn::new());
-    let (before, now) = (routing_node(&held), routing_node(&network));
+    let (before, now) = (routing_node(&stored), routing_node(&network));
     if before != now {
         txn = require_routing_node(cx, &network)?;
         // The upstream router may take a while to follow.
@@ -233,9 +233,9 @@ pub fn update(
         record.forwarders.extend((!before.is_empty()).then_some(previous));
     }
     let has_new_subnet =
-        (&held.subnet, &held.ipv6_subnet) != (&network.subnet, &network.ipv6_subnet);
+        (&stored.subnet, &stored.ipv6_subnet) != (&network.subnet, &network.ipv6_subnet);
     if has_new_subnet {
-        overlap::check_network(cx.world, &held, &network)?;
+        overlap::check_network(cx.world, &stored, &network)?;
     }
     let has_hook = network.routing.as_ref().is_some_and(|own| own.upstream() == Upstream::Failover);
     if has_new_subnet && has_hook && !now.is_empty() && before == now {
@@ -254,7 +254,7 @@ pub fn update(
 
 /// A new gateway must not be a domain's address, and a new fixed MAC address must be the one that
 /// the address's holder has.
-fn check_holders(world: &World, held: &Network, network: &Network) -> Result<(), Refusal> {
+fn check_holders(world: &World, stored: &Network, network: &Network) -> Result<(), Refusal> {
     let users = |address: &str| {
         address.parse().map_or(&[][..], |address| world.addresses.users(network.into(), address))
     };
@@ -262,8 +262,8 @@ fn check_holders(world: &World, held: &Network, network: &Network) -> Result<(),
         world.domains.get_key_value(users(address).iter().find_map(AddressUser::domain)?)
     };
     for (field, before, now) in [
-        ("network.gateway", &held.gateway, &network.gateway),
-        ("network.ipv6_gateway", &held.ipv6_gateway, &network.ipv6_gateway),
+        ("network.gateway", &stored.gateway, &network.gateway),
+        ("network.ipv6_gateway", &stored.ipv6_gateway, &network.ipv6_gateway),
     ] {
         if let Some(owner) =
             users(now).iter().find_map(AddressUser::owner).filter(|_| before != now)
@@ -272,7 +272,8 @@ fn check_holders(world: &World, held: &Network, network: &Network) -> Result<(),
             return Err(Rejection::new(now, expected).at(field).into());
         }
     }
-    for (address, mac) in network.macs.iter().filter(|(key, mac)| held.macs.get(*key) != Some(mac))
+    for (address, mac) in
+        network.macs.iter().filter(|(key, mac)| stored.macs.get(*key) != Some(mac))
     {
         let Some((id, row)) = holder(address) else { continue };
         let mut nics = row.value.spec.iter().flat_map(|spec| &spec.interfaces);
@@ -333,8 +334,10 @@ pub fn delete(cx: &Context<'_>, id: &NetworkId, given: &str) -> Result<Txn, Refu
     }
     let floating =
         cx.world.floating_addresses.values().filter_map(|row| row.value.floating_address.as_ref());
-    let inside: Vec<String> =
-        floating.filter(|held| held.network == name).map(|held| held.name.clone()).collect();
+    let inside: Vec<String> = floating
+        .filter(|stored| stored.network == name)
+        .map(|stored| stored.name.clone())
+        .collect();
     if !inside.is_empty() {
         let inside = listed(inside.into_iter(), NAMED_MAX, ", ");
         let message =

@@ -38,11 +38,13 @@ pub(crate) fn overlaps(
         |name: &str| changed.filter(|new| new.name == name).or_else(|| world.network(name));
     let mut all = Vec::new();
     for (interface, nic) in nics.iter().enumerate() {
-        let floating =
-            domain.floating_addresses.iter().filter(|held| held.interface as usize == interface);
+        let floating = domain
+            .floating_addresses
+            .iter()
+            .filter(|floating_address| floating_address.interface as usize == interface);
         let others = nic.from_other_networks.iter().map(|other| &other.network);
         let names =
-            [&nic.network].into_iter().chain(others).chain(floating.map(|held| &held.network));
+            [&nic.network].into_iter().chain(others).chain(floating.map(|stored| &stored.network));
         for Network { name, subnet, ipv6_subnet, .. } in names.filter_map(|name| network(name)) {
             let subnets = [subnet, ipv6_subnet].into_iter().flat_map(|text| text.parse());
             all.extend(subnets.map(|subnet| InterfaceSubnet {
@@ -94,10 +96,10 @@ pub(super) fn check_domain(
 /// Refuses a network's new subnets if they add an overlap to one of its domains.
 pub(super) fn check_network(
     world: &World,
-    held: &Network,
+    stored: &Network,
     new: &Network,
 ) -> Result<(), FieldError> {
-    for id in world.domains_in(held) {
+    for id in world.domains_in(stored) {
         let Some(domain) = world.domains.get(id).map(|row| &row.value) else { continue };
         let Some([a, b]) = added(world, Some(domain), domain, Some(new)) else { continue };
         let (own, other) = if a.network == new.name { (a, b) } else { (b, a) };

@@ -63,8 +63,9 @@ fn interfaces(domain: &DomainRecord) -> &[NetworkInterface] {
 /// Deletes the networks of `tenants/{id}`, which has no domains. They must not pass to a later tenant
 /// with the same id.
 pub(crate) fn delete_all(world: &World, txn: Txn, tenant: &str) -> Txn {
-    let is_own =
-        |record: &NetworkRecord| record.network.as_ref().is_some_and(|held| held.tenant == tenant);
+    let is_own = |record: &NetworkRecord| {
+        record.network.as_ref().is_some_and(|network| network.tenant == tenant)
+    };
     let rows = world.networks.values().filter(|row| is_own(&row.value));
     rows.fold(txn, |txn, row| txn.unchanged(row).delete::<NetworkRecord>(row.value.id.clone()))
 }

@@ -36,7 +36,7 @@ fn route(nic: &mut NetworkInterface, address: &str, network: &Network) {
         false => (&mut nic.ipv6_prefix_length, &mut nic.ipv6_gateway),
     };
     // The first address of an IP version determines the route.
-    let first = nic.addresses.iter().find(|held| is_ipv4(held) == is_ipv4(address));
+    let first = nic.addresses.iter().find(|stored| is_ipv4(stored) == is_ipv4(address));
     if first.is_some_and(|first| first == address) {
         own_gateway.clone_from(&gateway);
     }

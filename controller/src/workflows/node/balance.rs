@@ -108,19 +108,19 @@ pub(super) fn begin(
     limits: &MigrationLimits,
     note: impl FnOnce(ClusterRecord) -> ClusterRecord,
 ) -> AcceptedOperation {
-    let held = cx.world.cluster.as_ref();
+    let stored = cx.world.cluster.as_ref();
     let mut operation =
         new_operation(cx, OperationKind::BalanceCluster, CLUSTER_KEY.into(), BALANCE_WAIT_MS);
     operation.follows_progress = true;
     operation.limits = Some(*limits);
     operation.moves = balance_rows(proposal);
     operation.status_message = summary(&operation.moves);
-    let mut cluster = note(held.map(|row| row.value.clone()).unwrap_or_default());
+    let mut cluster = note(stored.map(|row| row.value.clone()).unwrap_or_default());
     cluster.balance_operation.clone_from(&operation.id);
     let message = format!("{} domains to move", operation.moves.len());
     let event = cx.event(EventSeverity::Info, CLUSTER_KEY.into(), Reason::BalanceStarted, message);
     let txn = Txn::new().term_is(cx.term).put(&cluster).put(&operation).put(&event);
-    let txn = match held {
+    let txn = match stored {
         Some(row) => txn.unchanged(row),
         None => txn.absent::<ClusterRecord>(CLUSTER_KEY),
     };

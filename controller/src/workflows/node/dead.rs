@@ -203,19 +203,19 @@ fn return_domains(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) ->
             && (cx.observed.volume(id.as_str(), &volume.value.uid).is_some()
                 || !cx.world.shared_uid(id.as_str(), &volume.value.pool).is_empty())
     };
-    for (domain_id, held) in cx.world.domains.iter() {
-        if !held.value.left_on.iter().any(|node| node == id.as_str()) {
+    for (domain_id, stored) in cx.world.domains.iter() {
+        if !stored.value.left_on.iter().any(|node| node == id.as_str()) {
             continue;
         }
         // Retry when the operation has ended.
-        if !held.value.operation.is_empty() {
+        if !stored.value.operation.is_empty() {
             return None;
         }
         if txn.bytes() > TXN_BYTES_ENOUGH {
             break;
         }
-        let mut domain = held.value.clone();
-        let volumes: Vec<_> = cx.world.volumes_of(&held.value).collect();
+        let mut domain = stored.value.clone();
+        let volumes: Vec<_> = cx.world.volumes_of(&stored.value).collect();
         let is_lost =
             |volume: &&Versioned<VolumeRecord>| volume.value.state() == VolumeState::Failed;
         let are_there = volumes.iter().any(|volume| is_lost(volume) && has(volume));
@@ -224,7 +224,7 @@ fn return_domains(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) ->
         if are_there && !goes_home {
             continue;
         }
-        txn = txn.unchanged(held);
+        txn = txn.unchanged(stored);
         domain.left_on.retain(|node| node != id.as_str());
         if goes_home {
             domain.left_on.clear();

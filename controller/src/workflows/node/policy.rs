@@ -18,13 +18,13 @@ use crate::workflows::base::version_gate::require_version;
 /// # Errors
 /// The etag is stale, or a controller is too old.
 pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Result<Txn, Refusal> {
-    let held = cx.world.cluster.as_ref();
-    check_etag(CLUSTER_KEY, etag, held.map_or(0, |row| row.mod_revision))?;
+    let stored = cx.world.cluster.as_ref();
+    check_etag(CLUSTER_KEY, etag, stored.map_or(0, |row| row.mod_revision))?;
     let machine = match policy.machine_version {
         0 => cx.world.machine_version(),
         given => given.into(),
     };
-    let mut cluster = held.map(|row| row.value.clone()).unwrap_or_default();
+    let mut cluster = stored.map(|row| row.value.clone()).unwrap_or_default();
     let machine_version = machine.stored();
     let last = cluster.policy.take().unwrap_or_default();
     let (failover, backups) = (policy.failover.or(last.failover), policy.backups.or(last.backups));
@@ -42,7 +42,7 @@ pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Resul
         ..policy.clone()
     });
     let txn = Txn::new().term_is(cx.term).put(&cluster);
-    let txn = match held {
+    let txn = match stored {
         Some(row) => txn.unchanged(row),
         None => txn.absent::<ClusterRecord>(CLUSTER_KEY),
     };

@@ -92,10 +92,10 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
         ));
     }
     let now = Some(timestamp(cx.now.wall_ms));
-    let held = row.map(|row| row.value.clone()).unwrap_or_default();
-    let is_dead = held.state() == NodeState::Dead;
+    let stored = row.map(|row| row.value.clone()).unwrap_or_default();
+    let is_dead = stored.state() == NodeState::Dead;
     let is_restored = cx.world.cluster.as_ref().is_some_and(|row| row.value.restored);
-    if (held.awaited || row.is_none() && is_restored) && !hello.can_recover {
+    if (stored.awaited || row.is_none() && is_restored) && !hello.can_recover {
         return Err(Refusal::precondition(
             id.name(),
             Reason::AgentTooOld,
@@ -125,17 +125,17 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
         agent_version: hello.agent_version.clone(),
         kernel_version: hello.kernel_version.clone(),
         // A dead node stays dead until an administrator readmits it.
-        state: if is_dead { held.state } else { NodeState::Ready.into() },
-        state_reason: if is_dead { held.state_reason.clone() } else { String::new() },
+        state: if is_dead { stored.state } else { NodeState::Ready.into() },
+        state_reason: if is_dead { stored.state_reason.clone() } else { String::new() },
         // The node may have domains that are not in the backup.
-        awaited: held.awaited || row.is_none() && is_restored,
-        ..held.clone()
+        awaited: stored.awaited || row.is_none() && is_restored,
+        ..stored.clone()
     };
-    if node == held {
+    if node == stored {
         return Ok(None);
     }
     let mut txn = Txn::new().term_is(cx.term);
-    let rebooted = row.is_some() && held.boot_id != node.boot_id;
+    let rebooted = row.is_some() && stored.boot_id != node.boot_id;
     match row {
         None => {
             node.register_time = now;
@@ -147,7 +147,7 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
         }
         Some(row) => {
             txn = txn.unchanged(row);
-            if held.state() == NodeState::Lost {
+            if stored.state() == NodeState::Lost {
                 node.state_time = now;
                 let message = "the node is reachable again".into();
                 txn =
@@ -282,9 +282,9 @@ pub fn delete_node(cx: &Context<'_>, id: &NodeId, etag: &str) -> Result<Txn, Ref
     let row = known_node(cx, id)?;
     check_etag(&id.name(), etag, row.mod_revision)?;
     let refuse = |reason, message| Refusal::precondition(id.name(), reason, message);
-    let held: Vec<String> =
+    let stored: Vec<String> =
         cx.world.concerning(id).map(|row| format!("domains/{}", row.value.id)).collect();
-    if !held.is_empty() {
+    if !stored.is_empty() {
         // Neither a drain nor a deletion completes on an unreachable node.
         let hint = match row.value.state() {
             NodeState::Lost => format!("First {}", lost_node_hint(id.as_str())),
@@ -295,8 +295,8 @@ pub fn delete_node(cx: &Context<'_>, id: &NodeId, etag: &str) -> Result<Txn, Ref
             "{} still has {} domains: {}. {hint}. To keep them on a reinstalled node, run vpsctl \
              node token {id} --replace",
             id.name(),
-            held.len(),
-            listed(held.iter().cloned(), NAMED_MAX, ", ")
+            stored.len(),
+            listed(stored.iter().cloned(), NAMED_MAX, ", ")
         );
         return Err(refuse(Reason::NodeNotEmpty, message));
     }

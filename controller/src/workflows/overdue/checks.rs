@@ -127,7 +127,8 @@ fn refreshes(cx: &Context<'_>, view: &View) -> Delays {
 }
 
 fn deletion(cx: &Context<'_>, domain: &DomainRecord) -> Option<Delay> {
-    let is_terminated = domain.contract.as_ref().is_some_and(|held| held.terminate_time.is_some());
+    let is_terminated =
+        domain.contract.as_ref().is_some_and(|contract| contract.terminate_time.is_some());
     let is_deleting = domain.state() == DomainState::Deleting;
     if is_terminated && domain.delete_clock_ms == 0 && !is_deleting {
         return Some(Delay::blocked(

@@ -31,35 +31,40 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     }
     let mut forwarders = std::mem::take(&mut domain.forwarders);
     if domain.node == row.value.node {
-        forwarders.retain_mut(|held| advance(&cx, domain, row.mod_revision, held));
+        forwarders.retain_mut(|current| advance(&cx, domain, row.mod_revision, current));
     } else {
         // The previous owner's confirmation no longer counts.
-        let announcing = forwarders.iter_mut().filter(|held| held.announces);
-        announcing.for_each(|held| held.confirmed_clock_ms = 0);
+        let announcing = forwarders.iter_mut().filter(|forwarder| forwarder.announces);
+        announcing.for_each(|announcing| announcing.confirmed_clock_ms = 0);
         let live = row.value.migration.iter().filter(|m| m.stage() != MigrationStage::ColdCopying);
         for m in live.filter(|_| cx.world.version() >= ClusterVersion::Routing) {
-            forwarders.retain(|held| held.node != m.from);
+            forwarders.retain(|forwarder| forwarder.node != m.from);
             let (node, epoch) = (m.from.clone(), m.from_epoch);
             forwarders.push(Forwarder { node, epoch, announces: true, confirmed_clock_ms: 0 });
         }
     }
-    forwarders.retain(|held| held.node != domain.node && !is_gone(&cx, &held.node));
+    forwarders.retain(|forwarder| forwarder.node != domain.node && !is_gone(&cx, &forwarder.node));
     forwarders.drain(..forwarders.len().saturating_sub(FORWARDERS_MAX));
     domain.forwarders = forwarders;
 }
 
 /// Advances one entry. Returns whether it remains.
-fn advance(cx: &Context<'_>, domain: &DomainRecord, revision: u64, held: &mut Forwarder) -> bool {
-    if held.confirmed_clock_ms == 0 {
+fn advance(
+    cx: &Context<'_>,
+    domain: &DomainRecord,
+    revision: u64,
+    current: &mut Forwarder,
+) -> bool {
+    if current.confirmed_clock_ms == 0 {
         if has_confirmed(cx, &domain.node, revision) {
-            held.confirmed_clock_ms = cx.clock_ms().max(1);
+            current.confirmed_clock_ms = cx.clock_ms().max(1);
         }
         return true;
     }
-    let withdrawn_ms = held.confirmed_clock_ms + OVERLAP_MS;
-    if held.announces {
-        held.announces = cx.clock_ms() < withdrawn_ms;
+    let withdrawn_ms = current.confirmed_clock_ms + OVERLAP_MS;
+    if current.announces {
+        current.announces = cx.clock_ms() < withdrawn_ms;
         return true;
     }
-    !is_quiet(cx, &held.node, domain, revision, withdrawn_ms)
+    !is_quiet(cx, &current.node, domain, revision, withdrawn_ms)
 }

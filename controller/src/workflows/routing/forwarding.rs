@@ -48,11 +48,11 @@ impl Forwarding {
             }
         }
         let lists_node = |domain: &&DomainRecord| {
-            domain.forwarders.iter().any(|held| held.node == node.as_str())
+            domain.forwarders.iter().any(|forwarder| forwarder.node == node.as_str())
         };
         let former: Vec<_> = forwarded.into_iter().filter(lists_node).collect();
         let is_unconfirmed = |domain: &&&DomainRecord| {
-            domain.forwarders.iter().any(|held| held.confirmed_clock_ms == 0)
+            domain.forwarders.iter().any(|forwarder| forwarder.confirmed_clock_ms == 0)
         };
         if let Some(domain) = former.iter().find(is_unconfirmed) {
             found.waits.push(confirmation(observed, &domain.node));
@@ -108,7 +108,7 @@ fn names<'a>(domains: impl Iterator<Item = &'a DomainRecord>) -> String {
 /// Whether the network's subnets arrive at this node until an operator changes that.
 pub(crate) fn is_static_on(record: &NetworkRecord, node: &NodeId) -> bool {
     subnets_node(record) == Some(node.as_str())
-        && one_node_routing(record).is_some_and(|held| held.upstream() != Upstream::Failover)
+        && one_node_routing(record).is_some_and(|current| current.upstream() != Upstream::Failover)
 }
 
 /// The least time for which the node forwards traffic after its last domain has left.

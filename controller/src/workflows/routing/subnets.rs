@@ -59,22 +59,22 @@ pub(crate) fn steps(cx: &Context<'_>) -> Vec<Step> {
 }
 
 fn step(cx: &Context<'_>, row: &Versioned<NetworkRecord>) -> Option<Step> {
-    let held = &row.value;
+    let stored = &row.value;
     let mut state = State {
-        node: subnets_node(held).unwrap_or_default().to_owned(),
-        next: held.subnet_move.clone(),
-        generation: held.move_generation,
-        forwarders: held.forwarders.clone(),
+        node: subnets_node(stored).unwrap_or_default().to_owned(),
+        next: stored.subnet_move.clone(),
+        generation: stored.move_generation,
+        forwarders: stored.forwarders.clone(),
     };
     let before = state.clone();
     state.forwarders.retain(|forwarder| !has_finished(cx, row, forwarder));
     let mut event = None;
-    if held.forwarders.iter().any(|old| old.confirmed_clock_ms == 0 && !old.announces) {
+    if stored.forwarders.iter().any(|old| old.confirmed_clock_ms == 0 && !old.announces) {
         state.confirm(cx);
     }
     if state.next.as_ref().is_some_and(|next| !next.job.is_empty()) {
-        event = state.follow_call(cx, held);
-    } else if one_node_routing(held)?.upstream() == Upstream::Failover {
+        event = state.follow_call(cx, stored);
+    } else if one_node_routing(stored)?.upstream() == Upstream::Failover {
         state.plan(cx, row);
     }
     state.forwarders.drain(..state.forwarders.len().saturating_sub(FORWARDERS_MAX));
@@ -82,12 +82,12 @@ fn step(cx: &Context<'_>, row: &Versioned<NetworkRecord>) -> Option<Step> {
         return None;
     }
     let State { node, next: subnet_move, generation: move_generation, forwarders } = state;
-    let mut record = NetworkRecord { subnet_move, move_generation, forwarders, ..held.clone() };
+    let mut record = NetworkRecord { subnet_move, move_generation, forwarders, ..stored.clone() };
     if node != before.node {
         record.network.as_mut()?.routing.as_mut()?.node = format!("nodes/{node}");
     }
     let txn = Txn::new().term_is(cx.term).unchanged(row).put(&record);
-    Some(Step { subject: name(held), txn: event.iter().fold(txn, Txn::put) })
+    Some(Step { subject: name(stored), txn: event.iter().fold(txn, Txn::put) })
 }
 
 /// The fields of a network's row that this module changes.
@@ -103,20 +103,22 @@ struct State {
 impl State {
     /// Whether a call may have moved the subnets away from `node`.
     fn is_uncertain(&self) -> bool {
-        self.forwarders.iter().any(|held| held.confirmed_clock_ms == 0)
+        self.forwarders.iter().any(|forwarder| forwarder.confirmed_clock_ms == 0)
     }
 
     /// Records that `node` has the subnets, and no forwarder.
     fn confirm(&mut self, cx: &Context<'_>) {
-        self.forwarders.retain(|held| held.node != self.node);
-        for held in self.forwarders.iter_mut().filter(|held| held.confirmed_clock_ms == 0) {
-            (held.announces, held.confirmed_clock_ms) = (false, cx.clock_ms().max(1));
+        self.forwarders.retain(|forwarder| forwarder.node != self.node);
+        for stored in
+            self.forwarders.iter_mut().filter(|forwarder| forwarder.confirmed_clock_ms == 0)
+        {
+            (stored.announces, stored.confirmed_clock_ms) = (false, cx.clock_ms().max(1));
         }
     }
 
     /// Records that the node may have the subnets.
     fn add_forwarder(&mut self, node: &str) {
-        self.forwarders.retain(|held| held.node != node);
+        self.forwarders.retain(|forwarder| forwarder.node != node);
         self.forwarders.push(Forwarder {
             node: node.to_owned(),
             announces: true,
@@ -131,14 +133,14 @@ impl State {
             self.next = None;
             return;
         };
-        let held = self.next.take().unwrap_or_default();
-        let mut next = held.clone();
-        if held.to != to {
+        let stored = self.next.take().unwrap_or_default();
+        let mut next = stored.clone();
+        if stored.to != to {
             self.generation += 1;
             // The previous target may still be killing its call.
-            let clock_ms = held.clock_ms.min(cx.clock_ms() + RETRY_MIN_MS);
-            next = SubnetMove { to, attempts: 0, clock_ms, ..held };
-        } else if cx.clock_ms() >= held.clock_ms && has_confirmed(cx, &to, row.mod_revision) {
+            let clock_ms = stored.clock_ms.min(cx.clock_ms() + RETRY_MIN_MS);
+            next = SubnetMove { to, attempts: 0, clock_ms, ..stored };
+        } else if cx.clock_ms() >= stored.clock_ms && has_confirmed(cx, &to, row.mod_revision) {
             (next.job, next.clock_ms) = (cx.ids.uuid(), cx.clock_ms());
             self.add_forwarder(&to);
         }
@@ -170,8 +172,8 @@ impl State {
             all.filter(|node| node.id == self.node || !node.cordoned).max_by_key(rank)
         })?;
         let current = able(next.unwrap_or(&self.node));
-        let held = current.filter(|node| node.id != best.id && guests_are_moving(cx, record));
-        Some(held.unwrap_or(best).id.clone())
+        let stored = current.filter(|node| node.id != best.id && guests_are_moving(cx, record));
+        Some(stored.unwrap_or(best).id.clone())
     }
 
     /// Records the result of the running call, if it has one. Returns the event to publish.
@@ -225,16 +227,17 @@ fn guests_are_moving(cx: &Context<'_>, record: &NetworkRecord) -> bool {
 }
 
 /// Whether a former node of the subnets may stop forwarding.
-fn has_finished(cx: &Context<'_>, row: &Versioned<NetworkRecord>, held: &Forwarder) -> bool {
-    if held.confirmed_clock_ms == 0 {
+fn has_finished(cx: &Context<'_>, row: &Versioned<NetworkRecord>, stored: &Forwarder) -> bool {
+    if stored.confirmed_clock_ms == 0 {
         return false;
     }
-    let mut remote = cx.world.routed_domains(&row.value).filter(|one| one.value.node != held.node);
-    is_gone(cx, &held.node)
-        || !receives_subnets(&row.value, &held.node)
+    let mut remote =
+        cx.world.routed_domains(&row.value).filter(|one| one.value.node != stored.node);
+    is_gone(cx, &stored.node)
+        || !receives_subnets(&row.value, &stored.node)
             && remote.all(|one| {
                 let revision = row.mod_revision.max(one.mod_revision);
-                is_quiet(cx, &held.node, &one.value, revision, held.confirmed_clock_ms)
+                is_quiet(cx, &stored.node, &one.value, revision, stored.confirmed_clock_ms)
             })
 }
 

@@ -220,8 +220,9 @@ pub fn pull_failed(id: &CatalogEntryId, message: String) -> Refusal {
 /// The entry's version with this checksum. A retired one counts, so that no refresh brings it back.
 #[must_use]
 pub fn pulled(world: &World, id: &CatalogEntryId, checksum: &str) -> Option<ImageId> {
-    let has_checksum =
-        |image: &&ImageRecord| image.version.as_ref().is_some_and(|held| held.checksum == checksum);
+    let has_checksum = |image: &&ImageRecord| {
+        image.version.as_ref().is_some_and(|version| version.checksum == checksum)
+    };
     let image = image_versions::of(world, id.as_str()).find(has_checksum)?;
     Some(ImageId::trusted(&image.id))
 }

@@ -192,13 +192,16 @@ pub(crate) fn discard_snapshot(cx: &Context<'_>, txn: Txn, row: &Versioned<Snaps
 
 /// Schedules removal of the parts that another node is copying from the snapshot.
 pub(crate) fn discard_copies(cx: &Context<'_>, txn: Txn, snapshot: &SnapshotRecord) -> Txn {
-    let Some(held) = snapshot.relocation.as_ref().filter(|held| cx.node(&held.to).is_some()) else {
+    let Some(stored) =
+        snapshot.relocation.as_ref().filter(|relocation| cx.node(&relocation.to).is_some())
+    else {
         return txn;
     };
     let copies =
-        held.parts.iter().filter(|new| snapshot.parts.iter().all(|old| old.uid != new.uid));
+        stored.parts.iter().filter(|new| snapshot.parts.iter().all(|old| old.uid != new.uid));
     copies.fold(txn, |txn, part| {
-        let garbage = snapshot_garbage(&held.to, cx.world.shared_uid(&held.to, &part.pool), part);
+        let garbage =
+            snapshot_garbage(&stored.to, cx.world.shared_uid(&stored.to, &part.pool), part);
         txn.put(&may_come_late(cx, garbage))
     })
 }

@@ -266,7 +266,7 @@ pub fn delete(cx: &Context<'_>, id: &ImageId, given: &str) -> Result<Txn, Refusa
         .observed
         .nodes
         .iter()
-        .filter(|(_, seen)| seen.images.iter().any(|held| held.digest == *digest));
+        .filter(|(_, seen)| seen.images.iter().any(|image| image.digest == *digest));
     holders.extend(holds.map(|(node, _)| node.clone()));
     let known = holders.iter().filter(|node| cx.world.nodes.contains_key(node));
     Ok(known.fold(txn, |txn, node| txn.put(&garbage(node.as_str(), ("", ""), "", digest))))
@@ -293,7 +293,7 @@ fn list_copies(
     let all = only.is_none().then(|| cx.observed.nodes.iter()).into_iter().flatten();
     let some = only.into_iter().flatten().filter_map(|id| cx.observed.nodes.get_key_value(id));
     for (id, seen) in all.chain(some).filter(|(_, seen)| seen.reported) {
-        let has = seen.images.iter().any(|held| held.digest == image.digest);
+        let has = seen.images.iter().any(|stored| stored.digest == image.digest);
         let is_listed = image.nodes.iter().any(|node| node == id.as_str());
         match (has, is_listed) {
             (true, false) if cx.world.nodes.contains_key(id) => {

@@ -68,14 +68,14 @@ pub fn resolve<'a>(world: &'a World, id: &str) -> Option<&'a ImageRecord> {
 /// version.
 #[must_use]
 pub fn or_successor<'a>(world: &'a World, id: &str) -> Option<&'a ImageRecord> {
-    let held = world.images.get(id).map(|row| &row.value);
+    let stored = world.images.get(id).map(|row| &row.value);
     let successor = || {
         let (rest, _number) = id.rsplit_once('-')?;
         let (entry, date) = rest.rsplit_once('-')?;
         let is_date = date.len() == 8 && date.bytes().all(|byte| byte.is_ascii_digit());
         current(world, entry).filter(|_| is_date)
     };
-    held.filter(|image| !image.retired).or_else(successor).or(held)
+    stored.filter(|image| !image.retired).or_else(successor).or(stored)
 }
 
 /// The id and number of the entry's next version.

@@ -19,7 +19,7 @@ pub(crate) fn step(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) -
         .filter(|pool| pool.state() != PoolState::Ready)
         .map(|pool| pool.id.clone())
         .collect();
-    let held = &row.value.troubled_pools;
+    let stored = &row.value.troubled_pools;
     let shared = seen.pools.values().filter(|pool| !pool.shared_uid.is_empty());
     let shared: BTreeMap<_, _> =
         shared.map(|pool| (pool.id.clone(), pool.shared_uid.clone())).collect();
@@ -28,7 +28,7 @@ pub(crate) fn step(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) -
     // An agent that has just started reports no pools until it has opened them.
     let is_known = seen.pools.is_empty()
         || (shared == row.value.shared_pools && fencing == row.value.fencing_pools);
-    if *held == troubled && is_known {
+    if *stored == troubled && is_known {
         return None;
     }
     let mut node = row.value.clone();
@@ -37,11 +37,11 @@ pub(crate) fn step(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) -
         (node.shared_pools, node.fencing_pools) = (shared, fencing);
     }
     let mut txn = Txn::new().term_is(cx.term).unchanged(row).put(&node);
-    for pool in troubled.iter().filter(|pool| !held.contains(pool)) {
+    for pool in troubled.iter().filter(|pool| !stored.contains(pool)) {
         let message = seen.pools.get(pool).map(trouble).unwrap_or_default();
         txn = txn.put(&cx.event(EventSeverity::Warning, id.name(), Reason::PoolTroubled, message));
     }
-    for pool in held.iter().filter(|pool| !troubled.contains(pool)) {
+    for pool in stored.iter().filter(|pool| !troubled.contains(pool)) {
         let message = format!("pool {pool} accepts new volumes again");
         txn = txn.put(&cx.event(EventSeverity::Info, id.name(), Reason::PoolReady, message));
     }

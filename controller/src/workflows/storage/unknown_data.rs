@@ -34,7 +34,7 @@ pub(crate) fn find(world: &World, observed: &Observed, node: &NodeId) -> Vec<Unk
         })
         .collect();
     let copies =
-        world.relocating().flat_map(|row| &row.value.relocation).flat_map(|held| &held.parts);
+        world.relocating().flat_map(|row| &row.value.relocation).flat_map(|stored| &stored.parts);
     let parts = world.snapshots.values().flat_map(|row| &row.value.parts).chain(copies);
     let mut known: BTreeSet<&String> = parts.map(|part| &part.uid).collect();
     known.extend(

@@ -199,7 +199,7 @@ pub(crate) fn check_unused(
             || op.staged.contains_key(id.as_str())
     };
     match makes.find(makes_it) {
-        Some(held) => Err(busy(cx, name, &held.id)),
+        Some(stored) => Err(busy(cx, name, &stored.id)),
         None => Ok(()),
     }
 }

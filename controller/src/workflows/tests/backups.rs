@@ -86,9 +86,9 @@ fn an_upload_holds_its_base_but_not_its_domain() {
         (second.state(), cluster.sim.domain("web").operation.as_str()),
         (OperationState::Running, "")
     );
-    for held in [&first, &second] {
+    for stored in [&first, &second] {
         let refusal =
-            cluster.sim.with(|cx| Ok((delete_backup(cx, &id_of(held))?, ()))).unwrap_err();
+            cluster.sim.with(|cx| Ok((delete_backup(cx, &id_of(stored))?, ()))).unwrap_err();
         assert!(refusal.to_string().contains("try again"), "{refusal}");
     }
     cluster.sim.another_leader(0);

@@ -61,8 +61,8 @@ fn owner_changes_after_volumes_are_copied() {
     says(&mut sim, "b", VolumeState::Creating);
     sim.report("b", vec![]);
     sim.settle();
-    let held = sim.operation(&operation.id);
-    assert_eq!(held.status_message, "copying volumes to nodes/b: 0 of 1 done");
+    let stored = sim.operation(&operation.id);
+    assert_eq!(stored.status_message, "copying volumes to nodes/b: 0 of 1 done");
     let m = sim.domain("vm").migration.unwrap();
     let detail = cold::progress(&sim.observed, &m, [volume(&sim)].iter()).unwrap();
     assert_eq!(detail, "volumes/vm-0: said so");
@@ -80,9 +80,9 @@ fn owner_changes_after_volumes_are_copied() {
     says(&mut sim, "b", VolumeState::Ready);
     sim.report("b", vec![]);
     sim.settle();
-    let held = sim.operation(&operation.id);
-    assert_eq!(held.state(), OperationState::Succeeded, "{held:?}");
-    assert_eq!(held.migration.unwrap().phase(), MigrationPhase::Done);
+    let stored = sim.operation(&operation.id);
+    assert_eq!(stored.state(), OperationState::Succeeded, "{stored:?}");
+    assert_eq!(stored.migration.unwrap().phase(), MigrationPhase::Done);
     let domain = sim.domain("vm");
     assert_eq!((domain.node.as_str(), domain.epoch), ("b", 2));
     assert_eq!((domain.state(), domain.migration), (DomainState::Stopped, None));
@@ -107,8 +107,8 @@ fn stale_reports_are_ignored() {
 
 /// Asserts that the domain can start on the source, and that the destination's copy is garbage.
 fn stays(sim: &mut SimCluster, operation: &OperationRecord, state: OperationState, reason: &str) {
-    let held = sim.operation(&operation.id);
-    assert_eq!(ended(&held), (state, reason.to_owned()), "{held:?}");
+    let stored = sim.operation(&operation.id);
+    assert_eq!(ended(&stored), (state, reason.to_owned()), "{stored:?}");
     let domain = sim.domain("vm");
     assert_eq!((domain.node.as_str(), domain.epoch), ("a", 1));
     assert_eq!((domain.state(), domain.migration), (DomainState::Stopped, None));

@@ -105,8 +105,8 @@ pub(super) fn garbage(sim: &SimCluster) -> Vec<String> {
 fn a_volume_is_made_once() {
     let mut sim = sim();
     create(&mut sim, "vm", Some("b"), 2).unwrap();
-    let held = volume(&sim);
-    assert_eq!((held.state(), held.pool.as_str()), (VolumeState::Creating, "ssd"));
+    let stored = volume(&sim);
+    assert_eq!((stored.state(), stored.pool.as_str()), (VolumeState::Creating, "ssd"));
     let level = sim.level("b");
     let wanted = &level.volumes[0];
     assert!(wanted.create);

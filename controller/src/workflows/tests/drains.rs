@@ -181,9 +181,9 @@ fn drain_waits_for_incoming_migrations() {
     // The agent has acknowledged the migration but not started it.
     sim.report("b", vec![]);
     sim.settle();
-    let held = sim.operation(&operation.id);
-    assert_eq!(held.state(), OperationState::Running);
-    assert!(held.status_message.contains("migrations that still involve the node"), "{held:?}");
+    let stored = sim.operation(&operation.id);
+    assert_eq!(stored.state(), OperationState::Running);
+    assert!(stored.status_message.contains("migrations that still involve the node"), "{stored:?}");
     let after = u64::try_from(STALL_WAIT_MS).unwrap() + 1;
     for _ in 0..2 {
         sim.pass_time(after / 2);

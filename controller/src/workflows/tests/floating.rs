@@ -262,10 +262,10 @@ fn every_address_is_in_one_usage_record_of_each_hour() {
         let page = sim.view().all::<LedgerPageRecord>().last().unwrap();
         let page = ledger::read_all(&page.value).unwrap();
         let [tenant] = &page.tenant_records[..] else { panic!("{page:?}") };
-        let held =
+        let stored =
             page.records.iter().map(|record| record.provisioned.as_ref().unwrap().ipv4_addresses);
         counts.push((
-            held.sum::<u32>(),
+            stored.sum::<u32>(),
             tenant.unassigned_ipv4_addresses,
             tenant.unassigned_ipv6_addresses,
         ));

@@ -211,7 +211,8 @@ fn no_change_makes_subnets_overlap_on_a_domain() {
     }
     join(&mut sim, "apart").unwrap();
     let add_ipv6 = |sim: &mut SimCluster, subnet: &str| {
-        let change = |held: &Network| Ok(Network { ipv6_subnet: subnet.into(), ..held.clone() });
+        let change =
+            |stored: &Network| Ok(Network { ipv6_subnet: subnet.into(), ..stored.clone() });
         call(sim, |cx| network::update(cx, &NetworkId::trusted("apart"), "", change))
     };
     refused(add_ipv6(&mut sim, "fd00::/56"), "fd00::/64, which domains/vm has on interface 1");

@@ -55,8 +55,8 @@ fn add(sim: &mut SimCluster, id: &str, network: &Network) -> Result<(), Refusal>
 }
 
 fn change(sim: &mut SimCluster, edit: impl FnOnce(&mut Network)) -> Result<(), Refusal> {
-    let edited = |held: &Network| {
-        let mut network = held.clone();
+    let edited = |stored: &Network| {
+        let mut network = stored.clone();
         edit(&mut network);
         Ok(network)
     };
@@ -137,7 +137,10 @@ fn the_history_names_the_holder_at_each_time() {
     let at = |seconds: Option<i64>| {
         let (address, time) = ("10.0.0.10".parse().unwrap(), seconds.map(|s| start + s * 1000));
         let holders = history::holders(&sim.world(), &sim.view(), address, time);
-        holders.iter().map(|held| format!("{} {}", held.domain, held.tenant)).collect::<Vec<_>>()
+        holders
+            .iter()
+            .map(|holder| format!("{} {}", holder.domain, holder.tenant))
+            .collect::<Vec<_>>()
     };
     assert_eq!(at(None), ["domains/new ", "domains/old tenants/acme", "domains/old "]);
     assert_eq!(at(Some(5)), ["domains/old "]);

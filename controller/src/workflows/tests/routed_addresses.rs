@@ -127,7 +127,7 @@ pub(super) fn set_tenant(sim: &mut SimCluster, id: &str, tenant: &str) -> Result
 
 pub(super) fn set_quota(sim: &mut SimCluster, quota: Quota) {
     let id = TenantId::trusted("acme");
-    sim.with(|cx| tenant::update(cx, &id, "", |held| held.quota = Some(quota))).unwrap();
+    sim.with(|cx| tenant::update(cx, &id, "", |stored| stored.quota = Some(quota))).unwrap();
 }
 
 pub(super) fn delete_tenant(sim: &mut SimCluster, id: &str) -> Result<(), String> {
@@ -138,9 +138,9 @@ pub(super) fn delete_tenant(sim: &mut SimCluster, id: &str) -> Result<(), String
 /// Newest first.
 pub(super) fn holders(sim: &SimCluster, address: &str) -> Vec<String> {
     let all = history::holders(&sim.world(), &sim.view(), address.parse().unwrap(), None);
-    let line = |held: drover_proto::v1::AddressHolder| {
-        let tense = if held.end_time.is_some() { "had" } else { "has" };
-        format!("{} {tense} {}", held.domain, held.address)
+    let line = |stored: drover_proto::v1::AddressHolder| {
+        let tense = if stored.end_time.is_some() { "had" } else { "has" };
+        format!("{} {tense} {}", stored.domain, stored.address)
     };
     all.into_iter().map(line).collect()
 }
@@ -276,8 +276,9 @@ fn the_previous_node_of_a_network_becomes_a_forwarder() {
     refused(add(&mut sim, "net", &at("typo")), "nodes/typo does not exist");
     add(&mut sim, "net", &at("a")).unwrap();
     let mut set = |node: &str| -> Result<Vec<String>, String> {
-        let change =
-            |held: &Network| validate::network_update(held, &at(node), &["routing.node".into()]);
+        let change = |stored: &Network| {
+            validate::network_update(stored, &at(node), &["routing.node".into()])
+        };
         call(&mut sim, |cx| network::update(cx, &NetworkId::trusted("net"), "", change))?;
         Ok(sim.world().networks["net"]
             .value

@@ -246,8 +246,8 @@ impl Host {
     /// The boot identifier for a start: that of the saved state, or a new one.
     fn life(&mut self, a: &Assignment, own: &str) -> u64 {
         self.lives += 1;
-        let held = a.memory.as_ref().and_then(|memory| self.saved.get_mut(&memory.volume_uid));
-        let Some(saved) = held.filter(|saved| !saved.used) else {
+        let current = a.memory.as_ref().and_then(|memory| self.saved.get_mut(&memory.volume_uid));
+        let Some(saved) = current.filter(|saved| !saved.used) else {
             return self.boot * 1000 + self.lives;
         };
         saved.used = true;
@@ -331,7 +331,7 @@ impl Host {
                     (vmm.state, vmm.epoch, vmm.migration) = (VmmState::Running, a.epoch, None);
                     let written = self.volumes.get(&vmm.volume).copied().unwrap_or_default();
                     if written != vmm.knows {
-                        let text = format!("{} goes on from {} of {written}", a.name, vmm.knows);
+                        let text = format!("{} resumes from {} of {written}", a.name, vmm.knows);
                         self.wrong.push(text);
                     }
                 }

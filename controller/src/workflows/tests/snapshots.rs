@@ -131,19 +131,19 @@ fn snapshot_is_taken_once_and_kept() {
     assert_eq!(sim.operation(&operation.id).state(), OperationState::Running);
     report_parts(&mut sim, "one", SnapshotState::Ready, true);
     assert_eq!(sim.operation(&operation.id).state(), OperationState::Succeeded);
-    let held = row(&sim, "one").unwrap();
-    assert_eq!((held.state(), held.quiesced), (SnapshotState::Ready, true));
+    let stored = row(&sim, "one").unwrap();
+    assert_eq!((stored.state(), stored.quiesced), (SnapshotState::Ready, true));
     assert!(!sim.level("a").snapshots[0].create, "one that is missing now is lost");
 
     // The agent reports the snapshot as missing, and later finds it again.
     report_parts(&mut sim, "one", SnapshotState::Failed, false);
-    let held = row(&sim, "one").unwrap();
-    assert_eq!(held.state(), SnapshotState::Failed);
-    assert_eq!(held.state_reason, "volumes/vm-0: said so");
+    let stored = row(&sim, "one").unwrap();
+    assert_eq!(stored.state(), SnapshotState::Failed);
+    assert_eq!(stored.state_reason, "volumes/vm-0: said so");
     assert!(restore(&mut sim, "one").unwrap_err().to_string().contains("stop it first"));
     report_parts(&mut sim, "one", SnapshotState::Ready, false);
-    let held = row(&sim, "one").unwrap();
-    assert_eq!((held.state(), held.quiesced), (SnapshotState::Ready, true));
+    let stored = row(&sim, "one").unwrap();
+    assert_eq!((stored.state(), stored.quiesced), (SnapshotState::Ready, true));
 
     let uids = parts(&sim, "one");
     delete(&mut sim, "one").unwrap();
@@ -164,9 +164,9 @@ fn a_snapshot_that_copies_continues_until_it_stalls() {
         again(sim);
     };
     (0..60).for_each(|_| minute(&mut sim, 1));
-    let held = sim.operation(&operation.id);
-    assert_eq!(held.state(), OperationState::Running);
-    assert!(held.status_message.ends_with("copying the disks, 3 %"), "{}", held.status_message);
+    let stored = sim.operation(&operation.id);
+    assert_eq!(stored.state(), OperationState::Running);
+    assert!(stored.status_message.ends_with("copying the disks, 3 %"), "{}", stored.status_message);
     (0..11).for_each(|_| minute(&mut sim, 0));
     assert_eq!(sim.operation(&operation.id).error.unwrap().reason, "DEADLINE_EXCEEDED");
 }
@@ -205,8 +205,8 @@ fn failed_snapshot_is_cleaned_up() {
                 (OperationState::Failed, "NODE_LOST")
             }
         };
-        let held = sim.operation(&operation.id);
-        assert_eq!(ended(&held), (state, reason.to_owned()), "{how}: {held:?}");
+        let stored = sim.operation(&operation.id);
+        assert_eq!(ended(&stored), (state, reason.to_owned()), "{how}: {stored:?}");
         assert!(row(&sim, "one").is_none(), "{how}");
         assert_eq!(sim.domain("vm").operation, "", "{how}");
         // Whatever was made has to be removed.
@@ -255,7 +255,7 @@ fn invalid_snapshot_requests_are_rejected() {
     again(&mut sim);
 
     for n in 0..snapshot::SNAPSHOTS_MAX {
-        let held = SnapshotRecord {
+        let stored = SnapshotRecord {
             id: format!("s{n}"),
             domain: "vm".into(),
             domain_uid: sim.domain("vm").uid,
@@ -263,7 +263,7 @@ fn invalid_snapshot_requests_are_rejected() {
             state: SnapshotState::Ready.into(),
             ..SnapshotRecord::default()
         };
-        assert!(sim.commit(&Txn::new().put(&held)));
+        assert!(sim.commit(&Txn::new().put(&stored)));
     }
     let refused = take(&mut sim, "one").unwrap_err().to_string();
     assert!(refused.contains("has 64 snapshots"), "{refused}");
@@ -304,9 +304,9 @@ fn restoring_puts_new_volumes_in_the_place_of_the_old() {
 
     says(&mut sim, "a", VolumeState::Ready);
     again(&mut sim);
-    let held = sim.operation(&operation.id);
-    assert_eq!(held.state(), OperationState::Succeeded, "{held:?}");
-    assert_eq!((garbage(&sim), held.undo), (vec![format!("a/{}", before.uid)], None));
+    let stored = sim.operation(&operation.id);
+    assert_eq!(stored.state(), OperationState::Succeeded, "{stored:?}");
+    assert_eq!((garbage(&sim), stored.undo), (vec![format!("a/{}", before.uid)], None));
     assert_eq!(sim.domain("vm").state(), DomainState::Stopped);
     assert_eq!(row(&sim, "one").unwrap().state(), SnapshotState::Ready);
     // A snapshot can be restored repeatedly.
@@ -331,8 +331,8 @@ fn a_failed_restore_puts_the_old_volumes_back() {
             says(&mut sim, "a", VolumeState::Failed);
             again(&mut sim);
         }
-        let held = sim.operation(&operation.id);
-        assert_eq!((ended(&held), held.undo), ((OperationState::Failed, reason.into()), None));
+        let stored = sim.operation(&operation.id);
+        assert_eq!((ended(&stored), stored.undo), ((OperationState::Failed, reason.into()), None));
         assert_eq!((volume(&sim), sim.domain("vm").instance_id), (before, later.instance_id));
         assert_eq!(garbage(&sim), [format!("a/{new}")]);
     }

@@ -175,7 +175,12 @@ fn restrictions_last_until_the_domains_own_reset() {
 /// The causes of the suspensions, the effective one first.
 fn causes(sim: &SimCluster) -> Vec<SuspensionCause> {
     let contract = sim.domain("vm").contract.unwrap();
-    contract.suspension.iter().chain(&contract.other_suspensions).map(|held| held.cause()).collect()
+    contract
+        .suspension
+        .iter()
+        .chain(&contract.other_suspensions)
+        .map(|stored| stored.cause())
+        .collect()
 }
 
 #[test]
@@ -184,36 +189,36 @@ fn suspensions_are_imposed_and_lifted_in_any_order() {
     const ALL: [SuspensionCause; 3] = [Abuse, Billing, Traffic];
     let (mut random, id) = (StdRng::seed_from_u64(1), DomainId::trusted("vm"));
     let mut sim = cluster("2027-01-15", 0);
-    let (mut held, mut has_crossed) = ([false; 3], false);
+    let (mut stored, mut has_crossed) = ([false; 3], false);
     for step in 0..200 {
-        let (hour, was_suspended) = (ledger::hour_of(sim.now), held.contains(&true));
+        let (hour, was_suspended) = (ledger::hour_of(sim.now), stored.contains(&true));
         let lifts =
             |sim: &SimCluster| sim.events().iter().filter(|is| *is == "DOMAIN_UNSUSPENDED").count();
         let lifts_before = lifts(&sim);
         match random.random_range(0..8) {
-            0 => held[0] = sim.with(|cx| contract::suspend_for_abuse(cx, &id, "spam")).is_ok(),
-            1 => held[1] = sim.with(|cx| contract::suspend(cx, &id, "overdue")).is_ok(),
+            0 => stored[0] = sim.with(|cx| contract::suspend_for_abuse(cx, &id, "spam")).is_ok(),
+            1 => stored[1] = sim.with(|cx| contract::suspend(cx, &id, "overdue")).is_ok(),
             2 => {
                 send(&mut sim, hour, 2000);
-                (held[2], has_crossed) = (held[2] || !has_crossed, true);
+                (stored[2], has_crossed) = (stored[2] || !has_crossed, true);
             }
             3 => {
                 go_to(&mut sim, hour + 31 * 24);
                 close_last_hour(&mut sim);
-                (held[2], has_crossed) = (false, false);
+                (stored[2], has_crossed) = (false, false);
             }
             4 => {
                 sim.with(|cx| contract::unsuspend(cx, &id)).unwrap();
-                held = [held[0], false, held[2] && (held[0] || held[1])];
+                stored = [stored[0], false, stored[2] && (stored[0] || stored[1])];
             }
             number => {
                 sim.with(|cx| contract::lift(cx, &id, ALL[number - 5])).unwrap();
-                held[number - 5] = false;
+                stored[number - 5] = false;
             }
         }
-        let expected = ALL.into_iter().zip(held).filter_map(|(cause, is)| is.then_some(cause));
+        let expected = ALL.into_iter().zip(stored).filter_map(|(cause, is)| is.then_some(cause));
         assert_eq!(causes(&sim), Vec::from_iter(expected), "step {step}");
-        let is_back = was_suspended && !held.contains(&true);
+        let is_back = was_suspended && !stored.contains(&true);
         assert_eq!(lifts(&sim) - lifts_before, usize::from(is_back), "step {step}");
     }
 }

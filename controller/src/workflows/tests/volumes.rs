@@ -224,8 +224,8 @@ fn failed_creation_is_cleaned_up() {
             }
         };
         sim.settle();
-        let held = sim.operation(&operation.id);
-        assert_eq!(ended(&held), (state, reason.to_owned()), "{how}: {held:?}");
+        let stored = sim.operation(&operation.id);
+        assert_eq!(ended(&stored), (state, reason.to_owned()), "{how}: {stored:?}");
         assert!(row(&sim, "data").is_none());
         assert_eq!(garbage(&sim), [format!("a/{uid}")]);
         assert!(sim.level("a").volumes.is_empty());
@@ -292,8 +292,8 @@ fn attached_volumes_migrate_with_the_domain() {
     has(&mut sim, "b", &["vm-0"], VolumeState::Ready);
     sim.report("b", vec![]);
     sim.settle();
-    let held = sim.operation(&operation.id);
-    assert_eq!(held.status_message, "copying volumes to nodes/b: 1 of 2 done");
+    let stored = sim.operation(&operation.id);
+    assert_eq!(stored.status_message, "copying volumes to nodes/b: 1 of 2 done");
     has(&mut sim, "b", &["vm-0", "data"], VolumeState::Ready);
     sim.report("b", vec![]);
     sim.settle();

@@ -59,11 +59,15 @@ impl Books {
             let (customer, used) = (model.owner_of(&name).unwrap(), &tenant["used"]);
             let before = self.used.insert(name.clone(), used.clone()).unwrap_or_default();
             let quota = model.quotas.get(&customer.tenant).unwrap_or(&Value::Null);
-            for (field, held) in holdings(model, customer, domains, floating) {
+            for (field, current) in holdings(model, customer, domains, floating) {
                 let counted = number(&used[field]);
-                ensure!(Accounts, counted == held, "{name} holds {held} {field}, not {counted}");
+                ensure!(
+                    Accounts,
+                    counted == current,
+                    "{name} holds {current} {field}, not {counted}"
+                );
                 let limit = quota[field].as_u64().unwrap_or(u64::MAX).max(number(&before[field]));
-                ensure!(Accounts, held <= limit, "{name} has exceeded its quota of {field}");
+                ensure!(Accounts, current <= limit, "{name} has exceeded its quota of {field}");
             }
         }
     }
@@ -139,8 +143,8 @@ fn holdings(
     domains: &Listing,
     floating: &Listing,
 ) -> BTreeMap<&'static str, u64> {
-    let mut held = BTreeMap::new();
-    let mut add = |field, amount: u64| *held.entry(field).or_default() += amount;
+    let mut current = BTreeMap::new();
+    let mut add = |field, amount: u64| *current.entry(field).or_default() += amount;
     let owned = |name: &&String| model.owner_of(name) == Some(customer);
     for name in model.vpses.keys().filter(owned) {
         let (vps, spec) = (&model.vpses[name], &domains[name]["spec"]);
@@ -168,7 +172,7 @@ fn holdings(
     for field in ["domains", "vcpus", "memoryBytes", "diskBytes", "images", "imageBytes"] {
         add(field, 0);
     }
-    held
+    current
 }
 
 /// Each pool has allocated exactly the volumes that it holds, so none has leaked.
@@ -183,8 +187,8 @@ pub(in crate::model) async fn check_pools(cluster: &Cluster, model: &Model) {
     let is_complete = |node: &&Node| node.guests.values().all(|guest| node.has_disks_of(guest));
     for node in cluster.nodes.iter().filter(is_ready).filter(is_complete) {
         let pool = &pools[&format!("{}/pools/ssd", node.name())];
-        let held: u64 = node.volumes.values().map(|volume| volume.size_bytes).sum();
-        let is_same = number(&pool["promisedBytes"]) == held;
+        let current: u64 = node.volumes.values().map(|volume| volume.size_bytes).sum();
+        let is_same = number(&pool["promisedBytes"]) == current;
         ensure!(Accounts, is_same, "{pool} has the volumes {:?}", node.volumes);
     }
 }

@@ -34,20 +34,21 @@ pub(in crate::model) fn check_guests(cluster: &Cluster, model: &Model, floating:
         check_secrets(model, &vps.owner, name, &format!("{:?}", guest.assignment));
         check_extra_disks(model, name, vps, (node, guest));
         let spec = guest.spec();
-        let has_exception = spec.provider_rules.iter().any(|held| !held.rules.is_empty());
+        let has_exception =
+            spec.provider_rules.iter().any(|provider_rule| !provider_rule.rules.is_empty());
         ensure!(Isolation, !has_exception || vps.has_exception, "{name} has an old exception");
         ensure!(Isolation, guest.assignment.isolated == vps.is_isolated, "the isolation of {name}");
         let is_on = spec.firewall.as_ref().is_some_and(|f| f.source_check() == SourceCheck::On);
         let has_addresses = spec.interfaces.iter().all(|nic| !nic.addresses.is_empty());
         ensure!(Isolation, is_on && (has_addresses || !guest.runs()), "{name} can spoof addresses");
 
-        let mut held = Vec::new();
+        let mut current = Vec::new();
         for address in guest.assignment.interfaces.iter().flat_map(|nic| &nic.floating_addresses) {
             let (resource, _) =
                 floating.iter().find(|(_, one)| one["address"] == **address).unwrap();
             let is_own = model.owner_of(resource) == Some(&vps.owner);
             ensure!(Isolation, is_own, "{name} has {resource}");
-            held.push(("", address));
+            current.push(("", address));
         }
         for nic in &spec.interfaces {
             // All interfaces outside private networks are on one bridge.
@@ -55,11 +56,16 @@ pub(in crate::model) fn check_guests(cluster: &Cluster, model: &Model, floating:
                 if ManagedBridge::is_private(&nic.bridge) { nic.bridge.as_str() } else { "" };
             let is_own = segment.is_empty() || model.owner_of(&nic.network) == Some(&vps.owner);
             ensure!(Isolation, is_own, "{name} is in {}", nic.network);
-            held.extend(nic.addresses.iter().chain([&nic.mac]).map(|address| (segment, address)));
+            current
+                .extend(nic.addresses.iter().chain([&nic.mac]).map(|address| (segment, address)));
         }
-        let distinct: BTreeSet<_> = held.iter().map(|(_, address)| address).collect();
-        ensure!(Isolation, distinct.len() == held.len(), "{name} has an address twice: {held:?}");
-        for address in held {
+        let distinct: BTreeSet<_> = current.iter().map(|(_, address)| address).collect();
+        ensure!(
+            Isolation,
+            distinct.len() == current.len(),
+            "{name} has an address twice: {current:?}"
+        );
+        for address in current {
             let other = holders.insert(address, name);
             ensure!(Isolation, other.is_none(), "{name} and {other:?} both hold {address:?}");
         }

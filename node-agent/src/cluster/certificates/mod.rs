@@ -268,7 +268,7 @@ impl CertificateManager {
         let mut is_outdated = false;
         let refused = self.refused.clone();
         loop {
-            let renews_in = self.made.borrow().as_ref().map(|held| held.renews_in());
+            let renews_in = self.made.borrow().as_ref().map(|current| current.renews_in());
             let at = match (&self.token, renews_in) {
                 (Some(_), _) => Some(due),
                 (None, Some(_)) if is_outdated => Some(due),
@@ -362,7 +362,7 @@ impl CertificateManager {
             node: format!("nodes/{}", self.identity.node),
             signing_request: signing_request(&self.kept.key)?,
         };
-        let trust = self.made.borrow().as_ref().map(|held| held.trust.clone());
+        let trust = self.made.borrow().as_ref().map(|current| current.trust.clone());
         let Some(trust) = trust else { return Ok(()) };
         let channel = |endpoint: &Endpoint| client_channel(endpoint, &trust);
         let certificate =

@@ -49,7 +49,7 @@ impl EnrolmentService for Signer {
 async fn has_certificate(certificates: &Certificates) -> Arc<Credentials> {
     let mut credentials = certificates.credentials.clone();
     let valid =
-        credentials.wait_for(|held| held.as_ref().is_some_and(|h| !h.renews_in().is_zero()));
+        credentials.wait_for(|current| current.as_ref().is_some_and(|h| !h.renews_in().is_zero()));
     timeout(LONG, valid).await.unwrap().unwrap().clone().unwrap()
 }
 

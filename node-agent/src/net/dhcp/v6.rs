@@ -34,9 +34,11 @@ pub(super) fn answer(settings: &Settings, client: Ipv6Addr, message: &[u8]) -> O
     };
     let is_own = |address: &Ipv6Addr| settings.ipv6.iter().any(|(own, _)| own == address);
     let listed =
-        association.iter().flat_map(|held| held.opts.iter()).filter_map(|option| match option {
-            DhcpOption::IAAddr(listed) => Some(listed.addr),
-            _ => None,
+        association.iter().flat_map(|association| association.opts.iter()).filter_map(|option| {
+            match option {
+                DhcpOption::IAAddr(listed) => Some(listed.addr),
+                _ => None,
+            }
         });
     let former: Vec<_> = listed.filter(|address| !is_own(address)).collect();
     let status = |status| DhcpOption::StatusCode(StatusCode { status, msg: String::new() });

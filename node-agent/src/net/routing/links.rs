@@ -244,6 +244,6 @@ fn sysctl(name: &str, value: &str) -> io::Result<()> {
 fn set(path: impl AsRef<Path>, value: &str) -> io::Result<()> {
     let path = path.as_ref();
     let written = fs::read_to_string(path)
-        .and_then(|held| if held.trim() == value { Ok(()) } else { fs::write(path, value) });
+        .and_then(|current| if current.trim() == value { Ok(()) } else { fs::write(path, value) });
     written.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
 }

@@ -162,8 +162,8 @@ impl Router {
         let is_omitted = |vni| overlays.overlays.iter().all(|listed| listed.vni != vni);
         let kept = self.desired.overlays.overlays.iter();
         let kept: Vec<_> =
-            kept.filter(|held| is_omitted(held.vni) && has_taps(held.vni)).cloned().collect();
-        let unlisted = kept.iter().map(|held| held.vni).collect();
+            kept.filter(|kept| is_omitted(kept.vni) && has_taps(kept.vni)).cloned().collect();
+        let unlisted = kept.iter().map(|kept| kept.vni).collect();
         overlays.overlays.extend(kept);
         self.desire(DesiredRouting { overlays, unlisted, ..(*self.desired).clone() }).await;
     }
@@ -174,9 +174,9 @@ impl Router {
         mut routes: Vec<Route>,
         unassigned: &BTreeSet<String>,
     ) {
-        let is_kept = |held: &&Route| {
-            unassigned.contains(&held.domain_uid)
-                && routes.iter().all(|new| new.domain_uid != held.domain_uid)
+        let is_kept = |current: &&Route| {
+            unassigned.contains(&current.domain_uid)
+                && routes.iter().all(|new| new.domain_uid != current.domain_uid)
         };
         let kept: Vec<_> = self.desired.routes.iter().filter(is_kept).cloned().collect();
         routes.extend(kept);
@@ -257,7 +257,7 @@ impl Router {
         let before = self.status.borrow().clone();
         if !self.desired.unlisted.iter().all(|vni| has_taps(*vni)) {
             let mut listed = self.desired.overlays.clone();
-            listed.overlays.retain(|held| !self.desired.unlisted.contains(&held.vni));
+            listed.overlays.retain(|overlay| !self.desired.unlisted.contains(&overlay.vni));
             self.set_overlays(listed).await;
         }
         if !self.waiting.is_empty() || self.filter_check.elapsed() >= FILTER_INTERVAL {
@@ -363,8 +363,7 @@ fn has_taps(vni: u32) -> bool {
 /// Makes the upstream router send an address's packets to this node.
 fn announce(uplink: &str, address: IpAddr) {
     let Ok(mac) = read_attribute(uplink, "address").parse::<MacAddress>() else { return };
-    if let Err(error) = packet::send(uplink, &address_frame(mac, address))
-    {
+    if let Err(error) = packet::send(uplink, &address_frame(mac, address)) {
         tracing::warn!(uplink, %address, %error, "cannot announce an address");
     }
 }

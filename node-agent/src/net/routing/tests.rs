@@ -7,9 +7,9 @@ use std::net::UdpSocket;
 use std::process::Command;
 use std::sync::mpsc;
 
-use drover_types::MacAddress;
 use drover_proto::agent::v1::{AssignedInterface, Overlay, RoutedPrefix, TunnelEndpoint};
 use drover_proto::v1::NetworkInterface;
+use drover_types::MacAddress;
 use drover_vmm_api::announce::frames;
 use tokio::runtime::Runtime;
 

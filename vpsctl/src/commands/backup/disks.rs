@@ -295,7 +295,7 @@ impl Source for DiskSource {
             return Ok(vec![0; length]);
         };
         let mut last = self.last.lock();
-        let data = match last.take().filter(|(held, _)| *held == index) {
+        let data = match last.take().filter(|(stored, _)| *stored == index) {
             Some((_, data)) => data,
             None => self.block(index, &digest)?,
         };

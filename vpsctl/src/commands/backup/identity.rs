@@ -41,11 +41,7 @@ pub(in crate::commands) fn found<T>(response: Result<T, Error>) -> Result<Option
 
 /// Whether the tenant with this id was created after the backup. In a cluster that is itself younger
 /// than the backup, it was entered again after a disaster.
-async fn is_later_tenant(
-    context: &Context,
-    manifest: &Manifest,
-    id: &str,
-) -> Result<bool, Error> {
+async fn is_later_tenant(context: &Context, manifest: &Manifest, id: &str) -> Result<bool, Error> {
     if id.is_empty() {
         return Ok(false);
     }

@@ -12,9 +12,9 @@
 use std::{cell::Cell, time::Duration};
 
 use drover_proto::v1::{
-    Boot, DeleteDomainRequest, Disk, Domain, DomainSpec, NetworkInterface, Operation, RecreateDomainRequest,
-    RestoreAsDomain, StartDomainRequest, backup_service_client::BackupServiceClient,
-    domain_service_client::DomainServiceClient,
+    Boot, DeleteDomainRequest, Disk, Domain, DomainSpec, NetworkInterface, Operation,
+    RecreateDomainRequest, RestoreAsDomain, StartDomainRequest,
+    backup_service_client::BackupServiceClient, domain_service_client::DomainServiceClient,
 };
 use tokio::time::{Instant, sleep};
 use tonic::Code;

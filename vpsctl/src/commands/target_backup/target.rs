@@ -31,15 +31,15 @@ pub(in crate::commands) async fn run(
             let request = update_request(*args, key.as_ref())?;
             if let Some(given) = &request.target
                 && (given.s3.is_some() || key.is_some())
-                && let Some(held) = list(context).await?.iter().find(|it| it.name == given.name)
+                && let Some(stored) = list(context).await?.iter().find(|it| it.name == given.name)
             {
-                if given.s3.is_some() && held.s3.is_none() {
+                if given.s3.is_some() && stored.s3.is_none() {
                     return Err(Error::Usage(format!(
                         "{} is a directory target: it has no endpoint, credentials or CA to change",
                         short(&given.name)
                     )));
                 }
-                key.iter().try_for_each(|key| require_master_key(held, key))?;
+                key.iter().try_for_each(|key| require_master_key(stored, key))?;
             }
             call!(context, call_slow, BackupServiceClient::update_backup_target, request)?
         }

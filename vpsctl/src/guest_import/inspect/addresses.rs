@@ -63,7 +63,7 @@ pub(super) fn check(plan: &Plan, findings: &Findings) -> Option<Verdict> {
     {
         return None;
     }
-    let held: Vec<InterfaceAddress> = interfaces
+    let stored: Vec<InterfaceAddress> = interfaces
         .iter()
         .flat_map(|interface| &interface.addresses)
         .filter_map(|word| address(word))
@@ -81,7 +81,7 @@ pub(super) fn check(plan: &Plan, findings: &Findings) -> Option<Verdict> {
         .map(|(address, path)| (*address, path.as_str(), Outcome::Warning));
     let dropped: Vec<_> = on_seed
         .chain(in_files)
-        .filter(|(address, ..)| !held.contains(address))
+        .filter(|(address, ..)| !stored.contains(address))
         .take(SHOWN_MAX)
         .collect();
     let outcome = dropped.first()?.2;

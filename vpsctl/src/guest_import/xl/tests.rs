@@ -156,9 +156,9 @@ fn address_blocks_are_kept_or_refused() {
     assert!(!import(text, in_lan).unwrap_err().contains("--source-check off"));
     let addresses = &["2001:db8:1::2".parse().unwrap()];
     let guest = import(text, Options { addresses, ..Options::default() }).unwrap();
-    let held = &guest.spec.interfaces[0].addresses;
-    assert_eq!(held[..2], ["192.0.2.10", "198.51.100.8"]);
-    assert_eq!(held[8..], ["198.51.100.15", "2001:db8:1::2"]);
+    let stored = &guest.spec.interfaces[0].addresses;
+    assert_eq!(stored[..2], ["192.0.2.10", "198.51.100.8"]);
+    assert_eq!(stored[8..], ["198.51.100.15", "2001:db8:1::2"]);
     for words in ["script=vif-route", "/24", "/29", "/64"] {
         assert!(guest.notes.join("\n").contains(words), "{words}: {guest:?}");
     }

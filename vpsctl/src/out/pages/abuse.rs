@@ -66,7 +66,9 @@ pub(crate) fn top_senders(top: &ListTopSendersResponse) -> String {
 
 /// The start and the reason; empty if the domain is not isolated.
 pub(super) fn isolation(isolation: Option<&Isolation>) -> String {
-    isolation.map(|held| format!("since {}: {}", time(held.time), held.reason)).unwrap_or_default()
+    isolation
+        .map(|isolation| format!("since {}: {}", time(isolation.time), isolation.reason))
+        .unwrap_or_default()
 }
 
 fn time(time: Option<Timestamp>) -> String {

@@ -132,14 +132,14 @@ pub(crate) fn contract(contract: &Contract) -> String {
     );
     // The line above is enough for a single suspension that a plain `unsuspend` lifts.
     let all: Vec<_> = contract.suspension.iter().chain(&contract.other_suspensions).collect();
-    if all.len() > 1 || all.iter().any(|held| held.cause() == SuspensionCause::Abuse) {
-        for held in all {
-            let cause = match held.cause() {
-                _ if held.for_traffic => "traffic",
+    if all.len() > 1 || all.iter().any(|stored| stored.cause() == SuspensionCause::Abuse) {
+        for stored in all {
+            let cause = match stored.cause() {
+                _ if stored.for_traffic => "traffic",
                 SuspensionCause::Abuse => "abuse",
                 _ => "billing",
             };
-            page.line("suspended for", &format!("{cause}: {}", held.reason));
+            page.line("suspended for", &format!("{cause}: {}", stored.reason));
         }
     }
     page.line("isolated", &super::abuse::isolation(contract.isolation.as_ref()));

@@ -48,7 +48,7 @@ pub(crate) fn firewall(domain: &Domain, firewall: &Firewall) -> String {
     let provider = domain.spec.as_ref().and_then(|spec| spec.provider_rules.as_ref());
     page.line(
         "provider",
-        &provider.map(|held| plural(held.rules.len(), "rule")).unwrap_or_default(),
+        &provider.map(|provider| plural(provider.rules.len(), "rule")).unwrap_or_default(),
     );
     if firewall.rules.is_empty() {
         return page.text;
@@ -57,8 +57,8 @@ pub(crate) fn firewall(domain: &Domain, firewall: &Firewall) -> String {
 }
 
 /// The numbered rules of a network, plan or domain.
-pub(crate) fn provider_rules(owner: &str, held: &[FirewallRule]) -> String {
-    if held.is_empty() { format!("{owner} has no provider rules\n") } else { rules(held) }
+pub(crate) fn provider_rules(owner: &str, stored: &[FirewallRule]) -> String {
+    if stored.is_empty() { format!("{owner} has no provider rules\n") } else { rules(stored) }
 }
 
 fn rules(rules: &[FirewallRule]) -> String {

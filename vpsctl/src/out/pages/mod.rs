@@ -7,7 +7,6 @@ mod backup_target;
 mod billing;
 mod catalog;
 mod cluster;
-mod target_backup;
 mod doctor;
 mod domain;
 mod firewall;
@@ -22,6 +21,7 @@ mod protection;
 mod self_service;
 mod snapshot;
 mod storage;
+mod target_backup;
 mod usage;
 
 use std::fmt::Write;
@@ -34,7 +34,6 @@ pub(crate) use self::{
     billing::{contract, deliveries, plan, plan_change, plans, tenants, webhooks},
     catalog::{catalog, catalog_settings, pulled},
     cluster::{cluster, event, links, members, policy},
-    target_backup::{target_backup, target_backups, expiring_backups, rebuilt},
     doctor::findings,
     domain::{domain, domains, guest},
     firewall::{firewall, provider_rules},
@@ -47,6 +46,7 @@ pub(crate) use self::{
     self_service::{settings, ssh_keys},
     snapshot::{snapshot, snapshots},
     storage::{image, images, imported, pools, volume, volumes},
+    target_backup::{expiring_backups, rebuilt, target_backup, target_backups},
     usage::{hours, months, top, traffic_periods},
 };
 

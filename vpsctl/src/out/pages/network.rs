@@ -91,8 +91,8 @@ pub(crate) fn network(network: &Network, now: SystemTime) -> String {
     for (address, mac) in &network.macs {
         page.line("fixed mac", &format!("{address} {mac}"));
     }
-    if let Some(held) = &network.provider_rules {
-        page.line("firewall", &plural(held.rules.len(), "provider rule"));
+    if let Some(stored) = &network.provider_rules {
+        page.line("firewall", &plural(stored.rules.len(), "provider rule"));
     }
     let taken = format!("{} of {} in use", network.addresses_used, total(network));
     page.line("addresses", &taken);

@@ -286,11 +286,11 @@ impl Session {
     }
 
     fn check_leadership(&mut self) -> Result<(), Status> {
-        let held = self.leadership.borrow_and_update();
-        if held.is_leader && held.term == self.term {
+        let current = self.leadership.borrow_and_update();
+        if current.is_leader && current.term == self.term {
             return Ok(());
         }
-        Err(not_leading(held.leader_address.as_deref()))
+        Err(not_leading(current.leader_address.as_deref()))
     }
 
     fn take(&mut self, message: AgentMessage) -> Result<(), Status> {

@@ -11,12 +11,13 @@ pub(in crate::api) mod writer;
 use drover_proto::Method;
 use drover_proto::v1::backup_service_server::BackupService;
 use drover_proto::v1::{
-    Backup, BackupDisk, BackupState, BackupTarget, CloudInit, CreateBackupRequest, CreateBackupTargetRequest,
-    DeleteBackupRequest, DeleteBackupResponse, DeleteBackupTargetRequest,
-    DeleteBackupTargetResponse, EjectBackupRequest, EjectBackupResponse, GetBackupRequest,
-    ImportBackupRequest, ListBackupTargetsRequest, ListBackupTargetsResponse, ListBackupsRequest,
-    ListBackupsResponse, Operation, RecreateDomainRequest, RestoreAsDomain, RestoreBackupRequest, TakeOverClusterRequest,
-    TakeOverClusterResponse, UpdateBackupTargetRequest, VerifyBackupRequest,
+    Backup, BackupDisk, BackupState, BackupTarget, CloudInit, CreateBackupRequest,
+    CreateBackupTargetRequest, DeleteBackupRequest, DeleteBackupResponse,
+    DeleteBackupTargetRequest, DeleteBackupTargetResponse, EjectBackupRequest, EjectBackupResponse,
+    GetBackupRequest, ImportBackupRequest, ListBackupTargetsRequest, ListBackupTargetsResponse,
+    ListBackupsRequest, ListBackupsResponse, Operation, RecreateDomainRequest, RestoreAsDomain,
+    RestoreBackupRequest, TakeOverClusterRequest, TakeOverClusterResponse,
+    UpdateBackupTargetRequest, VerifyBackupRequest,
 };
 use drover_types::{BackupId, DomainId};
 use tokio::time::Instant;

@@ -77,14 +77,14 @@ impl Service {
             return vec![finding.warn_if(true, advice).fail_if(has_targets, advice)];
         }
         let findings = world.backups.targets.iter().filter_map(|(id, row)| {
-            let held = row.value.target.as_ref()?;
-            if let Some(why) = target::taken_over(held) {
+            let stored = row.value.target.as_ref()?;
+            if let Some(why) = target::taken_over(stored) {
                 return Some(Finding::new("takeover", why).fail(&format!(
                     "shut down the cluster that was replaced, or run vpsctl cluster take-over --target {id}"
                 )));
             }
-            (held.state_key.is_empty() && !held.skip_cluster_state).then(|| {
-                let message = format!("{}: a node could forge the stored cluster state", held.name);
+            (stored.state_key.is_empty() && !stored.skip_cluster_state).then(|| {
+                let message = format!("{}: a node could forge the stored cluster state", stored.name);
                 let advice = format!("run vpsctl backup target update {id} --key-file FILE");
                 Finding::new("backups", message).warn_if(true, &advice)
             })

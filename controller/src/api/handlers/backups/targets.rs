@@ -62,8 +62,9 @@ impl Service {
         let (given, paths) =
             (request.target.unwrap_or_default(), request.update_mask.unwrap_or_default().paths);
         let id = validate::backup_target_id("target.name", &given.name)?;
-        let changed =
-            |held: &Option<BackupTarget>| merge(held.clone().unwrap_or_default(), &given, &paths);
+        let changed = |stored: &Option<BackupTarget>| {
+            merge(stored.clone().unwrap_or_default(), &given, &paths)
+        };
         let preview = |cx: &Context<'_>| {
             let target = changed(&target::known(cx.world, &given.name)?.value.target)?;
             Ok((target, target::require_writable(cx.world, id.as_str()).is_ok()))
@@ -184,7 +185,7 @@ async fn test<T>(
 }
 
 fn merge(
-    mut held: BackupTarget,
+    mut stored: BackupTarget,
     given: &BackupTarget,
     paths: &[String],
 ) -> Result<BackupTarget, Refusal> {
@@ -196,14 +197,14 @@ fn merge(
     }
     let new = given.s3.clone().unwrap_or_default();
     for path in paths {
-        match (path.as_str(), &mut held.s3) {
-            ("verify_interval", _) => held.verify_interval = given.verify_interval,
-            ("keep_deleted", _) => held.keep_deleted = given.keep_deleted,
+        match (path.as_str(), &mut stored.s3) {
+            ("verify_interval", _) => stored.verify_interval = given.verify_interval,
+            ("keep_deleted", _) => stored.keep_deleted = given.keep_deleted,
             ("skip_cluster_state", _) => {
-                held.skip_cluster_state = given.skip_cluster_state;
-                held.cluster_state_error.clear();
+                stored.skip_cluster_state = given.skip_cluster_state;
+                stored.cluster_state_error.clear();
             }
-            ("state_key", _) => held.state_key.clone_from(&given.state_key),
+            ("state_key", _) => stored.state_key.clone_from(&given.state_key),
             ("s3.node_access_key_id", Some(s3)) => {
                 s3.node_access_key_id.clone_from(&new.node_access_key_id);
             }
@@ -223,7 +224,7 @@ fn merge(
             _ => return Err(invalid("update_mask", &excerpt(path), expected)),
         }
     }
-    Ok(held)
+    Ok(stored)
 }
 
 /// Removes the secrets, and for other roles than the administrator's also the keys' ids.

@@ -107,12 +107,12 @@ impl CatalogService for Service {
             let accepted = format!("any of {}", PATHS.join(", "));
             return Err(invalid("update_mask", &paths.join(","), &accepted).into());
         }
-        let change = |held: &mut CatalogSettings| {
+        let change = |stored: &mut CatalogSettings| {
             for path in &paths {
                 match path.as_str() {
-                    "mirror" => held.mirror.clone_from(&given.mirror),
-                    "refresh_interval" => held.refresh_interval = given.refresh_interval,
-                    _ => held.keep_versions = given.keep_versions,
+                    "mirror" => stored.mirror.clone_from(&given.mirror),
+                    "refresh_interval" => stored.refresh_interval = given.refresh_interval,
+                    _ => stored.keep_versions = given.keep_versions,
                 }
             }
         };

@@ -73,8 +73,8 @@ impl Service {
         let failed = |why: String| Status::from(catalog::pull_failed(id, why));
         let (url, checksum) = published::find(source).await.map_err(failed)?;
         let digits = checksum.to_string();
-        if let Some(held) = self.dry_run(|cx| Ok(catalog::pulled(cx.world, id, &digits))).await? {
-            let image = Some(self.image(&held).await?);
+        if let Some(stored) = self.dry_run(|cx| Ok(catalog::pulled(cx.world, id, &digits))).await? {
+            let image = Some(self.image(&stored).await?);
             return Ok(PullImageResponse {
                 image,
                 unchanged: true,

@@ -127,7 +127,7 @@ pub(super) fn operation(facts: &Facts) -> Outcome {
 pub(super) fn power(facts: &Facts) -> Outcome {
     let domain = &facts.domain;
     let is_out_of_service = (domain.contract.as_ref())
-        .is_some_and(|held| held.suspension.is_some() || held.terminate_time.is_some());
+        .is_some_and(|stored| stored.suspension.is_some() || stored.terminate_time.is_some());
     // The customer cannot start it, and another check gives the cause.
     let is_explained = is_out_of_service || operation(facts).is_some();
     if facts.is_node_lost || (is_explained && !facts.is_running()) {

@@ -68,8 +68,8 @@ fn plan(
     }
     let volume = record.parts.get(disk as usize).map(|part| format!("volumes/{}", part.volume));
     let mut disks = domain.spec.iter().flat_map(|spec| &spec.disks);
-    let held = disks.find(|held| Some(&held.volume) == volume.as_ref());
-    if held.is_some_and(|held| held.uefi_variables) {
+    let stored = disks.find(|disk| Some(&disk.volume) == volume.as_ref());
+    if stored.is_some_and(|stored| stored.uefi_variables) {
         let expected = "the index of a disk of the guest: this one holds UEFI variables";
         return Err(invalid("disk", &disk.to_string(), expected));
     }

@@ -125,7 +125,9 @@ impl ImageService for Service {
         validate::image_details("image.details", &mut given.details)?;
         self.once(&call, |cx| {
             tenant_images::check_own(cx, &id)?;
-            image::update(cx, &id, &access, &request.etag, |held| describe(held, &given, &paths))
+            image::update(cx, &id, &access, &request.etag, |stored| {
+                describe(stored, &given, &paths)
+            })
         })
         .await?;
         Ok(Response::new(self.image(&id).await?))
@@ -184,13 +186,13 @@ fn masked_access(given: &Image, paths: &[String]) -> Result<ImageAccess, Refusal
 }
 
 /// Copies the flags and details that `paths` select.
-fn describe(held: &mut ImageRecord, given: &Image, paths: &[String]) {
-    let details = held.details.get_or_insert_default();
+fn describe(stored: &mut ImageRecord, given: &Image, paths: &[String]) {
+    let details = stored.details.get_or_insert_default();
     let new = given.details.clone().unwrap_or_default();
     for path in paths {
         match path.as_str() {
-            "hidden" => held.hidden = given.hidden,
-            "retired" => held.retired = given.retired,
+            "hidden" => stored.hidden = given.hidden,
+            "retired" => stored.retired = given.retired,
             "details" => details.clone_from(&new),
             "details.title" => details.title.clone_from(&new.title),
             "details.os_family" => details.os_family.clone_from(&new.os_family),

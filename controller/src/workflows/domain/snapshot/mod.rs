@@ -73,11 +73,11 @@ pub fn create_snapshot(
     // The disk has the passwords that were in force, and they are not set again.
     let system = DomainRecord { password_hashes: BTreeMap::new(), ..system::settings(record) };
     snapshot.system = Some(Box::new(system));
-    let held = cx.world.visible_snapshots_of(record).count();
-    if held >= SNAPSHOTS_MAX {
+    let stored = cx.world.visible_snapshots_of(record).count();
+    if stored >= SNAPSHOTS_MAX {
         let (subject, reason) = (domain.name(), Reason::TooManySnapshots);
         let message = format!(
-            "{subject} has {held} snapshots, and the limit is {SNAPSHOTS_MAX}: delete one first"
+            "{subject} has {stored} snapshots, and the limit is {SNAPSHOTS_MAX}: delete one first"
         );
         return Err(Refusal::precondition(subject, reason, message));
     }
@@ -548,12 +548,12 @@ fn give_up(update: &mut DomainUpdate<'_>, id: &str, why: OperationError) {
 pub(crate) fn step_restore(update: &mut DomainUpdate<'_>) {
     let cx = update.cx;
     for row in cx.world.snapshots_of(&update.row.value) {
-        if let Some(held) = &row.value.transfer {
-            return transfer::step(update, row, held);
+        if let Some(stored) = &row.value.transfer {
+            return transfer::step(update, row, stored);
         }
     }
-    if let Some(held) = update.operation.as_ref().and_then(|operation| operation.undo.clone()) {
-        return undo::step(update, &held);
+    if let Some(stored) = update.operation.as_ref().and_then(|operation| operation.undo.clone()) {
+        return undo::step(update, &stored);
     }
     let node = &update.row.value.node;
     let open = own_disks(&cx, &update.row.value)
@@ -640,5 +640,5 @@ fn follow(cx: &Context<'_>, row: &Versioned<SnapshotRecord>) -> Option<Step> {
 fn is_being_created(cx: &Context<'_>, snapshot: &SnapshotRecord) -> bool {
     let operation = owner(cx, snapshot).map(|row| OperationId::trusted(&row.value.operation));
     let operation = operation.and_then(|id| cx.world.operation(&id));
-    operation.is_some_and(|held| held.kind() == OperationKind::CreateSnapshot)
+    operation.is_some_and(|operation| operation.kind() == OperationKind::CreateSnapshot)
 }

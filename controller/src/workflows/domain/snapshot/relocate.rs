@@ -63,8 +63,8 @@ pub(super) fn step(cx: &Context<'_>, row: &Versioned<SnapshotRecord>) -> Option<
         (None, None) => None,
         (None, Some(_)) => Some(set(row, Some(SnapshotRelocation::default()))),
         (Some(_), None) => Some(discard_copies(cx, set(row, None), &row.value)),
-        (Some(held), Some(domain)) if held.to.is_empty() => begin(cx, row, domain),
-        (Some(held), Some(domain)) => follow(cx, row, held, domain),
+        (Some(stored), Some(domain)) if stored.to.is_empty() => begin(cx, row, domain),
+        (Some(stored), Some(domain)) => follow(cx, row, stored, domain),
     }
 }
 
@@ -84,11 +84,14 @@ fn begin(
         return None;
     }
     let siblings: Vec<_> = cx.world.visible_snapshots_of(domain).collect();
-    if siblings.iter().flat_map(|row| &row.value.relocation).any(|held| !held.to.is_empty()) {
+    if siblings.iter().flat_map(|row| &row.value.relocation).any(|stored| !stored.to.is_empty()) {
         return None;
     }
     let is_due = |row: &&Versioned<SnapshotRecord>| {
-        row.value.relocation.as_ref().is_some_and(|held| held.deadline_clock_ms <= cx.clock_ms())
+        row.value
+            .relocation
+            .as_ref()
+            .is_some_and(|relocation| relocation.deadline_clock_ms <= cx.clock_ms())
             && source_node(cx, &row.value, to).is_some()
     };
     siblings
@@ -118,17 +121,17 @@ fn begin(
 
 /// The old and the new form of each part that is copied.
 fn copies(snapshot: &SnapshotRecord) -> impl Iterator<Item = (&SnapshotPart, &SnapshotPart)> {
-    let new = snapshot.relocation.iter().flat_map(|held| &held.parts);
+    let new = snapshot.relocation.iter().flat_map(|relocation| &relocation.parts);
     snapshot.parts.iter().zip(new).filter(|(old, new)| old.uid != new.uid)
 }
 
 fn follow(
     cx: &Context<'_>,
     row: &Versioned<SnapshotRecord>,
-    held: &SnapshotRelocation,
+    stored: &SnapshotRelocation,
     domain: &Versioned<DomainRecord>,
 ) -> Option<Txn> {
-    let (snapshot, to) = (&row.value, &held.to);
+    let (snapshot, to) = (&row.value, &stored.to);
     if *to != domain.value.node {
         return Some(discard_copies(cx, set(row, Some(SnapshotRelocation::default())), snapshot));
     }
@@ -148,12 +151,16 @@ fn follow(
     }
     if is_complete {
         // A restore may be reading the old parts.
-        return domain.value.operation.is_empty().then(|| switch(cx, row, held).unchanged(domain));
+        return domain
+            .value
+            .operation
+            .is_empty()
+            .then(|| switch(cx, row, stored).unchanged(domain));
     }
     if let Some(node) = [to, &snapshot.node].into_iter().find(|node| cx.is_lost(node)) {
         return Some(fail(cx, row, format!("nodes/{node} is unreachable")));
     }
-    if cx.clock_ms() < held.deadline_clock_ms {
+    if cx.clock_ms() < stored.deadline_clock_ms {
         return None;
     }
     let node = NodeId::trusted(to);
@@ -162,16 +169,16 @@ fn follow(
         .flat_map(|row| copies(&row.value))
         .filter_map(|(_, new)| cx.observed.snapshot(to, &new.uid));
     let copied_bytes = parts.fold(copied_bytes, |sum, seen| sum.wrapping_add(seen.copied_bytes));
-    if copied_bytes == held.copied_bytes {
+    if copied_bytes == stored.copied_bytes {
         return Some(fail(cx, row, format!("nodes/{to} made no progress for an hour")));
     }
     let deadline_clock_ms = cx.clock_ms() + STALL_MS;
-    Some(set(row, Some(SnapshotRelocation { deadline_clock_ms, copied_bytes, ..held.clone() })))
+    Some(set(row, Some(SnapshotRelocation { deadline_clock_ms, copied_bytes, ..stored.clone() })))
 }
 
-fn switch(cx: &Context<'_>, row: &Versioned<SnapshotRecord>, held: &SnapshotRelocation) -> Txn {
+fn switch(cx: &Context<'_>, row: &Versioned<SnapshotRecord>, stored: &SnapshotRelocation) -> Txn {
     let SnapshotRecord { id, node: from, domain, .. } = &row.value;
-    let (node, parts) = (held.to.clone(), held.parts.clone());
+    let (node, parts) = (stored.to.clone(), stored.parts.clone());
     let message = format!("snapshots/{id} from nodes/{from} to nodes/{node}");
     let event =
         cx.event(EventSeverity::Info, format!("domains/{domain}"), Reason::SnapshotMoved, message);
@@ -184,7 +191,7 @@ fn switch(cx: &Context<'_>, row: &Versioned<SnapshotRecord>, held: &SnapshotRelo
 fn fail(cx: &Context<'_>, row: &Versioned<SnapshotRecord>, error: String) -> Txn {
     let SnapshotRecord { id, node, domain, relocation, .. } = &row.value;
     let mut txn = discard_copies(cx, Txn::new(), &row.value);
-    if relocation.as_ref().is_none_or(|held| held.error != error) {
+    if relocation.as_ref().is_none_or(|relocation| relocation.error != error) {
         let message = format!("snapshots/{id} stays on nodes/{node} for now: {error}");
         let subject = format!("domains/{domain}");
         txn = txn.put(&cx.event(

@@ -41,7 +41,7 @@ pub(super) fn begin(
 ) -> Result<Txn, Refusal> {
     if let Some(row) = target(cx.world, record) {
         let mut holder = row.value.clone();
-        holder.floating_addresses.retain(|held| held.id != record.id);
+        holder.floating_addresses.retain(|floating_address| floating_address.id != record.id);
         txn = take(cx, txn.unchanged(row).put(&holder), record, &row.value);
     }
     let Some(id) = to else {
@@ -101,7 +101,9 @@ pub(crate) fn take(
     domain: &DomainRecord,
 ) -> Txn {
     direct(record, None);
-    let Some(held) = domain.floating_addresses.iter().find(|held| held.id == record.id) else {
+    let Some(stored) =
+        domain.floating_addresses.iter().find(|floating_address| floating_address.id == record.id)
+    else {
         return txn;
     };
     let ends = domain.migration.iter().flat_map(|migration| [&migration.from, &migration.to]);
@@ -109,7 +111,7 @@ pub(crate) fn take(
     let nodes: BTreeSet<&String> = ends.chain(announcing).chain([&domain.node]).collect();
     // A domain that awaits its automatic restart has no node.
     record.withdrawing_nodes = nodes.into_iter().filter(|node| !node.is_empty()).cloned().collect();
-    history::note_floating_end(cx, txn, domain, held).put(&moved(cx, record))
+    history::note_floating_end(cx, txn, domain, stored).put(&moved(cx, record))
 }
 
 /// Completes the moves whose nodes have withdrawn the address. Other steps of this pass write the

@@ -338,17 +338,17 @@ impl<'a> MovesPass<'a> {
                 self.waiting.insert(name.clone());
             }
             let state = if line.is_blocked() { MoveState::Blocked } else { MoveState::Planned };
-            let held = self.operation.moves.iter_mut().find(|row| domain_of(row) == name);
-            let Some(row) = held else {
+            let stored = self.operation.moves.iter_mut().find(|row| domain_of(row) == name);
+            let Some(row) = stored else {
                 self.operation.moves.push(planned(&line, &node));
                 continue;
             };
-            let Some(held) = row.r#move.as_mut() else { continue };
-            if matches!(held.state(), MoveState::Planned | MoveState::Blocked) {
-                held.to_node = line.to.as_ref().map(NodeId::name).unwrap_or_default();
-                held.reason = line.reason;
-                held.expected_time = Some(duration(ms(line.expected_time)));
-                held.set_state(state);
+            let Some(stored) = row.r#move.as_mut() else { continue };
+            if matches!(stored.state(), MoveState::Planned | MoveState::Blocked) {
+                stored.to_node = line.to.as_ref().map(NodeId::name).unwrap_or_default();
+                stored.reason = line.reason;
+                stored.expected_time = Some(duration(ms(line.expected_time)));
+                stored.set_state(state);
             }
         }
     }
@@ -577,8 +577,8 @@ impl<'a> MovesPass<'a> {
                 _ if !snapshot.backup.is_empty() => {
                     leaving.push(format!("backups/{}", snapshot.backup))
                 }
-                Some(held) if !held.error.is_empty() => {
-                    stuck.push(format!("snapshots/{}: {}", snapshot.id, held.error))
+                Some(stored) if !stored.error.is_empty() => {
+                    stuck.push(format!("snapshots/{}: {}", snapshot.id, stored.error))
                 }
                 _ if relocate::may_leave(&self.cx, snapshot) => {
                     leaving.push(format!("snapshots/{}", snapshot.id))

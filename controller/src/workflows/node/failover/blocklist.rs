@@ -30,7 +30,8 @@ pub(crate) fn fenced_volumes<'a>(
 /// The fence jobs in a node's desired state.
 pub(crate) fn desired(world: &World, node: &NodeId) -> Vec<Job> {
     let job = |domain: &DomainRecord| {
-        let failover = domain.failover.as_ref().filter(|held| held.job_node == node.as_str())?;
+        let failover =
+            domain.failover.as_ref().filter(|failover| failover.job_node == node.as_str())?;
         let volumes = fenced_volumes(world, domain).map(|volume| FencedVolume {
             uid: volume.uid.clone(),
             pool: volume.pool.clone(),

@@ -109,8 +109,8 @@ pub(crate) fn restart_delay(cx: &Context<'_>, domain: &DomainRecord) -> Option<D
         return None;
     }
     let unconfirmed = || (!domain.lease_confirmed).then(|| "it had no confirmed lease".to_owned());
-    let held = || hold(cx.world, node).map(|why| format!("automatic restart holds: {why}"));
-    Some(match lease::obstacle(cx, domain).or_else(unconfirmed).or_else(held) {
+    let stored = || hold(cx.world, node).map(|why| format!("automatic restart holds: {why}"));
+    Some(match lease::obstacle(cx, domain).or_else(unconfirmed).or_else(stored) {
         Some(why) if !cx.is_dead(&node.id) => {
             Delay::blocked(format!("nodes/{} is lost, but {why}", node.id))
         }

@@ -106,8 +106,10 @@ pub(crate) fn step(cx: &Context<'_>) -> Option<MovesStep> {
             break;
         }
         let domain = &row.value;
-        let from =
-            domain.failover.as_ref().map_or_else(|| runners(domain), |held| held.from.clone());
+        let from = domain
+            .failover
+            .as_ref()
+            .map_or_else(|| runners(domain), |failover| failover.from.clone());
         let Some(last) = from.last().map(|node| NodeId::trusted(node)) else { continue };
         let mut excluded = still_present(cx, row, &from);
         let all = excluded.clone();
@@ -120,8 +122,8 @@ pub(crate) fn step(cx: &Context<'_>) -> Option<MovesStep> {
             placed.or_else(|_| moves.place(&last, domain, all).map(|decision| (decision, false)));
         let placed = placed.or_else(|no_room| home.map(|home| (home, true)).ok_or(no_room));
         match (&domain.failover, placed) {
-            (Some(held), _) if !held.fenced => {
-                if let Some(txn) = isolate(cx, row, held) {
+            (Some(stored), _) if !stored.fenced => {
+                if let Some(txn) = isolate(cx, row, stored) {
                     moves.add(domain, txn);
                 }
             }
@@ -206,13 +208,13 @@ fn take(cx: &Context<'_>, row: &Row, from: Vec<String>) -> Option<Txn> {
 }
 
 /// Advances a taken domain until no earlier node can run it or write to its disks.
-fn isolate(cx: &Context<'_>, row: &Row, held: &Failover) -> Option<Txn> {
-    let mut failover = held.clone();
+fn isolate(cx: &Context<'_>, row: &Row, stored: &Failover) -> Option<Txn> {
+    let mut failover = stored.clone();
     let has_stopped = |node: &&String| {
         cx.node(node).is_none_or(|node| is_fenced(&node.value))
             || cx.side(node, &row.value.uid, row.mod_revision) == DomainReport::Absent
     };
-    let others = held.from.iter().filter(|node| !held.stopped.contains(node));
+    let others = stored.from.iter().filter(|node| !stored.stopped.contains(node));
     failover.stopped.extend(others.filter(has_stopped).cloned());
     let mut txn = Txn::new().unchanged(row);
     if failover.stopped.len() == failover.from.len()
@@ -220,6 +222,6 @@ fn isolate(cx: &Context<'_>, row: &Row, held: &Failover) -> Option<Txn> {
     {
         txn = txn.put(&event);
     }
-    (failover != *held)
+    (failover != *stored)
         .then(|| txn.put(&DomainRecord { failover: Some(Box::new(failover)), ..row.value.clone() }))
 }

@@ -142,13 +142,13 @@ fn take_assignment(domain: &mut DomainRecord, assignment: &Assignment, is_old_ag
     if let Some(mut spec) = assignment.spec.clone() {
         // An assignment lacks labels and placement rules, and may override the boot method and the
         // port speed.
-        let held = domain.spec.take();
-        let rest = held.clone().unwrap_or_default();
+        let existing = domain.spec.take();
+        let rest = existing.clone().unwrap_or_default();
         if let Some(firewall) = spec.firewall.as_mut().filter(|_| domain.contract.is_some()) {
-            firewall.bits_per_second = rest.firewall.map_or(0, |held| held.bits_per_second);
+            firewall.bits_per_second = rest.firewall.map_or(0, |firewall| firewall.bits_per_second);
         }
         let order = spec.boot.as_ref().map_or(0, |boot| boot.order);
-        let boot = held.map_or_else(|| spec.boot.clone(), |held| held.boot);
+        let boot = existing.map_or_else(|| spec.boot.clone(), |existing| existing.boot);
         // An older agent does not store the location.
         if is_old_agent && spec.location.is_empty() {
             spec.location = rest.location;
@@ -203,20 +203,21 @@ fn write_volumes(
     let mut txn = Txn::new();
     let before =
         cx.world.domains.get(&id).into_iter().flat_map(|row| cx.world.volumes_of(&row.value));
-    for held in before.map(|row| &row.value).filter(|held| held.domain == domain.id) {
-        if volumes.iter().any(|volume| volume.id == held.id) {
+    for stored in before.map(|row| &row.value).filter(|stored| stored.domain == domain.id) {
+        if volumes.iter().any(|volume| volume.id == stored.id) {
             continue;
         }
-        let name = format!("volumes/{}", held.id);
+        let name = format!("volumes/{}", stored.id);
         txn = match name == rescue.volume || name == memory.volume || VolumeId::is_medium(&name) {
-            true => txn.delete::<VolumeRecord>(held.id.clone()),
-            false => txn.put(&detached(cx, held, &domain.node)),
+            true => txn.delete::<VolumeRecord>(stored.id.clone()),
+            false => txn.put(&detached(cx, stored, &domain.node)),
         };
     }
     for volume in &volumes {
-        let held = cx.world.volumes.get(&volume.id);
-        if !held.is_some_and(|held| held.value == *volume || is_taken(cx, all, &held.value, domain))
-        {
+        let stored = cx.world.volumes.get(&volume.id);
+        if !stored.is_some_and(|stored| {
+            stored.value == *volume || is_taken(cx, all, &stored.value, domain)
+        }) {
             txn = txn.put(volume);
         }
     }
@@ -260,9 +261,9 @@ fn volume(
     assigned: &AssignedDisk,
 ) -> Option<VolumeRecord> {
     let id = disk.volume.strip_prefix("volumes/")?.to_owned();
-    let held = cx.world.volumes.get(&id).map(|row| &row.value);
-    let held = held.filter(|held| held.uid == assigned.volume_uid).cloned();
-    let mut volume = held.unwrap_or_else(|| VolumeRecord {
+    let stored = cx.world.volumes.get(&id).map(|row| &row.value);
+    let stored = stored.filter(|stored| stored.uid == assigned.volume_uid).cloned();
+    let mut volume = stored.unwrap_or_else(|| VolumeRecord {
         id,
         uid: assigned.volume_uid.clone(),
         image: disk.image.strip_prefix("images/").unwrap_or_default().to_owned(),

@@ -79,8 +79,11 @@ pub(super) fn review_dead(
         cx.observed.nodes.get(id).filter(|seen| is_due && seen.connected && seen.reported)?;
     let is_readmitted = seen.domains.values().any(|report| {
         let found = ReportedDomain { node: id, report, greatest: 0 };
-        let held = DomainId::from_name(found.name()).ok().and_then(|id| cx.world.domains.get(&id));
-        held.is_none_or(|held| held.value.uid != report.uid || held.value.epoch < found.epoch())
+        let stored =
+            DomainId::from_name(found.name()).ok().and_then(|id| cx.world.domains.get(&id));
+        stored.is_none_or(|stored| {
+            stored.value.uid != report.uid || stored.value.epoch < found.epoch()
+        })
     });
     let mut node = NodeRecord { awaited: is_readmitted, ..row.value.clone() };
     let mut txn = Txn::new().term_is(cx.term).unchanged(row);

@@ -57,9 +57,9 @@ pub(super) fn found<'a>(cx: &Context<'a>) -> ReportedDomains<'a> {
                 report.assignment.as_ref().and_then(|assignment| assignment.outgoing.as_ref());
             let mut found = ReportedDomain { node, report, greatest: 0 };
             found.greatest = found.epoch().max(outgoing.map_or(0, |outgoing| outgoing.to_epoch));
-            if let Some(held) = all.remove(report.uid.as_str()) {
-                let greatest = held.greatest.max(found.greatest);
-                let best = if held.rank() >= found.rank() { held } else { found };
+            if let Some(stored) = all.remove(report.uid.as_str()) {
+                let greatest = stored.greatest.max(found.greatest);
+                let best = if stored.rank() >= found.rank() { stored } else { found };
                 found = ReportedDomain { greatest, ..best };
             }
             all.insert(&report.uid, found);

@@ -750,9 +750,9 @@ impl Chaos {
                 let vmm = host.vmms.get(uid).filter(|_| !self.paused(index).contains(uid));
                 let Some(vmm) = vmm else { continue };
                 let written = self.writes.get(&vmm.volume).copied().unwrap_or_default();
-                let held = host.volumes.get(&vmm.volume);
-                if vmm.is_alive() && held != Some(&written) {
-                    self.fail(&format!("{id} runs with {held:?} of {written} writes"));
+                let current = host.volumes.get(&vmm.volume);
+                if vmm.is_alive() && current != Some(&written) {
+                    self.fail(&format!("{id} runs with {current:?} of {written} writes"));
                 }
                 let row = self.sim.view().get::<VolumeRecord>(&format!("{id}-0"));
                 if vmm.is_alive() && row.is_none_or(|row| row.value.uid != vmm.volume) {
@@ -790,7 +790,7 @@ impl Chaos {
             self.fail(&format!("an operation hangs: {:?}", row.value));
         }
         for (host, node) in self.hosts.iter().zip(NODES) {
-            let held: Vec<&String> = host.volumes.keys().collect();
+            let current: Vec<&String> = host.volumes.keys().collect();
             let mut level = self.sim.level(node);
             if host.is_shared {
                 // Data in the shared pool may belong to either node.
@@ -805,8 +805,8 @@ impl Chaos {
             let unfilled: BTreeSet<String> = unfilled.map(|row| row.value.uid).collect();
             let wanted = level.volumes.iter().map(|wanted| &wanted.uid);
             let own: BTreeSet<&String> = wanted.filter(|uid| !unfilled.contains(*uid)).collect();
-            if held != own.into_iter().collect::<Vec<_>>() || !level.garbage.is_empty() {
-                self.fail(&format!("{node} holds {held:?}, should {level:?}"));
+            if current != own.into_iter().collect::<Vec<_>>() || !level.garbage.is_empty() {
+                self.fail(&format!("{node} holds {current:?}, should {level:?}"));
             }
             let parts = level.snapshots.iter().flat_map(|wanted| &wanted.parts);
             let parts: BTreeSet<&String> = parts.map(|part| &part.uid).collect();

@@ -513,7 +513,7 @@ fn deletion_removes_rescue_and_memory_volumes() {
     volumes(&mut sim, VolumeState::Ready);
     says(&mut sim, S::Stopped, ExitReason::Saved);
     assert_eq!(sim.domain("vm").state(), DomainState::Saved);
-    assert!(sim.assignment("a", "vm").unwrap().rescue, "it goes on with its rescue disk");
+    assert!(sim.assignment("a", "vm").unwrap().rescue, "it keeps its rescue disk");
     assert_eq!(reason(ask(&mut sim, end_rescue)), "SAVED");
     ask(&mut sim, |cx, id| delete_domain(cx, id, "", false)).unwrap();
     report_nothing(&mut sim);

@@ -233,8 +233,8 @@ fn an_operator_who_moves_the_subnets_manually_unblocks_the_drain() {
     site.until(|site| site.calls.len() == 2);
     site.wait(1);
     site.upstream = "b".into();
-    let on_b = |held: &Network| {
-        let mut network = held.clone();
+    let on_b = |stored: &Network| {
+        let mut network = stored.clone();
         network.routing.as_mut().unwrap().node = "nodes/b".into();
         Ok(network)
     };
@@ -246,16 +246,16 @@ fn an_operator_who_moves_the_subnets_manually_unblocks_the_drain() {
 }
 
 fn change_network(site: &mut Site, id: &str, change: impl Fn(Network) -> Network) {
-    let (id, change) = (NetworkId::trusted(id), |held: &Network| Ok(change(held.clone())));
+    let (id, change) = (NetworkId::trusted(id), |stored: &Network| Ok(change(stored.clone())));
     site.sim.with(|cx| Ok((network::update(cx, &id, "", change)?, ()))).unwrap();
 }
 
 #[test]
 fn an_added_subnet_is_brought_to_the_networks_node() {
     let mut site = with_guest(Upstream::Failover);
-    change_network(&mut site, "net", |held| Network {
+    change_network(&mut site, "net", |stored| Network {
         ipv6_subnet: "2001:db8::/56".into(),
-        ..held
+        ..stored
     });
     site.until(|site| site.calls.len() == 1 && site.network().subnet_move.is_none());
     assert_eq!((site.subnets_node(), site.network().forwarders), ("nodes/a".into(), Vec::new()));
@@ -277,9 +277,9 @@ fn a_floating_address_brings_its_networks_rules_and_a_higher_precedence() {
     // From 2020 to 2030.
     assert_eq!(only_route(&site, "a").prefixes[1].held_since_seconds, 3653 * 86_400);
     let rules = drover_proto::v1::ProviderRules { rules: vec![Default::default()] };
-    change_network(&mut site, "other", |held| Network {
+    change_network(&mut site, "other", |stored| Network {
         provider_rules: Some(rules.clone()),
-        ..held
+        ..stored
     });
     assert_eq!(site.sim.assignment("a", "p").unwrap().interfaces[0].provider_rules, rules.rules);
 }

@@ -214,8 +214,8 @@ impl Site {
     /// The agent applies its desired state and reports.
     fn act(&mut self, node: &'static str) {
         let (level, now_ms) = (self.sim.level(node), self.sim.now.mono_ms);
-        let held = self.routes.remove(node).unwrap_or_default();
-        let since = |route: &Route| held.iter().find(|(old, _)| old == route).map(|(_, at)| *at);
+        let stored = self.routes.remove(node).unwrap_or_default();
+        let since = |route: &Route| stored.iter().find(|(old, _)| old == route).map(|(_, at)| *at);
         let routes = level.routes.iter().map(|one| (one.clone(), since(one).unwrap_or(now_ms)));
         let routes: Vec<_> = routes.collect();
         let quiet = routes.iter().filter(|(route, since_ms)| {

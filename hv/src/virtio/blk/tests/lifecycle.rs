@@ -59,7 +59,7 @@ fn a_pause_waits_for_requests_in_flight() {
     bench.driver.kick(0);
     assert_eq!((gate.held(), bench.driver.used(0)), (0, None));
     bench.driver.device.resume();
-    wait_until("it goes on", || gate.held() == 1);
+    wait_until("the request to continue", || gate.held() == 1);
     gate.release_all();
     bench.driver.wait_used(0);
 }

@@ -2,9 +2,9 @@
 
 use std::net::UdpSocket;
 
-use drover_types::MacAddress;
 use drover_proto::agent::v1::{Assignment, Owner, assignment::Role};
 use drover_proto::v1::DomainSpec;
+use drover_types::MacAddress;
 use drover_vmm_api::announce::address_frame;
 
 use super::*;
