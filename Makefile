@@ -11,7 +11,7 @@ LAB := $(BIN)/drover-lab
 BENCH := --features drover-e2e/bench
 
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-build check scenario docs site features build build-lab build-bench packages image test test-long demo \
+.PHONY: help setup setup-build check scenario docs site features build build-lab build-bench packages image test test-long fuzz demo \
 	bench-migration bench-disk bench-net bench-routing bench-addresses bench-boot bench-scale bench-store bench-api \
 	bench-backup bench-failover bench-import lab-up lab-down lint fmt
 
@@ -49,6 +49,9 @@ test: setup ## Run the CI suite: all lints, unit tests, simulations, clients, ch
 
 test-long: setup ## Run or resume the long scenarios (ARGS=--report shows their results, ARGS=--help the options)
 	@scripts/test-long $(ARGS)
+
+fuzz: setup-build ## Run the fuzz targets whose name contains NAME, by default all (SECONDS_EACH=120)
+	@scripts/fuzz $(or $(SECONDS_EACH),120) $(NAME)
 
 scenario: build-lab ## Run the lab scenarios whose name contains a word of NAME
 	cargo test --workspace --test lab -- --ignored $(or $(NAME),$(error give NAME=WORD; NAME=--list lists the scenarios))

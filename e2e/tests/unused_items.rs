@@ -24,8 +24,10 @@ fn each_public_item_is_used() {
     let root = here.parent().expect("the crate lies in the workspace");
     let mut files = Vec::new();
     collect(root, &mut files);
-    // This crate exists only for tests.
-    files.retain(|file| !file.starts_with(root.join("crates/test-skip")));
+    // These crates exist only for tests.
+    for name in ["crates/fuzz", "crates/test-skip"] {
+        files.retain(|file| !file.starts_with(root.join(name)));
+    }
     let found = unused(root, &files);
     let list = fs::read_to_string(here.join(EXCEPTIONS)).expect("the list of exceptions");
     let tolerated: BTreeSet<String> =

@@ -51,6 +51,8 @@ pub mod server;
 pub mod smbios;
 pub mod state;
 #[cfg(test)]
+mod test_fuzz;
+#[cfg(test)]
 mod test_lease;
 pub mod usb;
 pub mod vga;

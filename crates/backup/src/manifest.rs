@@ -78,6 +78,11 @@ pub(crate) enum Section {
 impl Manifest {
     /// Encodes the manifest for the object `name`.
     pub(crate) fn seal(&self, key: &DomainKey, name: &str) -> Vec<Bytes> {
+        seal(self.encode(), key, name)
+    }
+
+    /// The plain sections.
+    pub(crate) fn encode(&self) -> [Vec<u8>; 3] {
         let summary = serde_json::to_vec(&self.info).expect("the time was validated");
         let mut packs = Vec::new();
         for pack in &self.packs {
@@ -95,17 +100,19 @@ impl Manifest {
                 blocks.put_slice(&block.hash);
             }
         }
-
-        let salt: [u8; SALT_BYTES] = rand::random();
-        let key = ObjectKey::derive(key.as_bytes(), name, &salt);
-        let mut header = [MAGIC.as_slice(), &salt].concat();
-        let mut sections = [summary, packs, blocks];
-        for (position, section) in (0..).zip(&mut sections) {
-            key.seal(position, section);
-            header.put_u64_le(section.len() as u64);
-        }
-        [header].into_iter().chain(sections).map(Bytes::from).collect()
+        [summary, packs, blocks]
     }
+}
+
+pub(crate) fn seal(mut sections: [Vec<u8>; 3], key: &DomainKey, name: &str) -> Vec<Bytes> {
+    let salt: [u8; SALT_BYTES] = rand::random();
+    let key = ObjectKey::derive(key.as_bytes(), name, &salt);
+    let mut header = [MAGIC.as_slice(), &salt].concat();
+    for (position, section) in (0..).zip(&mut sections) {
+        key.seal(position, section);
+        header.put_u64_le(section.len() as u64);
+    }
+    [header].into_iter().chain(sections).map(Bytes::from).collect()
 }
 
 /// The beginning of a sealed manifest, or all of it.

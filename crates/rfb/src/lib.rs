@@ -14,6 +14,8 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 mod encode;
 mod format;
+#[cfg(test)]
+mod fuzz;
 pub mod handshake;
 mod message;
 mod viewer;

@@ -9,10 +9,15 @@ use vm_memory::{Bytes, GuestAddress};
 use super::drive::Sense;
 use super::*;
 use crate::memory;
+use crate::test_fuzz::{self, FuzzedDevice, HOST, MEMORY, READ, WRITE};
 
 const SECTORS: usize = 256;
 const BUS_MASTER: u16 = 0xc000;
 const TEST_UNIT_READY: [u8; 1] = [0];
+const OPCODES: [u8; 18] = [
+    0, 3, 0x12, 0x1b, 0x1e, 0x25, 0x28, 0x2b, 0x43, 0x46, 0x4a, 0x51, 0x5a, 0xa8, 0xad, 0xbb, 0xbd,
+    0xbe,
+];
 
 /// Counts rising edges.
 struct Line(Arc<AtomicU64>);
@@ -48,17 +53,20 @@ impl Guest {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), &content).unwrap();
         let medium = Arc::new(Volume::open(file.path(), true).unwrap());
+        Self { content, ..Self::with(medium) }
+    }
+
+    fn with(medium: Arc<Volume>) -> Self {
         let (memory, edges) = (memory::create(1 << 20).unwrap(), Arc::default());
         let ide = controller(&memory, &edges, &medium);
         ide.write_config(0x20, &u32::from(BUS_MASTER).to_le_bytes());
         ide.write_config(4, &[5]);
-        Self { ide, memory, edges, medium, content }
+        Self { ide, memory, edges, medium, content: Vec::new() }
     }
 
     fn migrate(&mut self) {
-        let state = MachineState { sections: self.ide.save(0) };
-        self.ide = controller(&self.memory, &self.edges, &self.medium);
-        self.ide.restore(0, &state).unwrap();
+        let state = self.save();
+        self.restore(&state).unwrap();
     }
 
     fn get(&self, port: u16) -> u8 {
@@ -218,10 +226,6 @@ fn rate_limits_delay_only_the_drives_own_ports() {
 
 #[test]
 fn a_hostile_guest_cannot_break_a_drive() {
-    const OPCODES: [u8; 18] = [
-        0, 3, 0x12, 0x1b, 0x1e, 0x25, 0x28, 0x2b, 0x43, 0x46, 0x4a, 0x51, 0x5a, 0xa8, 0xad, 0xbb,
-        0xbd, 0xbe,
-    ];
     let mut random = StdRng::seed_from_u64(6);
     let mut guest = Guest::new();
     let ports: Vec<u16> = (0x1f0..0x1f8).chain([0x3f6]).chain(BUS_MASTER..BUS_MASTER + 8).collect();
@@ -248,4 +252,59 @@ fn a_hostile_guest_cannot_break_a_drive() {
     guest.set(0x3f6, 0);
     assert_eq!(guest.run(&TEST_UNIT_READY), Err(Sense::MEDIUM_CHANGED));
     assert!(guest.run(&read_10(0, SECTORS as u16)).unwrap() == guest.content);
+}
+
+impl FuzzedDevice for Guest {
+    fn memory(&self) -> &GuestMemory {
+        &self.memory
+    }
+
+    fn write(&mut self, port: u32, data: &[u8]) {
+        if !data.is_empty() {
+            self.ide.write_port(port as u16, data);
+        }
+    }
+
+    fn read(&mut self, port: u32, data: &mut [u8]) {
+        if !data.is_empty() {
+            self.ide.read_port(port as u16, data);
+        }
+    }
+
+    fn configure(&mut self, offset: usize, data: &[u8]) {
+        self.ide.write_config(offset, data);
+    }
+
+    fn host(&mut self, inserts: u32, _: &[u8]) {
+        self.ide.change_medium(1, (inserts % 2 == 1).then(|| Arc::clone(&self.medium))).unwrap();
+    }
+
+    fn save(&mut self) -> MachineState {
+        MachineState { sections: self.ide.save(0) }
+    }
+
+    fn restore(&mut self, state: &MachineState) -> Result<(), StateError> {
+        self.ide = controller(&self.memory, &self.edges, &self.medium);
+        self.ide.restore(0, state)
+    }
+}
+
+#[test]
+fn fuzz_ide() {
+    let medium = Guest::new().medium;
+    let seed = |opcode, is_dma: bool| {
+        let mut packet = read_10(3, 2);
+        packet.resize(12, 0);
+        packet[0] = opcode;
+        let table = [0x1000_u32, 0x800, 0x2000, 1 << 31].map(u32::to_le_bytes).concat();
+        let mut script = drover_fuzz::Script::default().with(MEMORY, 0, &table);
+        for (port, value) in [(0x1f1, is_dma.into()), (0x1f4, 0), (0x1f5, 8), (0x1f7, 0xa0)] {
+            script = script.with(WRITE, port, &[value]);
+        }
+        let script = script.with(WRITE, 0x1f0, &packet).with(WRITE, BUS_MASTER.into(), &[9]);
+        let script = script.with(READ, 0x1f0, &[0; 8]).with(READ, 0x1f7, &[0]);
+        test_fuzz::finish(script.with(HOST, 1, &[]))
+    };
+    let seeds = OPCODES.map(|opcode| seed(opcode, false)).into_iter().chain([seed(0x28, true)]);
+    drover_fuzz::run("ide", seeds, |input| test_fuzz::play(Guest::with(medium.clone()), input));
 }

@@ -5,6 +5,8 @@
 //! Every connection stores its data through the `inbox`, and `disks` writes the guest's disks.
 
 mod disks;
+#[cfg(test)]
+mod fuzz;
 mod inbox;
 mod receivers;
 

@@ -492,13 +492,13 @@ pub fn same_secret(a: &str, b: &str) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use proptest::prelude::*;
 
     use super::*;
     use crate::migratable::DiskShape;
 
-    fn hello() -> Hello {
+    pub(in crate::migration) fn hello() -> Hello {
         Hello {
             migration_id: "m".into(),
             token: "t".into(),

@@ -114,6 +114,10 @@ fn machine_state(seed: u64) -> MachineState {
 }
 
 fn write_to(disk: &Disk, seed: u64) -> Result<(), SaveError> {
+    write_memory_to(disk, seed, &guest(seed))
+}
+
+fn write_memory_to(disk: &Disk, seed: u64, memory: &GuestMemory) -> Result<(), SaveError> {
     let header = Header {
         stage: Stage::Writing,
         id: [seed as u8; 16],
@@ -124,7 +128,7 @@ fn write_to(disk: &Disk, seed: u64) -> Result<(), SaveError> {
     };
     write::begin(disk, &header)?;
     let image = state::encode(&machine_state(seed)).unwrap();
-    let content = PausedGuest { shape: &shape(), image: &image, memory: &guest(seed) };
+    let content = PausedGuest { shape: &shape(), image: &image, memory };
     let whole = write::write(disk, &header, &content, &|| Ok(()))?;
     write::commit(disk, &whole)
 }
@@ -381,4 +385,42 @@ proptest! {
         disk[start..start + bytes.len()].copy_from_slice(&bytes);
         prop_assert!(bytes.is_empty() || read_from(&Disk::new(disk)).is_err());
     }
+}
+
+/// An input is the header's sector and the records. Their checksums are corrected, so that changes reach
+/// the parsers.
+#[test]
+fn fuzz_saved_state() {
+    const START: usize = format::RECORDS_START as usize;
+    let restores = |input: &[u8]| {
+        let Some((header, mut rest)) = input.split_at_checked(SECTOR_BYTES) else { return false };
+        let mut file = header[..SECTOR_BYTES - format::CRC_BYTES].to_vec();
+        file.extend(crc32fast::hash(&file).to_le_bytes());
+        file.resize(START, 0);
+        let id = Header::decode(&file).map(|header| header.id).unwrap_or_default();
+        for number in 0.. {
+            let Some((head, tail)) = rest.split_first_chunk::<8>() else { break };
+            let length = u32::from_le_bytes(head[4..].try_into().unwrap()) as usize;
+            let Some((payload, [_, _, _, _, next @ ..])) = tail.split_at_checked(length) else {
+                break;
+            };
+            let crc = format::record_crc(&id, number, head, payload);
+            file.extend([head, payload, &crc.to_le_bytes()].concat());
+            rest = next;
+        }
+        file.extend(rest);
+        let (disk, memory) = (Disk::new(file), memory::create(PAGES * PAGE_BYTES).unwrap());
+        let Ok(Some(header)) = read::open(&disk, &shape().uid) else { return false };
+        read::read(&disk, &header, &shape(), &memory, &|| Ok(())).is_ok()
+    };
+    let (disk, memory) =
+        (Disk::new(vec![0; DISK_BYTES]), memory::create(PAGES * PAGE_BYTES).unwrap());
+    memory.write_obj(1_u8, GuestAddress(3 * PAGE_BYTES)).unwrap();
+    write_memory_to(&disk, 1, &memory).unwrap();
+    let file = disk.durable.into_inner();
+    let seed = [&file[..SECTOR_BYTES], &file[START..*records(&file).last().unwrap()]].concat();
+    assert!(restores(&seed));
+    drover_fuzz::run("saved_state", [seed], |input| {
+        restores(input);
+    });
 }

@@ -8,6 +8,7 @@ use super::rings::{load, store};
 use super::*;
 use crate::memory;
 use crate::pci::tests::TestWiring;
+use crate::test_fuzz::{self, FuzzedDevice, HOST, READ, WRITE};
 
 /// The driver's structures. Each ring has 16 entries, and the last is a link to the first.
 const COMMANDS: u64 = 0x1000;
@@ -144,12 +145,45 @@ impl Driver {
     }
 
     fn migrate(&mut self) {
+        let state = self.save();
+        self.restore(&state).unwrap();
+    }
+}
+
+impl FuzzedDevice for Driver {
+    fn memory(&self) -> &GuestMemory {
+        &self.memory
+    }
+
+    fn write(&mut self, address: u32, data: &[u8]) {
+        self.xhci.write_window(u64::from(address) % 0x4000, &data[..data.len().min(8)]);
+    }
+
+    fn read(&mut self, address: u32, data: &mut [u8]) {
+        let length = data.len().min(8);
+        self.xhci.read_window(u64::from(address) % 0x4000, &mut data[..length]);
+    }
+
+    fn configure(&mut self, offset: usize, data: &[u8]) {
+        self.xhci.write_config(offset, data);
+    }
+
+    fn host(&mut self, pointer: u32, _: &[u8]) {
+        let [x, y, buttons, wheel] = pointer.to_le_bytes();
+        self.xhci.point(x.into(), y.into(), buttons, wheel.cast_signed());
+    }
+
+    fn save(&mut self) -> MachineState {
         self.xhci.pause();
-        let state = MachineState { sections: self.xhci.save(0) };
+        MachineState { sections: self.xhci.save(0) }
+    }
+
+    fn restore(&mut self, state: &MachineState) -> Result<(), StateError> {
         self.wiring = Arc::default();
         self.xhci = Xhci::new(self.memory.clone(), Arc::clone(&self.wiring) as _).unwrap();
-        self.xhci.restore(0, &state).unwrap();
+        self.xhci.restore(0, state)?;
         self.xhci.resume();
+        Ok(())
     }
 }
 
@@ -247,4 +281,29 @@ fn a_hostile_guest_stops_only_its_controller() {
         driver.set(0x40, 2);
         assert_eq!((driver.get(0x44), driver.get(0x440)), (1, 0x2_06e1));
     }
+}
+
+#[test]
+fn fuzz_xhci() {
+    let seed = |command| {
+        let mut driver = Driver::new();
+        let mut script = test_fuzz::record(&driver.memory.clone(), 64 << 10, || {
+            driver.queue(
+                CONTROL_RING,
+                2,
+                u64::from_le_bytes([0x80, 6, 0, 2, 0, 0, 255, 0]),
+                8,
+                1 << 6,
+            );
+            driver.queue(CONTROL_RING, 3, BUFFER, 255, 1 << 2);
+            driver.queue(CONTROL_RING, 4, 0, 0, INTERRUPT);
+            driver.queue(REPORT_RING, 1, BUFFER, 6, INTERRUPT);
+            driver.queue(COMMANDS, command, INPUT, 0, SLOT_1 | 1 << 16);
+        });
+        for (doorbell, target) in [(0x2004, 1_u32), (0x2004, 3), (0x2000, 0), (0x40, 5)] {
+            script = script.with(WRITE, doorbell, &target.to_le_bytes());
+        }
+        test_fuzz::finish(script.with(HOST, 7, &[]).with(READ, 0x440, &[0; 4]))
+    };
+    drover_fuzz::run("xhci", (9..24).map(seed), |input| test_fuzz::play(Driver::new(), input));
 }

@@ -29,6 +29,8 @@ mod buffers;
 pub mod console;
 mod core;
 mod foreign;
+#[cfg(test)]
+mod fuzz;
 mod handle;
 mod interrupt;
 pub mod net;

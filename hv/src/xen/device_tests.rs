@@ -10,6 +10,7 @@ use vm_memory::{Bytes, GuestMemoryBackend};
 use super::devices::{Class, Removal, notes};
 use super::*;
 use crate::memory;
+use crate::test_fuzz;
 use crate::virtio::blk::{Blk, Volume};
 use crate::virtio::tests::wait_until;
 use crate::virtio::{DeviceHandle, Events, ForeignQueue, ForeignRing, Segment};
@@ -430,7 +431,7 @@ proptest! {
     /// I6: for any ring and grant table content, a device only gets buffers within guest memory.
     #[test]
     fn arbitrary_rings_stay_within_guest_memory(
-        kind in 0..3,
+        kind in 0..3_u8,
         indexes in prop::collection::vec(prop_oneof![0u32..300, any::<u32>()], 4),
         entries in prop::collection::vec(prop_oneof![Just(0u8), 0u8..20, any::<u8>()], 600),
         grants in prop::collection::vec((0u64..8, prop_oneof![0u64..300, any::<u64>()]), 32),
@@ -443,23 +444,68 @@ proptest! {
         let bytes: Vec<u8> = indexes.iter().flat_map(|index| index.to_le_bytes()).collect();
         memory.write_slice(&bytes, GuestAddress(RING)).unwrap();
         memory.write_slice(&entries, GuestAddress(RING + 64)).unwrap();
-        let grants = Arc::clone(&front.grants);
-        let mut ring: Box<dyn ForeignRing> = match kind {
-            0 => Box::new(BlockRing::new(grants, RING_REFERENCE, notes(Device::disk(0), 0))),
-            1 => Box::new(SendRing::new(grants, RING_REFERENCE, notes(Device::interface(0), 1))),
-            _ => Box::new(ReceiveRing::new(grants, RING_REFERENCE, notes(Device::interface(0), 0), true)),
-        };
-        let mut segments = Vec::new();
-        for _ in 0..100 {
-            let Ok(Some(head)) = ring.pop(memory, &mut segments) else { break };
-            for segment in &segments {
-                prop_assert!(memory.get_slice(segment.addr, segment.len as usize).is_ok());
-            }
-            if ring.complete(memory, head, 5000).is_err() {
-                break;
+        serve_ring(&front, kind);
+    }
+}
+
+/// Takes requests from the disk's ring (0), the transmit ring (1) or the receive ring, and answers them.
+fn serve_ring(front: &Frontend, kind: u8) {
+    let (memory, grants) = (&front.memory, Arc::clone(&front.grants));
+    let mut ring: Box<dyn ForeignRing> = match kind {
+        0 => Box::new(BlockRing::new(grants, RING_REFERENCE, notes(Device::disk(0), 0))),
+        1 => Box::new(SendRing::new(grants, RING_REFERENCE, notes(Device::interface(0), 1))),
+        _ => {
+            Box::new(ReceiveRing::new(grants, RING_REFERENCE, notes(Device::interface(0), 0), true))
+        }
+    };
+    let mut segments = Vec::new();
+    for _ in 0..100 {
+        let Ok(Some(head)) = ring.pop(memory, &mut segments) else { break };
+        for segment in &segments {
+            assert!(memory.get_slice(segment.addr, segment.len as usize).is_ok());
+        }
+        if ring.complete(memory, head, 5000).is_err() {
+            break;
+        }
+    }
+    let _ = ring.publish(memory);
+    let _ = ring.enable_kicks(memory);
+}
+
+#[test]
+fn fuzz_xen_rings() {
+    const SERVE: u8 = 1;
+    let seed = |kind: u8, entry_bytes, requests: &[Vec<u8>]| {
+        let mut front = Frontend::new(entry_bytes, 256);
+        let script = test_fuzz::record(&front.memory.clone(), MEMORY_BYTES, || {
+            // The list of an indirect request, and the headers of a TCP segment.
+            let list = segments(&[(8, 2, 7), (9, 0, 7)]);
+            front.memory.write_slice(&list, GuestAddress(DATA + 20 * PAGE_BYTES)).unwrap();
+            let headers = [&[0; 12][..], &[8, 0, 0x45], &[0; 8], &[6]].concat();
+            front.memory.write_slice(&headers, GuestAddress(DATA)).unwrap();
+            front.grant(FIRST_REFERENCE + 1, 1 | 4, DATA);
+            front.ask(requests);
+        });
+        script.with(SERVE, kind.into(), &[]).0
+    };
+    let mut indirect = block(6, 6, 100, &[]);
+    (indirect[1], indirect[2]) = (0, 2);
+    indirect[28..32].copy_from_slice(&(FIRST_REFERENCE + 20).to_le_bytes());
+    let write = block(5, 1, 100, &[(0, 2, 7), (1, 0, 7)]);
+    let gso = vec![1, 0, 0xb4, 5, 1];
+    let slot = |page: u32| [[0; 4], (FIRST_REFERENCE + 2 + page).to_le_bytes()].concat();
+    let seeds = [
+        seed(0, 112, &[write, indirect, block(7, 3, 0, &[]), block(8, 5, 0, &[])]),
+        seed(1, 12, &[part(0, 0, 1 | 2 | 4 | 8, 40, 3000), gso, part(1, 0, 0, 41, 2000)]),
+        seed(2, 8, &(0..40).map(slot).collect::<Vec<_>>()),
+    ];
+    drover_fuzz::run("xen_rings", seeds, |input| {
+        let front = Frontend::new(12, 256);
+        for action in drover_fuzz::actions(input) {
+            match action.kind % 2 {
+                SERVE => serve_ring(&front, action.address as u8 % 3),
+                _ => test_fuzz::write_memory(&front.memory, action.address, action.data),
             }
         }
-        let _ = ring.publish(memory);
-        let _ = ring.enable_kicks(memory);
-    }
+    });
 }

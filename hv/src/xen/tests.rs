@@ -4,6 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::memory;
+use crate::test_fuzz::{self, MEMORY};
 
 const MEMORY_BYTES: u64 = 1 << 20;
 const UID: &str = "4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11";
@@ -425,4 +426,65 @@ proptest! {
         }
         prop_assert_eq!(restored(&guest.xen), guest.xen);
     }
+}
+
+/// I6, as above. The store also negotiates a disk.
+#[test]
+fn fuzz_xen_hypercalls_and_store() {
+    const CALL: u8 = 1;
+    const STORE: u8 = 2;
+    let disk = Device::disk(0);
+    let call = |script: drover_fuzz::Script,
+                (number, commands, structure): (u32, &[u64], &[u32])| {
+        let structure: Vec<u8> = structure.iter().flat_map(|word| word.to_le_bytes()).collect();
+        let arguments = commands.iter().chain([&ARGUMENT]).flat_map(|word| word.to_le_bytes());
+        let script = script.with(MEMORY, ARGUMENT as u32, &structure);
+        script.with(CALL, number, &arguments.collect::<Vec<_>>())
+    };
+    let boot: [(u32, &[u64], &[u32]); 9] = [
+        (12, &[7], &[SELF.into(), 0, 0, 0, 1, 0]),
+        (12, &[7], &[SELF.into(), 1, 0, 0, 5, 0]),
+        (12, &[1], &[0x6000, 0, 2, 0, 0, 0, SELF.into(), 0]),
+        (24, &[10, 1], &[2, 0, 0x80, 0]),
+        (24, &[5, 0], &[0x6000, 0]),
+        (34, &[23], &[0, 0xf3]),
+        (32, &[1], &[0, 1, 0]),
+        (32, &[6], &[SELF.into(), 0]),
+        (20, &[6], &[SELF.into(), 0, 0, 0]),
+    ];
+    let boot = boot.into_iter().fold(drover_fuzz::Script::default(), call);
+    let transaction = Messages(Vec::new()).add(4, 0, b"data\0token\0").add(6, 0, b"\0");
+    let transaction = transaction.add(11, 1, b"data/a\x001").add(7, 1, b"T\0").add(1, 0, b"data\0");
+    let connect = ["ring-ref\x008", "event-channel\x004", "state\x003"].into_iter();
+    let connect = connect.fold(Messages(Vec::new()), |messages, value| {
+        messages.add(11, 0, format!("device/vbd/{}/{value}", disk.number).as_bytes())
+    });
+    let seeds = [transaction, connect].map(|messages| boot.clone().with(STORE, 0, &messages.0).0);
+    drover_fuzz::run("xen_hypercalls_and_store", seeds, |input| {
+        let mut guest = Guest::new(2);
+        let offer = DiskOffer { sectors: 8, block_bytes: 512, rings: 2, is_read_only: false };
+        guest.xen.add_disk(disk, &offer);
+        for action in drover_fuzz::actions(input) {
+            match action.kind % 3 {
+                CALL => {
+                    let (words, _) = action.data.as_chunks();
+                    let word = |index| words.get(index).copied().map_or(0, u64::from_le_bytes);
+                    let (number, arguments) = (action.address.into(), std::array::from_fn(word));
+                    let call = Call { number, arguments, privilege: 0, is_64_bit: true };
+                    assert!(guest.make(&call).result >= -4095);
+                }
+                // The guest may have broken the rings.
+                STORE => {
+                    let _ = STORE_REQUESTS.put(&guest.memory, STORE_PAGE, action.data);
+                    guest.xen.serve(&guest.memory);
+                    guest.xen.negotiate(disk, &mut |_| true);
+                    let _ = STORE_RESPONSES.take(&guest.memory, STORE_PAGE, 1024, &mut Vec::new());
+                }
+                _ => test_fuzz::write_memory(&guest.memory, action.address, action.data),
+            }
+            assert!(guest.xen.fits(&guest.memory));
+        }
+        guest.xen.serve(&guest.memory);
+        assert_eq!(restored(&guest.xen), guest.xen);
+    });
 }

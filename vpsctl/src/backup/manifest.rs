@@ -298,4 +298,29 @@ mod tests {
             assert!(error.contains(expected), "{expected}: {error}");
         }
     }
+
+    /// A manifest that is accepted can be listed and restored.
+    #[test]
+    fn fuzz_local_backup_manifest() {
+        use drover_proto::v1::{CloudInit, Domain, DomainSpec};
+        let spec = DomainSpec { cloud_init: Some(CloudInit::default()), ..DomainSpec::default() };
+        let domain = Domain { spec: Some(spec), ..Domain::default() };
+        let mut manifest = Manifest::new("a".into(), &domain, &Default::default(), true).unwrap();
+        manifest.disks.push(ManifestDisk::new(
+            "volumes/a",
+            "ssd",
+            2 << 20,
+            &[Some(digest(1)), None],
+        ));
+        let seeds = [serde_json::to_vec(&manifest).unwrap()];
+        drover_fuzz::run("local_backup_manifest", seeds, |input| {
+            let read = serde_json::from_slice::<Manifest>(input).ok();
+            let Some(manifest) = read.and_then(|read| read.checked("a").ok()) else { return };
+            manifest.view();
+            manifest.specification.iter().for_each(|spec| drop(specification::from_json(spec)));
+            for disk in manifest.disks.iter().filter(|disk| disk.block_total() < 1 << 16) {
+                assert!(disk.blocks().into_iter().flatten().eq(disk.digests()));
+            }
+        });
+    }
 }

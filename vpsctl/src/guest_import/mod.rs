@@ -15,6 +15,8 @@
 //! serves all source formats.
 
 mod description;
+#[cfg(test)]
+mod fuzz;
 pub(crate) mod guest_list;
 pub(crate) mod host;
 pub(crate) mod inspect;

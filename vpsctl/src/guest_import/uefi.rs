@@ -303,9 +303,22 @@ mod tests {
             for _ in 0..4 {
                 store[random.random_range(0..800)] = random.random();
             }
-            if let Some((variables, _)) = parse(&store).map(select) {
-                assert_eq!(parse(&build(&variables).unwrap()).unwrap().len(), variables.len());
-            }
+            check_conversion(&store);
         }
+    }
+
+    fn check_conversion(store: &[u8]) {
+        if let Some((variables, _)) = parse(store).map(select) {
+            assert_eq!(parse(&build(&variables).unwrap()).unwrap().len(), variables.len());
+        }
+    }
+
+    /// An input is the beginning of a store.
+    #[test]
+    fn fuzz_imported_uefi_variables() {
+        let intact = old_store();
+        drover_fuzz::run("imported_uefi_variables", [intact[..800].to_vec()], |input| {
+            check_conversion(&[input, &intact[input.len()..]].concat());
+        });
     }
 }

@@ -5,6 +5,7 @@ mod chains;
 mod damage;
 mod fixture;
 mod format;
+mod fuzz;
 mod interleaving;
 mod proxy;
 mod s3;

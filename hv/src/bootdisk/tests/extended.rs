@@ -4,7 +4,7 @@ use super::images::{XFS_V4, XFS_V5, lvm, xfs, xfs_with_dirty_log};
 use super::*;
 
 /// Offset of the first physical volume's metadata area in [`lvm`]'s disk, and of the second's.
-const METADATA_AREAS: [usize; 2] = [(1 << 20) + 4096, (13 << 20) + 4096];
+pub(super) const METADATA_AREAS: [usize; 2] = [(1 << 20) + 4096, (13 << 20) + 4096];
 
 fn boot_xen(disk: Vec<u8>) -> Result<Boot, BootDiskError> {
     let limits = SizeLimits { initrd_bytes_max: 16 << 20, ..LIMITS };

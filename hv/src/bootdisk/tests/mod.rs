@@ -3,6 +3,7 @@
 
 mod corrupt;
 mod extended;
+mod fuzz;
 mod images;
 mod root;
 mod scripts;

@@ -11,10 +11,10 @@ use crate::memory::{self, GuestMemory};
 use crate::pci::PciFunction;
 use crate::state;
 use crate::state::{Encoder, kind};
-use crate::virtio::VirtioDevice;
 use crate::virtio::tests::{
     BUFFERS, EVENT_IDX, MEMORY_BYTES, NEXT, TestDriver, VERSION_1, WRITE, wait_until,
 };
+use crate::virtio::{VirtioDevice, fuzz};
 
 const MULTIPORT: u64 = 1 << 1;
 const PORT_0_TRANSMIT: usize = 1;
@@ -353,4 +353,18 @@ proptest! {
         guest.control(1, 6, 1);
         prop_assert!(guest.port().connect().is_ok());
     }
+}
+
+#[test]
+fn fuzz_virtio_console() {
+    let make = |memory| -> (TestDriver, fuzz::Host) {
+        let Guest { driver, port } = Guest::unstarted(memory);
+        (driver, Box::new(move |_| drop(port.connect())))
+    };
+    let opening = [message(u32::MAX, 0, 1), message(1, 3, 1), message(1, 6, 1)];
+    let mut requests = Vec::from(opening.map(|message| (CONTROL_OUT, message, 0)));
+    requests.extend([CONTROL_IN, CONTROL_IN, RECEIVE].map(|queue| (queue, vec![], 100)));
+    requests.extend([TRANSMIT, PORT_0_TRANSMIT].map(|queue| (queue, b"text".into(), 0)));
+    let seeds = [fuzz::seed(&make, &requests, &[])];
+    drover_fuzz::run("virtio_console", seeds, |input| fuzz::play(&make, input));
 }

@@ -26,10 +26,10 @@ use super::*;
 use crate::memory::{GuestMemory, PAGE_BYTES};
 use crate::pci::PciFunction;
 use crate::test_lease;
-use crate::virtio::VirtioDevice;
 use crate::virtio::tests::{
     BUFFERS, EVENT_IDX, MEMORY_BYTES, NEXT, TestDriver, VERSION_1, WRITE, wait_until,
 };
+use crate::virtio::{VirtioDevice, fuzz};
 
 const MAC: MacAddress = MacAddress::from_bytes([0x52, 0x54, 0, 1, 2, 3]);
 const MERGE: u64 = 1 << VIRTIO_NET_F_MRG_RXBUF;
@@ -554,4 +554,20 @@ proptest! {
             prop_assert!(tries < 10, "the device does not come back");
         }
     }
+}
+
+#[test]
+fn fuzz_virtio_net() {
+    let make = |memory| -> (TestDriver, fuzz::Host) {
+        let Bench { driver, wire, .. } = unstarted(memory);
+        (driver, Box::new(move |frame| drop(wire.send(frame))))
+    };
+    // Acknowledge an announcement, set the MAC address, and set the offloads.
+    let commands = [vec![3, 0], [&[1, 1][..], &MAC.bytes()].concat(), [[5, 0], [0; 2]].concat()];
+    let seeds = commands.map(|command| {
+        let requests =
+            [(RX, vec![], 100), (RX, vec![], 2048), (TX, frame(60, 1), 0), (CTRL, command, 1)];
+        fuzz::seed(&make, &requests, &frame(300, 2))
+    });
+    drover_fuzz::run("virtio_net", seeds, |input| fuzz::play(&make, input));
 }

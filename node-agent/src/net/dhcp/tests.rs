@@ -299,3 +299,21 @@ fn a_tap_is_served_after_a_flood_a_replacement_and_during_isolation() {
     };
     std::thread::spawn(run).join().unwrap();
 }
+
+/// Each input is tried as a frame, and as the payload of a request for each IP version.
+#[test]
+fn fuzz_dhcp() {
+    let options = [Option4::RequestedIpAddress(ADDRESS), Option4::ClientIdentifier(vec![1; 7])];
+    let ipv4 = [Kind4::Discover, Kind4::Request, Kind4::Inform];
+    let ipv6 = [Kind6::Solicit, Kind6::Renew, Kind6::Confirm];
+    let mut seeds = vec![solicitation()];
+    seeds.extend(ipv4.map(|kind| message4(kind, NONE, &options)));
+    seeds.extend(ipv6.map(|kind| message6(kind, &["2001:db8::5", "2001:db8::6"])));
+    seeds.extend([frame4(&seeds[1]), frame6(&seeds[4])]);
+    let settings = settings();
+    drover_fuzz::run("dhcp", seeds, |input| {
+        for frame in [input, &frame4(input), &frame6(input)] {
+            assert!(answer(&settings, frame).is_none_or(|reply| reply.len() <= 1280));
+        }
+    });
+}

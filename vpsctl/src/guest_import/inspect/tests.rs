@@ -441,3 +441,21 @@ fn a_disk_that_ends_before_its_partition_fails() {
     assert_is(&about("disk size", with_size(1 << 20)), Outcome::Failed, "virtio0 is a truncated");
     assert!(with_size(2 << 20).iter().all(|check| check.subject != "disk size"));
 }
+
+/// A guest's network configuration is read from its disk. The first byte selects the file.
+#[test]
+fn fuzz_imported_network_files() {
+    let files = (0..).zip(BY_NAME_AND_BY_MAC);
+    let seeds = files.flat_map(|(file, (_, by_name, by_mac))| {
+        [by_name, by_mac].map(|text| [&[file], text.as_bytes()].concat())
+    });
+    let paths: Vec<_> =
+        BY_NAME_AND_BY_MAC.iter().map(|(path, ..)| *path).chain(["conf.d/net"]).collect();
+    let (guest, plan) = on_proxmox(&format!("net0: virtio={MAC}\nscsi0: /dev/null"));
+    drover_fuzz::run("imported_network_files", seeds, |input| {
+        let Some((file, text)) = input.split_first() else { return };
+        let findings =
+            with_network(paths[usize::from(*file) % paths.len()], &String::from_utf8_lossy(text));
+        checks(&guest, &plan, &findings, false);
+    });
+}

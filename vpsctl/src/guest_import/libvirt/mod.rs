@@ -200,4 +200,4 @@ fn pci_address(device: Node<'_, '_>) -> Option<PciAddress> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

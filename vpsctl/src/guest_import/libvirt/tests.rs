@@ -9,7 +9,7 @@ use crate::guest_import::description::Place;
 use crate::guest_import::{Content, Options, Plan, plan, xml};
 
 /// A guest of a control panel. `DIR` stands for the directory of its files.
-const PANEL: &str = "\
+pub(in crate::guest_import) const PANEL: &str = "\
 <!-- WARNING: THIS IS AN AUTO-GENERATED FILE. -->
 <domain type='kvm' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'>
   <name>v1001</name>

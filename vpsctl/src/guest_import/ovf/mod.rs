@@ -193,4 +193,4 @@ fn system_settings(guest: &mut Description, system: Node<'_, '_>) {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

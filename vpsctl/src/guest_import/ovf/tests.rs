@@ -8,7 +8,7 @@ use crate::disk_copy::{Location, Source};
 use crate::guest_import::description::Place;
 use crate::guest_import::{Content, Options, plan};
 
-const VMWARE: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
+pub(in crate::guest_import) const VMWARE: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
 <Envelope xmlns="urn:ovf" xmlns:ovf="urn:ovf" xmlns:rasd="urn:rasd" xmlns:vmw="urn:vmw">
   <References><File ovf:id="f1" ovf:href="a%20b.vmdk"/><File ovf:id="f2" ovf:href="data.img"/></References>
   <DiskSection><Disk ovf:diskId="d1" ovf:fileRef="f1"/><Disk ovf:diskId="d2" ovf:fileRef="f2"/></DiskSection>
@@ -29,7 +29,7 @@ const VMWARE: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
   </VirtualSystem>
 </Envelope>"#;
 
-const VIRTUAL_BOX: &str = r#"<Envelope xmlns:vbox="urn:vbox"><VirtualSystem id="desk">
+pub(in crate::guest_import) const VIRTUAL_BOX: &str = r#"<Envelope xmlns:vbox="urn:vbox"><VirtualSystem id="desk">
   <OperatingSystemSection><vbox:OSType>Windows10_64</vbox:OSType></OperatingSystemSection>
   <VirtualHardwareSection>
     <Item><AllocationUnits>MegaBytes</AllocationUnits><ResourceType>4</ResourceType><VirtualQuantity>768</VirtualQuantity></Item>
@@ -44,7 +44,7 @@ fn read_archive(path: &Path) -> Result<Description, String> {
     crate::guest_import::read(path)
 }
 
-fn ova(descriptor: &str, data: &str) -> NamedTempFile {
+pub(in crate::guest_import) fn ova(descriptor: &str, data: &str) -> NamedTempFile {
     let manifest = format!("SHA256(data.img)= {}\r\n", hex::encode(Sha256::digest("second")));
     let file = NamedTempFile::new().unwrap();
     let mut archive = tar::Builder::new(file.as_file());

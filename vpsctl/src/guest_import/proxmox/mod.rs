@@ -384,4 +384,4 @@ fn volume<'a>(options: &Options<'a>) -> &'a str {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

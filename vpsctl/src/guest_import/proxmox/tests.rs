@@ -4,7 +4,7 @@ use super::*;
 use crate::disk_copy::Location;
 use crate::guest_import::description::Place;
 
-const STORAGES: &str = "\
+pub(in crate::guest_import) const STORAGES: &str = "\
 dir: local
 \tpath /var/lib/vz
 \tcontent iso,images
@@ -21,7 +21,7 @@ rbd: ceph
 \tpool vms
 ";
 
-const WEB: &str = "\
+pub(in crate::guest_import) const WEB: &str = "\
 #Customer%3A 4711
 balloon: 1024
 bios: ovmf

@@ -218,4 +218,4 @@ fn rename_disks(command_line: &str) -> String {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -24,7 +24,7 @@ fn image(name: &str) -> Content {
 }
 
 /// A xen-tools configuration with typical manual edits.
-const XEN_TOOLS: &str = "\
+pub(in crate::guest_import) const XEN_TOOLS: &str = "\
 #
 # Configuration file for the Xen instance web1.example.org, created
 # by xen-tools 4.9 on Tue Mar  3 10:11:12 2020.

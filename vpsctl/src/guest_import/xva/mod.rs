@@ -6,7 +6,7 @@
 
 mod blocks;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 
 use std::path::Path;
 

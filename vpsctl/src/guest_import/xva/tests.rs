@@ -70,7 +70,7 @@ fn descriptor() -> String {
 }
 
 /// The first disk has data, an empty block, zeros, data, zeros and a short block.
-fn members() -> Members {
+pub(in crate::guest_import) fn members() -> Members {
     let mut members = vec![("ova.xml".to_owned(), descriptor().into_bytes())];
     for (disk, number, length) in
         [(7, 0, BLOCK), (7, 1, 0), (7, 3, BLOCK), (7, 5, 512), (8, 0, 512)]
@@ -87,7 +87,7 @@ fn members() -> Members {
 }
 
 /// xapi's headers have no `ustar` signature.
-fn archive(members: &Members) -> Vec<u8> {
+pub(in crate::guest_import) fn archive(members: &Members) -> Vec<u8> {
     let mut archive = tar::Builder::new(Vec::new());
     for (name, content) in members {
         let mut header = tar::Header::new_old();

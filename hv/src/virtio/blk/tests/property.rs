@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::virtio::fuzz;
 
 /// A request within the slot's part of the volume.
 #[derive(Debug, Clone)]
@@ -120,4 +121,31 @@ proptest! {
             prop_assert_eq!(bench.read(63, 1), data);
         }
     }
+}
+
+#[test]
+fn fuzz_virtio_blk() {
+    let file = file(SECTORS);
+    let volume = open(&file, false);
+    let make = |memory: GuestMemory| -> (TestDriver, fuzz::Host) {
+        let backends = vec![make(BackendKind::ThreadBackend, &volume)];
+        let blk = Blk::with_backends(backends, volume.clone(), "root-1", QUEUES, memory.clone());
+        (TestDriver::with_memory(Box::new(blk), memory), Box::new(|_| ()))
+    };
+    let seeds = [
+        (IN, vec![], 1024),
+        (OUT, vec![7; 512], 0),
+        (FLUSH_KIND, vec![], 0),
+        (GET_ID, vec![], 20),
+        (DISCARD, range(8, 16, 0), 0),
+        (WRITE_ZEROES, range(8, 16, 1), 0),
+    ];
+    let seeds = seeds.map(|(kind, data, room)| {
+        let request = [&u64::from(kind).to_le_bytes()[..], &3_u64.to_le_bytes(), &data].concat();
+        fuzz::seed(&make, &[(0, request.clone(), room + 1), (1, request, room + 1)], &[])
+    });
+    drover_fuzz::run("virtio_blk", seeds, |input| {
+        fuzz::play(&make, input);
+        assert_eq!(file.as_file().metadata().unwrap().len(), SECTORS as u64 * 512);
+    });
 }
