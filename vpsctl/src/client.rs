@@ -175,65 +175,22 @@ impl Cluster {
         F: Fn(Rpc) -> R,
         R: Future<Output = Result<Response<T>, Status>>,
     {
-        let within_timeout = |time| {
-            let end = Instant::now() + time;
-            self.deadline.map_or(end, |deadline| deadline.min(end))
-        };
-        let mut until = within_timeout(policy.whole);
-        let mut attempts = 0;
-        let mut no_guest_agent: Option<Status> = None;
+        // All else is in `Attempts`, because this function is compiled for each of hundreds of calls.
+        let mut attempts = Attempts::new(self, policy);
         loop {
-            let index = self.current.load(Ordering::Relaxed);
-            let (server, channel) = &self.members[index];
-            let rpc = InterceptedService::new(channel.clone(), self.credentials.clone());
-            let attempt_end = within_timeout(policy.attempt).min(until);
-            let reason = match tokio::time::timeout_at(attempt_end, call(rpc)).await {
+            let (rpc, end) = attempts.begin();
+            match tokio::time::timeout_at(end, call(rpc)).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
-                // Paging through a long list can exceed the token's rate limit.
-                Ok(Err(status))
-                    if error::reason(&status) == Some(Reason::RateLimited)
-                        && Instant::now() + 2 * RETRY_DELAY < until =>
-                {
-                    tokio::time::sleep(RETRY_DELAY).await;
-                    continue;
-                }
-                // The guest may still be booting. Failing over would not help.
-                Ok(Err(status)) if error::reason(&status) == Some(Reason::NoGuestAgent) => {
-                    if no_guest_agent.is_none() {
-                        let seconds = until.saturating_duration_since(Instant::now()).as_secs();
-                        eprintln!("waiting up to {seconds} s for the guest agent");
-                    }
-                    if Instant::now() + 2 * RETRY_DELAY >= until {
-                        return Err(status.into());
-                    }
-                    no_guest_agent = Some(status);
-                    tokio::time::sleep(RETRY_DELAY).await;
-                    continue;
-                }
-                Ok(Err(status)) if !is_retryable(&status) => return Err(status.into()),
-                Ok(Err(status)) => format!("{server}: {}", root_cause(&status)),
-                Err(_) => format!("{server}: timed out"),
-            };
-            tracing::debug!(%reason, "trying the next controller");
-            self.advance_from(index);
-            attempts += 1;
-            // A hung controller must not use up the time needed to try the others.
-            if attempts < self.members.len() {
-                until = until.max(within_timeout(policy.attempt));
-            }
-            if attempts % self.members.len() == 0 {
-                if policy.announce && attempts == self.members.len() {
-                    let seconds = until.saturating_duration_since(Instant::now()).as_secs();
-                    eprintln!(
-                        "waiting for a controller ({reason}); retrying for up to {seconds} s"
-                    );
-                }
-                tokio::time::sleep_until((Instant::now() + RETRY_DELAY).min(until)).await;
-            }
-            if Instant::now() >= until {
-                return Err(no_guest_agent.map_or(Error::Unavailable { reason }, Error::from));
+                Ok(Err(status)) => attempts.retry(Some(status)).await?,
+                Err(_) => attempts.retry(None).await?,
             }
         }
+    }
+
+    /// The end of a wait of this length, or `--timeout` if that comes first.
+    fn within_timeout(&self, time: Duration) -> Instant {
+        let end = Instant::now() + time;
+        self.deadline.map_or(end, |deadline| deadline.min(end))
     }
 
     /// Advances to the next controller, unless a concurrent call already has.
@@ -249,6 +206,84 @@ impl Cluster {
             self.advance_from(self.current.load(Ordering::Relaxed));
         }
         again
+    }
+}
+
+/// The attempts of one call.
+struct Attempts<'a> {
+    cluster: &'a Cluster,
+    policy: RetryPolicy,
+    until: Instant,
+    /// The index of the controller that was asked last.
+    member: usize,
+    failures: usize,
+    no_guest_agent: Option<Status>,
+}
+
+impl<'a> Attempts<'a> {
+    fn new(cluster: &'a Cluster, policy: RetryPolicy) -> Self {
+        let until = cluster.within_timeout(policy.whole);
+        Self { cluster, policy, until, member: 0, failures: 0, no_guest_agent: None }
+    }
+
+    /// The connection for the next attempt, and its deadline.
+    fn begin(&mut self) -> (Rpc, Instant) {
+        let cluster = self.cluster;
+        self.member = cluster.current.load(Ordering::Relaxed);
+        let (_, channel) = &cluster.members[self.member];
+        let rpc = InterceptedService::new(channel.clone(), cluster.credentials.clone());
+        (rpc, cluster.within_timeout(self.policy.attempt).min(self.until))
+    }
+
+    fn seconds_left(&self) -> u64 {
+        self.until.saturating_duration_since(Instant::now()).as_secs()
+    }
+
+    /// Waits until it is time for the next attempt, or fails. `None` stands for a timeout.
+    async fn retry(&mut self, failure: Option<Status>) -> Result<(), Error> {
+        let Some(status) = failure else { return self.fail_over("timed out".to_owned()).await };
+        let has_time = Instant::now() + 2 * RETRY_DELAY < self.until;
+        match error::reason(&status) {
+            // Paging through a long list can exceed the token's rate limit.
+            Some(Reason::RateLimited) if has_time => {}
+            // The guest may still be booting. Failing over would not help.
+            Some(Reason::NoGuestAgent) => {
+                if self.no_guest_agent.is_none() {
+                    eprintln!("waiting up to {} s for the guest agent", self.seconds_left());
+                }
+                if !has_time {
+                    return Err(status.into());
+                }
+                self.no_guest_agent = Some(status);
+            }
+            _ if is_retryable(&status) => return self.fail_over(root_cause(&status)).await,
+            _ => return Err(status.into()),
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+        Ok(())
+    }
+
+    async fn fail_over(&mut self, cause: String) -> Result<(), Error> {
+        let (cluster, count) = (self.cluster, self.cluster.members.len());
+        let reason = format!("{}: {cause}", cluster.members[self.member].0);
+        tracing::debug!(%reason, "trying the next controller");
+        cluster.advance_from(self.member);
+        self.failures += 1;
+        // A hung controller must not use up the time needed to try the others.
+        if self.failures < count {
+            self.until = self.until.max(cluster.within_timeout(self.policy.attempt));
+        }
+        if self.failures.is_multiple_of(count) {
+            if self.policy.announce && self.failures == count {
+                let seconds = self.seconds_left();
+                eprintln!("waiting for a controller ({reason}); retrying for up to {seconds} s");
+            }
+            tokio::time::sleep_until((Instant::now() + RETRY_DELAY).min(self.until)).await;
+        }
+        if Instant::now() < self.until {
+            return Ok(());
+        }
+        Err(self.no_guest_agent.take().map_or(Error::Unavailable { reason }, Error::from))
     }
 }
 

@@ -123,7 +123,7 @@ fn fuzz_virtio_balloon_and_rng() {
     let machine = |device: Box<dyn VirtioDevice>, memory| -> (TestDriver, Host) {
         (TestDriver::with_memory(device, memory), Box::new(|_| ()))
     };
-    let balloon = |memory| machine(Box::new(Balloon::default()), memory);
+    let balloon = |memory| machine(Box::<Balloon>::default(), memory);
     let rng = |memory| machine(Box::new(Rng::new()), memory);
     let requests = [(0, vec![], 300), (2, vec![], 4096)];
     let seeds = [seed(&balloon, &requests, &[]), seed(&rng, &requests[..1], &[])];

@@ -102,7 +102,7 @@ impl AgentDirs {
             lock: dir.join("vmm.lock"),
             log: dir.join("vmm.log"),
             seed: dir.join("seed.img"),
-            current: dir.join("held"),
+            held: dir.join("held"),
             host_shutdown: dir.join("host-shutdown"),
             socket: run_dir.join("vmm.sock"),
             socket_receiver: run_dir.join("vmm.sockets"),

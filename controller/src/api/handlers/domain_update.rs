@@ -19,7 +19,7 @@ impl Service {
         &self,
         call: &Call,
         id: &DomainId,
-        update: impl Fn(&Context<'_>) -> Result<Txn, Refusal>,
+        update: impl Fn(&Context<'_>) -> Result<Txn, Refusal> + Sync,
     ) -> Result<Domain, Fault> {
         let count = self.answer_once(call, |cx, _| Ok(expiry::announce(cx, update(cx)?))).await?;
         self.updated(id, None, count)
@@ -29,7 +29,7 @@ impl Service {
     pub(super) async fn preview_update(
         &self,
         id: &DomainId,
-        update: impl Fn(&Context<'_>) -> Result<Txn, Refusal>,
+        update: impl Fn(&Context<'_>) -> Result<Txn, Refusal> + Sync,
     ) -> Result<Domain, Fault> {
         let preview = self.dry_run(|cx| {
             let (txn, count) = expiry::announce(cx, update(cx)?);

@@ -121,7 +121,7 @@ impl Service {
 
     async fn record(
         &self,
-        change: impl Fn(MemberRecord) -> MemberRecord,
+        change: impl Fn(MemberRecord) -> MemberRecord + Sync,
         id: MemberId,
     ) -> Result<(), Fault> {
         let decide = self.decide_always(Instant::now() + CALL_WAIT, |cx, view| {

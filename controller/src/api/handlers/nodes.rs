@@ -219,7 +219,7 @@ impl Service {
     async fn change(
         &self,
         id: &NodeId,
-        change: impl Fn(&Context<'_>) -> Result<Txn, Refusal>,
+        change: impl Fn(&Context<'_>) -> Result<Txn, Refusal> + Sync,
     ) -> Result<Response<Node>, Status> {
         self.decide(Instant::now() + CALL_WAIT, |cx, _| Ok((change(cx)?, ()))).await?;
         Ok(Response::new(find_node(

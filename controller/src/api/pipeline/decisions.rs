@@ -4,7 +4,7 @@ use tokio::time::Instant;
 
 use super::audit::audited;
 use super::follower_reads;
-use super::group_commit::Committer;
+use super::group_commit::{Committer, Decision};
 use super::service::{CALL_WAIT, Service};
 use crate::api::access::{privileged, tenancy};
 use crate::api::errors::Fault;
@@ -92,28 +92,15 @@ impl Service {
     ///
     /// # Errors
     /// Also fails while nodes have yet to report after a restore.
-    pub async fn decide<T>(
+    pub async fn decide<T: Send>(
         &self,
         deadline: Instant,
-        mut decide: impl FnMut(&Context<'_>, &View) -> Result<(Txn, T), Fault>,
+        mut decide: impl FnMut(&Context<'_>, &View) -> Result<(Txn, T), Fault> + Send,
     ) -> Result<(Revision, T), Fault> {
         let decide = |cx: &Context<'_>, view: &View| {
-            let mut awaited = recovery::awaited(cx.world).map(|(id, _)| id.name()).peekable();
-            if awaited.peek().is_none() {
-                let (txn, answer) = decide(cx, view)?;
-                tenancy::check_change(cx.world, &txn)?;
-                privileged::check_change(cx.world, &txn)?;
-                let txn = order_operations(cx, view, transfer::close_usage(cx, view, txn));
-                return Ok((network::admit(cx, admit(cx, txn)?)?, answer));
-            }
-            let names = listed(awaited, AWAITED_NAMED_MAX, ", ");
-            let message = format!(
-                "the cluster was restored from a backup and rejects changes until every node has \
-                 reported its domains. Waiting for {names}. If a node is permanently gone: vpsctl \
-                 node declare-dead NAME"
-            );
-            let (subject, reason) = (CLUSTER_KEY.to_owned(), Reason::Restoring);
-            Err(Refusal::precondition(subject, reason, message).into())
+            require_recovered(cx)?;
+            let (txn, answer) = decide(cx, view)?;
+            Ok((admitted(cx, view, txn)?, answer))
         };
         self.decide_always(deadline, decide).await
     }
@@ -123,11 +110,26 @@ impl Service {
     ///
     /// # Errors
     /// The error of `decide`, or why the transaction could not be committed.
-    pub async fn decide_always<T>(
+    pub async fn decide_always<T: Send>(
         &self,
         deadline: Instant,
-        mut decide: impl FnMut(&Context<'_>, &View) -> Result<(Txn, T), Fault>,
+        mut decide: impl FnMut(&Context<'_>, &View) -> Result<(Txn, T), Fault> + Send,
     ) -> Result<(Revision, T), Fault> {
+        let mut last = None;
+        let mut decide = |cx: &Context<'_>, view: &View| {
+            let (txn, answer) = decide(cx, view)?;
+            last = Some(answer);
+            Ok(txn)
+        };
+        let revision = self.commit_decision(deadline, &mut decide).await?;
+        Ok((revision, last.expect("the decision has succeeded")))
+    }
+
+    async fn commit_decision(
+        &self,
+        deadline: Instant,
+        decide: &mut Decision<'_>,
+    ) -> Result<Revision, Fault> {
         // A commit in this term proves that the rows were current. Before returning a rejection or
         // an empty transaction, the leader must confirm that it still leads.
         let mut is_confirmed = false;
@@ -137,15 +139,14 @@ impl Service {
         for _ in 0..TRIES_MAX {
             let mut writes = false;
             let mut decide = |cx: &Context<'_>, view: &View| {
-                let (txn, answer) =
-                    decide(cx, view).map_err(|fault| unless_premature(cx, fault))?;
+                let txn = decide(cx, view).map_err(|fault| unless_premature(cx, fault))?;
                 let txn = require_row_versions(cx, txn)?;
                 writes = !txn.is_empty();
-                Ok((audited(cx, traced(txn, view, trace_parent.as_deref())), answer))
+                Ok(audited(cx, traced(txn, view, trace_parent.as_deref())))
             };
             match committer.decide_once(deadline, &mut decide).await {
                 Ok(None) => continue,
-                Ok(Some(decided)) if writes || is_confirmed => return Ok(decided),
+                Ok(Some(revision)) if writes || is_confirmed => return Ok(revision),
                 Err(fault) if is_confirmed || !matches!(fault, Fault::Refused(_)) => {
                     return Err(fault);
                 }
@@ -156,6 +157,28 @@ impl Service {
         }
         Err(Fault::Contended)
     }
+}
+
+fn require_recovered(cx: &Context<'_>) -> Result<(), Refusal> {
+    let mut awaited = recovery::awaited(cx.world).map(|(id, _)| id.name()).peekable();
+    if awaited.peek().is_none() {
+        return Ok(());
+    }
+    let names = listed(awaited, AWAITED_NAMED_MAX, ", ");
+    let message = format!(
+        "the cluster was restored from a backup and rejects changes until every node has reported \
+         its domains. Waiting for {names}. If a node is permanently gone: vpsctl node declare-dead \
+         NAME"
+    );
+    Err(Refusal::precondition(CLUSTER_KEY.to_owned(), Reason::Restoring, message))
+}
+
+/// Applies the checks that concern the transaction of every call, and completes it.
+fn admitted(cx: &Context<'_>, view: &View, txn: Txn) -> Result<Txn, Fault> {
+    tenancy::check_change(cx.world, &txn)?;
+    privileged::check_change(cx.world, &txn)?;
+    let txn = order_operations(cx, view, transfer::close_usage(cx, view, txn));
+    Ok(network::admit(cx, admit(cx, txn)?)?)
 }
 
 /// Applies the checks of [`Service::decide`] to the transaction of a dry run.

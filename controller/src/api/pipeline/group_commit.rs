@@ -38,6 +38,10 @@ const BYTES_MAX: usize = TXN_BYTES_MAX - 4096;
 /// Receives the result of a commit.
 type CommitWatch = watch::Receiver<Option<Result<Revision, CommitError>>>;
 
+/// Turns the current rows into a transaction. It is not a type parameter, because this module would be
+/// compiled again for each of over a hundred callers.
+pub(super) type Decision<'a> = dyn FnMut(&Context<'_>, &View) -> Result<Txn, Fault> + Send + 'a;
+
 /// The group commit state shared by all calls.
 #[derive(Default)]
 pub(super) struct GroupCommit(Mutex<Inner>);
@@ -87,9 +91,9 @@ struct Batch {
 }
 
 /// The result of adding a decision to a batch.
-enum DecisionOutcome<T> {
+enum DecisionOutcome {
     /// The response, which is valid only if the batch commits.
-    Answer(Result<T, Fault>, CommitWatch),
+    Answer(Result<(), Fault>, CommitWatch),
     /// The decision must be retried after this commit.
     Later(CommitWatch),
     /// The decision is based on rows that have changed.
@@ -123,11 +127,11 @@ pub(super) struct Committer<'a> {
 
 impl Committer<'_> {
     /// Makes a decision on the current rows and commits it. Returns `None` after a conflict.
-    pub(super) async fn decide_once<T>(
+    pub(super) async fn decide_once(
         &self,
         deadline: Instant,
-        decide: &mut impl FnMut(&Context<'_>, &View) -> Result<(Txn, T), Fault>,
-    ) -> Result<Option<(Revision, T)>, Fault> {
+        decide: &mut Decision<'_>,
+    ) -> Result<Option<Revision>, Fault> {
         loop {
             let waiting = {
                 self.group_commit.lock().waiting += 1;
@@ -147,7 +151,7 @@ impl Committer<'_> {
                 }
                 DecisionOutcome::Answer(answer, end) => {
                     return match wait(end, deadline).await? {
-                        Ok(revision) => answer.map(|answer| Some((revision, answer))),
+                        Ok(revision) => answer.map(|()| Some(revision)),
                         Err(CommitError::Guard { .. }) => Ok(None),
                         Err(error) => Err(error.into()),
                     };
@@ -157,10 +161,7 @@ impl Committer<'_> {
     }
 
     /// Makes one decision and adds it to the open batch.
-    fn add_decision<T>(
-        &self,
-        decide: &mut impl FnMut(&Context<'_>, &View) -> Result<(Txn, T), Fault>,
-    ) -> Result<DecisionOutcome<T>, Fault> {
+    fn add_decision(&self, decide: &mut Decision<'_>) -> Result<DecisionOutcome, Fault> {
         let mut guard = self.group_commit.lock();
         let inner = &mut *guard;
         // Another commit may have started while this task was waking up.
@@ -184,7 +185,7 @@ impl Committer<'_> {
             ids: &RandomIds,
         };
         let (txn, answer) = match decide(&cx, &view) {
-            Ok((txn, answer)) => (txn, Ok(answer)),
+            Ok(txn) => (txn, Ok(())),
             Err(fault) => (Txn::new(), Err(fault)),
         };
         let end = batch.end.subscribe();

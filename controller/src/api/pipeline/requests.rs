@@ -18,12 +18,14 @@ use crate::store::{Txn, View};
 use crate::workflows::{AcceptedOperation, Context, Refusal, timestamp};
 use drover_types::{OperationId, Reason, is_request_id};
 
+type Begin<'a> = dyn FnMut(&Context<'_>, &View) -> Result<AcceptedOperation, Refusal> + Send + 'a;
+
 impl Service {
     /// Begins an operation, once for each request id.
     pub(in crate::api) async fn begin(
         &self,
         call: &Call,
-        mut begin: impl FnMut(&Context<'_>) -> Result<AcceptedOperation, Refusal>,
+        mut begin: impl FnMut(&Context<'_>) -> Result<AcceptedOperation, Refusal> + Send,
     ) -> Result<Operation, Fault> {
         self.begin_with_view(call, |cx, _| begin(cx)).await
     }
@@ -32,8 +34,13 @@ impl Service {
     pub(in crate::api) async fn begin_with_view(
         &self,
         call: &Call,
-        mut begin: impl FnMut(&Context<'_>, &View) -> Result<AcceptedOperation, Refusal>,
+        mut begin: impl FnMut(&Context<'_>, &View) -> Result<AcceptedOperation, Refusal> + Send,
     ) -> Result<Operation, Fault> {
+        self.begin_once(call, &mut begin).await
+    }
+
+    /// Not generic, so that it is compiled once.
+    async fn begin_once(&self, call: &Call, begin: &mut Begin<'_>) -> Result<Operation, Fault> {
         let Call { request_id, digest } = call;
         let mut begun: Option<OperationId> = None;
         let deadline = Instant::now() + CALL_WAIT;
@@ -115,7 +122,7 @@ impl Service {
     pub(in crate::api) async fn once(
         &self,
         call: &Call,
-        mut decide: impl FnMut(&Context<'_>) -> Result<Txn, Refusal>,
+        mut decide: impl FnMut(&Context<'_>) -> Result<Txn, Refusal> + Send,
     ) -> Result<(), Fault> {
         self.answer_once(call, |cx, _| Ok((decide(cx)?, ()))).await
     }
@@ -124,7 +131,7 @@ impl Service {
     pub(in crate::api) async fn answer_once<T: Message + Default>(
         &self,
         call: &Call,
-        mut decide: impl FnMut(&Context<'_>, &View) -> Result<(Txn, T), Refusal>,
+        mut decide: impl FnMut(&Context<'_>, &View) -> Result<(Txn, T), Refusal> + Send,
     ) -> Result<T, Fault> {
         let kept = |view: &View| -> Result<Option<T>, Refusal> {
             // The digest covers the method, so the stored response has this type.

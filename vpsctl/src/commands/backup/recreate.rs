@@ -163,7 +163,7 @@ impl NewDomain<'_> {
 
     /// Deletes the incomplete domain and returns the original error.
     async fn roll_back(&self, error: Error) -> Error {
-        let Err(left) = self.delete().await else { return error };
+        let Err(left) = Box::pin(self.delete()).await else { return error };
         let id = short(self.name);
         eprintln!("error: {id} is incomplete and could not be deleted: {left}");
         eprintln!("hint: vpsctl domain delete {id} --yes");
