@@ -156,8 +156,8 @@ impl Manifest {
             })
             .collect();
         let mut specification = self.specification.clone();
-        if let Some(seed) =
-            specification.as_mut().and_then(|spec| spec["cloud_init"].as_object_mut())
+        if let Some(spec) = specification.as_mut().filter(|spec| spec.is_object())
+            && let Some(seed) = spec["cloud_init"].as_object_mut()
         {
             seed.remove("user_data");
         }
@@ -312,7 +312,10 @@ mod tests {
             2 << 20,
             &[Some(digest(1)), None],
         ));
-        let seeds = [serde_json::to_vec(&manifest).unwrap()];
+        let seeds = [manifest.specification.clone(), Some(serde_json::json!({}))].map(|spec| {
+            manifest.specification = spec;
+            serde_json::to_vec(&manifest).unwrap()
+        });
         drover_fuzz::run("local_backup_manifest", seeds, |input| {
             let read = serde_json::from_slice::<Manifest>(input).ok();
             let Some(manifest) = read.and_then(|read| read.checked("a").ok()) else { return };
