@@ -15,7 +15,9 @@ async fn back_up(admin: &Rest) -> Value {
     admin.run("POST domains:order", vps).await;
     admin.ok("POST domains/web:addAddress", json!({"network": "networks/extra"})).await;
     admin.ok("POST domains/web:isolate", json!({"reason": "spam"})).await;
-    let rules = json!({"providerRules": {"rules": [{"direction": "FIREWALL_DIRECTION_OUTGOING"}]}});
+    let accept =
+        json!({"direction": "FIREWALL_DIRECTION_OUTGOING", "action": "FIREWALL_ACTION_ACCEPT"});
+    let rules = json!({"providerRules": {"rules": [accept]}});
     let update = json!({"domain": {"spec": rules}, "updateMask": "spec.providerRules"});
     admin.ok("PATCH domains/web", update).await;
     let time = prost_types::Timestamp::from(std::time::SystemTime::now()).to_string();
@@ -65,6 +67,7 @@ async fn what_the_cluster_lacks_is_omitted_except_a_network() {
     delete(&admin, "domains/web").await;
     let heir = order(json!({"name": "domains/heir", "externalId": "42"}));
     admin.run("POST domains:order", heir).await;
+    admin.ok("POST domains/heir:addAddress", json!({"address": "10.0.0.1"})).await;
     let domain = &mut backup["domain"];
     domain["contract"]["plan"] = "plans/gone".into();
     domain["spec"]["location"] = "locations/gone".into();
@@ -77,7 +80,7 @@ async fn what_the_cluster_lacks_is_omitted_except_a_network() {
         assert_eq!(new.pointer(field), None, "{field}");
     }
     // The heir has the first address. The MAC address and the other network's address are free.
-    assert_eq!(new["addresses"], json!(["10.0.0.2", "10.9.0.1"]));
+    assert_eq!(new["addresses"], json!(["10.0.0.3", "10.9.0.1"]));
     let mac = "/spec/interfaces/0/mac";
     assert_eq!(new.pointer(mac), backup["domain"].pointer(mac));
 
