@@ -75,6 +75,13 @@ impl Billing {
             eprintln!("warning: {id} has no plan and is not billed ({before})");
             eprintln!("hint: vpsctl vps change-plan {id} PLAN --keep-disk");
         }
+        if !now.plan.is_empty() && now.plan_version != self.plan_version {
+            let (plan, version) = (short(&now.plan), now.plan_version);
+            eprintln!(
+                "warning: {id} is billed by version {version} of plan {plan}, which has no version {}",
+                self.plan_version
+            );
+        }
         // A backup that a tenant made has no labels.
         if !now.plan.is_empty() && !has_tenant {
             eprintln!("warning: {id} has a plan, but the backup names no tenant to bill");
@@ -82,8 +89,8 @@ impl Billing {
         }
         if now.external_id != self.external_id {
             eprintln!(
-                "warning: {id} does not get the external id {:?}, which belongs to another \
-                 domain: the billing system can assign one with SetExternalId",
+                "warning: {id} does not get the external id {:?}, because it is a copy or \
+                 another domain has it: the billing system can assign one with SetExternalId",
                 self.external_id
             );
         }

@@ -145,7 +145,10 @@ enum Progress {
 
 impl NewDomain<'_> {
     async fn create(&self) -> Result<Domain, Error> {
-        let operation = self.send(self.context).await.map_err(advise)?;
+        let operation = match self.send(self.context).await {
+            Err(error) if self.request.interfaces.is_empty() => return Err(advise(error)),
+            response => response?,
+        };
         wait::succeeded(wait::finished(&self.context.cluster, operation).await?)?;
         get(self.context, self.name).await
     }
@@ -334,17 +337,18 @@ fn has_lost_anti_spoofing(wanted: &[NetworkInterface], domain: &Domain) -> bool 
 fn report_changed_addresses(wanted: &[NetworkInterface], domain: &Domain) {
     let got = domain.spec.iter().flat_map(|spec| &spec.interfaces);
     for (place, (wanted, got)) in wanted.iter().zip(got).enumerate() {
-        let (before, now) = (wanted.addresses.join(" "), got.addresses.join(" "));
+        let lost = wanted.addresses.iter().filter(|address| !got.addresses.contains(address));
+        let (lost, now) = (lost.cloned().collect::<Vec<_>>().join(" "), got.addresses.join(" "));
         if !wanted.mac.is_empty() && wanted.mac != got.mac {
             eprintln!(
                 "interface {place}: {} is in use; the new MAC address is {}",
                 wanted.mac, got.mac
             );
         }
-        if wanted.addresses.iter().any(|address| !got.addresses.contains(address)) {
+        if !lost.is_empty() {
             let now =
                 if now.is_empty() { "it has no address now" } else { &format!("it now has {now}") };
-            eprintln!("interface {place}: {before} is not available; {now}");
+            eprintln!("interface {place}: {lost} is not available; {now}");
         }
     }
 }
