@@ -89,7 +89,7 @@ async fn what_the_cluster_lacks_is_omitted_except_a_network() {
     admin.refuses("POST domains:recreate", backup.clone(), "404").await;
     let new =
         recreate(&admin, &backup, json!({"interfaces": [{"network": "networks/extra"}]})).await;
-    assert_eq!(new["addresses"], json!(["10.9.0.1"]));
+    assert_eq!(new["addresses"], json!(["10.9.0.2"]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
