@@ -7,9 +7,9 @@ const BLOCK_BYTES: usize = 32;
 /// One step of an input. The target gives the fields their meaning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Action<'a> {
-    /// What to do.
+    /// The type of action.
     pub kind: u8,
-    /// Where to do it.
+    /// The register, offset or other operand.
     pub address: u32,
     /// At most 65,535 bytes.
     pub data: &'a [u8],

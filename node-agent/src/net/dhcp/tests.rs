@@ -300,7 +300,7 @@ fn a_tap_is_served_after_a_flood_a_replacement_and_during_isolation() {
     std::thread::spawn(run).join().unwrap();
 }
 
-/// Each input is tried as a frame, and as the payload of a request for each IP version.
+/// Each input is sent as a frame, and as the payload of a request for each IP version.
 #[test]
 fn fuzz_dhcp() {
     let options = [Option4::RequestedIpAddress(ADDRESS), Option4::ClientIdentifier(vec![1; 7])];
