@@ -26,7 +26,11 @@ async function tabTo(target) {
   await target.waitFor();
   for (let presses = 0; !(await target.evaluate((element) => element === document.activeElement)); presses++) {
     assert.ok(presses < 80, "the keyboard does not reach it");
-    await user.page.keyboard.press("Tab");
+    // The menu precedes the page, whose tables grow with the cluster's history.
+    const isBehind = await target.evaluate(
+      (element) => element.compareDocumentPosition(document.activeElement) === Node.DOCUMENT_POSITION_FOLLOWING,
+    );
+    await user.page.keyboard.press(isBehind ? "Shift+Tab" : "Tab");
   }
 }
 
