@@ -83,8 +83,10 @@ class Prometheus:
             assert max(values) == peaks.get(panel["title"], max(values)), f"{panel['title']} reaches {max(values)}"
             say(f"{panel['title']}: {min(values):.3g} to {max(values):.3g}")
         # No alert waits for a metric or a label that nobody serves.
-        for name in set(re.findall(r"\b(?:drover|rpc)_\w+", (self.files / "alerts.yaml").read_text())):
-            assert self.history(f'count({name}) or count({{{name}!=""}})'), name
+        names = set(re.findall(r"\b(?:drover|rpc)_\w+", (self.files / "alerts.yaml").read_text()))
+        absent = {name for name in names if not self.history(f'count({name}) or count({{{name}!=""}})')}
+        # This cluster has no backup target and no failover network.
+        assert absent == {"drover_backup_target_failing", "drover_target_name", "drover_network_failover_hook_failing", "drover_network_name"}, absent
         assert not self.history('ALERTS{alertstate="firing"}')
 
 
