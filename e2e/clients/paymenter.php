@@ -67,6 +67,21 @@ namespace App\Models {
     }
 }
 
+namespace App\Jobs\Server {
+    class SuspendJob
+    {
+        public static function dispatch(\App\Models\Service $service): self
+        {
+            return new self();
+        }
+
+        public function delay(int $seconds): void
+        {
+            $GLOBALS['dispatched'] = ['delay' => $seconds];
+        }
+    }
+}
+
 namespace App\Helpers {
     class ExtensionHelper
     {
@@ -95,6 +110,7 @@ namespace {
 
     require __DIR__ . '/../../integrations/paymenter/Drover/Drover.php';
     require __DIR__ . '/../../integrations/paymenter/Drover/Forms.php';
+    require __DIR__ . '/../../integrations/paymenter/Drover/Retries.php';
 
     function report(Throwable $error): void
     {
@@ -122,6 +138,7 @@ namespace {
 
     $events = new Illuminate\Events\Dispatcher();
     $cache = new Illuminate\Cache\Repository(new Illuminate\Cache\ArrayStore());
+    $cache->putMany($input['cache'] ?? []);
     Facade::setFacadeApplication(['events' => $events, 'cache' => $cache]);
     $database = new Capsule();
     $database->addConnection(['driver' => 'sqlite', 'database' => ':memory:']);
@@ -142,6 +159,7 @@ namespace {
     $service = new Service([
         'id' => $input['service'] ?? 42,
         'user_id' => $input['user'] ?? 7,
+        'status' => $input['status'] ?? 'active',
         'user' => (object) ['name' => 'Zoë Doe'],
     ]);
     $item = new CartItem([
@@ -165,6 +183,6 @@ namespace {
         }]);
     } catch (Exception $error) {
         $key = $error instanceof App\Exceptions\DisplayException ? 'shown' : 'error';
-        echo json_encode([$key => $error->getMessage()]);
+        echo json_encode([$key => $error->getMessage()] + ($dispatched ?? []));
     }
 }

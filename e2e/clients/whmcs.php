@@ -30,7 +30,9 @@ $database = new Capsule();
 $database->addConnection(['driver' => 'sqlite', 'database' => realpath('whmcs.sqlite')]);
 $database->setAsGlobal();
 Capsule::statement('CREATE TABLE IF NOT EXISTS tblhosting
-    (id, server, userid, packageid, domainstatus, username, dedicatedip, assignedips, diskusage, disklimit, bwusage, bwlimit, lastupdate)');
+    (id, server, userid, packageid, domainstatus, username, dedicatedip, assignedips, diskusage, disklimit, bwusage, bwlimit, lastupdate, nextduedate)');
+Capsule::statement('CREATE TABLE IF NOT EXISTS tblmodulequeue
+    (id INTEGER PRIMARY KEY, service_type, service_id, module_name, module_action, num_retries INT, completed INT, created_at)');
 Capsule::table('tblhosting')->updateOrInsert(['id' => 42, 'server' => 1]);
 
 if ($argc > 2) {
@@ -45,6 +47,13 @@ if ($argc > 2) {
 function add_hook(string $name, int $priority, callable $hook): void
 {
     $GLOBALS['hooks'][$name] = $hook;
+}
+
+/** Of WHMCS's commands, the tests need only this one. */
+function localAPI(string $command, array $values): array
+{
+    same(['ModuleSuspend', ['serviceid' => 42]], [$command, $values]);
+    return ['result' => drover_SuspendAccount($GLOBALS['params'])];
 }
 
 function logModuleCall(string $module, string $function, string $request, string $response): void

@@ -11,7 +11,7 @@ from urllib.parse import quote, urlencode, urlsplit
 
 Address = IPv4Address | IPv6Address
 
-# A change takes three requests, and the controller waits 30 s for the receiver.
+# A change takes up to four requests, and the controller waits 30 s for the receiver.
 TIMEOUT_SECONDS = 5
 ZONES_MAX = 100_000
 RESPONSE_BYTES_MAX = 32 << 20
@@ -65,14 +65,19 @@ class PowerDns:
         """Replaces the address's PTR record, or removes it if the name is empty. Idempotent."""
         zones = self._zones_near(address)
         found = locate(address, zones)
-        if found and self._request("GET", "zones?" + urlencode({"zone": found[0]}))[0]["kind"] == "Slave":
+        path = "zones/" + quote(zones[found[0]], safe="=") if found else ""
+        zone = self._request("GET", f"{path}?rrsets=false") if found else {}
+        if found and zone["kind"] == "Slave":
             problem = f"{found[0]} is a secondary zone"
         elif found:
             change: dict[str, object] = {"name": found[1], "type": "PTR", "changetype": "DELETE"}
             if host_name:
                 records = [{"content": f"{host_name}.", "disabled": False}]
                 change |= {"changetype": "REPLACE", "ttl": self.ttl, "records": records}
-            self._request("PATCH", "zones/" + quote(zones[found[0]], safe="="), {"rrsets": [change]})
+            if not zone.get("soa_edit_api"):
+                # Without this setting, which pdnsutil omits, the serial stays, and secondaries miss the change.
+                self._request("PUT", path, {"soa_edit_api": "INCREASE"})
+            self._request("PATCH", path, {"rrsets": [change]})
             return
         else:
             problem = f"PowerDNS has no zone for {address.reverse_pointer}"

@@ -72,6 +72,7 @@ class DnsServer:
             "api": "yes",
             "api-key": API_KEY,
             "disable-syslog": "yes",
+            "secondary": "yes",
             # By default it queries powerdns.com for security advisories.
             "security-poll-suffix": "",
         }

@@ -52,7 +52,7 @@ export function BackupTargetsPage() {
           html`<span class="mono long">${s3 ? `s3://${s3.bucket}/${s3.prefix ?? ""}` : directory}</span>
             <small class="below long">${s3?.endpoint}</small>`,
       },
-      { title: "Verified every", cell: ({ verifyInterval }) => amount(verifyInterval, PERIODS) || "7 days" },
+      { title: "Verified every", cell: ({ verifyInterval }) => amount(verifyInterval, PERIODS) || "60 days" },
       { title: "Cluster state", cell: ClusterState },
       may("UpdateBackupTarget") && { title: "Actions", actions: true, cell: actions },
     ],

@@ -150,7 +150,7 @@ fn snapshots_resize_and_discard(world: &mut World) -> Result<()> {
             let doctor = world.vpsctl().call(&["doctor", "--node", "host2", "--all"])?.out;
             Ok(doctor.contains("ceph-access").then_some(doctor))
         })?;
-        for check in ["ceph-key", "ceph-access", "ceph-fencing", "lvm-filter"] {
+        for check in ["ceph-key", "ceph-access", "ceph-fencing", "ceph-balancer", "lvm-filter"] {
             let line = doctor.lines().find(|line| line.contains(check));
             ensure!(
                 line.is_some_and(|line| line.starts_with("ok")),

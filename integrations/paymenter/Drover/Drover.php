@@ -16,6 +16,7 @@ use Drover\Api;
 use Drover\ApiError;
 use Drover\Order;
 use Drover\Vps;
+use Illuminate\Database\Eloquent\Model;
 use Illuminate\Support\Facades\Event;
 use Illuminate\Support\Str;
 
@@ -28,9 +29,9 @@ use Illuminate\Support\Str;
 // Not final: Paymenter's installer looks for a line that starts with `class`.
 class Drover extends Server
 {
-    /** Seconds for one job. Paymenter ends jobs after 120. */
-    private const JOB = 100;
-    /** Seconds for a button, which runs in a web request. Web servers usually end those after 60. */
+    /** Seconds for one job. Paymenter's queue hands a job to another worker after 90. */
+    private const JOB = 80;
+    /** Seconds for a button or an action of staff, which run in a web request. Web servers usually end those after 60. */
     private const BUTTON = 25;
     private const BUTTONS = [
         'openServer' => 'Manage this server',
@@ -66,6 +67,12 @@ class Drover extends Server
     public function getConfig(mixed $values = []): array
     {
         return Forms::server();
+    }
+
+    /** Paymenter calls this for a new server, whose form ignores a field's `encrypted`. */
+    public function enabled(Model $server): void
+    {
+        $server->settings()->where('key', 'token')->first()?->update(['encrypted' => true]);
     }
 
     public function testConfig(): bool|string
@@ -124,28 +131,31 @@ class Drover extends Server
      */
     public function createServer(Service $service, array $settings, array $properties): array
     {
-        [$vps, $password] = [$this->vps($service, self::JOB), Str::random(20)];
-        $order = $this->order($settings, $properties, $password);
-        $isNew = $vps->create($order, $this->tenant($service->user_id), $service->user->name, (string) $service->id);
-        // A slow creation continues in the cluster. Failing here would lose the email with the password.
-        Api::unless('STILL_RUNNING', $vps->wait(...));
-        return ['addresses' => $vps->addresses(), 'username' => 'root'] + ($isNew ? ['password' => $password] : []);
+        return Retries::run('CreateJob', $service, function () use ($service, $settings, $properties): array {
+            [$vps, $password] = [$this->vps($service, self::seconds()), Str::random(20)];
+            [$order, $tenant] = [$this->order($settings, $properties, $password), $this->tenant($service->user_id)];
+            $isNew = $vps->create($order, $tenant, $service->user->name, (string) $service->id);
+            // A slow creation continues in the cluster. Failing here would lose the email with the password.
+            Api::unless('STILL_RUNNING', $vps->wait(...));
+            return ['addresses' => $vps->addresses(), 'username' => 'root'] + ($isNew ? ['password' => $password] : []);
+        });
     }
 
     public function suspendServer(Service $service): void
     {
-        $this->api(self::JOB)->change("{$this->domain($service)}:suspend", ['reason' => 'by the provider']);
+        [$api, $path] = [$this->api(self::seconds()), "{$this->domain($service)}:suspend"];
+        Retries::run('SuspendJob', $service, fn (): array => $api->change($path, ['reason' => 'by the provider']));
     }
 
     public function unsuspendServer(Service $service): void
     {
-        $this->vps($service, self::JOB)->unsuspend();
+        Retries::run('UnsuspendJob', $service, $this->vps($service, self::seconds())->unsuspend(...));
     }
 
     /** For seven days, createServer() restores the VPS with its data. */
     public function terminateServer(Service $service): void
     {
-        $this->vps($service, self::JOB)->terminate();
+        Retries::run('TerminateJob', $service, $this->vps($service, self::seconds())->terminate(...));
     }
 
     /**
@@ -154,8 +164,11 @@ class Drover extends Server
      */
     public function upgradeServer(Service $service, array $settings, array $properties): void
     {
-        $api = $this->api(self::JOB);
-        $api->wait((new Vps($api, $this->domain($service)))->changePlan($settings['plan'], self::addOns($properties)));
+        $api = $this->api(self::seconds());
+        $vps = new Vps($api, $this->domain($service));
+        Retries::run('UpgradeJob', $service, function () use ($api, $vps, $settings, $properties): void {
+            $api->wait($vps->changePlan($settings['plan'], self::addOns($properties)));
+        });
     }
 
     /** @return list<array<string, string>> */
@@ -269,6 +282,11 @@ class Drover extends Server
     private static function text(array $values, string $key): string
     {
         return is_scalar($values[$key] ?? null) ? trim((string) $values[$key]) : '';
+    }
+
+    private static function seconds(): int
+    {
+        return Retries::isJob() ? self::JOB : self::BUTTON;
     }
 
     private function vps(Service $service, int $seconds): Vps

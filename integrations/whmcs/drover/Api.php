@@ -20,6 +20,12 @@ final class ApiError extends \RuntimeException
         parent::__construct($message, $status);
     }
 
+    /** Whether no controller could serve the call, so that it may succeed later. */
+    public function isTransient(): bool
+    {
+        return in_array($this->getCode(), [0, 502, 503], true) || $this->reason === 'RATE_LIMITED';
+    }
+
     /** Whether the controller is older than the call. */
     public function isUnknownCall(): bool
     {
@@ -146,8 +152,7 @@ final class Api
             try {
                 return $this->send($path, $body);
             } catch (ApiError $error) {
-                $isTransient = in_array($error->getCode(), [0, 502, 503], true) || $error->reason === 'RATE_LIMITED';
-                if (!$isTransient || $this->seconds <= self::PAGE || $pause >= $this->remaining()) {
+                if (!$error->isTransient() || $this->seconds <= self::PAGE || $pause >= $this->remaining()) {
                     throw $error;
                 }
                 sleep($pause);

@@ -72,8 +72,15 @@ final class Storefront
         });
     }
 
+    public static function afterCronJob(): void
+    {
+        self::updateStock();
+        require_once __DIR__ . '/ModuleQueue.php';
+        ModuleQueue::retry();
+    }
+
     /** Sets the quantity of each product that has the setting Stock. After an error, the quantity stays as it is. */
-    public static function updateStock(): void
+    private static function updateStock(): void
     {
         $deadline = time() + self::STOCK_SECONDS;
         $products = Capsule::table('tblproducts')->where(['servertype' => 'drover', 'configoption4' => 'on']);
@@ -205,7 +212,7 @@ final class Storefront
     }
 
     /** @return array<string, mixed> */
-    private static function serverParams(object $server): array
+    public static function serverParams(object $server): array
     {
         return [
             'serverhostname' => $server->hostname,

@@ -1,6 +1,6 @@
 <?php
 
-/** Validates orders before payment, and updates the stock. WHMCS loads this file on every page. */
+/** Validates orders before payment, and does the cron run's work. WHMCS loads this file on every page. */
 
 declare(strict_types=1);
 
@@ -14,7 +14,7 @@ defined('WHMCS') || exit;
         'ShoppingCartValidateProductUpdate' => 'validateProduct',
         'ShoppingCartValidateCheckout' => 'validateCheckout',
         'ShoppingCartValidateUpgrade' => 'validateUpgrade',
-        'AfterCronJob' => 'updateStock',
+        'AfterCronJob' => 'afterCronJob',
     ];
     foreach ($methods as $hook => $method) {
         add_hook($hook, 1, function (mixed $variables = []) use ($method): ?array {

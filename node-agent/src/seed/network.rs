@@ -11,10 +11,11 @@
 //! - **An IPv4 gateway inside the subnet** is a default route. One **outside** needs `gateway4`,
 //!   the only form that ifupdown and networkd mark as on-link. netplan does not mark it, but
 //!   accepts it given a link route to the gateway. That route needs a `via`, or the ifupdown
-//!   renderer fails.
+//!   renderer fails. It also needs `scope`, which cloud-init's own schema rejects, because
+//!   systemd-networkd before 250 (Ubuntu 22.04) would give it a scope that no gateway can use.
 //! - **An IPv6 gateway** uses `gateway6`. Until 22.4 the ifupdown renderer turns a route to `::/0`
 //!   into `::/64`, and in all versions it omits the interface of a link-local gateway. cloud-init
-//!   has announced the removal of `gateway6`; `vendor_data.rs` has a fallback. A second route with
+//!   has announced the removal of both keys; `vendor_data.rs` has a fallback. A second route with
 //!   a higher metric would crash the NetworkManager renderer of 25.1 and 26.1.
 //! - Without netplan, `gateway4` and `gateway6` make cloud-init log a deprecation from 22.4 on.
 //! - 22.x writes all routes for networkd into one section, of which the last gateway counts.
@@ -178,6 +179,11 @@ pub(super) fn config(interfaces: &[Interface]) -> Value {
     json!({ "version": 2, "ethernets": ethernets.collect::<Map<_, _>>() })
 }
 
+/// Whether the gateway is written as `gateway4` or `gateway6`, instead of as a route.
+pub(super) fn needs_gateway_key(gateway: IpAddr, addresses: &[IpNet]) -> bool {
+    gateway.is_ipv6() || Route::to(gateway, addresses) == Route::Missing
+}
+
 fn add_gateways(ethernet: &mut Map<String, Value>, addresses: &[IpNet], gateways: &[IpAddr]) {
     let mut routes = Vec::new();
     for gateway in gateways {
@@ -187,7 +193,7 @@ fn add_gateways(ethernet: &mut Map<String, Value>, addresses: &[IpNet], gateways
             IpAddr::V4(_) => ("gateway4", 32, IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
             IpAddr::V6(_) => ("gateway6", 128, IpAddr::V6(Ipv6Addr::UNSPECIFIED)),
         };
-        if is_neighbour && gateway.is_ipv4() {
+        if !needs_gateway_key(*gateway, addresses) {
             routes.push(json!({ "to": "0.0.0.0/0", "via": text }));
             continue;
         }

@@ -8,6 +8,7 @@
 use drover_types::{DefinedUsers, UserData};
 use serde_json::{Value, json};
 
+use super::network::needs_gateway_key;
 use super::{Addressing, Seed};
 
 /// Maximum number of users that get the domain's SSH keys, so that the seed fits on its disk.
@@ -61,12 +62,15 @@ set_password_once() {
 }
 "#;
 
-/// For cloud-init 27 and later, which may ignore `gateway6`. Uses `$mac` and `$gateway`.
-const ADD_IPV6_ROUTE: &str = r#"
-[ -z "$(ip -6 route show default)" ] || exit 0
+/// For cloud-init 27 and later, which may ignore `gateway4` and `gateway6`. The function takes an IP
+/// version, a MAC address and a gateway.
+const ADD_DEFAULT_ROUTE: &str = r#"
 [ "$(cloud-init --version 2>&1 | sed 's/.* //; s/\..*//')" -ge 27 ] || exit 0
-device=$(grep -lx "$mac" /sys/class/net/*/address | head -n 1 | cut -d/ -f5)
-ip -6 route add default via "$gateway" dev "$device" onlink metric 2048
+add_default_route() {
+    [ -z "$(ip -"$1" route show default)" ] || return 0
+    device=$(grep -lx "$2" /sys/class/net/*/address | head -n 1 | cut -d/ -f5)
+    ip -"$1" route add default via "$3" dev "$device" onlink metric 2048
+}
 "#;
 
 /// Linux leaves added vCPUs offline, and with some configurations also memory. The rules are not
@@ -88,7 +92,7 @@ pub(super) fn render(seed: &Seed, keys: &[&str]) -> String {
     let parts = [
         ("keys", "text/cloud-config", users.and_then(|users| user_keys(&users, keys))),
         ("name-servers", BOOTHOOK, name_servers(seed)),
-        ("ipv6-route", BOOTHOOK, ipv6_route(seed)),
+        ("default-routes", BOOTHOOK, default_routes(seed)),
         ("hot-add", BOOTHOOK, seed.has_hot_add.then(|| script(ONLINE_ADDED_HARDWARE))),
         ("passwords", BOOTHOOK, passwords(seed, "set_password_once")),
         // At a first boot, user data creates users and sets passwords after the boothook.
@@ -115,12 +119,18 @@ fn passwords(seed: &Seed, function: &str) -> Option<String> {
     (!calls.is_empty()).then(|| script(&format!("{PASSWORD_FUNCTIONS}{}", calls.join("\n"))))
 }
 
-fn ipv6_route(seed: &Seed) -> Option<String> {
-    seed.interfaces.iter().find_map(|interface| {
-        let Addressing::Static { gateways, .. } = &interface.addressing else { return None };
-        let gateway = gateways.iter().find(|gateway| gateway.is_ipv6())?;
-        Some(script(&format!("mac={} gateway={gateway}{ADD_IPV6_ROUTE}", interface.mac)))
-    })
+fn default_routes(seed: &Seed) -> Option<String> {
+    let mut calls = String::new();
+    for interface in &seed.interfaces {
+        let Addressing::Static { addresses, gateways, .. } = &interface.addressing else {
+            continue;
+        };
+        for gateway in gateways.iter().filter(|gateway| needs_gateway_key(**gateway, addresses)) {
+            let version = if gateway.is_ipv4() { 4 } else { 6 };
+            calls += &format!("add_default_route {version} {} {gateway}\n", interface.mac);
+        }
+    }
+    (!calls.is_empty()).then(|| script(&format!("{ADD_DEFAULT_ROUTE}{calls}")))
 }
 
 /// On Alpine, cloud-init writes name servers only to `/etc/network/interfaces`, where nothing reads

@@ -33,8 +33,8 @@ impl Finding {
     }
 }
 
-/// Checks the kernel module, the key, access to the namespace, the right to fence, and LVM's filter.
-/// Blocks for 20 s if Ceph is unreachable. The right to fence is checked by blocklisting an unused
+/// Checks the kernel module, the key, access to the namespace, the right to fence, the read
+/// balancer, and LVM's filter. Blocks for 20 s if Ceph is unreachable. The right to fence is checked by blocklisting an unused
 /// address for one second.
 #[must_use]
 pub fn check(spec: &RbdSpec) -> Vec<Finding> {
@@ -51,6 +51,7 @@ pub fn check(spec: &RbdSpec) -> Vec<Finding> {
     let is_reachable = access.remedy.is_none();
     findings.push(access);
     findings.extend(is_reachable.then(|| fencing(&cli)));
+    findings.extend(is_reachable.then(|| read_balancer(&cli)).flatten());
     findings
 }
 
@@ -136,6 +137,23 @@ fn fencing(cli: &Cli) -> Finding {
         Ok(()) => Finding::passed(check, format!("{} can blocklist clients", user(spec))),
         Err(error) => Finding::failed(check, error.to_string(), format!("run: {}", grant(spec))),
     }
+}
+
+/// Ceph's own tools keep working with these entries, so no other check notices them. `None` if the
+/// OSD map cannot be read.
+fn read_balancer(cli: &Cli) -> Option<Finding> {
+    let check = "ceph balancer";
+    Some(match cli.remapped_primaries().ok()? {
+        0 => Finding::passed(check, "Ceph has no pg-upmap-primary entries"),
+        count => Finding::failed(
+            check,
+            format!(
+                "Ceph has {count} pg-upmap-primary entries, so the kernel's client cannot connect"
+            ),
+            "run: ceph balancer mode upmap; then ceph osd rm-pg-upmap-primary PGID for each entry in \
+             ceph osd dump",
+        ),
+    })
 }
 
 /// `None` if LVM is not installed.

@@ -293,6 +293,17 @@ impl Cli {
         })
     }
 
+    /// The number of placement groups whose primary OSD the read balancer has changed.
+    pub(super) fn remapped_primaries(&self) -> Result<usize> {
+        #[derive(Deserialize)]
+        struct OsdMap {
+            /// Since Ceph 18.
+            #[serde(default)]
+            pg_upmap_primaries: Vec<serde::de::IgnoredAny>,
+        }
+        Ok(self.json::<OsdMap>("ceph", &["osd", "dump"])?.pg_upmap_primaries.len())
+    }
+
     /// Locks a RADOS object for `time`. Returns false if it is locked already.
     pub(super) fn lock_object(&self, object: &str, time: Duration) -> Result<bool> {
         let seconds = time.as_secs().to_string();

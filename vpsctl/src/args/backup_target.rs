@@ -138,7 +138,7 @@ pub(crate) struct UpdateTargetArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct TargetSettings {
-    /// How often the newest backup of each domain is verified [default for a new target: 7d]
+    /// How often the newest backup of each domain is verified [default for a new target: 60d]
     #[arg(long, value_name = "DURATION", value_parser = parse::protection::verify_interval)]
     pub(crate) verify_interval: Option<Duration>,
     /// How long the backups of a deleted domain are kept [default for a new target: 30d]

@@ -230,7 +230,9 @@ fn without_role(claims: &Claims, groups_claim: &str) -> Status {
     let cause = match claims.has(groups_claim) {
         true => "is in no group that has a role here".to_owned(),
         false => {
-            format!("has no role, because the identity provider sent no claim {groups_claim:?}")
+            format!(
+                "has no role, because the identity provider sent no claim {groups_claim:?}, which may need a scope of its own"
+            )
         }
     };
     let message = format!("{} {cause}: ask an administrator for access", claims.person());

@@ -47,8 +47,10 @@ impl Claims {
     pub(in crate::api) fn role(&self, settings: &OidcProvider) -> Option<Role> {
         let claim = self.get(&settings.groups_claim)?;
         let groups = claim.as_array().map_or_else(|| std::slice::from_ref(claim), Vec::as_slice);
-        let mut entries = settings.roles.iter();
-        entries.find(|entry| groups.iter().any(|group| *group == entry.group)).map(|e| e.role())
+        // Zitadel maps each role to the organisations that have granted it.
+        let is_granted = |name: &str| claim[name].as_object().is_some_and(|by| !by.is_empty());
+        let has = |name: &str| groups.iter().any(|group| group == name) || is_granted(name);
+        settings.roles.iter().find(|entry| has(&entry.group)).map(|entry| entry.role())
     }
 }
 
@@ -81,6 +83,7 @@ mod tests {
             ("groups", json!({"groups": "b"}), Some(Role::Support)),
             ("groups", json!({"groups": ["A", "ab", "a b"]}), None),
             ("groups", json!({"groups": {"a": true}}), None),
+            ("urn:roles", json!({"urn:roles": {"a": {}, "b": {"1": "org"}}}), Some(Role::Support)),
             ("realm_access.roles", json!({"realm_access": {"roles": ["b"]}}), Some(Role::Support)),
             ("https://x.example/g", json!({"https://x.example/g": ["b"]}), Some(Role::Support)),
             ("email", json!({"email": "a", "email_verified": false}), None),

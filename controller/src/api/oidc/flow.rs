@@ -17,7 +17,7 @@ use openidconnect::core::{
 };
 use openidconnect::{
     AdditionalClaims, AuthType, AuthorizationCode, ClaimsVerificationError, ClientId, ClientSecret,
-    CsrfToken, EndpointMaybeSet, EndpointNotSet, EndpointSet, IssuerUrl, Nonce,
+    CsrfToken, DiscoveryError, EndpointMaybeSet, EndpointNotSet, EndpointSet, IssuerUrl, Nonce,
     OAuth2TokenResponse, PkceCodeChallenge, PkceCodeVerifier, RedirectUrl, RequestTokenError,
     Scope, SubjectIdentifier, TokenResponse, UserInfoClaims,
 };
@@ -71,8 +71,14 @@ impl Provider {
     pub(in crate::api) async fn discover(settings: OidcProvider) -> Result<Self, Failure> {
         let transport = Transport::new(&settings);
         let issuer = IssuerUrl::new(settings.issuer.clone()).map_err(unusable)?;
-        let metadata =
-            CoreProviderMetadata::discover_async(issuer, &transport).await.map_err(unusable)?;
+        let metadata = CoreProviderMetadata::discover_async(issuer, &transport).await;
+        let metadata = metadata.map_err(|error| match &error {
+            // Authentik's key set is an empty object until its provider has a key.
+            DiscoveryError::Parse(cause) if cause.to_string().contains("missing field `keys`") => {
+                Failure::Unusable("it publishes no signing keys: give it an RSA or EC key".into())
+            }
+            _ => unusable(error),
+        })?;
         let Some(token_endpoint) = metadata.token_endpoint() else {
             return Err(Failure::Unusable("the discovery document has no token_endpoint".into()));
         };
@@ -141,7 +147,11 @@ impl Provider {
         id_token: &CoreIdToken,
         verifier: &str,
     ) -> Result<SubjectIdentifier, ClaimsVerificationError> {
-        let claims = id_token.claims(&self.client.id_token_verifier(), &nonce(verifier))?;
+        // Zitadel adds its project as an audience, and names the client as the authorized party.
+        let is_for_us = payload(id_token)["azp"] == self.settings.client_id;
+        let checks =
+            self.client.id_token_verifier().set_other_audience_verifier_fn(move |_| is_for_us);
+        let claims = id_token.claims(&checks, &nonce(verifier))?;
         Ok(claims.subject().clone())
     }
 

@@ -26,7 +26,8 @@ use crate::workflows::storage::garbage::discard_snapshot;
 
 /// The number of domains, and of series, that one slice examines.
 const SLICE: usize = 2000;
-const VERIFY_INTERVAL_DEFAULT_MS: i64 = 7 * DAY_MS;
+/// Providers charge for downloads, and Wasabi allows only the stored volume each month.
+const VERIFY_INTERVAL_DEFAULT_MS: i64 = 60 * DAY_MS;
 
 type Row = Versioned<BackupRecord>;
 

@@ -34,6 +34,7 @@ const DELIVERY_WAIT_MS: i64 = 30_000;
 /// The delay before the first retry, which then doubles.
 const RETRY_MIN_MS: i64 = 5_000;
 const RETRY_MAX_MS: i64 = 300_000;
+const SHARED_RETRY_MAX_MS: i64 = 3_600_000;
 const ERROR_BYTES_MAX: usize = 2_000;
 /// The maximum number of forwarders of a network. The oldest is dropped first.
 const FORWARDERS_MAX: usize = 16;
@@ -201,7 +202,7 @@ impl State {
             }
             _ => return None,
         };
-        let delay_ms = (RETRY_MIN_MS << next.attempts.min(16)).min(RETRY_MAX_MS);
+        let delay_ms = retry_delay_ms(next.attempts, failing_subnets(cx, record));
         next.job.clear();
         (next.attempts, next.clock_ms) =
             (next.attempts.saturating_add(1), cx.clock_ms() + delay_ms);
@@ -214,6 +215,23 @@ impl State {
         self.add_forwarder(&to);
         event
     }
+}
+
+/// The number of subnets whose calls are failing, if other networks than this one are affected.
+fn failing_subnets(cx: &Context<'_>, record: &NetworkRecord) -> Option<usize> {
+    let others = cx.world.one_node_networks().map(|row| &row.value).filter(|other| {
+        other.id != record.id && other.subnet_move.as_ref().is_some_and(|next| next.attempts > 0)
+    });
+    let count: usize = others.map(|other| subnets(other).len()).sum();
+    (count > 0).then(|| count + subnets(record).len())
+}
+
+/// Hetzner accepts 50 requests an hour, one per subnet and call. After two quick retries, failing
+/// networks therefore share the retry rate of one subnet, which leaves room for real failovers.
+fn retry_delay_ms(attempts: u32, failing_subnets: Option<usize>) -> i64 {
+    let alone_ms = (RETRY_MIN_MS << attempts.min(16)).min(RETRY_MAX_MS);
+    let share = failing_subnets.filter(|_| attempts >= 2).unwrap_or(1);
+    alone_ms.saturating_mul(i64::try_from(share).unwrap_or(i64::MAX)).min(SHARED_RETRY_MAX_MS)
 }
 
 /// Whether a drain or the end of maintenance has yet to move some of the network's domains.
@@ -243,4 +261,24 @@ fn has_finished(cx: &Context<'_>, row: &Versioned<NetworkRecord>, stored: &Forwa
 
 fn name(record: &NetworkRecord) -> String {
     format!("networks/{}", record.id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn up_to_six_failing_subnets_stay_below_fifty_requests_in_the_first_hour() {
+        for (failing, subnets) in
+            [(None, 2), (Some(2), 2), (Some(3), 3), (Some(4), 4), (Some(6), 6)]
+        {
+            let starts = (0..).scan(0, |now_ms, attempts| {
+                let start_ms = *now_ms;
+                *now_ms += retry_delay_ms(attempts, failing);
+                Some(start_ms)
+            });
+            let requests = starts.take_while(|start_ms| *start_ms < 3_600_000).count() * subnets;
+            assert!(requests <= 42, "{requests} requests for {subnets} subnets");
+        }
+    }
 }

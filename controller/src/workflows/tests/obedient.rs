@@ -61,6 +61,7 @@ impl Obedient {
         let given = BackupTarget {
             name: "backupTargets/s3".into(),
             directory: "/backups".into(),
+            verify_interval: Some(crate::workflows::duration(7 * 86_400_000)),
             ..Default::default()
         };
         sim.with(|cx| Ok((target::create(cx, &BackupTargetId::trusted("s3"), &given)?, ())))

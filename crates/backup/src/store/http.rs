@@ -100,8 +100,9 @@ impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
         let timed_out = |_| unreachable("the request timed out");
         let deadline = self.deadline(Instant::now(), request.body().content_length());
+        let prefix_bytes = requested_prefix(request.headers());
         let response = timeout_at(deadline, self.client.request(request)).await;
-        let (head, mut body) = response.map_err(timed_out)?.map_err(broken)?.into_parts();
+        let (mut head, mut body) = response.map_err(timed_out)?.map_err(broken)?.into_parts();
 
         let length = head.headers.get(http::header::CONTENT_LENGTH);
         let length = length.and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0);
@@ -121,7 +122,27 @@ impl HttpService for Transport {
         if !head.status.is_success() {
             return Err(refusal(head.status, &String::from_utf8_lossy(&data)));
         }
+        if prefix_bytes.is_some_and(|bytes| (1..=bytes).contains(&data.len())) {
+            mark_as_range(&mut head, data.len());
+        }
         Ok(HttpResponse::from_parts(head, data.into()))
+    }
+}
+
+/// The length of the requested range, if it begins at the start of the object.
+fn requested_prefix(headers: &http::HeaderMap) -> Option<usize> {
+    let last = headers.get(http::header::RANGE)?.to_str().ok()?.strip_prefix("bytes=0-")?;
+    last.parse::<usize>().ok()?.checked_add(1)
+}
+
+/// A server may answer a range that covers the whole object with status 200 (RFC 9110, section
+/// 14.2), as Backblaze B2 does. The S3 client accepts only 206.
+fn mark_as_range(head: &mut http::response::Parts, length: usize) {
+    if head.status == StatusCode::OK
+        && let Ok(range) = format!("bytes 0-{}/{length}", length - 1).parse()
+    {
+        head.status = StatusCode::PARTIAL_CONTENT;
+        head.headers.insert(http::header::CONTENT_RANGE, range);
     }
 }
 

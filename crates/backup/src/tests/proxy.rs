@@ -21,6 +21,8 @@ pub(super) enum Fault {
     Status(u16, &'static str),
     /// Forwards the request, and closes the connection before the response is complete.
     CutResponse,
+    /// Turns a response with status 206 into one with status 200 and no `Content-Range`.
+    WholeObject,
 }
 
 /// Chooses a fault by the request's first line.
@@ -89,7 +91,7 @@ async fn serve(
             client.write_all(response.as_bytes()).await?;
             return client.shutdown().await;
         }
-        Some(Fault::CutResponse) | None => {}
+        Some(Fault::CutResponse | Fault::WholeObject) | None => {}
     }
     let mut server = TcpStream::connect(server).await?;
     let head = format!("{}\r\nconnection: close\r\n\r\n", head.trim_end());
@@ -98,6 +100,11 @@ async fn serve(
         let mut response = Vec::new();
         server.read_to_end(&mut response).await?;
         client.write_all(&response[..response.len() / 2]).await?;
+    } else if let Some(Fault::WholeObject) = fault {
+        let mut response = String::new();
+        server.read_to_string(&mut response).await?;
+        let response = response.replacen("206 Partial Content", "200 OK", 1);
+        client.write_all(response.replacen("Content-Range:", "X-Removed:", 1).as_bytes()).await?;
     } else {
         copy(&mut server, &mut client).await?;
     }

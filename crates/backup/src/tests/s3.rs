@@ -28,6 +28,7 @@ async fn backups_in_s3() {
     listings_span_pages(&server).await;
     wrong_settings_are_explained(&server).await;
     every_request_is_retried(&server).await;
+    a_range_may_be_answered_with_the_whole_object(&server).await;
     a_failing_key_is_not_damage_and_stops_deletion(&server).await;
     a_slow_or_stopped_server_is_unreachable(&server).await;
     a_full_bucket_can_be_pruned(&server).await;
@@ -189,6 +190,15 @@ async fn wrong_settings_are_explained(server: &Server) {
         assert_fails(result, kind, text);
     }
     assert_fails(server.target(good()).check().await, ErrorKind::NotInitialized, "is missing");
+    proxy.stop().await;
+}
+
+async fn a_range_may_be_answered_with_the_whole_object(server: &Server) {
+    let (proxy, location) = server.behind_proxy().await;
+    let store = server.domain(&location).await.target.store;
+    store.put("small", vec!["content".into()]).await.unwrap();
+    proxy.set(|_| Some(Fault::WholeObject));
+    assert_eq!(store.get("small", 0..4096).await.unwrap(), b"content");
     proxy.stop().await;
 }
 

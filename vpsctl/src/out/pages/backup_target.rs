@@ -60,7 +60,7 @@ fn location(target: &BackupTarget) -> String {
 }
 
 fn verify_interval(target: &BackupTarget) -> String {
-    target.verify_interval.as_ref().map_or_else(|| "7d".to_owned(), period)
+    target.verify_interval.as_ref().map_or_else(|| "60d".to_owned(), period)
 }
 
 fn keep_deleted(target: &BackupTarget) -> String {
