@@ -80,6 +80,9 @@ api POST domains/web2:start | finished
 api POST domains/web2:stop '{"force": true}' | finished
 api POST domains/web2:resize '{"vcpus": 2}' | finished
 api POST domains/web2:addInterface '{"interface": {"network": "networks/lan"}}' | finished
+api POST domains/web2:removeInterface "$(api GET domains/web2 | jq '.spec.interfaces[-1] | {mac}')" | finished
+api POST domains/web2:setSystem '{"system": {}}' | finished
+api POST domains/web2:stop '{"force": true}' | finished
 api POST domains/web2:rescue '{"image": "images/debian13"}' | finished
 api POST domains/web2:stop '{"force": true}' | finished
 api POST domains/web2:endRescue | finished
@@ -157,6 +160,7 @@ rejected NOT_FOUND DELETE nodes/host9
 # The cluster and its tokens
 api GET cluster
 api GET 'findings?node=nodes/host3'
+api GET 'machineReport?node=nodes/host3'
 api GET cluster/balancePlan
 api POST cluster:balance | finished
 api GET cluster/policy

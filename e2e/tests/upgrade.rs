@@ -76,7 +76,7 @@ fn upgrade(lab: &Lab, release: &Path) -> Result<()> {
     .map_err(|error| Error::other(format!("{error}: {:?}", watch.seen())))?;
     println!("no ping was lost");
 
-    cluster.vpsctl().run(&["cluster", "policy", "set", "machine-version=4"])?;
+    cluster.vpsctl().run(&["cluster", "policy", "set", "machine-version=5"])?;
     resume_and_restart(&cluster, &saved, &saved_boot, saved_version)?;
 
     // From the old VMM to a new one, and back into another new one.
@@ -113,7 +113,7 @@ fn boot_id(lab: &Lab, guest: &Guest) -> Result<String> {
     })
 }
 
-/// A guest that the release saved resumes with its machine version, and boots next with version 4.
+/// A guest that the release saved resumes with its machine version, and boots next with version 5.
 fn resume_and_restart(
     cluster: &Cluster,
     guest: &Guest,
@@ -121,7 +121,7 @@ fn resume_and_restart(
     saved_version: u64,
 ) -> Result<()> {
     let vpsctl = cluster.vpsctl();
-    for (version, resumes) in [(saved_version, true), (4, false)] {
+    for (version, resumes) in [(saved_version, true), (5, false)] {
         succeeds(cluster, &vpsctl.start(&["domain", "start", &guest.name])?)?;
         let resumed = boot_id(cluster.lab(), guest)? == saved_boot;
         let domain = vpsctl.json(&["domain", "show", &guest.name])?;
@@ -130,7 +130,7 @@ fn resume_and_restart(
         }
         succeeds(cluster, &vpsctl.start(&["domain", "stop", &guest.name, "--force"])?)?;
     }
-    println!("a saved guest resumed, and got machine version 4 at its next start");
+    println!("a saved guest resumed, and got machine version 5 at its next start");
     Ok(())
 }
 

@@ -14,6 +14,7 @@
 //!
 //! Field offsets are those of the ACPI specification 6.5: FADT 5.2.9, FACS 5.2.10, MADT 5.2.12.
 
+mod extra_tables;
 mod hot_add;
 
 use std::ops::Range;
@@ -75,12 +76,34 @@ pub struct Hardware {
     /// A bit for each slot that an interface is configured to use. Guests name the interface after
     /// its slot.
     pub named_slots: u32,
+    /// A bit for each slot that has an interface.
+    pub interface_slots: u32,
+    /// The size of the RAM with which the guest was started.
+    pub boot_bytes: u64,
+    /// Whether the machine has a TPM.
+    pub has_tpm: bool,
 }
 
 impl Hardware {
     /// Whether the PCI bus has the IDE controller and the VGA card, which use legacy addresses.
     fn has_pc_devices(&self) -> bool {
         self.is_pc && self.version.has_pc_devices()
+    }
+
+    /// Whether the machine has an HPET, and its real-time clock an interrupt.
+    fn has_pc_timers(&self) -> bool {
+        self.is_pc && self.version.has_pc_timers()
+    }
+
+    /// Whether absent vCPUs are "online capable", as of ACPI 6.3. memtest86+ tries to start those.
+    /// Up to ACPI 6.2, any disabled vCPU may be added.
+    fn marks_online_capable(&self) -> bool {
+        !self.has_pc_timers()
+    }
+
+    /// The fixed slots whose interface the guest can be asked to release, one bit each.
+    fn releasable_slots(&self) -> u32 {
+        if self.version.has_legacy_virtio() { self.interface_slots } else { 0 }
     }
 
     /// The path of a device with fixed ports. Where the PCI bus decodes these ports, the device
@@ -120,13 +143,15 @@ impl Tables {
         let fadt = tables.place_summed(&fadt(facs, start + dsdt as u64, hardware));
         tables.pointers.extend([(fadt + 36, 4), (fadt + 40, 4), (fadt + 140, 8)]);
         let madt = tables.place_summed(&madt(hardware));
+        let mut listed = vec![fadt, madt];
+        listed.extend(extra_tables::tables(hardware).map(|table| tables.place_summed(&table)));
         let mut xsdt = sdt(*b"XSDT", 1);
-        for table in [fadt, madt] {
-            xsdt.append_slice(&(start + table as u64).to_le_bytes());
+        for table in &listed {
+            xsdt.append_slice(&(start + *table as u64).to_le_bytes());
         }
         let xsdt = tables.place_summed(&xsdt);
         let header = xsdt + HEADER_BYTES as usize;
-        tables.pointers.extend([(header, 8), (header + 8, 8)]);
+        tables.pointers.extend((0..listed.len()).map(|index| (header + 8 * index, 8)));
         Rsdp::new(OEM_ID, start + xsdt as u64).to_aml_bytes(&mut tables.rsdp);
         tables
     }
@@ -181,6 +206,8 @@ fn fadt(facs: u64, dsdt: u64, hardware: &Hardware) -> Sdt {
     /// WBINVD works, C1 works on all CPUs, no sleep button, a reset register. As bit 4 is 0, the
     /// power button is fixed hardware.
     const FLAGS: u32 = 1 | 1 << 2 | 1 << 5 | 1 << 10;
+    const NO_RTC_WAKE_STATUS: u32 = 1 << 6;
+    const CENTURY_REGISTER: u8 = 0x32;
     /// A latency above ACPI's limit: C2 and C3 are not supported.
     const NO_C_STATE: u16 = 0xfff;
 
@@ -199,10 +226,14 @@ fn fadt(facs: u64, dsdt: u64, hardware: &Hardware) -> Sdt {
     let legacy = if hardware.is_pc { KEYBOARD_CONTROLLER } else { NO_CMOS_CLOCK };
     table.write_u16(109, legacy | if hardware.has_pc_devices() { 0 } else { NO_VGA });
     table.write_u32(112, FLAGS);
+    if hardware.has_pc_timers() {
+        table.write_u8(108, CENTURY_REGISTER);
+        table.write_u32(112, FLAGS | NO_RTC_WAKE_STATUS);
+    }
     table.write_bytes(116, &io_register(ports::RESET, 1));
     table.write_u8(128, ports::RESET_VALUE);
-    // Minor version 5: ACPI 6.5.
-    table.write_u8(131, 5);
+    // The minor version of ACPI 6.
+    table.write_u8(131, if hardware.marks_online_capable() { 5 } else { 2 });
     // Only the 32-bit FACS address is set (if both are, they must match). The DSDT gets both.
     table.write_u64(140, dsdt);
     table.write_bytes(148, &io_register(ports::PM1_EVENT, ports::PM1_EVENT_BYTES));
@@ -230,9 +261,13 @@ fn io_register(port: u16, bytes: u8) -> [u8; 12] {
     register
 }
 
-/// A local APIC's entry. An absent vCPU is marked as online capable.
-fn local_apic(id: u32, is_present: bool) -> [u8; 8] {
-    [0, 8, id as u8, id as u8, if is_present { 1 } else { 2 }, 0, 0, 0]
+/// The flags of a local APIC.
+const APIC_ENABLED: u8 = 1;
+const APIC_ONLINE_CAPABLE: u8 = 2;
+
+/// A local APIC's entry.
+fn local_apic(id: u32, flags: u8) -> [u8; 8] {
+    [0, 8, id as u8, id as u8, flags, 0, 0, 0]
 }
 
 fn madt(hardware: &Hardware) -> Sdt {
@@ -243,12 +278,15 @@ fn madt(hardware: &Hardware) -> Sdt {
     /// The local APIC's non-maskable line.
     const LINT1: u8 = 1;
 
-    let mut table = sdt(*b"APIC", 5);
+    let (revision, absent) =
+        if hardware.marks_online_capable() { (5, APIC_ONLINE_CAPABLE) } else { (4, 0) };
+    let mut table = sdt(*b"APIC", revision);
     table.append_slice(&LOCAL_APIC_START.to_le_bytes());
     table.append_slice(&PCAT_COMPATIBLE.to_le_bytes());
     let vcpus = hardware.vcpus_max.unwrap_or(hardware.vcpus);
     for id in 0..vcpus {
-        table.append_slice(&local_apic(id, id < hardware.vcpus));
+        table
+            .append_slice(&local_apic(id, if id < hardware.vcpus { APIC_ENABLED } else { absent }));
     }
     // The I/O APIC takes the first ID after the CPUs, with GSI base 0.
     let mut ioapic = vec![1, 12, vcpus as u8, 0];
@@ -305,12 +343,13 @@ fn dsdt(hardware: &Hardware) -> Sdt {
     for part in [off, pci_root(hardware), serial, panic] {
         table.append_slice(&part);
     }
-    for part in hot_plug() {
-        table.append_slice(&part);
+    let is_declared =
+        |slot: &u8| (hardware.named_slots | hardware.releasable_slots()) & 1 << slot != 0;
+    for slot in (0..*pci::HOT_PLUG_SLOTS.start()).filter(is_declared) {
+        table.append_slice(&fixed_slot(slot, hardware.named_slots & 1 << slot != 0));
     }
-    let is_named = |slot: &u8| hardware.named_slots & 1 << slot != 0;
-    for slot in (0..*pci::HOT_PLUG_SLOTS.start()).filter(is_named) {
-        table.append_slice(&fixed_slot(slot));
+    for part in hot_plug(hardware.releasable_slots()) {
+        table.append_slice(&part);
     }
     if let Some(vcpus_max) = hardware.vcpus_max {
         table.append_slice(&hot_add::devices(vcpus_max));
@@ -326,6 +365,7 @@ fn dsdt(hardware: &Hardware) -> Sdt {
         table.append_slice(&cmos_clock(hardware));
         table.append_slice(&keyboard(hardware));
     }
+    table.append_slice(&extra_tables::devices(hardware));
     table
 }
 
@@ -353,6 +393,7 @@ fn pci_root(hardware: &Hardware) -> Vec<u8> {
         let address = Name::new("_ADR".into(), &(1u32 << 16));
         isa_bridge = Device::new(ISA_BRIDGE.into(), vec![&address]).bytes();
     }
+    let routes = if hardware.version.has_legacy_virtio() { pin_routes() } else { Vec::new() };
     let root = Device::new(
         "_SB_.PCI0".into(),
         vec![
@@ -360,10 +401,21 @@ fn pci_root(hardware: &Hardware) -> Vec<u8> {
             &Name::new("_UID".into(), &aml::ZERO),
             &Name::new("_BBN".into(), &aml::ZERO),
             &Name::new("_CRS".into(), &ResourceTemplate::new(resources)),
+            &EncodedAml(routes),
         ],
     )
     .bytes();
     [root, isa_bridge].concat()
+}
+
+/// The routing table (ACPI 6.5, 6.2.13) of each slot's interrupt pin A.
+fn pin_routes() -> Vec<u8> {
+    let route = |slot: u8| {
+        let (any_function, line) = (u32::from(slot) << 16 | 0xffff, pci::pin_line(slot));
+        EncodedAml(Package::new(vec![&any_function, &aml::ZERO, &aml::ZERO, &line]).bytes())
+    };
+    let routes: Vec<_> = (1..pci::SLOTS).map(route).collect();
+    Name::new("_PRT".into(), &Package::new(routes.iter().map(|route| route as _).collect())).bytes()
 }
 
 /// A processor of a machine without hot-add. Its `_UID` refers to the MADT.
@@ -372,16 +424,19 @@ fn processor(index: u32) -> Vec<u8> {
     Device::new(Path::new(&format!("_SB_.C{index:03}")), vec![&id, &uid]).bytes()
 }
 
-/// A numbered slot whose device cannot be ejected.
-fn fixed_slot(slot: u8) -> Vec<u8> {
+/// A slot whose device cannot be ejected. With a number or an eject method, Linux would name its
+/// interface after the slot instead of the PCI path.
+fn fixed_slot(slot: u8, is_numbered: bool) -> Vec<u8> {
     let number = Name::new("_SUN".into(), &slot);
     let address = Name::new("_ADR".into(), &(u32::from(slot) << 16));
-    Device::new(Path::new(&format!("_SB_.PCI0.S{slot:03}")), vec![&number, &address]).bytes()
+    let parts: Vec<&dyn Aml> = if is_numbered { vec![&number, &address] } else { vec![&address] };
+    Device::new(Path::new(&format!("_SB_.PCI0.S{slot:03}")), parts).bytes()
 }
 
 /// The hot-plug slots, and the methods that use the registers of [`pci::HotPlug`]: `PLOK` reads the
-/// events and notifies the slots with `PTEL`, `_EJ0` ejects a slot's function.
-fn hot_plug() -> [Vec<u8>; 2] {
+/// events and notifies the slots with `PTEL`, `_EJ0` ejects a slot's function. The slots with a bit in
+/// `releasable` are notified too.
+fn hot_plug(releasable: u32) -> [Vec<u8>; 2] {
     /// Values of a notification (ACPI 6.5, 5.6.6): device check, eject request.
     const CHECK: u8 = 1;
     const EJECT: u8 = 3;
@@ -409,7 +464,8 @@ fn hot_plug() -> [Vec<u8>; 2] {
         })
         .collect();
     // Sends the notification in the second argument to the slots whose bits are set in the first.
-    let notify: Vec<Vec<u8>> = pci::HOT_PLUG_SLOTS
+    let notify: Vec<Vec<u8>> = (0..pci::SLOTS)
+        .filter(|slot| pci::HOT_PLUG_SLOTS.contains(slot) || releasable & 1 << slot != 0)
         .map(|slot| {
             let (bit, path) = (1u32 << slot, Path::new(&name(slot)));
             let is_set = And::new(&aml::ZERO, &Arg(0), &bit);
@@ -482,16 +538,17 @@ impl Aml for EncodedAml {
     }
 }
 
-/// The CMOS clock, without an interrupt.
+/// The CMOS clock.
 fn cmos_clock(hardware: &Hardware) -> Vec<u8> {
+    let registers = IO::new(ports::RTC_INDEX, ports::RTC_INDEX, 1, 2);
+    let interrupt = edge_interrupt(ports::RTC_LINE);
+    let mut resources: Vec<&dyn Aml> = vec![&registers];
+    resources.extend(hardware.has_pc_timers().then_some(&interrupt as &dyn Aml));
     Device::new(
         hardware.isa_path("RTC_"),
         vec![
             &Name::new("_HID".into(), &EISAName::new("PNP0B00")),
-            &Name::new(
-                "_CRS".into(),
-                &ResourceTemplate::new(vec![&IO::new(ports::RTC_INDEX, ports::RTC_INDEX, 1, 2)]),
-            ),
+            &Name::new("_CRS".into(), &ResourceTemplate::new(resources)),
         ],
     )
     .bytes()
@@ -576,6 +633,9 @@ mod tests {
         is_pc: false,
         version: MachineVersion::FIRST,
         named_slots: 0,
+        interface_slots: 0,
+        boot_bytes: 1 << 30,
+        has_tpm: false,
     };
 
     /// Every table can be reached from the RSDP and has a valid checksum, and each vCPU is in the
@@ -697,10 +757,49 @@ mod tests {
         assert_eq!([2, 3, 18].map(count), [0, 1, 1]);
     }
 
+    const LATEST_PC: Hardware = Hardware {
+        vcpus_max: Some(32),
+        added_memory: (6 << 30, 0),
+        is_pc: true,
+        version: MachineVersion::LATEST,
+        interface_slots: 1 << 2 | 1 << 30,
+        has_tpm: true,
+        ..HARDWARE
+    };
+
+    #[test]
+    fn acpica_compiles_every_table_of_version_5() {
+        let extra: Vec<_> = extra_tables::tables(&LATEST_PC).collect();
+        let [hpet, srat, tpm] = [0, 1, 2].map(|index| disassembled(&extra[index]));
+        assert!(hpet.contains("Address:00000000FED00000"), "{hpet}");
+        assert_eq!(srat.matches("HotPluggable:1").count(), 1, "{srat}");
+        assert!(srat.contains("BaseAddress:0000000180000000"), "{srat}");
+        assert!(tpm.contains("ControlAddress:00000000FED40040"), "{tpm}");
+        for table in [fadt(0x1000, 0x2000, &LATEST_PC), madt(&LATEST_PC)] {
+            disassembled(&table);
+        }
+        let source = disassembled(&dsdt(&LATEST_PC));
+        for part in ["PNP0103", "MSFT0101", "0x0002FFFF,Zero,Zero,0x12", "Notify(S002,"] {
+            assert!(source.contains(part), "{part}: {source}");
+        }
+        assert!(!source.contains("Name(_SUN,0x02)"), "the interface would be renamed");
+    }
+
+    /// Linux reserves 64 MiB for bounce buffers if there is an SRAT, and only CD drives need them.
+    #[test]
+    fn direct_boot_and_older_versions_have_no_further_tables() {
+        let direct = Hardware { is_pc: false, has_tpm: false, ..LATEST_PC };
+        for hardware in [direct, Hardware { is_pc: true, version: 4.into(), ..direct }] {
+            assert_eq!(extra_tables::tables(&hardware).count(), 0);
+        }
+        let largest = Hardware { vcpus_max: Some(64), ..direct };
+        write(&memory::create(32 << 20).unwrap(), &largest).unwrap();
+    }
+
     /// Patching only the pointers and checksums, as firmware does, relocates the tables correctly.
     #[test]
     fn tables_can_be_moved() {
-        let hardware = Hardware { is_pc: true, ..HARDWARE };
+        let hardware = LATEST_PC;
         let (mut moved, there) = (Tables::new(&hardware, 0), Tables::new(&hardware, 0x7fe_0000));
         for (at, bytes) in &moved.pointers {
             let end = at + usize::from(*bytes);

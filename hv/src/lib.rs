@@ -54,6 +54,7 @@ pub mod state;
 mod test_fuzz;
 #[cfg(test)]
 mod test_lease;
+pub mod tpm;
 pub mod usb;
 pub mod vga;
 pub mod virtio;

@@ -22,6 +22,7 @@ use drover_hv::vmm::{Options, Request, Vmm};
 use drover_proto::vmm::v1::vmm_service_server::VmmServiceServer;
 use drover_vmm_api::config::DomainConfig;
 use drover_vmm_api::exit::{ExitReason, ExitRecord};
+use drover_vmm_api::host::SWTPM;
 use drover_vmm_api::lease::{self, Lease};
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tokio::net::UnixListener;
@@ -191,11 +192,15 @@ fn prepare(args: &RunArgs, config: DomainConfig) -> Result<Startup, String> {
     let lease = lease.transpose()?.unwrap_or_default();
     let devices = HostDevices::open(&config, args.successor.unwrap_or(0), lease);
     let mut devices = devices.map_err(|error| error.to_string())?;
+    let workplace = args.socket.parent().unwrap_or_else(|| Path::new("/"));
+    let network = args.jail_network.as_deref();
+    if config.tpm_id.is_some() {
+        let emulator = jail::start_tpm(args.jail_user, network, workplace);
+        devices.add_tpm(emulator.map_err(|error| format!("tpm_id: starting {SWTPM}: {error}"))?);
+    }
     if let Some(user) = args.jail_user {
         // The socket paths are not visible inside the jail.
         own.iter_mut().rev().try_for_each(Socket::publish).map_err(failed)?;
-        let workplace = args.socket.parent().unwrap_or_else(|| Path::new("/"));
-        let network = args.jail_network.as_deref();
         jail::enter(user, &config, &args.state_dir, network, args.jail_violation, workplace)
             .map_err(|error| format!("setting up the VMM's jail: {error}"))?;
     }

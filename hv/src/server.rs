@@ -14,9 +14,9 @@ use drover_proto::vmm::v1::{
     DiskCopyProgress, FinishDiskCopyRequest, GetStatusRequest, GrowDiskRequest, GrowDiskResponse,
     GuestAgentCallRequest, GuestAgentCallResponse, HandOffRequest, PauseRequest,
     PowerButtonRequest, PrepareIncomingRequest, PrepareIncomingResponse, QuitRequest, QuitResponse,
-    ResetRequest, ResumeRequest, SaveRequest, SetAllocationRequest, SetCpuCapRequest,
-    SetDiskLimitsRequest, SetGenerationRequest, SetOnRebootRequest, StartMigrationRequest,
-    TakeOverRequest, VmmState, VmmStatus,
+    RemoveInterfaceRequest, ResetRequest, ResumeRequest, SaveRequest, SetAllocationRequest,
+    SetCpuCapRequest, SetDiskLimitsRequest, SetGenerationRequest, SetOnRebootRequest,
+    StartMigrationRequest, TakeOverRequest, VmmState, VmmStatus,
 };
 use drover_vmm_api::config::OnReboot;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -187,6 +187,13 @@ impl VmmService for Server {
                  attached"
             ))),
         }
+    }
+
+    async fn remove_interface(
+        &self,
+        request: tonic::Request<RemoveInterfaceRequest>,
+    ) -> Result<Response<VmmStatus>, Status> {
+        self.ask(Request::RemoveInterface(request.into_inner().index)).await
     }
 
     async fn set_cpu_cap(

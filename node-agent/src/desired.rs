@@ -58,6 +58,8 @@ pub struct DomainAssignment {
     pub boot_size: Option<BootSize>,
     /// How far the hardware clock is ahead when the guest boots.
     pub clock_offset_seconds: i64,
+    /// The CPU's name, from machine version 5.
+    pub cpu_name: Option<String>,
     /// The command line for direct boot, if the firmware was detected instead of chosen.
     pub direct_command_line: Option<String>,
     /// If not 0, the guest runs only while it has a lease.
@@ -317,6 +319,7 @@ fn parse(assignment: pb::Assignment) -> Result<DomainAssignment, String> {
         instance_id,
         password_hashes: assignment.password_hashes,
         cpu: assignment.cpu,
+        cpu_name: Some(assignment.cpu_name).filter(|name| !name.is_empty()),
         boot_size: assignment
             .boot_size
             .map(|size| BootSize { vcpus: size.vcpus, memory_bytes: size.memory_bytes }),

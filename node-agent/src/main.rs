@@ -22,6 +22,7 @@ use drover_agent::lease::Leases;
 use drover_agent::lease::watchdog::Watchdog;
 use drover_agent::meter::{self, Meter};
 use drover_agent::net::firewall::Firewalls;
+use drover_agent::net::flush_guard::FlushGuard;
 use drover_agent::net::routing::{Router, RoutingConfig, WireGuardKey};
 use drover_agent::node::{FailoverHook, HostNetwork};
 use drover_agent::service::Service;
@@ -139,6 +140,7 @@ async fn run(options: Options) -> Result<(), Error> {
         supports_failover: true,
         network_version: 3,
         import_version: 1,
+        cpu_name: drover_vmm_api::cpu::cpuid::host_name().map(String::from).unwrap_or_default(),
         tunnel: Some(tunnel),
         uplinks: options.uplinks,
         has_failover_hook: options.failover_hook.is_some(),
@@ -305,7 +307,12 @@ async fn host_network(
     });
     let hook = |program| FailoverHook::new(program, options.node.clone());
     (
-        HostNetwork { firewalls, router, failover_hook: options.failover_hook.clone().map(hook) },
+        HostNetwork {
+            firewalls,
+            router,
+            flush_guard: FlushGuard::new(options.run_dir.join("flush-guard")),
+            failover_hook: options.failover_hook.clone().map(hook),
+        },
         tunnel,
     )
 }

@@ -33,6 +33,7 @@ use crate::meter::Meter;
 use crate::net::dhcp::DhcpServers;
 use crate::net::firewall::{DomainFirewall, DropCounters, Firewalls};
 use crate::net::floating::FloatingAnnouncer;
+use crate::net::flush_guard::{FlushGuard, watch_deletions};
 use crate::net::routing::{self, Router};
 use crate::observe::{note_newer_sizes, shorten};
 use crate::shutdown::ShutdownRelay;
@@ -95,6 +96,8 @@ pub struct HostNetwork {
     pub firewalls: Firewalls,
     /// Routed and private networks.
     pub router: Router,
+    /// Stops traffic while the rules of both are missing.
+    pub flush_guard: FlushGuard,
     /// Moves subnets to this node.
     pub failover_hook: Option<FailoverHook>,
 }
@@ -216,6 +219,7 @@ struct Node {
     /// Why the last change of the rules failed.
     firewall_error: Option<String>,
     router: Option<Router>,
+    flush_guard: Option<FlushGuard>,
     floating: FloatingAnnouncer,
     dhcp: DhcpServers,
     /// Assignments that are withheld until their firewall rules are installed.
@@ -255,9 +259,11 @@ pub(crate) async fn start_with(
     home: StateDir,
     network: Option<HostNetwork>,
 ) -> Result<NodeHandle, Error> {
-    let (firewalls, router, hook) = match network {
-        Some(network) => (Some(network.firewalls), Some(network.router), network.failover_hook),
-        None => (None, None, None),
+    let (firewalls, router, flush_guard, hook) = match network {
+        Some(HostNetwork { firewalls, router, flush_guard, failover_hook }) => {
+            (Some(firewalls), Some(router), Some(flush_guard), failover_hook)
+        }
+        None => (None, None, None, None),
     };
     let dirs = context.dirs.clone();
     let (uids, assignments) = blocking(move || {
@@ -292,6 +298,7 @@ pub(crate) async fn start_with(
         firewalls,
         firewall_error: None,
         router,
+        flush_guard,
         floating: FloatingAnnouncer::default(),
         dhcp: DhcpServers::default(),
         held_back: BTreeMap::new(),
@@ -344,15 +351,25 @@ impl Node {
         firewall_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut routing_tick = tokio::time::interval(routing::INTERVAL);
         routing_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // Without this signal, the ticks restore the tables.
+        let table_deleted = self.flush_guard.as_ref().and_then(|_| {
+            watch_deletions()
+                .inspect_err(|error| tracing::warn!(%error, "cannot watch nftables"))
+                .ok()
+        });
+        let table_deleted = table_deleted.unwrap_or_default();
         loop {
+            self.arm_flush_guard().await;
             self.monitor_taps();
             self.membership.set_has_domains(!self.domains.is_empty());
             tokio::select! {
                 _ = firewall_tick.tick() => self.refresh_firewalls().await,
-                _ = routing_tick.tick() => {
-                    if let Some(router) = &mut self.router && router.tick().await {
-                        self.context.changed.send_modify(|count| *count += 1);
-                    }
+                _ = routing_tick.tick() => self.refresh_routing().await,
+                () = table_deleted.notified() => {
+                    self.flush_guard.iter_mut().for_each(FlushGuard::invalidate);
+                    self.router.iter_mut().for_each(Router::doubt_tables);
+                    self.refresh_firewalls().await;
+                    self.refresh_routing().await;
                 }
                 command = commands.recv() => match command {
                     Some(Command::Desired { desired, reply }) => {
@@ -552,6 +569,23 @@ impl Node {
                 let current = std::mem::replace(desired, DesiredDomain::Invalid(reason));
                 self.held_back.insert(uid, current);
             }
+        }
+    }
+
+    async fn arm_flush_guard(&mut self) {
+        if let (Some(guard), Some(firewalls), Some(router)) =
+            (&mut self.flush_guard, &self.firewalls, &self.router)
+            && let Err(why) = guard.arm(firewalls, router).await
+        {
+            tracing::warn!(why, "cannot guard against a flush of the firewall");
+        }
+    }
+
+    async fn refresh_routing(&mut self) {
+        if let Some(router) = &mut self.router
+            && router.tick().await
+        {
+            self.context.changed.send_modify(|count| *count += 1);
         }
     }
 

@@ -34,6 +34,7 @@ pub fn capacity(
         memory_bytes: (total.saturating_sub(reserved) as f64 * memory_overcommit) as u64,
         bios: has_bios(),
         uefi: has_uefi(),
+        tpm: std::path::Path::new(drover_vmm_api::host::SWTPM).is_file(),
         xen: drover_vmm_api::host::has_xen(),
     }
 }

@@ -97,6 +97,14 @@ impl Cluster {
         Ok(Self { members, current: AtomicUsize::new(0), deadline, started, credentials })
     }
 
+    /// A client for each controller alone, with its address.
+    pub(crate) fn each(&self) -> impl Iterator<Item = (&str, Self)> {
+        self.members.iter().map(|member| {
+            let (members, current) = (vec![member.clone()], AtomicUsize::new(0));
+            (member.0.as_str(), Self { members, current, ..self.with(self.credentials.clone()) })
+        })
+    }
+
     /// A copy of this client with different credentials.
     pub(crate) fn with(&self, credentials: Credentials) -> Self {
         Self {

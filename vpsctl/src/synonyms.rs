@@ -23,6 +23,7 @@ const EQUIVALENTS: &[(&str, &str, &str)] = &[
     ("domifaddr agent", "domain guest NAME", "queries its guest agent"),
     ("domstats top", "domain metrics NAME", "shows its load"),
     ("attach-interface network-attach", "domain add-interface --help", "explains interfaces"),
+    ("detach-interface network-detach", "domain remove-interface --help", "explains removal"),
     (
         "attach-disk detach-disk block-attach block-detach",
         "volume --help",

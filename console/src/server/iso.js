@@ -18,6 +18,7 @@ import {
 } from "../ui/kit.js";
 import { track } from "./activity.js";
 import { can, isAtRest, titleOf, useImages } from "./model.js";
+import { SuggestedSystem, SystemSettings } from "./system.js";
 
 /** @param {import("./model.js").TabProps} props */
 export function Iso({ domain }) {
@@ -42,7 +43,7 @@ export function Iso({ domain }) {
       run: async () => track(await api("InsertMedium", { name, image: image.name }), `${titleOf(image)} is mounted.`),
     });
   const add = hasAccount() && html`<a class="button" href="#/images">Add your own ISO</a>`;
-  return html`${media.map(mounted)}
+  return html`${media.map(mounted)}${SuggestedSystem(domain)}
   ${Card({
     title: "ISO images",
     text: "Mount an ISO in the server's CD drive to install a system by hand, or to add drivers.",
@@ -63,7 +64,8 @@ export function Iso({ domain }) {
         action: SupportLink(),
       },
     }),
-  })}`;
+  })}
+  ${SystemSettings(domain)}`;
 }
 
 /**

@@ -20,6 +20,7 @@ import {
   useAll,
   useApi,
 } from "../ui/kit.js";
+import { track } from "./activity.js";
 import { can, dateOf, isPrivate } from "./model.js";
 
 /**
@@ -170,6 +171,7 @@ function PrivateNetworks(domain, nics, networks) {
         },
         { title: "MAC address", cell: (nic) => Copy(nic.mac) },
         { title: "MTU", numeric: true, cell: (nic) => nic.mtu },
+        { title: "Actions", actions: true, cell: (nic) => DisconnectButton(domain, nic) },
       ],
       empty: {
         title: "Not connected",
@@ -202,4 +204,21 @@ function TrafficPeriods({ domain }) {
       empty: { title: "No traffic has been counted yet", text: "It appears here once the server has run." },
     }),
   });
+}
+
+/**
+ * @param {Api.Domain} domain
+ * @param {Api.NetworkInterface} nic
+ */
+function DisconnectButton(domain, { mac, network }) {
+  const ask = () =>
+    openForm({
+      title: `Disconnect from ${ownId(network)}`,
+      confirm: "Disconnect",
+      danger: true,
+      body: html`<p>The server loses this interface and its addresses at once.</p>`,
+      run: async () => track(await api("RemoveInterface", { name: domain.name, mac }), "The server was disconnected."),
+    });
+  const name = `Disconnect from ${ownId(network)}`;
+  return hasAccount() && can(domain, "RemoveInterface") && Button({ label: "Disconnect", name, run: ask });
 }

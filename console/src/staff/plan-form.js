@@ -151,6 +151,12 @@ function Resources({ diskLimits: limits = {}, ...plan }) {
           ...UNLIMITED,
         }),
       ),
+      Checkbox({
+        label: "Customers may change the guest system, firmware and TPM",
+        name: "allowsSystemChange",
+        checked: plan.allowsSystemChange,
+        hint: "For example to install Windows from an ISO.",
+      }),
       More(
         "Storage pool and bursts",
         Row(
@@ -375,6 +381,7 @@ function readPlan(form, held) {
     packetsPerSecond: setting(readLimit(form, "packets")?.toString(), held.packetsPerSecond, "0"),
     trafficBytes: readQuantity(form, "traffic"),
     trafficResetsOnOrderDay: setting(form.text("reset") === "order", held.trafficResetsOnOrderDay, false),
+    allowsSystemChange: setting(form.checked("allowsSystemChange"), held.allowsSystemChange, false),
     incomingIsFree: form.checked("incomingIsFree"),
     thresholds: readThresholds(form),
     providerRules: setting(readProviderRules(form), held.providerRules, { rules: [] }),

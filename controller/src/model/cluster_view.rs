@@ -71,7 +71,7 @@ impl World {
         observed: &Observed,
         domains: impl Iterator<Item = &'a Versioned<DomainRecord>>,
     ) {
-        let blocked = self.blocked_by_garbage();
+        let (blocked, crowded) = (self.blocked_by_garbage(), super::CrowdedBridges::of(self));
         // Cache the results: most domains share a few CPU models and machine types.
         let mut by_machine: BTreeMap<(i32, i32), Excluded> = BTreeMap::new();
         let mut by_hardware: Vec<(HardwareNeeds<'_>, Excluded)> = Vec::new();
@@ -101,6 +101,10 @@ impl World {
                 by_networks.len() - 1
             });
             excluded.extend(by_networks[index].1.clone());
+            let without_ports = domain.spec.iter().flat_map(|spec| crowded.excluded(spec));
+            excluded.extend(
+                without_ports.filter(|(node, _)| !super::apply::nodes_of(domain).contains(node)),
+            );
             for volume in self.volumes_of(domain) {
                 excluded
                     .extend(blocked.get(volume.value.uid.as_str()).cloned().unwrap_or_default());

@@ -56,15 +56,23 @@ fn has_low_slot(spec: &DomainSpec) -> bool {
     spec.interfaces.iter().any(|nic| (1..FIRST_HOT_PLUG_SLOT).contains(&nic.slot))
 }
 
+/// Whether the specification has settings that agents without machine version 5 would ignore.
+fn needs_version_5_agent(spec: &DomainSpec) -> bool {
+    spec.tpm
+        || !spec.disabled_hyper_v_hints.is_empty()
+        || spec.interfaces.iter().any(|nic| nic.slot_gap != 0)
+}
+
 /// Whether the domain's guest has yet to get hardware that is in its specification.
 pub(crate) fn awaits_hot_add(observed: &Observed, domain: &DomainRecord) -> bool {
     let Some(spec) = domain.spec.as_ref() else { return false };
     let has_grown = domain.boot_size.is_some() || spec.interfaces.iter().any(|nic| nic.slot != 0);
     let has = observed.domain(&domain.node, &domain.uid);
     let has = has.map(|has| (has.vcpus, has.memory_bytes, has.interface_count as usize));
+    let interfaces = spec.interfaces.len() + domain.removed_interfaces.len();
     has_grown
         && !super::is_at_rest(domain)
-        && has != Some((spec.vcpus, spec.memory_bytes, spec.interfaces.len()))
+        && has != Some((spec.vcpus, spec.memory_bytes, interfaces))
 }
 
 /// The hardware that a domain requires of a node.
@@ -75,6 +83,9 @@ pub(crate) struct HardwareNeeds<'a> {
     hot_add_agent: bool,
     /// The boot order or an interface's slot needs machine version 4.
     pc_devices: bool,
+    /// See [`needs_version_5_agent`].
+    version_5_agent: bool,
+    tpm: bool,
     /// The guest needs a seed for nuageinit.
     freebsd: bool,
     /// The guest may run only with a lease.
@@ -96,10 +107,19 @@ impl<'a> HardwareNeeds<'a> {
             mtus,
             hot_add_agent: needs_hot_add_agent(spec),
             pc_devices: boots_cd_first(spec) || has_low_slot(spec),
+            version_5_agent: needs_version_5_agent(spec),
+            tpm: spec.tpm,
             freebsd: spec.guest_system() == GuestSystem::Freebsd,
             ..Self::default()
         };
         (needs != Self::default()).then_some(needs)
+    }
+
+    /// The needs of the domain's settings, without those of its disks and its running guest's CPU.
+    pub(crate) fn of_settings(domain: &'a DomainRecord) -> Self {
+        let mut needs = domain.spec.as_ref().and_then(Self::of_new).unwrap_or_default();
+        needs.version_5_agent |= !domain.removed_interfaces.is_empty();
+        needs
     }
 
     /// The nodes that lack this hardware, each with the reason.
@@ -131,6 +151,15 @@ impl<'a> HardwareNeeds<'a> {
         }
         if self.pc_devices && !MachineVersion::from(node.machine_version).has_pc_devices() {
             return Some("does not support machine version 4: upgrade its agent or kernel".into());
+        }
+        if self.version_5_agent && !MachineVersion::from(node.machine_version).has_pc_timers() {
+            return Some("does not support machine version 5: upgrade its agent or kernel".into());
+        }
+        if self.tpm && !node.capacity.is_some_and(|capacity| capacity.tpm) {
+            return Some(
+                "has no TPM emulator: install the swtpm package on the node and restart its agent"
+                    .into(),
+            );
         }
         if self.freebsd && !AgentFeature::FreeBsd.is_on(node) {
             return Some(AgentFeature::FreeBsd.missing());
@@ -191,10 +220,26 @@ impl World {
         let keeps_sector_size = current.has_fixed_sector_size() == wanted.has_fixed_sector_size()
             || self.sector_sizes(observed, domain).all(|(_, bytes)| bytes == Some(SECTOR_BYTES));
         let keeps_slots = wanted.has_pc_devices() || !domain.spec.iter().any(has_low_slot);
-        let version = if keeps_sector_size && keeps_slots { wanted } else { current };
+        let keeps_tpm = wanted.has_pc_timers() || !domain.spec.iter().any(|spec| spec.tpm);
+        let version = if keeps_sector_size && keeps_slots && keeps_tpm { wanted } else { current };
         let version = version.min(node.machine_version.into());
         domain.machine_version = version.stored();
         domain.cpu = self.cpu_baseline(node, version);
+        let name = version.has_cpu_name().then(|| self.cpu_name(node, domain.cpu.as_ref()));
+        domain.cpu_name = name.unwrap_or_default().to_owned();
+    }
+
+    /// The name for a guest's CPU: the provider's, or else that of a node with the family and model
+    /// that the guest sees.
+    fn cpu_name<'a>(&'a self, own: &'a NodeRecord, cpu: Option<&CpuFeatures>) -> &'a str {
+        let policy = self.cluster.as_ref().and_then(|row| row.value.policy.as_ref());
+        let signature = |cpu: Option<&CpuFeatures>| cpu.map(|cpu| cpu.signature);
+        let matches = |node: &&NodeRecord| {
+            !node.cpu_name.is_empty() && signature(node.cpu_model.as_ref()) == signature(cpu)
+        };
+        let mut nodes = std::iter::once(own).chain(self.nodes.values().map(|row| &row.value));
+        let chosen = policy.and_then(|policy| policy.cpu_name.as_deref());
+        chosen.unwrap_or_else(|| &nodes.find(matches).unwrap_or(own).cpu_name)
     }
 
     /// The pools of the domain's disks, with their sector sizes on its node.
@@ -235,13 +280,11 @@ impl World {
             self.sector_sizes(observed, domain).filter(|_| !version.has_fixed_sector_size());
         HardwareNeeds {
             version,
-            hot_add_agent: domain.spec.as_ref().is_some_and(needs_hot_add_agent),
-            pc_devices: domain.spec.iter().any(|spec| boots_cd_first(spec) || has_low_slot(spec)),
-            freebsd: domain.spec.iter().any(|spec| spec.guest_system() == GuestSystem::Freebsd),
             lease: domain.lease_generation != 0,
             mtus: self.mtus(observed, domain),
             cpu: domain.cpu.as_ref().filter(|_| has_booted),
             sector_bytes: pools.filter_map(|(pool, bytes)| Some((pool, bytes?))).collect(),
+            ..HardwareNeeds::of_settings(domain)
         }
     }
 }

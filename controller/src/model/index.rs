@@ -51,6 +51,11 @@ impl<G: Ord + Clone, K: Ord + Clone> Index<G, K> {
         groups.flat_map(|(_, keys)| keys.iter())
     }
 
+    /// The number of the group's keys.
+    pub(super) fn count(&self, group: &G) -> usize {
+        self.0.get(group).map_or(0, |keys| keys.len())
+    }
+
     /// The group's keys in sorted order.
     pub(super) fn of<H>(&self, group: &H) -> impl Iterator<Item = &K>
     where

@@ -9,6 +9,7 @@ mod addresses;
 mod agent_feature;
 mod apply;
 mod backups;
+mod bridge_ports;
 mod cluster_view;
 mod desired_revisions;
 mod floating;
@@ -23,6 +24,7 @@ mod network_pools;
 mod observed;
 mod progress;
 mod records;
+pub(crate) mod removed_interfaces;
 mod report_entries;
 mod routes;
 mod routing_index;
@@ -35,6 +37,7 @@ pub use addresses::{AddressIndex, AddressUser, Segment};
 pub(crate) use agent_feature::AgentFeature;
 pub use apply::DirtyNodes;
 pub use backups::{BackupKey, Backups, backup_key, backup_ms, content_of, is_future, is_refused};
+pub(crate) use bridge_ports::CrowdedBridges;
 pub use desired_revisions::DesiredRevisions;
 pub(crate) use hardware::{
     FIRST_HOT_PLUG_SLOT, HardwareNeeds, awaits_hot_add, boots_cd_first, bridge_mtu, node_cpu,

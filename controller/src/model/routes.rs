@@ -163,6 +163,7 @@ impl World {
         let routes = nics.map(|(nic, interface)| {
             let own = prefixes.iter().filter(|prefix| prefix.interface == interface as usize);
             let own = own.map(|prefix| self.routed_prefix(node, domain, &route, prefix));
+            let interface = super::removed_interfaces::machine_index(domain, interface);
             Route { interface, mac: nic.mac.clone(), prefixes: own.collect(), ..route.clone() }
         });
         routes.filter(|route| !is_remote || !route.prefixes.is_empty()).collect()

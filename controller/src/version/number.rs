@@ -42,13 +42,15 @@ pub enum ClusterVersion {
     /// 15: the takeover by a restored cluster, the nodes' own S3 credentials, suspensions for abuse,
     /// an age limit for rebuilds, and clearing the seed in a reinstall with a restart.
     Lifecycle,
+    /// 16: machine version 5, TPMs, changes of the guest system, and removed interfaces.
+    Hardware,
     /// A number above [`Self::LATEST`], from a newer member or backup. Build it with `from`.
     Newer(u32),
 }
 
 impl ClusterVersion {
     /// The newest version that this controller supports.
-    pub const LATEST: Self = Self::Lifecycle;
+    pub const LATEST: Self = Self::Hardware;
 
     /// The number that is stored and sent to other members.
     #[must_use]
@@ -70,6 +72,7 @@ impl ClusterVersion {
             Self::Imports => 13,
             Self::SelfService => 14,
             Self::Lifecycle => 15,
+            Self::Hardware => 16,
             Self::Newer(number) => number,
         }
     }
@@ -94,6 +97,7 @@ impl From<u32> for ClusterVersion {
             13 => Self::Imports,
             14 => Self::SelfService,
             15 => Self::Lifecycle,
+            16 => Self::Hardware,
             _ => Self::Newer(number),
         }
     }

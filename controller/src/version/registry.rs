@@ -244,6 +244,22 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
             "SuspensionCause: SUSPENSION_CAUSE_ABUSE",
         ],
     ),
+    (
+        ClusterVersion::Hardware,
+        &[
+            "ClusterPolicy: cpu_name",
+            "DomainRecord: cpu_name removed_interfaces",
+            "DomainSpec: tpm tpm_id disabled_hyper_v_hints",
+            "HyperVHint: HYPER_V_HINT_UNSPECIFIED HYPER_V_HINT_TLB_FLUSH HYPER_V_HINT_IPI",
+            "HyperVHint: HYPER_V_HINT_SPINLOCKS",
+            "NetworkInterface: slot_gap",
+            "PendingChange: set_system",
+            "PendingSystem: system boot_from_cd",
+            "Plan: allows_system_change",
+            "RemovedInterface: index interface",
+            "SystemSettings: guest_system firmware tpm",
+        ],
+    ),
 ];
 
 /// Fields that are stored without a version gate, and why.
@@ -324,7 +340,8 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
     (
         "The agent reports these again to every new leader.",
         &[
-            "NodeCapacity: xen",
+            "NodeCapacity: xen tpm",
+            "NodeRecord: cpu_name",
             "NodeRecord: default_bridge machine_version cpu_model supports_failover fencing_pools",
             "NodeRecord: network_version tunnel uplinks has_failover_hook import_version",
             "TunnelEndpoint: address wireguard_key",

@@ -92,6 +92,7 @@ fn existing_versions_gain_no_fields() {
         (ClusterVersion::Imports, 36),
         (ClusterVersion::SelfService, 74),
         (ClusterVersion::Lifecycle, 9),
+        (ClusterVersion::Hardware, 20),
     ];
     assert_eq!(counts.last().unwrap().0, ClusterVersion::LATEST, "add the new version's count");
     for (version, count) in counts {

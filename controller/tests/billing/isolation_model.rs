@@ -60,6 +60,8 @@ const CALLS: &[(M, &str, &str)] = &[
     (M::InsertMedium, "POST $D:insertMedium", r#"{"image": "images/$N"}"#),
     (M::EjectMedium, "POST $D:ejectMedium", ""),
     (M::SetFirewall, "POST $D:setFirewall", r#"{"incoming": "FIREWALL_ACTION_DROP"}"#),
+    (M::SetSystem, "POST $D:setSystem", r#"{"system": {}}"#),
+    (M::RemoveInterface, "POST $D:removeInterface", r#"{"mac": "52:54:00:00:00:01"}"#),
     (M::SetHostName, "POST $D:setHostName", r#"{"hostName": "www.example.com"}"#),
     (
         M::SetReverseDns,

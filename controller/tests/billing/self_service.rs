@@ -165,3 +165,17 @@ async fn a_tenant_changes_its_rules_and_host_name_but_not_the_providers_settings
         acme.refuses(call, body, "400 SUSPENDED").await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tenant_changes_the_system_only_where_the_plan_allows_it() {
+    const CALL: &str = "POST domains/acme:setSystem";
+    let Provider { admin, billing, acme, bob, .. } = &Provider::start().await;
+    let linux = json!({"system": {}});
+    acme.refuses(CALL, linux.clone(), "403").await;
+    admin.ok("POST plans", plan(json!({"name": "plans/any", "allowsSystemChange": true}))).await;
+    succeeds(billing, "POST domains/acme:changePlan", json!({"plan": "plans/any"})).await;
+    assert_eq!(acme.get("domains/acme").await["allowsSystemChange"], true);
+    bob.refuses(CALL, linux.clone(), "404").await;
+    acme.refuses(CALL, json!({"system": {"tpm": true}}), "400 INVALID_FIELD system.tpm").await;
+    succeeds(acme, CALL, linux).await;
+}

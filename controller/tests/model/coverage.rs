@@ -16,7 +16,10 @@ const NOT_MODELLED: &[(&str, &[M])] = &[
         "streams that never end, and repeat what the lists return",
         &[M::WatchEvents, M::WatchChanges],
     ),
-    ("they need an agent's service that is not simulated", &[M::GetMetrics, M::UpgradeVmm]),
+    (
+        "they need an agent's service that is not simulated",
+        &[M::GetMachineReport, M::GetMetrics, M::UpgradeVmm],
+    ),
     (
         "each cluster has one controller",
         &[M::AddMember, M::RemoveMember, M::ReplaceMember, M::ListLinks],

@@ -80,6 +80,7 @@ pub(crate) fn hello(node: &str) -> Hello {
             bios: false,
             uefi: false,
             xen: false,
+            tpm: false,
         }),
         agent_version: "test".into(),
         kernel_version: "test".into(),

@@ -26,6 +26,7 @@ pub mod metrics;
 mod otlp;
 mod past;
 mod propagation;
+pub mod support;
 pub mod tasks;
 mod transport;
 
@@ -161,6 +162,7 @@ pub fn init(service: &'static str, otlp_endpoint: Option<&str>) -> Result<Guard,
     let traces = exporter.as_ref().map(|e| e.layer());
     tracing_subscriber::registry()
         .with(log_layer(json).with_filter(filter))
+        .with(support::layer())
         .with(traces)
         .try_init()
         .map_err(|_| Error::AlreadyInitialised)?;

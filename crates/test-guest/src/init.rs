@@ -11,7 +11,7 @@ use crate::initramfs::MODULE_DIR;
 use crate::kernel_log::KernelLog;
 use crate::protocol::{BOOT_ID, CheckResult, FATAL, ResponseLine, Status};
 use crate::workload::Workload;
-use crate::{Result, clock, context, cpu, network};
+use crate::{Result, clock, context, cpu, hot_add, network};
 
 /// A flag of finit_module(2).
 const MODULE_INIT_COMPRESSED_FILE: i32 = 4;
@@ -35,6 +35,8 @@ fn prepare() -> Result<()> {
     for (kind, target) in [("proc", "/proc"), ("sysfs", "/sys"), ("devtmpfs", "/dev")] {
         mount(kind, target, kind, MountFlags::empty(), None).map_err(context(target))?;
     }
+    // Added memory stays offline until it is checked. A kernel without hot-add lacks the file.
+    let _ = std::fs::write("/sys/devices/system/memory/auto_online_blocks", "offline");
     let entries = std::fs::read_dir(MODULE_DIR).map_err(context(MODULE_DIR))?;
     let mut modules: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
     modules.sort();
@@ -57,6 +59,7 @@ pub fn serve() -> Result<()> {
         let Some(Ok(id)) = words.first().map(|id| id.parse()) else { continue };
         match words[1..] {
             ["time"] => respond(id, "time", Status::Error, clock::unix_micros()),
+            ["hot-add"] => respond(id, "hot-add", Status::Error, hot_add::check()),
             ["check"] => checks.run(id),
             ["check", address, gateway] => {
                 checks.run(id);

@@ -9,6 +9,7 @@ use std::fmt::Display;
 mod clock;
 pub mod cpio;
 mod cpu;
+mod hot_add;
 pub mod init;
 pub mod initramfs;
 mod kernel_log;

@@ -15,6 +15,7 @@ mod cloud_config;
 mod cloud_config_passwords;
 mod cluster_id;
 mod cpu_cap;
+mod cpu_name;
 mod day_hours;
 mod digest;
 mod disk;
@@ -50,6 +51,7 @@ pub use address_range::AddressRange;
 pub use cloud_config::DefinedUsers;
 pub use cluster_id::ClusterId;
 pub use cpu_cap::CpuCap;
+pub use cpu_name::CpuName;
 pub use day_hours::DayHours;
 pub use digest::{Checksum, Sha256Sum, Sha512Sum, line_names_file};
 pub use disk::{

@@ -15,7 +15,7 @@ impl MachineVersion {
     /// The hardware of Drover 0.1.0 and 0.2.0, which recorded no version.
     pub const FIRST: Self = Self(1);
     /// The newest version that this program supports.
-    pub const LATEST: Self = Self(4);
+    pub const LATEST: Self = Self(5);
 
     /// The newest version that a host with this kernel release can run. Before Linux 6.2, a tap
     /// rejects the frames of UDP segmentation offload.
@@ -117,6 +117,37 @@ impl MachineVersion {
     pub fn has_xen_platform_device(self) -> bool {
         self.0 >= 4
     }
+
+    /// Whether the CPU has a name, and the guest may use asynchronous page faults.
+    #[must_use]
+    pub fn has_cpu_name(self) -> bool {
+        self.0 >= 5
+    }
+
+    /// Whether timers and Hyper-V's recommendations leave APICv and AVIC usable.
+    #[must_use]
+    pub fn keeps_apic_virtualization(self) -> bool {
+        self.0 >= 5
+    }
+
+    /// Whether a machine with firmware has an HPET, RTC interrupts and an SRAT, and can have a TPM.
+    #[must_use]
+    pub fn has_pc_timers(self) -> bool {
+        self.0 >= 5
+    }
+
+    /// Whether virtio devices have an interrupt pin, disks and interfaces also serve legacy drivers,
+    /// and the guest can be asked to release any interface.
+    #[must_use]
+    pub fn has_legacy_virtio(self) -> bool {
+        self.0 >= 5
+    }
+
+    /// Whether disks report their pool's physical block size and discard granularity.
+    #[must_use]
+    pub fn reports_disk_topology(self) -> bool {
+        self.0 >= 5
+    }
 }
 
 impl Default for MachineVersion {
@@ -147,7 +178,7 @@ mod tests {
             ["5.15.0-91-generic", "6.1.0-28-amd64", "6.2-rc1", "6.12.48+deb13\n", "7.0.0"];
         assert_eq!(
             kernels.map(|kernel| MachineVersion::latest_on(kernel).number()),
-            [2, 2, 4, 4, 4]
+            [2, 2, 5, 5, 5]
         );
     }
 }

@@ -231,6 +231,7 @@ reasons! {
         ImageKindMismatch,
         ImageUpdated,
         InterfaceAdded,
+        InterfaceRemoved,
         MaintenanceEnded,
         MemoryPressure,
         MigrationCancelled,

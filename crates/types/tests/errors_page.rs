@@ -336,6 +336,9 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
         ),
         R::ImageUpdated => ("The image's details, availability or owner changed.", ""),
         R::InterfaceAdded => ("A network interface was added.", "Configure it in the guest."),
+        R::InterfaceRemoved => {
+            ("A network interface was removed.", "Remove its configuration from the guest.")
+        }
         R::Internal => (
             "The operation's resource disappeared unexpectedly.",
             "Report a bug with the controller's log.",

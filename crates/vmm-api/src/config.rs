@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 use drover_proto::v1::CpuFeatures;
 use drover_types::{
-    ADDRESSES_MAX, CommandLine, CpuCap, DomainId, FieldError, INTERFACES_MAX, MachineVersion,
-    MemoryBytes, Mtu, Rejection, TimeZone, Vcpus, XenDisk, hot_add,
+    ADDRESSES_MAX, CommandLine, CpuCap, CpuName, DomainId, FieldError, INTERFACES_MAX,
+    MachineVersion, MemoryBytes, Mtu, Rejection, TimeZone, Vcpus, XenDisk, hot_add,
 };
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -21,7 +21,9 @@ mod disk;
 #[cfg(test)]
 mod tests;
 
-pub use disk::{DiskConfig, DiskLimits, HOT_PLUG_SLOTS, validate_limits, xen_disk_in_slot};
+pub use disk::{
+    DiskConfig, DiskLimits, DiskTopology, HOT_PLUG_SLOTS, validate_limits, xen_disk_in_slot,
+};
 pub use drover_types::MacAddress;
 
 /// Maximum interface name length: Linux's `IFNAMSIZ` without the terminating NUL.
@@ -87,6 +89,18 @@ impl BootOrder {
     }
 }
 
+/// A recommendation to a Windows guest, from machine version 4.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HyperVHint {
+    /// Flush other vCPUs' TLBs by hypercall.
+    TlbFlush,
+    /// Send inter-processor interrupts by hypercall.
+    Ipi,
+    /// Yield to the host after a long wait for a spinlock.
+    Spinlocks,
+}
+
 /// The configuration of a domain's VMM.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -117,6 +131,9 @@ pub struct DomainConfig {
     /// The guest's CPU from machine version 2. None: the model of this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_model: Option<CpuFeatures>,
+    /// The CPU's name from machine version 5, validated by [`CpuName`]. None: that of this node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_name: Option<String>,
     /// The guest's CPU features in machine version 1. None: all features of this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_features: Option<Vec<FeatureWord>>,
@@ -147,6 +164,13 @@ pub struct DomainConfig {
     /// Expose Microsoft Hyper-V's clocks and timers, which Windows needs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hyper_v: bool,
+    /// The recommendations that `hyper_v` leaves out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disabled_hyper_v_hints: Vec<HyperVHint>,
+    /// The identity of the TPM that the machine has whenever it boots with UEFI. State with another
+    /// identity is discarded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tpm_id: Option<String>,
     /// Expose Xen's hypercalls. Only for a kernel that the VMM loads.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub xen: bool,
@@ -264,6 +288,9 @@ pub struct InterfaceConfig {
     /// takes the next fixed slot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slot: Option<u8>,
+    /// Without `slot`, the number of fixed slots to leave empty before this interface.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub gap: u32,
     /// The MTU that a virtio interface reports to its driver.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
@@ -325,6 +352,8 @@ impl DomainConfig {
                 .map_err(|rejection| rejection.at("direct_boot.command_line"))?;
         }
         self.zone()?;
+        self.named_cpu()?;
+        self.tpm()?;
         if self.interfaces.len() > INTERFACES_MAX {
             return Err(FieldError::new(
                 "interfaces",
@@ -437,6 +466,33 @@ impl DomainConfig {
     /// If it is not a UUID.
     pub fn generation(&self) -> Result<Option<Uuid>, FieldError> {
         self.generation_id.as_deref().map(parse_generation).transpose()
+    }
+
+    /// The CPU's name, if the configuration has one.
+    ///
+    /// # Errors
+    /// If it does not fit into CPUID.
+    pub fn named_cpu(&self) -> Result<Option<CpuName>, FieldError> {
+        let name = self.cpu_name.as_deref().map(CpuName::parse).transpose();
+        name.map_err(|rejection| rejection.at("cpu_name"))
+    }
+
+    /// The identity of the TPM, if the domain has one.
+    ///
+    /// # Errors
+    /// If it is not a UUID, or the machine version has no TPM.
+    pub fn tpm(&self) -> Result<Option<Uuid>, FieldError> {
+        let Some(text) = &self.tpm_id else { return Ok(None) };
+        match Uuid::try_parse(text) {
+            Ok(id) if self.machine().has_pc_timers() => Ok(Some(id)),
+            _ => Err(FieldError::new("tpm_id", text, "a UUID, with machine version 5 or later")),
+        }
+    }
+
+    /// Whether disks and interfaces are transitional. Windows needs no legacy interface, and would
+    /// take an interface with another PCI id for a new one, without its addresses.
+    pub fn has_transitional_devices(&self) -> bool {
+        self.machine().has_legacy_virtio() && !self.hyper_v
     }
 
     /// The firmware that boots this machine; `None` when the VMM loads the kernel.
@@ -606,6 +662,10 @@ impl InterfaceConfig {
         }
         Mtu::optional(self.mtu.map_or(0, u32::from))
             .map_err(|rejection| rejection.at(format!("{at}.mtu")))?;
+        if self.gap as usize >= INTERFACES_MAX {
+            let accepted = format!("less than {INTERFACES_MAX}");
+            return Err(FieldError::new(format!("{at}.gap"), self.gap, accepted));
+        }
         let tap_is_name = (1..=TAP_NAME_BYTES_MAX).contains(&self.tap.len())
             && self.tap != "."
             && self.tap != ".."

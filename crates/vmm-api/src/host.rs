@@ -120,3 +120,6 @@ pub fn has_landlock() -> bool {
     // SAFETY: with this flag the call reads no memory and only returns the ABI version.
     unsafe { libc::syscall(call, nothing, 0, VERSION_WANTED) > 0 }
 }
+
+/// The TPM emulator, from Debian's package `swtpm`.
+pub const SWTPM: &str = "/usr/bin/swtpm";

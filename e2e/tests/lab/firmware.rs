@@ -33,14 +33,14 @@ const SET_DATE: &str = "2040-01-01";
 /// Prints the boot id and a checksum of the guest's data.
 const PRINT_STATE: &str = "cat /proc/sys/kernel/random/boot_id; sha256sum data";
 
-fn succeeds(world: &World, operation: String) -> Result<()> {
+pub(crate) fn succeeds(world: &World, operation: String) -> Result<()> {
     let ended = world.cluster.wait_operation(&operation, COPY_TIMEOUT)?;
     ensure!(ended["state"] == "succeeded", "{operation} should succeed: {ended:#}");
     Ok(())
 }
 
 /// Creates a VPS on host1 from a disk with this layout, and returns how it was booted.
-fn create(world: &World, layout: &str, flags: &[&str]) -> Result<(Vps, String)> {
+pub(crate) fn create(world: &World, layout: &str, flags: &[&str]) -> Result<(Vps, String)> {
     let (vpsctl, image) = (world.vpsctl(), format!("layout-{layout}"));
     if vpsctl.call(&["image", "show", &image])?.code != 0 {
         let file = image::ensure_layout(layout)?.to_string_lossy().into_owned();

@@ -56,9 +56,11 @@ fn host_isolation_anti_spoofing_and_firewall(world: &mut World) -> Result<()> {
     knows_it()?;
     let reached = vps.run(&world.cluster, TRY_HOSTS)?;
     ensure!(reached == "tried\n", "the VPS reaches hosts: {reached}");
-    // Control: without rules the ports are reachable. The agents then restore the rules.
+    // Control: without rules and their guard, the ports are reachable. The agents then restore both.
+    let remove = "systemctl stop drover-agent && echo quit >/run/drover/flush-guard && \
+                  while nft list tables | grep -q drover_guard; do sleep 0.2; done && nft flush ruleset";
     for host in hosts {
-        world.lab().ssh(host)?.run("systemctl stop drover-agent && nft flush ruleset")?;
+        world.lab().ssh(host)?.run(remove)?;
     }
     let reached = vps.run(&world.cluster, TRY_HOSTS)?;
     for place in ["101:22", "own:22"] {

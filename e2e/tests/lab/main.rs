@@ -29,6 +29,7 @@ mod jail;
 mod leases;
 mod libvirt;
 mod lifecycle;
+mod machine;
 mod marked_disk;
 mod moves;
 mod networks;
@@ -78,6 +79,7 @@ fn main() -> std::process::ExitCode {
         bridge::SCENARIOS,
         isolation::SCENARIOS,
         firmware::SCENARIOS,
+        machine::SCENARIOS,
         screen::SCENARIOS,
         networks::SCENARIOS,
         vlans::SCENARIOS,

@@ -36,7 +36,10 @@ fn a_cordoned_node_passes(world: &mut World) -> Result<()> {
     let (code, report) = verify(world, "10.78.0.1")?;
     ensure!(code == 0 && count(&report, "ok", "migration") == 2, "exit status {code}");
     for check in ["cpu", "clock", "memory", "disk", "network", "gateway"] {
-        ensure!(count(&report, "ok", check) == 3, "{check} did not pass three times");
+        ensure!(count(&report, "ok", check) == 4, "{check} did not pass four times");
+    }
+    for check in ["hot-add", "interrupts"] {
+        ensure!(count(&report, "ok", check) == 1, "{check} did not pass");
     }
     Ok(())
 }

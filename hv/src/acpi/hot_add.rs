@@ -26,7 +26,10 @@ pub(super) fn devices(vcpus_max: u32) -> Vec<u8> {
     for index in 0..vcpus_max {
         let (name, count) = (format!("C{index:03}"), Path::new("HCPU"));
         let is_present = LessThan::new(&index, &count);
-        let entry = Name::new("_MAT".into(), &BufferData::new(local_apic(index, true).to_vec()));
+        let entry = Name::new(
+            "_MAT".into(),
+            &BufferData::new(local_apic(index, super::APIC_ENABLED).to_vec()),
+        );
         scope.extend(device(&name, &"ACPI0007", index, &is_present, &entry));
         scan.extend(notify_if_new(&name, index, &is_present));
     }

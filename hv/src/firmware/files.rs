@@ -190,6 +190,9 @@ mod tests {
         is_pc: true,
         version: MachineVersion::FIRST,
         named_slots: 0,
+        interface_slots: 0,
+        boot_bytes: 1 << 30,
+        has_tpm: false,
     };
 
     fn number(bytes: &[u8], at: usize) -> usize {

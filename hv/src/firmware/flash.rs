@@ -237,12 +237,7 @@ impl VariableFlash {
         {
             bytes[(at - start) as usize] = original;
         }
-        let done = done.map_err(std::io::Error::other).and_then(|()| {
-            store.tracker().mark(start, end - start);
-            let written = store.write_at(&bytes, start).and_then(|()| store.sync());
-            store.tracker().mark(start, end - start);
-            written
-        });
+        let done = done.map_err(std::io::Error::other).and_then(|()| store.commit(&bytes, start));
         match done {
             Ok(()) => registers.changed = 0..0,
             // The next commit retries this range.

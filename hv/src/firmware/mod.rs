@@ -18,7 +18,7 @@
 //! - [`flash`] holds the UEFI variables, below the code.
 //! - [`fw_cfg`] is QEMU's firmware configuration device. Through it the firmware reads the
 //!   [`files`].
-//! - [`cmos`] is the battery-backed clock and memory.
+//! - [`cmos`] is the battery-backed clock and memory, and [`hpet`] the high precision event timer.
 //! - [`keyboard`] is the keyboard with its controller. Before machine version 4, the
 //!   [screen](crate::screen) is a framebuffer in guest memory, which the guest configures through
 //!   [`fw_cfg`]. From that version there are a [VGA card](crate::vga), [CD drives](crate::ide) and a
@@ -36,11 +36,12 @@ mod el_torito;
 pub mod files;
 pub mod flash;
 pub mod fw_cfg;
+pub mod hpet;
 pub mod keyboard;
 mod pc_ports;
 pub mod rom;
 
 pub(crate) use boot_order::{boot_paths, fallback, for_cd_first, has_loader};
 pub use flash::VariableFlash;
-pub use pc_ports::PcPorts;
+pub use pc_ports::{GuestClock, PcPorts};
 pub use rom::Rom;

@@ -1,15 +1,16 @@
 //! The legacy PC devices that only machines with firmware have, and the routing of their I/O ports.
 
+use std::io;
 use std::time::Duration;
 
 use drover_types::StablePhrase::NoBootableDisk;
-use drover_types::TimeZone;
 use parking_lot::Mutex;
 
 use super::cmos::{self, Cmos};
 use super::fw_cfg::FwCfg;
 use super::keyboard::{self, Keyboard};
 use crate::memory::GuestMemory;
+use crate::platform::ticker::Ticker;
 use crate::platform::{GuestExit, LevelLine, ports};
 use crate::state::{MachineState, StateError, StateSection};
 
@@ -27,7 +28,7 @@ const TIMER_HZ: u128 = 3_579_545;
 const TIMER_MASK: u32 = 0xff_ffff;
 
 /// Returns the guest's uptime.
-type GuestClock = Box<dyn Fn() -> Duration + Send + Sync>;
+pub type GuestClock = Box<dyn Fn() -> Duration + Send + Sync>;
 
 /// The legacy PC port I/O devices.
 pub struct PcPorts {
@@ -35,7 +36,7 @@ pub struct PcPorts {
     pub fw_cfg: FwCfg,
     /// The keyboard, which receives input from VNC viewers.
     pub keyboard: Keyboard,
-    cmos: Cmos,
+    cmos: Ticker<Cmos>,
     clock: GuestClock,
     log_line: Mutex<Vec<u8>>,
 }
@@ -47,33 +48,36 @@ impl std::fmt::Debug for PcPorts {
 }
 
 impl PcPorts {
-    /// Creates the devices in their power-on state. `zone` is the RTC's time zone, and `keyboard`
-    /// the keyboard's interrupt line.
+    /// Creates the devices in their power-on state, paused. `keyboard` is the keyboard's interrupt
+    /// line.
+    ///
+    /// # Errors
+    /// When the system cannot create the clock's thread.
     pub fn new(
         memory: &GuestMemory,
         vcpus: u32,
         clock: GuestClock,
-        zone: TimeZone,
+        cmos: Cmos,
         keyboard: Box<dyn LevelLine>,
-    ) -> Self {
-        Self {
+    ) -> io::Result<Self> {
+        Ok(Self {
             fw_cfg: FwCfg::new(memory.clone(), vcpus),
             keyboard: Keyboard::new(keyboard),
-            cmos: Cmos::new(vcpus, zone),
+            cmos: Ticker::spawn("rtc", cmos)?,
             clock,
             log_line: Mutex::default(),
-        }
-    }
-
-    /// Sets the hardware clock ahead by this many seconds.
-    #[must_use]
-    pub fn with_clock_offset(self, seconds: i64) -> Self {
-        Self { cmos: self.cmos.with_offset(seconds), ..self }
+        })
     }
 
     /// How far the guest has set the hardware clock ahead.
     pub fn clock_offset_seconds(&self) -> i64 {
-        self.cmos.offset_seconds()
+        self.cmos.with(|cmos| cmos.offset_seconds())
+    }
+
+    fn access_cmos(&self, access: impl FnOnce(&mut Cmos) -> bool) {
+        if self.cmos.with(access) {
+            self.cmos.reschedule();
+        }
     }
 
     /// Maps a port alias to the port that the devices use.
@@ -86,7 +90,7 @@ impl PcPorts {
         const TIMER_END: u16 = ports::PM_TIMER + ports::PM_TIMER_BYTES as u16;
         match port {
             _ if FwCfg::owns(port) => self.fw_cfg.read(port, data),
-            cmos::INDEX | cmos::DATA => self.cmos.read(port, data),
+            cmos::INDEX | cmos::DATA => self.access_cmos(|cmos| cmos.read(port, data)),
             LOG => data.fill(LOG_PORT_MAGIC),
             ports::PM_TIMER..TIMER_END => {
                 let ticks = (self.clock)().as_nanos() * TIMER_HZ / 1_000_000_000;
@@ -106,7 +110,7 @@ impl PcPorts {
     pub fn write(&self, port: u16, data: &[u8]) -> Option<Option<GuestExit>> {
         match port {
             _ if FwCfg::owns(port) => self.fw_cfg.write(port, data),
-            cmos::INDEX | cmos::DATA => self.cmos.write(port, data),
+            cmos::INDEX | cmos::DATA => self.access_cmos(|cmos| cmos.write(port, data)),
             keyboard::DATA | keyboard::STATUS => {
                 return Some(self.keyboard.write(port, data).err().map(|_| GuestExit::Reboot));
             }
@@ -134,14 +138,24 @@ impl PcPorts {
         None
     }
 
+    /// Stops the clock's interrupts.
+    pub fn pause(&self) {
+        self.cmos.set_paused(true);
+    }
+
     /// Resumes after a pause or a migration.
     pub fn resume(&self) {
+        self.cmos.set_paused(false);
         self.keyboard.resume();
     }
 
     /// Saves the state. The PM timer has none, because it is derived from the guest's clock.
     pub fn save(&self) -> Vec<StateSection> {
-        let sections = [Some(self.fw_cfg.save()), Some(self.cmos.save()), self.keyboard.save()];
+        let sections = [
+            Some(self.fw_cfg.save()),
+            Some(self.cmos.with(|cmos| cmos.save())),
+            self.keyboard.save(),
+        ];
         sections.into_iter().flatten().collect()
     }
 
@@ -152,7 +166,7 @@ impl PcPorts {
     pub fn restore(&self, state: &MachineState) -> Result<(), StateError> {
         self.fw_cfg.restore(state)?;
         self.keyboard.restore(state)?;
-        self.cmos.restore(state)
+        self.cmos.with(|cmos| cmos.restore(state))
     }
 }
 
@@ -161,19 +175,11 @@ mod tests {
     use super::*;
     use crate::memory;
 
-    struct NoLine;
-    impl LevelLine for NoLine {
-        fn set(&self, _: bool) {}
-    }
-
     fn ports() -> PcPorts {
-        PcPorts {
-            fw_cfg: FwCfg::new(memory::create(1 << 20).unwrap(), 1),
-            keyboard: Keyboard::new(Box::new(NoLine)),
-            cmos: Cmos::new(1, TimeZone::utc()),
-            clock: Box::new(|| Duration::from_millis(5_000)),
-            log_line: Mutex::default(),
-        }
+        let (memory, clock) = (memory::create(1 << 20).unwrap(), || Duration::from_millis(5_000));
+        let cmos = Cmos::new(1, drover_types::TimeZone::utc());
+        PcPorts::new(&memory, 1, Box::new(clock), cmos, Box::<crate::platform::TestLine>::default())
+            .unwrap()
     }
 
     #[test]

@@ -32,6 +32,19 @@ pub(super) fn restrict(state_dir: &Path, has_network: bool) -> Result<(), Box<dy
     Ok(())
 }
 
+/// Restricts a helper program to reading and executing, and to regular files in `directory`.
+pub(super) fn restrict_helper(directory: &Path) -> Result<(), Box<dyn Error>> {
+    let write = make_bitflags!(AccessFs::{WriteFile | Truncate | MakeReg | RemoveFile});
+    Ruleset::default()
+        .handle_access(AccessFs::from_all(VERSION))?
+        .scope(Scope::AbstractUnixSocket | Scope::Signal)?
+        .create()?
+        .add_rule(PathBeneath::new(PathFd::new("/")?, AccessFs::from_read(VERSION)))?
+        .add_rule(PathBeneath::new(PathFd::new(directory)?, write))?
+        .restrict_self()?;
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs::{self, File};

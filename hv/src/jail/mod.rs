@@ -18,6 +18,10 @@
 //! can therefore run, reboot and finish a migration while the agent is down. The agent mounts
 //! hot-plugged disks into the jail ([`root::show_to`]).
 //!
+//! The emulator of a TPM gets a jail of its own with the same layers ([`start_tpm`]), in the VMM's PID
+//! namespace, so it ends with the VMM. It sees no file of the domain. Its system call filter lists
+//! the forbidden calls instead of the allowed ones, which depend on the versions of its libraries.
+//!
 //! The jail fails closed: a VMM that cannot get its own user and root directory, leave the host's
 //! network or install its system call filter refuses to start. Landlock is optional; the agent logs
 //! when a host lacks it.
@@ -27,9 +31,11 @@ pub mod seccomp;
 
 use std::fs::File;
 use std::os::fd::AsFd;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use drover_vmm_api::config::{DomainConfig, FirmwareConfig, video_rom};
+use drover_vmm_api::host::SWTPM;
 use drover_vmm_api::jail::{JailError, root, volumes};
 use rustix::process::{DumpableBehavior, Gid, Resource, Rlimit, Uid, setrlimit};
 use rustix::thread::{
@@ -37,6 +43,7 @@ use rustix::thread::{
     unshare_unsafe,
 };
 
+use crate::tpm::Emulator;
 pub use seccomp::{ThreadKind, Violation, restrict};
 
 /// `RLIMIT_NICE`: the lowest permitted nice value is 20 minus this. Migration threads and the vCPUs
@@ -82,6 +89,45 @@ pub fn enter(
     }
     seccomp::restrict_process(violation, has_network)
         .map_err(JailError::at("installing the system call filter"))
+}
+
+/// Starts the emulator of a TPM, in a jail if there is a `user`. The process must be single-threaded.
+/// `directory` is as the mount point of [`enter`]; without a jail, the emulator's files go there.
+///
+/// # Errors
+/// Fails if the emulator is not installed, or its jail is incomplete.
+pub fn start_tpm(
+    user: Option<u32>,
+    network: Option<&Path>,
+    directory: &Path,
+) -> std::io::Result<Emulator> {
+    let files = if user.is_some() {
+        "/tpm".into()
+    } else {
+        directory.join(format!("tpm-{}", uuid::Uuid::new_v4()))
+    };
+    let (own, network, mount_point) =
+        (files.clone(), network.map(Path::to_owned), directory.to_owned());
+    let confine = move || -> Result<(), JailError> {
+        if user.is_some() {
+            network.as_deref().map(leave_network).transpose()?;
+            root::pivot_for(Path::new(SWTPM), &mount_point)?;
+        }
+        let failed = || JailError::at("creating the TPM's directory");
+        std::fs::DirBuilder::new().mode(0o700).create(&own).map_err(failed())?;
+        let Some(user) = user else { return Ok(()) };
+        std::os::unix::fs::chown(&own, Some(user), Some(user)).map_err(failed())?;
+        let no_core = Rlimit { current: Some(0), maximum: Some(0) };
+        setrlimit(Resource::Core, no_core).map_err(JailError::at("forbidding core dumps"))?;
+        drop_privileges(user, &[])?;
+        // The VMM logs a missing Landlock.
+        let _ = files::restrict_helper(&own);
+        seccomp::restrict_helper().map_err(JailError::at("installing the system call filter"))
+    };
+    // Only the error's number reaches the parent.
+    let confine = move || confine().map_err(JailError::into_source);
+    // SAFETY: the process has a single thread.
+    unsafe { Emulator::spawn(&files, confine) }
 }
 
 /// Joins the empty network namespace at this path. The path vanishes if the agent has just exited;

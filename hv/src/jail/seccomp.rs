@@ -44,6 +44,8 @@ pub enum ThreadKind {
     Device,
     /// Performs volume I/O.
     Volume,
+    /// Passes commands to the TPM's emulator, and stores its state.
+    Tpm,
 }
 
 /// Calls that the Rust and C libraries make on any thread: memory, locks, signals, logging and
@@ -231,10 +233,8 @@ const KVM: u64 = 0xae00;
 const NON_BLOCKING: u64 = 0x5421;
 /// TCGETS, by which the standard library finds out whether it writes to a terminal.
 const IS_TERMINAL: u64 = 0x5401;
-/// TUNSETOFFLOAD.
-const TAP_OFFLOADS: u64 = 0x54d0;
-/// TUNSETQUEUE, and the `ioctl` type of all vhost requests.
-const VHOST: [(u64, u64); 2] = [(NUMBER, 0x54d9), (KIND, 0xaf00)];
+/// TUNSETOFFLOAD, TUNSETVNETHDRSZ, TUNSETQUEUE, and the `ioctl` type of all vhost requests.
+const TAP: [(u64, u64); 4] = [(NUMBER, 0x54d0), (NUMBER, 0x54d8), (NUMBER, 0x54d9), (KIND, 0xaf00)];
 /// BLKSSZGET, BLKDISCARD and BLKZEROOUT.
 const BLOCK_DEVICE: [u64; 3] = [0x1268, 0x1277, 0x127f];
 
@@ -248,11 +248,10 @@ pub(super) fn restrict_process(violation: Violation, has_network: bool) -> io::R
     }
     let network = if has_network { NETWORK } else { &[] };
     let calls = [COMMON, THREADS, VOLUME, DEVICE, VCPU_TIMERS, SOCKETS, PROCESS, network];
-    let requests =
-        [(KIND, KVM), (NUMBER, NON_BLOCKING), (NUMBER, IS_TERMINAL), (NUMBER, TAP_OFFLOADS)];
+    let requests = [(KIND, KVM), (NUMBER, NON_BLOCKING), (NUMBER, IS_TERMINAL)];
     let requests: Vec<_> = requests
         .into_iter()
-        .chain(VHOST)
+        .chain(TAP)
         .chain(BLOCK_DEVICE.map(|request| (NUMBER, request)))
         .collect();
     install(violation, &calls, &requests)?;
@@ -261,6 +260,15 @@ pub(super) fn restrict_process(violation: Violation, has_network: bool) -> io::R
     allow_only_threads()?;
     let _ = VIOLATION.set(violation);
     Ok(())
+}
+
+/// Installs the filter for a program that is about to be executed, and that forbids further
+/// executions itself.
+pub(super) fn restrict_helper() -> io::Result<()> {
+    let never: Vec<_> = NEVER.iter().copied().filter(|call| *call != libc::SYS_execve).collect();
+    let ring = [libc::SYS_io_uring_setup];
+    enforce(&forbid(&[&never, NETWORK, &ring]).map_err(io::Error::other)?)?;
+    allow_only_threads()
 }
 
 /// Keeps `clone` from creating a process, and with it a user namespace, which the kernel denies to
@@ -292,8 +300,8 @@ fn allow_only_threads() -> io::Result<()> {
 pub fn restrict(kind: ThreadKind) {
     let Some(violation) = VIOLATION.get().copied() else { return };
     let block_device = BLOCK_DEVICE.map(|request| (NUMBER, request));
-    let device = [(KIND, KVM), (NUMBER, TAP_OFFLOADS), (NUMBER, IS_TERMINAL)];
-    let device: Vec<_> = device.into_iter().chain(VHOST).chain(block_device).collect();
+    let device = [(KIND, KVM), (NUMBER, IS_TERMINAL)];
+    let device: Vec<_> = device.into_iter().chain(TAP).chain(block_device).collect();
     let api = [(KIND, KVM), (NUMBER, NON_BLOCKING), (NUMBER, IS_TERMINAL)];
     let result = match kind {
         ThreadKind::Api => {
@@ -314,12 +322,14 @@ pub fn restrict(kind: ThreadKind) {
             install(violation, &[COMMON, THREADS, VOLUME, DEVICE, VCPU_TIMERS], &device)
         }
         ThreadKind::Device => install(violation, &[COMMON, THREADS, VOLUME, DEVICE], &device),
+        ThreadKind::Tpm => install(violation, &[COMMON, VOLUME, SOCKETS], &block_device),
         ThreadKind::Volume => install(violation, &[COMMON, VOLUME], &block_device),
     };
     let result = result.and_then(|()| match (violation, kind) {
-        (Violation::Refuse, ThreadKind::Vcpu | ThreadKind::Device | ThreadKind::Volume) => {
-            enforce(&forbid(&[OPEN]).map_err(io::Error::other)?)
-        }
+        (
+            Violation::Refuse,
+            ThreadKind::Vcpu | ThreadKind::Device | ThreadKind::Volume | ThreadKind::Tpm,
+        ) => enforce(&forbid(&[OPEN]).map_err(io::Error::other)?),
         _ => Ok(()),
     });
     if let Err(error) = result {

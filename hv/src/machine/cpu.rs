@@ -53,8 +53,10 @@ pub(super) fn create(
     let mut first = Vec::new();
     let (mut host, mut model) = (CpuFeatures::default(), CpuFeatures::default());
     let has_model = config.machine().has_cpu_model();
-    for index in 0..config.vcpus {
-        let fd = kvm("creating a vCPU", vm.create_vcpu(index.into()))?;
+    let name = config.named_cpu()?.or_else(cpuid::host_name);
+    // All are created first, so that KVM can match their TSCs at another frequency than the host's.
+    let fds = (0..config.vcpus).map(|index| vm.create_vcpu(index.into()));
+    for (index, fd) in (0..).zip(kvm("creating a vCPU", fds.collect::<Result<Vec<_>, _>>())?) {
         if has_model && index == 0 {
             host = cpu_model(system, supported.as_slice(), &fd);
             model = host.limited_to(config.cpu_model.as_ref().unwrap_or(&host));
@@ -65,8 +67,12 @@ pub(super) fn create(
         } else if let Some(shown) = &config.cpu_features {
             limit_features(&mut cpuid, shown);
         }
+        if config.machine().has_cpu_name() {
+            cpuid::add_name_and_async_faults(&mut cpuid, name.as_ref());
+        }
         if config.hyper_v {
-            hyper_v::show(&mut cpuid, config.vcpus, config.machine());
+            let disabled = &config.disabled_hyper_v_hints;
+            hyper_v::show(&mut cpuid, config.vcpus, config.machine(), disabled);
             kvm("enabling Hyper-V's interrupt controller", hyper_v::enable(&fd))?;
         }
         let device = |source| MachineError::Device { device: format!("vCPU {index}"), source };

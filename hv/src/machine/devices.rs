@@ -1,5 +1,6 @@
 //! Routes the guest's accesses to ports and addresses to the machine's devices.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -7,13 +8,16 @@ use kvm_ioctls::VmFd;
 
 use super::vcpu::Bus;
 use super::xen::XenGuest;
+use crate::firmware::hpet::{self, Hpet};
 use crate::firmware::{PcPorts, VariableFlash};
 use crate::ide::Ide;
 use crate::pci::{HOT_PLUG_REGISTER_BYTES, PciBus};
 use crate::platform::hot_add::{self, HotAdd};
 use crate::platform::power::{self, Power};
+use crate::platform::ticker::Ticker;
 use crate::platform::{GuestExit, LevelLine, ports};
 use crate::serial::SerialPort;
+use crate::tpm::{self, Tpm};
 use crate::usb::Xhci;
 use crate::vga::Vga;
 
@@ -38,6 +42,10 @@ pub struct Devices {
     pub usb: Option<Arc<Xhci>>,
     /// UEFI's variables.
     pub flash: Option<VariableFlash>,
+    /// The HPET; only with firmware, from machine version 5.
+    pub hpet: Option<Ticker<Hpet>>,
+    /// The TPM; only with UEFI.
+    pub tpm: Option<Tpm>,
     /// Hypervisor state; only for Xen guests.
     pub(super) xen: Option<Arc<XenGuest>>,
 }
@@ -94,7 +102,11 @@ impl Bus for Devices {
     }
 
     fn read_memory(&self, address: u64, data: &mut [u8]) {
-        if !self.pci.read_memory(address, data) {
+        if let Some((hpet, offset)) = at(self.hpet.as_ref(), hpet::REGISTERS, address) {
+            hpet.with(|hpet| hpet.read(offset, data));
+        } else if let Some((tpm, offset)) = at(self.tpm.as_ref(), tpm::REGISTERS, address) {
+            tpm.read(offset, data);
+        } else if !self.pci.read_memory(address, data) {
             data.fill(0xff);
         }
     }
@@ -105,7 +117,14 @@ impl Bus for Devices {
         {
             return flash.delay(Instant::now());
         }
-        self.pci.write_memory(address, data);
+        if let Some((hpet, offset)) = at(self.hpet.as_ref(), hpet::REGISTERS, address) {
+            hpet.with(|hpet| hpet.write(offset, data));
+            hpet.reschedule();
+        } else if let Some((tpm, offset)) = at(self.tpm.as_ref(), tpm::REGISTERS, address) {
+            tpm.write(offset, data);
+        } else {
+            self.pci.write_memory(address, data);
+        }
         Duration::ZERO
     }
 }
@@ -145,6 +164,11 @@ impl Devices {
     }
 }
 
+/// The device and the offset in its registers, if it exists and they contain the address.
+fn at<T>(device: Option<T>, registers: Range<u64>, address: u64) -> Option<(T, u64)> {
+    device.filter(|_| registers.contains(&address)).map(|it| (it, address - registers.start))
+}
+
 fn serial_register(port: u16) -> Option<u8> {
     let register = port.checked_sub(ports::SERIAL)?;
     (register < ports::SERIAL_PORTS).then_some(register as u8)
@@ -156,8 +180,14 @@ fn hot_plug_register(port: u16) -> Option<u16> {
 
 /// An interrupt line of the machine.
 pub(super) struct KvmLine {
-    pub(super) vm: Arc<VmFd>,
-    pub(super) number: u32,
+    vm: Arc<VmFd>,
+    number: u32,
+}
+
+impl KvmLine {
+    pub(super) fn boxed(vm: &Arc<VmFd>, number: u32) -> Box<dyn LevelLine> {
+        Box::new(Self { vm: Arc::clone(vm), number })
+    }
 }
 
 impl LevelLine for KvmLine {

@@ -20,6 +20,10 @@ use drover_types::FieldError;
 /// requests remain only if the host's disk hangs. The removal is then retried later.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// With a finer granularity, Windows' drive optimisation takes hours or fails (virtio-win issues 666
+/// and 1574).
+const WINDOWS_DISCARD_BYTES_MIN: u32 = 64 << 10;
+
 /// The way a machine's guest is started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StartMode {
@@ -132,6 +136,7 @@ pub(super) fn insert_medium(
 pub(super) fn make(
     at: &str,
     disk: &MigratableDisk,
+    settings: &DiskConfig,
     config: &DomainConfig,
     memory: &GuestMemory,
 ) -> Result<Blk, MachineError> {
@@ -141,6 +146,14 @@ pub(super) fn make(
     if !config.machine().has_fixed_sector_size() {
         blk.expose_host_sector_size();
     }
+    if config.machine().reports_disk_topology() {
+        let mut topology = settings.topology.unwrap_or_default();
+        if config.hyper_v {
+            topology.discard_bytes = topology.discard_bytes.max(WINDOWS_DISCARD_BYTES_MIN);
+        }
+        blk.report_topology(topology);
+    }
+    blk.set_limits(settings.limits, Instant::now());
     Ok(blk)
 }
 
@@ -216,8 +229,7 @@ impl Machine {
             self.disks.insert(index, attachment);
             return Ok(());
         }
-        let mut blk = make("disk", &migratable, &self.config, &self.memory)?;
-        blk.set_limits(disk.limits, Instant::now());
+        let blk = make("disk", &migratable, &disk, &self.config, &self.memory)?;
         if let Some(xen) = &self.xen {
             let named = xen_device(&self.config, &disk, 0);
             let handle = xen.add_device(named, Box::new(blk)).map_err(device)?;
@@ -231,7 +243,8 @@ impl Machine {
             return Ok(());
         }
         let wiring = Arc::clone(&self.wiring);
-        let function = VirtioPci::new(Box::new(blk), slot, self.memory.clone(), wiring);
+        let function =
+            VirtioPci::new(Box::new(blk), slot, self.memory.clone(), wiring, self.legacy.as_ref());
         let function = Arc::new(function.map_err(device)?);
         if self.paused
             && let Err(error) = function.pause()
@@ -257,6 +270,11 @@ impl Machine {
         let Some(flash) = &self.devices.flash else { return Ok(false) };
         let migratable = self.open_disk(disk)?;
         flash.keep_in(Arc::clone(&migratable.volume))?;
+        if let Some(Err(error)) =
+            self.devices.tpm.as_ref().map(|tpm| tpm.keep_in(Arc::clone(&migratable.volume)))
+        {
+            tracing::error!(%error, "the TPM's state cannot be written to its volume");
+        }
         self.volumes.push(migratable);
         Ok(true)
     }
@@ -337,7 +355,8 @@ impl Machine {
 
     /// The slots of disks that the guest has ejected, one bit each.
     pub fn ejected(&self) -> u32 {
-        self.devices.pci.hot_plug().ejected() | self.by_xen(|removal| removal == Removal::Done)
+        let by_pci = self.devices.pci.hot_plug().ejected() & !self.interface_slots();
+        by_pci | self.by_xen(|removal| removal == Removal::Done)
     }
 
     /// The slots of disks whose removal was requested or that are ejected, one bit each.

@@ -1,4 +1,4 @@
-//! The host devices that a VMM uses: KVM, the taps and vhost-net. They are not visible in the jail,
+//! The host devices that a VMM uses: KVM, the taps, vhost-net and a TPM's emulator. They are not visible in the jail,
 //! so they are opened once at startup and reused when the guest reboots, even if the node agent is
 //! down.
 
@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
 
 use drover_vmm_api::config::DomainConfig;
 use drover_vmm_api::lease::Lease;
@@ -14,6 +15,7 @@ use parking_lot::Mutex;
 
 use super::MachineError;
 use super::error::kvm;
+use crate::tpm::Emulator;
 use crate::virtio::net::{Net, Tap, TapStatistics, Vhost, VhostQueuePair};
 use drover_types::FieldError;
 
@@ -22,6 +24,7 @@ use drover_types::FieldError;
 pub struct HostDevices {
     pub(super) kvm: Kvm,
     pub(super) lease: Lease,
+    pub(super) tpm: Option<Arc<Mutex<Emulator>>>,
     /// In the order of the domain's interfaces.
     interfaces: Vec<HostInterface>,
     /// The memory file and the volumes of the previous VMM process, until the machine takes them.
@@ -65,7 +68,12 @@ impl HostDevices {
             interfaces.push(HostInterface { queues, is_inherited, vhost });
         }
         let kvm = kvm("opening /dev/kvm", Kvm::new())?;
-        Ok(Self { kvm, lease, interfaces, inherited: Mutex::default() })
+        Ok(Self { kvm, lease, tpm: None, interfaces, inherited: Mutex::default() })
+    }
+
+    /// Adds the emulator for the domain's TPM.
+    pub fn add_tpm(&mut self, emulator: Emulator) {
+        self.tpm = Some(Arc::new(Mutex::new(emulator)));
     }
 
     /// All queues of all taps, for the next VMM process.
@@ -138,6 +146,12 @@ impl HostDevices {
         let kvm = unsafe {
             std::os::fd::FromRawFd::from_raw_fd(std::os::fd::IntoRawFd::into_raw_fd(file))
         };
-        Self { kvm, lease: Lease::default(), interfaces: Vec::new(), inherited: Mutex::default() }
+        Self {
+            kvm,
+            lease: Lease::default(),
+            tpm: None,
+            interfaces: Vec::new(),
+            inherited: Mutex::default(),
+        }
     }
 }

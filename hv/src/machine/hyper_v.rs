@@ -5,6 +5,7 @@
 //! Specification". KVM's own leaves move up, as in QEMU: Linux finds them there and prefers them.
 
 use drover_types::MachineVersion;
+use drover_vmm_api::config::HyperVHint;
 use kvm_bindings::{
     KVM_CAP_HYPERV_SYNIC2, KVM_EXIT_HYPERV_HCALL, kvm_cpuid_entry2, kvm_enable_cap, kvm_run,
 };
@@ -20,16 +21,18 @@ const LAST: u32 = FIRST + 5;
 const ACCESS: u32 = 1 | 1 << 1 | 1 << 2 | 1 << 3 | 1 << 4 | 1 << 5 | 1 << 6 | 1 << 9 | 1 << 11;
 /// EDX of the same leaf: the frequency MSRs are available.
 const FREQUENCIES: u32 = 1 << 8;
-/// Recommendations to the guest: access the APIC through MSRs, and use relaxed timing.
-const RECOMMENDATIONS: u32 = 1 << 3 | 1 << 5;
+/// Recommendations to the guest. Writes to the APIC's MSRs always exit, even with APICv or AVIC.
+const USE_APIC_MSRS: u32 = 1 << 3;
+const RELAX_TIMING: u32 = 1 << 5;
 /// The guest should never report spinlock waits.
 const NO_SPIN_NOTICE: u32 = u32::MAX;
-/// Further recommendations from machine version 4: flush other vCPUs' TLBs (bit 2) and send IPIs
-/// (10) by hypercall, and avoid AutoEOI (9), for which KVM turns APIC virtualisation off.
-///
-/// Every kernel that can run this version handles the hypercalls, and they have no state. Bit 9
-/// does not depend on the node's CPU, because the guest may migrate.
-const HINTS: u32 = 1 << 2 | 1 << 9 | 1 << 10;
+/// Further recommendations from machine version 4. Every kernel that can run this version handles
+/// the hypercalls, and they have no state.
+const FLUSH_TLBS_BY_HYPERCALL: u32 = 1 << 2;
+const SEND_IPIS_BY_HYPERCALL: u32 = 1 << 10;
+/// KVM turns APIC virtualisation off for AutoEOI. This does not depend on the node's CPU, because
+/// the guest may migrate.
+const AVOID_AUTO_EOI: u32 = 1 << 9;
 /// Attempts to take a spinlock before the guest yields to KVM, as in Hyper-V 2016.
 const SPIN_ATTEMPTS: u32 = 0xfff;
 
@@ -43,7 +46,12 @@ const REGISTERS: [std::ops::RangeInclusive<u32>; 4] = [
 ];
 
 /// Adds the Hyper-V leaves to a vCPU's CPUID.
-pub(super) fn show(cpuid: &mut Vec<kvm_cpuid_entry2>, vcpus: u32, version: MachineVersion) {
+pub(super) fn show(
+    cpuid: &mut Vec<kvm_cpuid_entry2>,
+    vcpus: u32,
+    version: MachineVersion,
+    disabled: &[HyperVHint],
+) {
     for entry in cpuid.iter_mut().filter(|entry| (FIRST..=LAST).contains(&entry.function)) {
         if entry.function == FIRST {
             // EAX holds the number of KVM's highest leaf.
@@ -52,15 +60,23 @@ pub(super) fn show(cpuid: &mut Vec<kvm_cpuid_entry2>, vcpus: u32, version: Machi
         entry.function += KVM_OFFSET;
     }
     let word = |text: &[u8; 4]| u32::from_le_bytes(*text);
-    let (hints, spins) =
-        if version.has_hyper_v_hints() { (HINTS, SPIN_ATTEMPTS) } else { (0, NO_SPIN_NOTICE) };
+    let has = |hint| version.has_hyper_v_hints() && !disabled.contains(&hint);
+    let recommendations = [
+        (RELAX_TIMING, true),
+        (USE_APIC_MSRS, !version.keeps_apic_virtualization()),
+        (AVOID_AUTO_EOI, version.has_hyper_v_hints()),
+        (FLUSH_TLBS_BY_HYPERCALL, has(HyperVHint::TlbFlush)),
+        (SEND_IPIS_BY_HYPERCALL, has(HyperVHint::Ipi)),
+    ];
+    let recommendations = recommendations.iter().filter(|(_, is_on)| *is_on).map(|(bit, _)| bit);
+    let spins = if has(HyperVHint::Spinlocks) { SPIN_ATTEMPTS } else { NO_SPIN_NOTICE };
     let leaves = [
         [LAST, word(b"Micr"), word(b"osof"), word(b"t Hv")],
         [word(b"Hv#1"), 0, 0, 0],
         // Report the version of Windows Server 2016.
         [14393, 10 << 16, 0, 0],
         [ACCESS, 0, 0, FREQUENCIES],
-        [RECOMMENDATIONS | hints, spins, 0, 0],
+        [recommendations.sum(), spins, 0, 0],
         [vcpus, vcpus, 0, 0],
     ];
     cpuid.extend((FIRST..).zip(leaves).map(|(function, [eax, ebx, ecx, edx])| kvm_cpuid_entry2 {
@@ -107,7 +123,7 @@ mod tests {
     fn hyper_v_leaves_precede_kvm_leaves() {
         let kvm = |function, eax| kvm_cpuid_entry2 { function, eax, ..Default::default() };
         let mut cpuid = vec![kvm(1, 7), kvm(FIRST, FIRST + 1), kvm(FIRST + 1, 99)];
-        show(&mut cpuid, 4, MachineVersion::LATEST);
+        show(&mut cpuid, 4, MachineVersion::LATEST, &[]);
         let eax =
             |leaf| cpuid.iter().filter(|e| e.function == leaf).map(|e| e.eax).collect::<Vec<_>>();
         assert_eq!(eax(1), [7]);
@@ -119,13 +135,18 @@ mod tests {
     }
 
     #[test]
-    fn hints_begin_with_version_4() {
-        let recommendations = [3, 4].map(|number| {
+    fn hints_follow_the_machine_version_and_the_switches() {
+        let recommendations = |number: u32, disabled: &[HyperVHint]| {
             let mut cpuid = Vec::new();
-            show(&mut cpuid, 4, MachineVersion::from(number));
-            (cpuid[4].function, cpuid[4].eax, cpuid[4].ebx)
-        });
-        assert_eq!(recommendations, [(0x4000_0004, 0x28, u32::MAX), (0x4000_0004, 0x62c, 0xfff)]);
+            show(&mut cpuid, 4, number.into(), disabled);
+            assert_eq!(cpuid[4].function, 0x4000_0004);
+            (cpuid[4].eax, cpuid[4].ebx)
+        };
+        let expected = [(0x28, u32::MAX), (0x62c, 0xfff), (0x624, 0xfff)];
+        assert_eq!([3, 4, 5].map(|number| recommendations(number, &[])), expected);
+        assert_eq!(recommendations(4, &[HyperVHint::TlbFlush]), (0x628, 0xfff));
+        let others = [HyperVHint::Ipi, HyperVHint::Spinlocks];
+        assert_eq!(recommendations(5, &others), (0x224, u32::MAX));
     }
 
     #[test]

@@ -20,6 +20,8 @@ mod error;
 pub mod generation;
 mod host_devices;
 mod hyper_v;
+mod interfaces;
+mod interval_timer;
 mod notify_exit;
 mod pc_devices;
 mod priority_boost;
@@ -40,27 +42,28 @@ use std::time::Instant;
 use drover_proto::v1::CpuFeatures;
 use drover_vmm_api::config::{DomainConfig, FirmwareConfig};
 use drover_vmm_api::cpu::cpu_features;
-use kvm_bindings::{KVM_PIT_SPEAKER_DUMMY, kvm_cpuid_entry2, kvm_pit_config};
+use kvm_bindings::kvm_cpuid_entry2;
 use kvm_ioctls::VmFd;
 use uuid::Uuid;
 use vmm_sys_util::eventfd::EventFd;
 
 use crate::console::Console;
-use crate::firmware::{self, PcPorts, Rom, VariableFlash};
+use crate::firmware::{self, Rom, VariableFlash};
 use crate::guest_agent::GuestAgent;
 use crate::memory::{DirtyPages, DirtyTracker, GuestMemory, KvmDirtyLog, LOW_RAM_END, Layout};
 use crate::migratable::{MigratableDisk, MigratableError, MigratableVm, RestorePurpose, Shape};
-use crate::pci::{self, Chipset, HotPlug, KvmWiring, PciBus, Wiring};
+use crate::pci::{self, Chipset, HotPlug, KvmWiring, PciBus, PinLines, Wiring};
 use crate::platform::hot_add::HotAdd;
 use crate::platform::ports;
 use crate::platform::power::Power;
 use crate::serial::SerialPort;
 use crate::state::{self, MachineState, StateSection, kind};
+use crate::tpm::Tpm;
 use crate::virtio::balloon::Balloon;
 use crate::virtio::console::{Port, VirtioConsole};
 use crate::virtio::net::NetCounters;
 use crate::virtio::rng::Rng;
-use crate::virtio::{DeviceHandle, VirtioDevice, VirtioPci};
+use crate::virtio::{DeviceHandle, LegacySupport, VirtioDevice, VirtioPci};
 use crate::xen::{Device, SHARED_PAGES};
 use crate::{acpi, loader, smbios};
 use clock::{StoppedClock, UptimeClock};
@@ -91,6 +94,9 @@ pub struct Machine {
     device_handles: Vec<Arc<DeviceHandle>>,
     /// The disks, in configuration order.
     disks: Vec<disks::DiskAttachment>,
+    /// The virtio interfaces, in configuration order.
+    interfaces: Vec<Arc<VirtioPci>>,
+    legacy: Option<LegacySupport>,
     guest_agent: Option<Arc<GuestAgent>>,
     generation: Option<Generation>,
     /// Hypervisor state; only for Xen guests.
@@ -161,8 +167,7 @@ impl Machine {
         };
         kvm("placing the task state segment", vm.set_tss_address(task_state as usize))?;
         kvm("creating the interrupt controllers", vm.create_irq_chip())?;
-        let pit = kvm_pit_config { flags: KVM_PIT_SPEAKER_DUMMY, ..Default::default() };
-        kvm("creating the interval timer", vm.create_pit2(pit))?;
+        kvm("creating the interval timer", interval_timer::create(&vm, config.machine()))?;
         let rom_bytes = rom.as_ref().map_or(0, Rom::bytes);
         let boot_bytes = config.size_at_boot().memory_bytes;
         let ram = Layout::new(boot_bytes).grown_to(config.memory_bytes);
@@ -185,8 +190,11 @@ impl Machine {
         let xen = xen.transpose()?;
         let serial =
             SerialPort::new(console, interrupt(&vm, "the serial port", ports::SERIAL_LINE)?);
-        let line = |number| Box::new(KvmLine { vm: Arc::clone(&vm), number });
-        let power = Power::new(line(ports::SCI_LINE));
+        let power = Power::new(KvmLine::boxed(&vm, ports::SCI_LINE));
+        let legacy = config.machine().has_legacy_virtio().then(|| LegacySupport {
+            pins: PinLines::new(|number| KvmLine::boxed(&vm, number)),
+            is_transitional: config.has_transitional_devices(),
+        });
         let wiring: Arc<dyn Wiring> = Arc::new(KvmWiring::new(Arc::clone(&vm)));
         let hot_plug = HotPlug::new(
             interrupt(&vm, "the hot-plug registers", ports::HOT_PLUG_LINE)?,
@@ -203,7 +211,8 @@ impl Machine {
         let mut counters = Vec::new();
         let mut add = |device: Box<dyn VirtioDevice>, slot: Option<u8>, name: String| {
             let slot = slot.unwrap_or_else(|| pci.next_slot());
-            let made = VirtioPci::new(device, slot, memory.clone(), Arc::clone(&wiring));
+            let made =
+                VirtioPci::new(device, slot, memory.clone(), Arc::clone(&wiring), legacy.as_ref());
             // Devices start paused, like the machine.
             let function = made
                 .and_then(|function| function.pause().map_err(io::Error::other).map(|()| function))
@@ -216,7 +225,7 @@ impl Machine {
             device_handles.push(Arc::clone(function.handle()));
             Ok::<_, MachineError>(function)
         };
-        let mut by_xen = Vec::new();
+        let (mut by_xen, mut interfaces) = (Vec::new(), Vec::new());
         for (index, interface) in config.interfaces.iter().enumerate() {
             let net = host.net(config, index)?;
             if mode == StartMode::Successor && !host.is_inherited(index) {
@@ -225,7 +234,10 @@ impl Machine {
             counters.push(net.counters());
             let at = format!("interfaces[{index}]");
             match &xen {
-                None => drop(add(Box::new(net), interface.slot, at)?),
+                None => {
+                    pci.skip(if interface.slot.is_none() { interface.gap } else { 0 });
+                    interfaces.push(add(Box::new(net), interface.slot, at)?);
+                }
                 Some(xen) => {
                     let added = xen.add_device(Device::interface(index as u32), Box::new(net));
                     by_xen
@@ -242,8 +254,7 @@ impl Machine {
                 disks.push(attachment);
                 continue;
             }
-            let mut blk = disks::make(&at, &volume, config, &memory)?;
-            blk.set_limits(disk.limits, Instant::now());
+            let blk = disks::make(&at, &volume, disk, config, &memory)?;
             volumes.push(volume);
             disks.push(match &xen {
                 None => disks::DiskAttachment::Pci(add(Box::new(blk), disk.slot, at)?),
@@ -286,14 +297,11 @@ impl Machine {
             }
             None => None,
         };
-        let zone = config.zone()?;
-        let pc = rom.is_some().then(|| {
-            let clock = UptimeClock(Arc::clone(&vm));
-            let clock = Box::new(move || clock.uptime().unwrap_or_default());
-            let pc = PcPorts::new(&memory, config.vcpus, clock, zone, line(ports::KEYBOARD_LINE));
-            Arc::new(pc.with_clock_offset(config.clock_offset_seconds.unwrap_or(0)))
-        });
-        let mut flash = None;
+        let pc =
+            rom.is_some().then(|| pc_devices::legacy_ports(config, &vm, &memory)).transpose()?;
+        let has_hpet = rom.is_some() && config.machine().has_pc_timers();
+        let hpet = has_hpet.then(|| pc_devices::hpet(&vm)).transpose()?;
+        let (mut flash, mut tpm) = (None, None);
         if let Some(at) = rom.as_ref().and_then(Rom::variables) {
             let store = match config.active_firmware() {
                 Some(FirmwareConfig::Uefi(uefi)) => uefi.store.as_ref(),
@@ -302,6 +310,7 @@ impl Machine {
             let store = store.map(|disk| disks::open("firmware.uefi.store", disk, mode, host));
             volumes.extend(store.transpose()?);
             let store = volumes.get(disks.len()).map(|disk| Arc::clone(&disk.volume));
+            tpm = pc_devices::tpm(config, host, store.clone())?;
             flash = Some(VariableFlash::new(memory.clone(), at, store));
         }
         by_xen.extend(disks.iter().filter_map(disks::DiskAttachment::by_xen).cloned());
@@ -316,6 +325,8 @@ impl Machine {
             vga,
             usb,
             flash,
+            hpet,
+            tpm,
             xen: xen.clone(),
         });
 
@@ -334,6 +345,8 @@ impl Machine {
             devices,
             device_handles,
             disks,
+            interfaces,
+            legacy,
             guest_agent,
             generation,
             xen,
@@ -376,6 +389,9 @@ impl Machine {
             is_pc: false,
             version: self.config.machine(),
             named_slots: self.config.interface_slots(),
+            interface_slots: self.interface_slots(),
+            boot_bytes,
+            has_tpm: self.devices.tpm.is_some(),
         };
         if let (Some(rom), Some(pc), Some(firmware)) =
             (self.rom.take(), &self.devices.pc, self.config.active_firmware())
@@ -385,6 +401,8 @@ impl Machine {
             hardware.pci_windows = (start, pci::WINDOWS.end);
             rom.write(&self.memory)?;
             self.devices.flash.as_ref().map_or(Ok(()), VariableFlash::load)?;
+            let started = self.devices.tpm.iter().try_for_each(Tpm::power_on);
+            started.map_err(|source| MachineError::Device { device: "the TPM".into(), source })?;
             let slots: Vec<_> = self.disks.iter().map(disks::DiskAttachment::slot).collect();
             let devices = firmware::boot_paths(&self.config, &slots);
             let mut files = firmware::files::files(&hardware, boot_bytes, &devices);
@@ -406,6 +424,10 @@ impl Machine {
 
     /// Pauses the devices. If any of them fails to pause, the machine is resumed.
     fn pause_devices(&self) -> Result<(), MigratableError> {
+        if let Err(error) = self.devices.tpm.iter().try_for_each(Tpm::pause) {
+            self.run_vcpus();
+            return Err(step("pausing the guest", error));
+        }
         for (index, device) in self.device_handles.iter().enumerate() {
             if let Err(error) = device.pause() {
                 for paused in &self.device_handles[..index] {
@@ -460,6 +482,7 @@ impl Machine {
         sections.push(self.devices.serial.save());
         sections.extend(self.devices.pc.iter().flat_map(|pc| pc.save()));
         sections.extend(self.devices.flash.iter().map(VariableFlash::save));
+        sections.extend(self.devices.hpet.iter().map(|hpet| hpet.with(|hpet| hpet.save())));
         sections.extend(self.devices.hot_add.iter().map(HotAdd::save));
         sections.extend(self.devices.pci.save());
         Ok(())
@@ -471,6 +494,8 @@ impl Machine {
         self.devices.pc.iter().try_for_each(|pc| pc.restore(state)).map_err(mismatch)?;
         let mut flash = self.devices.flash.iter();
         flash.try_for_each(|flash| flash.restore(state)).map_err(mismatch)?;
+        let mut hpet = self.devices.hpet.iter();
+        hpet.try_for_each(|hpet| hpet.with(|hpet| hpet.restore(state))).map_err(mismatch)?;
         self.devices.hot_add.iter().try_for_each(|added| added.restore(state)).map_err(mismatch)?;
         self.devices.pci.restore(state)?;
         Ok(())
@@ -589,6 +614,8 @@ impl MigratableVm for Machine {
         self.pause_devices()?;
         self.xen.iter().for_each(|xen| xen.pause());
         self.devices.usb.iter().for_each(|usb| usb.pause());
+        self.devices.pc.iter().for_each(|pc| pc.pause());
+        self.devices.hpet.iter().for_each(|hpet| hpet.set_paused(true));
         self.paused = true;
         if self.ended.load(Ordering::SeqCst) {
             // The saved state does not record an exit, so a restored machine would keep running.
@@ -614,6 +641,7 @@ impl MigratableVm for Machine {
         }
         self.devices.serial.resume();
         self.devices.pc.iter().for_each(|pc| pc.resume());
+        self.devices.hpet.iter().for_each(|hpet| hpet.set_paused(false));
         self.devices.usb.iter().for_each(|usb| usb.resume());
         self.devices.pci.hot_plug().resume();
         self.devices.hot_add.iter().for_each(HotAdd::notify);
@@ -641,6 +669,9 @@ impl MigratableVm for Machine {
         }
         let vcpus = began.elapsed();
         self.save_devices(&mut sections)?;
+        // A rehearsal leaves the TPM out, as it may be busy.
+        let tpm = self.devices.tpm.as_ref().map(Tpm::save).transpose();
+        sections.extend(tpm.map_err(|error| step("saving the TPM", error))?);
         if let Some(xen) = &self.xen {
             sections.extend(xen.save(true)?);
         }
@@ -698,6 +729,9 @@ impl MigratableVm for Machine {
             vcpu.wait()??;
         }
         restored?;
+        if !matches!(purpose, RestorePurpose::Rehearsal) {
+            self.devices.tpm.iter().try_for_each(|tpm| tpm.restore(&state)).map_err(mismatch)?;
+        }
         self.xen.iter().try_for_each(|xen| xen.restore(&state))?;
         let vcpus = began.elapsed();
         vm_state::restore(&self.vm, &state)?;

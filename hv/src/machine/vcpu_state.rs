@@ -36,6 +36,8 @@ const MSR_TSC: u32 = 0x10;
 const MSR_MISC_ENABLE: u32 = 0x1a0;
 const MSR_MTRR_DEFAULT_TYPE: u32 = 0x2ff;
 const MSR_TSC_DEADLINE: u32 = 0x6e0;
+/// Enables asynchronous page faults, whose interrupt vector is in another MSR.
+const MSR_ASYNC_FAULTS: u32 = 0x4b56_4d02;
 
 /// An operation on a vCPU that failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -112,6 +114,9 @@ pub(super) fn set_model(
 ) -> Result<(), VcpuStateError> {
     if !host.has_tsc_of(model) {
         check("setting the TSC frequency", fd.set_tsc_khz(model.tsc_khz))?;
+        // KVM keeps the offset that it chose for the host's frequency, so the scaled counter would
+        // begin anywhere. Writing 0 also synchronizes it with the vCPU that was set before.
+        set_msrs(fd, &[entry(MSR_TSC, 0)])?;
     }
     set_msrs(fd, &[entry(MSR_ARCH_CAPABILITIES, model.arch_capabilities)])
 }
@@ -323,11 +328,11 @@ fn read_cpuid(fields: &mut Decoder<'_>) -> Result<Vec<kvm_cpuid_entry2>, StateEr
     (0..count).map(|_| read(fields, "vcpu cpuid")).collect()
 }
 
-/// Sorts the TSC to the front and its deadline to the end.
+/// Sorts the TSC to the front, and the MSRs that can raise an interrupt to the end.
 fn in_order(mut msrs: Vec<kvm_msr_entry>) -> Vec<kvm_msr_entry> {
     msrs.sort_by_key(|msr| match msr.index {
         MSR_TSC => 0,
-        MSR_TSC_DEADLINE => 2,
+        MSR_TSC_DEADLINE | MSR_ASYNC_FAULTS => 2,
         _ => 1,
     });
     msrs

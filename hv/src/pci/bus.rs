@@ -15,8 +15,16 @@ const ADDRESS_ENABLE: u32 = 1 << 31;
 
 /// A function on the bus. Calls come from any vCPU's thread.
 pub trait PciFunction: Send + Sync {
-    /// The memory window (BAR 0) as `(start, bytes)`, if the guest has enabled it.
+    /// The memory window as `(start, bytes)`, if the guest has enabled it.
     fn window(&self) -> Option<(u64, u64)>;
+    /// The same for the ports that the bus routes to the function.
+    fn ports(&self) -> Option<(u64, u64)> {
+        None
+    }
+    /// Handles a read of those ports.
+    fn read_ports(&self, _offset: u64, _data: &mut [u8]) {}
+    /// Handles a write to those ports.
+    fn write_ports(&self, _offset: u64, _data: &[u8]) {}
     /// Handles a read of configuration space: 1, 2 or 4 bytes within a word.
     fn read_config(&self, offset: usize, data: &mut [u8]);
     /// Handles a write to configuration space: 1, 2 or 4 bytes within a word.
@@ -44,7 +52,7 @@ pub struct PciBus {
     /// Slots that the state to be restored does not have, one bit each.
     inserted: AtomicU32,
     /// Slots that [`Self::next_slot`] skips, one bit each.
-    reserved: u32,
+    reserved: AtomicU32,
 }
 
 type Functions = [Option<Arc<dyn PciFunction>>; SLOTS as usize];
@@ -77,7 +85,7 @@ impl PciBus {
             further,
             hot_plug,
             inserted: AtomicU32::new(0),
-            reserved: 0,
+            reserved: AtomicU32::new(0),
         }
     }
 
@@ -93,12 +101,19 @@ impl PciBus {
 
     /// Keeps these slots, one bit each, for functions that ask for them.
     pub fn reserve(&mut self, slots: u32) {
-        self.reserved = slots;
+        *self.reserved.get_mut() = slots;
+    }
+
+    /// Leaves the next `count` slots empty.
+    pub fn skip(&self, count: u32) {
+        for _ in 0..count {
+            self.reserved.fetch_or(1 << self.next_slot(), Ordering::SeqCst);
+        }
     }
 
     /// The first slot that is neither taken nor reserved.
     pub fn next_slot(&self) -> u8 {
-        (self.slots() | self.reserved).trailing_ones() as u8
+        (self.slots() | self.reserved.load(Ordering::SeqCst)).trailing_ones() as u8
     }
 
     /// Puts a function into a slot.
@@ -142,7 +157,8 @@ impl PciBus {
     /// Handles a read of a port; false when the port does not belong to the bus.
     pub fn read_port(&self, port: u16, data: &mut [u8]) -> bool {
         if !(CONFIG_PORT_START..CONFIG_PORT_END).contains(&port) {
-            return false;
+            let found = self.at(port.into(), data.len(), |function| function.ports());
+            return found.map(|(function, offset)| function.read_ports(offset, data)).is_some();
         }
         data.fill(0xff);
         let offset = usize::from(port - CONFIG_PORT_START);
@@ -161,7 +177,8 @@ impl PciBus {
     /// Handles a write to a port; false when the port does not belong to the bus.
     pub fn write_port(&self, port: u16, data: &[u8]) -> bool {
         if !(CONFIG_PORT_START..CONFIG_PORT_END).contains(&port) {
-            return false;
+            let found = self.at(port.into(), data.len(), |function| function.ports());
+            return found.map(|(function, offset)| function.write_ports(offset, data)).is_some();
         }
         let offset = usize::from(port - CONFIG_PORT_START);
         match (offset, data) {
@@ -199,7 +216,7 @@ impl PciBus {
 
     /// Handles a read of an address; false when no function is there.
     pub fn read_memory(&self, address: u64, data: &mut [u8]) -> bool {
-        match self.at(address, data.len()) {
+        match self.at(address, data.len(), |function| function.window()) {
             Some((function, offset)) => function.read_window(offset, data),
             None => return false,
         }
@@ -208,18 +225,23 @@ impl PciBus {
 
     /// Handles a write to an address; false when no function is there.
     pub fn write_memory(&self, address: u64, data: &[u8]) -> bool {
-        match self.at(address, data.len()) {
+        match self.at(address, data.len(), |function| function.window()) {
             Some((function, offset)) => function.write_window(offset, data),
             None => return false,
         }
         true
     }
 
-    fn at(&self, address: u64, length: usize) -> Option<(Arc<dyn PciFunction>, u64)> {
+    fn at(
+        &self,
+        address: u64,
+        length: usize,
+        range: impl Fn(&dyn PciFunction) -> Option<(u64, u64)>,
+    ) -> Option<(Arc<dyn PciFunction>, u64)> {
         let functions = self.functions.read();
         let further = self.further.iter().map(|(_, function)| function);
         functions.iter().flatten().chain(further).find_map(|function| {
-            let (start, bytes) = function.window()?;
+            let (start, bytes) = range(function.as_ref())?;
             let offset = address.checked_sub(start)?;
             let within = offset.checked_add(length as u64)? <= bytes;
             within.then(|| (Arc::clone(function), offset))

@@ -3,7 +3,7 @@
 //!
 //! The chipset is Intel's 440FX with a PIIX3 and PIIX4 power management, as in QEMU's `pc`.
 //! Firmware can write the registers, but they have no effect: all memory is writable from the
-//! start, PCI interrupts are MSI-X only, and the power management ports are fixed.
+//! start, PCI interrupts have fixed routes, and the power management ports are fixed.
 
 use parking_lot::Mutex;
 

@@ -16,7 +16,7 @@ pub mod command {
     pub const MEMORY: u16 = 1 << 1;
     /// The function may access memory and raise MSIs.
     pub const BUS_MASTER: u16 = 1 << 2;
-    /// Legacy interrupts are disabled (the function has none).
+    /// The function's interrupt pin is disabled.
     pub const INTX_DISABLE: u16 = 1 << 10;
 }
 
@@ -34,6 +34,7 @@ mod register {
     pub(super) const SUBSYSTEM: usize = 0x2e;
     pub(super) const CAPABILITIES: usize = 0x34;
     pub(super) const INTERRUPT_LINE: usize = 0x3c;
+    pub(super) const INTERRUPT_PIN: usize = 0x3d;
 }
 /// Status register: there is a list of capabilities.
 const STATUS_CAPABILITIES: u16 = 1 << 4;
@@ -139,6 +140,17 @@ impl ConfigSpace {
         self.allow(register::BAR0 + 4 * index, &(!(bytes - 1)).to_le_bytes());
     }
 
+    /// Declares that the function uses interrupt pin A.
+    pub fn add_pin(&mut self) {
+        self.put(register::INTERRUPT_PIN, &[1]);
+    }
+
+    /// Adds the status bit of a pending pin interrupt to the bytes of a read at `offset`.
+    pub fn show_pending_pin(offset: usize, data: &mut [u8]) {
+        let status = register::STATUS.checked_sub(offset).and_then(|at| data.get_mut(at));
+        status.into_iter().for_each(|byte| *byte |= 1 << 3);
+    }
+
     /// Lets the guest enable the function's I/O space.
     pub fn allow_ports(&mut self) {
         self.writable[register::COMMAND] |= command::PORTS as u8;
@@ -236,7 +248,8 @@ impl ConfigSpace {
         Ok(())
     }
 
-    /// Appends the MSI-X capability; table and pending bit array lie at these offsets of BAR 0.
+    /// Appends the MSI-X capability; table and pending bit array lie at these offsets, whose lowest
+    /// three bits select the BAR.
     pub fn add_msix(&mut self, vectors: u16, table_offset: u32, pending_offset: u32) -> u8 {
         let mut body = Vec::with_capacity(MSIX_CAPABILITY_BYTES - 2);
         body.extend_from_slice(&(vectors - 1).to_le_bytes());

@@ -98,6 +98,13 @@ impl HotPlug {
         self.raise();
     }
 
+    /// Asks the guest to stop using the function in a slot that it cannot eject. Linux then removes
+    /// the function, but has no way to report that.
+    pub fn request_release(&self, slot: u8) {
+        self.registers().down |= 1 << slot;
+        self.raise();
+    }
+
     /// Cancels a removal request. Returns false when it is too late, as the guest has ejected the
     /// function.
     pub fn cancel_removal(&self, slot: u8) -> bool {
@@ -197,7 +204,7 @@ impl HotPlug {
         if let Some(fields) = fields {
             restored = Registers {
                 up: slots(fields, "pci slots up")?,
-                down: slots(fields, "pci slots down")?,
+                down: fields.u32("pci slots down")?,
                 asked: slots(fields, "pci slots asked")?,
                 ejected: slots(fields, "pci slots ejected")?,
             };

@@ -1,11 +1,12 @@
-//! PCI: one bus with a `chipset` and functions with at most one window of registers (BAR 0) each.
+//! PCI: one bus with a `chipset` and functions with at most one window of registers in memory each.
 //!
 //! A guest accesses configuration space through mechanism #1 (ports 0xcf8 to 0xcff) and a
 //! function's registers through its BAR. [`PciBus`] routes both to the [`PciFunction`]. The VMM
 //! assigns the BARs. Firmware reassigns them, and a guest may move them: Linux does so with those
 //! of functions that are inserted while it runs ([`HotPlug`]).
 //!
-//! Interrupts are MSI-X only ([`Msix`]): each vector is an eventfd, which KVM turns into a message.
+//! Interrupts are MSI-X ([`Msix`]): each vector is an eventfd, which KVM turns into a message. From
+//! machine version 5, virtio functions also have a [`Pin`], for drivers that do not enable MSI-X.
 //! All that needs KVM is behind the trait [`Wiring`], so that unit tests run without it.
 //!
 //! A hot-plug disk's slot is stored with the domain, so that it is the same on each host to which
@@ -17,6 +18,7 @@ mod config;
 mod hot_plug;
 mod kvm;
 mod msix;
+mod pin;
 #[cfg(test)]
 pub(crate) mod tests;
 mod wiring;
@@ -28,6 +30,7 @@ pub use drover_vmm_api::config::HOT_PLUG_SLOTS;
 pub use hot_plug::{HotPlug, REGISTER_BYTES as HOT_PLUG_REGISTER_BYTES};
 pub use kvm::KvmWiring;
 pub use msix::{MSIX_CAPABILITY_BYTES, Msix};
+pub use pin::{Pin, PinLines, pin_line};
 pub use wiring::{MsiMessage, Wiring};
 
 /// Start of the range in which the VMM assigns BARs. For direct kernel boot, the ACPI tables
@@ -46,6 +49,12 @@ pub const CONFIG_PORT_END: u16 = 0xd00;
 pub const SLOTS: u8 = 32;
 /// Size of each function's window, bytes.
 pub const WINDOW_BYTES: u64 = 0x8000;
+/// The number of ports of a function that has any.
+pub const PORT_BYTES: u16 = 0x80;
+/// Power-on address of a slot's ports.
+pub const fn ports_start(slot: u8) -> u16 {
+    0xc000 + slot as u16 * PORT_BYTES
+}
 /// Power-on address of a slot's BAR. BARs are 1 MiB apart to make dumps easy to read.
 pub const fn window_start(slot: u8) -> u64 {
     MMIO_START + ((slot as u64) << 20)

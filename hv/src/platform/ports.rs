@@ -59,6 +59,14 @@ pub const RESET_BIT: u8 = 0x04;
 /// The real-time clock's index register; its data register is the next port.
 pub const RTC_INDEX: u16 = 0x70;
 
+/// The real-time clock's interrupt line.
+pub const RTC_LINE: u32 = 8;
+
+/// The lines that the interrupt pins of PCI functions share.
+pub const PCI_LINES: [u32; 4] = [16, 17, 18, 19];
+/// The lines to which the HPET's timers can be routed, the same as in Intel's chipsets.
+pub const HPET_LINES: [u32; 4] = [20, 21, 22, 23];
+
 /// The keyboard controller's data port.
 pub const KEYBOARD_DATA: u16 = 0x60;
 /// The keyboard controller's command port, another way to reset a PC.

@@ -69,7 +69,16 @@ impl Guest {
     pub(super) fn new(width: u32, height: u32) -> Self {
         let memory = memory::create(16 << 20).unwrap();
         let clock = Box::new(|| Duration::ZERO);
-        let pc = Arc::new(PcPorts::new(&memory, 1, clock, TimeZone::utc(), Box::new(NoLine)));
+        let pc = Arc::new(
+            PcPorts::new(
+                &memory,
+                1,
+                clock,
+                crate::firmware::cmos::Cmos::new(1, TimeZone::utc()),
+                Box::new(NoLine),
+            )
+            .unwrap(),
+        );
         pc.fw_cfg.set_files(vec![(RAMFB, mode::file(START, width, height, 0))]);
         Self { memory, pc, width, height, console: None, reports: Arc::default() }
     }

@@ -77,8 +77,14 @@ pub const VGA: SectionKind = kind(32, "vga");
 /// The USB controller with its tablet.
 pub const XHCI: SectionKind = kind(33, "xhci");
 
+/// The high precision event timer.
+pub const HPET: SectionKind = kind(34, "hpet");
+
+/// The TPM: its registers, and the emulator's permanent and volatile state.
+pub const TPM: SectionKind = kind(35, "tpm");
+
 /// All known kinds.
-pub const ALL: [SectionKind; 25] = [
+pub const ALL: [SectionKind; 27] = [
     VM,
     VCPU,
     IRQCHIP,
@@ -104,6 +110,8 @@ pub const ALL: [SectionKind; 25] = [
     IDE,
     VGA,
     XHCI,
+    HPET,
+    TPM,
 ];
 
 impl SectionKind {

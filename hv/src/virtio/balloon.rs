@@ -42,6 +42,7 @@ impl VirtioDevice for Balloon {
     fn kind(&self) -> DeviceKind {
         DeviceKind {
             number: 5,
+            transitional_id: None,
             name: "balloon",
             class: ClassCode(0xff, 0x00, 0x00),
             section: kind::VIRTIO_BALLOON,

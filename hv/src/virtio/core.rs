@@ -19,6 +19,8 @@ const VIOLATIONS_LOGGED_MAX: u32 = 8;
 pub(super) mod status {
     pub(crate) const DRIVER_OK: u8 = 4;
     pub(crate) const FEATURES_OK: u8 = 8;
+    /// A reserved bit that drivers do not see: a legacy driver has used the device before DRIVER_OK.
+    pub(crate) const STARTED_EARLY: u8 = 32;
     pub(crate) const NEEDS_RESET: u8 = 64;
     pub(crate) const FAILED: u8 = 128;
 }
@@ -170,7 +172,9 @@ impl Core {
         inner.paused = false;
         inner.check_all_queues = true;
         let raise = std::mem::take(&mut inner.restored) && inner.is_live();
-        if raise {
+        // A pin's interrupts are in the ISR, and cannot be lost.
+        self.interrupt.update_pin();
+        if raise && !self.interrupt.uses_pin() {
             for queue in &inner.queues {
                 self.interrupt.raise_queue(queue.vector);
             }
@@ -191,10 +195,14 @@ impl Core {
 }
 
 impl TransportState {
-    /// Whether the driver has set DRIVER_OK and has not broken the specification since.
+    /// Whether the driver has started the device.
+    pub(super) fn is_started(&self) -> bool {
+        self.status & (status::DRIVER_OK | status::STARTED_EARLY) != 0
+    }
+
+    /// Whether the driver has started the device and has not broken the specification since.
     pub(super) fn is_live(&self) -> bool {
-        self.status & (status::DRIVER_OK | status::NEEDS_RESET | status::FAILED)
-            == status::DRIVER_OK
+        self.is_started() && self.status & (status::NEEDS_RESET | status::FAILED) == 0
     }
 
     /// Whether the worker has to serve the device: it is live, or its reset waits for requests.

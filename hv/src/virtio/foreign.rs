@@ -12,6 +12,9 @@ use super::{DeviceHandle, Interrupt, Segment, VirtioDevice};
 use crate::memory::GuestMemory;
 use crate::state::{self, MachineState, StateError, StateSection};
 
+/// Foreign rings present the requests of a modern driver.
+const MODERN: u64 = 1 << virtio_bindings::virtio_config::VIRTIO_F_VERSION_1;
+
 /// A ring that presents its requests as virtio descriptor chains and translates the results into
 /// its own responses. An error describes the guest's protocol violation and stops the device.
 pub(crate) trait ForeignRing: Send + Debug {
@@ -80,7 +83,7 @@ impl DeviceHandle {
     pub(crate) fn connect(&self, queues: Vec<ForeignQueue>, features: u64) {
         let mut inner = self.core.lock();
         inner.attach(queues, features);
-        inner.device.activate(features);
+        inner.device.activate(features | MODERN);
         inner.check_all_queues = true;
         drop(inner);
         self.core.wake();
@@ -122,7 +125,7 @@ impl DeviceHandle {
         inner.reset(&self.core);
         let features = connected.map(|(queues, features)| {
             inner.attach(queues, features);
-            features
+            features | MODERN
         });
         let kind = inner.device.kind();
         let section = state::find(state, kind.section, number)?;

@@ -51,7 +51,7 @@ pub use handle::DeviceHandle;
 pub(crate) use interrupt::Events;
 pub use interrupt::Interrupt;
 pub use queue::{GuestQueue, Segment, Violation};
-pub use transport::VirtioPci;
+pub use transport::{LegacySupport, VirtioPci};
 
 use drover_vmm_api::lease::Lease;
 use vmm_sys_util::eventfd::EventFd;
@@ -67,6 +67,8 @@ pub struct DeviceKind {
     pub number: u16,
     /// The name in thread names and log messages.
     pub name: &'static str,
+    /// The PCI device ID of a transitional device, if legacy drivers are supported.
+    pub transitional_id: Option<u16>,
     /// The PCI class code.
     pub class: ClassCode,
     /// The section of the state image that holds the device's own state.

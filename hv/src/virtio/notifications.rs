@@ -11,7 +11,7 @@ use vmm_sys_util::eventfd::EventFd;
 
 use crate::pci::Wiring;
 
-/// The notification area of BAR 0.
+/// The notification area of the memory window.
 pub(super) const NOTIFY: Range<u64> = 0x3000..0x4000;
 /// Distance between the addresses of two queues (`notify_off_multiplier`).
 pub(super) const NOTIFY_STRIDE: u64 = 4;

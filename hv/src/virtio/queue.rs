@@ -1,8 +1,11 @@
 //! A virtqueue as devices use it. It returns descriptor chains that are complete and lie in guest
 //! memory, or a [`Violation`] of the specification by the guest.
 
+use std::sync::atomic::{Ordering, fence};
+
+use virtio_bindings::virtio_ring::VRING_AVAIL_F_NO_INTERRUPT;
 use virtio_queue::{Queue, QueueOwnedT, QueueState, QueueT};
-use vm_memory::{GuestAddress, GuestMemory as _, Permissions};
+use vm_memory::{Bytes, GuestAddress, GuestMemory as _, Permissions};
 
 use super::Interrupt;
 use super::foreign::ForeignRing;
@@ -236,10 +239,22 @@ impl GuestQueue {
         }
         if std::mem::take(&mut self.completed)
             && self.queue.needs_notification(memory).map_err(|error| self.used(error))?
+            && !self.declines_interrupts(memory)
         {
             interrupt.raise_queue(self.vector);
         }
         Ok(())
+    }
+
+    /// Whether a driver without EVENT_IDX has set the flag that `virtio-queue` ignores.
+    fn declines_interrupts(&self, memory: &GuestMemory) -> bool {
+        if self.queue.event_idx_enabled() {
+            return false;
+        }
+        // The driver clears the flag and then reads the used index.
+        fence(Ordering::SeqCst);
+        let flags = memory.load::<u16>(GuestAddress(self.queue.avail_ring()), Ordering::Relaxed);
+        flags.is_ok_and(|flags| u32::from(flags) & VRING_AVAIL_F_NO_INTERRUPT != 0)
     }
 
     /// Suppresses driver notifications.

@@ -55,7 +55,7 @@ impl TestDriver {
         let wiring = Arc::new(TestWiring::default());
         let sizes = device.queue_sizes().to_vec();
         let lines: Arc<dyn Wiring> = wiring.clone();
-        let device = VirtioPci::new(device, 1, memory.clone(), lines).unwrap();
+        let device = VirtioPci::new(device, 1, memory.clone(), lines, None).unwrap();
         let queues = sizes.len();
         let driver =
             Self { memory, wiring, device, sizes, next: vec![0; queues], seen: vec![0; queues] };
@@ -235,6 +235,7 @@ impl VirtioDevice for Echo {
     fn kind(&self) -> DeviceKind {
         DeviceKind {
             number: 42,
+            transitional_id: Some(0x103f),
             name: "echo",
             class: crate::pci::ClassCode(0xff, 0, 0),
             section: crate::state::kind::VIRTIO_RNG,
@@ -420,7 +421,8 @@ fn a_hot_plugged_function_takes_no_notifications_from_another() {
     const SLOT: u8 = 17;
     let driver = TestDriver::new(Box::new(Echo));
     let (wiring, memory) = (driver.wiring.clone(), driver.memory.clone());
-    let make = |slot| VirtioPci::new(Box::new(Echo), slot, memory.clone(), wiring.clone()).unwrap();
+    let make =
+        |slot| VirtioPci::new(Box::new(Echo), slot, memory.clone(), wiring.clone(), None).unwrap();
     let wired = || -> Vec<u64> {
         wiring.io_events.lock().unwrap().iter().map(|(_, address)| *address).collect()
     };

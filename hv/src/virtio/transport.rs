@@ -1,4 +1,7 @@
-//! The virtio-pci transport, modern only (virtio 1.2, 4.1).
+//! The virtio-pci transport (virtio 1.2, 4.1). A transitional function also has the ports of the
+//! `legacy` interface.
+
+mod legacy;
 
 use std::io;
 use std::ops::Deref;
@@ -15,10 +18,13 @@ use super::core::{TransportState, status};
 use super::notifications::{NOTIFY, NOTIFY_STRIDE, Notifications};
 use super::{DeviceHandle, Interrupt, VirtioDevice};
 use crate::memory::GuestMemory;
-use crate::pci::{ConfigSpace, Identity, Msix, PciFunction, WINDOW_BYTES, Wiring, window_start};
+use crate::pci::{
+    Bar, ConfigSpace, Identity, Msix, PORT_BYTES, PciFunction, PinLines, WINDOW_BYTES, Wiring,
+    command, ports_start, window_start,
+};
 use crate::state::{self, Encoder, MachineState, StateError, StateSection, kind};
 
-/// Offsets of the structures in BAR 0.
+/// Offsets of the structures in the memory window.
 mod window {
     use std::ops::Range;
     pub(super) const COMMON: Range<u64> = 0..0x40;
@@ -42,6 +48,15 @@ mod cfg_type {
     pub(super) const PCI: u8 = 5;
 }
 
+/// The support for old drivers in machine version 5.
+#[derive(Debug, Clone)]
+pub struct LegacySupport {
+    /// The lines of the functions' interrupt pins.
+    pub pins: PinLines,
+    /// Whether disks and interfaces are transitional.
+    pub is_transitional: bool,
+}
+
 /// A virtio device as a PCI function.
 pub struct VirtioPci {
     handle: Arc<DeviceHandle>,
@@ -54,6 +69,7 @@ pub struct VirtioPci {
     pci_cap: usize,
     msix_cap: usize,
     features: u64,
+    is_transitional: bool,
 }
 
 impl std::fmt::Debug for VirtioPci {
@@ -80,27 +96,48 @@ impl VirtioPci {
         slot: u8,
         memory: GuestMemory,
         wiring: Arc<dyn Wiring>,
+        legacy: Option<&LegacySupport>,
     ) -> io::Result<Self> {
         let device_kind = device.kind();
         let queues = device.queue_sizes().len();
         let features = device.features() | RING_FEATURES;
         // One vector for each queue, one for configuration changes.
         let msix = Arc::new(Msix::new(Arc::clone(&wiring), queues as u16 + 1)?);
-        let interrupt = Interrupt::new(Arc::clone(&msix));
+        let interrupt = Interrupt::new(Arc::clone(&msix), legacy.map(|it| it.pins.pin(slot)));
         let handle = Arc::new(DeviceHandle::new(device, slot.into(), memory, interrupt)?);
-        let identity = Identity {
-            vendor: PCI_VENDOR,
-            device: 0x1040 + device_kind.number,
-            revision: 1,
-            class: device_kind.class,
-            subsystem: (PCI_VENDOR, 0x1100),
+        let transitional_id =
+            device_kind.transitional_id.filter(|_| legacy.is_some_and(|it| it.is_transitional));
+        let (device, revision, subsystem) = match transitional_id {
+            Some(id) => (id, 0, device_kind.number),
+            None => (0x1040 + device_kind.number, 1, 0x1100),
         };
-        let window = (window_start(slot) as u32, WINDOW_BYTES as u32);
-        let mut config = ConfigSpace::new(identity, Some(window));
-        let (pci_cap, msix_cap) = add_capabilities(&mut config, msix.vectors());
+        let (class, subsystem) = (device_kind.class, (PCI_VENDOR, subsystem));
+        let identity = Identity { vendor: PCI_VENDOR, device, revision, class, subsystem };
+        let (mut config, is_transitional) =
+            (ConfigSpace::new(identity, None), transitional_id.is_some());
+        let (start, bytes) = (window_start(slot) as u32, WINDOW_BYTES as u32);
+        let bar = window_bar(is_transitional);
+        config.add_bar(bar.into(), Bar::Memory { start, bytes, prefetchable: false });
+        if is_transitional {
+            config.add_bar(0, Bar::Ports { start: ports_start(slot), bytes: PORT_BYTES });
+        }
+        if legacy.is_some() {
+            config.add_pin();
+        }
+        let (pci_cap, msix_cap) = add_capabilities(&mut config, bar, msix.vectors());
         let config = Mutex::new(config);
         let notifications = Notifications::new(slot, wiring);
-        Ok(Self { handle, msix, config, slot, notifications, pci_cap, msix_cap, features })
+        Ok(Self {
+            handle,
+            msix,
+            config,
+            slot,
+            notifications,
+            pci_cap,
+            msix_cap,
+            features,
+            is_transitional,
+        })
     }
 
     /// The device handle, which can outlive the function's removal from the bus.
@@ -122,15 +159,28 @@ impl VirtioPci {
         self.notifications.wire(&self.core.kicks, Some(window_start(self.slot)));
     }
 
-    /// Registers the notification ioeventfds at the BAR's current address.
+    /// Registers the notification ioeventfds at the BAR's current address, and chooses between the
+    /// pin and MSI-X.
     fn wire(&self, config: &ConfigSpace) {
-        self.notifications.wire(&self.core.kicks, config.window().map(|(start, _)| start));
+        self.notifications.wire(&self.core.kicks, self.window_in(config).map(|(start, _)| start));
+        let is_disabled = config.command() & command::INTX_DISABLE != 0;
+        self.core.interrupt.enable_pin(!is_disabled && !self.has_msix(config));
+    }
+
+    fn window_in(&self, config: &ConfigSpace) -> Option<(u64, u64)> {
+        config.bar(window_bar(self.is_transitional).into())
+    }
+
+    /// Whether the driver has enabled MSI-X.
+    fn has_msix(&self, config: &ConfigSpace) -> bool {
+        config.u16_at(self.msix_cap + 2) & 1 << 15 != 0
     }
 
     /// Frees the function's interrupt lines and ioeventfds when it is removed from the bus.
     pub fn release(&self) {
         self.notifications.release(&self.core.kicks);
         self.msix.release();
+        self.core.interrupt.acknowledge();
     }
 
     fn config(&self) -> MutexGuard<'_, ConfigSpace> {
@@ -148,14 +198,10 @@ impl VirtioPci {
             if offset == window::ISR.start
                 && let Some(first) = data.first_mut()
             {
-                *first = self.core.interrupt.isr.swap(0, Ordering::SeqCst);
+                *first = self.core.interrupt.acknowledge();
             }
         } else if within(&window::DEVICE) {
-            let config = self.core.lock().device.config();
-            let start = (offset - window::DEVICE.start) as usize;
-            for (at, byte) in (start..).zip(data) {
-                *byte = config.get(at).copied().unwrap_or(0);
-            }
+            copy_out(&self.core.lock().device.config(), offset - window::DEVICE.start, data);
         } else if within(&window::MSIX_TABLE) {
             self.msix.read_table(offset - window::MSIX_TABLE.start, data);
         } else if within(&window::MSIX_PENDING) {
@@ -191,7 +237,7 @@ impl VirtioPci {
         out.u32(word(inner.driver_features, inner.driver_features_select));
         out.u16(interrupt.config_vector.load(Ordering::SeqCst));
         out.u16(inner.queues.len() as u16);
-        out.u8(inner.status);
+        out.u8(inner.status & !status::STARTED_EARLY);
         out.u8(interrupt.generation.load(Ordering::SeqCst));
         out.u16(inner.queue_select);
         if let Some(queue) = inner.queues.get(usize::from(inner.queue_select)) {
@@ -280,7 +326,7 @@ impl VirtioPci {
             return;
         }
         // A driver can only add bits; NEEDS_RESET is set by the device.
-        let mut added = new & !inner.status & !status::NEEDS_RESET;
+        let mut added = new & !inner.status & !(status::NEEDS_RESET | status::STARTED_EARLY);
         if added & status::FEATURES_OK != 0 && !self.accepts(inner.driver_features) {
             added &= !status::FEATURES_OK;
         }
@@ -288,8 +334,14 @@ impl VirtioPci {
         if !negotiated {
             added &= !status::DRIVER_OK;
         }
-        inner.status |= added;
-        if added & status::DRIVER_OK != 0 {
+        self.add_status(inner, added);
+    }
+
+    /// Sets status bits, and activates the device if they start it.
+    fn add_status(&self, inner: &mut TransportState, bits: u8) {
+        let was_started = inner.is_started();
+        inner.status |= bits;
+        if inner.is_started() && !was_started {
             self.activate(inner);
         }
     }
@@ -316,20 +368,21 @@ impl VirtioPci {
     }
 
     /// The offset and length selected in `VIRTIO_PCI_CAP_PCI_CFG`. Only aligned accesses of 1, 2 or
-    /// 4 bytes to BAR 0 are valid.
+    /// 4 bytes to the memory window are valid.
     fn indirect_access(&self, config: &ConfigSpace) -> Option<(u64, usize)> {
         let cap = self.pci_cap;
         let bar = config.u16_at(cap + 4) as u8;
         let (offset, length) = (config.u32_at(cap + 8), config.u32_at(cap + 12) as usize);
         let fits = u64::from(offset) + length as u64 <= WINDOW_BYTES;
         let aligned = matches!(length, 1 | 2 | 4) && offset.is_multiple_of(length as u32);
-        (bar == 0 && fits && aligned).then_some((u64::from(offset), length))
+        (bar == window_bar(self.is_transitional) && fits && aligned)
+            .then_some((u64::from(offset), length))
     }
 }
 
 impl TransportState {
     fn take_features(&mut self, word: u32) {
-        if self.status & status::FEATURES_OK != 0 {
+        if self.status & status::FEATURES_OK != 0 || self.is_started() {
             return;
         }
         let (shift, keep) = match self.driver_features_select {
@@ -341,11 +394,17 @@ impl TransportState {
     }
 }
 
+/// The BAR of the memory window. Legacy drivers expect their ports in BAR 0, and FreeBSD's the MSI-X
+/// table in BAR 1.
+fn window_bar(is_transitional: bool) -> u8 {
+    is_transitional.into()
+}
+
 /// Adds the capabilities; returns the offsets of `VIRTIO_PCI_CAP_PCI_CFG` and of MSI-X.
-fn add_capabilities(config: &mut ConfigSpace, vectors: u16) -> (usize, usize) {
+fn add_capabilities(config: &mut ConfigSpace, bar: u8, vectors: u16) -> (usize, usize) {
     let body = |kind: u8, range: &std::ops::Range<u64>, extra: Option<u32>| {
         let mut out = Encoder::new();
-        out.raw(&[if extra.is_some() { 20 } else { 16 }, kind, 0, 0, 0, 0]);
+        out.raw(&[if extra.is_some() { 20 } else { 16 }, kind, bar, 0, 0, 0]);
         out.u32(range.start as u32);
         out.u32((range.end - range.start) as u32);
         if let Some(extra) = extra {
@@ -361,8 +420,9 @@ fn add_capabilities(config: &mut ConfigSpace, vectors: u16) -> (usize, usize) {
     let pci_cap = add(&body(cfg_type::PCI, &(0..0), Some(0)));
     config.allow(pci_cap + 4, &[0xff]);
     config.allow(pci_cap + 8, &[0xff; 8]);
-    let table = window::MSIX_TABLE.start as u32;
-    let msix_cap = config.add_msix(vectors, table, window::MSIX_PENDING.start as u32);
+    let [table, pending] =
+        [window::MSIX_TABLE, window::MSIX_PENDING].map(|it| it.start as u32 | u32::from(bar));
+    let msix_cap = config.add_msix(vectors, table, pending);
     (pci_cap, usize::from(msix_cap))
 }
 
@@ -389,13 +449,29 @@ fn copy_out(registers: &[u8], offset: u64, data: &mut [u8]) {
 
 impl PciFunction for VirtioPci {
     fn window(&self) -> Option<(u64, u64)> {
-        self.config().window()
+        self.window_in(&self.config())
+    }
+
+    fn ports(&self) -> Option<(u64, u64)> {
+        self.is_transitional.then(|| self.config().bar(0)).flatten()
+    }
+
+    fn read_ports(&self, offset: u64, data: &mut [u8]) {
+        self.read_legacy(offset, data);
+    }
+
+    fn write_ports(&self, offset: u64, data: &[u8]) {
+        self.write_legacy(offset, data);
     }
 
     fn read_config(&self, offset: usize, data: &mut [u8]) {
         let access = {
             let config = self.config();
             config.read(offset, data);
+            let interrupt = &self.core.interrupt;
+            if interrupt.uses_pin() && interrupt.isr.load(Ordering::SeqCst) != 0 {
+                ConfigSpace::show_pending_pin(offset, data);
+            }
             (offset == self.pci_cap + 16).then(|| self.indirect_access(&config)).flatten()
         };
         if let Some((at, length)) = access
@@ -420,6 +496,11 @@ impl PciFunction for VirtioPci {
         };
         if let Some(control) = control {
             self.msix.set_control(control);
+        }
+        self.core.interrupt.update_pin();
+        if self.core.interrupt.uses_pin() {
+            // The kernel can only raise MSI-X vectors.
+            self.core.lock().reclaim(&self.core);
         }
         if let Some((at, length)) = access
             && let Some(data) = data.get(..length)
@@ -505,7 +586,10 @@ impl VirtioPci {
         inner.status = fields.u8("virtio status")?;
         inner.driver_features = fields.u64("virtio features")?;
         let negotiated = inner.status & status::FEATURES_OK != 0;
-        if negotiated && !self.accepts(inner.driver_features) {
+        if negotiated
+            && !self.accepts(inner.driver_features)
+            && !self.accepts_legacy(inner.driver_features)
+        {
             return Err(StateError::value(
                 "virtio features",
                 format_args!("{:#x}", inner.driver_features),

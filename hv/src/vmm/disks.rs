@@ -16,7 +16,9 @@ use drover_proto::vmm::v1::{
     disk,
 };
 use drover_types::FieldError;
-use drover_vmm_api::config::{DiskConfig, DiskLimits, FirmwareConfig, validate_limits};
+use drover_vmm_api::config::{
+    DiskConfig, DiskLimits, DiskTopology, FirmwareConfig, validate_limits,
+};
 
 use super::supervisor::{Supervisor, VmPhase};
 use super::{Reply, VmmError};
@@ -71,6 +73,10 @@ impl Supervisor {
             limits: disk_limits(request.limits.unwrap_or_default())?,
             cd_drive: (request.cd_drive != 0)
                 .then(|| request.cd_drive.try_into().unwrap_or(u8::MAX)),
+            topology: (request.discard_bytes != 0).then_some(DiskTopology {
+                physical_block_bytes: request.physical_block_bytes,
+                discard_bytes: request.discard_bytes,
+            }),
         };
         if disk.serial.is_empty() {
             return Err(FieldError::new("serial", "", "a unique serial number").into());

@@ -97,6 +97,8 @@ pub enum Request {
     SetOnReboot(OnReboot),
     /// Set the CPU cap, in percent.
     SetCpuCap(u32),
+    /// Disconnects the interface with this index.
+    RemoveInterface(u32),
     /// Hand the guest to a new VMM process and exit. Only a failure is answered.
     HandOff(HandOffRequest),
     /// Change the VM generation id.

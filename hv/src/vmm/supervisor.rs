@@ -353,6 +353,7 @@ impl Supervisor {
             Request::AttachDisk(request) => self.attach_disk(request)?,
             Request::DetachDisk(request) => self.detach_disk(&request)?,
             Request::SetGeneration(request) => self.set_generation(&request)?,
+            Request::RemoveInterface(index) => self.remove_interface(index)?,
             Request::SetCpuCap(percent) => self.set_cpu_cap(percent)?,
             Request::HandOff(request) => return Err(self.hand_off(&request).into()),
             // Accepted in every phase, as it only matters at the next reboot.
@@ -396,6 +397,25 @@ impl Supervisor {
             VmPhase::Active(machine) => machine.devices().press_power_button(),
             _ => return Err(self.refuse("press the power button")),
         }
+        Ok(())
+    }
+
+    fn remove_interface(&mut self, index: u32) -> Result<(), VmmError> {
+        let count = self.options.config.interfaces.len();
+        if index as usize >= count {
+            return Err(drover_types::FieldError::new(
+                "index",
+                index,
+                format!("less than {count}"),
+            )
+            .into());
+        }
+        let VmPhase::Active(machine) = &self.phase else {
+            return Err(self.refuse("remove an interface"));
+        };
+        machine.remove_interface(index as usize);
+        self.notifications_left = super::disks::NOTIFICATIONS_MAX;
+        self.view.add_removed_interface(index);
         Ok(())
     }
 

@@ -69,6 +69,7 @@ impl VmmView {
             seals_migrations: true,
             can_hand_off: true,
             can_copy_disks: true,
+            removed_interfaces: Some(0),
             cpu_cap_percent: config.cpu_cap_percent,
             interface_count: config.interfaces.len() as u32,
             started_us: meter::started_us(),
@@ -181,6 +182,10 @@ impl VmmView {
         self.change(|status| status.cpu_cap_percent = percent);
     }
 
+    pub(super) fn add_removed_interface(&self, index: u32) {
+        self.change(|status| *status.removed_interfaces.get_or_insert(0) |= 1 << index);
+    }
+
     /// Continues the counters and history of the process that handed the guest to this one.
     pub(super) fn continue_from(&self, last: VmmStatus, downtime: Duration) {
         meter::INHERITED.get_or_init(|| last.consumed.unwrap_or_default());
@@ -194,7 +199,11 @@ impl VmmView {
     }
 
     pub(super) fn count_reboot(&self) {
-        self.change(|status| status.reboot_count += 1);
+        self.change(|status| {
+            status.reboot_count += 1;
+            // The new machine has all interfaces again.
+            status.removed_interfaces = Some(0);
+        });
     }
 
     pub(super) fn set_firmware(&self, config: &DomainConfig, reason: &str) {

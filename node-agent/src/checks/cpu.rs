@@ -12,7 +12,10 @@ pub(super) fn check(wants_core_scheduling: bool) -> Vec<Finding> {
     let root = Path::new("/");
     let has_smt = read(root, "sys/devices/system/cpu/smt/active") == "1";
     let smt = has_smt.then(|| smt(wants_core_scheduling, core_scheduling::is_available()));
-    [smt, vulnerabilities(root), split_locks(root)].into_iter().flatten().collect()
+    [smt, vulnerabilities(root), split_locks(root), interrupts(root)]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 fn read(dir: &Path, file: &str) -> String {
@@ -31,6 +34,17 @@ fn smt(is_wanted: bool, is_available: bool) -> Finding {
             ),
         (false, _) => finding("guests can share a CPU core: DROVER_CORE_SCHEDULING is off"),
     }
+}
+
+/// Without APICv or AVIC, each interrupt costs VM exits. Many CPUs lack them, so this never warns.
+fn interrupts(root: &Path) -> Option<Finding> {
+    let features =
+        [("APICv", "kvm_intel/parameters/enable_apicv"), ("AVIC", "kvm_amd/parameters/avic")];
+    features.into_iter().find_map(|(name, file)| {
+        let value = Some(read(&root.join("sys/module"), file)).filter(|value| !value.is_empty())?;
+        let state = if matches!(value.as_str(), "Y" | "1") { "on" } else { "off" };
+        Some(Finding::new("interrupts", format!("interrupt virtualization ({name}) is {state}")))
+    })
 }
 
 fn vulnerabilities(root: &Path) -> Option<Finding> {

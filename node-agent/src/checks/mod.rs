@@ -14,7 +14,7 @@ use drover_identity::{Dialer, ExpectedPeer, TlsMode, with_causes};
 use drover_proto::agent::v1::check_service_client::CheckServiceClient;
 use drover_proto::agent::v1::check_service_server::CheckService;
 use drover_proto::agent::v1::{CheckHostRequest, ProbeRequest, ProbeResponse};
-use drover_proto::v1::{Finding, ListFindingsResponse};
+use drover_proto::v1::{Finding, GetMachineReportRequest, ListFindingsResponse, MachineReport};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
 use tokio::sync::Semaphore;
@@ -28,8 +28,8 @@ use crate::domain::NodeContext;
 use crate::error::blocking;
 use crate::lease::watchdog::Watchdog;
 use crate::meter::now_us;
-use crate::net::bridge_checks;
 use crate::net::routing::{self, RoutingStatus};
+use crate::net::{bridge_checks, host_firewall};
 use crate::storage::PoolFlag;
 pub use ceph::CephChecks;
 
@@ -69,6 +69,8 @@ impl CheckService for Checks {
         let (context, flags) = (self.context.clone(), self.pools.clone());
         let credentials = self.certificates.credentials.borrow().clone();
         let routing = self.routing.borrow().clone();
+        let uplinks = routing.uplinks.clone();
+        let filtered = bridge_checks::filtered_bridges(&context.bridge, &context.taps);
         let local = blocking(move || {
             Ok([
                 bridge_checks::check(&context.bridge, &context.taps, !routing.uplinks.is_empty()),
@@ -80,14 +82,26 @@ impl CheckService for Checks {
             ]
             .concat())
         });
-        let (local, ceph, vmm) =
-            tokio::join!(local, self.ceph.run(), vmm_program(&self.context.vmm));
+        let (local, rules, ceph, vmm) = tokio::join!(
+            local,
+            host_firewall::check(&uplinks, &filtered),
+            self.ceph.run(),
+            vmm_program(&self.context.vmm)
+        );
         let mut findings = local.map_err(|error| Status::internal(error.to_string()))?;
-        findings.extend(ceph);
+        findings.extend(rules.into_iter().chain(ceph));
         findings.extend(self.watchdog.as_ref().map(Watchdog::finding));
         findings.push(vmm);
         findings.extend(probes.join_all().await);
         Ok(Response::new(ListFindingsResponse { findings }))
+    }
+
+    async fn get_machine_report(
+        &self,
+        _request: Request<GetMachineReportRequest>,
+    ) -> Result<Response<MachineReport>, Status> {
+        let files = drover_telemetry::support::files().into_iter().collect();
+        Ok(Response::new(MachineReport { files, ..MachineReport::default() }))
     }
 
     async fn probe(

@@ -27,6 +27,14 @@ pub fn lacks_hardware(status: &VmmStatus, spec: &DomainSpec) -> bool {
 
 /// The next change for a [settled](is_settled) guest.
 pub fn adjust_hardware(status: &VmmStatus, spec: &DomainSpec) -> Action {
+    // A VMM that lacks the call leaves the guest with a device that receives nothing.
+    let notified = status.removed_interfaces.unwrap_or(u32::MAX);
+    let mut present = spec.interfaces.iter().zip(0..status.interface_count);
+    if let Some((_, index)) =
+        present.find(|(nic, index)| nic.is_removed() && notified & 1 << index == 0)
+    {
+        return Action::RemoveInterface(index);
+    }
     match status.cpu_cap_percent == spec.cpu_cap_percent {
         true if lacks_hardware(status, spec) => Action::Grow,
         true => Action::Nothing,
@@ -40,6 +48,17 @@ pub fn adjust_hardware(status: &VmmStatus, spec: &DomainSpec) -> Action {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_guest_is_told_once_of_a_removed_interface() {
+        let nic = drover_proto::v1::NetworkInterface::default();
+        let spec = DomainSpec { interfaces: vec![nic.clone(), nic.as_removed()], ..<_>::default() };
+        let actions = [None, Some(0), Some(2)].map(|removed_interfaces| {
+            let status = VmmStatus { removed_interfaces, interface_count: 2, ..<_>::default() };
+            adjust_hardware(&status, &spec)
+        });
+        assert_eq!(actions, [Action::Nothing, Action::RemoveInterface(1), Action::Nothing]);
+    }
 
     #[test]
     fn an_old_vmm_is_never_asked_for_what_it_lacks() {

@@ -236,6 +236,8 @@ pub enum Action {
     SetOnReboot(bool),
     /// Send the VMM this CPU cap.
     SetCpuCap(u32),
+    /// Tell the guest that the interface with this index was removed.
+    RemoveInterface(u32),
     /// Hand the guest to a new VMM that has the assignment's vCPUs, memory and interfaces.
     Grow,
     /// Attach the assignment's disk at this index.

@@ -91,6 +91,7 @@ fn assigned(epoch: u64, role: Role) -> DesiredDomain {
         instance_id: String::new(),
         password_hashes: Default::default(),
         cpu: None,
+        cpu_name: None,
         boot_size: None,
         machine_version: drover_types::MachineVersion::FIRST,
         tenant: String::new(),

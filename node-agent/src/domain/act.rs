@@ -35,6 +35,10 @@ impl Domain {
                 let status = self.client()?.set_cpu_cap(percent).await;
                 status.map(|status| self.vmm.set_status(status))
             }
+            Action::RemoveInterface(index) => {
+                let status = self.client()?.remove_interface(index).await;
+                status.map(|status| self.vmm.set_status(status))
+            }
             Action::Grow => {
                 let grown = self.replace_vmm().await.map_err(|error| {
                     Error::Domain(format!("cannot add hardware, which needs a new VMM: {error}"))

@@ -98,6 +98,11 @@ impl VmmClient {
         call("SetCpuCap", self.inner.set_cpu_cap(pb::SetCpuCapRequest { percent })).await
     }
 
+    pub(crate) async fn remove_interface(&mut self, index: u32) -> Result<pb::VmmStatus, Error> {
+        let request = pb::RemoveInterfaceRequest { index };
+        call("RemoveInterface", self.inner.remove_interface(request)).await
+    }
+
     /// Hands the guest to a new process. On success the VMM exits, which breaks the connection.
     pub(crate) async fn hand_off(&mut self, id: String) -> Result<pb::VmmStatus, Error> {
         call_for(HANDOFF_TIMEOUT, "HandOff", self.inner.hand_off(pb::HandOffRequest { id })).await
@@ -109,6 +114,7 @@ impl VmmClient {
         path: &Path,
         shared: bool,
         direct: bool,
+        topology: Option<drover_vmm_api::config::DiskTopology>,
     ) -> Result<pb::VmmStatus, Error> {
         let request = pb::AttachDiskRequest {
             path: path.display().to_string(),
@@ -121,6 +127,8 @@ impl VmmClient {
             uefi_variables: disk.uefi_variables,
             xen_device: disk.xen_device.clone(),
             cd_drive: disk.cd_drive.map_or(0, u32::from),
+            physical_block_bytes: topology.map_or(0, |it| it.physical_block_bytes),
+            discard_bytes: topology.map_or(0, |it| it.discard_bytes),
         };
         call("AttachDisk", self.inner.attach_disk(request)).await
     }

@@ -69,7 +69,8 @@ impl Domain {
                     let is_direct = self.storage.needs_direct_io(&disk.pool)
                         || !disk.uefi_variables
                             && context.data_path.is_direct(machine, &path, is_shared);
-                    client.attach_disk(&disk, &path, is_shared, is_direct).await
+                    let topology = super::data_path::topology(machine, &path, is_shared);
+                    client.attach_disk(&disk, &path, is_shared, is_direct, topology).await
                 }
                 Err(error) => Err(error),
             },

@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use drover_atomic_file::AtomicFile;
-use drover_proto::v1::{Firmware, GuestSystem, Platform};
+use drover_proto::v1::{Firmware, GuestSystem, HyperVHint, Platform};
 use drover_vmm_api::config::{
     BootDiskConfig, BootOrder, DirectBoot, DiskConfig, DiskLimits, DomainConfig, FirmwareConfig,
     InterfaceConfig, OnReboot, UefiConfig,
@@ -158,6 +158,7 @@ pub(crate) fn domain_config(
         mtu: u16::try_from(interface.mtu)
             .ok()
             .filter(|mtu| *mtu != 0 && assigned.machine_version.reports_mtu()),
+        gap: interface.slot_gap,
         addresses: interface.addresses.clone(),
         unmetered: drover_types::ManagedBridge::is_private(&interface.bridge),
     });
@@ -181,6 +182,7 @@ pub(crate) fn domain_config(
             bytes_burst: disk.limits.bytes_burst,
         },
         cd_drive: disk.cd_drive,
+        topology: None,
     };
     let (variables, volumes): (Vec<_>, Vec<_>) =
         assigned.disks.iter().zip(disks).partition(|(disk, _)| disk.uefi_variables);
@@ -195,6 +197,7 @@ pub(crate) fn domain_config(
         direct: false,
         limits: DiskLimits::default(),
         cd_drive: None,
+        topology: None,
     });
     // If no kernel on the node is specified, load one from the first disk.
     let by_firmware = boot.firmware() != Firmware::Unspecified;
@@ -249,6 +252,9 @@ pub(crate) fn domain_config(
         machine_version: assigned.machine_version.stored(),
         cpu_features: cpu.map(|cpu| cpu.words.into_iter().map(Into::into).collect()),
         cpu_model,
+        cpu_name: assigned.cpu_name.clone(),
+        tpm_id: (spec.tpm && boots_from_disk && !assigned.rescue).then(|| spec.tpm_id.clone()),
+        disabled_hyper_v_hints: spec.disabled_hyper_v_hints().filter_map(hyper_v_hint).collect(),
         kernel: (!boot.kernel.is_empty()).then(|| boot.kernel.clone().into()),
         initramfs: (!boot.initramfs.is_empty()).then(|| boot.initramfs.into()),
         boot_disk,
@@ -274,6 +280,16 @@ pub(crate) fn domain_config(
     };
     config.validate().map_err(|err| Error::Domain(err.to_string()))?;
     Ok(config)
+}
+
+fn hyper_v_hint(hint: HyperVHint) -> Option<drover_vmm_api::config::HyperVHint> {
+    use drover_vmm_api::config::HyperVHint as Configured;
+    match hint {
+        HyperVHint::Unspecified => None,
+        HyperVHint::TlbFlush => Some(Configured::TlbFlush),
+        HyperVHint::Ipi => Some(Configured::Ipi),
+        HyperVHint::Spinlocks => Some(Configured::Spinlocks),
+    }
 }
 
 /// Replaces volume paths in a message by the disk names that users know.

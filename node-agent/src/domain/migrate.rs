@@ -1,19 +1,42 @@
 //! Live migration actions. The VMMs transfer the guest; the agent instructs them to listen, send,
 //! cancel, or take over as the controller decides.
 
+use std::time::Duration;
+
 use drover_proto::vmm::v1::{PrepareIncomingRequest, StartMigrationRequest, VmmState, VmmStatus};
 
 use super::Domain;
 use super::client::is_refusal;
 use crate::desired::{Disk, Outgoing, Role};
 use crate::error::Error;
+use crate::net;
 use crate::state::records::OutgoingRecord;
+
+/// STP blocks a new port for 30 s by default. The controller waits 60 s for a destination.
+const STP_WAIT: Duration = Duration::from_secs(45);
+const STP_POLL: Duration = Duration::from_millis(100);
 
 impl Domain {
     /// Destination: has the VMM listen for the source.
     pub(super) async fn prepare_incoming(&mut self) -> Result<(), Error> {
         let assigned = self.assigned()?;
         let Role::Incoming { migration_id, token } = assigned.role else { return Ok(()) };
+        // The guest must not arrive on a port that does not forward yet.
+        let taps = net::tap_names(&self.uid, &assigned.spec.interfaces);
+        let deadline = tokio::time::Instant::now() + STP_WAIT;
+        while let Some((tap, bridge)) = net::blocked_by_stp(&taps) {
+            if self.desired_source.has_changed().unwrap_or(true) {
+                return Ok(());
+            }
+            if tokio::time::Instant::now() >= deadline {
+                let why = format!(
+                    "STP on bridge {bridge} still blocks the port {tap}: turn it off, or shorten its forward delay"
+                );
+                self.history.prepare_failed = Some((migration_id, why));
+                return Ok(());
+            }
+            tokio::time::sleep(STP_POLL).await;
+        }
         let mut client = self.client()?;
         self.pass_listener(&migration_id).await?;
         let request = PrepareIncomingRequest {

@@ -31,7 +31,12 @@ pub(super) fn seed_bytes(uid: &str, assigned: &DomainAssignment) -> Result<Optio
     let interfaces: Result<Vec<Interface>, FieldError> = interfaces
         .map(|(index, interface)| {
             let is_managed = drover_types::ManagedBridge::from_name(&interface.bridge).is_some();
-            seed_interface(index, by_xen, anti_spoofing || is_managed, interface)
+            let seeded = seed_interface(index, by_xen, anti_spoofing || is_managed, interface)?;
+            let gaps: u32 = assigned.spec.interfaces[..=index].iter().map(|it| it.slot_gap).sum();
+            Ok(match (seeded.slot, gaps) {
+                (0, 1..) => Interface { slot: index as u32 + gaps + 1, ..seeded },
+                _ => seeded,
+            })
         })
         .collect();
     // The rescue system gets its own instance id, so that it applies keys and addresses, and the
@@ -178,6 +183,7 @@ mod tests {
             instance_id: UID.into(),
             password_hashes: [("root".into(), "$6$salt$hash".into())].into(),
             cpu: None,
+            cpu_name: None,
             boot_size: None,
             machine_version: drover_types::MachineVersion::FIRST,
             tenant: String::new(),

@@ -8,6 +8,8 @@ pub(crate) mod bridge_checks;
 pub(crate) mod dhcp;
 pub mod firewall;
 pub(crate) mod floating;
+pub mod flush_guard;
+pub(crate) mod host_firewall;
 mod ioctl;
 mod monitor;
 mod netlink;
@@ -23,7 +25,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use drover_proto::v1::NetworkInterface;
-use drover_types::{ManagedBridge, Vlan};
+use drover_types::{INTERFACES_MAX, MacAddress, ManagedBridge, Vlan};
 
 use crate::error::Error;
 pub use monitor::TapMonitor;
@@ -106,6 +108,12 @@ pub fn ensure_taps(
 ) -> Result<Vec<String>, Error> {
     let mut names = Vec::with_capacity(interfaces.len());
     for (index, interface) in interfaces.iter().enumerate() {
+        let name = tap_name(uid, index);
+        names.push(name.clone());
+        if interface.is_removed() {
+            ensure_tap(&name, uid, None, &interface.mac, is_multi_queue)?;
+            continue;
+        }
         let bridge = bridge_for(interface, default_bridge);
         if ManagedBridge::is_private(bridge) {
             routing::links::ensure_private_bridge(bridge)
@@ -124,9 +132,13 @@ pub fn ensure_taps(
                 "interfaces[{index}].vlan: bridge {bridge} on node {node} does not filter VLANs"
             )));
         }
-        let name = tap_name(uid, index);
-        ensure_tap(&name, uid, (bridge, vlan), &interface.mac, is_multi_queue)?;
-        names.push(name);
+        ensure_tap(&name, uid, Some((bridge, vlan)), &interface.mac, is_multi_queue)?;
+    }
+    // The taps of interfaces that were removed before this start.
+    for name in (interfaces.len()..INTERFACES_MAX).map(|index| tap_name(uid, index)) {
+        if read_attribute(&name, "ifalias") == uid {
+            remove_tap(&name).map_err(fail("remove the tap", &name))?;
+        }
     }
     Ok(names)
 }
@@ -138,7 +150,7 @@ fn bridge_for<'a>(interface: &'a NetworkInterface, default_bridge: &'a str) -> &
 fn ensure_tap(
     name: &str,
     uid: &str,
-    segment: (&str, Option<Vlan>),
+    segment: Option<(&str, Option<Vlan>)>,
     guest_mac: &str,
     is_multi_queue: bool,
 ) -> Result<(), Error> {
@@ -161,18 +173,13 @@ fn ensure_tap(
 fn configure_tap(
     name: &str,
     uid: &str,
-    (bridge, vlan): (&str, Option<Vlan>),
+    segment: Option<(&str, Option<Vlan>)>,
     guest_mac: &str,
     fresh: bool,
 ) -> Result<(), Error> {
     if fresh {
         fs::write(attribute(name, "ifalias"), uid).map_err(fail("set the alias", name))?;
         disable_ipv6(name);
-        // A bridge adopts the lowest MAC address of its ports. A high address keeps the bridge's
-        // own stable as domains start and stop.
-        if let Some(mac) = port_mac(guest_mac) {
-            ioctl::set_mac(name, mac).map_err(fail("set the address", name))?;
-        }
     } else {
         let owner = fs::read_to_string(attribute(name, "ifalias")).unwrap_or_default();
         if owner.trim() != uid {
@@ -182,6 +189,18 @@ fn configure_tap(
             )));
         }
     }
+    // A bridge adopts the lowest MAC address of its ports. A high address keeps the bridge's own
+    // stable as domains start and stop. With another address, the tap served another interface.
+    let current = read_attribute(name, "address");
+    if let Some(mac) =
+        port_mac(guest_mac).filter(|mac| MacAddress::from_bytes(*mac).to_string() != current)
+    {
+        disconnect(name).map_err(fail("disconnect", name))?;
+        ioctl::set_mac(name, mac).map_err(fail("set the address", name))?;
+    }
+    let Some((bridge, vlan)) = segment else {
+        return disconnect(name).map_err(fail("disconnect", name));
+    };
     let mtu = ioctl::mtu(bridge).map_err(fail("read the MTU", bridge))?;
     ioctl::set_mtu(name, mtu).map_err(fail("set the MTU", name))?;
     match bridge_of(name) {
@@ -194,6 +213,14 @@ fn configure_tap(
         None => attach(name, bridge, vlan).map_err(fail("join the bridge", name))?,
     }
     ioctl::set_up(name).map_err(fail("bring up", name))
+}
+
+/// Takes a tap down before it leaves its bridge, because the host itself would get its frames.
+fn disconnect(tap: &str) -> io::Result<()> {
+    if is_up(tap) {
+        ioctl::set_down(tap)?;
+    }
+    bridge_of(tap).map_or(Ok(()), |bridge| ioctl::leave_bridge(&bridge, tap))
 }
 
 /// Adds a tap to a bridge. A routed tap and one with a VLAN are left down, because they reach the
@@ -209,6 +236,19 @@ fn attach(tap: &str, bridge: &str, vlan: Option<Vlan>) -> io::Result<()> {
     ioctl::set_down(tap)?;
     ioctl::join_bridge(bridge, tap)?;
     vlan::isolate(tap, &Membership::initial(bridge), vlan)
+}
+
+/// The first of a domain's taps that the spanning tree protocol still blocks, and its bridge.
+pub(crate) fn blocked_by_stp(taps: &[String]) -> Option<(&str, String)> {
+    const FORWARDING: &str = "3";
+    taps.iter().find_map(|tap| {
+        let bridge = bridge_of(tap).filter(|bridge| runs_stp(bridge))?;
+        (read_attribute(tap, "brport/state") != FORWARDING).then_some((tap.as_str(), bridge))
+    })
+}
+
+fn runs_stp(bridge: &str) -> bool {
+    !matches!(read_attribute(bridge, "bridge/stp_state").as_str(), "" | "0")
 }
 
 /// Whether a bridge keeps its VLANs apart.
@@ -301,6 +341,12 @@ fn ports_of(bridge: &str) -> Vec<String> {
     ports.map(|port| port.file_name().to_string_lossy().into_owned()).collect()
 }
 
+/// The ports of a bridge that are not taps.
+fn uplinks_of(bridge: &str) -> Vec<String> {
+    let is_tap = |name: &str| uid_part(name).is_some() || attribute(name, "tun_flags").exists();
+    ports_of(bridge).into_iter().filter(|name| !is_tap(name)).collect()
+}
+
 fn bridge_of(name: &str) -> Option<String> {
     let link = fs::read_link(attribute(name, "brport/bridge")).ok()?;
     Some(link.file_name()?.to_string_lossy().into_owned())
@@ -327,7 +373,7 @@ fn disable_link_local_learning(bridge: &str) {
 /// Derives a tap's MAC address from the guest's. The first byte makes it locally administered and
 /// numerically high.
 fn port_mac(guest_mac: &str) -> Option<[u8; 6]> {
-    let mut mac = guest_mac.parse::<drover_types::MacAddress>().ok()?.bytes();
+    let mut mac = guest_mac.parse::<MacAddress>().ok()?.bytes();
     mac[0] = 0xfe;
     Some(mac)
 }

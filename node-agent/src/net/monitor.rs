@@ -38,8 +38,8 @@ type Segment = (String, Option<Vlan>);
 #[derive(Debug)]
 struct MonitoredDomain {
     name: String,
-    /// One for each interface.
-    segments: Vec<Segment>,
+    /// One for each interface, unless it was removed.
+    segments: Vec<Option<Segment>>,
     view: watch::Receiver<DomainView>,
     failed_passes: u32,
     fault: Option<Fault>,
@@ -83,19 +83,25 @@ impl TapMonitor {
     ) {
         let interfaces = assignment.spec.iter().flat_map(|spec| &spec.interfaces);
         let segments = interfaces.map(|nic| {
-            (bridge_for(nic, default_bridge), Vlan::optional(nic.vlan).unwrap_or_default())
+            let vlan = Vlan::optional(nic.vlan).unwrap_or_default();
+            (!nic.is_removed()).then_some((bridge_for(nic, default_bridge), vlan))
         });
         let mut domains = self.lock();
         let known = domains.get(&assignment.uid);
         if known.is_some_and(|known| {
-            let current = known.segments.iter().map(|(bridge, vlan)| (bridge.as_str(), *vlan));
+            let current = known
+                .segments
+                .iter()
+                .map(|it| it.as_ref().map(|(bridge, vlan)| (bridge.as_str(), *vlan)));
             known.view.same_channel(view) && segments.clone().eq(current)
         }) {
             return;
         }
         let domain = MonitoredDomain {
             name: assignment.name.clone(),
-            segments: segments.map(|(bridge, vlan)| (bridge.to_owned(), vlan)).collect(),
+            segments: segments
+                .map(|it| it.map(|(bridge, vlan)| (bridge.to_owned(), vlan)))
+                .collect(),
             view: view.clone(),
             failed_passes: 0,
             fault: None,
@@ -137,10 +143,10 @@ impl TapMonitor {
 
     /// The bridges and VLANs of running domains.
     pub(super) fn segments(&self) -> BTreeSet<Segment> {
-        self.running().into_iter().flat_map(|(_, segments)| segments).collect()
+        self.running().into_iter().flat_map(|(_, segments)| segments).flatten().collect()
     }
 
-    fn running(&self) -> Vec<(String, Vec<Segment>)> {
+    fn running(&self) -> Vec<(String, Vec<Option<Segment>>)> {
         let domains = self.lock();
         let running = domains.iter().filter(|(_, domain)| domain.view.borrow().pid.is_some());
         running.map(|(uid, domain)| (uid.clone(), domain.segments.clone())).collect()
@@ -155,7 +161,7 @@ impl TapMonitor {
         for (uid, segments) in self.running() {
             for (index, segment) in segments.iter().enumerate() {
                 if let Err(fault) =
-                    repair(&uid, &tap_name(&uid, index), segment, || (*ports).as_ref())
+                    repair(&uid, &tap_name(&uid, index), segment.as_ref(), || (*ports).as_ref())
                 {
                     faults.entry(uid.clone()).or_insert(fault);
                 }
@@ -186,13 +192,16 @@ impl TapMonitor {
 fn repair<'a>(
     uid: &str,
     tap: &str,
-    (wanted_bridge, vlan): &Segment,
+    segment: Option<&Segment>,
     ports: impl FnOnce() -> Result<&'a BTreeMap<String, Membership>, &'a io::Error>,
 ) -> Result<(), Fault> {
     if read_attribute(tap, "ifalias") != uid {
         return Err(Fault::TapMissing(tap.to_owned()));
     }
     let failed = |error: &io::Error| Fault::Attach(tap.to_owned(), error.to_string());
+    let Some((wanted_bridge, vlan)) = segment else {
+        return super::disconnect(tap).map_err(|error| failed(&error));
+    };
     // This may differ from `wanted_bridge`: a new default applies only at the domain's next start.
     let current = bridge_of(tap);
     let bridge = current.clone().unwrap_or_else(|| wanted_bridge.clone());

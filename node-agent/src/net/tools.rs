@@ -29,6 +29,13 @@ pub(super) async fn nft(script: &str) -> Result<(), String> {
     run(NFT, &["-f", "-"], script).await.map(drop)
 }
 
+/// A command for a program, with a fixed environment.
+pub(super) fn command(tool: Tool) -> Command {
+    let mut command = Command::new(tool.name);
+    command.env_clear().envs([("PATH", PATH), ("LC_ALL", "C")]);
+    command
+}
+
 /// Runs a program, and returns its output.
 pub(super) async fn run(tool: Tool, arguments: &[&str], input: &str) -> Result<Vec<u8>, String> {
     let Tool { name, package } = tool;
@@ -38,10 +45,8 @@ pub(super) async fn run(tool: Tool, arguments: &[&str], input: &str) -> Result<V
         }
         _ => format!("{name} cannot be run: {error}"),
     };
-    let mut child = Command::new(name)
+    let mut child = command(tool)
         .args(arguments)
-        .env_clear()
-        .envs([("PATH", PATH), ("LC_ALL", "C")])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

@@ -67,6 +67,6 @@ impl SnapshotCopy {
             }
         }
         progress.set(bytes, bytes);
-        Ok(ImportedImage { info: writer.finish(None)?, is_iso: false })
+        Ok(ImportedImage { info: writer.finish(None)?, is_iso: false, is_windows_iso: false })
     }
 }

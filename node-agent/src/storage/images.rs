@@ -292,6 +292,10 @@ fn last_answer(imported: &ImportedImage, bytes: u64) -> ImportImageResponse {
         digest: imported.info.id.to_string(),
         size_bytes: imported.info.bytes,
         kind: kind.into(),
+        details: imported.is_windows_iso.then(|| drover_proto::v1::ImageDetails {
+            os_family: "windows".into(),
+            ..Default::default()
+        }),
         ..Image::default()
     };
     ImportImageResponse { bytes_done: bytes, bytes_total: bytes, image: Some(image) }

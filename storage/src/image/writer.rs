@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use drover_types::{DiskBytes, FileFormat, ImageFormat};
+use drover_types::{DiskBytes, ImageFormat};
 
 use super::{Digester, ImageLimits};
 use crate::direct_io::DirectIo;
@@ -62,9 +62,9 @@ impl ImageWriter {
         self.bytes
     }
 
-    /// Whether the content that was written is a CD or DVD.
-    pub(super) fn is_iso(&self) -> bool {
-        FileFormat::is_iso(&self.head)
+    /// The beginning of the content that was written.
+    pub(super) fn head(&self) -> &[u8] {
+        &self.head
     }
 
     /// Writes content at `offset`, which must be after all previous writes.

@@ -141,6 +141,9 @@ pub(crate) struct PlanArgs {
     /// Reset the traffic count on the order's day of the month, instead of the first
     #[arg(long, value_name = "BOOL")]
     pub(crate) traffic_resets_on_order_day: Option<bool>,
+    /// Let tenants change the guest system, firmware and TPM, for example to install Windows
+    #[arg(long, value_name = "BOOL")]
+    pub(crate) allow_system_change: Option<bool>,
     /// Monthly traffic allowance, such as 1TiB
     #[arg(long, value_name = "SIZE", value_parser = parse::bytes)]
     pub(crate) traffic: Option<u64>,

@@ -135,8 +135,8 @@ Examples:
     Resize(ResizeArgs),
     /// Add a network interface to a domain, which must then be configured in the guest
     ///
-    /// A running domain needs a Linux guest with virtio devices and machine version 3. An interface
-    /// cannot be removed. A tenant can add an interface in one of its private networks.
+    /// A running domain needs a Linux guest with virtio devices and machine version 3. A tenant
+    /// can add an interface in one of its private networks.
     #[command(after_help = "Example:\n  vpsctl domain add-interface web1 network=private")]
     AddInterface {
         #[command(flatten)]
@@ -144,6 +144,42 @@ Examples:
         /// Comma-separated network=…, mac=…, bridge=…, address=…, as for `domain create --net`
         #[arg(value_name = "SETTINGS", value_parser = parse::interface)]
         interface: NetworkInterface,
+        #[command(flatten)]
+        detach: Detach,
+    },
+    /// Remove a network interface from a domain, and release its addresses
+    ///
+    /// A running guest is disconnected at once. The other interfaces keep their names. A tenant can
+    /// remove the interfaces in its private networks.
+    #[command(after_help = "\
+Examples:
+  vpsctl domain remove-interface web1 private               by its network
+  vpsctl domain remove-interface web1 52:54:00:12:34:56")]
+    RemoveInterface {
+        #[command(flatten)]
+        name: DomainName,
+        /// The interface's MAC address or network
+        #[arg(value_name = "MAC|NETWORK")]
+        interface: String,
+        #[command(flatten)]
+        detach: Detach,
+    },
+    /// Change the guest system, firmware or TPM, and restart or start the domain
+    ///
+    /// The disks are not changed. Without any of these flags, the settings are those that suit the
+    /// ISO in the CD drive. A tenant needs a plan that allows the change.
+    #[command(after_help = "\
+Examples:
+  vpsctl domain set-system win1 --from-cd                   after mounting a Windows ISO
+  vpsctl domain set-system web1 --guest linux --firmware auto --tpm false")]
+    SetSystem {
+        #[command(flatten)]
+        name: DomainName,
+        #[command(flatten)]
+        system: SystemArgs,
+        /// Boot from the CD drives, this time only
+        #[arg(long)]
+        from_cd: bool,
         #[command(flatten)]
         detach: Detach,
     },
@@ -287,9 +323,11 @@ pub(crate) struct SetDomainArgs {
     /// The first boot device, from its next start
     #[arg(long, value_name = "DEVICE")]
     pub(crate) boot_order: Option<BootDevice>,
-    /// The firmware of a stopped domain
-    #[arg(long, value_name = "KIND")]
-    pub(crate) firmware: Option<FirmwareChoice>,
+    #[command(flatten)]
+    pub(crate) system: SystemArgs,
+    /// The Hyper-V hints that a Windows guest does not get from its next start, or none
+    #[arg(long, value_name = "HINTS", value_delimiter = ',')]
+    pub(crate) disable_hyper_v_hints: Vec<HintChoice>,
     #[command(flatten)]
     pub(crate) protection: ProtectionArgs,
     /// Change nothing; check the change, and count the backups that it would delete
@@ -362,6 +400,9 @@ pub(crate) struct CreateArgs {
     /// Adapt the virtual hardware to this guest operating system
     #[arg(long, value_name = "SYSTEM")]
     pub(crate) guest: Option<GuestKind>,
+    /// Add a TPM 2.0; needs UEFI and machine version 5
+    #[arg(long)]
+    pub(crate) tpm: bool,
     /// The type of paravirtual devices that the guest sees [default: virtio]
     #[arg(long, value_name = "PLATFORM", conflicts_with_all = ["firmware", "guest"])]
     pub(crate) platform: Option<PlatformKind>,
@@ -550,6 +591,45 @@ impl From<FirmwareChoice> for Firmware {
     }
 }
 
+/// The settings that depend on the operating system. They change only while the domain is stopped.
+#[derive(Debug, Args)]
+#[group(skip)]
+pub(crate) struct SystemArgs {
+    /// The guest system; changes only while the domain is stopped
+    #[arg(long, value_name = "SYSTEM")]
+    pub(crate) guest: Option<GuestKind>,
+    /// The firmware; changes only while the domain is stopped
+    #[arg(long, value_name = "KIND")]
+    pub(crate) firmware: Option<FirmwareChoice>,
+    /// Whether there is a TPM 2.0, which needs UEFI; changes only while the domain is stopped
+    #[arg(long, value_name = "BOOL")]
+    pub(crate) tpm: Option<bool>,
+}
+
+/// A recommendation to a Windows guest.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum HintChoice {
+    /// Disable no hint
+    None,
+    /// Flush other vCPUs' TLBs by hypercall
+    TlbFlush,
+    /// Send inter-processor interrupts by hypercall
+    Ipi,
+    /// Yield to the host after a long wait for a spinlock
+    Spinlocks,
+}
+
+impl From<HintChoice> for drover_proto::v1::HyperVHint {
+    fn from(choice: HintChoice) -> Self {
+        match choice {
+            HintChoice::None => Self::Unspecified,
+            HintChoice::TlbFlush => Self::TlbFlush,
+            HintChoice::Ipi => Self::Ipi,
+            HintChoice::Spinlocks => Self::Spinlocks,
+        }
+    }
+}
+
 /// The devices that come first in the boot order.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum BootDevice {
@@ -580,6 +660,8 @@ pub(crate) enum PlatformKind {
 /// An operating system that needs adapted virtual hardware.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum GuestKind {
+    /// The default, also for systems that are not listed
+    Linux,
     /// Provide Hyper-V enlightenments, and a seed for cloudbase-init
     Windows,
     /// Provide a seed for nuageinit
@@ -589,6 +671,7 @@ pub(crate) enum GuestKind {
 impl From<GuestKind> for GuestSystem {
     fn from(kind: GuestKind) -> Self {
         match kind {
+            GuestKind::Linux => Self::Unspecified,
             GuestKind::Windows => Self::Windows,
             GuestKind::Freebsd => Self::Freebsd,
         }

@@ -49,7 +49,7 @@ pub(crate) use self::{
     domain::{
         CdromArgs, ConsoleArgs, CreateArgs, DomainCommand, FirmwareKind, GuestKind, ImportXlArgs,
         OnDrain, PlatformKind, ReinstallArgs, RescueArgs, ResizeArgs, Restart, SeedArgs,
-        SetDomainArgs, StopArgs, VncArgs,
+        SetDomainArgs, StopArgs, SystemArgs, VncArgs,
     },
     domain_list::ListArgs,
     firewall::{AddRuleArgs, FirewallCommand, ProviderCommand, RuleArgs, SetFirewallArgs, Switch},
@@ -240,6 +240,15 @@ pub(crate) enum Command {
         /// Also list checks that passed
         #[arg(long)]
         all: bool,
+    },
+    /// Collect versions, hardware, settings, health checks, events and logs for a bug report
+    ///
+    /// The archive has no secrets, user data or console output. It does have the names and addresses
+    /// of nodes, domains and tenants, so read it before you publish it. Needs an administrator's token.
+    SupportBundle {
+        /// The new archive
+        #[arg(default_value = "drover-support.tar.gz")]
+        file: std::path::PathBuf,
     },
     /// Track and cancel long-running operations
     #[command(subcommand)]

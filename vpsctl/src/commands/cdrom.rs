@@ -32,7 +32,11 @@ pub(super) async fn change(context: &Context, args: CdromArgs) -> Result<(), Err
         }
         None => format!("{} has no installation media{place}\n", short(&name)),
     };
-    context.answer(|| json::object(&domain), page)
+    let advice = domain.suggested_system.map(|_| {
+        let id = short(&name);
+        format!("This ISO needs other settings. To install it: vpsctl domain set-system {id} --from-cd\n")
+    });
+    context.answer(|| json::object(&domain), || page() + &advice.unwrap_or_default())
 }
 
 /// The controllers create and delete the volumes. They accept only ISO images.

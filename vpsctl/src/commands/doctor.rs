@@ -27,7 +27,7 @@ pub(super) async fn run(context: &Context, only: Option<String>, all: bool) -> R
     }
 }
 
-async fn check(context: &Context, only: Option<String>) -> Result<Vec<Finding>, Error> {
+pub(super) async fn check(context: &Context, only: Option<String>) -> Result<Vec<Finding>, Error> {
     // An empty node name selects the controller checks.
     let mut subjects = vec![only.clone().unwrap_or_default()];
     if only.is_none() {

@@ -12,8 +12,8 @@ use drover_proto::v1::{
 use drover_types::{CD_DRIVES, DISKS_MAX, INTERFACES_MAX, LABELS_MAX, MachineVersion, format_size};
 
 use super::{
-    Context, backup::identity::tenant_of, call, cdrom, console, files, import_xl, lifecycle,
-    operation::ended, prompt::confirm_or_warn, request_id, screen, self_service,
+    Context, backup::identity::tenant_of, call, cdrom, console, files, hardware, import_xl,
+    lifecycle, operation::ended, prompt::confirm_or_warn, request_id, screen, self_service,
     target_backup::require_support,
 };
 use crate::{
@@ -105,6 +105,12 @@ pub(super) async fn run(context: &Context, command: DomainCommand) -> Result<(),
             };
             let operation = call!(context, DomainServiceClient::add_interface, request)?;
             follow(context, operation, &detach).await
+        }
+        DomainCommand::RemoveInterface { name, interface, detach } => {
+            hardware::remove_interface(context, name.domain, &interface, &detach).await
+        }
+        DomainCommand::SetSystem { name, system, from_cd, detach } => {
+            hardware::set_system(context, name.domain, &system, from_cd, &detach).await
         }
         DomainCommand::Reinstall(args) => lifecycle::reinstall(context, args).await,
         DomainCommand::Rescue(args) => lifecycle::rescue(context, args).await,
@@ -217,7 +223,22 @@ async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
         spec.boot.get_or_insert_default().set_order(first.into());
         paths.push("spec.boot.order");
     }
-    if let Some(firmware) = args.firmware {
+    if let Some(kind) = args.system.guest {
+        spec.set_guest_system(kind.into());
+        paths.push("spec.guest_system");
+    }
+    if let Some(tpm) = args.system.tpm {
+        spec.tpm = tpm;
+        paths.push("spec.tpm");
+    }
+    if !args.disable_hyper_v_hints.is_empty() {
+        spec.disabled_hyper_v_hints.clear();
+        for hint in args.disable_hyper_v_hints {
+            spec.push_disabled_hyper_v_hints(hint.into());
+        }
+        paths.push("spec.disabled_hyper_v_hints");
+    }
+    if let Some(firmware) = args.system.firmware {
         spec.boot.get_or_insert_default().set_firmware(firmware.into());
         paths.push("spec.boot.firmware");
     }
@@ -287,6 +308,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Error> {
     let policy_flag = args.protection.given();
     let is_cd_first = args.boot_order.map(BootOrder::from) == Some(BootOrder::CdFirst);
     super::location::require_support(context, args.location.is_some()).await?;
+    hardware::require_support(context, args.tpm.then_some("--tpm")).await?;
     let request = create_request(args)?;
     require_support(context, policy_flag).await?;
     let is_blank = request.domain.as_ref().is_some_and(boots_nothing);
@@ -360,6 +382,7 @@ fn create_request(args: CreateArgs) -> Result<CreateDomainRequest, Error> {
         failover: args.protection.failover.and_then(PolicyChoice::for_domain),
         ..DomainSpec::default()
     };
+    spec.tpm = args.tpm;
     if let Some(kind) = args.guest {
         spec.set_guest_system(kind.into());
     }

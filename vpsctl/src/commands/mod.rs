@@ -14,6 +14,7 @@ mod events;
 mod files;
 mod firewall;
 mod floating;
+mod hardware;
 pub(crate) mod identity;
 mod image;
 mod import;
@@ -25,6 +26,7 @@ mod location;
 mod maintenance;
 mod member;
 pub(crate) mod network;
+mod new_file;
 mod node;
 mod operation;
 mod plan;
@@ -37,6 +39,7 @@ mod sign_in;
 mod snapshot;
 mod ssh_key;
 mod storage;
+mod support_bundle;
 mod target_backup;
 mod tenant;
 mod top;
@@ -195,6 +198,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
         Command::Webhook(command) => webhook::run(&context, command).await,
         Command::Top { node, limit } => top::run(&context, node, limit).await,
         Command::Doctor { node, all } => doctor::run(&context, node, all).await,
+        Command::SupportBundle { file } => support_bundle::run(&context, &file).await,
         Command::PrintJoin(args) => setup::join_command(&context, &args).await,
         Command::Setup(_)
         | Command::Join(_)

@@ -67,6 +67,8 @@ pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), E
 async fn require_support(context: &Context, args: &PlanArgs) -> Result<(), Error> {
     target_backup::require_support(context, args.protection.given()).await?;
     network::require_support(context, args.block_mail.is_some()).await?;
+    let flag = args.allow_system_change.map(|_| "--allow-system-change");
+    super::hardware::require_support(context, flag).await?;
     let is_newer = !args.location.is_empty()
         || args.cpu_cap.or(args.ipv6_prefix).is_some()
         || args.disk_limits.is_some()
@@ -108,6 +110,7 @@ fn apply_flags(mut plan: Plan, mut args: PlanArgs) -> Result<Plan, Error> {
         cpu_cap_percent: args.cpu_cap.or(plan.cpu_cap_percent),
         disk_limits: args.disk_limits.or(plan.disk_limits),
         packets_per_second: args.packets.or(plan.packets_per_second),
+        allows_system_change: args.allow_system_change.or(plan.allows_system_change),
         ipv6_prefix_length: args.ipv6_prefix.or(plan.ipv6_prefix_length),
         traffic_resets_on_order_day: args
             .traffic_resets_on_order_day

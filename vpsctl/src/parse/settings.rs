@@ -117,6 +117,13 @@ impl PolicyChange {
                     cluster.machine_version =
                         version.ok_or("machine-version: must be a version number, such as 2")?;
                 }
+                "cpu-name" if value.is_empty() || value == "default" => {
+                    cluster.cpu_name = Some(String::new())
+                }
+                "cpu-name" => {
+                    cluster.cpu_name =
+                        Some(of_key(key, checked(drover_types::CpuName::parse(value)))?.into());
+                }
                 "address-history-days" => {
                     let days = value.parse().ok().filter(|days| *days > 0);
                     cluster.address_history_days =
@@ -139,7 +146,7 @@ impl PolicyChange {
                 _ => {
                     return Err(format!(
                         "unknown setting \"{key}\"; accepted: balance, moves-per-hour, \
-                         at-once, rest, gain, quiet, machine-version, address-history-days, failover.paused, \
+                         at-once, rest, gain, quiet, machine-version, cpu-name, address-history-days, failover.paused, \
                          failover.lost-nodes-max, failover.starts-per-node, failover.backup-age-hours, \
                          backups.jobs-per-node, backups.bytes-per-second"
                     ));

@@ -113,7 +113,10 @@ pub(super) struct MachineArgs {
     /// Bridge that connects guests to the network [default: br0]
     #[arg(long, value_name = "NAME", value_parser = bridge_name)]
     pub(super) bridge: Option<String>,
-    /// Accept the defaults without asking. This does not confirm wiping a disk
+    /// Add rules to ufw, firewalld and Docker, where they are in use, that pass guests' traffic
+    #[arg(long)]
+    pub(super) allow_forwarding: bool,
+    /// Accept the defaults without asking. This neither wipes a disk nor changes the host's firewall
     #[arg(long)]
     pub(super) yes: bool,
     /// Prefix of the system's files, so that tests can set up several machines on one host

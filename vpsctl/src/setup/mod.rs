@@ -11,12 +11,14 @@
 //! - [`routed`]: the network of routed mode, without I/O
 //! - [`preflight`]: the checks of the first phase; [`apply`]: the steps of the second
 //! - [`host`]: local files and tools; [`disk`]: the LVM pool; [`network`]: address and ports
+//! - [`host_firewall`]: the rules for ufw, firewalld and Docker
 //! - [`remote`]: the calls to the controllers; [`report`]: the output
 
 mod apply;
 mod args;
 mod disk;
 mod host;
+mod host_firewall;
 mod network;
 mod plan;
 mod preflight;
@@ -52,9 +54,11 @@ pub(crate) async fn setup(
     let target = Target::New(args.cluster_id.as_ref());
     let (mut plan, mut network) =
         preflight::plan(&host, target, role, &args.machine, login).await?;
+    let firewall_fix = host_firewall::offer(&host, &plan, &args.machine).await?;
     let disk_action = preflight::storage(&host, &plan, &args.machine).await?;
 
     host.save_plan(&plan)?;
+    host_firewall::apply(firewall_fix).await?;
     apply::create_pool(&host, &plan, disk_action).await?;
     apply::configure_first_controller(&host, &plan).await?;
     let admin = apply::start_controller(&host, &mut plan, login, ready_timeout).await?;
@@ -88,9 +92,11 @@ pub(crate) async fn join(
     if !plan.complete {
         client.validate(plan.join_request(&host.installed())).await?;
     }
+    let firewall_fix = host_firewall::offer(&host, &plan, &args.machine).await?;
     let disk_action = preflight::storage(&host, &plan, &args.machine).await?;
 
     host.save_plan(&plan)?;
+    host_firewall::apply(firewall_fix).await?;
     apply::create_pool(&host, &plan, disk_action).await?;
     apply::register(&host, &plan, &client).await?;
     let (mut controllers, mut api) = (None, None);

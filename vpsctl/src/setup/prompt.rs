@@ -80,6 +80,16 @@ pub(super) fn confirm_wipe(
     )))
 }
 
+/// Asks for yes or no. Without a terminal, the answer is no.
+pub(super) fn agrees(args: &MachineArgs, question: &str) -> Result<bool, Error> {
+    let parse = |text: &str| match text.to_ascii_lowercase().as_str() {
+        "y" | "yes" => Ok(true),
+        "n" | "no" => Ok(false),
+        _ => Err("expected yes or no".to_owned()),
+    };
+    Ok(is_interactive(args) && ask(question, Some("yes"), parse)?)
+}
+
 /// Repeats the question until `parse` accepts the answer.
 fn ask<T>(
     question: &str,

@@ -94,6 +94,23 @@ fn doctor_gives_hints_and_succeeds_despite_warnings() {
 }
 
 #[test]
+fn a_support_bundle_has_the_controllers_log_and_replaces_no_file() {
+    let (controller, directory) = (controller(), tempfile::tempdir().unwrap());
+    let file = directory.path().join("bundle.tar.gz").display().to_string();
+    common::run(&controller.address, &["support-bundle", &file]).says(0, "");
+    let tar = |arguments: &[&str]| {
+        let output = Command::new("tar").args(["-zf", &file]).args(arguments).output().unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let names = tar(&["-t"]);
+    for name in ["controllers/1/hardware.txt", "doctor.txt", "events.txt", "pools.json"] {
+        assert!(names.contains(name) && !names.contains("missing"), "{names}");
+    }
+    assert!(tar(&["-xO", "drover-support/controllers/1/log.txt"]).contains(" INFO "));
+    assert!(common::run(&controller.address, &["support-bundle", &file]).stderr.contains("exists"));
+}
+
+#[test]
 fn the_doctor_warns_before_a_full_history_refuses_changes() {
     let controller = Controller::spawn_with(&["--history-max", "5"]);
     controller.wait_for_leader();

@@ -449,6 +449,12 @@ impl DomainService for Scripted {
     ) -> Answer<Operation> {
         self.accepted()
     }
+    async fn remove_interface(
+        &self,
+        _: Request<drover_proto::v1::RemoveInterfaceRequest>,
+    ) -> Answer<Operation> {
+        self.accepted()
+    }
     async fn resize_domain(&self, request: Request<ResizeDomainRequest>) -> Answer<Operation> {
         self.asked.lock().unwrap().resizes.push(request.into_inner());
         self.accepted()

@@ -66,6 +66,12 @@ impl DomainActionService for Scripted {
         self.did(format!("firewall with {} rule", request.get_ref().rules.len()));
         Ok(Response::new(self.script.domain.clone()))
     }
+    async fn set_system(
+        &self,
+        _: Request<drover_proto::v1::SetSystemRequest>,
+    ) -> Answer<Operation> {
+        Err(Status::unimplemented(""))
+    }
     async fn set_host_name(
         &self,
         request: Request<SetHostNameRequest>,

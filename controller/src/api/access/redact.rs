@@ -10,8 +10,8 @@ use drover_proto::v1::{
     Address, Backup, BackupDisk, BackupPolicy, Boot, CloudInit, Contract, Disk, Domain, DomainSpec,
     DomainUsage, FailoverPolicy, Firewall, FloatingAddress, GetUsageResponse, Image, ImageDetails,
     Isolation, Location, Medium, MonthlyUsage, Network, NetworkInterface, Operation,
-    OperationError, Placement, Role, Snapshot, SnapshotDisk, Suspension, Tenant, TrafficPeriod,
-    UsageRecord,
+    OperationError, Placement, Role, Snapshot, SnapshotDisk, Suspension, SystemSettings, Tenant,
+    TrafficPeriod, UsageRecord,
 };
 
 use super::caller;
@@ -68,7 +68,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
     }
     let spec = allow!(DomainSpec:
         vcpus, memory_bytes, on_reboot, on_crash, guest_system, clock_zone, platform, cpu_cap_percent,
-        location,
+        location, tpm,
         failover: allow!(FailoverPolicy: mode),
         backup: boxed(allow!(BackupPolicy: interval, window, keep_last, keep_daily, keep_weekly, keep_monthly, keep_manual)),
         boot: allow!(Boot: firmware, order),
@@ -84,7 +84,8 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
     let filter = allow!(Domain:
         name, uid, state, desired_power, operation, create_time, last_exit, addresses, rescue_image, next_vcpus,
         next_memory_bytes, generation_id, firmware, machine_version, external_id, failover_ready, floating_addresses,
-        clock_offset_seconds, plan_display_name,
+        clock_offset_seconds, plan_display_name, cpu_name, allows_system_change,
+        suggested_system: allow!(SystemSettings: guest_system, firmware, tpm),
         media: allow!(Medium: drive, image),
         spec: spec,
         contract: contract,

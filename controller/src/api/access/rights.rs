@@ -124,6 +124,8 @@ pub(in crate::api) fn declaration(method: Method) -> Declaration {
 
         M::RequireTls | M::ResolveOrphan => change(ADMINISTRATOR).without_request_id(),
         M::ListLinks | M::ListFindings => read(STAFF),
+        // Each controller reports on itself.
+        M::GetMachineReport => read(ADMINISTRATOR).on_followers(),
         M::CreateJoinToken | M::RevokeNode => change(OPERATOR).without_request_id(),
 
         M::GetPolicy | M::PlanBalance => read(STAFF),
@@ -142,7 +144,7 @@ pub(in crate::api) fn declaration(method: Method) -> Declaration {
         M::GetGuest => read(ALL_ROLES),
         M::CreateDomain => create(BILLING),
         M::UpdateDomain | M::ResizeDomain | M::DeleteDomain => change(BILLING),
-        M::AddInterface => change(OWNER).account_wide(),
+        M::AddInterface | M::RemoveInterface => change(OWNER).account_wide(),
         M::UpgradeVmm => change(OPERATOR).without_request_id(),
         M::StartDomain | M::StopDomain | M::SaveDomain => change(POWER),
         M::ReinstallDomain | M::SetGuestPassword => change(OWNER),
@@ -219,7 +221,7 @@ pub(in crate::api) fn declaration(method: Method) -> Declaration {
         M::RestartDomain => change(POWER),
         M::EnterRescue | M::EjectMedium => change(POWER),
         M::InsertMedium => create(POWER),
-        M::SetFirewall | M::SetHostName => change(OWNER),
+        M::SetFirewall | M::SetHostName | M::SetSystem => change(OWNER),
         M::GetMetrics | M::GetDiagnosis | M::ListTrafficPeriods => read(ALL_ROLES),
         M::CreateSshKey => create(OWNER).account_wide(),
         M::ListSshKeys => read(OWNER),

@@ -130,6 +130,26 @@ pub(in crate::api) fn check_interface(
     check_network(world, &validate::network_id("interface.network", &nic.network)?)
 }
 
+/// A tenant removes only the interfaces that it could add.
+pub(in crate::api) fn check_removal(
+    world: &World,
+    id: &drover_types::DomainId,
+    mac: drover_types::MacAddress,
+) -> Result<(), Refusal> {
+    let specs = world.domains.get(id).into_iter().flat_map(|row| &row.value.spec);
+    let nic = specs.flat_map(|spec| &spec.interfaces).find(|nic| nic.mac.parse() == Ok(mac));
+    if owner()?.is_none()
+        || nic.is_none_or(|nic| {
+            drover_types::ManagedBridge::is_private(&nic.bridge)
+                && world.network(&nic.network).is_some_and(|it| !it.tenant.is_empty())
+        })
+    {
+        return Ok(());
+    }
+    let message = "only the provider may remove an interface outside your private networks".into();
+    Err(Refusal::Forbidden { field: "mac".into(), message })
+}
+
 /// Checks a request for a new floating address, and sets its tenant. A request for a particular
 /// address would reveal its holder, or take a reserved one.
 pub(in crate::api) fn claim_floating(given: &mut FloatingAddress) -> Result<(), Refusal> {

@@ -7,7 +7,10 @@ use std::time::{Duration, UNIX_EPOCH};
 use drover_proto::agent::v1::check_service_client::CheckServiceClient;
 use drover_proto::agent::v1::{CheckHostRequest, ProbeRequest};
 use drover_proto::v1::doctor_service_server::DoctorService;
-use drover_proto::v1::{Finding, ListFindingsRequest, ListFindingsResponse, Member, NodeState};
+use drover_proto::v1::{
+    Finding, GetMachineReportRequest, ListFindingsRequest, ListFindingsResponse, MachineReport,
+    Member, NodeState,
+};
 use drover_types::{HostPort, MachineVersion, NodeId, format_size};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request, Response, Status};
@@ -78,6 +81,26 @@ impl DoctorService for Service {
         };
         findings.iter_mut().for_each(|finding| finding.subject.clone_from(&subject));
         Ok(Response::new(ListFindingsResponse { findings }))
+    }
+
+    async fn get_machine_report(
+        &self,
+        request: Request<GetMachineReportRequest>,
+    ) -> Result<Response<MachineReport>, Status> {
+        let request = request.into_inner();
+        if request.node.is_empty() {
+            let name = format!("controllers/{}", self.member);
+            let files = drover_telemetry::support::files().into_iter().collect();
+            return Ok(Response::new(MachineReport { name, files }));
+        }
+        let id = validate::node("node", &request.node)?;
+        let ask = async {
+            let channel = self.connect_agent(id.as_str()).await?;
+            CheckServiceClient::new(channel).get_machine_report(request).await
+        };
+        let silent = |_| Status::unavailable("the agent does not respond to the controller");
+        let report = tokio::time::timeout(AGENT_WAIT, ask).await.map_err(silent)??.into_inner();
+        Ok(Response::new(MachineReport { name: id.name(), ..report }))
     }
 }
 

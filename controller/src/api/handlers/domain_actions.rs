@@ -4,6 +4,7 @@ use drover_proto::v1::domain_action_service_server::DomainActionService;
 use drover_proto::v1::{
     Domain, EjectMediumRequest, EnterRescueRequest, EnterRescueResponse, InsertMediumRequest,
     Operation, RestartDomainRequest, SetFirewallRequest, SetHostNameRequest, SetHostNameResponse,
+    SetSystemRequest,
 };
 use drover_types::{CD_DRIVES, GRACE_DEFAULT, GRACE_MAX, HostName};
 use tonic::{Request, Response, Status};
@@ -21,7 +22,7 @@ use crate::workflows::domain::firewall::set_firewall;
 use crate::workflows::domain::host_name::set_host_name;
 use crate::workflows::domain::rescue::{self, RescueImage};
 use crate::workflows::domain::restart::{self, Restart};
-use crate::workflows::domain::{media, password};
+use crate::workflows::domain::{media, password, set_system};
 use crate::workflows::{AcceptedOperation, Context, Refusal, settings};
 
 #[tonic::async_trait]
@@ -119,6 +120,29 @@ impl DomainActionService for Service {
         let name = HostName::normalize(&request.host_name).map_err(validate::at("host_name"))?;
         self.once(&call, |cx| set_host_name(cx, &id, &name)).await?;
         Ok(Response::new(SetHostNameResponse { host_name: name.as_str().to_owned() }))
+    }
+
+    async fn set_system(
+        &self,
+        request: Request<SetSystemRequest>,
+    ) -> Result<Response<Operation>, Status> {
+        let (call, request) = Call::split(request)?;
+        let id = validate::domain("name", &request.name)?;
+        let system = Some(validate::system(request.system)?);
+        let pending =
+            drover_proto::store::v1::PendingSystem { system, boot_from_cd: request.boot_from_cd };
+        let set = |cx: &Context<'_>| {
+            let plan = cx.world.domains.get(&id).map(|row| cx.world.sales.plan_of(&row.value));
+            let is_allowed =
+                plan.is_none_or(|plan| plan.is_some_and(|it| it.allows_system_change()));
+            if crate::api::access::tenancy::is_tenant() && !is_allowed {
+                let message =
+                    "the server's plan does not allow this change: ask the provider".into();
+                return Err(Refusal::Forbidden { field: "system".into(), message });
+            }
+            authorised(cx, set_system::set_system(cx, &id, pending)?)
+        };
+        Ok(Response::new(self.begin(&call, set).await?))
     }
 }
 

@@ -5,8 +5,8 @@ use drover_proto::v1::{
     AddInterfaceRequest, ConsoleInput, ConsoleOutput, CreateDomainRequest, DeleteDomainRequest,
     Domain, EndRescueRequest, Firmware, GetDomainRequest, GetGuestRequest, Guest, GuestSystem,
     ListDomainsRequest, ListDomainsResponse, MigrateDomainRequest, Operation, OperationState,
-    ReinstallDomainRequest, RescueDomainRequest, ResizeDomainRequest, RestoredSystem,
-    SaveDomainRequest, ScreenInput, ScreenOutput, SetGuestPasswordRequest,
+    ReinstallDomainRequest, RemoveInterfaceRequest, RescueDomainRequest, ResizeDomainRequest,
+    RestoredSystem, SaveDomainRequest, ScreenInput, ScreenOutput, SetGuestPasswordRequest,
     SetGuestPasswordResponse, StartDomainRequest, StopDomainRequest, UpdateDomainRequest,
     UpgradeVmmRequest, UpgradeVmmResponse,
 };
@@ -23,6 +23,7 @@ use crate::api::pipeline::requests::Call;
 use crate::api::pipeline::service::Service;
 use crate::api::validate;
 use crate::model::DomainRecord;
+use crate::workflows::billing::remove_interface::remove_interface;
 use crate::workflows::domain::create::{NewDomain, create_domain};
 use crate::workflows::domain::delete::delete_domain;
 use crate::workflows::domain::reinstall::{self, Reinstall};
@@ -200,6 +201,20 @@ impl DomainService for Service {
             hot_add::add_interface(cx, &id, &nic)
         };
         Ok(Response::new(self.begin(&call, add).await?))
+    }
+
+    async fn remove_interface(
+        &self,
+        request: Request<RemoveInterfaceRequest>,
+    ) -> Result<Response<Operation>, Status> {
+        let (call, request) = Call::split(request)?;
+        let id = validate::domain("name", &request.name)?;
+        let mac = request.mac.parse().map_err(validate::at("mac"))?;
+        let remove = |cx: &Context<'_>| {
+            tenant_networks::check_removal(cx.world, &id, mac)?;
+            remove_interface(cx, &id, mac)
+        };
+        Ok(Response::new(self.begin(&call, remove).await?))
     }
 
     async fn resize_domain(

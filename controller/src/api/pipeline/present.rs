@@ -147,6 +147,9 @@ pub(in crate::api) fn domain_with_usage(
         import_source: record.import_source.clone(),
         media: media.collect(),
         expiring_backups: None,
+        cpu_name: record.cpu_name.clone(),
+        suggested_system: crate::workflows::domain::set_system::suggestion(world, record),
+        allows_system_change: plan.is_some_and(|plan| plan.allows_system_change()),
         plan_display_name: plan.map(|plan| plan.display_name.clone()).unwrap_or_default(),
     })
 }

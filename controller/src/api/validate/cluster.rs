@@ -1,7 +1,7 @@
 //! Validates the cluster policy.
 
 use drover_proto::v1::{BalancePolicy, ClusterPolicy};
-use drover_types::{DayHours, MachineVersion};
+use drover_types::{CpuName, DayHours, MachineVersion};
 
 use super::super::errors::invalid;
 use super::at;
@@ -46,5 +46,9 @@ pub(in crate::api) fn policy(given: &ClusterPolicy) -> Result<ClusterPolicy, Ref
         return Err(invalid("policy.address_history_days", &days.to_string(), &expected));
     }
     super::backup::limits(given)?;
-    Ok(ClusterPolicy { balance: Some(balance), etag: String::new(), ..given.clone() })
+    let cpu_name = match given.cpu_name.as_deref() {
+        None | Some("") => given.cpu_name.clone(),
+        Some(name) => Some(CpuName::parse(name).map_err(at("policy.cpu_name"))?.into()),
+    };
+    Ok(ClusterPolicy { balance: Some(balance), cpu_name, etag: String::new(), ..given.clone() })
 }

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use drover_proto::v1::{
-    Boot, BootOrder, DomainSpec, DrainPolicy, Firmware, GuestSystem, PlacementRules, Platform,
-    ResizeDomainRequest, RestartPolicy,
+    Boot, BootOrder, DomainSpec, DrainPolicy, Firmware, GuestSystem, HyperVHint, PlacementRules,
+    Platform, ResizeDomainRequest, RestartPolicy, SystemSettings,
 };
 use drover_types::{
-    CommandLine, CpuCap, DISKS_MAX, DiskBytes, DomainId, LABELS_MAX, Label, MemoryBytes, NodePath,
-    TimeZone, Vcpus, check_line,
+    CommandLine, CpuCap, DISKS_MAX, DiskBytes, DomainId, INTERFACES_MAX, LABELS_MAX, Label,
+    MemoryBytes, NodePath, TimeZone, Vcpus, check_line,
 };
 
 use super::super::errors::{excerpt, invalid};
@@ -41,7 +41,7 @@ pub(in crate::api) fn spec_with_pools(
     let Some(given) = given else {
         return Err(invalid("domain.spec", "", "a spec with vcpus, memory_bytes and boot"));
     };
-    let mut spec = given.clone();
+    let mut spec = DomainSpec { tpm_id: String::new(), ..given.clone() };
     crate::workflows::storage::install::apply_to_new(cx, &mut spec)?;
     Vcpus::try_from(spec.vcpus).map_err(at("domain.spec.vcpus"))?;
     MemoryBytes::try_from(spec.memory_bytes).map_err(at("domain.spec.memory_bytes"))?;
@@ -52,6 +52,12 @@ pub(in crate::api) fn spec_with_pools(
     policy::<DrainPolicy>("domain.spec.drain_policy", spec.drain_policy)?;
     policy::<GuestSystem>("domain.spec.guest_system", spec.guest_system)?;
     platform(&spec)?;
+    hyper_v_hints(&mut spec.disabled_hyper_v_hints)?;
+    let gaps = spec.interfaces.iter().map(|nic| u64::from(nic.slot_gap)).sum::<u64>();
+    if gaps >= INTERFACES_MAX as u64 {
+        let expected = format!("less than {INTERFACES_MAX} in all interfaces together");
+        return Err(invalid("domain.spec.interfaces.slot_gap", &gaps.to_string(), &expected));
+    }
     if !spec.clock_zone.is_empty() {
         let zone: TimeZone = spec.clock_zone.parse().map_err(at("domain.spec.clock_zone"))?;
         spec.clock_zone = zone.to_string();
@@ -138,6 +144,23 @@ pub(in crate::api) fn has_label(spec: &DomainSpec, filter: &str) -> bool {
         Some(rest) => rest.strip_prefix('=') == Some(value),
         None => false,
     })
+}
+
+/// Validates the settings of SetSystem.
+pub(in crate::api) fn system(given: Option<SystemSettings>) -> Result<SystemSettings, Refusal> {
+    let system = given.ok_or_else(|| invalid("system", "", "a guest system, firmware and TPM"))?;
+    policy::<GuestSystem>("system.guest_system", system.guest_system)?;
+    policy::<Firmware>("system.firmware", system.firmware)?;
+    Ok(system)
+}
+
+/// Validates the hints, and removes duplicates.
+fn hyper_v_hints(hints: &mut Vec<i32>) -> Result<(), Refusal> {
+    hints.sort_unstable();
+    hints.dedup();
+    hints.retain(|hint| *hint != 0);
+    let field = "domain.spec.disabled_hyper_v_hints";
+    hints.iter().try_for_each(|hint| policy::<HyperVHint>(field, *hint))
 }
 
 fn boot_enums(boot: &Boot) -> Result<(), Refusal> {
@@ -266,6 +289,7 @@ pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result
     let accepted = "one or more of spec.labels, spec.placement, spec.on_reboot, spec.on_crash, \
          spec.drain_policy, spec.cpu_cap_percent, spec.backup, spec.failover, spec.provider_rules, \
          spec.firewall (or spec.firewall.rules), spec.boot.order, spec.boot.firmware, \
+         spec.guest_system, spec.tpm, spec.disabled_hyper_v_hints, \
          spec.location and import_source; use ResizeDomain to change sizes";
     let mut fields = Fields::default();
     for path in paths {
@@ -284,6 +308,9 @@ pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result
             "provider_rules" => fields.provider_rules = true,
             "boot.order" => fields.boot_order = true,
             "boot.firmware" => fields.firmware = true,
+            "guest_system" => fields.guest_system = true,
+            "tpm" => fields.tpm = true,
+            "disabled_hyper_v_hints" => fields.hyper_v_hints = true,
             "import_source" => fields.import_source = true,
             _ => return Err(invalid("update_mask", &excerpt(path), accepted)),
         }
@@ -292,6 +319,10 @@ pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result
         return Err(invalid("update_mask", "", accepted));
     }
     given.boot.iter().try_for_each(boot_enums)?;
+    if fields.guest_system {
+        policy::<GuestSystem>("domain.spec.guest_system", given.guest_system)?;
+    }
+    hyper_v_hints(&mut given.disabled_hyper_v_hints)?;
     labels("domain.spec.labels", &given.labels)?;
     placement("domain.spec.placement", given.placement.as_ref())?;
     maybe_location("domain.spec.location", &given.location)?;

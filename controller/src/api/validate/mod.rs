@@ -44,7 +44,7 @@ pub(super) use cloud_init::cloud_init;
 pub(super) use cluster::policy;
 pub(super) use disks::{cd_drive, disk_limits, pool_change, volume_spec};
 pub(super) use domain::{
-    has_label, import_source, label_filters, labels, resize, spec, spec_with_pools, update,
+    has_label, import_source, label_filters, labels, resize, spec, spec_with_pools, system, update,
 };
 pub(super) use firewall::owners_firewall;
 pub(super) use floating::{floating_address, floating_address_id, floating_change};

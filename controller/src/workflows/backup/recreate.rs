@@ -227,6 +227,7 @@ pub fn recreate(
             stored.instance_id.clone_from(&content.domain_uid);
         }
         new.external_id.clone_from(&stored.external_id);
+        stored.spec.iter().for_each(|own| new.spec.copy_classes(own, &[Class::Identity]));
         add_other_addresses(cx, content, &mut new)?;
     }
     if cx.world.version() < ClusterVersion::Imports {

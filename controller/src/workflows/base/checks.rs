@@ -145,9 +145,7 @@ pub fn known_tenant<'a>(
 
 /// Checks that the domain's node, and the destination of its migration, can run this specification.
 pub(crate) fn require_hardware(cx: &Context<'_>, domain: &DomainRecord) -> Result<(), Refusal> {
-    let Some(needs) = domain.spec.as_ref().and_then(crate::model::HardwareNeeds::of_new) else {
-        return Ok(());
-    };
+    let needs = crate::model::HardwareNeeds::of_settings(domain);
     let nodes = domain.migration.iter().map(|migration| &migration.to).chain([&domain.node]);
     for node in nodes.filter_map(|node| cx.node(node)) {
         let id = NodeId::trusted(&node.value.id);

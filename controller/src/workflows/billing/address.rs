@@ -128,18 +128,28 @@ pub(super) fn release(
             *gateway = other.map(|other| other.gateway.clone()).unwrap_or_default();
         }
     }
+    Ok(note_removal(cx, &before, domain, address))
+}
+
+/// Drops the reverse DNS names that went with an address, and returns the events.
+pub(super) fn note_removal(
+    cx: &Context<'_>,
+    before: &DomainRecord,
+    domain: &mut DomainRecord,
+    address: &String,
+) -> Txn {
     let mut txn = Txn::new();
     let names = domain.contract.iter().flat_map(|contract| contract.reverse_dns.keys());
     let is_gone = |named: &&String| {
         *named == address
             || parse(named)
-                .is_ok_and(|named| is_in_prefix(&before, named) && !is_in_prefix(domain, named))
+                .is_ok_and(|named| is_in_prefix(before, named) && !is_in_prefix(domain, named))
     };
     for named in names.filter(is_gone).cloned().collect::<Vec<_>>() {
         domain.contract.get_or_insert_default().reverse_dns.remove(&named);
         txn = txn.put(&reverse_dns_event(cx, domain, &named, ""));
     }
-    Ok(txn.put(&event(cx, domain, Reason::AddressRemoved, address, format!("removed {address}"))))
+    txn.put(&event(cx, domain, Reason::AddressRemoved, address, format!("removed {address}")))
 }
 
 /// Sets the reverse DNS name of one of a domain's addresses, or of any address of its IPv6 prefixes.

@@ -260,7 +260,8 @@ fn changed_settings(old: &Plan, plan: &Plan) -> impl Iterator<Item = String> {
         ipv6_prefix_length,
         backup,
         failover,
-        traffic_resets_on_order_day
+        traffic_resets_on_order_day,
+        allows_system_change
     ))
 }
 

@@ -28,6 +28,7 @@ pub mod pending_backups;
 pub mod periods;
 pub mod plan;
 mod provisioned;
+pub mod remove_interface;
 pub mod ssh_key;
 pub mod stock;
 mod supply;

@@ -115,6 +115,7 @@ fn add_version(
         disk_limits: kept(given, last, |plan| plan.disk_limits),
         packets_per_second: kept(given, last, |plan| plan.packets_per_second),
         ipv6_prefix_length: kept(given, last, |plan| plan.ipv6_prefix_length),
+        allows_system_change: kept(given, last, |plan| plan.allows_system_change),
         traffic_resets_on_order_day: kept(given, last, |plan| plan.traffic_resets_on_order_day),
         external_id: record.external_id.clone(),
         create_time: Some(timestamp(cx.now.wall_ms)),

@@ -91,6 +91,7 @@ pub(crate) fn create_domain_from(
     let mut volumes = new_volumes(cx, &new.id, &spec)?;
     volumes.iter_mut().for_each(|volume| volume.blank &= !is_imported);
     fill(&mut volumes);
+    super::set_system::admit_tpm(cx, &mut spec, "domain.spec.tpm")?;
     let needs = Resources { vcpus: spec.vcpus, memory_bytes: spec.memory_bytes };
     let mut view = cx.cluster_view();
     if let Some(rules) = spec.placement.as_ref() {
@@ -99,6 +100,7 @@ pub(crate) fn create_domain_from(
     let firmware = spec.boot.clone().unwrap_or_default().firmware();
     let mut excluded = cx.world.without_machine(firmware, spec.platform());
     excluded.extend(NodeNeeds::of(cx.world, &spec, new.contract.as_ref()).excluded(cx));
+    excluded.extend(crate::model::CrowdedBridges::of(cx.world).excluded(&spec));
     let is_restored = volumes.iter().any(|volume| !volume.backup.is_empty());
     let features = [
         is_restored.then_some(AgentFeature::Backups),

@@ -84,7 +84,7 @@ classify! {
         State: node epoch epoch_max boot_id placement migration left_on home moved_clock_ms;
         State: seed_slot cpu machine_version boot_size delete_clock_ms resumes;
         State: lease_generation lease_confirmed failover was_running rebuild;
-        State: address_since_ms forwarders;
+        State: address_since_ms forwarders cpu_name removed_interfaces;
     }
     DomainSpec {
         Nested: boot firewall;
@@ -92,7 +92,8 @@ classify! {
         Seed: cloud_init;
         // The disks and interfaces themselves are listed below, and are paired by their callers.
         Contract: vcpus memory_bytes cpu_cap_percent disks interfaces platform clock_zone labels;
-        Contract: on_reboot on_crash backup failover provider_rules;
+        Contract: on_reboot on_crash backup failover provider_rules tpm disabled_hyper_v_hints;
+        Identity: tpm_id;
         Placement: placement location drain_policy;
     }
     Boot {
@@ -117,7 +118,7 @@ classify! {
         State: volume;
     }
     NetworkInterface {
-        Contract: network bridge vlan slot;
+        Contract: network bridge vlan slot slot_gap;
         Identity: mac addresses;
         State: prefix_length gateway name_servers ipv6_prefix_length ipv6_gateway ipv6_prefixes mtu;
         State: from_other_networks;

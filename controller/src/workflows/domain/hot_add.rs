@@ -30,7 +30,7 @@ use crate::workflows::storage::content::not_saved;
 /// The PCI slots of added interfaces. They lie above those of a new domain's disks.
 const INTERFACE_SLOTS: RangeInclusive<u32> = 25..=30;
 /// The timeout for growing a guest or a volume. Growing is fast, but the agent may be busy.
-pub(super) const GROW_WAIT_MS: i64 = 5 * 60_000;
+pub(crate) const GROW_WAIT_MS: i64 = 5 * 60_000;
 /// The time for the agent to retry a failed hot-add twice.
 const RETRY_WAIT_MS: i64 = 70_000;
 
@@ -146,19 +146,20 @@ pub fn add_interface(
     }
     let mut domain = row.value.clone();
     let slot = INTERFACE_SLOTS.rev().find(|slot| !hotplug::is_taken(cx, &domain, *slot));
+    let removed = domain.removed_interfaces.len();
     let interfaces = &mut domain.spec.get_or_insert_default().interfaces;
-    let Some(slot) = slot.filter(|_| interfaces.len() < INTERFACES_MAX) else {
+    let Some(slot) = slot.filter(|_| interfaces.len() + removed < INTERFACES_MAX) else {
         return Err(Refusal::Invalid {
             field: "name".into(),
             value: id.name(),
             expected: format!(
                 "a domain that can take another interface; this one has no free PCI slot, or \
-                 already has the maximum of {INTERFACES_MAX}"
+                 already has the maximum of {INTERFACES_MAX}. Removed interfaces count until it is restarted"
             ),
         });
     };
     let (mut nic, mut addressing) =
-        (NetworkInterface { slot, ..given.clone() }, Addressing::new(cx));
+        (NetworkInterface { slot, slot_gap: 0, ..given.clone() }, Addressing::new(cx));
     Vlan::optional(nic.vlan).map_err(|why| why.at("interface.vlan"))?;
     addressing.interface("interface", &mut nic)?;
     check_bridge(cx, &row.value, &nic.bridge)?;
@@ -178,7 +179,7 @@ pub fn add_interface(
     Ok(AcceptedOperation { txn, operation })
 }
 
-/// An interface cannot be removed, so one on a missing bridge would keep the domain from starting.
+/// An interface on a missing bridge would keep the domain from starting.
 fn check_bridge(cx: &Context<'_>, domain: &DomainRecord, bridge: &str) -> Result<(), Refusal> {
     let seen = cx.observed.nodes.get(&drover_types::NodeId::trusted(&domain.node));
     let is_created = ManagedBridge::from_name(bridge).is_some();

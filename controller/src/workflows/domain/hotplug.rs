@@ -48,7 +48,7 @@ pub(super) fn free_slot(cx: &Context<'_>, domain: &DomainRecord) -> u32 {
 /// Whether a disk or an interface of the domain has this slot.
 pub(super) fn is_taken(cx: &Context<'_>, domain: &DomainRecord, slot: u32) -> bool {
     cx.world.volumes_of(domain).any(|row| row.value.slot == slot)
-        || domain.spec.iter().flat_map(|spec| &spec.interfaces).any(|nic| nic.slot == slot)
+        || crate::model::removed_interfaces::with_removed(domain).iter().any(|nic| nic.slot == slot)
 }
 
 /// Looks up a domain for an attach or detach, and returns whether it is running.

@@ -28,6 +28,7 @@ pub(super) mod rescue_seed;
 pub mod resize;
 pub mod restart;
 pub mod save;
+pub mod set_system;
 pub mod snapshot;
 pub mod start;
 pub mod stop;

@@ -10,6 +10,9 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     let domain = &mut update.domain;
     if domain.operation.is_empty() && domain.migration.is_none() {
         let is_cold = is_at_rest(domain) && !has_memory(domain);
+        if is_cold {
+            domain.removed_interfaces.clear();
+        }
         refresh::interfaces(update.cx.world, domain, is_cold);
     }
 }

@@ -29,6 +29,7 @@ pub(crate) fn starts(cx: &Context<'_>, domain: &mut DomainRecord) {
     if !has_memory(domain) {
         take_next(domain);
         domain.boot_size = None;
+        domain.removed_interfaces.clear();
         refresh::interfaces(cx.world, domain, true);
         if let Some(node) = cx.node(&domain.node) {
             cx.world.choose_hardware(cx.observed, &node.value, domain);

@@ -214,7 +214,7 @@ fn disks<'a>(
 
 /// Waits for the agent to add vCPUs, memory or an interface to the guest.
 fn await_hardware(update: &mut DomainUpdate<'_>) {
-    let mut message = format!("waiting for nodes/{} to add the hardware", update.domain.node);
+    let mut message = format!("waiting for nodes/{} to change the hardware", update.domain.node);
     if !update.domain.state_reason.is_empty() {
         message = format!("{message}: {}", update.domain.state_reason);
     }
@@ -231,6 +231,10 @@ fn await_hardware(update: &mut DomainUpdate<'_>) {
 /// grown.
 pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     if crate::model::awaits_hot_add(update.cx.observed, &update.domain) {
+        return await_hardware(update);
+    }
+    let is_known = update.cx.observed.knows(&update.domain.node, update.row.mod_revision);
+    if !update.domain.removed_interfaces.is_empty() && !is_known {
         return await_hardware(update);
     }
     let node = update.domain.node.clone();

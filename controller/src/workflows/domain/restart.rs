@@ -1,5 +1,5 @@
 //! Restarts a domain in a new VMM, which gets a new seed, optionally with a change in between: a
-//! reinstall, a snapshot restore, or the start or end of a rescue.
+//! reinstall, a snapshot restore, the start or end of a rescue, or new system settings.
 //!
 //! One operation, of the change's kind, passes through these stages:
 //!
@@ -20,7 +20,7 @@ use drover_types::{DomainId, OperationId, Reason, SnapshotId};
 use super::changes::DomainUpdate;
 use super::progress::report_progress;
 use super::start::{self, StartOptions};
-use super::{reinstall, rescue, snapshot};
+use super::{reinstall, rescue, set_system, snapshot};
 use crate::model::{DomainRecord, OperationRecord, has_memory, is_at_rest, is_out_of_service};
 use crate::store::{Txn, Versioned};
 use crate::version::ClusterVersion;
@@ -207,6 +207,7 @@ fn prepare(
         }
         Some(Change::EnterRescue(pending)) => rescue::prepare(cx, domain, pending),
         Some(Change::EndRescue(_)) => rescue::prepare_end(cx, domain),
+        Some(Change::SetSystem(pending)) => set_system::prepare(cx, domain, pending),
     }
 }
 
@@ -284,7 +285,13 @@ fn check_source(update: &DomainUpdate<'_>, change: Option<&Change>) -> Result<()
         Some(Change::RestoreSnapshot(id)) => {
             (format!("snapshots/{id}"), world.snapshots.get(id).map(|row| row.create_revision))
         }
-        None | Some(Change::EndRescue(_) | Change::BootFromCd(_) | Change::Failure(_)) => {
+        None
+        | Some(
+            Change::EndRescue(_)
+            | Change::BootFromCd(_)
+            | Change::SetSystem(_)
+            | Change::Failure(_),
+        ) => {
             return Ok(());
         }
     };

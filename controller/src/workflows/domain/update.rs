@@ -1,14 +1,14 @@
 //! Updates a domain's labels, location, placement rules, policies, CPU cap, firewall and boot
-//! settings. Only a change of firmware needs a stopped domain.
+//! settings. Only a change of guest system, firmware or TPM needs a stopped domain.
 
 use std::collections::BTreeMap;
 
 use drover_proto::v1::{
-    Boot, DomainSpec, EventSeverity, Firmware, NodeRejection, Placement, Platform, SourceCheck,
+    DomainSpec, EventSeverity, NodeRejection, Placement, SourceCheck, SystemSettings,
 };
 use drover_types::{DomainId, LABELS_MAX, NodeId, Reason, Rejection};
 
-use super::{cd_drives, transfer};
+use super::{cd_drives, set_system, transfer};
 use crate::model::{DomainRecord, TENANT_LABEL, boots_cd_first, is_importing, tenant_of};
 use crate::scheduler::Rules;
 use crate::store::Txn;
@@ -53,6 +53,12 @@ pub struct Fields {
     pub boot_order: bool,
     /// `boot.firmware`.
     pub firmware: bool,
+    /// `guest_system`.
+    pub guest_system: bool,
+    /// `tpm`.
+    pub tpm: bool,
+    /// `disabled_hyper_v_hints`.
+    pub hyper_v_hints: bool,
     /// Clears the domain's `import_source`.
     pub import_source: bool,
 }
@@ -133,9 +139,27 @@ pub fn update_domain(
     if fields.boot_order {
         spec.boot.get_or_insert_default().order = boot.order;
     }
+    if fields.hyper_v_hints {
+        spec.disabled_hyper_v_hints.clone_from(&given.disabled_hyper_v_hints);
+    }
+    let stored = set_system::settings(&spec);
     domain.spec = Some(spec);
+    if fields.guest_system || fields.firmware || fields.tpm {
+        resting(cx, id)?;
+        let system = SystemSettings {
+            guest_system: if fields.guest_system {
+                given.guest_system
+            } else {
+                stored.guest_system
+            },
+            firmware: if fields.firmware { boot.firmware } else { stored.firmware },
+            tpm: if fields.tpm { given.tpm } else { stored.tpm },
+        };
+        let names = ["domain.spec.guest_system", "domain.spec.boot.firmware", "domain.spec.tpm"];
+        set_system::apply(cx, &mut domain, system, names)?;
+    }
     if fields.firmware {
-        set_firmware(cx, id, &mut domain, boot.firmware())?;
+        set_system::forget_detected_firmware(&mut domain);
     }
     if fields.import_source && is_importing(&domain) {
         domain.import_source.clear();
@@ -144,7 +168,7 @@ pub fn update_domain(
             domain.state_reason.clear();
         }
     }
-    if fields.cpu_cap && given.cpu_cap_percent != 0 {
+    if fields.cpu_cap && given.cpu_cap_percent != 0 || fields.hyper_v_hints {
         require_hardware(cx, &domain)?;
     }
     if let Some(spec) = domain.spec.as_ref().filter(|_| fields.boot_order && boots_cd_first(given))
@@ -169,41 +193,6 @@ pub fn update_domain(
         txn = txn.put(&cx.event(EventSeverity::Info, id.name(), Reason::TenantChanged, message));
     }
     Ok(txn.unchanged(row).put(&domain))
-}
-
-/// Sets the firmware of a stopped domain, and forgets the one that it was detected to need.
-fn set_firmware(
-    cx: &Context<'_>,
-    id: &DomainId,
-    domain: &mut DomainRecord,
-    firmware: Firmware,
-) -> Result<(), Refusal> {
-    resting(cx, id)?;
-    let spec = domain.spec.get_or_insert_default();
-    let boot = spec.boot.clone().unwrap_or_default();
-    let boots_kernel = !boot.kernel.is_empty() || !boot.command_line.is_empty();
-    let obstacle = match firmware {
-        Firmware::Unspecified => None,
-        _ if boots_kernel || spec.platform() == Platform::Xen => {
-            Some("the domain has a kernel, a kernel command line or PLATFORM_XEN".to_owned())
-        }
-        _ => {
-            let node = NodeId::trusted(&domain.node);
-            let lacks = cx.world.without_machine(firmware, Platform::Unspecified).remove(&node);
-            lacks.map(|why| format!("{} {why}", node.name()))
-        }
-    };
-    if let Some(obstacle) = obstacle {
-        return Err(Refusal::Invalid {
-            field: "domain.spec.boot.firmware".into(),
-            value: firmware.as_str_name().into(),
-            expected: format!("FIRMWARE_UNSPECIFIED, because {obstacle}"),
-        });
-    }
-    spec.boot = Some(Boot { firmware: firmware.into(), ..boot });
-    domain.firmware = 0;
-    domain.firmware_reason.clear();
-    Ok(())
 }
 
 /// Whether a change turns a domain's anti-spoofing off.

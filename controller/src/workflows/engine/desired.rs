@@ -278,6 +278,12 @@ fn assignment_and_volumes(world: &World, node: &NodeId, domain: &DomainRecord) -
     }
     let Some(mut assignment) = assignment(domain, node.as_str()) else { return Part::default() };
     assignment.interfaces = world.assigned_interfaces(domain);
+    for removed in domain.removed_interfaces.iter().rev() {
+        if !assignment.interfaces.is_empty() {
+            let index = assignment.interfaces.len().min(removed.index as usize);
+            assignment.interfaces.insert(index, Default::default());
+        }
+    }
     if assignment.isolated {
         block_new_connections(&mut assignment);
     }
@@ -485,6 +491,7 @@ fn assign(domain: &DomainRecord, epoch: u64, role: Role, outgoing: Option<Outgoi
     let mut spec = domain.spec.clone().map(|spec| DomainSpec {
         labels: BTreeMap::new(),
         placement: None,
+        interfaces: crate::model::removed_interfaces::with_removed(domain),
         ..spec
     });
     let port_speed = domain.contract.as_ref().map_or(0, |contract| contract.bits_per_second);
@@ -522,6 +529,7 @@ fn assign(domain: &DomainRecord, epoch: u64, role: Role, outgoing: Option<Outgoi
         instance_id: domain.instance_id.clone(),
         password_hashes: domain.password_hashes.clone(),
         cpu: domain.cpu.clone(),
+        cpu_name: domain.cpu_name.clone(),
         machine_version: domain.machine_version,
         boot_size: domain.boot_size,
         lease_generation: domain.lease_generation,

@@ -12,7 +12,7 @@ use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::version_gate::require_version;
 
-/// Replaces the policy with a validated one. An omitted machine version and omitted limits stay as
+/// Replaces the policy with a validated one. An omitted machine version, CPU name and limits stay as
 /// they are.
 ///
 /// # Errors
@@ -39,6 +39,7 @@ pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Resul
         failover,
         backups,
         address_history_days,
+        cpu_name: policy.cpu_name.clone().or(last.cpu_name).filter(|name| !name.is_empty()),
         ..policy.clone()
     });
     let txn = Txn::new().term_is(cx.term).put(&cluster);
@@ -47,6 +48,7 @@ pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Resul
         None => txn.absent::<ClusterRecord>(CLUSTER_KEY),
     };
     let version = match machine {
+        _ if machine.has_cpu_name() => ClusterVersion::Hardware,
         _ if machine.has_pc_devices() => ClusterVersion::Imports,
         _ if machine.has_hot_add() => ClusterVersion::HotAdd,
         _ => ClusterVersion::Initial,

@@ -113,6 +113,9 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
         capacity: hello.capacity,
         cpu: hello.cpu.clone(),
         cpu_model: hello.cpu_model.clone(),
+        cpu_name: drover_types::CpuName::parse(&hello.cpu_name)
+            .map(String::from)
+            .unwrap_or_default(),
         machine_version: hello.machine_version,
         supports_failover: hello.supports_failover,
         network_version: hello.network_version,

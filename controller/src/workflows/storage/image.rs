@@ -220,6 +220,17 @@ pub fn register(
     }
     record.digest.clone_from(&imported.digest);
     record.kind = imported.kind().into();
+    // A detected system must not raise the cluster version.
+    if let Some(found) = imported
+        .details
+        .as_ref()
+        .filter(|_| cx.world.version() >= crate::version::ClusterVersion::Imports)
+    {
+        let family = &mut record.details.get_or_insert_default().os_family;
+        if family.is_empty() {
+            family.clone_from(&found.os_family);
+        }
+    }
     record.nodes = vec![node.as_str().to_owned()];
     let message = format!("on {}, {}", node.name(), imported.digest);
     let event = cx.event(EventSeverity::Info, new.id.name(), Reason::ImageImported, message);

@@ -18,7 +18,7 @@ pub const OS_FAMILIES: [(&str, GuestSystem); 2] =
 
 const UNKNOWN_DIGEST: &str = "unknown";
 
-fn guest_system(details: &ImageDetails) -> GuestSystem {
+pub(crate) fn guest_system(details: &ImageDetails) -> GuestSystem {
     let known = OS_FAMILIES.iter().find(|(family, _)| *family == details.os_family);
     known.map_or(GuestSystem::Unspecified, |(_, system)| *system)
 }

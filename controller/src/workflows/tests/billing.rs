@@ -200,6 +200,8 @@ const HOLD_NOTHING: &[Method] = {
         M::EndRescue,
         M::SetGuestPassword,
         M::SetHostName,
+        M::SetSystem,
+        M::RemoveInterface,
         M::EjectMedium,
         M::EjectBackup,
         M::DeleteBackup,

@@ -2,11 +2,13 @@
 
 use drover_proto::agent::v1::{Hello, ObservedPool, ObservedState, ObservedVolume};
 use drover_proto::v1::{
-    ClusterPolicy, CpuFeatures, Disk, ExitReason, NetworkInterface, PoolState, VolumeState,
+    Boot, ClusterPolicy, CpuFeatures, Disk, ExitReason, Firmware, NetworkInterface, PoolState,
+    VolumeState,
 };
 use drover_types::{DomainId, NodeId};
 
 use super::harness::{SimCluster, hello, new_domain, split};
+use crate::store::Txn;
 use crate::version::ClusterVersion;
 use crate::workflows::domain::create::create_domain;
 use crate::workflows::domain::save::save_domain;
@@ -213,4 +215,77 @@ fn the_plan_refuses_nodes_that_lack_the_guests_hardware() {
 
     sim.create("other", "old").unwrap();
     assert_eq!(sim.domain("other").machine_version, 0);
+}
+
+/// A cluster of machine version 5, whose node `c` has no TPM emulator.
+fn latest() -> SimCluster {
+    let mut sim = SimCluster::new();
+    for node in ["a", "b", "c"] {
+        join(&mut sim, node, cpu("intel", 48, 2_000_000), 512);
+        let (id, mut hello) = (NodeId::trusted(node), hello(node, "boot-1"));
+        (hello.machine_version, hello.cpu_name) = (5, format!("Xeon of {node}"));
+        hello.cpu_model = Some(cpu("intel", 48, 2_000_000));
+        hello.capacity.iter_mut().for_each(|capacity| capacity.uefi = true);
+        sim.with(|cx| Ok((registry::register(cx, &id, &hello)?.unwrap_or_default(), ()))).unwrap();
+    }
+    set_version(&mut sim, 5);
+    sim
+}
+
+#[test]
+fn a_guest_keeps_its_cpu_name_until_its_next_start() {
+    let mut sim = latest();
+    create(&mut sim);
+    let policy = ClusterPolicy { cpu_name: Some("Example vCPU".into()), ..Default::default() };
+    sim.with(|cx| Ok((policy::set_policy(cx, &policy, "")?, ()))).unwrap();
+    start_after(&mut sim, ExitReason::Shutdown);
+    assert_eq!(sim.assignment("a", "vm").unwrap().cpu_name, "Example vCPU");
+    let policy = ClusterPolicy { cpu_name: Some("Another".into()), ..Default::default() };
+    sim.with(|cx| Ok((policy::set_policy(cx, &policy, "")?, ()))).unwrap();
+    report(&mut sim, ObservedState::Running, ExitReason::Unspecified);
+    sim.migrate("vm", "b").unwrap();
+    assert_eq!(sim.assignment("b", "vm").unwrap().cpu_name, "Example vCPU");
+}
+
+#[test]
+fn a_tpm_needs_uefi_and_an_emulator_and_gets_an_identity() {
+    let mut sim = latest();
+    let mut create = |node, firmware: Firmware| {
+        let mut new = new_domain("vm", Some(node));
+        new.spec.boot = Some(Boot { firmware: firmware.into(), ..Boot::default() });
+        new.spec.disks = vec![Disk { size_bytes: 1 << 30, ..Default::default() }];
+        new.spec.tpm = true;
+        sim.with(|cx| create_domain(cx, &new).map(split)).map(drop).map_err(|why| why.to_string())
+    };
+    assert!(create("a", Firmware::Bios).unwrap_err().contains("a TPM needs UEFI"));
+    assert!(create("c", Firmware::Uefi).unwrap_err().contains("install the swtpm package"));
+    create("a", Firmware::Uefi).unwrap();
+    assert!(!sim.domain("vm").spec.unwrap().tpm_id.is_empty());
+}
+
+#[test]
+fn a_full_bridge_takes_no_further_domain() {
+    let mut sim = upgraded([512; 2]);
+    sim.running("vm", "a");
+    let mut row = sim.domain("vm");
+    row.node = "b".into();
+    let spec = row.spec.get_or_insert_default();
+    (spec.vcpus, spec.memory_bytes) = (0, 1);
+    let mut txn = Txn::new();
+    for number in 0..250 {
+        let nic = |index| {
+            let mac = format!("52:54:00:ff:{number:02x}:0{index}");
+            NetworkInterface { mac, ..Default::default() }
+        };
+        row.spec.get_or_insert_default().interfaces = (0..4).map(nic).collect();
+        (row.id, row.uid) = (format!("other-{number}"), format!("uid-{number}"));
+        txn = txn.put(&row);
+    }
+    assert!(sim.commit(&txn));
+    let mut new = new_domain("new", Some("b"));
+    new.spec.interfaces = vec![NetworkInterface::default()];
+    let refused = sim.with(|cx| create_domain(cx, &new).map(split)).unwrap_err().to_string();
+    assert!(refused.contains("has 1000 of at most 1000 interfaces on bridge"), "{refused}");
+    new.spec.interfaces[0].bridge = "br1".into();
+    sim.with(|cx| create_domain(cx, &new).map(split)).unwrap();
 }

@@ -494,6 +494,7 @@ pub(super) fn hello(name: &str, boot_id: &str) -> Hello {
             bios: name != "c",
             uefi: name != "c",
             xen: name != "c",
+            tpm: name != "c",
         }),
         can_recover: true,
         takes_changes: false,

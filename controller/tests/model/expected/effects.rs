@@ -72,7 +72,13 @@ impl Model {
                 vps.size = (number(&r["vcpus"]), number(&r["memoryBytes"]));
                 vps.disks[0].size_bytes = number(&r["disks"][0]["sizeBytes"]);
             }
-            M::AddAddress | M::RemoveAddress | M::AddInterface => vps.addresses = None,
+            M::AddAddress | M::RemoveAddress | M::AddInterface | M::RemoveInterface => {
+                vps.addresses = None
+            }
+            M::SetSystem => {
+                vps.system.firmware = text(&r["system"]["firmware"]);
+                vps.system.is_windows = r["system"]["guestSystem"] == "GUEST_SYSTEM_WINDOWS";
+            }
             M::EjectBackup => vps.extra_disk = None,
             _ => {}
         }

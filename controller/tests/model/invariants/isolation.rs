@@ -39,7 +39,8 @@ pub(in crate::model) fn check_guests(cluster: &Cluster, model: &Model, floating:
         ensure!(Isolation, !has_exception || vps.has_exception, "{name} has an old exception");
         ensure!(Isolation, guest.assignment.isolated == vps.is_isolated, "the isolation of {name}");
         let is_on = spec.firewall.as_ref().is_some_and(|f| f.source_check() == SourceCheck::On);
-        let has_addresses = spec.interfaces.iter().all(|nic| !nic.addresses.is_empty());
+        let has_addresses =
+            spec.interfaces.iter().all(|nic| !nic.addresses.is_empty() || nic.is_removed());
         ensure!(Isolation, is_on && (has_addresses || !guest.runs()), "{name} can spoof addresses");
 
         let mut current = Vec::new();

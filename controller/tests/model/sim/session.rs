@@ -33,14 +33,19 @@ impl Node {
             return;
         }
         let hello = hello(self.id);
-        let capacity =
-            hello.capacity.map(|sizes| NodeCapacity { vcpus: 64, bios: true, uefi: true, ..sizes });
+        let capacity = hello.capacity.map(|sizes| NodeCapacity {
+            vcpus: 64,
+            bios: true,
+            uefi: true,
+            tpm: true,
+            ..sizes
+        });
         let (address, boot_id) = (self.address.clone(), format!("boot-{}", self.boots));
         let hello = agent_message::Message::Hello(Hello {
             address,
             boot_id,
             capacity,
-            machine_version: 4,
+            machine_version: 5,
             ..hello
         });
         let (outbound, messages) = mpsc::channel(4);

@@ -77,6 +77,15 @@ impl FileFormat {
     pub fn is_iso(head: &[u8]) -> bool {
         matches!(head.get(ISO_DESCRIPTOR + 1..ISO_DESCRIPTOR + 6), Some(b"CD001" | b"BEA01"))
     }
+
+    /// Whether it is a Windows installation medium. Their primary volume descriptor (ECMA-119, 8.4)
+    /// has the publisher by which libosinfo recognises them.
+    #[must_use]
+    pub fn is_windows_iso(head: &[u8]) -> bool {
+        let descriptor = head.get(ISO_DESCRIPTOR..).filter(|it| it.starts_with(b"\x01CD001"));
+        let publisher = descriptor.and_then(|descriptor| descriptor.get(318..));
+        publisher.is_some_and(|publisher| publisher.starts_with(b"MICROSOFT CORPORATION"))
+    }
 }
 
 impl fmt::Display for FileFormat {

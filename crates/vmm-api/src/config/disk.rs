@@ -50,6 +50,27 @@ pub struct DiskConfig {
     /// it like any other disk. It must be read-only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cd_drive: Option<u8>,
+    /// The units of the volume's storage, which the guest learns from machine version 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topology: Option<DiskTopology>,
+}
+
+/// The units in which a volume's storage works best. They are advice, which a guest reads when it
+/// finds the disk, so they may change with a migration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DiskTopology {
+    /// The smallest write that needs no read-modify-write.
+    pub physical_block_bytes: u32,
+    /// The smallest discard that frees space.
+    pub discard_bytes: u32,
+}
+
+impl Default for DiskTopology {
+    /// The blocks of an ordinary filesystem.
+    fn default() -> Self {
+        Self { physical_block_bytes: 4096, discard_bytes: 4096 }
+    }
 }
 
 /// Rate limits of one disk; 0 is unlimited.

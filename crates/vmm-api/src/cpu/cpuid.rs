@@ -4,6 +4,7 @@
 //! Leaf and bit numbers are those of AMD's APM volume 3 appendix E, Intel's SDM volume 2 (CPUID),
 //! and Linux's `Documentation/virt/kvm/x86/cpuid.rst`.
 
+use drover_types::CpuName;
 use kvm_bindings::kvm_cpuid_entry2;
 
 /// Leaf 1: features and the initial APIC id.
@@ -19,6 +20,8 @@ const EXTENDED_STATES: u32 = 0xd;
 const TOPOLOGY_V2: u32 = 0x1f;
 const KVM_FEATURES: u32 = 0x4000_0001;
 const EXTENDED_FEATURES: u32 = 0x8000_0001;
+/// The first of the three leaves of the brand string.
+const NAME: u32 = 0x8000_0002;
 const POWER: u32 = 0x8000_0007;
 const SIZES: u32 = 0x8000_0008;
 /// The same fields as in [`CACHES`].
@@ -29,7 +32,7 @@ const AMD_SVM: u32 = 0x8000_000a;
 
 /// Paravirtual features that are stateless or keep their state in vCPU MSRs: clock sources (0, 3,
 /// 24), no I/O delay (1), steal time (5), EOI (6), unhalt (7), TLB flush (9), IPI (11), yield (13).
-/// Asynchronous page faults are excluded because they keep state in the host.
+/// Asynchronous page faults are [added](add_name_and_async_faults) by the machine version.
 const KVM_FEATURES_KEPT: u32 =
     1 | 1 << 1 | 1 << 3 | 1 << 5 | 1 << 6 | 1 << 7 | 1 << 9 | 1 << 11 | 1 << 13 | 1 << 24;
 
@@ -107,6 +110,30 @@ pub fn adapt(supported: &[kvm_cpuid_entry2], id: u32, vcpus: u32) -> Vec<kvm_cpu
         }
     }
     entries
+}
+
+/// The name of this host's CPU. KVM does not report it.
+pub fn host_name() -> Option<CpuName> {
+    CpuName::from_registers([0, 1, 2].map(|offset| {
+        let leaf = std::arch::x86_64::__cpuid(NAME + offset);
+        [leaf.eax, leaf.ebx, leaf.ecx, leaf.edx]
+    }))
+}
+
+/// Adds what machine version 5 has beyond its CPU model. Every kernel that can run this version has
+/// asynchronous page faults, so nodes need not compare them. After a migration KVM wakes all tasks
+/// that wait for a page, when the MSR that enables them is restored.
+pub fn add_name_and_async_faults(entries: &mut [kvm_cpuid_entry2], name: Option<&CpuName>) {
+    /// The faults themselves, and the interrupt that reports a page as ready.
+    const ASYNC_FAULTS: u32 = 1 << 4 | 1 << 14;
+    let name = name.map(CpuName::registers).unwrap_or_default();
+    for entry in entries {
+        if entry.function == KVM_FEATURES {
+            entry.eax |= ASYNC_FAULTS;
+        } else if let Some(leaf) = name.get(entry.function.wrapping_sub(NAME) as usize) {
+            [entry.eax, entry.ebx, entry.ecx, entry.edx] = *leaf;
+        }
+    }
 }
 
 fn features(entry: &mut kvm_cpuid_entry2, id: u32, vcpus: u32) {
@@ -233,6 +260,19 @@ mod tests {
         let states: Vec<_> =
             entries.iter().filter(|e| e.function == 0xd).map(|e| e.index).collect();
         assert_eq!(states, [0, 1, 2]);
+    }
+
+    #[test]
+    fn version_5_adds_a_name_and_asynchronous_page_faults() {
+        let mut entries = adapt(&host(), 0, 1);
+        entries.extend((NAME..NAME + 4).map(|leaf| entry(leaf, 7, 7, 7, 7)));
+        let name = CpuName::parse("A CPU whose name needs all of the three leaves").unwrap();
+        add_name_and_async_faults(&mut entries, Some(&name));
+        let leaves = [0, 1, 2].map(|offset| find(&entries, NAME + offset, 0));
+        let shown = CpuName::from_registers(leaves.map(|e| [e.eax, e.ebx, e.ecx, e.edx]));
+        assert_eq!((shown, find(&entries, NAME + 3, 0).eax), (Some(name), 7));
+        assert_eq!(find(&entries, KVM_FEATURES, 0).eax, KVM_FEATURES_KEPT | 0x4010);
+        assert!(host_name().is_some());
     }
 
     #[test]

@@ -25,6 +25,11 @@ impl JailError {
         let step = step.into();
         move |source| Self { step, source: source.into() }
     }
+
+    /// The system's error, without the step.
+    pub fn into_source(self) -> io::Error {
+        self.source
+    }
 }
 
 /// The user id of a domain's VMM. It is derived from the random last digits of the domain's UUID,

@@ -1,6 +1,7 @@
 //! The root directory of a jailed VMM: a root-owned tmpfs. Host files and devices are bind-mounted
 //! into it at their host paths, in the jail's private mount namespace.
 
+use std::ffi::CStr;
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -28,6 +29,24 @@ pub fn pivot(
     state_dir: &Path,
     mount_point: &Path,
 ) -> Result<(), JailError> {
+    let writable = volumes.iter().copied().chain([state_dir]).map(|path| (path, Access::Write));
+    let readable = files.iter().map(|path| (path.as_path(), Access::Read));
+    pivot_with(writable.chain(readable), c"mode=0755", mount_point)
+}
+
+/// Switches to a new root directory in which only `program` and the system's libraries are
+/// visible, and in which 4 MiB can be written. The process must have a single thread.
+pub fn pivot_for(program: &Path, mount_point: &Path) -> Result<(), JailError> {
+    let libraries = ["/lib64", "/lib/x86_64-linux-gnu", "/usr/lib/x86_64-linux-gnu"].map(Path::new);
+    let paths = libraries.into_iter().chain([program]).map(|path| (path, Access::Execute));
+    pivot_with(paths, c"mode=0755,size=4m,nr_inodes=64", mount_point)
+}
+
+fn pivot_with<'a>(
+    paths: impl Iterator<Item = (&'a Path, Access)>,
+    options: &CStr,
+    mount_point: &Path,
+) -> Result<(), JailError> {
     let private = UnshareFlags::NEWNS | UnshareFlags::NEWIPC | UnshareFlags::NEWUTS;
     // SAFETY: the process is single-threaded, and the descriptor table is not unshared.
     unsafe { unshare_unsafe(private) }.map_err(JailError::at("leaving the host's namespaces"))?;
@@ -35,14 +54,9 @@ pub fn pivot(
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
         .map_err(failed())?;
     // Resolve all paths before the new root hides `mount_point`.
-    let mut shown = Vec::new();
-    for path in volumes.iter().copied().chain([state_dir]) {
-        shown.push((path, JailEntry::find(path, Access::Write)?));
-    }
-    for path in files {
-        shown.push((path, JailEntry::find(path, Access::Read)?));
-    }
-    mount("drover-vmm", mount_point, "tmpfs", FILE_FLAGS, c"mode=0755").map_err(failed())?;
+    let shown = paths.map(|(path, access)| Ok((path, JailEntry::find(path, access)?)));
+    let shown = shown.collect::<Result<Vec<_>, JailError>>()?;
+    mount("drover-vmm", mount_point, "tmpfs", FILE_FLAGS, options).map_err(failed())?;
     for (path, found) in shown {
         if let Some(mut found) = found {
             found.attach(path, mount_point).map_err(mount_error(path))?;
@@ -107,6 +121,7 @@ fn mount_error(path: &Path) -> impl FnOnce(io::Error) -> JailError {
 enum Access {
     Read,
     Write,
+    Execute,
 }
 
 /// A host file, directory or device to expose at the same path in a jail.
@@ -164,10 +179,11 @@ impl JailEntry {
         if kind == FileType::BlockDevice {
             return Ok(());
         }
-        let read_only = match access {
-            Access::Read => MountFlags::RDONLY,
-            Access::Write => MountFlags::empty(),
+        let flags = match access {
+            Access::Read => FILE_FLAGS | MountFlags::RDONLY,
+            Access::Write => FILE_FLAGS,
+            Access::Execute => (FILE_FLAGS - MountFlags::NOEXEC) | MountFlags::RDONLY,
         };
-        Ok(mount_remount(&target, MountFlags::BIND | FILE_FLAGS | read_only, "")?)
+        Ok(mount_remount(&target, MountFlags::BIND | flags, "")?)
     }
 }

@@ -193,6 +193,7 @@ impl Agent {
                 bios: true,
                 uefi: true,
                 xen: true,
+                tpm: true,
             }),
             takes_changes: true,
             machine_version: drover_types::MachineVersion::LATEST.number(),

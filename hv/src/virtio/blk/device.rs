@@ -5,11 +5,11 @@ use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use drover_vmm_api::config::DiskLimits;
+use drover_vmm_api::config::{DiskLimits, DiskTopology};
 use drover_vmm_api::lease::Lease;
 use virtio_bindings::virtio_blk::{
     VIRTIO_BLK_F_BLK_SIZE, VIRTIO_BLK_F_DISCARD, VIRTIO_BLK_F_FLUSH, VIRTIO_BLK_F_MQ,
-    VIRTIO_BLK_F_RO, VIRTIO_BLK_F_SEG_MAX, VIRTIO_BLK_F_WRITE_ZEROES,
+    VIRTIO_BLK_F_RO, VIRTIO_BLK_F_SEG_MAX, VIRTIO_BLK_F_TOPOLOGY, VIRTIO_BLK_F_WRITE_ZEROES,
 };
 use vm_memory::Bytes;
 
@@ -19,6 +19,7 @@ use super::backend::{
 use super::health::IoFailure;
 use super::limits::{Cost, Throttle};
 use super::moderation::Moderation;
+use super::overlap::ChangesInFlight;
 use super::requests::{
     DISCARD_SECTORS_MAX, ID_BYTES, RANGES_MAX, Request, Rules, Span, Status, ZERO_SECTORS_MAX,
     parse,
@@ -66,6 +67,7 @@ pub struct Blk {
     volume: Arc<Volume>,
     /// The logical sector size that the guest sees. The volume emulates it if the host's is larger.
     block_bytes: u32,
+    topology: Option<DiskTopology>,
     serial: [u8; ID_BYTES],
     queues: usize,
     features: u64,
@@ -75,7 +77,8 @@ pub struct Blk {
     bytes_in_flight: u64,
     /// Queues to handle again once the bytes in flight are below their limit, one bit each.
     blocked_queues: u8,
-    /// Queues whose next write waits for a disk copy, one bit each, and when to try them again.
+    changes: ChangesInFlight,
+    /// Queues whose next write is held back, one bit each, and when to try them again.
     held_queues: Option<(u8, Instant)>,
     /// The time of the next attempt after an incomplete submission, by backend.
     retries: [Option<Instant>; QUEUES_MAX],
@@ -125,7 +128,9 @@ impl Blk {
         Self {
             backends,
             memory,
+            changes: ChangesInFlight::new(volume.alignment()),
             volume,
+            topology: None,
             block_bytes: SECTOR_BYTES as u32,
             serial: id,
             queues,
@@ -147,6 +152,14 @@ impl Blk {
     /// Gives the guest the volume's own sector size, as machine version 1 does.
     pub fn expose_host_sector_size(&mut self) {
         self.block_bytes = self.volume.block_bytes();
+    }
+
+    /// Reports the units of the volume's storage, as far as guests can use them: SQL Server, for
+    /// one, rejects physical blocks above 4 KiB.
+    pub fn report_topology(&mut self, topology: DiskTopology) {
+        let physical_block_bytes = if topology.physical_block_bytes > 512 { 4096 } else { 512 };
+        let discard_bytes = topology.discard_bytes.clamp(512, DISCARD_SECTORS_MAX * 512);
+        self.topology = Some(DiskTopology { physical_block_bytes, discard_bytes });
     }
 
     /// Sets the rate limits.
@@ -378,6 +391,7 @@ impl Blk {
         self.bytes_in_flight += bytes;
         completion.moved_bytes = bytes;
         completion.changes = operation.changes();
+        self.changes.begin(&completion.changes);
         self.volume.tracker().mark_all(&completion.changes);
         // SAFETY: `buffers` made the pointers from slices of guest memory. `self.memory` keeps it
         // mapped for longer than the backend exists; nothing here holds a reference into it.
@@ -385,14 +399,16 @@ impl Blk {
         Ok(Some(bytes))
     }
 
-    /// Whether a request must wait because a disk copy has fallen behind. Its queue is then tried
-    /// again shortly.
+    /// Whether a request must wait, because a disk copy has fallen behind or because it conflicts
+    /// with one in flight. Its queue is then tried again shortly.
     fn hold_back(&mut self, request: &Request, index: usize, now: Instant) -> bool {
         let is_change = matches!(
             request,
             Request::Write { .. } | Request::Discard(_) | Request::WriteZeroes(_)
         );
-        if !is_change || !self.volume.tracker().is_at_limit(now) {
+        if !is_change
+            || !(self.volume.tracker().is_at_limit(now) || self.changes.conflict_with(request))
+        {
             return false;
         }
         self.held_queues.get_or_insert_with(|| (0, now + HELD_RETRY)).0 |= 1 << index;
@@ -429,6 +445,7 @@ impl Blk {
             // Mark the blocks a second time (see `tracker`), even on error: part of the write may
             // have succeeded.
             self.volume.tracker().mark_all(&completion.changes);
+            self.changes.end(&completion.changes);
             let status = self.status(&operation, outcome);
             // The kernel wrote guest memory directly; even a failed read may have written some.
             mark_written(&self.memory, completion.written.iter(), usize::MAX);
@@ -574,6 +591,7 @@ impl VirtioDevice for Blk {
     fn kind(&self) -> DeviceKind {
         DeviceKind {
             number: 2,
+            transitional_id: Some(0x1001),
             name: "virtio-blk",
             class: ClassCode(0x01, 0x80, 0x00),
             section: kind::VIRTIO_BLK,
@@ -595,7 +613,7 @@ impl VirtioDevice for Blk {
         } else {
             1 << VIRTIO_BLK_F_DISCARD | 1 << VIRTIO_BLK_F_WRITE_ZEROES
         };
-        common | rest
+        common | rest | u64::from(self.topology.is_some()) << VIRTIO_BLK_F_TOPOLOGY
     }
 
     /// `virtio_blk_config`. Fields of features that are not offered are 0.
@@ -608,14 +626,18 @@ impl VirtioDevice for Blk {
         out.u32(SEGMENTS_MAX);
         out.u32(0);
         out.u32(block_bytes);
-        // Topology, writeback and one unused byte.
-        out.u64(0);
+        // The physical block as a power of two, its alignment, and the smallest and the best size
+        // of a request. Then writeback and one unused byte.
+        let blocks = self.topology.map_or(0, |it| it.physical_block_bytes / block_bytes);
+        out.raw(&[blocks.checked_ilog2().unwrap_or(0) as u8, 0]);
+        out.u16(blocks as u16);
+        out.u32(0);
         out.u16(0);
         out.u16(self.queues as u16);
         if !self.volume.is_read_only() {
             out.u32(DISCARD_SECTORS_MAX);
             out.u32(RANGES_MAX as u32);
-            out.u32(block_bytes / SECTOR_BYTES as u32);
+            out.u32(self.topology.map_or(block_bytes, |it| it.discard_bytes) / SECTOR_BYTES as u32);
             out.u32(ZERO_SECTORS_MAX);
             out.u32(RANGES_MAX as u32);
             out.bool(self.volume.zeroes_may_unmap());

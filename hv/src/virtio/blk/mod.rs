@@ -39,6 +39,7 @@ mod device;
 pub(crate) mod health;
 mod limits;
 mod moderation;
+mod overlap;
 mod requests;
 #[cfg(test)]
 mod tests;

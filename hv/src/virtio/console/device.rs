@@ -226,6 +226,7 @@ impl VirtioDevice for VirtioConsole {
     fn kind(&self) -> DeviceKind {
         DeviceKind {
             number: 3,
+            transitional_id: None,
             name: "virtio-console",
             class: ClassCode(0x07, 0x80, 0x00),
             section: kind::VIRTIO_CONSOLE,

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use drover_types::MacAddress;
 use drover_vmm_api::lease::Lease;
+use virtio_bindings::virtio_config::VIRTIO_F_VERSION_1;
 use virtio_bindings::virtio_net::{
     VIRTIO_NET_CTRL_ANNOUNCE, VIRTIO_NET_CTRL_ANNOUNCE_ACK, VIRTIO_NET_CTRL_GUEST_OFFLOADS,
     VIRTIO_NET_CTRL_GUEST_OFFLOADS_SET, VIRTIO_NET_CTRL_MAC, VIRTIO_NET_CTRL_MAC_ADDR_SET,
@@ -35,11 +36,13 @@ use crate::pci::ClassCode;
 use crate::state::{Decoder, Encoder, StateError, kind};
 use crate::virtio::buffers::{gather, mark_written};
 use crate::virtio::{
-    DeviceKind, Event, GuestQueue, Segment, Turn, TurnEnd, Violation, VirtioDevice,
+    DeviceKind, Event, GuestQueue, Interrupt, Segment, Turn, TurnEnd, Violation, VirtioDevice,
 };
 
 /// The header before each frame: `virtio_net_hdr_v1`.
 pub(super) const HEADER_BYTES: usize = 12;
+/// A legacy driver without mergeable buffers has no buffer count in its header.
+const SHORT_HEADER_BYTES: usize = 10;
 /// Longest frame of a tap: 64 KiB with an Ethernet and a VLAN header.
 const FRAME_BYTES_MAX: usize = 65536 + 18;
 /// Length of an Ethernet header.
@@ -119,6 +122,8 @@ pub struct Net {
     features: u64,
     /// The bits of `features` without the receive offloads that the driver has switched off.
     offloads: u64,
+    /// The length of the header before each frame, both in the tap and in the guest's buffers.
+    header_bytes: usize,
     status: u16,
     /// Whether the receive queue had buffers for the next frame when it was last checked.
     has_buffers: bool,
@@ -132,6 +137,7 @@ pub struct Net {
     traffic_redirected: bool,
     /// The previous VMM process still serves the guest through this tap.
     is_inherited: bool,
+    is_disconnected: bool,
     segments: Vec<Segment>,
     buffers: Buffers,
     bounce: Vec<u8>,
@@ -203,7 +209,9 @@ impl Net {
             lease: Lease::default(),
             features: 0,
             offloads: 0,
+            header_bytes: HEADER_BYTES,
             is_inherited: false,
+            is_disconnected: false,
             status: STATUS_LINK_UP,
             has_buffers: false,
             waiting: None,
@@ -289,7 +297,7 @@ impl Net {
             };
             let readable = self.segments.iter().filter(|segment| !segment.writable);
             let length: u64 = readable.map(|segment| u64::from(segment.len)).sum();
-            if length < HEADER_BYTES as u64 {
+            if length < self.header_bytes as u64 {
                 let what = "is shorter than a frame's header";
                 return Err(Violation::Shape { queue: index, head, what });
             }
@@ -302,7 +310,7 @@ impl Net {
 
     /// Sends the frame whose buffers are in `segments`. Drops it when the tap refuses it.
     fn send(&mut self, memory: &GuestMemory, length: u64) {
-        let frame = length - HEADER_BYTES as u64;
+        let frame = length - self.header_bytes as u64;
         let sendable = (FRAME_BYTES_MIN as u64..=FRAME_BYTES_MAX as u64).contains(&frame);
         self.buffers.0.clear();
         let readable = self.segments.iter().filter(|segment| !segment.writable);
@@ -384,7 +392,7 @@ impl Net {
             let Some(head) = turn.queues[RECEIVE].pop(turn.memory, &mut segments)? else { break };
             segments.retain(|segment| segment.writable);
             let bytes: u64 = segments.iter().map(|segment| u64::from(segment.len)).sum();
-            if bytes < HEADER_BYTES as u64 {
+            if bytes < self.header_bytes as u64 {
                 let what = "is too short for a frame header";
                 return Err(Violation::Shape { queue: RECEIVE, head, what });
             }
@@ -459,7 +467,7 @@ impl Net {
             used += 1;
         }
         let count = (used as u16).to_le_bytes();
-        if let Some(first) = taken.chains.front() {
+        if let (Some(first), HEADER_BYTES) = (taken.chains.front(), self.header_bytes) {
             copy_at(turn.memory, &first.segments, BUFFER_COUNT_OFFSET, &count);
         }
         let mut left = length;
@@ -470,7 +478,7 @@ impl Net {
             (chain.head, written as u32)
         });
         complete_together(&mut turn.queues[RECEIVE], turn.memory, chains)?;
-        let frame = length.saturating_sub(HEADER_BYTES) as u64;
+        let frame = length.saturating_sub(self.header_bytes) as u64;
         self.counters.add_received(frame);
         Ok(())
     }
@@ -574,7 +582,7 @@ impl Net {
             if self.lease.is_expired() {
                 return;
             }
-            let mut bytes = vec![0; HEADER_BYTES];
+            let mut bytes = vec![0; self.header_bytes];
             bytes.extend_from_slice(&frame);
             let buffer = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() };
             // SAFETY: the buffer is `bytes`, which lives until the end of this iteration.
@@ -589,6 +597,18 @@ impl Net {
         self.status &= !STATUS_ANNOUNCE;
     }
 
+    fn accept(&mut self, features: u64) {
+        (self.features, self.offloads) = (features, features);
+        let has_count = self.has(VIRTIO_F_VERSION_1) || self.has(VIRTIO_NET_F_MRG_RXBUF);
+        self.header_bytes = if has_count { HEADER_BYTES } else { SHORT_HEADER_BYTES };
+    }
+
+    /// Reports the link as down, because the interface was removed from the domain.
+    pub fn disconnect(&mut self, interrupt: &Interrupt) {
+        self.is_disconnected = true;
+        interrupt.raise_config();
+    }
+
     fn apply_offloads(&mut self) {
         let has = |feature: u32| self.offloads & 1 << feature != 0;
         let offloads = Offloads {
@@ -598,7 +618,7 @@ impl Net {
             ecn: has(VIRTIO_NET_F_GUEST_ECN),
             uso: has(VIRTIO_NET_F_GUEST_USO4) && has(VIRTIO_NET_F_GUEST_USO6),
         };
-        if let Err(error) = self.backend.set_offloads(offloads) {
+        if let Err(error) = self.backend.configure(offloads, self.header_bytes) {
             limited!(warn, %error, ?offloads, "the tap device rejected the offload settings");
         }
     }
@@ -629,6 +649,7 @@ impl VirtioDevice for Net {
     fn kind(&self) -> DeviceKind {
         DeviceKind {
             number: 1,
+            transitional_id: Some(0x1000),
             name: "virtio-net",
             class: ClassCode(0x02, 0x00, 0x00),
             section: kind::VIRTIO_NET,
@@ -649,7 +670,7 @@ impl VirtioDevice for Net {
     fn config(&self) -> Vec<u8> {
         let mut out = Encoder::new();
         out.raw(&self.mac.bytes());
-        out.u16(self.status);
+        out.u16(if self.is_disconnected { 0 } else { self.status });
         if self.is_multi_queue || self.mtu.is_some() {
             out.u16(self.pairs());
             out.u16(self.mtu.unwrap_or(0));
@@ -662,7 +683,7 @@ impl VirtioDevice for Net {
     }
 
     fn activate(&mut self, features: u64) {
-        (self.features, self.offloads) = (features, features);
+        self.accept(features);
         self.has_buffers = true;
         self.apply_offloads();
     }
@@ -729,11 +750,10 @@ impl VirtioDevice for Net {
     }
 
     fn delegate(&mut self, turn: &mut Turn<'_>, kicks: &[EventFd]) {
-        // Without mergeable buffers, older kernels do not set the header's buffer count. The
-        // tap's statistics would count announcements as the guest's traffic.
-        let is_ready = self.has(VIRTIO_NET_F_MRG_RXBUF)
-            && self.waiting.is_none()
-            && self.announcement.is_none();
+        // The kernel can only raise MSI-X vectors. The tap's statistics would count announcements
+        // as the guest's traffic.
+        let is_ready =
+            !turn.interrupt.uses_pin() && self.waiting.is_none() && self.announcement.is_none();
         if let Some(vhost) = self.vhost.as_mut().filter(|_| is_ready) {
             vhost.start(turn, kicks, self.active_pairs.into(), self.features, &self.counters);
         }
@@ -782,7 +802,7 @@ impl VirtioDevice for Net {
         self.mac = MacAddress::from_bytes(fields.array("net mac")?);
         self.status = fields.u16("net status")?;
         self.has_buffers = fields.bool("net has_buffers")?;
-        self.features = features.unwrap_or(0);
+        features.into_iter().for_each(|features| self.accept(features));
         self.offloads = self.features;
         if version > 1 {
             self.active_pairs = fields.u16("net active_pairs")?.clamp(1, self.pairs());

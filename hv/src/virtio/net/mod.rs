@@ -33,7 +33,7 @@ mod counters;
 mod device;
 pub mod tap;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod vhost;
 
 pub use counters::{NetCounters, TapStatistics};

@@ -24,7 +24,7 @@ pub struct Offloads {
     pub uso: bool,
 }
 
-/// The host side of a network device. A virtio header of 12 bytes precedes each frame in both
+/// The host side of a network device. A virtio header precedes each frame in both
 /// directions.
 pub trait Backend: Send {
     /// A descriptor that is readable when a frame can be read.
@@ -42,8 +42,8 @@ pub trait Backend: Send {
     /// The buffers must be readable memory that lives during the call.
     unsafe fn write(&mut self, buffers: &[libc::iovec]) -> io::Result<usize>;
 
-    /// Sets the offloads that the guest accepts from now on.
-    fn set_offloads(&mut self, offloads: Offloads) -> io::Result<()>;
+    /// Sets the offloads that the guest accepts from now on, and the length of the header.
+    fn configure(&mut self, offloads: Offloads, header_bytes: usize) -> io::Result<()>;
 }
 
 /// Why a tap could not be used.
@@ -127,10 +127,13 @@ impl Tap {
         tap.ioctl(libc::TUNSETIFF as _, (&raw mut request).cast()).map_err(|source| {
             open("TUNSETIFF (check that it is a tap device and not in use)", source)
         })?;
-        let mut header = HEADER_BYTES as libc::c_int;
-        tap.ioctl(libc::TUNSETVNETHDRSZ as _, (&raw mut header).cast())
-            .map_err(|source| open("TUNSETVNETHDRSZ", source))?;
+        tap.set_header_bytes(HEADER_BYTES).map_err(|source| open("TUNSETVNETHDRSZ", source))?;
         Ok(tap)
+    }
+
+    fn set_header_bytes(&self, bytes: usize) -> io::Result<()> {
+        let mut bytes = bytes as libc::c_int;
+        self.ioctl(libc::TUNSETVNETHDRSZ as _, (&raw mut bytes).cast())
     }
 
     /// Attaches or detaches this queue. The kernel spreads flows over the attached ones.
@@ -167,7 +170,8 @@ impl Backend for Tap {
         unsafe { vectored(libc::writev, self.fd(), buffers) }
     }
 
-    fn set_offloads(&mut self, offloads: Offloads) -> io::Result<()> {
+    fn configure(&mut self, offloads: Offloads, header_bytes: usize) -> io::Result<()> {
+        self.set_header_bytes(header_bytes)?;
         let mut flags = 0;
         for (on, flag) in [
             (offloads.checksum, libc::TUN_F_CSUM),

@@ -56,10 +56,17 @@ impl Backend for SocketTap {
         // SAFETY: the caller guarantees that the buffers are valid.
         unsafe { vectored(libc::writev, self.fd(), buffers) }
     }
-    fn set_offloads(&mut self, offloads: Offloads) -> io::Result<()> {
+    fn configure(&mut self, offloads: Offloads, _: usize) -> io::Result<()> {
         *self.offloads.lock().unwrap() = offloads;
         Ok(())
     }
+}
+
+/// A device whose frames go through this socket.
+pub(crate) fn socket_net(socket: UnixDatagram) -> Net {
+    socket.set_nonblocking(true).unwrap();
+    let tap = SocketTap { socket, offloads: Arc::default() };
+    Net::new(Box::new(tap), "52:54:00:00:00:01".parse().unwrap(), Vec::new())
 }
 
 struct Bench {

@@ -65,6 +65,7 @@ impl VirtioDevice for Rng {
     fn kind(&self) -> DeviceKind {
         DeviceKind {
             number: 4,
+            transitional_id: None,
             name: "virtio-rng",
             class: ClassCode(0x10, 0x80, 0x00),
             section: kind::VIRTIO_RNG,

@@ -378,6 +378,13 @@ impl VmmService for Vmm {
         Ok(self.change(|status| status.disks.retain(|disk| disk.serial != serial)))
     }
 
+    async fn remove_interface(
+        &self,
+        _: Request<drover_proto::vmm::v1::RemoveInterfaceRequest>,
+    ) -> Answer<VmmStatus> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn set_cpu_cap(&self, _: Request<SetCpuCapRequest>) -> Answer<VmmStatus> {
         Err(Status::unimplemented(""))
     }

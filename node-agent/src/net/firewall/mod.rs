@@ -3,7 +3,7 @@
 //!
 //! A domain's rules are installed before its interfaces are created and removed after them. If the
 //! ruleset is flushed, as a restart of the host firewall does, [`Firewalls::refresh`] reinstalls
-//! it.
+//! it, and the [guard](super::flush_guard) stops traffic until then.
 //!
 //! Domain firewalls track connections themselves instead of using conntrack: the kernel's table
 //! does not migrate, and one guest could fill it for all.
@@ -42,6 +42,8 @@ pub struct Firewalls {
     uplinks: Vec<String>,
     /// The addresses of other nodes on guest networks.
     hosts: BTreeSet<IpAddr>,
+    /// The ports of `bridges` that are not taps.
+    bridge_uplinks: BTreeSet<String>,
     guards: BTreeMap<String, DomainFirewall>,
     dropped: BTreeMap<String, DropCounters>,
     /// The kernel's tables match this state.
@@ -83,7 +85,8 @@ impl Firewalls {
             return Ok(());
         }
         let named = |guard: &DomainFirewall| {
-            let bridges = guard.interfaces.iter().map(|interface| interface.bridge.clone());
+            let bridges =
+                guard.interfaces.iter().filter(|it| !it.is_removed()).map(|it| it.bridge.clone());
             bridges.filter(|bridge| !bridge.is_empty()).collect::<Vec<_>>()
         };
         let bridges: BTreeSet<String> =
@@ -109,7 +112,24 @@ impl Firewalls {
             nft(&text).await?;
         }
         (self.bridges, self.guards, self.is_made) = (all_bridges, guards, true);
+        if !done {
+            self.follow_bridge_uplinks().await;
+        }
         Ok(())
+    }
+
+    /// Exempts the frames that arrive for guests from conntrack.
+    async fn follow_bridge_uplinks(&mut self) {
+        let own = self.bridges.iter().filter(|name| ManagedBridge::from_name(name).is_none());
+        let found = own.flat_map(|bridge| super::uplinks_of(bridge)).collect();
+        if found != self.bridge_uplinks && nft(&script::set_bridge_uplinks(&found)).await.is_ok() {
+            self.bridge_uplinks = found;
+        }
+    }
+
+    /// The tables, once they have all desired rules.
+    pub(super) fn installed_tables(&self) -> Option<&'static [&'static str]> {
+        (self.is_made && self.has_desired_rules).then_some(&["bridge drover", "inet drover"])
     }
 
     /// Blocks guest access to other nodes, given their addresses on guest networks.
@@ -141,6 +161,7 @@ impl Firewalls {
         guards: &BTreeMap<String, DomainFirewall>,
     ) -> String {
         let mut text = script::tables(bridges, &self.ports, self.strict, &self.hosts);
+        text.push_str(&script::set_bridge_uplinks(&self.bridge_uplinks));
         text.extend(guards.iter().map(|(uid, guard)| script::add(uid, guard)));
         text
     }
@@ -167,7 +188,10 @@ impl Firewalls {
         }
         if self.is_made {
             match counters().await {
-                Ok(counters) => return self.count(&counters),
+                Ok(counters) => {
+                    self.count(&counters);
+                    return self.follow_bridge_uplinks().await;
+                }
                 Err(why) => {
                     tracing::warn!(why, "the firewall tables were removed; recreating them");
                     self.is_made = false;
@@ -176,13 +200,7 @@ impl Firewalls {
         }
         match nft(&self.full_ruleset(&self.bridges, &self.guards)).await {
             Ok(()) => self.is_made = true,
-            Err(why) => {
-                tracing::error!(
-                    why,
-                    "cannot install the firewall; guest traffic to this node and to other guests \
-                     is unfiltered"
-                )
-            }
+            Err(why) => tracing::error!(why, "cannot install the firewall"),
         }
     }
 

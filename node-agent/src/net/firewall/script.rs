@@ -71,7 +71,10 @@ impl DomainFirewall {
     pub fn is_open(&self) -> bool {
         !self.is_isolated
             && self.firewall.source_check() != SourceCheck::On
-            && self.interfaces.iter().all(|nic| ManagedBridge::from_name(&nic.bridge).is_none())
+            && self
+                .interfaces
+                .iter()
+                .all(|nic| ManagedBridge::from_name(&nic.bridge).is_none() && !nic.is_removed())
             && !has_rules(&self.firewall)
             && self.assigned.iter().all(|assigned| assigned.provider_rules.is_empty())
             && !self.is_limited()
@@ -79,11 +82,15 @@ impl DomainFirewall {
 
     /// Whether an interface has rules, and so tracks UDP flows.
     fn is_filtered(&self, index: usize) -> bool {
-        has_rules(&self.firewall) || !self.provider_rules(index).is_empty()
+        !self.interfaces[index].is_removed()
+            && (has_rules(&self.firewall) || !self.provider_rules(index).is_empty())
     }
 
     /// An interface's chains, ordered so that jump targets come first.
     fn chains(&self, index: usize) -> Vec<&'static str> {
+        if self.interfaces[index].is_removed() {
+            return Vec::new();
+        }
         let groups = [
             (!self.provider_rules(index).is_empty(), ["provider-out", "provider-in"]),
             (self.is_limited(), ["away", "toward"]),
@@ -151,7 +158,8 @@ pub(super) fn tables(
         // Declare the table first, since deleting a missing table is an error.
         let _ = write!(text, "table {family} drover\ndelete table {family} drover\n");
     }
-    // Guests may reply to UDP packets from other nodes.
+    // Guests may reply to UDP packets from other nodes. `notrack` matters with br_netfilter, which
+    // passes bridged frames to conntrack.
     let returns = allowed.replace("accept", "return");
     let _ = write!(
         text,
@@ -159,6 +167,7 @@ pub(super) fn tables(
   map leaving {{ type ifname : verdict; }}
   map entering {{ type ifname : verdict; }}
   set private {{ type ifname; }}
+  set uplinks {{ type ifname; }}
   set hosts4 {{ type ipv4_addr; }}
   set hosts6 {{ type ipv6_addr; }}
   set asked4 {{ type ipv4_addr . inet_service . ipv4_addr . inet_service; size {FLOWS_MAX}; flags dynamic,timeout; timeout {FLOW_TIME}; }}
@@ -176,6 +185,8 @@ pub(super) fn tables(
   }}
   chain prerouting {{
     type filter hook prerouting priority -300; policy accept;
+    meta pkttype != host iifname \"{TAP_PREFIX}*\" notrack
+    meta pkttype != host iifname @uplinks notrack
     iifname vmap @leaving
   }}
   chain input {{
@@ -240,6 +251,14 @@ pub(super) fn set_hosts(hosts: &BTreeSet<IpAddr>) -> String {
     format!("{flush}{}", add_hosts(hosts))
 }
 
+/// Replaces the ports through which the guests' bridges reach the network.
+pub(super) fn set_bridge_uplinks(names: &BTreeSet<String>) -> String {
+    let quotable = names.iter().filter(|name| !name.contains(['"', '\\', '*']));
+    let added =
+        quotable.map(|name| format!("add element bridge drover uplinks {{ \"{name}\" }}\n"));
+    format!("flush set bridge drover uplinks\n{}", added.collect::<String>())
+}
+
 fn add_hosts(hosts: &BTreeSet<IpAddr>) -> String {
     let mut text = String::new();
     for (set, is_ipv4) in [("hosts4", true), ("hosts6", false)] {
@@ -274,6 +293,10 @@ pub(super) fn add(uid: &str, guard: &DomainFirewall) -> String {
     }
     for (index, interface) in guard.interfaces.iter().enumerate() {
         let (tap, assigned) = (tap_name(uid, index), guard.assigned.get(index));
+        if interface.is_removed() {
+            text.push_str(&blocked("add", &tap));
+            continue;
+        }
         Interface {
             tap: &tap,
             counters: &counters,
@@ -325,13 +348,13 @@ pub(super) fn remove(uid: &str, guard: &DomainFirewall) -> String {
 /// Adds or deletes the elements that isolate a domain. They cover every tap that it can have, so they
 /// do not depend on its specification.
 fn isolation(verb: &str, uid: &str) -> String {
-    let mut text = String::new();
-    for tap in (0..INTERFACES_MAX).map(|index| tap_name(uid, index)) {
-        for map in ["leaving", "entering"] {
-            let _ = writeln!(text, "{verb} element bridge drover {map} {{ \"{tap}\" : drop }}");
-        }
-    }
-    text
+    (0..INTERFACES_MAX).map(|index| blocked(verb, &tap_name(uid, index))).collect()
+}
+
+/// Adds or deletes the elements that drop all frames of a tap.
+fn blocked(verb: &str, tap: &str) -> String {
+    let element = |map| format!("{verb} element bridge drover {map} {{ \"{tap}\" : drop }}\n");
+    ["leaving", "entering"].map(element).concat()
 }
 
 fn has_rules(firewall: &Firewall) -> bool {

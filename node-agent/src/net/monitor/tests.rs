@@ -106,17 +106,42 @@ fn a_tap_with_a_vlan_stays_down_on_a_bridge_that_does_not_filter() {
 }
 
 #[test]
-fn doctor_warns_of_br_netfilter() {
+fn doctor_checks_the_forward_chains_for_bridges_with_br_netfilter() {
     with_domain(|monitor, _task| {
         let set = |tables, value| {
             std::fs::write(format!("/proc/sys/net/bridge/bridge-nf-call-{tables}"), value)
         };
         if set("iptables", "1").is_ok() {
-            assert_eq!(verdict(monitor, "bridge-netfilter"), Some(Verdict::Warning));
+            assert_eq!(
+                Vec::from_iter(bridge_checks::filtered_bridges("br0", monitor)),
+                ["br0", "br1"]
+            );
             set("iptables", "0").and_then(|()| set("ip6tables", "0")).unwrap();
         } else {
             skip(Requirement::BridgeNetfilter);
         }
-        assert_eq!(verdict(monitor, "bridge-netfilter"), None);
+        assert!(bridge_checks::filtered_bridges("br0", monitor).is_empty());
+    });
+}
+
+#[test]
+fn a_port_that_stp_blocks_is_noticed_until_it_forwards() {
+    with_domain(|monitor, _task| {
+        let taps = TAPS.map(str::to_owned);
+        assert_eq!(
+            (verdict(monitor, "bridge-stp"), crate::net::blocked_by_stp(&taps)),
+            (None, None)
+        );
+        // The shortest delay that Linux accepts.
+        assert!(ip_link("set br0 type bridge forward_delay 200 stp_state 1"));
+        assert_eq!(verdict(monitor, "bridge-stp"), Some(Verdict::Warning));
+        let opened = std::time::Instant::now();
+        assert!(["down", "up"].iter().all(|state| ip_link(&format!("set {} {state}", TAPS[0]))));
+        assert_eq!(crate::net::blocked_by_stp(&taps), Some((TAPS[0], "br0".into())));
+        while crate::net::blocked_by_stp(&taps).is_some() {
+            assert!(opened.elapsed().as_secs() < 30, "the port never forwards");
+            std::thread::sleep(std::time::Duration::from_millis(50));
+        }
+        assert!(opened.elapsed().as_secs() >= 3);
     });
 }

@@ -35,7 +35,7 @@ const DYNAMIC: &str = "size 65535; flags dynamic,timeout";
 /// A landlord's metadata service may be among these addresses.
 const LINK_LOCAL: &str = "169.254.0.0/16";
 const CHAINS: [(&str, &[&str]); 2] = [
-    ("inet", &["input", "output", "guests", "forward"]),
+    ("inet", &["prerouting", "tunnels", "input", "output", "guests", "forward"]),
     ("bridge", &["prerouting", "input", "forward", "tunnel", "postrouting"]),
 ];
 
@@ -77,15 +77,18 @@ pub(super) fn script(config: &RoutingConfig, desired: &DesiredRouting, own: &[Ip
 }
 
 fn hook(family: &str, chain: &str) -> String {
-    let priority = match (family, chain) {
+    let (hook, priority) = match (family, chain) {
         (_, "guests" | "tunnel") => return String::new(),
-        // After the anti-spoofing of the interface.
-        ("bridge", "prerouting") => -290,
-        _ => -20,
+        // After the anti-spoofing of the interface, and before conntrack.
+        (_, "prerouting") => (chain, -290),
+        (_, "tunnels") => ("output", -290),
+        _ => (chain, -20),
     };
-    format!("{{ type filter hook {chain} priority {priority}; policy accept; }}")
+    format!("{{ type filter hook {hook} priority {priority}; policy accept; }}")
 }
 
+/// One stateful rule on the host makes Linux track all flows, so a guest could fill the table for
+/// everyone (I6). That includes the tunnels, whose source port is a hash of the inner flow.
 fn inet_rules(forwarding_interfaces: &[String]) -> String {
     // With br_netfilter, frames that a bridge only passes on appear here too, without the mark.
     let mut others = String::new();
@@ -97,6 +100,14 @@ fn inet_rules(forwarding_interfaces: &[String]) -> String {
     }
     format!(
         r#"table inet drover_routing {{
+  chain prerouting {{
+    iifname "dvrouted" fib daddr type != local notrack accept
+    iifname @uplinks fib daddr oifname "dvrouted" notrack accept
+    udp dport {{ {VXLAN_PORT}, {ENCRYPTED_VXLAN_PORT} }} fib daddr type local notrack
+  }}
+  chain tunnels {{
+    udp dport {{ {VXLAN_PORT}, {ENCRYPTED_VXLAN_PORT} }} notrack
+  }}
   chain input {{
     iifname "{WIREGUARD}" udp dport {ENCRYPTED_VXLAN_PORT} accept
     iifname "{WIREGUARD}" meta l4proto != icmpv6 counter drop

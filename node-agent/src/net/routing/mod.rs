@@ -111,6 +111,7 @@ pub struct Router {
     waiting: BTreeMap<String, (Vec<Route>, Instant)>,
     /// The script that is in force; `None` if that is unknown.
     filter: Option<String>,
+    /// When to check next that the tables exist.
     filter_check: Instant,
     wireguard: String,
     /// The remaining announcements of each new proxy entry.
@@ -248,6 +249,28 @@ impl Router {
         }
     }
 
+    /// The nftables tables that the node needs, once they are in force.
+    pub(super) fn installed_tables(&self) -> Option<&'static [&'static str]> {
+        if !self.needs_filter() {
+            return Some(&[]);
+        }
+        self.filter.is_some().then_some(&["bridge drover_routing", "inet drover_routing"])
+    }
+
+    /// The interfaces on which the agent has enabled forwarding.
+    pub(super) fn forwarding_interfaces(&self) -> &[String] {
+        &self.desired.forwarding_interfaces
+    }
+
+    fn needs_filter(&self) -> bool {
+        !self.forwarding_interfaces().is_empty() || !self.desired.overlays.overlays.is_empty()
+    }
+
+    /// Makes the next [`tick`](Self::tick) check that the tables exist.
+    pub(crate) fn doubt_tables(&mut self) {
+        self.filter_check = Instant::now();
+    }
+
     /// Repairs what was changed from outside, and finds the quiet domains. Returns whether there is
     /// something new to report.
     pub(crate) async fn tick(&mut self) -> bool {
@@ -260,8 +283,8 @@ impl Router {
             listed.overlays.retain(|overlay| !self.desired.unlisted.contains(&overlay.vni));
             self.set_overlays(listed).await;
         }
-        if !self.waiting.is_empty() || self.filter_check.elapsed() >= FILTER_INTERVAL {
-            self.filter_check = Instant::now();
+        if !self.waiting.is_empty() || self.filter_check <= Instant::now() {
+            self.filter_check = Instant::now() + FILTER_INTERVAL;
             match filter::idle_times().await {
                 Ok(idle) => self.note_quiet_domains(&idle),
                 Err(_) => {
@@ -306,8 +329,7 @@ impl Router {
     /// The filter comes first: without it, neither forwarding nor a tunnel is safe.
     async fn apply(&mut self) -> Result<(), String> {
         let (config, desired) = (self.config.clone(), self.desired.clone());
-        let is_needed =
-            !desired.forwarding_interfaces.is_empty() || !desired.overlays.overlays.is_empty();
+        let is_needed = self.needs_filter();
         if is_needed {
             let script = filter::script(&config, &desired, &addresses(|_| true));
             if self.filter.as_ref() != Some(&script) {

@@ -18,6 +18,8 @@ use crate::net::firewall::{DomainFirewall, Firewalls};
 use crate::net::tests::own_network;
 use crate::net::{attach, tap_name};
 
+mod host_software;
+
 const CLIENT: &str = "198.51.100.1";
 const CLIENT6: &str = "2001:db8:c::1";
 const ARRIVAL: Duration = Duration::from_secs(10);
@@ -101,7 +103,7 @@ impl Namespace {
 
     fn tick(&self) -> RoutingStatus {
         self.router(async |router| {
-            router.filter_check -= FILTER_INTERVAL;
+            router.doubt_tables();
             router.tick().await;
         })
     }

@@ -87,6 +87,8 @@ pub struct ImportedImage {
     pub info: ImageInfo,
     /// Whether it is a CD or DVD.
     pub is_iso: bool,
+    /// Whether it installs Windows.
+    pub is_windows_iso: bool,
 }
 
 /// Imports an image. It becomes visible when everything has been read and verified; an import that
@@ -115,8 +117,9 @@ pub fn import(
         Staged::Spooled(file, format) => import.convert(file, format)?,
     };
     import.check_cancel()?;
-    let is_iso = writer.is_iso();
-    Ok(ImportedImage { info: writer.finish(None)?, is_iso })
+    let (is_iso, is_windows_iso) =
+        (FileFormat::is_iso(writer.head()), FileFormat::is_windows_iso(writer.head()));
+    Ok(ImportedImage { info: writer.finish(None)?, is_iso, is_windows_iso })
 }
 
 /// The context of one import.

@@ -145,7 +145,7 @@ enum Progress {
 
 impl NewDomain<'_> {
     async fn create(&self) -> Result<Domain, Error> {
-        let operation = match self.send(self.context).await {
+        let operation = match Box::pin(self.send(self.context)).await {
             Err(error) if self.request.interfaces.is_empty() => return Err(advise(error)),
             response => response?,
         };
@@ -179,7 +179,7 @@ impl NewDomain<'_> {
         // Repeat the idempotent request to learn whether the domain is ours. It returns the original
         // operation, creates the domain now, or fails because the name is taken.
         if self.progress.get() == Progress::Requested {
-            identity::found(self.send(&context).await)?;
+            identity::found(Box::pin(self.send(&context)).await)?;
         }
         if self.progress.get() == Progress::NotCreated {
             return Ok(());

@@ -4,7 +4,7 @@ use std::{io::Write, path::Path};
 
 use drover_backup::MasterSecretKey;
 
-use super::new_file::{NewFile, failed};
+use crate::commands::new_file::{NewFile, failed};
 use crate::{
     args::KeyCommand,
     commands::{Context, files},

@@ -6,7 +6,6 @@
 pub(super) mod import;
 pub(super) mod key;
 mod location;
-mod new_file;
 pub(super) mod offline;
 pub(super) mod target;
 

@@ -8,10 +8,8 @@ use drover_backup::{
 use drover_types::format_size;
 use serde_json::{Value, json};
 
-use super::{
-    key, location,
-    new_file::{NewFile, failed},
-};
+use super::{key, location};
+use crate::commands::new_file::{NewFile, failed};
 use crate::{
     args::{OfflineArgs, OfflineCommand},
     commands::{

@@ -5,7 +5,7 @@ use std::time::Duration;
 use drover_proto::v1::{
     Boot, CancelOperationRequest, CreateDomainRequest, DeleteDomainRequest, Disk, Domain,
     DomainSpec, DrainPolicy, GetNetworkRequest, MigrateDomainRequest, MigrationReport,
-    NetworkInterface, NetworkMode, Operation, RestartPolicy,
+    NetworkInterface, NetworkMode, Operation, ResizeDomainRequest, RestartPolicy,
     domain_service_client::DomainServiceClient, network_service_client::NetworkServiceClient,
     operation_service_client::OperationServiceClient,
 };
@@ -17,6 +17,8 @@ use crate::commands::{Context, call, domain::get, request_id};
 use crate::error::{Error, Exit};
 use crate::wait;
 
+const VCPUS: u32 = 2;
+const MEMORY_BYTES: u64 = 256 * MIB;
 const DELETE_TIMEOUT: Duration = Duration::from_secs(60);
 const DELETE_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -43,8 +45,8 @@ pub(super) async fn create(
     let (kernel, command_line) = (TEST_GUEST_KERNEL.into(), "console=ttyS0 quiet".into());
     let pool = args.pool.clone().unwrap_or_default();
     let spec = DomainSpec {
-        vcpus: 2,
-        memory_bytes: 256 * MIB,
+        vcpus: VCPUS,
+        memory_bytes: MEMORY_BYTES,
         boot: Some(Boot { kernel, command_line, ..Boot::default() }),
         disks: vec![Disk { pool, size_bytes: 16 * MIB, ..Disk::default() }],
         interfaces,
@@ -59,6 +61,20 @@ pub(super) async fn create(
         ..CreateDomainRequest::default()
     };
     call!(context, DomainServiceClient::create_domain, request)
+}
+
+/// Adds a vCPU and one memory block to the running guest.
+pub(super) async fn grow(context: &Context, name: &str) -> Result<(), Error> {
+    let (name, vcpus, memory_bytes) = (name.into(), VCPUS + 1, MEMORY_BYTES + 128 * MIB);
+    let request = ResizeDomainRequest {
+        name,
+        vcpus,
+        memory_bytes,
+        request_id: request_id(),
+        disks: Vec::new(),
+    };
+    let operation = call!(context, DomainServiceClient::resize_domain, request)?;
+    wait::succeeded(wait::finished(&context.cluster, operation).await?).map(drop)
 }
 
 /// An empty `node` lets the scheduler choose.

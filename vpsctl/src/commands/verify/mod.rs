@@ -13,7 +13,7 @@ use drover_proto::v1::{
     Domain, Finding, GetNodeRequest, ListFindingsRequest, Operation, Verdict,
     doctor_service_client::DoctorServiceClient, node_service_client::NodeServiceClient,
 };
-use drover_types::TEST_GUEST_KERNEL;
+use drover_types::{MachineVersion, TEST_GUEST_KERNEL};
 
 use self::guest::{ClockOffset, GuestConsole};
 use self::report::{REPORT_BUG, Report};
@@ -86,7 +86,8 @@ impl NodeTest<'_> {
     async fn run(&mut self) -> Result<(), Error> {
         let request = ListFindingsRequest { node: self.node.clone() };
         let doctor = call!(self.context, DoctorServiceClient::list_findings, request)?.findings;
-        self.report.findings.extend(doctor.into_iter().filter(|f| f.verdict() != Verdict::Ok));
+        let is_shown = |f: &Finding| f.verdict() != Verdict::Ok || f.check == "interrupts";
+        self.report.findings.extend(doctor.into_iter().filter(is_shown));
         let creation = domain::create(self.context, &self.domain, self.args).await?;
         let Err(error) = Box::pin(self.exercise(creation)).await else { return Ok(()) };
         let mut message = error.to_string();
@@ -141,6 +142,18 @@ impl NodeTest<'_> {
             self.describe(&migration.to_node).await?;
             self.add(report::migration(&migration));
             self.console.attach(context, &self.domain).await?;
+            self.check(&request, at_boot).await?;
+        }
+        // The guests of agents without machine version 5 lack this check.
+        let is_current = MachineVersion::from(self.report.nodes[0].machine_version).has_pc_timers();
+        if is_current && MachineVersion::from(version).has_hot_add() {
+            self.stage = "hot-add";
+            domain::grow(context, &self.domain).await?;
+            self.console.attach(context, &self.domain).await?;
+            for result in self.console.request("hot-add").await? {
+                self.add(report::guest_check(result));
+            }
+            // The guest has changed to a new VMM process, as in an in-place upgrade.
             self.check(&request, at_boot).await?;
         }
         Ok(())

@@ -45,13 +45,14 @@ impl Report {
         for node in &self.nodes {
             let cpu = node.cpu_model.clone().unwrap_or_default();
             text += &format!(
-                "{}: Drover {}, Linux {}, CPU {} {:#x} at {} MHz\n",
+                "{}: Drover {}, Linux {}, CPU {} {:#x} at {} MHz, {} TSC scaling\n",
                 short(&node.name),
                 node.agent_version,
                 node.kernel_version,
                 cpu.vendor,
                 cpu.signature,
-                cpu.tsc_khz / 1000
+                cpu.tsc_khz / 1000,
+                if cpu.tsc_scaling { "with" } else { "without" }
             );
         }
         if !self.console.is_empty() {

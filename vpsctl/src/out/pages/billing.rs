@@ -102,6 +102,9 @@ pub(crate) fn plan(plan: &Plan) -> String {
     if plan.traffic_resets_on_order_day() {
         page.line("traffic reset", "on the order's day of the month");
     }
+    if plan.allows_system_change() {
+        page.line("system change", "allowed for tenants");
+    }
     for threshold in &plan.thresholds {
         let action = match threshold.action() {
             TrafficAction::Unspecified => "event only".to_owned(),

@@ -116,6 +116,7 @@ pub(crate) fn policy(policy: &ClusterPolicy) -> String {
         bytes => format_size(bytes),
     };
     line("backups.bytes-per-second", &rate);
+    line("cpu-name", policy.cpu_name.as_deref().unwrap_or("default"));
     line("address-history-days", &or(policy.address_history_days, "180"));
     text
 }

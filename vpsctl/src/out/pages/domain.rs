@@ -92,6 +92,11 @@ pub(crate) fn domain(domain: &Domain, plan: Option<&Plan>, now: SystemTime) -> S
     page.line("initramfs", &boot.initramfs);
     page.line("command line", &boot.command_line);
     page.line("guest system", &enum_name(spec.guest_system().as_str_name(), "GUEST_SYSTEM_"));
+    let hints =
+        spec.disabled_hyper_v_hints().map(|it| enum_name(it.as_str_name(), "HYPER_V_HINT_"));
+    page.line("disabled hints", &hints.collect::<Vec<_>>().join(", "));
+    page.line("tpm", if spec.tpm { "2.0, when it boots with UEFI" } else { "" });
+    page.line("cpu name", &domain.cpu_name);
     page.line("platform", &enum_name(spec.platform().as_str_name(), "PLATFORM_"));
     if spec.cpu_cap_percent != 0 {
         page.line("cpu cap", &format!("{} % of one CPU", spec.cpu_cap_percent));
@@ -359,6 +364,7 @@ mod tests {
         };
         let lan = NetworkInterface {
             slot: 0,
+            slot_gap: 0,
             mtu: 0,
             vlan: 0,
             from_other_networks: Vec::new(),

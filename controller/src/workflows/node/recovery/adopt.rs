@@ -130,6 +130,7 @@ fn take_assignment(domain: &mut DomainRecord, assignment: &Assignment, is_old_ag
     domain.password_hashes.clone_from(&assignment.password_hashes);
     domain.seed_slot = assignment.seed_slot;
     domain.cpu.clone_from(&assignment.cpu);
+    domain.cpu_name.clone_from(&assignment.cpu_name);
     domain.machine_version = assignment.machine_version;
     domain.boot_size = assignment.boot_size;
     domain.clock_offset_seconds = assignment.clock_offset_seconds;
@@ -143,6 +144,8 @@ fn take_assignment(domain: &mut DomainRecord, assignment: &Assignment, is_old_ag
         // An assignment lacks labels and placement rules, and may override the boot method and the
         // port speed.
         let existing = domain.spec.take();
+        domain.removed_interfaces =
+            crate::model::removed_interfaces::take_removed(&mut spec.interfaces);
         let rest = existing.clone().unwrap_or_default();
         if let Some(firewall) = spec.firewall.as_mut().filter(|_| domain.contract.is_some()) {
             firewall.bits_per_second = rest.firewall.map_or(0, |firewall| firewall.bits_per_second);

@@ -13,6 +13,8 @@ use crate::model::steps::{ALLOWANCE, Step, plan};
 
 const ABUSE: &str = "SUSPENSION_CAUSE_ABUSE";
 
+const ADDED_MAC: &str = "52:54:00:aa:bb:cc";
+
 pub(super) const STORIES: &[Story] = &[
     (
         "billing suspends a VPS that is suspended for its traffic",
@@ -140,6 +142,22 @@ pub(super) const STORIES: &[Story] = &[
             },
             |c| named(c.caller(), M::DeleteNetwork, c.own("networks", "two")),
             |c| c.delete(),
+        ],
+    ),
+    (
+        "an interface is removed from a running VPS",
+        &[
+            |c| c.order("small"),
+            |c| c.create_network("one", "10.1.0.0/24"),
+            |c| {
+                let interface = json!({"network": c.own("networks", "one"), "mac": ADDED_MAC});
+                c.by("admin", M::AddInterface, json!({"interface": interface}))
+            },
+            |c| c.back_up("billing"),
+            |c| c.by_tenant(M::RemoveInterface, json!({"mac": ADDED_MAC})),
+            |c| c.by("admin", M::MigrateDomain, json!({})),
+            |c| named(c.caller(), M::DeleteNetwork, c.own("networks", "one")),
+            |c| c.by_tenant(M::RestartDomain, json!({"force": true})),
         ],
     ),
     (

@@ -209,6 +209,20 @@ pub(super) const STORIES: &[Story] = &[
         ],
     ),
     (
+        "a VPS is set up for Windows, and returns to its snapshot",
+        &[
+            |c| c.order("small"),
+            |c| c.snapshot(),
+            |c| {
+                let system =
+                    json!({"guestSystem": "GUEST_SYSTEM_WINDOWS", "firmware": "FIRMWARE_UEFI"});
+                c.by("admin", M::SetSystem, json!({"system": system}))
+            },
+            |c| c.back_up("billing"),
+            |c| c.restore_snapshot(),
+        ],
+    ),
+    (
         "a VPS is rescued, saved and restarted",
         &[
             |c| c.order("small"),

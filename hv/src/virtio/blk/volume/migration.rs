@@ -201,6 +201,15 @@ impl Volume {
         Ok(())
     }
 
+    /// Writes on behalf of a guest without a block device: durably, and so that a migration or a
+    /// disk copy sees the change.
+    pub fn commit(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.tracker.mark(offset, bytes.len() as u64);
+        let written = self.write_at(bytes, offset).and_then(|()| self.sync());
+        self.tracker.mark(offset, bytes.len() as u64);
+        written
+    }
+
     /// Makes all finished writes durable.
     pub fn sync(&self) -> io::Result<()> {
         self.flush()

@@ -1,0 +1,82 @@
+// @ts-check
+// The settings that depend on a server's operating system: guest system, firmware and TPM.
+
+import { api, Banner, Button, Card, Checkbox, Details, html, isCustomer, openForm, Select, short, SupportLink } from "../ui/kit.js";
+import { track } from "./activity.js";
+import { can, isAtRest } from "./model.js";
+
+const SYSTEMS = [
+  { value: "", label: "Linux or other" },
+  { value: "GUEST_SYSTEM_WINDOWS", label: "Windows" },
+  { value: "GUEST_SYSTEM_FREEBSD", label: "FreeBSD" },
+];
+const FIRMWARE = [
+  { value: "", label: "Automatic" },
+  { value: "FIRMWARE_BIOS", label: "BIOS" },
+  { value: "FIRMWARE_UEFI", label: "UEFI" },
+];
+
+/**
+ * @param {typeof SYSTEMS} options
+ * @param {string | undefined} value
+ */
+const labelOf = (options, value) => (options.find((option) => option.value === value) ?? options[0]).label;
+
+/** @param {Api.Domain} domain */
+const mayChange = (domain) => can(domain, "SetSystem") && (!isCustomer() || Boolean(domain.allowsSystemChange));
+
+/**
+ * @param {Api.Domain} domain
+ * @param {Api.SystemSettings} system The values that the form begins with.
+ * @param {boolean} bootFromCd
+ */
+function change(domain, system, bootFromCd) {
+  const { name } = domain;
+  openForm({
+    title: `Change the system settings of ${short(name)}`,
+    confirm: isAtRest(domain) ? "Change and start" : "Change and restart",
+    body: html`<p>The disks are not changed. A system that was installed with other settings may no longer start.</p>
+      ${Select({ label: "Operating system", name: "guestSystem", value: system.guestSystem ?? "", options: SYSTEMS })}
+      ${Select({ label: "Firmware", name: "firmware", value: system.firmware ?? "", options: FIRMWARE })}
+      ${Checkbox({ label: "TPM 2.0", name: "tpm", checked: system.tpm, hint: "Needs UEFI. Windows 11 requires both." })}
+      ${domain.media && Checkbox({ label: "Boot from the ISO", name: "bootFromCd", checked: bootFromCd })}`,
+    async run(form) {
+      const [guestSystem, firmware] = [form.text("guestSystem") || undefined, form.text("firmware") || undefined];
+      const system = /** @type {Api.SystemSettings} */ ({ guestSystem, firmware, tpm: form.checked("tpm") });
+      const request = { name, system, bootFromCd: form.checked("bootFromCd") };
+      track(await api("SetSystem", request), `${short(name)} has started with the new settings.`);
+    },
+  });
+}
+
+/**
+ * Offers the settings that a mounted ISO needs.
+ * @param {Api.Domain} domain
+ */
+export function SuggestedSystem(domain) {
+  const system = domain.suggestedSystem;
+  if (!system) return null;
+  const name = labelOf(SYSTEMS, system.guestSystem);
+  const run = () => change(domain, system, true);
+  return Banner({
+    tone: "warn",
+    title: `This ISO installs ${name}`,
+    children: `The server is not set up for ${name}, so the installer may not work.${mayChange(domain) ? "" : " Support can change that."}`,
+    actions: mayChange(domain) ? Button({ label: `Set up for ${name}`, tone: "primary", run }) : SupportLink(),
+  });
+}
+
+/** @param {Api.Domain} domain */
+export function SystemSettings(domain) {
+  const { guestSystem, boot, tpm } = domain.spec ?? {};
+  const run = () => change(domain, { guestSystem, firmware: boot?.firmware, tpm }, false);
+  return Card({
+    title: "System settings",
+    actions: mayChange(domain) && Button({ label: "Change", name: "Change system settings", run }),
+    children: Details({
+      "Operating system": labelOf(SYSTEMS, guestSystem),
+      Firmware: labelOf(FIRMWARE, boot?.firmware),
+      TPM: tpm ? "2.0" : "None",
+    }),
+  });
+}

@@ -1,0 +1,142 @@
+//! Changes the settings that depend on a domain's operating system: guest system, firmware and TPM.
+
+use drover_proto::store::v1::PendingSystem;
+use drover_proto::v1::{Boot, DomainSpec, Firmware, GuestSystem, Platform, SystemSettings};
+use drover_types::{DomainId, NodeId};
+
+use super::restart::{self, Change, Prepared, Restart};
+use super::start::{self, StartOptions};
+use crate::model::{DomainRecord, World};
+use crate::workflows::base::checks::require_hardware;
+use crate::workflows::base::context::Context;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::storage::install;
+
+/// Stops the domain if it runs, changes the validated settings, and starts it.
+///
+/// # Errors
+/// The domain is busy, suspended or saved, or cannot have these settings on its node.
+pub fn set_system(
+    cx: &Context<'_>,
+    id: &DomainId,
+    pending: PendingSystem,
+) -> Result<Restart, Refusal> {
+    restart::with_change(cx, id, Change::SetSystem(pending))
+}
+
+/// Decides the change and the start of a stopped domain.
+pub(super) fn prepare(
+    cx: &Context<'_>,
+    before: &DomainRecord,
+    pending: &PendingSystem,
+) -> Result<Prepared, Refusal> {
+    let mut domain = before.clone();
+    let fields = ["system.guest_system", "system.firmware", "system.tpm"];
+    apply(cx, &mut domain, pending.system.unwrap_or_default(), fields)?;
+    start::prepare(
+        cx,
+        &domain,
+        StartOptions { discard_saved: false, from_cd: pending.boot_from_cd },
+    )
+}
+
+/// The settings in a specification.
+pub(crate) fn settings(spec: &DomainSpec) -> SystemSettings {
+    let firmware = spec.boot.as_ref().map_or(0, |boot| boot.firmware);
+    SystemSettings { guest_system: spec.guest_system, firmware, tpm: spec.tpm }
+}
+
+/// Changes the settings of a stopped domain. `fields` has their names in the request.
+pub(super) fn apply(
+    cx: &Context<'_>,
+    domain: &mut DomainRecord,
+    system: SystemSettings,
+    fields: [&str; 3],
+) -> Result<(), Refusal> {
+    let spec = domain.spec.get_or_insert_default();
+    let (before, boot) = (settings(spec), spec.boot.clone().unwrap_or_default());
+    let refuse = |field: &str, value: &str, expected: String| {
+        Err(Refusal::Invalid { field: field.into(), value: value.into(), expected })
+    };
+    if spec.platform() == Platform::Xen && system.guest_system() != GuestSystem::Unspecified {
+        let expected = "no guest system with PLATFORM_XEN, which supports only Linux".into();
+        return refuse(fields[0], system.guest_system().as_str_name(), expected);
+    }
+    let obstacle = match system.firmware() {
+        Firmware::Unspecified => None,
+        _ if !install::boots_any_system(spec) => {
+            Some("the domain has a kernel, a kernel command line or PLATFORM_XEN".to_owned())
+        }
+        firmware => {
+            let node = NodeId::trusted(&domain.node);
+            let lacks = cx.world.without_machine(firmware, Platform::Unspecified).remove(&node);
+            lacks.map(|why| format!("{} {why}", node.name()))
+        }
+    };
+    if let Some(obstacle) = obstacle {
+        let expected = format!("FIRMWARE_UNSPECIFIED, because {obstacle}");
+        return refuse(fields[1], system.firmware().as_str_name(), expected);
+    }
+    spec.boot = Some(Boot { firmware: system.firmware, ..boot });
+    (spec.guest_system, spec.tpm) = (system.guest_system, system.tpm);
+    if !before.tpm {
+        admit_tpm(cx, spec, fields[2])?;
+    }
+    if system.firmware != before.firmware {
+        forget_detected_firmware(domain);
+    }
+    require_hardware(cx, domain)
+}
+
+/// Makes the next start detect the firmware again, unless one is chosen.
+pub(super) fn forget_detected_firmware(domain: &mut DomainRecord) {
+    domain.firmware = 0;
+    domain.firmware_reason.clear();
+}
+
+/// Checks a TPM that is being switched on, and gives it an identity if it has none.
+pub(super) fn admit_tpm(
+    cx: &Context<'_>,
+    spec: &mut DomainSpec,
+    field: &str,
+) -> Result<(), Refusal> {
+    let expected = if !spec.tpm {
+        return Ok(());
+    } else if settings(spec).firmware() != Firmware::Uefi {
+        "false without FIRMWARE_UEFI, because a TPM needs UEFI"
+    } else if !cx.world.machine_version().has_pc_timers() {
+        "false, because a TPM needs machine version 5: upgrade the nodes, and run vpsctl cluster \
+         policy set machine-version=5"
+    } else {
+        if spec.tpm_id.is_empty() {
+            spec.tpm_id = cx.ids.uuid();
+        }
+        return Ok(());
+    };
+    Err(Refusal::Invalid { field: field.into(), value: "true".into(), expected: expected.into() })
+}
+
+/// The settings for installing the first ISO in the domain's drives that needs another guest system.
+/// Windows 11 installs only with UEFI and a TPM.
+#[must_use]
+pub fn suggestion(world: &World, domain: &DomainRecord) -> Option<SystemSettings> {
+    let spec = domain.spec.as_ref().filter(|spec| install::boots_any_system(spec))?;
+    let mut media = spec.disks.iter().filter(|disk| disk.cdrom);
+    media.find_map(|disk| {
+        let image = world.images.get(disk.image.strip_prefix("images/")?)?;
+        let details = image.value.details.as_ref()?;
+        let guest_system = Some(install::guest_system(details))
+            .filter(|its| ![GuestSystem::Unspecified, spec.guest_system()].contains(its))?;
+        let is_windows = guest_system == GuestSystem::Windows;
+        let firmware = match details.firmware() {
+            Firmware::Unspecified if is_windows => Firmware::Uefi,
+            chosen => chosen,
+        };
+        let has_emulator =
+            world.nodes.get(&NodeId::trusted(&domain.node)).and_then(|row| row.value.capacity);
+        let can_have_tpm =
+            has_emulator.is_some_and(|it| it.tpm) && world.machine_version().has_pc_timers();
+        let tpm = is_windows && firmware == Firmware::Uefi && can_have_tpm;
+        Some(SystemSettings { guest_system: guest_system.into(), firmware: firmware.into(), tpm })
+    })
+}

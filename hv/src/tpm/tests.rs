@@ -1,0 +1,136 @@
+//! Tests with the real `swtpm`, through the registers.
+
+use tempfile::{NamedTempFile, TempDir};
+
+use super::*;
+use crate::virtio::tests::wait_until;
+
+const ID: Uuid = Uuid::from_u128(1);
+const STARTUP: &str = "8001 00000144 0000";
+/// Defines NV index 0x01000001 with four bytes, as the owner with an empty password.
+const DEFINE: &str =
+    "8002 0000012a 40000001 00000009 400000090000000000 0000 000e 01000001 000b 00020002 0000 0004";
+const WRITE: &str = "8002 00000137 40000001 01000001 00000009 400000090000000000 0004";
+const READ: &str = "8002 0000014e 40000001 01000001 00000009 400000090000000000 0004 0000";
+/// Extends and reads PCR 16, with SHA-256.
+const EXTEND: &str = "8002 00000182 00000010 00000009 400000090000000000 00000001 000b";
+const READ_PCR: &str = "8001 0000017e 00000001 000b 03 000001";
+
+/// A VMM process with a TPM.
+struct Host {
+    tpm: Tpm,
+    _files: TempDir,
+}
+
+fn volume() -> NamedTempFile {
+    let file = NamedTempFile::new().unwrap();
+    file.as_file().set_len(1 << 20).unwrap();
+    file
+}
+
+fn open(file: &NamedTempFile) -> Arc<Volume> {
+    Arc::new(Volume::open(file.path(), false).unwrap())
+}
+
+impl Host {
+    fn new(id: Uuid, file: Option<&NamedTempFile>) -> Self {
+        let files = tempfile::tempdir().unwrap();
+        // SAFETY: the closure does nothing.
+        let emulator = unsafe { Emulator::spawn(files.path(), || Ok(())) };
+        let emulator = emulator.expect("scripts/setup installs swtpm");
+        let tpm = Tpm::new(Arc::new(Mutex::new(emulator)), id, file.map(open)).unwrap();
+        Self { tpm, _files: files }
+    }
+
+    fn booted(id: Uuid, file: Option<&NamedTempFile>) -> Self {
+        let host = Self::new(id, file);
+        host.tpm.power_on().unwrap();
+        assert_eq!(host.run(STARTUP).0, 0);
+        host
+    }
+
+    /// Sends a command, given in hexadecimal without its length. Returns the code and the rest.
+    fn run(&self, command: &str) -> (u32, String) {
+        let bytes = hex::decode(command.replace(' ', "")).unwrap();
+        self.send(&[&bytes[..2], &(bytes.len() as u32 + 4).to_be_bytes(), &bytes[2..]].concat())
+    }
+
+    fn send(&self, command: &[u8]) -> (u32, String) {
+        self.tpm.write(register::BUFFER, command);
+        self.tpm.write(register::START, &[1, 0, 0, 0]);
+        wait_until("the response", || {
+            let mut busy = [0];
+            self.tpm.read(register::START, &mut busy);
+            busy == [0]
+        });
+        let mut response = [0; 256];
+        self.tpm.read(register::BUFFER, &mut response);
+        let number = |at: usize| u32::from_be_bytes(response[at..at + 4].try_into().unwrap());
+        (number(6), hex::encode(&response[HEADER_BYTES..number(2) as usize]))
+    }
+
+    fn write(&self, secret: &str) {
+        self.run(DEFINE);
+        assert_eq!(self.run(&format!("{WRITE} {secret} 0000")).0, 0);
+    }
+
+    fn secret(&self) -> Option<String> {
+        let (code, rest) = self.run(READ);
+        (code == 0).then(|| rest[12..20].to_owned())
+    }
+}
+
+#[test]
+fn the_permanent_state_follows_the_volume_but_not_into_a_copy() {
+    let file = volume();
+    Host::booted(ID, Some(&file)).write("5ec2e701");
+    assert_eq!(Host::booted(ID, Some(&file)).secret().unwrap(), "5ec2e701");
+
+    assert_eq!(Host::booted(Uuid::from_u128(2), Some(&file)).secret(), None);
+    let content = hex::encode(std::fs::read(file.path()).unwrap());
+    assert!(!content.contains("5ec2e701"), "the copy keeps the original's secrets");
+}
+
+#[test]
+fn a_torn_write_leaves_the_previous_state() {
+    let file = volume();
+    let volume = open(&file);
+    for state in [b"first", b"older", b"newer"] {
+        store::save(&volume, ID, state).unwrap();
+    }
+    assert_eq!(store::load(&volume, ID).unwrap().unwrap(), b"newer");
+    volume.write_at(b"x", store::SLOTS[0] + 34).unwrap();
+    assert_eq!(store::load(&volume, ID).unwrap().unwrap(), b"older");
+}
+
+#[test]
+fn pcrs_survive_a_migration_and_end_with_a_reboot() {
+    let (source, file) = (Host::booted(ID, None), volume());
+    let blank = source.run(READ_PCR).1;
+    source.write("5ec2e702");
+    assert_eq!(source.run(&format!("{EXTEND} {}", "ab".repeat(32))).0, 0);
+    let extended = source.run(READ_PCR);
+    assert_ne!(extended.1, blank);
+    source.tpm.pause().unwrap();
+
+    let host = Host::new(ID, None);
+    host.tpm.restore(&MachineState { sections: vec![source.tpm.save().unwrap()] }).unwrap();
+    host.tpm.keep_in(open(&file)).unwrap();
+    assert_eq!(host.run(READ_PCR), extended);
+    host.tpm.power_on().unwrap();
+    assert_eq!(host.run(STARTUP).0, 0);
+    assert!(host.run(READ_PCR).1.ends_with(&"00".repeat(32)));
+    assert_eq!(host.secret().unwrap(), "5ec2e702");
+}
+
+#[test]
+fn malformed_commands_get_an_error_and_change_nothing() {
+    let host = Host::booted(ID, None);
+    assert_eq!(host.send(&[0, 0, 0, 8, 4, 0, 0, 0, 10, 0]).0, BAD_TAG);
+    for length in [0, 9, BUFFER_BYTES as u32 + 1, u32::MAX] {
+        assert_eq!(host.send(&[&[0x80, 1], &length.to_be_bytes()[..]].concat()).0, COMMAND_SIZE);
+    }
+    assert_ne!(host.run(&format!("8001 0000017b {}", "ff".repeat(BUFFER_BYTES - 10))).0, 0);
+    host.tpm.write(0xffc, &[1; 8]);
+    assert_eq!(host.run(READ_PCR).0, 0);
+}

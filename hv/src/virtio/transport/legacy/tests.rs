@@ -1,0 +1,187 @@
+//! Tests with a legacy driver, of the real network and block devices.
+
+use std::os::unix::net::UnixDatagram;
+use std::sync::Arc;
+
+use proptest::prelude::*;
+use vm_memory::{Bytes, GuestAddress};
+
+use super::register::*;
+use crate::memory::{self, GuestMemory};
+use crate::pci::tests::TestWiring;
+use crate::pci::{PciFunction, PinLines, ports_start};
+use crate::platform::TestLine;
+use crate::state::MachineState;
+use crate::virtio::blk::{Blk, Volume};
+use crate::virtio::net::tests::socket_net;
+use crate::virtio::tests::{BUFFERS, MEMORY_BYTES, NEXT, WRITE, wait_until};
+use crate::virtio::{LegacySupport, VirtioDevice, VirtioPci};
+
+const SLOT: u8 = 3;
+const ACKNOWLEDGE_AND_DRIVER: u8 = 3;
+const DRIVER_OK: u8 = 4;
+
+struct Driver {
+    device: VirtioPci,
+    memory: GuestMemory,
+    line: TestLine,
+}
+
+impl Driver {
+    fn new(device: Box<dyn VirtioDevice>, memory: &GuestMemory) -> Self {
+        let line = TestLine::default();
+        let pins = PinLines::new(|_| Box::new(line.clone()));
+        let (legacy, wiring) =
+            (LegacySupport { pins, is_transitional: true }, TestWiring::default());
+        let device = VirtioPci::new(device, SLOT, memory.clone(), Arc::new(wiring), Some(&legacy));
+        Self { device: device.unwrap(), memory: memory.clone(), line }
+    }
+
+    fn disk(file: &tempfile::NamedTempFile, memory: &GuestMemory) -> Self {
+        let volume = Arc::new(Volume::open(file.path(), false).unwrap());
+        Self::new(Box::new(Blk::new(volume, "root", 1, memory.clone()).unwrap()), memory)
+    }
+
+    fn read(&self, offset: u64, length: usize) -> u64 {
+        let mut data = [0; 8];
+        self.device.read_ports(offset, &mut data[..length]);
+        u64::from_le_bytes(data)
+    }
+
+    fn config(&self, offset: usize) -> u32 {
+        let mut data = [0; 4];
+        self.device.read_config(offset, &mut data);
+        u32::from_le_bytes(data)
+    }
+
+    /// Sets up a queue, and returns the addresses of its three rings.
+    fn queue(&self, index: u16) -> [u64; 3] {
+        self.device.write_ports(QUEUE_SELECT, &index.to_le_bytes());
+        let (size, page) = (self.read(12, 2), 0x100 + 0x10 * u32::from(index));
+        self.device.write_ports(QUEUE_PAGE, &page.to_le_bytes());
+        let table = u64::from(page) << 12;
+        [table, table + 16 * size, (table + 18 * size + 6).next_multiple_of(4096)]
+    }
+
+    /// Offers one chain, notifies the device, and returns a function that waits for its used length.
+    fn submit(&self, index: u16, chain: &[(u64, u32, u16)]) -> impl Fn() -> u32 {
+        let [table, available, used] = self.queue(index);
+        for ((address, length, flags), at) in chain.iter().zip(0u16..) {
+            let flags = flags | if usize::from(at) + 1 < chain.len() { NEXT } else { 0 };
+            let rest = u64::from(*length) | u64::from(flags) << 32 | u64::from(at + 1) << 48;
+            let descriptor = GuestAddress(table + 16 * u64::from(at));
+            self.memory.write_obj([*address, rest], descriptor).unwrap();
+        }
+        let count = move |ring| self.memory.read_obj::<u16>(GuestAddress(ring + 2)).unwrap();
+        let before = count(available);
+        self.memory.write_obj(before + 1, GuestAddress(available + 2)).unwrap();
+        self.device.write_ports(QUEUE_NOTIFY, &index.to_le_bytes());
+        move || {
+            wait_until("a used chain", || count(used) > before);
+            self.memory.read_obj(GuestAddress(used + 8 + 8 * u64::from(before))).unwrap()
+        }
+    }
+
+    fn read_first_sector(&self) -> u8 {
+        self.memory.write_slice(&[0; 0x400], GuestAddress(BUFFERS)).unwrap();
+        let chain = [(BUFFERS, 16, 0), (BUFFERS + 0x100, 512, WRITE), (BUFFERS + 0x300, 1, WRITE)];
+        assert_eq!(self.submit(0, &chain)(), 513);
+        self.memory.read_obj(GuestAddress(BUFFERS + 0x100)).unwrap()
+    }
+}
+
+fn machine() -> (tempfile::NamedTempFile, GuestMemory) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), [7; 4096]).unwrap();
+    (file, memory::create(MEMORY_BYTES).unwrap())
+}
+
+#[test]
+fn a_transitional_disk_has_the_identity_that_legacy_drivers_match() {
+    let (file, memory) = machine();
+    let driver = Driver::disk(&file, &memory);
+    assert_eq!([0, 0x2c].map(|at| driver.config(at)), [0x1001_1af4, 0x0002_1af4]);
+    assert_eq!((driver.config(8) & 0xff, driver.config(0x3c) >> 8), (0, 1));
+    assert_eq!(driver.device.ports(), None);
+    driver.device.write_config(4, &[3, 0]);
+    assert_eq!(driver.device.ports(), Some((u64::from(ports_start(SLOT)), 0x80)));
+    assert_eq!(driver.device.window().unwrap().0, u64::from(driver.config(0x14)));
+
+    // The capacity moves behind the vectors when MSI-X is enabled.
+    assert_eq!(driver.read(20, 4), 8);
+    driver.device.write_config(driver.device.msix_cap + 2, &0x8000_u16.to_le_bytes());
+    driver.device.write_ports(QUEUE_VECTOR, &[1, 0]);
+    assert_eq!([20, 22, 24].map(|at| driver.read(at, 2)), [0xffff, 1, 8]);
+}
+
+#[test]
+fn an_early_request_is_served_and_its_interrupt_survives_a_migration() {
+    let (file, memory) = machine();
+    let source = Driver::disk(&file, &memory);
+    source.device.write_ports(STATUS, &[ACKNOWLEDGE_AND_DRIVER]);
+    assert_eq!(source.read_first_sector(), 7);
+    wait_until("the interrupt", || source.line.is_active());
+    assert_eq!(source.read(STATUS, 1), u64::from(ACKNOWLEDGE_AND_DRIVER));
+    assert_ne!(source.config(4) & 1 << 19, 0);
+    source.device.pause().unwrap();
+    let state = MachineState { sections: source.device.save(SLOT.into()) };
+    drop(source);
+
+    let driver = Driver::disk(&file, &memory);
+    driver.device.pause().unwrap();
+    driver.device.restore(SLOT.into(), &state).unwrap();
+    driver.device.resume();
+    assert!(driver.line.is_active());
+    assert_eq!((driver.read(ISR, 1), driver.line.is_active()), (1, false));
+
+    // A driver that polls gets no interrupts.
+    driver.device.write_ports(STATUS, &[ACKNOWLEDGE_AND_DRIVER | DRIVER_OK]);
+    memory.write_obj(1u16, GuestAddress(driver.queue(0)[1])).unwrap();
+    assert_eq!(driver.read_first_sector(), 7);
+    driver.device.write_ports(STATUS, &[0]);
+    assert_eq!(
+        (driver.line.edges(), driver.read(STATUS, 1), driver.read(QUEUE_PAGE, 4)),
+        (1, 0, 0)
+    );
+}
+
+#[test]
+fn frames_have_a_short_header_without_mergeable_buffers() {
+    let ((_, memory), (wire, tap)) = (machine(), UnixDatagram::pair().unwrap());
+    let driver = Driver::new(Box::new(socket_net(tap)), &memory);
+    driver.device.write_ports(STATUS, &[ACKNOWLEDGE_AND_DRIVER | DRIVER_OK]);
+    driver.submit(1, &[(BUFFERS, 10, 0), (BUFFERS + 10, 14, 0)])();
+    assert_eq!(wire.recv(&mut [0; 100]).unwrap(), 24);
+
+    let received = driver.submit(0, &[(BUFFERS, 10, WRITE), (BUFFERS + 10, 1514, WRITE)]);
+    wire.send(&[9; 70]).unwrap();
+    assert_eq!(received(), 70);
+    let start: [u8; 14] = memory.read_obj(GuestAddress(BUFFERS)).unwrap();
+    assert_eq!(start, [9; 14], "no buffer count overwrites the frame");
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    /// A reset makes the device usable again, whatever a driver has written through both interfaces.
+    #[test]
+    fn arbitrary_writes_end_with_a_reset(
+        writes in prop::collection::vec(
+            (any::<bool>(), 0u64..0x20, prop_oneof![0u32..0x10, 0u32..0x500, any::<u32>()], 0u32..3), 0..80,
+        ),
+    ) {
+        let (file, memory) = machine();
+        let driver = Driver::disk(&file, &memory);
+        for (is_legacy, offset, value, width) in writes {
+            let data = &value.to_le_bytes()[..1 << width];
+            match is_legacy {
+                true => driver.device.write_ports(offset, data),
+                false => driver.device.write_window(offset, data),
+            }
+            driver.read(offset, data.len());
+        }
+        driver.device.write_ports(STATUS, &[0]);
+        memory.write_slice(&[0; 0x3000], GuestAddress(0x10_0000)).unwrap();
+        prop_assert_eq!(driver.read_first_sector(), 7);
+    }
+}
