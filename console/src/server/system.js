@@ -1,7 +1,20 @@
 // @ts-check
 // The settings that depend on a server's operating system: guest system, firmware and TPM.
 
-import { api, Banner, Button, Card, Checkbox, Details, html, isCustomer, openForm, Select, short, SupportLink } from "../ui/kit.js";
+import {
+  api,
+  Banner,
+  Button,
+  Card,
+  Checkbox,
+  Details,
+  html,
+  isCustomer,
+  openForm,
+  Select,
+  short,
+  SupportLink,
+} from "../ui/kit.js";
 import { track } from "./activity.js";
 import { can, isAtRest } from "./model.js";
 

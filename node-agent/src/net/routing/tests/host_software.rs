@@ -265,12 +265,12 @@ fn with_networkd() {
     let (node, mut route, mut debian) = (&site.nodes[0], guest.local(), Debian::on(&site));
     route.prefixes.iter_mut().for_each(|prefix| prefix.set_announce(Upstream::Bgp));
     node.route(vec![route]);
-    debian.sh(r#"printf "[Match]\nName=eth0\n[Network]\nAddress=10.0.0.2/24\n" >/etc/systemd/network/eth0.network"#);
+    debian.sh(r#"printf "[Match]\nName=eth0\n[Network]\nAddress=10.0.0.2/24\nIPv6AcceptRA=no\n" >/etc/systemd/network/eth0.network"#);
     for (has_setting, routes_left) in [(false, 0), (true, 2)] {
         if has_setting {
             debian.sh("cp -r /tmp/networkd.conf.d /etc/systemd; rm -r /run/systemd");
         }
-        debian.sh("install -d -o systemd-network /run/systemd/netif");
+        debian.sh("install -d -o systemd-network -g systemd-network /run/systemd/netif");
         node.tick();
         let is_configured = "grep -rqx ADMIN_STATE=configured /run/systemd/netif/links";
         debian.start("/usr/lib/systemd/systemd-networkd", is_configured);
