@@ -1,5 +1,4 @@
-//! What a daemon contributes to `vpsctl support-bundle`: its recent log, its settings and a
-//! description of its machine.
+//! Collects a daemon's recent log, settings and hardware description for `vpsctl support-bundle`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;

@@ -102,7 +102,7 @@ async fn report(context: &Context, node: &str) -> Result<MachineReport, Error> {
 #[derive(Default)]
 struct Bundle {
     files: BTreeMap<String, String>,
-    /// What could not be collected, and why.
+    /// One error message for each part that could not be collected.
     missing: Vec<String>,
 }
 
