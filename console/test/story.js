@@ -4,6 +4,7 @@
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
+import { writeFileSync } from "node:fs";
 import { GUEST_MS, PHONE, runParts, User } from "./user.js";
 
 const vpsctl = (...words) => JSON.parse(execFileSync("vpsctl", ["-o", "json", ...words]));
@@ -92,6 +93,29 @@ async function anAdministratorSeesAScreen() {
   await user.sees("This is the end of its last run.");
 }
 
+async function aWindowsIsoIsOfferedItsSettings() {
+  // Only the volume descriptor of such a medium.
+  const iso = Buffer.alloc(1 << 20);
+  iso.write("\x01CD001", 32768);
+  iso.write("MICROSOFT CORPORATION", 32768 + 318);
+  writeFileSync("setup.iso", iso);
+  vpsctl("image", "import", "setup", "--file", "setup.iso");
+  vpsctl("domain", "create", "office", "--memory", "256MiB", "--disk", "size=16MiB", "--network", "lan", "--stopped");
+  await open("/#/domains/office/iso");
+  await signIn(process.env.DROVER_TOKEN);
+  await user.press("Mount setup");
+  await user.isNotified("setup is mounted.", GUEST_MS);
+  await user.sees("This ISO installs Windows");
+  await shoot("windows-iso");
+  await user.press("Set up for Windows");
+  await user.confirm("Change and start");
+  await user.isNotified("office has started with the new settings.", GUEST_MS);
+  const { spec } = vpsctl("domain", "show", "office");
+  assert.deepEqual([spec.guest_system, spec.boot.firmware, spec.tpm], ["windows", "uefi", true]);
+  vpsctl("domain", "delete", "office", "--force");
+  vpsctl("image", "delete", "setup", "--yes");
+}
+
 async function aCustomerComesByALinkOnAPhone() {
   const hardware = ["--memory", "512MiB", "--disk", "image=debian13,size=1GiB", "--network", "lan"];
   vpsctl("domain", "create", "shop", ...hardware, "--label", "tenant=acme", "--host-name", "shop", "--stopped");
@@ -127,4 +151,9 @@ async function aCustomerComesByALinkOnAPhone() {
   await user.sees("was already used");
 }
 
-await runParts([anOperatorDrainsAHostByKeyboard, anAdministratorSeesAScreen, aCustomerComesByALinkOnAPhone]);
+await runParts([
+  anOperatorDrainsAHostByKeyboard,
+  anAdministratorSeesAScreen,
+  aWindowsIsoIsOfferedItsSettings,
+  aCustomerComesByALinkOnAPhone,
+]);

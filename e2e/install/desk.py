@@ -132,7 +132,7 @@ def use_lab_hosts():
     sh("mount --bind hosts /etc/hosts; mount --bind ssh_config /etc/ssh/ssh_config; cp root/ssh_key.pub key.pub")
 
 
-def run_steps(hosts: Iterable[str], steps: list[Callable[[], object]]) -> None:
+def run_steps(hosts: Iterable[str], steps: Iterable[Callable[[], object]]) -> None:
     """Runs a scenario. The file `step` names the current step, at which `run --resume` continues."""
 
     def prepare_hosts():

@@ -10,7 +10,8 @@ use drover_e2e::client::{Observations, Watch};
 use drover_e2e::cluster::CONTROLLERS;
 use drover_e2e::guests::Guest;
 use drover_e2e::lab::LabOptions;
-use drover_e2e::{Cluster, Error, Lab, Result, paths};
+use drover_e2e::vps::{self, Vps};
+use drover_e2e::{Cluster, Error, Lab, Result, image, paths};
 
 const TIMEOUT: Duration = Duration::from_secs(240);
 /// Controllers track plaintext clients for five minutes.
@@ -51,6 +52,7 @@ fn upgrade(lab: &Lab, release: &Path) -> Result<()> {
     let shown = cluster.vpsctl().json(&["domain", "show", &saved.name])?;
     let saved_version = shown["machine_version"].as_u64().unwrap_or(1).max(1);
     succeeds(&cluster, &cluster.vpsctl().start(&["domain", "save", &saved.name])?)?;
+    let debian = (saved_version == 4).then(|| Debian::start(&cluster)).transpose()?;
     let targets: Vec<_> = guests.iter().map(|g| (g.name.clone(), g.address())).collect();
     let watch = Watch::start(&lab.netns(), &targets)?;
     watch.wait_all_answer(TIMEOUT)?;
@@ -78,6 +80,8 @@ fn upgrade(lab: &Lab, release: &Path) -> Result<()> {
 
     cluster.vpsctl().run(&["cluster", "policy", "set", "machine-version=5"])?;
     resume_and_restart(&cluster, &saved, &saved_boot, saved_version)?;
+
+    debian.iter().try_for_each(|debian| debian.migrate_and_restart(&cluster))?;
 
     // From the old VMM to a new one, and back into another new one.
     for host in hosts.iter().rev() {
@@ -132,6 +136,55 @@ fn resume_and_restart(
     }
     println!("a saved guest resumed, and got machine version 5 at its next start");
     Ok(())
+}
+
+/// A VPS of machine version 4 with a BIOS, two disks and two interfaces.
+struct Debian {
+    vps: Vps,
+    boot_id: String,
+    names: String,
+}
+
+impl Debian {
+    const PRINT_BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";
+    const PRINT_NAMES: &str = "sudo udevadm settle; grep . /sys/class/net/*/address; \
+        find /dev/disk/by-id /dev/disk/by-path -type l -printf '%p %l\\n' | sort";
+
+    fn start(cluster: &Cluster) -> Result<Self> {
+        let (vpsctl, file) = (cluster.vpsctl(), image::ensure_layout("hybrid")?);
+        let file = file.to_string_lossy();
+        vps::wait_pools(cluster)?;
+        vpsctl.run(&["image", "import", vps::IMAGE, "--file", &file, "--node", "host1"])?;
+        vps::prepare(cluster, "host1", |line| println!("  {line}"))?;
+        let mut vps = Vps::new(cluster, "debian");
+        vps.disk_gib = 2;
+        let flags = ["--firmware=bios", "--disk=size=16MiB", "--net=mac=52:54:00:00:04:05"];
+        vps.flags = flags.map(str::to_owned).to_vec();
+        succeeds(cluster, &vps.create(&vpsctl, Some("host1"))?)?;
+        vps.wait_ssh(cluster)?;
+        vps.run(cluster, "cloud-init status --wait")?;
+        let boot_id = vps.run(cluster, Self::PRINT_BOOT_ID)?;
+        Ok(Self { names: vps.run(cluster, Self::PRINT_NAMES)?, boot_id, vps })
+    }
+
+    fn migrate_and_restart(&self, cluster: &Cluster) -> Result<()> {
+        let vpsctl = cluster.vpsctl();
+        for (command, version) in [("migrate debian --to host2", 4), ("restart debian", 5)] {
+            let words = Vec::from_iter(["domain"].into_iter().chain(command.split(' ')));
+            succeeds(cluster, &vpsctl.start(&words)?)?;
+            self.vps.wait_ssh(cluster)?;
+            let rebooted = self.vps.run(cluster, Self::PRINT_BOOT_ID)? != self.boot_id;
+            let names = self.vps.run(cluster, Self::PRINT_NAMES)?;
+            let actual = &vpsctl.json(&["domain", "show", "debian"])?["machine_version"];
+            if actual != version || rebooted != (version == 5) || names != self.names {
+                let before = &self.names;
+                let text = format!("version {actual}, rebooted: {rebooted}\n{before}\n{names}");
+                return Err(Error::other(format!("{command}: {text}")));
+            }
+        }
+        println!("Debian has the same names in versions 4 and 5:\n{}", self.names);
+        succeeds(cluster, &vpsctl.start(&["domain", "delete", "debian", "--force"])?)
+    }
 }
 
 fn replace_controllers(cluster: &mut Cluster, program: &Path) -> Result<()> {

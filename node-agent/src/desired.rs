@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use drover_proto::agent::v1 as pb;
 use drover_proto::v1::{
-    BootOrder, CpuFeatures, DiskLimits, DomainSpec, MigrationLimits, PowerState, RestartPolicy,
+    BootOrder, CpuFeatures, DiskLimits, DomainSpec, Firmware, MigrationLimits, PowerState,
+    RestartPolicy,
 };
 use drover_types::{CD_DRIVES, GRACE_MAX, MachineVersion, SERIAL_BYTES_MAX};
 use drover_vmm_api::config::BootSize;
@@ -188,6 +189,12 @@ impl DomainAssignment {
     /// always use direct kernel boot.
     pub fn may_boot_by_firmware(&self) -> bool {
         !self.rescue && self.spec.boot.as_ref().is_none_or(|boot| boot.kernel.is_empty())
+    }
+
+    /// Whether the VMM's configuration has a place for the volume of the UEFI variables.
+    pub fn vmm_takes_store(&self) -> bool {
+        let is_bios = self.spec.boot.iter().any(|boot| boot.firmware() == Firmware::Bios);
+        self.machine_version.keeps_idle_store() || self.may_boot_by_firmware() && !is_bios
     }
 
     /// Whether every boot tries the CD drives first: on request, or because the domain has no disk.

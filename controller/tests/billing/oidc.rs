@@ -1,4 +1,4 @@
-//! Signing in through the real OpenID Connect provider in `e2e/clients/oidc`.
+//! Signing in through the real OpenID Connect providers in `e2e/clients/oidc`.
 
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -67,7 +67,11 @@ async fn authorize(nobody: &Rest, user: &str) -> Value {
         }
         url = url.join(response.headers()["location"].to_str().unwrap()).unwrap();
     }
-    let query: BTreeMap<String, String> = url.query_pairs().into_owned().collect();
+    finish_request(&begun, &url)
+}
+
+fn finish_request(begun: &Value, redirect: &Url) -> Value {
+    let query: BTreeMap<String, String> = redirect.query_pairs().into_owned().collect();
     assert_eq!(begun["state"], query["state"]);
     json!({"redirectUrl": REDIRECT_URL, "code": query["code"], "verifier": begun["verifier"]})
 }
@@ -143,6 +147,38 @@ async fn staff_sign_in_with_the_role_of_their_group() {
     admin.ok("DELETE oidcProvider", json!({})).await;
     ada.refuses("GET whoami", json!({}), "401 TOKEN_REVOKED").await;
     assert_eq!(nobody.get("signIn").await, json!({}));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+async fn staff_sign_in_through_glewlwyd() {
+    // It stops when its input is closed.
+    let mut provider =
+        Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../e2e/clients/oidc/glewlwyd.py"))
+            .args([REDIRECT_URL, SECRET])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+    let mut input = provider.stdin.take().unwrap();
+    let mut lines = BufReader::new(provider.stdout.take().unwrap()).lines();
+    let mut next_line = async || within("Glewlwyd", lines.next_line()).await.unwrap().unwrap();
+    let (controllers, ready) = tokio::join!(Controllers::start(1), next_line());
+    let (admin, _, _agents) = shop(&controllers).await;
+    let (nobody, issuer) = (&admin.anonymous(), ready.strip_prefix("ready ").unwrap());
+    admin.ok(SET, settings(issuer, json!({"clientSecret": SECRET}))).await;
+    let mut authorize = async |user: &str| {
+        let begun = nobody.ok("POST signIn:begin", json!({"redirectUrl": REDIRECT_URL})).await;
+        let line = format!("{user} {}\n", text(&begun["authorizationUrl"]));
+        input.write_all(line.as_bytes()).await.unwrap();
+        finish_request(&begun, &Url::parse(&next_line().await).unwrap())
+    };
+    nobody.refuses(FINISH, authorize("eve").await, "403 SIGN_IN_NO_ROLE").await;
+    let finished = nobody.ok(FINISH, authorize("ada").await).await;
+    let ada = Rest { token: text(&finished["token"]), ..admin.clone() };
+    assert_eq!(person_and_role(&ada).await[1], "ROLE_ADMINISTRATOR");
+    drop(input);
+    assert!(within("Glewlwyd to stop", provider.wait()).await.unwrap().success());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,15 +10,30 @@ use tracing_subscriber::{Layer, filter::Targets, registry::LookupSpan};
 
 /// Several thousand lines.
 const LOG_BYTES_MAX: usize = 512 << 10;
-const HARDWARE_FILES: [&str; 8] = [
+const HARDWARE_FILES: [&str; 7] = [
     "/proc/version",
-    "/proc/cmdline",
     "/proc/meminfo",
     "/etc/os-release",
     "/sys/class/dmi/id/sys_vendor",
     "/sys/class/dmi/id/product_name",
     "/sys/class/dmi/id/bios_version",
     "/sys/devices/system/clocksource/clocksource0/current_clocksource",
+];
+/// Parts of the names of kernel parameters that affect guests. Others can hold credentials, as
+/// `netroot` and `systemd.set_credential` do.
+const KERNEL_PARAMETERS: [&str; 12] = [
+    "kvm",
+    "huge",
+    "iommu",
+    "tsc",
+    "clock",
+    "cpu",
+    "nohz",
+    "numa",
+    "idle",
+    "mitigations",
+    "spec",
+    "split_lock",
 ];
 
 static RECENT_LOG: Mutex<VecDeque<u8>> = Mutex::new(VecDeque::new());
@@ -84,6 +99,8 @@ fn hardware() -> String {
     let first = cpus.split("\n\n").next().unwrap_or_default();
     let count = cpus.lines().filter(|line| line.starts_with("processor")).count();
     let mut text = format!("== the first of {count} CPUs\n{first}\n");
+    let command_line = fs::read_to_string("/proc/cmdline").unwrap_or_default();
+    text += &format!("== /proc/cmdline\n{}\n", kernel_parameters(&command_line));
     let kvm = ["kvm", "kvm_intel", "kvm_amd"].map(|name| format!("/sys/module/{name}/parameters"));
     let kvm = kvm.iter().flat_map(fs::read_dir).flatten().flatten().map(|file| file.path());
     for path in HARDWARE_FILES.iter().map(Into::into).chain(kvm) {
@@ -92,6 +109,22 @@ fn hardware() -> String {
         }
     }
     text
+}
+
+fn kernel_parameters(command_line: &str) -> String {
+    // A quoted value may contain spaces.
+    let mut is_quoted = false;
+    let words = command_line.trim().split(|character| {
+        is_quoted ^= character == '"';
+        character == ' ' && !is_quoted
+    });
+    let words = words.map(|word| match word.split_once('=') {
+        Some((name, _)) if !KERNEL_PARAMETERS.iter().any(|part| name.contains(part)) => {
+            format!("{name}=(hidden)")
+        }
+        _ => word.to_owned(),
+    });
+    words.collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]
@@ -111,6 +144,14 @@ mod tests {
         assert_eq!(
             settings(variables.into_iter().map(|(name, value)| (name.into(), value.into()))),
             "DROVER_JOIN_TOKEN=(hidden)\nDROVER_JOIN_TOKEN_FILE=/etc/token\nDROVER_OTLP_ENDPOINT=(hidden)\n"
+        );
+    }
+
+    #[test]
+    fn only_known_kernel_parameters_keep_their_values() {
+        assert_eq!(
+            kernel_parameters("ro netroot=iscsi:me:s3cret@disk pass=\"a s3cret\" kvm_amd.avic=1\n"),
+            "ro netroot=(hidden) pass=(hidden) kvm_amd.avic=1"
         );
     }
 

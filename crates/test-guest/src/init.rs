@@ -11,11 +11,12 @@ use crate::initramfs::MODULE_DIR;
 use crate::kernel_log::KernelLog;
 use crate::protocol::{BOOT_ID, CheckResult, FATAL, ResponseLine, Status};
 use crate::workload::Workload;
-use crate::{Result, clock, context, cpu, hot_add, network};
+use crate::{Result, clock, context, cpu, disk_speed, hot_add, network};
 
 /// A flag of finit_module(2).
 const MODULE_INIT_COMPRESSED_FILE: i32 = 4;
 const MEMORY_BYTES: usize = 16 << 20;
+const DISK: &str = "/dev/vda";
 const DISK_BYTES: usize = 8 << 20;
 
 /// Process 1. The checks run in a child process, so that an illegal instruction is reported instead
@@ -81,6 +82,8 @@ fn respond(id: u32, check: &str, on_failure: Status, outcome: Result<String>) {
 
 /// The state that checks compare with after a migration.
 struct Checks {
+    /// Measured before the workloads start, and reported once.
+    disk_speed: Option<Result<String>>,
     features_at_boot: cpu::Features,
     memory: Workload,
     disk: Workload,
@@ -92,8 +95,9 @@ impl Checks {
         let memory = memfd_create("workload", MemfdFlags::empty()).map_err(context("memfd"))?;
         let mut options = File::options();
         options.read(true).write(true).custom_flags(libc::O_DIRECT);
-        let disk = options.open("/dev/vda").map_err(context("/dev/vda"))?;
+        let disk = options.open(DISK).map_err(context(DISK))?;
         Ok(Self {
+            disk_speed: Some(disk_speed::check(DISK.as_ref())),
             features_at_boot: cpu::features(),
             memory: Workload::start(memory.into(), MEMORY_BYTES).map_err(context("memory"))?,
             disk: Workload::start(disk, DISK_BYTES).map_err(context("disk"))?,
@@ -109,6 +113,9 @@ impl Checks {
             Ok(format!("{verified}; a flushed write takes {:.1?}", self.disk.write_latency()?))
         });
         respond(id, "disk", Status::Error, disk);
+        if let Some(speed) = self.disk_speed.take() {
+            respond(id, "disk-speed", Status::Error, speed);
+        }
         respond(id, "network", Status::Error, network::check_transfer());
         respond(id, "kernel", Status::Warning, self.kernel_log.check());
     }

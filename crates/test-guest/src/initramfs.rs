@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use crate::cpio::Archive;
+use crate::disk_speed::{BARE_FILE, Speed};
 use crate::{Result, context, read_text};
 
 /// The directory in the guest whose modules init loads, in the order of their names.
@@ -13,8 +14,8 @@ const DRIVERS: [&str; 3] = ["virtio_pci", "virtio_blk", "virtio_net"];
 /// The path of the dynamic linker, fixed by the x86-64 ABI.
 const LINKER: &str = "/lib64/ld-linux-x86-64.so.2";
 
-/// Writes the initramfs to a file.
-pub fn write(path: &Path) -> Result<()> {
+/// Writes the initramfs to a file. Overwrites a part of the guest's `volume` to measure its speed.
+pub fn write(path: &Path, volume: Option<&Path>) -> Result<()> {
     let read = |path: &str| std::fs::read(path).map_err(context(path));
     let mut archive = Archive::default();
     for directory in ["dev", "proc", "sys", MODULE_DIR] {
@@ -22,6 +23,8 @@ pub fn write(path: &Path) -> Result<()> {
     }
     archive.device("dev/console", 5, 1);
     archive.executable("init", &read("/proc/self/exe")?);
+    let speed = volume.map_or_else(|| Err("it is in use or read-only".into()), Speed::measure);
+    archive.executable(BARE_FILE, Speed::encode(speed).as_bytes());
 
     let maps = read_text("/proc/self/maps")?;
     let mapped = maps.lines().filter_map(|line| line.split_whitespace().nth(5));

@@ -9,6 +9,7 @@ use std::fmt::Display;
 mod clock;
 pub mod cpio;
 mod cpu;
+mod disk_speed;
 mod hot_add;
 pub mod init;
 pub mod initramfs;

@@ -12,7 +12,9 @@ fn main() -> ExitCode {
     let result = match arguments.as_slice() {
         // The checks overwrite a disk, so they run only under the name that the initramfs uses.
         [name, command] if name == "/init" && command == "serve" => init::serve(),
-        [_, command, path] if command == "pack" => initramfs::write(path.as_ref()),
+        [_, command, path, volume @ ..] if command == "pack" => {
+            initramfs::write(path.as_ref(), volume.first().map(AsRef::as_ref))
+        }
         _ => Err("this program is started by drover-agent; run vpsctl node verify NODE".into()),
     };
     result.map_or_else(

@@ -124,6 +124,12 @@ impl MachineVersion {
         self.0 >= 5
     }
 
+    /// Whether a migration copies the UEFI variables' volume also if the guest runs without UEFI.
+    #[must_use]
+    pub fn keeps_idle_store(self) -> bool {
+        self.0 >= 5
+    }
+
     /// Whether timers and Hyper-V's recommendations leave APICv and AVIC usable.
     #[must_use]
     pub fn keeps_apic_virtualization(self) -> bool {

@@ -171,6 +171,10 @@ pub struct DomainConfig {
     /// identity is discarded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tpm_id: Option<String>,
+    /// The volume of the UEFI variables and the TPM's state, from machine version 5. A guest that
+    /// runs without UEFI, as in rescue mode, does not use it, but a migration copies it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub idle_store: Option<DiskConfig>,
     /// Expose Xen's hypercalls. Only for a kernel that the VMM loads.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub xen: bool,
@@ -382,6 +386,7 @@ impl DomainConfig {
         disk::validate(&self.disks)?;
         self.validate_xen_names()?;
         self.restore.iter().try_for_each(|path| validate_path("restore", path))?;
+        self.idle_store.iter().try_for_each(|disk| disk.validate("idle_store"))?;
         self.generation().map(drop)
     }
 
@@ -507,7 +512,7 @@ impl DomainConfig {
 
     /// The volume of the domain's UEFI variables.
     pub fn variables_store(&self) -> Option<&DiskConfig> {
-        self.firmware.as_ref()?.uefi()?.store.as_ref()
+        self.idle_store.as_ref().or_else(|| self.firmware.as_ref()?.uefi()?.store.as_ref())
     }
 
     /// A disk's default name in a Xen guest, derived from its slot, or from `index` if it has no

@@ -20,7 +20,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[scenario!(a_writing_guest_is_backed_
 const HOST: &str = "host1";
 const POOL: &str = "files";
 const MOUNT: &str = "/mnt/drover-files";
-const TARGET: &str = "directory";
+pub(crate) const TARGET: &str = "directory";
 const DATA_MIB: u64 = 1024;
 /// Prints data that compress well. The line's length is odd, so no two blocks are equal.
 const DATA: &str = "yes $(seq -s, 1000)";
@@ -80,9 +80,12 @@ fn add_pool(world: &World, host: &Ssh) -> Result<()> {
 
 /// The controllers and the host share no filesystem, so the host gets a copy of the new target
 /// under the same path. Only the host reads and writes the backup.
-fn add_target(world: &World, host: &Ssh) -> Result<()> {
+pub(crate) fn add_target(world: &World, host: &Ssh) -> Result<()> {
     let path = |name| paths::disk_dir(world.lab().name()).join(name).display().to_string();
     let (directory, key, archive) = (path("target"), path("target.key"), path("target.tar"));
+    // An earlier scenario may have used these names.
+    run(Command::new("rm").args(["-rf", &directory, &key]))?;
+    host.run(&format!("rm -rf '{directory}'"))?;
     std::fs::create_dir_all(&directory).map_err(Error::io("cannot create", &directory))?;
     let vpsctl = world.vpsctl();
     vpsctl.run(&["backup", "key", "create", &key])?;
@@ -93,6 +96,11 @@ fn add_target(world: &World, host: &Ssh) -> Result<()> {
     let unpack = format!("mkdir -p '{directory}' && tar -xmf - -C '{directory}'");
     let output = host.run_with_input(&unpack, &content)?;
     ensure!(output.status.success(), "cannot copy the target: {output:?}");
+    Ok(())
+}
+
+pub(crate) fn delete_target(world: &World) -> Result<()> {
+    world.vpsctl().run(&["backup", "target", "delete", TARGET, "--forget-backups", "--yes"])?;
     Ok(())
 }
 
@@ -139,7 +147,7 @@ fn check_pause(host: &Ssh) -> Result<()> {
 
 fn clean_up(world: &World, host: &Ssh) -> Result<()> {
     run_operation(world, &["domain", "delete", "web1", "--force"])?;
-    world.vpsctl().run(&["backup", "target", "delete", TARGET, "--forget-backups", "--yes"])?;
+    delete_target(world)?;
     wait_for("an empty pool", TIMEOUT, || {
         Ok(host.run(&format!("find {MOUNT} -type f; true"))?.trim().is_empty().then_some(()))
     })?;

@@ -25,7 +25,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 /// Timeout for creating or copying a disk on emulated cores.
-const COPY_TIMEOUT: Duration = Duration::from_secs(900);
+pub(crate) const COPY_TIMEOUT: Duration = Duration::from_secs(900);
 /// Timeout for the guest agent to set the clock.
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(90);
 /// The CDs print the hardware clock's date, and then set it to this one.
@@ -234,7 +234,7 @@ fn plain_iso(world: &mut World) -> Result<()> {
 
 /// The positions of two colours in a pixel.
 const RED: usize = 0;
-const BLUE: usize = 2;
+pub(crate) const BLUE: usize = 2;
 
 /// Imports a CD that is named after the colour of its GRUB menu. The only entry reboots.
 /// A directly booted VPS, whose disk has no boot loader, starts from a CD and returns to its own
@@ -273,7 +273,7 @@ fn once_from_cd(world: &mut World) -> Result<()> {
     vpsctl.run(&["image", "delete", "blue", "--yes"]).map(drop)
 }
 
-fn import_plain_iso(world: &World, colour: &str) -> Result<()> {
+pub(crate) fn import_plain_iso(world: &World, colour: &str) -> Result<()> {
     let folder = paths::run_dir(world.lab().name());
     let (menu, iso) = (folder.join("grub.cfg"), folder.join(format!("{colour}.iso")));
     let text = format!(
@@ -293,7 +293,7 @@ fn shows_menu(pixels: &[u8], colour: usize) -> bool {
     pixels.iter().filter(has_colour).count() > pixels.len() / 10
 }
 
-fn wait_for_menu(world: &World, name: &str, colour: usize) -> Result<()> {
+pub(crate) fn wait_for_menu(world: &World, name: &str, colour: usize) -> Result<()> {
     wait_for("the CD's menu", BOOT_TIMEOUT, || {
         std::thread::sleep(Duration::from_secs(1));
         Ok(shows_menu(&screenshot(world, name)?.1, colour).then_some(()))

@@ -4,13 +4,15 @@ use drover_e2e::Result;
 use drover_e2e::process::wait_for;
 use drover_e2e::vps::{self, BOOT_TIMEOUT, Vps};
 
+use crate::directory_backups::TARGET;
 use crate::ensure;
-use crate::firmware::{create, succeeds};
+use crate::firmware::{COPY_TIMEOUT, create, succeeds};
 use crate::scenario::{Scenario, scenario};
 use crate::world::{TIMEOUT, World};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(a_tpm_and_legacy_drivers_survive_ten_migrations).long(),
+    scenario!(uefi_variables_follow_a_migration_without_uefi).long(),
     scenario!(a_pc_has_timers_grows_loses_an_interface_and_runs_memtest).long(),
 ];
 
@@ -69,13 +71,51 @@ fn a_tpm_and_legacy_drivers_survive_ten_migrations(world: &mut World) -> Result<
 
     vps.run(&world.cluster, "sync")?;
     operate(world, "snapshot create vps1 sealed")?;
-    vps.run(&world.cluster, "sudo tpm2_evictcontrol -Q -c 0x81000042")?;
-    ensure!(vps.run(&world.cluster, UNSEAL).is_err(), "the secret should be gone");
-    operate(world, "snapshot restore sealed --allow-restart --yes")?;
-    vps.wait_ssh(&world.cluster)?;
-    prints(world, &vps, UNSEAL, SECRET)?;
+    crate::directory_backups::add_target(world, &world.lab().ssh("host1")?)?;
+    let backup = world.vpsctl().start(&["backup", "create", "vps1", "--target", TARGET])?;
+    let backup = world.cluster.wait_operation(&backup, COPY_TIMEOUT)?;
+    let backup = backup["backup"].as_str().unwrap_or_default();
+    for restore in ["snapshot restore sealed", &format!("backup restore {backup}")] {
+        vps.run(&world.cluster, "sudo tpm2_evictcontrol -Q -c 0x81000042")?;
+        ensure!(vps.run(&world.cluster, UNSEAL).is_err(), "the secret should be gone");
+        operate(world, &format!("{restore} --allow-restart --yes"))?;
+        vps.wait_ssh(&world.cluster)?;
+        prints(world, &vps, UNSEAL, SECRET)?;
+    }
     world.vpsctl().run(&["snapshot", "delete", "sealed", "--yes"])?;
-    operate(world, "domain delete vps1 --force")
+    operate(world, "domain delete vps1 --force")?;
+
+    operate(world, &format!("backup restore {backup} --copy --name copy --node host1"))?;
+    let copy = Vps::new(&world.cluster, "copy");
+    copy.wait_ssh(&world.cluster)?;
+    let handles = "sudo tpm2_getcap handles-persistent > handles && grep -c 81000042 handles; :";
+    prints(world, &copy, handles, "0")?;
+    operate(world, "domain delete copy --force")?;
+    crate::directory_backups::delete_target(world)
+}
+
+/// The same volume has the TPM's state.
+fn uefi_variables_follow_a_migration_without_uefi(world: &mut World) -> Result<()> {
+    let vpsctl = world.vpsctl();
+    let checksum = |host: &str| {
+        let variables = "lvs --noheadings -o lv_path --select 'lv_size<=4m && lv_tags={drover}'";
+        world.lab().ssh(host)?.run(&format!("head -c 1M $({variables}) | sha256sum"))
+    };
+    // Unlike an empty disk, this medium keeps the BIOS from stopping the domain.
+    crate::firmware::import_plain_iso(world, "blue")?;
+    operate(world, "domain create pc --memory 256MiB --firmware uefi --cdrom blue --node host1")?;
+    crate::firmware::wait_for_menu(world, "pc", crate::firmware::BLUE)?;
+    for line in ["stop pc --force", "set-system pc --firmware bios"] {
+        operate(world, &format!("domain {line}"))?;
+    }
+    let before = checksum("host1")?;
+    let empty = world.lab().ssh("host1")?.run("head -c 1M /dev/zero | sha256sum")?;
+    operate(world, "domain migrate pc --to host2")?;
+    ensure!(before != empty && checksum("host2")? == before, "the variables are lost");
+    let domain = vpsctl.json(&["domain", "show", "pc"])?;
+    ensure!(domain["state_reason"].as_str().unwrap_or_default().is_empty(), "{domain:#}");
+    operate(world, "domain delete pc --force")?;
+    vpsctl.run(&["image", "delete", "blue", "--yes"]).map(drop)
 }
 
 fn a_pc_has_timers_grows_loses_an_interface_and_runs_memtest(world: &mut World) -> Result<()> {
@@ -94,6 +134,7 @@ fn a_pc_has_timers_grows_loses_an_interface_and_runs_memtest(world: &mut World) 
     ] {
         prints(world, &vps, script, expected)?;
     }
+    vps.run(&world.cluster, "cloud-init status --wait && sudo cloud-init schema --system")?;
     operate(world, "domain resize vps1 --vcpus 2")?;
     prints(world, &vps, "nproc", "2")?;
 
@@ -102,6 +143,8 @@ fn a_pc_has_timers_grows_loses_an_interface_and_runs_memtest(world: &mut World) 
     prints(world, &vps, "ls /sys/class/net | wc -l", "3")?;
     operate(world, &format!("domain remove-interface vps1 {MAC}"))?;
     prints(world, &vps, NAMES, names.trim())?;
+    let again = ["domain", "add-interface", "vps1", &format!("mac={MAC}")];
+    world.refuses(&again, 2, &["next start"])?;
     operate(world, "domain migrate vps1 --to host2")?;
     prints(world, &vps, NAMES, names.trim())?;
 
@@ -115,9 +158,9 @@ fn a_pc_has_timers_grows_loses_an_interface_and_runs_memtest(world: &mut World) 
         ),
     )?;
     operate(world, "domain restart vps1 --force")?;
-    wait_for("memtest86+ to begin its third test", BOOT_TIMEOUT, || {
+    wait_for("memtest86+ to reach its long tests", BOOT_TIMEOUT, || {
         let log = world.vpsctl().run(&["domain", "console", "vps1", "--history-only"])?;
-        Ok(log.contains("[Address test, own address + window]").then_some(()))
+        Ok(log.contains("[Moving inversions").then_some(()))
     })?;
     operate(world, "domain delete vps1 --force")
 }

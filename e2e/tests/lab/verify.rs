@@ -38,9 +38,11 @@ fn a_cordoned_node_passes(world: &mut World) -> Result<()> {
     for check in ["cpu", "clock", "memory", "disk", "network", "gateway"] {
         ensure!(count(&report, "ok", check) == 4, "{check} did not pass four times");
     }
-    for check in ["hot-add", "interrupts"] {
+    for check in ["disk-speed", "hot-add", "interrupts"] {
         ensure!(count(&report, "ok", check) == 1, "{check} did not pass");
     }
+    ensure!(!report.contains("not measured"), "the bare volume's speed is missing");
+    ensure!(count(&report, "ok", "firmware") == 2, "BIOS and UEFI did not both pass");
     Ok(())
 }
 

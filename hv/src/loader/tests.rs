@@ -127,6 +127,7 @@ fn config(kernel: PathBuf, initramfs: Option<PathBuf>) -> DomainConfig {
         cpu_name: None,
         disabled_hyper_v_hints: Vec::new(),
         tpm_id: None,
+        idle_store: None,
         kernel: Some(kernel),
         initramfs,
         boot_disk: None,

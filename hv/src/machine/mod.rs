@@ -312,6 +312,8 @@ impl Machine {
             let store = volumes.get(disks.len()).map(|disk| Arc::clone(&disk.volume));
             tpm = pc_devices::tpm(config, host, store.clone())?;
             flash = Some(VariableFlash::new(memory.clone(), at, store));
+        } else if let Some(disk) = &config.idle_store {
+            volumes.push(disks::open("idle_store", disk, mode, host)?);
         }
         by_xen.extend(disks.iter().filter_map(disks::DiskAttachment::by_xen).cloned());
         device_handles.extend(by_xen);

@@ -125,6 +125,7 @@ impl Supervisor {
             // Keep the change across guest reboots.
             let uefi = config.firmware.as_mut().and_then(FirmwareConfig::uefi_mut);
             uefi.into_iter().for_each(|uefi| uefi.store = Some(disk.clone()));
+            config.idle_store = config.machine().keeps_idle_store().then_some(disk);
         }
         self.publish_disks();
         Ok(())

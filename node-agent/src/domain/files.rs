@@ -224,6 +224,7 @@ pub(crate) fn domain_config(
     let boots_from_disk = boot_disk.is_some() || by_firmware;
     let [code, new_variables] = UEFI.map(PathBuf::from);
     let store = variables.into_iter().next().map(volume);
+    let idle_store = store.clone().filter(|_| assigned.machine_version.keeps_idle_store());
     let uefi = UefiConfig { code, variables: new_variables, store };
     let firmware = match boot.firmware() {
         Firmware::Bios => Some(FirmwareConfig::Bios { image: BIOS.into() }),
@@ -254,6 +255,7 @@ pub(crate) fn domain_config(
         cpu_model,
         cpu_name: assigned.cpu_name.clone(),
         tpm_id: (spec.tpm && boots_from_disk && !assigned.rescue).then(|| spec.tpm_id.clone()),
+        idle_store,
         disabled_hyper_v_hints: spec.disabled_hyper_v_hints().filter_map(hyper_v_hint).collect(),
         kernel: (!boot.kernel.is_empty()).then(|| boot.kernel.clone().into()),
         initramfs: (!boot.initramfs.is_empty()).then(|| boot.initramfs.into()),

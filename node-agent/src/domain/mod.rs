@@ -292,8 +292,7 @@ impl Domain {
 
     fn refresh_disk_state(&mut self) {
         let disks = self.desired.assigned().map_or(&[][..], |assigned| &assigned.disks);
-        let by_firmware =
-            self.desired.assigned().is_some_and(DomainAssignment::may_boot_by_firmware);
+        let has_store = self.desired.assigned().is_some_and(DomainAssignment::vmm_takes_store);
         let rescue = self.desired.assigned().is_some_and(|assigned| assigned.rescue);
         self.disks = self.storage.disks(disks, |position| disk_name(position, rescue));
         // Subscribe first, so that no extension is missed.
@@ -317,7 +316,7 @@ impl Domain {
             LiveDisk {
                 volume: disk.volume.clone(),
                 serial: disk.serial.clone(),
-                slot: disk.slot.filter(|_| by_firmware || !disk.uefi_variables),
+                slot: disk.slot.filter(|_| has_store || !disk.uefi_variables),
                 limits: disk.limits,
                 size_bytes: volume.map_or(0, |volume| volume.size_bytes),
             }

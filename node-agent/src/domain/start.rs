@@ -160,8 +160,8 @@ impl Domain {
         let files = self.files.clone();
         let uid = self.uid.clone();
         let mut assigned = assigned.clone();
-        if let Some(boot) = assigned.spec.boot.as_mut().filter(|_| boots) {
-            self.resolve_test_guest(boot).await?;
+        if boots {
+            self.resolve_test_guest(&mut assigned, &opened).await?;
         }
         blocking(move || {
             let spec = &assigned.spec;

@@ -15,6 +15,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
 use rustix::fs::{CWD, Mode, mkfifoat};
@@ -31,6 +32,8 @@ const READY_TABLE: &str = "drover_ready";
 const READY_BIT: u32 = 0x0400_0000;
 /// Before every other chain of the agent.
 const PRIORITY: i32 = -320;
+/// Short, because guests may have no network until an attempt succeeds.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The guard's tables, and the process that owns one of them.
 #[derive(Debug)]
@@ -38,27 +41,39 @@ pub struct FlushGuard {
     fifo: PathBuf,
     /// The forwarding interfaces that the tables were last installed for.
     armed_for: Option<Vec<String>>,
+    /// The time and the reason of the last attempt, if it has failed.
+    failure: Option<(Instant, String)>,
 }
 
 impl FlushGuard {
     /// The owner reads from `fifo`. The package's `prerm` ends it through that file.
     #[must_use]
     pub fn new(fifo: PathBuf) -> Self {
-        Self { fifo, armed_for: None }
+        Self { fifo, armed_for: None, failure: None }
     }
 
     /// Notes that `drover_ready` may have been deleted.
     pub(crate) fn invalidate(&mut self) {
-        self.armed_for = None;
+        (self.armed_for, self.failure) = (None, None);
     }
 
     /// Lets traffic pass if all rules are in force, and makes sure that a flush stops it. This
-    /// starts no process if nothing has changed.
+    /// starts no process if nothing has changed. A failure that repeats is returned only once.
     pub(crate) async fn arm(
         &mut self,
         firewalls: &Firewalls,
         router: &Router,
     ) -> Result<(), String> {
+        if self.failure.as_ref().is_some_and(|(time, _)| time.elapsed() < RETRY_INTERVAL) {
+            return Ok(());
+        }
+        let earlier = self.failure.take().map(|(_, why)| why);
+        let Err(why) = self.install(firewalls, router).await else { return Ok(()) };
+        self.failure = Some((Instant::now(), why.clone()));
+        if earlier.as_ref() == Some(&why) { Ok(()) } else { Err(why) }
+    }
+
+    async fn install(&mut self, firewalls: &Firewalls, router: &Router) -> Result<(), String> {
         let (Some(own), Some(routed)) = (firewalls.installed_tables(), router.installed_tables())
         else {
             return Ok(());

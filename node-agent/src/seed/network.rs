@@ -12,7 +12,8 @@
 //!   the only form that ifupdown and networkd mark as on-link. netplan does not mark it, but
 //!   accepts it given a link route to the gateway. That route needs a `via`, or the ifupdown
 //!   renderer fails. It also needs `scope`, which cloud-init's own schema rejects, because
-//!   systemd-networkd before 250 (Ubuntu 22.04) would give it a scope that no gateway can use.
+//!   netplan makes a route with a `via` global, and systemd-networkd before 251 (Ubuntu 22.04)
+//!   keeps that scope, through which no gateway is reachable.
 //! - **An IPv6 gateway** uses `gateway6`. Until 22.4 the ifupdown renderer turns a route to `::/0`
 //!   into `::/64`, and in all versions it omits the interface of a link-local gateway. cloud-init
 //!   has announced the removal of both keys; `vendor_data.rs` has a fallback. A second route with

@@ -192,8 +192,10 @@ Settings:
   rest             cooldown before a domain can be migrated again [6h]
   gain             minimum reduction of the imbalance per migration, in percent [10]
   quiet            daily window in UTC without migrations, or none
-  machine-version  virtual hardware that domains get at their next start: 1 to 4. Raising it
+  machine-version  virtual hardware that domains get at their next start: 1 to 5. Raising it
                    prevents a rollback of the controllers
+  cpu-name         the CPU's name in guests of machine version 5: up to 47 ASCII characters without
+                   a comma, or default
 
 Settings of automatic restart and backups (0 selects the default):
   failover.paused           true or false: restart no domain automatically [false]

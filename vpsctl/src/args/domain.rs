@@ -141,7 +141,7 @@ Examples:
     AddInterface {
         #[command(flatten)]
         name: DomainName,
-        /// Comma-separated network=…, mac=…, bridge=…, address=…, as for `domain create --net`
+        /// Comma-separated network=…, mac=…, bridge=…, vlan=…, address=…, as for `domain create --net`
         #[arg(value_name = "SETTINGS", value_parser = parse::interface)]
         interface: NetworkInterface,
         #[command(flatten)]
@@ -397,7 +397,7 @@ pub(crate) struct CreateArgs {
     /// the first disk]
     #[arg(long, value_name = "KIND", conflicts_with_all = ["kernel", "command_line"])]
     pub(crate) firmware: Option<FirmwareKind>,
-    /// Adapt the virtual hardware to this guest operating system
+    /// Adapt the virtual hardware to this guest operating system [default: that of the image or ISO]
     #[arg(long, value_name = "SYSTEM")]
     pub(crate) guest: Option<GuestKind>,
     /// Add a TPM 2.0; needs UEFI and machine version 5
@@ -591,17 +591,17 @@ impl From<FirmwareChoice> for Firmware {
     }
 }
 
-/// The settings that depend on the operating system. They change only while the domain is stopped.
+/// The settings that depend on the operating system.
 #[derive(Debug, Args)]
 #[group(skip)]
 pub(crate) struct SystemArgs {
-    /// The guest system; changes only while the domain is stopped
+    /// The guest system. `set` needs a stopped domain
     #[arg(long, value_name = "SYSTEM")]
     pub(crate) guest: Option<GuestKind>,
-    /// The firmware; changes only while the domain is stopped
+    /// The firmware. `set` needs a stopped domain
     #[arg(long, value_name = "KIND")]
     pub(crate) firmware: Option<FirmwareChoice>,
-    /// Whether there is a TPM 2.0, which needs UEFI; changes only while the domain is stopped
+    /// Whether there is a TPM 2.0, which needs UEFI. `set` needs a stopped domain
     #[arg(long, value_name = "BOOL")]
     pub(crate) tpm: Option<bool>,
 }

@@ -10,7 +10,10 @@ use super::{Context, call, domain, request_id, self_service, storage::plugged};
 use crate::{
     args::CdromArgs,
     error::Error,
-    out::{human::short, json},
+    out::{
+        human::{enum_name, short},
+        json,
+    },
     wait,
 };
 
@@ -32,9 +35,12 @@ pub(super) async fn change(context: &Context, args: CdromArgs) -> Result<(), Err
         }
         None => format!("{} has no installation media{place}\n", short(&name)),
     };
-    let advice = domain.suggested_system.map(|_| {
-        let id = short(&name);
-        format!("This ISO needs other settings. To install it: vpsctl domain set-system {id} --from-cd\n")
+    let advice = domain.suggested_system.map(|system| {
+        let (id, guest) =
+            (short(&name), enum_name(system.guest_system().as_str_name(), "GUEST_SYSTEM_"));
+        format!(
+            "This ISO needs the settings for {guest}: vpsctl domain set-system {id} --from-cd\n"
+        )
     });
     context.answer(|| json::object(&domain), || page() + &advice.unwrap_or_default())
 }

@@ -21,11 +21,16 @@ use crate::{
 /// Fails if the controllers would ignore a flag that came with machine version 5.
 pub(super) async fn require_support(context: &Context, flag: Option<&str>) -> Result<(), Error> {
     let Some(flag) = flag else { return Ok(()) };
-    // The same tokens may make both calls, and only the second is as new as these flags.
-    match self_service::is_limited_to(context, "AddInterface", "RemoveInterface").await? {
-        true => Err(Error::Local(format!("{flag}: upgrade the controllers first"))),
-        false => Ok(()),
+    match is_supported(context).await? {
+        true => Ok(()),
+        false => Err(Error::Local(format!("{flag}: upgrade the controllers first"))),
     }
+}
+
+/// Whether the controllers know machine version 5.
+pub(super) async fn is_supported(context: &Context) -> Result<bool, Error> {
+    // The same tokens may make both calls, and only the second is as new as that version.
+    Ok(!self_service::is_limited_to(context, "AddInterface", "RemoveInterface").await?)
 }
 
 /// `wanted` is the interface's MAC address or network.

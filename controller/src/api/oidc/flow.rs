@@ -179,7 +179,11 @@ impl Provider {
             request.request_async(&self.transport).await;
         match response {
             Ok(info) => claims.user_info = serde_json::to_value(info).unwrap_or_default(),
-            Err(error) if !has_groups => return Err(unusable(error)),
+            Err(error) if !has_groups => {
+                let (claim, why) = (&self.settings.groups_claim, causes(&error));
+                let message = format!("the ID token lacks \"{claim}\", and UserInfo failed: {why}");
+                return Err(Failure::Unusable(message));
+            }
             // The subject can serve as the name.
             Err(_) => {}
         }

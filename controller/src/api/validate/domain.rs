@@ -177,6 +177,8 @@ fn boot(boot: Option<&Boot>, has_disks: bool) -> Result<(), Refusal> {
             ("initramfs", &boot.initramfs),
             ("command_line", &boot.command_line),
         ];
+        // The marker of a test guest is no file.
+        let others = &others[usize::from(boot.kernel == drover_types::TEST_GUEST_KERNEL)..];
         if let Some((field, value)) = others.iter().find(|(_, value)| !value.is_empty()) {
             let expected = "an empty value with firmware, which boots from the disks";
             return Err(invalid(&format!("domain.spec.boot.{field}"), &excerpt(value), expected));

@@ -11,7 +11,9 @@ use drover_proto::v1::{
     OperationState, Platform,
 };
 use drover_types::hot_add::{MEMORY_BLOCKS_MAX, check_memory, vcpus_max};
-use drover_types::{DomainId, INTERFACES_MAX, MachineVersion, ManagedBridge, Reason, Vlan};
+use drover_types::{
+    DomainId, FieldError, INTERFACES_MAX, MachineVersion, ManagedBridge, Reason, Vlan,
+};
 
 use super::changes::DomainUpdate;
 use super::hotplug;
@@ -163,6 +165,13 @@ pub fn add_interface(
     Vlan::optional(nic.vlan).map_err(|why| why.at("interface.vlan"))?;
     addressing.interface("interface", &mut nic)?;
     check_bridge(cx, &row.value, &nic.bridge)?;
+    // The guest's machine keeps a removed device until it stops.
+    let mut removed = row.value.removed_interfaces.iter().flat_map(|it| &it.interface);
+    if removed.any(|removed| removed.mac == nic.mac) {
+        let expected = "another MAC address, because that of a removed interface becomes free only \
+                        at the domain's next start";
+        return Err(FieldError::new("interface.mac", &nic.mac, expected).into());
+    }
     let message = [vec![nic.mac.clone()], nic.addresses.clone()].concat().join(" ");
     interfaces.push(nic);
     require_hardware(cx, &domain)?;

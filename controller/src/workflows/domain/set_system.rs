@@ -103,7 +103,7 @@ pub(super) fn admit_tpm(
     let expected = if !spec.tpm {
         return Ok(());
     } else if settings(spec).firmware() != Firmware::Uefi {
-        "false without FIRMWARE_UEFI, because a TPM needs UEFI"
+        "false, because a TPM needs UEFI: also set the firmware to UEFI"
     } else if !cx.world.machine_version().has_pc_timers() {
         "false, because a TPM needs machine version 5: upgrade the nodes, and run vpsctl cluster \
          policy set machine-version=5"

@@ -60,6 +60,8 @@ pub(in crate::model) fn check_guests(cluster: &Cluster, model: &Model, floating:
             current
                 .extend(nic.addresses.iter().chain([&nic.mac]).map(|address| (segment, address)));
         }
+        ensure!(Isolation, !spec.tpm || !spec.tpm_id.is_empty(), "the TPM of {name} has no id");
+        current.extend(spec.tpm.then_some(("TPM", &spec.tpm_id)));
         let distinct: BTreeSet<_> = current.iter().map(|(_, address)| address).collect();
         ensure!(
             Isolation,

@@ -1,4 +1,4 @@
-//! Tests against Ceph's S3 server. They share one server, which takes 20 s to start.
+//! Tests against real S3 servers. Most share one Ceph, which takes 20 s to start.
 
 use std::collections::HashSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -35,6 +35,19 @@ async fn backups_in_s3() {
     the_manuals_policy_protects_a_bucket_with_object_lock(&server).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "installs MinIO and SeaweedFS with micromamba; `make test-long` runs it"]
+async fn with_other_s3_servers() {
+    for kind in ["minio", "seaweedfs"] {
+        let server = Server::start_with(|ip| format!("{ip} {kind}"));
+        chains_and_states_are_stored_and_deleted(&server).await;
+        listings_span_pages(&server).await;
+        every_request_is_retried(&server).await;
+        let wrong = S3Location { secret_key: "hunter2".into(), ..server.location() };
+        assert_fails(server.target(wrong).init().await, ErrorKind::Credentials, "Signature");
+    }
+}
+
 struct Server {
     dir: TempDir,
     address: SocketAddr,
@@ -43,12 +56,16 @@ struct Server {
 
 impl Server {
     fn start() -> Self {
+        Self::start_with(|ip| ip.to_string())
+    }
+
+    fn start_with(arguments: impl Fn(Ipv4Addr) -> String) -> Self {
         // Ceph's ports are fixed, so each run takes its own loopback address.
         let [_, a, b, c] = std::process::id().to_be_bytes();
         let ip = Ipv4Addr::new(127, a | 0x40, b, c);
         let (dir, secret) = (TempDir::new().unwrap(), MasterSecretKey::generate());
         let server = Self { dir, address: (ip, 7480).into(), secret };
-        assert!(server.run("./start-s3", &[], &ip.to_string()));
+        assert!(server.run("./start-s3", &[], &arguments(ip)));
         server
     }
 
@@ -114,7 +131,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        self.run("../../e2e/ceph-cluster", &["stop"], "");
+        self.run("./start-s3", &["--stop"], "");
     }
 }
 

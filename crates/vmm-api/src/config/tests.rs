@@ -18,6 +18,7 @@ fn good() -> DomainConfig {
         cpu_name: None,
         disabled_hyper_v_hints: Vec::new(),
         tpm_id: None,
+        idle_store: None,
         kernel: Some("/boot/vmlinuz".into()),
         initramfs: Some("/boot/initramfs.img".into()),
         boot_disk: None,

@@ -186,6 +186,17 @@ fn the_temporary_file_never_has_a_name() {
 }
 
 #[test]
+fn a_windows_iso_is_recognised_by_its_publisher() {
+    let fixture = Fixture::new();
+    for (publisher, is_windows) in [("MICROSOFT CORPORATION", true), ("DEBIAN", false)] {
+        let mut cd = vec![0; MIB];
+        cd[32768..][..6].copy_from_slice(b"\x01CD001");
+        cd[32768 + 318..][..publisher.len()].copy_from_slice(publisher.as_bytes());
+        assert_eq!(fixture.import(&cd, &fixture.options()).unwrap().is_windows_iso, is_windows);
+    }
+}
+
+#[test]
 fn a_cd_without_a_partition_table_is_an_iso() {
     let fixture = Fixture::new();
     for descriptor in [b"\x01CD001", b"\0BEA01"] {

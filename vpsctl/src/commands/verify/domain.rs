@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use drover_proto::v1::{
     Boot, CancelOperationRequest, CreateDomainRequest, DeleteDomainRequest, Disk, Domain,
-    DomainSpec, DrainPolicy, GetNetworkRequest, MigrateDomainRequest, MigrationReport,
-    NetworkInterface, NetworkMode, Operation, ResizeDomainRequest, RestartPolicy,
+    DomainSpec, DomainState, DrainPolicy, Firmware, GetNetworkRequest, MigrateDomainRequest,
+    MigrationReport, NetworkInterface, NetworkMode, Operation, ResizeDomainRequest, RestartPolicy,
     domain_service_client::DomainServiceClient, network_service_client::NetworkServiceClient,
     operation_service_client::OperationServiceClient,
 };
 use drover_types::{MIB, TEST_GUEST_KERNEL};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::args::VerifyNodeArgs;
 use crate::commands::{Context, call, domain::get, request_id};
@@ -19,8 +19,9 @@ use crate::wait;
 
 const VCPUS: u32 = 2;
 const MEMORY_BYTES: u64 = 256 * MIB;
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const DELETE_TIMEOUT: Duration = Duration::from_secs(60);
-const DELETE_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the accepted operation.
 pub(super) async fn create(
@@ -43,14 +44,38 @@ pub(super) async fn create(
         interfaces[0].network.clone_from(network);
     }
     let (kernel, command_line) = (TEST_GUEST_KERNEL.into(), "console=ttyS0 quiet".into());
+    let boot = Boot { kernel, command_line, ..Boot::default() };
+    create_with(context, name, args, boot, interfaces).await
+}
+
+/// Creates a test guest that runs only this firmware, because its disk is empty.
+pub(super) async fn create_with_firmware(
+    context: &Context,
+    name: &str,
+    args: &VerifyNodeArgs,
+    firmware: Firmware,
+) -> Result<Operation, Error> {
+    let boot =
+        Boot { kernel: TEST_GUEST_KERNEL.into(), firmware: firmware.into(), ..Boot::default() };
+    create_with(context, name, args, boot, Vec::new()).await
+}
+
+async fn create_with(
+    context: &Context,
+    name: &str,
+    args: &VerifyNodeArgs,
+    boot: Boot,
+    interfaces: Vec<NetworkInterface>,
+) -> Result<Operation, Error> {
     let pool = args.pool.clone().unwrap_or_default();
     let spec = DomainSpec {
         vcpus: VCPUS,
         memory_bytes: MEMORY_BYTES,
-        boot: Some(Boot { kernel, command_line, ..Boot::default() }),
+        boot: Some(boot),
         disks: vec![Disk { pool, size_bytes: 16 * MIB, ..Disk::default() }],
         interfaces,
         on_reboot: RestartPolicy::Stop.into(),
+        on_crash: RestartPolicy::Stop.into(),
         drain_policy: DrainPolicy::Stay.into(),
         ..DomainSpec::default()
     };
@@ -91,6 +116,19 @@ pub(super) async fn migrate(
     Ok(operation.migration.unwrap_or_default())
 }
 
+/// Returns the domain once it no longer runs, or as it is after a while.
+pub(super) async fn wait_until_stopped(context: &Context, name: &str) -> Result<Domain, Error> {
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    loop {
+        let domain = get(context, name).await?;
+        let has_ended = matches!(domain.state(), DomainState::Stopped | DomainState::Failed);
+        if has_ended || Instant::now() > deadline {
+            return Ok(domain);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
 /// Cancels the domain's operation, and waits until the domain is gone. Works after `--timeout` has
 /// expired, and if the domain was never created.
 pub(super) async fn delete(context: &Context, name: &str) -> Result<(), Error> {
@@ -112,7 +150,7 @@ pub(super) async fn delete(context: &Context, name: &str) -> Result<(), Error> {
                 Err(error) if error.exit() == Exit::NotFound => return Ok(()),
                 // A conflict means that an operation is still finishing.
                 Err(error) if error.exit() != Exit::Conflict => return Err(error),
-                _ => sleep(DELETE_INTERVAL).await,
+                _ => sleep(POLL_INTERVAL).await,
             }
         }
     };

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use drover_proto::v1::{ConsoleInput, ConsoleOutput};
 use drover_test_guest::protocol::{BOOT_ID, CheckResult, FATAL, ResponseLine};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Streaming;
 
 use crate::commands::{Context, console};
@@ -49,6 +49,22 @@ impl GuestConsole {
 
     pub(super) async fn wait_for_boot(&mut self) -> Result<(), Error> {
         self.response(BOOT_ID).await.map(drop)
+    }
+
+    /// Connects to a new guest, and reads its output up to a line with this text.
+    pub(super) async fn read_from_start(
+        &mut self,
+        context: &Context,
+        domain: &str,
+        text: &str,
+    ) -> Result<(), Error> {
+        self.attach(context, domain).await?;
+        let seen = async {
+            while !self.line().await?.contains(text) {}
+            Ok(())
+        };
+        let late = |_| Err(Error::Local(format!("it did not print \"{text}\" within {TIMEOUT:?}")));
+        timeout(TIMEOUT, seen).await.unwrap_or_else(late)
     }
 
     pub(super) async fn request(&mut self, text: &str) -> Result<Vec<CheckResult>, Error> {

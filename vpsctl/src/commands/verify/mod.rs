@@ -10,14 +10,14 @@ use std::net::Ipv4Addr;
 use std::time::Instant;
 
 use drover_proto::v1::{
-    Domain, Finding, GetNodeRequest, ListFindingsRequest, Operation, Verdict,
+    Domain, Finding, Firmware, GetNodeRequest, ListFindingsRequest, Operation, Verdict,
     doctor_service_client::DoctorServiceClient, node_service_client::NodeServiceClient,
 };
-use drover_types::{MachineVersion, TEST_GUEST_KERNEL};
+use drover_types::{MachineVersion, StablePhrase, TEST_GUEST_KERNEL};
 
 use self::guest::{ClockOffset, GuestConsole};
 use self::report::{REPORT_BUG, Report};
-use super::{Context, call, domain::get, request_id};
+use super::{Context, call, domain::get, hardware, request_id};
 use crate::args::VerifyNodeArgs;
 use crate::error::{Error, Exit};
 use crate::out::human::{plural, short, time};
@@ -156,6 +156,47 @@ impl NodeTest<'_> {
             // The guest has changed to a new VMM process, as in an in-place upgrade.
             self.check(&request, at_boot).await?;
         }
+        if is_current && hardware::is_supported(context).await? {
+            self.stage = "firmware";
+            self.run_firmware(Firmware::Bios, "BIOS", "Booting from Hard Disk").await?;
+            self.run_firmware(Firmware::Uefi, "UEFI", "\"UEFI Misc Device\"").await?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the guest by one whose firmware prints `attempt` when it tries the empty disk.
+    async fn run_firmware(
+        &mut self,
+        firmware: Firmware,
+        title: &str,
+        attempt: &str,
+    ) -> Result<(), Error> {
+        let (context, name) = (self.context, &self.domain);
+        Box::pin(domain::delete(context, name)).await?;
+        self.console = GuestConsole::default();
+        let start = Instant::now();
+        let creation = match domain::create_with_firmware(context, name, self.args, firmware).await
+        {
+            Err(error) if error.exit() == Exit::NoRoom => {
+                let skipped = Finding::new("firmware", format!("{title} not tested: {error}"));
+                self.add(skipped.warn_if(true, "only guests with this firmware are affected"));
+                return Ok(());
+            }
+            creation => creation?,
+        };
+        // A BIOS that finds nothing to boot stops the domain, which can fail the operation.
+        let created = wait::succeeded(wait::finished(&context.cluster, creation).await?);
+        let mut tried = self.console.read_from_start(context, name, attempt).await;
+        if tried.is_err() && firmware == Firmware::Bios {
+            // The console ends with the VMM, sometimes before the last lines.
+            let stopped = domain::wait_until_stopped(context, name).await?;
+            if StablePhrase::NoBootableDisk.is_in(&stopped.state_reason) {
+                tried = Ok(());
+            }
+        }
+        tried.map_err(|error| created.err().unwrap_or(error))?;
+        let message = format!("{title} has tried to boot its disk after {}", time(start.elapsed()));
+        self.add(Finding::new("firmware", message));
         Ok(())
     }
 

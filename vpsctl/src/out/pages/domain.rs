@@ -95,7 +95,9 @@ pub(crate) fn domain(domain: &Domain, plan: Option<&Plan>, now: SystemTime) -> S
     let hints =
         spec.disabled_hyper_v_hints().map(|it| enum_name(it.as_str_name(), "HYPER_V_HINT_"));
     page.line("disabled hints", &hints.collect::<Vec<_>>().join(", "));
-    page.line("tpm", if spec.tpm { "2.0, when it boots with UEFI" } else { "" });
+    let by_uefi = spec.boot.iter().any(|boot| boot.firmware() == drover_proto::v1::Firmware::Uefi);
+    let tpm = if by_uefi { "2.0" } else { "2.0, but only when it boots with UEFI" };
+    page.line("tpm", if spec.tpm { tpm } else { "" });
     page.line("cpu name", &domain.cpu_name);
     page.line("platform", &enum_name(spec.platform().as_str_name(), "PLATFORM_"));
     if spec.cpu_cap_percent != 0 {

@@ -214,11 +214,13 @@ pub(super) const STORIES: &[Story] = &[
             |c| c.order("small"),
             |c| c.snapshot(),
             |c| {
-                let system =
-                    json!({"guestSystem": "GUEST_SYSTEM_WINDOWS", "firmware": "FIRMWARE_UEFI"});
+                let system = json!({
+                    "guestSystem": "GUEST_SYSTEM_WINDOWS", "firmware": "FIRMWARE_UEFI", "tpm": true,
+                });
                 c.by("admin", M::SetSystem, json!({"system": system}))
             },
             |c| c.back_up("billing"),
+            |c| c.restore_as_copy(),
             |c| c.restore_snapshot(),
         ],
     ),
