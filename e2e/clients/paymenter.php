@@ -68,17 +68,29 @@ namespace App\Models {
 }
 
 namespace App\Jobs\Server {
-    class SuspendJob
+    class Job
     {
         public static function dispatch(\App\Models\Service $service): self
         {
-            return new self();
+            return new static();
         }
 
         public function delay(int $seconds): void
         {
-            $GLOBALS['dispatched'] = ['delay' => $seconds];
+            $GLOBALS['dispatched'] = ['job' => static::class, 'delay' => $seconds];
         }
+    }
+
+    class CreateJob extends Job
+    {
+    }
+
+    class SuspendJob extends Job
+    {
+    }
+
+    class TerminateJob extends Job
+    {
     }
 }
 

@@ -49,11 +49,12 @@ function add_hook(string $name, int $priority, callable $hook): void
     $GLOBALS['hooks'][$name] = $hook;
 }
 
-/** Of WHMCS's commands, the tests need only this one. */
+/** Of WHMCS's commands, the tests need only those that call a module's function for an account. */
 function localAPI(string $command, array $values): array
 {
-    same(['ModuleSuspend', ['serviceid' => 42]], [$command, $values]);
-    return ['result' => drover_SuspendAccount($GLOBALS['params'])];
+    same(['serviceid' => 42], $values);
+    $function = 'drover_' . substr($command, strlen('Module')) . 'Account';
+    return ['result' => $function($GLOBALS['params'])];
 }
 
 function logModuleCall(string $module, string $function, string $request, string $response): void

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
 use std::io::{self, Write};
+use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tracing::Level;
@@ -103,12 +104,21 @@ fn hardware() -> String {
     text += &format!("== /proc/cmdline\n{}\n", kernel_parameters(&command_line));
     let kvm = ["kvm", "kvm_intel", "kvm_amd"].map(|name| format!("/sys/module/{name}/parameters"));
     let kvm = kvm.iter().flat_map(fs::read_dir).flatten().flatten().map(|file| file.path());
-    for path in HARDWARE_FILES.iter().map(Into::into).chain(kvm) {
+    let disks = device_files("/sys/block", &["device/model", "size", "queue/logical_block_size"]);
+    let cards = device_files("/sys/class/net", &["device/vendor", "device/device", "speed", "mtu"]);
+    for path in HARDWARE_FILES.iter().map(Into::into).chain(kvm).chain(disks).chain(cards) {
         if let Ok(content) = fs::read_to_string(&path) {
             text += &format!("== {}\n{}\n", path.display(), content.trim_end());
         }
     }
     text
+}
+
+/// These files of each physical device in a class. Taps and volumes have no `device`.
+fn device_files(class: &str, names: &[&str]) -> Vec<PathBuf> {
+    let devices = fs::read_dir(class).into_iter().flatten().flatten().map(|entry| entry.path());
+    let physical = devices.filter(|path| path.join("device").exists());
+    physical.flat_map(|path| names.iter().map(move |name| path.join(name))).collect()
 }
 
 fn kernel_parameters(command_line: &str) -> String {

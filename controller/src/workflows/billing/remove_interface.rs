@@ -33,11 +33,8 @@ pub fn remove_interface(
     let mut domain = row.value.clone();
     let spec = domain.spec.get_or_insert_default();
     let index = spec.interfaces.iter().position(|nic| nic.mac.parse() == Ok(mac));
-    let index = index.ok_or_else(|| {
-        let known: Vec<_> = spec.interfaces.iter().map(|nic| nic.mac.as_str()).collect();
-        let expected = format!("that of one of the domain's interfaces: [{}]", known.join(", "));
-        FieldError::new("mac", mac, expected)
-    })?;
+    let index = index
+        .ok_or_else(|| FieldError::new("mac", mac, "that of one of the domain's interfaces"))?;
     if let Some(held) = domain.floating_addresses.iter().find(|it| it.interface as usize == index) {
         let message = format!(
             "the interface has the floating address {}: unassign or move floatingAddresses/{} first",

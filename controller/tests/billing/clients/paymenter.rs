@@ -144,20 +144,29 @@ async fn paymenter_offers_and_accepts_only_what_can_be_delivered() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs e2e/clients/setup; scripts/test runs it"]
-async fn paymenter_repeats_a_suspension_after_an_outage_unless_the_customer_has_paid() {
+async fn paymenter_repeats_jobs_after_an_outage_unless_the_customer_has_paid() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;
     let billing = Billing::new(&admin).await;
-    billing.result("createServer", json!({})).await;
     let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let outage = json!({"server": {"url": format!("http://{closed}")}});
-    assert_eq!(billing.paymenter("suspendServer", outage).await["delay"], 300);
+    let jobs = [("create", "Create"), ("suspend", "Suspend"), ("terminate", "Terminate")];
+    let fail = async |(method, job): (&str, &str)| {
+        let failed = billing.paymenter(&format!("{method}Server"), outage.clone()).await;
+        assert!(text(&failed["job"]).contains(job) && failed["delay"] == 300, "{failed}");
+    };
+    tokio::join!(fail(jobs[0]), fail(jobs[1]), fail(jobs[2]));
 
     let an_hour_ago = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() - 3600;
-    let retry = |status| json!({"cache": {"drover SuspendJob 42": an_hour_ago}, "status": status});
-    let paid = billing.paymenter("suspendServer", retry("active")).await;
+    let retry = |job, status| json!({"cache": {format!("drover {job}Job 42"): an_hour_ago}, "status": status});
+    assert!(
+        billing.result("createServer", retry("Create", "active")).await["password"].is_string()
+    );
+    let paid = billing.paymenter("suspendServer", retry("Suspend", "active")).await;
     assert!(text(&paid["error"]).contains("not repeated") && paid["delay"].is_null(), "{paid}");
     assert!(admin.get(VPS).await["contract"]["suspension"].is_null());
-    billing.result("suspendServer", retry("suspended")).await;
+    billing.result("suspendServer", retry("Suspend", "suspended")).await;
     assert!(admin.becomes(VPS, "STOPPED").await["contract"]["suspension"].is_object());
+    billing.result("terminateServer", retry("Terminate", "cancelled")).await;
+    assert!(admin.get(VPS).await["contract"]["terminateTime"].is_string());
 }

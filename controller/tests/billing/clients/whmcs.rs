@@ -323,29 +323,30 @@ async fn whmcs_works_with_an_older_controller() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs e2e/clients/setup; scripts/test runs it"]
-async fn whmcs_repeats_a_suspension_after_an_outage_unless_the_customer_has_paid() {
+async fn whmcs_repeats_commands_after_an_outage_unless_the_customer_has_paid() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;
     let billing = Billing::new(&admin).await;
-    billing.succeeds("CreateAccount", json!({})).await;
+    let queued = |action: &str, status: &str| {
+        format!(
+            "UPDATE tblhosting SET domainstatus = '{status}'; INSERT INTO tblmodulequeue VALUES
+             (NULL, 'service', 42, 'drover', '{action}Account', 2, 0, datetime('now', '-1 hour'));"
+        )
+    };
+    let order = billing.whmcs_tables() + &queued("Create", "Pending");
+    billing.whmcs("AfterCronJob", json!({}), &order).await;
     let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let port = billing.api.address.split_once(':').unwrap().1;
     let is_suspended_after_cron = async |sql: &str| {
         billing.whmcs("AfterCronJob", json!({}), sql).await;
         admin.get(VPS).await["contract"]["suspension"].is_object()
     };
-    let outage = format!(
-        "{} UPDATE tblservers SET port = {closed};
-         UPDATE tblhosting SET domainstatus = 'Active', nextduedate = date('now', '-5 days');
-         INSERT INTO tblmodulequeue VALUES
-             (1, 'service', 42, 'drover', 'SuspendAccount', 2, 0, datetime('now', '-1 hour'));",
-        billing.whmcs_tables()
-    );
-    assert!(!is_suspended_after_cron(&outage).await);
     let due = |days| format!("UPDATE tblhosting SET nextduedate = date('now', '{days} days');");
-    assert!(
-        !is_suspended_after_cron(&format!("UPDATE tblservers SET port = {port}; {}", due(25)))
-            .await
-    );
+    let with_port = |port: &str| format!("UPDATE tblservers SET port = {port};");
+    let outage = with_port(&closed.to_string()) + &due(-5) + &queued("Suspend", "Active");
+    assert!(!is_suspended_after_cron(&outage).await);
+    assert!(!is_suspended_after_cron(&(with_port(port) + &due(25))).await);
     assert!(is_suspended_after_cron(&due(-5)).await);
+    billing.whmcs("AfterCronJob", json!({}), &queued("Terminate", "Suspended")).await;
+    assert!(admin.get(VPS).await["contract"]["terminateTime"].is_string());
 }
