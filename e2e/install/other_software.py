@@ -34,8 +34,8 @@ NETWORKD = {
     "uplink.network": "[Match]\nName=eth1\n[Network]\nBridge=br0\n",
 }
 PORTS = ["22/tcp", "7400,7401,7443/tcp", "32768:60999/tcp"]
-# STP blocks a new port for 30 s.
-GAP_MAX_S = 10
+# STP blocks a new port for 30 s, so the limit stays below that on a slow machine too.
+GAP_MAX_S = min(10 * TIME_SCALE, 25)
 
 
 def prepare(host: str) -> None:
@@ -102,7 +102,7 @@ def a_drain_adds_no_downtime() -> None:
         drain.result()
     gap = max(later - earlier for earlier, later in itertools.pairwise(answers))
     say(f"the drain took {answers[-1] - answers[0]:.0f} s, and the longest gap between two pages was {gap:.1f} s")
-    assert gap < GAP_MAX_S * TIME_SCALE and vpsctl("domain show web1", FIRST)["node"] == f"nodes/{SECOND}"
+    assert gap < GAP_MAX_S and vpsctl("domain show web1", FIRST)["node"] == f"nodes/{SECOND}"
 
 
 def no_flow_is_tracked() -> None:
