@@ -195,7 +195,12 @@ async fn call(rpc: &Rpc, which: u64, domain: &str, snapshot: &str, foreign: &str
             let message = Some(read_snapshot_request::Message::Spec(spec));
             let input = tokio_stream::once(ReadSnapshotRequest { message });
             match snapshots.read_snapshot(input).await {
-                Ok(_) => "read".into(),
+                Ok(blocks) => {
+                    // A read that is dropped counts against the limit until the server notices.
+                    let mut blocks = blocks.into_inner();
+                    while let Ok(Some(_)) = blocks.message().await {}
+                    "read".into()
+                }
                 Err(status) => format!("{:?} {}", status.code(), status.message()),
             }
         }
