@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use drover_proto::v1::NetworkMode;
-use drover_proto::v1::{CpuFeatures, DomainState, NodeState, OperationState, VolumeState};
+use drover_proto::v1::{CpuFeatures, DomainState, NodeState, VolumeState};
 use drover_types::{DomainId, MachineVersion, NodeId, OperationId};
 
 use super::backups::job_node;
 use super::loads::{Share, SharedVolume};
 use super::routes::{gateways, has_same_routes};
-use super::world::{MigrationSample, Rows, World};
+use super::world::{Rows, World};
 use super::{
     AddressRecord, BackupRecord, BackupSeriesRecord, BackupTargetRecord, ClockRecord,
     ClusterRecord, Collection, DomainRecord, FloatingAddressRecord, GarbageRecord, GroupRecord,
@@ -22,9 +22,6 @@ use super::{
 };
 use crate::raft::GROUP_KEY;
 use crate::store::{Change, ChangeSet, MemberId, Record, Table, Versioned, View};
-
-/// The number of recent migrations used for time estimates.
-const MOVES_MEASURED: usize = 32;
 
 /// The nodes whose desired state may have changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -677,38 +674,11 @@ impl World {
 
     fn put_operation(&mut self, row: Versioned<OperationRecord>) {
         let id = records::operation_id(&row.value);
-        self.measure_move(&id, &row.value);
+        self.speeds.add(&row.value);
         if records::is_active(&row.value) {
             self.operations.insert_mut(id, row);
         } else if !row.value.parent.is_empty() {
             self.ended_moves.insert_mut(id, row);
-        }
-    }
-
-    /// Remembers how long a live migration took.
-    fn measure_move(&mut self, id: &OperationId, record: &OperationRecord) {
-        let ms = |time: &Option<prost_types::Timestamp>| {
-            let time = time.as_ref()?;
-            Some(time.seconds * 1000 + i64::from(time.nanos / 1_000_000))
-        };
-        let (Some(report), Some(start), Some(end)) =
-            (&record.migration, ms(&record.create_time), ms(&record.finish_time))
-        else {
-            return;
-        };
-        // Cold migrations send no memory.
-        if record.state() != OperationState::Succeeded || report.pages_sent == 0 {
-            return;
-        }
-        let moved = MigrationSample {
-            bytes: report.memory_bytes.saturating_add(report.disk_bytes_sent),
-            took_ms: u64::try_from(end - start).unwrap_or(0),
-        };
-        self.moved.insert_mut((end, id.clone()), moved);
-        if self.moved.size() > MOVES_MEASURED
-            && let Some(oldest) = self.moved.first().map(|(key, _)| key.clone())
-        {
-            self.moved.remove_mut(&oldest);
         }
     }
 

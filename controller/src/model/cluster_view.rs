@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use drover_proto::agent::v1::{ObservedPool, ObservedState};
 use drover_proto::v1::{
@@ -16,10 +15,7 @@ use super::hardware::HardwareNeeds;
 use super::network_needs::NetworkNeeds;
 use super::records::{self, needs};
 use super::{DomainRecord, NodeObservation, NodeRecord, Observed, VolumeRecord, World};
-use crate::scheduler::{
-    ClusterView, DomainView, LINK_BYTES_PER_SECOND, Mobility, NodeView, PoolView, Resources, Rules,
-    live_move_time,
-};
+use crate::scheduler::{ClusterView, DomainView, Mobility, NodeView, PoolView, Resources, Rules};
 use crate::store::Versioned;
 
 /// Nodes that cannot accept a domain regardless of capacity, with the reasons.
@@ -35,19 +31,10 @@ impl World {
     ) -> ClusterView {
         let nodes = self.nodes.iter();
         let nodes = nodes.map(|(id, row)| (id.clone(), self.node_view(id, &row.value, observed)));
-        let slower = self.migration_slowdown();
+        let slower = self.speeds.slowdown();
         let mut view = ClusterView { nodes: nodes.collect(), slower, ..ClusterView::default() };
         self.add_domains(&mut view, observed, domains);
         view
-    }
-
-    /// The ratio of recent migrations' actual duration to the estimate from the link speed.
-    fn migration_slowdown(&self) -> f64 {
-        let took: u64 = self.moved.values().map(|moved| moved.took_ms).sum();
-        let needs =
-            self.moved.values().map(|moved| live_move_time(moved.bytes, LINK_BYTES_PER_SECOND));
-        let needs: Duration = needs.sum();
-        if needs.is_zero() { 0.0 } else { took as f64 / 1000.0 / needs.as_secs_f64() }
     }
 
     /// Updates one node in the view.
@@ -194,7 +181,7 @@ impl World {
             capacity: Resources { vcpus: capacity.vcpus, memory_bytes: capacity.memory_bytes },
             reserved,
             pools: seen.map(|seen| self.pools(id, seen)).unwrap_or_default(),
-            link_bytes_per_second: LINK_BYTES_PER_SECOND,
+            link_bytes_per_second: self.speeds.link_of(id),
             migrations: load.map_or(0, |load| load.migrations),
             labels: Arc::new(node.labels.clone()),
         }

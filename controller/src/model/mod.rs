@@ -19,6 +19,7 @@ mod identity;
 mod index;
 mod loads;
 mod memory_pressure;
+mod migration_speeds;
 mod network_needs;
 mod network_pools;
 mod observed;

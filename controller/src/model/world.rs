@@ -13,6 +13,7 @@ use super::desired_revisions::DesiredRevisions;
 use super::floating::FloatingIndex;
 use super::index::Index;
 use super::loads::{Load, Loads, PoolAllocation};
+use super::migration_speeds::MigrationSpeeds;
 use super::routing_index::RoutingIndex;
 use super::{
     Backups, ClusterRecord, DomainRecord, FloatingAddressRecord, GarbageRecord, GroupRecord,
@@ -99,8 +100,7 @@ pub struct World {
     pub(super) unsettled: RedBlackTreeSetSync<DomainId>,
     pub(super) loads: Loads,
     pub(super) routing: RoutingIndex,
-    /// Recent successful live migrations by end time, for time estimates.
-    pub(super) moved: RedBlackTreeMapSync<(i64, OperationId), MigrationSample>,
+    pub(super) speeds: MigrationSpeeds,
     /// The CPU baseline of each machine version and vendor.
     pub(super) baselines: RedBlackTreeMapSync<(MachineVersion, String), Arc<CpuFeatures>>,
     /// Nodes that have yet to complete recovery after a restore.
@@ -109,20 +109,11 @@ pub struct World {
     pub(super) desired_revisions: DesiredRevisions,
 }
 
-/// The size and duration of a successful live migration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct MigrationSample {
-    /// The memory size plus the disk bytes transferred.
-    pub(super) bytes: u64,
-    /// From the request to completion.
-    pub(super) took_ms: u64,
-}
-
 impl World {
     /// Completion time of the last successful live migration, by the wall clock of the leader at
     /// the time.
     pub(crate) fn last_move_end_ms(&self) -> Option<i64> {
-        self.moved.last().map(|((end, _), _)| *end)
+        self.speeds.last_end_ms()
     }
 
     /// Names the fields that differ from `other`.

@@ -88,9 +88,9 @@ pub struct DrainProposal {
 
 /// The number of concurrent migrations that a node's link and CPUs support.
 ///
-/// Each migration gets at least [`RATE_FLOOR_BYTES_PER_SECOND`], or `bandwidth_max` if that is
+/// Each migration gets about [`RATE_FLOOR_BYTES_PER_SECOND`], or `bandwidth_max` if that is
 /// lower. A migration also uses up to one core, so at most one runs per `VCPUS_PER_MOVE` of capacity.
-/// The result is between 1 and [`PARALLEL_MOVES_MAX`]: 2 at 1 Gbit/s, and 16 at 10 Gbit/s (23 by
+/// The result is between 1 and [`PARALLEL_MOVES_MAX`]: 2 at 1 Gbit/s, and 16 at 10 Gbit/s (24 by
 /// bandwidth). The same limit applies to destinations.
 #[must_use]
 pub fn parallel_moves(node: &NodeView, bandwidth_max: u64) -> u32 {
@@ -98,7 +98,9 @@ pub fn parallel_moves(node: &NodeView, bandwidth_max: u64) -> u32 {
         0 => RATE_FLOOR_BYTES_PER_SECOND,
         cap => cap.min(RATE_FLOOR_BYTES_PER_SECOND),
     };
-    let fits = u32::try_from(node.link_bytes_per_second / share).unwrap_or(u32::MAX);
+    // Rounded, because an observed speed is somewhat below that of the link.
+    let fits = u32::try_from(node.link_bytes_per_second.saturating_add(share / 2) / share)
+        .unwrap_or(u32::MAX);
     fits.min(node.capacity.vcpus / VCPUS_PER_MOVE).clamp(1, PARALLEL_MOVES_MAX)
 }
 

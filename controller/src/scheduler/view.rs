@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::rules::{Group, Rules};
 use drover_types::{DomainId, NodeId};
 
-/// The assumed link bandwidth: 1 Gbit/s.
+/// The link bandwidth until one has been observed: 1 Gbit/s.
 pub const LINK_BYTES_PER_SECOND: u64 = 125_000_000;
 
 /// The node label whose value is the id of the node's location.

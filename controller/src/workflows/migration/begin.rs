@@ -229,6 +229,7 @@ impl<'a> MigrationBatch<'a> {
         let mut operation = new_operation(&cx, OperationKind::MigrateDomain, id.name(), wait_ms);
         operation.parent = parent.to_owned();
         operation.follows_progress = follows_progress;
+        operation.limits = (limits.bandwidth_max > 0).then_some(limits);
         operation.trace_parent = cx.world.span_of(parent);
         operation.migration = Some(MigrationReport {
             from_node: format!("nodes/{}", row.value.node),

@@ -114,6 +114,32 @@ fn drain_moves_two_domains_at_a_time_and_awaits_confirmation() {
 }
 
 #[test]
+fn drain_moves_as_many_domains_at_a_time_as_the_observed_speed_allows() {
+    for (seconds, expected) in [(2, 3), (20, 2), (200, 1)] {
+        let mut sim = sim();
+        let report = drover_proto::v1::MigrationReport {
+            from_node: "nodes/a".into(),
+            pages_sent: 1,
+            bytes_sent: 2_000_000_000,
+            total_us: seconds * 1_000_000,
+            ..Default::default()
+        };
+        sim.commit(&Txn::new().put(&OperationRecord {
+            id: "earlier".into(),
+            state: OperationState::Succeeded.into(),
+            create_time: Some(Default::default()),
+            finish_time: Some(Default::default()),
+            migration: Some(report),
+            ..Default::default()
+        }));
+        let operation = drain(&mut sim, "a").unwrap();
+        sim.settle();
+        let moving = states(&sim, &operation).iter().filter(|s| **s == MoveState::Moving).count();
+        assert_eq!(moving, expected, "2 GB in {seconds} s");
+    }
+}
+
+#[test]
 fn drain_waits_for_leftover_domains() {
     let mut sim = SimCluster::with_nodes(&["a", "b"]);
     let stray = drover_proto::agent::v1::ObservedDomain {
