@@ -134,7 +134,7 @@ fn host_isolation_anti_spoofing_and_firewall(world: &mut World) -> Result<()> {
     for host in hosts {
         wait_for("the end of its rules", TIMEOUT, || {
             let rules = world.lab().ssh(host)?.run("nft list table bridge drover")?;
-            Ok((!rules.contains("from-dv")).then_some(()))
+            Ok((!rules.contains("from-dv") && !rules.contains("-0\"")).then_some(()))
         })?;
     }
     Ok(())

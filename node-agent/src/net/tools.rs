@@ -3,6 +3,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
+use serde_json::Value;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
@@ -73,4 +74,14 @@ pub(super) async fn run(tool: Tool, arguments: &[&str], input: &str) -> Result<V
     let complaint = String::from_utf8_lossy(&ended.stderr);
     let complaint: String = complaint.trim().chars().take(STDERR_CHARS_MAX).collect();
     Err(format!("{name}: {}", complaint.replace('\n', "; ")))
+}
+
+/// The elements of a set in a bridge table that have a counter or a timeout, in the JSON of `nft`.
+pub(super) async fn set_elements(table: &str, set: &str) -> Result<Vec<Value>, String> {
+    let text = run(NFT, &["-j", "list", "set", "bridge", table, set], "").await?;
+    let mut answer: Value = serde_json::from_slice(&text)
+        .map_err(|error| format!("cannot parse the JSON output of nft: {error}"))?;
+    let items = answer.get_mut("nftables").and_then(Value::as_array_mut).into_iter().flatten();
+    let elements = items.filter_map(|item| item.pointer_mut("/set/elem")?.as_array_mut()).flatten();
+    Ok(elements.filter_map(|element| element.get_mut("elem").map(Value::take)).collect())
 }

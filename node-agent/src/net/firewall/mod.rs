@@ -9,16 +9,18 @@
 //! does not migrate, and one guest could fill it for all.
 
 mod script;
+mod shared;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use drover_types::ManagedBridge;
-use serde::Deserialize;
+use serde_json::Value;
 
-use super::tools::{NFT, nft, run};
+use super::tap_name;
+use super::tools::{NFT, nft, run, set_elements};
 pub use script::{AllowedPort, DomainFirewall, parse_allowed_port};
-pub(super) use script::{BROADCAST_RATE, MARK};
+pub(super) use shared::{BROADCAST_RATE, MARK};
 
 /// Frames that a domain's firewall has dropped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -100,18 +102,19 @@ impl Firewalls {
             text.push_str(&script::add(uid, guard));
         }
         let all_bridges: BTreeSet<String> = self.bridges.union(&bridges).cloned().collect();
-        let mut guards = self.guards.clone();
-        guards.extend(changed.into_iter().map(|(uid, guard)| (uid.clone(), guard.clone())));
+        let changed = Vec::from_iter(changed.iter().map(|&(uid, it)| (uid.clone(), it.clone())));
         let done = match self.is_made {
             true => nft(&text).await.is_ok(),
             false => false,
         };
         if !done {
             // The tables are missing or were modified externally: rebuild them atomically.
-            let text = self.full_ruleset(&all_bridges, &guards);
-            nft(&text).await?;
+            let mut guards = self.guards.clone();
+            guards.extend(changed.clone());
+            nft(&self.full_ruleset(&all_bridges, &guards)).await?;
         }
-        (self.bridges, self.guards, self.is_made) = (all_bridges, guards, true);
+        self.guards.extend(changed);
+        (self.bridges, self.is_made) = (all_bridges, true);
         if !done {
             self.follow_bridge_uplinks().await;
         }
@@ -182,7 +185,9 @@ impl Firewalls {
 
     /// Reads the counters, and recreates the tables if they are missing. Called periodically.
     pub async fn refresh(&mut self) {
-        if !self.has_desired_rules && counters().await.is_ok() {
+        // Unlike `counters`, this also finds the table of an earlier release.
+        let any_table = ["list", "counters", "table", "bridge", "drover"];
+        if !self.has_desired_rules && run(NFT, &any_table, "").await.is_ok() {
             // Keep the tables that a previous agent process installed for running domains.
             return;
         }
@@ -209,38 +214,25 @@ impl Firewalls {
         self.dropped.get(uid).copied().unwrap_or_default()
     }
 
-    fn count(&mut self, counters: &BTreeMap<String, u64>) {
-        for uid in self.guards.keys() {
-            let suffix = script::counter_suffix(uid);
-            let of =
-                |what: &str| counters.get(&format!("{what}-{suffix}")).copied().unwrap_or_default();
-            let dropped =
-                DropCounters { foreign: of("foreign"), denied: of("denied"), over: of("over") };
-            self.dropped.insert(uid.clone(), dropped);
+    fn count(&mut self, counters: &BTreeMap<(String, u32), u64>) {
+        for (uid, guard) in &self.guards {
+            let [foreign, denied, over] =
+                [shared::FOREIGN, shared::DENIED, shared::OVER].map(|cause| {
+                    let taps = (0..guard.interfaces.len()).map(|index| tap_name(uid, index));
+                    taps.filter_map(|tap| counters.get(&(tap, cause))).sum()
+                });
+            self.dropped.insert(uid.clone(), DropCounters { foreign, denied, over });
         }
     }
 }
 
-async fn counters() -> Result<BTreeMap<String, u64>, String> {
-    #[derive(Deserialize)]
-    struct Answer {
-        nftables: Vec<Item>,
-    }
-    #[derive(Deserialize)]
-    struct Item {
-        counter: Option<Counter>,
-    }
-    #[derive(Deserialize)]
-    struct Counter {
-        name: String,
-        packets: u64,
-    }
-    // Fails when the table is not there.
-    let text = run(NFT, &["-j", "list", "counters", "table", "bridge", "drover"], "").await?;
-    let answer: Answer = serde_json::from_slice(&text)
-        .map_err(|error| format!("cannot parse the JSON output of nft: {error}"))?;
-    let counters = answer.nftables.into_iter().filter_map(|item| item.counter);
-    Ok(counters.map(|counter| (counter.name, counter.packets)).collect())
+/// The dropped frames by tap and cause. Fails when the table is not there.
+async fn counters() -> Result<BTreeMap<(String, u32), u64>, String> {
+    let counter = |element: &mut Value| {
+        let key = serde_json::from_value(element.pointer_mut("/val/concat")?.take()).ok()?;
+        Some((key, element["counter"]["packets"].as_u64()?))
+    };
+    Ok(set_elements("drover", "drops").await?.iter_mut().filter_map(counter).collect())
 }
 
 #[cfg(test)]

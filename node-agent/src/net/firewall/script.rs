@@ -1,48 +1,32 @@
-//! Generates the `nft` scripts: one table for domains, with chains for each interface, and one for
-//! the node itself. Does no I/O.
+//! Generates the `nft` scripts: one table for domains, and one for the node itself. Does no I/O.
 //!
-//! Outgoing frames pass `from-TAP` (anti-spoofing, rules) and `away-TAP` (rate limits). Incoming
-//! frames pass `to-TAP` and `toward-TAP`. New connections pass the provider's rules, in
-//! `provider-out-TAP` or `provider-in-TAP`, before the domain's own.
+//! Anti-spoofing and rate limits are in the [`shared`] chains. An interface with rules also has its
+//! own, `from-TAP` for outgoing and `to-TAP` for incoming frames. New connections pass the provider's
+//! rules, in `provider-out-TAP` or `provider-in-TAP`, before the domain's own.
 //!
 //! An isolated domain has no chains: the maps drop all of its frames.
 //!
 //! The rules avoid conntrack, whose state does not migrate with a domain. For TCP only the initial
 //! SYN is filtered. UDP flows are tracked in a set, which the domain's next packet repopulates
 //! after a migration.
-//!
-//! The kernel's time to add a set grows with the number of sets, and each `{ a, b }` in a rule is one.
-//! The rules that every interface has therefore compare values one by one.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 
 use drover_proto::agent::v1::AssignedInterface;
 use drover_proto::v1::{
     Firewall, FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule, NetworkInterface,
     SourceCheck,
 };
-use drover_types::{INTERFACES_MAX, IpProtocol, MacAddress, ManagedBridge, PortRange, Remote};
-use ipnet::Ipv6Net;
+use drover_types::{INTERFACES_MAX, IpProtocol, ManagedBridge, PortRange, Remote};
 
 use super::super::{TAP_PREFIX, tap_name};
+use super::shared::{self, MARK};
 
-/// Marks frames of domains on their way into the host's own network stack.
-pub(in crate::net) const MARK: &str = "0x20000000";
 /// Maximum number of tracked UDP flows, per domain and for the node.
 const FLOWS_MAX: u32 = 32_768;
 const FLOW_TIME: &str = "3m";
-/// Minimum burst of a rate limit: a few large frames. The normal burst is an eighth of a second.
-const BURST_BYTES_MIN: u64 = 256 << 10;
-const BURST_PACKETS_MIN: u64 = 64;
-/// The kernel stores the burst as a u32.
-const BURST_MAX: u64 = u32::MAX as u64;
-/// Limits the frames that a routed guest makes the node answer, and that a guest in a private network
-/// has copied to other nodes.
-pub(in crate::net) const BROADCAST_RATE: &str = "limit rate over 200/second burst 400 packets";
-/// Each solicitation or link-local packet can add an entry to the node's neighbour table.
-const LINK_LOCAL_RATE: &str = "limit rate over 10/second burst 20 packets";
 const IPV4: &str = "ip saddr . udp sport . ip daddr . udp dport";
 const IPV4_BACK: &str = "ip daddr . udp dport . ip saddr . udp sport";
 const IPV6: &str = "ip6 saddr . udp sport . ip6 daddr . udp dport";
@@ -80,10 +64,14 @@ impl DomainFirewall {
             && !self.is_limited()
     }
 
-    /// Whether an interface has rules, and so tracks UDP flows.
-    fn is_filtered(&self, index: usize) -> bool {
-        !self.interfaces[index].is_removed()
-            && (has_rules(&self.firewall) || !self.provider_rules(index).is_empty())
+    /// Whether a rule of the interface can drop UDP, so that its flows must be tracked.
+    fn tracks_flows(&self, index: usize) -> bool {
+        let mut rules = self.firewall.rules.iter().chain(self.provider_rules(index));
+        [self.firewall.incoming(), self.firewall.outgoing()].contains(&FirewallAction::Drop)
+            || rules.any(|rule| {
+                rule.action() == FirewallAction::Drop
+                    && !matches!(rule.protocol(), FirewallProtocol::Tcp | FirewallProtocol::Icmp)
+            })
     }
 
     /// An interface's chains, ordered so that jump targets come first.
@@ -91,11 +79,11 @@ impl DomainFirewall {
         if self.interfaces[index].is_removed() {
             return Vec::new();
         }
+        let has_provider_rules = !self.provider_rules(index).is_empty();
         let groups = [
-            (!self.provider_rules(index).is_empty(), ["provider-out", "provider-in"]),
-            (self.is_limited(), ["away", "toward"]),
-            (self.is_filtered(index), ["opens", "opened"]),
-            (true, ["from", "to"]),
+            (has_provider_rules, ["provider-out", "provider-in"]),
+            (self.tracks_flows(index), ["opens", "opened"]),
+            (has_provider_rules || has_rules(&self.firewall), ["from", "to"]),
         ];
         groups.into_iter().filter(|(is_used, _)| *is_used).flat_map(|(_, chains)| chains).collect()
     }
@@ -161,6 +149,7 @@ pub(super) fn tables(
     // Guests may reply to UDP packets from other nodes. `notrack` matters with br_netfilter, which
     // passes bridged frames to conntrack.
     let returns = allowed.replace("accept", "return");
+    let shared = shared::definitions();
     let _ = write!(
         text,
         "table bridge drover {{
@@ -179,15 +168,13 @@ pub(super) fn tables(
     {IPV6} @asked6 return
     counter drop
   }}
-  chain hosts {{
-    ip daddr @hosts4 jump host
-    ip6 daddr @hosts6 jump host
-  }}
-  chain prerouting {{
+{shared}  chain prerouting {{
     type filter hook prerouting priority -300; policy accept;
     meta pkttype != host iifname \"{TAP_PREFIX}*\" notrack
     meta pkttype != host iifname @uplinks notrack
+    iifname @guests jump outgoing
     iifname vmap @leaving
+    iifname @limited goto limits-out
   }}
   chain input {{
     type filter hook input priority 0; policy accept;
@@ -198,6 +185,7 @@ pub(super) fn tables(
     ip saddr @hosts4 meta mark and {MARK} == 0 update @asked4 {{ {IPV4_BACK} }}
     ip6 saddr @hosts6 meta mark and {MARK} == 0 update @asked6 {{ {IPV6_BACK} }}
     oifname vmap @entering
+    oifname @limited goto limits-in
   }}
 }}
 "
@@ -276,41 +264,32 @@ pub(super) fn add_bridge(name: &str) -> String {
     format!("add element inet drover bridges {{ \"{name}\" }}\n")
 }
 
-/// The common suffix of a domain's counter names.
-pub(super) fn counter_suffix(uid: &str) -> String {
-    tap_name(uid, 0).trim_end_matches("-0").to_owned()
-}
-
-/// A script that adds the chains of a domain's interfaces.
+/// A script that adds the elements and chains of a domain's interfaces.
 pub(super) fn add(uid: &str, guard: &DomainFirewall) -> String {
     if guard.is_isolated {
         return isolation("add", uid);
     }
     let mut text = String::new();
-    let counters = counter_suffix(uid);
-    for counter in ["foreign", "denied", "over"] {
-        let _ = writeln!(text, "add counter bridge drover {counter}-{counters}");
-    }
     for (index, interface) in guard.interfaces.iter().enumerate() {
-        let (tap, assigned) = (tap_name(uid, index), guard.assigned.get(index));
+        let (tap, chains) = (tap_name(uid, index), guard.chains(index));
         if interface.is_removed() {
             text.push_str(&blocked("add", &tap));
             continue;
         }
-        Interface {
-            tap: &tap,
-            counters: &counters,
-            chains: guard.chains(index),
-            interface,
-            firewall: &guard.firewall,
-            provider_rules: guard.provider_rules(index),
-            has_dhcp: assigned.is_some_and(|assigned| assigned.dhcp),
-            floating_addresses: assigned.map_or(&[], |assigned| &assigned.floating_addresses),
-            allows_any_source: assigned.is_some_and(|assigned| assigned.allow_any_source),
+        text.push_str(&elements(guard, index).add(&tap));
+        if !chains.is_empty() {
+            let provider_rules = guard.provider_rules(index);
+            Interface { tap: &tap, chains, firewall: &guard.firewall, provider_rules }
+                .add(&mut text);
         }
-        .add(&mut text);
     }
     text
+}
+
+fn elements(guard: &DomainFirewall, index: usize) -> shared::Elements {
+    let unassigned = AssignedInterface::default();
+    let assigned = guard.assigned.get(index).unwrap_or(&unassigned);
+    shared::Elements::of(&guard.interfaces[index], assigned, &guard.firewall)
 }
 
 /// Removes what [`add`] has added.
@@ -319,28 +298,24 @@ pub(super) fn remove(uid: &str, guard: &DomainFirewall) -> String {
         return isolation("delete", uid);
     }
     let mut text = String::new();
-    let taps: Vec<String> = (0..guard.interfaces.len()).map(|index| tap_name(uid, index)).collect();
-    for (tap, interface) in taps.iter().zip(&guard.interfaces) {
-        let private = ManagedBridge::is_private(&interface.bridge).then_some("private");
-        for map in ["leaving", "entering"].into_iter().chain(private) {
-            let _ = writeln!(text, "delete element bridge drover {map} {{ \"{tap}\" }}");
+    for (index, interface) in guard.interfaces.iter().enumerate() {
+        let (tap, chains) = (tap_name(uid, index), guard.chains(index));
+        if !interface.is_removed() {
+            text.push_str(&elements(guard, index).delete(&tap));
         }
-    }
-    for verb in ["flush", "delete"] {
-        for (index, tap) in taps.iter().enumerate() {
-            for chain in guard.chains(index) {
+        if interface.is_removed() || !chains.is_empty() {
+            for map in ["leaving", "entering"] {
+                let _ = writeln!(text, "delete element bridge drover {map} {{ \"{tap}\" }}");
+            }
+        }
+        for verb in ["flush", "delete"] {
+            for chain in &chains {
                 let _ = writeln!(text, "{verb} chain bridge drover {chain}-{tap}");
             }
         }
-    }
-    for (_, tap) in taps.iter().enumerate().filter(|(index, _)| guard.is_filtered(*index)) {
-        let _ = writeln!(
-            text,
-            "delete set bridge drover udp4-{tap}\ndelete set bridge drover udp6-{tap}"
-        );
-    }
-    for counter in ["foreign", "denied", "over"] {
-        let _ = writeln!(text, "delete counter bridge drover {counter}-{}", counter_suffix(uid));
+        for set in ["udp4", "udp6"].iter().filter(|_| chains.contains(&"opens")) {
+            let _ = writeln!(text, "delete set bridge drover {set}-{tap}");
+        }
     }
     text
 }
@@ -364,14 +339,9 @@ fn has_rules(firewall: &Firewall) -> bool {
 
 struct Interface<'a> {
     tap: &'a str,
-    counters: &'a str,
     chains: Vec<&'static str>,
-    interface: &'a NetworkInterface,
     firewall: &'a Firewall,
     provider_rules: &'a [FirewallRule],
-    has_dhcp: bool,
-    floating_addresses: &'a [String],
-    allows_any_source: bool,
 }
 
 impl Interface<'_> {
@@ -380,47 +350,15 @@ impl Interface<'_> {
         for chain in &self.chains {
             let _ = writeln!(text, "add chain bridge drover {chain}-{tap}");
         }
-        for chain in ["away", "toward"] {
-            self.limits(text, chain);
-        }
         if self.chains.contains(&"opens") {
             self.flows(text);
-        }
-        self.rule(text, "from", &format!("meta mark set meta mark or {MARK}"));
-        if self.has_dhcp {
-            self.dhcp(text);
-        }
-        let managed = ManagedBridge::from_name(&self.interface.bridge);
-        if let Some(ManagedBridge::Private(_)) = managed {
-            // The node is not in this network, whose addresses may equal those of nodes.
-            let _ = writeln!(text, "add element bridge drover private {{ \"{tap}\" }}");
-        } else {
-            self.rule(text, "from", "jump hosts");
-        }
-        if managed.is_some() {
-            let drop = format!("counter name \"over-{}\" drop", self.counters);
-            let is_broadcast = "ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00";
-            self.rule(text, "from", &format!("{is_broadcast} {BROADCAST_RATE} {drop}"));
-            if managed == Some(ManagedBridge::Routed) {
-                for kind in [
-                    "icmpv6 type nd-neighbor-solicit",
-                    "ip6 saddr fe80::/10",
-                    "ip6 daddr fe80::/10",
-                ] {
-                    self.rule(text, "from", &format!("{kind} {LINK_LOCAL_RATE} {drop}"));
-                }
-            }
-        }
-        // These bridges learn from a guest's frames where to deliver its traffic.
-        if managed.is_some() || self.firewall.source_check() == SourceCheck::On {
-            self.source(text);
         }
         self.rules(text, FirewallDirection::Outgoing);
         self.rules(text, FirewallDirection::Incoming);
         let _ = write!(
             text,
-            "add element bridge drover leaving {{ \"{tap}\" : goto from-{tap} }}
-add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
+            "add element bridge drover leaving {{ \"{tap}\" : jump from-{tap} }}
+add element bridge drover entering {{ \"{tap}\" : jump to-{tap} }}
 "
         );
     }
@@ -435,21 +373,9 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
                  {FLOWS_MAX}; flags dynamic,timeout; timeout {FLOW_TIME}; }}"
             );
         }
-        for (chain, next, ipv4, ipv6) in
-            [("opens", "away", IPV4, IPV6), ("opened", "toward", IPV4_BACK, IPV6_BACK)]
-        {
+        for (chain, ipv4, ipv6) in [("opens", IPV4, IPV6), ("opened", IPV4_BACK, IPV6_BACK)] {
             self.rule(text, chain, &format!("update @udp4-{tap} {{ {ipv4} }}"));
             self.rule(text, chain, &format!("update @udp6-{tap} {{ {ipv6} }}"));
-            self.rule(text, chain, &self.pass_to(next));
-        }
-    }
-
-    /// The verdict for an accepted frame, which still has to pass the rate limits in `chain`, if any.
-    fn pass_to(&self, chain: &str) -> String {
-        if self.chains.contains(&chain) {
-            format!("goto {chain}-{}", self.tap)
-        } else {
-            "accept".into()
         }
     }
 
@@ -457,104 +383,16 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
         let _ = writeln!(text, "add rule bridge drover {chain}-{} {rule}", self.tap);
     }
 
-    fn limits(&self, text: &mut String, chain: &str) {
-        let drop = format!("counter name \"over-{}\" drop", self.counters);
-        let bytes = self.firewall.bits_per_second / 8;
-        if bytes > 0 {
-            let burst = (bytes / 8).clamp(BURST_BYTES_MIN, BURST_MAX);
-            self.rule(
-                text,
-                chain,
-                &format!("limit rate over {bytes} bytes/second burst {burst} bytes {drop}"),
-            );
-        }
-        let packets = self.firewall.packets_per_second;
-        if packets > 0 {
-            let burst = (packets / 8).clamp(BURST_PACKETS_MIN, BURST_MAX);
-            self.rule(
-                text,
-                chain,
-                &format!("limit rate over {packets}/second burst {burst} packets {drop}"),
-            );
-        }
-    }
-
-    /// The agent has read the DHCP requests from the tap, and no other server must answer them.
-    fn dhcp(&self, text: &mut String) {
-        let Ok(mac) = self.interface.mac.parse::<MacAddress>() else { return };
-        for (is_ipv6, ports) in [(false, "68 udp dport 67"), (true, "546 udp dport 547")] {
-            if self.interface.addresses.iter().any(|address| address.contains(':') == is_ipv6) {
-                self.rule(text, "from", &format!("ether saddr {mac} udp sport {ports} drop"));
-            }
-        }
-    }
-
-    /// Anti-spoofing: drops foreign source addresses, and router and DHCP server messages.
-    fn source(&self, text: &mut String) {
-        let drop = format!("counter name \"foreign-{}\" drop", self.counters);
-        let mut refuse = |rule: &str| self.rule(text, "from", &format!("{rule} {drop}"));
-        if let Ok(mac) = self.interface.mac.parse::<MacAddress>() {
-            refuse(&format!("ether saddr != {mac}"));
-            refuse(&format!("ether type arp arp saddr ether != {mac}"));
-        }
-        refuse(&none_of("ether type", ["arp", "ip", "ip6", "0x8035"]));
-        if self.allows_any_source {
-            return;
-        }
-        refuse("udp sport 67");
-        refuse("udp sport 547");
-        refuse("icmp type redirect");
-        refuse("icmpv6 type nd-router-advert");
-        refuse("icmpv6 type nd-redirect");
-        if self.interface.addresses.is_empty() && !ManagedBridge::is_routed(&self.interface.bridge)
-        {
-            // The guest configures its own addresses, which are unknown here.
-            return;
-        }
-        let addresses = self.interface.addresses.iter().chain(self.floating_addresses);
-        let addresses: Vec<IpAddr> = addresses.filter_map(|address| address.parse().ok()).collect();
-        let ipv4: Vec<String> =
-            addresses.iter().filter(|ip| ip.is_ipv4()).map(ToString::to_string).collect();
-        let ipv6: Vec<Ipv6Addr> = addresses
-            .iter()
-            .filter_map(|ip| match ip {
-                IpAddr::V6(ip) => Some(*ip),
-                IpAddr::V4(_) => None,
-            })
-            .collect();
-        // ARP probes and DHCP requests use 0.0.0.0.
-        let listed = || ipv4.iter().map(String::as_str).chain(["0.0.0.0"]);
-        refuse(&format!("ether type arp {}", none_of("arp saddr ip", listed())));
-        refuse(&none_of("ip saddr", listed()));
-        refuse("ip saddr 0.0.0.0 udp dport != 67");
-        refuse("ip saddr 0.0.0.0 meta l4proto != udp");
-        // Guests may use any link-local address except the gateway's.
-        let prefixes: Vec<Ipv6Net> =
-            self.interface.ipv6_prefixes.iter().filter_map(|prefix| prefix.parse().ok()).collect();
-        let singles = ipv6.iter().filter(|ip| prefixes.iter().all(|prefix| !prefix.contains(*ip)));
-        let own = singles.map(ToString::to_string).chain(prefixes.iter().map(ToString::to_string));
-        refuse(&none_of("ip6 saddr", own.chain(["::".to_owned(), "fe80::/10".to_owned()])));
-        let number = |ip: &Ipv6Addr| format!("{:#x}", u128::from(*ip));
-        let others = none_of("@th,64,128", ipv6.iter().map(number));
-        refuse(format!("icmpv6 type nd-neighbor-advert @th,64,10 != 0x3fa {others}").trim_end());
-        if let Ok(gateway) = self.interface.ipv6_gateway.parse::<Ipv6Addr>() {
-            refuse(&format!("ip6 saddr {gateway}"));
-            refuse(&format!("icmpv6 type nd-neighbor-advert @th,64,128 {}", number(&gateway)));
-        }
-    }
-
     fn rules(&self, text: &mut String, direction: FirewallDirection) {
         let tap = self.tap;
         let is_out = direction == FirewallDirection::Outgoing;
-        let (chain, next, open, ipv4, ipv6, default) = match is_out {
-            true => ("from", "away", "opens", IPV4, IPV6, self.firewall.outgoing()),
-            false => ("to", "toward", "opened", IPV4_BACK, IPV6_BACK, self.firewall.incoming()),
+        let (chain, open, ipv4, ipv6, default) = match is_out {
+            true => ("from", "opens", IPV4, IPV6, self.firewall.outgoing()),
+            false => ("to", "opened", IPV4_BACK, IPV6_BACK, self.firewall.incoming()),
         };
         let has_provider_rules = !self.provider_rules.is_empty();
-        if !has_rules(self.firewall) && !has_provider_rules {
-            return self.rule(text, chain, &self.pass_to(next));
-        }
-        let deny = format!("counter name \"denied-{}\" drop", self.counters);
+        let tracks_flows = self.chains.contains(&open);
+        let deny = if is_out { "goto denied-out" } else { "goto denied-in" };
         if is_out && has_provider_rules {
             // A guest could hide a SYN flag in a later fragment, behind padding that looks like ACK.
             for first in ["ip frag-off & 0x3fff == 0x2000", "frag frag-off 0"] {
@@ -574,14 +412,16 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
             "frag frag-off != 0".to_owned(),
             format!("udp sport {client} udp dport {server}"),
             format!("udp sport {client6} udp dport {server6}"),
-            format!("{ipv4} @udp4-{tap} update @udp4-{tap} {{ {ipv4} }}"),
-            format!("{ipv6} @udp6-{tap} update @udp6-{tap} {{ {ipv6} }}"),
         ] {
-            self.rule(text, chain, &format!("{passes} {}", self.pass_to(next)));
+            self.rule(text, chain, &format!("{passes} return"));
+        }
+        for (flow, set) in [(ipv4, "udp4"), (ipv6, "udp6")].iter().filter(|_| tracks_flows) {
+            let set = format!("@{set}-{tap}");
+            self.rule(text, chain, &format!("{flow} {set} update {set} {{ {flow} }} return"));
         }
         let mut add = |chain: &str, rules: &[FirewallRule], accept: &str| {
             for rule in rules.iter().filter(|rule| rule.direction() == direction) {
-                let verdict = if rule.action() == FirewallAction::Drop { &deny } else { accept };
+                let verdict = if rule.action() == FirewallAction::Drop { deny } else { accept };
                 for fits in matches(rule, if is_out { "daddr" } else { "saddr" }) {
                     self.rule(text, chain, &format!("{fits}{verdict}"));
                 }
@@ -600,16 +440,10 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
             add(provider, self.provider_rules, "return");
             add(chain, &always(FirewallAction::Accept), &format!("jump {provider}-{tap}"));
         }
-        let accept = format!("goto {open}-{tap}");
+        let accept = if tracks_flows { format!("goto {open}-{tap}") } else { "return".into() };
         add(chain, &self.firewall.rules, &accept);
         add(chain, &always(default), &accept);
     }
-}
-
-/// Matches if a field has none of these values.
-fn none_of(field: &str, values: impl IntoIterator<Item = impl fmt::Display>) -> String {
-    let tests = values.into_iter().map(|value| format!("{field} != {value}"));
-    tests.collect::<Vec<_>>().join(" ")
 }
 
 /// A rule's match expressions: one for each IP version that it names, or one for both.

@@ -470,6 +470,53 @@ fn rules_are_restored_after_a_flush_and_removed_with_their_domain() {
 }
 
 #[test]
+fn the_table_of_an_earlier_release_stays_until_the_desired_rules_arrive() {
+    in_own_network(|mut net| {
+        let earlier = "flush ruleset
+            table bridge drover { chain old { type filter hook prerouting priority 0; arp saddr ip 10.0.0.1 drop; }; }";
+        net.runtime.block_on(nft(earlier)).unwrap();
+        net.runtime.block_on(Firewalls::new("br0", &[], true).refresh());
+        assert!(!net.passes(&arp(MAC_A, MAC_A, HOST)));
+    });
+}
+
+/// All interfaces have their addresses, limits and counters in the same sets.
+#[test]
+fn the_elements_of_one_interface_do_not_apply_to_another() {
+    in_own_network(|mut net| {
+        let own = |id: &str, ipv4: &str, firewall| {
+            let ipv6 = format!("2001:db8::{id}");
+            let mut guard = guard(&format!("52:54:00:00:00:0{id}"), &[ipv4, ipv4, &ipv6], firewall);
+            guard.interfaces[0].ipv6_prefixes =
+                [56, 64].map(|bits| format!("2001:db8:{id}::/{bits}")).into();
+            guard
+        };
+        net.apply(A, own("a", "10.0.0.10", checked()));
+        net.apply(B, own("b", "10.0.0.11", checked()));
+        let foreign = [
+            ipv4((MAC_B, [0xff; 6]), (IP_A, IP_B), 6, &tcp((1, 2), SYN)),
+            ipv4(TO_B, (IP_B, HOST), 6, &tcp((1, 2), SYN)),
+            arp(MAC_A, MAC_A, IP_B),
+            arp(MAC_A, MAC_B, IP_A),
+            icmpv6("2001:db8::b", 128, "::"),
+            icmpv6("2001:db8:b::7", 128, "::"),
+            icmpv6("2001:db8:a:100::7", 128, "::"),
+            icmpv6("2001:db8::a", 136, "2001:db8::b"),
+        ];
+        foreign.iter().for_each(|frame| assert!(!net.passes(frame), "{frame:x?}"));
+        assert!(net.passes(&icmpv6("2001:db8:a:ff::7", 128, "::")));
+
+        net.apply(B, own("b", "10.0.0.11", Firewall { bits_per_second: 64_000, ..checked() }));
+        let large = ipv4(TO_B, (IP_A, IP_B), 17, &[udp((1, 2)), vec![1; 1000]].concat());
+        (0..500).for_each(|_| net.a.send(&large));
+        let (of_a, of_b) = (net.dropped(A), net.dropped(B));
+        // A rebuild of the table would have reset the counter.
+        assert_eq!((of_a.foreign, of_a.over, of_b.foreign), (foreign.len() as u64, 0, 0));
+        assert!((150..=245).contains(&of_b.over), "{of_b:?}");
+    });
+}
+
+#[test]
 fn ports_of_the_host_have_a_protocol() {
     assert_eq!(parse_allowed_port(" UDP/53").unwrap().to_string(), "udp/53");
     for text in ["53", "udp/0", "icmp/1", "tcp/http", ""] {
