@@ -19,7 +19,7 @@ use super::plan::{DesiredRouting, node_mac};
 use super::{ENCRYPTED_VXLAN_PORT, RoutingConfig, VXLAN_PORT};
 use crate::net::firewall::{BROADCAST_RATE, MARK};
 use crate::net::is_bridge;
-use crate::net::tools::{NFT, run};
+use crate::net::tools::set_elements;
 
 /// Marks the packets that arrived on an uplink.
 const FROM_UPLINK: &str = "0x10000000";
@@ -73,7 +73,16 @@ pub(super) fn script(config: &RoutingConfig, desired: &DesiredRouting, own: &[Ip
     let tunnels = desired.overlays.overlays.iter().map(|overlay| tunnel_name(overlay.vni));
     name_set(&mut text, "bridge", "private", tunnels);
     name_set(&mut text, "inet", "uplinks", config.uplinks.iter());
-    text + &inet_rules(&desired.forwarding_interfaces) + &bridge_rules()
+    text += &inet_rules(&desired.forwarding_interfaces);
+    // A rule that needs an element of an empty set would only cost each packet a lookup.
+    let empty = [
+        ("name @private", desired.overlays.overlays.is_empty()),
+        ("addr @returning", returns().next().is_none()),
+    ];
+    let is_needed =
+        |rule: &&str| !empty.iter().any(|(set, is_empty)| *is_empty && rule.contains(set));
+    text.extend(bridge_rules().split_inclusive('\n').filter(is_needed));
+    text
 }
 
 fn hook(family: &str, chain: &str) -> String {
@@ -239,16 +248,10 @@ fn replace(
 /// # Errors
 /// The tables are missing.
 pub(super) async fn idle_times() -> Result<BTreeMap<String, Duration>, String> {
-    let list = ["-j", "list", "set", "bridge", "drover_routing", "forwarded"];
-    let answer: Value = serde_json::from_slice(&run(NFT, &list, "").await?)
-        .map_err(|error| format!("cannot parse the JSON output of nft: {error}"))?;
-    let items = answer["nftables"].as_array().into_iter().flatten();
-    let elements = items.filter_map(|item| item["set"]["elem"].as_array()).flatten();
     let idle = |element: &Value| {
-        let (mac, expires) =
-            (element["elem"]["val"].as_str()?, element["elem"]["expires"].as_u64()?);
+        let (mac, expires) = (element["val"].as_str()?, element["expires"].as_u64()?);
         // `expires` is rounded down.
         Some((mac.to_owned(), Duration::from_secs(FORWARDED_SECONDS.saturating_sub(expires + 1))))
     };
-    Ok(elements.filter_map(idle).collect())
+    Ok(set_elements("drover_routing", "forwarded").await?.iter().filter_map(idle).collect())
 }
