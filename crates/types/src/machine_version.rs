@@ -149,6 +149,12 @@ impl MachineVersion {
         self.0 >= 5
     }
 
+    /// The most queues of a virtio disk. Further vCPUs share them.
+    #[must_use]
+    pub fn disk_queues_max(self) -> u32 {
+        if self.0 >= 5 { 8 } else { 4 }
+    }
+
     /// Whether disks report their pool's physical block size and discard granularity.
     #[must_use]
     pub fn reports_disk_topology(self) -> bool {

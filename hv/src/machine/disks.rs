@@ -141,8 +141,13 @@ pub(super) fn make(
     memory: &GuestMemory,
 ) -> Result<Blk, MachineError> {
     let volume = Arc::clone(&disk.volume);
-    let mut blk = Blk::new(volume, &disk.serial, config.size_at_boot().vcpus, memory.clone())
-        .map_err(|source| MachineError::Device { device: at.to_owned(), source })?;
+    let queues_max = match config.xen {
+        true => crate::xen::DISK_RINGS_MAX,
+        false => config.machine().disk_queues_max(),
+    };
+    let mut blk =
+        Blk::new(volume, &disk.serial, config.size_at_boot().vcpus.min(queues_max), memory.clone())
+            .map_err(|source| MachineError::Device { device: at.to_owned(), source })?;
     if !config.machine().has_fixed_sector_size() {
         blk.expose_host_sector_size();
     }

@@ -4,6 +4,7 @@
 use std::io;
 use std::ops::Range;
 
+use super::parallel;
 use super::wire::{EXTENTS_MAX, Extent};
 use crate::virtio::blk::tracker::{BLOCK_BYTES, BlockSet};
 use crate::virtio::blk::{DirectIo, Volume, is_zero};
@@ -52,6 +53,36 @@ impl BlockBatch {
         }
     }
 
+    /// Adds the bytes that were read from `offset` into this range of the buffer.
+    fn push_read(
+        &mut self,
+        disk: u32,
+        offset: u64,
+        read: Range<usize>,
+        skip_zeros: bool,
+        is_zero: impl Fn(Range<usize>) -> bool,
+    ) {
+        let granule = if skip_zeros { ZERO_SCAN_BYTES } else { BLOCK_BYTES as usize };
+        self.read_bytes += read.len() as u64;
+        for from in read.clone().step_by(granule) {
+            let data = from..read.end.min(from + granule);
+            let (bytes, zero) = (data.len() as u64, is_zero(data.clone()));
+            if !(zero && skip_zeros) {
+                self.push(Extent {
+                    disk,
+                    offset: offset + (from - read.start) as u64,
+                    bytes,
+                    zero,
+                });
+            }
+            if zero {
+                self.zero_bytes += bytes;
+            } else {
+                self.push_data(data);
+            }
+        }
+    }
+
     fn push_data(&mut self, data: Range<usize>) {
         self.data_bytes += data.len();
         match self.data.last_mut() {
@@ -78,7 +109,7 @@ enum PassScope {
     /// All of the disk. `zeroed`: the destination reads as zeros, so that zeros are left out.
     All { zeroed: bool },
     /// These blocks, which were written since the last pass.
-    Blocks(BlockSet),
+    Blocks { blocks: BlockSet, left: u64 },
 }
 
 /// One pass over one disk.
@@ -112,7 +143,7 @@ impl<'a> DiskPass<'a> {
 
     /// A later pass, over these blocks.
     pub(crate) fn blocks(volume: &'a Volume, disk: u32, blocks: BlockSet) -> Self {
-        Self::new(volume, disk, PassScope::Blocks(blocks))
+        Self::new(volume, disk, PassScope::Blocks { left: blocks.bytes(), blocks })
     }
 
     fn new(volume: &'a Volume, disk: u32, scope: PassScope) -> Self {
@@ -150,45 +181,34 @@ impl<'a> DiskPass<'a> {
     pub(crate) fn left(&self) -> u64 {
         match &self.scope {
             PassScope::All { .. } => self.volume.bytes().saturating_sub(self.at),
-            PassScope::Blocks(blocks) => blocks.bytes_from(self.at),
+            PassScope::Blocks { left, .. } => *left,
         }
     }
 
-    /// The next range, of at most `read_max` bytes if it has to be read.
+    /// The next range of the first pass, of at most `read_max` bytes if it has to be read.
     fn next_range(&mut self, read_max: u64) -> io::Result<Option<DiskRange>> {
         let end = self.volume.bytes();
-        let (piece, at) = match &self.scope {
-            PassScope::All { .. } => {
-                // Look up each allocated range only once, because a filesystem may scan all of it
-                // to find its end. Parts discarded in the meantime read as zeros.
-                let hole_end = if self.at < self.data_end {
-                    self.at
-                } else {
-                    let data = self.next_data()?;
-                    let (start, stop) = data.unwrap_or((end, end));
-                    self.data_end = stop;
-                    start
-                };
-                match hole_end {
-                    _ if self.at >= end => return Ok(None),
-                    start if start == self.at => {
-                        let stop = self.data_end.min(start + read_max);
-                        (DiskRange::Data(start, stop - start), stop)
-                    }
-                    start => {
-                        let stop = start.min(self.at + HOLE_BYTES_MAX);
-                        // The rest of the hole is looked up again.
-                        self.data_end = stop;
-                        (DiskRange::Hole(self.at, stop - self.at), stop)
-                    }
-                }
+        // Look up each allocated range only once, because a filesystem may scan all of it
+        // to find its end. Parts discarded in the meantime read as zeros.
+        let hole_end = if self.at < self.data_end {
+            self.at
+        } else {
+            let data = self.next_data()?;
+            let (start, stop) = data.unwrap_or((end, end));
+            self.data_end = stop;
+            start
+        };
+        let (piece, at) = match hole_end {
+            _ if self.at >= end => return Ok(None),
+            start if start == self.at => {
+                let stop = self.data_end.min(start + read_max);
+                (DiskRange::Data(start, stop - start), stop)
             }
-            PassScope::Blocks(blocks) => {
-                let run = blocks.next_run(self.at).filter(|(start, _)| *start < end);
-                let Some((start, stop)) = run else { return Ok(None) };
-                // A read ends at the end of a block; the disk's last block may be shorter.
-                let stop = stop.min(start + read_max / BLOCK_BYTES * BLOCK_BYTES);
-                (DiskRange::Data(start, stop.min(end) - start), stop)
+            start => {
+                let stop = start.min(self.at + HOLE_BYTES_MAX);
+                // The rest of the hole is looked up again.
+                self.data_end = stop;
+                (DiskRange::Hole(self.at, stop - self.at), stop)
             }
         };
         self.at = at;
@@ -216,9 +236,42 @@ impl<'a> DiskPass<'a> {
 
     /// The next message, whose data are in the buffer; `None` at the end of the pass.
     pub(crate) fn next(&mut self, buffer: &mut [u8]) -> io::Result<Option<BlockBatch>> {
+        let (blocks, left) = match &mut self.scope {
+            &mut PassScope::All { zeroed } => return self.next_allocated(buffer, zeroed),
+            PassScope::Blocks { blocks, left } => (blocks, left),
+        };
+        let (end, mut used) = (self.volume.bytes(), 0);
+        // Each read's offset in the volume, and its range in the buffer.
+        let mut reads: Vec<(u64, Range<usize>)> = Vec::new();
+        for range in blocks.ranges(self.at).take_while(|it| it.start < end).take(EXTENTS_MAX) {
+            let data = used..used + (range.end.min(end) - range.start) as usize;
+            if data.end > buffer.len() {
+                break;
+            }
+            (used, *left) = (data.end, *left - (range.end - range.start));
+            match reads.last_mut() {
+                Some(last) if self.at == range.start => last.1.end = data.end,
+                _ => reads.push((range.start, data)),
+            }
+            self.at = range.end;
+        }
+        let mut rest = &mut *buffer;
+        let parts =
+            reads.iter().map_while(|(at, data)| Some((*at, rest.split_off_mut(..data.len())?)));
+        parallel::try_each(parts.collect(), |(at, part)| self.volume.read_at(part, at))?;
+        let mut batch = BlockBatch::default();
+        for (offset, data) in reads {
+            batch.push_read(self.disk, offset, data, false, |part| is_zero(&buffer[part]));
+        }
+        Ok((used > 0).then_some(batch))
+    }
+
+    fn next_allocated(
+        &mut self,
+        buffer: &mut [u8],
+        skip_zeros: bool,
+    ) -> io::Result<Option<BlockBatch>> {
         let (mut batch, mut used, mut seen) = (BlockBatch::default(), 0, false);
-        let skip_zeros = matches!(self.scope, PassScope::All { zeroed: true });
-        let granule = if skip_zeros { ZERO_SCAN_BYTES } else { BLOCK_BYTES as usize };
         while !batch.is_full() {
             let free_bytes = (buffer.len() - used) as u64;
             if free_bytes < BLOCK_BYTES {
@@ -239,21 +292,10 @@ impl<'a> DiskPass<'a> {
             };
             let end = used + bytes as usize;
             let is_hole = !self.read(offset, &mut buffer[used..end])?;
-            batch.read_bytes += bytes;
             let before = batch.data_bytes;
-            for from in (used..end).step_by(granule) {
-                let data = from..end.min(from + granule);
-                let (bytes, zero) = (data.len() as u64, is_hole || is_zero(&buffer[data.clone()]));
-                let offset = offset + (from - used) as u64;
-                if !(zero && skip_zeros) {
-                    batch.push(Extent { disk: self.disk, offset, bytes, zero });
-                }
-                if zero {
-                    batch.zero_bytes += bytes;
-                } else {
-                    batch.push_data(data);
-                }
-            }
+            batch.push_read(self.disk, offset, used..end, skip_zeros, |part| {
+                is_hole || is_zero(&buffer[part])
+            });
             if batch.data_bytes > before {
                 used = end;
             }
@@ -343,10 +385,10 @@ mod tests {
         blocks.insert(5 * BLOCK_BYTES, 2 * BLOCK_BYTES);
         blocks.insert(BYTES as u64 - 1, 1);
         let pass = DiskPass::blocks(&volume, 0, blocks);
-        assert_eq!(pass.left(), 4 * BLOCK_BYTES);
+        assert_eq!(pass.left(), 2 * BLOCK_BYTES + 2 * 4096);
         let (messages, sent) = send(pass, &mut there);
-        assert_eq!((messages, sent), (1, BLOCK_BYTES as usize + 512));
-        assert_eq!(there.iter().filter(|byte| **byte == 0).count(), (3 << 16) - 512);
+        assert_eq!((messages, sent), (1, 4096 + 512));
+        assert_eq!(there.iter().filter(|byte| **byte == 0).count(), (2 << 16) + 4096 - 512);
         assert_eq!(there[BYTES - 512..], [2; 512]);
     }
 
@@ -376,7 +418,7 @@ mod tests {
         #[test]
         fn passes_make_a_copy(
             writes in prop::collection::vec((0u64..700, 1usize..40, 0u8..3), 0..30),
-            later in prop::collection::vec((0u64..700, 1usize..40, 0u8..3), 0..10),
+            later in prop::collection::vec((0u64..700, 1usize..20, 0u8..3), 0..40),
             zeroed in any::<bool>(),
         ) {
             let (file, volume) = volume(&[]);

@@ -39,7 +39,7 @@
 //! # Several connections
 //!
 //! Pages and blocks are sent over as many connections as the host with fewer processors has, at
-//! most 4, with a thread for each at both ends. Control messages use the first connection only.
+//! most 8, with a thread for each at both ends. Control messages use the first connection only.
 //! Data on different connections can overtake each other. So a pass sends each page and block once,
 //! and the next pass begins only when the destination has acknowledged the whole: both sides count
 //! what was sent over all connections.
@@ -59,7 +59,7 @@
 //! [`source`] and [`destination`] carry them out. They borrow the machine mutably for the whole
 //! time, so that nothing else can change it. The tests in `tests/migration_sim` run both state
 //! machines against each other, with crashes and broken connections at every step.
-//! `examples/migration_loopback` measures the throughput.
+//! `make bench-native` measures the throughput.
 //!
 //! Each attempt starts with a full copy, and switches the logs of written pages and blocks off when
 //! it ends.
@@ -75,6 +75,7 @@ mod keepalive;
 mod link;
 mod low_priority;
 pub(crate) mod pages;
+mod parallel;
 pub mod policy;
 pub mod source;
 pub mod source_machine;

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use vmm_sys_util::eventfd::EventFd;
@@ -28,6 +29,9 @@ pub struct Msix {
     wiring: Arc<dyn Wiring>,
     vectors: Vec<Vector>,
     table: Mutex<VectorTable>,
+    /// Vectors that were found unmasked since the last access to the table, one bit each. They are
+    /// raised without its lock.
+    known_live: AtomicU64,
 }
 
 struct Vector {
@@ -81,11 +85,13 @@ impl Msix {
         let entries = vec![VectorEntry::RESET; usize::from(vectors)];
         let table = VectorTable { control: 0, entries, pending: 0, lent: 0, refusals: 0 };
         let vectors = (0..vectors).map(make).collect::<io::Result<_>>()?;
-        Ok(Self { wiring, vectors, table: Mutex::new(table) })
+        Ok(Self { wiring, vectors, table: Mutex::new(table), known_live: AtomicU64::new(0) })
     }
 
     fn table(&self) -> MutexGuard<'_, VectorTable> {
-        self.table.lock()
+        let table = self.table.lock();
+        self.known_live.store(0, Ordering::SeqCst);
+        table
     }
 
     /// How many vectors there are.
@@ -99,8 +105,12 @@ impl Msix {
         if vector >= self.vectors.len() {
             return;
         }
-        let mut table = self.table();
+        if self.known_live.load(Ordering::SeqCst) & 1 << vector != 0 {
+            return self.fire(vector);
+        }
+        let mut table = self.table.lock();
         if table.is_live(vector) {
+            self.known_live.fetch_or(1 << vector, Ordering::SeqCst);
             self.fire(vector);
         } else if table.control & CONTROL_ENABLE != 0 {
             table.pending |= 1 << vector;

@@ -1,6 +1,9 @@
-//! A device and its queues behind one lock, shared by transport and worker.
+//! A device and its queues, shared by the transport and the workers.
+//!
+//! Each worker locks only its own [`Shard`]. The transport locks all of them, in order.
 
 use std::io;
+use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
@@ -10,6 +13,7 @@ use vmm_sys_util::eventfd::EventFd;
 
 use super::{DrainTimeout, Event, GuestQueue, Interrupt, Turn, TurnEnd, Violation, VirtioDevice};
 use crate::memory::GuestMemory;
+use crate::state::{self, MachineState, StateError};
 
 /// Maximum violations logged per device over the machine's lifetime, so that a guest cannot flood
 /// the log.
@@ -35,25 +39,48 @@ pub(super) struct Core {
     /// Wakes all workers without an event of their own.
     pub(super) wake: EventFd,
     pub(super) lease: Lease,
-    inner: Mutex<TransportState>,
+    shards: Vec<ShardLock>,
+}
+
+/// Aligned, so that workers do not write to each other's cache lines.
+#[repr(align(128))]
+struct ShardLock {
+    shard: Mutex<Shard>,
     resumed: Condvar,
     /// Threads other than the worker that wait for the lock. The worker lets them go first.
     waiting: AtomicU32,
 }
 
-pub(super) struct TransportState {
+/// The part of a device that one worker serves: all queues, or [one](VirtioDevice::take_shards).
+pub(super) struct Shard {
     pub(super) device: Box<dyn VirtioDevice>,
     pub(super) queues: Vec<GuestQueue>,
+    /// A copy, which only [`TransportState`] changes.
+    pub(super) registers: Registers,
+    /// The worker is to handle every queue, whether it was notified or not.
+    pub(super) check_all_queues: bool,
+    /// It has stopped this shard, and the next [`Core::lock`] stops the device.
+    pub(super) violation: Option<Violation>,
+}
+
+/// Exclusive access to the whole device.
+pub(super) struct TransportState<'a> {
+    core: &'a Core,
+    registers: Registers,
+    pub(super) shards: Vec<MutexGuard<'a, Shard>>,
+}
+
+/// The state that all shards of a device have in common.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Registers {
     pub(super) status: u8,
     pub(super) device_features_select: u32,
     pub(super) driver_features_select: u32,
     pub(super) driver_features: u64,
     pub(super) queue_select: u16,
     pub(super) paused: bool,
-    /// False during a migration: see [`VirtioDevice::delegate`].
+    /// False at the end of a migration: see [`VirtioDevice::delegate`].
     pub(super) may_delegate: bool,
-    /// The worker is to handle every queue, whether it was notified or not.
-    pub(super) check_all_queues: bool,
     /// The driver has reset the device while requests are in flight. The status register becomes 0,
     /// for which the driver waits, when the last of them has completed.
     pub(super) resetting: bool,
@@ -68,28 +95,23 @@ impl Core {
     pub(super) fn new(
         memory: GuestMemory,
         interrupt: Interrupt,
-        device: Box<dyn VirtioDevice>,
+        mut device: Box<dyn VirtioDevice>,
     ) -> io::Result<Self> {
         let eventfd = || EventFd::new(libc::EFD_NONBLOCK | libc::EFD_CLOEXEC);
         let sizes = device.queue_sizes().to_vec();
-        let queues = sizes.iter().enumerate().map(|(i, size)| GuestQueue::new(i, *size)).collect();
-        let lease = device.lease();
-        let inner = TransportState {
-            device,
-            queues,
-            status: 0,
-            device_features_select: 0,
-            driver_features_select: 0,
-            driver_features: 0,
-            queue_select: 0,
-            paused: false,
-            may_delegate: true,
-            check_all_queues: false,
-            resetting: false,
-            restored: false,
-            ended: false,
-            violations: 0,
-        };
+        let mut queues = sizes.iter().enumerate().map(|(i, size)| GuestQueue::new(i, *size));
+        let (lease, others) = (device.lease(), device.take_shards());
+        let queues_each = sizes.len() / (1 + others.len());
+        let shards = std::iter::once(device).chain(others).map(|device| {
+            let shard = Mutex::new(Shard {
+                device,
+                queues: queues.by_ref().take(queues_each).collect(),
+                registers: Registers { may_delegate: true, ..Registers::default() },
+                check_all_queues: false,
+                violation: None,
+            });
+            ShardLock { shard, resumed: Condvar::new(), waiting: AtomicU32::new(0) }
+        });
         Ok(Self {
             memory,
             interrupt,
@@ -97,38 +119,59 @@ impl Core {
             kick_all: eventfd()?,
             wake: eventfd()?,
             lease,
-            inner: Mutex::new(inner),
-            resumed: Condvar::new(),
-            waiting: AtomicU32::new(0),
+            shards: shards.collect(),
         })
     }
 
-    /// Takes the lock, for all threads but the worker.
-    pub(super) fn lock(&self) -> MutexGuard<'_, TransportState> {
-        self.waiting.fetch_add(1, Ordering::SeqCst);
-        let inner = self.inner.lock();
-        self.waiting.fetch_sub(1, Ordering::SeqCst);
+    pub(super) fn shard_count(&self) -> usize {
+        self.shards.len()
+    }
+
+    /// The notifications of a shard's queues.
+    pub(super) fn kicks_of(&self, shard: usize) -> &[EventFd] {
+        let count = self.kicks.len() / self.shards.len();
+        &self.kicks[shard * count..][..count]
+    }
+
+    /// Locks all shards. The caller must hold none.
+    pub(super) fn lock(&self) -> TransportState<'_> {
+        let shards = self.shards.iter().map(|lock| {
+            lock.waiting.fetch_add(1, Ordering::SeqCst);
+            let shard = lock.shard.lock();
+            lock.waiting.fetch_sub(1, Ordering::SeqCst);
+            shard
+        });
+        let shards: Vec<_> = shards.collect();
+        let mut inner = TransportState { core: self, registers: shards[0].registers, shards };
+        inner.report_violations();
         inner
     }
 
-    /// Takes the lock for the worker, waiting while the device is paused or its lease is expired;
+    /// Locks a shard for its worker, waiting while the device is paused or its lease is expired;
     /// `None` when it has ended.
-    pub(super) fn enter(&self) -> Option<MutexGuard<'_, TransportState>> {
-        while self.waiting.load(Ordering::SeqCst) > 0 {
+    pub(super) fn enter(&self, shard: usize) -> Option<MutexGuard<'_, Shard>> {
+        let ShardLock { shard, resumed, waiting } = &self.shards[shard];
+        while waiting.load(Ordering::SeqCst) > 0 {
             std::thread::yield_now();
         }
-        let mut inner = self.inner.lock();
-        while !inner.ended {
-            if inner.paused {
-                self.resumed.wait(&mut inner);
+        let mut shard = shard.lock();
+        while !shard.registers.ended {
+            if shard.registers.paused {
+                resumed.wait(&mut shard);
             } else if self.lease.is_expired() {
-                inner.reclaim(self);
-                self.resumed.wait_for(&mut inner, POLL_INTERVAL);
+                shard.reclaim(self);
+                resumed.wait_for(&mut shard, POLL_INTERVAL);
             } else {
-                return Some(inner);
+                return Some(shard);
             }
         }
         None
+    }
+
+    /// Also wakes the workers that wait in [`enter`](Self::enter).
+    fn wake_paused(&self) {
+        self.shards.iter().for_each(|lock| _ = lock.resumed.notify_one());
+        self.wake();
     }
 
     pub(super) fn wake(&self) {
@@ -146,17 +189,17 @@ impl Core {
     /// [`resume`](Self::resume). On failure it runs as before.
     pub(super) fn pause(&self, wait_max: Duration) -> Result<(), DrainTimeout> {
         let mut inner = self.lock();
-        inner.reclaim(self);
-        let in_flight = inner.drain(self, Instant::now() + wait_max);
+        inner.reclaim();
+        let in_flight = inner.drain(Instant::now() + wait_max);
         if in_flight > 0 {
             // The drain may have left retries or blocked queues.
-            inner.check_all_queues = true;
+            inner.check_all_queues();
             self.wake();
-            let device = inner.device.kind().name;
+            let device = inner.device().kind().name;
             return Err(DrainTimeout { device, in_flight, waited: wait_max });
         }
         if inner.resetting {
-            inner.finish_reset(self);
+            inner.finish_reset();
         }
         inner.paused = true;
         Ok(())
@@ -170,31 +213,29 @@ impl Core {
             return;
         }
         inner.paused = false;
-        inner.check_all_queues = true;
+        inner.check_all_queues();
         let raise = std::mem::take(&mut inner.restored) && inner.is_live();
         // A pin's interrupts are in the ISR, and cannot be lost.
         self.interrupt.update_pin();
         if raise && !self.interrupt.uses_pin() {
-            for queue in &inner.queues {
+            for queue in inner.queues() {
                 self.interrupt.raise_queue(queue.vector);
             }
         }
         drop(inner);
-        self.resumed.notify_all();
-        self.wake();
+        self.wake_paused();
     }
 
     pub(super) fn end(&self) {
         let mut inner = self.lock();
-        inner.reclaim(self);
+        inner.reclaim();
         inner.ended = true;
         drop(inner);
-        self.resumed.notify_all();
-        self.wake();
+        self.wake_paused();
     }
 }
 
-impl TransportState {
+impl Registers {
     /// Whether the driver has started the device.
     pub(super) fn is_started(&self) -> bool {
         self.status & (status::DRIVER_OK | status::STARTED_EARLY) != 0
@@ -204,47 +245,43 @@ impl TransportState {
     pub(super) fn is_live(&self) -> bool {
         self.is_started() && self.status & (status::NEEDS_RESET | status::FAILED) == 0
     }
+}
 
-    /// Whether the worker has to serve the device: it is live, or its reset waits for requests.
-    pub(super) fn needs_worker(&self) -> bool {
-        self.is_live() || self.resetting
+impl Shard {
+    pub(super) fn is_live(&self) -> bool {
+        self.registers.is_live() && self.violation.is_none()
     }
 
-    /// Passes an event to the device. A violation by the guest stops the device.
-    pub(super) fn turn(
-        &mut self,
-        core: &Core,
-        worker: usize,
-        event: Event,
-        now: Instant,
-    ) -> TurnEnd {
+    /// Whether the worker has to serve the shard: it is live, or a reset waits for requests.
+    pub(super) fn needs_worker(&self) -> bool {
+        self.is_live() || self.registers.resetting
+    }
+
+    /// Passes an event to the device. A violation by the guest stops the shard.
+    pub(super) fn turn(&mut self, core: &Core, event: Event, now: Instant) -> TurnEnd {
         let is_served = |i: usize| self.queues[i].ready() && self.device.delegated() & 1 << i == 0;
         if !self.is_live() || matches!(event, Event::Queue(i) if !is_served(i)) {
             return TurnEnd::Idle;
         }
-        let (device, turn) = self.split(core, now);
-        match device.run(&mut Turn { worker, ..turn }, event) {
-            Ok(progress) => progress,
-            Err(violation) => {
-                self.needs_reset(core, &violation);
-                TurnEnd::Idle
-            }
-        }
+        let (device, mut turn) = self.split(core, now);
+        device.run(&mut turn, event).unwrap_or_else(|violation| {
+            self.violation = Some(violation);
+            TurnEnd::Idle
+        })
     }
 
-    /// Waits until no request is in flight, at most until the deadline; returns how many still are.
     fn drain(&mut self, core: &Core, deadline: Instant) -> usize {
         let live = self.is_live();
         let (device, mut turn) = self.split(core, Instant::now());
-        let drained = device.drain(live.then_some(&mut turn), deadline);
-        match drained {
-            Ok(in_flight) => in_flight,
-            Err(violation) => {
-                self.needs_reset(core, &violation);
-                // The device needs a reset, so drop the remaining results.
-                self.device.drain(None, deadline).unwrap_or(0)
-            }
-        }
+        device.drain(live.then_some(&mut turn), deadline).unwrap_or_else(|violation| {
+            self.violation = Some(violation);
+            self.discard(deadline)
+        })
+    }
+
+    fn discard(&mut self, deadline: Instant) -> usize {
+        // Without a turn no queue is used, so this cannot find a violation.
+        self.device.drain(None, deadline).unwrap_or(0)
     }
 
     /// Takes delegated queues back from the kernel, for the worker to serve.
@@ -261,14 +298,104 @@ impl TransportState {
         core: &'a Core,
         now: Instant,
     ) -> (&'a mut dyn VirtioDevice, Turn<'a>) {
-        let Core { memory, interrupt, .. } = core;
-        (self.device.as_mut(), Turn { memory, queues: &mut self.queues, interrupt, now, worker: 0 })
+        let Core { memory, interrupt, kicks, .. } = core;
+        (self.device.as_mut(), Turn { memory, queues: &mut self.queues, interrupt, kicks, now })
+    }
+}
+
+impl Deref for TransportState<'_> {
+    type Target = Registers;
+
+    fn deref(&self) -> &Registers {
+        &self.registers
+    }
+}
+
+impl DerefMut for TransportState<'_> {
+    fn deref_mut(&mut self) -> &mut Registers {
+        &mut self.registers
+    }
+}
+
+impl Drop for TransportState<'_> {
+    fn drop(&mut self) {
+        self.shards.iter_mut().for_each(|shard| shard.registers = self.registers);
+    }
+}
+
+impl TransportState<'_> {
+    /// The first shard, which describes the device and holds its saved state.
+    pub(super) fn device(&self) -> &dyn VirtioDevice {
+        self.shards[0].device.as_ref()
     }
 
-    pub(super) fn needs_reset(&mut self, core: &Core, violation: &Violation) {
+    /// Like [`device`](Self::device), with the resources of a turn.
+    pub(super) fn split(&mut self) -> (&mut dyn VirtioDevice, Turn<'_>) {
+        self.shards[0].split(self.core, Instant::now())
+    }
+
+    pub(super) fn queues(&self) -> impl Iterator<Item = &GuestQueue> {
+        self.shards.iter().flat_map(|shard| &shard.queues)
+    }
+
+    pub(super) fn queues_mut(&mut self) -> impl Iterator<Item = &mut GuestQueue> {
+        self.shards.iter_mut().flat_map(|shard| &mut shard.queues)
+    }
+
+    fn check_all_queues(&mut self) {
+        self.shards.iter_mut().for_each(|shard| shard.check_all_queues = true);
+    }
+
+    pub(super) fn activate(&mut self, features: u64) {
+        self.shards.iter_mut().for_each(|shard| shard.device.activate(features));
+        // The driver may have filled queues before it started the device.
+        self.check_all_queues();
+        self.core.wake();
+    }
+
+    /// Restores the device's own section. See [`VirtioDevice::restore`] for `features`.
+    pub(super) fn restore_device(
+        &mut self,
+        state: &MachineState,
+        number: u32,
+        features: Option<u64>,
+    ) -> Result<(), StateError> {
+        let kind = self.device().kind();
+        let section = state::find(state, kind.section, number)?;
+        self.restored = true;
+        self.shards.iter_mut().try_for_each(|shard| {
+            let mut fields = state::fields(section, kind.section_version)?;
+            shard.device.restore(section.version, &mut fields, features)?;
+            fields.finish(kind.name)
+        })
+    }
+
+    /// Waits until no request is in flight, at most until the deadline; returns how many still are.
+    fn drain(&mut self, deadline: Instant) -> usize {
+        let in_flight = self.shards.iter_mut().map(|shard| shard.drain(self.core, deadline)).sum();
+        self.report_violations();
+        in_flight
+    }
+
+    /// Like [`drain`](Self::drain), but drops the results.
+    pub(super) fn discard(&mut self, deadline: Instant) -> usize {
+        self.shards.iter_mut().map(|shard| shard.discard(deadline)).sum()
+    }
+
+    pub(super) fn reclaim(&mut self) {
+        self.shards.iter_mut().for_each(|shard| shard.reclaim(self.core));
+    }
+
+    fn report_violations(&mut self) {
+        while let Some(found) = self.shards.iter_mut().find_map(|shard| shard.violation.take()) {
+            self.needs_reset(&found);
+        }
+    }
+
+    pub(super) fn needs_reset(&mut self, violation: &Violation) {
         if self.violations < VIOLATIONS_LOGGED_MAX {
             self.violations += 1;
-            let device = self.device.kind().name;
+            let device = self.device().kind().name;
             tracing::warn!(
                 device, %violation,
                 "the guest violated the virtio specification: the device is stopped until \
@@ -276,32 +403,27 @@ impl TransportState {
             );
         }
         self.status |= status::NEEDS_RESET;
-        core.interrupt.raise_config();
+        self.core.interrupt.raise_config();
     }
 
-    /// Resets the device. With requests in flight the worker finishes the reset later: no thread
+    /// Resets the device. With requests in flight a worker finishes the reset later: no thread
     /// waits for it here, as a disk of the host may hang.
-    pub(super) fn reset(&mut self, core: &Core) {
-        self.reclaim(core);
-        // Without a turn no queue is used, so that this cannot find a violation.
-        if self.device.drain(None, Instant::now()) == Ok(0) {
-            self.finish_reset(core);
+    pub(super) fn reset(&mut self) {
+        self.reclaim();
+        if self.discard(Instant::now()) == 0 {
+            self.finish_reset();
             return;
         }
         self.status = status::NEEDS_RESET;
         self.resetting = true;
     }
 
-    fn finish_reset(&mut self, core: &Core) {
-        self.resetting = false;
-        self.device.reset();
-        self.queues.iter_mut().for_each(GuestQueue::reset);
-        self.status = 0;
-        self.device_features_select = 0;
-        self.driver_features_select = 0;
-        self.driver_features = 0;
-        self.queue_select = 0;
-        self.restored = false;
-        core.interrupt.reset();
+    fn finish_reset(&mut self) {
+        self.shards.iter_mut().for_each(|shard| shard.device.reset());
+        self.queues_mut().for_each(GuestQueue::reset);
+        let Registers { paused, may_delegate, ended, violations, .. } = self.registers;
+        self.registers =
+            Registers { paused, may_delegate, ended, violations, ..Default::default() };
+        self.core.interrupt.reset();
     }
 }

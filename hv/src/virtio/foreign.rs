@@ -76,17 +76,14 @@ impl DeviceHandle {
     /// The device's offered features and its virtio configuration space.
     pub(crate) fn describe(&self) -> (u64, Vec<u8>) {
         let inner = self.core.lock();
-        (inner.device.features(), inner.device.config())
+        (inner.device().features(), inner.device().config())
     }
 
     /// Activates the device with the driver's rings and negotiated features.
     pub(crate) fn connect(&self, queues: Vec<ForeignQueue>, features: u64) {
         let mut inner = self.core.lock();
         inner.attach(queues, features);
-        inner.device.activate(features | MODERN);
-        inner.check_all_queues = true;
-        drop(inner);
-        self.core.wake();
+        inner.activate(features | MODERN);
     }
 
     /// Disconnects the driver. Returns true if no request is in flight; otherwise
@@ -94,7 +91,7 @@ impl DeviceHandle {
     pub(crate) fn disconnect(&self) -> bool {
         let mut inner = self.core.lock();
         if inner.status != 0 && !inner.resetting {
-            inner.reset(&self.core);
+            inner.reset();
             self.core.wake();
         }
         inner.status == 0
@@ -109,8 +106,8 @@ impl DeviceHandle {
     /// Saves the device's own state.
     pub(crate) fn save(&self, number: u32) -> StateSection {
         let inner = self.core.lock();
-        let kind = inner.device.kind();
-        state::section(kind.section, number, kind.section_version, |out| inner.device.save(out))
+        let kind = inner.device().kind();
+        state::section(kind.section, number, kind.section_version, |out| inner.device().save(out))
     }
 
     /// Restores the device's state. `connected` holds the queues and features if a driver was
@@ -122,24 +119,21 @@ impl DeviceHandle {
         connected: Option<(Vec<ForeignQueue>, u64)>,
     ) -> Result<(), StateError> {
         let mut inner = self.core.lock();
-        inner.reset(&self.core);
+        inner.reset();
         let features = connected.map(|(queues, features)| {
             inner.attach(queues, features);
             features | MODERN
         });
-        let kind = inner.device.kind();
-        let section = state::find(state, kind.section, number)?;
-        let mut fields = state::fields(section, kind.section_version)?;
-        inner.device.restore(section.version, &mut fields, features)?;
-        inner.restored = true;
-        fields.finish(kind.name)
+        inner.restore_device(state, number, features)
     }
 }
 
-impl TransportState {
+impl TransportState<'_> {
     fn attach(&mut self, queues: Vec<ForeignQueue>, features: u64) {
         for queue in queues {
-            self.queues[queue.index].use_foreign(queue.ring, queue.port);
+            if let Some(replaced) = self.queues_mut().nth(queue.index) {
+                replaced.use_foreign(queue.ring, queue.port);
+            }
         }
         self.driver_features = features;
         self.status = status::FEATURES_OK | status::DRIVER_OK;

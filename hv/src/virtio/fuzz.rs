@@ -40,11 +40,13 @@ impl<'a> Machine<'a> {
     /// Does the worker's job on this thread, so that an input's coverage does not depend on timing.
     fn serve(&self) {
         let core = &self.driver.device.handle().core;
-        let mut inner = core.lock();
-        for event in (0..core.kicks.len()).map(Event::Queue).chain([Event::Backend, Event::Timer]) {
-            for _ in 0..TURNS_MAX {
-                if inner.turn(core, 0, event, Instant::now()) == TurnEnd::Idle {
-                    break;
+        for shard in &mut core.lock().shards {
+            let queues = (0..shard.queues.len()).map(Event::Queue);
+            for event in queues.chain([Event::Backend, Event::Timer]) {
+                for _ in 0..TURNS_MAX {
+                    if shard.turn(core, event, Instant::now()) == TurnEnd::Idle {
+                        break;
+                    }
                 }
             }
         }

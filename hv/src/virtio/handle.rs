@@ -4,7 +4,7 @@ use std::any::Any;
 use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::core::Core;
 use super::{DrainTimeout, Interrupt, VirtioDevice, worker};
@@ -35,11 +35,10 @@ impl DeviceHandle {
         interrupt: Interrupt,
     ) -> io::Result<Self> {
         let name = format!("{}-{number}", device.kind().name);
-        let count = device.worker_count();
         let core = Arc::new(Core::new(memory, interrupt, device)?);
         let mut handle = Self { core, workers: Vec::new() };
-        for index in 0..count {
-            handle.workers.push(worker::spawn(Arc::clone(&handle.core), &name, index, count)?);
+        for index in 0..handle.core.shard_count() {
+            handle.workers.push(worker::spawn(Arc::clone(&handle.core), &name, index)?);
         }
         Ok(handle)
     }
@@ -69,19 +68,30 @@ impl DeviceHandle {
     pub fn allow_delegation(&self, is_allowed: bool) {
         let mut inner = self.core.lock();
         inner.may_delegate = is_allowed;
-        if is_allowed { self.core.wake() } else { inner.reclaim(&self.core) }
+        if is_allowed { self.core.wake() } else { inner.reclaim() }
+    }
+
+    /// See [`VirtioDevice::log_kernel_writes`].
+    pub fn log_kernel_writes(&self, is_on: bool) {
+        let mut inner = self.core.lock();
+        let (device, mut turn) = inner.split();
+        let delegated = device.delegated();
+        device.log_kernel_writes(&mut turn, is_on);
+        if device.delegated() != delegated {
+            self.core.wake();
+        }
     }
 
     /// See [`VirtioDevice::redirect_traffic`].
     pub fn redirect_traffic(&self) {
-        self.core.lock().device.redirect_traffic();
+        self.core.lock().split().0.redirect_traffic();
     }
 
     /// See [`VirtioDevice::announce`].
     pub fn announce(&self) {
         let mut inner = self.core.lock();
         if inner.is_live() {
-            let (device, mut turn) = inner.split(&self.core, Instant::now());
+            let (device, mut turn) = inner.split();
             device.announce(&mut turn);
         }
         drop(inner);
@@ -91,7 +101,7 @@ impl DeviceHandle {
     /// Runs a closure on the device between turns. Returns `None` if the device is not a `D`.
     pub fn with<D: VirtioDevice, T>(&self, ask: impl FnOnce(&mut D, &Interrupt) -> T) -> Option<T> {
         let mut inner = self.core.lock();
-        let device: &mut dyn Any = inner.device.as_mut();
+        let device: &mut dyn Any = inner.split().0;
         let answer = ask(device.downcast_mut()?, &self.core.interrupt);
         drop(inner);
         // Its deadline, or what it waits for, may have changed.

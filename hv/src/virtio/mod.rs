@@ -4,12 +4,13 @@
 //! and each call (a *turn*) does a bounded amount of work. The device is independent of threads,
 //! PCI and KVM, so that a test can drive it with plain memory. [`VirtioPci`] is the transport
 //! around it: registers, features, queues, MSI-X. The worker is woken by the guest's notifications
-//! (ioeventfd), by the device's backend (a tap, for example), or by a timer. It holds one lock
-//! during each turn; pausing a device is taking that lock.
+//! (ioeventfd), by the device's backend (a tap, for example), or by a timer. It holds a lock
+//! during each turn; pausing a device is taking that lock. A disk has a worker and a lock (a
+//! *shard*) for each queue.
 //!
 //! ```text
 //!   vCPU ── MMIO ──► VirtioPci ─┐                  ┌─► VirtioDevice ──► tap, volume …
-//!   vCPU ── ioeventfd ─► worker ┴─ lock ─► TransportState ──┴─► queues in guest memory
+//!   vCPU ── ioeventfd ─► worker ┴─ lock ─► Shard ──┴─► queues in guest memory
 //!                                                  └─► MSI-X ── irqfd ──► guest
 //! ```
 //!
@@ -20,8 +21,8 @@
 //! panic, spin, or log without end.
 //!
 //! All that a device writes into guest memory goes through `vm-memory`, or is marked in its bitmap,
-//! so that live migration sees it. A device may *delegate* queues to the kernel (vhost), whose writes
-//! are not tracked, so it reclaims them before a migration begins.
+//! so that live migration sees it. A device may *delegate* queues to the kernel (vhost), which keeps
+//! its own log of writes during a migration.
 
 pub mod balloon;
 pub mod blk;
@@ -93,14 +94,14 @@ pub enum Event {
 pub struct Turn<'a> {
     /// The guest's memory.
     pub memory: &'a GuestMemory,
-    /// All queues of the device. Those that the driver did not enable must not be used.
+    /// The queues of this shard. Those that the driver did not enable must not be used.
     pub queues: &'a mut [GuestQueue],
     /// Raises interrupts in the guest.
     pub interrupt: &'a Interrupt,
     /// The time at which the turn began.
     pub now: Instant,
-    /// The number of the calling worker thread; 0 for any other thread.
-    pub worker: usize,
+    /// The notification eventfds of all of the device's queues.
+    pub kicks: &'a [EventFd],
 }
 
 /// A device could not be paused in time and keeps running.
@@ -150,13 +151,17 @@ pub trait VirtioDevice: Any + Send {
     fn lease(&self) -> Lease {
         Lease::default()
     }
-    /// The number of worker threads. Queue `n` notifies worker `n % count`, but any worker may be
-    /// given any queue. They share the device's lock, so only deferred work runs in parallel.
-    fn worker_count(&self) -> usize {
-        1
+    /// Takes a further instance of the device for each queue after the first, or none. Each then
+    /// has its own worker and lock, and sees its queue as queue 0.
+    fn take_shards(&mut self) -> Vec<Box<dyn VirtioDevice>> {
+        Vec::new()
     }
-    /// The file descriptor whose readability is an [`Event::Backend`] for this worker.
-    fn backend_fd(&self, _worker: usize) -> Option<RawFd> {
+    /// Whether requests are in flight on the host; `None` if the worker is never to poll.
+    fn is_busy(&self) -> Option<bool> {
+        None
+    }
+    /// The file descriptor whose readability is an [`Event::Backend`].
+    fn backend_fd(&self) -> Option<RawFd> {
         None
     }
     /// Whether the device can handle an [`Event::Backend`] now. The worker does not wait for one
@@ -166,7 +171,7 @@ pub trait VirtioDevice: Any + Send {
     }
     /// Work for the worker between two turns, without the device's lock. An [`Event::Backend`]
     /// follows it directly.
-    fn take_deferred_work(&mut self, _worker: usize) -> Option<DeferredWork> {
+    fn take_deferred_work(&mut self) -> Option<DeferredWork> {
         None
     }
     /// When the device wants an [`Event::Timer`].
@@ -181,12 +186,14 @@ pub trait VirtioDevice: Any + Send {
     fn announce(&mut self, _turn: &mut Turn<'_>) {}
 
     /// Lets the kernel serve queues, if the device is ready for that. Called after each turn.
-    /// `kicks` are the queues' notification eventfds.
-    fn delegate(&mut self, _turn: &mut Turn<'_>, _kicks: &[EventFd]) {}
+    fn delegate(&mut self, _turn: &mut Turn<'_>) {}
     /// The queues that the kernel serves, one bit each. The worker ignores them.
     fn delegated(&self) -> u64 {
         0
     }
+    /// Switches the log of the kernel's writes to guest memory on or off. While it is on, each
+    /// call and each [`reclaim`](Self::reclaim) marks the logged pages as written.
+    fn log_kernel_writes(&mut self, _turn: &mut Turn<'_>, _is_on: bool) {}
     /// Takes all queues back from the kernel.
     fn reclaim(&mut self, _turn: &mut Turn<'_>) {}
 

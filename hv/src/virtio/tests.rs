@@ -309,7 +309,7 @@ impl VirtioDevice for Delegating {
     fn lease(&self) -> Lease {
         self.lease.clone()
     }
-    fn delegate(&mut self, _: &mut Turn<'_>, _: &[EventFd]) {
+    fn delegate(&mut self, _: &mut Turn<'_>) {
         self.is_delegated = true;
     }
     fn delegated(&self) -> u64 {
@@ -331,7 +331,7 @@ fn an_idle_worker_takes_its_queues_from_the_kernel_when_the_lease_expires() {
     let mut driver = TestDriver::new(Box::new(Delegating { lease, is_delegated: false }));
     assert_eq!(driver.start(VERSION_1), 15);
     // Unlike `DeviceHandle::with`, this does not wake the worker.
-    let is_delegated = || driver.device.handle().core.lock().device.delegated() != 0;
+    let is_delegated = || driver.device.handle().core.lock().device().delegated() != 0;
     wait_until("delegation", is_delegated);
     let deadline = Deadline::now().after(test_lease::OBSERVATION);
     file.set_deadline(deadline);

@@ -201,7 +201,7 @@ impl VirtioPci {
                 *first = self.core.interrupt.acknowledge();
             }
         } else if within(&window::DEVICE) {
-            copy_out(&self.core.lock().device.config(), offset - window::DEVICE.start, data);
+            copy_out(&self.core.lock().device().config(), offset - window::DEVICE.start, data);
         } else if within(&window::MSIX_TABLE) {
             self.msix.read_table(offset - window::MSIX_TABLE.start, data);
         } else if within(&window::MSIX_PENDING) {
@@ -223,7 +223,7 @@ impl VirtioPci {
     }
 
     /// The common configuration structure (`virtio_pci_common_cfg`) as the driver reads it.
-    fn common(&self, inner: &TransportState) -> [u8; window::COMMON.end as usize] {
+    fn common(&self, inner: &TransportState<'_>) -> [u8; window::COMMON.end as usize] {
         let word = |features: u64, select: u32| match select {
             0 => features as u32,
             1 => (features >> 32) as u32,
@@ -236,11 +236,11 @@ impl VirtioPci {
         out.u32(inner.driver_features_select);
         out.u32(word(inner.driver_features, inner.driver_features_select));
         out.u16(interrupt.config_vector.load(Ordering::SeqCst));
-        out.u16(inner.queues.len() as u16);
+        out.u16(inner.queues().count() as u16);
         out.u8(inner.status & !status::STARTED_EARLY);
         out.u8(interrupt.generation.load(Ordering::SeqCst));
         out.u16(inner.queue_select);
-        if let Some(queue) = inner.queues.get(usize::from(inner.queue_select)) {
+        if let Some(queue) = inner.queues().nth(usize::from(inner.queue_select)) {
             let state = queue.state();
             out.u16(state.size);
             out.u16(queue.vector);
@@ -278,12 +278,13 @@ impl VirtioPci {
         }
     }
 
-    fn write_queue(&self, inner: &mut TransportState, offset: u64, length: usize, value: u64) {
+    fn write_queue(&self, inner: &mut TransportState<'_>, offset: u64, length: usize, value: u64) {
         // The kernel would not notice a new vector or queue.
-        inner.reclaim(&self.core);
+        inner.reclaim();
         let half = value as u16;
+        let event_idx = inner.driver_features & 1 << VIRTIO_RING_F_EVENT_IDX != 0;
         let select = usize::from(inner.queue_select);
-        let Some(queue) = inner.queues.get_mut(select) else { return };
+        let Some(queue) = inner.queues_mut().nth(select) else { return };
         if (offset, length) == (0x1a, 2) {
             queue.vector = self.vector(half);
             return;
@@ -299,7 +300,6 @@ impl VirtioPci {
                 let _ = registers.try_set_size(half);
             }
             (0x1c, 2) if half == 1 => {
-                let event_idx = inner.driver_features & 1 << VIRTIO_RING_F_EVENT_IDX != 0;
                 registers.set_event_idx(event_idx);
                 registers.set_ready(true);
             }
@@ -315,13 +315,13 @@ impl VirtioPci {
         if wanted < self.msix.vectors() { wanted } else { super::queue::NO_VECTOR }
     }
 
-    fn write_status(&self, inner: &mut TransportState, new: u8) {
+    fn write_status(&self, inner: &mut TransportState<'_>, new: u8) {
         if inner.resetting {
             // The driver has to wait until it reads 0.
             return;
         }
         if new == 0 {
-            inner.reset(&self.core);
+            inner.reset();
             self.core.wake();
             return;
         }
@@ -338,7 +338,7 @@ impl VirtioPci {
     }
 
     /// Sets status bits, and activates the device if they start it.
-    fn add_status(&self, inner: &mut TransportState, bits: u8) {
+    fn add_status(&self, inner: &mut TransportState<'_>, bits: u8) {
         let was_started = inner.is_started();
         inner.status |= bits;
         if inner.is_started() && !was_started {
@@ -351,20 +351,17 @@ impl VirtioPci {
         driver_features & !self.features == 0 && driver_features & 1 << VIRTIO_F_VERSION_1 != 0
     }
 
-    fn activate(&self, inner: &mut TransportState) {
+    fn activate(&self, inner: &mut TransportState<'_>) {
         let broken = inner
-            .queues
-            .iter()
+            .queues()
             .filter(|queue| queue.ready())
             .find_map(|queue| queue.check(&self.core.memory).err());
         if let Some(violation) = broken {
-            inner.needs_reset(&self.core, &violation);
+            inner.needs_reset(&violation);
             return;
         }
-        inner.device.activate(inner.driver_features);
-        // The driver may have filled queues before it set DRIVER_OK.
-        inner.check_all_queues = true;
-        self.core.wake();
+        let features = inner.driver_features;
+        inner.activate(features);
     }
 
     /// The offset and length selected in `VIRTIO_PCI_CAP_PCI_CFG`. Only aligned accesses of 1, 2 or
@@ -380,7 +377,7 @@ impl VirtioPci {
     }
 }
 
-impl TransportState {
+impl TransportState<'_> {
     fn take_features(&mut self, word: u32) {
         if self.status & status::FEATURES_OK != 0 || self.is_started() {
             return;
@@ -500,7 +497,7 @@ impl PciFunction for VirtioPci {
         self.core.interrupt.update_pin();
         if self.core.interrupt.uses_pin() {
             // The kernel can only raise MSI-X vectors.
-            self.core.lock().reclaim(&self.core);
+            self.core.lock().reclaim();
         }
         if let Some((at, length)) = access
             && let Some(data) = data.get(..length)
@@ -519,7 +516,7 @@ impl PciFunction for VirtioPci {
 
     fn save(&self, slot: u32) -> Vec<StateSection> {
         let inner = self.core.lock();
-        let device_kind = inner.device.kind();
+        let device_kind = inner.device().kind();
         let interrupt = &self.core.interrupt;
         let function = state::section(kind::PCI_FUNCTION, slot, 1, |out| {
             self.config().save(out);
@@ -535,14 +532,14 @@ impl PciFunction for VirtioPci {
             out.u8(interrupt.isr.load(Ordering::SeqCst));
             out.u8(interrupt.generation.load(Ordering::SeqCst));
             out.u16(interrupt.config_vector.load(Ordering::SeqCst));
-            out.u8(inner.queues.len() as u8);
-            for queue in &inner.queues {
+            out.u8(inner.queues().count() as u8);
+            for queue in inner.queues() {
                 queue.save(out);
             }
         });
         let device =
             state::section(device_kind.section, slot, device_kind.section_version, |out| {
-                inner.device.save(out);
+                inner.device().save(out);
             });
         vec![function, transport, device]
     }
@@ -557,29 +554,24 @@ impl PciFunction for VirtioPci {
         fields.finish("pci function")?;
 
         let mut inner = self.core.lock();
-        inner.reset(&self.core);
+        inner.reset();
         let mut fields = state::fields(state::find(state, kind::VIRTIO, slot)?, 1)?;
         self.restore_transport(&mut inner, &mut fields)?;
         fields.finish("virtio transport")?;
 
-        let device_kind = inner.device.kind();
-        let section = state::find(state, device_kind.section, slot)?;
-        let mut fields = state::fields(section, device_kind.section_version)?;
         let features = inner.is_live().then_some(inner.driver_features);
-        inner.device.restore(section.version, &mut fields, features)?;
-        inner.restored = true;
-        fields.finish(device_kind.name)
+        inner.restore_device(state, slot, features)
     }
 }
 
 impl VirtioPci {
     fn restore_transport(
         &self,
-        inner: &mut TransportState,
+        inner: &mut TransportState<'_>,
         fields: &mut state::Decoder<'_>,
     ) -> Result<(), StateError> {
         let number = fields.u16("virtio device")?;
-        let mine = inner.device.kind().number;
+        let mine = inner.device().kind().number;
         if number != mine {
             return Err(StateError::value("virtio device", number, mine.to_string()));
         }
@@ -604,11 +596,11 @@ impl VirtioPci {
         interrupt.generation.store(fields.u8("virtio generation")?, Ordering::SeqCst);
         interrupt.config_vector.store(fields.u16("virtio config_vector")?, Ordering::SeqCst);
         let queues = usize::from(fields.u8("virtio queues")?);
-        if queues != inner.queues.len() {
-            let accepted = inner.queues.len().to_string();
+        if queues != inner.queues().count() {
+            let accepted = inner.queues().count().to_string();
             return Err(StateError::value("virtio queues", queues, accepted));
         }
-        for queue in &mut inner.queues {
+        for queue in inner.queues_mut() {
             queue.restore(fields)?;
         }
         Ok(())

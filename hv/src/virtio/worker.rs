@@ -1,4 +1,4 @@
-//! A thread that serves one device.
+//! A thread that serves one shard of a device.
 
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
@@ -10,7 +10,7 @@ use drover_vmm_api::lease::{Deadline, RECHECK_INTERVAL};
 use vmm_sys_util::epoll::{ControlOperation, Epoll, EpollEvent, EventSet};
 use vmm_sys_util::timerfd::TimerFd;
 
-use super::core::{Core, TransportState};
+use super::core::{Core, Shard};
 use super::{Event, TurnEnd};
 use crate::jail::{ThreadKind, restrict};
 
@@ -21,17 +21,14 @@ const TIMER: u64 = BACKEND + 2;
 const ALL_QUEUES: u64 = BACKEND + 3;
 /// Maximum events per `epoll_wait` call.
 const EVENTS_MAX: usize = 8;
+/// The longest that a worker polls before it sleeps. QEMU's I/O threads have the same default.
+const POLL_MAX: Duration = Duration::from_micros(32);
 
-/// Starts one of `count` workers; it ends with [`Core::end`].
-pub(super) fn spawn(
-    core: Arc<Core>,
-    name: &str,
-    index: usize,
-    count: usize,
-) -> io::Result<JoinHandle<()>> {
+/// Starts a shard's worker; it ends with [`Core::end`].
+pub(super) fn spawn(core: Arc<Core>, name: &str, index: usize) -> io::Result<JoinHandle<()>> {
     let epoll = Epoll::new()?;
-    let kicks = core.kicks.iter().zip(0..).chain([(&core.kick_all, ALL_QUEUES)]);
-    for (kick, token) in kicks.skip(index).step_by(count).chain([(&core.wake, WAKE)]) {
+    let kicks = core.kicks_of(index).iter().zip(0..).chain([(&core.kick_all, ALL_QUEUES)]);
+    for (kick, token) in kicks.chain([(&core.wake, WAKE)]) {
         epoll.ctl(ControlOperation::Add, kick.as_raw_fd(), edges(token))?;
     }
     // Use a timerfd because epoll's timeout has a resolution of 1 ms, while a rate limit may allow
@@ -51,6 +48,8 @@ pub(super) fn spawn(
             backend_due: false,
             watched_fd: None,
             deadline: None,
+            is_busy: None,
+            was_short: [false; 2],
         };
         if let Err(error) = worker.run() {
             tracing::error!(%error, "a virtio device's worker thread failed: the device has stopped");
@@ -84,6 +83,10 @@ struct Worker {
     /// The backend's descriptor while epoll watches it.
     watched_fd: Option<RawFd>,
     deadline: Option<Instant>,
+    /// See [`VirtioDevice::is_busy`](super::VirtioDevice::is_busy).
+    is_busy: Option<bool>,
+    /// Whether the last wait of the idle device, and that of the busy one, was worth polling for.
+    was_short: [bool; 2],
 }
 
 impl Worker {
@@ -91,41 +94,48 @@ impl Worker {
         let core = Arc::clone(&self.core);
         loop {
             self.wait()?;
-            let Some(mut inner) = core.enter() else { return Ok(()) };
-            self.handle_events(&core, &mut inner)?;
-            let work = inner.device.take_deferred_work(self.index);
-            drop(inner);
-            if let Some(work) = work {
+            let Some(mut shard) = core.enter(self.index) else { return Ok(()) };
+            self.handle_events(&core, &mut shard)?;
+            if let Some(work) = shard.device.take_deferred_work() {
+                drop(shard);
                 work();
                 // Its results go to the driver before the next call of epoll_wait.
                 self.backend_due = true;
-                let Some(mut inner) = core.enter() else { return Ok(()) };
-                self.handle_events(&core, &mut inner)?;
+                let Some(entered) = core.enter(self.index) else { return Ok(()) };
+                shard = entered;
+                self.handle_events(&core, &mut shard)?;
+            }
+            let concerns_device = shard.violation.is_some() || shard.registers.resetting;
+            drop(shard);
+            if concerns_device {
+                let mut all = core.lock();
+                if all.resetting {
+                    all.reset();
+                    self.deadline = all.shards.iter().filter_map(|it| it.device.deadline()).min();
+                }
             }
             self.set_timer()?;
         }
     }
 
-    fn handle_events(&mut self, core: &Core, inner: &mut TransportState) -> io::Result<()> {
-        if std::mem::take(&mut inner.check_all_queues) {
-            self.queues = (1 << core.kicks.len()) - 1;
+    fn handle_events(&mut self, core: &Core, shard: &mut Shard) -> io::Result<()> {
+        if std::mem::take(&mut shard.check_all_queues) {
+            self.queues = (1 << shard.queues.len()) - 1;
         }
-        if inner.is_live() {
-            self.run_device(core, inner);
+        if shard.is_live() {
+            self.run_device(core, shard);
         }
-        if inner.is_live() && inner.may_delegate {
-            let (device, mut turn) = inner.split(core, Instant::now());
-            device.delegate(&mut turn, &core.kicks);
-        } else if !inner.is_live() {
-            inner.reclaim(core);
+        if shard.is_live() && shard.registers.may_delegate {
+            let (device, mut turn) = shard.split(core, Instant::now());
+            device.delegate(&mut turn);
+        } else if !shard.is_live() {
+            shard.reclaim(core);
             (self.queues, self.backend_due) = (0, false);
         }
-        if inner.resetting {
-            inner.reset(core);
-        }
-        self.watch_queues(core, inner.device.delegated())?;
-        self.watch_backend(inner)?;
-        self.deadline = if inner.needs_worker() { inner.device.deadline() } else { None };
+        self.is_busy = shard.device.is_busy();
+        self.watch_queues(core, shard.device.delegated())?;
+        self.watch_backend(shard)?;
+        self.deadline = if shard.needs_worker() { shard.device.deadline() } else { None };
         if self.delegated != 0 && core.lease.has_file() {
             // The kernel does not know the lease, so wake up in time to reclaim the queues.
             let left = core.lease.deadline().since(Deadline::now()).min(RECHECK_INTERVAL);
@@ -135,36 +145,44 @@ impl Worker {
     }
 
     /// Gives the device one turn for each event that is due.
-    fn run_device(&mut self, core: &Core, inner: &mut TransportState) {
+    fn run_device(&mut self, core: &Core, shard: &mut Shard) {
         let now = Instant::now();
         if self.deadline.is_some_and(|deadline| deadline <= now)
-            && inner.turn(core, self.index, Event::Timer, now) == TurnEnd::More
+            && shard.turn(core, Event::Timer, now) == TurnEnd::More
         {
             self.backend_due = true;
         }
-        for queue in 0..core.kicks.len() {
+        for queue in 0..shard.queues.len() {
             let bit = 1 << queue;
-            if self.queues & bit != 0
-                && inner.turn(core, self.index, Event::Queue(queue), now) == TurnEnd::Idle
+            if self.queues & bit != 0 && shard.turn(core, Event::Queue(queue), now) == TurnEnd::Idle
             {
                 self.queues &= !bit;
             }
         }
         if self.backend_due {
-            self.backend_due = inner.turn(core, self.index, Event::Backend, now) == TurnEnd::More;
+            self.backend_due = shard.turn(core, Event::Backend, now) == TurnEnd::More;
         }
     }
 
     fn wait(&mut self) -> io::Result<()> {
         let mut events = [EpollEvent::default(); EVENTS_MAX];
-        let timeout_ms = if self.queues != 0 || self.backend_due { 0 } else { -1 };
+        let has_work = self.queues != 0 || self.backend_due;
+        let state = self.is_busy.filter(|_| !has_work);
+        let state = state.map(|is_busy| (usize::from(is_busy), Instant::now()));
         let count = loop {
-            match self.epoll.wait(timeout_ms, &mut events) {
+            let polls =
+                state.is_some_and(|(at, began)| self.was_short[at] && began.elapsed() < POLL_MAX);
+            match self.epoll.wait(if has_work || polls { 0 } else { -1 }, &mut events) {
+                // Other threads of an overcommitted host come first.
+                Ok(0) if polls => std::thread::yield_now(),
                 // io_uring interrupts the thread to run its own task work.
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 result => break result?,
             }
         };
+        if let Some((at, began)) = state {
+            self.was_short[at] = began.elapsed() < POLL_MAX;
+        }
         for event in &events[..count] {
             match event.data() {
                 BACKEND => self.backend_due = true,
@@ -173,7 +191,7 @@ impl Worker {
                     self.timer.wait()?;
                     self.armed = None;
                 }
-                ALL_QUEUES => self.queues = (1 << self.core.kicks.len()) - 1,
+                ALL_QUEUES => self.queues = (1 << self.core.kicks_of(self.index).len()) - 1,
                 queue => self.queues |= 1 << queue,
             }
         }
@@ -210,9 +228,9 @@ impl Worker {
 
     /// Makes epoll watch the backend only while the device can handle its events. The descriptor is
     /// removed rather than left without events, as a broken one reports its error in any case.
-    fn watch_backend(&mut self, inner: &TransportState) -> io::Result<()> {
-        let wanted = inner.needs_worker() && inner.device.wants_backend_event();
-        match (self.watched_fd, inner.device.backend_fd(self.index)) {
+    fn watch_backend(&mut self, shard: &Shard) -> io::Result<()> {
+        let wanted = shard.needs_worker() && shard.device.wants_backend_event();
+        match (self.watched_fd, shard.device.backend_fd()) {
             (None, Some(fd)) if wanted => {
                 watch(&self.epoll, fd, BACKEND)?;
                 self.watched_fd = Some(fd);

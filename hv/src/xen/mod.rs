@@ -41,7 +41,9 @@ pub(crate) use block::BlockRing;
 pub(crate) use caller::CallerMemory;
 use caller::{u16_at, u32_at, u64_at};
 use devices::NOTES_PAGES;
-pub(crate) use devices::{Class, Connection, Device, DiskOffer, GuestRing, Removal, Step, notes};
+pub(crate) use devices::{
+    Class, Connection, DISK_RINGS_MAX, Device, DiskOffer, GuestRing, Removal, Step, notes,
+};
 pub(crate) use events::PORTS;
 use events::{Port, Ports};
 pub(crate) use grants::GrantTable;

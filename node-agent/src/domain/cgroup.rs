@@ -28,7 +28,7 @@ const EARLIER: &str = "earlier";
 /// Allowance for the page cache, which counts towards the limit. A small guest may have large
 /// disks.
 const MEMORY_HEADROOM_BYTES: u64 = 1 << 30;
-/// A VMM has one thread per vCPU and device, plus up to 16 kernel io_uring workers per disk.
+/// A VMM has one thread per vCPU and device, and up to 18 per disk queue, mostly io_uring workers.
 const THREADS_MAX: u64 = 2048;
 
 /// `cpu.weight` per vCPU. Equals the kernel's default, which the agent runs with. The maximum

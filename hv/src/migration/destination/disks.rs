@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
-use super::super::MigrationError;
 use super::super::wire::{DATA_BYTES_MAX, Extent};
+use super::super::{MigrationError, parallel};
 use crate::migratable::{MigratableDisk, MigratableVm};
 use crate::virtio::blk::tracker::{BLOCK_BYTES, BlockSet};
 use crate::virtio::blk::{DirectIo, Volume};
@@ -114,7 +114,7 @@ impl DestinationDisks {
     /// Writes the extents of a message. `data` is the concatenated content of the non-zero extents.
     pub(super) fn write(&self, extents: &[Extent], mut data: &[u8]) -> Result<(), MigrationError> {
         let targets = self.targets.read();
-        let mut unsynced = 0;
+        let (mut unsynced, mut writes) = (0, Vec::with_capacity(extents.len()));
         for extent in extents {
             let index = extent.disk as usize;
             let target = targets.get(index).and_then(Option::as_ref);
@@ -123,16 +123,18 @@ impl DestinationDisks {
                 let what = format!("{extent:?} is outside the disks being copied");
                 return Err(MigrationError::Protocol(what));
             };
-            let written = if extent.zero {
-                target.clear(extent.offset, extent.bytes)
-            } else {
-                let (now, later) = data.split_at(extent.bytes as usize);
-                data = later;
-                target.write(now, extent.offset)
-            };
-            written.map_err(MigrationError::disk(index, "writing the volume"))?;
-            unsynced += if extent.zero { 1 } else { extent.bytes };
+            let (now, later) = data.split_at(if extent.zero { 0 } else { extent.bytes as usize });
+            data = later;
+            writes.push((target, extent, now));
+            unsynced += now.len().max(1) as u64;
         }
+        parallel::try_each(writes, |(target, extent, data)| {
+            let written = match extent.zero {
+                true => target.clear(extent.offset, extent.bytes),
+                false => target.write(data, extent.offset),
+            };
+            written.map_err(MigrationError::disk(extent.disk as usize, "writing the volume"))
+        })?;
         drop(targets);
         let before = self.unsynced.fetch_add(unsynced, Ordering::SeqCst);
         if before + unsynced >= UNSYNCED_BYTES_MAX { self.sync() } else { Ok(()) }

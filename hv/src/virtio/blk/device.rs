@@ -13,16 +13,15 @@ use virtio_bindings::virtio_blk::{
 };
 use vm_memory::Bytes;
 
+use super::admission::Admission;
 use super::backend::{
     self, Backend, Buffers, Completion, FinishedJob, Job, Operation, wait_readable,
 };
 use super::health::IoFailure;
-use super::limits::{Cost, Throttle};
+use super::limits::Cost;
 use super::moderation::Moderation;
-use super::overlap::ChangesInFlight;
 use super::requests::{
-    DISCARD_SECTORS_MAX, ID_BYTES, RANGES_MAX, Request, Rules, Span, Status, ZERO_SECTORS_MAX,
-    parse,
+    DISCARD_SECTORS_MAX, ID_BYTES, RANGES_MAX, Request, Rules, Status, ZERO_SECTORS_MAX, parse,
 };
 use super::volume::{SECTOR_BYTES, Volume, VolumeError};
 use crate::memory::GuestMemory;
@@ -34,10 +33,7 @@ use crate::virtio::{
     VirtioDevice,
 };
 
-/// Maximum number of queues. Additional vCPUs share them.
-pub(super) const QUEUES_MAX: usize = 4;
 const QUEUE_SIZE: u16 = 256;
-const QUEUE_SIZES: [u16; QUEUES_MAX] = [QUEUE_SIZE; QUEUES_MAX];
 /// Maximum number of data buffers of one request: all but its header and its status.
 const SEGMENTS_MAX: u32 = QUEUE_SIZE as u32 - 2;
 /// Maximum requests and bytes started per turn. Both are bounded because cached data is copied
@@ -47,42 +43,39 @@ const TURN_BYTES_MAX: u64 = 16 << 20;
 /// Submission batch size, so that the driver gets the first completions while later requests are
 /// still being copied.
 const SUBMIT_BYTES: u64 = 256 << 10;
-/// Limit on in-flight bytes, which a pause or reset must wait for. The last request started may
-/// exceed it.
+/// With direct I/O, batches begin at this size and double the requests in flight, so that an idle
+/// disk does not wait until the whole queue has been read.
+const SUBMIT_REQUESTS_MIN: u16 = 4;
+/// Limit on in-flight bytes, which a pause or reset must wait for. Each queue has an equal share,
+/// which its last request may exceed.
 pub(super) const IN_FLIGHT_BYTES_MAX: u64 = 256 << 20;
 /// Delay before resubmitting requests that io_uring could not accept.
 const RETRY: Duration = Duration::from_millis(10);
-/// Delay before retrying a write that a disk copy has throttled.
-const HELD_RETRY: Duration = Duration::from_millis(5);
-/// Maximum errors logged per volume over the machine's lifetime, so that a guest cannot flood the
+/// Maximum errors logged per queue over the machine's lifetime, so that a guest cannot flood the
 /// log.
 const ERRORS_LOGGED_MAX: u32 = 8;
 
-/// A virtio block device.
+/// One queue of a virtio block device. The first also describes the device.
 pub struct Blk {
     // Declared, and so dropped, before the memory that its jobs point into.
-    /// One for each worker thread. A request uses the backend of the worker that began it.
-    backends: Vec<Box<dyn Backend>>,
+    backend: Box<dyn Backend>,
+    /// The other queues, until the transport takes them.
+    others: Vec<Box<dyn VirtioDevice>>,
     memory: GuestMemory,
     volume: Arc<Volume>,
     /// The logical sector size that the guest sees. The volume emulates it if the host's is larger.
     block_bytes: u32,
     topology: Option<DiskTopology>,
     serial: [u8; ID_BYTES],
-    queues: usize,
+    queue_sizes: Vec<u16>,
     features: u64,
-    /// How many requests are in flight, by queue.
-    in_flight: [u16; QUEUES_MAX],
-    /// Bytes of all requests in flight.
+    in_flight: u16,
     bytes_in_flight: u64,
-    /// Queues to handle again once the bytes in flight are below their limit, one bit each.
-    blocked_queues: u8,
-    changes: ChangesInFlight,
-    /// Queues whose next write is held back, one bit each, and when to try them again.
-    held_queues: Option<(u8, Instant)>,
-    /// The time of the next attempt after an incomplete submission, by backend.
-    retries: [Option<Instant>; QUEUES_MAX],
-    throttle: Throttle,
+    /// The queue may have requests for which no notification will come.
+    is_pending: bool,
+    /// The time of the next attempt after an incomplete submission.
+    retry: Option<Instant>,
+    admission: Admission,
     moderation: Moderation,
     segments: Vec<Segment>,
     done: Vec<FinishedJob>,
@@ -97,7 +90,7 @@ impl std::fmt::Debug for Blk {
 }
 
 impl Blk {
-    /// A device with this volume for a guest with this memory and number of vCPUs. `serial` is cut
+    /// A device with this volume and number of queues, for a guest with this memory. `serial` is cut
     /// to 20 bytes.
     ///
     /// # Errors
@@ -105,48 +98,49 @@ impl Blk {
     pub fn new(
         volume: Arc<Volume>,
         serial: &str,
-        vcpus: u32,
+        queues: u32,
         memory: GuestMemory,
     ) -> io::Result<Self> {
-        let queues = (vcpus as usize).clamp(1, QUEUES_MAX);
-        let jobs_max = queues as u32 * u32::from(QUEUE_SIZE);
-        let backends = backend::best(&volume, queues, jobs_max)?;
-        Ok(Self::with_backends(backends, volume, serial, queues, memory))
+        let backends = (0..queues.max(1)).map(|_| backend::best(&volume, QUEUE_SIZE.into()));
+        Ok(Self::with_backends(backends.collect::<io::Result<_>>()?, volume, serial, memory))
     }
 
+    /// A device with a queue for each backend.
     pub(super) fn with_backends(
         backends: Vec<Box<dyn Backend>>,
         volume: Arc<Volume>,
         serial: &str,
-        queues: usize,
         memory: GuestMemory,
     ) -> Self {
         let mut id = [0; ID_BYTES];
         for (to, from) in id.iter_mut().zip(serial.bytes()) {
             *to = from;
         }
-        Self {
-            backends,
-            memory,
-            changes: ChangesInFlight::new(volume.alignment()),
-            volume,
+        let queue_sizes = vec![QUEUE_SIZE; backends.len()];
+        let parts = backends.into_iter().zip(Admission::for_queues(&volume));
+        let mut queues = parts.map(|(backend, admission)| Self {
+            backend,
+            others: Vec::new(),
+            memory: memory.clone(),
+            volume: Arc::clone(&volume),
             topology: None,
             block_bytes: SECTOR_BYTES as u32,
             serial: id,
-            queues,
+            queue_sizes: queue_sizes.clone(),
             features: 0,
-            in_flight: [0; QUEUES_MAX],
+            in_flight: 0,
             bytes_in_flight: 0,
-            blocked_queues: 0,
-            held_queues: None,
-            retries: [None; QUEUES_MAX],
-            throttle: Throttle::default(),
+            is_pending: false,
+            retry: None,
+            admission,
             moderation: Moderation::default(),
             segments: Vec::new(),
             done: Vec::new(),
             errors: 0,
             io_failure: None,
-        }
+        });
+        let Some(first) = queues.next() else { unreachable!("a device has a queue") };
+        Self { others: queues.map(|queue| Box::new(queue) as _).collect(), ..first }
     }
 
     /// Gives the guest the volume's own sector size, as machine version 1 does.
@@ -164,7 +158,7 @@ impl Blk {
 
     /// Sets the rate limits.
     pub fn set_limits(&mut self, limits: DiskLimits, now: Instant) {
-        self.throttle.set(limits, now);
+        self.admission.set_limits(limits, now);
     }
 
     /// Re-reads the volume's size and notifies the guest if it has grown. Returns the old and new
@@ -201,127 +195,67 @@ impl Blk {
         }
     }
 
-    /// Begins the requests in a queue, as many as a turn allows.
-    fn begin_requests(&mut self, turn: &mut Turn<'_>, index: usize) -> Result<TurnEnd, Violation> {
-        let result = self.take_requests(turn, index);
-        // Submit the requests already started, even after an error.
-        self.submit_and_finish(turn)?;
-        result
+    /// Whether the queue has used up its share of the bytes in flight.
+    fn is_full(&self) -> bool {
+        self.bytes_in_flight * self.queue_sizes.len() as u64 >= IN_FLIGHT_BYTES_MAX
     }
 
     /// Submits the requests that began, and completes those that are done already: mostly reads and
     /// writes of the page cache.
     fn submit_and_finish(&mut self, turn: &mut Turn<'_>) -> Result<(), Violation> {
-        self.submit(turn.worker, turn.now);
-        self.finish(turn.worker, Some(&mut *turn))?;
-        if self.retries[turn.worker].is_none() {
+        self.submit(turn.now);
+        self.finish(Some(&mut *turn))?;
+        if self.retry.is_none() {
             // Resubmit the remainder of short transfers.
-            self.submit(turn.worker, turn.now);
+            self.submit(turn.now);
         }
         Ok(())
     }
 
-    fn take_requests(&mut self, turn: &mut Turn<'_>, index: usize) -> Result<TurnEnd, Violation> {
-        let rules = self.rules(&turn.queues[index]);
-        let (mut bytes, mut submitted) = (0, 0);
-        turn.queues[index].disable_kicks(turn.memory)?;
+    /// Begins as many requests as a turn allows. Returns whether the queue is still pending.
+    fn take_requests(&mut self, turn: &mut Turn<'_>) -> Result<bool, Violation> {
+        let rules = self.rules(&turn.queues[0]);
+        let (mut bytes, mut submitted, mut at_disk) = (0, 0, self.in_flight);
+        turn.queues[0].disable_kicks(turn.memory)?;
         for _ in 0..TURN_REQUESTS_MAX {
-            if self.bytes_in_flight >= IN_FLIGHT_BYTES_MAX {
-                // The queue is handled again when some of them have completed.
-                self.blocked_queues |= 1 << index;
-                self.throttle.stop_waiting(index, turn.now);
-                return Ok(TurnEnd::Idle);
+            if self.is_full() {
+                self.admission.stop_waiting(turn);
+                break;
             }
-            let queue = &mut turn.queues[index];
+            let queue = &mut turn.queues[0];
             let Some(head) = queue.pop(turn.memory, &mut self.segments)? else {
-                if self.backends[turn.worker].has_deferred_work() {
-                    // The worker handles the queue again right after the deferred work. Until then
-                    // a notification would only cost the guest an exit.
-                    self.throttle.stop_waiting(index, turn.now);
-                    return Ok(TurnEnd::More);
-                }
-                if !self.moderation.polls(index, self.in_flight[index], turn.now)
+                // The worker handles the queue again right after deferred work. Until then a
+                // notification would only cost the guest an exit.
+                let is_pending = self.backend.has_deferred_work();
+                if !is_pending
+                    && !self.moderation.polls(turn.now)
                     && queue.enable_kicks(turn.memory)?
                 {
                     continue;
                 }
-                self.throttle.stop_waiting(index, turn.now);
-                return Ok(TurnEnd::Idle);
+                self.admission.stop_waiting(turn);
+                return Ok(is_pending);
             };
-            if self.in_flight[index] >= queue.size() {
+            if self.in_flight >= queue.size() {
                 let what = "was added while the maximum number of requests was in flight";
-                return Err(Violation::Shape { queue: index, head, what });
+                return Err(Violation::Shape { queue: self.admission.queue(), head, what });
             }
-            let Some(begun) = self.begin(turn, index, head, &rules)? else {
-                // The queue is handled again when the rate limit or the disk copy allows it.
-                turn.queues[index].rewind(1);
-                return Ok(TurnEnd::Idle);
+            let Some(begun) = self.begin(turn, head, &rules)? else {
+                turn.queues[0].rewind(1);
+                return Ok(false);
             };
             bytes += begun;
             if bytes > TURN_BYTES_MAX {
                 break;
             }
-            if bytes - submitted >= SUBMIT_BYTES {
+            let is_batch_due = self.volume.is_uncached()
+                && self.in_flight - at_disk >= at_disk.max(SUBMIT_REQUESTS_MIN);
+            if is_batch_due || bytes - submitted >= SUBMIT_BYTES {
                 self.submit_and_finish(turn)?;
-                submitted = bytes;
+                (submitted, at_disk) = (bytes, self.in_flight);
             }
         }
-        Ok(TurnEnd::More)
-    }
-
-    /// Processes the next rate-limited queue, if it is due.
-    fn begin_rate_limited(&mut self, turn: &mut Turn<'_>) -> Result<(), Violation> {
-        if let Some(index) = self.throttle.due(turn.now)
-            && self.begin_requests(turn, index)? == TurnEnd::More
-        {
-            self.throttle.retry_first(turn.now);
-            if self.backends[turn.worker].has_deferred_work() {
-                // The queue may be empty and no longer throttled, with its notifications still off.
-                self.blocked_queues |= 1 << index;
-            }
-        }
-        Ok(())
-    }
-
-    /// Handles the throttled queues, when few enough bytes are in flight again.
-    fn resume_blocked_queues(&mut self, turn: &mut Turn<'_>) -> Result<(), Violation> {
-        if !self.can_resume_queues() {
-            return Ok(());
-        }
-        let blocked_queues = std::mem::take(&mut self.blocked_queues);
-        for index in (0..self.queues).filter(|index| blocked_queues & 1 << index != 0) {
-            if self.begin_requests(turn, index)? == TurnEnd::More {
-                self.blocked_queues |= 1 << index;
-            }
-        }
-        Ok(())
-    }
-
-    /// Begins the new requests of those of `queues` whose notifications are off.
-    fn poll_queues(&mut self, turn: &mut Turn<'_>, queues: u8) -> Result<(), Violation> {
-        let polled = self.moderation.take_polled(queues);
-        for index in (0..self.queues).filter(|index| polled & 1 << index != 0) {
-            if self.begin_requests(turn, index)? == TurnEnd::More {
-                self.blocked_queues |= 1 << index;
-            }
-        }
-        Ok(())
-    }
-
-    /// Sends delayed interrupts and turns notifications on again, if that is due.
-    fn flush_moderation(&mut self, turn: &mut Turn<'_>) -> Result<(), Violation> {
-        if !self.moderation.begin_flush(turn.now) {
-            return Ok(());
-        }
-        let result = self.poll_queues(turn, u8::MAX);
-        let result = result.and_then(|()| self.finish(turn.worker, Some(turn)));
-        self.moderation.end_flush();
-        result
-    }
-
-    /// Whether there are throttled queues that may continue.
-    fn can_resume_queues(&self) -> bool {
-        self.blocked_queues != 0 && self.bytes_in_flight < IN_FLIGHT_BYTES_MAX
+        Ok(true)
     }
 
     /// Begins the request whose buffers are in `segments`, or completes it directly. Returns how
@@ -329,27 +263,24 @@ impl Blk {
     fn begin(
         &mut self,
         turn: &mut Turn<'_>,
-        index: usize,
         head: u16,
         rules: &Rules,
     ) -> Result<Option<u64>, Violation> {
         let parsed = parse(turn.memory, &self.segments, rules)
-            .map_err(|what| Violation::Shape { queue: index, head, what })?;
-        if parsed.request.as_ref().is_ok_and(|request| self.hold_back(request, index, turn.now)) {
-            return Ok(None);
-        }
-        let cost = parsed.request.as_ref().map_or_else(|_| Cost::default(), Cost::of);
-        if !self.throttle.take(index, cost, turn.now) {
+            .map_err(|what| Violation::Shape { queue: self.admission.queue(), head, what })?;
+        let request = parsed.request.as_ref();
+        let (cost, changes) = request.map(|it| (Cost::of(it), it.changes())).unwrap_or_default();
+        if !self.admission.begin(turn, cost, &changes) {
             return Ok(None);
         }
         let mut completion = Completion {
-            queue: index,
+            began: turn.now,
             head,
             status: parsed.status,
             writable_bytes: parsed.writable_bytes,
             response_bytes: 0,
             moved_bytes: 0,
-            changes: Vec::new(),
+            changes,
             written: Vec::new(),
         };
         let durable = !self.has(VIRTIO_BLK_F_FLUSH);
@@ -371,6 +302,7 @@ impl Blk {
             }
             Ok(Request::Write { offset, data }) => {
                 let Some(buffers) = buffers(turn.memory, &data) else {
+                    self.admission.end(&completion.changes);
                     return complete_request(turn, &completion, Status::IoError).map(|()| Some(0));
                 };
                 let bytes = data.iter().map(|segment| u64::from(segment.len)).sum();
@@ -387,33 +319,16 @@ impl Blk {
         if operation.is_empty() {
             return complete_request(turn, &completion, Status::Ok).map(|()| Some(0));
         }
-        self.in_flight[index] += 1;
+        self.in_flight += 1;
         self.bytes_in_flight += bytes;
         completion.moved_bytes = bytes;
-        completion.changes = operation.changes();
-        self.changes.begin(&completion.changes);
-        self.volume.tracker().mark_all(&completion.changes);
+        if operation.is_transfer() {
+            self.moderation.begin_transfer();
+        }
         // SAFETY: `buffers` made the pointers from slices of guest memory. `self.memory` keeps it
         // mapped for longer than the backend exists; nothing here holds a reference into it.
-        unsafe { self.backends[turn.worker].start(Job { operation, completion }) };
+        unsafe { self.backend.start(Job { operation, completion }) };
         Ok(Some(bytes))
-    }
-
-    /// Whether a request must wait, because a disk copy has fallen behind or because it conflicts
-    /// with one in flight. Its queue is then tried again shortly.
-    fn hold_back(&mut self, request: &Request, index: usize, now: Instant) -> bool {
-        let is_change = matches!(
-            request,
-            Request::Write { .. } | Request::Discard(_) | Request::WriteZeroes(_)
-        );
-        if !is_change
-            || !(self.volume.tracker().is_at_limit(now) || self.changes.conflict_with(request))
-        {
-            return false;
-        }
-        self.held_queues.get_or_insert_with(|| (0, now + HELD_RETRY)).0 |= 1 << index;
-        self.throttle.stop_waiting(index, now);
-        true
     }
 
     /// Writes the serial number into these buffers, as much of it as fits.
@@ -429,42 +344,39 @@ impl Blk {
         Status::Ok
     }
 
-    fn submit(&mut self, worker: usize, now: Instant) {
+    fn submit(&mut self, now: Instant) {
         // The lease may have expired during the turn.
-        let all = !self.volume.lease().is_expired() && self.backends[worker].submit();
-        self.retries[worker] = (!all).then(|| now + RETRY);
+        let all = !self.volume.lease().is_expired() && self.backend.submit();
+        self.retry = (!all).then(|| now + RETRY);
     }
 
     /// Completes the requests that are done. Without a `turn` their results are dropped.
-    fn finish(&mut self, worker: usize, mut turn: Option<&mut Turn<'_>>) -> Result<(), Violation> {
+    fn finish(&mut self, mut turn: Option<&mut Turn<'_>>) -> Result<(), Violation> {
         let mut done = std::mem::take(&mut self.done);
-        self.backends[worker].finished(&mut done);
+        self.backend.finished(&mut done);
         let mut result = Ok(());
         for FinishedJob { job, result: outcome } in done.drain(..) {
             let Job { operation, completion } = job;
-            // Mark the blocks a second time (see `tracker`), even on error: part of the write may
-            // have succeeded.
-            self.volume.tracker().mark_all(&completion.changes);
-            self.changes.end(&completion.changes);
+            self.admission.end(&completion.changes);
             let status = self.status(&operation, outcome);
             // The kernel wrote guest memory directly; even a failed read may have written some.
             mark_written(&self.memory, completion.written.iter(), usize::MAX);
-            self.in_flight[completion.queue] -= 1;
-            self.moderation.count_completion(completion.queue);
+            self.in_flight -= 1;
+            if operation.is_transfer() {
+                let now = turn.as_ref().map_or(completion.began, |turn| turn.now);
+                self.moderation.end_transfer(now.saturating_duration_since(completion.began));
+            }
             self.bytes_in_flight -= completion.moved_bytes;
             if let (Some(turn), true) = (&mut turn, result.is_ok()) {
                 result = complete_request(turn, &completion, status);
             }
         }
         self.done = done;
-        if let (Some(turn), Ok(())) = (turn, &result) {
-            for (index, queue) in turn.queues.iter_mut().enumerate() {
-                if !self.moderation.delays_interrupt(index, self.in_flight[index], turn.now)
-                    && queue.ready()
-                {
-                    queue.notify(turn.memory, turn.interrupt)?;
-                }
-            }
+        if let (Some(turn), Ok(())) = (turn, &result)
+            && !self.moderation.delays_interrupt(turn.now)
+            && turn.queues[0].ready()
+        {
+            turn.queues[0].notify(turn.memory, turn.interrupt)?;
         }
         result
     }
@@ -493,38 +405,25 @@ impl Blk {
         mut turn: Option<&mut Turn<'_>>,
         deadline: Instant,
     ) -> Result<usize, Violation> {
-        let mut in_flight = 0;
-        for worker in 0..self.backends.len() {
-            in_flight += self.drain_backend(worker, turn.as_deref_mut(), deadline)?;
-        }
-        Ok(in_flight)
-    }
-
-    fn drain_backend(
-        &mut self,
-        worker: usize,
-        mut turn: Option<&mut Turn<'_>>,
-        deadline: Instant,
-    ) -> Result<usize, Violation> {
-        self.backends[worker].reclaim_deferred_work();
-        while self.backends[worker].in_flight() > 0 {
+        self.backend.reclaim_deferred_work();
+        while self.backend.in_flight() > 0 {
             let now = Instant::now();
-            self.submit(worker, now);
-            self.finish(worker, turn.as_deref_mut())?;
-            if self.retries[worker].is_none() {
+            self.submit(now);
+            self.finish(turn.as_deref_mut())?;
+            if self.retry.is_none() {
                 // Resubmit short transfers, and the ring's poll for the helper thread.
-                self.submit(worker, now);
+                self.submit(now);
             }
-            let backend = &self.backends[worker];
+            let backend = &self.backend;
             if backend.in_flight() > 0 {
                 if now >= deadline {
                     return Ok(backend.in_flight());
                 }
-                let until = self.retries[worker].map_or(deadline, |retry| retry.min(deadline));
+                let until = self.retry.map_or(deadline, |retry| retry.min(deadline));
                 wait_readable(backend.fd(), until.saturating_duration_since(now));
             }
         }
-        self.retries[worker] = None;
+        self.retry = None;
         Ok(0)
     }
 }
@@ -540,18 +439,8 @@ impl Operation {
         }
     }
 
-    /// The byte ranges of the volume that it changes.
-    fn changes(&self) -> Vec<Span> {
-        match self {
-            Self::Write { offset, buffers, .. } => {
-                vec![Span { offset: *offset, bytes: buffers.bytes(), unmap: false }]
-            }
-            Self::Discard { spans, .. } => {
-                spans.iter().map(|span| Span { unmap: true, ..*span }).collect()
-            }
-            Self::Zero { spans, .. } => spans.clone(),
-            Self::Read { .. } | Self::Flush => Vec::new(),
-        }
+    fn is_transfer(&self) -> bool {
+        matches!(self, Self::Read { .. } | Self::Write { .. })
     }
 
     /// Whether it is a request for 0 bytes.
@@ -584,7 +473,7 @@ fn complete_request(
     let response_bytes = if status == Status::Ok { completion.response_bytes } else { 0 };
     let written = response_bytes + u64::from(response_bytes == completion.writable_bytes);
     let written = u32::try_from(written).unwrap_or(u32::MAX);
-    turn.queues[completion.queue].complete(turn.memory, completion.head, written)
+    turn.queues[0].complete(turn.memory, completion.head, written)
 }
 
 impl VirtioDevice for Blk {
@@ -599,8 +488,8 @@ impl VirtioDevice for Blk {
         }
     }
 
-    fn queue_sizes(&self) -> &'static [u16] {
-        &QUEUE_SIZES[..self.queues]
+    fn queue_sizes(&self) -> &[u16] {
+        &self.queue_sizes
     }
 
     fn features(&self) -> u64 {
@@ -633,7 +522,7 @@ impl VirtioDevice for Blk {
         out.u16(blocks as u16);
         out.u32(0);
         out.u16(0);
-        out.u16(self.queues as u16);
+        out.u16(self.queue_sizes.len() as u16);
         if !self.volume.is_read_only() {
             out.u32(DISCARD_SECTORS_MAX);
             out.u32(RANGES_MAX as u32);
@@ -650,59 +539,46 @@ impl VirtioDevice for Blk {
     }
 
     fn reset(&mut self) {
-        assert!(
-            self.backends.iter().all(|backend| backend.in_flight() == 0),
-            "reset with requests in flight"
-        );
-        (self.blocked_queues, self.held_queues) = (0, None);
-        self.throttle.clear_waiting();
+        assert_eq!(self.in_flight, 0, "reset with requests in flight");
+        self.is_pending = false;
+        self.admission.clear();
         self.moderation = Moderation::default();
         self.features = 0;
     }
 
     fn run(&mut self, turn: &mut Turn<'_>, event: Event) -> Result<TurnEnd, Violation> {
-        let mut end = TurnEnd::Idle;
         match event {
-            Event::Queue(index) => end = self.begin_requests(turn, index)?,
-            Event::Backend => {
-                self.finish(turn.worker, Some(&mut *turn))?;
-                // Resubmit the remainder of short transfers.
-                self.submit(turn.worker, turn.now);
-                let own = if self.backends.len() > 1 { 1 << turn.worker } else { u8::MAX };
-                self.poll_queues(turn, own)?;
-            }
+            Event::Queue(_) => self.is_pending = true,
+            Event::Backend => self.finish(Some(&mut *turn))?,
             Event::Timer => {
-                self.flush_moderation(turn)?;
-                // Any worker's timer may fire first. A backend that retries submits at once.
-                for worker in 0..self.backends.len() {
-                    if worker == turn.worker || self.retries[worker].is_some() {
-                        self.submit(worker, turn.now);
-                    }
-                }
-                self.begin_rate_limited(turn)?;
-                let due = self.held_queues.take_if(|(_, retry)| *retry <= turn.now);
-                self.blocked_queues |= due.map_or(0, |(queues, _)| queues);
+                self.moderation.begin_flush(turn.now);
+                self.is_pending |= self.admission.take_due(turn.now);
             }
         }
-        self.resume_blocked_queues(turn)?;
-        if self.can_resume_queues()
-            || event == Event::Backend && self.backends[turn.worker].has_deferred_work()
-        {
-            end = TurnEnd::More;
-        }
-        Ok(end)
+        self.is_pending |= self.moderation.take_polled();
+        let taken = if self.is_pending { self.take_requests(turn) } else { Ok(false) };
+        // Submit the requests already started, even after an error.
+        self.submit_and_finish(turn)?;
+        self.moderation.end_flush();
+        self.is_pending = taken? || self.moderation.needs_notifications();
+        let has_more = self.is_pending && !self.is_full() || self.backend.has_deferred_work();
+        Ok(if has_more { TurnEnd::More } else { TurnEnd::Idle })
     }
 
     fn lease(&self) -> Lease {
         self.volume.lease().clone()
     }
 
-    fn worker_count(&self) -> usize {
-        self.backends.len()
+    fn take_shards(&mut self) -> Vec<Box<dyn VirtioDevice>> {
+        std::mem::take(&mut self.others)
     }
 
-    fn take_deferred_work(&mut self, worker: usize) -> Option<DeferredWork> {
-        let work = self.backends[worker].take_deferred_work()?;
+    fn is_busy(&self) -> Option<bool> {
+        Some(self.in_flight > 0)
+    }
+
+    fn take_deferred_work(&mut self) -> Option<DeferredWork> {
+        let work = self.backend.take_deferred_work()?;
         // Keeps guest memory mapped even if the device is dropped meanwhile.
         let memory = self.memory.clone();
         Some(Box::new(move || {
@@ -711,8 +587,8 @@ impl VirtioDevice for Blk {
         }))
     }
 
-    fn backend_fd(&self, worker: usize) -> Option<RawFd> {
-        Some(self.backends[worker].fd())
+    fn backend_fd(&self) -> Option<RawFd> {
+        Some(self.backend.fd())
     }
 
     fn wants_backend_event(&self) -> bool {
@@ -720,10 +596,8 @@ impl VirtioDevice for Blk {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        self.retries
+        [self.retry, self.admission.deadline(), self.moderation.deadline()]
             .into_iter()
-            .chain([self.throttle.deadline(), self.moderation.deadline()])
-            .chain([self.held_queues.map(|(_, retry)| retry)])
             .flatten()
             .min()
     }
@@ -734,8 +608,9 @@ impl VirtioDevice for Blk {
         deadline: Instant,
     ) -> Result<usize, Violation> {
         if turn.is_none() {
-            (self.blocked_queues, self.held_queues) = (0, None);
-            self.throttle.clear_waiting();
+            self.is_pending = false;
+            self.admission.clear();
+            self.moderation.cancel_timer();
         }
         self.finish_all(turn, deadline)
     }

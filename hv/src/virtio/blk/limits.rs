@@ -131,6 +131,8 @@ impl Budget {
 
     /// Takes the tokens, or returns when that will be possible.
     fn take(&mut self, cost: Cost, now: Instant) -> Result<(), Instant> {
+        // Another queue's turn may have read the clock later, and come here first.
+        let now = self.limited(cost).map(|(bucket, _)| bucket.at).fold(now, Instant::max);
         let seen = if self.waiting { now.checked_sub(LATE_MAX).unwrap_or(now) } else { now };
         let mut begin = None;
         for (bucket, cost) in self.limited(cost) {
@@ -207,7 +209,7 @@ impl Throttle {
     }
 
     /// Schedules an immediate retry of the first waiting queue.
-    pub(super) fn retry_first(&mut self, now: Instant) {
+    fn retry_first(&mut self, now: Instant) {
         self.until = self.line.front().map(|_| now);
         self.budget.waiting = self.until.is_some();
     }
@@ -218,9 +220,9 @@ impl Throttle {
         self.budget.waiting = false;
     }
 
-    /// The queue that is to be tried now.
-    pub(super) fn due(&self, now: Instant) -> Option<usize> {
-        self.line.front().copied().filter(|_| self.until.is_some_and(|until| until <= now))
+    /// The queue that is to be tried at the deadline.
+    pub(super) fn first(&self) -> Option<usize> {
+        self.line.front().copied()
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {

@@ -1,8 +1,8 @@
 //! The block device (virtio 1.2, 5.2). Its content is a *volume* of the host: a raw file or a block
 //! device, which the VMM opens and locks.
 //!
-//! `device` implements the device, `requests` parses the guest's requests, `limits` delays
-//! them to the disk's rate limits, `backend` executes them, `volume` is the open file.
+//! `device` implements the device, `requests` parses the guest's requests, `admission` delays
+//! them, as for the disk's rate `limits`, `backend` executes them, `volume` is the open file.
 //! `moderation` groups the interrupts of deep queues.
 //! [`tracker`] records for live migration and disk copies which blocks are written.
 //!
@@ -15,8 +15,7 @@
 //! Requests that begin in the same turn are submitted together, up to 256 KiB: so the first request
 //! need not wait until the last one's data are copied.
 //!
-//! A volume with direct I/O has a ring and a worker thread for each queue. Submitting is the
-//! expensive part of a request, so these workers do it outside the device's lock, in parallel.
+//! Each queue has its own instance of the device, with a backend, a worker thread and a lock.
 //!
 //! # Durability
 //!
@@ -34,6 +33,7 @@
 //! devices before it drops them. How long it takes depends on the host's disk alone, as the bytes
 //! in flight are bounded.
 
+mod admission;
 mod backend;
 mod device;
 pub(crate) mod health;

@@ -6,14 +6,16 @@
 
 use std::ops::Range;
 
-use super::requests::{Request, Span};
+use parking_lot::Mutex;
+
+use super::requests::Span;
 use super::volume::SECTOR_BYTES;
 
 /// The ranges that requests in flight change, on a volume whose blocks are larger than a sector.
 pub(super) struct ChangesInFlight {
     block_bytes: u64,
     /// Ranges of whole blocks, and other ranges.
-    ranges: [Vec<Range<u64>>; 2],
+    ranges: Mutex<[Vec<Range<u64>>; 2]>,
 }
 
 impl ChangesInFlight {
@@ -25,36 +27,32 @@ impl ChangesInFlight {
         !(range.start | range.end).is_multiple_of(self.block_bytes)
     }
 
-    pub(super) fn begin(&mut self, changes: &[Span]) {
-        for range in changes.iter().filter(|_| self.block_bytes > SECTOR_BYTES).map(range_of) {
-            self.ranges[usize::from(self.is_partial(&range))].push(range);
+    /// Records the changes, unless they cover whole blocks that a partial write in flight touches,
+    /// or the reverse.
+    pub(super) fn try_begin(&self, changes: &[Span]) -> bool {
+        if self.block_bytes <= SECTOR_BYTES {
+            return true;
         }
+        let mut ranges = self.ranges.lock();
+        let conflicts = |range: Range<u64>| {
+            let others = &ranges[usize::from(!self.is_partial(&range))];
+            others.iter().any(|other| other.start < range.end && range.start < other.end)
+        };
+        if changes.iter().map(range_of).any(conflicts) {
+            return false;
+        }
+        for range in changes.iter().map(range_of) {
+            ranges[usize::from(self.is_partial(&range))].push(range);
+        }
+        true
     }
 
-    pub(super) fn end(&mut self, changes: &[Span]) {
-        for range in changes.iter().map(range_of) {
-            let ranges = &mut self.ranges[usize::from(self.is_partial(&range))];
+    pub(super) fn end(&self, changes: &[Span]) {
+        for range in changes.iter().filter(|_| self.block_bytes > SECTOR_BYTES).map(range_of) {
+            let ranges = &mut self.ranges.lock()[usize::from(self.is_partial(&range))];
             if let Some(index) = ranges.iter().position(|other| *other == range) {
                 ranges.swap_remove(index);
             }
-        }
-    }
-
-    /// Whether the request changes whole blocks that a partial write in flight touches, or the
-    /// reverse.
-    pub(super) fn conflict_with(&self, request: &Request) -> bool {
-        let conflicts = |range: Range<u64>| {
-            let others = &self.ranges[usize::from(!self.is_partial(&range))];
-            others.iter().any(|other| other.start < range.end && range.start < other.end)
-        };
-        match request {
-            Request::Write { offset, data } => {
-                conflicts(*offset..offset + data.iter().map(|it| u64::from(it.len)).sum::<u64>())
-            }
-            Request::Discard(spans) | Request::WriteZeroes(spans) => {
-                spans.iter().map(range_of).any(conflicts)
-            }
-            Request::Read { .. } | Request::Flush | Request::Id(_) => false,
         }
     }
 }
@@ -73,12 +71,11 @@ mod tests {
         let (whole, part, same_block, next_block) =
             ((4096, 4096), (4608, 512), (5120, 512), (8192, 512));
         let conflict = |block_bytes, first, second| {
-            let mut changes = ChangesInFlight::new(block_bytes);
-            let second = Request::WriteZeroes(vec![span(second)]);
-            changes.begin(&[span(first)]);
-            let waits = changes.conflict_with(&second);
+            let changes = ChangesInFlight::new(block_bytes);
+            assert!(changes.try_begin(&[span(first)]));
+            let waits = !changes.try_begin(&[span(second)]);
             changes.end(&[span(first)]);
-            assert!(!changes.conflict_with(&second));
+            assert!(changes.try_begin(&[span(second)]));
             waits
         };
         assert!(conflict(4096, whole, part) && conflict(4096, part, whole));

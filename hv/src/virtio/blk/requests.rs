@@ -92,6 +92,22 @@ pub(super) enum Request {
     Id(Vec<Segment>),
 }
 
+impl Request {
+    /// The byte ranges of the volume that it changes. None of them is empty.
+    pub(super) fn changes(&self) -> Vec<Span> {
+        match self {
+            Self::Write { offset, data } if !data.is_empty() => {
+                vec![Span { offset: *offset, bytes: length(data), unmap: false }]
+            }
+            Self::Discard(spans) => {
+                spans.iter().map(|span| Span { unmap: true, ..*span }).collect()
+            }
+            Self::WriteZeroes(spans) => spans.clone(),
+            Self::Write { .. } | Self::Read { .. } | Self::Flush | Self::Id(_) => Vec::new(),
+        }
+    }
+}
+
 /// A parsed chain.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ParsedChain {

@@ -82,8 +82,6 @@ enum BackendKind {
     UringBackend,
     /// io_uring, with cached reads deferred to the worker.
     CachedReads,
-    /// io_uring, submitted outside the lock. [`Bench::new`] creates one for each queue.
-    RingPerQueue,
     ThreadBackend,
 }
 
@@ -92,12 +90,7 @@ fn backends() -> Vec<BackendKind> {
     let file = file(1);
     match UringBackend::new(&open(&file, false), 8) {
         Ok(_) => {
-            vec![
-                BackendKind::UringBackend,
-                BackendKind::CachedReads,
-                BackendKind::RingPerQueue,
-                BackendKind::ThreadBackend,
-            ]
+            vec![BackendKind::UringBackend, BackendKind::CachedReads, BackendKind::ThreadBackend]
         }
         Err(error) => {
             println!("io_uring is not tested here: {error}");
@@ -112,9 +105,6 @@ fn make(which: BackendKind, volume: &Arc<Volume>) -> Box<dyn Backend> {
         BackendKind::UringBackend => Box::new(UringBackend::new(volume, 512).unwrap()),
         BackendKind::CachedReads => {
             Box::new(UringBackend::new(volume, 512).unwrap().with_deferred_cached_reads())
-        }
-        BackendKind::RingPerQueue => {
-            Box::new(UringBackend::new(volume, 512).unwrap().with_deferred_submission())
         }
         BackendKind::ThreadBackend => {
             let event = EventFd::new(libc::EFD_NONBLOCK).unwrap();
@@ -139,20 +129,13 @@ struct Bench {
 
 impl Bench {
     fn new(which: BackendKind) -> Self {
-        let count = if which == BackendKind::RingPerQueue { QUEUES } else { 1 };
-        let file = file(SECTORS);
-        let volume = open(&file, false);
-        let backends = (0..count).map(|_| make(which, &volume)).collect();
-        Self::with_backends(file, volume, backends)
+        Self::with(file(SECTORS), false, |volume| make(which, volume))
     }
 
-    fn with_backends(
-        file: NamedTempFile,
-        volume: Arc<Volume>,
-        backends: Vec<Box<dyn Backend>>,
-    ) -> Self {
+    fn with_volume(file: NamedTempFile, volume: Arc<Volume>, which: BackendKind) -> Self {
+        let backends = (0..QUEUES).map(|_| make(which, &volume)).collect();
         let memory = memory::create(MEMORY_BYTES).unwrap();
-        let blk = Blk::with_backends(backends, volume, "root-1", QUEUES, memory.clone());
+        let blk = Blk::with_backends(backends, volume, "root-1", memory.clone());
         let mut driver = TestDriver::with_memory(Box::new(blk), memory);
         assert_eq!(driver.start(ALL), 15);
         Self { driver, file }
@@ -161,7 +144,7 @@ impl Bench {
     fn with(
         file: NamedTempFile,
         read_only: bool,
-        backend: impl FnOnce(&Arc<Volume>) -> Box<dyn Backend>,
+        backend: impl FnMut(&Arc<Volume>) -> Box<dyn Backend>,
     ) -> Self {
         let mut bench = Self::unstarted(file, read_only, backend, None);
         let features = if read_only { VERSION_1 | FLUSH } else { ALL };
@@ -172,13 +155,13 @@ impl Bench {
     fn unstarted(
         file: NamedTempFile,
         read_only: bool,
-        backend: impl FnOnce(&Arc<Volume>) -> Box<dyn Backend>,
+        backend: impl FnMut(&Arc<Volume>) -> Box<dyn Backend>,
         memory: Option<GuestMemory>,
     ) -> Self {
         let memory = memory.unwrap_or_else(|| memory::create(MEMORY_BYTES).unwrap());
         let volume = open(&file, read_only);
-        let backend = backend(&volume);
-        let blk = Blk::with_backends(vec![backend], volume, "root-1", QUEUES, memory.clone());
+        let backends = [&volume; QUEUES].map(backend).into();
+        let blk = Blk::with_backends(backends, volume, "root-1", memory.clone());
         Self { driver: TestDriver::with_memory(Box::new(blk), memory), file }
     }
 
@@ -270,21 +253,26 @@ fn range(sector: u64, sectors: u32, flags: u32) -> Vec<u8> {
     bytes
 }
 
-/// Jobs that wait until the test completes them.
-#[derive(Clone)]
+/// Jobs of all queues that wait until the test completes them.
+#[derive(Default)]
 struct Gate {
     state: Arc<Mutex<GateState>>,
-    event: Arc<EventFd>,
+}
+
+/// One queue's backend.
+struct GateBackend {
+    state: Arc<Mutex<GateState>>,
+    queue: usize,
 }
 
 #[derive(Default)]
 struct GateState {
-    held: Vec<Job>,
-    done: Vec<FinishedJob>,
-    /// Number of upcoming `submit` calls that fail as if the ring were full.
+    /// Each queue's event, and its completed jobs.
+    queues: Vec<(EventFd, Vec<FinishedJob>)>,
+    held: Vec<HeldJob>,
+    /// Number of upcoming submissions that fail as if the ring were full.
     refusals: u32,
-    submitted: usize,
-    /// Number of `submit` calls. Each iteration of a drain starts with one.
+    /// Number of `submit` calls with jobs in flight. Each iteration of a drain starts with one.
     calls: usize,
     held_max: usize,
     /// Jobs are completed when they are submitted, without an event.
@@ -293,10 +281,17 @@ struct GateState {
     done_max: usize,
 }
 
+struct HeldJob {
+    job: Job,
+    queue: usize,
+    is_submitted: bool,
+}
+
 impl Gate {
-    fn new() -> Self {
-        let event = Arc::new(EventFd::new(libc::EFD_NONBLOCK).unwrap());
-        Self { state: Arc::default(), event }
+    fn backend(&self) -> Box<dyn Backend> {
+        let queues = &mut self.state.lock().unwrap().queues;
+        queues.push((EventFd::new(libc::EFD_NONBLOCK).unwrap(), Vec::new()));
+        Box::new(GateBackend { state: Arc::clone(&self.state), queue: queues.len() - 1 })
     }
 
     fn held(&self) -> usize {
@@ -304,7 +299,7 @@ impl Gate {
     }
 
     fn submitted(&self) -> usize {
-        self.state.lock().unwrap().submitted
+        self.state.lock().unwrap().held.iter().filter(|held| held.is_submitted).count()
     }
 
     fn calls(&self) -> usize {
@@ -313,19 +308,20 @@ impl Gate {
 
     /// Whether the waiting job at `index` has this operation.
     fn is(&self, index: usize, what: fn(&Operation) -> bool) -> bool {
-        self.state.lock().unwrap().held.get(index).is_some_and(|job| what(&job.operation))
+        self.state.lock().unwrap().held.get(index).is_some_and(|held| what(&held.job.operation))
     }
 
     fn release(&self, index: usize, result: std::io::Result<()>) {
-        self.release_untold(index, result);
-        self.event.write(1).unwrap();
+        let queue = self.release_untold(index, result);
+        self.state.lock().unwrap().queues[queue].0.write(1).unwrap();
     }
 
-    /// Completes the job without an event.
-    fn release_untold(&self, index: usize, result: std::io::Result<()>) {
+    /// Completes the job without an event, and returns its queue.
+    fn release_untold(&self, index: usize, result: std::io::Result<()>) -> usize {
         let mut state = self.state.lock().unwrap();
-        let job = state.held.remove(index);
-        state.done.push(FinishedJob { job, result });
+        let HeldJob { job, queue, .. } = state.held.remove(index);
+        state.queues[queue].1.push(FinishedJob { job, result });
+        queue
     }
 
     fn release_all(&self) {
@@ -335,44 +331,49 @@ impl Gate {
     }
 }
 
-impl Backend for Gate {
+impl Backend for GateBackend {
     fn fd(&self) -> RawFd {
-        self.event.as_raw_fd()
+        self.state.lock().unwrap().queues[self.queue].0.as_raw_fd()
     }
     fn in_flight(&self) -> usize {
         let state = self.state.lock().unwrap();
-        state.held.len() + state.done.len()
+        let held = state.held.iter().filter(|held| held.queue == self.queue);
+        held.count() + state.queues[self.queue].1.len()
     }
     unsafe fn start(&mut self, job: Job) {
         let mut state = self.state.lock().unwrap();
-        state.held.push(job);
+        state.held.push(HeldJob { job, queue: self.queue, is_submitted: false });
         state.held_max = state.held_max.max(state.held.len());
     }
     fn submit(&mut self) -> bool {
-        let mut state = self.state.lock().unwrap();
+        if self.in_flight() == 0 {
+            return true;
+        }
+        let state = &mut *self.state.lock().unwrap();
         state.calls += 1;
         if state.refusals > 0 {
             state.refusals -= 1;
             return false;
         }
-        state.submitted = state.held.len();
-        if state.is_open {
-            let done: Vec<FinishedJob> =
-                state.held.drain(..).map(|job| FinishedJob { job, result: Ok(()) }).collect();
-            state.done.extend(done);
-        }
+        let done = state.held.extract_if(.., |held| {
+            held.is_submitted |= held.queue == self.queue;
+            state.is_open && held.queue == self.queue
+        });
+        state.queues[self.queue]
+            .1
+            .extend(done.map(|it| FinishedJob { job: it.job, result: Ok(()) }));
         true
     }
     fn finished(&mut self, done: &mut Vec<FinishedJob>) {
-        let _ = self.event.read();
-        let mut state = self.state.lock().unwrap();
-        state.done_max = state.done_max.max(state.done.len());
-        done.append(&mut state.done);
+        let state = &mut *self.state.lock().unwrap();
+        let (event, finished) = &mut state.queues[self.queue];
+        let _ = event.read();
+        state.done_max = state.done_max.max(finished.len());
+        done.append(finished);
     }
 }
 
 fn gated() -> (Bench, Gate) {
-    let gate = Gate::new();
-    let backend = gate.clone();
-    (Bench::with(file(SECTORS), false, |_| Box::new(backend)), gate)
+    let gate = Gate::default();
+    (Bench::with(file(SECTORS), false, |_| gate.backend()), gate)
 }

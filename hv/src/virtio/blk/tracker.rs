@@ -16,6 +16,9 @@
 //! The tracker also counts the *backlog*: the bytes that must be read to copy the marked blocks. A
 //! disk copy limits it, and the device then holds back the guest's writes.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
@@ -25,6 +28,10 @@ use crate::bitmap::{self, WORD_BITS};
 
 /// The unit of tracking, bytes.
 pub const BLOCK_BYTES: u64 = 64 << 10;
+/// The unit in which a set remembers the written part of a block.
+const PART_BYTES: u64 = 4096;
+/// The most blocks whose part a set remembers, in about 10 MiB. Further ones count as a whole.
+const PARTS_MAX: usize = 1 << 18;
 /// A limit lapses unless it is renewed within this time, so that a stalled copy blocks no guest.
 const LIMIT_LIFETIME: Duration = Duration::from_secs(5);
 
@@ -32,13 +39,15 @@ const LIMIT_LIFETIME: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BlockSet {
     words: Vec<u64>,
+    /// The added range of the blocks that were not added as a whole, by their number.
+    parts: BTreeMap<u64, Range<u64>>,
 }
 
 impl BlockSet {
     /// The empty set, for a volume of this length.
     pub fn none(volume_bytes: u64) -> Self {
         let words = volume_bytes.div_ceil(BLOCK_BYTES).div_ceil(WORD_BITS);
-        Self { words: vec![0; words as usize] }
+        Self { words: vec![0; words as usize], parts: BTreeMap::new() }
     }
 
     /// Adds the blocks that a range touches. The set grows when the volume has grown.
@@ -57,6 +66,12 @@ impl BlockSet {
         if self.words.len() < words {
             self.words.resize(words, 0);
         }
+        let range = offset / PART_BYTES * PART_BYTES..(offset + bytes).next_multiple_of(PART_BYTES);
+        self.add_part(first, &range);
+        if last > first {
+            self.parts.extract_if(first + 1..last, |_, _| true).for_each(drop);
+            self.add_part(last, &range);
+        }
         for word in first / WORD_BITS..=last / WORD_BITS {
             let from = first.max(word * WORD_BITS) - word * WORD_BITS;
             let to = last.min(word * WORD_BITS + WORD_BITS - 1) - word * WORD_BITS;
@@ -67,29 +82,56 @@ impl BlockSet {
         added * BLOCK_BYTES
     }
 
+    /// Widens a block's part to cover `range`. Must be called before the block's bit is set.
+    fn add_part(&mut self, block: u64, range: &Range<u64>) {
+        let whole = block * BLOCK_BYTES..(block + 1) * BLOCK_BYTES;
+        let known = match self.parts.remove(&block) {
+            None if self.contains(block) => return,
+            known => known.unwrap_or_else(|| range.clone()),
+        };
+        let part =
+            known.start.min(range.start).max(whole.start)..known.end.max(range.end).min(whole.end);
+        if part != whole && self.parts.len() < PARTS_MAX {
+            self.parts.insert(block, part);
+        }
+    }
+
     /// Adds the blocks of another set.
     pub fn merge(&mut self, other: &Self) {
         if self.words.len() < other.words.len() {
             self.words.resize(other.words.len(), 0);
         }
-        for (mine, theirs) in self.words.iter_mut().zip(&other.words) {
-            *mine |= theirs;
-        }
+        self.parts.retain(|block, _| !other.contains(*block) || other.parts.contains_key(block));
+        other.parts.iter().for_each(|(block, part)| self.add_part(*block, part));
+        bitmap::non_zero(&other.words).for_each(|(index, word)| self.words[index as usize] |= word);
     }
 
-    /// Length of all blocks together. The volume's last block counts as a full one.
+    fn contains(&self, block: u64) -> bool {
+        let word = self.words.get((block / WORD_BITS) as usize);
+        word.is_some_and(|word| word >> (block % WORD_BITS) & 1 == 1)
+    }
+
+    /// The length of all [`ranges`](Self::ranges) together.
     pub fn bytes(&self) -> u64 {
-        self.bytes_from(0)
+        let blocks: u64 =
+            bitmap::non_zero(&self.words).map(|it| u64::from(it.1.count_ones())).sum();
+        let parts: u64 = self.parts.values().map(|part| part.end - part.start).sum();
+        (blocks - self.parts.len() as u64) * BLOCK_BYTES + parts
     }
 
-    /// Total bytes of the blocks from `offset` on, a multiple of [`BLOCK_BYTES`].
-    pub fn bytes_from(&self, offset: u64) -> u64 {
-        let block = offset / BLOCK_BYTES;
-        let words = self.words.iter().skip((block / WORD_BITS) as usize);
-        let all: u64 = words.map(|word| u64::from(word.count_ones())).sum();
-        let first = self.words.get((block / WORD_BITS) as usize).copied().unwrap_or(0);
-        let before = first & !(u64::MAX << (block % WORD_BITS));
-        (all - u64::from(before.count_ones())) * BLOCK_BYTES
+    /// The added part of each block that begins at or after `offset`. The last may reach beyond
+    /// the volume's end.
+    pub fn ranges(&self, offset: u64) -> impl Iterator<Item = Range<u64>> {
+        let first = offset.div_ceil(BLOCK_BYTES);
+        let skipped = first / WORD_BITS;
+        let words = bitmap::non_zero(self.words.get(skipped as usize..).unwrap_or_default());
+        let blocks = words.flat_map(move |(index, word)| bitmap::set_bits(skipped + index, word));
+        blocks.filter(move |block| *block >= first).map(|block| {
+            self.parts
+                .get(&block)
+                .cloned()
+                .unwrap_or(block * BLOCK_BYTES..(block + 1) * BLOCK_BYTES)
+        })
     }
 
     /// Whether the set is empty.
@@ -97,7 +139,7 @@ impl BlockSet {
         self.words.iter().all(|word| *word == 0)
     }
 
-    /// The first run of blocks at or after `offset`, as `(start, end)` in bytes. `offset` must be a
+    /// The first run of whole blocks at or after `offset`, as `(start, end)` in bytes. `offset` must be a
     /// multiple of [`BLOCK_BYTES`].
     pub fn next_run(&self, offset: u64) -> Option<(u64, u64)> {
         let (first, end) = bitmap::next_run(&self.words, offset / BLOCK_BYTES)?;
@@ -121,6 +163,8 @@ struct Writes {
 pub struct WriteTracker {
     /// `None` while it is off.
     written: Mutex<Option<Writes>>,
+    /// Spares the queues the lock while recording is off.
+    is_on: AtomicBool,
 }
 
 impl WriteTracker {
@@ -133,16 +177,20 @@ impl WriteTracker {
     pub fn start(&self, volume_bytes: u64) {
         let blocks = BlockSet::none(volume_bytes);
         *self.written() = Some(Writes { blocks, ..Writes::default() });
+        self.is_on.store(true, Ordering::SeqCst);
     }
 
     /// Switches recording off.
     pub fn stop(&self) {
+        self.is_on.store(false, Ordering::SeqCst);
         *self.written() = None;
     }
 
     /// Whether recording is on.
     pub fn is_on(&self) -> bool {
-        self.written().is_some()
+        // Orders the load after a write that this thread has just copied into the page cache.
+        std::sync::atomic::fence(Ordering::SeqCst);
+        self.is_on.load(Ordering::SeqCst)
     }
 
     /// Returns the blocks written since the last call and clears them. Empty while it is off.
@@ -169,9 +217,10 @@ impl WriteTracker {
 
     /// Whether the guest's next write must wait.
     pub(crate) fn is_at_limit(&self, now: Instant) -> bool {
-        self.written().as_ref().is_some_and(|written| {
-            written.limit.is_some_and(|(bytes, until)| written.backlog >= bytes && now < until)
-        })
+        self.is_on()
+            && self.written().as_ref().is_some_and(|written| {
+                written.limit.is_some_and(|(bytes, until)| written.backlog >= bytes && now < until)
+            })
     }
 
     /// Marks a range: a write to it begins or has completed.
@@ -186,7 +235,7 @@ impl WriteTracker {
     }
 
     pub(super) fn mark_all(&self, spans: &[Span]) {
-        for span in spans {
+        for span in spans.iter().filter(|_| self.is_on()) {
             let Some(written) = &mut *self.written() else { return };
             written.backlog += match span.unmap {
                 // Of a hole, only the blocks at its two ends can hold data.
@@ -215,24 +264,37 @@ mod tests {
     }
 
     proptest! {
-        /// The set contains exactly the touched blocks, for any alignment.
+        /// For each touched block, the set has the range from its first to its last touched page.
         #[test]
-        fn set_contains_exactly_the_touched_blocks(
-            spans in prop::collection::vec((0u64..300 * BLOCK_BYTES, 0u64..5 * BLOCK_BYTES), 0..8),
+        fn set_contains_exactly_the_touched_parts(
+            spans in prop::collection::vec((0u64..16 * BLOCK_BYTES, 0u64..5 * BLOCK_BYTES, 0..8), 0..20),
         ) {
-            let mut set = BlockSet::none(128 * BLOCK_BYTES + 512);
-            let mut model = std::collections::BTreeSet::new();
-            for (offset, bytes) in spans {
-                set.insert(offset, bytes);
-                model.extend((0..bytes).step_by(512).map(|at| (offset + at) / BLOCK_BYTES));
-                if bytes > 0 {
-                    model.insert((offset + bytes - 1) / BLOCK_BYTES);
+            let mut sets = [BlockSet::none(60 * BLOCK_BYTES + 512), BlockSet::default()];
+            let mut model = BTreeMap::<u64, Range<u64>>::new();
+            for (index, (offset, bytes, shift)) in spans.into_iter().enumerate() {
+                let (offset, bytes) = (56 * BLOCK_BYTES + offset, bytes >> shift);
+                sets[index % 2].insert(offset, bytes);
+                let touched = offset..offset + bytes;
+                for at in touched.clone().step_by(512).chain(touched.last()) {
+                    let page = at / PART_BYTES * PART_BYTES;
+                    let part = model.entry(at / BLOCK_BYTES).or_insert(page..page);
+                    *part = part.start.min(page)..part.end.max(page + PART_BYTES);
                 }
             }
-            prop_assert_eq!(set.bytes(), model.len() as u64 * BLOCK_BYTES);
+            let [mut set, other] = sets;
+            set.merge(&other);
+            prop_assert_eq!(set.bytes(), model.values().map(|it| it.end - it.start).sum::<u64>());
             prop_assert_eq!(set.is_empty(), model.is_empty());
-            prop_assert_eq!(blocks(&set), model.into_iter().collect::<Vec<_>>());
+            prop_assert!(blocks(&set).iter().eq(model.keys()));
+            prop_assert!(set.ranges(0).eq(model.into_values()));
         }
+    }
+
+    #[test]
+    fn blocks_beyond_the_limit_of_parts_count_as_a_whole() {
+        let (mut set, count) = (BlockSet::default(), PARTS_MAX as u64);
+        (0..count + 2).for_each(|block| set.insert(block * BLOCK_BYTES, 512));
+        assert_eq!(set.bytes(), count * PART_BYTES + 2 * BLOCK_BYTES);
     }
 
     /// One step of a model with a volume of one block: writes begin, reach the volume and complete,
@@ -358,7 +420,7 @@ mod tests {
         assert!(!tracker.is_at_limit(now + LIMIT_LIFETIME));
         tracker.mark(3 << 29, 512);
         assert_eq!(tracker.backlog(), 4 * BLOCK_BYTES);
-        assert_eq!(tracker.take(1 << 40).bytes(), (1 << 30) + BLOCK_BYTES);
+        assert_eq!(tracker.take(1 << 40).bytes(), (1 << 30) + PART_BYTES);
         assert!(!tracker.is_at_limit(now));
     }
 

@@ -118,6 +118,8 @@ pub struct Volume {
     /// Its length, which can grow.
     bytes: AtomicU64,
     block_bytes: u32,
+    /// The alignment that direct I/O requires.
+    direct_alignment: u64,
     read_only: bool,
     /// The descriptor has `O_DIRECT`, if the filesystem supports it. See [`uncached`].
     is_uncached: bool,
@@ -171,6 +173,10 @@ impl Volume {
         }
         let (bytes, tracker) = (AtomicU64::new(bytes), WriteTracker::default());
         Ok(Self {
+            direct_alignment: match kind {
+                VolumeKind::File => uncached::file_alignment(&file),
+                VolumeKind::Device => block_bytes.into(),
+            },
             file,
             path,
             tracker,

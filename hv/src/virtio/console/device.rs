@@ -273,7 +273,7 @@ impl VirtioDevice for VirtioConsole {
         }
     }
 
-    fn backend_fd(&self, _worker: usize) -> Option<RawFd> {
+    fn backend_fd(&self) -> Option<RawFd> {
         Some(self.port.fd())
     }
 

@@ -25,7 +25,6 @@ use virtio_bindings::virtio_net::{
 };
 use virtio_queue::QueueT;
 use vm_memory::{Bytes, GuestAddress};
-use vmm_sys_util::eventfd::EventFd;
 
 use super::announce;
 use super::tap::{Backend, Offloads};
@@ -736,7 +735,7 @@ impl VirtioDevice for Net {
         self.lease.clone()
     }
 
-    fn backend_fd(&self, _worker: usize) -> Option<RawFd> {
+    fn backend_fd(&self) -> Option<RawFd> {
         Some(self.backend.fd())
     }
 
@@ -749,18 +748,26 @@ impl VirtioDevice for Net {
         [self.drop_deadline(), self.announcement_due(), vhost].into_iter().flatten().min()
     }
 
-    fn delegate(&mut self, turn: &mut Turn<'_>, kicks: &[EventFd]) {
+    fn delegate(&mut self, turn: &mut Turn<'_>) {
         // The kernel can only raise MSI-X vectors. The tap's statistics would count announcements
         // as the guest's traffic.
         let is_ready =
             !turn.interrupt.uses_pin() && self.waiting.is_none() && self.announcement.is_none();
         if let Some(vhost) = self.vhost.as_mut().filter(|_| is_ready) {
-            vhost.start(turn, kicks, self.active_pairs.into(), self.features, &self.counters);
+            vhost.start(turn, self.active_pairs.into(), self.features, &self.counters);
         }
     }
 
     fn delegated(&self) -> u64 {
         self.vhost.as_ref().map_or(0, Vhost::queues)
+    }
+
+    fn log_kernel_writes(&mut self, turn: &mut Turn<'_>, is_on: bool) {
+        let Some(vhost) = &mut self.vhost else { return };
+        if vhost.log_writes(turn.memory, self.features, is_on).is_err() {
+            // The next start reports the error.
+            self.reclaim(turn);
+        }
     }
 
     fn reclaim(&mut self, turn: &mut Turn<'_>) {

@@ -4,13 +4,14 @@
 //! The `vhost` crate does not fit: it opens the device itself and ties it to one guest memory, while
 //! a jailed VMM cannot open it, and replaces the memory at each reboot.
 //!
-//! The VMM takes its queues back before it migrates or pauses. It therefore needs no second dirty
-//! log, and stopping vhost-net stays out of the downtime.
+//! During a migration the kernel logs the receive buffers that it writes. The VMM takes its queues
+//! back for the last rounds, which keeps stopping vhost-net out of the downtime.
 
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use virtio_bindings::virtio_config::VIRTIO_F_VERSION_1;
@@ -18,16 +19,17 @@ use virtio_bindings::virtio_net::VIRTIO_NET_F_MRG_RXBUF;
 use virtio_bindings::virtio_ring::{VIRTIO_RING_F_EVENT_IDX, VIRTIO_RING_F_INDIRECT_DESC};
 use virtio_queue::QueueT;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
-use vmm_sys_util::eventfd::EventFd;
 
 use super::{NetCounters, Tap, TapStatistics};
+use crate::bitmap::{WORD_BITS, set_bits};
 use crate::log_limit::limited;
-use crate::memory::GuestMemory;
+use crate::memory::{GuestMemory, PAGE_BYTES, mark_written};
 use crate::virtio::{GuestQueue, Turn};
 
 const SET_FEATURES: libc::Ioctl = 0x4008_af00;
 const SET_OWNER: libc::Ioctl = 0xaf01;
 const SET_MEM_TABLE: libc::Ioctl = 0x4008_af03;
+const SET_LOG_BASE: libc::Ioctl = 0x4008_af04;
 const SET_VRING_NUM: libc::Ioctl = 0x4008_af10;
 const SET_VRING_ADDR: libc::Ioctl = 0x4028_af11;
 const SET_VRING_BASE: libc::Ioctl = 0x4008_af12;
@@ -42,6 +44,8 @@ const FEATURES: u64 = 1 << VIRTIO_F_VERSION_1
     | 1 << VIRTIO_RING_F_EVENT_IDX
     | 1 << VIRTIO_RING_F_INDIRECT_DESC
     | 1 << VIRTIO_NET_F_MRG_RXBUF;
+/// `VHOST_F_LOG_ALL`.
+const LOG_ALL: u64 = 1 << 26;
 /// The delay before each start. It keeps the setup out of a migration's downtime, and limits how
 /// often a guest can trigger it.
 const START_DELAY: Duration = Duration::from_millis(200);
@@ -58,6 +62,8 @@ pub struct Vhost {
     phase: Phase,
     /// The kernel serves this many of the device's queues, from the first.
     started: usize,
+    /// During a migration, one bit for each page of the guest's address space. The kernel sets them.
+    log: Option<Box<[AtomicU64]>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,7 +79,7 @@ enum Phase {
 impl Vhost {
     /// Combines the instances with the tap queue that each one serves.
     pub fn new(pairs: Vec<(VhostQueuePair, Tap)>, statistics: TapStatistics) -> Self {
-        Self { pairs, statistics, phase: Phase::Stopped, started: 0 }
+        Self { pairs, statistics, phase: Phase::Stopped, started: 0, log: None }
     }
 
     /// The queues that the kernel serves, one bit each.
@@ -95,7 +101,6 @@ impl Vhost {
     pub(super) fn start(
         &mut self,
         turn: &mut Turn<'_>,
-        kicks: &[EventFd],
         pairs: usize,
         features: u64,
         counters: &NetCounters,
@@ -107,9 +112,9 @@ impl Vhost {
             return;
         }
         self.phase = Phase::Running;
-        let started = counters.follow(&self.statistics).and_then(|()| {
-            (0..pairs).try_for_each(|pair| self.start_pair(turn, kicks, pair, features))
-        });
+        let started = counters
+            .follow(&self.statistics)
+            .and_then(|()| (0..pairs).try_for_each(|pair| self.start_pair(turn, pair, features)));
         if let Err(error) = started {
             limited!(warn, %error, "cannot start vhost-net: the VMM transfers frames itself");
             self.stop(turn, counters);
@@ -117,17 +122,12 @@ impl Vhost {
         }
     }
 
-    fn start_pair(
-        &mut self,
-        turn: &Turn<'_>,
-        kicks: &[EventFd],
-        pair: usize,
-        features: u64,
-    ) -> io::Result<()> {
+    fn start_pair(&mut self, turn: &Turn<'_>, pair: usize, features: u64) -> io::Result<()> {
         let (device, tap) = &self.pairs[pair];
-        device.set_up(turn.memory, features & FEATURES)?;
+        device.set_up(turn.memory)?;
+        device.set_features(features, self.log.as_deref())?;
         for ring in 0..2 {
-            let (queue, kick) = (&turn.queues[2 * pair + ring], &kicks[2 * pair + ring]);
+            let (queue, kick) = (&turn.queues[2 * pair + ring], &turn.kicks[2 * pair + ring]);
             let call = turn.interrupt.msix().and_then(|msix| msix.lend(queue.vector));
             device.place_ring(ring, queue, turn.memory)?;
             device.set(SET_VRING_CALL, ring, call.map_or(NO_FILE, AsRawFd::as_raw_fd))?;
@@ -141,6 +141,41 @@ impl Vhost {
             kick.write(1)?;
         }
         Ok(())
+    }
+
+    /// See [`log_kernel_writes`](crate::virtio::VirtioDevice::log_kernel_writes). After an error
+    /// the caller must stop the queues.
+    pub(super) fn log_writes(
+        &mut self,
+        memory: &GuestMemory,
+        features: u64,
+        is_on: bool,
+    ) -> io::Result<()> {
+        if is_on == self.log.is_some() {
+            if self.started > 0 {
+                self.collect_log(memory);
+            }
+            return Ok(());
+        }
+        if is_on {
+            let words = 0..=memory.last_addr().0 / PAGE_BYTES / WORD_BITS;
+            self.log = Some(words.map(|_| AtomicU64::new(0)).collect());
+        }
+        for (device, _) in &self.pairs[..self.started.div_ceil(2)] {
+            device.set_features(features, self.log.as_deref().filter(|_| is_on))?;
+        }
+        // Only now has the kernel stopped writing to it.
+        self.log.take_if(|_| !is_on);
+        Ok(())
+    }
+
+    fn collect_log(&self, memory: &GuestMemory) {
+        let words = (0..).zip(self.log.iter().flatten());
+        for (index, word) in words.filter(|(_, word)| word.load(Ordering::SeqCst) != 0) {
+            for page in set_bits(index, word.swap(0, Ordering::SeqCst)) {
+                mark_written(memory, GuestAddress(page * PAGE_BYTES), 1);
+            }
+        }
     }
 
     /// Takes the queues back, at the positions that the kernel has reached.
@@ -158,6 +193,7 @@ impl Vhost {
                 limited!(error, %error, queue = index, "cannot stop a vhost-net queue");
             }
         }
+        self.collect_log(turn.memory);
         turn.interrupt.msix().iter().for_each(|msix| msix.end_lending());
         counters.stop_following();
         self.phase = Phase::Stopped;
@@ -170,11 +206,11 @@ impl VhostQueuePair {
         Ok(Self(Arc::new(OpenOptions::new().read(true).write(true).open("/dev/vhost-net")?)))
     }
 
-    fn set_up(&self, memory: &GuestMemory, features: u64) -> io::Result<()> {
+    fn set_up(&self, memory: &GuestMemory) -> io::Result<()> {
         // The first call starts the kernel's thread, which so inherits the jail and the cgroup.
         match self.ioctl(SET_OWNER, &mut [0]) {
             Err(error) if error.raw_os_error() != Some(libc::EBUSY) => return Err(error),
-            _ => self.ioctl(SET_FEATURES, &mut [features])?,
+            _ => {}
         }
         // `struct vhost_memory`.
         let mut table = vec![memory.num_regions() as u64];
@@ -182,6 +218,14 @@ impl VhostQueuePair {
             table.extend([region.start_addr().0, region.len(), region.as_ptr() as u64, 0]);
         }
         self.ioctl(SET_MEM_TABLE, &mut table)
+    }
+
+    /// The kernel applies the features under each ring's lock, so no write is in progress then.
+    fn set_features(&self, features: u64, log: Option<&[AtomicU64]>) -> io::Result<()> {
+        if let Some(log) = log {
+            self.ioctl(SET_LOG_BASE, &mut [log.as_ptr() as u64])?;
+        }
+        self.ioctl(SET_FEATURES, &mut [features & FEATURES | log.map_or(0, |_| LOG_ALL)])
     }
 
     fn place_ring(&self, ring: usize, queue: &GuestQueue, memory: &GuestMemory) -> io::Result<()> {
@@ -218,6 +262,9 @@ impl VhostQueuePair {
         self.ioctl(GET_VRING_BASE, &mut state)?;
         let registers = queue.registers();
         registers.set_next_avail((state[0] >> 32) as u16);
+        // The kernel's log covers only the buffers.
+        let used_bytes = 6 + 8 * usize::from(registers.size());
+        mark_written(memory, GuestAddress(registers.used_ring()), used_bytes);
         let used = memory.read_obj(GuestAddress(registers.used_ring() + 2));
         registers.set_next_used(used.map_err(io::Error::other)?);
         Ok(())
@@ -229,8 +276,8 @@ impl VhostQueuePair {
     }
 
     fn ioctl(&self, request: libc::Ioctl, argument: &mut [u64]) -> io::Result<()> {
-        // SAFETY: the callers pass the structure of each request. The guest memory that they name
-        // stays mapped until the device has reclaimed its queues, which it does before it ends.
+        // SAFETY: the callers pass the structure of each request. The guest memory and the log that
+        // they name stay mapped while the kernel uses them: a device reclaims its queues before it ends.
         match unsafe { libc::ioctl(self.0.as_raw_fd(), request, argument.as_mut_ptr()) } {
             0.. => Ok(()),
             _ => Err(io::Error::last_os_error()),

@@ -50,7 +50,7 @@ impl VirtioPci {
         }
         let has_msix = self.has_msix(&self.config());
         let inner = self.core.lock();
-        let queue = inner.queues.get(usize::from(inner.queue_select));
+        let queue = inner.queues().nth(usize::from(inner.queue_select));
         let mut out = Encoder::new();
         out.u32(self.legacy_features());
         out.u32(inner.driver_features as u32);
@@ -63,7 +63,7 @@ impl VirtioPci {
             out.u16(self.core.interrupt.config_vector.load(Ordering::SeqCst));
             out.u16(queue.map_or(NO_VECTOR, |queue| queue.vector));
         }
-        out.raw(&inner.device.config());
+        out.raw(&inner.device().config());
         copy_out(&out.into_bytes(), offset, data);
     }
 
@@ -98,23 +98,23 @@ impl VirtioPci {
         }
     }
 
-    fn add_legacy_status(&self, inner: &mut TransportState, bits: u8) {
+    fn add_legacy_status(&self, inner: &mut TransportState<'_>, bits: u8) {
         if inner.resetting || !self.accepts_legacy(inner.driver_features) {
             return;
         }
         if !inner.is_started() {
             // Old drivers accept features after they have set up the queues.
             let has_event_idx = inner.driver_features & 1 << VIRTIO_RING_F_EVENT_IDX != 0;
-            inner.queues.iter_mut().for_each(|it| it.registers().set_event_idx(has_event_idx));
+            inner.queues_mut().for_each(|it| it.registers().set_event_idx(has_event_idx));
         }
         self.add_status(inner, bits);
     }
 
     /// Enables the selected queue, whose rings follow each other from this page on. Page 0 disables
     /// the queue, which is only possible with a reset.
-    fn place_queue(&self, inner: &mut TransportState, page: u32) {
+    fn place_queue(&self, inner: &mut TransportState<'_>, page: u32) {
         let select = usize::from(inner.queue_select);
-        let Some(queue) = inner.queues.get_mut(select) else { return };
+        let Some(queue) = inner.queues_mut().nth(select) else { return };
         match (page, queue.ready()) {
             (0, true) => return self.reset_legacy(inner),
             (0, false) | (_, true) => return,
@@ -128,15 +128,14 @@ impl VirtioPci {
         }
         queue.registers().set_ready(true);
         if let Err(violation) = queue.check(&self.core.memory) {
-            inner.needs_reset(&self.core, &violation);
+            inner.needs_reset(&violation);
         }
     }
 
     /// A legacy driver reuses its buffers as soon as its write to the status register returns.
-    fn reset_legacy(&self, inner: &mut TransportState) {
-        // Without a turn no queue is used, so this cannot find a violation.
-        let _ = inner.device.drain(None, Instant::now() + RESET_WAIT_MAX);
-        inner.reset(&self.core);
+    fn reset_legacy(&self, inner: &mut TransportState<'_>) {
+        inner.discard(Instant::now() + RESET_WAIT_MAX);
+        inner.reset();
         self.core.wake();
     }
 }

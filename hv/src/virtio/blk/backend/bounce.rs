@@ -69,7 +69,7 @@ mod tests {
         const BYTES: usize = 1 << 20;
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(BYTES as u64).unwrap();
-        let volume = Volume::open(file.path(), false).unwrap().uncached();
+        let volume = Volume::open(file.path(), false).unwrap().uncached_in_large_blocks();
         let (mut expected, mut random) = (vec![0u8; BYTES], StdRng::seed_from_u64(1));
         for round in 0..100 {
             let length = 512 * random.random_range(1..if round % 10 < 2 { 1200 } else { 20 });

@@ -15,7 +15,7 @@ mod uring;
 use std::io;
 use std::os::fd::RawFd;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use vm_memory::GuestAddress;
 use vmm_sys_util::eventfd::EventFd;
@@ -61,8 +61,8 @@ pub(super) enum Operation {
 /// The data needed to return a request to the driver.
 #[derive(Debug)]
 pub(super) struct Completion {
-    /// The queue that it came from.
-    pub(super) queue: usize,
+    /// When the device took it from its queue.
+    pub(super) began: Instant,
     /// The first descriptor of its chain.
     pub(super) head: u16,
     /// Address of the status byte.
@@ -171,28 +171,19 @@ pub(super) trait Backend: Send {
     fn reclaim_deferred_work(&mut self) {}
 }
 
-/// The best backends that the system allows, one for each worker thread.
+/// The best backend that the system allows.
 ///
 /// # Errors
 /// When the system has no eventfds left.
-pub(super) fn best(
-    volume: &Arc<Volume>,
-    queues: usize,
-    jobs_max: u32,
-) -> io::Result<Vec<Box<dyn Backend>>> {
-    let count = if volume.is_uncached() { queues } else { 1 };
-    let ring = |_| -> io::Result<Box<dyn Backend>> {
-        let ring = UringBackend::new(volume, jobs_max)?;
-        Ok(Box::new(if count > 1 { ring.with_deferred_submission() } else { ring }))
-    };
-    match (0..count).map(ring).collect() {
-        Ok(rings) => Ok(rings),
+pub(super) fn best(volume: &Arc<Volume>, jobs_max: u32) -> io::Result<Box<dyn Backend>> {
+    match UringBackend::new(volume, jobs_max) {
+        Ok(ring) => Ok(Box::new(ring)),
         Err(error) => {
             tracing::info!(
                 %error,
                 "io_uring is not available: disk requests are executed by a thread"
             );
-            Ok(vec![Box::new(ThreadBackend::new(volume, Arc::new(eventfd()?)))])
+            Ok(Box::new(ThreadBackend::new(volume, Arc::new(eventfd()?))))
         }
     }
 }

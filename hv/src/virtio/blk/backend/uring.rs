@@ -9,12 +9,14 @@
 //! Jobs whose data are in the page cache complete within [`submit`](Backend::submit). When they are
 //! read directly afterwards, the worker is not woken for them, while an eventfd would have to be
 //! read each time.
+//!
+//! The file is not registered with the ring, which could then write to it after
+//! [`Volume::close`] (I1). Nor are buffers: pinned memory can be neither returned nor swapped.
 
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use io_uring::register::Restriction;
@@ -58,17 +60,10 @@ pub(super) fn restricted_ring(entries: u32, completions: u32) -> io::Result<IoUr
     Ok(ring)
 }
 
-/// The ring of one volume.
+/// The ring of one queue.
 pub(in crate::virtio::blk) struct UringBackend {
     // Dropped in this order: the ring, its jobs, the file.
-    /// Shared only with deferred work, which makes the system call but accesses neither queue.
-    ring: Arc<IoUring>,
-    /// The worker submits new jobs as deferred work.
-    defers_submission: bool,
-    /// Suspends that until the next job, after a deferred submission failed or during a drain.
-    submits_at_once: Arc<AtomicBool>,
-    /// The submission queue has entries that no deferred work has been created for.
-    has_unsubmitted: bool,
+    ring: IoUring,
     jobs: Vec<Option<Slot>>,
     free: Vec<usize>,
     /// Indices into `jobs` that are not in the submission queue yet.
@@ -98,16 +93,14 @@ impl UringBackend {
     /// When the system does not allow it, or is too old to keep every completion (Linux 5.5).
     pub(in crate::virtio::blk) fn new(volume: &Arc<Volume>, jobs_max: u32) -> io::Result<Self> {
         let entries = jobs_max.min(ENTRIES_MAX);
-        let ring = restricted_ring(entries, jobs_max.max(entries))?;
+        // One more completion for the poll of `event`.
+        let ring = restricted_ring(entries, jobs_max + 1)?;
         if !ring.params().is_feature_nodrop() {
             return Err(io::ErrorKind::Unsupported.into());
         }
         let event = Arc::new(eventfd()?);
         Ok(Self {
-            ring: Arc::new(ring),
-            defers_submission: false,
-            submits_at_once: Arc::default(),
-            has_unsubmitted: false,
+            ring,
             jobs: Vec::new(),
             free: Vec::new(),
             waiting: VecDeque::new(),
@@ -118,17 +111,6 @@ impl UringBackend {
             watches_event: false,
             volume: Arc::clone(volume),
         })
-    }
-
-    /// Makes the worker submit jobs without the device's lock, for a device with several workers.
-    pub(in crate::virtio::blk) fn with_deferred_submission(mut self) -> Self {
-        self.defers_submission = true;
-        self
-    }
-
-    fn submission(&mut self) -> squeue::SubmissionQueue<'_> {
-        // SAFETY: only this method creates the queue, which borrows `self` mutably.
-        unsafe { self.ring.submission_shared() }
     }
 
     /// Defers cached reads to the worker, whatever the volume is.
@@ -175,7 +157,7 @@ impl UringBackend {
             let event = types::Fd(self.event.as_raw_fd());
             let entry = opcode::PollAdd::new(event, libc::POLLIN as u32).build().user_data(EVENT);
             // SAFETY: the entry points to no memory, and the event is open as long as the ring.
-            if unsafe { self.submission().push(&entry) }.is_err() {
+            if unsafe { self.ring.submission().push(&entry) }.is_err() {
                 return;
             }
             self.watches_event = true;
@@ -184,7 +166,7 @@ impl UringBackend {
             let entry = self.entry(index);
             // SAFETY: the entry's buffers, and the list of them, live in `jobs` until the
             // completion is read; `drop` waits for it. The file is open as long as the ring.
-            if unsafe { self.submission().push(&entry) }.is_err() {
+            if unsafe { self.ring.submission().push(&entry) }.is_err() {
                 return;
             }
             self.waiting.pop_front();
@@ -244,8 +226,7 @@ impl UringBackend {
     /// Reads the completion queue.
     fn reap(&mut self, done: &mut Vec<FinishedJob>) {
         loop {
-            // SAFETY: only this statement creates the queue, while `self` is borrowed mutably.
-            let next = unsafe { self.ring.completion_shared() }.next();
+            let next = self.ring.completion().next();
             let Some(entry) = next else { return };
             if entry.user_data() == EVENT {
                 self.watches_event = false;
@@ -275,7 +256,6 @@ impl Backend for UringBackend {
     }
 
     unsafe fn start(&mut self, job: Job) {
-        self.submits_at_once.store(false, Relaxed);
         if matches!(job.operation, Operation::Discard { .. } | Operation::Zero { .. })
             || super::bounce::is_needed(&self.volume, &job.operation)
         {
@@ -291,10 +271,7 @@ impl Backend for UringBackend {
     fn submit(&mut self) -> bool {
         loop {
             self.fill();
-            let is_empty = self.submission().is_empty();
-            self.has_unsubmitted =
-                !is_empty && self.defers_submission && !self.submits_at_once.load(Relaxed);
-            if is_empty || self.has_unsubmitted {
+            if self.ring.submission().is_empty() {
                 return true;
             }
             match self.ring.submit() {
@@ -318,27 +295,14 @@ impl Backend for UringBackend {
     }
 
     fn take_deferred_work(&mut self) -> Option<DeferredWork> {
-        if !std::mem::take(&mut self.has_unsubmitted) {
-            return self.cached_reads.take_deferred_work();
-        }
-        let (ring, submits_at_once) = (Arc::clone(&self.ring), Arc::clone(&self.submits_at_once));
-        let count = self.submission().len() as u32;
-        Some(Box::new(move || {
-            // SAFETY: there is no argument. The kernel serialises this call with that of a thread
-            // that drains the ring, and submits each entry once.
-            let submitted = unsafe { ring.submitter().enter::<libc::sigset_t>(count, 0, 0, None) };
-            if !matches!(submitted, Ok(1..)) {
-                submits_at_once.store(true, Relaxed);
-            }
-        }))
+        self.cached_reads.take_deferred_work()
     }
 
     fn has_deferred_work(&self) -> bool {
-        self.has_unsubmitted || self.cached_reads.has_waiting()
+        self.cached_reads.has_waiting()
     }
 
     fn reclaim_deferred_work(&mut self) {
-        self.submits_at_once.store(true, Relaxed);
         for job in self.cached_reads.reclaim() {
             self.enqueue(job);
         }

@@ -22,9 +22,8 @@ fn put_large(bench: &mut Bench, queue: usize, bytes: u32) {
 fn gated_large(sectors: u64) -> (Bench, Gate) {
     let file = NamedTempFile::new().unwrap();
     file.as_file().set_len(sectors * 512).unwrap();
-    let gate = Gate::new();
-    let backend = gate.clone();
-    (Bench::with(file, false, |_| Box::new(backend)), gate)
+    let gate = Gate::default();
+    (Bench::with(file, false, |_| gate.backend()), gate)
 }
 
 /// Jobs that are completed when they are submitted are returned to the guest in the same turn,
@@ -62,23 +61,20 @@ fn large_requests_do_not_wait_for_each_other() {
     assert_eq!(gate.state.lock().unwrap().done_max, 1);
 }
 
-/// A throttled queue continues when another queue's requests are completed within the same turn.
+/// A throttled queue continues when its requests are completed within a turn.
 #[test]
 fn throttled_queues_continue_within_a_turn() {
     let (mut bench, gate) = gated_large(1 << 15);
     // Every request uses the same buffer of 1 MiB.
     let part = 1 << 20;
     let parts = 16u16;
-    for queue in 0..2 {
-        bench.put(queue, 0, TestRequest { kind: IN, ..TestRequest::default() });
-        for index in 1..=parts {
-            let buffer = (BUFFERS + 0x8_0000, part, WRITE | NEXT, index + 1);
-            bench.driver.descriptor(queue, index, buffer);
-        }
-        bench.driver.descriptor(queue, parts + 1, (BUFFERS + STATUS, 1, WRITE, 0));
+    bench.write(0, 0, TestRequest { kind: IN, ..TestRequest::default() });
+    for index in 1..=parts {
+        bench.driver.descriptor(0, index, (BUFFERS + 0x8_0000, part, WRITE | NEXT, index + 1));
     }
-    let bound = (IN_FLIGHT_BYTES_MAX / (u64::from(part) * u64::from(parts))) as usize;
-    for _ in 1..=bound {
+    bench.driver.descriptor(0, parts + 1, (BUFFERS + STATUS, 1, WRITE, 0));
+    let bound = (IN_FLIGHT_BYTES_MAX / (u64::from(part) * u64::from(parts))) as usize / QUEUES;
+    for _ in 0..=bound {
         bench.driver.offer(0, 0);
     }
     bench.driver.kick(0);
@@ -86,23 +82,16 @@ fn throttled_queues_continue_within_a_turn() {
     for _ in 0..bound {
         gate.release_untold(0, Ok(()));
     }
-    bench.driver.kick(1);
-    let mut answered = [0, 0];
-    wait_until("all are answered", || {
-        if gate.held() > 0 {
-            gate.release(0, Ok(()));
-        }
-        for (queue, answered) in answered.iter_mut().enumerate() {
-            *answered += usize::from(bench.driver.used(queue).is_some());
-        }
-        answered == [bound + 1, 1]
-    });
+    bench.driver.kick(0);
+    wait_until("the last request begins", || gate.held() == 1);
+    gate.release_all();
+    (0..=bound).for_each(|_| _ = bench.driver.wait_used(0));
 }
 
 fn read_job(room: &mut [u8], offset: u64) -> Job {
     let buffer = libc::iovec { iov_base: room.as_mut_ptr().cast(), iov_len: room.len() };
     let completion = Completion {
-        queue: 0,
+        began: Instant::now(),
         head: 0,
         status: GuestAddress(0),
         writable_bytes: room.len() as u64,

@@ -27,7 +27,7 @@ fn a_write_waits_while_the_backlog_is_at_its_limit() {
     for which in backends() {
         let file = file(SECTORS);
         let volume = open(&file, false);
-        let mut bench = Bench::with_backends(file, Arc::clone(&volume), vec![make(which, &volume)]);
+        let mut bench = Bench::with_volume(file, Arc::clone(&volume), which);
         volume.tracker().start(volume.bytes());
         volume.tracker().mark(0, 1);
         let distant = std::time::Instant::now() + Duration::from_secs(3600);

@@ -9,8 +9,7 @@ fn a_write_waits_for_the_lease_and_does_not_block_a_pause() {
         let (agent, lease) = test_lease::expired();
         let file = file(SECTORS);
         let volume = Arc::new(Volume::open(file.path(), false).unwrap().with_lease(lease));
-        let backends = vec![make(which, &volume)];
-        let mut bench = Bench::with_backends(file, volume, backends);
+        let mut bench = Bench::with_volume(file, volume, which);
         bench.put(0, 0, TestRequest { kind: OUT, output: &[9; 512], ..TestRequest::default() });
         bench.driver.kick(0);
         std::thread::sleep(test_lease::OBSERVATION);

@@ -95,9 +95,8 @@ fn a_reset_ends_when_no_request_is_in_flight() {
         // Writes to the registers during the reset are ignored.
         bench.driver.write(0x14, &[1]);
         bench.driver.write(0x14, &[0]);
-        let calls = gate.calls();
         gate.release(0, Ok(()));
-        wait_until("somebody looks", || gate.calls() > calls);
+        wait_until("the result is dropped", || gate.state.lock().unwrap().queues[0].1.is_empty());
     }
     wait_until("the reset is done", || bench.driver.status() == 0);
     assert_eq!((bench.driver.used(0), bench.status(0), bench.status(1)), (None, 0xff, 0xff));
@@ -225,14 +224,13 @@ fn a_full_queue_is_completed() {
 }
 
 /// The number of bytes in flight is bounded, so that a pause does not wait for everything that a
-/// guest can put into its queues. Throttled queues continue in turn.
+/// guest can put into its queues. Throttled queues continue by themselves.
 #[test]
 fn bytes_in_flight_are_bounded() {
     let file = NamedTempFile::new().unwrap();
     file.as_file().set_len(REQUEST_BYTES_MAX).unwrap();
-    let gate = Gate::new();
-    let backend = gate.clone();
-    let mut bench = Bench::with(file, false, |_| Box::new(backend));
+    let gate = Gate::default();
+    let mut bench = Bench::with(file, false, |_| gate.backend());
     // All requests use the same chain and buffer.
     let part = 1 << 20;
     let parts = (REQUEST_BYTES_MAX / part) as u16;
@@ -249,10 +247,9 @@ fn bytes_in_flight_are_bounded() {
         bench.driver.kick(queue);
     }
     let bound = (IN_FLIGHT_BYTES_MAX / REQUEST_BYTES_MAX) as usize;
-    for done in 0..20 {
-        // The limit is reached each time, before one request is completed.
-        let most = bound.min(20 - done);
-        wait_until("the in-flight limit is reached", || gate.held() >= most);
+    wait_until("the in-flight limit is reached", || gate.held() >= bound);
+    for _ in 0..20 {
+        wait_until("another request begins", || gate.held() > 0);
         gate.release(0, Ok(()));
     }
     for queue in 0..2 {
@@ -312,11 +309,11 @@ fn a_disk_grows_while_the_guest_runs() {
 /// migration may have read the block in between.
 #[test]
 fn writes_are_tracked_when_they_begin_and_end() {
-    let gate = Gate::new();
+    let gate = Gate::default();
     let mut volume = None;
     let mut bench = Bench::with(file(SECTORS), false, |its| {
         volume = Some(Arc::clone(its));
-        Box::new(gate.clone())
+        gate.backend()
     });
     let volume = volume.unwrap();
     let blocks = || volume.tracker().take(volume.bytes()).next_run(0);

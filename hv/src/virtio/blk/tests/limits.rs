@@ -46,7 +46,7 @@ fn run(limits: DiskLimits, mut queues: Vec<Vec<Cost>>, late: &[u64]) -> Vec<Star
     for _ in 0..10_000 {
         let Some(until) = throttle.deadline() else { break };
         now = until.max(now) + late.next().unwrap();
-        let queue = throttle.due(now).expect("a queue is due at the deadline");
+        let queue = throttle.first().expect("a queue is due at the deadline");
         turn(&mut throttle, queue, now);
     }
     assert!(throttle.deadline().is_none(), "a queue waits for ever");
@@ -306,4 +306,13 @@ fn limits_hold_in_real_time() {
         println!("{which:?}: 200 requests at 1000 a second took {took:?}");
         wait_until("notifications are on", || (0..2).all(|q| bench.driver.is_kick_requested(q)));
     }
+}
+
+#[test]
+fn a_queue_whose_turn_began_earlier_gets_the_tokens_that_are_left() {
+    let (mut throttle, start, cost) = (Throttle::default(), Instant::now(), requests(&[512])[0]);
+    throttle.set(DiskLimits { iops: 1, iops_burst: 2, ..DiskLimits::default() }, start);
+    assert!(throttle.take(1, cost, start + Duration::from_millis(1)));
+    assert!(throttle.take(0, cost, start));
+    assert!(!throttle.take(0, cost, start));
 }

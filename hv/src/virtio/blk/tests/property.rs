@@ -128,8 +128,8 @@ fn fuzz_virtio_blk() {
     let file = file(SECTORS);
     let volume = open(&file, false);
     let make = |memory: GuestMemory| -> (TestDriver, fuzz::Host) {
-        let backends = vec![make(BackendKind::ThreadBackend, &volume)];
-        let blk = Blk::with_backends(backends, volume.clone(), "root-1", QUEUES, memory.clone());
+        let backends = (0..QUEUES).map(|_| make(BackendKind::ThreadBackend, &volume)).collect();
+        let blk = Blk::with_backends(backends, volume.clone(), "root-1", memory.clone());
         (TestDriver::with_memory(Box::new(blk), memory), Box::new(|_| ()))
     };
     let seeds = [

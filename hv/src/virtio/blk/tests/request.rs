@@ -53,10 +53,10 @@ fn config_space_describes_the_volume() {
     let offered = 1 << 2 | 1 << 6 | FLUSH | 1 << 12 | 1 << 13 | 1 << 14;
     assert_eq!(bench.driver.offered() & 0xff_ffff, offered);
 
-    for (vcpus, queues) in [(1, 1), (3, 3), (8, 4)] {
+    for queues in [1, 3, 8] {
         let (file, memory) = (file(1), memory::create(MEMORY_BYTES).unwrap());
         let volume = Volume::open(file.path(), false).unwrap();
-        let blk = Blk::new(Arc::new(volume), "", vcpus, memory).unwrap();
+        let blk = Blk::new(Arc::new(volume), "", queues as u32, memory).unwrap();
         assert_eq!(crate::virtio::VirtioDevice::queue_sizes(&blk).len(), queues);
     }
 }

@@ -121,8 +121,7 @@ fn the_thread_backend_replaces_a_refused_io_uring() {
     let jobs_max = 1 << 20;
     let volume = open(&file(1), false);
     assert!(UringBackend::new(&volume, jobs_max).is_err());
-    let mut bench = Bench::with(file(SECTORS), false, |volume| {
-        backend::best(volume, 1, jobs_max).unwrap().remove(0)
-    });
+    let mut bench =
+        Bench::with(file(SECTORS), false, |volume| backend::best(volume, jobs_max).unwrap());
     assert_eq!(bench.read(4, 4), contents(8)[4 * 512..]);
 }

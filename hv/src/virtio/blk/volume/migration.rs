@@ -47,7 +47,10 @@ impl Volume {
                 File::open(path).and_then(|device| measure(&device, kind)).map_err(open)?
             }
         };
-        Self::new(no_io_descriptor().map_err(open)?, path, kind, (bytes, block_bytes), read_only)
+        // It reports the alignment of direct I/O.
+        let named = open_path(path).map_err(open)?;
+        let volume = Self::new(named, path, kind, (bytes, block_bytes), read_only)?;
+        Ok(Self { file: no_io_descriptor().map_err(open)?, ..volume })
     }
 
     /// Its length in bytes.
@@ -218,7 +221,11 @@ impl Volume {
 
 /// A file descriptor that allows no I/O.
 fn no_io_descriptor() -> io::Result<File> {
-    OpenOptions::new().read(true).custom_flags(libc::O_PATH | libc::O_CLOEXEC).open("/")
+    open_path(Path::new("/"))
+}
+
+fn open_path(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).custom_flags(libc::O_PATH | libc::O_CLOEXEC).open(path)
 }
 
 #[cfg(test)]

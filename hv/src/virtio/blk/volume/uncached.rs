@@ -8,12 +8,21 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
+use rustix::fs::{AtFlags, OFlags, StatxFlags, fcntl_getfl, fcntl_setfl, statx};
 
-use super::{Volume, VolumeKind};
+use super::{SECTOR_BYTES, Volume};
 
 /// An alignment that all filesystems accept.
 const FILE_ALIGNMENT: u64 = 4096;
+
+/// A sector, if the filesystem reports that direct I/O needs no more (Linux 6.1).
+pub(super) fn file_alignment(file: &File) -> u64 {
+    let fits = |bytes: u32| (1..=SECTOR_BYTES).contains(&bytes.into());
+    match statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN) {
+        Ok(it) if fits(it.stx_dio_offset_align) && fits(it.stx_dio_mem_align) => SECTOR_BYTES,
+        _ => FILE_ALIGNMENT,
+    }
+}
 
 /// Sets `O_DIRECT`. A filesystem without direct I/O keeps using the cache.
 pub(super) fn bypass_cache(file: &File) {
@@ -34,17 +43,19 @@ impl Volume {
         self
     }
 
+    /// Like [`uncached`](Self::uncached), on a disk with 4 KiB sectors.
+    #[cfg(test)]
+    pub(crate) fn uncached_in_large_blocks(self) -> Self {
+        Self { direct_alignment: FILE_ALIGNMENT, ..self.uncached() }
+    }
+
     pub(crate) fn is_uncached(&self) -> bool {
         self.is_uncached
     }
 
     /// The alignment that the descriptor requires of offsets, lengths and buffers.
     pub(crate) fn alignment(&self) -> u64 {
-        match (self.is_uncached, self.kind) {
-            (false, _) => 1,
-            (true, VolumeKind::File) => FILE_ALIGNMENT,
-            (true, VolumeKind::Device) => self.block_bytes.into(),
-        }
+        if self.is_uncached { self.direct_alignment } else { 1 }
     }
 
     /// Fills the buffer from `offset` on.
