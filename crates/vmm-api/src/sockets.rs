@@ -29,9 +29,10 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for establishing a connection.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of connections by default.
-const CONNECTIONS_DEFAULT_MAX: u16 = 4;
+const CONNECTIONS_DEFAULT_MAX: u16 = 8;
 
-/// The number of migration connections for this host: one per CPU, at most 4.
+/// The number of migration connections for this host: one per CPU, at most 8. Encryption
+/// limits each connection to the speed of one core.
 pub fn connections() -> u16 {
     let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     u16::try_from(processors).unwrap_or(u16::MAX).min(CONNECTIONS_DEFAULT_MAX)

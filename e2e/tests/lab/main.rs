@@ -46,6 +46,7 @@ mod storage_crash;
 mod storage_faults;
 mod thin_migration;
 mod verify;
+mod vhost;
 mod vlans;
 mod web_ui;
 mod world;
@@ -83,6 +84,7 @@ fn main() -> std::process::ExitCode {
         screen::SCENARIOS,
         networks::SCENARIOS,
         vlans::SCENARIOS,
+        vhost::SCENARIOS,
         resize::SCENARIOS,
         guest_network::SCENARIOS,
         backups::SCENARIOS,

@@ -159,6 +159,7 @@ const PROCESS: &[c_long] = &[
     libc::SYS_readlink,
     libc::SYS_readlinkat,
     libc::SYS_rename,
+    libc::SYS_sendfile,
     libc::SYS_setpriority,
     libc::SYS_socketpair,
     libc::SYS_statx,

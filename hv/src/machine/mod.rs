@@ -549,7 +549,11 @@ impl Machine {
 
     /// Allows or ends the [delegation](VirtioDevice::delegate) of queues to the kernel.
     pub fn allow_delegation(&self, is_allowed: bool) {
-        self.device_handles.iter().for_each(|device| device.allow_delegation(is_allowed));
+        self.interfaces.iter().for_each(|interface| interface.allow_delegation(is_allowed));
+    }
+
+    fn log_kernel_writes(&self, is_on: bool) {
+        self.interfaces.iter().for_each(|interface| interface.log_kernel_writes(is_on));
     }
 
     /// The properties in which the machines at both ends of a migration must match.
@@ -744,7 +748,7 @@ impl MigratableVm for Machine {
     }
 
     fn start_dirty_log(&mut self) -> Result<(), MigratableError> {
-        self.allow_delegation(false);
+        self.log_kernel_writes(true);
         Ok(self.dirty.start()?)
     }
 
@@ -753,18 +757,16 @@ impl MigratableVm for Machine {
     }
 
     fn take_dirty(&mut self) -> Result<DirtyPages, MigratableError> {
+        self.log_kernel_writes(true);
         Ok(self.dirty.take()?)
     }
 
-    fn take_last_dirty(&mut self) -> Result<DirtyPages, MigratableError> {
-        Ok(self.dirty.take_last()?)
-    }
-
-    fn put_back_dirty(&mut self, pages: &DirtyPages) {
-        self.dirty.put_back(pages);
+    fn prepare_pause(&mut self) {
+        self.allow_delegation(false);
     }
 
     fn stop_dirty_log(&mut self) -> Result<(), MigratableError> {
+        self.log_kernel_writes(false);
         self.allow_delegation(true);
         Ok(self.dirty.stop()?)
     }

@@ -11,8 +11,8 @@
 //! KVM does not see. [`GuestMemory`] marks the latter in a bitmap of its own, for all writes
 //! through `vm-memory`. [`DirtyTracker`] merges both.
 //!
-//! Reading the log clears it. A caller that takes pages and fails to send them must return them
-//! with [`DirtyTracker::put_back`].
+//! A page stays in KVM's log, and writable, until just before it is sent ([`DirtyTracker::clear`]).
+//! The guest so takes at most one fault for each time that a page is sent.
 
 mod layout;
 mod page_set;
@@ -34,7 +34,7 @@ use vm_memory::{GuestAddress, GuestMemoryBackend, GuestMemoryRegion, MemoryRegio
 use vmm_sys_util::ioctl::ioctl_with_ref;
 use vmm_sys_util::{ioctl_iow_nr, ioctl_iowr_nr};
 
-use crate::bitmap::WORD_BITS;
+use crate::bitmap::{WORD_BITS, non_zero};
 pub use layout::{Layout, create};
 pub(crate) use layout::{backing_file, share};
 pub use page_set::{DirtyPages, PageRange};
@@ -111,13 +111,12 @@ pub(crate) fn mark_written(memory: &GuestMemory, start: GuestAddress, bytes: usi
 
 /// The log of pages that the *guest* wrote: [`KvmDirtyLog`], or a fake one in tests.
 pub trait DirtyLog: Send {
-    /// Starts with an empty log.
+    /// Starts the log, which may have any pages at first.
     fn start(&mut self) -> io::Result<()>;
 
-    /// Fills `words` with the pages of a region (by its index) that were written since the log was
-    /// last cleared: page n is bit n % 64 of word n / 64. With `clear` they are removed from the
-    /// log.
-    fn read(&mut self, region: usize, clear: bool, words: &mut Vec<u64>) -> io::Result<()>;
+    /// Fills `words` with the pages of a region (by its index) that are in the log: page n is bit
+    /// n % 64 of word n / 64. A log that cannot [`forget`](Self::forget) also removes them.
+    fn read(&mut self, region: usize, words: &mut Vec<u64>) -> io::Result<()>;
 
     /// Removes pages of a region from the log, if the log supports that. `words` begin at the
     /// word with the index `first`.
@@ -133,7 +132,6 @@ pub trait DirtyLog: Send {
 pub struct DirtyTracker {
     memory: GuestMemory,
     log: Box<dyn DirtyLog>,
-    put_back: DirtyPages,
     /// One buffer per region for the guest's log. Reusing them avoids page faults in the pause.
     buffers: Vec<Vec<u64>>,
     running: bool,
@@ -148,50 +146,37 @@ impl std::fmt::Debug for DirtyTracker {
 impl DirtyTracker {
     /// Creates a stopped tracker.
     pub fn new(memory: GuestMemory, log: Box<dyn DirtyLog>) -> Self {
-        let put_back = DirtyPages::none(&memory);
-        Self { memory, log, put_back, buffers: Vec::new(), running: false }
+        Self { memory, log, buffers: Vec::new(), running: false }
     }
 
-    /// Starts tracking, with no dirty page. The caller has to send every page once *after* this has
-    /// returned.
+    /// Starts tracking. The caller has to clear and send every page that is present *after* this
+    /// has returned.
     pub fn start(&mut self) -> Result<(), MemoryError> {
         self.log.start().map_err(|source| MemoryError::DirtyLog { step: "starting", source })?;
         for region in self.memory.iter() {
             std::ops::Deref::deref(region).bitmap().reset();
         }
-        self.put_back = DirtyPages::none(&self.memory);
         self.buffers = vec![Vec::new(); self.memory.num_regions()];
         self.running = true;
-        // A VMM write already in progress may still mark its page, which only causes a harmless
-        // resend.
-        Ok(())
+        // Holes are not sent, and so would never be cleared.
+        let present = DirtyPages::present(&self.memory);
+        let mut holes = present.complement().enumerate();
+        holes
+            .try_for_each(|(region, words)| self.log.forget(region, 0, &words))
+            .map_err(|source| MemoryError::DirtyLog { step: "starting", source })
     }
 
-    /// Returns the pages written since the last call, with those that were put back, and clears
-    /// them.
+    /// Returns the written pages, which the caller must send. Those that it does not
+    /// [`clear`](Self::clear) may be returned again. After an error, tracking must be stopped.
     pub fn take(&mut self) -> Result<DirtyPages, MemoryError> {
-        self.read(true)
-    }
-
-    /// Like `take`, for a paused guest, before the switch-over of a migration. It is faster, as the
-    /// pages are not write-protected again. If the guest resumes here, the next `take` returns
-    /// these pages once more.
-    pub fn take_last(&mut self) -> Result<DirtyPages, MemoryError> {
-        self.read(false)
-    }
-
-    fn read(&mut self, clear: bool) -> Result<DirtyPages, MemoryError> {
         assert!(self.running, "the dirty tracker is off");
-        let mut pages = std::mem::replace(&mut self.put_back, DirtyPages::none(&self.memory));
+        let mut pages = DirtyPages::none(&self.memory);
         for (index, region) in self.memory.iter().enumerate() {
-            // The VMM's bitmap first: if reading KVM's log fails, these bits are put back below.
             pages.insert_words(index, std::ops::Deref::deref(region).bitmap().take());
             let words = &mut self.buffers[index];
-            if let Err(source) = self.log.read(index, clear, words) {
-                self.put_back.merge(&pages);
-                return Err(MemoryError::DirtyLog { step: "reading", source });
-            }
-            pages.insert_words(index, (0..).zip(words.iter().copied()).filter(|word| word.1 != 0));
+            let read = self.log.read(index, words);
+            read.map_err(|source| MemoryError::DirtyLog { step: "reading", source })?;
+            pages.insert_words(index, non_zero(words));
         }
         Ok(pages)
     }
@@ -202,11 +187,6 @@ impl DirtyTracker {
             .bitmaps()
             .try_for_each(|(region, first, words)| self.log.forget(region, first, &words))
             .map_err(|source| MemoryError::DirtyLog { step: "clearing", source })
-    }
-
-    /// Marks taken but unsent pages as dirty again.
-    pub fn put_back(&mut self, pages: &DirtyPages) {
-        self.put_back.merge(pages);
     }
 
     /// Stops tracking, if active, which removes its overhead from the guest. This takes time
@@ -301,17 +281,6 @@ impl KvmDirtyLog {
         }
         Ok(())
     }
-
-    fn get(&self, slot: usize, words: &mut Vec<u64>) -> io::Result<()> {
-        words.resize(self.pages[slot].div_ceil(WORD_BITS) as usize, 0);
-        let bitmap = kvm_dirty_log__bindgen_ty_1 { dirty_bitmap: words.as_mut_ptr().cast() };
-        let request = kvm_dirty_log { slot: slot as u32, padding1: 0, __bindgen_anon_1: bitmap };
-        // SAFETY: KVM writes one bit for each page of the slot, rounded up to whole words, which is
-        // the length of `words`.
-        let result =
-            unsafe { ioctl_with_ref(self.vm.as_ref(), request::KVM_GET_DIRTY_LOG(), &request) };
-        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
-    }
 }
 
 /// Splits a slot's bitmap into KVM_CLEAR_DIRTY_LOG arguments: first page, page count and bits. KVM
@@ -326,22 +295,18 @@ fn clear_ranges(pages: u64, words: &[u64]) -> impl Iterator<Item = (u64, u32, &[
 
 impl DirtyLog for KvmDirtyLog {
     fn start(&mut self) -> io::Result<()> {
-        self.slots.log_writes(true)?;
-        if self.manual_protect {
-            // All bits are set at first. Clearing them write-protects all pages.
-            for region in 0..self.pages.len() {
-                self.read(region, true, &mut Vec::new())?;
-            }
-        }
-        Ok(())
+        self.slots.log_writes(true)
     }
 
-    fn read(&mut self, region: usize, clear: bool, words: &mut Vec<u64>) -> io::Result<()> {
-        self.get(region, words)?;
-        if clear && self.manual_protect {
-            self.clear(region, 0, words)?;
-        }
-        Ok(())
+    fn read(&mut self, slot: usize, words: &mut Vec<u64>) -> io::Result<()> {
+        words.resize(self.pages[slot].div_ceil(WORD_BITS) as usize, 0);
+        let bitmap = kvm_dirty_log__bindgen_ty_1 { dirty_bitmap: words.as_mut_ptr().cast() };
+        let request = kvm_dirty_log { slot: slot as u32, padding1: 0, __bindgen_anon_1: bitmap };
+        // SAFETY: KVM writes one bit for each page of the slot, rounded up to whole words, which is
+        // the length of `words`.
+        let result =
+            unsafe { ioctl_with_ref(self.vm.as_ref(), request::KVM_GET_DIRTY_LOG(), &request) };
+        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
     fn forget(&mut self, region: usize, first: u64, words: &[u64]) -> io::Result<()> {
@@ -383,23 +348,21 @@ mod tests {
         assert_eq!(layout(4 << 30, rom.1), [low, rom, high]);
     }
 
-    /// A log whose bits the test sets. They stay until they are read with `clear`.
-    struct FakeLog(Arc<Mutex<(Vec<u64>, bool)>>);
+    /// Like KVM's log: all bits are set at the start, and stay until they are cleared.
+    struct FakeLog(Arc<Mutex<Vec<u64>>>);
 
     impl DirtyLog for FakeLog {
         fn start(&mut self) -> io::Result<()> {
-            self.0.lock().unwrap().0.fill(0);
+            self.0.lock().unwrap().fill(u64::MAX);
             Ok(())
         }
-        fn read(&mut self, _: usize, clear: bool, words: &mut Vec<u64>) -> io::Result<()> {
-            let mut log = self.0.lock().unwrap();
-            if log.1 {
-                return Err(io::ErrorKind::Other.into());
-            }
-            words.clone_from(&log.0);
-            if clear {
-                log.0.fill(0);
-            }
+        fn read(&mut self, _: usize, words: &mut Vec<u64>) -> io::Result<()> {
+            words.clone_from(&self.0.lock().unwrap());
+            Ok(())
+        }
+        fn forget(&mut self, _: usize, first: u64, words: &[u64]) -> io::Result<()> {
+            let log = &mut self.0.lock().unwrap()[first as usize..];
+            log.iter_mut().zip(words).for_each(|(logged, cleared)| *logged &= !cleared);
             Ok(())
         }
         fn stop(&mut self) -> io::Result<()> {
@@ -436,36 +399,25 @@ mod tests {
         set.ranges().map(|r| (r.start.0 / PAGE_BYTES, r.bytes / PAGE_BYTES)).collect()
     }
 
-    /// Writes of the guest and of the VMM are returned together, once. Pages that were put back are
-    /// returned again, and a failed read loses none.
     #[test]
     fn both_logs_are_merged_and_no_write_is_lost() {
         let memory = create(200 * PAGE_BYTES).unwrap();
-        let log = Arc::new(Mutex::new((vec![0u64; 4], false)));
+        let log = Arc::new(Mutex::new(vec![0u64; 4]));
         let mut tracker = DirtyTracker::new(memory.clone(), Box::new(FakeLog(Arc::clone(&log))));
         memory.write_obj(1u8, GuestAddress(0)).unwrap();
         tracker.start().unwrap();
+        let present = DirtyPages::present(&memory);
+        assert_eq!(tracker.take().unwrap(), present, "only holes are write-protected at the start");
+        tracker.clear(&present).unwrap();
         assert!(tracker.take().unwrap().is_empty(), "writes before the start do not count");
 
         memory.write_obj(1u64, GuestAddress(7 * PAGE_BYTES - 4)).unwrap();
-        log.lock().unwrap().0 = vec![1 << 63, 1, 0, 1 << 7];
+        *log.lock().unwrap() = vec![1 << 63, 1, 0, 1 << 7];
         let taken = tracker.take().unwrap();
         assert_eq!(pages(&taken), [(6, 2), (63, 2), (199, 1)].map(|(a, n)| (a, n)));
         assert_eq!((taken.count(), taken.bytes()), (5, 5 * PAGE_BYTES));
+        tracker.clear(&taken).unwrap();
         assert!(tracker.take().unwrap().is_empty());
-
-        tracker.put_back(&taken);
-        assert_eq!(tracker.take().unwrap(), taken);
-
-        memory.write_obj(1u8, GuestAddress(9 * PAGE_BYTES)).unwrap();
-        log.lock().unwrap().1 = true;
-        tracker.take().unwrap_err();
-        log.lock().unwrap().1 = false;
-        assert_eq!(pages(&tracker.take().unwrap()), [(9, 1)]);
-
-        log.lock().unwrap().0[0] = 1;
-        assert_eq!(pages(&tracker.take_last().unwrap()), [(0, 1)]);
-        assert_eq!(pages(&tracker.take().unwrap()), [(0, 1)], "the guest ran on");
     }
 
     #[test]
@@ -477,7 +429,7 @@ mod tests {
         for address in addresses {
             memory.write_obj(1u8, GuestAddress(address)).unwrap();
         }
-        assert_eq!(pages(&tracker.take_last().unwrap()), addresses.map(|at| (at / PAGE_BYTES, 1)));
+        assert_eq!(pages(&tracker.take().unwrap()), addresses.map(|at| (at / PAGE_BYTES, 1)));
     }
 
     #[test]

@@ -3,6 +3,9 @@
 //! A set stores only the non-zero words of its bitmap. A full bitmap has 16 MiB for the largest
 //! guest, and each sweep over one during a migration's pause would add milliseconds of downtime.
 
+use std::io;
+use std::os::fd::AsRawFd;
+
 use vm_memory::{Address, GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 
 use super::{GuestMemory, PAGE_BYTES};
@@ -110,6 +113,44 @@ impl DirtyPages {
         pages
     }
 
+    /// The pages that were ever written. The others are holes of the memfd and read as zeros. The holes
+    /// are looked up in the file, as reading the pages would allocate them.
+    pub(crate) fn present(memory: &GuestMemory) -> Self {
+        let mut pages = Self::none(memory);
+        for region in memory.iter() {
+            let Some(file) = region.file_offset() else {
+                pages.insert(region.start_addr(), region.len());
+                continue;
+            };
+            let (fd, base) = (file.file().as_raw_fd(), file.start());
+            let end = base + region.len();
+            let seek = |from: u64, whence| {
+                // SAFETY: only moves the file's position, which is not used otherwise.
+                let at = unsafe { libc::lseek(fd, from.cast_signed(), whence) };
+                u64::try_from(at).map_err(|_| io::Error::last_os_error())
+            };
+            let mut at = base;
+            while at < end {
+                let (data, hole) = match seek(at, libc::SEEK_DATA) {
+                    Ok(data) => {
+                        (data.min(end), seek(data, libc::SEEK_HOLE).unwrap_or(end).min(end))
+                    }
+                    // There is no data after `at`.
+                    Err(error) if error.raw_os_error() == Some(libc::ENXIO) => break,
+                    // Not supported: every page may contain data.
+                    Err(_) => (at, end),
+                };
+                if data >= end {
+                    break;
+                }
+                let start = region.start_addr().unchecked_add(data - base);
+                pages.insert(start, hole - data);
+                at = hole;
+            }
+        }
+        pages
+    }
+
     /// Adds the pages that a range touches. Parts outside of memory are ignored. It is fastest to
     /// add ranges in ascending order.
     pub fn insert(&mut self, start: GuestAddress, bytes: u64) {
@@ -155,6 +196,15 @@ impl DirtyPages {
             let mut bitmap = vec![0; (last - first + 1) as usize];
             region.words.iter().for_each(|(index, bits)| bitmap[(index - first) as usize] = *bits);
             Some((at, first, bitmap))
+        })
+    }
+
+    /// For each region, the plain bitmap of the pages that are not in the set.
+    pub(super) fn complement(&self) -> impl Iterator<Item = Vec<u64>> + '_ {
+        self.regions.iter().map(|region| {
+            let mut bitmap = Vec::from_iter(words_between(0, region.pages - 1).map(|word| word.1));
+            region.words.iter().for_each(|(index, bits)| bitmap[*index as usize] &= !bits);
+            bitmap
         })
     }
 

@@ -6,12 +6,12 @@
 //! ```text
 //! source                                       destination (a paused machine of the same shape)
 //! start_dirty_log
-//! read all of memory(), then take_dirty …      write into memory()
+//! clear_dirty, read memory(), take_dirty …     write into memory()
 //! rehearsal_state                              restore_state(Rehearsal)
-//! … take_dirty …
+//! … prepare_pause, take_dirty …
 //! pause                                        redirect_traffic
 //! save_state
-//! take_last_dirty  (after save_state, which
+//! take_dirty       (after save_state, which
 //!                   may write memory)
 //!                                              restore_state(LiveMigration)
 //! (handover.json is written)                   resume
@@ -134,20 +134,15 @@ pub trait MigratableVm: Send {
     fn start_dirty_log(&mut self) -> Result<(), MigratableError>;
 
     /// Forgets earlier writes to pages that the caller is about to send, so that they do not travel
-    /// twice. Only an optimisation.
-    fn clear_dirty(&mut self, _pages: &DirtyPages) -> Result<(), MigratableError> {
-        Ok(())
-    }
+    /// twice.
+    fn clear_dirty(&mut self, pages: &DirtyPages) -> Result<(), MigratableError>;
 
-    /// Returns the pages written since the last call, and clears them.
+    /// Returns the written pages, which the caller must send.
     fn take_dirty(&mut self) -> Result<DirtyPages, MigratableError>;
 
-    /// Like `take_dirty`, for a paused machine, before the switch-over. It is faster, as pages are
-    /// not write-protected again.
-    fn take_last_dirty(&mut self) -> Result<DirtyPages, MigratableError>;
-
-    /// Marks taken but unsent pages as dirty again.
-    fn put_back_dirty(&mut self, pages: &DirtyPages);
+    /// Does the part of a pause that would take long. It slows the guest's network until
+    /// `stop_dirty_log`. Idempotent.
+    fn prepare_pause(&mut self) {}
 
     /// Stops dirty page logging, if active. This is slow, so call it after `resume`.
     fn stop_dirty_log(&mut self) -> Result<(), MigratableError>;

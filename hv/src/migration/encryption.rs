@@ -32,6 +32,7 @@ pub(super) fn as_source(link: &mut Link, token: &str) -> Result<(), MigrationErr
     link.send(MessageKind::Seal, &message)?;
     let answer = link.expect(MessageKind::Seal, IDLE_TIMEOUT)?;
     read(&mut noise, &answer)?;
+    link.is_encrypted = true;
     let (out, back) = noise.dangerously_get_raw_split();
     encrypt(link.stream(), &out, &back).map_err(MigrationError::link("encrypting the connection"))
 }

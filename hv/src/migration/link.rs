@@ -1,8 +1,10 @@
 //! A connection between source and destination. It carries messages, and each operation has a
 //! timeout.
 
+use std::fs::File;
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs};
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
@@ -25,6 +27,7 @@ pub(super) struct Link {
     stream: TcpStream,
     /// When something was last sent.
     last_sent: Instant,
+    pub(super) is_encrypted: bool,
 }
 
 /// A received message. The payload of PAGES and DISK was not read yet.
@@ -76,7 +79,7 @@ impl Link {
             Ok(())
         };
         configure().map_err(MigrationError::link("setting up the connection"))?;
-        Ok(Self { stream, last_sent: Instant::now() })
+        Ok(Self { stream, last_sent: Instant::now(), is_encrypted: false })
     }
 
     /// Clones the socket, so that another thread can shut the connection down.
@@ -157,6 +160,27 @@ impl Link {
         };
         transfer(buffers, each).map_err(MigrationError::link("sending"))?;
         self.last_sent = Instant::now();
+        Ok(())
+    }
+
+    /// Sends part of a file without a copy. The peer may receive changes that are made to it after
+    /// this call has returned.
+    pub(super) fn send_file(
+        &mut self,
+        file: &File,
+        range: Range<u64>,
+    ) -> Result<(), MigrationError> {
+        let mut at = range.start;
+        while at < range.end {
+            let left = (range.end - at) as usize;
+            let source = match rustix::fs::sendfile(&self.stream, file, Some(&mut at), left) {
+                Ok(1..) | Err(rustix::io::Errno::INTR) => continue,
+                Ok(0) => io::ErrorKind::UnexpectedEof.into(),
+                Err(rustix::io::Errno::AGAIN) => io::ErrorKind::TimedOut.into(),
+                Err(error) => error.into(),
+            };
+            return Err(MigrationError::Link { step: "sending", source });
+        }
         Ok(())
     }
 

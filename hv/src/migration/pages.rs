@@ -1,7 +1,7 @@
 //! Memory pre-copy: packs the pages of each round into PAGES messages.
 
 use std::io;
-use std::os::fd::AsRawFd;
+use std::ops::Range;
 
 use vm_memory::{Address, GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 
@@ -12,45 +12,9 @@ use crate::memory::{DirtyPages, GuestMemory, PAGE_BYTES, PageRange};
 /// control to send keepalives and to notice a cancellation.
 const ZERO_PAGES_MAX: u64 = 1 << 14;
 
-/// The pages that were ever written. The others are holes of the memfd and read as zeros. The holes
-/// are looked up in the file, as reading the pages would allocate them.
-pub(crate) fn present(memory: &GuestMemory) -> DirtyPages {
-    let mut pages = DirtyPages::none(memory);
-    for region in memory.iter() {
-        let Some(file) = region.file_offset() else {
-            pages.insert(region.start_addr(), region.len());
-            continue;
-        };
-        let (fd, base) = (file.file().as_raw_fd(), file.start());
-        let end = base + region.len();
-        let seek = |from: u64, whence| {
-            // SAFETY: only moves the file's position, which is not used otherwise.
-            let at = unsafe { libc::lseek(fd, from.cast_signed(), whence) };
-            u64::try_from(at).map_err(|_| io::Error::last_os_error())
-        };
-        let mut at = base;
-        while at < end {
-            let (data, hole) = match seek(at, libc::SEEK_DATA) {
-                Ok(data) => (data.min(end), seek(data, libc::SEEK_HOLE).unwrap_or(end).min(end)),
-                // There is no data after `at`.
-                Err(error) if error.raw_os_error() == Some(libc::ENXIO) => break,
-                // Not supported: every page may contain data.
-                Err(_) => (at, end),
-            };
-            if data >= end {
-                break;
-            }
-            let start = region.start_addr().unchecked_add(data - base);
-            pages.insert(start, hole - data);
-            at = hole;
-        }
-    }
-    pages
-}
-
 /// Zeroes all of guest memory by returning its pages to the host.
 pub(crate) fn clear(memory: &GuestMemory) -> io::Result<()> {
-    for range in present(memory).ranges() {
+    for range in DirtyPages::present(memory).ranges() {
         for slice in memory.get_slices(range.start, range.bytes as usize) {
             let slice = slice.map_err(io::Error::other)?;
             let (pointer, length) = (slice.ptr_guard_mut().as_ptr(), slice.len());
@@ -78,12 +42,28 @@ pub(crate) fn gather(memory: &GuestMemory, run: &PageRun, buffers: &mut Vec<libc
     gathered == length
 }
 
+/// The range of a run in the memory's file, if it lies within one region.
+pub(crate) fn file_range(memory: &GuestMemory, run: &PageRun) -> Option<Range<u64>> {
+    let (region, offset) = memory.to_region_addr(GuestAddress(run.start))?;
+    let start = region.file_offset()?.start() + offset.0;
+    (offset.0 + run.bytes() <= region.len()).then(|| start..start + run.bytes())
+}
+
 /// Allocates these pages, which are about to be written for the first time, with one system call
 /// instead of one page fault each. Only a hint, as kernels before 5.14 do not support it.
 pub(crate) fn populate(buffers: &[libc::iovec]) {
     for buffer in buffers {
         // SAFETY: the buffers are page-aligned, mapped guest memory; its content stays as it is.
         unsafe { libc::madvise(buffer.iov_base, buffer.iov_len, libc::MADV_POPULATE_WRITE) };
+    }
+}
+
+/// Starts to read these pages from swap, so that they do not fault in one at a time.
+pub(crate) fn read_ahead(memory: &GuestMemory, pages: &DirtyPages) {
+    for range in pages.ranges() {
+        let Ok(start) = memory.get_host_address(range.start) else { continue };
+        // SAFETY: the range lies within one mapped region, and its content stays as it is.
+        unsafe { libc::madvise(start.cast(), range.bytes as usize, libc::MADV_WILLNEED) };
     }
 }
 
@@ -201,10 +181,10 @@ mod tests {
         let start = memory.get_host_address(GuestAddress(0)).unwrap();
         // SAFETY: the range is the whole mapping, and the advice changes no content.
         unsafe { libc::madvise(start.cast(), 1024 * PAGE_BYTES as usize, libc::MADV_NOHUGEPAGE) };
-        assert!(present(&memory).is_empty());
+        assert!(DirtyPages::present(&memory).is_empty());
         memory.write_obj(1u8, GuestAddress(5 * PAGE_BYTES)).unwrap();
         memory.write_obj(0u8, GuestAddress(9 * PAGE_BYTES)).unwrap();
-        let pages = present(&memory);
+        let pages = DirtyPages::present(&memory);
         assert_eq!(pages.count(), 2);
         let run = PageRun { start: 5 * PAGE_BYTES, pages: 1, zero: false };
         assert_eq!(batches(&memory, &pages, true), [run]);
@@ -256,7 +236,7 @@ mod tests {
         let memory = memory();
         memory.write_obj(7u64, GuestAddress(3 * PAGE_BYTES)).unwrap();
         clear(&memory).unwrap();
-        assert!(present(&memory).is_empty());
+        assert!(DirtyPages::present(&memory).is_empty());
         assert_eq!(memory.read_obj::<u64>(GuestAddress(3 * PAGE_BYTES)).unwrap(), 0);
     }
 }

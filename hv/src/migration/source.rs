@@ -48,6 +48,8 @@ const CLEARED_BYTES: u64 = 16 << 20;
 /// the end of a round could time out: the destination's disk may be slower than the network, and a
 /// short message can cover many zeros.
 const ROUND_BYTES: u64 = 16 << 20;
+/// After a round of at most this duration the pause is near, and the machine prepares for it.
+const SHORT_ROUND: Duration = Duration::from_millis(500);
 const NOT_CONNECTED: MigrationError = MigrationError::Internal("no connection to the destination");
 
 /// The parameters of a source.
@@ -183,8 +185,7 @@ struct CopyTotals {
     remaining_before: Option<u64>,
     /// Bytes per second, measured over the last round.
     rate: u64,
-    /// The fastest read of the dirty log. Slower ones spent their time write-protecting pages,
-    /// which the read in the pause does not do.
+    /// The fastest read of the dirty log, which the pause repeats.
     log_time: Option<Duration>,
 }
 
@@ -317,6 +318,7 @@ impl SourceSession<'_, '_> {
         };
         let prepared =
             handover.prepare(&self.config.state_dir).map_err(MigrationError::Handover)?;
+        self.vm.prepare_pause();
         let rest = self.dirty.take().unwrap_or_else(|| DirtyPages::none(self.vm.memory()));
         let start = Instant::now();
         let pause = self.pause.insert(Pause {
@@ -342,7 +344,7 @@ impl SourceSession<'_, '_> {
         self.disks.collect_written();
         self.disks.sync_shared()?;
         // After the state was saved, which may have written memory.
-        let written = self.vm.take_last_dirty()?;
+        let written = self.vm.take_dirty()?;
         let pause = self.pause()?;
         pause.image = image;
         pause.save_us = saved_us;
@@ -503,7 +505,7 @@ impl SourceSession<'_, '_> {
                 let present = self.with_keepalives(|vm, _| {
                     // Log before scanning for holes, so that no later write is missed.
                     vm.start_dirty_log()?;
-                    Ok(pages::present(vm.memory()))
+                    Ok(DirtyPages::present(vm.memory()))
                 })?;
                 let all = self.config.shape.memory_bytes / PAGE_BYTES;
                 self.report.zero_pages += all.saturating_sub(present.count());
@@ -516,12 +518,18 @@ impl SourceSession<'_, '_> {
         self.send_disks(&mut pacer, SourceState::Copying)?;
         self.report.remaining_bytes = pages.bytes();
         for part in pages.parts(CLEARED_BYTES) {
+            if first {
+                pages::read_ahead(self.vm.memory(), &part);
+            }
             self.vm.clear_dirty(&part)?;
             self.send_pages(&part, first, &mut pacer)?;
         }
         self.totals.memory_passes += 1;
         self.report.rounds = self.totals.memory_passes;
         self.end_pass(began, sent_before)?;
+        if began.elapsed() <= SHORT_ROUND {
+            self.vm.prepare_pause();
+        }
         if first {
             // From now on the copy races the guest's writes, and the measured rate must match the
             // rate during the downtime.

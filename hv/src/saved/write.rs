@@ -7,9 +7,9 @@ use super::format::{
     record_header,
 };
 use super::{ROOM_BYTES, SaveError, StateFile};
-use crate::memory::GuestMemory;
+use crate::memory::{DirtyPages, GuestMemory};
 use crate::migratable::Shape;
-use crate::migration::pages::{self, Batches};
+use crate::migration::pages::Batches;
 use crate::migration::wire;
 use crate::state::Encoder;
 
@@ -54,7 +54,7 @@ pub(super) fn write(
     writer.record(RecordKind::Shape, &shape.into_bytes())?;
     writer.record(RecordKind::State, content.image)?;
     let mut pages = 0;
-    let present = pages::present(content.memory);
+    let present = DirtyPages::present(content.memory);
     for batch in Batches::new(content.memory, present.ranges(), true) {
         may_go_on()?;
         if batch.runs.is_empty() {

@@ -25,7 +25,7 @@ impl DirtyLog for NoLog {
     fn start(&mut self) -> io::Result<()> {
         Ok(())
     }
-    fn read(&mut self, _: usize, _: bool, _: &mut Vec<u64>) -> io::Result<()> {
+    fn read(&mut self, _: usize, _: &mut Vec<u64>) -> io::Result<()> {
         Ok(())
     }
     fn stop(&mut self) -> io::Result<()> {
@@ -323,12 +323,8 @@ impl MigratableVm for FakeVm {
         Ok(self.tracker.take()?)
     }
 
-    fn take_last_dirty(&mut self) -> Result<DirtyPages, MigratableError> {
-        Ok(self.tracker.take_last()?)
-    }
-
-    fn put_back_dirty(&mut self, pages: &DirtyPages) {
-        self.tracker.put_back(pages);
+    fn clear_dirty(&mut self, pages: &DirtyPages) -> Result<(), MigratableError> {
+        Ok(self.tracker.clear(pages)?)
     }
 
     fn stop_dirty_log(&mut self) -> Result<(), MigratableError> {

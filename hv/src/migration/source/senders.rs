@@ -20,11 +20,14 @@ use super::super::link::{Link, iovec};
 use super::super::low_priority::{InheritedPriority, LowPriorityGuard};
 use super::super::wire::{self, DATA_BYTES_MAX, HEADER_BYTES, MessageKind, PageRun};
 use super::super::{MigrationError, blocks, pages};
-use crate::memory::GuestMemory;
+use crate::memory::{GuestMemory, backing_file};
 
 /// Maximum number of messages in the queue for each thread, so that the threads are busy while the
 /// mover reads from a disk or sends a message itself.
 const QUEUED_PER_THREAD_MAX: usize = 2;
+/// Longer runs of pages are sent without a copy, except with encryption, which replaces the copy.
+/// A page that changes on the way is dirty, and so is sent again.
+const ZERO_COPY_BYTES_MIN: u64 = 128 << 10;
 const STACK_BYTES: usize = 128 << 10;
 
 /// A PAGES or DISK message.
@@ -72,6 +75,15 @@ impl DataMessage {
         match &self.data {
             MessageData::Pages(runs) => {
                 for run in runs.iter().filter(|run| !run.zero) {
+                    if !link.is_encrypted
+                        && run.bytes() >= ZERO_COPY_BYTES_MIN
+                        && let Some(range) = pages::file_range(memory, run)
+                    {
+                        // SAFETY: as below.
+                        unsafe { link.send_buffers(&mut std::mem::take(&mut buffers)) }?;
+                        link.send_file(backing_file(memory), range)?;
+                        continue;
+                    }
                     let gathered = pages::gather(memory, run, &mut buffers);
                     assert!(gathered, "a dirty page outside of memory");
                 }
