@@ -12,7 +12,7 @@ BENCH := --features drover-e2e/bench
 
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-build check scenario docs site features build build-lab build-bench packages image test test-long fuzz demo \
-	bench-migration bench-disk bench-net bench-routing bench-addresses bench-boot bench-scale bench-store bench-api \
+	bench-native bench-drain bench-migration bench-disk bench-net bench-routing bench-addresses bench-boot bench-scale bench-store bench-api \
 	bench-backup bench-failover bench-import lab-up lab-down lint fmt
 
 help: ## List the targets
@@ -60,6 +60,14 @@ demo: setup ## Drain a node under load while the leader is killed, and report th
 	@scripts/build demo
 	$(LAB) --name demo demo $(if $(KEEP),--keep) $(if $(NETWORK),--network $(NETWORK))
 
+bench-native: build-bench ## Compare the data paths with QEMU, fio and plain copies on real cores (RUNS=5, ONLY=memory,sparse,mirror,disk,flushes,routed,connect)
+	@. scripts/lib.sh && need fio iperf3
+	@scripts/progress cargo build --release -p drover-hv -p drover-agent --example bench_vmm --example bench_network
+	$(LAB) bench native --runs $(or $(RUNS),5) $(if $(ONLY),--only $(ONLY))
+
+bench-drain: build-bench ## Time the waits before and between the migrations of a drain (RUNS=10)
+	$(LAB) --name bench bench drain $(if $(RUNS),--runs $(RUNS))
+
 bench-migration: build-bench ## Compare live migration with QEMU and in-place upgrades, and Xen with virtio guests (RUNS=10)
 	$(LAB) --name bench bench migration $(if $(RUNS),--runs $(RUNS))
 
@@ -75,8 +83,8 @@ bench-net: build-bench ## Compare network throughput, packet rate and latency wi
 bench-routing: build-bench ## Compare a migration's ping gap in bridged, routed, BGP and private networks (RUNS=10, SWITCH_SECONDS=60)
 	$(LAB) --name bench bench routing $(if $(RUNS),--runs $(RUNS)) $(if $(SWITCH_SECONDS),--switch-seconds $(SWITCH_SECONDS))
 
-bench-addresses: setup ## Compare allocating an address, and connecting a domain, in full and empty networks and nodes
-	cargo test --workspace --lib -- --ignored --nocapture --test-threads 1 allocation_speed one_more_domain
+bench-addresses: setup ## Compare allocating an address in a full and in an empty network
+	cargo test --workspace --lib -- --ignored --nocapture --test-threads 1 allocation_speed
 
 bench-boot: build-bench ## Compare boot time and memory overhead with QEMU: direct, BIOS and UEFI (RUNS=10)
 	$(LAB) --name bench bench boot $(if $(RUNS),--runs $(RUNS))

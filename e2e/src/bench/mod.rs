@@ -17,12 +17,14 @@ mod boot;
 mod child;
 mod costs;
 mod disk;
+mod drain;
 mod drover;
 mod failover;
 mod guest;
 mod import;
 mod migration;
 mod migration_disk;
+mod native;
 mod net;
 mod net_routed;
 mod qemu;
@@ -107,6 +109,11 @@ enum Comparison {
 
 #[derive(Debug, Clone, Subcommand)]
 enum What {
+    /// Measure migration, virtio disks and the network rules on this machine's own cores, without a
+    /// guest, against QEMU, fio and plain copies.
+    Native(native::NativeArgs),
+    /// Drain a node of small guests, and measure the waits before and between their migrations.
+    Drain,
     /// Migrate a busy guest between two VMMs on one host, with and without a disk: total time,
     /// downtime and bytes sent.
     Migration {
@@ -204,12 +211,15 @@ pub fn main(lab: &str, args: &BenchArgs) -> Result<ExitCode> {
     let rounds = [args.warm_up, args.runs];
     let measured = match args.what {
         What::Failover => failover::measure(lab, args.runs),
+        What::Drain => drain::measure(lab, rounds),
         What::NetRouted => net_routed::measure(lab, rounds),
         What::Routing { switch_seconds } => {
             routing::measure(lab, rounds, Duration::from_secs(switch_seconds))
         }
         // These benchmarks run no guests, so they need no lab host.
-        What::Scale(_) | What::Store | What::Api(_) | What::Import { .. } => measure(args),
+        What::Native(_) | What::Scale(_) | What::Store | What::Api(_) | What::Import { .. } => {
+            measure(args)
+        }
         _ if args.here => measure(args),
         _ => return in_lab(lab, args),
     };
@@ -294,9 +304,10 @@ fn measure(args: &BenchArgs) -> Result<()> {
             println!("{line}");
             Ok(())
         }
-        What::Failover | What::NetRouted | What::Routing { .. } => {
+        What::Drain | What::Failover | What::NetRouted | What::Routing { .. } => {
             Err(Error::other("this benchmark needs a lab"))
         }
+        What::Native(args) => native::measure(args, [warm_up, runs]),
         What::Scale(args) => scale::measure(args),
         What::Api(args) => scale::api::measure(args, runs, warm_up),
         What::Import { data_mib } => {
@@ -410,8 +421,9 @@ impl BenchArgs {
                 flag("--qemu-direct", *qemu_direct);
                 only.iter().for_each(|work| flag(&format!("--only={work}"), true));
             }
-            What::Failover | What::NetRouted | What::Routing { .. } => {}
-            What::Scale(_) | What::Store | What::Api(_) | What::Import { .. } => {}
+            What::Drain | What::Failover | What::NetRouted | What::Routing { .. } => {}
+            What::Native(_) | What::Scale(_) | What::Store | What::Api(_) | What::Import { .. } => {
+            }
             What::Boot { only } => {
                 words.push("boot".to_owned());
                 let only = only.and_then(|only| only.to_possible_value());

@@ -170,11 +170,7 @@ impl Router {
     }
 
     /// Replaces the routes, except those of `unassigned` domains, which are left untouched (I4).
-    pub(crate) async fn set_routes(
-        &mut self,
-        mut routes: Vec<Route>,
-        unassigned: &BTreeSet<String>,
-    ) {
+    pub async fn set_routes(&mut self, mut routes: Vec<Route>, unassigned: &BTreeSet<String>) {
         let is_kept = |current: &&Route| {
             unassigned.contains(&current.domain_uid)
                 && routes.iter().all(|new| new.domain_uid != current.domain_uid)
@@ -273,7 +269,7 @@ impl Router {
 
     /// Repairs what was changed from outside, and finds the quiet domains. Returns whether there is
     /// something new to report.
-    pub(crate) async fn tick(&mut self) -> bool {
+    pub async fn tick(&mut self) -> bool {
         if self.is_idle {
             return false;
         }
@@ -390,7 +386,5 @@ fn announce(uplink: &str, address: IpAddr) {
     }
 }
 
-#[cfg(test)]
-mod bench;
 #[cfg(test)]
 mod tests;

@@ -1,0 +1,37 @@
+//! The agent's routes and rules, in network namespaces.
+
+use super::{Bench, ratios};
+use crate::Result;
+
+pub(super) fn routed(bench: &mut Bench) -> Result<()> {
+    let title = "One TCP stream through the agent's rules, with segmentation offload. Both ends and the\n\
+                 node share two cores. Leaves out the tap, vhost-net and the network card.";
+    let rounds = bench.alternate(
+        title,
+        [
+            ("routed", &|| bench.sample("bench_network", "tcp --routed")),
+            ("bridged", &|| bench.sample("bench_network", "tcp")),
+        ],
+    )?;
+    let [into, out] = ["in_gbit", "out_gbit"].map(|figure| ratios(&rounds, figure, [0, 1]));
+    bench.record("routed_in_ratio", "in, routed / bridged", into.clone());
+    bench.record("routed_out_ratio", "out, routed / bridged", out.clone());
+    bench.record("routed_ratio", "both, routed / bridged", [into, out].concat());
+    Ok(())
+}
+
+pub(super) fn connect(bench: &mut Bench) -> Result<()> {
+    for (key, with, flag) in [
+        ("connect_ratio", "anti-spoofing", ""),
+        ("connect_rules_ratio", "a provider rule", "--provider-rule"),
+    ] {
+        let title = format!(
+            "Connect one more routed domain, each with {with}. Leaves out its volumes and VMM."
+        );
+        let beside = |count: u32| bench.sample("bench_network", &format!("connect {count} {flag}"));
+        let rounds = bench
+            .alternate_slow(&title, [("1,000:", &|| beside(1000)), ("10:", &|| beside(10))])?;
+        bench.record(key, "time, 1,000 / 10", ratios(&rounds, "ms", [0, 1]));
+    }
+    Ok(())
+}

@@ -1,0 +1,44 @@
+//! The hypervisor's part of `make bench-native`. It runs the VMM's own code without KVM, with a thread
+//! in place of the guest, takes one measurement, and prints it as JSON.
+
+#![allow(clippy::unwrap_used, reason = "a failed measurement ends with a panic")]
+
+mod disk;
+mod driver;
+mod guest;
+mod migration;
+
+use std::time::{Duration, Instant};
+
+use clap::Parser;
+use rustix::time::{ClockId, clock_gettime};
+
+#[derive(Parser)]
+enum Measurement {
+    /// Migrate a guest to a second process.
+    Migrate(migration::Options),
+    /// Copy the same memory over TCP, without a protocol or a guest.
+    Copy(migration::Options),
+    /// Send requests to a virtio disk.
+    Disk(disk::Options),
+    /// Time cached reads of a virtio disk, alone and beside four flushes.
+    Flushes { file: std::path::PathBuf },
+}
+
+fn main() {
+    let result = match Measurement::parse() {
+        Measurement::Migrate(options) if options.receive => migration::receive(&options),
+        Measurement::Migrate(options) => migration::send(&options),
+        Measurement::Copy(options) => migration::plain_copy(&options),
+        Measurement::Disk(options) => disk::throughput(&options),
+        Measurement::Flushes { file } => disk::beside_flushes(&file),
+    };
+    println!("{result}");
+}
+
+/// Runs `work`, and also returns its seconds and the CPU seconds of the process.
+fn timed<T>(work: impl FnOnce() -> T) -> (T, f64, f64) {
+    let cpu = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap();
+    let (used, began) = (cpu(), Instant::now());
+    (work(), began.elapsed().as_secs_f64(), (cpu() - used).as_secs_f64())
+}
