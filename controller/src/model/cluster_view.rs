@@ -31,8 +31,7 @@ impl World {
     ) -> ClusterView {
         let nodes = self.nodes.iter();
         let nodes = nodes.map(|(id, row)| (id.clone(), self.node_view(id, &row.value, observed)));
-        let slower = self.speeds.slowdown();
-        let mut view = ClusterView { nodes: nodes.collect(), slower, ..ClusterView::default() };
+        let mut view = ClusterView { nodes: nodes.collect(), ..ClusterView::default() };
         self.add_domains(&mut view, observed, domains);
         view
     }
@@ -51,13 +50,18 @@ impl World {
         }
     }
 
-    /// Adds domains to a view of the nodes.
+    /// Adds domains to a view of the nodes. Also updates the migration speeds, which change without
+    /// marking a node as dirty.
     pub fn add_domains<'a>(
         &self,
         view: &mut ClusterView,
         observed: &Observed,
         domains: impl Iterator<Item = &'a Versioned<DomainRecord>>,
     ) {
+        view.slower = self.speeds.slowdown();
+        for (id, node) in &mut view.nodes {
+            node.link_bytes_per_second = self.speeds.link_of(id);
+        }
         let (blocked, crowded) = (self.blocked_by_garbage(), super::CrowdedBridges::of(self));
         // Cache the results: most domains share a few CPU models and machine types.
         let mut by_machine: BTreeMap<(i32, i32), Excluded> = BTreeMap::new();

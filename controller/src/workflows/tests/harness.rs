@@ -210,6 +210,7 @@ impl SimCluster {
         for node in dirty.nodes.iter().cloned().chain(rows) {
             self.live.refresh_node(&mut refreshed, &self.observed, &node);
         }
+        self.live.add_domains(&mut refreshed, &self.observed, std::iter::empty());
         assert!(dirty.all || refreshed == room(&self.live), "{set:?}");
         for node in before.nodes.keys() {
             let (was, is) = (desired(&before, node), desired(&self.live, node));
