@@ -28,6 +28,10 @@ pub struct Pings(Background<Duration>);
 impl Pings {
     /// Starts pinging. Needs root.
     pub fn start(address: Ipv4Addr) -> io::Result<Self> {
+        Self::every(PING_INTERVAL, address)
+    }
+
+    fn every(interval: Duration, address: Ipv4Addr) -> io::Result<Self> {
         let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
         // SAFETY: the call takes no pointers.
         let fd = unsafe { libc::socket(libc::AF_INET, kind, libc::IPPROTO_ICMP) };
@@ -37,7 +41,7 @@ impl Pings {
         // SAFETY: the descriptor is new, and nothing else owns it.
         let socket = unsafe { UdpSocket::from_raw_fd(fd) };
         socket.connect((address, 0))?;
-        Ok(Self(Background::start(move |stop| ping(&socket, stop))))
+        Ok(Self(Background::start(move |stop| ping(&socket, interval, stop))))
     }
 
     /// Returns the longest gap between replies.
@@ -55,12 +59,17 @@ pub struct Probe {
 impl Probe {
     /// Connects to a guest's echo port, and starts probing.
     pub fn start(address: Ipv4Addr) -> io::Result<Self> {
+        Self::with_ping_interval(address, PING_INTERVAL)
+    }
+
+    /// Like [`start`](Self::start), with another time between pings.
+    pub fn with_ping_interval(address: Ipv4Addr, interval: Duration) -> io::Result<Self> {
         let to = SocketAddr::from((address, ECHO_PORT));
         let stream = TcpStream::connect_timeout(&to, TCP_TIMEOUT)?;
         stream.set_read_timeout(Some(TCP_TIMEOUT))?;
         stream.set_write_timeout(Some(TCP_TIMEOUT))?;
         stream.set_nodelay(true)?;
-        let pings = Pings::start(address)?;
+        let pings = Pings::every(interval, address)?;
         Ok(Self { pings, stream: Background::start(move |stop| exchange(&stream, stop)) })
     }
 
@@ -174,7 +183,7 @@ fn exchange(mut stream: &TcpStream, stop: &AtomicBool) -> Report {
 }
 
 /// Errors of the socket, such as an unreachable host, show up as gaps.
-fn ping(socket: &UdpSocket, stop: &AtomicBool) -> Duration {
+fn ping(socket: &UdpSocket, interval: Duration, stop: &AtomicBool) -> Duration {
     let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
     let mut next = Instant::now();
     let mut sequence: u16 = 0;
@@ -185,7 +194,7 @@ fn ping(socket: &UdpSocket, stop: &AtomicBool) -> Duration {
             sequence = sequence.wrapping_add(1);
             let _ = socket.send(&echo_request(sequence));
             // Do not catch up after a stall.
-            next = (next + PING_INTERVAL).max(now);
+            next = (next + interval).max(now);
         }
         wait_readable(socket, next.saturating_duration_since(Instant::now()));
         while let Ok(length) = socket.recv(&mut buffer) {

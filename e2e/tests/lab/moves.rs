@@ -16,6 +16,9 @@ use crate::world::{TIMEOUT, World};
 
 /// A longer gap is an outage. `make bench-routing` measures the gaps.
 const GAP_MAX: Duration = Duration::from_secs(3);
+/// On a slow machine, a ping every 10 ms takes all of an emulated host's core, and starves the guest's
+/// programs.
+const PING_INTERVAL: Duration = Duration::from_millis(30);
 
 /// Prints each completed step with the time since the scenario began.
 pub(crate) struct Steps(Instant);
@@ -47,7 +50,8 @@ impl Steps {
         work: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         world.lab().set_timers_late(false)?;
-        let probe = world.lab().netns().run(|| Probe::start(address).map_err(Error::probe))?;
+        let start = || Probe::with_ping_interval(address, speed::scaled(PING_INTERVAL));
+        let probe = world.lab().netns().run(|| start().map_err(Error::probe))?;
         let worked = work();
         let checked = self.check(step, &probe.finish().map_err(Error::probe)?);
         worked.and(checked)?;
