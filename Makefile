@@ -60,10 +60,10 @@ demo: setup ## Drain a node under load while the leader is killed, and report th
 	@scripts/build demo
 	$(LAB) --name demo demo $(if $(KEEP),--keep) $(if $(NETWORK),--network $(NETWORK))
 
-bench-native: build-bench ## Compare the data paths with QEMU, fio and plain copies on real cores (RUNS=5, ONLY=memory,sparse,mirror,disk,flushes,routed,connect)
+bench-native: build-bench ## Compare the data paths with QEMU, fio and plain copies on real cores (RUNS=3, ONLY=memory,sparse,mirror,disk,flushes,routed,connect)
 	@. scripts/lib.sh && need fio iperf3
 	@scripts/progress cargo build --release -p drover-hv -p drover-agent --example bench_vmm --example bench_network
-	$(LAB) bench native --runs $(or $(RUNS),5) $(if $(ONLY),--only $(ONLY))
+	$(LAB) bench native --runs $(or $(RUNS),3) $(if $(ONLY),--only $(ONLY))
 
 bench-drain: build-bench ## Time the waits before and between the migrations of a drain (RUNS=10)
 	$(LAB) --name bench bench drain $(if $(RUNS),--runs $(RUNS))

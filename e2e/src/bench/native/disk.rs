@@ -26,6 +26,8 @@ pub(super) fn throughput(bench: &mut Bench) -> Result<()> {
     let (mut deep, mut large) = (Vec::new(), Vec::new());
     for ((name, options), queues) in WORKLOADS.into_iter().flat_map(|it| [(it, 1), (it, 2)]) {
         let options = format!("--filename=disk --runtime=1 --numjobs={queues} {options}");
+        // Otherwise the first flush would pay for the writes of earlier workloads.
+        bench.run("sync", "disk")?;
         let rounds = alternate(
             &format!("{name}, queues: {queues}"),
             [0, bench.runs],
