@@ -76,8 +76,9 @@ fn collect(folder: &Path, files: &mut Vec<PathBuf>) {
         let path = entry.path();
         let name = entry.file_name();
         if path.is_dir() {
-            // Cargo marks its build directories with this file.
-            if !name.to_string_lossy().starts_with('.') && !path.join("CACHEDIR.TAG").exists() {
+            // Cargo marks only the build directories that it has created itself.
+            let is_built = path.join("CACHEDIR.TAG").exists() || path.join("debug/deps").exists();
+            if !name.to_string_lossy().starts_with('.') && !is_built {
                 collect(&path, files);
             }
         } else if path.extension().is_some_and(|e| e == "rs") {
