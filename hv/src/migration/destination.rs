@@ -35,6 +35,8 @@ use receivers::Receivers;
 
 /// Maximum number of rejected connections from other peers before the migration fails.
 const REJECTED_MAX: u32 = 64;
+/// The disks are synced this often within a round, which bounds the data in their own caches.
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for the first message on a connection.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -408,6 +410,7 @@ impl DestinationSession<'_, '_> {
     /// Receives blocks and pages until the state arrives.
     fn receive(&mut self) -> Result<DestinationEvent, MigrationError> {
         let inbox = Arc::clone(self.inbox()?);
+        let (mut synced_round, mut synced) = (0, Instant::now());
         loop {
             if self.control.is_ended() {
                 return Ok(self.cancelled());
@@ -428,9 +431,12 @@ impl DestinationSession<'_, '_> {
                         inbox.end_first_pass();
                         self.priority.end();
                     }
-                    // So the measured rate includes the disks, and little is left to sync in the
-                    // pause.
-                    inbox.disks.sync()?;
+                    // The number changes at the end of a round. The measured rate then includes the
+                    // disks, and little is left to sync in the pause.
+                    if round != synced_round || synced.elapsed() >= SYNC_INTERVAL {
+                        inbox.disks.sync()?;
+                        (synced_round, synced) = (round, Instant::now());
+                    }
                     self.link()?.send(MessageKind::RoundAck, &wire::encode_round(round, sent))?;
                 }
                 MessageKind::Rehearsal => {

@@ -49,7 +49,7 @@ pub enum MessageKind {
     Pages = 4,
     /// Source: asks for an acknowledgement of all that was sent.
     Round = 5,
-    /// Destination: all that was sent until ROUND is in memory, and durable on the disks.
+    /// Destination: all that was sent until ROUND is written, and durable at the end of a round.
     RoundAck = 6,
     /// Source: the machine's state, after the last data.
     State = 7,

@@ -26,6 +26,7 @@ const DIRECT_IO_BYTES_MIN: usize = 256 << 10;
 pub(super) struct DestinationDisks {
     /// By the disk's index in the shape; `None` for disks that both hosts share.
     targets: RwLock<Vec<Option<ReceivedDisk>>>,
+    /// Bytes in the page cache, and 1 for each other write.
     unsynced: AtomicU64,
     /// Held during a sync.
     syncing: Mutex<()>,
@@ -45,19 +46,20 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl ReceivedDisk {
-    fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+    /// Returns the number of bytes that may be in the page cache.
+    fn write(&self, bytes: &[u8], offset: u64) -> io::Result<u64> {
         let length = bytes.len() as u64;
         if let Some(written) = &self.written {
             lock(written).insert(offset, length);
         }
         if bytes.len() >= DIRECT_IO_BYTES_MIN && self.write_direct(bytes, offset)? {
-            return Ok(());
+            return Ok(0);
         }
         self.volume.write_at(bytes, offset)?;
         if length >= WRITEBACK_BYTES_MIN {
             self.volume.start_writeback(offset, length);
         }
-        Ok(())
+        Ok(length)
     }
 
     /// Returns false when direct I/O is not possible.
@@ -114,7 +116,7 @@ impl DestinationDisks {
     /// Writes the extents of a message. `data` is the concatenated content of the non-zero extents.
     pub(super) fn write(&self, extents: &[Extent], mut data: &[u8]) -> Result<(), MigrationError> {
         let targets = self.targets.read();
-        let (mut unsynced, mut writes) = (0, Vec::with_capacity(extents.len()));
+        let mut writes = Vec::with_capacity(extents.len());
         for extent in extents {
             let index = extent.disk as usize;
             let target = targets.get(index).and_then(Option::as_ref);
@@ -126,18 +128,25 @@ impl DestinationDisks {
             let (now, later) = data.split_at(if extent.zero { 0 } else { extent.bytes as usize });
             data = later;
             writes.push((target, extent, now));
-            unsynced += now.len().max(1) as u64;
         }
         parallel::try_each(writes, |(target, extent, data)| {
             let written = match extent.zero {
-                true => target.clear(extent.offset, extent.bytes),
+                true => target.clear(extent.offset, extent.bytes).map(|()| 0),
                 false => target.write(data, extent.offset),
             };
-            written.map_err(MigrationError::disk(extent.disk as usize, "writing the volume"))
+            let count = |cached: u64| {
+                self.unsynced.fetch_add(cached.max(1), Ordering::SeqCst);
+            };
+            written
+                .map(count)
+                .map_err(MigrationError::disk(extent.disk as usize, "writing the volume"))
         })?;
         drop(targets);
-        let before = self.unsynced.fetch_add(unsynced, Ordering::SeqCst);
-        if before + unsynced >= UNSYNCED_BYTES_MAX { self.sync() } else { Ok(()) }
+        if self.unsynced.load(Ordering::SeqCst) >= UNSYNCED_BYTES_MAX {
+            self.sync()
+        } else {
+            Ok(())
+        }
     }
 
     /// Makes all data durable that any thread wrote before this call.

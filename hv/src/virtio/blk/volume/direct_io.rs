@@ -16,6 +16,7 @@ use super::Volume;
 
 /// Alignment of offsets, lengths and buffers: a multiple of every disk's block size.
 const ALIGN_BYTES: usize = 4096;
+const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// A file descriptor for direct I/O and an aligned buffer.
 #[derive(Debug)]
@@ -40,8 +41,12 @@ impl DirectIo {
         if volume.is_other_file(&file).ok()? {
             return None;
         }
-        let buffer = vec![0; length_max + ALIGN_BYTES];
-        let start = buffer.as_ptr().align_offset(ALIGN_BYTES);
+        let length = length_max.next_multiple_of(HUGE_PAGE_BYTES);
+        let mut buffer = vec![0_u8; length + HUGE_PAGE_BYTES];
+        let start = buffer.as_ptr().align_offset(HUGE_PAGE_BYTES);
+        // A huge page is one segment of a request, so the kernel need not split the request.
+        // SAFETY: the range is within the buffer, and this hint does not change its content.
+        unsafe { libc::madvise(buffer[start..].as_mut_ptr().cast(), length, libc::MADV_HUGEPAGE) };
         Some(Self { file, buffer, start, length_max, buffered: 0..0 })
     }
 
