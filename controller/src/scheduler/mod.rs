@@ -28,6 +28,7 @@ pub use drain::{
     parallel_moves, plan_drain,
 };
 pub(crate) use drain::{listed, live_move_time};
+pub(crate) use place::NODES_NAMED_MAX;
 pub(crate) use place::shortage;
 pub use place::{Decision, NoRoom, OTHER_NODE, PlaceOptions, Rejection, Strategy, place};
 pub use relief::plan_relief;

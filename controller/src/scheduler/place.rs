@@ -12,7 +12,7 @@ use drover_types::{NodeId, format_size};
 pub const OTHER_NODE: &str = "another node was requested";
 
 /// In clusters of up to this many nodes, a decision lists every rejected node.
-const NODES_NAMED_MAX: usize = 32;
+pub(crate) const NODES_NAMED_MAX: usize = 32;
 /// Number of rejections listed in larger clusters. It is small because they are stored with each
 /// domain.
 const LARGE_CLUSTER_REJECTIONS_MAX: usize = 2;

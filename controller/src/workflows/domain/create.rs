@@ -12,7 +12,9 @@ use super::changes::DomainUpdate;
 use super::progress::{report_progress, why_not_started};
 use super::{cd_drives, hotplug, test_guest, uefi};
 use crate::model::{AgentFeature, DomainRecord, ImageRecord, VolumeRecord, boots_cd_first, serial};
-use crate::scheduler::{NodeView, PlaceOptions, PoolNeeds, Resources, Rules, Strategy, place};
+use crate::scheduler::{
+    Decision, NODES_NAMED_MAX, NodeView, PlaceOptions, PoolNeeds, Resources, Rules, Strategy, place,
+};
 use crate::store::Txn;
 use crate::workflows::base::checks::{busy, known_node};
 use crate::workflows::base::context::{Context, event_data};
@@ -99,7 +101,6 @@ pub(crate) fn create_domain_from(
     }
     let firmware = spec.boot.clone().unwrap_or_default().firmware();
     let mut excluded = cx.world.without_machine(firmware, spec.platform());
-    excluded.extend(NodeNeeds::of(cx.world, &spec, new.contract.as_ref()).excluded(cx));
     excluded.extend(crate::model::CrowdedBridges::of(cx.world).excluded(&spec));
     let is_restored = volumes.iter().any(|volume| !volume.backup.is_empty());
     let features = [
@@ -112,7 +113,7 @@ pub(crate) fn create_domain_from(
             nodes.filter_map(|(id, row)| Some((id.clone(), feature.missing_on(&row.value)?))),
         );
     }
-    let options = PlaceOptions {
+    let mut options = PlaceOptions {
         strategy: new.strategy,
         only: new.only.clone(),
         ignores_cordon: test_guest::ignores_cordon(cx, Some(&spec), new.only.as_ref()),
@@ -122,8 +123,23 @@ pub(crate) fn create_domain_from(
         preferred: cx.world.preferred_nodes(&spec),
         ..PlaceOptions::default()
     };
-    let decision =
-        place(&view, needs, &options).map_err(|no_room| Refusal::NoRoom { needs, no_room })?;
+    // A large cluster does not record every rejection, so it checks the other nodes' features only
+    // if the best node lacks one.
+    let required = NodeNeeds::of(cx.world, &spec, new.contract.as_ref());
+    let is_met = |best: &Decision| {
+        cx.world
+            .nodes
+            .get(&best.node)
+            .is_some_and(|row| required.unmet_by(cx, &row.value).is_none())
+    };
+    let best = (view.nodes.len() > NODES_NAMED_MAX).then(|| place(&view, needs, &options));
+    let decision = match best.and_then(Result::ok).filter(is_met) {
+        Some(decision) => decision,
+        None => {
+            options.excluded.extend(required.excluded(cx));
+            place(&view, needs, &options).map_err(|no_room| Refusal::NoRoom { needs, no_room })?
+        }
+    };
     let node = known_node(cx, &decision.node)?;
     if let Some(chosen) = view.nodes.get(&decision.node) {
         resolve_pools(&mut volumes, &mut spec.disks, chosen);

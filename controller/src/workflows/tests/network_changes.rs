@@ -214,6 +214,23 @@ fn a_change_reaches_running_domains_except_for_the_mtu() {
 }
 
 #[test]
+fn a_large_cluster_places_a_domain_only_on_a_node_in_its_network() {
+    let names = Vec::from_iter((10..50).map(|number| format!("n{number}")));
+    let mut sim = SimCluster::with_nodes(&Vec::from_iter(names.iter().map(String::as_str)));
+    add(&mut sim, "lan", &lan()).unwrap();
+    for name in names.iter().filter(|name| *name != "n33") {
+        sim.observe(name, |seen| seen.bridge_mtus = [("br0".to_owned(), 1500)].into());
+    }
+    // For the second domain, that node is also the best fit.
+    for id in ["p", "q"] {
+        let mut new = new_domain(id, None);
+        new.spec.interfaces = vec![NetworkInterface { network: LAN.into(), ..Default::default() }];
+        sim.with(|cx| create_domain(cx, &new).map(split)).unwrap();
+        assert_eq!(sim.domain(id).node, "n33");
+    }
+}
+
+#[test]
 fn a_domain_moves_only_to_nodes_in_its_network() {
     let mut sim = cluster(&Network { vlan: 100, ..lan() });
     run(&mut sim, "p");
