@@ -61,7 +61,7 @@ pub struct NodeObservation {
     /// The node's jobs. They are examined periodically, so their changes queue no work.
     pub jobs: Vec<ObservedJob>,
     /// The smoothed CPU usage of its domains.
-    pub(crate) smooth: SmoothLoads,
+    pub(crate) smooth: Arc<SmoothLoads>,
     /// The uids of the domains that it reports as unassigned.
     pub(crate) unassigned_uids: BTreeSet<String>,
     /// The progress of its volume copies and migrations.
@@ -155,7 +155,11 @@ impl NodeObservation {
             };
         }
         if has_loads || !changes.domains.is_empty() {
-            self.smooth.take(&self.domains, !changes.domains.is_empty(), now_ms);
+            Arc::make_mut(&mut self.smooth).take(
+                &self.domains,
+                !changes.domains.is_empty(),
+                now_ms,
+            );
         }
         changes
     }
@@ -216,7 +220,7 @@ impl NodeObservation {
         self.jobs.clear();
         self.quiet_domains.clear();
         self.routing_error.clear();
-        self.smooth = SmoothLoads::default();
+        self.smooth = Arc::default();
         self.transfers = Transfers::default();
     }
 }

@@ -2,11 +2,12 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use drover_proto::agent::v1::{ObservedDomain, ObservedPool, ObservedSnapshot, ObservedVolume};
 
 /// A report entry with a unique key.
-pub trait Keyed {
+pub trait Keyed: Clone {
     /// Its uid, or the id of a pool.
     fn key(&self) -> &str;
 }
@@ -36,13 +37,13 @@ impl Keyed for ObservedPool {
 }
 
 /// Entries sorted by key. A vector keeps a hundred thousand entries compact while a thousand nodes
-/// report every second.
+/// report every second. Most reports change none of them, so snapshots share it.
 #[derive(Clone, Debug, PartialEq)]
-pub struct ReportEntries<T>(Vec<T>);
+pub struct ReportEntries<T>(Arc<Vec<T>>);
 
 impl<T> Default for ReportEntries<T> {
     fn default() -> Self {
-        Self(Vec::new())
+        Self(Arc::default())
     }
 }
 
@@ -77,7 +78,7 @@ impl<T: Keyed> ReportEntries<T> {
 
     /// Removes all entries.
     pub fn clear(&mut self) {
-        self.0.clear();
+        *self = Self::default();
     }
 
     /// Merges a full report, or an incremental one with the removed keys in `gone`. Returns the
@@ -93,9 +94,11 @@ impl<T: Keyed> ReportEntries<T> {
         for one in reported {
             let key = one.key().to_owned();
             let is_other = match self.0.binary_search_by(|stored| stored.key().cmp(&key)) {
-                Ok(at) => replace(&mut self.0[at], one),
+                Ok(at) => replace(&mut Arc::make_mut(&mut self.0)[at], one),
                 Err(at) => {
-                    self.0.insert(at, one);
+                    let entries = Arc::make_mut(&mut self.0);
+                    entries.reserve_exact(1);
+                    entries.insert(at, one);
                     true
                 }
             };
@@ -105,7 +108,7 @@ impl<T: Keyed> ReportEntries<T> {
         }
         for key in gone {
             if let Ok(at) = self.0.binary_search_by(|stored| stored.key().cmp(key)) {
-                self.0.remove(at);
+                Arc::make_mut(&mut self.0).remove(at);
                 changed.insert(key.clone());
             }
         }
@@ -122,7 +125,8 @@ impl<T: Keyed> ReportEntries<T> {
         reported.sort_by(|a, b| a.key().cmp(b.key()));
         let (mut changed, mut new) = (BTreeSet::new(), Vec::new());
         let mut reported = reported.into_iter().peekable();
-        self.0.retain_mut(|stored| {
+        let entries = Arc::make_mut(&mut self.0);
+        entries.retain_mut(|stored| {
             let is_other = loop {
                 match reported.peek().map(|one| one.key().cmp(stored.key())) {
                     Some(Ordering::Less) => new.extend(reported.next()),
@@ -138,11 +142,11 @@ impl<T: Keyed> ReportEntries<T> {
         new.extend(reported);
         if !new.is_empty() {
             changed.extend(new.iter().map(|one| one.key().to_owned()));
-            self.0.reserve_exact(new.len());
-            self.0.append(&mut new);
-            self.0.sort_by(|a, b| a.key().cmp(b.key()));
+            entries.reserve_exact(new.len());
+            entries.append(&mut new);
+            entries.sort_by(|a, b| a.key().cmp(b.key()));
             // Keep one entry if an agent reports a key twice.
-            self.0.dedup_by(|a, b| a.key() == b.key());
+            entries.dedup_by(|a, b| a.key() == b.key());
         }
         changed
     }
