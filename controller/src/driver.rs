@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::stream::{self, StreamExt};
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tracing::{debug, error, info, warn};
@@ -14,7 +13,7 @@ use super::workflows::engine::batch::{StepBatch, into_batches};
 use super::workflows::engine::housekeeping;
 use super::workflows::engine::reconcile::reconcile;
 use crate::monitoring;
-use crate::session::Hub;
+use crate::session::{Hub, run_blocking};
 use crate::store::{CommitError, Leadership, Store, WatchError};
 use crate::workflows::{Context, RandomIds, Settings, Step};
 
@@ -73,14 +72,6 @@ async fn follow(store: &Store, hub: &Hub, leadership: &mut watch::Receiver<Leade
     }
 }
 
-/// Runs blocking work, through `block_in_place` on a multi-threaded runtime.
-fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::current().runtime_flavor() {
-        RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
-        _ => work(),
-    }
-}
-
 fn leads(leadership: &watch::Receiver<Leadership>) -> bool {
     leadership.borrow().is_leader
 }
@@ -123,7 +114,7 @@ impl Leader<'_> {
                 settings: self.settings,
                 ids: &RandomIds,
             };
-            let pass = (!queue.is_empty()).then(|| match queue.is_everything() {
+            let pass = (!queue.is_empty()).then(|| match queue.is_long() {
                 true => run_blocking(|| reconcile(&cx, queue.clone())),
                 false => reconcile(&cx, queue.clone()),
             });

@@ -37,6 +37,9 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIME: Duration = Duration::from_secs(5);
 /// Grace period for calls in progress at shutdown.
 const DRAIN_TIME: Duration = Duration::from_secs(2);
+/// Tasks that a busy thread runs between polls of the sockets. Some take milliseconds, so tokio's
+/// default of 61 would delay Raft's messages.
+const TASKS_PER_POLL: u32 = 13;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -57,7 +60,10 @@ fn main() -> ExitCode {
         Ok(guard) => guard,
         Err(error) => return end(&error, EXIT_USAGE),
     };
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .event_interval(TASKS_PER_POLL)
+        .enable_all()
+        .build();
     let result = match runtime {
         Ok(runtime) => {
             let result = runtime.block_on(tasks::supervise(Box::pin(run(config))));
@@ -282,6 +288,9 @@ fn serve(config: &Config, running: &RunningMember, mtls: &Mtls) -> (Service, Joi
         ..Settings::default()
     };
     let hub = Hub::new();
+    // Building the indexes can take seconds, during which this member must not be elected. The
+    // reconcile loop reports a failure.
+    drop(hub.cluster_snapshot(&running.store));
     let workflows =
         tasks::spawn("reconcile loop", driver::run(running.store.clone(), hub.clone(), settings));
     let options = ServiceOptions {

@@ -285,7 +285,7 @@ pub(crate) fn prepare(mut state: State) -> State {
     {
         txn = txn.delete::<VolumeRecord>(row.value.id);
     }
-    for row in view.all::<BackupRecord>() {
+    for row in view.backups().after(None).map(|(_, row)| row.read::<BackupRecord>()) {
         if row.value.state() == BackupState::Creating {
             // As FAILED it would be deleted from its target, although it may have been completed.
             txn = txn.delete::<BackupRecord>(row.value.id);

@@ -10,15 +10,14 @@ use drover_proto::v1::NetworkMode;
 use drover_proto::v1::{CpuFeatures, DomainState, NodeState, VolumeState};
 use drover_types::{DomainId, MachineVersion, NodeId, OperationId};
 
-use super::backups::job_node;
 use super::loads::{Share, SharedVolume};
 use super::routes::{gateways, has_same_routes};
 use super::world::{Rows, World};
 use super::{
-    AddressRecord, BackupRecord, BackupSeriesRecord, BackupTargetRecord, ClockRecord,
-    ClusterRecord, Collection, DomainRecord, FloatingAddressRecord, GarbageRecord, GroupRecord,
-    ImageRecord, MemberRecord, NetworkRecord, NodeRecord, OperationRecord, PlanRecord,
-    SnapshotRecord, TenantRecord, VolumeRecord, node_cpu, records,
+    AddressRecord, BackupSeriesRecord, BackupTargetRecord, ClockRecord, ClusterRecord, Collection,
+    DomainRecord, FloatingAddressRecord, GarbageRecord, GroupRecord, ImageRecord, MemberRecord,
+    NetworkRecord, NodeRecord, OperationRecord, PlanRecord, SnapshotRecord, TenantRecord,
+    VolumeRecord, node_cpu, records,
 };
 use crate::raft::GROUP_KEY;
 use crate::store::{Change, ChangeSet, MemberId, Record, Table, Versioned, View};
@@ -62,7 +61,7 @@ enum RowChange {
     Location(String, Option<super::LocationRecord>),
     BackupTarget(String, Option<Box<BackupTargetRecord>>),
     BackupSeries(String, Option<BackupSeriesRecord>),
-    Backup(String, Option<Box<BackupRecord>>),
+    Backup(String, Option<bytes::Bytes>),
     Address(String, Option<Box<AddressRecord>>),
     FloatingAddress(String, Option<Box<FloatingAddressRecord>>),
 }
@@ -112,7 +111,7 @@ impl RowChange {
                 Self::BackupSeries(key.clone(), change.record())
             }
             table if table == Table::Backups.number() => {
-                Self::Backup(key.clone(), change.record().map(Box::new))
+                Self::Backup(key.clone(), change.value.clone())
             }
             table if table == Table::Addresses.number() => {
                 Self::Address(key.clone(), change.record().map(Box::new))
@@ -232,7 +231,7 @@ impl World {
         world.sales.locations = by_key(view.all());
         world.backups.targets = by_key(view.all());
         world.backups.series = by_key(view.all());
-        view.all::<BackupRecord>().for_each(|row| world.backups.put(row));
+        world.backups.load(view);
         world.index_external_ids();
         for row in world.networks.values() {
             world.addresses.put_network(&row.value);
@@ -424,14 +423,8 @@ impl World {
             RowChange::BackupSeries(id, record) => {
                 replace(&mut self.backups.series, id, record, revision);
             }
-            RowChange::Backup(id, record) => {
-                let stored = self.backups.remove(&id);
-                let created = stored.as_ref().map(|stored| stored.create_revision);
-                let row = versioned(record.map(|record| *record), created, revision);
-                dirty
-                    .nodes
-                    .extend(stored.iter().chain(&row).filter_map(|row| job_node(&row.value)));
-                row.into_iter().for_each(|row| self.backups.put(row));
+            RowChange::Backup(id, value) => {
+                dirty.nodes.extend(self.backups.change(&id, value.as_deref(), revision));
             }
             RowChange::Image(id, record) => {
                 dirty.nodes.extend(self.nodes_using_image(&id, record.as_deref()));
@@ -631,6 +624,7 @@ impl World {
             owner: Some(NodeId::trusted(&domain.node)).filter(|id| !id.as_str().is_empty()),
             needs: records::needs(domain),
             moves: domain.migration.is_some(),
+            interfaces: domain.spec.as_ref().map_or(0, |spec| spec.interfaces.len()),
             volumes,
             nodes,
         }
@@ -808,7 +802,8 @@ impl World {
         self.volumes.remove_mut(id);
     }
 
-    fn put_snapshot(&mut self, row: Versioned<SnapshotRecord>) {
+    fn put_snapshot(&mut self, mut row: Versioned<SnapshotRecord>) {
+        row.value.parts.shrink_to_fit();
         let snapshot = &row.value;
         self.snapshots_by_node.put(NodeId::trusted(&snapshot.node), snapshot.id.clone());
         self.snapshots_by_domain.put(snapshot.domain_uid.clone(), snapshot.id.clone());

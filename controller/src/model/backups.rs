@@ -1,20 +1,21 @@
 //! The rows of the backups that the cluster makes, with their indexes, and the policies that apply
 //! to a domain.
 
-use std::ops::Bound;
 use std::sync::LazyLock;
 
 use drover_proto::v1::{
     BackupLimits, BackupPolicy, BackupState, FailoverLimits, FailoverPolicy, Plan,
 };
 use drover_types::{DomainId, NodeId};
+use prost_types::Timestamp;
 use rpds::RedBlackTreeSetSync;
 
 use super::index::Index;
 use super::{
-    BackupContent, BackupRecord, BackupSeriesRecord, BackupTargetRecord, DomainRecord, Rows, World,
+    BackupContent, BackupRecord, BackupSeriesRecord, BackupSummary, BackupTargetRecord,
+    DomainRecord, Rows, World,
 };
-use crate::store::Versioned;
+use crate::store::{PackedRows, Row, Versioned, View};
 
 /// The order of backups: the domain's id, the time in Unix milliseconds, and the backup's id.
 pub type BackupKey = (String, i64, String);
@@ -26,10 +27,10 @@ pub struct Backups {
     pub targets: Rows<String, BackupTargetRecord>,
     /// One row for each domain that has backups, by the domain's uid.
     pub series: Rows<String, BackupSeriesRecord>,
-    rows: Rows<String, BackupRecord>,
-    ordered: RedBlackTreeSetSync<BackupKey>,
-    /// Ids of the backups that are being created, or have a job.
-    active: RedBlackTreeSetSync<String>,
+    rows: PackedRows,
+    /// The backups that are being created, or have a job.
+    active: Rows<String, BackupRecord>,
+    damaged: RedBlackTreeSetSync<String>,
     by_job_node: Index<NodeId, String>,
 }
 
@@ -43,7 +44,10 @@ pub fn content_of(backup: &BackupRecord) -> &BackupContent {
 /// The time of a backup's snapshot, in Unix milliseconds.
 #[must_use]
 pub fn backup_ms(backup: &BackupRecord) -> i64 {
-    let time = content_of(backup).time.unwrap_or_default();
+    unix_ms(content_of(backup).time.unwrap_or_default())
+}
+
+pub(super) fn unix_ms(time: Timestamp) -> i64 {
     time.seconds.saturating_mul(1000).saturating_add(i64::from(time.nanos / 1_000_000))
 }
 
@@ -67,83 +71,115 @@ pub fn backup_key(backup: &BackupRecord) -> BackupKey {
 }
 
 /// The node that works on a backup, if any.
-pub(super) fn job_node(backup: &BackupRecord) -> Option<NodeId> {
+fn job_node(backup: &BackupRecord) -> Option<NodeId> {
     backup.job.as_ref().filter(|job| !job.node.is_empty()).map(|job| NodeId::trusted(&job.node))
 }
 
 impl Backups {
     /// Looks up a backup.
     #[must_use]
-    pub fn get(&self, id: &str) -> Option<&Versioned<BackupRecord>> {
-        self.rows.get(id)
+    pub fn get(&self, id: &str) -> Option<Versioned<BackupRecord>> {
+        self.active.get(id).cloned().or_else(|| Some(self.rows.get(id)?.read()))
+    }
+
+    /// The backups of all domains that had this id, oldest first.
+    fn named(&self, domain: &str) -> Vec<BackupSummary> {
+        let mut backups: Vec<_> = self.rows.of(domain).map(BackupSummary::new).collect();
+        backups.sort_unstable_by(|a, b| (a.time_ms, &a.id).cmp(&(b.time_ms, &b.id)));
+        backups
     }
 
     /// The backups after this position, in order.
-    pub fn after(&self, key: BackupKey) -> impl Iterator<Item = &Versioned<BackupRecord>> {
-        let keys = self.ordered.range((Bound::Excluded(key), Bound::Unbounded));
-        keys.filter_map(|(.., id)| self.rows.get(id))
+    pub fn after(&self, key: BackupKey) -> impl Iterator<Item = Versioned<BackupRecord>> {
+        let domains = self.rows.domains_from(&key.0);
+        let all = domains.flat_map(|id| self.named(id).into_iter().map(move |backup| (id, backup)));
+        all.filter(move |(id, it)| (*id, it.time_ms, &it.id) > (key.0.as_str(), key.1, &key.2))
+            .map(|(_, backup)| backup.read())
     }
 
     /// All backups, in order.
-    pub fn all(&self) -> impl Iterator<Item = &Versioned<BackupRecord>> {
-        self.after(BackupKey::default())
+    pub(crate) fn all(&self) -> impl Iterator<Item = BackupSummary> {
+        self.rows.domains_from("").flat_map(|id| self.named(id))
     }
 
     /// The backups of the domain with this id and uid, oldest first.
-    #[must_use]
-    pub fn of(&self, domain: &str, uid: &str) -> Vec<&Versioned<BackupRecord>> {
-        let rows = self.after((domain.to_owned(), i64::MIN, String::new()));
-        let named = rows.take_while(|row| content_of(&row.value).domain == domain);
-        named.filter(|row| content_of(&row.value).domain_uid == uid).collect()
+    pub(crate) fn summaries(&self, domain: &str, uid: &str) -> Vec<BackupSummary> {
+        self.named(domain).into_iter().filter(|backup| backup.domain_uid == uid).collect()
+    }
+
+    /// Like [`Self::summaries`], with whole records. Too slow for a scan of all domains.
+    pub(crate) fn of(&self, domain: &str, uid: &str) -> Vec<Versioned<BackupRecord>> {
+        self.summaries(domain, uid).iter().map(BackupSummary::read).collect()
+    }
+
+    /// The domain's backups that are READY, oldest first.
+    pub(crate) fn ready(&self, domain: &DomainRecord) -> Vec<BackupSummary> {
+        let backups = self.summaries(&domain.id, &domain.uid).into_iter();
+        backups.filter(|backup| backup.state == BackupState::Ready).collect()
     }
 
     /// The domain's newest backup that is READY, and not dated in the future.
-    #[must_use]
-    pub fn newest(&self, domain: &DomainRecord, now_ms: i64) -> Option<&Versioned<BackupRecord>> {
-        self.of(&domain.id, &domain.uid).into_iter().rfind(|row| {
-            row.value.state() == BackupState::Ready && !is_future(backup_ms(&row.value), now_ms)
-        })
-    }
-
-    /// The READY backup that was added last, whatever its date.
-    #[must_use]
-    pub fn last_made(&self, domain: &DomainRecord) -> Option<&Versioned<BackupRecord>> {
-        let rows = self.of(&domain.id, &domain.uid).into_iter();
-        rows.filter(|row| row.value.state() == BackupState::Ready)
-            .max_by_key(|row| row.create_revision)
+    pub(crate) fn newest(&self, domain: &DomainRecord, now_ms: i64) -> Option<BackupSummary> {
+        self.ready(domain).into_iter().rfind(|backup| !is_future(backup.time_ms, now_ms))
     }
 
     /// The backups that are being created, or have a job.
     pub fn active(&self) -> impl Iterator<Item = &Versioned<BackupRecord>> {
-        self.active.iter().filter_map(|id| self.rows.get(id))
+        self.active.values()
+    }
+
+    /// The ids of the damaged backups.
+    pub(crate) fn damaged(&self) -> impl Iterator<Item = &String> {
+        self.damaged.iter()
     }
 
     /// The backups that a node works on.
     pub fn jobs_on(&self, node: &NodeId) -> impl Iterator<Item = &Versioned<BackupRecord>> {
-        self.by_job_node.of(node).filter_map(|id| self.rows.get(id))
+        self.by_job_node.of(node).filter_map(|id| self.active.get(id))
     }
 
-    pub(super) fn put(&mut self, row: Versioned<BackupRecord>) {
-        let backup = &row.value;
-        self.ordered.insert_mut(backup_key(backup));
-        if backup.job.is_some() || backup.state() == BackupState::Creating {
-            self.active.insert_mut(backup.id.clone());
-        }
-        if let Some(node) = job_node(backup) {
-            self.by_job_node.put(node, backup.id.clone());
-        }
-        self.rows.insert_mut(backup.id.clone(), row);
+    /// Replaces the rows with the equal ones of a view of the same revision, so that they are in
+    /// memory only once.
+    pub(crate) fn share_rows(&mut self, view: &View) {
+        self.rows = view.backups().clone();
     }
 
-    pub(super) fn remove(&mut self, id: &str) -> Option<Versioned<BackupRecord>> {
-        let row = self.rows.get(id)?.clone();
-        self.rows.remove_mut(id);
-        self.ordered.remove_mut(&backup_key(&row.value));
+    pub(super) fn load(&mut self, view: &View) {
+        self.share_rows(view);
+        for row in view.backups().after(None) {
+            self.index(BackupSummary::new(row));
+        }
+    }
+
+    /// Returns the node that works on the backup.
+    fn index(&mut self, backup: BackupSummary) -> Option<NodeId> {
+        if backup.state == BackupState::Damaged {
+            self.damaged.insert_mut(backup.id.clone());
+        }
+        let row = backup.is_active.then(|| backup.read())?;
+        let node = job_node(&row.value);
+        self.active.insert_mut(backup.id.clone(), row);
+        node.inspect(|node| self.by_job_node.put(node.clone(), backup.id))
+    }
+
+    /// Writes or deletes an encoded row. Returns the nodes that had or have its job.
+    pub(super) fn change(
+        &mut self,
+        id: &str,
+        value: Option<&[u8]>,
+        mod_revision: u64,
+    ) -> impl Iterator<Item = NodeId> + use<> {
+        let before = self.active.get(id).and_then(|row| job_node(&row.value));
+        before.iter().for_each(|node| self.by_job_node.remove(node, id));
         self.active.remove_mut(id);
-        if let Some(node) = job_node(&row.value) {
-            self.by_job_node.remove(&node, id);
-        }
-        Some(row)
+        self.damaged.remove_mut(id);
+        let create_revision = self.rows.remove(id).map_or(mod_revision, |row| row.create_revision);
+        let now = value.and_then(|value| {
+            let row = (id.to_owned(), Row { create_revision, mod_revision, value: value.into() });
+            self.rows.add([row.clone()]);
+            self.index(BackupSummary::new(row))
+        });
+        before.into_iter().chain(now)
     }
 }
 

@@ -31,10 +31,8 @@ impl<'a> CrowdedBridges<'a> {
     pub(crate) fn of(world: &'a World) -> Self {
         let mut found = Vec::new();
         let is_crowded = |ports: usize| ports + INTERFACES_MAX > GUEST_PORTS_MAX;
-        for (node, row) in world.nodes.iter() {
-            if !is_crowded(world.by_node.count(node) * INTERFACES_MAX) {
-                continue;
-            }
+        for (node, _) in world.loads.nodes().filter(|(_, load)| is_crowded(load.interfaces)) {
+            let Some(row) = world.nodes.get(node) else { continue };
             let (default_name, mut used) = (row.value.default_bridge.as_str(), BTreeMap::new());
             let specs =
                 world.by_node.of(node).filter_map(|id| world.domains.get(id)?.value.spec.as_ref());

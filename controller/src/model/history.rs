@@ -14,9 +14,14 @@ pub type HistoryKey = (u64, OperationId);
 pub struct History {
     targets: RedBlackTreeMapSync<HistoryKey, SmolStr>,
     by_target: RedBlackTreeSetSync<(SmolStr, HistoryKey)>,
+    revisions: RedBlackTreeMapSync<OperationId, u64>,
 }
 
 impl History {
+    pub(crate) fn count(&self) -> usize {
+        self.targets.size()
+    }
+
     /// Iterates over all operations, oldest first.
     pub fn oldest(&self) -> impl Iterator<Item = &OperationId> {
         self.targets.keys().map(|(_, id)| id)
@@ -44,16 +49,19 @@ impl History {
     }
 
     pub(super) fn put(&mut self, key: HistoryKey, target: &str) {
-        self.by_target.insert_mut((target.into(), key.clone()));
-        self.targets.insert_mut(key, target.into());
+        let target = SmolStr::new(target);
+        self.revisions.insert_mut(key.1.clone(), key.0);
+        self.by_target.insert_mut((target.clone(), key.clone()));
+        self.targets.insert_mut(key, target);
     }
 
-    /// Operations are removed when they are old, so the search ends near the beginning.
     pub(super) fn remove(&mut self, id: &OperationId) {
-        let found = self.targets.iter().find(|((_, stored), _)| stored == id);
-        if let Some(entry) = found.map(|(key, target)| (target.clone(), key.clone())) {
-            self.targets.remove_mut(&entry.1);
-            self.by_target.remove_mut(&entry);
-        }
+        let Some(key) = self.revisions.get(id).map(|revision| (*revision, id.clone())) else {
+            return;
+        };
+        let target = self.targets.get(&key).cloned().unwrap_or_default();
+        self.revisions.remove_mut(id);
+        self.targets.remove_mut(&key);
+        self.by_target.remove_mut(&(target, key));
     }
 }

@@ -1,15 +1,15 @@
 //! An index from a group, such as a node or a domain, to the keys of its rows.
 
 use std::borrow::Borrow;
-use std::collections::BTreeSet;
 use std::ops::Bound;
-use std::sync::Arc;
 
 use rpds::RedBlackTreeMapSync;
 
 /// Keys of one table's rows, by their group. Cheap to clone.
+///
+/// A group is a sorted vector: most are tiny, and a change has to copy a shared group anyway.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Index<G: Ord, K: Ord>(RedBlackTreeMapSync<G, Arc<BTreeSet<K>>>);
+pub(super) struct Index<G: Ord, K: Ord>(RedBlackTreeMapSync<G, Vec<K>>);
 
 impl<G: Ord, K: Ord> Default for Index<G, K> {
     fn default() -> Self {
@@ -21,8 +21,12 @@ impl<G: Ord + Clone, K: Ord + Clone> Index<G, K> {
     /// Adds a key to the group.
     pub(super) fn put(&mut self, group: G, key: K) {
         match self.0.get_mut(&group) {
-            Some(keys) => drop(Arc::make_mut(keys).insert(key)),
-            None => self.0.insert_mut(group, Arc::new(BTreeSet::from([key]))),
+            Some(keys) => {
+                if let Err(at) = keys.binary_search(&key) {
+                    keys.insert(at, key);
+                }
+            }
+            None => self.0.insert_mut(group, vec![key]),
         }
     }
 
@@ -35,7 +39,9 @@ impl<G: Ord + Clone, K: Ord + Clone> Index<G, K> {
         Q: Ord + ?Sized,
     {
         let Some(keys) = self.0.get_mut(group) else { return };
-        Arc::make_mut(keys).remove(key);
+        if let Ok(at) = keys.binary_search_by(|stored| stored.borrow().cmp(key)) {
+            keys.remove(at);
+        }
         if keys.is_empty() {
             self.0.remove_mut(group);
         }
@@ -49,11 +55,6 @@ impl<G: Ord + Clone, K: Ord + Clone> Index<G, K> {
         let groups = self.0.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
         let groups = groups.take_while(move |(group, _)| (*group).borrow().starts_with(prefix));
         groups.flat_map(|(_, keys)| keys.iter())
-    }
-
-    /// The number of the group's keys.
-    pub(super) fn count(&self, group: &G) -> usize {
-        self.0.get(group).map_or(0, |keys| keys.len())
     }
 
     /// The group's keys in sorted order.

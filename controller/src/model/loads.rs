@@ -18,6 +18,8 @@ pub struct Load {
     pub owned: u32,
     /// The number of incoming and outgoing migrations.
     pub migrations: u32,
+    /// The number of the domains' interfaces.
+    pub interfaces: usize,
 }
 
 /// The space allocated in a shared pool.
@@ -37,6 +39,7 @@ pub(super) struct Share {
     pub(super) owner: Option<NodeId>,
     pub(super) needs: Resources,
     pub(super) moves: bool,
+    pub(super) interfaces: usize,
     pub(super) volumes: Vec<SharedVolume>,
 }
 
@@ -56,6 +59,10 @@ pub(super) struct Loads {
 }
 
 impl Loads {
+    pub(super) fn nodes(&self) -> impl Iterator<Item = (&NodeId, &Load)> {
+        self.nodes.iter()
+    }
+
     pub(super) fn on(&self, node: &NodeId) -> Option<&Load> {
         self.nodes.get(node)
     }
@@ -73,6 +80,7 @@ impl Loads {
             }
             load.owned += u32::from(share.owner.as_ref() == Some(node));
             load.migrations += u32::from(share.moves);
+            load.interfaces += share.interfaces;
             self.nodes.insert_mut(node.clone(), load);
         }
         for volume in &share.volumes {
@@ -98,6 +106,7 @@ impl Loads {
             load.pools.retain(|_, bytes| *bytes > 0);
             load.owned = load.owned.saturating_sub(u32::from(share.owner.as_ref() == Some(node)));
             load.migrations = load.migrations.saturating_sub(u32::from(share.moves));
+            load.interfaces = load.interfaces.saturating_sub(share.interfaces);
             if *load == Load::default() {
                 self.nodes.remove_mut(node);
             }

@@ -8,6 +8,7 @@
 mod addresses;
 mod agent_feature;
 mod apply;
+mod backup_summary;
 mod backups;
 mod bridge_ports;
 mod cluster_view;
@@ -37,6 +38,7 @@ mod world;
 pub use addresses::{AddressIndex, AddressUser, Segment};
 pub(crate) use agent_feature::AgentFeature;
 pub use apply::DirtyNodes;
+pub(crate) use backup_summary::BackupSummary;
 pub use backups::{BackupKey, Backups, backup_key, backup_ms, content_of, is_future, is_refused};
 pub(crate) use bridge_ports::CrowdedBridges;
 pub use desired_revisions::DesiredRevisions;

@@ -213,10 +213,10 @@ impl RestoredGroup {
         let mut batch = Batch::default();
         batch.put(Family::State, KEY_RESTORING, Vec::new());
         let mut bytes = 0;
-        for (key, row) in self.state.rows() {
-            let row = prost::Message::encode_to_vec(&pb::Row::from(row));
+        for (key, row) in self.state.rows_after(None) {
+            let row = prost::Message::encode_to_vec(&pb::Row::from(&row));
             bytes += row.len();
-            batch.put(Family::Data, data_key(key), row);
+            batch.put(Family::Data, data_key(&key), row);
             if bytes > RESTORE_BATCH_BYTES {
                 engine.write(std::mem::take(&mut batch), false)?;
                 bytes = 0;

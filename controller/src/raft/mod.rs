@@ -49,8 +49,7 @@ mod snapshot;
 mod transport;
 
 pub use admission::{Caller, Standing};
-pub(crate) use core::read_offline;
-pub use core::{Core, Fatal, Input, Limits, MEMBERS_MAX, Options, Output, Waiter};
+pub use core::{Core, Fatal, Input, Limits, MEMBERS_MAX, Options, Output, Waiter, read_offline};
 pub use identity::{Claim, GROUP_KEY, Identity, IdentityError, RestoredGroup, member_key};
 pub use node::{
     Failure, RunningMember, StartError, StartOptions, TICK, start, start_alone, start_with,

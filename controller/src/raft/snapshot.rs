@@ -1,4 +1,4 @@
-//! The Raft snapshot format: all rows in key order, with a digest that the receiver verifies.
+//! The Raft snapshot format: all rows in any order, with a digest that the receiver verifies.
 //!
 //! Snapshots are streamed in pieces, so only memory limits their size. The concatenated pieces form
 //! one `SnapshotContent` message, which older versions read and write in one piece. Cluster backups
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use drover_proto::raft::v1 as pb;
 use prost::Message as _;
 
-use crate::store::{Row, RowKey, State};
+use crate::store::{Row, RowKey, State, StateLoader};
 
 const FORMAT: u32 = 1;
 /// The target size of a piece.
@@ -54,14 +54,8 @@ impl SnapshotPieces {
         let (mut rows, mut bytes, mut end) = (Vec::new(), 0, None);
         for (key, row) in self.state.rows_after(last) {
             bytes += key.1.len() + row.value.len();
-            rows.push(pb::SnapshotRow {
-                table: key.0.into(),
-                key: key.1.to_string(),
-                create_revision: row.create_revision,
-                mod_revision: row.mod_revision,
-                value: row.value.clone(),
-            });
-            end = Some(key.clone());
+            rows.push(row.into_snapshot(key.0, key.1.to_string()));
+            end = Some(key);
             if bytes >= PIECE_BYTES {
                 break;
             }
@@ -104,7 +98,7 @@ pub enum SnapshotError {
 #[derive(Default)]
 pub struct SnapshotReader {
     content: pb::SnapshotContent,
-    state: State,
+    loader: StateLoader,
     /// The buffered start of an incomplete field.
     rest: Vec<u8>,
 }
@@ -118,17 +112,16 @@ impl SnapshotReader {
         self.rest.extend_from_slice(data);
         let mut read = 0;
         while let Some(length) = field_length(&self.rest[read..])? {
-            // Copy the values, so that a row does not keep the whole chunk alive.
             self.content.merge(&self.rest[read..read + length])?;
             read += length;
             for row in self.content.rows.drain(..) {
                 let table = u8::try_from(row.table).map_err(|_| SnapshotError::Cut)?;
-                let (key, value) = ((table, row.key.as_str().into()), row.value);
-                let (create_revision, mod_revision) = (row.create_revision, row.mod_revision);
-                self.state.take_in(key, Row { create_revision, mod_revision, value });
+                let (key, row) = Row::from_snapshot(row);
+                self.loader.add((table, key.into()), row);
             }
         }
         self.rest.drain(..read);
+        self.loader.pack();
         Ok(())
     }
 
@@ -144,7 +137,7 @@ impl SnapshotReader {
         if format != FORMAT {
             return Err(SnapshotError::Format(format));
         }
-        let state = self.state.at(revision);
+        let state = self.loader.finish(revision);
         if state.content_hash() != content_hash {
             return Err(SnapshotError::Digest);
         }
@@ -192,7 +185,8 @@ mod tests {
         let mut state = State::default();
         for n in 0..rows {
             let value = vec![u8::try_from(n % 251).unwrap(); value].into();
-            let write = Write::Put { table: 3, key: format!("row-{n}"), value };
+            // Backups, which are packed, and a table on either side of them.
+            let write = Write::Put { table: [3, 34, 35][n % 3], key: format!("row-{n}"), value };
             state.apply(1, &Txn::new().write(write), |_, _| {});
         }
         state

@@ -54,6 +54,8 @@ pub struct Hub {
     operations: KeyedNotify<OperationId>,
     /// The nodes' own addresses on guest networks.
     host_addresses: watch::Sender<Arc<HostAddresses>>,
+    /// The queue of [`Hub::yield_to_others`].
+    yielding: tokio::sync::Mutex<()>,
 }
 
 /// Addresses by node. Nodes without any are omitted.
@@ -123,6 +125,7 @@ impl Hub {
             desired: KeyedNotify::default(),
             operations: KeyedNotify::default(),
             host_addresses: watch::Sender::default(),
+            yielding: Default::default(),
         })
     }
 
@@ -196,6 +199,7 @@ impl Hub {
                 Err(error) => return Err(error),
             }
         }
+        world.backups.share_rows(&view);
         let mut observed = inner.observed.clone();
         observed.desired_revisions = Some(world.desired_revisions().clone());
         inner.rows = Some((world.clone(), changes));
@@ -343,6 +347,13 @@ impl Hub {
         let turn = inner.turns_end.clamp(now, now + wait_max);
         inner.turns_end = turn + time;
         turn
+    }
+
+    /// Lets one caller continue each time that the runtime has polled its sockets. If a slow leader
+    /// ran all overdue exchanges in a row, it would miss Raft's heartbeats.
+    pub(crate) async fn yield_to_others(&self) {
+        let _first = self.yielding.lock().await;
+        tokio::task::yield_now().await;
     }
 
     /// Opens a session. An older one of the same node ends.

@@ -8,3 +8,11 @@ mod keyed_notify;
 pub use hub::{ClusterSnapshot, Hub};
 pub(crate) use hub::{HostAddresses, OpenSession};
 pub use keyed_notify::Listener;
+
+/// Runs a long scan of a snapshot, while another thread takes over this one's tasks.
+pub(crate) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
+    match tokio::runtime::Handle::current().runtime_flavor() {
+        tokio::runtime::RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
+        _ => work(),
+    }
+}

@@ -17,6 +17,7 @@
 
 mod engine;
 mod handle;
+mod packed;
 mod rocks;
 mod state;
 mod table;
@@ -31,8 +32,9 @@ pub use handle::{
     CommitError, DiskSpace, Leadership, MemberChange, MemberId, MemberStatus, RaftChannels,
     ReadError, Request, Revision, Role, Status, Store, TXN_BYTES_ENOUGH, TXN_BYTES_MAX,
 };
+pub(crate) use packed::{KeyedRow, PackedRows};
 pub use rocks::{OpenError, RocksEngine};
-pub use state::{Outcome, Row, RowFilter, State, View};
+pub use state::{Outcome, Row, RowFilter, State, StateLoader, View};
 pub(crate) use state::{RowKey, data_key, parse_data_key};
 pub(crate) use table::ROW_TYPES;
 pub use table::{Record, Table, Versioned};

@@ -12,7 +12,7 @@ use super::engine::{Batch, Engine, EngineError, Family, KeyValue, Op, remedy};
 
 /// Memtable size per column family. Records are small, so this is below RocksDB's default of 64
 /// MiB.
-const WRITE_BUFFER_BYTES: usize = 16 << 20;
+const WRITE_BUFFER_BYTES: usize = 8 << 20;
 /// Level-0 files that trigger a compaction. The default, 4, favours reads, but we read everything
 /// only once, at startup, and want less write amplification.
 const L0_COMPACTION_TRIGGER: i32 = 16;

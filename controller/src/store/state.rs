@@ -4,6 +4,7 @@
 //! state on every member, which [`State::content_hash`] verifies. The map is persistent (copies
 //! share their nodes), so a view is cheap and never blocks writes.
 
+use std::borrow::Cow;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use drover_proto::raft::v1 as pb;
 use rpds::RedBlackTreeMapSync;
 use smol_str::SmolStr;
 
-use super::{Guard, Record, Txn, Versioned, Write};
+use super::{Guard, KeyedRow, PackedRows, Record, Table, Txn, Versioned, Write};
 
 /// A row's key: the table's number, and the key in the table.
 pub(crate) type RowKey = (u8, SmolStr);
@@ -24,34 +25,59 @@ pub struct Row {
     pub create_revision: u64,
     /// The revision that last wrote it.
     pub mod_revision: u64,
-    /// The encoded record, in its own allocation: a slice would keep the whole message alive.
-    pub value: Bytes,
+    /// The encoded record.
+    pub value: Box<[u8]>,
 }
+
+/// The table that is kept in [`PackedRows`].
+const PACKED: u8 = Table::Backups as u8;
+/// The most uncompressed bytes of that table that a [`StateLoader`] holds.
+const LOADER_BYTES_MAX: usize = 256 << 20;
 
 /// Every row at one revision.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct State {
-    rows: RedBlackTreeMapSync<RowKey, Row>,
+    tables: RedBlackTreeMapSync<u8, RedBlackTreeMapSync<SmolStr, Row>>,
+    packed: PackedRows,
     revision: u64,
     content_hash: u64,
-    /// How many rows each table has, by its number. Tables that this version does not know are not
-    /// counted.
-    counts: [u32; TABLES],
 }
 
-impl Default for State {
-    fn default() -> Self {
-        Self {
-            rows: RedBlackTreeMapSync::default(),
-            revision: 0,
-            content_hash: 0,
-            counts: [0; TABLES],
+/// Rebuilds a state from its rows, which may come in any order.
+#[derive(Default)]
+pub struct StateLoader {
+    state: State,
+    unpacked: Vec<KeyedRow>,
+    unpacked_bytes: usize,
+}
+
+impl StateLoader {
+    /// Adds a row. Its key must not exist yet.
+    pub fn add(&mut self, key: RowKey, row: Row) {
+        self.state.content_hash = self.state.content_hash.wrapping_add(row_hash(&key, &row));
+        if key.0 != PACKED {
+            return self.state.insert(key, row);
+        }
+        self.unpacked_bytes += row.value.len();
+        self.unpacked.push((key.1.into(), row));
+        if self.unpacked_bytes > LOADER_BYTES_MAX {
+            self.pack();
         }
     }
-}
 
-/// An exclusive upper bound on table numbers.
-const TABLES: usize = 64;
+    /// Compresses the backups added so far. Doing that often is cheap if they come by domain.
+    pub(crate) fn pack(&mut self) {
+        self.state.packed.add(self.unpacked.drain(..));
+        self.unpacked_bytes = 0;
+    }
+
+    /// The state with these rows.
+    #[must_use]
+    pub fn finish(mut self, revision: u64) -> State {
+        self.pack();
+        State { revision, ..self.state }
+    }
+}
 
 /// The result of applying a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,27 +97,6 @@ pub enum Outcome {
 }
 
 impl State {
-    /// Rebuilds a state from its rows.
-    pub(crate) fn restore(revision: u64, rows: impl IntoIterator<Item = (RowKey, Row)>) -> Self {
-        let mut state = Self::default();
-        for (key, row) in rows {
-            state.take_in(key, row);
-        }
-        state.at(revision)
-    }
-
-    /// Inserts a row while restoring a state. The key must not exist yet.
-    pub(crate) fn take_in(&mut self, key: RowKey, row: Row) {
-        self.content_hash = self.content_hash.wrapping_add(row_hash(&key, &row));
-        self.count(key.0, 1);
-        self.rows.insert_mut(key, row);
-    }
-
-    /// Sets the revision without changing any rows.
-    pub(crate) fn at(self, revision: u64) -> Self {
-        Self { revision, ..self }
-    }
-
     /// The revision of the last transaction that wrote.
     #[must_use]
     pub fn revision(&self) -> u64 {
@@ -104,22 +109,24 @@ impl State {
         self.content_hash
     }
 
-    /// All rows, ascending by table and key.
-    pub(crate) fn rows(&self) -> impl Iterator<Item = (&RowKey, &Row)> {
-        self.rows.iter()
+    /// Copies of all rows, or of those that follow the existing row `last`. Backups come last.
+    pub(crate) fn rows_after(&self, last: Option<&RowKey>) -> impl Iterator<Item = (RowKey, Row)> {
+        let last_backup = last.filter(|last| last.0 == PACKED).map(|last| last.1.as_str());
+        let tables = self.tables.range(last.map_or(0, |last| last.0)..);
+        let plain = tables.filter(move |_| last_backup.is_none()).flat_map(move |(table, rows)| {
+            let last = last.filter(|last| last.0 == *table);
+            let from = last.map_or(Bound::Unbounded, |last| Bound::Excluded(last.1.clone()));
+            let rows = rows.range::<SmolStr, _>((from, Bound::Unbounded));
+            rows.map(|(key, row)| ((*table, key.clone()), row.clone()))
+        });
+        plain.chain(self.packed.after(last_backup).map(|(key, row)| ((PACKED, key.into()), row)))
     }
 
-    /// The rows after `last`, or all rows.
-    pub(crate) fn rows_after(
-        &self,
-        last: Option<&RowKey>,
-    ) -> impl Iterator<Item = (&RowKey, &Row)> {
-        let from = last.map_or(Bound::Unbounded, Bound::Excluded);
-        self.rows.range::<RowKey, _>((from, Bound::Unbounded))
-    }
-
-    pub(crate) fn row(&self, table: u8, key: &str) -> Option<&Row> {
-        self.rows.get(&(table, SmolStr::new(key)))
+    pub(crate) fn row(&self, table: u8, key: &str) -> Option<Cow<'_, Row>> {
+        match table {
+            PACKED => self.packed.get(key).map(Cow::Owned),
+            _ => self.tables.get(&table)?.get(key).map(Cow::Borrowed),
+        }
     }
 
     /// Applies a transaction from an entry of `term`. Calls `changed` with each new row, in write
@@ -142,12 +149,17 @@ impl State {
             match write {
                 Write::Put { table, key, value } => {
                     let key: RowKey = (*table, SmolStr::new(key.as_str()));
-                    let row = self.put(&key, value);
+                    let create_revision = self.retire(&key).unwrap_or(self.revision);
+                    let value = value.as_ref().into();
+                    let row = Row { create_revision, mod_revision: self.revision, value };
+                    self.content_hash = self.content_hash.wrapping_add(row_hash(&key, &row));
                     changed(&key, Some(&row));
+                    self.insert(key, row);
                 }
                 Write::Delete { table, key } => {
                     let key: RowKey = (*table, SmolStr::new(key.as_str()));
-                    if self.remove(&key) {
+                    if self.retire(&key).is_some() {
+                        self.remove(&key);
                         changed(&key, None);
                     }
                 }
@@ -177,34 +189,30 @@ impl State {
         if holds { Ok(()) } else { Err(mod_revision) }
     }
 
-    fn put(&mut self, key: &RowKey, value: &[u8]) -> Row {
-        let old = self.rows.get(key);
-        let row = Row {
-            create_revision: old.map_or(self.revision, |r| r.create_revision),
-            mod_revision: self.revision,
-            value: Bytes::copy_from_slice(value),
-        };
-        match old {
-            Some(old) => {
-                self.content_hash = self.content_hash.wrapping_sub(row_hash(key, old));
-            }
-            None => self.count(key.0, 1),
+    /// Takes a row out of the content hash, and returns the revision that created it.
+    fn retire(&mut self, key: &RowKey) -> Option<u64> {
+        let row = self.row(key.0, &key.1)?;
+        let (hash, create_revision) = (row_hash(key, &row), row.create_revision);
+        self.content_hash = self.content_hash.wrapping_sub(hash);
+        Some(create_revision)
+    }
+
+    fn insert(&mut self, (table, key): RowKey, row: Row) {
+        if table == PACKED {
+            self.packed.remove(&key);
+            self.packed.add([(key.into(), row)]);
+        } else if let Some(rows) = self.tables.get_mut(&table) {
+            rows.insert_mut(key, row);
+        } else {
+            self.tables.insert_mut(table, [(key, row)].into_iter().collect());
         }
-        self.content_hash = self.content_hash.wrapping_add(row_hash(key, &row));
-        self.rows.insert_mut(key.clone(), row.clone());
-        row
     }
 
-    fn remove(&mut self, key: &RowKey) -> bool {
-        let Some(old) = self.rows.get(key) else { return false };
-        self.content_hash = self.content_hash.wrapping_sub(row_hash(key, old));
-        self.count(key.0, -1);
-        self.rows.remove_mut(key)
-    }
-
-    fn count(&mut self, table: u8, more: i32) {
-        if let Some(count) = self.counts.get_mut(usize::from(table)) {
-            *count = count.saturating_add_signed(more);
+    fn remove(&mut self, (table, key): &RowKey) {
+        if *table == PACKED {
+            self.packed.remove(key);
+        } else if let Some(rows) = self.tables.get_mut(table) {
+            rows.remove_mut(key);
         }
     }
 }
@@ -235,7 +243,21 @@ impl Row {
     /// Decodes the row. `T` must be the record type of its table.
     #[must_use]
     pub fn read<T: Record>(&self) -> Versioned<T> {
-        decode(self)
+        // One table holds one record type, and protobuf reads every version of it.
+        let value = T::decode(&*self.value)
+            .unwrap_or_else(|e| panic!("cannot decode a row of table {:?}: {e}", T::TABLE));
+        Versioned { value, create_revision: self.create_revision, mod_revision: self.mod_revision }
+    }
+
+    pub(crate) fn into_snapshot(self, table: u8, key: String) -> pb::SnapshotRow {
+        let Self { create_revision, mod_revision, value } = self;
+        let (table, value) = (table.into(), value.into());
+        pb::SnapshotRow { table, key, create_revision, mod_revision, value }
+    }
+
+    pub(crate) fn from_snapshot(row: pb::SnapshotRow) -> KeyedRow {
+        let pb::SnapshotRow { key, create_revision, mod_revision, value, .. } = row;
+        (key, Self { create_revision, mod_revision, value: value.as_ref().into() })
     }
 }
 
@@ -265,14 +287,32 @@ impl View {
     /// How many rows the table has.
     #[must_use]
     pub fn count<T: Record>(&self) -> usize {
-        self.state.counts[usize::from(T::TABLE.number())] as usize
+        match T::TABLE.number() {
+            PACKED => self.state.packed.count(),
+            table => self.state.tables.get(&table).map_or(0, |rows| rows.size()),
+        }
+    }
+
+    /// The backups, without the view's filter.
+    pub(crate) fn backups(&self) -> &PackedRows {
+        &self.state.packed
+    }
+
+    /// The rows in a range of keys, without the view's filter.
+    fn range<'a, T: Record>(
+        &'a self,
+        range: (Bound<&'a str>, Bound<&'a str>),
+    ) -> impl DoubleEndedIterator<Item = (&'a SmolStr, &'a Row)> + use<'a, T> {
+        const { assert!(T::TABLE as u8 != PACKED, "backups are not ordered by key") };
+        let table = self.state.tables.get(&T::TABLE.number());
+        table.into_iter().flat_map(move |rows| rows.range::<str, _>(range))
     }
 
     /// The row `key`, if there is one.
     #[must_use]
     pub fn get<T: Record>(&self, key: &str) -> Option<Versioned<T>> {
         let table = T::TABLE.number();
-        self.state.row(table, key).filter(|row| self.is_visible(table, row)).map(decode)
+        self.state.row(table, key).filter(|row| self.is_visible(table, row)).map(|row| row.read())
     }
 
     /// At most `limit` rows with `prefix` whose keys sort after `after`, in ascending order.
@@ -280,17 +320,15 @@ impl View {
     pub fn list<T: Record>(&self, prefix: &str, after: &str, limit: usize) -> Vec<Versioned<T>> {
         let table = T::TABLE.number();
         let from = if !after.is_empty() && after >= prefix {
-            Bound::Excluded((table, SmolStr::new(after)))
+            Bound::Excluded(after)
         } else {
-            Bound::Included((table, SmolStr::new(prefix)))
+            Bound::Included(prefix)
         };
-        self.state
-            .rows
-            .range((from, Bound::Unbounded))
-            .take_while(|((t, key), _)| *t == table && key.starts_with(prefix))
+        self.range::<T>((from, Bound::Unbounded))
+            .take_while(|(key, _)| key.starts_with(prefix))
             .filter(|(_, row)| self.is_visible(table, row))
             .take(limit)
-            .map(|(_, row)| decode(row))
+            .map(|(_, row)| row.read())
             .collect()
     }
 
@@ -298,18 +336,12 @@ impl View {
     #[must_use]
     pub fn list_back<T: Record>(&self, before: &str, limit: usize) -> Vec<Versioned<T>> {
         let table = T::TABLE.number();
-        let to = match before {
-            "" => (table + 1, SmolStr::new("")),
-            before => (table, SmolStr::new(before)),
-        };
-        let rows = self
-            .state
-            .rows
-            .range((Bound::Included((table, SmolStr::new(""))), Bound::Excluded(to)));
-        rows.rev()
+        let to = if before.is_empty() { Bound::Unbounded } else { Bound::Excluded(before) };
+        self.range::<T>((Bound::Unbounded, to))
+            .rev()
             .filter(|(_, row)| self.is_visible(table, row))
             .take(limit)
-            .map(|(_, row)| decode(row))
+            .map(|(_, row)| row.read())
             .collect()
     }
 
@@ -318,11 +350,10 @@ impl View {
     #[must_use]
     pub fn created_after<T: Record>(&self, revision: u64) -> Vec<(u64, &str)> {
         let table = T::TABLE.number();
-        let from = (Bound::Included((table, SmolStr::new(""))), Bound::Unbounded);
-        let rows = self.state.rows.range(from).take_while(|((t, _), _)| *t == table);
+        let rows = self.range::<T>((Bound::Unbounded, Bound::Unbounded));
         let mut keys: Vec<_> = rows
             .filter(|(_, row)| row.create_revision > revision && self.is_visible(table, row))
-            .map(|((_, key), row)| (row.create_revision, key.as_str()))
+            .map(|(key, row)| (row.create_revision, key.as_str()))
             .collect();
         // Stable: rows of one revision stay in the order of their keys.
         keys.sort_by_key(|(revision, _)| *revision);
@@ -332,20 +363,10 @@ impl View {
     /// All rows of the table, ascending by key.
     pub fn all<T: Record>(&self) -> impl Iterator<Item = Versioned<T>> + '_ {
         let table = T::TABLE.number();
-        self.state
-            .rows
-            .range((Bound::Included((table, SmolStr::new(""))), Bound::Unbounded))
-            .take_while(move |((t, _), _)| *t == table)
+        self.range::<T>((Bound::Unbounded, Bound::Unbounded))
             .filter(move |(_, row)| self.is_visible(table, row))
-            .map(|(_, row)| decode(row))
+            .map(|(_, row)| row.read())
     }
-}
-
-fn decode<T: Record>(row: &Row) -> Versioned<T> {
-    // One table holds one record type, and protobuf reads every version of it.
-    let value = T::decode(row.value.clone())
-        .unwrap_or_else(|e| panic!("cannot decode a row of table {:?}: {e}", T::TABLE));
-    Versioned { value, create_revision: row.create_revision, mod_revision: row.mod_revision }
 }
 
 /// FNV-1a over the row, with a final mixing step so that sums of hashes do not cancel.
@@ -386,7 +407,7 @@ impl From<&Row> for pb::Row {
         Self {
             create_revision: row.create_revision,
             mod_revision: row.mod_revision,
-            value: row.value.clone(),
+            value: Bytes::copy_from_slice(&row.value),
         }
     }
 }
@@ -396,7 +417,7 @@ impl From<pb::Row> for Row {
         Self {
             create_revision: row.create_revision,
             mod_revision: row.mod_revision,
-            value: Bytes::copy_from_slice(&row.value),
+            value: row.value.as_ref().into(),
         }
     }
 }

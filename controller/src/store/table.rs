@@ -117,7 +117,7 @@ impl Table {
 /// A row type: a protobuf message that belongs to one table and knows its key.
 ///
 /// One table holds one record type; that is what makes reading a row infallible.
-pub trait Record: prost::Message + Default {
+pub trait Record: prost::Message + Default + 'static {
     /// The table that stores this record type.
     const TABLE: Table;
     /// Its key, unique in the table.

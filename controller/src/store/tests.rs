@@ -175,8 +175,11 @@ proptest! {
             .map(|row| (row.value.key, row.value.value))
             .collect();
         prop_assert_eq!(rows, plain);
-        let rows: Vec<_> = state.rows().map(|(key, row)| (key.clone(), row.clone())).collect();
-        let again = State::restore(state.revision(), rows.into_iter().rev());
+        let mut loader = super::StateLoader::default();
+        for (key, row) in Vec::from_iter(state.rows_after(None)).into_iter().rev() {
+            loader.add(key, row);
+        }
+        let again = loader.finish(state.revision());
         prop_assert_eq!(again.content_hash(), state.content_hash());
     }
 
@@ -208,7 +211,7 @@ fn history(engine: &dyn Engine, from: u64, to: u64) {
 }
 
 fn at(revision: u64) -> State {
-    State::restore(revision, [])
+    super::StateLoader::default().finish(revision)
 }
 
 #[tokio::test]

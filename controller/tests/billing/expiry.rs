@@ -1,13 +1,13 @@
 //! Changes of a backup policy through the API.
 
-use drover_controller::model::BackupRecord;
+use drover_controller::model::{BackupRecord, World};
 
 use super::*;
 
 /// Adds scheduled copies of the only backup's row, one for each of the last three days.
 async fn add_history(controllers: &Controllers) {
     let store = controllers.store(controllers.leader().await);
-    let made = store.view().all::<BackupRecord>().next().unwrap().value;
+    let made = World::load(&store.view()).backups.after(Default::default()).next().unwrap().value;
     let mut txn = Txn::new();
     for days in 1..=3 {
         let mut old = BackupRecord { id: format!("{days}{}", &ID[1..]), ..made.clone() };

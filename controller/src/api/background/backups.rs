@@ -16,7 +16,7 @@ use crate::api::handlers::backups::writer::client;
 use crate::api::handlers::cluster_backup;
 use crate::api::pipeline::service::{CALL_WAIT, Service};
 use crate::model::{BackupTargetRecord, CLUSTER_KEY};
-use crate::session::ClusterSnapshot;
+use crate::session::{ClusterSnapshot, run_blocking};
 use crate::store::{CommitError, Txn};
 use crate::workflows::backup::schedule::BackupScheduler;
 use crate::workflows::backup::target::require_writable;
@@ -51,7 +51,8 @@ impl Service {
     /// Begins the backups, deletions and verifications that are due in the scheduler's next slice.
     pub async fn run_schedules_once(&self, scheduler: &mut BackupScheduler) {
         let cluster = self.snapshot_to_act_on().filter(|_| self.check_disk_space().is_ok());
-        let steps = cluster.map(|cluster| scheduler.steps(&self.context(&cluster)));
+        let steps =
+            cluster.map(|cluster| run_blocking(|| scheduler.steps(&self.context(&cluster))));
         for batch in into_batches(steps.unwrap_or_default()) {
             let mut rest = Some(batch);
             // An outdated step is dropped, and found again in the next round.

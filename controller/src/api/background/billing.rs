@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::api::pipeline::service::Service;
+use crate::session::run_blocking;
 use crate::workflows::billing::ledger;
 
 /// Interval at which the leader checks whether a billing hour has ended.
@@ -20,7 +21,9 @@ impl Service {
     pub(super) async fn close_hours(&self) {
         loop {
             let is_due = self.leads() && ledger::is_due(&self.store.view(), self.hub.now());
-            if !is_due || !self.commit_alone(ledger::close).await {
+            if !is_due
+                || !self.commit_alone(|cx, view| run_blocking(|| ledger::close(cx, view))).await
+            {
                 sleep(CLOSE_TICK).await;
             }
         }

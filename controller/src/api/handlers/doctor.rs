@@ -21,7 +21,7 @@ use crate::api::pipeline::service::Service;
 use crate::api::validate;
 use crate::model::{CLUSTER_KEY, NodeRecord, OvercommittedMemory, World};
 use crate::raft::TICK;
-use crate::session::ClusterSnapshot;
+use crate::session::{ClusterSnapshot, run_blocking};
 use crate::store::{MemberStatus, Role, Status as RaftStatus};
 use crate::workflows::node::orphans;
 use crate::workflows::storage::unknown_data;
@@ -54,8 +54,8 @@ impl DoctorService for Service {
                 CLUSTER_KEY.to_owned(),
                 [
                     self.check_cluster(&world),
-                    self.protection_findings(&cluster),
-                    overdue::findings(&cluster.view, &self.overdue_work(&cluster)),
+                    run_blocking(|| self.protection_findings(&cluster)),
+                    overdue::findings(&cluster.view, &run_blocking(|| self.overdue_work(&cluster))),
                     network_health::cluster_findings(&cluster),
                     routing_health::cluster_findings(&world),
                     crate::workflows::billing::location::findings(&world),

@@ -6,7 +6,7 @@ use drover_telemetry::metrics::Scrape;
 use crate::api::pipeline::service::Service;
 use crate::model::CLUSTER_KEY;
 use crate::scheduler::listed;
-use crate::session::ClusterSnapshot;
+use crate::session::{ClusterSnapshot, run_blocking};
 use crate::workflows::Delay;
 use crate::workflows::backup::health::BackupHealth;
 use crate::workflows::node::failover::health::FailoverHealth;
@@ -27,7 +27,7 @@ impl Service {
     pub(crate) fn protection_metrics(&self, cluster: &ClusterSnapshot, scrape: &mut Scrape) {
         let cx = self.context(cluster);
         let (backups, failover) =
-            (BackupHealth::of(cx.world, cx.now.wall_ms), FailoverHealth::of(&cx));
+            run_blocking(|| (BackupHealth::of(cx.world, cx.now.wall_ms), FailoverHealth::of(&cx)));
         let counts = [
             (
                 "drover_cluster_overdue_backups",

@@ -5,11 +5,14 @@
 //! a commit is in flight and then decide in sequence, each seeing the writes of those before it.
 //! The resulting batch commits atomically.
 //!
+//! Clients take turns, so one with a thousand open calls delays another by about two batches.
+//!
 //! A rejection may depend on an earlier write in its batch, so it is returned only after the
 //! commit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use drover_types::NodeId;
@@ -17,7 +20,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use crate::api::access::tenancy;
+use crate::api::access::{caller, tenancy};
 use crate::api::errors::Fault;
 use crate::model::{DirtyNodes, NodeRecord, Observed, World};
 use crate::monitoring;
@@ -31,6 +34,10 @@ use crate::workflows::{Context, RandomIds, Settings};
 
 /// Maximum number of decisions per transaction. The limit is halved after a failed commit.
 const BATCH_MAX: usize = 512;
+/// A batch is committed after this time, even if more callers wait.
+const BATCH_TIME: Duration = Duration::from_millis(100);
+/// The number of queues over which clients are distributed.
+const CLIENT_QUEUES: usize = 32;
 const COMMIT_WAIT: Duration = Duration::from_secs(10);
 /// Leaves space for encoding overhead.
 const BYTES_MAX: usize = TXN_BYTES_MAX - 4096;
@@ -44,14 +51,20 @@ pub(super) type Decision<'a> = dyn FnMut(&Context<'_>, &View) -> Result<Txn, Fau
 
 /// The group commit state shared by all calls.
 #[derive(Default)]
-pub(super) struct GroupCommit(Mutex<Inner>);
+pub(super) struct GroupCommit {
+    inner: Mutex<Inner>,
+    /// Held while deciding. It is granted in order of arrival, and waiting blocks no thread.
+    turn: tokio::sync::Mutex<()>,
+    /// Only the first call of each client waits for the turn.
+    clients: [tokio::sync::Mutex<()>; CLIENT_QUEUES],
+    /// Callers that have yet to add their decision to a batch.
+    waiting: AtomicUsize,
+}
 
 struct Inner {
     open: Option<Batch>,
     /// The commit in flight.
     committing: Option<CommitWatch>,
-    /// Callers that have yet to add their decision to the next batch.
-    waiting: usize,
     batch_max: usize,
     /// The nodes as the scheduler sees them, kept between transactions.
     cached_view: ClusterView,
@@ -64,7 +77,6 @@ impl Default for Inner {
         Self {
             open: None,
             committing: None,
-            waiting: 0,
             batch_max: BATCH_MAX,
             cached_view: ClusterView::default(),
             moved: DirtyNodes { all: true, ..DirtyNodes::default() },
@@ -79,6 +91,7 @@ struct Batch {
     world: World,
     observed: Observed,
     term: u64,
+    opened: Instant,
     /// The revision that the first decision read.
     base: Revision,
     guards: Vec<Guard>,
@@ -105,15 +118,26 @@ struct WaitGuard<'a>(&'a Committer<'a>);
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        let mut inner = self.0.group_commit.lock();
-        inner.waiting -= 1;
-        self.0.commit_if_complete(&mut inner);
+        if self.0.group_commit.waiting.fetch_sub(1, Ordering::SeqCst) == 1 {
+            self.0.commit(&mut self.0.group_commit.lock());
+        }
     }
 }
 
 impl GroupCommit {
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock()
+        self.inner.lock()
+    }
+
+    /// Waits until the current caller may decide. Agents and background tasks have their own queue.
+    async fn take_turn(&self) -> [tokio::sync::MutexGuard<'_, ()>; 2] {
+        let queue = caller::current().map_or(0, |caller| {
+            let client = (caller.identity.customer())
+                .unwrap_or_else(|| [caller.identity.id(), &caller.address].concat());
+            1 + crc32fast::hash(client.as_bytes()) as usize % (CLIENT_QUEUES - 1)
+        });
+        let client = self.clients[queue].lock().await;
+        [self.turn.lock().await, client]
     }
 }
 
@@ -134,16 +158,18 @@ impl Committer<'_> {
     ) -> Result<Option<Revision>, Fault> {
         loop {
             let waiting = {
-                self.group_commit.lock().waiting += 1;
+                self.group_commit.waiting.fetch_add(1, Ordering::SeqCst);
                 WaitGuard(self)
             };
+            let turn = timeout_at(deadline, self.group_commit.take_turn()).await;
+            let turn = turn.map_err(|_| Fault::Busy)?;
             let committing = self.group_commit.lock().committing.clone();
             if let Some(end) = committing {
                 // Nothing was decided yet.
                 drop(wait(end, deadline).await.map_err(|_| Fault::Busy)?);
             }
             let made = self.add_decision(decide);
-            drop(waiting);
+            drop((waiting, turn));
             match made? {
                 DecisionOutcome::Outdated => return Ok(None),
                 DecisionOutcome::Later(end) => {
@@ -197,7 +223,8 @@ impl Committer<'_> {
         } else {
             DecisionOutcome::Outdated
         };
-        let is_full = is_full || batch.decisions >= inner.batch_max;
+        let is_full =
+            is_full || batch.decisions >= inner.batch_max || batch.opened.elapsed() >= BATCH_TIME;
         inner.open = Some(batch);
         if is_full {
             self.commit(inner);
@@ -226,6 +253,7 @@ impl Committer<'_> {
             world: cluster.world,
             observed: cluster.observed,
             term: leadership.term,
+            opened: Instant::now(),
             guards: Vec::new(),
             writes: Vec::new(),
             written: BTreeMap::new(),
@@ -233,13 +261,6 @@ impl Committer<'_> {
             decisions: 0,
             end: watch::Sender::new(None),
         })
-    }
-
-    /// Commits the batch if no other caller is about to add to it.
-    fn commit_if_complete(&self, inner: &mut Inner) {
-        if inner.waiting == 0 {
-            self.commit(inner);
-        }
     }
 
     fn commit(&self, inner: &mut Inner) {
@@ -283,17 +304,15 @@ impl Batch {
         let mut set = ChangeSet { revision: self.state.revision() + 1, changes: Vec::new() };
         let outcome = self.state.apply(self.term, &txn, |key, row| {
             let (table, key) = (key.0, key.1.to_string());
-            set.changes.push(Change { table, key, value: row.map(|row| row.value.clone()) });
+            set.changes.push(Change { table, key, value: row.map(|row| row.value.clone().into()) });
         });
         if let Outcome::Rejected { .. } = outcome {
             return false;
         }
-        let touched = self.world.apply(&set);
-        refresh(cached_view, &self.world, &self.observed, &touched.nodes);
+        let mut touched = self.world.apply(&set);
         let nodes = set.changes.iter().filter(|change| change.is::<NodeRecord>());
-        let nodes: BTreeSet<NodeId> = nodes.map(|change| NodeId::trusted(&change.key)).collect();
-        refresh(cached_view, &self.world, &self.observed, &nodes);
-        moved.add(DirtyNodes { nodes, all: false });
+        touched.nodes.extend(nodes.map(|change| NodeId::trusted(&change.key)));
+        refresh(cached_view, &self.world, &self.observed, &touched.nodes);
         moved.add(touched);
         self.bytes += txn.bytes();
         let (guards, writes) = txn.into_parts();

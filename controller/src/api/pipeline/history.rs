@@ -1,6 +1,8 @@
 //! Limits the number of operations and request ids that each controller keeps in memory.
 //!
-//! Entries are never dropped before their retention ends. At the limit, only administrators and
+//! Only the operations of scheduled backups are dropped before their retention ends.
+//!
+//! At the limit, only administrators and
 //! operators can add more; `vpsctl doctor` and a metric warn well in advance. A single tenant
 //! cannot exhaust the limit, and calls that stop, suspend or isolate a customer's domain are exempt.
 

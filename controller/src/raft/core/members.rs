@@ -96,7 +96,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
             return configured.cloned();
         }
         let row = self.state.row(pb::MemberRecord::TABLE.number(), &member_key(id));
-        let record = row.and_then(|row| prost::Message::decode(row.value.clone()).ok());
+        let record = row.and_then(|row| prost::Message::decode(&*row.value).ok());
         let reported = record.map(|record: pb::MemberRecord| record.address);
         reported.filter(|address| !address.is_empty()).or_else(|| configured.cloned())
     }

@@ -31,11 +31,11 @@ use super::logger::logger;
 use super::reads::Reads;
 use crate::store::{
     Batch, CommitError, Engine, Family, Leadership, MemberId, Outcome, ReadError, Revision, Row,
-    RowKey, State, Txn, data_key, parse_data_key,
+    RowKey, State, StateLoader, Txn, data_key, parse_data_key,
 };
 pub use interface::{Fatal, Input, Limits, Options, Output, Waiter};
 pub use members::MEMBERS_MAX;
-pub(crate) use offline::read_offline;
+pub use offline::read_offline;
 
 /// Ticks between a leader's heartbeats.
 const HEARTBEAT_TICKS: usize = 1;
@@ -572,8 +572,8 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         tracing::info!(index = metadata.index, revision = state.revision(), "snapshot installed");
         batch.clear(Family::Data);
         batch.clear(Family::Events);
-        for (key, row) in state.rows() {
-            batch.put(Family::Data, data_key(key), pb::Row::from(row).encode_to_vec());
+        for (key, row) in state.rows_after(None) {
+            batch.put(Family::Data, data_key(&key), pb::Row::from(&row).encode_to_vec());
         }
         self.compacted_revision = state.revision();
         self.state = state;
@@ -661,7 +661,7 @@ fn commit_result(outcome: Outcome) -> Result<Revision, CommitError> {
 
 fn change(key: &RowKey, row: Option<&Row>) -> pb::Change {
     use pb::change::Action;
-    let action = row.map_or(Action::Delete(true), |row| Action::Put(row.value.clone()));
+    let action = row.map_or(Action::Delete(true), |row| Action::Put(row.value.clone().into()));
     pb::Change { table: key.0.into(), key: key.1.to_string(), action: Some(action) }
 }
 
@@ -678,7 +678,7 @@ fn load_applied(engine: &dyn Engine) -> Result<pb::Applied, Fatal> {
 }
 
 fn load_state(engine: &dyn Engine, applied: &pb::Applied) -> Result<State, Fatal> {
-    let mut rows = Vec::new();
+    let mut loader = StateLoader::default();
     let mut from = Vec::new();
     loop {
         let read = engine.scan(Family::Data, &from, LOAD_ROWS)?;
@@ -688,7 +688,7 @@ fn load_state(engine: &dyn Engine, applied: &pb::Applied) -> Result<State, Fatal
                 .ok_or_else(|| Fatal::Damaged("invalid row key".to_owned()))?;
             let row = pb::Row::decode(Bytes::from(value))
                 .map_err(|e| Fatal::Damaged(format!("row {}: {e}", key.1)))?;
-            rows.push((key, row.into()));
+            loader.add(key, row.into());
             // The next key in byte order.
             from = bytes;
             from.push(0);
@@ -697,7 +697,7 @@ fn load_state(engine: &dyn Engine, applied: &pb::Applied) -> Result<State, Fatal
             break;
         }
     }
-    let state = State::restore(applied.revision, rows);
+    let state = loader.finish(applied.revision);
     if state.content_hash() != applied.content_hash {
         return Err(Fatal::Damaged(format!("checksum mismatch at log index {}", applied.index)));
     }

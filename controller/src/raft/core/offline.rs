@@ -12,7 +12,10 @@ use crate::store::{Engine, Family, State, Txn};
 /// The cluster's name, and the rows after the last log entry. Entries that are not known to be
 /// committed count too: a follower learns of a commit only after the leader has acknowledged the
 /// write.
-pub(crate) fn read_offline(engine: &dyn Engine) -> Result<(String, State), Fatal> {
+///
+/// # Errors
+/// The disk failed or its data is inconsistent.
+pub fn read_offline(engine: &dyn Engine) -> Result<(String, State), Fatal> {
     let identity = engine
         .get(Family::State, KEY_IDENTITY)?
         .and_then(|bytes| pb::Identity::decode(bytes.as_slice()).ok())

@@ -144,7 +144,7 @@ fn choose_target<'a>(
 /// The newest complete backup in the same place, unless damage was found since its chain began, or
 /// is suspected.
 fn choose_base<'a>(
-    earlier: &[&'a Versioned<BackupRecord>],
+    earlier: &'a [Versioned<BackupRecord>],
     new: &BackupRecord,
     series: &BackupSeriesRecord,
 ) -> Option<&'a BackupRecord> {
@@ -234,7 +234,7 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     let cx = update.cx;
     let id =
         update.operation.as_ref().map(|operation| operation.backup.clone()).unwrap_or_default();
-    let Some(row) = cx.world.backups.get(&id) else {
+    let Some(row) = &cx.world.backups.get(&id) else {
         return update.end(OperationState::Failed, Some(resource_is_gone()));
     };
     let snapshot = cx.world.snapshots.get(&snapshot_id(&id));

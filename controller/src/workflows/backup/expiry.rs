@@ -12,9 +12,9 @@ use drover_types::Reason;
 use super::schedule::target_of;
 use super::{DAY_MS, duration_ms, retention, series};
 use crate::model::{
-    BackupRecord, BackupSeriesRecord, DomainRecord, backup_ms, content_of, is_future,
+    BackupRecord, BackupSeriesRecord, BackupSummary, DomainRecord, content_of, is_future,
 };
-use crate::store::{Txn, Versioned};
+use crate::store::Txn;
 use crate::workflows::base::context::Context;
 
 /// Long enough to notice a mistake after a week's absence. It runs on the cluster clock.
@@ -24,8 +24,6 @@ const JUMP_MS: u64 = 2 * DAY_MS.unsigned_abs();
 /// How long the row of a failed backup stays if no other backup follows.
 const KEEP_FAILED_MS: i64 = 7 * DAY_MS;
 const KEEP_DELETED_DEFAULT_MS: i64 = 30 * DAY_MS;
-
-type Row = Versioned<BackupRecord>;
 
 /// Begins the grace period for the backups that the transaction's change of a domain drops, and
 /// counts them.
@@ -44,14 +42,18 @@ pub fn announce(cx: &Context<'_>, txn: Txn) -> (Txn, u32) {
 }
 
 /// Updates the series' grace periods. Returns the event of a changed policy, if any.
-pub(super) fn refresh(cx: &Context<'_>, series: &mut BackupSeriesRecord, rows: &[&Row]) -> Txn {
+pub(super) fn refresh(
+    cx: &Context<'_>,
+    series: &mut BackupSeriesRecord,
+    rows: &[BackupSummary],
+) -> Txn {
     series.kept_until_clock_ms.retain(|_, until_ms| *until_ms > cx.clock_ms());
     let offset_ms = cx.now.wall_ms - cx.clock_ms();
     if series.clock_offset_ms == 0 {
         series.clock_offset_ms = offset_ms;
     } else if series.clock_offset_ms.abs_diff(offset_ms) > JUMP_MS {
         series.clock_offset_ms = offset_ms;
-        let stored = ready(rows).map(|row| (row.value.id.clone(), cx.clock_ms() + GRACE_MS));
+        let stored = ready(rows).map(|row| (row.id.clone(), cx.clock_ms() + GRACE_MS));
         series.kept_until_clock_ms.extend(stored);
     }
     // The clock has been steady for a whole grace period, so this time is the wrong one.
@@ -73,18 +75,19 @@ fn change_rules(
     series: &mut BackupSeriesRecord,
     policy: Option<&BackupPolicy>,
 ) -> (Txn, u32) {
-    let (rows, rules) = (cx.world.backups.of(&series.domain, &series.id), retention::rules(policy));
+    let (rows, rules) =
+        (cx.world.backups.summaries(&series.domain, &series.id), retention::rules(policy));
     let mut dropped = surplus(cx, &rules, &rows);
     let old = series.retention.replace(rules.clone()).unwrap_or_default();
     // Backups that the new rules still select may be displaced by the next ones, so all are held.
     if retention::is_stricter(&rules, &old) {
         let expired = surplus(cx, &old, &rows);
         let span_ms = policy.and_then(retention::span_ms).unwrap_or(i64::MAX);
-        for backup in ready(&rows).map(|row| &row.value).filter(|it| content_of(it).scheduled) {
+        for backup in ready(&rows).filter(|it| it.scheduled) {
             if !expired.contains(backup.id.as_str()) {
                 series.kept_until_clock_ms.insert(backup.id.clone(), cx.clock_ms() + GRACE_MS);
             }
-            if cx.now.wall_ms - backup_ms(backup) > span_ms {
+            if cx.now.wall_ms - backup.time_ms > span_ms {
                 dropped.insert(&backup.id);
             }
         }
@@ -111,31 +114,35 @@ fn rules_of(cx: &Context<'_>, series: &BackupSeriesRecord) -> BackupPolicy {
     retention::rules(policy_of(cx, series))
 }
 
-fn ready<'a>(rows: &[&'a Row]) -> impl DoubleEndedIterator<Item = &'a Row> {
-    rows.iter().copied().filter(|row| row.value.state() == BackupState::Ready)
+fn ready(rows: &[BackupSummary]) -> impl DoubleEndedIterator<Item = &BackupSummary> {
+    rows.iter().filter(|row| row.state == BackupState::Ready)
 }
 
-fn is_past(cx: &Context<'_>, row: &Row) -> bool {
-    !is_future(backup_ms(&row.value), cx.now.wall_ms)
+fn is_past(cx: &Context<'_>, row: &BackupSummary) -> bool {
+    !is_future(row.time_ms, cx.now.wall_ms)
 }
 
 /// The ids of the scheduled backups that the rules do not keep. A backup that is dated in the future
 /// neither is dropped nor displaces another.
-fn surplus<'a>(cx: &Context<'_>, rules: &BackupPolicy, rows: &[&'a Row]) -> BTreeSet<&'a str> {
+fn surplus<'a>(
+    cx: &Context<'_>,
+    rules: &BackupPolicy,
+    rows: &'a [BackupSummary],
+) -> BTreeSet<&'a str> {
     if *rules == BackupPolicy::default() {
         return BTreeSet::new();
     }
-    let scheduled: Vec<&'a Row> =
-        ready(rows).filter(|row| content_of(&row.value).scheduled && is_past(cx, row)).collect();
-    let times: Vec<i64> = scheduled.iter().map(|row| backup_ms(&row.value)).collect();
+    let scheduled: Vec<&'a BackupSummary> =
+        ready(rows).filter(|row| row.scheduled && is_past(cx, row)).collect();
+    let times: Vec<i64> = scheduled.iter().map(|row| row.time_ms).collect();
     let kept = retention::kept(rules, &times);
     let dropped = scheduled.into_iter().enumerate().filter(|(index, _)| !kept.contains(index));
-    dropped.map(|(_, row)| row.value.id.as_str()).collect()
+    dropped.map(|(_, row)| row.id.as_str()).collect()
 }
 
 /// The cluster time at which a backup of a deleted domain expires.
-fn end_of_deleted(cx: &Context<'_>, series: &BackupSeriesRecord, backup: &BackupRecord) -> i64 {
-    let keep = target_of(cx, backup).and_then(|target| target.keep_deleted);
+fn end_of_deleted(cx: &Context<'_>, series: &BackupSeriesRecord, target: &str) -> i64 {
+    let keep = target_of(cx, target).and_then(|target| target.keep_deleted);
     series.deleted_clock_ms + keep.map_or(KEEP_DELETED_DEFAULT_MS, duration_ms)
 }
 
@@ -146,12 +153,12 @@ pub fn expire_ms(cx: &Context<'_>, backup: &BackupRecord) -> Option<i64> {
     let series = &cx.world.backups.series.get(&content_of(backup).domain_uid)?.value;
     let clock_ms = if series.deleted_clock_ms == 0 {
         let until_ms = *series.kept_until_clock_ms.get(&backup.id)?;
-        let rows = cx.world.backups.of(&series.domain, &series.id);
+        let rows = cx.world.backups.summaries(&series.domain, &series.id);
         surplus(cx, &rules_of(cx, series), &rows)
             .contains(backup.id.as_str())
             .then_some(until_ms)?
     } else {
-        end_of_deleted(cx, series, backup)
+        end_of_deleted(cx, series, &backup.target)
     };
     Some(cx.now.wall_ms + (clock_ms - cx.clock_ms()).max(0))
 }
@@ -161,30 +168,27 @@ pub fn expire_ms(cx: &Context<'_>, backup: &BackupRecord) -> Option<i64> {
 pub(super) fn expired<'a>(
     cx: &Context<'_>,
     series: &BackupSeriesRecord,
-    rows: &[&'a Row],
-) -> Vec<&'a Row> {
-    let verified = ready(rows).rfind(|row| row.value.verify_time.is_some() && is_past(cx, row));
+    rows: &'a [BackupSummary],
+) -> Vec<&'a BackupSummary> {
+    let verified = ready(rows).rfind(|row| row.verify_ms.is_some() && is_past(cx, row));
     let last = rows.iter().rfind(|row| is_past(cx, row));
     let dropped = surplus(cx, &rules_of(cx, series), rows);
-    let is_expired = |row: &&Row| {
-        let (backup, time_ms) = (&row.value, backup_ms(&row.value));
-        match backup.state() {
-            BackupState::Deleting => true,
-            _ if series.deleted_clock_ms != 0 => {
-                cx.clock_ms() >= end_of_deleted(cx, series, backup)
-            }
-            BackupState::Failed => {
-                last.is_none_or(|last| last.value.id != backup.id)
-                    || cx.now.wall_ms - time_ms > KEEP_FAILED_MS
-            }
-            _ if !content_of(backup).scheduled => false,
-            BackupState::Damaged => verified.is_some_and(|good| backup_ms(&good.value) > time_ms),
-            _ => {
-                dropped.contains(backup.id.as_str())
-                    && !series.kept_until_clock_ms.contains_key(&backup.id)
-                    && verified.is_none_or(|good| good.value.id != backup.id)
-            }
+    let is_expired = |backup: &&BackupSummary| match backup.state {
+        BackupState::Deleting => true,
+        _ if series.deleted_clock_ms != 0 => {
+            cx.clock_ms() >= end_of_deleted(cx, series, &backup.target)
+        }
+        BackupState::Failed => {
+            last.is_none_or(|last| last.id != backup.id)
+                || cx.now.wall_ms - backup.time_ms > KEEP_FAILED_MS
+        }
+        _ if !backup.scheduled => false,
+        BackupState::Damaged => verified.is_some_and(|good| good.time_ms > backup.time_ms),
+        _ => {
+            dropped.contains(backup.id.as_str())
+                && !series.kept_until_clock_ms.contains_key(&backup.id)
+                && verified.is_none_or(|good| good.id != backup.id)
         }
     };
-    rows.iter().copied().filter(is_expired).collect()
+    rows.iter().filter(is_expired).collect()
 }

@@ -7,7 +7,7 @@ use super::create::{Requester, create_backup};
 use super::schedule::{is_due, needs_verification, newest_ready, schedule_of};
 use super::{DAY_MS, HOUR_MS, duration_ms, expiry, target};
 use crate::model::{
-    BackupRecord, BackupSeriesRecord, DomainRecord, World, backup_ms, content_of, domain_id,
+    BackupRecord, BackupSeriesRecord, BackupSummary, DomainRecord, World, content_of, domain_id,
     is_future,
 };
 use crate::workflows::base::context::Context;
@@ -41,15 +41,14 @@ impl BackupHealth {
         for (id, row) in &world.domains {
             let domain = &row.value;
             let Some(limit_ms) = age_limit_ms(world, domain) else { continue };
-            let last_ms = world.backups.newest(domain, now_ms).map(|row| backup_ms(&row.value));
+            let last_ms = world.backups.newest(domain, now_ms).map(|row| row.time_ms);
             let last_ms = last_ms.or_else(|| domain.create_time.as_ref().map(millis));
             let age_ms = now_ms - last_ms.unwrap_or(now_ms);
             health.scheduled += 1;
             health.age_max_ms = health.age_max_ms.max(age_ms);
             health.overdue.extend((age_ms > limit_ms).then(|| id.clone()));
         }
-        let damaged = world.backups.all().filter(|row| row.value.state() == BackupState::Damaged);
-        health.damaged = damaged.map(|row| row.value.id.clone()).collect();
+        health.damaged = world.backups.damaged().cloned().collect();
         health
     }
 }
@@ -70,24 +69,23 @@ pub(super) fn is_retry(world: &World, backup: &BackupRecord) -> bool {
         let has_failed = backup.retry_clock_ms != 0 && !backup.state_reason.is_empty();
         return has_failed && backup.operation.is_empty();
     }
-    let rows = world.backups.of(&content.domain, &content.domain_uid).into_iter();
-    let earlier =
-        rows.filter(|row| row.value.id != backup.id).max_by_key(|row| row.create_revision);
-    content.scheduled && earlier.is_some_and(|row| is_failed_attempt(&row.value))
+    let rows = world.backups.summaries(&content.domain, &content.domain_uid).into_iter();
+    let earlier = rows.filter(|row| row.id != backup.id).max_by_key(BackupSummary::create_revision);
+    content.scheduled && earlier.is_some_and(|row| is_failed_attempt(&row))
 }
 
-fn is_failed_attempt(backup: &BackupRecord) -> bool {
-    content_of(backup).scheduled && backup.state() == BackupState::Failed
+fn is_failed_attempt(backup: &BackupSummary) -> bool {
+    backup.scheduled && backup.state == BackupState::Failed
 }
 
 /// Why the domain's scheduled backup was not made.
 pub(crate) fn backup_delay(cx: &Context<'_>, domain: &DomainRecord) -> Option<Delay> {
     schedule_of(cx.world, domain)?;
-    let rows = cx.world.backups.of(&domain.id, &domain.uid).into_iter().map(|row| &row.value);
-    let past = rows.rev().filter(|backup| !is_future(backup_ms(backup), cx.now.wall_ms));
-    let mut since_good = past.take_while(|backup| backup.state() != BackupState::Ready);
-    if let Some(failed) = since_good.find(|backup| is_failed_attempt(backup)) {
-        return Some(Delay::blocked(&failed.state_reason));
+    let rows = cx.world.backups.summaries(&domain.id, &domain.uid).into_iter();
+    let past = rows.rev().filter(|backup| !is_future(backup.time_ms, cx.now.wall_ms));
+    let mut since_good = past.take_while(|backup| backup.state != BackupState::Ready);
+    if let Some(failed) = since_good.find(is_failed_attempt) {
+        return Some(Delay::blocked(&failed.read().value.state_reason));
     }
     is_due(cx, domain).then(|| {
         let why = match create_backup(cx, &domain_id(domain), "", Requester::Schedule) {
@@ -100,10 +98,10 @@ pub(crate) fn backup_delay(cx: &Context<'_>, domain: &DomainRecord) -> Option<De
 
 /// Why an expired or deleted backup of the series still exists.
 pub(crate) fn deletion_delay(cx: &Context<'_>, series: &BackupSeriesRecord) -> Option<Delay> {
-    let rows = cx.world.backups.of(&series.domain, &series.id);
+    let rows = cx.world.backups.summaries(&series.domain, &series.id);
     let delays = expiry::expired(cx, series, &rows).into_iter().map(|row| {
-        match target::require_writable(cx.world, &row.value.target) {
-            Ok(()) => job_delay(&row.value, row.value.state() == BackupState::Deleting),
+        match target::require_writable(cx.world, &row.target) {
+            Ok(()) => job_delay(&row.read().value, row.state == BackupState::Deleting),
             // The takeover has its own event and finding.
             Err(refusal) => Delay::waiting(refusal.to_string(), QUEUE_PATIENCE_MS),
         }
@@ -113,9 +111,9 @@ pub(crate) fn deletion_delay(cx: &Context<'_>, series: &BackupSeriesRecord) -> O
 
 /// Why the series was not verified in time.
 pub(crate) fn verification_delay(cx: &Context<'_>, series: &BackupSeriesRecord) -> Option<Delay> {
-    let rows = cx.world.backups.of(&series.domain, &series.id);
+    let rows = cx.world.backups.summaries(&series.domain, &series.id);
     let newest = newest_ready(cx, &rows).filter(|_| needs_verification(cx, series, &rows))?;
-    Some(job_delay(&newest.value, true))
+    Some(job_delay(&newest.read().value, true))
 }
 
 /// `was_tried` is false if the row's reason cannot be that of the job in question.
@@ -132,12 +130,12 @@ fn job_delay(backup: &BackupRecord, was_tried: bool) -> Delay {
 
 /// Names the series' backups that are dated in the future.
 pub(crate) fn future_dates(cx: &Context<'_>, series: &BackupSeriesRecord) -> Option<Delay> {
-    let rows = cx.world.backups.of(&series.domain, &series.id).into_iter().map(|row| &row.value);
+    let rows = cx.world.backups.summaries(&series.domain, &series.id).into_iter();
     let mut future = rows.filter(|backup| {
-        backup.state() == BackupState::Ready && is_future(backup_ms(backup), cx.now.wall_ms)
+        backup.state == BackupState::Ready && is_future(backup.time_ms, cx.now.wall_ms)
     });
     let first = future.next()?;
-    let time = content_of(first).time.unwrap_or_default();
+    let time = content_of(&first.read().value).time.unwrap_or_default();
     let more = match future.count() {
         0 => String::new(),
         count => format!(", and {count} more later"),

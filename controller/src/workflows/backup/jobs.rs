@@ -99,7 +99,7 @@ pub(crate) fn of_leader(world: &World) -> Vec<BackupRecord> {
 /// Applies the result of the leader's job on a backup. Empty if that job has ended since.
 pub(crate) fn conclude(cx: &Context<'_>, backup: &BackupRecord, result: &ObservedJob) -> Txn {
     let row = cx.world.backups.get(&backup.id).filter(|row| row.value.job == backup.job);
-    let txn = row.zip(backup.job.as_ref()).and_then(|(row, job)| {
+    let txn = row.as_ref().zip(backup.job.as_ref()).and_then(|(row, job)| {
         Some(JobUpdate::new(cx, row).apply(job, result)?.term_is(cx.term).unchanged(row))
     });
     txn.unwrap_or_default()
@@ -172,17 +172,19 @@ pub(crate) fn needs_snapshot(world: &World, snapshot: &SnapshotRecord) -> bool {
         return false;
     };
     let domain = &domain.value;
-    let backups = world.backups.of(&domain.id, &domain.uid);
-    let running = backups.iter().find(|row| row.value.state() == BackupState::Creating);
+    let backups = world.backups.summaries(&domain.id, &domain.uid);
+    let running = backups.iter().find(|row| row.state == BackupState::Creating);
+    // By the order of creation, because the clock may have been wrong.
+    let ready = backups.iter().filter(|row| row.state == BackupState::Ready);
+    let last_made = ready.max_by_key(|row| row.create_revision());
     let is_current = |part: &SnapshotPart| {
         world.volumes_of(domain).any(|volume| volume.value.uid == part.volume_uid)
     };
     // A migration hands shared snapshots over only at its end.
     let is_usable = domain.migration.is_some()
         || snapshot.node == domain.node && snapshot.parts.iter().any(is_current);
-    running.is_some_and(|row| [&row.value.id, &row.value.base].contains(&&snapshot.backup))
-        || is_usable
-            && world.backups.last_made(domain).is_some_and(|row| row.value.id == snapshot.backup)
+    running.is_some_and(|row| [&row.id, &row.read().value.base].contains(&&snapshot.backup))
+        || is_usable && last_made.is_some_and(|row| row.id == snapshot.backup)
 }
 
 /// Whether a backup's row will end this operation.
@@ -320,7 +322,7 @@ impl<'a> JobUpdate<'a> {
     }
 
     /// The domain's other backups in the same place.
-    fn siblings(&self) -> impl Iterator<Item = &'a Versioned<BackupRecord>> + use<'a> {
+    fn siblings(&self) -> impl Iterator<Item = Versioned<BackupRecord>> + use<'a> {
         let (own, content) = (&self.row.value, content_of(&self.row.value));
         let rows = self.cx.world.backups.of(&content.domain, &content.domain_uid);
         rows.into_iter().filter(move |row| {
@@ -333,7 +335,7 @@ impl<'a> JobUpdate<'a> {
         if id.is_empty() || self.row.value.state() != BackupState::Deleting {
             return None;
         }
-        let Some(row) = self.siblings().find(|row| row.value.id == id) else {
+        let Some(row) = &self.siblings().find(|row| row.value.id == id) else {
             let message = format!(
                 "a damaged manifest that this cluster does not know may need its data: remove that \
                  object from the target ({why})"
@@ -356,13 +358,13 @@ impl<'a> JobUpdate<'a> {
 
     /// After a successful deletion, the next failed one need not wait: its obstacle may be gone.
     fn unblock_sibling(&self, txn: Txn) -> Txn {
-        let is_waiting = |row: &&Versioned<BackupRecord>| {
+        let is_waiting = |row: &Versioned<BackupRecord>| {
             let backup = &row.value;
             backup.state() == BackupState::Deleting
                 && backup.job.is_none()
                 && backup.retry_clock_ms != 0
         };
-        let Some(row) = self.siblings().find(is_waiting) else { return txn };
+        let Some(row) = &self.siblings().find(is_waiting) else { return txn };
         txn.unchanged(row).put(&BackupRecord { retry_clock_ms: 0, ..row.value.clone() })
     }
 

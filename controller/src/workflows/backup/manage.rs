@@ -18,15 +18,12 @@ use crate::workflows::domain::changes::DomainUpdate;
 ///
 /// # Errors
 /// There is no such backup.
-pub fn known<'a>(world: &'a World, id: &BackupId) -> Result<&'a Versioned<BackupRecord>, Refusal> {
+pub fn known(world: &World, id: &BackupId) -> Result<Versioned<BackupRecord>, Refusal> {
     world.backups.get(id.as_str()).ok_or_else(|| Refusal::NotFound { name: id.name() })
 }
 
 /// Looks up a backup that was completed. The undamaged disks of a damaged one can still be read.
-pub(crate) fn complete<'a>(
-    world: &'a World,
-    id: &BackupId,
-) -> Result<&'a Versioned<BackupRecord>, Refusal> {
+pub(crate) fn complete(world: &World, id: &BackupId) -> Result<Versioned<BackupRecord>, Refusal> {
     let row = known(world, id)?;
     let why = match row.value.state() {
         BackupState::Ready | BackupState::Damaged => return Ok(row),
@@ -58,7 +55,7 @@ fn in_use(id: &BackupId, why: &str) -> Refusal {
 /// # Errors
 /// The backup does not exist, is incomplete, or is already being verified.
 pub fn verify_backup(cx: &Context<'_>, id: &BackupId) -> Result<AcceptedOperation, Refusal> {
-    let row = complete(cx.world, id)?;
+    let row = &complete(cx.world, id)?;
     if !row.value.operation.is_empty() {
         return Err(in_use(id, "is being verified"));
     }
@@ -83,7 +80,7 @@ pub(crate) fn note_failed_restore(update: &mut DomainUpdate<'_>) {
     let Some(operation) = cx.world.operation(&OperationId::trusted(&domain.operation)) else {
         return;
     };
-    let Some(row) = cx.world.backups.get(&operation.backup) else { return };
+    let Some(row) = &cx.world.backups.get(&operation.backup) else { return };
     let staged = operation.staged.keys().filter_map(|id| cx.world.volumes.get(id));
     let volumes = staged.chain(cx.world.volumes_of(domain)).map(|volume| &volume.value);
     let mut reports = volumes
@@ -109,7 +106,7 @@ pub(super) fn is_suspected(backup: &BackupRecord) -> bool {
 /// # Errors
 /// The backup does not exist or is in use, or this cluster only reads its target.
 pub fn delete_backup(cx: &Context<'_>, id: &BackupId) -> Result<Txn, Refusal> {
-    let row = known(cx.world, id)?;
+    let row = &known(cx.world, id)?;
     target::require_writable(cx.world, &row.value.target)?;
     if row.value.state() == BackupState::Deleting {
         return Ok(Txn::new());
@@ -137,9 +134,9 @@ pub(crate) fn is_superseded(cx: &Context<'_>, backup: &BackupRecord) -> bool {
     let own = content_of(backup);
     let newer = cx.world.backups.after((own.domain.clone(), backup_ms(backup), backup.id.clone()));
     let newer = newer.take_while(|row| !is_future(backup_ms(&row.value), cx.now.wall_ms));
-    let named = newer.map(|row| &row.value).take_while(|it| content_of(it).domain == own.domain);
+    let named = newer.map(|row| row.value).take_while(|it| content_of(it).domain == own.domain);
     let newest = named.filter(|other| other.state() == BackupState::Ready).last();
-    newest.is_some_and(|other| content_of(other).domain_uid != own.domain_uid)
+    newest.is_some_and(|other| content_of(&other).domain_uid != own.domain_uid)
 }
 
 /// Checks the key of a backup to import. Any node can store a backup under a key of its own, and

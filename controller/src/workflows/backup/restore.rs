@@ -43,9 +43,9 @@ const GRACE_MS: u64 = 60_000;
 fn source<'a>(
     cx: &Context<'a>,
     id: &BackupId,
-) -> Result<(&'a BackupRecord, &'a Versioned<DomainRecord>), Refusal> {
-    let backup = &manage::complete(cx.world, id)?.value;
-    let content = content_of(backup);
+) -> Result<(BackupRecord, &'a Versioned<DomainRecord>), Refusal> {
+    let backup = manage::complete(cx.world, id)?.value;
+    let content = content_of(&backup);
     let refuse = |reason, message| Refusal::precondition(id.name(), reason, message);
     let Some(row) = cx.world.same_domain(&content.domain, &content.domain_uid) else {
         let message = format!(
@@ -55,7 +55,7 @@ fn source<'a>(
         );
         return Err(refuse(Reason::NoSuchDisks, message));
     };
-    check_owner(cx, backup, &row.value)?;
+    check_owner(cx, &backup, &row.value)?;
     require_idle_domain(cx, &domain_id(&row.value))?;
     if !cx.world.supports(&row.value.node, AgentFeature::Backups) {
         let message = format!("nodes/{} {}", row.value.node, AgentFeature::Backups.missing());
@@ -95,7 +95,7 @@ pub fn restore_backup(
     id: &BackupId,
     allow_restart: bool,
 ) -> Result<AcceptedOperation, Refusal> {
-    let (backup, row) = source(cx, id)?;
+    let (ref backup, row) = source(cx, id)?;
     let domain = domain_id(&row.value);
     match row.value.state() {
         DomainState::Running if allow_restart => content::not_saved(&row.value)?,
@@ -198,7 +198,7 @@ pub fn attach_backup(
     id: &BackupId,
     index: u32,
 ) -> Result<AcceptedOperation, Refusal> {
-    let (backup, row) = source(cx, id)?;
+    let (ref backup, row) = source(cx, id)?;
     let (content, owner) = (content_of(backup), domain_id(&row.value));
     let Some(disk) = content.disks.get(index as usize) else {
         let accepted = format!("a disk index from 0 to {}", content.disks.len().saturating_sub(1));
@@ -375,7 +375,7 @@ fn plug(update: &mut DomainUpdate<'_>, stored: &OperationRecord) {
 
 fn replace_disks(update: &mut DomainUpdate<'_>, operation: &OperationRecord) {
     let cx = update.cx;
-    let Some(backup) = cx.world.backups.get(&operation.backup).map(|row| &row.value) else {
+    let Some(backup) = &cx.world.backups.get(&operation.backup).map(|row| row.value) else {
         return fail(update, operation, resource_is_gone());
     };
     let mut domain = update.domain.clone();

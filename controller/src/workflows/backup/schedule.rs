@@ -8,15 +8,15 @@ use std::ops::Bound;
 use drover_proto::v1::{
     BackupPolicy, BackupState, BackupTarget, DomainSpec, DomainState, EventSeverity,
 };
-use drover_types::{DayHours, DomainId, Reason};
+use drover_types::{DayHours, DomainId, OperationId, Reason};
 
 use super::create::{FULL_READ_MS, Requester, create_backup, snapshot_id};
 use super::jobs::{JobSlots, RETRY_MS, failed};
 use super::manage::{begin_deletion, is_in_use};
 use super::{DAY_MS, duration_ms, expiry, series, source};
 use crate::model::{
-    AgentFeature, BackupContent, BackupRecord, BackupSeriesRecord, DomainRecord, World, backup_ms,
-    content_of, domain_id, is_future, is_importing, is_refused,
+    AgentFeature, BackupContent, BackupRecord, BackupSeriesRecord, BackupSummary, DomainRecord,
+    OperationRecord, World, content_of, domain_id, is_future, is_importing, is_refused,
 };
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::{Context, Step};
@@ -104,19 +104,18 @@ pub(crate) fn is_due(cx: &Context<'_>, domain: &DomainRecord) -> bool {
     if domain.create_time.as_ref().map(millis).into_iter().chain(transfer_ms).any(is_after) {
         return false;
     }
-    let backups = cx.world.backups.of(&domain.id, &domain.uid);
-    let last = backups.iter().map(|row| &row.value).rfind(|last| {
-        content_of(last).scheduled
-            && cx.world.is_owners_backup(last, domain)
-            && !is_refused(last)
-            && !is_future(backup_ms(last), now_ms)
+    let backups = cx.world.backups.summaries(&domain.id, &domain.uid);
+    let past = backups.iter().filter(|it| it.scheduled && !is_future(it.time_ms, now_ms));
+    let last = past.rev().find(|last| {
+        let last = last.read().value;
+        cx.world.is_owners_backup(&last, domain) && !is_refused(&last)
     });
-    last.is_none_or(|last| match last.state() {
+    last.is_none_or(|last| match last.state {
         BackupState::Failed => {
             cx.clock_ms() >= last.retry_clock_ms - RETRY_MS + retry_wait_ms(&backups)
         }
         BackupState::Damaged => true,
-        _ => backup_ms(last) < due_ms,
+        _ => last.time_ms < due_ms,
     })
 }
 
@@ -134,11 +133,12 @@ fn back_up(
         return None;
     }
     let rows = cx.world.backups.of(&domain.id, &domain.uid);
-    let refused = rows.into_iter().rfind(|row| is_refused(&row.value));
+    let refused = rows.iter().rfind(|row| is_refused(&row.value));
     match create_backup(cx, id, "", Requester::Schedule) {
         Ok(begun) => {
             slots.count(node);
-            Some(refused.into_iter().fold(begun.txn, forget))
+            let txn = refused.into_iter().fold(begun.txn, forget);
+            Some(forget_operations(cx, txn, id, &rows))
         }
         // The next scan retries, and `overdue` reports a domain that stays busy.
         Err(Refusal::Busy { .. } | Refusal::Precondition { reason: Reason::BackupInUse, .. }) => {
@@ -147,6 +147,26 @@ fn back_up(
         Err(Refusal::Precondition { reason: Reason::WrongState, .. }) if !cx.is_lost(node) => None,
         Err(refusal) => record_refusal(cx, domain, refused, &refusal),
     }
+}
+
+/// In a long history, deletes the operations of the domain's earlier successful scheduled backups.
+/// Thirty days of them would take more memory than all other rows, and the backups say the same.
+fn forget_operations(cx: &Context<'_>, txn: Txn, domain: &DomainId, backups: &[Row]) -> Txn {
+    let history = &cx.world.history;
+    if history.count() <= cx.settings.long_history {
+        return txn;
+    }
+    // An imported backup has no chain, and no operation.
+    let made = backups.iter().filter(|row| {
+        let backup = &row.value;
+        content_of(backup).scheduled && backup.state() == BackupState::Ready && backup.chain_ms != 0
+    });
+    // The schedule's transactions begin no other operation on the domain.
+    let operations = made.flat_map(|row| {
+        let end = (row.create_revision + 1, OperationId::trusted(""));
+        history.on(&domain.name(), row.create_revision, end)
+    });
+    operations.fold(txn, |txn, (_, id)| txn.delete::<OperationRecord>(id.as_str()))
 }
 
 /// Deletes the row of a refused backup, which needs no job.
@@ -199,9 +219,9 @@ fn record_refusal(
 
 /// The pause after a failed backup. It doubles with each attempt whose objects could not be deleted
 /// either, which bounds their rows while the target is down, and shrinks as soon as it is back.
-fn retry_wait_ms(backups: &[&Row]) -> i64 {
+fn retry_wait_ms(backups: &[BackupSummary]) -> i64 {
     let is_stuck =
-        |row: &&&Row| row.value.state() == BackupState::Deleting && row.value.read_bytes == 0;
+        |it: &&BackupSummary| it.state == BackupState::Deleting && it.read().value.read_bytes == 0;
     (RETRY_MS << backups.iter().filter(is_stuck).count().min(7)).min(DAY_MS)
 }
 
@@ -233,7 +253,7 @@ fn maintain(
     slots: &mut JobSlots<'_>,
 ) -> Option<Txn> {
     let world = cx.world;
-    let rows = world.backups.of(&series.value.domain, &series.value.id);
+    let rows = world.backups.summaries(&series.value.domain, &series.value.id);
     let txn = Txn::new().term_is(cx.term);
     if rows.is_empty() {
         return Some(txn.unchanged(series).delete::<BackupSeriesRecord>(series.value.id.clone()));
@@ -241,17 +261,18 @@ fn maintain(
     if let Some(txn) = refresh(cx, &series.value, &rows) {
         return Some(txn);
     }
-    if rows.iter().any(|row| row.value.job.is_some() || row.value.state() == BackupState::Creating)
-    {
+    if rows.iter().any(|row| row.is_active) {
         return None;
     }
-    let may_retry = |row: &&Row| row.value.retry_clock_ms <= cx.clock_ms();
-    let mut expired = expiry::expired(cx, &series.value, &rows).into_iter().filter(may_retry);
+    let may_retry = |row: &&BackupSummary| row.retry_clock_ms <= cx.clock_ms();
+    let expired = expiry::expired(cx, &series.value, &rows).into_iter().filter(may_retry);
+    let mut expired = expired.map(BackupSummary::read);
     // A target that this cluster only reads is still verified.
     let may_delete = |backup: &BackupRecord| {
         is_refused(backup) || super::target::require_writable(world, &backup.target).is_ok()
     };
-    if let Some(row) = expired.find(|row| may_delete(&row.value) && !is_in_use(world, &row.value)) {
+    if let Some(row) = &expired.find(|row| may_delete(&row.value) && !is_in_use(world, &row.value))
+    {
         if is_refused(&row.value) {
             return Some(forget(txn, row));
         }
@@ -259,20 +280,21 @@ fn maintain(
     }
     let newest = newest_ready(cx, &rows)?;
     // The next backup reads everything anyway, and the snapshot keeps old blocks allocated.
-    if cx.now.wall_ms - backup_ms(&newest.value) > FULL_READ_MS + 5 * DAY_MS
-        && let Some(snapshot) = world.snapshots.get(&snapshot_id(&newest.value.id))
+    if cx.now.wall_ms - newest.time_ms > FULL_READ_MS + 5 * DAY_MS
+        && let Some(snapshot) = world.snapshots.get(&snapshot_id(&newest.id))
     {
         return Some(discard_snapshot(cx, txn, snapshot));
     }
     if !may_retry(&newest) || !needs_verification(cx, &series.value, &rows) {
         return None;
     }
+    let newest = &newest.read();
     let backup = BackupRecord { job: Some(slots.take_for(&newest.value)?), ..newest.value.clone() };
     Some(series::touch(cx, txn.unchanged(newest).put(&backup), content_of(&backup)))
 }
 
 /// Updates the fields of a series that depend on the time and on its domain's policies.
-fn refresh(cx: &Context<'_>, stored: &BackupSeriesRecord, rows: &[&Row]) -> Option<Txn> {
+fn refresh(cx: &Context<'_>, stored: &BackupSeriesRecord, rows: &[BackupSummary]) -> Option<Txn> {
     let mut series = stored.clone();
     let txn = expiry::refresh(cx, &mut series, rows).term_is(cx.term);
     // A lost node could not confirm a new lease, so a passing obstacle must not withdraw the old one.
@@ -284,19 +306,21 @@ fn refresh(cx: &Context<'_>, stored: &BackupSeriesRecord, rows: &[&Row]) -> Opti
 }
 
 /// The backup that the schedule verifies.
-pub(super) fn newest_ready<'a>(cx: &Context<'_>, rows: &[&'a Row]) -> Option<&'a Row> {
-    rows.iter().copied().rfind(|row| {
-        row.value.state() == BackupState::Ready && !is_future(backup_ms(&row.value), cx.now.wall_ms)
-    })
+pub(super) fn newest_ready<'a>(
+    cx: &Context<'_>,
+    rows: &'a [BackupSummary],
+) -> Option<&'a BackupSummary> {
+    rows.iter()
+        .rfind(|row| row.state == BackupState::Ready && !is_future(row.time_ms, cx.now.wall_ms))
 }
 
 /// Whether no backup of the series was verified within its target's interval.
 pub(super) fn needs_verification(
     cx: &Context<'_>,
     series: &BackupSeriesRecord,
-    rows: &[&Row],
+    rows: &[BackupSummary],
 ) -> bool {
-    let Some(target) = newest_ready(cx, rows).and_then(|row| target_of(cx, &row.value)) else {
+    let Some(target) = newest_ready(cx, rows).and_then(|row| target_of(cx, &row.target)) else {
         return false;
     };
     let now_ms = cx.now.wall_ms;
@@ -306,15 +330,15 @@ pub(super) fn needs_verification(
     if series.damaged_ms <= now_ms {
         since_ms = since_ms.max(series.damaged_ms - 1);
     }
-    let is_recent = |row: &&Row| {
-        let verified = row.value.verify_time.filter(|_| row.value.state() == BackupState::Ready);
-        verified.is_some_and(|time| millis(&time) > since_ms && !is_future(millis(&time), now_ms))
+    let is_recent = |row: &BackupSummary| {
+        let verified = row.verify_ms.filter(|_| row.state == BackupState::Ready);
+        verified.is_some_and(|time_ms| time_ms > since_ms && !is_future(time_ms, now_ms))
     };
     series.deleted_clock_ms == 0 && !rows.iter().any(is_recent)
 }
 
-pub(super) fn target_of<'a>(cx: &Context<'a>, backup: &BackupRecord) -> Option<&'a BackupTarget> {
-    cx.world.backups.targets.get(&backup.target)?.value.target.as_ref()
+pub(super) fn target_of<'a>(cx: &Context<'a>, id: &str) -> Option<&'a BackupTarget> {
+    cx.world.backups.targets.get(id)?.value.target.as_ref()
 }
 
 #[cfg(test)]

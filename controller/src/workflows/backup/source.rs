@@ -1,6 +1,6 @@
 //! Chooses the backup from which the local disks of a lost node's domain are rebuilt.
 
-use drover_proto::v1::{BackupState, Disk, FailoverMode};
+use drover_proto::v1::{Disk, FailoverMode};
 
 use super::{DAY_MS, HOUR_MS, health, restore};
 use crate::model::{BackupRecord, DomainRecord, VolumeRecord, World, backup_ms};
@@ -44,38 +44,36 @@ fn has_all(backup: &BackupRecord, domain: &DomainRecord, disks: &[&VolumeRecord]
 }
 
 /// The newest backup that can replace these disks, or why there is none.
-pub(crate) fn newest<'a>(
-    cx: &Context<'a>,
+pub(crate) fn newest(
+    cx: &Context<'_>,
     domain: &DomainRecord,
     disks: &[&VolumeRecord],
-) -> Result<&'a BackupRecord, String> {
-    let why = match cx.world.backups.newest(domain, cx.now.wall_ms).map(|row| &row.value) {
+) -> Result<BackupRecord, String> {
+    let why = match cx.world.backups.newest(domain, cx.now.wall_ms).map(|row| row.read().value) {
         // In a restored cluster, this may also be a later tenant than the state knows.
-        Some(backup) if !cx.world.is_owners_backup(backup, domain) => {
+        Some(backup) if !cx.world.is_owners_backup(&backup, domain) => {
             "its newest backup was made for another tenant"
         }
-        Some(backup) if has_all(backup, domain, disks) => return Ok(backup),
+        Some(backup) if has_all(&backup, domain, disks) => return Ok(backup),
         Some(_) => "its newest backup lacks a local disk",
-        None if cx.world.backups.last_made(domain).is_some() => {
-            "its backups are dated in the future"
-        }
+        None if !cx.world.backups.ready(domain).is_empty() => "its backups are dated in the future",
         None => "it has no backup that is ready",
     };
     Err(why.to_owned())
 }
 
 /// Like [`newest`], with the age limit of automatic rebuilds.
-pub(crate) fn recent<'a>(
-    cx: &Context<'a>,
+pub(crate) fn recent(
+    cx: &Context<'_>,
     domain: &DomainRecord,
     disks: &[&VolumeRecord],
-) -> Result<&'a BackupRecord, String> {
+) -> Result<BackupRecord, String> {
     let backup = newest(cx, domain, disks)?;
     let limit_ms = match cx.world.failover_limits().backup_age_hours {
         0 => health::age_limit_ms(cx.world, domain).unwrap_or(0).max(AGE_DEFAULT_MS),
         hours => i64::from(hours) * HOUR_MS,
     };
-    match cx.now.wall_ms - backup_ms(backup) <= limit_ms {
+    match cx.now.wall_ms - backup_ms(&backup) <= limit_ms {
         true => Ok(backup),
         false => Err(format!("its newest backup is older than {} hours", limit_ms / HOUR_MS)),
     }
@@ -89,11 +87,8 @@ pub(crate) fn obstacle(cx: &Context<'_>, domain: &DomainRecord) -> Option<String
 /// Whether any backup of the domain's owner has the domain's local disks, if it has such disks.
 fn exists(world: &World, domain: &DomainRecord) -> bool {
     let Some(disks) = local_disks(world, domain) else { return true };
-    world.backups.of(&domain.id, &domain.uid).into_iter().map(|row| &row.value).any(|backup| {
-        backup.state() == BackupState::Ready
-            && world.is_owners_backup(backup, domain)
-            && has_all(backup, domain, &disks)
-    })
+    let mut backups = world.backups.ready(domain).into_iter().rev().map(|row| row.read().value);
+    backups.any(|it| world.is_owners_backup(&it, domain) && has_all(&it, domain, &disks))
 }
 
 /// The value of the series' `blocks_rebuild`: a backup exists, but a rebuild would not use it.

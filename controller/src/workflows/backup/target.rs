@@ -135,7 +135,8 @@ pub fn delete(cx: &Context<'_>, id: &BackupTargetId, forget: bool) -> Result<(Tx
         return Err(in_use(user, "change its backup policy first"));
     }
     let mut txn = Txn::new().term_is(cx.term).unchanged(row);
-    for backup in world.backups.all().filter(|backup| backup.value.target == id.as_str()) {
+    for backup in world.backups.all().filter(|backup| backup.target == id.as_str()) {
+        let backup = &backup.read();
         let user = format!("backups/{}", backup.value.id);
         if !forget {
             return Err(in_use(user, "delete its backups first, or use --forget-backups"));

@@ -48,6 +48,8 @@ impl Ids for RandomIds {
 /// The report interval and lease duration of agents.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
+    /// With more operations than this, those of successful scheduled backups are removed early.
+    pub long_history: usize,
     /// A node becomes LOST after this long without a report.
     pub lease_ms: u64,
     /// How often an agent reports when nothing changes.
@@ -61,6 +63,7 @@ pub struct Settings {
 impl Default for Settings {
     fn default() -> Self {
         Self {
+            long_history: 100_000,
             lease_ms: 15_000,
             report_interval_ms: 1_000,
             guest_lease_ms: 30_000,

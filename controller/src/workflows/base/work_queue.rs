@@ -55,6 +55,11 @@ impl WorkQueue {
         self.all
     }
 
+    /// Whether its pass may take longer than a few milliseconds.
+    pub(crate) fn is_long(&self) -> bool {
+        self.all || self.domains.len() + self.snapshots.len() + self.strays.len() * 100 > 500
+    }
+
     /// Requests a check of deadlines and leases.
     pub fn pass_time(&mut self) {
         self.time = true;
@@ -259,7 +264,10 @@ impl WorkQueue {
         }
         if !changes.snapshots.is_empty() {
             for row in world.snapshots_on(node) {
-                self.snapshots.insert(row.value.id.clone());
+                // A backup's snapshot is kept or discarded whatever its node reports.
+                if row.value.backup.is_empty() {
+                    self.snapshots.insert(row.value.id.clone());
+                }
                 if row.value.state() == SnapshotState::Creating {
                     self.domains.insert(DomainId::trusted(&row.value.domain));
                 }

@@ -1,9 +1,9 @@
 //! The resources of a domain, as its usage records list them.
 
-use drover_proto::v1::{BackupState, Provisioned};
+use drover_proto::v1::Provisioned;
 use drover_types::OperationId;
 
-use crate::model::{BackupRecord, DomainRecord, World, content_of, disk_bytes, provider_addresses};
+use crate::model::{BackupSummary, DomainRecord, World, disk_bytes, provider_addresses};
 
 pub(super) fn provisioned(world: &World, domain: &DomainRecord) -> Provisioned {
     let contract = domain.contract.clone().unwrap_or_default();
@@ -13,8 +13,8 @@ pub(super) fn provisioned(world: &World, domain: &DomainRecord) -> Provisioned {
         let all = provider_addresses(domain).chain(floating);
         all.filter(|address| address.contains(':') == ipv6).count() as u32
     };
-    let backups = world.backups.of(&domain.id, &domain.uid);
-    let backups = backups.iter().filter(|row| is_kept(world, &row.value, domain));
+    let backups = world.backups.ready(domain);
+    let backups = backups.iter().filter(|row| is_kept(world, row, domain));
     let snapshots = world.visible_snapshots_of(domain).filter(|row| !row.value.transferred);
     Provisioned {
         plan: contract.plan,
@@ -48,8 +48,6 @@ fn temporary_bytes(world: &World, domain: &DomainRecord) -> u64 {
 }
 
 /// Whether the domain's current tenant has made this backup, and can restore it.
-fn is_kept(world: &World, backup: &BackupRecord, domain: &DomainRecord) -> bool {
-    content_of(backup).by_tenant
-        && backup.state() == BackupState::Ready
-        && world.is_owners_backup(backup, domain)
+fn is_kept(world: &World, backup: &BackupSummary, domain: &DomainRecord) -> bool {
+    backup.by_tenant && world.is_owners_backup(&backup.read().value, domain)
 }

@@ -95,8 +95,8 @@ pub fn desired(world: &World, node: &NodeId) -> NodeDesiredState {
 pub struct DesiredTracker {
     parts: BTreeMap<DomainId, (Option<Basis>, u64)>,
     digests: RandomState,
-    /// The desired state other than domains.
-    rest: Option<NodeDesiredState>,
+    /// The digest of the desired state other than domains.
+    rest: Option<u64>,
     /// The store revision at the last call.
     seen: u64,
 }
@@ -117,13 +117,14 @@ impl DesiredTracker {
 
     /// The parts that changed since the last call; `None` if there are none.
     pub fn changes(&mut self, world: &World, node: &NodeId) -> Option<Vec<DesiredPart>> {
-        let rest = non_domain_state(world, node);
+        let NodeDesiredState { domains, volumes, snapshots, garbage, jobs, routes } =
+            non_domain_state(world, node);
+        let key = String::new();
+        let rest = DesiredPart { key, domains, volumes, garbage, snapshots, jobs, routes };
         let (is_first, mut parts) = (self.rest.is_none(), Vec::new());
-        if self.rest.as_ref() != Some(&rest) {
-            self.rest = Some(rest.clone());
-            let NodeDesiredState { domains, volumes, snapshots, garbage, jobs, routes } = rest;
-            let key = String::new();
-            parts.push(DesiredPart { key, domains, volumes, garbage, snapshots, jobs, routes });
+        let digest = self.digests.hash_one(rest.encode_to_vec());
+        if self.rest.replace(digest) != Some(digest) {
+            parts.push(rest);
         }
         let seen = std::mem::replace(&mut self.seen, world.revision);
         let changed = world.desired_revisions().since(node, seen).filter(|_| !is_first);

@@ -144,6 +144,21 @@ fn every_failure_of_an_upload_ends_it_and_keeps_the_last_backup() {
 }
 
 #[test]
+fn a_long_history_keeps_only_the_last_scheduled_backups_operation() {
+    for (long_history, expected) in [(100, 4), (0, 2)] {
+        let mut cluster = cluster(24);
+        cluster.sim.settings.long_history = long_history;
+        let manual = cluster.back_up("web");
+        (0..3 * 2).for_each(|_| cluster.wait(12 * HOUR_MS));
+        let view = cluster.sim.view();
+        let all = view.all::<crate::model::OperationRecord>().map(|row| row.value.backup);
+        let kept: Vec<_> = all.filter(|backup| !backup.is_empty()).collect();
+        assert_eq!(kept.len(), expected);
+        assert!(kept.contains(&manual.backup) && kept.contains(&cluster.backups()[3].id));
+    }
+}
+
+#[test]
 fn the_schedule_backs_up_and_prunes_but_spares_manual_backups() {
     let mut cluster = cluster(24);
     let manual = cluster.back_up("web");

@@ -212,7 +212,7 @@ impl Obedient {
     }
 
     pub(super) fn backups(&self) -> Vec<BackupRecord> {
-        self.sim.world().backups.all().map(|row| row.value.clone()).collect()
+        self.sim.world().backups.all().map(|row| row.read().value).collect()
     }
 
     pub(super) fn volume(&self, id: &str) -> VolumeRecord {

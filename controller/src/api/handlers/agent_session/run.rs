@@ -226,6 +226,7 @@ impl Session {
         self.send(controller_message::Message::Welcome(welcome)).await?;
         self.send_trust().await?;
         tokio::time::sleep_until(self.first_turn()?).await;
+        let _ = timeout(self.silence_max / 3, self.service.hub.yield_to_others()).await;
         self.send_desired().await?;
         let (mut last_message, mut last_sent, mut is_due) = (Instant::now(), Instant::now(), false);
         let mut hosts = self.service.hub.host_addresses();

@@ -135,7 +135,7 @@ impl BackupService for Service {
             format!("{domain} {time_ms} {id}")
         });
         Ok(Response::new(ListBackupsResponse {
-            backups: rows.into_iter().map(|row| present(&cx, row)).collect(),
+            backups: rows.iter().map(|row| present(&cx, row)).collect(),
             next_page_token,
         }))
     }
@@ -211,7 +211,8 @@ impl BackupService for Service {
         let (call, request) = Call::split(request)?;
         let id = validate::backup("name", &request.name)?;
         self.once(&call, |cx| {
-            let content = content_of(&visible(cx.world, &id)?.value);
+            let backup = visible(cx.world, &id)?.value;
+            let content = content_of(&backup);
             if !content.by_tenant {
                 forbid_tenants("name", "delete a scheduled backup, or one that it has made")?;
             }
@@ -321,7 +322,7 @@ fn admit_for_tenant(cx: &Context<'_>, view: &View, domain: &DomainRecord) -> Res
         .world
         .backups
         .of(&domain.id, &domain.uid)
-        .into_iter()
+        .iter()
         .map(|row| &row.value)
         .filter(is_kept)
         .count();
@@ -335,7 +336,7 @@ fn admit_for_tenant(cx: &Context<'_>, view: &View, domain: &DomainRecord) -> Res
 }
 
 /// Looks up a backup that the caller may see.
-fn visible<'a>(world: &'a World, id: &BackupId) -> Result<&'a Versioned<BackupRecord>, Refusal> {
+fn visible(world: &World, id: &BackupId) -> Result<Versioned<BackupRecord>, Refusal> {
     let row = manage::known(world, id).ok().filter(|row| tenancy::sees_backup(world, &row.value));
     row.ok_or_else(|| Refusal::NotFound { name: id.name() })
 }
@@ -345,18 +346,18 @@ fn listed<'a>(
     world: &'a World,
     domain: Option<&'a DomainId>,
     after: &'a BackupKey,
-) -> Box<dyn Iterator<Item = &'a BackupRecord> + 'a> {
+) -> Box<dyn Iterator<Item = BackupRecord> + 'a> {
     let of = move |id: &'a DomainId| {
         let rows =
             world.backups.after((id.to_string(), i64::MIN, String::new()).max(after.clone()));
         let rows =
-            rows.map(|row| &row.value).take_while(move |row| content_of(row).domain == id.as_str());
+            rows.map(|row| row.value).take_while(move |row| content_of(row).domain == id.as_str());
         rows.filter(|row| tenancy::sees_backup(world, row))
     };
     match domain {
         Some(id) => Box::new(of(id)),
         None if tenancy::is_tenant() => Box::new(world.domains.keys().flat_map(of)),
-        None => Box::new(world.backups.after(after.clone()).map(|row| &row.value)),
+        None => Box::new(world.backups.after(after.clone()).map(|row| row.value)),
     }
 }
 

@@ -90,9 +90,9 @@ impl Service {
         request: &DeleteBackupTargetRequest,
     ) -> Result<(), Status> {
         let id = validate::backup_target_id("name", &request.name)?;
-        let deadline = Instant::now() + CALL_WAIT;
+        let deadline = || Instant::now() + CALL_WAIT;
         while !self
-            .decide(deadline, |cx, _| Ok(target::delete(cx, &id, request.forget_backups)?))
+            .decide(deadline(), |cx, _| Ok(target::delete(cx, &id, request.forget_backups)?))
             .await?
             .1
         {}

@@ -62,7 +62,7 @@ pub fn rebuild_node(cx: &Context<'_>, id: &NodeId) -> Result<(Txn, Vec<RebuiltDo
             continue;
         }
         let backup = source::newest(cx, domain, &disks).ok();
-        let backup = backup.filter(|backup| !manage::is_superseded(cx, backup));
+        let backup = backup.as_ref().filter(|backup| !manage::is_superseded(cx, backup));
         if backup.is_some()
             && !domain.rebuild
             && !is_restoring(cx.world, domain)
@@ -133,7 +133,7 @@ fn begin(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Txn {
         Ok(_) if !cx.world.supports(&domain.node, AgentFeature::Backups) => {
             Err(format!("nodes/{} {}", domain.node, AgentFeature::Backups.missing()))
         }
-        Ok(backup) => {
+        Ok(ref backup) => {
             let pairs = disks
                 .into_iter()
                 .filter_map(|volume| Some((restore::disk_for(backup, volume)?, volume)));

@@ -32,7 +32,7 @@ impl Shop {
             }
             txn = txn.put(&snapshot);
         }
-        for mut backup in view.all::<BackupRecord>().map(|row| row.value) {
+        for mut backup in view.backups().after(None).map(|row| row.1.read::<BackupRecord>().value) {
             let content = backup.content.as_mut().unwrap();
             (content.system, content.tenant_identity, content.plan_identity) = <_>::default();
             content.disks.iter_mut().for_each(|disk| disk.origin_digest.clear());
