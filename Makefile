@@ -62,7 +62,7 @@ demo: setup ## Drain a node under load while the leader is killed, and report th
 
 bench-native: build-bench ## Compare the data paths with QEMU, fio and plain copies on real cores (RUNS=3, ONLY=memory,sparse,mirror,disk,flushes,routed,connect)
 	@. scripts/lib.sh && need fio iperf3
-	@scripts/progress cargo build --release -p drover-hv -p drover-agent --example bench_vmm --example bench_network
+	@scripts/progress cargo build --release --workspace --example bench_vmm --example bench_network
 	$(LAB) bench native --runs $(or $(RUNS),3) $(if $(ONLY),--only $(ONLY))
 
 bench-drain: build-bench ## Time the waits before and between the migrations of a drain (RUNS=10)
@@ -90,7 +90,7 @@ bench-boot: build-bench ## Compare boot time and memory overhead with QEMU: dire
 	$(LAB) --name bench bench boot $(if $(RUNS),--runs $(RUNS))
 
 bench-scale: setup ## Measure the controllers with 1,000 simulated agents and up to 100,000 domains
-	@scripts/build release $(BENCH)
+	@scripts/build release $(BENCH) --example bench_backups
 	$(CARGO_TARGET_DIR)/release/drover-lab bench scale
 
 bench-store: setup ## Compare committed writes per second with etcd (RUNS=10)

@@ -7,19 +7,21 @@ use std::time::{Duration, UNIX_EPOCH};
 use drover_proto::agent::v1::meter_service_client::MeterServiceClient;
 use drover_proto::agent::v1::session_service_client::SessionServiceClient;
 use drover_proto::agent::v1::{
-    AgentMessage, Assignment, BookUsageRequest, Desired, DesiredPart, Hello, ObservedDomain,
-    ObservedPool, ObservedState, ObservedVolume, Report, UsageBatch, UsageEntry, WantedVolume,
-    agent_message, assignment, controller_message,
+    AgentMessage, Assignment, BookUsageRequest, Desired, DesiredPart, Hello, Job, JobState,
+    ObservedDomain, ObservedJob, ObservedPool, ObservedSnapshot, ObservedState, ObservedVolume,
+    Report, UsageBatch, UsageEntry, WantedSnapshotPart, WantedVolume, agent_message, assignment,
+    controller_message,
 };
 use drover_proto::v1::{
-    Consumed, DomainUsage, NodeCapacity, NodeUsage, PoolState, PowerState, VolumeState,
+    Consumed, DomainUsage, NodeCapacity, NodeUsage, PoolState, PowerState, SnapshotState,
+    VolumeState,
 };
 use futures::stream;
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep, timeout};
 use tonic::Status;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
 use crate::{Error, Result};
 
@@ -35,17 +37,22 @@ const METRICS_INTERVAL_SECS: u64 = 10;
 /// The simulated agents, which run until the runtime shuts down.
 pub(super) struct Agents {
     running: Arc<watch::Sender<usize>>,
+    booked: watch::Sender<usize>,
+    book_now: watch::Sender<()>,
 }
 
 impl Agents {
     pub(super) fn start(runtime: &Runtime, controllers: &[String], count: usize) -> Result<Self> {
         let address = super::importer::start(runtime)?;
         let running = Arc::new(watch::Sender::new(0));
+        let (booked, book_now) = (watch::Sender::new(0), watch::Sender::new(()));
         for number in 0..count {
             let agent = Agent {
                 number,
                 address: address.clone(),
                 batches: 0,
+                booked: booked.clone(),
+                book_now: book_now.subscribe(),
                 running: running.clone(),
                 parts: BTreeMap::new(),
                 fresh: Vec::new(),
@@ -53,7 +60,16 @@ impl Agents {
             };
             runtime.spawn(agent.run(controllers.to_vec()));
         }
-        Ok(Self { running })
+        Ok(Self { running, booked, book_now })
+    }
+
+    /// Makes all `count` agents book their usage early, so that each domain has a meter.
+    pub(super) async fn book_usage(&self, count: usize) -> Result<()> {
+        let (mut booked, limit) = (self.booked.subscribe(), 2 * USAGE_INTERVAL);
+        self.booked.send_replace(0);
+        self.book_now.send_replace(());
+        let all = timeout(limit, booked.wait_for(|booked| *booked >= count)).await;
+        all.map(drop).map_err(|_| Error::Timeout { what: "usage".into(), seconds: limit.as_secs() })
     }
 
     /// Waits until `count` domains are running.
@@ -79,6 +95,9 @@ struct Agent {
     address: String,
     /// Number of usage batches sent.
     batches: u64,
+    /// Number of batches that all nodes have booked.
+    booked: watch::Sender<usize>,
+    book_now: watch::Receiver<()>,
     /// Number of running domains across all nodes.
     running: Arc<watch::Sender<usize>>,
     parts: BTreeMap<String, Part>,
@@ -88,11 +107,13 @@ struct Agent {
     gone: Vec<String>,
 }
 
-/// A domain with its volumes.
+/// A domain with its volumes, or the node's snapshots and jobs.
 #[derive(Default)]
 struct Part {
     domains: Vec<ObservedDomain>,
     volumes: Vec<ObservedVolume>,
+    snapshots: Vec<ObservedSnapshot>,
+    jobs: Vec<ObservedJob>,
 }
 
 impl Agent {
@@ -128,16 +149,12 @@ impl Agent {
         let (mut sequence, mut taken_in) = (0, 0);
         let mut tick = interval(Duration::from_secs(1));
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut book = interval_at(
-            Instant::now() + USAGE_INTERVAL * (self.number % 1000) as u32 / 1000,
-            USAGE_INTERVAL,
-        );
+        let offset = USAGE_INTERVAL * (self.number % 1000) as u32 / 1000;
+        let mut book = interval_at(Instant::now() + offset, USAGE_INTERVAL);
         loop {
             tokio::select! {
-                _ = book.tick() => {
-                    let (mut meter, request) = (MeterServiceClient::new(channel.clone()), self.usage());
-                    tokio::spawn(async move { meter.book_usage(request).await });
-                }
+                _ = book.tick() => self.book(&channel, Duration::ZERO),
+                Ok(()) = self.book_now.changed() => self.book(&channel, offset / 30),
                 message = inbound.message() => match message?.and_then(|message| message.message) {
                     Some(controller_message::Message::Desired(desired)) => {
                         if taken_in == 0 {
@@ -161,6 +178,17 @@ impl Agent {
                 }
             }
         }
+    }
+
+    fn book(&mut self, channel: &Channel, delay: Duration) {
+        let mut meter = MeterServiceClient::new(channel.clone());
+        let (request, booked) = (self.usage(), self.booked.clone());
+        tokio::spawn(async move {
+            sleep(delay).await;
+            if meter.book_usage(request).await.is_ok() {
+                booked.send_modify(|booked| *booked += 1);
+            }
+        });
     }
 
     fn usage(&mut self) -> BookUsageRequest {
@@ -196,6 +224,7 @@ impl Agent {
                 tpm: true,
             }),
             takes_changes: true,
+            supports_failover: true,
             machine_version: drover_types::MachineVersion::LATEST.number(),
             agent_version: "simulated".into(),
             kernel_version: "simulated".into(),
@@ -214,6 +243,7 @@ impl Agent {
                 let domains = part.domains.iter().map(|domain| domain.uid.clone());
                 domains
                     .chain(part.volumes.iter().map(|volume| volume.uid.clone()))
+                    .chain(part.snapshots.iter().map(|snapshot| snapshot.uid.clone()))
                     .collect::<Vec<_>>()
             };
             let stays = uids(&new);
@@ -239,6 +269,7 @@ impl Agent {
             }],
             only_changes: sequence > 1,
             same_images: sequence > 1,
+            jobs: self.parts.get("").map(|rest| rest.jobs.clone()).unwrap_or_default(),
             gone: std::mem::take(&mut self.gone),
             ..Report::default()
         };
@@ -249,6 +280,7 @@ impl Agent {
             let domains = part.domains.iter().cloned();
             report.domains.extend(domains.map(|domain| ObservedDomain { usage, ..domain }));
             report.volumes.extend(part.volumes.iter().cloned());
+            report.snapshots.extend(part.snapshots.iter().cloned());
         };
         let fresh = std::mem::take(&mut self.fresh);
         if sequence == 1 || (sequence + self.number as u64).is_multiple_of(METRICS_INTERVAL_SECS) {
@@ -261,7 +293,18 @@ impl Agent {
 }
 
 fn made_part(part: &DesiredPart) -> Part {
+    let taken = |part: &WantedSnapshotPart| ObservedSnapshot {
+        uid: part.uid.clone(),
+        volume_uid: part.volume_uid.clone(),
+        pool: part.pool.clone(),
+        state: SnapshotState::Ready.into(),
+        ..ObservedSnapshot::default()
+    };
+    let state = JobState::Succeeded.into();
+    let done = |job: &Job| ObservedJob { id: job.id.clone(), state, ..ObservedJob::default() };
     Part {
+        snapshots: part.snapshots.iter().flat_map(|snapshot| &snapshot.parts).map(taken).collect(),
+        jobs: part.jobs.iter().map(done).collect(),
         domains: part.domains.iter().map(observed).collect(),
         volumes: part.volumes.iter().map(made).collect(),
     }

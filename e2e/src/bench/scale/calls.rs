@@ -4,14 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use drover_proto::v1::backup_service_client::BackupServiceClient;
 use drover_proto::v1::cluster_service_client::ClusterServiceClient;
 use drover_proto::v1::domain_service_client::DomainServiceClient;
 use drover_proto::v1::network_service_client::NetworkServiceClient;
 use drover_proto::v1::node_service_client::NodeServiceClient;
 use drover_proto::v1::{
-    Boot, CordonNodeRequest, CreateDomainRequest, CreateNetworkRequest, Disk, Domain, DomainSpec,
-    GetNodeRequest, GetStatusRequest, ListDomainsRequest, Network, NetworkInterface,
-    PlanDrainRequest, UncordonNodeRequest,
+    BackupPolicy, BackupTarget, Boot, CordonNodeRequest, CreateBackupTargetRequest,
+    CreateDomainRequest, CreateNetworkRequest, Disk, Domain, DomainSpec, GetNodeRequest,
+    GetStatusRequest, ListDomainsRequest, Network, NetworkInterface, PlanDrainRequest,
+    UncordonNodeRequest,
 };
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -21,6 +23,7 @@ use tonic::{Code, Status};
 use crate::{Error, Result};
 
 pub(super) const NETWORK: &str = "networks/customers";
+const TARGET: &str = "backupTargets/nightly";
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a call is retried during a leader change.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -118,6 +121,25 @@ impl Calls {
         made.await.map(drop)
     }
 
+    pub(super) async fn make_target(
+        &self,
+        directory: String,
+        master_public_key: String,
+    ) -> Result<()> {
+        let target = BackupTarget {
+            name: TARGET.into(),
+            directory,
+            master_public_key,
+            ..Default::default()
+        };
+        let request = CreateBackupTargetRequest { target: Some(target), ..Default::default() };
+        let made = self.call(|channel| {
+            let request = request.clone();
+            async move { BackupServiceClient::new(channel).create_backup_target(request).await }
+        });
+        made.await.map(drop)
+    }
+
     async fn create(&self) -> Result<Duration> {
         let number = self.made.fetch_add(1, Ordering::Relaxed);
         let spec = DomainSpec {
@@ -126,6 +148,12 @@ impl Calls {
             boot: Some(Boot { kernel: "/boot/vmlinuz".into(), ..Boot::default() }),
             disks: vec![Disk { size_bytes: 10 << 30, ..Disk::default() }],
             interfaces: vec![NetworkInterface { network: NETWORK.into(), ..Default::default() }],
+            backup: Some(Box::new(BackupPolicy {
+                target: TARGET.into(),
+                interval: Some(prost_types::Duration { seconds: 24 * 3600, nanos: 0 }),
+                keep_daily: 14,
+                ..BackupPolicy::default()
+            })),
             ..DomainSpec::default()
         };
         let name = format!("domains/customer-{number:06}");

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Endpoint;
 
 use super::agents::CLUSTER_ID;
-use crate::process::{Process, start_detached};
+use crate::process::{Process, start_detached, wait_for};
 use crate::{Error, Result, paths};
 
 const MEMBERS: usize = 3;
@@ -83,7 +83,33 @@ impl Group {
 
     /// Kills a member with SIGKILL.
     pub(super) fn kill(&mut self, id: usize) -> Result<()> {
-        self.members[id].take().map_or(Ok(()), |process| process.kill())
+        let Some(process) = self.members[id].take() else { return Ok(()) };
+        process.kill()?;
+        // Its other threads keep its ports and its lock until they have freed its memory.
+        let is_gone =
+            || !process.is_alive() && !PathBuf::from(format!("/proc/{}", process.pid)).exists();
+        wait_for("the end of a controller", GRACE, || Ok(is_gone().then_some(())))
+    }
+
+    /// Kills all members, and starts them again after `offline`. That gets their data directories,
+    /// beginning with the leader's, which has every log entry.
+    pub(super) fn restart<T>(
+        &mut self,
+        leader: usize,
+        offline: impl FnOnce(&[PathBuf]) -> Result<T>,
+    ) -> Result<T> {
+        let ids = (0..MEMBERS).map(|step| (leader + step) % MEMBERS);
+        ids.clone().rev().try_for_each(|id| self.kill(id))?;
+        let result = offline(&Vec::from_iter(ids.map(|id| self.dir.join((id + 1).to_string()))))?;
+        (0..MEMBERS).try_for_each(|id| self.start_member(id))?;
+        Ok(result)
+    }
+
+    /// Creates the directory of a backup target.
+    pub(super) fn backup_directory(&self) -> Result<String> {
+        let dir = self.dir.join("backups");
+        fs::create_dir_all(&dir).map_err(Error::io("cannot create", &dir))?;
+        Ok(dir.display().to_string())
     }
 
     /// Waits for a leader and returns its zero-based index.

@@ -1,7 +1,9 @@
 //! Measures three controllers on loopback with a thousand simulated agents.
 //!
 //! The agents use the real protocol and report every second, but run no guests. Each domain has a
-//! disk and an address. For each cluster size the benchmark measures call rate and latency, the
+//! disk, an address and a daily backup.
+//!
+//! For each cluster size the benchmark measures call rate and latency, the
 //! leader's memory and CPU use, and the time of a leader change. Clients, agents and controllers share this
 //! machine, so more cores give better figures.
 
@@ -14,6 +16,8 @@ mod importer;
 pub(super) mod store;
 mod web_ui;
 
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -21,7 +25,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use super::stats::{Spread, heading, rounded, row};
-use crate::{Error, Result};
+use crate::{Error, Result, paths};
 use agents::Agents;
 use calls::Calls;
 use group::Group;
@@ -33,8 +37,9 @@ const IDLE: Duration = Duration::from_secs(10);
 /// Duration of the measurement at each concurrency.
 const CREATES: Duration = Duration::from_secs(5);
 /// Creates per second in the open-loop measurement, and its number of clients.
-const STEADY_RATE: u32 = 1000;
+const STEADY_RATE: u32 = 500;
 const STEADY_CALLERS: usize = 256;
+const STEADY_TIME: Duration = Duration::from_secs(10);
 const READS: usize = 20;
 /// Concurrency while the cluster is filled between measurements.
 const FILL_CALLERS: usize = 64;
@@ -51,6 +56,9 @@ pub(super) struct ScaleArgs {
     /// Number of concurrent calls; repeatable.
     #[arg(long, value_name = "COUNT", default_values_t = [1, 16, 256])]
     callers: Vec<usize>,
+    /// Omit the last step, which gives each domain 14 backups.
+    #[arg(long)]
+    skip_backups: bool,
 }
 
 pub(super) fn measure(args: &ScaleArgs) -> Result<()> {
@@ -62,15 +70,20 @@ pub(super) fn measure(args: &ScaleArgs) -> Result<()> {
         let mut calls = Calls::new(group.addresses())?;
         calls.wait_ready(args.nodes, SETTLE_TIMEOUT).await?;
         calls.make_network().await?;
+        calls.make_target(group.backup_directory()?, bench_backups(&[])?).await?;
         println!("{} nodes are ready", args.nodes);
         let mut levels = Vec::new();
         for count in &args.domains {
             levels.push(level(&mut group, &mut calls, &agents, *count, args).await?);
         }
-        Ok::<_, Error>(levels)
+        let mut line = json!({ "bench": "scale", "nodes": args.nodes, "levels": levels });
+        if !args.skip_backups {
+            line["backups"] = with_backups(&mut group, &calls, args.nodes).await?;
+        }
+        Ok::<_, Error>(line)
     });
-    let levels = result.map_err(|error| Error::other(format!("{error}\n{}", group.logs())))?;
-    println!("{}", json!({ "bench": "scale", "nodes": args.nodes, "levels": levels }));
+    let line = result.map_err(|error| Error::other(format!("{error}\n{}", group.logs())))?;
+    println!("{line}");
     Ok(())
 }
 
@@ -90,6 +103,7 @@ async fn level(
         "\n{count} domains ({made} made and started in {:.1} s)",
         begun.elapsed().as_secs_f64()
     );
+    agents.book_usage(args.nodes).await?;
     println!("{}", heading());
     let mut figures = json!({ "domains": count });
     let mut show = |label: &str, key: &str, spread: Spread| {
@@ -108,6 +122,7 @@ async fn level(
     println!("idle leader: {memory} MiB, {cores:.2} cores");
     figures["leader_mib"] = memory.into();
     figures["leader_idle_cores"] = rounded(cores).into();
+    figures["steady"] = steady(calls).await?;
     let mut creates = Vec::new();
     for callers in &args.callers {
         let begun = Instant::now();
@@ -130,19 +145,9 @@ async fn level(
         }));
     }
     figures["creates"] = creates.into();
-    let at = quantiles(calls.create_at(STEADY_RATE, STEADY_CALLERS, CREATES).await?);
-    agents.wait_running(calls.made(), SETTLE_TIMEOUT).await?;
-    println!(
-        "a steady {STEADY_RATE} creates a second: answered in {:.1} ms (p50), {:.1} ms (p99)",
-        at(0.5),
-        at(0.99)
-    );
-    figures["steady"] = json!({
-        "creates_per_second": STEADY_RATE, "p50_ms": rounded(at(0.5)), "p99_ms": rounded(at(0.99)),
-    });
     let leader = group.wait_leader(SETTLE_TIMEOUT).await?;
-    group.kill(leader)?;
     let killed = Instant::now();
+    group.kill(leader)?;
     calls.write_once(SETTLE_TIMEOUT).await?;
     let silence = killed.elapsed().as_secs_f64();
     group.start_member(leader)?;
@@ -150,6 +155,51 @@ async fn level(
     println!("leader killed: next write after {silence:.2} s; {lost} nodes were marked lost");
     figures["failover_s"] = rounded(silence).into();
     figures["nodes_lost"] = lost.into();
+    Ok(figures)
+}
+
+/// The latency of creates at a steady rate.
+async fn steady(calls: &Calls) -> Result<Value> {
+    let at = quantiles(calls.create_at(STEADY_RATE, STEADY_CALLERS, STEADY_TIME).await?);
+    let (p50, p99) = (at(0.5), at(0.99));
+    println!("a steady {STEADY_RATE} creates a second: {p50:.1} ms (p50), {p99:.1} ms (p99)");
+    Ok(json!({ "creates_per_second": STEADY_RATE, "p50_ms": rounded(p50), "p99_ms": rounded(p99) }))
+}
+
+/// Runs the controller's example of that name, and returns its output.
+fn bench_backups(data_dirs: &[PathBuf]) -> Result<String> {
+    let program = paths::sibling("examples/bench_backups")?;
+    let output = Command::new(&program).args(data_dirs).stderr(Stdio::inherit()).output();
+    let output = output.map_err(Error::io("cannot run", &program))?;
+    match output.status.success() {
+        true => Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned()),
+        false => Err(Error::other(format!("{}: {}", program.display(), output.status))),
+    }
+}
+
+/// Compares a restarted cluster without backups and with 14 for each domain.
+async fn with_backups(group: &mut Group, calls: &Calls, nodes: usize) -> Result<Value> {
+    let (mut figures, mut memory) = (json!({ "domains": calls.made() }), Vec::new());
+    for (key, adds) in [("without", false), ("with", true)] {
+        let leader = group.wait_leader(SETTLE_TIMEOUT).await?;
+        let count = group
+            .restart(leader, |dirs| if adds { bench_backups(dirs) } else { Ok("no".into()) })?;
+        let begun = Instant::now();
+        calls.write_once(SETTLE_TIMEOUT).await?;
+        let start = begun.elapsed().as_secs_f64();
+        let lost = calls.lost_nodes(nodes, SETTLE_TIMEOUT).await?;
+        let leader = group.wait_leader(SETTLE_TIMEOUT).await?;
+        let mib = group.memory_mib(leader)?;
+        println!(
+            "\n{} domains, {count} backups added: restarted in {start:.0} s, {lost} nodes lost, \
+             leader {mib} MiB",
+            calls.made()
+        );
+        figures[key] = json!({ "leader_mib": mib, "start_s": rounded(start), "nodes_lost": lost });
+        memory.push(mib as f64);
+    }
+    figures["memory_ratio"] = rounded(memory[1] / memory[0]).into();
+    figures["steady"] = steady(calls).await?;
     Ok(figures)
 }
 
