@@ -182,7 +182,7 @@ impl SimCluster {
         let mut changes = Vec::new();
         let outcome = self.state.apply(self.term, txn, |key, row| {
             let (table, key) = (key.0, key.1.to_string());
-            changes.push(Change { table, key, value: row.map(|row| row.value.clone()) });
+            changes.push(Change { table, key, value: row.map(|row| row.value.clone().into()) });
         });
         let is_committed = matches!(outcome, Outcome::Committed { .. });
         if is_committed && !txn.is_empty() {
