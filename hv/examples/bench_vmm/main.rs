@@ -19,6 +19,8 @@ enum Measurement {
     Migrate(migration::Options),
     /// Copy the same memory over TCP, without a protocol or a guest.
     Copy(migration::Options),
+    /// Use and free as much memory as a destination needs.
+    Warm(migration::Options),
     /// Send requests to a virtio disk.
     Disk(disk::Options),
     /// Time cached reads of a virtio disk, alone and beside four flushes.
@@ -30,6 +32,10 @@ fn main() {
         Measurement::Migrate(options) if options.receive => migration::receive(&options),
         Measurement::Migrate(options) => migration::send(&options),
         Measurement::Copy(options) => migration::plain_copy(&options),
+        Measurement::Warm(options) => {
+            options.warm_free_pages();
+            serde_json::json!({})
+        }
         Measurement::Disk(options) => disk::throughput(&options),
         Measurement::Flushes { file } => disk::beside_flushes(&file),
     };

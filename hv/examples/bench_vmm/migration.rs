@@ -75,6 +75,12 @@ impl Options {
         }
     }
 
+    /// A virtual machine may have returned its free pages to its own host. Their first use would then
+    /// take longer than the copy, and depend on what ran before.
+    pub(crate) fn warm_free_pages(&self) {
+        self.fill(&memory::create(self.memory_mib << 20).unwrap());
+    }
+
     fn checksum(&self, memory: &GuestMemory) -> u32 {
         let (mut sum, mut block) = (crc32fast::Hasher::new(), vec![0; BLOCK_BYTES]);
         for at in self.blocks(memory) {
@@ -125,6 +131,7 @@ pub(crate) fn send(options: &Options) -> Value {
         state_dir: options.dir.clone(),
         shape,
     };
+    options.warm_free_pages();
     vm.start((options.data_mib << 20).min(LOW_RAM_END), options.writes_per_second);
     let mut report = None;
     let (outcome, seconds, cpu) = timed(|| {
@@ -149,6 +156,7 @@ pub(crate) fn send(options: &Options) -> Value {
 pub(crate) fn plain_copy(options: &Options) -> Value {
     let [from, to] = &[(); 2].map(|()| memory::create(options.memory_mib << 20).unwrap());
     options.fill(from);
+    options.warm_free_pages();
     let (blocks, listener) = (options.blocks(from), TcpListener::bind("127.0.0.1:0").unwrap());
     let ((), seconds, cpu) = timed(|| {
         std::thread::scope(|scope| {

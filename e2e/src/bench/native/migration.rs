@@ -29,7 +29,9 @@ pub(super) fn memory(bench: &mut Bench) -> Result<()> {
         &title,
         [
             ("Drover", &|| with_memory(bench, "migrate", MEMORY_MIB, MEMORY_MIB)),
-            ("QEMU", &|| qemu::migrate(&bench.dir)),
+            ("QEMU", &|| {
+                qemu::migrate(&bench.dir, || with_memory(bench, "warm", MEMORY_MIB, MEMORY_MIB))
+            }),
             ("TCP copy", &|| with_memory(bench, "copy", MEMORY_MIB, MEMORY_MIB)),
         ],
     )?;

@@ -108,11 +108,13 @@ fn under_writes(
     })
 }
 
-pub(super) fn migrate(dir: &Path) -> Result<Sample> {
+/// `prepare` runs just before the measurement.
+pub(super) fn migrate(dir: &Path, prepare: impl Fn() -> Result<Sample>) -> Result<Sample> {
     let options = format!("-m {MEMORY_MIB} -qtest unix:qtest,server=on,wait=off -qtest-log none");
     let mut from = Qemu::start(dir, "from", &options)?;
     let mut to = Qemu::start(dir, "to", &format!("-m {MEMORY_MIB} -incoming defer"))?;
     from.fill_memory()?;
+    prepare()?;
     for side in [&mut from, &mut to] {
         let capabilities =
             ["events", "multifd"].map(|name| json!({ "capability": name, "state": true }));
