@@ -59,6 +59,7 @@ const HOST: &str = "host1";
 /// emulator rewrites the first core's SVM flags without a lock (`cpu_clear_ignne` in QEMU's
 /// `target/i386/tcg/system/fpu_helper.c`), which hangs or corrupts a host that runs a guest there.
 const GUEST_CORES: &str = "1,2";
+const WITH_GUEST: &str = "Options of the benchmarks with a guest";
 const RUNS_MAX: u32 = 1000;
 
 /// Arguments of `drover-lab bench`.
@@ -73,28 +74,28 @@ pub struct BenchArgs {
     #[arg(long, global = true, default_value_t = 1)]
     warm_up: u32,
     /// Use the lab of that name if it is up, and leave it up.
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = WITH_GUEST)]
     keep: bool,
     /// Measure on this machine, which must have KVM, in place of a lab host.
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = WITH_GUEST)]
     here: bool,
     /// With --here: the VMM.
-    #[arg(long, global = true, default_value = REMOTE_VMM)]
+    #[arg(long, global = true, default_value = REMOTE_VMM, help_heading = WITH_GUEST)]
     vmm: PathBuf,
     /// With --here: the folder of the guest's vmlinuz and initramfs.img.
-    #[arg(long, global = true, default_value = "/var/lib/drover/boot")]
+    #[arg(long, global = true, default_value = "/var/lib/drover/boot", help_heading = WITH_GUEST)]
     boot_dir: PathBuf,
     /// With --here: the archive that puts fio into a guest's initramfs.
-    #[arg(long, global = true, default_value = REMOTE_FIO)]
+    #[arg(long, global = true, default_value = REMOTE_FIO, help_heading = WITH_GUEST)]
     fio: PathBuf,
     /// Start Drover's VMMs without their jail, to see what it costs.
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = WITH_GUEST)]
     unjailed: bool,
     /// Run Drover's guest on the Xen platform. Does not apply to firmware boots.
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = WITH_GUEST)]
     xen: bool,
     /// For `migration` and `disk`: run only this comparison.
-    #[arg(long, global = true, conflicts_with = "xen")]
+    #[arg(long, global = true, conflicts_with = "xen", help_heading = WITH_GUEST)]
     compare: Option<Comparison>,
 }
 

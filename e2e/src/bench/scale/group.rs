@@ -51,7 +51,9 @@ impl Group {
 
     /// Starts the member with this zero-based index on its existing data.
     pub(super) fn start_member(&mut self, id: usize) -> Result<()> {
-        let mut command = Command::new(paths::sibling("drover-controller")?);
+        // It must also end if the benchmark is killed.
+        let mut command = Command::new("setpriv");
+        command.args(["--pdeathsig", "KILL"]).arg(paths::sibling("drover-controller")?);
         let number = |id: usize| (id + 1).to_string();
         command.args(["--id", &number(id), "--cluster-id", CLUSTER_ID]);
         command.args(["--listen", &self.addresses[id], "--web-listen", &self.web_addresses[id]]);

@@ -21,6 +21,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use clap::builder::RangedU64ValueParser;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
@@ -47,18 +48,22 @@ const FILL_CALLERS: usize = 64;
 /// Arguments of `drover-lab bench scale`.
 #[derive(Debug, Clone, Args)]
 pub(super) struct ScaleArgs {
-    /// Simulated agents.
-    #[arg(long, default_value_t = 1000)]
+    /// Simulated agents. Each has room for 256 domains, and the measurements add thousands.
+    #[arg(long, default_value_t = 1000, value_parser = at_least(128))]
     nodes: usize,
     /// Measure at this number of domains; repeatable.
-    #[arg(long, value_name = "COUNT", default_values_t = [1_000, 10_000, 100_000])]
+    #[arg(long, value_name = "COUNT", default_values_t = [1_000, 10_000, 100_000], value_delimiter = ',')]
     domains: Vec<usize>,
     /// Number of concurrent calls; repeatable.
-    #[arg(long, value_name = "COUNT", default_values_t = [1, 16, 256])]
+    #[arg(long, value_name = "COUNT", default_values_t = [1, 16, 256], value_delimiter = ',', value_parser = at_least(1))]
     callers: Vec<usize>,
     /// Omit the last step, which gives each domain 14 backups.
     #[arg(long)]
     skip_backups: bool,
+}
+
+fn at_least(least: u64) -> RangedU64ValueParser<usize> {
+    (least..=10_000).into()
 }
 
 pub(super) fn measure(args: &ScaleArgs) -> Result<()> {
