@@ -12,7 +12,7 @@
 //! - [`Table`], [`Record`]: tables and their rows
 //! - [`Txn`], [`Guard`], [`Write`]: transactions
 //! - [`Store`]: the shared handle for commits, read barriers, views, watches and leadership
-//! - [`State`]: all rows, in a persistent in-memory map; a view is a clone of its root
+//! - [`State`]: all rows, in persistent in-memory maps, with backups compressed; a view is a clone
 //! - [`Engine`]: the storage interface, implemented by [`RocksEngine`]
 
 mod engine;

@@ -6,6 +6,7 @@
 //! The resulting batch commits atomically.
 //!
 //! Clients take turns, so one with a thousand open calls delays another by about two batches.
+//! Queues are chosen by a hash, so two clients may share one and then wait for each other.
 //!
 //! A rejection may depend on an earlier write in its batch, so it is returned only after the
 //! commit.
@@ -55,7 +56,7 @@ pub(super) struct GroupCommit {
     inner: Mutex<Inner>,
     /// Held while deciding. It is granted in order of arrival, and waiting blocks no thread.
     turn: tokio::sync::Mutex<()>,
-    /// Only the first call of each client waits for the turn.
+    /// Only the first call in each of these queues waits for the turn.
     clients: [tokio::sync::Mutex<()>; CLIENT_QUEUES],
     /// Callers that have yet to add their decision to a batch.
     waiting: AtomicUsize,

@@ -2,9 +2,9 @@
 //!
 //! Only the operations of scheduled backups are dropped before their retention ends.
 //!
-//! At the limit, only administrators and
-//! operators can add more; `vpsctl doctor` and a metric warn well in advance. A single tenant
-//! cannot exhaust the limit, and calls that stop, suspend or isolate a customer's domain are exempt.
+//! At the limit, only administrators and operators can add more; `vpsctl doctor` and a metric warn
+//! well in advance. A single tenant cannot exhaust the limit, and calls that stop, suspend or isolate
+//! a customer's domain are exempt.
 
 use drover_proto::Method;
 use drover_proto::v1::{Finding, Role};

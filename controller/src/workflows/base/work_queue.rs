@@ -55,7 +55,8 @@ impl WorkQueue {
         self.all
     }
 
-    /// Whether its pass may take longer than a few milliseconds.
+    /// Whether its pass may take longer than a few milliseconds. A search for stale copies
+    /// examines a whole node, so it counts as a hundred rows.
     pub(crate) fn is_long(&self) -> bool {
         self.all || self.domains.len() + self.snapshots.len() + self.strays.len() * 100 > 500
     }
