@@ -295,6 +295,9 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "A node could not block a lost node's access to Ceph. The attempt is repeated.",
             "Check Ceph with `vpsctl doctor`.",
         ),
+        R::FirewallInUse => {
+            ("The shared firewall still applies to a domain.", "Remove it from its domains first.")
+        }
         R::FirstDisk => (
             "The first disk cannot be detached while the domain has others.",
             "Detach the other disks first.",
@@ -579,9 +582,13 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "The pool has failed or is above its usage threshold.",
             "Check `vpsctl pool list`, then repair the pool or free space.",
         ),
+        R::Protected => (
+            "The tenant has protected the resource against deletion or reinstallation.",
+            "Turn the protection off first.",
+        ),
         R::QuotaExceeded => (
             "The request exceeds a limit of the tenant or its plan.",
-            "Release resources, raise the quota or change the plan.",
+            "Release resources, raise the quota or spending limit, or change the plan.",
         ),
         R::RateLimited => (
             "The caller has exceeded its rate limit.",
@@ -627,6 +634,10 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
         R::Role => (
             "The token does not permit the request.",
             "Use a token with a suitable [role](security.md).",
+        ),
+        R::SameNode => (
+            "The domain shares its node with a member of the placement group.",
+            "Order a new domain in the group, or migrate this one first.",
         ),
         R::Saved => (
             "The domain has saved state that depends on its current size and disks.",
