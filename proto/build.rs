@@ -10,6 +10,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let protos = [
         "drover/v1/abuse.proto",
         "drover/v1/access.proto",
+        "drover/v1/account.proto",
         "drover/v1/backup.proto",
         "drover/v1/billing.proto",
         "drover/v1/catalog.proto",
@@ -23,11 +24,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "drover/v1/floating.proto",
         "drover/v1/identity.proto",
         "drover/v1/location.proto",
+        "drover/v1/metadata.proto",
         "drover/v1/metrics.proto",
         "drover/v1/network.proto",
         "drover/v1/node.proto",
         "drover/v1/operation.proto",
         "drover/v1/plan.proto",
+        "drover/v1/price.proto",
         "drover/v1/protection.proto",
         "drover/v1/settings.proto",
         "drover/v1/sign_in.proto",
@@ -51,6 +54,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "drover/raft/v1/raft.proto",
         "drover/raft/v1/reads.proto",
         "drover/store/v1/access.proto",
+        "drover/store/v1/account.proto",
         "drover/store/v1/backup.proto",
         "drover/store/v1/billing.proto",
         "drover/store/v1/identity.proto",
@@ -75,7 +79,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".drover.store.v1.DomainRecord.migration")
         .boxed(".drover.store.v1.DomainRecord.contract")
         .boxed(".drover.store.v1.DomainRecord.failover")
+        .boxed(".drover.store.v1.DomainRecord.metadata")
+        .boxed(".drover.store.v1.OperationRecord.action")
+        .boxed(".drover.store.v1.VolumeRecord.owner")
         .boxed(".drover.v1.DomainSpec.backup")
+        .boxed(".drover.v1.Resource.detail.domain")
+        .type_attribute(".drover.v1.Resource.detail", "#[allow(clippy::large_enum_variant)]")
         // These are part of a VMM's configuration file and exit record.
         .type_attribute(".drover.v1.Consumed", SERDE)
         .type_attribute(".drover.v1.CpuFeatures", SERDE)
@@ -143,7 +152,7 @@ fn request_ids(descriptors: &FileDescriptorSet) -> Result<String, std::fmt::Erro
                 code,
                 "impl crate::IdempotentRequest for crate::v1::{name} {{
                     const METHOD: Method = Method::{method};
-                    fn take_id(&mut self) -> String {{ std::mem::take(&mut self.request_id) }}
+                    fn id_mut(&mut self) -> &mut String {{ &mut self.request_id }}
                 }}"
             )?;
         }

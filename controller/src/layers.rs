@@ -20,7 +20,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "workflows",
-        "overdue engine node sessions tenant_tokens tokens webhook settings backup billing migration routing domain storage network base",
+        "overdue engine node sessions tenant_tokens tokens webhook settings account backup billing migration routing domain storage network base",
     ),
 ];
 

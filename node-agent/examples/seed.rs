@@ -29,6 +29,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         host_name: HostName::parse(host_name)?,
         ssh_keys: SshKey::read_file(&std::fs::read(key)?)?,
         user_data: String::new(),
+        root_login: false,
         has_hot_add: true,
         password_hashes: Default::default(),
         interfaces: vec![Interface {

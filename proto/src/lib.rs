@@ -26,8 +26,8 @@ pub use methods::Method;
 pub trait IdempotentRequest: prost::Message {
     /// The method that the message is named after.
     const METHOD: Method;
-    /// Removes the request id and returns it.
-    fn take_id(&mut self) -> String;
+    /// The request id.
+    fn id_mut(&mut self) -> &mut String;
 }
 
 /// `drover.agent.v1`: the session between an agent and the leading controller.

@@ -12,6 +12,7 @@ use drover_proto::raft::v1::link_service_server::LinkServiceServer;
 use drover_proto::raft::v1::read_service_server::ReadServiceServer;
 use drover_proto::v1::abuse_service_server::AbuseServiceServer;
 use drover_proto::v1::access_service_server::AccessServiceServer;
+use drover_proto::v1::account_service_server::AccountServiceServer;
 use drover_proto::v1::backup_service_server::BackupServiceServer;
 use drover_proto::v1::billing_service_server::BillingServiceServer;
 use drover_proto::v1::catalog_service_server::CatalogServiceServer;
@@ -36,6 +37,7 @@ use drover_proto::v1::settings_service_server::SettingsServiceServer;
 use drover_proto::v1::sign_in_service_server::SignInServiceServer;
 use drover_proto::v1::snapshot_service_server::SnapshotServiceServer;
 use drover_proto::v1::ssh_key_service_server::SshKeyServiceServer;
+use drover_proto::v1::statement_service_server::StatementServiceServer;
 use drover_proto::v1::tenant_service_server::TenantServiceServer;
 use drover_proto::v1::usage_service_server::UsageServiceServer;
 use drover_proto::v1::volume_service_server::VolumeServiceServer;
@@ -90,6 +92,8 @@ pub fn routes(service: &Service) -> tonic::service::Routes {
         .add_service(public!(SettingsServiceServer))
         .add_service(public!(SignInServiceServer))
         .add_service(public!(SshKeyServiceServer))
+        .add_service(public!(AccountServiceServer))
+        .add_service(public!(StatementServiceServer))
         .add_service(ShutdownServiceServer::new(Sessions::new(service.clone())))
         .add_service(MeterServiceServer::new(Sessions::new(service.clone())))
         .add_service(forwarder.wrap(enrolment.max_decoding_message_size(ANONYMOUS_BYTES_MAX)))

@@ -20,7 +20,7 @@ use super::{
     VolumeRecord, node_cpu, records,
 };
 use crate::raft::GROUP_KEY;
-use crate::store::{Change, ChangeSet, MemberId, Record, Table, Versioned, View};
+use crate::store::{Change, ChangeSet, MemberId, Record, Table, Txn, Versioned, View, Write};
 
 /// The nodes whose desired state may have changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -64,6 +64,9 @@ enum RowChange {
     Backup(String, Option<bytes::Bytes>),
     Address(String, Option<Box<AddressRecord>>),
     FloatingAddress(String, Option<Box<FloatingAddressRecord>>),
+    SharedFirewall(String, Option<super::SharedFirewallRecord>),
+    PlacementGroup(String, Option<super::PlacementGroupRecord>),
+    PriceList(Option<Box<super::PriceListRecord>>),
 }
 
 impl RowChange {
@@ -118,6 +121,15 @@ impl RowChange {
             }
             table if table == Table::FloatingAddresses.number() => {
                 Self::FloatingAddress(key.clone(), change.record().map(Box::new))
+            }
+            table if table == Table::SharedFirewalls.number() => {
+                Self::SharedFirewall(key.clone(), change.record())
+            }
+            table if table == Table::PlacementGroups.number() => {
+                Self::PlacementGroup(key.clone(), change.record())
+            }
+            table if table == Table::PriceList.number() => {
+                Self::PriceList(change.record().map(Box::new))
             }
             _ => return None,
         })
@@ -229,6 +241,11 @@ impl World {
         world.sales.tenants = by_key(view.all());
         world.sales.plans = by_key(view.all());
         world.sales.locations = by_key(view.all());
+        world.accounts.prices = view.get(super::PRICES_KEY);
+        world.accounts.groups = by_key(view.all());
+        for row in view.all::<super::SharedFirewallRecord>() {
+            world.accounts.change_firewall(&row.value.key(), Some(row));
+        }
         world.backups.targets = by_key(view.all());
         world.backups.series = by_key(view.all());
         world.backups.load(view);
@@ -236,6 +253,7 @@ impl World {
         for row in world.networks.values() {
             world.addresses.put_network(&row.value);
             world.sales.change_network(None, Some(&row.value));
+            world.accounts.change_network(None, Some(&row.value));
             world.routing.change_network(None, Some(&row.value));
         }
         view.all::<FloatingAddressRecord>().for_each(|row| world.put_floating_address(row));
@@ -304,6 +322,17 @@ impl World {
         dirty
     }
 
+    /// The world as it would be after a transaction, whose guards are not checked.
+    pub(crate) fn after(&self, txn: &Txn) -> Self {
+        let changes = txn.writes().iter().cloned().map(|write| match write {
+            Write::Put { table, key, value } => Change { table, key, value: Some(value) },
+            Write::Delete { table, key } => Change { table, key, value: None },
+        });
+        let mut world = self.clone();
+        world.apply(&ChangeSet { revision: self.revision + 1, changes: changes.collect() });
+        world
+    }
+
     /// The nodes that have a fence job for one of these domains.
     fn fencing_nodes(&self, changes: &DesiredChanges) -> Vec<NodeId> {
         let rows = self.failing_over.iter().filter(|id| changes.domains.contains_key(*id));
@@ -326,6 +355,11 @@ impl World {
                     let domains = stored.into_iter().chain(now).map(|volume| &volume.domain);
                     for id in domains.filter(|id| !id.is_empty()) {
                         desired_changes.domains.entry(DomainId::trusted(id)).or_default();
+                    }
+                }
+                RowChange::SharedFirewall(id, _) => {
+                    for id in self.domain_ids_of(super::tenant_in_id(id)) {
+                        desired_changes.domains.entry(id.clone()).or_default();
                     }
                 }
                 // The desired state of a new volume lists the nodes that have its image.
@@ -383,6 +417,17 @@ impl World {
         }
         match change {
             RowChange::Tenant(id, record) => replace(&mut self.sales.tenants, id, record, revision),
+            RowChange::SharedFirewall(id, record) => {
+                let created = self.accounts.firewalls.get(&id).map(|row| row.create_revision);
+                self.accounts.change_firewall(&id, versioned(record, created, revision));
+            }
+            RowChange::PlacementGroup(id, record) => {
+                replace(&mut self.accounts.groups, id, record, revision)
+            }
+            RowChange::PriceList(record) => {
+                let created = self.accounts.prices.take().map(|row| row.create_revision);
+                self.accounts.prices = versioned(record.map(|record| *record), created, revision);
+            }
             RowChange::Plan(id, record) => replace(&mut self.sales.plans, id, record, revision),
             RowChange::Location(id, record) => {
                 replace(&mut self.sales.locations, id, record, revision);
@@ -444,6 +489,7 @@ impl World {
             RowChange::Network(id, record) => {
                 let stored = self.networks.get(&id).map(|row| &row.value);
                 self.sales.change_network(stored, record.as_deref());
+                self.accounts.change_network(stored, record.as_deref());
                 self.routing.change_network(stored, record.as_deref());
                 // A gateway may have the job that runs the failover hook.
                 let rows = [stored, record.as_deref()];
@@ -553,6 +599,7 @@ impl World {
     /// Adds an image to the index of digests and to its owner's total, or removes it.
     fn index_image(&mut self, image: &ImageRecord, is_added: bool) {
         self.sales.count_image(image, is_added);
+        self.accounts.images.set(&image.owner, &image.id, is_added);
         match is_added {
             true => self.images_by_digest.put(image.digest.clone(), image.id.clone()),
             false => self.images_by_digest.remove(&image.digest, &image.id),
@@ -758,7 +805,8 @@ impl World {
 
     fn put_volume(&mut self, row: Versioned<VolumeRecord>) {
         let volume = &row.value;
-        self.sales.count_image_copy(volume, true);
+        self.sales.count_volume(volume, true);
+        self.accounts.index_volume(volume, true);
         if !volume.node.is_empty() {
             self.left.put(NodeId::trusted(&volume.node), volume.id.clone());
         }
@@ -778,8 +826,10 @@ impl World {
                 if (&stored.value.uid, &stored.value.node) == (&row.value.uid, &row.value.node)
                     && row.value.state() != VolumeState::Creating =>
             {
-                self.sales.count_image_copy(&stored.value, false);
-                self.sales.count_image_copy(&row.value, true);
+                self.sales.count_volume(&stored.value, false);
+                self.accounts.index_volume(&stored.value, false);
+                self.sales.count_volume(&row.value, true);
+                self.accounts.index_volume(&row.value, true);
                 self.creating.remove_mut(&id);
                 self.volumes.insert_mut(id, row);
             }
@@ -792,7 +842,8 @@ impl World {
 
     fn remove_volume(&mut self, id: &str) {
         let Some(row) = self.volumes.get(id) else { return };
-        self.sales.count_image_copy(&row.value, false);
+        self.sales.count_volume(&row.value, false);
+        self.accounts.index_volume(&row.value, false);
         self.creating.remove_mut(id);
         // The uid may have passed to another row in the same transaction.
         if self.volume_ids.get(&row.value.uid) == Some(&row.value.id) {

@@ -13,7 +13,7 @@ pub(super) struct FloatingIndex {
     /// By the uid of the domain that has or gets the address.
     by_domain: Index<String, String>,
     /// By `tenants/{id}`.
-    by_tenant: Index<String, String>,
+    pub(super) by_tenant: Index<String, String>,
     /// Those that a node has yet to withdraw.
     moving: RedBlackTreeSetSync<String>,
 }

@@ -63,6 +63,26 @@ impl<G: Ord + Clone, K: Ord + Clone> Index<G, K> {
         G: Borrow<H>,
         H: Ord + ?Sized,
     {
-        self.0.get(group).into_iter().flat_map(|keys| keys.iter())
+        self.slice(group).iter()
+    }
+
+    /// Like [`Index::of`].
+    pub(super) fn slice<H>(&self, group: &H) -> &[K]
+    where
+        G: Borrow<H>,
+        H: Ord + ?Sized,
+    {
+        self.0.get(group).map_or(&[], Vec::as_slice)
+    }
+}
+
+impl Index<String, String> {
+    /// Adds or removes a key, unless the group is empty.
+    pub(super) fn set(&mut self, group: &str, key: &str, is_added: bool) {
+        match is_added {
+            _ if group.is_empty() => {}
+            true => self.put(group.to_owned(), key.to_owned()),
+            false => self.remove(group, key),
+        }
     }
 }

@@ -5,6 +5,7 @@
 //!   `apply` keeps it in sync with the store, and `cluster_view` converts it for the scheduler.
 //! - [`Observed`]: the agents' latest reports, kept only in the leader's memory
 
+mod accounts;
 mod addresses;
 mod agent_feature;
 mod apply;
@@ -28,6 +29,7 @@ mod progress;
 mod records;
 pub(crate) mod removed_interfaces;
 mod report_entries;
+mod resources;
 mod routes;
 mod routing_index;
 mod runs;
@@ -35,6 +37,7 @@ mod sales;
 mod tunnels;
 mod world;
 
+pub(crate) use accounts::{PRICES_KEY, rows_of, shared_firewall, tenant_in_id, volume_tenant};
 pub use addresses::{AddressIndex, AddressUser, Segment};
 pub(crate) use agent_feature::AgentFeature;
 pub use apply::DirtyNodes;
@@ -54,6 +57,7 @@ pub use network_pools::{NetworkPool, network_pools};
 pub use observed::{DomainReport, NodeObservation, Observed, ReportChanges};
 pub(crate) use records::machines;
 pub use records::*;
+pub(crate) use resources::{ResourceKind, ResourceRow, number};
 pub(crate) use routes::{has_routes, one_node_routing, receives_subnets, subnets, subnets_node};
 pub use sales::{Amounts, Collection, Sales, disk_bytes};
 pub use world::{Rows, World};

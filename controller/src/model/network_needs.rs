@@ -267,6 +267,7 @@ impl World {
     pub(crate) fn assigned_interfaces(&self, domain: &DomainRecord) -> Vec<AssignedInterface> {
         let Some(spec) = &domain.spec else { return Vec::new() };
         let of_plan = self.sales.plan_of(domain).and_then(|plan| plan.provider_rules.as_ref());
+        let is_shared = !self.firewalls_of(domain).is_empty();
         let assigned = |(nic, index): (&NetworkInterface, u32)| {
             let network = self.network(&nic.network);
             // An address from another network does not escape that network's rules.
@@ -290,6 +291,8 @@ impl World {
                 provider_rules: layers.flat_map(|layer| layer.rules.iter().cloned()).collect(),
                 floating_addresses: floating.map(|stored| stored.address.clone()).collect(),
                 allow_any_source: network.is_some_and(|network| network.allow_any_source),
+                firewall: (is_shared && drover_types::ManagedBridge::is_private(&nic.bridge))
+                    .then(|| spec.firewall.clone().unwrap_or_default()),
             }
         };
         let all: Vec<_> = spec.interfaces.iter().zip(0..).map(assigned).collect();

@@ -4,7 +4,6 @@ use std::borrow::Cow;
 
 pub use drover_proto::raft::v1::{GroupRecord, MemberRecord};
 use drover_proto::store::v1::MachineRecord;
-pub use drover_proto::store::v1::OverdueRecord;
 pub use drover_proto::store::v1::{
     AddressRecord, AuditRecord, BackupContent, BackupJob, BackupRecord, BackupSeriesRecord,
     BackupTargetRecord, BookingRecord, CatalogEntryRecord, CatalogRecord, ClockRecord,
@@ -15,6 +14,9 @@ pub use drover_proto::store::v1::{
     RequestRecord, SecurityRecord, SettingsRecord, SnapshotPart, SnapshotRecord, SshKeyRecord,
     SubnetMove, TenantRecord, TokenRecord, TrafficCount, TrafficHistoryRecord, VolumeRecord,
     WebhookRecord,
+};
+pub use drover_proto::store::v1::{
+    ChargeRecord, OverdueRecord, PlacementGroupRecord, PriceListRecord, SharedFirewallRecord,
 };
 use drover_proto::v1::{
     DomainState, Event, OperationKind, OperationState, PowerState, VolumeState,
@@ -79,6 +81,10 @@ record! {
     SettingsRecord => Settings,
     SshKeyRecord => SshKeys,
     OverdueRecord => Overdue,
+    SharedFirewallRecord => SharedFirewalls,
+    PlacementGroupRecord => PlacementGroups,
+    PriceListRecord => PriceList,
+    ChargeRecord => Charges,
 }
 
 impl Record for TokenRecord {
@@ -166,6 +172,7 @@ pub fn moves_many(record: &OperationRecord) -> bool {
         | OperationKind::CreateBackup
         | OperationKind::RestoreBackup
         | OperationKind::VerifyBackup
+        | OperationKind::UpdateResource
         | OperationKind::Unspecified => false,
     }
 }

@@ -73,6 +73,11 @@ impl Amounts {
     /// One private network.
     pub const PRIVATE_NETWORK: Self = Self([0, 0, 0, 0, 0, 1, 0, 0]);
 
+    /// A detached volume of this size.
+    pub(crate) fn disk(size_bytes: u64) -> Self {
+        Self([0, 0, 0, size_bytes, 0, 0, 0, 0])
+    }
+
     /// One image of this size.
     #[must_use]
     pub fn image(size_bytes: u64) -> Self {
@@ -271,8 +276,12 @@ impl Sales {
         count(&mut self.used, &image.owner, Amounts::image(image.size_bytes), is_added);
     }
 
-    /// Adds a volume to a tenant's total, or subtracts it, if it is a copy of that tenant's ISO.
-    pub(super) fn count_image_copy(&mut self, volume: &VolumeRecord, is_added: bool) {
+    /// Adds a volume to a tenant's total, or subtracts it, if it is a copy of that tenant's ISO, or
+    /// is the tenant's own and detached.
+    pub(super) fn count_volume(&mut self, volume: &VolumeRecord, is_added: bool) {
+        if let Some(owner) = volume.owner.as_ref().filter(|_| volume.domain.is_empty()) {
+            count(&mut self.used, &owner.tenant, Amounts::disk(volume.size_bytes), is_added);
+        }
         if !volume.image_owner.is_empty() {
             let amounts = Amounts::image_copy(volume.size_bytes);
             count(&mut self.used, &volume.image_owner, amounts, is_added);

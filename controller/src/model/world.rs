@@ -69,6 +69,9 @@ pub struct World {
     pub backups: Backups,
     /// Tenants and plans.
     pub sales: Sales,
+    pub(crate) accounts: super::accounts::Accounts,
+    /// In a tenant's part of the world, the rows that it was selected from.
+    pub(crate) whole: Option<Arc<World>>,
     /// An index of all operations, including finished ones.
     pub history: History,
     /// The addresses in use.
@@ -142,6 +145,7 @@ impl World {
             ("snapshots_by_copier", self.snapshots_by_copier == other.snapshots_by_copier),
             ("failing_over", self.failing_over == other.failing_over),
             ("sales", self.sales == other.sales),
+            ("accounts", self.accounts == other.accounts),
             ("history", self.history == other.history),
             ("addresses", self.addresses == other.addresses),
             ("by_node", self.by_node == other.by_node),
@@ -160,6 +164,11 @@ impl World {
             ("awaited", self.awaited == other.awaited),
         ];
         same.into_iter().filter(|(_, same)| !same).map(|(name, _)| name).collect()
+    }
+
+    /// All rows, also if this is a tenant's part. Its content must not reach a response unchecked.
+    pub(crate) fn whole(&self) -> &Self {
+        self.whole.as_deref().unwrap_or(self)
     }
 
     /// The current cluster version.

@@ -104,6 +104,14 @@ tables! {
     TrafficHistories = 43: "drover.store.v1.TrafficHistoryRecord",
     /// Background work that was reported as overdue.
     Overdue = 44: "drover.store.v1.OverdueRecord",
+    /// Firewalls that several domains of a tenant share.
+    SharedFirewalls = 45: "drover.store.v1.SharedFirewallRecord",
+    /// Groups of a tenant's domains that run on different nodes.
+    PlacementGroups = 46: "drover.store.v1.PlacementGroupRecord",
+    /// The prices of everything except plans: one row.
+    PriceList = 47: "drover.store.v1.PriceListRecord",
+    /// For how long tenants have had priced resources.
+    Charges = 48: "drover.store.v1.ChargeRecord",
 }
 
 impl Table {
@@ -133,4 +141,11 @@ pub struct Versioned<T> {
     pub create_revision: u64,
     /// The revision that last wrote it.
     pub mod_revision: u64,
+}
+
+impl<T> Versioned<T> {
+    /// A row that has not been stored yet.
+    pub(crate) fn unsaved(value: T) -> Self {
+        Self { value, create_revision: 0, mod_revision: 0 }
+    }
 }

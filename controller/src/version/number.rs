@@ -44,13 +44,16 @@ pub enum ClusterVersion {
     Lifecycle,
     /// 16: machine version 5, TPMs, changes of the guest system, and removed interfaces.
     Hardware,
+    /// 17: orders by tenants, prices, tenants' volumes and metadata, shared firewalls and placement
+    /// groups.
+    Ordering,
     /// A number above [`Self::LATEST`], from a newer member or backup. Build it with `from`.
     Newer(u32),
 }
 
 impl ClusterVersion {
     /// The newest version that this controller supports.
-    pub const LATEST: Self = Self::Hardware;
+    pub const LATEST: Self = Self::Ordering;
 
     /// The number that is stored and sent to other members.
     #[must_use]
@@ -73,6 +76,7 @@ impl ClusterVersion {
             Self::SelfService => 14,
             Self::Lifecycle => 15,
             Self::Hardware => 16,
+            Self::Ordering => 17,
             Self::Newer(number) => number,
         }
     }
@@ -98,6 +102,7 @@ impl From<u32> for ClusterVersion {
             14 => Self::SelfService,
             15 => Self::Lifecycle,
             16 => Self::Hardware,
+            17 => Self::Ordering,
             _ => Self::Newer(number),
         }
     }

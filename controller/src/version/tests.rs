@@ -93,6 +93,7 @@ fn existing_versions_gain_no_fields() {
         (ClusterVersion::SelfService, 74),
         (ClusterVersion::Lifecycle, 9),
         (ClusterVersion::Hardware, 20),
+        (ClusterVersion::Ordering, 76),
     ];
     assert_eq!(counts.last().unwrap().0, ClusterVersion::LATEST, "add the new version's count");
     for (version, count) in counts {

@@ -23,6 +23,7 @@
 //! | [`sessions`], [`tenant_tokens`] | the sessions of staff, and the tokens that tenants create |
 //! | [`tokens`], [`webhook`] | API tokens, and the queue of webhook deliveries |
 //! | [`settings`] | the provider's branding and defaults |
+//! | `account` | the resources of tenants that order for themselves |
 //! | [`backup`] | backups to S3 or a directory, and restores |
 //! | [`billing`] | tenants, plans, contracts and usage |
 //! | [`migration`] | live and cold migration |
@@ -31,6 +32,7 @@
 //! | [`storage`], [`network`] | volumes, images and garbage; networks and address allocation |
 //! | `base` | shared types and checks; the public ones are exported here |
 
+pub(crate) mod account;
 pub mod backup;
 mod base;
 pub mod billing;

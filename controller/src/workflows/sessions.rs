@@ -104,6 +104,7 @@ pub fn start(
     }
 
     let token = NewToken {
+        may_order: false,
         id: new.id.clone(),
         hash: new.hash.clone(),
         role: new.role,

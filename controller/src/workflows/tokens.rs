@@ -38,6 +38,8 @@ pub struct NewToken {
     pub lifetime_ms: Option<i64>,
     /// The rate limit; 0 selects the role's default.
     pub calls_per_second: u32,
+    /// A tenant can order with it.
+    pub may_order: bool,
 }
 
 impl NewToken {
@@ -54,6 +56,7 @@ impl NewToken {
             // 0 would mean that it does not expire.
             expire_clock_ms: lifetime_ms.map_or(0, |ms| cx.clock_ms().saturating_add(ms).max(1)),
             calls_per_second: self.calls_per_second,
+            may_order: self.may_order,
             ..TokenRecord::default()
         }
     }

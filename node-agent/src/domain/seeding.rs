@@ -54,6 +54,7 @@ pub(super) fn seed_bytes(uid: &str, assigned: &DomainAssignment) -> Result<Optio
         instance_id,
         host_name: host_name.map_err(seed_error)?,
         ssh_keys: ssh_keys(uid, &cloud_init.ssh_authorized_keys),
+        root_login: assigned.spec.root_login,
         user_data: user_data(&cloud_init.user_data),
         password_hashes: assigned.password_hashes.clone(),
         has_hot_add: assigned.machine_version.has_hot_add() && !by_xen,

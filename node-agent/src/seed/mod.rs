@@ -67,6 +67,8 @@ pub struct Seed {
     pub host_name: HostName,
     /// Authorised keys of the image's default user, or of the users that `user_data` defines.
     pub ssh_keys: Vec<SshKey>,
+    /// Whether cloud-init lets root log in with these keys too.
+    pub root_login: bool,
     /// Handed to cloud-init as it is; may be empty.
     pub user_data: String,
     /// crypt(3) hashes by user name. The guest applies each hash once.

@@ -20,6 +20,7 @@ fn seed() -> Seed {
         host_name: HostName::parse("web1.example.org").unwrap(),
         ssh_keys: vec![key(KEY)],
         user_data: "#!/bin/sh\necho \"hello\"\n".into(),
+        root_login: false,
         has_hot_add: false,
         password_hashes: BTreeMap::new(),
         interfaces: vec![
@@ -226,6 +227,7 @@ fn the_largest_seed_fits() {
     let mut user_data = format!("#cloud-config\nusers:\n{users}");
     user_data.push_str(&"#".repeat(UserData::BYTES_MAX - user_data.len()));
     let seed = Seed {
+        root_login: false,
         system: GuestSystem::Unspecified,
         has_hot_add: true,
         instance_id: "i".repeat(INSTANCE_ID_BYTES_MAX),

@@ -84,12 +84,16 @@ SUBSYSTEM=="memory", ACTION=="add", TEST=="state", ATTR{state}=="offline", ATTR{
 END
 "#;
 
+/// cloud-init always gives root the keys, but by default with a command that refuses the login.
+const ROOT_LOGIN: &str = "#cloud-config\ndisable_root: false\n";
+
 /// The content of `vendor-data`.
 pub(super) fn render(seed: &Seed, keys: &[&str]) -> String {
     const BOOTHOOK: &str = "text/cloud-boothook";
     const SCRIPT: &str = "text/x-shellscript";
     let users = UserData::read(seed.user_data.as_bytes()).ok().and_then(|data| data.users());
     let parts = [
+        ("root", "text/cloud-config", seed.root_login.then(|| ROOT_LOGIN.to_owned())),
         ("keys", "text/cloud-config", users.and_then(|users| user_keys(&users, keys))),
         ("name-servers", BOOTHOOK, name_servers(seed)),
         ("default-routes", BOOTHOOK, default_routes(seed)),

@@ -8,6 +8,7 @@ use drover_proto::v1::Role;
 use drover_types::DomainId;
 
 use crate::model::{ConsoleRecord, TokenRecord};
+use crate::workflows::account::action::Command;
 
 tokio::task_local! {
     static CALLER: Arc<Caller>;
@@ -69,6 +70,8 @@ pub(in crate::api) struct Caller {
     pub(in crate::api) identity: Identity,
     /// The caller's IP address, followed by those of the controllers that forwarded the call.
     pub(in crate::api) address: String,
+    /// The command of the Hetzner-compatible API that has caused the call.
+    pub(in crate::api) command: Command,
     /// The domain whose console, screen or snapshot the call streams.
     pub(in crate::api) held: OnceLock<HeldDomain>,
     /// Set once the handler has taken the request's id.
@@ -89,6 +92,7 @@ impl Caller {
             method,
             identity,
             address,
+            command: Command::default(),
             held: OnceLock::new(),
             took_request_id: OnceLock::new(),
             revoked: OnceLock::new(),

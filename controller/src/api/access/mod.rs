@@ -11,6 +11,8 @@
 //! - `rate_limits`: call rates per token, and per address for the calls that need no token
 //! - `sign_on`: one-time links to the web UI
 //! - `audit_buffer`: audit entries that wait to be written
+//! - `command`: the metadata of calls from the Hetzner-compatible API
+//! - `ordering`: tenants that order for themselves
 //! - `tenancy`: tenant separation
 //! - `tenant_images`: a tenant's own images
 //! - `tenant_networks`: a tenant's own networks and floating addresses
@@ -19,6 +21,8 @@ mod admin;
 pub(super) mod audit_buffer;
 pub(super) mod bearer;
 pub(super) mod caller;
+pub(crate) mod command;
+pub(super) mod ordering;
 pub(super) mod privileged;
 mod rate_limits;
 pub(super) mod redact;

@@ -36,33 +36,69 @@ const ADDRESS_BURST: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub(in crate::api) struct RateLimits(Mutex<HashMap<(String, bool), Instant>>);
 
-impl RateLimits {
-    /// Counts a call, or refuses it.
-    pub(in crate::api) fn take(&self, identity: &Identity, method: Method) -> Result<(), Status> {
-        // A tenant's links share one call limit, and so do the tokens with one origin. All of them
-        // share one change limit.
-        let customer = identity.customer().unwrap_or_default();
+/// The limit of a caller's calls per second.
+struct CallLimit {
+    key: String,
+    rate: u32,
+    is_default: bool,
+}
+
+impl CallLimit {
+    /// A tenant's links share one call limit, and so do the tokens with one origin. All of them share
+    /// one change limit.
+    fn of(identity: &Identity) -> Option<Self> {
         let (key, own_rate) = match identity {
-            Identity::Anonymous | Identity::Configured => return Ok(()),
+            Identity::Anonymous | Identity::Configured => return None,
             Identity::Token(token) if token.origin.is_empty() => {
-                (&token.hash, token.calls_per_second)
+                (token.hash.clone(), token.calls_per_second)
             }
-            Identity::Token(token) => (&token.origin, token.calls_per_second),
-            Identity::Console(_) => (&customer, 0),
+            Identity::Token(token) => (token.origin.clone(), token.calls_per_second),
+            Identity::Console(_) => (identity.customer()?, 0),
         };
         let rate = match (own_rate, identity.role()) {
-            (0, Some(Role::Administrator)) => return Ok(()),
+            (0, Some(Role::Administrator)) => return None,
             (0, Some(Role::Tenant)) => TENANT_RATE,
             (0, _) => STAFF_RATE,
             (rate, _) => rate,
+        };
+        Some(Self { key, rate, is_default: own_rate == 0 })
+    }
+}
+
+impl RateLimits {
+    /// The size of the caller's burst, the calls that are left of it, and the time until it is whole
+    /// again. For a tenant's change, this is the limit of changes.
+    pub(in crate::api) fn allowance(
+        &self,
+        identity: &Identity,
+        method: Method,
+    ) -> Option<(u128, u128, Duration)> {
+        let CallLimit { key, rate, is_default } = CallLimit::of(identity)?;
+        let (key, interval, burst) =
+            match identity.customer().filter(|_| is_default && !is_read(method)) {
+                Some(customer) => ((customer, true), TENANT_CHANGE_INTERVAL, TENANT_CHANGE_BURST),
+                None => ((key, false), Duration::from_secs(1) / rate, BURST),
+            };
+        let until = self.0.lock().get(&key).copied();
+        let used =
+            until.map(|until| until.saturating_duration_since(Instant::now())).unwrap_or_default();
+        let calls = |time: Duration| time.as_nanos() / interval.as_nanos().max(1);
+        Some((calls(burst), calls(burst.saturating_sub(used)), used))
+    }
+
+    /// Counts a call, or refuses it.
+    pub(in crate::api) fn take(&self, identity: &Identity, method: Method) -> Result<(), Status> {
+        let customer = identity.customer().unwrap_or_default();
+        let Some(CallLimit { key, rate, is_default }) = CallLimit::of(identity) else {
+            return Ok(());
         };
         let refuse = |limit: &str, wait: Duration| {
             limited(&format!("the token {} is limited to {limit}", identity.id()), wait)
         };
         let (interval, now) = (Duration::from_secs(1) / rate, Instant::now());
-        self.count((key.clone(), false), interval, BURST, now)
+        self.count((key, false), interval, BURST, now)
             .map_err(|wait| refuse(&format!("{rate} calls per second"), wait))?;
-        if own_rate == 0
+        if is_default
             && identity.role() == Some(Role::Tenant)
             && !is_read(method)
             && !method.is_streamed()

@@ -10,8 +10,8 @@ use drover_proto::v1::{
     Address, Backup, BackupDisk, BackupPolicy, Boot, CloudInit, Contract, Disk, Domain, DomainSpec,
     DomainUsage, FailoverPolicy, Firewall, FloatingAddress, GetUsageResponse, Image, ImageDetails,
     Isolation, Location, Medium, MonthlyUsage, Network, NetworkInterface, Operation,
-    OperationError, Placement, Role, Snapshot, SnapshotDisk, Suspension, SystemSettings, Tenant,
-    TrafficPeriod, UsageRecord,
+    OperationError, Placement, Plan, PriceList, Role, Snapshot, SnapshotDisk, Suspension,
+    SystemSettings, Tenant, TrafficPeriod, UsageRecord, Volume,
 };
 
 use super::caller;
@@ -68,7 +68,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
     }
     let spec = allow!(DomainSpec:
         vcpus, memory_bytes, on_reboot, on_crash, guest_system, clock_zone, platform, cpu_cap_percent,
-        location, tpm,
+        location, tpm, root_login,
         failover: allow!(FailoverPolicy: mode),
         backup: boxed(allow!(BackupPolicy: interval, window, keep_last, keep_daily, keep_weekly, keep_monthly, keep_manual)),
         boot: allow!(Boot: firmware, order),
@@ -84,7 +84,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
     let filter = allow!(Domain:
         name, uid, state, desired_power, operation, create_time, last_exit, addresses, rescue_image, next_vcpus,
         next_memory_bytes, generation_id, firmware, machine_version, external_id, failover_ready, floating_addresses,
-        clock_offset_seconds, plan_display_name, cpu_name, allows_system_change,
+        clock_offset_seconds, plan_display_name, cpu_name, allows_system_change, metadata, shared_firewalls,
         suggested_system: allow!(SystemSettings: guest_system, firmware, tpm),
         media: allow!(Medium: drive, image),
         spec: spec,
@@ -100,7 +100,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
 pub(in crate::api) fn contract(contract: Contract) -> Contract {
     let filter = allow!(Contract:
         plan, plan_version, terminate_time, delete_time, bits_per_second, traffic_percent, reverse_dns,
-        add_ons,
+        add_ons, ordered_by_tenant,
         suspension: allow!(Suspension: reason, time, for_traffic, cause),
         other_suspensions: allow!(Suspension: reason, time, for_traffic, cause),
         isolation: allow!(Isolation: reason, time),
@@ -116,10 +116,31 @@ pub(in crate::api) fn operation(operation: Operation) -> Operation {
     };
     let filter = allow!(Operation:
         name, kind, target, state, progress_percent, create_time, update_time, finish_time, deadline, cancel_requested,
-        backup,
+        backup, command,
         error: error,
     );
     for_tenants(operation, filter)
+}
+
+pub(in crate::api) fn volume(volume: Volume) -> Volume {
+    let filter =
+        allow!(Volume: name, state, domain, size_bytes, create_time, operation, tenant, serial);
+    for_tenants(volume, filter)
+}
+
+pub(in crate::api) fn plan(plan: Plan) -> Plan {
+    let filter = allow!(Plan:
+        name, version, display_name, vcpus, memory_bytes, disk_bytes, bits_per_second, traffic_bytes, incoming_is_free,
+        snapshots, backups, locations, cpu_cap_percent, orderable, price,
+    );
+    for_tenants(plan, filter)
+}
+
+pub(in crate::api) fn price_list(prices: PriceList) -> PriceList {
+    let filter = allow!(PriceList:
+        currency, volume, ipv4_address, ipv6_address, snapshot, backup, memory, traffic_per_gib,
+    );
+    for_tenants(prices, filter)
 }
 
 pub(in crate::api) fn snapshot(snapshot: Snapshot) -> Snapshot {
@@ -180,7 +201,7 @@ pub(in crate::api) fn location(location: Location) -> Location {
 pub(in crate::api) fn tenant(tenant: Tenant) -> Tenant {
     for_tenants(
         tenant,
-        allow!(Tenant: name, display_name, external_id, quota, used, create_time, etag),
+        allow!(Tenant: name, display_name, external_id, quota, used, create_time, etag, ordering, spending_limit),
     )
 }
 

@@ -45,19 +45,23 @@ pub(in crate::api) fn trailers(caller: &Caller, trailers: HeaderMap) -> HeaderMa
 fn reworded(status: &Status) -> Status {
     let given = status.get_error_details();
     let reason = given.error_info().map(|info| info.reason.clone()).unwrap_or_default();
+    let is_tenants_volume = |name: &str| name.starts_with("volumes/") && name.contains("--");
     let is_own = |name: &&String| {
         ["domains/", "snapshots/", "backups/", "images/", "networks/", "floatingAddresses/"]
             .iter()
-            .chain(&["tokens/", "sshKeys/"])
+            .chain(&["tokens/", "sshKeys/", "sharedFirewalls/", "placementGroups/"])
             .any(|own| name.starts_with(own))
+            || is_tenants_volume(name)
     };
     let resource = given.resource_info().map(|info| &info.resource_name);
     let violations = given.precondition_failure().map(|failure| &failure.violations);
     let subject = violations.and_then(|all| all.first()).map(|violation| &violation.subject);
     let name = resource.or(subject).filter(is_own).map_or("the resource", String::as_str);
     let is_named = matches!(status.code(), Code::NotFound)
-        && resource
-            .is_some_and(|name| !name.starts_with("nodes/") && !name.starts_with("volumes/"));
+        && resource.is_some_and(|name| {
+            !name.starts_with("nodes/")
+                && (!name.starts_with("volumes/") || is_tenants_volume(name))
+        });
     if is_named || matches!(status.code(), Code::InvalidArgument | Code::Unauthenticated) {
         return status.clone();
     }
@@ -84,6 +88,7 @@ fn reworded(status: &Status) -> Status {
         }
         (_, Some(Reason::NoAddress)) => format!("{name} has no address left"),
         (_, Some(Reason::NetworkInUse)) => format!("{name} is in use: delete its domains first"),
+        (_, Some(Reason::VolumeInUse)) => format!("{name} is attached to a server: detach it first"),
         (_, Some(Reason::Saved)) => format!("{name} is saved: start it, then stop it"),
         (_, Some(Reason::NodeLost | Reason::PoolClosed | Reason::ClusterVersion)) => {
             format!("{name} is temporarily unavailable: try again later, or ask the provider")

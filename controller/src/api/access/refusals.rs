@@ -100,6 +100,15 @@ pub(in crate::api) fn beyond_link(method: Method) -> Status {
     refuse(Code::PermissionDenied, Reason::Role, message)
 }
 
+pub(in crate::api) fn cannot_order(identity: &Identity, method: Method, obstacle: &str) -> Status {
+    let message = format!(
+        "the token {} has the role tenant, which may not call {} unless it can order: {obstacle}",
+        identity.id(),
+        method.name()
+    );
+    refuse(Code::PermissionDenied, Reason::Role, message)
+}
+
 pub(in crate::api) fn forbidden(
     identity: &Identity,
     role: Role,

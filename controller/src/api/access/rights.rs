@@ -69,6 +69,8 @@ pub(in crate::api) struct Declaration {
     pub is_account_wide: bool,
     /// It needs only rows and usage, so followers serve it too.
     pub is_served_by_followers: bool,
+    /// Tenants that can order may call it too.
+    pub is_for_ordering: bool,
 }
 
 fn read(right: Right) -> Declaration {
@@ -82,6 +84,7 @@ fn change(right: Right) -> Declaration {
         has_request_id: true,
         is_account_wide: false,
         is_served_by_followers: false,
+        is_for_ordering: false,
     }
 }
 
@@ -96,6 +99,10 @@ impl Declaration {
 
     fn account_wide(self) -> Self {
         Self { is_account_wide: true, ..self }
+    }
+
+    fn for_ordering(self) -> Self {
+        Self { is_for_ordering: true, ..self }
     }
 
     fn on_followers(self) -> Self {
@@ -143,7 +150,8 @@ pub(in crate::api) fn declaration(method: Method) -> Declaration {
         M::GetDomain | M::ListDomains => read(ALL_ROLES).on_followers(),
         M::GetGuest => read(ALL_ROLES),
         M::CreateDomain => create(BILLING),
-        M::UpdateDomain | M::ResizeDomain | M::DeleteDomain => change(BILLING),
+        M::UpdateDomain | M::ResizeDomain => change(BILLING),
+        M::DeleteDomain => change(BILLING).for_ordering(),
         M::AddInterface | M::RemoveInterface => change(OWNER).account_wide(),
         M::UpgradeVmm => change(OPERATOR).without_request_id(),
         M::StartDomain | M::StopDomain | M::SaveDomain => change(POWER),
@@ -153,8 +161,10 @@ pub(in crate::api) fn declaration(method: Method) -> Declaration {
         M::AttachConsole | M::AttachScreen => change(CONSOLE).without_request_id(),
 
         M::GetVolume | M::ListVolumes => read(ALL_BUT_TENANTS),
-        M::CreateVolume => create(BILLING),
-        M::DeleteVolume | M::AttachVolume | M::DetachVolume => change(BILLING),
+        M::CreateVolume => create(BILLING).for_ordering(),
+        M::DeleteVolume | M::AttachVolume | M::DetachVolume | M::ResizeVolume => {
+            change(BILLING).for_ordering()
+        }
 
         M::WriteVolume => change(ADMINISTRATOR).without_request_id(),
         M::GetSnapshot | M::ListSnapshots => read(ALL_ROLES),
@@ -209,8 +219,9 @@ pub(in crate::api) fn declaration(method: Method) -> Declaration {
         M::UpdateTenant | M::DeleteTenant => change(BILLING),
         M::CreatePlan | M::UpdatePlan => create(BILLING),
         M::DeletePlan | M::SetExternalId => change(BILLING),
-        M::OrderDomain => create(BILLING),
-        M::ChangePlan | M::AddAddress | M::RemoveAddress => change(BILLING),
+        M::OrderDomain => create(BILLING).for_ordering(),
+        M::ChangePlan => change(BILLING).for_ordering(),
+        M::AddAddress | M::RemoveAddress => change(BILLING),
         M::SuspendDomain | M::UnsuspendDomain | M::TerminateDomain | M::UndoTermination => {
             change(BILLING)
         }
@@ -226,6 +237,16 @@ pub(in crate::api) fn declaration(method: Method) -> Declaration {
         M::CreateSshKey => create(OWNER).account_wide(),
         M::ListSshKeys => read(OWNER),
         M::DeleteSshKey => change(OWNER).account_wide(),
+
+        M::ListResources => read(ALL_BUT_TENANTS).for_ordering().on_followers(),
+        M::CreateSharedFirewall | M::CreatePlacementGroup => create(BILLING).for_ordering(),
+        M::UpdateSharedFirewall | M::DeleteSharedFirewall => change(BILLING).for_ordering(),
+        M::SetMetadata | M::SetPlacementGroup | M::DeletePlacementGroup => {
+            change(BILLING).for_ordering()
+        }
+        M::GetPriceList | M::GetStatement => read(ALL_BUT_TENANTS).for_ordering(),
+        M::ListStatements => read(ALL_BUT_TENANTS),
+        M::SetPriceList => change(BILLING),
 
         M::GetBranding | M::GetSignInOptions => read(Right::Everyone),
         M::BeginSignIn | M::FinishSignIn => change(Right::Everyone).without_request_id(),
@@ -257,6 +278,12 @@ pub(in crate::api) fn declaration(method: Method) -> Declaration {
 #[must_use]
 pub fn right(method: Method) -> Right {
     declaration(method).right
+}
+
+/// Whether tenants that can order may make the call, in addition to the roles of its [`right`].
+#[must_use]
+pub fn is_for_ordering(method: Method) -> bool {
+    declaration(method).is_for_ordering
 }
 
 /// Whether the call changes nothing.

@@ -19,7 +19,7 @@ use crate::api::errors::invalid;
 pub(in crate::api) use crate::api::validate::SEPARATOR;
 use crate::model::{
     BackupRecord, DomainRecord, FloatingAddressRecord, ImageRecord, NetworkRecord, OperationRecord,
-    Rows, SnapshotRecord, TENANT_LABEL, World, content_of, domain_id, tenant_of,
+    Rows, SnapshotRecord, TENANT_LABEL, TenantRecord, World, content_of, domain_id, tenant_of,
 };
 use crate::session::ClusterSnapshot;
 use crate::store::{Table, Txn, Versioned, View, Write};
@@ -103,6 +103,7 @@ pub(in crate::api) fn check_change(world: &World, txn: &Txn) -> Result<(), Refus
         };
         if let Some(row) = id.and_then(|id| world.domains.get(&DomainId::trusted(id)))
             && !leaves_terminated(world, txn, &row.value)
+            && !ends_charges(&row.value)
         {
             workflows::check_in_service(&row.value)?;
         }
@@ -180,6 +181,9 @@ pub(in crate::api) fn view(view: View) -> View {
         }
         _ if table == Table::Operations.number() => {
             let operation = row.read::<OperationRecord>();
+            if owner.is_some() && has_begun(&unfiltered, &tenant_id, &operation) {
+                return true;
+            }
             let target = operation.value.target.strip_prefix("domains/");
             // Hide operations on an earlier domain with the same name, and of earlier tenants.
             target.and_then(&own).is_some_and(|domain| {
@@ -199,6 +203,14 @@ pub(in crate::api) fn view(view: View) -> View {
         // Tenants cannot call the methods that return other rows.
         _ => true,
     }))
+}
+
+/// Whether this tenant, and not an earlier one with its id, has begun the operation.
+fn has_begun(all: &View, tenant: &str, operation: &Versioned<OperationRecord>) -> bool {
+    operation.value.action.as_ref().is_some_and(|action| action.tenant == tenant)
+        && all
+            .get::<TenantRecord>(tenant)
+            .is_some_and(|row| row.create_revision <= operation.create_revision)
 }
 
 /// Whether the operation began before the domain's last transfer. Only the upload and verification
@@ -243,6 +255,7 @@ pub(in crate::api) fn world(world: &World) -> Option<World> {
     let snapshots = own.iter().flat_map(|row| world.snapshots_of(&row.value));
     let snapshots = snapshots.filter(|row| !row.value.transferred);
     let mut seen = world.clone();
+    seen.whole = Some(Arc::new(world.clone()));
     seen.snapshots = snapshots.map(|row| (row.value.id.clone(), row.clone())).collect();
     seen.domains = own.iter().map(|row| (domain_id(&row.value), (*row).clone())).collect();
     // Reads find images in the view, and so avoid this scan.
@@ -312,4 +325,17 @@ fn leaves_terminated(world: &World, txn: &Txn, domain: &DomainRecord) -> bool {
             next.domain_uid != domain.uid
                 && world.floating_addresses_of(domain).any(|stored| stored.value.id == next.id)
         })
+}
+
+/// Whether the current call is one that a tenant needs so as not to pay for what it cannot use: after
+/// a suspension for traffic alone, or to get a volume out of a terminated domain.
+fn ends_charges(domain: &DomainRecord) -> bool {
+    let Some((caller, contract)) = current().zip(domain.contract.as_ref()) else { return false };
+    // Any other cause would come first.
+    contract.suspension.iter().all(|suspension| suspension.for_traffic)
+        && match caller.method {
+            Method::DetachVolume => true,
+            Method::DeleteDomain | Method::ChangePlan => contract.terminate_time.is_none(),
+            _ => false,
+        }
 }

@@ -23,21 +23,25 @@ fn owner() -> Result<Option<String>, Refusal> {
     Ok(whole_tenant()?.map(|id| format!("tenants/{id}")))
 }
 
-fn forbid(field: &str, is_set: bool) -> Result<(), Refusal> {
+pub(super) fn forbid(field: &str, is_set: bool) -> Result<(), Refusal> {
     let message = "only the provider may set this field: omit it".into();
     if is_set { Err(Refusal::Forbidden { field: field.into(), message }) } else { Ok(()) }
 }
 
-/// Makes the caller the owner of a new resource. Its name must be in the tenant's namespace: a
-/// conflict would reveal another tenant's resource.
-fn claim(field: &str, name: &str, tenant: &mut String, own: String) -> Result<(), Refusal> {
+/// A new name must be in the tenant's namespace: a conflict would reveal another tenant's resource.
+pub(super) fn check_namespace(field: &str, name: &str, tenant: &str) -> Result<(), Refusal> {
     let (collection, id) = name.split_once('/').unwrap_or_default();
-    let prefix = format!("{}{SEPARATOR}", own.trim_start_matches("tenants/"));
-    if !id.starts_with(&prefix) {
-        let expected =
-            format!("{collection}/{prefix}… (a tenant's names start with the tenant id)");
-        return Err(invalid(&format!("{field}.name"), name, &expected));
+    let prefix = format!("{tenant}{SEPARATOR}");
+    if id.starts_with(&prefix) {
+        return Ok(());
     }
+    let expected = format!("{collection}/{prefix}… (a tenant's names start with the tenant id)");
+    Err(invalid(field, name, &expected))
+}
+
+/// Makes the caller the owner of a new resource.
+fn claim(field: &str, name: &str, tenant: &mut String, own: String) -> Result<(), Refusal> {
+    check_namespace(&format!("{field}.name"), name, own.trim_start_matches("tenants/"))?;
     forbid(&format!("{field}.tenant"), !tenant.is_empty() && *tenant != own)?;
     *tenant = own;
     Ok(())
@@ -158,11 +162,12 @@ pub(in crate::api) fn claim_floating(given: &mut FloatingAddress) -> Result<(), 
     claim("floating_address", &given.name, &mut given.tenant, own)
 }
 
-/// A tenant allocates only from networks in which it has a domain in service. `world` is the caller's
-/// part.
+/// A tenant allocates only from networks in which it has a domain in service, or could order one.
+/// `world` is the caller's part.
 pub(in crate::api) fn check_allocation(
     world: &World,
     given: &FloatingAddress,
+    is_orderable: bool,
 ) -> Result<(), Refusal> {
     let Some(id) = whole_tenant()? else { return Ok(()) };
     let is_inside = |domain: &&DomainRecord| {
@@ -175,7 +180,8 @@ pub(in crate::api) fn check_allocation(
     };
     let inside = world.domains.values().map(|row| &row.value).filter(is_inside);
     let expected = "a network in which one of the tenant's domains has an address";
-    let entitled = inside.map(check_in_service).reduce(Result::or);
+    let entitled =
+        inside.map(check_in_service).chain(is_orderable.then_some(Ok(()))).reduce(Result::or);
     entitled
         .unwrap_or_else(|| Err(invalid("floating_address.network", &given.network, expected)))?;
     let quota = world

@@ -12,9 +12,9 @@ use crate::workflows::billing::ledger;
 const CLOSE_TICK: Duration = Duration::from_millis(250);
 
 impl Service {
-    /// Finalises hourly usage and delivers webhooks while this member is the leader.
+    /// Finalises hourly usage, records charges and delivers webhooks while this member is the leader.
     pub async fn serve_billing(self) {
-        tokio::join!(self.close_hours(), self.post_events());
+        tokio::join!(self.close_hours(), self.record_charges(), self.post_events());
     }
 
     /// Finalises the usage of each completed hour while this member is the leader.

@@ -5,6 +5,7 @@ mod backup_writers;
 mod backups;
 mod billing;
 mod catalog;
+mod charges;
 mod disk_space;
 mod overdue;
 mod webhooks;

@@ -14,15 +14,17 @@ use drover_types::{DomainId, HostName, check_line};
 use tonic::{Request, Response, Status};
 
 use super::domains::unsaved;
-use crate::api::access::redact;
+use crate::api::access::{ordering, redact, tenancy};
 use crate::api::errors::{excerpt, invalid};
 use crate::api::pipeline::decisions::preview;
 use crate::api::pipeline::requests::Call;
 use crate::api::pipeline::service::Service;
 use crate::api::validate::{self, at};
 use crate::model::{Collection, PlanRecord, TENANT_LABEL};
+use crate::store::View;
+use crate::workflows::account::order::{self as tenant_order, TenantOrder};
 use crate::workflows::billing::change_plan::{PlanChange, change_plan};
-use crate::workflows::billing::order::Order;
+use crate::workflows::billing::order::{Choices, Order};
 use crate::workflows::billing::{address, contract, external_id, plan};
 use crate::workflows::domain::create::NewDomain;
 use crate::workflows::{AcceptedOperation, Context, Refusal, known_tenant};
@@ -37,12 +39,34 @@ impl BillingService for Service {
         &self,
         request: Request<OrderDomainRequest>,
     ) -> Result<Response<Operation>, Status> {
-        let (call, request) = Call::split(request)?;
-        let order = |cx: &Context<'_>| self.order(cx, &request).map_err(with_order_field_names);
-        Ok(Response::new(match request.validate_only {
-            true => self.dry_run(|cx| unsaved(cx, order(cx)?)).await?,
-            false => self.begin(&call, order).await?,
-        }))
+        let mut request = request.into_inner();
+        let hash = super::password_hash::take_root_password(
+            &request.request_id,
+            &mut request.root_password,
+        )
+        .await?;
+        let call = Call::take(&mut request)?;
+        ordering::claim_order(&mut request)?;
+        validate::order(&request)?;
+        let given = TenantOrder {
+            request: &request,
+            root_password_hash: hash.as_deref(),
+            is_by_tenant: tenancy::is_tenant(),
+        };
+        let order = |cx: &Context<'_>, view: &View| {
+            self.order(cx, view, &given).map_err(with_order_field_names)
+        };
+        if !request.validate_only {
+            return Ok(Response::new(self.begin_with_view(&call, order).await?));
+        }
+        let operation = self.dry_run(|cx| {
+            let AcceptedOperation { txn, operation } = order(cx, &self.view())?;
+            unsaved(
+                cx,
+                AcceptedOperation { txn: ordering::admit(cx, &self.view(), txn)?, operation },
+            )
+        });
+        Ok(Response::new(redact::operation(operation.await?)))
     }
 
     async fn suspend_domain(
@@ -95,6 +119,7 @@ impl BillingService for Service {
         validate::add_ons("add_ons", request.add_ons)?;
         let change = |cx: &Context<'_>, view: &_| {
             let plan = plan::get(cx.world, &plan_id, 0)?;
+            ordering::check_plan_change(cx.world, &id, &plan, &request)?;
             let ChangePlanRequest { add_ons, keep_disk, .. } = request;
             let change = PlanChange { plan: &plan, add_ons, keep_disk };
             let (txn, answer) = change_plan(cx, view, &id, change)?;
@@ -107,7 +132,7 @@ impl BillingService for Service {
         }
         let answer = self.dry_run(|cx| {
             let (txn, answer) = change(cx, &self.view())?;
-            drop(preview(cx, txn)?);
+            drop(preview(cx, ordering::admit(cx, &self.view(), txn)?)?);
             Ok(ChangePlanResponse { operation: String::new(), ..answer })
         });
         Ok(Response::new(answer.await?))
@@ -241,8 +266,10 @@ impl Service {
     fn order(
         &self,
         cx: &Context<'_>,
-        order: &OrderDomainRequest,
+        view: &View,
+        given: &TenantOrder<'_>,
     ) -> Result<AcceptedOperation, Refusal> {
+        let order = given.request;
         let (tenant_id, plan_id) = (
             validate::tenant_id("tenant", &order.tenant)?,
             validate::plan_id("plan", &order.plan)?,
@@ -261,13 +288,19 @@ impl Service {
             });
         }
         let plan = plan::get(cx.world, &plan_id, 0)?;
-        let choices = validate::choices(&order.location, &order.network, order.add_ons)?;
+        ordering::check_plan(&plan)?;
+        let choices = Choices {
+            without_ipv4: order.without_ipv4,
+            without_ipv6: order.without_ipv6,
+            ..validate::choices(&order.location, &order.network, order.add_ons)?
+        };
         let resolved = Order::new(cx.world, &plan, choices)?;
         let mut labels = order.labels.clone();
         labels.insert(TENANT_LABEL.to_owned(), tenant_id.to_string());
         let spec = DomainSpec {
             cloud_init: Some(order.cloud_init.clone().unwrap_or_default()),
             labels,
+            root_login: order.root_login,
             ..resolved.spec(&order.image)
         };
         let (spec, addresses) = validate::spec(cx, Some(&spec))?;
@@ -276,20 +309,20 @@ impl Service {
             spec,
             addresses,
             only: None,
-            leave_stopped: false,
+            leave_stopped: order.leave_stopped,
             strategy: self.strategy,
             external_id: order.external_id.clone(),
             contract: None,
             import_source: String::new(),
         };
-        resolved.place(cx, new)
+        tenant_order::place(cx, view, &resolved, new, given)
     }
 }
 
 fn unused_id(cx: &Context<'_>) -> DomainId {
     loop {
         let id = DomainId::trusted(&format!("vps-{:.8}", cx.ids.uuid()));
-        if !cx.world.domains.contains_key(&id) {
+        if !cx.world.whole().domains.contains_key(&id) {
             return id;
         }
     }

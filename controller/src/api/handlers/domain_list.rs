@@ -154,6 +154,7 @@ impl Query {
         [&domain.id, &domain.external_id]
             .into_iter()
             .chain(host_name)
+            .chain(domain.metadata.iter().map(|own| &own.display_name))
             .chain(ip_addresses(domain))
             .chain(
                 domain.floating_addresses.iter().map(|floating_address| &floating_address.address),

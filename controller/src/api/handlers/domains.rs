@@ -15,6 +15,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::console::Outputs;
 use super::domain_actions::authorised;
 use super::guest;
+use crate::api::access::ordering;
 use crate::api::access::{privileged, tenancy, tenant_networks};
 use crate::api::errors::{Fault, excerpt, invalid};
 use crate::api::pipeline::decisions::preview;
@@ -129,8 +130,12 @@ impl DomainService for Service {
     ) -> Result<Response<Operation>, Status> {
         let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
-        let operation =
-            self.begin(&call, |cx| delete_domain(cx, &id, &request.etag, request.force)).await?;
+        let operation = self
+            .begin(&call, |cx| {
+                ordering::check_ordered(cx.world, &id)?;
+                delete_domain(cx, &id, &request.etag, request.force)
+            })
+            .await?;
         Ok(Response::new(operation))
     }
 

@@ -9,6 +9,7 @@ use drover_proto::v1::{
 use drover_types::FloatingAddressId;
 use tonic::{Request, Response, Status};
 
+use crate::api::access::ordering;
 use crate::api::access::{redact, tenant_networks};
 use crate::api::errors::Fault;
 use crate::api::pipeline::requests::Call;
@@ -17,6 +18,7 @@ use crate::api::{page, validate};
 use crate::model::FloatingAddressRecord;
 use crate::store::Versioned;
 use crate::workflows::Refusal;
+use crate::workflows::account::{location_or_default, metadata, order};
 use crate::workflows::network::floating;
 
 const COLLECTION: &str = "floatingAddresses";
@@ -31,10 +33,24 @@ impl FloatingAddressService for Service {
         let mut given = request.floating_address.unwrap_or_default();
         let id = validate::floating_address_id("floating_address.name", &given.name)?;
         tenant_networks::claim_floating(&mut given)?;
+        let described = request.metadata.as_ref();
+        validate::metadata(described)?;
+        ordering::check_field(&self.view(), "metadata", described.is_some())?;
+        ordering::check_field(&self.view(), "location", !request.location.is_empty())?;
+        validate::maybe_location("location", &request.location)?;
+        let mut location = request.location;
+        let is_orderable = given.network.is_empty() && ordering::may_order(&self.view());
+        if is_orderable {
+            let world = self.cluster_snapshot().await?.world;
+            location = location_or_default(&world, &location)?;
+            given.network = order::default_network(&world, &location).cloned().unwrap_or_default();
+        }
         let given = validate::floating_address(given)?;
-        self.once(&call, |cx| {
-            tenant_networks::check_allocation(cx.world, &given)?;
-            floating::create(cx, &id, &given)
+        self.answer_once(&call, |cx, view| {
+            tenant_networks::check_allocation(cx.world, &given, is_orderable)?;
+            let txn = floating::create(cx, &id, &given)?
+                .amend(|row: &mut FloatingAddressRecord| row.location.clone_from(&location));
+            Ok((metadata::attach(cx, view, txn, (&given.tenant, &id.name()), described)?, ()))
         })
         .await?;
         Ok(Response::new(self.floating_address(&id).await?))

@@ -1,6 +1,7 @@
 //! The handlers of the calls: one module for each gRPC service, and some for their larger calls.
 
 mod abuse;
+mod account;
 pub(super) mod agent_session;
 mod audit_search;
 mod backup_quota;
@@ -30,7 +31,7 @@ pub(super) mod network_health;
 mod networks;
 mod nodes;
 mod operations;
-mod password_hash;
+pub(crate) mod password_hash;
 mod plans;
 mod protection;
 pub(crate) mod routing_health;
@@ -39,6 +40,7 @@ mod sign_in;
 mod sign_on_links;
 mod snapshots;
 mod ssh_keys;
+mod statements;
 mod tenants;
 mod tokens;
 mod usage;

@@ -8,6 +8,7 @@ use drover_proto::v1::{
 };
 use tonic::{Request, Response, Status};
 
+use crate::api::access::ordering;
 use crate::api::access::{redact, tenant_networks};
 use crate::api::errors::Fault;
 use crate::api::pipeline::requests::Call;
@@ -16,6 +17,7 @@ use crate::api::{page, validate};
 use crate::model::{Collection, NetworkRecord};
 use crate::session::ClusterSnapshot;
 use crate::workflows::Refusal;
+use crate::workflows::account::metadata;
 use crate::workflows::billing::external_id;
 use crate::workflows::network::{self, history};
 use drover_types::{InterfaceAddress, NetworkId};
@@ -33,10 +35,17 @@ impl NetworkService for Service {
         let network = validate::network(Some(&given))?;
         tenant_networks::check_settings(&Network::default(), &network)?;
         let external = given.external_id;
-        self.once(&call, |cx| {
+        let described = request.metadata.as_ref();
+        validate::metadata(described)?;
+        ordering::check_field(&self.view(), "metadata", described.is_some())?;
+        self.answer_once(&call, |cx, view| {
             let txn = network::create(cx, &id, &network::with_whole_subnet(cx, network.clone()))?
                 .amend(|row: &mut NetworkRecord| row.external_id.clone_from(&external));
-            external_id::claim(cx, txn, (Collection::Networks, id.as_str()), "", &external)
+            let txn = metadata::attach(cx, view, txn, (&network.tenant, &id.name()), described)?;
+            Ok((
+                external_id::claim(cx, txn, (Collection::Networks, id.as_str()), "", &external)?,
+                (),
+            ))
         })
         .await?;
         Ok(Response::new(self.network(&id).await?))
@@ -75,6 +84,12 @@ impl NetworkService for Service {
         let paths = request.update_mask.unwrap_or_default().paths;
         tenant_networks::check_paths(&paths)?;
         let change = |stored: &Network| {
+            let mut given = given.clone();
+            if !(request.add_ranges.is_empty() && request.remove_ranges.is_empty()) {
+                let kept =
+                    stored.ranges.iter().filter(|range| !request.remove_ranges.contains(range));
+                given.ranges = kept.chain(&request.add_ranges).cloned().collect();
+            }
             let next = validate::network_update(stored, &given, &paths)?;
             tenant_networks::check_settings(stored, &next).map(|()| next)
         };

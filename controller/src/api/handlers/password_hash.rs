@@ -48,7 +48,7 @@ pub(super) async fn for_guest(password: String) -> Result<String, Status> {
 
 /// A random password of 80 bits. It may have to be typed on a console, so it has no capitals and
 /// none of the characters that are easily confused.
-pub(super) fn generate_password() -> Result<String, Status> {
+pub(crate) fn generate_password() -> Result<String, Status> {
     const ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
     let bytes: [u8; 16] = generate(&SystemRandom::new())
         .map_err(|_| Status::internal("cannot generate a password"))?

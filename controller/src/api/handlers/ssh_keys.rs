@@ -8,12 +8,14 @@ use drover_proto::v1::{
 use drover_types::TenantId;
 use tonic::{Request, Response, Status};
 
+use crate::api::access::ordering;
 use crate::api::access::tenancy;
 use crate::api::pipeline::requests::Call;
 use crate::api::pipeline::service::Service;
 use crate::api::validate;
 use crate::model::TenantRecord;
 use crate::workflows::Refusal;
+use crate::workflows::account::metadata;
 use crate::workflows::billing::ssh_key;
 
 #[tonic::async_trait]
@@ -24,8 +26,19 @@ impl SshKeyService for Service {
     ) -> Result<Response<SshKey>, Status> {
         let (call, request) = Call::split(request)?;
         let given = request.ssh_key.unwrap_or_default();
-        let (tenant, key) = (owner("ssh_key.tenant", &given.tenant)?, validate::ssh_key(&given)?);
-        let created = self.answer_once(&call, |cx, view| ssh_key::create(cx, view, &tenant, &key));
+        let (tenant, mut key) =
+            (ordering::account("ssh_key.tenant", &given.tenant)?, validate::ssh_key(&given)?);
+        let described = request.metadata.as_ref();
+        validate::metadata(described)?;
+        ordering::check_field(&self.view(), "metadata", described.is_some())?;
+        // Terraform compares the stored key with the content of its file.
+        if described.is_some() && given.public_key.strip_suffix('\n') == Some(&key.public_key) {
+            key.public_key.push('\n');
+        }
+        let created = self.answer_once(&call, |cx, view| {
+            let (txn, key) = ssh_key::create(cx, view, &tenant, &key)?;
+            Ok((metadata::attach(cx, view, txn, (tenant.as_str(), &key.name), described)?, key))
+        });
         Ok(Response::new(created.await?))
     }
 
@@ -33,7 +46,7 @@ impl SshKeyService for Service {
         &self,
         request: Request<ListSshKeysRequest>,
     ) -> Result<Response<ListSshKeysResponse>, Status> {
-        let tenant = owner("tenant", &request.get_ref().tenant)?;
+        let tenant = ordering::account("tenant", &request.get_ref().tenant)?;
         let view = self.read().await?;
         // The tenant of a token or link may be only a label.
         if !tenancy::is_tenant() && view.get::<TenantRecord>(tenant.as_str()).is_none() {
@@ -58,15 +71,4 @@ impl SshKeyService for Service {
 
 fn own_tenant() -> Option<TenantId> {
     tenancy::tenant().map(|id| TenantId::trusted(&id))
-}
-
-/// The tenant that a request names. To a tenant, other tenants do not exist.
-fn owner(field: &str, name: &str) -> Result<TenantId, Refusal> {
-    match own_tenant() {
-        Some(own) if name.is_empty() => Ok(own),
-        own => match validate::tenant_id(field, name)? {
-            named if own.as_ref().is_none_or(|own| *own == named) => Ok(named),
-            named => Err(Refusal::NotFound { name: named.name() }),
-        },
-    }
 }

@@ -18,6 +18,8 @@ use crate::model::TenantRecord;
 use crate::workflows::billing::tenant;
 use crate::workflows::{Refusal, known_tenant};
 
+const PATHS: [&str; 4] = ["display_name", "quota", "ordering", "spending_limit"];
+
 #[tonic::async_trait]
 impl TenantService for Service {
     async fn create_tenant(
@@ -25,8 +27,8 @@ impl TenantService for Service {
         request: Request<CreateTenantRequest>,
     ) -> Result<Response<Tenant>, Status> {
         let (call, request) = Call::split(request)?;
-        let given = request.tenant.unwrap_or_default();
-        let id = validate::tenant(&given)?;
+        let mut given = request.tenant.unwrap_or_default();
+        let id = validate::tenant(&mut given)?;
         Ok(Response::new(self.answer_once(&call, |cx, _| tenant::create(cx, &id, &given)).await?))
     }
 
@@ -71,18 +73,23 @@ impl TenantService for Service {
         request: Request<UpdateTenantRequest>,
     ) -> Result<Response<Tenant>, Status> {
         let (call, request) = Call::split(request)?;
-        let given = request.tenant.unwrap_or_default();
-        let id = validate::tenant(&given)?;
+        let mut given = request.tenant.unwrap_or_default();
+        let id = validate::tenant(&mut given)?;
         let paths = request.update_mask.unwrap_or_default().paths;
-        if paths.is_empty() || paths.iter().any(|path| path != "display_name" && path != "quota") {
-            return Err(
-                invalid("update_mask", &paths.join(","), "display_name, quota, or both").into()
-            );
+        if paths.is_empty() || paths.iter().any(|path| !PATHS.contains(&path.as_str())) {
+            return Err(invalid(
+                "update_mask",
+                &paths.join(","),
+                &format!("one or more of {}", PATHS.join(", ")),
+            )
+            .into());
         }
         let change = |stored: &mut Tenant| {
             for path in &paths {
                 match path.as_str() {
                     "quota" => stored.quota = given.quota,
+                    "ordering" => stored.ordering = given.ordering,
+                    "spending_limit" => stored.spending_limit.clone_from(&given.spending_limit),
                     _ => stored.display_name.clone_from(&given.display_name),
                 }
             }

@@ -15,6 +15,8 @@ use tonic::{Request, Response, Status};
 
 use super::audit_search;
 use crate::api::access::caller::{Identity, current};
+use crate::api::access::ordering;
+use crate::api::access::rights::is_for_ordering;
 use crate::api::access::rights::right;
 use crate::api::access::tenancy::{SEPARATOR, whole_tenant};
 use crate::api::access::{TOKEN_PREFIX, hash, sign_on};
@@ -26,6 +28,8 @@ use crate::model::TokenRecord;
 use crate::workflows::tokens::{self, NewToken, Validity, validity};
 use crate::workflows::{Ids, RandomIds, Refusal, tenant_tokens, timestamp};
 
+/// The only length that the clients of the Hetzner-compatible API accept.
+const ORDERING_SECRET_BYTES: usize = 64;
 const LIFETIME_MIN: Duration = Duration::from_secs(60);
 const LIFETIME_MAX: Duration = Duration::from_secs(10 * 366 * 24 * 3600);
 
@@ -40,7 +44,12 @@ impl AccessService for Service {
         if let Some(tenant) = &tenant {
             restrict(request.token.get_or_insert_default(), tenant, parent.as_ref())?;
         }
-        let secret = format!("{TOKEN_PREFIX}{}", RandomIds.token());
+        let may_order = request.token.as_ref().is_some_and(|token| token.may_order);
+        ordering::check_field(&self.view(), "token.may_order", may_order)?;
+        let mut secret = format!("{TOKEN_PREFIX}{}", RandomIds.token());
+        if may_order {
+            secret.truncate(ORDERING_SECRET_BYTES);
+        }
         let new = check(&request, hash(&secret))?;
         let (_, record) = self
             .decide_always(Instant::now() + CALL_WAIT, |cx, view| {
@@ -119,8 +128,10 @@ impl AccessService for Service {
         let role = token
             .as_ref()
             .map_or(if closed { Role::Unspecified } else { Role::Administrator }, Token::role);
+        let may_order = ordering::may_order(&self.view());
         let methods = Method::ALL.iter().filter(|method| {
             right(**method).includes(role) && sign_on::restriction(&identity, **method).is_none()
+                || may_order && is_for_ordering(**method)
         });
         let methods = methods.map(|method| method.name().to_owned()).collect();
         Ok(Response::new(WhoAmIResponse { token, closed, methods, domain }))
@@ -205,7 +216,11 @@ fn check(request: &CreateTokenRequest, hash: String) -> Result<NewToken, Refusal
             i64::try_from(lifetime.as_millis()).ok()
         }
     };
-    Ok(NewToken { id, hash, role, tenant, lifetime_ms, calls_per_second: given.calls_per_second })
+    let Token { calls_per_second, may_order, .. } = given;
+    if may_order && role != Role::Tenant {
+        return Err(invalid("token.may_order", "true", "false unless the role is tenant"));
+    }
+    Ok(NewToken { id, hash, role, tenant, lifetime_ms, calls_per_second, may_order })
 }
 
 impl Service {
@@ -222,6 +237,7 @@ impl Service {
             calls_per_second: record.calls_per_second,
             valid: validity(record, clock_ms) == Validity::Valid,
             person: record.person.clone(),
+            may_order: record.may_order,
         }
     }
 }

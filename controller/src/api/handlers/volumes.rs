@@ -12,6 +12,7 @@ use drover_proto::v1::{
 use tonic::{Request, Response, Status};
 
 use crate::api::access::privileged;
+use crate::api::access::{ordering, redact};
 use crate::api::errors::Fault;
 use crate::api::pipeline::requests::Call;
 use crate::api::pipeline::service::Service;
@@ -19,6 +20,7 @@ use crate::api::{page, validate};
 use crate::model::{Observed, VolumeRecord, World};
 use crate::session::ClusterSnapshot;
 use crate::store::Versioned;
+use crate::workflows::account::{metadata, volume};
 use crate::workflows::domain::attach::{AttachOptions, attach_volume, detach_volume};
 use crate::workflows::storage::volumes::{self, NewVolume};
 use crate::workflows::{Refusal, etag};
@@ -129,6 +131,8 @@ impl VolumeService for Service {
         let given = request.volume.clone().unwrap_or_default();
         validate::volume_spec("volume", &given.pool, given.size_bytes, &given.image)?;
         privileged::check_node(&request.node)?;
+        validate::metadata(request.metadata.as_ref())?;
+        let tenant = ordering::claim_volume(&request)?;
         let new = NewVolume {
             id: validate::volume("volume.name", &given.name)?,
             pool: given.pool,
@@ -138,8 +142,21 @@ impl VolumeService for Service {
             domain: validate::maybe_domain("domain", &request.domain)?,
         };
         let operation = self
-            .begin(&call, |cx| {
-                let mut begun = volumes::create_volume(cx, &new)?;
+            .begin_with_view(&call, |cx, view| {
+                let mut begun = match &tenant {
+                    Some(tenant) => {
+                        volume::create(cx, view, tenant, new.clone(), &request.location)?
+                    }
+                    None => volumes::create_volume(cx, &new)?,
+                };
+                let owner = tenant.as_ref().map_or("", |id| id.as_str());
+                begun.txn = metadata::attach(
+                    cx,
+                    view,
+                    begun.txn,
+                    (owner, &new.id.name()),
+                    request.metadata.as_ref(),
+                )?;
                 begun.txn = begun
                     .txn
                     .amend(|row: &mut VolumeRecord| row.external_id.clone_from(&given.external_id));
@@ -149,13 +166,32 @@ impl VolumeService for Service {
         Ok(Response::new(operation))
     }
 
+    async fn resize_volume(
+        &self,
+        request: Request<drover_proto::v1::ResizeVolumeRequest>,
+    ) -> Result<Response<Operation>, Status> {
+        let (call, request) = Call::split(request)?;
+        let id = validate::volume("name", &request.name)?;
+        drover_types::DiskBytes::try_from(request.size_bytes)
+            .map_err(validate::at("size_bytes"))?;
+        let operation = self.begin(&call, |cx| {
+            ordering::check_own(cx.world, &id.name())?;
+            volume::resize(cx, &id, request.size_bytes)
+        });
+        Ok(Response::new(operation.await?))
+    }
+
     async fn delete_volume(
         &self,
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
         let (call, request) = Call::split(request)?;
         let id = validate::volume("name", &request.name)?;
-        self.once(&call, |cx| volumes::delete_volume(cx, &id, &request.etag)).await?;
+        self.once(&call, |cx| {
+            ordering::check_own(cx.world, &id.name())?;
+            volumes::delete_volume(cx, &id, &request.etag)
+        })
+        .await?;
         Ok(Response::new(DeleteVolumeResponse {}))
     }
 
@@ -164,6 +200,7 @@ impl VolumeService for Service {
         request: Request<AttachVolumeRequest>,
     ) -> Result<Response<Volume>, Status> {
         let (call, request) = Call::split(request)?;
+        ordering::check_attachment(&request)?;
         let AttachVolumeRequest { name, domain, read_only, etag, limits, cdrom, cd_drive, .. } =
             request;
         let id = validate::volume("name", &name)?;
@@ -173,7 +210,11 @@ impl VolumeService for Service {
         }
         validate::cd_drive("cd_drive", cd_drive, cdrom)?;
         let how = AttachOptions { read_only: read_only || cdrom, limits, cdrom, cd_drive };
-        self.once(&call, |cx| attach_volume(cx, &id, &domain, &how, &etag)).await?;
+        self.once(&call, |cx| {
+            ordering::check_own(cx.world, &id.name())?;
+            attach_volume(cx, &id, &domain, &how, &etag)
+        })
+        .await?;
         Ok(Response::new(self.volume(&id).await?))
     }
 
@@ -183,7 +224,11 @@ impl VolumeService for Service {
     ) -> Result<Response<Volume>, Status> {
         let (call, request) = Call::split(request)?;
         let id = validate::volume("name", &request.name)?;
-        self.once(&call, |cx| detach_volume(cx, &id, &request.etag)).await?;
+        self.once(&call, |cx| {
+            ordering::check_own(cx.world, &id.name())?;
+            detach_volume(cx, &id, &request.etag)
+        })
+        .await?;
         match self.volume(&id).await {
             // A temporary volume is deleted as soon as it is detached.
             Err(Fault::Refused(Refusal::NotFound { name })) => {
@@ -207,11 +252,14 @@ impl Service {
 fn hotplug_operation(world: &World, domain: &DomainId, record: &VolumeRecord) -> String {
     let stored = world.domains.get(domain).map(|row| row.value.operation.as_str());
     let stored = stored.and_then(|id| world.operation(&OperationId::trusted(id)));
-    let its = stored.filter(|stored| stored.volume == record.id);
+    let its = stored.filter(|stored| stored.volume == record.id).or_else(|| {
+        let (_, copy) = world.volume_copies().find(|(source, _)| source.id == record.id)?;
+        world.operations.values().map(|row| &row.value).find(|it| it.staged.contains_key(&copy.id))
+    });
     its.map(|stored| format!("operations/{}", stored.id)).unwrap_or_default()
 }
 
-fn present(row: &Versioned<VolumeRecord>, world: &World, observed: &Observed) -> Volume {
+pub(super) fn present(row: &Versioned<VolumeRecord>, world: &World, observed: &Observed) -> Volume {
     let record = &row.value;
     let domain = DomainId::trusted(&record.domain);
     // An attached volume is on its domain's node; a detached volume records its own node.
@@ -222,7 +270,7 @@ fn present(row: &Versioned<VolumeRecord>, world: &World, observed: &Observed) ->
         "" => String::new(),
         id => format!("{collection}/{id}"),
     };
-    Volume {
+    redact::volume(Volume {
         name: format!("volumes/{}", record.id),
         uid: record.uid.clone(),
         state: record.state,
@@ -240,5 +288,7 @@ fn present(row: &Versioned<VolumeRecord>, world: &World, observed: &Observed) ->
         etag: etag(row.mod_revision),
         external_id: record.external_id.clone(),
         operation: hotplug_operation(world, &domain, record),
-    }
+        tenant: full("tenants", crate::model::volume_tenant(record)),
+        serial: crate::model::serial_of(record),
+    })
 }

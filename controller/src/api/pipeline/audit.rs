@@ -147,6 +147,8 @@ fn target(txn: &Txn) -> String {
             (Table::CatalogEntries, "catalogEntries"),
             (Table::Networks, "networks"),
             (Table::FloatingAddresses, "floatingAddresses"),
+            (Table::SharedFirewalls, "sharedFirewalls"),
+            (Table::PlacementGroups, "placementGroups"),
             (Table::Tenants, "tenants"),
             (Table::Plans, "plans"),
             (Table::Locations, "locations"),
@@ -160,6 +162,7 @@ fn target(txn: &Txn) -> String {
             None if named.is_empty() && is(Table::SshKeys) => {
                 named = format!("sshKeys/{}", key.rsplit('/').next().unwrap_or_default());
             }
+            None if is(Table::PriceList) => return "priceList".to_owned(),
             None if is(Table::Oidc) => return "oidcProvider".to_owned(),
             None if is(Table::Settings) => return "settings".to_owned(),
             // Keys in this table have the form `members/{id}`.

@@ -6,12 +6,13 @@ use super::audit::audited;
 use super::follower_reads;
 use super::group_commit::{Committer, Decision};
 use super::service::{CALL_WAIT, Service};
-use crate::api::access::{privileged, tenancy};
+use crate::api::access::{ordering, privileged, tenancy};
 use crate::api::errors::Fault;
 use crate::model::{CLUSTER_KEY, OperationRecord};
 use crate::scheduler::listed;
 use crate::session::ClusterSnapshot;
 use crate::store::{CommitError, Revision, Txn, View};
+use crate::workflows::account::firewall;
 use crate::workflows::billing::admission::admit;
 use crate::workflows::billing::transfer;
 use crate::workflows::domain::transfer::order_operations;
@@ -49,7 +50,7 @@ impl Service {
         Ok(tenancy::cluster_snapshot(self.hub.cluster_snapshot(&self.store)?))
     }
 
-    async fn confirm_rows(&self) -> Result<(), Fault> {
+    pub(in crate::api) async fn confirm_rows(&self) -> Result<(), Fault> {
         if !follower_reads::is_current_call() {
             self.store.barrier(Instant::now() + CALL_WAIT).await?;
         }
@@ -178,12 +179,14 @@ fn admitted(cx: &Context<'_>, view: &View, txn: Txn) -> Result<Txn, Fault> {
     tenancy::check_change(cx.world, &txn)?;
     privileged::check_change(cx.world, &txn)?;
     let txn = order_operations(cx, view, transfer::close_usage(cx, view, txn));
-    Ok(network::admit(cx, admit(cx, txn)?)?)
+    firewall::check_rule_counts(cx, &txn)?;
+    Ok(ordering::admit(cx, view, network::admit(cx, admit(cx, txn)?)?)?)
 }
 
 /// Applies the checks of [`Service::decide`] to the transaction of a dry run.
 pub(in crate::api) fn preview(cx: &Context<'_>, txn: Txn) -> Result<Txn, Refusal> {
     privileged::check_change(cx.world, &txn)?;
+    firewall::check_rule_counts(cx, &txn)?;
     require_row_versions(cx, network::admit(cx, admit(cx, txn)?)?)
 }
 

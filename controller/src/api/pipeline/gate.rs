@@ -28,6 +28,7 @@ use crate::api::access::bearer::Bearer;
 use crate::api::access::caller::{Caller, Identity};
 use crate::api::access::rights::{Effect, Right, declaration, right};
 use crate::api::access::{caller, redact_errors, refusals, sign_on, tenancy};
+use crate::api::access::{command, ordering};
 use crate::api::pipeline::follower_reads;
 use crate::api::pipeline::service::Service;
 use crate::model::{
@@ -99,6 +100,12 @@ impl Service {
         match identity.role() {
             Some(role) if right.includes(role) => {
                 sign_on::restriction(&identity, method).map_or(Ok(identity), Err)
+            }
+            Some(Role::Tenant) if declaration(method).is_for_ordering => {
+                match ordering::obstacle(&self.store.view(), &identity) {
+                    Some(obstacle) => Err(refusals::cannot_order(&identity, method, obstacle)),
+                    None => Ok(identity),
+                }
             }
             Some(role) => Err(refusals::forbidden(&identity, role, method, right)),
             None if right == Right::Everyone => Ok(identity),
@@ -185,6 +192,7 @@ where
         }
         let address = request.headers().get(CLIENT).and_then(|value| value.to_str().ok());
         let address = address.unwrap_or_default().to_owned();
+        let command = command::read(request.headers());
         let admitted = self.service.admit(method, &bearer);
         let counted = admitted.and_then(|identity| match follower_reads::is_current_call() {
             true => Ok(identity),
@@ -194,15 +202,23 @@ where
             Ok(identity) => identity,
             Err(status) => {
                 let who = self.service.identify(&bearer).unwrap_or(Identity::Anonymous);
+                let allowance =
+                    command.and_then(|_| self.service.rate_limits.allowance(&who, method));
                 self.service.audit_refusal(&Caller::new(method, who, address), &status);
-                return Box::pin(std::future::ready(Ok(status.into_http())));
+                return Box::pin(std::future::ready(Ok(command::with_allowance(
+                    status.into_http(),
+                    allowance,
+                ))));
             }
         };
         let permit = match self.service.stream_limits.call(&identity) {
             Ok(permit) => permit,
             Err(status) => return Box::pin(std::future::ready(Ok(status.into_http()))),
         };
-        let caller = Arc::new(Caller::new(method, identity, address));
+        let allowance =
+            command.as_ref().and_then(|_| self.service.rate_limits.allowance(&identity, method));
+        let command = command.unwrap_or_default();
+        let caller = Arc::new(Caller { command, ..Caller::new(method, identity, address) });
         let service = self.service.clone();
         if method.is_streamed() {
             // The response is not polled while the client does not read it, so the input needs a
@@ -245,7 +261,7 @@ where
                         service.until_refused(caller, bearer).await
                     })
                 }),
-                false => answer,
+                false => command::with_allowance(answer, allowance),
             })
         })
     }

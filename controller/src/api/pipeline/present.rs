@@ -147,6 +147,12 @@ pub(in crate::api) fn domain_with_usage(
         import_source: record.import_source.clone(),
         media: media.collect(),
         expiring_backups: None,
+        metadata: record.metadata.as_deref().cloned(),
+        shared_firewalls: world
+            .firewalls_of(record)
+            .iter()
+            .map(|row| resource_name("sharedFirewalls", &row.value.id))
+            .collect(),
         cpu_name: record.cpu_name.clone(),
         suggested_system: crate::workflows::domain::set_system::suggestion(world, record),
         allows_system_change: plan.is_some_and(|plan| plan.allows_system_change()),
@@ -185,6 +191,7 @@ pub(in crate::api) fn operation(
         migration,
         moves,
         etag: etag(row.mod_revision),
+        command: record.action.as_ref().map(|action| action.command.clone()).unwrap_or_default(),
         resumed_count: record.resumed_count,
         cancellable: is_cancellable(record, target.as_ref().map(|row| &row.value)),
     })

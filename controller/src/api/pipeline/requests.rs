@@ -102,7 +102,7 @@ impl Call {
         method: Method,
         request: &mut impl IdempotentRequest,
     ) -> Result<Self, Refusal> {
-        let request_id = request.take_id();
+        let request_id = std::mem::take(request.id_mut());
         check(&request_id)?;
         if let Some(caller) = caller::current() {
             caller.took_request_id.get_or_init(|| ());

@@ -76,20 +76,37 @@ pub(in crate::api) fn choices(
         network_id("network", network)?;
     }
     let add_ons = add_ons("add_ons", more)?;
-    Ok(Choices { location: location.to_owned(), network: network.to_owned(), add_ons })
+    Ok(Choices {
+        location: location.to_owned(),
+        network: network.to_owned(),
+        add_ons,
+        ..Choices::default()
+    })
 }
 
-pub(in crate::api) fn tenant(given: &Tenant) -> Result<TenantId, Refusal> {
+pub(in crate::api) fn tenant(given: &mut Tenant) -> Result<TenantId, Refusal> {
     if given.name.contains(SEPARATOR) {
         return Err(invalid("tenant.name", &given.name, "an id without consecutive dashes"));
     }
     check_line(&given.display_name).map_err(at("tenant.display_name"))?;
-    tenant_id("tenant.name", &given.name)
+    super::account::amount("tenant.spending_limit", &mut given.spending_limit)?;
+    let id = tenant_id("tenant.name", &given.name)?;
+    // The generated ids of its resources add two dashes and eight digits.
+    let bytes_max = drover_types::ID_BYTES_MAX - 10;
+    if given.ordering && id.as_str().len() > bytes_max {
+        return Err(invalid(
+            "tenant.ordering",
+            "true",
+            &format!("false for an id of more than {bytes_max} characters"),
+        ));
+    }
+    Ok(id)
 }
 
 pub(in crate::api) fn plan(given: &mut Plan) -> Result<PlanId, Refusal> {
     let id = plan_id("plan.name", &given.name)?;
     check_line(&given.display_name).map_err(at("plan.display_name"))?;
+    super::account::price("plan.price", given.price.as_mut())?;
     Vcpus::try_from(given.vcpus).map_err(at("plan.vcpus"))?;
     MemoryBytes::try_from(given.memory_bytes).map_err(at("plan.memory_bytes"))?;
     DiskBytes::try_from(given.disk_bytes).map_err(at("plan.disk_bytes"))?;

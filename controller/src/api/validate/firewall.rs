@@ -88,7 +88,7 @@ fn ip_protocol(field: &str, given: &mut FirewallRule) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn rule(field: &str, given: &mut FirewallRule) -> Result<(), Refusal> {
+pub(super) fn rule(field: &str, given: &mut FirewallRule) -> Result<(), Refusal> {
     policy::<FirewallProtocol>(&format!("{field}.protocol"), given.protocol)?;
     ip_protocol(&format!("{field}.ip_protocol"), given)?;
     if !matches!(given.action(), FirewallAction::Accept | FirewallAction::Drop) {

@@ -11,6 +11,7 @@
 //! - `image`: image imports and details, and the catalogue
 //! - `self_service`: branding and stored SSH keys
 
+mod account;
 mod backup;
 mod billing;
 mod cloud_init;
@@ -35,6 +36,8 @@ use drover_types::{
 use super::errors::invalid;
 use crate::workflows::{Refusal, duration as proto_duration};
 
+pub(crate) use account::metadata;
+pub(super) use account::{firewall_targets, order, price_list, shared_rules};
 pub(super) use backup::{backup, backup_content, backup_target, backup_target_id, local_backup};
 pub(super) use billing::{
     add_ons, choices, location, location_id, maybe_location, plan, plan_id, tenant, tenant_id,

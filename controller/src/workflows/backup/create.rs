@@ -165,7 +165,8 @@ fn describe(
     volumes: &[&VolumeRecord],
     snapshot: &SnapshotRecord,
 ) -> BackupContent {
-    let mut next = domain.clone();
+    // A domain that is recreated from the backup has no shared firewalls, and must not be open.
+    let mut next = world.with_merged_firewalls(domain);
     resize::take_next(&mut next);
     let mut spec: DomainSpec = next.spec.unwrap_or_default();
     spec.disks

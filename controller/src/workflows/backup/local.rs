@@ -38,7 +38,7 @@ pub fn describe(
     let time = Some(timestamp(cx.now.wall_ms));
     let isolation = given.isolation.map(|isolation| Isolation { time, ..isolation });
     let unsold = Contract { isolation, ..Contract::default() };
-    let Contract { plan, plan_version, add_ons, traffic_reset_day, .. } = given;
+    let Contract { plan, plan_version, add_ons, traffic_reset_day, ordered_by_tenant, .. } = given;
     let mut content = BackupContent {
         domain: domain.name.trim_start_matches("domains/").to_owned(),
         domain_uid: domain.uid,
@@ -48,6 +48,7 @@ pub fn describe(
             plan_version,
             add_ons,
             traffic_reset_day,
+            ordered_by_tenant,
             ..unsold.clone()
         }),
         external_id: domain.external_id,

@@ -243,7 +243,11 @@ pub fn recreate(
         for (volume, disk) in volumes.iter_mut().zip(&content.disks) {
             if !is_local {
                 (volume.backup, volume.backup_disk) = (backup.id.clone(), disk.volume.clone());
-                (volume.serial, volume.blank) = (disk.serial.clone(), false);
+                volume.blank = false;
+                // A tenant's volume outlives its domain, and can be attached beside its copy.
+                if cx.world.volumes.get(&disk.volume).is_none_or(|row| row.value.owner.is_none()) {
+                    volume.serial.clone_from(&disk.serial);
+                }
             }
             volume.slot = if disk.slot == 0 { volume.slot } else { disk.slot };
             let (image, digest) = create::origin(cx.world, backup, disk);

@@ -109,6 +109,7 @@ fn cancel_blocker(
         | OperationKind::CreateBackup
         | OperationKind::RestoreBackup
         | OperationKind::VerifyBackup
+        | OperationKind::UpdateResource
         | OperationKind::CreateVolume
         | OperationKind::AttachVolume
         | OperationKind::DetachVolume

@@ -102,10 +102,20 @@ pub(crate) fn reserve_more(
     needs: Resources,
     disks: &PoolNeeds,
 ) -> Result<Txn, Refusal> {
-    let id = NodeId::trusted(&domain.node);
+    reserve_on(cx, txn, (format!("domains/{}", domain.id), &domain.node), needs, disks)
+}
+
+/// Like [`reserve_more`], for the resource with this name on the node with this id.
+pub(crate) fn reserve_on(
+    cx: &Context<'_>,
+    txn: Txn,
+    (name, node): (String, &str),
+    needs: Resources,
+    disks: &PoolNeeds,
+) -> Result<Txn, Refusal> {
+    let id = NodeId::trusted(node);
     let node = known_node(cx, &id)?;
-    let name = format!("domains/{}", domain.id);
-    if cx.is_lost(&domain.node) {
+    if cx.is_lost(id.as_str()) {
         return Err(Refusal::Precondition {
             message: format!(
                 "{name} is on {}, which is unreachable: try again when the node is READY",

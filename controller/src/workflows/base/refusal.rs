@@ -136,6 +136,11 @@ impl Refusal {
         Self::Precondition { subject, reason, message: message.into() }
     }
 
+    /// Like [`Refusal::precondition`], with a message that tenants may read too.
+    pub(crate) fn for_everyone(subject: String, reason: Reason, message: String) -> Self {
+        Self::precondition(subject, reason, message.clone()).for_tenants(message)
+    }
+
     /// Sets the text that tenants get for a failed precondition.
     #[must_use]
     pub(crate) fn for_tenants(mut self, text: String) -> Self {

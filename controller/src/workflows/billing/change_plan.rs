@@ -167,6 +167,14 @@ fn change_limits(
     plan: &Plan,
 ) -> Result<(), Refusal> {
     let spec = domain.spec.get_or_insert_default();
+    if plan.disk_limits != old.disk_limits {
+        let is_tenants =
+            |name: &str| cx.world.named(name).is_some_and(|row| !row.tenant().is_empty());
+        spec.disks
+            .iter_mut()
+            .filter(|disk| is_tenants(&disk.volume))
+            .for_each(|disk| disk.limits = plan.disk_limits);
+    }
     if plan.packets_per_second != old.packets_per_second {
         spec.firewall.get_or_insert_default().packets_per_second = plan.packets_per_second();
     }

@@ -16,7 +16,6 @@ use std::ops::RangeInclusive;
 use drover_proto::agent::v1::{UsageBatch, UsageEntry};
 use drover_proto::v1::{Consumed, ExportResponse, OperationKind, UsageRecord};
 use drover_types::{DomainId, NodeId, OperationId, Reason};
-use jiff::tz::Offset;
 use prost::Message;
 
 use super::periods::{self, PeriodUpdate};
@@ -88,6 +87,7 @@ pub fn add(cx: &Context<'_>, view: &View, entries: &[UsageEntry]) -> Result<Txn,
         pending_backups::settle(view, &mut meter, cx.now);
         let domain = existing_domain(cx.world, &meter.id);
         let mut update = domain.map(|row| PeriodUpdate::new(cx.world, view, &row.value, &meter));
+        let had = domain.map(|row| periods::of_meter(&meter, &row.value, cx.now));
         for entry in entries {
             // A node's clock may be ahead.
             let (hour, consumed) =
@@ -101,7 +101,15 @@ pub fn add(cx: &Context<'_>, view: &View, entries: &[UsageEntry]) -> Result<Txn,
         }
         if let Some((update, domain)) = update.zip(domain) {
             txn = update.finish(txn, &mut meter);
-            totals.push((domain, periods::of_meter(&meter, &domain.value, cx.now)));
+            let total = periods::of_meter(&meter, &domain.value, cx.now);
+            txn = super::charges::add_traffic(
+                cx,
+                view,
+                txn,
+                domain,
+                [had.unwrap_or_default(), total],
+            );
+            totals.push((domain, total));
         }
         txn = replace(txn, row.as_ref(), &meter);
     }
@@ -531,9 +539,7 @@ pub(super) fn advance_month(meter: &mut MeterRecord, hour: i64) {
 
 /// Months since the year 0.
 pub(super) fn month_of(hour: i64) -> i32 {
-    let date = Offset::UTC
-        .to_datetime(jiff::Timestamp::from_millisecond(hour * HOUR_MS).unwrap_or_default());
-    i32::from(date.year()) * 12 + i32::from(date.month()) - 1
+    drover_types::Month::at(hour * HOUR_MS).0
 }
 
 fn of_month(meter: &MeterRecord, now: Now) -> Consumed {

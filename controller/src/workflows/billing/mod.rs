@@ -10,11 +10,13 @@
 //! - [`pending_backups`], [`transfer`], `holdings`: the usage of backups, of previous owners, and
 //!   outside domains
 //! - [`periods`], [`traffic`]: count traffic between resets, and enforce its thresholds
+//! - `charges`: prices, statements and spending limits
 //! - [`hourly`], [`isolation`]: the abuse desk
 
 pub mod address;
 pub mod admission;
 pub mod change_plan;
+pub(crate) mod charges;
 pub mod contract;
 pub mod external_id;
 mod holdings;

@@ -27,6 +27,10 @@ pub struct Choices {
     pub network: String,
     /// Resources in addition to the plan's.
     pub add_ons: AddOns,
+    /// The first interface gets no IPv4 address.
+    pub without_ipv4: bool,
+    /// The first interface gets no IPv6 address.
+    pub without_ipv6: bool,
 }
 
 /// A plan with the choices and their defaults applied.
@@ -86,7 +90,8 @@ impl<'a> Order<'a> {
         spec
     }
 
-    /// Creates the domain. `new` has the validated specification from [`Self::spec`].
+    /// Creates the domain. `new` has the validated specification from [`Self::spec`], and may have
+    /// interfaces that name only a private network.
     ///
     /// # Errors
     /// No addresses or no capacity are left, or the domain cannot be created.
@@ -95,12 +100,15 @@ impl<'a> Order<'a> {
         cx: &Context<'_>,
         mut new: NewDomain,
     ) -> Result<AcceptedOperation, Refusal> {
-        let Choices { location, network, add_ons } = &self.choices;
+        let Choices { location, network, add_ons, .. } = &self.choices;
         let nodes = nodes_in(cx.world, location.strip_prefix("locations/"));
         let supply = Supply::find(cx, network, self.plan.ipv6_prefix_length(), nodes)?;
         let mut addressing = Addressing::new(cx);
-        new.spec.interfaces =
-            vec![supply.interface(cx, &mut addressing, add_ons.ipv4_addresses)?];
+        let first = supply.interface(cx, &mut addressing, &self.choices)?;
+        for nic in &mut new.spec.interfaces {
+            addressing.interface("private_networks", nic)?;
+        }
+        new.spec.interfaces.insert(0, first);
         new.addresses = addressing.finish();
         create_with_contract(cx, new, self.plan, *add_ons, 0)
     }

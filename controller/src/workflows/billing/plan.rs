@@ -31,7 +31,7 @@ pub fn get(world: &World, id: &PlanId, version: u32) -> Result<Plan, Refusal> {
 }
 
 /// Whether the plan can be ordered in `locations/{id}`.
-pub(super) fn is_sold_in(plan: &Plan, location: &str) -> bool {
+pub(crate) fn is_sold_in(plan: &Plan, location: &str) -> bool {
     plan.locations.is_empty() || plan.locations.iter().any(|own| own == location)
 }
 
@@ -117,6 +117,8 @@ fn add_version(
         ipv6_prefix_length: kept(given, last, |plan| plan.ipv6_prefix_length),
         allows_system_change: kept(given, last, |plan| plan.allows_system_change),
         traffic_resets_on_order_day: kept(given, last, |plan| plan.traffic_resets_on_order_day),
+        orderable: kept(given, last, |plan| plan.orderable),
+        price: kept(given, last, |plan| plan.price.clone()),
         external_id: record.external_id.clone(),
         create_time: Some(timestamp(cx.now.wall_ms)),
         etag: etag(version.into()),

@@ -48,7 +48,8 @@ pub fn create(
         create_time: Some(timestamp(cx.now.wall_ms)),
         ..given.clone()
     };
-    let record = SshKeyRecord { id: format!("{tenant}/{id}"), ssh_key: Some(key.clone()) };
+    let record =
+        SshKeyRecord { id: format!("{tenant}/{id}"), ssh_key: Some(key.clone()), metadata: None };
     // Rewriting the tenant's row conflicts with a concurrent creation or with its deletion.
     let txn = Txn::new().term_is(cx.term).put(&record).unchanged(owner).put(&owner.value);
     Ok((txn, key))

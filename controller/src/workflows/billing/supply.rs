@@ -87,16 +87,25 @@ impl<'a> Supply<'a> {
         &self,
         cx: &Context<'_>,
         addressing: &mut Addressing<'_>,
-        more_ipv4: u32,
+        choices: &super::order::Choices,
     ) -> Result<NetworkInterface, Refusal> {
         let network = self.network.name.clone();
         let mut nic = NetworkInterface { network, ..NetworkInterface::default() };
-        addressing.interface_from("domain.spec.interfaces[0]", &mut nic, |pool| self.uses(pool))?;
-        for _ in 0..more_ipv4 {
+        addressing.interface_from("domain.spec.interfaces[0]", &mut nic, |pool| {
+            self.uses(pool)
+                && !if pool.is_ipv4() { choices.without_ipv4 } else { choices.without_ipv6 }
+        })?;
+        for _ in 0..choices.add_ons.ipv4_addresses {
             self.add_ipv4(cx, addressing, &mut nic)?;
         }
-        if !self.prefix_networks.is_empty() {
+        if !self.prefix_networks.is_empty() && !choices.without_ipv6 {
             self.add_prefix(cx, addressing, &mut nic)?;
+        }
+        // Anti-spoofing does not restrict an interface without addresses.
+        if nic.addresses.is_empty() {
+            let field = if choices.without_ipv4 { "without_ipv4" } else { "without_ipv6" };
+            let expected = "the default, because the server would have no public address";
+            return Err(drover_types::Rejection::new(true, expected).at(field).into());
         }
         Ok(nic)
     }

@@ -5,8 +5,8 @@ use drover_types::{Reason, TenantId};
 
 use super::{address, external_id, ssh_key};
 use crate::model::{
-    Amounts, Collection, ConsoleRecord, DomainRecord, TenantRecord, TokenRecord, VolumeRecord,
-    World, tenant_of,
+    Amounts, Collection, ConsoleRecord, DomainRecord, PlacementGroupRecord, ResourceKind,
+    SharedFirewallRecord, TenantRecord, TokenRecord, VolumeRecord, World, rows_of, tenant_of,
 };
 use crate::store::{Txn, View};
 use crate::workflows::base::checks::{check_etag, etag, known_tenant};
@@ -68,11 +68,11 @@ pub fn update(
     Ok((txn, present(cx.world, &record)))
 }
 
-/// Deletes a tenant with its private networks, SSH keys and sign-on links, and revokes its tokens,
-/// because the id may be reused.
+/// Deletes a tenant with its private networks, firewalls, placement groups, SSH keys and sign-on
+/// links, and revokes its tokens, because the id may be reused.
 ///
 /// # Errors
-/// The tenant does not exist or still has domains or floating addresses, or the etag is stale.
+/// The tenant does not exist or still has domains, volumes or floating addresses, or the etag is stale.
 pub fn delete(cx: &Context<'_>, view: &View, id: &TenantId, etag: &str) -> Result<Txn, Refusal> {
     let row = known_tenant(cx.world, id)?;
     check_etag(&id.name(), etag, row.value.edition)?;
@@ -88,7 +88,17 @@ pub fn delete(cx: &Context<'_>, view: &View, id: &TenantId, etag: &str) -> Resul
             format!("{} still has floating addresses ({count}): delete them first", id.name());
         return Err(Refusal::precondition(id.name(), Reason::TenantInUse, message));
     }
-    let txn = Txn::new().term_is(cx.term).unchanged(row).delete::<TenantRecord>(id.as_str());
+    if let count @ 1.. = cx.world.all_own(view, id.as_str(), ResourceKind::Volume).len() {
+        let message = format!("{} still has volumes ({count}): delete them first", id.name());
+        return Err(Refusal::precondition(id.name(), Reason::TenantInUse, message));
+    }
+    let mut txn = Txn::new().term_is(cx.term).unchanged(row).delete::<TenantRecord>(id.as_str());
+    for firewall in rows_of(&cx.world.accounts.firewalls, id.as_str()) {
+        txn = txn.delete::<SharedFirewallRecord>(&firewall.value.id);
+    }
+    for group in rows_of(&cx.world.accounts.groups, id.as_str()) {
+        txn = txn.delete::<PlacementGroupRecord>(&group.value.id);
+    }
     let mut txn = ssh_key::delete_all(view, private::delete_all(cx.world, txn, &id.name()), id);
     for link in view.all::<ConsoleRecord>().filter(|row| row.value.tenant == id.as_str()) {
         txn = txn.delete::<ConsoleRecord>(link.value.id);
@@ -140,10 +150,14 @@ pub(super) fn use_quota(
     let Some(row) = cx.world.sales.tenants.get(id) else { return Ok(txn) };
     let had = before.filter(|before| tenant_of(before) == id).map(Amounts::of).unwrap_or_default();
     let has = Amounts::of(domain);
+    // The tenant's own volumes are counted before they are attached.
+    let disks = cx.world.disks_of(domain).map(|(_, row)| &row.value);
+    let attached = disks.filter(|volume| volume.owner.is_some() && volume.domain.is_empty());
+    let counted = Amounts::disk(attached.map(|volume| volume.size_bytes).sum());
     quota::check(
         cx.world,
         id,
-        Amounts(std::array::from_fn(|at| has.0[at].saturating_sub(had.0[at]))),
+        Amounts(std::array::from_fn(|at| has.0[at].saturating_sub(had.0[at] + counted.0[at]))),
     )?;
     Ok(if has == had { txn } else { txn.unchanged(row).put(&row.value) })
 }

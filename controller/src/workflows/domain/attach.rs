@@ -5,7 +5,7 @@
 use drover_proto::v1::{Disk, DiskLimits, EventSeverity, OperationKind, VolumeState};
 use drover_types::{DISKS_MAX, DomainId, RESCUE_DISKS_MAX, Reason, VolumeId, XenDisk};
 
-use super::{cd_drives, hotplug, uefi};
+use super::{cd_drives, hotplug, uefi, volume_move};
 use crate::model::{DomainRecord, VolumeRecord, is_rescued};
 
 use crate::store::{Txn, Versioned};
@@ -50,6 +50,7 @@ pub fn attach_volume(
         return refuse(Reason::VolumeNotReady, message);
     }
     let (owner, runs) = hotplug::owner(cx, domain)?;
+    check_owner(cx, &row.value, &owner.value)?;
     let (here, there) = (&row.value.node, &owner.value.node);
     if here != there && !cx.world.is_shared(&row.value.pool, here, there) {
         if cx.is_lost(here) {
@@ -58,6 +59,10 @@ pub fn attach_volume(
                 id.name()
             );
             return refuse(Reason::OtherNode, message);
+        }
+        if row.value.owner.is_some() && !how.read_only && how.limits.is_none() {
+            check_disk_count(&owner.value)?;
+            return volume_move::begin(cx, row, owner);
         }
         let message = format!(
             "{} is on nodes/{here}, but {} is on nodes/{there}: migrate the {}domain to \
@@ -80,6 +85,27 @@ pub fn attach_volume(
         txn = content::forget_blank(cx, txn, &owner.value);
     }
     Ok(txn)
+}
+
+/// A tenant's volume stays with its tenant, and in its location.
+fn check_owner(
+    cx: &Context<'_>,
+    volume: &VolumeRecord,
+    domain: &DomainRecord,
+) -> Result<(), Refusal> {
+    let location = |node: &str| cx.world.sales.location_of(&cx.node(node)?.value);
+    let expected = match &volume.owner {
+        Some(owner) if owner.tenant != crate::model::tenant_of(domain) => {
+            "a domain of the volume's tenant"
+        }
+        Some(_) if location(&volume.node) != location(&domain.node) => {
+            "a domain in the volume's location"
+        }
+        _ => return Ok(()),
+    };
+    Err(drover_types::Rejection::new(format!("domains/{}", domain.id), expected)
+        .at("domain")
+        .into())
 }
 
 /// Refuses a domain that can have no further disk.
@@ -111,6 +137,8 @@ pub(crate) fn add_disk(
     let named: Vec<_> =
         disks.iter().filter_map(|disk| XenDisk::parse(&disk.xen_device).ok()).collect();
     let xen_device = XenDisk::first_free(&named).filter(|_| !named.is_empty());
+    // Otherwise a tenant's volume would escape the plan's I/O limits.
+    let of_plan = disks.first().filter(|_| volume.owner.is_some()).and_then(|first| first.limits);
     disks.push(Disk {
         xen_device: xen_device.map(|name| name.to_string()).unwrap_or_default(),
         volume: format!("volumes/{}", volume.id),
@@ -121,7 +149,7 @@ pub(crate) fn add_disk(
             image => format!("images/{image}"),
         },
         read_only: how.read_only,
-        limits: how.limits,
+        limits: how.limits.or(of_plan),
         cdrom: how.cdrom,
         cd_drive: how.cd_drive,
         ..Disk::default()

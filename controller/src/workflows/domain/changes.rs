@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use drover_proto::v1::{DomainState, EventSeverity, OperationError, OperationState};
 use drover_types::{OperationId, Reason};
 
+use crate::model::MigrationStage;
 use crate::model::{DomainRecord, EventRecord, OperationRecord, VolumeRecord, garbage, on_node};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::{Context, Step};
@@ -14,6 +15,7 @@ use crate::workflows::base::time::timestamp;
 use crate::workflows::network::history;
 use crate::workflows::storage::content::discard;
 use crate::workflows::storage::garbage::{discard_snapshot, gone_volume};
+use crate::workflows::storage::stranded;
 
 /// A domain's stored row and the pending changes of one reconcile pass.
 pub(crate) struct DomainUpdate<'a> {
@@ -144,6 +146,23 @@ impl<'a> DomainUpdate<'a> {
                 || self.cx.world.is_shared(&volume.pool, node, owner))
     }
 
+    /// A tenant's volume after its domain is deleted: detached, on the node with its newest data.
+    fn left_behind(&self, volume: &VolumeRecord) -> VolumeRecord {
+        let (domain, migration) = (&self.row.value, self.row.value.migration.as_deref());
+        let handed_over = migration
+            .filter(|m| matches!(m.stage(), MigrationStage::HandedOver | MigrationStage::Granted));
+        let node = handed_over.map_or(&domain.node, |m| &m.to);
+        let node = stranded::holder(&self.cx, domain, volume).unwrap_or(node);
+        let there = on_node(migration, volume, node).into_owned();
+        VolumeRecord {
+            domain: String::new(),
+            node: node.to_owned(),
+            slot: 0,
+            detaching: false,
+            ..there
+        }
+    }
+
     /// The transaction; None when nothing changed.
     pub(crate) fn finish(self) -> Option<Step> {
         let subject = self.name();
@@ -168,6 +187,10 @@ impl<'a> DomainUpdate<'a> {
             changed = true;
         }
         for volume in self.cx.world.volumes_of(&self.row.value) {
+            if self.removed && volume.value.owner.is_some() {
+                txn = txn.unchanged(volume).put(&self.left_behind(&volume.value));
+                continue;
+            }
             let (pool, world) = (&volume.value.pool, self.cx.world);
             for node in self.discards.iter().filter(|node| self.cx.node(node).is_some()) {
                 let migration = self.row.value.migration.as_deref();

@@ -10,7 +10,7 @@
 //! | `Identity` | kept | kept | kept | restored | new |
 //! | `State` | kept | kept | kept | new | new |
 //!
-//! A field that is missing from the list below does not compile.
+//! Backups do not hold the tenant's `metadata`. A field that is missing from the list below does not compile.
 
 use drover_proto::v1::{Boot, Contract, Disk, DomainSpec, Firewall, NetworkInterface};
 
@@ -76,7 +76,7 @@ classify! {
         Nested: spec contract;
         Content: instance_id firmware firmware_reason has_booted_directly clock_offset_seconds;
         Seed: password_hashes;
-        Owner: floating_addresses boot_from_cd;
+        Owner: floating_addresses boot_from_cd metadata;
         Contract: next_vcpus next_memory_bytes;
         Identity: id external_id;
         State: uid create_time transfer_clock_ms state state_reason desired_power grace_ms last_exit;
@@ -93,6 +93,7 @@ classify! {
         // The disks and interfaces themselves are listed below, and are paired by their callers.
         Contract: vcpus memory_bytes cpu_cap_percent disks interfaces platform clock_zone labels;
         Contract: on_reboot on_crash backup failover provider_rules tpm disabled_hyper_v_hints;
+        Contract: root_login;
         Identity: tpm_id;
         Placement: placement location drain_policy;
     }
@@ -105,7 +106,7 @@ classify! {
         Contract: source_check bits_per_second packets_per_second;
     }
     Contract {
-        Owner: reverse_dns;
+        Owner: reverse_dns ordered_by_tenant;
         // The disks hold whatever a domain was isolated for, so a copy is isolated too.
         Contract: plan plan_version add_ons traffic_reset_day isolation;
         State: suspension other_suspensions terminate_time delete_time;

@@ -195,7 +195,7 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
 }
 
 /// `None` until the volume is filled, and the domain either runs or is stopped.
-fn await_copy(
+pub(super) fn await_copy(
     update: &mut DomainUpdate<'_>,
     row: &Versioned<VolumeRecord>,
 ) -> Option<Result<(), OperationError>> {
@@ -217,7 +217,7 @@ fn await_copy(
         }
         _ if is_filled && is_steady => return Some(Ok(())),
         _ if update.is_overdue(0) => {
-            error(Reason::DeadlineExceeded, format!("nodes/{node} did not copy the ISO in time"))
+            error(Reason::DeadlineExceeded, format!("nodes/{node} did not finish the copy in time"))
         }
         _ => return None,
     };
@@ -236,7 +236,7 @@ fn plug(update: &mut DomainUpdate<'_>, row: &Versioned<VolumeRecord>, cd_drive: 
     await_plug(update, &volume.id);
 }
 
-fn await_plug(update: &mut DomainUpdate<'_>, volume: &str) {
+pub(super) fn await_plug(update: &mut DomainUpdate<'_>, volume: &str) {
     if let Some(operation) = &mut update.operation {
         volume.clone_into(&mut operation.volume);
         set_deadline(&update.cx, operation, PLUG_WAIT_MS);

@@ -37,3 +37,4 @@ pub(super) mod test_guest;
 pub(crate) mod transfer;
 mod uefi;
 pub mod update;
+pub(super) mod volume_move;

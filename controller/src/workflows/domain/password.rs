@@ -60,7 +60,7 @@ pub fn reset(
 }
 
 /// Adds a hash to the domain's seed. The caller writes the row.
-pub(super) fn add_to_seed(
+pub(crate) fn add_to_seed(
     cx: &Context<'_>,
     domain: &mut DomainRecord,
     user: &str,

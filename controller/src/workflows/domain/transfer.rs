@@ -43,6 +43,15 @@ pub(super) fn prepare(
     }
     for (disk, row) in cx.world.disks_of(before) {
         let Some(disk) = disk else { continue };
+        if row.value.owner.is_some() {
+            let message =
+                format!("{} belongs to the previous tenant: detach it first", disk.volume);
+            return Err(Refusal::precondition(
+                id.name(),
+                drover_types::Reason::VolumeInUse,
+                message,
+            ));
+        }
         let is_private = has_private_origin(cx, row, buyer);
         let is_own_cd = disk.cdrom && VolumeId::trusted(&row.value.id).is_cd_of(&id);
         if row.value.temporary || is_own_cd && is_private {
@@ -61,6 +70,8 @@ pub(super) fn prepare(
         snapshot.system.iter_mut().for_each(|saved| reset_owner(saved));
         txn = txn.unchanged(row).put(&snapshot);
     }
+    cx.world.merge_firewalls(before, &mut domain.spec.get_or_insert_default().firewall);
+    leave_placement_group(cx.world, domain);
     reset_owner(domain);
     revoke_exceptions(domain.spec.get_or_insert_default(), cx.world.sales.plan_of(before));
     domain.transfer_clock_ms = cx.clock_ms().max(before.transfer_clock_ms + 1);
@@ -88,6 +99,14 @@ pub(crate) fn order_operations(cx: &Context<'_>, view: &View, mut txn: Txn) -> T
         });
     }
     txn
+}
+
+/// Takes the domain out of its tenant's placement group.
+pub(crate) fn leave_placement_group(world: &crate::model::World, domain: &mut DomainRecord) {
+    let Some(group) = world.group_of(domain) else { return };
+    let placement = &mut domain.spec.get_or_insert_default().placement;
+    placement.get_or_insert_default().groups.retain(|rule| rule.group != group.value.id);
+    placement.take_if(|rules| *rules == Default::default());
 }
 
 /// Whether the volume was installed from an image that the buyer cannot see.

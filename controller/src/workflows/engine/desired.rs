@@ -201,6 +201,10 @@ fn basis(world: &World, row: &Versioned<DomainRecord>) -> Option<Basis> {
         basis.newest = basis.newest.max(volume.mod_revision);
         basis.rows += 1;
     }
+    for firewall in world.firewalls_of(&row.value) {
+        basis.newest = basis.newest.max(firewall.mod_revision);
+        basis.rows += 1;
+    }
     Some(basis)
 }
 
@@ -279,6 +283,15 @@ fn assignment_and_volumes(world: &World, node: &NodeId, domain: &DomainRecord) -
     }
     let Some(mut assignment) = assignment(domain, node.as_str()) else { return Part::default() };
     assignment.interfaces = world.assigned_interfaces(domain);
+    if let Some(spec) = assignment.spec.as_mut().filter(|_| !world.firewalls_of(domain).is_empty())
+    {
+        let own = spec.firewall.clone().unwrap_or_default();
+        assignment.recovery.get_or_insert_default().own_firewall = Some(own);
+        world.merge_firewalls(domain, &mut spec.firewall);
+    }
+    for (_, row) in world.disks_of(domain).filter(|(_, row)| row.value.owner.is_some()) {
+        assignment.recovery.get_or_insert_default().tenant_volumes.push(row.value.uid.clone());
+    }
     for removed in domain.removed_interfaces.iter().rev() {
         if !assignment.interfaces.is_empty() {
             let index = assignment.interfaces.len().min(removed.index as usize);
@@ -377,6 +390,22 @@ fn assigned(disk: Option<&Disk>, volume: &VolumeRecord) -> AssignedDisk {
 
 fn owned(world: &World, node: &NodeId, volume: &VolumeRecord) -> WantedVolume {
     let mut create = volume.state() == VolumeState::Creating;
+    if !volume.copy_of.is_empty() {
+        let here = wanted(world, node, volume);
+        let Some(source) = world.volumes.get(&volume.copy_of).map(|row| &row.value) else {
+            return here;
+        };
+        let holder = world.nodes.get(&NodeId::trusted(&source.node));
+        let copy_from = holder.map(|row| row.value.address.clone()).unwrap_or_default();
+        let (pool, volume_uid) = (source.pool.clone(), source.uid.clone());
+        let copy_source = Some(VolumeSource { pool, volume_uid, snapshot_uid: String::new() });
+        return WantedVolume {
+            create: create && !copy_from.is_empty(),
+            copy_from,
+            copy_source,
+            ..here
+        };
+    }
     let mut backup = None;
     if create && !volume.backup.is_empty() {
         backup =

@@ -218,7 +218,10 @@ fn step_operation(update: &mut DomainUpdate<'_>, removed: bool) {
         OperationKind::ReinstallDomain => reinstall::step(update),
         OperationKind::ResizeDomain => resize::step(update),
         OperationKind::SaveDomain => save::step(update),
-        OperationKind::AttachVolume if !operation.staged.is_empty() => media::step(update),
+        OperationKind::AttachVolume if !operation.staged.is_empty() => match operation.cd_drive {
+            0 => domain::volume_move::step(update),
+            _ => media::step(update),
+        },
         OperationKind::AttachVolume | OperationKind::DetachVolume => hotplug::step(update, kind),
         // `migration::step` ends this operation.
         OperationKind::MigrateDomain => {}
@@ -227,6 +230,7 @@ fn step_operation(update: &mut DomainUpdate<'_>, removed: bool) {
         | OperationKind::BalanceCluster
         | OperationKind::EndMaintenance
         | OperationKind::VerifyBackup
+        | OperationKind::UpdateResource
         | OperationKind::CreateVolume => {}
         // Without a restart, this ends in the transaction that accepts it.
         OperationKind::EndRescue => {}

@@ -303,7 +303,18 @@ pub fn delete_node(cx: &Context<'_>, id: &NodeId, etag: &str) -> Result<Txn, Ref
         );
         return Err(refuse(Reason::NodeNotEmpty, message));
     }
-    let volumes = cx.world.left_on(id).map(|row| format!("volumes/{}", row.value.id));
+    // A tenant's volume in a shared pool needs no particular node.
+    let heir = |volume: &VolumeRecord| {
+        let mut sharers = cx.world.sharers(cx.world.shared_uid(id.as_str(), &volume.pool));
+        sharers
+            .find(|node| *node != id && !cx.is_dead(node.as_str()))
+            .filter(|_| volume.owner.is_some())
+    };
+    let volumes = cx
+        .world
+        .left_on(id)
+        .filter(|row| heir(&row.value).is_none())
+        .map(|row| format!("volumes/{}", row.value.id));
     let snapshots = cx.world.snapshots_on(id).map(|row| format!("snapshots/{}", row.value.id));
     let left = listed(volumes.chain(snapshots), NAMED_MAX, ", ");
     let is_dead = row.value.state() == NodeState::Dead;
@@ -332,7 +343,12 @@ pub fn delete_node(cx: &Context<'_>, id: &NodeId, etag: &str) -> Result<Txn, Ref
     let event = cx.event(EventSeverity::Info, id.name(), Reason::NodeDeleted, left);
     let mut txn = Txn::new().term_is(cx.term).unchanged(row).delete::<NodeRecord>(id.as_str());
     for volume in cx.world.left_on(id) {
-        txn = txn.unchanged(volume).delete::<VolumeRecord>(volume.value.id.clone());
+        txn = match heir(&volume.value) {
+            Some(node) => txn
+                .unchanged(volume)
+                .put(&VolumeRecord { node: node.to_string(), ..volume.value.clone() }),
+            None => txn.unchanged(volume).delete::<VolumeRecord>(volume.value.id.clone()),
+        };
     }
     for snapshot in cx.world.snapshots_on(id) {
         txn = txn.unchanged(snapshot).delete::<SnapshotRecord>(snapshot.value.id.clone());

@@ -57,6 +57,7 @@ impl ImageAccess {
         if let Some(wanted) = self.visibility.filter(|wanted| *wanted != visibility(image)) {
             image.set_visibility(wanted);
         }
+        let previous_owner = image.owner.clone();
         match &self.owner {
             Some(Some(owner)) => {
                 known_tenant(cx.world, owner)?;
@@ -65,6 +66,10 @@ impl ImageAccess {
             }
             Some(None) => image.owner.clear(),
             None => {}
+        }
+        // Other tenants must not read the owner's labels.
+        if image.owner != previous_owner || visibility(image) == ImageVisibility::Public {
+            image.metadata = None;
         }
         image.details.take_if(|details| *details == ImageDetails::default());
         // An import must be refused before its upload.
@@ -128,7 +133,11 @@ pub fn update(
 pub(crate) fn disown(cx: &Context<'_>, txn: Txn, tenant: &TenantId) -> Txn {
     let owned = cx.world.images.values().filter(|row| row.value.owner == tenant.as_str());
     owned.fold(txn, |txn, row| {
-        txn.unchanged(row).put(&ImageRecord { owner: String::new(), ..row.value.clone() })
+        txn.unchanged(row).put(&ImageRecord {
+            owner: String::new(),
+            metadata: None,
+            ..row.value.clone()
+        })
     })
 }
 

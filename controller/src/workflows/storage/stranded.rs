@@ -55,9 +55,10 @@ pub(super) fn keep(
         last_tenant: tenant_of(domain).to_owned(),
         domain: String::new(),
         slot: 0,
-        // The original serial number and external id stay with the new content.
+        // The original serial number, external id and owner stay with the new content.
         serial: crate::model::serial(&unique),
         external_id: String::new(),
+        owner: None,
         ..volume.clone()
     };
     let message = format!("holds the previous data of volumes/{} on nodes/{node}", volume.id);

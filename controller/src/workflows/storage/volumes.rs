@@ -44,6 +44,15 @@ pub struct NewVolume {
 /// The name is taken; the image, node or domain does not exist; the image is too large; no node has
 /// capacity; or the domain is migrating or on a different or lost node.
 pub fn create_volume(cx: &Context<'_>, new: &NewVolume) -> Result<AcceptedOperation, Refusal> {
+    create_volume_in(cx, new, None)
+}
+
+/// Like [`create_volume`], on a node of the location with this id.
+pub(crate) fn create_volume_in(
+    cx: &Context<'_>,
+    new: &NewVolume,
+    location: Option<&str>,
+) -> Result<AcceptedOperation, Refusal> {
     let NewVolume { id, pool, .. } = new;
     if cx.world.volumes.contains_key(id.as_str()) {
         return Err(Refusal::AlreadyExists { name: id.name() });
@@ -56,7 +65,10 @@ pub fn create_volume(cx: &Context<'_>, new: &NewVolume) -> Result<AcceptedOperat
     let field = |name: &str| format!("volume.{name}");
     let (image, size_bytes) = content::source(cx, field, &new.image, new.size_bytes)?;
     let disks = PoolNeeds::from([(pool.clone(), size_bytes)]);
-    let view = cx.cluster_view();
+    let mut view = cx.cluster_view();
+    if location.is_some() {
+        view.to_mut().nodes.retain(|_, node| node.location() == location);
+    }
     let only = most_free_space(&view, only, pool, &disks).or_else(|| only.cloned());
     let options = PlaceOptions { only, disks, ..PlaceOptions::default() };
     let needs = Resources::default();
@@ -196,7 +208,7 @@ pub(crate) fn check_unused(
     let mut makes = cx.world.operations.values().map(|row| &row.value);
     let makes_it = |op: &&OperationRecord| {
         op.kind() == OperationKind::CreateVolume && op.target == name
-            || op.staged.contains_key(id.as_str())
+            || op.staged.iter().any(|(new, old)| new == id.as_str() || old == id.as_str())
     };
     match makes.find(makes_it) {
         Some(stored) => Err(busy(cx, name, &stored.id)),

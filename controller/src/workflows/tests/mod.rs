@@ -8,6 +8,7 @@ mod backups;
 mod billing;
 mod booting;
 mod chaos;
+mod charges;
 mod clock;
 mod cold_migrations;
 mod deadlines;

@@ -37,7 +37,7 @@ const IPV6_BACK: &str = "ip6 daddr . udp dport . ip6 saddr . udp sport";
 pub struct DomainFirewall {
     /// The assigned interfaces.
     pub interfaces: Vec<NetworkInterface>,
-    /// The firewall, which applies to all interfaces.
+    /// The firewall, which applies to the interfaces that have none of their own.
     pub firewall: Firewall,
     /// Further settings of the interfaces, in the same order. May be shorter.
     pub assigned: Vec<AssignedInterface>,
@@ -64,10 +64,17 @@ impl DomainFirewall {
             && !self.is_limited()
     }
 
+    /// The owner's rules and default actions on an interface.
+    fn filter(&self, index: usize) -> &Firewall {
+        let own = self.assigned.get(index).and_then(|assigned| assigned.firewall.as_ref());
+        own.unwrap_or(&self.firewall)
+    }
+
     /// Whether a rule of the interface can drop UDP, so that its flows must be tracked.
     fn tracks_flows(&self, index: usize) -> bool {
-        let mut rules = self.firewall.rules.iter().chain(self.provider_rules(index));
-        [self.firewall.incoming(), self.firewall.outgoing()].contains(&FirewallAction::Drop)
+        let filter = self.filter(index);
+        let mut rules = filter.rules.iter().chain(self.provider_rules(index));
+        [filter.incoming(), filter.outgoing()].contains(&FirewallAction::Drop)
             || rules.any(|rule| {
                 rule.action() == FirewallAction::Drop
                     && !matches!(rule.protocol(), FirewallProtocol::Tcp | FirewallProtocol::Icmp)
@@ -83,7 +90,7 @@ impl DomainFirewall {
         let groups = [
             (has_provider_rules, ["provider-out", "provider-in"]),
             (self.tracks_flows(index), ["opens", "opened"]),
-            (has_provider_rules || has_rules(&self.firewall), ["from", "to"]),
+            (has_provider_rules || has_rules(self.filter(index)), ["from", "to"]),
         ];
         groups.into_iter().filter(|(is_used, _)| *is_used).flat_map(|(_, chains)| chains).collect()
     }
@@ -279,7 +286,7 @@ pub(super) fn add(uid: &str, guard: &DomainFirewall) -> String {
         text.push_str(&elements(guard, index).add(&tap));
         if !chains.is_empty() {
             let provider_rules = guard.provider_rules(index);
-            Interface { tap: &tap, chains, firewall: &guard.firewall, provider_rules }
+            Interface { tap: &tap, chains, firewall: guard.filter(index), provider_rules }
                 .add(&mut text);
         }
     }

@@ -444,10 +444,13 @@ impl Session {
     }
 }
 
-/// The nodes that may read this node's volumes, for snapshots and cold migrations.
+/// The nodes that may read this node's volumes, for snapshots, cold migrations and moved volumes.
 fn readers(world: &World, node: &NodeId) -> Vec<Reader> {
     let mut readers = relocate::readers(world, node);
     readers.extend(transfer::readers(world, node));
+    for (source, copy) in world.volume_copies().filter(|(source, _)| source.node == node.as_str()) {
+        readers.push(Reader { volume_uid: source.uid.clone(), node: copy.node.clone() });
+    }
     for domain in world.concerning(node) {
         let Some(migration) = domain.value.migration.as_deref() else { continue };
         if migration.stage() == MigrationStage::ColdCopying && migration.from == node.as_str() {

@@ -109,7 +109,7 @@ impl Facts {
         let pools = world.volumes_of(domain).filter_map(|row| seen?.pools.get(&row.value.pool));
         let operation = world.operations.get(&OperationId::trusted(&domain.operation));
         Self {
-            domain: domain.clone(),
+            domain: world.with_merged_firewalls(domain),
             is_node_lost: domain.state() == DomainState::Lost
                 || world.nodes.get(&node).is_some_and(|row| row.value.state() != NodeState::Ready),
             operation: operation.map(|row| row.value.kind()),

@@ -214,7 +214,7 @@ fn owner(field: &str, name: &str) -> Result<Option<TenantId>, Refusal> {
     (!name.is_empty()).then(|| validate::tenant_id(field, name)).transpose()
 }
 
-fn present(view: &View, row: &Versioned<ImageRecord>) -> Image {
+pub(super) fn present(view: &View, row: &Versioned<ImageRecord>) -> Image {
     let record = &row.value;
     let name = |collection: &str, id: &str| match id {
         "" => String::new(),

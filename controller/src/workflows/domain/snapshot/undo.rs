@@ -81,7 +81,11 @@ fn failure(update: &DomainUpdate<'_>, volume: &VolumeRecord) -> Option<Operation
 
 fn put_back(update: &mut DomainUpdate<'_>, (old, new): Replaced<'_>) {
     let (cx, mut domain) = (update.cx, update.domain.clone());
-    let mut volume = VolumeRecord { external_id: new.value.external_id.clone(), ..old.clone() };
+    let mut volume = VolumeRecord {
+        external_id: new.value.external_id.clone(),
+        owner: new.value.owner.clone(),
+        ..old.clone()
+    };
     // The old content was left on the same dead node as the new.
     if is_left_behind(&domain, &new.value) {
         (volume.state, volume.state_reason) = (new.value.state, new.value.state_reason.clone());

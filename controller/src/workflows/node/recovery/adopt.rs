@@ -59,6 +59,10 @@ pub(super) fn adopt(
                 !cx.world.supports(found.node.as_str(), AgentFeature::WholeContracts);
             take_assignment(&mut domain, &own, is_old_agent);
             txn = write_volumes(cx, all, &domain, assignment);
+            if let Some(stored) = &assignment.recovery {
+                metadata::separate_firewalls(cx.world, &mut domain, stored);
+                txn = txn.amend(|volume| metadata::restore_owner(cx.world, volume, stored));
+            }
         }
         None if found.runs() => {
             domain.set_desired_power(PowerState::Running);
@@ -94,7 +98,10 @@ fn forget(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Txn {
     for volume in
         cx.world.volumes_of(&row.value).filter(|volume| volume.value.domain == row.value.id)
     {
-        txn = txn.delete::<VolumeRecord>(volume.value.id.clone());
+        txn = match volume.value.owner {
+            Some(_) => txn.put(&detached(cx, &volume.value, &row.value.node)),
+            None => txn.delete::<VolumeRecord>(volume.value.id.clone()),
+        };
     }
     let message = "it was deleted after the backup, and another domain has its name".to_owned();
     txn.put(&cx.event(

@@ -4,9 +4,10 @@
 //! Agents store them because their copy is newer than the backup's.
 
 use drover_proto::agent::v1::RecoveryMetadata;
+use drover_proto::store::v1::VolumeOwner;
 use drover_proto::v1::PowerState;
 
-use crate::model::{DomainRecord, TENANT_LABEL, World, is_out_of_service, tenant_of};
+use crate::model::{DomainRecord, TENANT_LABEL, VolumeRecord, World, is_out_of_service, tenant_of};
 
 /// The metadata that the domain's node stores with its assignment.
 pub(crate) fn of(domain: &DomainRecord) -> RecoveryMetadata {
@@ -21,12 +22,15 @@ pub(crate) fn of(domain: &DomainRecord) -> RecoveryMetadata {
         next_memory_bytes: domain.next_memory_bytes,
         rescue_image: domain.rescue_image.clone(),
         import_source: domain.import_source.clone(),
-        rescue: None,
+        ..RecoveryMetadata::default()
     }
 }
 
 /// Replaces the backup's values with the node's, except those that an old agent does not store.
 pub(super) fn apply(domain: &mut DomainRecord, stored: &RecoveryMetadata, is_old_agent: bool) {
+    if tenant_of(domain) != stored.tenant {
+        domain.metadata = None;
+    }
     let spec = domain.spec.get_or_insert_default();
     match stored.tenant.as_str() {
         "" => spec.labels.remove(TENANT_LABEL),
@@ -60,6 +64,39 @@ pub(super) fn apply(domain: &mut DomainRecord, stored: &RecoveryMetadata, is_old
     domain.import_source.clone_from(&stored.import_source);
     // The node may have missed a cancellation of the termination.
     hold_deletion(domain);
+}
+
+/// Takes the shared firewalls out of the node's rules again. If they have changed since the backup,
+/// all rules in force stay as the domain's own, so that it is not left open.
+pub(super) fn separate_firewalls(
+    world: &World,
+    domain: &mut DomainRecord,
+    stored: &RecoveryMetadata,
+) {
+    let mut merged = stored.own_firewall.clone();
+    world.merge_firewalls(domain, &mut merged);
+    let current = domain.spec.as_mut().and_then(|spec| spec.firewall.as_mut());
+    if let (Some(current), Some(merged), Some(own)) = (current, merged, &stored.own_firewall)
+        && (merged.incoming, &merged.rules) == (current.incoming, &current.rules)
+    {
+        (current.incoming, current.outgoing) = (own.incoming, own.outgoing);
+        current.rules.clone_from(&own.rules);
+    }
+}
+
+/// Marks a volume that its tenant has created or moved after the backup, so that it outlives its domain.
+pub(super) fn restore_owner(world: &World, volume: &mut VolumeRecord, stored: &RecoveryMetadata) {
+    if volume.owner.is_none() && stored.tenant_volumes.contains(&volume.uid) {
+        volume.owner =
+            Some(Box::new(VolumeOwner { tenant: stored.tenant.clone(), metadata: None }));
+        volume.last_tenant.clone_from(&stored.tenant);
+        let known = world.volumes.get(&volume.id).map(|row| &row.value);
+        if let Some(known) =
+            known.filter(|known| known.serial == volume.serial && known.owner.is_some())
+        {
+            (volume.owner, volume.create_time) = (known.owner.clone(), known.create_time);
+        }
+    }
 }
 
 /// For a node whose agent is too old to store metadata: a domain that it was assigned to run is in

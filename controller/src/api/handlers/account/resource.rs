@@ -1,0 +1,146 @@
+//! Builds the `Resource` messages of ListResources.
+
+use drover_proto::v1::resource::Detail;
+use drover_proto::v1::{Resource, ResourceMetadata};
+use drover_types::{ManagedBridge, NodeId};
+
+use crate::api::access::redact;
+use crate::api::handlers::{images, volumes};
+use crate::api::pipeline::present;
+use crate::model::{DomainRecord, ResourceKind, ResourceRow, shared_firewall};
+use crate::session::ClusterSnapshot;
+use crate::workflows::account::firewall;
+use crate::workflows::network::{self, floating};
+use crate::workflows::storage::{image, install};
+
+/// One tenant in the unfiltered rows.
+pub(super) struct Account<'a> {
+    pub cluster: &'a ClusterSnapshot,
+    pub tenant: &'a str,
+}
+
+impl<'a> Account<'a> {
+    pub(super) fn present(&self, row: &ResourceRow<'a>) -> Resource {
+        let (display_name, references) = (row.display_name().to_owned(), self.references(row));
+        Resource {
+            name: row.name(),
+            number: row.number(),
+            metadata: Some(ResourceMetadata { display_name, ..row.metadata().clone() }),
+            create_time: row.create_time(),
+            location: self
+                .location(row, references.first())
+                .map(|id| ["locations/", id].concat())
+                .unwrap_or_default(),
+            references: references.iter().map(ResourceRow::reference).collect(),
+            detail: self.detail(row),
+        }
+    }
+
+    fn detail(&self, row: &ResourceRow<'a>) -> Option<Detail> {
+        let ClusterSnapshot { world, view, observed } = self.cluster;
+        Some(match row {
+            ResourceRow::Domain(row) => {
+                let mut domain = present::domain_with_usage(row, world, None);
+                let seeds = domain.spec.iter_mut().flat_map(|spec| &mut spec.cloud_init);
+                seeds.for_each(|seed| seed.user_data.clear());
+                Detail::Domain(Box::new(domain))
+            }
+            ResourceRow::Volume(row) => Detail::Volume(volumes::present(row, world, observed)),
+            ResourceRow::Network(row) => {
+                Detail::Network(redact::network(network::present(world, row)))
+            }
+            ResourceRow::FloatingAddress(row) => {
+                Detail::FloatingAddress(redact::floating_address(floating::present(row)))
+            }
+            ResourceRow::Image(row) => Detail::Image(images::present(view, row)),
+            ResourceRow::SshKey(row) => Detail::SshKey(row.value.ssh_key.clone()?),
+            ResourceRow::SharedFirewall(row) => {
+                let mut shared = shared_firewall(&row.value).clone();
+                shared.domains.retain(|domain| firewall::is_current(world, &row.value.id, domain));
+                Detail::SharedFirewall(shared)
+            }
+            ResourceRow::PlacementGroup(_) => return None,
+            ResourceRow::Plan(row) => {
+                Detail::Plan(redact::plan(row.value.versions.last()?.clone()))
+            }
+            ResourceRow::Location(row) => {
+                Detail::Site(redact::location(row.value.location.clone()?))
+            }
+        })
+    }
+
+    /// `holder` is the domain of a volume or a floating address.
+    fn location(&self, row: &ResourceRow<'a>, holder: Option<&ResourceRow<'a>>) -> Option<&'a str> {
+        let world = &self.cluster.world;
+        let of_holder = || self.location(holder?, None);
+        match row {
+            ResourceRow::Domain(row) => world.location_of(&row.value),
+            ResourceRow::Volume(row) => of_holder().or_else(|| {
+                world.sales.location_of(&world.nodes.get(&NodeId::trusted(&row.value.node))?.value)
+            }),
+            ResourceRow::FloatingAddress(row) => {
+                row.value.location.strip_prefix("locations/").or_else(of_holder)
+            }
+            _ => None,
+        }
+    }
+
+    fn references(&self, row: &ResourceRow<'a>) -> Vec<ResourceRow<'a>> {
+        let world = &self.cluster.world;
+        let domains = |is_related: &dyn Fn(&DomainRecord) -> bool| {
+            let rows = world.domains_of(self.tenant).filter(|domain| is_related(&domain.value));
+            rows.map(ResourceRow::Domain).collect()
+        };
+        match row {
+            ResourceRow::Domain(row) => self.parts_of(&row.value),
+            ResourceRow::Volume(row) => {
+                Vec::from_iter(world.resource(ResourceKind::Domain, &row.value.domain))
+            }
+            ResourceRow::FloatingAddress(row) => row
+                .value
+                .floating_address
+                .iter()
+                .filter_map(|floating| world.named(&floating.domain))
+                .collect(),
+            ResourceRow::Network(_) => {
+                let name = row.name();
+                domains(&|domain| {
+                    domain
+                        .spec
+                        .iter()
+                        .flat_map(|spec| &spec.interfaces)
+                        .any(|nic| nic.network == name)
+                })
+            }
+            ResourceRow::SharedFirewall(row) => {
+                domains(&|domain| world.applies(&row.value, domain))
+            }
+            ResourceRow::PlacementGroup(row) => {
+                world.members_of(&row.value.id).map(ResourceRow::Domain).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    fn parts_of(&self, domain: &'a DomainRecord) -> Vec<ResourceRow<'a>> {
+        let world = &self.cluster.world;
+        let mut all = Vec::from_iter(
+            domain.contract.as_ref().and_then(|contract| world.named(&contract.plan)),
+        );
+        for (_, volume) in world.disks_of(domain).filter(|(disk, _)| disk.is_some()) {
+            let origin =
+                install::origin_of(world, volume).filter(|it| image::is_offered(it, self.tenant));
+            all.extend(match volume.value.owner {
+                Some(_) => Some(ResourceRow::Volume(volume)),
+                None => origin.and_then(|origin| world.resource(ResourceKind::Image, &origin.id)),
+            });
+        }
+        let nics = domain.spec.iter().flat_map(|spec| &spec.interfaces);
+        let private = nics.filter(|nic| ManagedBridge::is_private(&nic.bridge));
+        all.extend(private.filter_map(|nic| world.named(&nic.network)));
+        all.extend(world.floating_addresses_of(domain).map(ResourceRow::FloatingAddress));
+        all.extend(world.firewalls_of(domain).into_iter().map(ResourceRow::SharedFirewall));
+        all.extend(world.group_of(domain).map(ResourceRow::PlacementGroup));
+        all
+    }
+}

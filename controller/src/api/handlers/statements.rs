@@ -1,0 +1,96 @@
+//! Handlers of `drover.v1.StatementService`: prices and monthly statements.
+
+use drover_proto::v1::statement_service_server::StatementService;
+use drover_proto::v1::{
+    GetPriceListRequest, GetStatementRequest, ListStatementsRequest, ListStatementsResponse,
+    PriceList, SetPriceListRequest, Statement,
+};
+use drover_types::Month;
+use tonic::{Request, Response, Status};
+
+use crate::api::access::{ordering, redact};
+use crate::api::errors::invalid;
+use crate::api::pipeline::requests::Call;
+use crate::api::pipeline::service::Service;
+use crate::api::{page, validate};
+use crate::session::run_blocking;
+use crate::workflows::Refusal;
+use crate::workflows::billing::charges::{self, KEPT_MONTHS, price_list, statement};
+
+/// A page ends once it has this many lines, to stay below the usual limit of a gRPC message.
+const PAGE_LINES_ENOUGH: usize = 10_000;
+
+#[tonic::async_trait]
+impl StatementService for Service {
+    async fn get_price_list(
+        &self,
+        _: Request<GetPriceListRequest>,
+    ) -> Result<Response<PriceList>, Status> {
+        Ok(Response::new(redact::price_list(price_list::get(
+            &self.cluster_snapshot().await?.world,
+        ))))
+    }
+
+    async fn set_price_list(
+        &self,
+        request: Request<SetPriceListRequest>,
+    ) -> Result<Response<PriceList>, Status> {
+        let (call, request) = Call::split(request)?;
+        let mut given = request.price_list.unwrap_or_default();
+        validate::price_list(&mut given)?;
+        self.answer_once(&call, |cx, view| {
+            Ok((price_list::set(cx, view, &given, &request.etag)?, ()))
+        })
+        .await?;
+        Ok(Response::new(price_list::get(&self.cluster_snapshot().await?.world)))
+    }
+
+    async fn get_statement(
+        &self,
+        request: Request<GetStatementRequest>,
+    ) -> Result<Response<Statement>, Status> {
+        let request = request.into_inner();
+        let tenant = ordering::account("tenant", &request.tenant)?;
+        let cluster = self.cluster_snapshot().await?;
+        let (cx, view) = (self.context(&cluster), &cluster.view);
+        let month = month(&request.month, charges::now_ms(&cx, view))?;
+        let account = charges::account_key(cx.world, tenant.as_str());
+        let account = account.ok_or_else(|| Refusal::NotFound { name: tenant.name() })?;
+        Ok(Response::new(run_blocking(|| statement::of(&cx, view, &account, month))))
+    }
+
+    async fn list_statements(
+        &self,
+        request: Request<ListStatementsRequest>,
+    ) -> Result<Response<ListStatementsResponse>, Status> {
+        let request = request.into_inner();
+        let cluster = self.cluster_snapshot().await?;
+        let (cx, view) = (self.context(&cluster), &cluster.view);
+        let month = month(&request.month, charges::now_ms(&cx, view))?;
+        let filter = format!("statements of {month}");
+        let mut last = page::after(&request.page_token, &filter)?;
+        let (mut response, mut lines) = (ListStatementsResponse::default(), 0);
+        for (index, account) in charges::accounts_after(view, &last).enumerate() {
+            if index == page::size(request.page_size) || lines >= PAGE_LINES_ENOUGH {
+                response.next_page_token = page::token(&filter, &last);
+                break;
+            }
+            let statement = run_blocking(|| statement::of(&cx, view, &account, month));
+            lines += statement.lines.len();
+            response.statements.extend(Some(statement).filter(|it| !it.lines.is_empty()));
+            last = account;
+        }
+        Ok(Response::new(response))
+    }
+}
+
+fn month(given: &str, now_ms: i64) -> Result<Month, Refusal> {
+    let current = Month::at(now_ms);
+    let oldest = Month(current.0 - KEPT_MONTHS);
+    let month =
+        if given.is_empty() { current } else { given.parse().map_err(validate::at("month"))? };
+    match (oldest..=current).contains(&month) {
+        true => Ok(month),
+        false => Err(invalid("month", given, &format!("a month from {oldest} to {current}"))),
+    }
+}

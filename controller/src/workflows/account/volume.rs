@@ -1,0 +1,107 @@
+//! Volumes that belong to a tenant, and outlive the domains that they are attached to.
+//!
+//! An attached volume counts against the quota as a disk of its domain, and a detached one by itself.
+
+use drover_proto::store::v1::VolumeOwner;
+use drover_proto::v1::{DiskResize, OperationKind, OperationState, VolumeState};
+use drover_types::{DomainId, Reason, Rejection, TenantId, VolumeId};
+
+use super::location_or_default;
+use crate::model::{Amounts, ResourceKind, VolumeRecord, tenant_of, volume_tenant};
+use crate::scheduler::{PoolNeeds, Resources};
+use crate::store::{Txn, View};
+use crate::workflows::base::checks::{known_domain, known_tenant};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::operation::{AcceptedOperation, end, new_operation};
+use crate::workflows::base::placement::reserve_on;
+use crate::workflows::base::quota;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::domain::resize::{Resize, resize_domain};
+use crate::workflows::storage::volumes::{NewVolume, check_unused, create_volume_in, known_volume};
+
+const VOLUMES_MAX: usize = 1000;
+const GIB: u64 = 1 << 30;
+/// Each size that a volume has had is an entry in its row of charges, so their number is bounded.
+const GIB_MAX: u64 = 4096;
+
+pub(crate) fn create(
+    cx: &Context<'_>,
+    view: &View,
+    tenant: &TenantId,
+    mut new: NewVolume,
+    location: &str,
+) -> Result<AcceptedOperation, Refusal> {
+    known_tenant(cx.world, tenant)?;
+    check_size("volume.size_bytes", new.size_bytes)?;
+    if cx.world.all_own(view, tenant.as_str(), ResourceKind::Volume).len() >= VOLUMES_MAX {
+        let message = format!("an account can have {VOLUMES_MAX} volumes: delete one first");
+        return Err(Refusal::Quota { subject: tenant.name(), message });
+    }
+    let location = match &new.domain {
+        None => location_or_default(cx.world, location)?,
+        Some(_) if !location.is_empty() => {
+            return Err(Rejection::new(location, "none together with a domain")
+                .at("location")
+                .into());
+        }
+        Some(id) if tenant_of(&known_domain(cx, id)?.value) == tenant.as_str() => String::new(),
+        Some(id) => return Err(Refusal::NotFound { name: id.name() }),
+    };
+    if new.pool.is_empty() {
+        new.pool.clone_from(&cx.world.prices().volume_pool);
+    }
+    let claim = quota::claim(cx, Txn::new(), &tenant.name(), Amounts::disk(new.size_bytes))?;
+    let accepted = create_volume_in(cx, &new, location.strip_prefix("locations/"))?;
+    let txn = accepted.txn.and(claim).amend(|volume: &mut VolumeRecord| {
+        volume.owner = Some(Box::new(VolumeOwner { tenant: tenant.to_string(), metadata: None }));
+        volume.last_tenant = tenant.to_string();
+    });
+    Ok(AcceptedOperation { txn, ..accepted })
+}
+
+/// Grows any volume. The agent grows a detached one before a guest can use it.
+pub(crate) fn resize(
+    cx: &Context<'_>,
+    id: &VolumeId,
+    size_bytes: u64,
+) -> Result<AcceptedOperation, Refusal> {
+    let row = known_volume(cx, id)?;
+    let volume = &row.value;
+    if volume.owner.is_some() {
+        check_size("size_bytes", size_bytes)?;
+    }
+    let Some(more) = size_bytes.checked_sub(volume.size_bytes) else {
+        let accepted = format!("at least {}: volumes cannot shrink", volume.size_bytes);
+        return Err(Rejection::new(size_bytes, accepted).at("size_bytes").into());
+    };
+    let domain = DomainId::trusted(&volume.domain);
+    let specs = cx.world.domains.get(&domain).into_iter().flat_map(|row| &row.value.spec);
+    let mut disks = specs.flat_map(|spec| &spec.disks).zip(0..);
+    if let Some((_, disk)) = disks.find(|(disk, _)| disk.volume == id.name()) {
+        let disks = vec![DiskResize { disk, size_bytes, limits: None }];
+        return resize_domain(cx, &domain, &Resize { disks, ..Resize::default() });
+    }
+    check_unused(cx, id, row)?;
+    if volume.state() != VolumeState::Ready {
+        let message = format!("{} has failed: {}", id.name(), volume.state_reason);
+        return Err(Refusal::precondition(id.name(), Reason::VolumeNotReady, message));
+    }
+    let mut operation = new_operation(cx, OperationKind::UpdateResource, id.name(), 0);
+    end(&mut operation, OperationState::Succeeded, None, cx.now);
+    let txn = Txn::new().term_is(cx.term).unchanged(row).put(&operation);
+    let txn = txn.put(&VolumeRecord { size_bytes, ..volume.clone() });
+    let txn =
+        quota::claim(cx, txn, &format!("tenants/{}", volume_tenant(volume)), Amounts::disk(more))?;
+    let needs = PoolNeeds::from([(volume.pool.clone(), more)]);
+    let txn = reserve_on(cx, txn, (id.name(), &volume.node), Resources::default(), &needs)?;
+    Ok(AcceptedOperation { txn, operation })
+}
+
+fn check_size(field: &str, bytes: u64) -> Result<(), Refusal> {
+    if bytes.is_multiple_of(GIB) && (1..=GIB_MAX).contains(&(bytes / GIB)) {
+        return Ok(());
+    }
+    Err(Rejection::new(bytes, format!("a whole number of GiB from 1 to {GIB_MAX}"))
+        .at(field)
+        .into())
+}

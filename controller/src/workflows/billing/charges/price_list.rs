@@ -1,0 +1,37 @@
+//! The prices of everything except plans.
+
+use drover_proto::v1::PriceList;
+use drover_types::Rejection;
+
+use crate::model::{ChargeRecord, PRICES_KEY, PriceListRecord, World};
+use crate::store::{Txn, View};
+use crate::workflows::base::checks::{check_etag, etag};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::billing::ledger;
+
+fn revision(world: &World) -> u64 {
+    world.accounts.prices.as_ref().map_or(0, |row| row.mod_revision)
+}
+
+pub(crate) fn get(world: &World) -> PriceList {
+    PriceList { etag: etag(revision(world)), ..world.prices().clone() }
+}
+
+/// Stores a validated list.
+pub(crate) fn set(
+    cx: &Context<'_>,
+    view: &View,
+    given: &PriceList,
+    etag: &str,
+) -> Result<Txn, Refusal> {
+    check_etag("priceList", etag, revision(cx.world))?;
+    let currency = &cx.world.prices().currency;
+    if !currency.is_empty() && *currency != given.currency && view.count::<ChargeRecord>() > 0 {
+        let accepted = format!("{currency}, the currency of the stored charges");
+        return Err(Rejection::new(&given.currency, accepted).at("price_list.currency").into());
+    }
+    let price_list = Some(PriceList { etag: String::new(), ..given.clone() });
+    let record = PriceListRecord { id: PRICES_KEY.into(), price_list };
+    Ok(ledger::replace(Txn::new().term_is(cx.term), cx.world.accounts.prices.as_ref(), &record))
+}

@@ -1,0 +1,202 @@
+//! The prices and quantities that apply to a tenant's resources now.
+
+use std::collections::BTreeSet;
+
+use drover_proto::store::v1::ChargeTerms;
+use drover_proto::v1::{
+    BackupState, ChargeItem, DomainState, OperationKind, Price, SnapshotState, Tenant, VolumeState,
+};
+use drover_types::OperationId;
+
+use crate::model::{
+    BackupRecord, DomainRecord, FloatingAddressRecord, ImageRecord, ResourceKind, ResourceRow,
+    SnapshotRecord, TenantRecord, VolumeRecord, World, content_of, number, provider_addresses,
+    tenant_in_id, tenant_of,
+};
+use crate::store::{Change, View};
+use crate::workflows::base::time::millis;
+
+/// The quantity of one unit: a GiB, or one of something that is counted.
+pub(super) const UNIT: u64 = 1 << 30;
+
+/// A resource that has a price.
+#[derive(Debug, PartialEq)]
+pub(super) struct Billable {
+    /// The key of its row of charges.
+    pub key: String,
+    pub display_name: String,
+    pub terms: Vec<ChargeTerms>,
+    /// It is still being created.
+    pub is_pending: bool,
+}
+
+/// The prefix of the keys of a tenant's charges. A later tenant with this id has another.
+pub(crate) fn account_key(world: &World, id: &str) -> Option<String> {
+    let tenant = world.sales.tenants.get(id)?.value.tenant.as_ref()?;
+    Some(format!("{id} {} ", tenant.create_time.as_ref().map_or(0, millis)))
+}
+
+pub(super) fn row_key(account: &str, name: &str, number: u64) -> String {
+    format!("{account}{name} {number}")
+}
+
+/// The tenant with this key, unless it was deleted.
+pub(super) fn tenant_with<'a>(world: &'a World, account: &str) -> Option<&'a Tenant> {
+    let (id, _) = account.split_once(' ')?;
+    account_key(world, id).filter(|own| own == account)?;
+    world.sales.tenants.get(id)?.value.tenant.as_ref()
+}
+
+pub(super) fn is_ordered_by_tenant(domain: &DomainRecord) -> bool {
+    domain.contract.as_ref().is_some_and(|contract| contract.ordered_by_tenant)
+}
+
+pub(super) fn of_account(world: &World, view: &View, account: &str) -> Vec<Billable> {
+    use ResourceKind as K;
+    let Some(tenant) = tenant_with(world, account) else { return Vec::new() };
+    let id = tenant.name.trim_start_matches("tenants/");
+    let kinds = [K::Domain, K::Volume, K::FloatingAddress, K::Image].into_iter();
+    let resources = kinds.flat_map(|kind| world.all_own(view, id, kind));
+    resources.flat_map(|resource| of_resource(world, account, &resource)).collect()
+}
+
+/// The accounts whose charges differ between two worlds because of a changed row.
+pub(crate) fn changed_accounts(worlds: [&World; 2], change: &Change) -> BTreeSet<String> {
+    let key = change.key.as_str();
+    let [before, after] = worlds.map(|world| {
+        let resource = match () {
+            () if change.is::<DomainRecord>() => world.resource(ResourceKind::Domain, key),
+            () if change.is::<VolumeRecord>() => world.resource(ResourceKind::Volume, key),
+            () if change.is::<ImageRecord>() => world.resource(ResourceKind::Image, key),
+            () if change.is::<FloatingAddressRecord>() => {
+                world.resource(ResourceKind::FloatingAddress, key)
+            }
+            () if change.is::<SnapshotRecord>() => {
+                let snapshot =
+                    world.snapshots.get(key).filter(|row| row.value.backup.is_empty())?;
+                world.resource(ResourceKind::Domain, &snapshot.value.domain)
+            }
+            () if change.is::<BackupRecord>() => {
+                let backup =
+                    world.backups.get(key).filter(|row| content_of(&row.value).by_tenant)?;
+                world.resource(ResourceKind::Domain, &content_of(&backup.value).domain)
+            }
+            () if change.is::<TenantRecord>() => {
+                let account = account_key(world, key)?;
+                return Some((tenant_with(world, &account), Vec::new(), account));
+            }
+            () => None,
+        }?;
+        let account = account_key(world, resource.tenant())?;
+        let billables = of_resource(world, &account, &resource);
+        (!billables.is_empty()).then_some((None, billables, account))
+    });
+    match before == after {
+        true => BTreeSet::new(),
+        false => before.into_iter().chain(after).map(|(_, _, account)| account).collect(),
+    }
+}
+
+fn priced(item: ChargeItem, price: Option<&Price>, quantity: u64) -> Vec<ChargeTerms> {
+    let terms = |price: &Price| ChargeTerms {
+        item: item.into(),
+        price: Some(price.clone()),
+        quantity,
+        ..ChargeTerms::default()
+    };
+    price.filter(|_| quantity > 0).map(terms).into_iter().collect()
+}
+
+/// The resource, and with a domain also its snapshots and backups.
+fn of_resource(world: &World, account: &str, resource: &ResourceRow<'_>) -> Vec<Billable> {
+    let (prices, mut all) = (world.prices(), Vec::new());
+    let (terms, is_pending) = match resource {
+        ResourceRow::Domain(row) => {
+            let domain = &row.value;
+            let is_terminated = domain.contract.iter().any(|own| own.terminate_time.is_some());
+            if is_terminated || domain.state() == DomainState::Deleting {
+                return all;
+            }
+            all = copies_of(world, account, domain, resource.display_name());
+            let operation = world.operation(&OperationId::trusted(&domain.operation));
+            (
+                of_domain(world, domain),
+                operation.is_some_and(|it| it.kind() == OperationKind::CreateDomain),
+            )
+        }
+        ResourceRow::Volume(row) if row.value.state() != VolumeState::Failed => (
+            priced(ChargeItem::Volume, prices.volume.as_ref(), row.value.size_bytes),
+            row.value.state() == VolumeState::Creating,
+        ),
+        ResourceRow::FloatingAddress(row)
+            if row.value.floating_address.iter().any(|it| it.ipv6) =>
+        {
+            (priced(ChargeItem::Ipv6Address, prices.ipv6_address.as_ref(), UNIT), false)
+        }
+        ResourceRow::FloatingAddress(_) => {
+            (priced(ChargeItem::Ipv4Address, prices.ipv4_address.as_ref(), UNIT), false)
+        }
+        ResourceRow::Image(row) => {
+            (priced(ChargeItem::Snapshot, prices.snapshot.as_ref(), row.value.size_bytes), false)
+        }
+        _ => return all,
+    };
+    let key = row_key(account, &resource.name(), resource.number());
+    all.push(Billable { key, display_name: resource.display_name().to_owned(), terms, is_pending });
+    all.retain(|billable| !billable.terms.is_empty());
+    all
+}
+
+fn of_domain(world: &World, domain: &DomainRecord) -> Vec<ChargeTerms> {
+    let (prices, plan) = (world.prices(), world.sales.plan_of(domain));
+    let add_ons =
+        domain.contract.as_ref().and_then(|contract| contract.add_ons).unwrap_or_default();
+    let more_ipv4 = provider_addresses(domain).filter(|address| !address.contains(':')).skip(1);
+    let mut all = priced(ChargeItem::Plan, plan.and_then(|plan| plan.price.as_ref()), UNIT);
+    all.iter_mut().zip(plan).for_each(|(terms, plan)| terms.plan.clone_from(&plan.name));
+    all.extend(priced(ChargeItem::Memory, prices.memory.as_ref(), add_ons.memory_bytes));
+    all.extend(priced(ChargeItem::Volume, prices.volume.as_ref(), add_ons.disk_bytes));
+    all.extend(priced(
+        ChargeItem::Ipv4Address,
+        prices.ipv4_address.as_ref(),
+        more_ipv4.count() as u64 * UNIT,
+    ));
+    all.iter_mut().for_each(|terms| terms.sold_by_provider = !is_ordered_by_tenant(domain));
+    all
+}
+
+/// The snapshots and backups that the domain's tenant has made.
+fn copies_of(
+    world: &World,
+    account: &str,
+    domain: &DomainRecord,
+    display_name: &str,
+) -> Vec<Billable> {
+    let (prices, mut all) = (world.prices(), Vec::new());
+    let mut add = |name: String, uid: &str, terms, is_pending| {
+        let key = row_key(account, &name, number(&name, uid.as_bytes()));
+        all.push(Billable { key, display_name: display_name.to_owned(), terms, is_pending });
+    };
+    for snapshot in world.visible_snapshots_of(domain).map(|row| &row.value) {
+        let is_own = !snapshot.transferred && tenant_in_id(&snapshot.id) == tenant_of(domain);
+        if is_own && snapshot.state() != SnapshotState::Failed {
+            let bytes = snapshot.parts.iter().map(|part| part.size_bytes).sum();
+            let terms = priced(ChargeItem::Snapshot, prices.snapshot.as_ref(), bytes);
+            let is_pending = snapshot.state() == SnapshotState::Creating;
+            add(format!("snapshots/{}", snapshot.id), &snapshot.uid, terms, is_pending);
+        }
+    }
+    let backups =
+        prices.backup.iter().flat_map(|_| world.backups.summaries(&domain.id, &domain.uid));
+    for summary in backups.filter(|summary| summary.by_tenant) {
+        let (backup, is_pending) = (summary.read().value, summary.state == BackupState::Creating);
+        if (is_pending || summary.state == BackupState::Ready)
+            && world.is_owners_backup(&backup, domain)
+        {
+            let bytes = content_of(&backup).disks.iter().map(|disk| disk.size_bytes).sum();
+            let terms = priced(ChargeItem::Backup, prices.backup.as_ref(), bytes);
+            add(format!("backups/{}", backup.id), "", terms, is_pending);
+        }
+    }
+    all
+}
