@@ -106,6 +106,11 @@ pub struct Args {
     #[arg(long = "web-name", env = "DROVER_WEB_NAMES", value_name = "HOST", value_delimiter = ',', requires_all = ["web_listen", "tls_dir"], conflicts_with = "web_tls_dir")]
     pub web_names: Vec<String>,
 
+    /// Also serve an API that is compatible with Hetzner Cloud's on --web-listen, at /hetzner/v1.
+    /// Only tenants that can order may use it.
+    #[arg(long, env = "DROVER_HETZNER_API")]
+    pub hetzner_api: bool,
+
     /// OpenTelemetry trace collector, as an HTTP or HTTPS URL. Tracing is disabled by default.
     #[arg(long, env = "OTEL_EXPORTER_OTLP_ENDPOINT", value_name = "URL")]
     pub otlp_endpoint: Option<String>,
@@ -120,8 +125,9 @@ pub struct Args {
 
     /// Maximum number of stored operations (kept for 30 days) and request ids (kept for one day).
     /// At the limit, only administrators and operators can add more, but domains can still be
-    /// stopped, suspended and terminated. Each entry uses about 1 KiB of memory. Set the same value
-    /// on all controllers.
+    /// stopped, suspended and terminated. Each entry uses about 1 KiB of memory. Above 100,000
+    /// operations, those of successful scheduled backups are removed early. Set the same value on
+    /// all controllers.
     #[arg(long, env = "DROVER_HISTORY_MAX", value_name = "NUMBER", default_value_t = HISTORY_MAX, value_parser = clap::value_parser!(u32).range(1..))]
     pub history_max: u32,
 
@@ -182,6 +188,8 @@ pub struct WebConfig {
     pub listen: SocketAddr,
     /// The certificate source; `None` for plain HTTP.
     pub tls: Option<WebTls>,
+    /// Whether it serves the Hetzner-compatible API.
+    pub hetzner_api: bool,
 }
 
 /// Where the web port's certificate comes from.
@@ -297,6 +305,13 @@ impl Args {
 
     fn web(&self, advertise: &str) -> Result<Option<WebConfig>, ConfigError> {
         let Some(text) = self.web_listen.as_ref().filter(|text| !text.is_empty()) else {
+            if self.hetzner_api {
+                return Err(invalid_flag(
+                    "--web-listen",
+                    "",
+                    "expected IP:PORT, which --hetzner-api needs",
+                ));
+            }
             return Ok(None);
         };
         let listen: SocketAddr = text.parse().map_err(|_| {
@@ -320,7 +335,7 @@ impl Args {
                 Some(WebTls::Authority(names.map(str::to_owned).collect()))
             }
         };
-        Ok(Some(WebConfig { listen, tls }))
+        Ok(Some(WebConfig { listen, tls, hetzner_api: self.hetzner_api }))
     }
 
     fn addresses(

@@ -152,6 +152,7 @@ async fn run(config: Config) -> Result<(), Error> {
         Some(port) => Some((
             listen("--web-listen", port.listen).await?,
             web::tls::keep(port, &mtls).map_err(Error::WebTls)?,
+            web::Options { hetzner_api: port.hetzner_api },
         )),
         None => None,
     };
@@ -209,8 +210,8 @@ async fn run(config: Config) -> Result<(), Error> {
             drover_telemetry::metrics::serve(listener, move || metrics::read(service.clone())),
         );
     }
-    if let Some((listener, tls)) = web_port {
-        tasks::spawn("web server", web::serve(listener, tls, routes.clone()));
+    if let Some((listener, tls, options)) = web_port {
+        tasks::spawn("web server", web::serve(listener, tls, routes.clone(), options));
     }
     let routes = routes
         .add_service(running.server.clone())

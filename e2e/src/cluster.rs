@@ -167,6 +167,8 @@ impl Cluster {
         let mut command = self.plain_command(program, id, data_dir)?;
         let secrets = self.secrets();
         command.args(["--web-listen", &web_address(id), "--web-name", "localhost"]);
+        // Released controllers would refuse the flag.
+        command.env("DROVER_HETZNER_API", "true");
         command.arg("--require-tls").arg("--tls-dir").arg(secrets.tls_dir());
         command.arg("--admin-token-file").arg(secrets.admin_token());
         Ok(command)

@@ -8,6 +8,7 @@
 //! - `routes`: maps paths to methods, using the `google.api.http` options
 //! - `rest`: translates requests to gRPC calls
 //! - `json`: responses and errors as JSON
+//! - `hetzner`: the API that is compatible with Hetzner Cloud's
 //! - `openapi`: the OpenAPI document
 //! - `socket`: the serial console and the VNC screen over WebSockets
 //! - `upload`: an image file in the body of a request
@@ -15,6 +16,7 @@
 //! - [`tls`]: the HTTPS certificate
 
 mod assets;
+mod hetzner;
 mod json;
 mod openapi;
 mod rest;
@@ -64,12 +66,20 @@ const READ_WAIT: Duration = Duration::from_secs(20);
 /// Backoff after `accept` runs out of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
+/// The optional parts of the web port.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// Serves the Hetzner-compatible API.
+    pub hetzner_api: bool,
+}
+
 /// A connection's handle to the in-process API.
 #[derive(Clone)]
 struct Gateway {
     api: TraceService<Routes>,
     address: SocketAddr,
     ticket: Ticket,
+    options: Options,
 }
 
 impl Gateway {
@@ -81,7 +91,12 @@ impl Gateway {
 }
 
 /// Accepts connections forever. `api` comes from [`routes`](crate::api::routes()).
-pub async fn serve(listener: TcpListener, tls: Option<watch::Receiver<TlsAcceptor>>, api: Routes) {
+pub async fn serve(
+    listener: TcpListener,
+    tls: Option<watch::Receiver<TlsAcceptor>>,
+    api: Routes,
+    options: Options,
+) {
     let (admission, api) = (Admission::default(), TraceServer.layer(api.prepare()));
     loop {
         // Lets evicted connections release their file descriptors during a flood.
@@ -93,7 +108,7 @@ pub async fn serve(listener: TcpListener, tls: Option<watch::Receiver<TlsAccepto
         // A failure only increases latency.
         let _ = stream.set_nodelay(true);
         let (stream, ticket) = admission.admit(stream, address);
-        let gateway = Gateway { api: api.clone(), address, ticket };
+        let gateway = Gateway { api: api.clone(), address, ticket, options };
         match tls.as_ref().map(|newest| newest.borrow().clone()) {
             None => tokio::spawn(connection(stream, gateway)),
             Some(tls) => tokio::spawn(async move {
@@ -150,6 +165,9 @@ async fn answer(gateway: Gateway, request: Request) -> Result<Response, Infallib
         "/v1/openapi.json" => json::response(openapi::DOCUMENT.as_str()),
         _ if upload::matches(&request) => upload::answer(gateway, request).await,
         path if path.starts_with("/v1/") => rest::answer(gateway, request).await,
+        path if path.starts_with(hetzner::PREFIX) => {
+            Box::pin(hetzner::answer(gateway, request)).await
+        }
         path if path.starts_with("/ws/") => socket::answer(gateway, request).await,
         _ => assets::answer(&request),
     };

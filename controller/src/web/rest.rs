@@ -186,7 +186,7 @@ fn set(
 }
 
 /// A codec for messages that are already encoded.
-struct PassthroughCodec;
+pub(super) struct PassthroughCodec;
 
 /// Most requests and responses are small.
 fn small_buffers() -> BufferSettings {

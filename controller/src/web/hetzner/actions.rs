@@ -1,0 +1,82 @@
+//! Actions, which are operations.
+
+use drover_proto::v1::{ListResourcesRequest, OperationState, Resource};
+
+use super::api::Api;
+use super::collections::{Collection, Paging};
+use super::error::Result;
+use super::input::{Key, Query, check};
+use super::json::Json;
+use super::resource::{Page, ids, operation};
+
+pub(super) fn render(page: &Page) -> Vec<Json> {
+    page.resources.iter().map(one).collect()
+}
+
+pub(super) fn one(it: &Resource) -> Json {
+    let operation = operation(it);
+    let (status, progress) = match operation.state() {
+        OperationState::Succeeded => ("success", 100),
+        OperationState::Failed | OperationState::Cancelled => ("error", 100),
+        _ => ("running", operation.progress_percent),
+    };
+    let command = match operation.command.as_str() {
+        "" => operation
+            .kind()
+            .as_str_name()
+            .replace("OPERATION_KIND_", "")
+            .replace("DOMAIN", "SERVER")
+            .to_lowercase(),
+        command => command.to_owned(),
+    };
+    let error = (status == "error").then(|| {
+        let error = operation.error.clone().unwrap_or_default();
+        object! {"code": "action_failed", "message": format!("{command} failed ({}): {}", error.reason, error.message)}
+    });
+    let subjects = it.references.iter();
+    let resources = subjects.filter_map(|one| {
+        Some(object! {"id": one.number, "type": Collection::of(&one.name)?.singular})
+    });
+    object! {
+        "id": it.number,
+        "command": command,
+        "status": status,
+        "progress": progress,
+        "started": operation.create_time,
+        "finished": operation.finish_time,
+        "resources": Vec::from_iter(resources),
+        "error": error,
+    }
+}
+
+pub(super) fn response(it: &Resource) -> Json {
+    object! {"action": one(it)}
+}
+
+/// Lists all actions, those of a collection, or those of the resource with this id.
+pub(super) async fn list(
+    api: &Api,
+    of: Option<(&Collection, Option<u64>)>,
+    mut query: Query,
+) -> Result<Json> {
+    let (paging, asked) = (Paging::read(&mut query)?, query.all("id"));
+    check(asked.len() <= 50, "id", "expected at most 50")?;
+    let mut found = Vec::new();
+    if asked.is_empty() {
+        found = api.all("operations", ListResourcesRequest::default()).await?.resources;
+    }
+    for id in asked {
+        match api.find("actions", &Key::in_path(&id)).await {
+            Err(error) if error.code == "not_found" => {}
+            action => found.push(action?),
+        }
+    }
+    if let Some((collection, number)) = of {
+        let is_own = collection.unsupported.is_none();
+        found.retain(|it| {
+            is_own
+                && ids(it, collection.source).iter().any(|id| number.is_none_or(|own| own == *id))
+        });
+    }
+    Collection::at("actions")?.select(found.iter().map(one).collect(), paging, query)
+}

@@ -1,0 +1,266 @@
+//! Floating addresses, and primary ones: a server's first public address of each IP version.
+
+use std::time::Duration;
+
+use drover_proto::Method;
+use drover_proto::v1::{
+    CreateFloatingAddressRequest, DeleteFloatingAddressRequest, FloatingAddress,
+    FloatingAddressState, GetFloatingAddressRequest, ListResourcesRequest, Resource,
+    ResourceMetadata, SetReverseDnsRequest, UpdateFloatingAddressRequest,
+};
+
+use super::api::{Api, Command};
+use super::collections::show;
+use super::error::{Error, Result};
+use super::input::{Body, Key, Labels, check};
+use super::json::Json;
+use super::resource::{Page, domain, floating, ids, mask, metadata, new_name, non_empty, spec};
+use super::{actions, catalog};
+
+pub(super) const PRIMARY_IS_FIXED: &str = "a primary IP is created and deleted with its server: use a floating IP for an address that outlives it";
+/// The previous holder's node normally withdraws an address within a second.
+const MOVE_POLLS: u32 = 120;
+const MOVE_PAUSE: Duration = Duration::from_millis(250);
+
+input! {
+    Create {
+        r#type: String,
+        name: String,
+        description: String,
+        labels: Labels,
+        home_location: Option<Key>,
+        server: Option<Key>,
+    }
+    Assign { server: Key }
+    ReverseName { ip: String, dns_ptr: String }
+}
+
+pub(super) struct Primary<'a> {
+    id: u64,
+    /// An IPv4 address, or an IPv6 prefix.
+    ip: String,
+    is_ipv6: bool,
+    is_blocked: bool,
+    /// Addresses with their reverse DNS names.
+    names: Vec<(&'a str, &'a str)>,
+}
+
+/// A server's IPv4 and IPv6 address.
+pub(super) fn primary(it: &Resource) -> [Option<Primary<'_>>; 2] {
+    let contract = domain(it).contract.as_ref();
+    [false, true].map(|is_ipv6| {
+        let mut public = spec(it)
+            .interfaces
+            .iter()
+            .filter(|nic| it.references.iter().all(|own| own.name != nic.network));
+        let (nic, address) = public.find_map(|nic| {
+            Some((nic, nic.addresses.iter().find(|own| own.contains(':') == is_ipv6)?))
+        })?;
+        let all = contract
+            .iter()
+            .flat_map(|own| &own.reverse_dns)
+            .map(|(ip, name)| (ip.as_str(), name.as_str()));
+        let mut names: Vec<_> =
+            all.filter(|(ip, _)| if is_ipv6 { ip.contains(':') } else { ip == address }).collect();
+        if names.is_empty() && !is_ipv6 {
+            names.push((address, ""));
+        }
+        Some(Primary {
+            id: it.number ^ u64::from(is_ipv6),
+            ip: nic
+                .ipv6_prefixes
+                .first()
+                .filter(|_| is_ipv6)
+                .cloned()
+                .unwrap_or_else(|| as_ip(address)),
+            is_ipv6,
+            is_blocked: contract.is_some_and(|own| own.isolation.is_some()),
+            names,
+        })
+    })
+}
+
+impl Primary<'_> {
+    /// Clients append `1` to a server's IPv6 prefix, which would turn a single address into another
+    /// server's. Such an address is therefore omitted.
+    pub(super) fn in_server(&self) -> Option<Json> {
+        let json = object! {"id": self.id, "ip": self.ip, "blocked": self.is_blocked};
+        match self.is_ipv6 {
+            true if self.ip.ends_with("/128") => None,
+            true => Some(json.and("dns_ptr", &reverse_names(&self.names))),
+            false => Some(json.and("dns_ptr", &self.names.first().map(|(_, name)| name))),
+        }
+    }
+}
+
+/// Clients parse an IPv6 address as a prefix.
+fn as_ip(address: &str) -> String {
+    if address.contains(':') { format!("{address}/128") } else { address.to_owned() }
+}
+
+fn version(is_ipv6: bool) -> &'static str {
+    if is_ipv6 { "ipv6" } else { "ipv4" }
+}
+
+fn reverse_names(names: &[(&str, &str)]) -> Vec<Json> {
+    names.iter().map(|(ip, name)| object! {"ip": ip, "dns_ptr": name}).collect()
+}
+
+pub(super) fn render_primary(page: &Page) -> Vec<Json> {
+    let all = page
+        .resources
+        .iter()
+        .flat_map(|it| primary(it).into_iter().flatten().map(move |address| (it, address)));
+    let one = |(it, address): (&Resource, Primary<'_>)| {
+        let location = catalog::location_of(page, it);
+        object! {
+            "id": address.id,
+            "name": format!("{}-{}", metadata(it).display_name, version(address.is_ipv6)),
+            "created": it.create_time,
+            "labels": Labels::new(),
+            "protection": object! {"delete": false},
+            "type": version(address.is_ipv6),
+            "ip": address.ip,
+            "dns_ptr": reverse_names(&address.names),
+            "blocked": address.is_blocked,
+            "assignee_id": it.number,
+            "assignee_type": "server",
+            "auto_delete": true,
+            "location": catalog::location(location),
+            "datacenter": catalog::datacenter(location, &page.related),
+        }
+    };
+    all.map(one).collect()
+}
+
+pub(super) async fn set_name(api: &Api, server: &Resource, given: ReverseName) -> Result<Json> {
+    let (name, address, host_name) = (server.name.clone(), given.ip, given.dns_ptr);
+    let request = SetReverseDnsRequest { name, address, host_name, ..Default::default() };
+    Ok(actions::response(&api.act(Command::on(server, "change_dns_ptr"), request).await?))
+}
+
+pub(super) async fn set_primary_name(api: &Api, id: &str, given: ReverseName) -> Result<Json> {
+    let servers = api.all("domains", ListResourcesRequest::default()).await?.resources;
+    let server =
+        servers.iter().find(|it| primary(it).iter().flatten().any(|own| id.parse() == Ok(own.id)));
+    set_name(api, server.ok_or_else(|| Error::missing("primary_ip", &id))?, given).await
+}
+
+pub(super) fn render_floating(page: &Page) -> Vec<Json> {
+    let one = |it: &Resource| {
+        let (FloatingAddress { address, ipv6, reverse_dns, .. }, metadata) =
+            (floating(it), metadata(it));
+        let named =
+            (!ipv6 || !reverse_dns.is_empty()).then_some((address.as_str(), reverse_dns.as_str()));
+        object! {
+            "id": it.number,
+            "name": metadata.display_name,
+            "description": non_empty(&metadata.description),
+            "created": it.create_time,
+            "labels": metadata.labels,
+            "protection": object! {"delete": metadata.delete_protection},
+            "type": version(*ipv6),
+            "ip": as_ip(address),
+            "dns_ptr": reverse_names(named.as_slice()),
+            "blocked": false,
+            "server": ids(it, "domains/").first(),
+            "home_location": catalog::location(catalog::location_of(page, it)),
+        }
+    };
+    page.resources.iter().map(one).collect()
+}
+
+pub(super) async fn create(api: &Api, tenant: &str, given: Create) -> Result<Json> {
+    check(matches!(given.r#type.as_str(), "ipv4" | "ipv6"), "type", "expected ipv4 or ipv6")?;
+    let server = api.find_all("servers", given.server.as_slice()).await?.pop().unwrap_or_default();
+    let home = catalog::find_location(api, given.home_location.as_ref(), "").await?;
+    let name = new_name("floatingAddresses", tenant);
+    let Create { name: display_name, description, labels, .. } = given;
+    let request = CreateFloatingAddressRequest {
+        floating_address: Some(FloatingAddress {
+            name: name.clone(),
+            network: spec(&server)
+                .interfaces
+                .first()
+                .map(|nic| nic.network.clone())
+                .unwrap_or_default(),
+            ipv6: given.r#type == "ipv6",
+            domain: server.name.clone(),
+            ..FloatingAddress::default()
+        }),
+        location: non_empty(&home).unwrap_or(&server.location).to_owned(),
+        metadata: Some(ResourceMetadata {
+            display_name,
+            description,
+            labels,
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let action = match server.name.is_empty() {
+        true => api.change::<()>(request).await.map(|()| None)?,
+        false => Some(api.act(Command::on(&server, "assign_floating_ip"), request).await?),
+    };
+    Ok(show(api, &name).await?.and("action", &action.as_ref().map(actions::one)))
+}
+
+fn update(it: &Resource, path: &str, given: FloatingAddress) -> UpdateFloatingAddressRequest {
+    let floating_address = Some(FloatingAddress { name: it.name.clone(), ..given });
+    UpdateFloatingAddressRequest {
+        floating_address,
+        update_mask: mask([path]),
+        ..Default::default()
+    }
+}
+
+/// Gives the address to the server with this name, or to none, and waits until that is in effect.
+async fn assign(api: &Api, it: &Resource, server: &str) -> Result<Resource> {
+    let name = if server.is_empty() { "unassign_floating_ip" } else { "assign_floating_ip" };
+    let request =
+        update(it, "domain", FloatingAddress { domain: server.to_owned(), ..Default::default() });
+    let command = Command {
+        server: non_empty(server).unwrap_or(&floating(it).domain),
+        ..Command::on(it, name)
+    };
+    let (action, mut now) = api.act_for::<FloatingAddress>(command, request).await?;
+    for _ in 0..MOVE_POLLS {
+        if now.state() != FloatingAddressState::Moving {
+            return Ok(action);
+        }
+        tokio::time::sleep(MOVE_PAUSE).await;
+        now = api
+            .read(Method::GetFloatingAddress, &GetFloatingAddressRequest { name: now.name })
+            .await?;
+    }
+    Err(Error::new(
+        "unavailable",
+        "the address will move as soon as its previous host has withdrawn it",
+    ))
+}
+
+pub(super) async fn run(api: &Api, it: &Resource, action: &str, body: Body) -> Result<Json> {
+    let begun = match action {
+        "assign" => {
+            assign(api, it, &api.find("servers", &body.parse::<Assign>()?.server).await?.name).await
+        }
+        "unassign" => {
+            body.expect_empty()?;
+            assign(api, it, "").await
+        }
+        "change_dns_ptr" => {
+            let (ReverseName { ip, dns_ptr }, own) = (body.parse()?, &floating(it).address);
+            check(ip.parse::<std::net::IpAddr>() == own.parse(), "ip", &format!("expected {own}"))?;
+            let named = FloatingAddress { reverse_dns: dns_ptr, ..Default::default() };
+            api.act(Command::on(it, action), update(it, "reverse_dns", named)).await
+        }
+        _ => Err(Error::unknown_path()),
+    };
+    Ok(actions::response(&begun?))
+}
+
+pub(super) async fn delete(api: &Api, it: &Resource) -> Result<()> {
+    if floating(it).state() != FloatingAddressState::Unassigned {
+        assign(api, it, "").await?;
+    }
+    api.change(DeleteFloatingAddressRequest { name: it.name.clone(), ..Default::default() }).await
+}

@@ -1,0 +1,125 @@
+//! Creates a server, which is an order.
+
+use drover_proto::v1::{CloudInit, DeleteDomainRequest, OrderDomainRequest, Resource};
+
+use super::api::{Api, Command};
+use super::catalog::{DATACENTER_SUFFIX, find_location};
+use super::collections::show;
+use super::error::Result;
+use super::input::{Key, Labels, check};
+use super::json::Json;
+use super::resource::{named, operation, ssh_key, volume};
+use super::{actions, addresses, volumes};
+use crate::api::handlers::password_hash::generate_password;
+
+input! {
+    Create {
+        name: String,
+        labels: Labels,
+        server_type: Key,
+        image: Key,
+        location: Option<Key>,
+        datacenter: Option<Key>,
+        ssh_keys: Vec<Key>,
+        user_data: String,
+        start_after_create: Option<bool>,
+        networks: Vec<Key>,
+        firewalls: Vec<FirewallKey>,
+        placement_group: Option<Key>,
+        volumes: Vec<Key>,
+        automount: bool,
+        public_net: PublicNet,
+    }
+    FirewallKey { firewall: Key }
+    PublicNet { enable_ipv4: Option<bool>, enable_ipv6: Option<bool>, ipv4: Option<Key>, ipv6: Option<Key> }
+}
+
+pub(super) async fn create(api: &Api, given: Create) -> Result<Json> {
+    let volumes = api.find_all("volumes", &given.volumes).await?;
+    let mut order = order(api, given).await?;
+    for it in &volumes {
+        if order.location.is_empty() {
+            order.location.clone_from(&it.location);
+        }
+        let is_free = volume(it).domain.is_empty() && it.location == order.location;
+        check(
+            is_free,
+            "volumes",
+            "expected volumes that are not attached, in the server's location",
+        )?;
+    }
+    let password = Some(order.root_password.clone()).filter(|password| !password.is_empty());
+    let action = api.act(Command { name: "create_server", ..Command::default() }, order).await?;
+    let (name, mut next) = (&operation(&action).target, Vec::new());
+    for it in &volumes {
+        match volumes::attach(api, &it.name, name).await {
+            Ok(attachment) => next.push(actions::one(&attachment)),
+            // The client gets no id, and could not delete the server.
+            Err(error) => {
+                let request =
+                    DeleteDomainRequest { name: name.clone(), force: true, ..Default::default() };
+                drop(
+                    api.act(
+                        Command { name: "delete_server", subject: name, server: name },
+                        request,
+                    )
+                    .await,
+                );
+                return Err(error);
+            }
+        }
+    }
+    let response = show(api, name).await?.and("action", &actions::one(&action));
+    Ok(response.and("next_actions", &next).and("root_password", &password))
+}
+
+async fn order(api: &Api, given: Create) -> Result<OrderDomainRequest> {
+    let PublicNet { enable_ipv4, enable_ipv6, ipv4, ipv6 } = given.public_net;
+    let metadata = named(given.name.clone(), given.labels)?;
+    check(ipv4.is_none() && ipv6.is_none(), "public_net", addresses::PRIMARY_IS_FIXED)?;
+    check(!given.automount, "automount", volumes::NO_FILESYSTEM)?;
+    let location = find_location(api, given.location.as_ref(), "").await?;
+    let datacenter = find_location(api, given.datacenter.as_ref(), DATACENTER_SUFFIX).await?;
+    check(
+        location.is_empty() || datacenter.is_empty(),
+        "datacenter",
+        "expected a location or a data centre, not both",
+    )?;
+    let names = |all: Vec<Resource>| Vec::from_iter(all.into_iter().map(|it| it.name));
+    let firewalls: Vec<_> = given.firewalls.into_iter().map(|it| it.firewall).collect();
+    let keys = api.find_all("ssh_keys", &given.ssh_keys).await?;
+    let image = api.find("images", &given.image).await?;
+    Ok(OrderDomainRequest {
+        plan: api.find("server_types", &given.server_type).await?.name,
+        root_password: new_password(!keys.is_empty(), &image)?,
+        image: image.name,
+        location: location + &datacenter,
+        cloud_init: Some(CloudInit {
+            host_name: given.name,
+            ssh_authorized_keys: keys
+                .iter()
+                .map(|key| ssh_key(key).public_key.trim().to_owned())
+                .collect(),
+            user_data: given.user_data,
+        }),
+        metadata,
+        private_networks: names(api.find_all("networks", &given.networks).await?),
+        shared_firewalls: names(api.find_all("firewalls", &firewalls).await?),
+        placement_group: names(
+            api.find_all("placement_groups", given.placement_group.as_slice()).await?,
+        )
+        .concat(),
+        leave_stopped: given.start_after_create == Some(false),
+        root_login: true,
+        without_ipv4: enable_ipv4 == Some(false),
+        without_ipv6: enable_ipv6 == Some(false),
+        ..OrderDomainRequest::default()
+    })
+}
+
+/// A root password for a system that has no SSH keys; otherwise empty. Windows cannot use its hash.
+pub(super) fn new_password(has_keys: bool, image: &Resource) -> Result<String> {
+    let is_windows =
+        super::resource::image(image).details.iter().any(|it| it.os_family == "windows");
+    Ok(if has_keys || is_windows { String::new() } else { generate_password()? })
+}
