@@ -98,7 +98,7 @@ bench-store: setup ## Compare committed writes per second with etcd (RUNS=10)
 	@scripts/build release $(BENCH)
 	$(CARGO_TARGET_DIR)/release/drover-lab bench store $(if $(RUNS),--runs $(RUNS))
 
-bench-api: setup ## Compare REST with gRPC at 100,000 domains, and time search and the web UI's pages (RUNS=10)
+bench-api: setup ## Compare REST with gRPC and the Hetzner-compatible API at 100,000 domains, and time search and the web UI's pages (RUNS=10)
 	@e2e/clients/setup
 	@scripts/build release $(BENCH)
 	$(CARGO_TARGET_DIR)/release/drover-lab bench api $(if $(RUNS),--runs $(RUNS))

@@ -25,12 +25,15 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use super::calls::{NETWORK, failed};
+use super::hetzner::{Customer, SERVERS};
 use super::{Agents, Calls, FILL_CALLERS, Group, SETTLE_TIMEOUT, quantiles, web_ui};
 use crate::bench::stats::{Spread, heading, row};
 use crate::{Error, Result};
 
 const ROUND: Duration = Duration::from_secs(2);
 const TENANTS: usize = 1000;
+/// The size of the cluster in which a tenant's calls are measured first.
+const FEW_DOMAINS: usize = 1000;
 const PAGE: u32 = 100;
 
 /// Counts the domains that were ordered.
@@ -57,18 +60,20 @@ pub(in crate::bench) struct ApiArgs {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Protocol {
+pub(super) enum Protocol {
     Grpc,
     Rest,
 }
 
 #[derive(Clone, Copy)]
-enum Work {
+pub(super) enum Work {
     Get,
     List,
     Order,
     /// Changes to the domain's current plan, which only creates an operation.
     ChangePlan,
+    /// A GET of this path.
+    Fetch(&'static str),
 }
 
 pub(in crate::bench) fn measure(args: &ApiArgs, runs: u32, warm_up: u32) -> Result<()> {
@@ -92,22 +97,32 @@ pub(in crate::bench) fn measure(args: &ApiArgs, runs: u32, warm_up: u32) -> Resu
         prepare(&calls, &Caller::new(&leader[0], &billing, Protocol::Rest)).await?;
         let ordered = || ORDERED.load(Ordering::Relaxed);
         let filling = callers(FILL_CALLERS, leader, Protocol::Grpc);
-        while ordered() < args.domains.max(1) {
+        let administrator = token(&calls, Role::Administrator).await?;
+        let staff = Caller::new(&all[0], &administrator, Protocol::Rest);
+        let customer = Customer::new(&staff, all, args.callers).await?;
+        while ordered() < FEW_DOMAINS.min(args.domains).max(1) {
+            filling[0].call(Work::Order, 0).await?;
+        }
+        agents.wait_running(ordered() + SERVERS, SETTLE_TIMEOUT).await?;
+        let among_few = match args.web_ui_only {
+            true => Value::Null,
+            false => customer.measure(ordered(), runs, warm_up).await?,
+        };
+        while ordered() < args.domains {
             round(&filling, Work::Order).await?;
         }
-        agents.wait_running(ordered(), SETTLE_TIMEOUT).await?;
+        agents.wait_running(ordered() + SERVERS, SETTLE_TIMEOUT).await?;
         let memory = group.memory_mib(group.wait_leader(SETTLE_TIMEOUT).await?)?;
         println!("{} domains; the leader has {memory} MiB\n{}", ordered(), heading());
         let mut line =
             json!({ "bench": "api", "domains": ordered(), "leader_mib": memory, "runs": runs });
-        let administrator = token(&calls, Role::Administrator).await?;
-        let staff = Caller::new(&all[0], &administrator, Protocol::Rest);
         line["query_ms"] =
             web_ui::queries(async |path| staff.send("GET", path, Vec::new()).await, runs).await?;
         line["page_ms"] = web_ui::pages(&all[0], &administrator, runs)?;
         if args.web_ui_only {
             return Ok(line);
         }
+        line["hetzner"] = json!([among_few, customer.measure(ordered(), runs, warm_up).await?]);
         let both = [Protocol::Grpc, Protocol::Rest];
         let apart = |members| both.map(|protocol| callers(args.callers, members, protocol));
         let shared = Caller::new(&leader[0], &billing, Protocol::Grpc);
@@ -123,9 +138,9 @@ pub(in crate::bench) fn measure(args: &ApiArgs, runs: u32, warm_up: u32) -> Resu
             let mut rounds = Vec::new();
             for _ in 0..warm_up + runs {
                 let grpc = round(&by_grpc, work).await?;
-                agents.wait_running(ordered(), SETTLE_TIMEOUT).await?;
+                agents.wait_running(ordered() + SERVERS, SETTLE_TIMEOUT).await?;
                 let rest = round(&by_rest, work).await?;
-                agents.wait_running(ordered(), SETTLE_TIMEOUT).await?;
+                agents.wait_running(ordered() + SERVERS, SETTLE_TIMEOUT).await?;
                 rounds.push([grpc.0, grpc.1, rest.0, rest.1, rest.0 / grpc.0]);
             }
             println!("{name}");
@@ -212,7 +227,7 @@ async fn bytes_of_an_operation(
 }
 
 /// Returns calls per second and the p99 latency in milliseconds.
-async fn round(callers: &[Caller], work: Work) -> Result<(f64, f64)> {
+pub(super) async fn round(callers: &[Caller], work: Work) -> Result<(f64, f64)> {
     let begun = Instant::now();
     let times = times(callers, work).await?;
     Ok((times.len() as f64 / begun.elapsed().as_secs_f64(), quantiles(times)(0.99)))
@@ -237,7 +252,7 @@ async fn times(callers: &[Caller], work: Work) -> Result<Vec<Duration>> {
 }
 
 #[derive(Clone)]
-struct Caller {
+pub(super) struct Caller {
     client: Client<HttpConnector, Full<Bytes>>,
     protocol: Protocol,
     origin: String,
@@ -245,7 +260,7 @@ struct Caller {
 }
 
 impl Caller {
-    fn new(address: &str, token: &str, protocol: Protocol) -> Self {
+    pub(super) fn new(address: &str, token: &str, protocol: Protocol) -> Self {
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
         let client =
@@ -285,6 +300,7 @@ impl Caller {
                 .await
             }
             (Protocol::Grpc, Work::Order) => self.grpc(Method::OrderDomain, order(name)).await,
+            (_, Work::Fetch(path)) => self.send("GET", path, Vec::new()).await,
             (_, Work::ChangePlan) => {
                 let request =
                     ChangePlanRequest { name, plan: "plans/small".into(), ..Default::default() };
@@ -315,11 +331,25 @@ impl Caller {
             .await
     }
 
-    async fn post(&self, path: &str, body: Value) -> Result<()> {
+    pub(super) async fn post(&self, path: &str, body: Value) -> Result<()> {
         self.send("POST", path, body.to_string().into_bytes()).await
     }
 
     async fn send(&self, method: &str, path: &str, body: Vec<u8>) -> Result<()> {
+        self.fetch(method, path, body).await.map(drop)
+    }
+
+    pub(super) async fn json(&self, method: &str, path: &str, body: Vec<u8>) -> Result<Value> {
+        let body = self.fetch(method, path, body).await?.to_bytes();
+        serde_json::from_slice(&body).map_err(|error| Error::other(format!("{path}: {error}")))
+    }
+
+    async fn fetch(
+        &self,
+        method: &str,
+        path: &str,
+        body: Vec<u8>,
+    ) -> Result<http_body_util::Collected<Bytes>> {
         let broke = |error: &dyn std::fmt::Debug| Error::other(format!("{path}: {error:?}"));
         let request = http::Request::builder().method(method).uri(format!("{}{path}", self.origin));
         let request = request
@@ -335,6 +365,6 @@ impl Caller {
                 .is_some_and(|code| code == "0"),
             Protocol::Rest => head.status.is_success(),
         };
-        if is_ok { Ok(()) } else { Err(broke(&(head, body.to_bytes()))) }
+        if is_ok { Ok(body) } else { Err(broke(&(head, body.to_bytes()))) }
     }
 }

@@ -57,6 +57,7 @@ impl Group {
         let number = |id: usize| (id + 1).to_string();
         command.args(["--id", &number(id), "--cluster-id", CLUSTER_ID]);
         command.args(["--listen", &self.addresses[id], "--web-listen", &self.web_addresses[id]]);
+        command.arg("--hetzner-api");
         command.arg("--data-dir").arg(self.dir.join(number(id)));
         for (member, address) in self.addresses.iter().enumerate() {
             command.args(["--member", &format!("{}={address}", number(member))]);

@@ -12,6 +12,7 @@ pub(super) mod api;
 mod calls;
 mod etcd;
 mod group;
+mod hetzner;
 mod importer;
 pub(super) mod store;
 mod web_ui;
