@@ -1,4 +1,4 @@
-//! Good and bad input against a real controller: one member on loopback, no nodes.
+//! Good and bad input against a real controller: one member on loopback, and no real nodes.
 //!
 //! Needs the binary `drover-controller` next to `vpsctl`: `cargo build -p drover-controller`.
 
@@ -10,11 +10,16 @@ mod abuse;
 mod access;
 #[path = "../../controller/tests/group/address.rs"]
 mod address;
+#[expect(dead_code, reason = "shared with the controller's tests")]
+#[path = "../../controller/tests/service/agent.rs"]
+mod agent;
 #[path = "controller/backups.rs"]
 mod backups;
 #[path = "controller/catalog.rs"]
 mod catalog;
 mod common;
+#[path = "controller/fake_nodes.rs"]
+mod fake_nodes;
 #[path = "controller/floating.rs"]
 mod floating;
 #[path = "controller/locations.rs"]
@@ -23,6 +28,8 @@ mod locations;
 mod network_modes;
 #[path = "controller/networks.rs"]
 mod networks;
+#[path = "controller/ordering.rs"]
+mod ordering;
 #[path = "controller/self_service.rs"]
 mod self_service;
 #[path = "controller/usability.rs"]
@@ -36,6 +43,7 @@ use std::{
 
 use common::{Ended, WAIT_MAX, run, signal};
 
+const CLUSTER: &str = "test";
 const NOBODY: &str = "6f1c7b0e-8f3c-4c59-9d5e-0d6a3f0c1f1a";
 
 /// A single-member cluster, stopped on drop.
@@ -69,7 +77,7 @@ impl Controller {
         let address = address::reserve().to_string();
         let data = tempfile::tempdir().unwrap();
         let child = Command::new(controller_binary())
-            .args(["--id", "1", "--cluster-id", "test", "--listen", &address])
+            .args(["--id", "1", "--cluster-id", CLUSTER, "--listen", &address])
             .args(["--member", &format!("1={address}"), "--data-dir"])
             .arg(data.path().join("controller"))
             .args(flags)

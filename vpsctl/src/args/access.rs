@@ -81,6 +81,10 @@ pub(crate) struct CreateTokenArgs {
     /// The tenant whose domains it can access; required with --role tenant
     #[arg(long, value_name = "TENANT", required_if_eq("role", "tenant"))]
     pub(crate) tenant: Option<String>,
+    /// Let a tenant's token order, change and delete domains and volumes, while the tenant has
+    /// ordering enabled
+    #[arg(long)]
+    pub(crate) may_order: bool,
     /// Lifetime, such as 12h or 30d [default: never expires]
     #[arg(long, value_name = "DURATION", value_parser = parse::lifetime)]
     pub(crate) expires: Option<Duration>,

@@ -7,7 +7,9 @@ use clap::{Args, Subcommand};
 use drover_proto::v1::{DiskLimits, Quota, SuspensionCause, TrafficThreshold};
 use drover_types::{MemoryBytes, Vcpus};
 
-use super::{AddOnArgs, Detach, ProtectionArgs, SeedArgs, Yes, domain::DomainName};
+use super::{
+    AccountOrderArgs, AddOnArgs, Detach, ProtectionArgs, SeedArgs, Yes, domain::DomainName,
+};
 use crate::parse;
 
 #[derive(Debug, Subcommand)]
@@ -27,7 +29,7 @@ pub(crate) enum TenantCommand {
     Show(TenantName),
     /// Print the path of a single-use sign-on link to all of the tenant's resources in the web UI
     Link(TenantName),
-    /// Delete a tenant that has no domains, and revoke its tokens
+    /// Delete a tenant that has no domains or volumes, and revoke its tokens
     Delete(TenantName),
 }
 
@@ -50,6 +52,12 @@ pub(crate) struct TenantArgs {
     /// private networks and 5 images of 100GiB in total
     #[arg(long, value_name = "LIMITS", value_parser = parse::billing::quota)]
     pub(crate) quota: Option<Quota>,
+    /// Let the tenant order, change and delete domains and volumes itself
+    #[arg(long, value_name = "BOOL")]
+    pub(crate) ordering: Option<bool>,
+    /// Reject the tenant's orders that would raise its monthly cost above this amount; or none
+    #[arg(long, value_name = "AMOUNT", value_parser = parse::billing::amount)]
+    pub(crate) spending_limit: Option<String>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -61,7 +69,7 @@ pub(crate) enum PlanCommand {
         after_help = "\
 Example:
   vpsctl plan create small --memory 1GiB --disk 20GiB --network lan --port 1Gbit \\
-      --traffic 1TiB --threshold 80 --threshold 100=10Mbit --metadata month=4.00 \\
+      --traffic 1TiB --threshold 80 --threshold 100=10Mbit --price monthly=4.00 \\
       --location fra,ams --cpu-cap 50 --disk-limits iops=2000 --block-mail true"
     )]
     Create(Box<PlanArgs>),
@@ -70,7 +78,7 @@ Example:
 Example:
   vpsctl plan set small --backup target=offsite,every=1d,daily=7 --failover restart")]
     Set(Box<PlanArgs>),
-    /// List the latest version of each plan
+    /// List the latest version of each plan; a tenant sees those that it can order
     List,
     /// Show one plan
     Show {
@@ -162,7 +170,14 @@ pub(crate) struct PlanArgs {
     pub(crate) backups: Option<u32>,
     #[command(flatten)]
     pub(crate) protection: ProtectionArgs,
-    /// Metadata for the billing system, such as a price; may be repeated
+    /// Let tenants that have ordering enabled order the plan themselves
+    #[arg(long, value_name = "BOOL")]
+    pub(crate) orderable: Option<bool>,
+    /// The price in statements: hourly=AMOUNT, monthly=AMOUNT or both, comma-separated. With both,
+    /// the monthly amount is a cap. An omitted amount is kept; none removes an amount or the price
+    #[arg(long, value_parser = parse::billing::price)]
+    pub(crate) price: Option<parse::billing::PriceChange>,
+    /// Metadata for the billing system; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::label)]
     pub(crate) metadata: Vec<(String, String)>,
 }
@@ -287,12 +302,13 @@ pub(crate) enum VpsCommand {
 
 #[derive(Args, Debug)]
 pub(crate) struct OrderArgs {
-    /// The domain's name [default: generated]
+    /// The domain's name [default: generated]. For a tenant, a name without the prefix TENANT-- is
+    /// the default display name and host name instead
     #[arg(value_parser = parse::domain)]
     pub(crate) name: Option<String>,
-    /// The tenant that owns the VPS
+    /// The tenant that owns the VPS [default: the token's tenant]
     #[arg(long, value_parser = parse::tenant)]
-    pub(crate) tenant: String,
+    pub(crate) tenant: Option<String>,
     /// The plan that defines its resources
     #[arg(long, value_parser = parse::plan)]
     pub(crate) plan: String,
@@ -313,6 +329,8 @@ pub(crate) struct OrderArgs {
     /// The ID of this VPS in the billing system
     #[arg(long, value_name = "TEXT")]
     pub(crate) external_id: Option<String>,
+    #[command(flatten)]
+    pub(crate) account: AccountOrderArgs,
     #[command(flatten)]
     pub(crate) detach: Detach,
     #[command(flatten)]

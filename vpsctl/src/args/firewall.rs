@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand, ValueEnum};
 use drover_proto::v1::{FirewallAction, FirewallDirection, SourceCheck};
 
-use super::domain::DomainName;
+use super::{ForTenant, SharedFirewallCommand, domain::DomainName};
 use crate::parse;
 use crate::parse::firewall::Service;
 
@@ -51,6 +51,13 @@ Examples:
   vpsctl firewall provider allow domains/mail1 out tcp/25"
     )]
     Provider(ProviderCommand),
+    /// Manage firewalls that several domains of a tenant share
+    #[command(after_help = "\
+Examples:
+  vpsctl firewall shared create web
+  vpsctl firewall shared allow web in tcp/22,80,443
+  vpsctl firewall shared attach web --selector role=web")]
+    Shared(ForTenant<SharedFirewallCommand>),
 }
 
 #[derive(Debug, Subcommand)]

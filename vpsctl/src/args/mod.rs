@@ -3,6 +3,7 @@
 
 mod abuse;
 mod access;
+mod account;
 mod backup;
 mod backup_target;
 mod billing;
@@ -24,6 +25,7 @@ mod reference;
 mod settings;
 mod sign_in;
 mod ssh_key;
+mod statement;
 mod storage;
 
 use std::time::Duration;
@@ -35,12 +37,18 @@ use drover_types::{FieldError, MigrationRequest};
 pub(crate) use self::{
     abuse::{AbuseCommand, ReportedTime},
     access::{AuditArgs, ContextCommand, LoginArgs, TokenCommand},
+    account::{
+        AccountOrderArgs, FirewallTargetArgs, ForTenant, PlacementGroupCommand, ResourceCommand,
+        ResourceKind, SetResourceArgs, SharedFirewallCommand,
+    },
     backup::{BackupCommand, BackupPlace, NewDomainArgs, RestoreBackupArgs},
     backup_target::{
         CreateTargetArgs, ImportBackupsArgs, KeyCommand, LocationArgs, NodeCredentials,
         OfflineArgs, OfflineCommand, TakeOverArgs, TargetCommand, TargetSettings, UpdateTargetArgs,
     },
-    billing::{PlanArgs, PlanCommand, TenantCommand, UsageCommand, VpsCommand, WebhookCommand},
+    billing::{
+        PlanArgs, PlanCommand, TenantArgs, TenantCommand, UsageCommand, VpsCommand, WebhookCommand,
+    },
     catalog::{CatalogCommand, PullArgs},
     cluster::{
         BalanceArgs, ClusterCommand, ClusterMaintenanceArgs, EventsArgs, InitArgs, MemberCommand,
@@ -68,6 +76,7 @@ pub(crate) use self::{
     settings::{SetSettingsArgs, SettingsCommand},
     sign_in::{OidcCommand, SetOidcArgs},
     ssh_key::SshKeyCommand,
+    statement::{PriceCommand, SetPricesArgs, StatementCommand},
     storage::{
         CreateImageArgs, CreateVolumeArgs, Format, ImageCommand, ImageName, ImportArgs,
         PoolCommand, SetImageArgs, SnapshotCommand, VolumeCommand,
@@ -213,6 +222,16 @@ pub(crate) enum Command {
     /// Order, suspend, upgrade and terminate customers' VPSes
     #[command(subcommand)]
     Vps(VpsCommand),
+    /// List, rename, label and protect a tenant's resources
+    Resource(ForTenant<ResourceCommand>),
+    /// Manage placement groups, which keep a tenant's domains on different nodes
+    PlacementGroup(ForTenant<PlacementGroupCommand>),
+    /// Manage the prices of volumes, addresses, snapshots, backups, add-ons and traffic
+    #[command(subcommand)]
+    Price(PriceCommand),
+    /// Show and export tenants' monthly charges
+    #[command(subcommand)]
+    Statement(StatementCommand),
     /// Show and export metered usage
     #[command(subcommand)]
     Usage(UsageCommand),

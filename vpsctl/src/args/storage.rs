@@ -46,11 +46,23 @@ pub(crate) enum VolumeCommand {
     /// Create an unattached volume
     ///
     /// A volume can be attached only to a domain on the same node: use --for to select that node.
+    /// A tenant's volume is copied to any node of its location instead. With a tenant's token, the
+    /// name gets the prefix TENANT--.
     #[command(after_help = "\
 Examples:
   vpsctl volume create archive --size 100GiB --for web1
   vpsctl volume attach archive web1")]
     Create(CreateVolumeArgs),
+    /// Grow a volume, whether or not it is attached
+    Resize {
+        #[command(flatten)]
+        name: VolumeName,
+        /// The new size; whole GiB for a tenant's volume
+        #[arg(long, value_name = "SIZE", value_parser = parse::disk_bytes)]
+        size: u64,
+        #[command(flatten)]
+        detach: Detach,
+    },
     /// Delete an unattached volume and its data
     Delete {
         #[command(flatten)]
@@ -95,7 +107,7 @@ pub(crate) struct VolumeName {
 pub(crate) struct CreateVolumeArgs {
     #[command(flatten)]
     pub(crate) name: VolumeName,
-    /// Size, a multiple of 1 MiB [default: the image's size]
+    /// Size, a multiple of 1 MiB, or of 1 GiB for a tenant [default: the image's size]
     #[arg(long, value_name = "SIZE", value_parser = parse::disk_bytes)]
     pub(crate) size: Option<u64>,
     /// The image to copy into the volume [default: a blank volume]
@@ -104,6 +116,12 @@ pub(crate) struct CreateVolumeArgs {
     /// Create it on this domain's node
     #[arg(long = "for", value_name = "DOMAIN", value_parser = parse::domain)]
     pub(crate) for_domain: Option<String>,
+    /// The owner of a volume that outlives its domains [default: the token's tenant]
+    #[arg(long, value_parser = parse::tenant)]
+    pub(crate) tenant: Option<String>,
+    /// The location of a tenant's volume [default: the only one]
+    #[arg(long, value_parser = parse::location, conflicts_with = "for_domain")]
+    pub(crate) location: Option<String>,
     /// Create it on this node [default: the node with the most free space]
     #[arg(long, value_name = "NODE", value_parser = parse::node, conflicts_with = "for_domain")]
     pub(crate) node: Option<String>,

@@ -20,6 +20,8 @@ pub(crate) struct Billing {
     /// Present if the domain was isolated.
     #[serde(skip_serializing_if = "Option::is_none")]
     isolation_reason: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    ordered_by_tenant: bool,
 }
 
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
@@ -31,8 +33,15 @@ struct StoredAddOns {
 
 impl Billing {
     pub(crate) fn of(domain: &Domain) -> Self {
-        let Contract { plan, plan_version, add_ons, traffic_reset_day, isolation, .. } =
-            domain.contract.clone().unwrap_or_default();
+        let Contract {
+            plan,
+            plan_version,
+            add_ons,
+            traffic_reset_day,
+            isolation,
+            ordered_by_tenant,
+            ..
+        } = domain.contract.clone().unwrap_or_default();
         let add_ons = add_ons.map(|AddOns { memory_bytes, disk_bytes, ipv4_addresses }| {
             StoredAddOns { memory_bytes, disk_bytes, ipv4_addresses }
         });
@@ -43,6 +52,7 @@ impl Billing {
             add_ons,
             traffic_reset_day: (traffic_reset_day != 0).then_some(traffic_reset_day),
             isolation_reason: isolation.map(|isolation| isolation.reason),
+            ordered_by_tenant,
         }
     }
 
@@ -59,6 +69,7 @@ impl Billing {
                 },
             ),
             isolation: self.isolation_reason.clone().map(|reason| Isolation { reason, time: None }),
+            ordered_by_tenant: self.ordered_by_tenant,
             ..Contract::default()
         }
     }
@@ -104,10 +115,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_isolation_and_the_reset_day_are_stored_and_optional() {
+    fn newer_parts_of_the_contract_are_stored_and_optional() {
         let contract = Contract {
             plan: "plans/small".to_owned(),
             traffic_reset_day: 14,
+            ordered_by_tenant: true,
             isolation: Some(Isolation { reason: "spam".to_owned(), time: None }),
             ..Contract::default()
         };

@@ -106,6 +106,7 @@ pub(super) async fn token(context: &Context, command: TokenCommand) -> Result<()
             if role.is_none() && own.is_none() {
                 return Err(Error::Usage("--role is required".into()));
             }
+            super::account::require_support(context, args.may_order).await?;
             let id = short(&args.name.token);
             let prefix = own.map(|tenant| format!("{tenant}--")).unwrap_or_default();
             let token = Token {
@@ -113,6 +114,7 @@ pub(super) async fn token(context: &Context, command: TokenCommand) -> Result<()
                 role: role.unwrap_or_default().into(),
                 tenant: args.tenant.unwrap_or_default(),
                 calls_per_second: args.rate.unwrap_or_default(),
+                may_order: args.may_order,
                 ..Token::default()
             };
             let lifetime = args.expires.map(proto_duration);

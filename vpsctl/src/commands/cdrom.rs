@@ -21,7 +21,10 @@ use crate::{
 pub(super) async fn change(context: &Context, args: CdromArgs) -> Result<(), Error> {
     let name = args.name.domain;
     let before = domain::get(context, &name).await?;
-    if self_service::is_limited_to(context, "InsertMedium", "CreateVolume").await? {
+    // A tenant that can order may create volumes, but not from images.
+    if self_service::is_limited_to(context, "InsertMedium", "CreateVolume").await?
+        || super::account::Account::of_caller(context).await?.is_some()
+    {
         change_media(context, &before, args.drive, args.image).await?;
     } else {
         change_volumes(context, &before, args.drive, args.image).await?;

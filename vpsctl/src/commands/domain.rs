@@ -12,14 +12,19 @@ use drover_proto::v1::{
 use drover_types::{CD_DRIVES, DISKS_MAX, INTERFACES_MAX, LABELS_MAX, MachineVersion, format_size};
 
 use super::{
-    Context, backup::identity::tenant_of, call, cdrom, console, files, hardware, import_xl,
-    lifecycle, operation::ended, prompt::confirm_or_warn, request_id, screen, self_service,
+    Context,
+    account::{Account, owner_of},
+    backup::identity::tenant_of,
+    call, cdrom, console, files, hardware, import_xl, lifecycle,
+    operation::ended,
+    prompt::confirm_or_warn,
+    request_id, screen, self_service,
     target_backup::require_support,
 };
 use crate::{
     args::{
-        CreateArgs, Detach, DomainCommand, FirmwareKind, OnDrain, PlatformKind, Restart, SeedArgs,
-        SetDomainArgs, Yes, proto_duration,
+        CreateArgs, Detach, DomainCommand, FirmwareKind, OnDrain, PlatformKind, ResourceKind,
+        Restart, SeedArgs, SetDomainArgs, Yes, proto_duration,
     },
     error::Error,
     out::{
@@ -285,14 +290,17 @@ async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
     Ok(())
 }
 
-/// `KEY=VALUE`, or `KEY` with any value.
 /// Asks for confirmation if the domain has disks, which are deleted with it.
 async fn confirm_delete(context: &Context, name: &str, yes: Yes) -> Result<(), Error> {
     if yes.yes {
         return Ok(());
     }
     let domain = get(context, name).await?;
-    let disks = domain.spec.map(|spec| spec.disks).unwrap_or_default();
+    let owner = owner_of(&domain);
+    let mut disks = domain.spec.map(|spec| spec.disks).unwrap_or_default();
+    // A tenant's volumes are only detached. If they cannot be listed, all disks count.
+    let kept = Account::new(context, owner.as_deref()).list(ResourceKind::Volume).await;
+    disks.retain(|disk| kept.iter().flatten().all(|it| it.name != disk.volume));
     if disks.is_empty() {
         return Ok(());
     }

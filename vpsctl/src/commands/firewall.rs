@@ -28,6 +28,7 @@ pub(super) async fn run(context: &Context, command: FirewallCommand) -> Result<(
         FirewallCommand::Remove { name, number } => {
             change(context, &name.domain, |firewall| remove(&mut firewall.rules, &number)).await
         }
+        FirewallCommand::Shared(args) => super::account::firewall::run(context, args).await,
         FirewallCommand::Provider(command) => super::provider_rules::run(context, command).await,
     }
 }

@@ -89,8 +89,11 @@ async fn create(context: &Context, args: CreateFloatingArgs) -> Result<FloatingA
         domain: args.domain.unwrap_or_default(),
         ..FloatingAddress::default()
     };
-    let request =
-        CreateFloatingAddressRequest { floating_address: Some(address), request_id: request_id() };
+    let request = CreateFloatingAddressRequest {
+        floating_address: Some(address),
+        request_id: request_id(),
+        ..Default::default()
+    };
     call!(context, FloatingAddressServiceClient::create_floating_address, request)
 }
 

@@ -2,6 +2,7 @@
 
 mod abuse;
 mod access;
+mod account;
 mod backup;
 mod catalog;
 mod cdrom;
@@ -38,6 +39,7 @@ mod settings;
 mod sign_in;
 mod snapshot;
 mod ssh_key;
+mod statement;
 mod storage;
 mod support_bundle;
 mod target_backup;
@@ -167,7 +169,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
     let trust = ca.as_deref().map(identity::trust).transpose()?;
     let cluster = Cluster::new(&servers, cli.global.timeout, credentials, trust.as_ref())?;
     let context = Context { cluster, json };
-    match cli.command {
+    match Box::pin(account::display_names::resolve(&context, cli.command)).await? {
         Command::Node(command) => node::run(&context, command).await,
         Command::Domain(command) => Box::pin(domain::run(&context, command)).await,
         Command::Image(command) => image::run(&context, command).await,
@@ -193,6 +195,10 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
         Command::Location(command) => location::run(&context, command).await,
         Command::Stock(args) => location::stock(&context, args).await,
         Command::Vps(command) => vps::run(&context, command).await,
+        Command::Resource(args) => account::resource::run(&context, args).await,
+        Command::PlacementGroup(args) => account::placement_group::run(&context, args).await,
+        Command::Price(command) => statement::price(&context, command).await,
+        Command::Statement(command) => statement::run(&context, command).await,
         Command::Usage(command) => usage::run(&context, command).await,
         Command::Abuse(command) => abuse::run(&context, command).await,
         Command::Webhook(command) => webhook::run(&context, command).await,

@@ -30,7 +30,11 @@ pub(super) async fn run(context: &Context, command: NetworkCommand) -> Result<()
                 NetworkMode::Routed | NetworkMode::Private => require_modes(context).await?,
                 _ => require_support(context, has_newer_settings(&network)).await?,
             }
-            let request = CreateNetworkRequest { network: Some(network), request_id: request_id() };
+            let request = CreateNetworkRequest {
+                network: Some(network),
+                request_id: request_id(),
+                metadata: None,
+            };
             let network = call!(context, NetworkServiceClient::create_network, request)?;
             context.answer(|| json::object(&network), || created(&network))
         }
@@ -146,6 +150,7 @@ pub(super) async fn update(
             network: Some(network),
             update_mask: Some(FieldMask { paths }),
             request_id: request_id(),
+            ..Default::default()
         };
         call!(context, NetworkServiceClient::update_network, request)
     })

@@ -6,11 +6,14 @@ use drover_proto::v1::{
 };
 
 use super::{
-    Context, all_pages, call, location, network, provider_rules::set_mail_rule, request_id,
-    target_backup,
+    Context,
+    account::{self, Account, plan_in},
+    all_pages, call, location, network,
+    provider_rules::set_mail_rule,
+    request_id, statement, target_backup,
 };
 use crate::{
-    args::{PlanArgs, PlanCommand},
+    args::{PlanArgs, PlanCommand, ResourceKind},
     error::Error,
     out::{human::short, json, pages},
 };
@@ -40,15 +43,22 @@ pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), E
             };
             call!(context, PlanServiceClient::update_plan, request)?
         }
-        PlanCommand::Show { name, number } => get(name.plan, number.unwrap_or_default()).await?,
+        PlanCommand::Show { name, number } => match Account::of_caller(context).await? {
+            Some(account) if number.is_none() => {
+                plan_in(&account.find(ResourceKind::Plan, short(&name.plan)).await?)
+            }
+            _ => get(name.plan, number.unwrap_or_default()).await?,
+        },
         PlanCommand::List => {
-            let all = all_pages!(
-                context,
-                PlanServiceClient::list_plans,
-                ListPlansRequest::default(),
-                plans
-            );
-            return context.answer(|| json::array(&all), || pages::plans(&all));
+            let request = ListPlansRequest::default();
+            let all = match Account::of_caller(context).await? {
+                Some(account) => {
+                    account.list(ResourceKind::Plan).await?.iter().map(plan_in).collect()
+                }
+                None => all_pages!(context, PlanServiceClient::list_plans, request, plans),
+            };
+            let currency = currency(context, &all).await;
+            return context.answer(|| json::array(&all), || pages::plans(&all, &currency));
         }
         PlanCommand::Delete(name) => {
             let request = DeletePlanRequest {
@@ -60,13 +70,23 @@ pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), E
             return context.gone(&name.plan, &format!("{} is deleted", short(&name.plan)));
         }
     };
-    context.answer(|| json::object(&plan), || pages::plan(&plan))
+    let currency = currency(context, std::slice::from_ref(&plan)).await;
+    context.answer(|| json::object(&plan), || pages::plan(&plan, &currency))
+}
+
+/// The currency for text output; empty if it is not needed or cannot be read.
+async fn currency(context: &Context, plans: &[Plan]) -> String {
+    if context.json || plans.iter().all(|plan| plan.price.is_none()) {
+        return String::new();
+    }
+    statement::price_list(context).await.unwrap_or_default().currency
 }
 
 /// Fails if the controllers would ignore a flag.
 async fn require_support(context: &Context, args: &PlanArgs) -> Result<(), Error> {
     target_backup::require_support(context, args.protection.given()).await?;
     network::require_support(context, args.block_mail.is_some()).await?;
+    account::require_support(context, args.orderable.is_some() || args.price.is_some()).await?;
     let flag = args.allow_system_change.map(|_| "--allow-system-change");
     super::hardware::require_support(context, flag).await?;
     let is_newer = !args.location.is_empty()
@@ -87,6 +107,9 @@ fn apply_flags(mut plan: Plan, mut args: PlanArgs) -> Result<Plan, Error> {
     if let Some(choice) = args.protection.failover {
         plan.failover = Some(choice.for_plan("--failover").map_err(Error::Usage)?);
     }
+    if let Some(change) = args.price {
+        change.apply(&mut plan.price);
+    }
     if let Some(blocks) = args.block_mail {
         set_mail_rule(&mut plan.provider_rules, FirewallAction::Drop, blocks);
     }
@@ -105,6 +128,7 @@ fn apply_flags(mut plan: Plan, mut args: PlanArgs) -> Result<Plan, Error> {
         traffic_bytes: args.traffic.unwrap_or(plan.traffic_bytes),
         incoming_is_free: args.incoming_is_free.unwrap_or(plan.incoming_is_free),
         thresholds: if args.threshold.is_empty() { plan.thresholds } else { args.threshold },
+        orderable: args.orderable.or(plan.orderable),
         snapshots: args.snapshots.or(plan.snapshots),
         backups: args.backups.or(plan.backups),
         cpu_cap_percent: args.cpu_cap.or(plan.cpu_cap_percent),

@@ -23,8 +23,11 @@ pub(super) async fn run(context: &Context, command: SshKeyCommand) -> Result<(),
                 public_key: only_key(&file)?,
                 ..SshKey::default()
             };
-            let request =
-                CreateSshKeyRequest { ssh_key: Some(key.clone()), request_id: request_id() };
+            let request = CreateSshKeyRequest {
+                ssh_key: Some(key.clone()),
+                request_id: request_id(),
+                metadata: None,
+            };
             let key = match call!(context, SshKeyServiceClient::create_ssh_key, request) {
                 Ok(created) => created,
                 Err(error) if error.exit() == Exit::Conflict => {

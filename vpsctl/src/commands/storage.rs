@@ -4,14 +4,22 @@ use std::time::SystemTime;
 
 use drover_proto::v1::{
     AttachVolumeRequest, CreateVolumeRequest, DeleteVolumeRequest, DetachVolumeRequest, Domain,
-    GetVolumeRequest, ListDomainsRequest, ListPoolsRequest, ListVolumesRequest, Volume,
-    domain_service_client::DomainServiceClient, pool_service_client::PoolServiceClient,
-    volume_service_client::VolumeServiceClient,
+    GetVolumeRequest, ListDomainsRequest, ListPoolsRequest, ListVolumesRequest,
+    ResizeVolumeRequest, Volume, domain_service_client::DomainServiceClient,
+    pool_service_client::PoolServiceClient, volume_service_client::VolumeServiceClient,
 };
 
-use super::{Context, all_pages, call, operation::ended, prompt::confirm_or_warn, request_id};
+use super::{
+    Context,
+    account::{self, Account, volume_in},
+    all_pages, call,
+    domain::follow,
+    operation::ended,
+    prompt::confirm_or_warn,
+    request_id,
+};
 use crate::{
-    args::{CreateVolumeArgs, PoolCommand, VolumeCommand},
+    args::{CreateVolumeArgs, PoolCommand, ResourceKind, VolumeCommand},
     error::Error,
     out::{
         human::{plural, short},
@@ -30,6 +38,13 @@ pub(super) async fn pool(context: &Context, command: PoolCommand) -> Result<(), 
 pub(super) async fn volume(context: &Context, command: VolumeCommand) -> Result<(), Error> {
     match command {
         VolumeCommand::List { domain, unattached, node, pool } => {
+            if node.is_none()
+                && pool.is_none()
+                && let Some(account) = Account::of_caller(context).await?
+            {
+                return list_own(context, account, domain.or_else(|| unattached.then(String::new)))
+                    .await;
+            }
             let request =
                 ListVolumesRequest { domain: domain.unwrap_or_default(), ..Default::default() };
             let mut volumes =
@@ -43,10 +58,26 @@ pub(super) async fn volume(context: &Context, command: VolumeCommand) -> Result<
             context.answer(|| json::array(&volumes), page)
         }
         VolumeCommand::Show(name) => {
-            let volume = get_volume(context, &name.volume).await?;
-            context.answer(|| json::object(&volume), || pages::volume(&volume, SystemTime::now()))
+            let (volume, metadata) = match Account::of_caller(context).await? {
+                Some(account) => {
+                    let own = account.find(ResourceKind::Volume, short(&name.volume)).await?;
+                    (volume_in(&own), own.metadata.unwrap_or_default())
+                }
+                None => (get_volume(context, &name.volume).await?, Default::default()),
+            };
+            let page = || pages::volume(&volume, SystemTime::now()) + &pages::metadata(&metadata);
+            context.answer(|| json::object(&volume), page)
         }
         VolumeCommand::Create(args) => create(context, args).await,
+        VolumeCommand::Resize { name, size, detach } => {
+            let request = ResizeVolumeRequest {
+                name: name.volume,
+                request_id: request_id(),
+                size_bytes: size,
+            };
+            let operation = call!(context, VolumeServiceClient::resize_volume, request)?;
+            follow(context, operation, &detach).await
+        }
         VolumeCommand::Delete { name, yes } => {
             let id = short(&name.volume);
             confirm_or_warn(yes, &format!("volume {id} and its data will be lost"))?;
@@ -71,6 +102,14 @@ pub(super) async fn volume(context: &Context, command: VolumeCommand) -> Result<
             };
             let volume = call!(context, VolumeServiceClient::attach_volume, request)?;
             plugged(context, &volume).await?;
+            // A volume that had to be copied to the domain's node was still detached in the response.
+            let volume = match volume.domain.is_empty() && !volume.tenant.is_empty() {
+                true => {
+                    let account = Account::new(context, Some(&volume.tenant));
+                    volume_in(&account.find(ResourceKind::Volume, &volume.name).await?)
+                }
+                false => volume,
+            };
             let what = format!("is attached to {} as its last disk", short(&volume.domain));
             changed(context, &volume, &what)
         }
@@ -82,10 +121,26 @@ pub(super) async fn volume(context: &Context, command: VolumeCommand) -> Result<
             };
             let volume = call!(context, VolumeServiceClient::detach_volume, request)?;
             plugged(context, &volume).await?;
-            let what = format!("is detached and remains on {}", short(&volume.node));
+            let what = match short(&volume.node) {
+                "" => "is detached".to_owned(),
+                node => format!("is detached and remains on {node}"),
+            };
             changed(context, &volume, &what)
         }
     }
+}
+
+/// Lists the caller's volumes. An empty `domain` selects the detached ones.
+async fn list_own(
+    context: &Context,
+    account: Account<'_>,
+    domain: Option<String>,
+) -> Result<(), Error> {
+    let mut own = account.list(ResourceKind::Volume).await?;
+    own.retain(|it| domain.as_ref().is_none_or(|domain| volume_in(it).domain == *domain));
+    let domains = account.domains_of(&own).await?;
+    let json = || json::array(&own.iter().map(volume_in).collect::<Vec<_>>());
+    context.answer(json, || pages::tenant_volumes(&own, &domains))
 }
 
 async fn get_volume(context: &Context, name: &str) -> Result<Volume, Error> {
@@ -108,19 +163,24 @@ async fn create(context: &Context, args: CreateVolumeArgs) -> Result<(), Error> 
         pool: args.pool.unwrap_or_default(),
         size_bytes: args.size.unwrap_or_default(),
         image: args.image.unwrap_or_default(),
+        tenant: args.tenant.unwrap_or_default(),
         ..Volume::default()
     };
-    let request = CreateVolumeRequest {
+    let mut request = CreateVolumeRequest {
         volume: Some(volume),
         node: args.node.unwrap_or_default(),
         request_id: request_id(),
         domain: args.for_domain.clone().unwrap_or_default(),
+        location: args.location.unwrap_or_default(),
+        metadata: None,
     };
-    let operation = call!(context, VolumeServiceClient::create_volume, request)?;
+    let has_tenant = account::order::complete_volume(context, &mut request).await?;
+    let operation = call!(context, VolumeServiceClient::create_volume, request)
+        .map_err(account::explain_tenant)?;
     let done = wait::accepted(&context.cluster, operation, &args.detach, context.json).await?;
     let Some(operation) = done else { return Ok(()) };
     ended(context, operation)?;
-    if context.json {
+    if context.json || has_tenant {
         return Ok(());
     }
     // The volume exists. These lookups only provide a hint, so their errors are ignored.

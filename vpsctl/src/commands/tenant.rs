@@ -6,11 +6,11 @@ use drover_proto::v1::{
 };
 
 use super::{
-    Context, all_pages, backup::identity::found, call, catalog::require_catalog,
+    Context, account, all_pages, backup::identity::found, call, catalog::require_catalog,
     network::require_modes, prompt::confirm_or_warn, request_id,
 };
 use crate::{
-    args::{TenantCommand, Yes},
+    args::{TenantArgs, TenantCommand, Yes},
     error::Error,
     out::{human::short, json, pages},
 };
@@ -27,37 +27,34 @@ pub(super) async fn run(context: &Context, command: TenantCommand) -> Result<(),
     }
     let tenant = match command {
         TenantCommand::Create(args) => {
-            let tenant = Tenant {
-                name: args.name.tenant,
-                display_name: args.display_name.unwrap_or_default(),
-                quota: args.quota,
-                ..Tenant::default()
-            };
-            let request = CreateTenantRequest { tenant: Some(tenant), request_id: request_id() };
-            call!(context, TenantServiceClient::create_tenant, request)?
+            let tenant = Some(from_flags(context, args).await?);
+            let request = CreateTenantRequest { tenant, request_id: request_id() };
+            call!(context, TenantServiceClient::create_tenant, request)
+                .inspect(warn_if_unlimited)?
         }
         TenantCommand::Set(args) => {
-            let given =
-                [args.display_name.as_ref().map(|_| "display_name"), args.quota.map(|_| "quota")];
+            let given = [
+                args.display_name.as_ref().map(|_| "display_name"),
+                args.quota.map(|_| "quota"),
+                args.ordering.map(|_| "ordering"),
+                args.spending_limit.as_ref().map(|_| "spending_limit"),
+            ];
             let paths: Vec<_> = given.into_iter().flatten().map(str::to_owned).collect();
             if paths.is_empty() {
                 return Err(Error::Usage(
-                    "nothing to change: specify --display-name or --quota".into(),
+                    "nothing to change: specify --display-name, --quota, --ordering or \
+                     --spending-limit"
+                        .into(),
                 ));
             }
-            let tenant = Tenant {
-                name: args.name.tenant,
-                display_name: args.display_name.unwrap_or_default(),
-                quota: args.quota,
-                ..Tenant::default()
-            };
             let request = UpdateTenantRequest {
-                tenant: Some(tenant),
+                tenant: Some(from_flags(context, args).await?),
                 update_mask: Some(prost_types::FieldMask { paths }),
                 etag: String::new(),
                 request_id: request_id(),
             };
-            call!(context, TenantServiceClient::update_tenant, request)?
+            call!(context, TenantServiceClient::update_tenant, request)
+                .inspect(warn_if_unlimited)?
         }
         TenantCommand::Show(name) => {
             call!(context, TenantServiceClient::get_tenant, GetTenantRequest { name: name.tenant })?
@@ -86,6 +83,31 @@ pub(super) async fn run(context: &Context, command: TenantCommand) -> Result<(),
         }
     };
     context.answer(|| json::object(&tenant), || pages::tenants(std::slice::from_ref(&tenant)))
+}
+
+async fn from_flags(context: &Context, args: TenantArgs) -> Result<Tenant, Error> {
+    let is_newer = args.ordering.is_some() || args.spending_limit.is_some();
+    account::require_support(context, is_newer).await?;
+    Ok(Tenant {
+        name: args.name.tenant,
+        display_name: args.display_name.unwrap_or_default(),
+        quota: args.quota,
+        ordering: args.ordering.unwrap_or_default(),
+        spending_limit: args.spending_limit.unwrap_or_default(),
+        ..Tenant::default()
+    })
+}
+
+fn warn_if_unlimited(tenant: &Tenant) {
+    let quota = tenant.quota.unwrap_or_default();
+    let bound = quota.domains.or(quota.vcpus).or(quota.memory_bytes).or(quota.disk_bytes);
+    if tenant.ordering && tenant.spending_limit.is_empty() && bound.is_none() {
+        eprintln!(
+            "warning: {} can order until the cluster is full: set --spending-limit, or a --quota \
+             for domains and disk",
+            short(&tenant.name)
+        );
+    }
 }
 
 /// Says what a domain loses if its label `tenant` changes from `seller` to `buyer`. A mistyped name

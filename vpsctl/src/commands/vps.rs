@@ -9,7 +9,7 @@ use drover_proto::v1::{
     operation_service_client::OperationServiceClient,
 };
 
-use super::{Context, call, domain, location, prompt, provider_rules, request_id};
+use super::{Context, account, call, domain, location, prompt, provider_rules, request_id};
 use crate::{
     args::{VpsCommand, proto_duration},
     error::Error,
@@ -26,9 +26,9 @@ pub(super) async fn run(context: &Context, command: VpsCommand) -> Result<(), Er
         VpsCommand::Order(args) => {
             let is_newer = args.location.is_some() || args.add_ons.is_given();
             location::require_support(context, is_newer).await?;
-            let request = OrderDomainRequest {
+            let mut request = OrderDomainRequest {
                 request_id,
-                tenant: args.tenant,
+                tenant: args.tenant.unwrap_or_default(),
                 plan: args.plan,
                 image: args.image,
                 external_id: args.external_id.unwrap_or_default(),
@@ -40,6 +40,7 @@ pub(super) async fn run(context: &Context, command: VpsCommand) -> Result<(), Er
                 validate_only: args.dry_run,
                 ..OrderDomainRequest::default()
             };
+            account::order::complete_domain(context, &mut request, args.account).await?;
             let operation = call!(context, BillingServiceClient::order_domain, request)?;
             if args.dry_run {
                 return domain::report_dry_run(context, operation);

@@ -1,6 +1,6 @@
-//! Usage records as CSV (RFC 4180).
+//! Usage records and statements as CSV (RFC 4180).
 
-use drover_proto::v1::{TenantUsageRecord, UsageRecord};
+use drover_proto::v1::{Statement, StatementLine, TenantUsageRecord, UsageRecord};
 
 pub(crate) fn heading() -> String {
     cells(&UsageRecord::default()).map(|(name, _)| name).join(",") + "\r\n"
@@ -70,6 +70,36 @@ fn cells(record: &UsageRecord) -> [(&'static str, String); 31] {
         ("kept_backups", had.kept_backups.to_string()),
         ("traffic_start_time", time(record.traffic_start_time)),
         ("traffic_reset_time", time(record.traffic_reset_time)),
+    ]
+}
+
+/// A heading, and a row for each line of each statement.
+pub(crate) fn statements(all: &[Statement]) -> String {
+    let blank = charge_cells(&Statement::default(), &StatementLine::default());
+    let rows = all.iter().flat_map(|one| one.lines.iter().map(|line| charge_cells(one, line)));
+    let rows: String = rows.map(|row| row.map(|(_, cell)| cell).join(",") + "\r\n").collect();
+    blank.map(|(name, _)| name).join(",") + "\r\n" + &rows
+}
+
+fn charge_cells(statement: &Statement, line: &StatementLine) -> [(&'static str, String); 16] {
+    let price = line.price.clone().unwrap_or_default();
+    [
+        ("month", statement.month.clone()),
+        ("complete", statement.complete.to_string()),
+        ("tenant", text(&statement.tenant)),
+        ("tenant_create_time", statement.tenant_create_time.unwrap_or_default().to_string()),
+        ("external_id", text(&statement.external_id)),
+        ("resource", text(&line.resource)),
+        ("display_name", text(&line.display_name)),
+        ("item", line.item().as_str_name().trim_start_matches("CHARGE_ITEM_").to_lowercase()),
+        ("plan", text(&line.plan)),
+        ("quantity", line.quantity.clone()),
+        ("hours", line.hours.to_string()),
+        ("hourly_price", price.hourly),
+        ("monthly_price", price.monthly),
+        ("amount", line.amount.clone()),
+        ("currency", statement.currency.clone()),
+        ("sold_by_provider", line.sold_by_provider.to_string()),
     ]
 }
 

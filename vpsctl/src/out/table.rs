@@ -3,7 +3,7 @@
 
 use unicode_width::UnicodeWidthStr;
 
-use super::escape::escape;
+use super::{escape::escape, human::or_dash};
 
 const GAP: &str = "   ";
 /// A smaller reported terminal width is treated as unknown.
@@ -23,9 +23,19 @@ impl Table {
     /// Adds a row; one cell for each column. Line breaks and tabs become spaces.
     pub(crate) fn row(&mut self, cells: Vec<String>) {
         assert_eq!(cells.len(), self.rows[0].len(), "a row has as many cells as the header");
-        // Escapes are wider than the characters that they replace.
-        let shown = |cell: &String| escape(cell).replace(['\n', '\r', '\t'], " ");
-        self.rows.push(cells.iter().map(shown).collect());
+        self.rows.push(cells.iter().map(|cell| shown(cell)).collect());
+    }
+
+    /// Appends a column with a cell for each row, unless all cells are empty. The output then stays
+    /// the same for clusters that do not use a feature.
+    pub(crate) fn optional_column(&mut self, header: &str, cells: impl Iterator<Item = String>) {
+        let cells: Vec<_> = std::iter::once(header.to_owned()).chain(cells).collect();
+        assert_eq!(cells.len(), self.rows.len(), "a column has a cell for each row");
+        if cells[1..].iter().any(|cell| !cell.is_empty()) {
+            for (row, cell) in self.rows.iter_mut().zip(cells) {
+                row.push(shown(&or_dash(&cell)));
+            }
+        }
     }
 
     /// Renders the table, truncating lines to the terminal width if stdout is a terminal.
@@ -59,6 +69,11 @@ impl Table {
         }
         text
     }
+}
+
+/// Cells are escaped first, because escapes are wider than the characters that they replace.
+fn shown(cell: &str) -> String {
+    escape(cell).replace(['\n', '\r', '\t'], " ")
 }
 
 /// The terminal's width in columns; unlimited if stdout is not a terminal.

@@ -1,8 +1,9 @@
-//! Parsers for quotas, add-ons and traffic thresholds.
+//! Parsers for quotas, add-ons, traffic thresholds and prices.
 
-use drover_proto::v1::{Quota, TrafficAction, TrafficThreshold};
+use drover_proto::v1::{Price, Quota, TrafficAction, TrafficThreshold};
+use drover_types::{Money, Month};
 
-use super::{bytes, firewall::bandwidth, number, or_none};
+use super::{accepted, bytes, firewall::bandwidth, number, or_none};
 
 /// The size of an add-on: `2GiB`, `0` or `none`.
 pub(crate) fn extra_bytes(text: &str) -> Result<u64, String> {
@@ -58,4 +59,53 @@ pub(crate) fn threshold(text: &str) -> Result<TrafficThreshold, String> {
         speed => (TrafficAction::Slow, bandwidth(speed).map_err(|_| expected())?),
     };
     Ok(TrafficThreshold { percent, action: action.into(), bits_per_second })
+}
+
+/// A decimal amount, or an empty string for `none`.
+pub(crate) fn amount(text: &str) -> Result<String, String> {
+    or_none(|text| text.parse::<Money>().map(|it| it.to_string()).map_err(|e| accepted(&e)))(text)
+}
+
+/// A month, such as `2026-12`.
+pub(crate) fn month(text: &str) -> Result<String, String> {
+    text.parse::<Month>().map(|month| month.to_string()).map_err(|e| accepted(&e))
+}
+
+/// The amounts of a price that a flag replaces.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PriceChange {
+    hourly: Option<String>,
+    monthly: Option<String>,
+}
+
+impl PriceChange {
+    pub(crate) fn apply(&self, price: &mut Option<Price>) {
+        let (old, new) = (price.take().unwrap_or_default(), self.clone());
+        *price = Some(Price {
+            hourly: new.hourly.unwrap_or(old.hourly),
+            monthly: new.monthly.unwrap_or(old.monthly),
+        });
+    }
+}
+
+/// `hourly=0.01,monthly=5`, one of them, or `none`.
+pub(crate) fn price(text: &str) -> Result<PriceChange, String> {
+    if text.trim().eq_ignore_ascii_case("none") {
+        return price("hourly=none,monthly=none");
+    }
+    let mut change = PriceChange::default();
+    for part in text.split(',') {
+        let (key, value) = part.split_once('=').unwrap_or_default();
+        match key.trim().to_ascii_lowercase().as_str() {
+            "hourly" if change.hourly.is_none() => change.hourly = Some(amount(value)?),
+            "monthly" if change.monthly.is_none() => change.monthly = Some(amount(value)?),
+            _ => {
+                return Err(
+                    "expected hourly=0.01, monthly=5.00, both with a comma between them, or none"
+                        .into(),
+                );
+            }
+        }
+    }
+    Ok(change)
 }

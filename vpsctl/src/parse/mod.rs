@@ -112,6 +112,15 @@ pub(crate) fn report_time(text: &str) -> Result<ReportTime, String> {
     })
 }
 
+/// A display name or an id. An empty one would match every resource.
+pub(crate) fn display_name(text: &str) -> Result<String, String> {
+    if text.trim().is_empty() {
+        return Err("must not be empty".to_owned());
+    }
+    drover_types::check_line(text).map_err(|rejection| accepted(&rejection))?;
+    Ok(text.to_owned())
+}
+
 /// A whole number.
 pub(crate) fn number(text: &str) -> Result<u32, String> {
     text.trim().parse().map_err(|_| "a whole number is expected".to_owned())

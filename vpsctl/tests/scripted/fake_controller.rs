@@ -27,6 +27,7 @@ use futures::{Stream, StreamExt, stream};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming, transport::Server};
 
+pub(crate) use crate::common::not_scripted;
 use crate::{
     fake_snapshots::{Content, missing},
     fake_storage::{ImportScript, Imported},
@@ -217,24 +218,6 @@ impl Scripted {
         first.map(Response::new).ok_or_else(|| Status::not_found("no operation in the script"))
     }
 }
-
-/// Methods that no test calls.
-macro_rules! not_scripted {
-    ($($method:ident: $request:ty => $answer:ty),* $(,)?) => {
-        $(fn $method<'a, 'b>(
-            &'a self,
-            _: Request<$request>,
-        ) -> Pin<Box<dyn Future<Output = Answer<$answer>> + Send + 'b>>
-        where
-            'a: 'b,
-            Self: 'b,
-        {
-            Box::pin(async { Err(Status::unimplemented("not in the script")) })
-        })*
-    };
-}
-
-pub(crate) use not_scripted;
 
 #[tonic::async_trait]
 impl OperationService for Scripted {

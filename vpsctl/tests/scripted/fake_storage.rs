@@ -200,6 +200,9 @@ impl VolumeService for Scripted {
         ));
         self.accepted()
     }
+    async fn resize_volume(&self, _: Request<ResizeVolumeRequest>) -> Answer<Operation> {
+        self.accepted()
+    }
     async fn delete_volume(
         &self,
         request: Request<DeleteVolumeRequest>,

@@ -33,7 +33,7 @@ use super::{
 use crate::{
     backup::{BLOCK_BYTES, Digest, Directory, Manifest, ManifestDisk},
     client::{MESSAGE_BYTES_MAX, root_cause},
-    commands::{call, domain::get, request_id, snapshot},
+    commands::{account, call, domain::get, request_id, snapshot},
     error::{AbortCause, Error, reason},
     out::{
         human::{short, time},
@@ -64,7 +64,8 @@ pub(super) async fn run(
     directory: &Path,
     name: Option<String>,
 ) -> Result<(), Error> {
-    let domain = get(context, domain).await?;
+    let mut domain = get(context, domain).await?;
+    account::firewall::merge_into(context, &mut domain).await?;
     let id = short(&domain.name);
     if domain.spec.as_ref().is_none_or(|spec| spec.disks.is_empty()) {
         return Err(Error::Conflict(format!("{id} has no disks: there is nothing to back up")));

@@ -163,6 +163,9 @@ impl VolumeService for FakeNode {
     async fn create_volume(&self, _: Request<v1::CreateVolumeRequest>) -> Answer<v1::Operation> {
         unused()
     }
+    async fn resize_volume(&self, _: Request<v1::ResizeVolumeRequest>) -> Answer<v1::Operation> {
+        unused()
+    }
     async fn delete_volume(
         &self,
         _: Request<v1::DeleteVolumeRequest>,

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use drover_proto::v1::{AuditEntry, OidcProvider, Token, WhoAmIResponse};
 use prost_types::Timestamp;
 
-use super::{Page, cluster::seconds_only};
+use super::{Page, cluster::seconds_only, yes_or_empty};
 use crate::out::{
     human::{age, enum_name, or_dash, period, short, short_or_dash},
     table::Table,
@@ -24,6 +24,9 @@ pub(crate) fn token_line(token: &Token) -> String {
     let mut line = format!("{}, role {}", short(&token.name), role(token.role()));
     if !token.tenant.is_empty() {
         line.push_str(&format!(" of {}", token.tenant));
+    }
+    if token.may_order {
+        line.push_str(", may order");
     }
     match token.expire_time.as_ref() {
         Some(end) => line.push_str(&format!(", expires {}", time(Some(end)))),
@@ -55,6 +58,7 @@ pub(crate) fn tokens(tokens: &[Token], now: SystemTime) -> String {
         ];
         table.row(cells[..columns].to_vec());
     }
+    table.optional_column("MAY ORDER", tokens.iter().map(|it| yes_or_empty(it.may_order)));
     table.render()
 }
 
@@ -72,6 +76,7 @@ pub(crate) fn who(me: &WhoAmIResponse) -> String {
             page.line("person", &token.person);
             page.line("role", &role(token.role()));
             page.line("tenant", &token.tenant);
+            page.line("may order", &yes_or_empty(token.may_order));
             page.line("domain", short(&me.domain));
             page.line("expires", &time(token.expire_time.as_ref()));
         }

@@ -5,7 +5,7 @@ use drover_proto::v1::{
 };
 use drover_types::format_size;
 
-use super::{Page, firewall::bandwidth, protection};
+use super::{Page, firewall::bandwidth, protection, statement::price, yes_or_empty};
 use crate::out::{
     human::{count, or_dash, short, short_or_dash},
     table::Table,
@@ -41,10 +41,12 @@ pub(crate) fn tenants(all: &[Tenant]) -> String {
             or_dash(&tenant.display_name),
         ]);
     }
+    table.optional_column("ORDERING", all.iter().map(|it| yes_or_empty(it.ordering)));
+    table.optional_column("SPENDING LIMIT", all.iter().map(|it| it.spending_limit.clone()));
     table.render()
 }
 
-pub(crate) fn plans(all: &[Plan]) -> String {
+pub(crate) fn plans(all: &[Plan], currency: &str) -> String {
     let mut table =
         Table::new(&["NAME", "VERSION", "VCPUS", "MEMORY", "DISK", "TRAFFIC", "PORT", "NETWORK"]);
     for plan in all {
@@ -59,10 +61,12 @@ pub(crate) fn plans(all: &[Plan]) -> String {
             short_or_dash(&plan.network),
         ]);
     }
+    table.optional_column("ORDERABLE", all.iter().map(|it| yes_or_empty(it.orderable())));
+    table.optional_column("PRICE", all.iter().map(|it| price(it.price.as_ref(), currency)));
     table.render()
 }
 
-pub(crate) fn plan(plan: &Plan) -> String {
+pub(crate) fn plan(plan: &Plan, currency: &str) -> String {
     let mut page = Page::default();
     page.line("plan", &format!("{}, version {}", short(&plan.name), plan.version));
     page.line("display name", &plan.display_name);
@@ -76,6 +80,8 @@ pub(crate) fn plan(plan: &Plan) -> String {
             format_size(plan.disk_bytes)
         ),
     );
+    page.line("orderable", &yes_or_empty(plan.orderable()));
+    page.line("price", &price(plan.price.as_ref(), currency));
     page.line("pool", &plan.pool);
     page.line("network", short(&plan.network));
     let locations: Vec<_> = plan.locations.iter().map(|name| short(name)).collect();
@@ -149,6 +155,7 @@ pub(crate) fn contract(contract: &Contract) -> String {
     if !contract.plan.is_empty() {
         page.line("plan", &format!("{}, version {}", short(&contract.plan), contract.plan_version));
     }
+    page.line("ordered by", if contract.ordered_by_tenant { "the tenant" } else { "" });
     let add_ons = contract.add_ons.unwrap_or_default();
     page.line("extra memory", &limit(add_ons.memory_bytes, format_size));
     page.line("extra disk", &limit(add_ons.disk_bytes, format_size));

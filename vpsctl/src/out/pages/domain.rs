@@ -30,6 +30,8 @@ pub(crate) fn domains(domains: &[Domain], now: SystemTime) -> String {
             domain.state_reason.clone(),
         ]);
     }
+    let names = domains.iter().map(|it| it.metadata.clone().unwrap_or_default().display_name);
+    table.optional_column("DISPLAY NAME", names);
     table.render()
 }
 
@@ -39,6 +41,7 @@ pub(crate) fn domain(domain: &Domain, plan: Option<&Plan>, now: SystemTime) -> S
     let boot = spec.boot.clone().unwrap_or_default();
     let mut page = Page::default();
     page.line("domain", short(&domain.name));
+    page.text.extend(domain.metadata.as_ref().map(super::metadata));
     page.line("state", &with_reason(&state_text(domain), &domain.state_reason));
     page.line("rescue", &rescue_text(domain));
     page.line("import source", &domain.import_source);

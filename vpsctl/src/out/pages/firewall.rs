@@ -50,6 +50,9 @@ pub(crate) fn firewall(domain: &Domain, firewall: &Firewall) -> String {
         "provider",
         &provider.map(|provider| plural(provider.rules.len(), "rule")).unwrap_or_default(),
     );
+    for name in &domain.shared_firewalls {
+        page.line("shared", &format!("{}, which drops what no rule allows", short(name)));
+    }
     if firewall.rules.is_empty() {
         return page.text;
     }
@@ -61,7 +64,7 @@ pub(crate) fn provider_rules(owner: &str, stored: &[FirewallRule]) -> String {
     if stored.is_empty() { format!("{owner} has no provider rules\n") } else { rules(stored) }
 }
 
-fn rules(rules: &[FirewallRule]) -> String {
+pub(super) fn rules(rules: &[FirewallRule]) -> String {
     let mut table = Table::new(&["", "DIRECTION", "ACTION", "SERVICE", "REMOTE"]);
     for (index, rule) in rules.iter().enumerate() {
         table.row(vec![

@@ -2,6 +2,7 @@
 
 mod abuse;
 mod access;
+mod account;
 mod backup;
 mod backup_target;
 mod billing;
@@ -20,6 +21,7 @@ mod operation;
 mod protection;
 mod self_service;
 mod snapshot;
+mod statement;
 mod storage;
 mod target_backup;
 mod usage;
@@ -29,6 +31,7 @@ use std::fmt::Write;
 pub(crate) use self::{
     abuse::{abuse_sources, top_senders},
     access::{audit, oidc_provider, token_line, tokens, who},
+    account::{metadata, resource, resources, tenant_volumes},
     backup::{VerifyReport, backed_up, backups, verified},
     backup_target::{backup_target, backup_targets, target_content},
     billing::{contract, deliveries, plan, plan_change, plans, tenants, webhooks},
@@ -45,6 +48,7 @@ pub(crate) use self::{
     operation::{done, has_report, migration, operation, operations},
     self_service::{settings, ssh_keys},
     snapshot::{snapshot, snapshots},
+    statement::{price_list, statement, statements},
     storage::{image, images, imported, pools, volume, volumes},
     target_backup::{expiring_backups, rebuilt, target_backup, target_backups},
     usage::{hours, months, top, traffic_periods},
@@ -62,6 +66,11 @@ impl Page {
             let _ = writeln!(self.text, "{label:<13} {value}");
         }
     }
+}
+
+/// A cell of an optional column.
+fn yes_or_empty(is_set: bool) -> String {
+    if is_set { "yes" } else { "" }.to_owned()
 }
 
 /// Thousandths of a core as `1.25 cores`.

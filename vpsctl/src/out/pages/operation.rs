@@ -179,6 +179,7 @@ pub(crate) fn done(operation: &Operation, now: SystemTime) -> String {
             format!("restored the disks of {target} from the snapshot")
         }
         OperationKind::CreateVolume => format!("{target} is created"),
+        OperationKind::UpdateResource => format!("{target} is updated"),
         OperationKind::CreateBackup => format!("created backup {backup} of {target}"),
         OperationKind::RestoreBackup => format!("restored backup {backup} to {target}"),
         OperationKind::VerifyBackup => format!("backup {backup} is intact"),

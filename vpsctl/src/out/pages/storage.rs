@@ -129,6 +129,7 @@ pub(crate) fn volumes(volumes: &[Volume], now: SystemTime) -> String {
             volume.state_reason.clone(),
         ]);
     }
+    table.optional_column("TENANT", volumes.iter().map(|it| short(&it.tenant).to_owned()));
     table.render()
 }
 
@@ -149,6 +150,8 @@ pub(crate) fn volume(volume: &Volume, now: SystemTime) -> String {
     page.line("image", &short_or_dash(&volume.image));
     page.line("created", &format!("{} ago", age(volume.create_time.as_ref(), now)));
     page.line("uid", &volume.uid);
+    page.line("tenant", short(&volume.tenant));
+    page.line("serial", &volume.serial);
     page.text
 }
 

@@ -1,0 +1,109 @@
+//! Text output for prices and statements.
+
+use drover_proto::v1::{ChargeItem, Price, PriceList, Statement};
+
+use super::Page;
+use crate::out::{
+    human::{enum_name, or_dash, short},
+    table::Table,
+};
+
+pub(crate) fn price_list(list: &PriceList) -> String {
+    let mut table = Table::new(&["ITEM", "UNIT", "PRICE"]);
+    let text = |one: &Option<Price>| price(one.as_ref(), &list.currency);
+    for (item, unit, price) in [
+        ("volume", "GiB", text(&list.volume)),
+        ("ipv4", "address", text(&list.ipv4_address)),
+        ("ipv6", "address", text(&list.ipv6_address)),
+        ("snapshot", "GiB", text(&list.snapshot)),
+        ("backup", "GiB", text(&list.backup)),
+        ("memory", "GiB", text(&list.memory)),
+        ("traffic", "GiB", money(&list.traffic_per_gib, &list.currency)),
+    ] {
+        table.row(vec![item.to_owned(), unit.to_owned(), or_dash(&price)]);
+    }
+    let mut page = Page::default();
+    page.line("currency", if list.currency.is_empty() { "not set" } else { &list.currency });
+    page.line("volume pool", &list.volume_pool);
+    format!("{}\n{}", page.text, table.render())
+}
+
+pub(crate) fn statements(all: &[Statement]) -> String {
+    let mut table =
+        Table::new(&["TENANT", "MONTH", "COMPLETE", "TOTAL", "ORDERED", "CURRENCY", "EXTERNAL ID"]);
+    for statement in all {
+        table.row(vec![
+            short(&statement.tenant).to_owned(),
+            statement.month.clone(),
+            if statement.complete { "yes" } else { "no" }.to_owned(),
+            statement.total.clone(),
+            statement.ordered_total.clone(),
+            or_dash(&statement.currency),
+            or_dash(&statement.external_id),
+        ]);
+    }
+    table.render()
+}
+
+pub(crate) fn statement(statement: &Statement) -> String {
+    let (mut page, currency) = (Page::default(), &statement.currency);
+    page.line("tenant", short(&statement.tenant));
+    page.line("external id", &statement.external_id);
+    page.line(
+        "month",
+        &format!("{}{}", statement.month, if statement.complete { "" } else { ", so far" }),
+    );
+    page.line("total", &money(&statement.total, currency));
+    page.line("ordered", &money(&statement.ordered_total, currency));
+    if !statement.complete {
+        page.line("forecast", &money(&statement.forecast, currency));
+        page.line("limit", &money(&statement.spending_limit, currency));
+    }
+    let mut table = Table::new(&[
+        "RESOURCE",
+        "DISPLAY NAME",
+        "ITEM",
+        "QUANTITY",
+        "HOURS",
+        "AMOUNT",
+        "ORDERED BY",
+    ]);
+    for line in &statement.lines {
+        table.row(vec![
+            line.resource.clone(),
+            or_dash(&line.display_name),
+            match line.item() {
+                ChargeItem::Plan => line.plan.clone(),
+                item => enum_name(item.as_str_name(), "CHARGE_ITEM_"),
+            },
+            line.quantity.clone(),
+            line.hours.to_string(),
+            line.amount.clone(),
+            if line.sold_by_provider { "provider" } else { "tenant" }.to_owned(),
+        ]);
+    }
+    if statement.lines.is_empty() {
+        page.text
+    } else {
+        format!("{}\n{}", page.text, table.render())
+    }
+}
+
+/// Such as `0.01 EUR/hour, at most 5.00 EUR/month`; empty if it is free.
+pub(super) fn price(price: Option<&Price>, currency: &str) -> String {
+    let Some(Price { hourly, monthly }) = price else { return String::new() };
+    match (money(hourly, currency).as_str(), money(monthly, currency).as_str()) {
+        ("", "") => String::new(),
+        (hourly, "") => format!("{hourly}/hour"),
+        ("", monthly) => format!("{monthly}/month"),
+        (hourly, monthly) => format!("{hourly}/hour, at most {monthly}/month"),
+    }
+}
+
+fn money(amount: &str, currency: &str) -> String {
+    if amount.is_empty() || currency.is_empty() {
+        amount.to_owned()
+    } else {
+        format!("{amount} {currency}")
+    }
+}

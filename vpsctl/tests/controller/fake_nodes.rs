@@ -1,0 +1,81 @@
+//! Two nodes without guests, and the image `debian`.
+
+use std::{pin::Pin, time::Instant};
+
+use drover_proto::{
+    agent::v1::{
+        self as node,
+        agent_service_server::{AgentService, AgentServiceServer},
+    },
+    v1,
+};
+use futures::{StreamExt, stream::BoxStream};
+use tokio::runtime::Runtime;
+use tonic::{
+    Request, Response, Status, Streaming,
+    transport::{Server, server::TcpIncoming},
+};
+
+use super::{Controller, WAIT_MAX, agent, common::not_scripted};
+
+type Answer<T> = Result<Response<T>, Status>;
+type Flow<T> = BoxStream<'static, Result<T, Status>>;
+
+/// The nodes run until the result is dropped.
+pub(super) fn start(cluster: &Controller) -> (Runtime, [agent::Agent; 2]) {
+    let (runtime, hosts) = (Runtime::new().unwrap(), agent::Shared::default());
+    hosts.lock().unwrap().has_pool = true;
+    let agents = ["a", "b"].map(|name| {
+        let _entered = runtime.enter();
+        let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let own = incoming.local_addr().unwrap().to_string();
+        let server = Server::builder().add_service(AgentServiceServer::new(ImageSink));
+        runtime.spawn(server.serve_with_incoming(incoming));
+        agent::start_at(name, own, vec![cluster.address.clone()], &hosts)
+    });
+    let deadline = Instant::now() + WAIT_MAX;
+    while cluster.run(&["pool", "list", "-o", "name"]).stdout.lines().count() < 2 {
+        assert!(Instant::now() < deadline, "the nodes have not reported their pools");
+    }
+    let file = tempfile::NamedTempFile::new().unwrap();
+    file.as_file().set_len(1 << 20).unwrap();
+    let path = file.path().to_str().unwrap();
+    cluster.run(&["image", "import", "debian", "--format", "raw", "--file", path]).says(0, "");
+    (runtime, agents)
+}
+
+/// An agent's service that discards an imported image, and reports success.
+struct ImageSink;
+
+#[tonic::async_trait]
+impl AgentService for ImageSink {
+    type AttachConsoleStream = Flow<v1::ConsoleOutput>;
+    type AttachScreenStream = Flow<v1::ScreenOutput>;
+    type CreateImageStream = Flow<v1::ImportImageResponse>;
+    type ImportImageStream = Flow<v1::ImportImageResponse>;
+    type ReadImageStream = Flow<node::ReadImageResponse>;
+    type ReadVolumeStream = Flow<v1::ReadSnapshotResponse>;
+    type WriteVolumeStream = Flow<v1::WriteVolumeResponse>;
+
+    async fn import_image(
+        &self,
+        request: Request<Streaming<v1::ImportImageRequest>>,
+    ) -> Answer<Self::ImportImageStream> {
+        let imported = async {
+            request.into_inner().count().await;
+            let image =
+                v1::Image { digest: "0".repeat(64), size_bytes: 1 << 20, ..Default::default() };
+            Ok(v1::ImportImageResponse { image: Some(image), ..Default::default() })
+        };
+        Ok(Response::new(futures::stream::once(imported).boxed()))
+    }
+    not_scripted! {
+        attach_console: Streaming<v1::ConsoleInput> => Self::AttachConsoleStream,
+        attach_screen: Streaming<v1::ScreenInput> => Self::AttachScreenStream,
+        call_guest: node::CallGuestRequest => node::CallGuestResponse,
+        create_image: node::VolumeSource => Self::CreateImageStream,
+        read_image: node::ReadImageRequest => Self::ReadImageStream,
+        read_volume: Streaming<node::ReadVolumeRequest> => Self::ReadVolumeStream,
+        write_volume: Streaming<node::WriteVolumeRequest> => Self::WriteVolumeStream,
+    }
+}

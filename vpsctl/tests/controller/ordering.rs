@@ -1,0 +1,118 @@
+//! Prices, statements, and a tenant that orders for itself.
+
+use serde_json::json;
+
+use super::{Controller, access::user, common::Ended, fake_nodes};
+
+/// Returns a function that runs a line with this token.
+fn shell<'a>(cluster: &'a Controller, token: &'a str) -> impl Fn(&str) -> Ended + 'a {
+    let environment = [("DROVER_SERVER", cluster.address.as_str()), ("DROVER_TOKEN", token.trim())];
+    move |line| {
+        user("/nonexistent".as_ref(), &environment, &line.split(' ').collect::<Vec<_>>(), "")
+    }
+}
+
+#[track_caller]
+fn prints(ended: Ended, text: &str) {
+    assert!(ended.code == 0 && ended.stdout.contains(text), "{text}: {ended:#?}");
+}
+
+#[test]
+fn a_change_of_prices_or_limits_keeps_the_other_settings() {
+    let cluster = Controller::start();
+    let run = |line: &str| cluster.run(&line.split(' ').collect::<Vec<_>>());
+    run("price set --ipv4 monthly=1").says(2, "--currency");
+    run("price set --ipv4 hourly=0,002").says(2, "hourly=0.01");
+    run("price set --currency eur --ipv4 monthly=1 --backup monthly=2 --traffic 0.5").says(0, "");
+    let list = run("price set --ipv4 hourly=0.002 --backup none -o json").json();
+    assert_eq!(
+        json!([list["ipv4_address"], list["backup"], list["traffic_per_gib"]]),
+        json!([{"hourly": "0.002", "monthly": "1.00"}, null, "0.50"])
+    );
+
+    run("plan create small --memory 1GiB --disk 9GiB --orderable true --price hourly=0.01")
+        .says(0, "");
+    run("plan set small --price monthly=5").says(0, "");
+    prints(
+        run("plan set small --vcpus 2"),
+        "yes\nprice         0.01 EUR/hour, at most 5.00 EUR/month",
+    );
+    run("plan set small --price none --orderable false").says(0, "");
+    prints(run("plan list"), "NETWORK\n");
+
+    run("tenant create acme --ordering true").says(0, "until the cluster is full");
+    assert_eq!(run("tenant set acme --spending-limit 0").stderr, "");
+    prints(run("statement show --tenant acme"), "limit         0.00 EUR");
+    run("tenant set acme --spending-limit none").says(0, "until the cluster is full");
+    run("statement list --month 2020-01").says(2, "a month from");
+    for line in ["statement show", "firewall shared list", "vps order --plan small --image a"] {
+        run(line).says(2, "--tenant is required");
+    }
+}
+
+#[test]
+fn a_tenant_orders_and_deletes_by_display_name_and_is_charged() {
+    let cluster = Controller::start();
+    let _nodes = fake_nodes::start(&cluster);
+    let run = |line: &str| cluster.run(&line.split(' ').collect::<Vec<_>>());
+    for line in [
+        "network create lan --subnet 10.0.0.0/24",
+        "price set --currency EUR --volume hourly=0.001",
+        "plan create small --memory 128MiB --disk 1GiB --network lan --orderable true --price hourly=0.01",
+        "plan create large --memory 128MiB --disk 2GiB --network lan",
+        "tenant create acme --ordering true --spending-limit 20",
+    ] {
+        run(line).says(0, "");
+    }
+    let old = run("token create old --role tenant --tenant acme").stdout;
+    shell(&cluster, &old)("vps order --plan small --image debian").says(9, "may order");
+    let token = run("token create new --role tenant --tenant acme --may-order").stdout;
+    let acme = shell(&cluster, &token);
+    assert_eq!(acme("plan list -o name").stdout, "plans/small\n");
+    prints(acme("plan show small"), "0.01 EUR/hour");
+
+    acme("firewall shared create web").says(0, "");
+    prints(acme("firewall shared allow web in tcp/443"), "tcp/443");
+    acme("placement-group create spread").says(0, "");
+    let order = "vps order --plan small --image debian";
+    acme(&format!("{order} --firewall nope")).says(3, "no firewall is named");
+    acme(&format!("{order} web1 --placement-group spread --firewall web --label a=b")).says(0, "");
+    acme(&format!("{order} web2 --placement-group spread")).says(0, "");
+    acme(order).says(5, "spending limit");
+    prints(acme("domain list"), "web2\n");
+    prints(acme("firewall shared attach web web2"), "web1,web2");
+    prints(acme("firewall shared detach web web1"), "used by       web2\n");
+    prints(acme("firewall shared remove web 1"), "allows no incoming");
+    acme("placement-group remove web2").says(0, "");
+    prints(run("placement-group list --tenant acme"), "web1\n");
+    prints(acme("placement-group add spread web2"), "web1,web2");
+
+    acme("resource set domain web1 --display-name shop --label c=d --delete-protection true")
+        .says(0, "");
+    prints(acme("domain show shop"), "a=b,c=d");
+    acme("domain delete shop --force --yes").says(4, "protected");
+    acme("domain stop web2 --force").says(0, "");
+    run("plan set large --orderable true").says(0, "");
+    acme("vps change-plan web2 large").says(0, "");
+    // A tenant's ISOs are not volumes of its own.
+    acme("domain cdrom web2 nope").says(3, "images/nope");
+
+    prints(acme("volume create data --size 1GiB --for shop"), "acme--data is created");
+    acme("volume resize data --size 2GiB").says(0, "");
+    prints(acme("volume attach data web2"), "is attached to vps-");
+    prints(acme("volume list --domain web2"), "2 GiB");
+    prints(acme("volume detach data"), "is detached\n");
+    acme("volume attach data web2").says(0, "");
+    acme("domain delete web2").says(0, "its 1 disk ");
+    assert_eq!(acme("volume show data -o json").json()["domain"], "");
+    for line in
+        ["volume delete data --yes", "firewall shared delete web", "placement-group delete spread"]
+    {
+        prints(acme(line), "is deleted");
+    }
+
+    acme("resource set domain shop --display-name =1+1").says(0, "");
+    prints(acme("resource list domain --selector a=b"), "=1+1");
+    prints(acme("statement show"), "plans/small");
+    prints(run("statement list --csv"), r#","'=1+1",plan,"plans/small",1,1,0.01,,0.01,EUR,false"#);
+}
