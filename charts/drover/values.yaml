@@ -77,6 +77,8 @@ web:
   # certificate for the Service name, localhost and the entries in `names`.
   secretName: ""
   names: []
+  # Also serve the Hetzner-compatible API at /hetzner/v1, for tenants that can order.
+  hetznerApi: false
 
 metrics:
   enabled: true

@@ -74,6 +74,11 @@ class Lint(unittest.TestCase):
 
 
 class Render(unittest.TestCase):
+    def test_the_hetzner_api_is_off_by_default(self):
+        variable = {"name": "DROVER_HETZNER_API", "value": "true"}
+        self.assertNotIn(variable, controller(render())["env"])
+        self.assertIn(variable, controller(render({"web": {"hetznerApi": True}}))["env"])
+
     def test_defaults(self):
         objects = render()
         self.assertEqual(
@@ -229,6 +234,7 @@ class Schema(unittest.TestCase):
             (OUTSIDE | {"expose": "hostNetwork"}, "the port must equal"),
             ({"tls": {"certManager": True, "secretName": "mine"}}, "not both"),
             ({"port": 7443}, "web.port"),
+            ({"web": {"enabled": False, "hetznerApi": True}}, "needs web.enabled"),
             ({"members": 2}, "members"),
             ({"members": "3"}, "members"),
             ({"port": 80}, "port"),

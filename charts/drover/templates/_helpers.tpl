@@ -133,6 +133,9 @@ resources:
 {{- if and (.Values.metrics).serviceMonitor (not .Values.metrics.enabled) -}}
 {{- fail "metrics.serviceMonitor: needs metrics.enabled" -}}
 {{- end -}}
+{{- if and (.Values.web).hetznerApi (not .Values.web.enabled) -}}
+{{- fail "web.hetznerApi: needs web.enabled" -}}
+{{- end -}}
 {{- range $name := list "web" "metrics" -}}
 {{- $its := index $.Values $name | default dict -}}
 {{- if and $its.enabled (has (int $its.port) (list (int $.Values.port) (int $.Values.healthPort))) -}}

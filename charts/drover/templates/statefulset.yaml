@@ -110,6 +110,10 @@ spec:
             {{- if $web.enabled }}
             - name: DROVER_WEB_LISTEN
               value: "{{ .Values.listenAddress }}:{{ $web.port }}"
+            {{- if $web.hetznerApi }}
+            - name: DROVER_HETZNER_API
+              value: "true"
+            {{- end }}
             {{- if $web.secretName }}
             - name: DROVER_WEB_TLS_DIR
               value: /etc/drover/web
