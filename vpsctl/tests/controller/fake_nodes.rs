@@ -29,7 +29,7 @@ pub(super) fn start(cluster: &Controller) -> (Runtime, [agent::Agent; 2]) {
         let _entered = runtime.enter();
         let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let own = incoming.local_addr().unwrap().to_string();
-        let server = Server::builder().add_service(AgentServiceServer::new(ImageSink));
+        let server = Server::builder().add_service(AgentServiceServer::new(BlankStorage));
         runtime.spawn(server.serve_with_incoming(incoming));
         agent::start_at(name, own, vec![cluster.address.clone()], &hosts)
     });
@@ -44,11 +44,11 @@ pub(super) fn start(cluster: &Controller) -> (Runtime, [agent::Agent; 2]) {
     (runtime, agents)
 }
 
-/// An agent's service that discards an imported image, and reports success.
-struct ImageSink;
+/// An agent's service that discards imported images, and whose volumes are 1 GiB of zeros.
+struct BlankStorage;
 
 #[tonic::async_trait]
-impl AgentService for ImageSink {
+impl AgentService for BlankStorage {
     type AttachConsoleStream = Flow<v1::ConsoleOutput>;
     type AttachScreenStream = Flow<v1::ScreenOutput>;
     type CreateImageStream = Flow<v1::ImportImageResponse>;
@@ -69,13 +69,20 @@ impl AgentService for ImageSink {
         };
         Ok(Response::new(futures::stream::once(imported).boxed()))
     }
+    async fn read_volume(
+        &self,
+        request: Request<Streaming<node::ReadVolumeRequest>>,
+    ) -> Answer<Self::ReadVolumeStream> {
+        request.into_inner().count().await;
+        let size = v1::ReadSnapshotResponse { size_bytes: 1 << 30, ..Default::default() };
+        Ok(Response::new(futures::stream::iter([Ok(size)]).boxed()))
+    }
     not_scripted! {
         attach_console: Streaming<v1::ConsoleInput> => Self::AttachConsoleStream,
         attach_screen: Streaming<v1::ScreenInput> => Self::AttachScreenStream,
         call_guest: node::CallGuestRequest => node::CallGuestResponse,
         create_image: node::VolumeSource => Self::CreateImageStream,
         read_image: node::ReadImageRequest => Self::ReadImageStream,
-        read_volume: Streaming<node::ReadVolumeRequest> => Self::ReadVolumeStream,
         write_volume: Streaming<node::WriteVolumeRequest> => Self::WriteVolumeStream,
     }
 }

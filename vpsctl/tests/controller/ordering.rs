@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{Controller, access::user, common::Ended, fake_nodes};
+use super::{Controller, access::user, common::Ended, fake_nodes, self_service::KEY};
 
 /// Returns a function that runs a line with this token.
 fn shell<'a>(cluster: &'a Controller, token: &'a str) -> impl Fn(&str) -> Ended + 'a {
@@ -77,7 +77,21 @@ fn a_tenant_orders_and_deletes_by_display_name_and_is_charged() {
     let order = "vps order --plan small --image debian";
     acme(&format!("{order} --firewall nope")).says(3, "no firewall is named");
     acme(&format!("{order} web1 --placement-group spread --firewall web --label a=b")).says(0, "");
-    acme(&format!("{order} web2 --placement-group spread")).says(0, "");
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().display();
+    std::fs::write(format!("{dir}/key"), format!("{KEY} ann@desk")).unwrap();
+    acme(&format!("ssh-key add {dir}/key")).says(0, "");
+    acme("network create acme--back --mode private --subnet 10.9.0.0/24").says(0, "");
+    let more = "--placement-group spread --stored-key ann@desk --private-network back";
+    acme(&format!("{order} web2 {more}")).says(0, "");
+    for part in [KEY, "networks/acme--back", r#""host_name": "web2""#] {
+        prints(acme("domain show web2 -o json"), part);
+    }
+    acme(&format!("backup create web1 {dir}/saved --name monday")).says(0, "");
+    let manifest = std::fs::read_to_string(format!("{dir}/saved/backups/monday.json")).unwrap();
+    for part in ["FIREWALL_ACTION_DROP", r#""443""#, "ordered_by_tenant"] {
+        assert!(manifest.contains(part), "{part}: {manifest}");
+    }
     acme(order).says(5, "spending limit");
     prints(acme("domain list"), "web2\n");
     prints(acme("firewall shared attach web web2"), "web1,web2");
