@@ -104,6 +104,7 @@ api POST volumes '{"volume": {"name": "volumes/data", "sizeBytes": 1073741824}, 
 api POST volumes/data:attach '{"domain": "domains/web2"}'
 api GET 'volumes?domain=domains/web2'
 api POST volumes/data:detach
+api POST volumes/data:resize '{"sizeBytes": 1074790400}' | finished
 api GET volumes/data
 api DELETE volumes/data
 api POST snapshots '{"name": "snapshots/monday", "domain": "domains/web2"}' | finished
@@ -245,6 +246,22 @@ api POST "$vps:reinstall" '{"cloudInit": {"sshAuthorizedKeys": ["'"$(cat coverag
 api POST "$vps:suspend" '{"reason": "invoice 1042 is overdue"}'
 rejected SUSPENDED POST "$vps:start"
 api POST "$vps:unsuspend"
+
+# A tenant's account
+api POST resources:setMetadata '{"tenant": "tenants/coverage", "name": "'"$vps"'", "metadata": {"displayName": "shop"}, "updateMask": "displayName"}'
+api GET 'resources?tenant=tenants/coverage&collection=domains&displayName=shop' | jq -e '.totalSize == 1'
+firewall=$(api POST sharedFirewalls '{"tenant": "tenants/coverage"}' | jq -r .name)
+api PATCH "$firewall" '{"applyTo": {"labelSelectors": ["role=web"]}}'
+api DELETE "$firewall"
+group=$(api POST placementGroups '{"tenant": "tenants/coverage"}' | jq -r .name)
+api POST "$vps:setPlacementGroup" '{"placementGroup": "'"$group"'"}'
+api DELETE "$group"
+
+# Prices and statements
+api PUT priceList '{"priceList": {"currency": "EUR"}}'
+api GET priceList | jq -e '.currency == "EUR"'
+api GET tenants/coverage/statement
+api GET statements
 
 # Abuse
 reported=$(api GET "$vps" | jq -r '.addresses[0]')
