@@ -19,7 +19,14 @@ const LOOKS = /** @type {const} */ ([
 const BROKEN_TEXT = /\bundefined\b|\bNaN\b|\[object |Invalid Date|Page not found|Something went wrong/;
 /** Also matches the prefix of a tenant's resources, and the names of the API's constants. */
 const INTERNAL_TERMS =
-  /(?<!-)\b([Dd]omain|[Nn]ode|[Tt]enant|[Cc]luster|[Cc]ontroller|[Vv]olume|[Oo]peration|[Gg]uest|Drover|vpsctl)s?\b|\w--\w|\b[A-Z]+_[A-Z]+\b/;
+  /(?<!-)\b([Dd]omain|[Nn]ode|[Tt]enant|[Cc]luster|[Cc]ontroller|[Oo]peration|[Gg]uest|Drover|vpsctl)s?\b|\w--\w|\b[A-Z]+_[A-Z]+\b/;
+
+/** Among customers, only those who can order have volumes. */
+const FORBIDDEN = {
+  staff: [BROKEN_TEXT],
+  ordering: [BROKEN_TEXT, INTERNAL_TERMS],
+  customer: [BROKEN_TEXT, INTERNAL_TERMS, /(?<!-)\b[Vv]olumes?\b/],
+};
 
 /** @param {User} user */
 async function accessibilityFindings({ page }) {
@@ -51,6 +58,23 @@ async function findings(user, forbidden) {
 }
 
 /**
+ * Checks the open page on a phone and a desktop, and leaves a screenshot of each.
+ * @param {User} user
+ * @param {keyof typeof FORBIDDEN} audience
+ * @param {string} title
+ */
+export async function pageFindings(user, audience, title) {
+  const found = [];
+  for (const { name, viewport, colorScheme } of LOOKS) {
+    await user.page.setViewportSize(viewport);
+    await user.page.emulateMedia({ colorScheme });
+    await user.screenshot(`${audience}-${name}-${title.replace(/\W+/g, "-")}`);
+    found.push(...(await findings(user, FORBIDDEN[audience])).map((finding) => `${title} (${name}): ${finding}`));
+  }
+  return found;
+}
+
+/**
  * Checks the sidebar's pages, the given ones and all their tabs, and leaves screenshots of each.
  * @param {User} user
  * @param {"staff" | "customer"} audience
@@ -63,7 +87,6 @@ export async function sweep(user, audience, others) {
     page
       .locator(selector)
       .evaluateAll((/** @type {HTMLAnchorElement[]} */ links) => links.map((link) => link.hash.slice(2)));
-  const forbidden = audience === "customer" ? [BROKEN_TEXT, INTERNAL_TERMS] : [BROKEN_TEXT];
   const pages = new Set([...(await paths(".sidebar a[href^='#/']")), ...others]);
   const seenTabs = new Set();
   const found = [];
@@ -72,12 +95,7 @@ export async function sweep(user, audience, others) {
     await user.visit(path);
     for (const tab of await paths(".tabs a")) pages.add(tab);
     for (const tab of await paths(".tabs [aria-current=true]")) seenTabs.add(tab);
-    for (const { name, viewport, colorScheme } of LOOKS) {
-      await page.setViewportSize(viewport);
-      await page.emulateMedia({ colorScheme });
-      await user.screenshot(`${audience}-${name}-${path.replace(/\W+/g, "-")}`);
-      found.push(...(await findings(user, forbidden)).map((finding) => `${path} (${name}): ${finding}`));
-    }
+    found.push(...(await pageFindings(user, audience, path)));
   }
   assert.deepEqual(found, []);
 }

@@ -1,7 +1,8 @@
 // @ts-check
 // Fields that several of a customer's forms have. The API's prefix of names is added here, and never shown.
 
-import { api, ID_RULES, ownPrefix, Select, short, TextField } from "../ui/kit.js";
+import { serverName } from "../server/model.js";
+import { api, ID_RULES, ownPrefix, Select, TextField } from "../ui/kit.js";
 
 /** @param {string} [value] */
 export const NameField = (value) =>
@@ -25,7 +26,7 @@ export const ownName = (collection, form) => `${collection}/${ownPrefix()}${form
 export const listServers = async () => (await api("ListDomains", { pageSize: 1000 })).domains ?? [];
 
 /**
- * @param {Api.Domain[]} servers
+ * @param {import("./resources.js").Named[]} servers
  * @param {string} [value]
  */
 export const ServerField = (servers, value) =>
@@ -33,5 +34,5 @@ export const ServerField = (servers, value) =>
     label: "Server",
     name: "server",
     value,
-    options: servers.map(({ name }) => ({ value: name, label: short(name) })),
+    options: servers.map((server) => ({ value: server.name, label: serverName(server) })),
   });

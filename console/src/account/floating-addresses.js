@@ -1,7 +1,7 @@
 // @ts-check
 // A customer's floating addresses.
 
-import { isPrivate, ServerLink } from "../server/model.js";
+import { isPrivate, ServerLink, serverName } from "../server/model.js";
 import { editReverseDns } from "../server/networking.js";
 import {
   api,
@@ -13,16 +13,15 @@ import {
   Menu,
   notify,
   openForm,
-  ownId,
   PageHeader,
   Select,
-  short,
   Status,
   Table,
   useAll,
   word,
 } from "../ui/kit.js";
 import { listServers, NameField, ownName, ServerField } from "./fields.js";
+import { displayName, useNamed } from "./resources.js";
 
 const VERSIONS = [
   { value: "4", label: "IPv4" },
@@ -30,6 +29,7 @@ const VERSIONS = [
 ];
 
 export function FloatingAddresses() {
+  const [named, server] = [useNamed("floatingAddresses"), useNamed("domains")];
   return html`${PageHeader({
     title: "Floating addresses",
     subtitle: "A floating address stays in your account, and can move from one server to another.",
@@ -40,12 +40,16 @@ export function FloatingAddresses() {
     from: useAll("ListFloatingAddresses", "floatingAddresses", {}),
     rows: (all) => all,
     columns: [
-      { title: "Name", cell: (floating) => html`<strong>${ownId(floating.name)}</strong>` },
+      { title: "Name", cell: (floating) => html`<strong>${displayName(named(floating.name))}</strong>` },
       { title: "Address", cell: (floating) => Copy(floating.address) },
       { title: "Status", cell: ({ state }) => Status(word(state).replace("state ", "")) },
-      { title: "Server", cell: ({ domain }) => domain && ServerLink(domain) },
+      { title: "Server", cell: ({ domain }) => domain && ServerLink(server(domain)) },
       { title: "Reverse DNS", cell: (floating) => floating.reverseDns },
-      { title: "Actions", actions: true, cell: Actions },
+      {
+        title: "Actions",
+        actions: true,
+        cell: (floating) => Actions(floating, displayName(named(floating.name)), server),
+      },
     ],
     empty: {
       icon: "globe",
@@ -55,10 +59,13 @@ export function FloatingAddresses() {
   })}`;
 }
 
-/** @param {Api.FloatingAddress} floating */
-const Instructions = ({ address = "", domain }) =>
+/**
+ * @param {Api.FloatingAddress} floating
+ * @param {Api.Domain} server
+ */
+const Instructions = ({ address = "" }, server) =>
   html`<p>
-      ${address} is assigned to ${short(domain)}. Add it in the server, using its interface's name instead of eth0:
+      ${address} is assigned to ${serverName(server)}. Add it in the server, using its interface's name instead of eth0:
     </p>
     ${Code(`ip address add ${address}/${address.includes(":") ? 128 : 32} dev eth0`)}
     <small>To keep it after a reboot, add it to the server's network configuration too.</small>`;
@@ -82,13 +89,17 @@ async function create() {
         domain: server.name,
         ipv6: form.text("version") === "6",
       };
-      return Instructions(await api("CreateFloatingAddress", { floatingAddress }));
+      return Instructions(await api("CreateFloatingAddress", { floatingAddress }), server);
     },
   });
 }
 
-/** @param {Api.FloatingAddress} floating */
-function Actions({ name, address, domain, reverseDns, state }) {
+/**
+ * @param {Api.FloatingAddress} floating
+ * @param {string} title
+ * @param {(name?: string) => Api.Domain} server
+ */
+function Actions({ name, address, domain, reverseDns, state }, title, server) {
   /** @param {string} domain */
   const moveTo = (domain) => api("UpdateFloatingAddress", { floatingAddress: { name, domain }, updateMask: "domain" });
   /** @param {string} reverseDns */
@@ -99,13 +110,13 @@ function Actions({ name, address, domain, reverseDns, state }) {
       title: `Assign ${address}`,
       confirm: "Assign",
       body: ServerField(await listServers(), domain),
-      run: async (form) => Instructions(await moveTo(form.text("server"))),
+      run: async (form) => Instructions(await moveTo(form.text("server")), server(form.text("server"))),
     });
   const unassign = () =>
     confirmLoss({
       title: `Unassign ${address}`,
       confirm: "Unassign",
-      loses: `${short(domain)} can no longer be reached at this address. The address stays in your account.`,
+      loses: `${serverName(server(domain))} can no longer be reached at this address. The address stays in your account.`,
       run: () => moveTo("").then(() => notify(`${address} is being unassigned.`)),
     });
   const remove = () =>
@@ -116,7 +127,7 @@ function Actions({ name, address, domain, reverseDns, state }) {
       run: () => api("DeleteFloatingAddress", { name }).then(() => notify(`${address} was deleted.`)),
     });
   return Menu({
-    name: `Actions for ${ownId(name)}`,
+    name: `Actions for ${title}`,
     items: [
       { label: domain ? "Move to another server" : "Assign to a server", run: assign },
       { label: "Edit reverse DNS", run: () => editReverseDns(address, reverseDns, saveName) },

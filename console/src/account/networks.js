@@ -2,7 +2,7 @@
 // A customer's private networks.
 
 import { track } from "../server/activity.js";
-import { ServerLink } from "../server/model.js";
+import { ServerLink, serverName } from "../server/model.js";
 import {
   api,
   Button,
@@ -12,17 +12,17 @@ import {
   Menu,
   notify,
   openForm,
-  ownId,
   PageHeader,
   Select,
-  short,
   Table,
   TextField,
   useAll,
 } from "../ui/kit.js";
 import { NameField, ownName, ServerField } from "./fields.js";
+import { displayName, useNamed } from "./resources.js";
 
 export function Networks() {
+  const named = useNamed("networks");
   const servers = useAll("ListDomains", "domains", {}, 15_000).data ?? [];
   /** @param {Api.Network} network */
   const membersOf = ({ name }) => servers.filter(({ spec }) => spec?.interfaces?.some((nic) => nic.network === name));
@@ -31,7 +31,7 @@ export function Networks() {
     const members = membersOf(network);
     const others = servers.filter((server) => !members.includes(server));
     return Menu({
-      name: `Actions for ${ownId(network.name)}`,
+      name: `Actions for ${displayName(network)}`,
       items: [
         { label: "Connect a server", run: () => connectServer(others, [network]) },
         { label: "Delete", danger: true, run: () => remove(network) },
@@ -46,9 +46,9 @@ export function Networks() {
   ${Table({
     label: "Private networks",
     from: useAll("ListNetworks", "networks", {}),
-    rows: (all) => all,
+    rows: (all) => all.map((network) => ({ ...network, metadata: named(network.name).metadata })),
     columns: [
-      { title: "Name", cell: (network) => html`<strong>${ownId(network.name)}</strong>` },
+      { title: "Name", cell: (network) => html`<strong>${displayName(network)}</strong>` },
       {
         title: "Subnet",
         cell: ({ subnet, ipv6Subnet }) =>
@@ -58,7 +58,7 @@ export function Networks() {
       { title: "Encrypted", cell: ({ encrypted }) => (encrypted ? "Yes" : "No") },
       {
         title: "Servers",
-        cell: (network) => membersOf(network).map(({ name }, at) => [at > 0 && ", ", ServerLink(name)]),
+        cell: (network) => membersOf(network).map((server, at) => [at > 0 && ", ", ServerLink(server)]),
       },
       { title: "Actions", actions: true, cell: actions },
     ],
@@ -95,10 +95,10 @@ function create() {
 /**
  * Asks which of the servers joins which of the networks.
  * @param {Api.Domain[]} servers
- * @param {Api.Network[]} networks
+ * @param {import("./resources.js").Named[]} networks
  */
 export function connectServer(servers, networks) {
-  const options = networks.map(({ name }) => ({ value: name, label: ownId(name) }));
+  const options = networks.map((network) => ({ value: network.name, label: displayName(network) }));
   openForm({
     title: "Connect a server to a network",
     confirm: "Connect",
@@ -111,17 +111,19 @@ export function connectServer(servers, networks) {
       </p>`,
     async run(form) {
       const request = { name: form.text("server"), interface: { network: form.text("network") } };
-      track(await api("AddInterface", request), `${short(request.name)} is connected.`);
+      const server = servers.find(({ name }) => name === request.name) ?? {};
+      track(await api("AddInterface", request), `${serverName(server)} is connected.`);
     },
   });
 }
 
 /** @param {Api.Network} network */
-function remove({ name }) {
+function remove(network) {
+  const { name } = network;
   confirmLoss({
-    title: `Delete ${ownId(name)}`,
+    title: `Delete ${displayName(network)}`,
     confirm: "Delete network",
     loses: "The network and its settings will be lost. This is possible only if no server is connected to it.",
-    run: () => api("DeleteNetwork", { name }).then(() => notify(`${ownId(name)} was deleted.`)),
+    run: () => api("DeleteNetwork", { name }).then(() => notify(`${displayName(network)} was deleted.`)),
   });
 }

@@ -5,6 +5,8 @@ import { dateOf } from "../server/model.js";
 import {
   api,
   Button,
+  canOrder,
+  Checkbox,
   confirmLoss,
   html,
   notify,
@@ -20,7 +22,7 @@ import {
  * Keeps a private key that was pasted by mistake from leaving the browser.
  * @param {string} text
  */
-export function checkPublicKey(text) {
+function checkPublicKey(text) {
   if (/PRIVATE KEY|PuTTY-User-Key-File/.test(text)) {
     throw new Error(
       "This is a private key, which must stay secret. Paste the public key, from the file that ends in .pub.",
@@ -29,10 +31,41 @@ export function checkPublicKey(text) {
   return text;
 }
 
+/**
+ * The fields that choose the keys for an installation.
+ * @param {Api.SshKey[] | undefined} stored
+ * @param {(publicKey: string) => boolean | undefined} isChosen
+ * @param {string} hint
+ */
+export function KeyFields(stored, isChosen, hint) {
+  /** @param {Api.SshKey} key */
+  const choice = ({ publicKey: value = "", ...key }) =>
+    html`<div key=${key.name}>
+      ${Checkbox({ label: nameOf(key), name: "keys", value, hint: key.fingerprint, checked: isChosen(value) })}
+    </div>`;
+  const label = stored ? "Other SSH keys" : "SSH keys";
+  return [
+    stored &&
+      html`<fieldset>
+        <legend>Stored SSH keys</legend>
+        <div class="stack">${stored.map(choice)}</div>
+      </fieldset>`,
+    TextArea({ label, name: "otherKeys", optional: true, rows: 2, placeholder: "ssh-ed25519 AAAA…", hint }),
+  ];
+}
+
+/** @param {import("../ui/kit.js").FormValues} form */
+export function readKeyFields(form) {
+  const typed = checkPublicKey(form.text("otherKeys"));
+  // A key in PuTTY's format spans several lines.
+  const others = typed.startsWith("----") ? [typed] : form.lines("otherKeys").filter((line) => !line.startsWith("#"));
+  return [...new Set([...form.all("keys"), ...others])];
+}
+
 export function SshKeys() {
   return html`${PageHeader({
     title: "SSH keys",
-    subtitle: "Stored keys are offered when you reinstall a server.",
+    subtitle: `Stored keys are offered when you ${canOrder() ? "create or " : ""}reinstall a server.`,
     actions: Button({ label: "Add SSH key", icon: "plus", tone: "primary", run: add }),
   })}
   ${Table({

@@ -5,6 +5,8 @@ import { dateOf } from "../server/model.js";
 import {
   api,
   Button,
+  canOrder,
+  Checkbox,
   Code,
   confirmLoss,
   html,
@@ -32,7 +34,7 @@ export function Tokens() {
     token.valid && Button({ label: "Revoke", name: `Revoke ${ownId(token.name)}`, run: () => revoke(token) });
   return html`${PageHeader({
     title: "API tokens",
-    subtitle: "A token lets a script do everything that you can do here, and nothing outside your account.",
+    subtitle: `A token ${canOrder() ? "that may order " : ""}lets a script do everything that you can do here, and nothing outside your account.`,
     actions: Button({ label: "Create token", icon: "plus", tone: "primary", run: create }),
   })}
   ${Table({
@@ -45,6 +47,7 @@ export function Tokens() {
         title: "Status",
         cell: ({ valid, revokeTime }) => Status(valid ? "active" : revokeTime ? "revoked" : "expired"),
       },
+      canOrder() && { title: "May order", cell: ({ mayOrder }) => (mayOrder ? "Yes" : "No") },
       { title: "Last used", cell: ({ lastUseTime }) => (lastUseTime ? dateOf(lastUseTime) : "Never") },
       { title: "Expires", cell: ({ expireTime }) => (expireTime ? dateOf(expireTime) : "Never") },
       { title: "Actions", actions: true, cell: RevokeButton },
@@ -54,12 +57,15 @@ export function Tokens() {
 }
 
 function create() {
+  const hint = "The token can create, resize and delete servers and volumes at your cost, and manage shared firewalls.";
   openForm({
     title: "Create an API token",
     confirm: "Create token",
-    body: html`${NameField()}${Select({ label: "Expires", name: "lifetime", options: LIFETIMES, value: LIFETIMES[1].value })}`,
+    body: html`${NameField()}${Select({ label: "Expires", name: "lifetime", options: LIFETIMES, value: LIFETIMES[1].value })}
+    ${canOrder() && Checkbox({ label: "May order", name: "mayOrder", hint })}`,
     async run(form) {
-      const request = { token: { name: ownName("tokens", form) }, lifetime: form.text("lifetime") || undefined };
+      const token = { name: ownName("tokens", form), mayOrder: form.checked("mayOrder") };
+      const request = { token, lifetime: form.text("lifetime") || undefined };
       const { secret } = await api("CreateToken", request);
       return html`${Secret({ label: "API token", value: secret })}
         <p>To try it, put it into the variable TOKEN and run:</p>

@@ -46,6 +46,7 @@ const TASKS = {
   OPERATION_KIND_CREATE_BACKUP: ["Create backup", "Creating a backup"],
   OPERATION_KIND_RESTORE_BACKUP: ["Restore or mount backup", "Reading the backup"],
   OPERATION_KIND_VERIFY_BACKUP: ["Verify backup", "Verifying a backup"],
+  OPERATION_KIND_UPDATE_RESOURCE: ["Change settings", "Changing the settings"],
 };
 
 /** The operations whose result the user has received or will receive as a notice. */

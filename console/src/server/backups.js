@@ -16,7 +16,6 @@ import {
   number,
   openForm,
   Select,
-  short,
   size,
   Status,
   SupportLink,
@@ -25,7 +24,7 @@ import {
   word,
 } from "../ui/kit.js";
 import { track } from "./activity.js";
-import { can, isBackupDisk, minuteOf } from "./model.js";
+import { can, isBackupDisk, minuteOf, restoreWarning, serverName } from "./model.js";
 
 /** @param {import("./model.js").TabProps} props */
 export function Backups({ domain }) {
@@ -98,9 +97,9 @@ function Actions(domain, backup) {
     confirmLoss({
       title: "Restore this backup",
       confirm: "Restore backup",
-      loses: `Everything written to the disks of ${short(domain.name)} since ${when} will be lost.`,
+      loses: restoreWarning(domain, when),
       body: html`<p>A running server is restarted. To get back only some files, choose “Recover files” instead.</p>`,
-      typed: short(domain.name),
+      typed: serverName(domain),
       run: async () => track(await api("RestoreBackup", { name, allowRestart: true }), "The backup was restored."),
     });
   const remove = () =>

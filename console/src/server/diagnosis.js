@@ -181,7 +181,7 @@ function FirewallFix(domain, position, { protocol, port, source }) {
     const question = `This removes rule ${position} from the firewall, and allows the traffic that only it blocks:`;
     return rule && offer("Remove rule", question, rule, rules.toSpliced(position - 1, 1));
   }
-  if (incoming !== "FIREWALL_ACTION_DROP") return null;
+  if (incoming !== "FIREWALL_ACTION_DROP" && !domain.sharedFirewalls) return null;
   const isPing = protocol === "FIREWALL_PROTOCOL_ICMP";
   /** @type {Api.FirewallRule} */
   const rule = {

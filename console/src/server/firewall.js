@@ -1,6 +1,7 @@
 // @ts-check
 // The firewall that a server's owner controls.
 
+import { AppliedFirewalls } from "../account/firewalls.js";
 import {
   api,
   Banner,
@@ -16,12 +17,18 @@ import {
   Select,
   Table,
 } from "../ui/kit.js";
-import { can, pageOf } from "./model.js";
+import { can, pageOf, tenantOf } from "./model.js";
 
 const TEXT = "Filters new connections before they reach the server. Changes apply at once, also in rescue mode.";
 
 /** @param {import("./model.js").TabProps} props */
-export function Firewall({ domain }) {
+export const Firewall = ({ domain }) => [
+  domain.sharedFirewalls && AppliedFirewalls({ names: domain.sharedFirewalls, tenant: tenantOf(domain) }),
+  OwnFirewall(domain),
+];
+
+/** @param {Api.Domain} domain */
+function OwnFirewall(domain) {
   const { incoming, outgoing, rules } = domain.spec?.firewall ?? {};
   if (!can(domain, "SetFirewall"))
     return Card({ title: "Firewall", text: TEXT, children: ReadOnly({ incoming, outgoing, rules }) });

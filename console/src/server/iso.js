@@ -11,13 +11,12 @@ import {
   may,
   openForm,
   ownId,
-  short,
   size,
   SupportLink,
   Table,
 } from "../ui/kit.js";
 import { track } from "./activity.js";
-import { can, isAtRest, titleOf, useImages } from "./model.js";
+import { can, isAtRest, serverName, titleOf, useImages } from "./model.js";
 import { SuggestedSystem, SystemSettings } from "./system.js";
 
 /** @param {import("./model.js").TabProps} props */
@@ -84,14 +83,17 @@ function BootButton(domain) {
   const { name } = domain;
   const ask = () =>
     openForm({
-      title: `Boot ${short(name)} from the ISO`,
+      title: `Boot ${serverName(domain)} from the ISO`,
       confirm: "Boot from ISO",
       body: html`<p>
         The server ${isAtRest(domain) ? "starts" : "is shut down and starts again"} from the CD drive. Follow it under
         Console → Screen. After its next reboot, it starts from its disk again.
       </p>`,
       run: async () =>
-        track(await api("RestartDomain", { name, bootFromCd: true }), `${short(name)} has started from the ISO.`),
+        track(
+          await api("RestartDomain", { name, bootFromCd: true }),
+          `${serverName(domain)} has started from the ISO.`,
+        ),
     });
   return may("RestartDomain") && Button({ label: "Boot from ISO", tone: "primary", run: ask });
 }

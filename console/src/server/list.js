@@ -2,27 +2,31 @@
 // A customer's servers, and the search among them.
 
 import { useState } from "preact/hooks";
-import { Copy, html, PageHeader, short, SupportLink, Table, usePaged } from "../ui/kit.js";
-import { Badges, dateOf, planOf, ServerLink, sizeOf } from "./model.js";
+import { canOrder, Copy, html, Icon, PageHeader, SupportLink, Table, usePaged } from "../ui/kit.js";
+import { Badges, dateOf, planOf, ServerLink, serverName, sizeOf } from "./model.js";
 
 /** @param {import("../ui/kit.js").PageProps} props */
 export function ServerList({ query }) {
   const search = query.get("q") ?? "";
-  const [orderBy, setOrderBy] = useState("name");
+  // The API sorts by id, and the ids of servers that customers order are random.
+  const byName = canOrder() ? undefined : "name";
+  const [orderBy, setOrderBy] = useState(byName ?? "create_time");
   const from = usePaged("ListDomains", { search, orderBy });
   const noMatch = {
     title: "No server matches",
     text: "Search for a part of a name, a host name or an IP address.",
     action: html`<a class="button" href="#/servers">Show all servers</a>`,
   };
-  const none = { title: "You have no servers yet", text: "Order one in your client area.", action: SupportLink() };
-  return html`${PageHeader({ title: search ? `Search for “${search}”` : "Servers" })}
+  const create = canOrder() && html`<a class="button primary" href="#/order">${Icon("plus")}Create server</a>`;
+  const advice = create ? { action: create } : { text: "Order one in your client area.", action: SupportLink() };
+  const none = { title: "You have no servers yet", ...advice };
+  return html`${PageHeader({ title: search ? `Search for “${search}”` : "Servers", actions: create })}
   ${Table({
     label: "Servers",
     from,
     rows: (data) => data.domains,
     columns: [
-      { title: "Name", sort: "name", cell: NameCell },
+      { title: "Name", sort: byName, cell: NameCell },
       { title: "Status", cell: Badges },
       { title: "IP address", cell: ({ addresses }) => addresses && Copy(addresses[0]) },
       {
@@ -39,7 +43,8 @@ export function ServerList({ query }) {
 }
 
 /** @param {Api.Domain} domain */
-function NameCell({ name, spec }) {
-  const hostName = spec?.cloudInit?.hostName;
-  return html`<strong>${ServerLink(name)}</strong>${hostName !== short(name) && html`<small>${hostName}</small>`}`;
+function NameCell(domain) {
+  const hostName = domain.spec?.cloudInit?.hostName;
+  return html`<strong>${ServerLink(domain)}</strong
+    >${hostName !== serverName(domain) && html`<small>${hostName}</small>`}`;
 }

@@ -1,7 +1,8 @@
 // @ts-check
 // Facts about a server (a domain of the API) that several pages need.
 
-import { html, isCustomer, may, me, number, ownId, plural, short, size, Status, useAll, word } from "../ui/kit.js";
+import { canOrder, html, isCustomer, may, me, number, ownId, plural, short, size, Status, useAll } from "../ui/kit.js";
+import { word } from "../ui/kit.js";
 
 /** @typedef {{ domain: Api.Domain, query: URLSearchParams }} TabProps */
 
@@ -30,8 +31,15 @@ export const can = (domain, method) => may(method) && !(isCustomer() && isOutOfS
  */
 export const pageOf = (name, tab) => `#/servers/${short(name)}${tab ? `/${tab}` : ""}`;
 
-/** @param {string} [name] `domains/{id}`. */
-export const ServerLink = (name) => html`<a href=${pageOf(name)}>${short(name)}</a>`;
+/**
+ * Customers see the name that they chose. Staff see the id, which is unique in the cluster.
+ * @param {Api.Domain} domain
+ */
+export const serverName = ({ name, metadata }) =>
+  (isCustomer() && metadata?.displayName) || (canOrder() ? ownId(name) : short(name));
+
+/** @param {Api.Domain} domain */
+export const ServerLink = (domain) => html`<a class="wrap" href=${pageOf(domain.name)}>${serverName(domain)}</a>`;
 
 /** @param {Api.Domain} domain */
 export function Badges({ state, contract, rescueImage }) {
@@ -53,6 +61,20 @@ export const isBackupDisk = ({ volume, readOnly }) => Boolean(readOnly && volume
  */
 export const dataDisks = ({ spec }) =>
   spec?.disks?.filter((disk) => !disk.uefiVariables && !disk.cdrom && !isBackupDisk(disk)) ?? [];
+
+/**
+ * The warning before a snapshot or a backup is restored. Customers may not expect it to include their volumes.
+ * @param {Api.Domain} domain
+ * @param {string} since
+ */
+export function restoreWarning(domain, since) {
+  const hasVolume = dataDisks(domain).some(
+    ({ volume }, at) => at > 0 && volume?.startsWith(`volumes/${tenantOf(domain)}--`),
+  );
+  const volumes =
+    " This includes the volumes that were attached then, even protected ones, and what other servers wrote to them.";
+  return `Everything written to the disks of ${serverName(domain)} since ${since} will be lost.${hasVolume ? volumes : ""}`;
+}
 
 /** @param {Api.Domain} domain */
 export const diskBytes = (domain) => dataDisks(domain).reduce((sum, disk) => sum + number(disk.sizeBytes), 0);
@@ -84,6 +106,9 @@ export const isPrivate = (domain, { network }, own) =>
 
 /** @param {Api.Image} image */
 export const titleOf = ({ details, stableName, name }) => details?.title || ownId(stableName || name);
+
+/** @param {Api.Image} image */
+export const diskNeeded = ({ sizeBytes, details }) => Math.max(number(sizeBytes), number(details?.diskBytesMin));
 
 /**
  * The ISOs or the disk images that a server can use, by title. Staff also list those of other tenants and old versions.

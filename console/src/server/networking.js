@@ -2,6 +2,7 @@
 // A server's addresses, reverse DNS, private networks, host name and traffic periods.
 
 import { connectServer } from "../account/networks.js";
+import { displayName, useNamed } from "../account/resources.js";
 import {
   api,
   Button,
@@ -37,13 +38,14 @@ const addressesOf = (nic) =>
 
 /** @param {import("./model.js").TabProps} props */
 export function Networking({ domain }) {
+  const named = useNamed("networks");
   const networks = useAll("ListNetworks", "networks", hasAccount() ? {} : null, 30_000).data;
   const nics = domain.spec?.interfaces ?? [];
   const privateNics = nics.filter((nic) => isPrivate(domain, nic, networks));
   const publicNics = nics.filter((nic) => !privateNics.includes(nic));
   return html`${Addresses(domain, publicNics)}
     <div class="cards">${HostName(domain)}${Floating(domain)}</div>
-    ${(hasAccount() || privateNics.length > 0) && PrivateNetworks(domain, privateNics, networks ?? [])}
+    ${(hasAccount() || privateNics.length > 0) && PrivateNetworks(domain, privateNics, networks ?? [], named)}
     ${may("ListTrafficPeriods") && html`<${TrafficPeriods} domain=${domain} />`}`;
 }
 
@@ -150,9 +152,13 @@ const Floating = ({ floatingAddresses }) =>
  * @param {Api.Domain} domain
  * @param {Api.NetworkInterface[]} nics
  * @param {Api.Network[]} networks
+ * @param {ReturnType<typeof useNamed>} named
  */
-function PrivateNetworks(domain, nics, networks) {
-  const others = networks.filter(({ name }) => !nics.some((nic) => nic.network === name));
+function PrivateNetworks(domain, nics, networks, named) {
+  const others = networks
+    .filter(({ name }) => !nics.some((nic) => nic.network === name))
+    .map(({ name }) => named(name));
+  const titleOf = (/** @type {Api.NetworkInterface} */ nic) => displayName(named(nic.network));
   const connect = Button({ label: "Connect to a network", run: () => connectServer([domain], others) });
   const manage = html`<a class="button" href="#/networks">Manage</a>`;
   return Card({
@@ -164,14 +170,14 @@ function PrivateNetworks(domain, nics, networks) {
       rows: (nics) => nics,
       key: (nic) => nic.mac,
       columns: [
-        { title: "Network", cell: (nic) => ownId(nic.network) },
+        { title: "Network", cell: titleOf },
         {
           title: "Address",
           cell: (nic) => addressesOf(nic).map((row) => html`<div>${Copy(`${row.address}/${row.prefixLength}`)}</div>`),
         },
         { title: "MAC address", cell: (nic) => Copy(nic.mac) },
         { title: "MTU", numeric: true, cell: (nic) => nic.mtu },
-        { title: "Actions", actions: true, cell: (nic) => DisconnectButton(domain, nic) },
+        { title: "Actions", actions: true, cell: (nic) => DisconnectButton(domain, nic, titleOf(nic)) },
       ],
       empty: {
         title: "Not connected",
@@ -209,16 +215,17 @@ function TrafficPeriods({ domain }) {
 /**
  * @param {Api.Domain} domain
  * @param {Api.NetworkInterface} nic
+ * @param {string} network
  */
-function DisconnectButton(domain, { mac, network }) {
+function DisconnectButton(domain, { mac }, network) {
   const ask = () =>
     openForm({
-      title: `Disconnect from ${ownId(network)}`,
+      title: `Disconnect from ${network}`,
       confirm: "Disconnect",
       danger: true,
       body: html`<p>The server loses this interface and its addresses at once.</p>`,
       run: async () => track(await api("RemoveInterface", { name: domain.name, mac }), "The server was disconnected."),
     });
-  const name = `Disconnect from ${ownId(network)}`;
+  const name = `Disconnect from ${network}`;
   return hasAccount() && can(domain, "RemoveInterface") && Button({ label: "Disconnect", name, run: ask });
 }

@@ -1,6 +1,7 @@
 // @ts-check
 // The first tab of a server: its addresses, configuration, traffic and last hour.
 
+import { labelsOf } from "../account/resources.js";
 import {
   Card,
   Code,
@@ -26,7 +27,8 @@ const SLOW_MS = 60_000;
 
 /** @param {import("./model.js").TabProps} props */
 export function Overview({ domain }) {
-  const { name, spec, usage } = domain;
+  const { name, spec, usage, metadata } = domain;
+  const protections = [metadata?.deleteProtection && "deletion", metadata?.reinstallProtection && "reinstallation"];
   const imageName = dataDisks(domain)[0]?.image;
   const image = useApi("GetImage", imageName && may("GetImage") ? { name: imageName } : null, SLOW_MS).data;
   const configuration = Details({
@@ -40,6 +42,8 @@ export function Overview({ domain }) {
     Location: spec?.location && html`<${Location} name=${spec.location} />`,
     Uptime: usage?.uptime && duration(Math.max(1, parseFloat(usage.uptime))),
     Created: dateOf(domain.createTime),
+    "Protected against": protections.filter(Boolean).join(" and "),
+    [isCustomer() ? "Labels" : "Tenant's labels"]: labelsOf(domain).join(", "),
   });
   const graphs = html`<div class="section-header">
       <h2>Last hour</h2>
@@ -47,7 +51,7 @@ export function Overview({ domain }) {
     </div>
     ${Charts({ domain, range: "METRICS_RANGE_HOUR", only: ["CPU", "Network"] })}`;
   return html`<div class="cards">
-      ${Connect(domain, domain.rescueImage ? "root" : image?.details?.defaultUser)}${Card({ title: "Configuration", children: configuration })}
+      ${Connect(domain, domain.rescueImage || spec?.rootLogin ? "root" : image?.details?.defaultUser)}${Card({ title: "Configuration", children: configuration })}
     </div>
     <${Traffic} domain=${domain} />
     ${may("GetMetrics") && graphs}`;

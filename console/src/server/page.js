@@ -11,7 +11,8 @@ import { Diagnosis } from "./diagnosis.js";
 import { Firewall } from "./firewall.js";
 import { Graphs } from "./graphs.js";
 import { Iso } from "./iso.js";
-import { Badges, can, pageOf, sizeOf } from "./model.js";
+import { Manage } from "./manage.js";
+import { Badges, can, pageOf, serverName, sizeOf } from "./model.js";
 import { Networking } from "./networking.js";
 import { Overview } from "./overview.js";
 import { Power } from "./power.js";
@@ -78,16 +79,18 @@ export function ServerPage({ id, tab, query }) {
   });
   const current = groups.flatMap(({ tabs }) => tabs).find((other) => other.id === tab) ?? TAB_GROUPS.Overview[0];
   const group = groups.find(({ tabs }) => tabs.includes(current)) ?? groups[0];
-  const hostName = domain?.spec?.cloudInit?.hostName;
+  const title = domain ? serverName(domain) : id;
+  const otherNames = [...new Set([domain?.metadata?.displayName, domain?.spec?.cloudInit?.hostName])];
   const header = PageHeader({
-    title: id,
+    title,
     back,
     badges: domain && Badges(domain),
     subtitle:
       domain &&
-      html`${hostName && hostName !== id && html`<span>${hostName}</span>`}
+      html`${otherNames.map((name) => name && name !== title && html`<span>${name}</span>`)}
         ${domain.addresses?.[0] && Copy(domain.addresses[0])}<span>${sizeOf(domain)}</span>`,
-    actions: domain && html`${Power(domain)}${staff && html`<${staff.DomainActions} domain=${domain} />`}`,
+    actions:
+      domain && html`${Power(domain)}${Manage(domain)}${staff && html`<${staff.DomainActions} domain=${domain} />`}`,
   });
   /** @param {Api.Domain} domain */
   function body(domain) {

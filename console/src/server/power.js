@@ -1,19 +1,19 @@
 // @ts-check
 // Starting, stopping and restarting a server.
 
-import { api, Button, confirmLoss, html, Menu, openForm, short } from "../ui/kit.js";
+import { api, Button, confirmLoss, html, Menu, openForm } from "../ui/kit.js";
 import { track } from "./activity.js";
-import { can, isAtRest, isOutOfService } from "./model.js";
+import { can, isAtRest, isOutOfService, serverName } from "./model.js";
 
 const UNSAVED = "Data that has not been written to disk will be lost, as in a power cut.";
 
 /** @param {Api.Domain} domain */
-export const StartButton = ({ name }) =>
+export const StartButton = (domain) =>
   Button({
     label: "Start",
     icon: "power",
     tone: "primary",
-    run: async () => track(await api("StartDomain", { name }), `${short(name)} is running.`),
+    run: async () => track(await api("StartDomain", { name: domain.name }), `${serverName(domain)} is running.`),
   });
 
 /** @param {Api.Domain} domain */
@@ -21,7 +21,7 @@ export function Power(domain) {
   if (isOutOfService(domain)) return null;
   if (isAtRest(domain)) return can(domain, "StartDomain") && StartButton(domain);
   const { name } = domain;
-  const id = short(name);
+  const id = serverName(domain);
   /** @param {boolean} force */
   const restart = (force) => async () => track(await api("RestartDomain", { name, force }), `${id} was restarted.`);
   /** @param {boolean} force */

@@ -1,11 +1,13 @@
 // @ts-check
 // Replacing a server's operating system. One call does it, so the page may be closed meanwhile.
 
-import { checkPublicKey } from "../account/ssh-keys.js";
+import { KeyFields, readKeyFields } from "../account/ssh-keys.js";
 import {
   api,
   Card,
   Checkbox,
+  Choice,
+  Choices,
   confirmLoss,
   Empty,
   Form,
@@ -18,12 +20,14 @@ import {
   short,
   size,
   SupportLink,
-  TextArea,
   TextField,
   useApi,
 } from "../ui/kit.js";
 import { track } from "./activity.js";
-import { dataDisks, tenantOf, titleOf, useImages } from "./model.js";
+import { dataDisks, diskNeeded, serverName, tenantOf, titleOf, useImages } from "./model.js";
+
+const KEYS_HINT =
+  "One public key per line. If you give no key at all, those from the last installation are used again.";
 
 /** @param {import("./model.js").TabProps} props */
 export function Reinstall({ domain }) {
@@ -41,22 +45,12 @@ export function Reinstall({ domain }) {
         action: SupportLink(),
       });
     }
-    const fields = html`<fieldset>
-        <legend>Operating system</legend>
-        <div class="choices">${images.map((image) => Choice(image, dataDisks(domain)[0]))}</div>
-      </fieldset>
-      ${keys.error && LoadError(keys.error)} ${keys.data?.sshKeys && StoredKeys(keys.data.sshKeys, domain)}
-      ${TextArea({
-        label: keys.data?.sshKeys ? "Other SSH keys" : "SSH keys",
-        name: "otherKeys",
-        optional: true,
-        rows: 2,
-        placeholder: "ssh-ed25519 AAAA…",
-        hint: "One public key per line. If you give no key at all, those from the last installation are used again.",
-      })}
-      ${Boolean(seed?.sshAuthorizedKeys?.length) && Checkbox({ label: "Remove the last installation's SSH keys", name: "clearKeys" })}
-      ${Boolean(seed?.userData) && Checkbox({ label: "Do not run the last installation's user data", name: "clearUserData" })}
-      ${TextField({ label: "Root password", name: "password", type: "password", autocomplete: "new-password", optional: true, hint: "You need one to sign in on the console. The old password is not kept." })}`;
+    const choices = images.map((image) => ImageChoice(image, dataDisks(domain)[0]));
+    const fields = html`${Choices("Operating system", choices)} ${keys.error && LoadError(keys.error)}
+    ${KeyFields(keys.data?.sshKeys, (key) => seed?.sshAuthorizedKeys?.includes(key), KEYS_HINT)}
+    ${Boolean(seed?.sshAuthorizedKeys?.length) && Checkbox({ label: "Remove the last installation's SSH keys", name: "clearKeys" })}
+    ${Boolean(seed?.userData) && Checkbox({ label: "Do not run the last installation's user data", name: "clearUserData" })}
+    ${TextField({ label: "Root password", name: "password", type: "password", autocomplete: "new-password", optional: true, hint: "You need one to sign in on the console. The old password is not kept." })}`;
     return Form({
       confirm: "Reinstall",
       danger: true,
@@ -75,35 +69,19 @@ export function Reinstall({ domain }) {
  * @param {Api.Image} image
  * @param {Api.Disk} [disk]
  */
-function Choice(image, disk) {
-  const needed = Math.max(number(image.sizeBytes), number(image.details?.diskBytesMin));
+function ImageChoice(image, disk) {
+  const needed = diskNeeded(image);
   const fits = needed <= number(disk?.sizeBytes);
   const isCurrent = image.name === disk?.image;
   const note = fits ? (isCurrent ? "Installed now" : image.owner && "Own image") : `Needs a disk of ${size(needed)}`;
-  return html`<label key=${image.name} class="choice">
-    <input type="radio" name="image" value=${image.name} required disabled=${!fits} defaultChecked=${isCurrent} />
-    <span><strong>${titleOf(image)}</strong><small>${note}</small></span>
-  </label>`;
-}
-
-/**
- * @param {Api.SshKey[]} keys
- * @param {Api.Domain} domain
- */
-function StoredKeys(keys, { spec }) {
-  /** @param {Api.SshKey} key */
-  const choice = ({ displayName, fingerprint, publicKey = "" }) =>
-    Checkbox({
-      label: displayName ?? "Unnamed key",
-      name: "keys",
-      value: publicKey,
-      hint: fingerprint,
-      checked: spec?.cloudInit?.sshAuthorizedKeys?.includes(publicKey),
-    });
-  return html`<fieldset>
-    <legend>Stored SSH keys</legend>
-    <div class="stack">${keys.map(choice)}</div>
-  </fieldset>`;
+  return Choice({
+    label: titleOf(image),
+    name: "image",
+    value: image.name,
+    notes: [note],
+    disabled: !fits,
+    checked: isCurrent,
+  });
 }
 
 /**
@@ -111,14 +89,12 @@ function StoredKeys(keys, { spec }) {
  * @param {Api.Image[]} images
  * @param {import("../ui/kit.js").FormValues} form
  */
-function confirm({ name }, images, form) {
-  const id = short(name);
+function confirm(domain, images, form) {
+  const { name } = domain;
+  const id = serverName(domain);
   const image = images.find(({ name }) => name === form.text("image"));
   if (!image) throw new Error("Choose an operating system that fits on the disk.");
-  const typed = checkPublicKey(form.text("otherKeys"));
-  // A key in PuTTY's format spans several lines.
-  const others = typed.startsWith("----") ? [typed] : form.lines("otherKeys").filter((line) => !line.startsWith("#"));
-  const sshAuthorizedKeys = [...new Set([...form.all("keys"), ...others])];
+  const sshAuthorizedKeys = readKeyFields(form);
   const request = { name, image: image.name, rootPassword: form.exact("password"), cloudInit: { sshAuthorizedKeys } };
   const cleared = { clearSshKeys: form.checked("clearKeys"), clearUserData: form.checked("clearUserData") };
   confirmLoss({
@@ -129,7 +105,7 @@ function confirm({ name }, images, form) {
     typed: id,
     async run() {
       track(await api("ReinstallDomain", { ...request, ...cleared, allowRestart: true }), `${id} was reinstalled.`);
-      navigate(`servers/${id}`);
+      navigate(`servers/${short(name)}`);
     },
   });
 }

@@ -13,12 +13,11 @@ import {
   openForm,
   Secret,
   Select,
-  short,
   TextField,
   useApi,
 } from "../ui/kit.js";
 import { track } from "./activity.js";
-import { can, isAtRest, pageOf, titleOf, useImages } from "./model.js";
+import { can, isAtRest, pageOf, serverName, titleOf, useImages } from "./model.js";
 
 /** @param {import("./model.js").TabProps} props */
 export const Rescue = ({ domain }) =>
@@ -63,7 +62,7 @@ const RescueImage = component((/** @type {{ domain: Api.Domain }} */ { domain })
 function enterRescue(domain) {
   const { name, addresses } = domain;
   openForm({
-    title: `Start the rescue system on ${short(name)}`,
+    title: `Start the rescue system on ${serverName(domain)}`,
     confirm: "Restart in rescue mode",
     body: html`<p>The server is restarted, and its services are unavailable until you leave the rescue system.</p>
       ${RescueImage({ domain })}`,
@@ -90,7 +89,10 @@ export function EndRescueButton(domain) {
         will be lost.
       </p>`,
       run: async () =>
-        track(await api("EndRescue", { name, allowRestart: true }), `${short(name)} has left the rescue system.`),
+        track(
+          await api("EndRescue", { name, allowRestart: true }),
+          `${serverName(domain)} has left the rescue system.`,
+        ),
     });
   return can(domain, "EndRescue") && Button({ label: "Leave rescue system", run: ask });
 }
@@ -107,7 +109,7 @@ function Password(domain) {
   const user = spec?.guestSystem === "GUEST_SYSTEM_WINDOWS" ? "Administrator" : "root";
   const ask = () =>
     openForm({
-      title: `Set a password on ${short(name)}`,
+      title: `Set a password on ${serverName(domain)}`,
       confirm: "Set password",
       body: html`${TextField({ label: "User", name: "user", value: user })}
       ${TextField({ label: "New password", name: "password", type: "password", autocomplete: "new-password" })}

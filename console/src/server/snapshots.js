@@ -22,7 +22,7 @@ import {
   word,
 } from "../ui/kit.js";
 import { track } from "./activity.js";
-import { can, minuteOf } from "./model.js";
+import { can, minuteOf, restoreWarning, serverName } from "./model.js";
 
 /** @param {import("./model.js").TabProps} props */
 export function Snapshots({ domain }) {
@@ -50,14 +50,17 @@ export function Snapshots({ domain }) {
 }
 
 /** @param {Api.Domain} domain */
-function takeSnapshot({ name: domain }) {
+function takeSnapshot(domain) {
   const now = new Date().toISOString().slice(0, 19).replace(/\D/g, "");
   openForm({
-    title: `Take a snapshot of ${short(domain)}`,
+    title: `Take a snapshot of ${serverName(domain)}`,
     confirm: "Take snapshot",
-    body: NameField(`${short(domain).slice(0, 16)}-${now}`),
+    body: NameField(`${short(domain.name).slice(0, 16)}-${now}`),
     run: async (form) =>
-      track(await api("CreateSnapshot", { name: ownName("snapshots", form), domain }), "The snapshot was taken."),
+      track(
+        await api("CreateSnapshot", { name: ownName("snapshots", form), domain: domain.name }),
+        "The snapshot was taken.",
+      ),
   });
 }
 
@@ -73,7 +76,7 @@ function Actions(domain, snapshot) {
     confirmLoss({
       title: `Restore ${id}`,
       confirm: "Restore snapshot",
-      loses: `Everything written to the disks of ${short(domain.name)} since ${minuteOf(snapshot.createTime)} will be lost.`,
+      loses: restoreWarning(domain, minuteOf(snapshot.createTime)),
       body: html`<p>A running server is powered off and started again. The snapshot is kept.</p>`,
       run: async () => track(await api("RestoreSnapshot", { name, allowRestart: true }), `${id} was restored.`),
     });

@@ -12,11 +12,10 @@ import {
   isCustomer,
   openForm,
   Select,
-  short,
   SupportLink,
 } from "../ui/kit.js";
 import { track } from "./activity.js";
-import { can, isAtRest } from "./model.js";
+import { can, isAtRest, serverName } from "./model.js";
 
 const SYSTEMS = [
   { value: "", label: "Linux or other" },
@@ -46,7 +45,7 @@ const mayChange = (domain) => can(domain, "SetSystem") && (!isCustomer() || Bool
 function change(domain, system, bootFromCd) {
   const { name } = domain;
   openForm({
-    title: `Change the system settings of ${short(name)}`,
+    title: `Change the system settings of ${serverName(domain)}`,
     confirm: isAtRest(domain) ? "Change and start" : "Change and restart",
     body: html`<p>The disks are not changed. A system that was installed with other settings may no longer start.</p>
       ${Select({ label: "Operating system", name: "guestSystem", value: system.guestSystem ?? "", options: SYSTEMS })}
@@ -57,7 +56,7 @@ function change(domain, system, bootFromCd) {
       const [guestSystem, firmware] = [form.text("guestSystem") || undefined, form.text("firmware") || undefined];
       const system = /** @type {Api.SystemSettings} */ ({ guestSystem, firmware, tpm: form.checked("tpm") });
       const request = { name, system, bootFromCd: form.checked("bootFromCd") };
-      track(await api("SetSystem", request), `${short(name)} has started with the new settings.`);
+      track(await api("SetSystem", request), `${serverName(domain)} has started with the new settings.`);
     },
   });
 }

@@ -3,11 +3,11 @@
 
 import { Events } from "../pages/activity.js";
 import { api, Card, confirmLoss, Details, finished, follow, html, may, Menu, Name, navigate } from "../ui/kit.js";
-import { notify, NumberField, openForm, Select, short, time } from "../ui/kit.js";
+import { notify, NumberField, openForm, pairLines, Select, short, time } from "../ui/kit.js";
 import { changePlan } from "./change-plan.js";
 import { startMigration, TASKS } from "./domain-tasks.js";
 import { describeAddOns } from "./parts/add-ons.js";
-import { labelOf, pairLines, readChoice, Row } from "./parts/forms.js";
+import { labelOf, readChoice, Row } from "./parts/forms.js";
 import { isMailRule, mailRule } from "./parts/mail.js";
 import { Link, nameOf } from "./parts/pickers.js";
 import { Quantity, readSize, SIZES } from "./parts/quantity.js";

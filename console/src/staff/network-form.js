@@ -10,13 +10,14 @@ import {
   may,
   navigate,
   notify,
+  pairLines,
+  readPairs,
   Select,
   short,
   TextArea,
   TextField,
 } from "../ui/kit.js";
-import { Editor, IdField, Limit, More, pairLines, readChoice, readList, readName, readPairs } from "./parts/forms.js";
-import { Row } from "./parts/forms.js";
+import { Editor, IdField, Limit, More, readChoice, readList, readName, Row } from "./parts/forms.js";
 import { ProviderRulesFields, readProviderRules } from "./parts/mail.js";
 import { isPublic, nameOf, NodeField } from "./parts/pickers.js";
 

@@ -2,9 +2,8 @@
 // Actions on nodes: joining, cordon, drain, maintenance, labels and removal.
 
 import { DrainPlan, stateOf } from "../pages/nodes.js";
-import { api, Checkbox, Code, confirmLoss, html, may, navigate, notify, openForm, short } from "../ui/kit.js";
-import { TextArea, time } from "../ui/kit.js";
-import { pairLines, readPairs } from "./parts/forms.js";
+import { api, Checkbox, Code, confirmLoss, html, may, navigate, notify, openForm, pairLines } from "../ui/kit.js";
+import { readPairs, short, TextArea, time } from "../ui/kit.js";
 
 /** @param {Api.Operation | undefined} operation */
 const show = (operation) => navigate(operation?.name ?? "operations");

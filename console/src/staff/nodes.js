@@ -4,13 +4,12 @@
 import { Events } from "../pages/activity.js";
 import { NodeLoad, stateOf } from "../pages/nodes.js";
 import { api, Banner, Button, capital, Card, Details, html, Loaded, may, Menu, Name, number } from "../ui/kit.js";
-import { openForm, PageHeader, plural, short, size, Status, Table, Tabs, useApi } from "../ui/kit.js";
+import { openForm, PageHeader, pairLines, plural, short, size, Status, Table, Tabs, useApi } from "../ui/kit.js";
 import { Findings } from "./doctor.js";
 import { DomainList } from "./domains.js";
 import { actionsOf, addNode, setLocation } from "./node-actions.js";
 import { BatchProgress, listOf, SelectionBar, useSelection } from "./parts/bulk.js";
 import { ChoiceFilter, FilterBar, inBrowser, matches, NO_MATCHES, TextFilter, useFilters } from "./parts/filters.js";
-import { pairLines } from "./parts/forms.js";
 import { LocationSelect, useNodes } from "./parts/pickers.js";
 import { percentOf, Share } from "./parts/share.js";
 

@@ -3,13 +3,13 @@
 
 import { useState } from "preact/hooks";
 import { api, Button, Card, Checkbox, component, GIB, html, Loaded, may, navigate, notify } from "../ui/kit.js";
-import { NumberField, Select, TextArea, TextField } from "../ui/kit.js";
-import { Editor, IdField, Limit, More, pairLines, readChoice, readLimit, readName } from "./parts/forms.js";
-import { readPairs, Row } from "./parts/forms.js";
+import { NumberField, pairLines, readPairs, Select, TextArea, TextField } from "../ui/kit.js";
+import { Editor, IdField, Limit, More, readChoice, readLimit, readName, Row } from "./parts/forms.js";
 import { ProviderRulesFields, readProviderRules } from "./parts/mail.js";
 import { NetworkSelect, TargetSelect, titleOf, useLocations, useNetworks, isPublic } from "./parts/pickers.js";
 import { BANDWIDTH, PERIODS, Quantity, readPeriod, readQuantity, readSize } from "./parts/quantity.js";
 import { SIZES, THROUGHPUT, TRAFFIC } from "./parts/quantity.js";
+import { PRICE_RULES, PriceFields, readPrice } from "./prices.js";
 
 /** @typedef {import("../ui/kit.js").FormValues} FormValues */
 
@@ -56,6 +56,7 @@ export const PlanForm = component((/** @type {{ initial?: Api.Plan, isNew: boole
     run,
     children: [
       Product(held, isNew),
+      Ordering(held),
       Resources(held),
       Networking({ plan: held, isNew }),
       Traffic(held),
@@ -86,9 +87,25 @@ const Product = (plan, isNew) =>
           name: "metadata",
           value: pairLines(plan.metadata).join("\n"),
           optional: true,
-          hint: "One KEY=VALUE per line, such as price=4.90.",
+          hint: "One KEY=VALUE per line, such as group=budget.",
         }),
       ),
+    ],
+  });
+
+/** @param {Api.Plan} plan */
+const Ordering = ({ price, orderable }) =>
+  Card({
+    title: "Price and ordering",
+    text: PRICE_RULES,
+    children: [
+      PriceFields({ label: "Price", name: "price", price, hint: "In the currency of the Prices page." }),
+      Checkbox({
+        label: "Tenants can order this plan",
+        name: "orderable",
+        checked: orderable,
+        hint: "Only those for whom ordering is enabled. Without a price, the plan is free.",
+      }),
     ],
   });
 
@@ -369,6 +386,8 @@ function readPlan(form, held) {
     externalId: form.text("externalId"),
     metadata: readPairs(form, "metadata"),
     locations: form.lines("locations").toSorted((a, b) => Number(b === first) - Number(a === first)),
+    orderable: setting(form.checked("orderable"), held.orderable, false),
+    price: setting(readPrice(form, "price"), held.price, {}),
     vcpus: form.number("vcpus"),
     memoryBytes: readSize(form, "memory"),
     diskBytes: readSize(form, "disk"),

@@ -43,6 +43,7 @@ export function PlansPage({ query }) {
       { title: "Traffic", numeric: true, cell: (plan) => amount(plan.trafficBytes, TRAFFIC) || "Unlimited" },
       { title: "Bandwidth", numeric: true, cell: (plan) => amount(plan.bitsPerSecond, BANDWIDTH) || "Unlimited" },
       { title: "Locations", cell: (plan) => plan.locations?.map(short).join(", ") ?? "All" },
+      { title: "Orderable", cell: (plan) => (plan.orderable ? "Yes" : "No") },
       { title: "Actions", actions: true, cell: (plan) => PlanMenu(plan) },
     ],
     empty: filters.isActive

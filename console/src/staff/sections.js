@@ -17,6 +17,7 @@ import { NodePage, NodesPage } from "./nodes.js";
 import { OrderPage } from "./order.js";
 import { OverviewPage } from "./overview.js";
 import { PlanPage, PlansPage } from "./plans.js";
+import { PricesPage } from "./prices.js";
 import { SearchPage } from "./search.js";
 import { SettingsPage } from "./settings.js";
 import { TenantPage, TenantsPage } from "./tenants.js";
@@ -44,6 +45,7 @@ export const SECTIONS = [
     { path: "servers", title: "Domains", icon: "server", needs: "ListDomains", page: DomainsPage },
     { path: "tenants", title: "Tenants", icon: "users", needs: "ListTenants", page: TenantsPage, detail: TenantPage },
     { path: "plans", title: "Plans", icon: "tag", needs: "ListPlans", page: PlansPage, detail: PlanPage },
+    { path: "prices", title: "Prices", icon: "list", needs: "GetPriceList", page: PricesPage },
     { path: "abuse", title: "Abuse desk", icon: "shield", needs: "FindAbuseSource", page: AbusePage },
   ]),
   ...group("Infrastructure", [

@@ -1,8 +1,10 @@
 // @ts-check
-// Tenants: their list, quotas and domains.
+// Tenants: their list, quotas, domains and statements.
 
-import { Ago, api, Button, Card, confirmLoss, Details, html, Loaded, may, Menu, Meter, navigate } from "../ui/kit.js";
-import { notify, openForm, PageHeader, short, size, Table, TextField, time, useApi, usePaged } from "../ui/kit.js";
+import { Statements } from "../account/costs.js";
+import { Ago, AmountField, api, Button, Card, Checkbox, confirmLoss, Details, html, Loaded, may } from "../ui/kit.js";
+import { Menu, Meter, navigate, notify, openForm, PageHeader, short, size, Table, TextField, time } from "../ui/kit.js";
+import { useApi, usePaged } from "../ui/kit.js";
 import { DomainList } from "./domains.js";
 import { FilterBar, NO_MATCHES, TextFilter, useFilters } from "./parts/filters.js";
 import { CreateLink, IdField, Limit, More, readLimit, readName, Row } from "./parts/forms.js";
@@ -71,6 +73,9 @@ function Tenants({ search }) {
 export function TenantPage({ id, query }) {
   const name = `tenants/${id}`;
   const held = useApi("GetTenant", { name }, 15_000);
+  const statement = useApi("GetStatement", held.data ? { tenant: name } : null, SLOW_MS);
+  /** @param {Api.Statement} current */
+  const statements = (current) => (held.data?.ordering || current.currency || current.lines) && Statements({ current });
   /** @param {Api.Tenant} tenant */
   function summary(tenant) {
     const meters = RESOURCES.map((resource) => {
@@ -78,7 +83,12 @@ export function TenantPage({ id, query }) {
       const text = usage(tenant, resource) + (total === undefined ? ", no limit" : "");
       return Meter({ label: resource.label, used: tenant.used?.[resource.name], total, text });
     });
-    const facts = Details({ ID: id, "Billing ID": tenant.externalId, Created: time(tenant.createTime) });
+    const facts = Details({
+      ID: id,
+      "Billing ID": tenant.externalId,
+      Ordering: tenant.ordering ? "Enabled" : "Disabled",
+      Created: time(tenant.createTime),
+    });
     return Card({
       children: html`<div class="meters">${meters}</div>
         ${facts}`,
@@ -91,7 +101,7 @@ export function TenantPage({ id, query }) {
     })}
     ${Loaded({ from: held, children: summary })}
     <h2>Domains</h2>
-    ${DomainList({ query, fixed: { tenant: id } })}`;
+    ${DomainList({ query, fixed: { tenant: id } })} ${held.data && Loaded({ from: statement, children: statements })}`;
 }
 
 /** @param {Api.Tenant} tenant */
@@ -101,7 +111,8 @@ function TenantActions(tenant) {
   const remove = () =>
     confirmLoss({
       title: `Delete the tenant ${id}`,
-      loses: "The tenant and its quota will be deleted, and its tokens revoked. Its domains must be deleted first.",
+      loses:
+        "The tenant and its quota will be deleted, and its tokens revoked. Its domains and volumes must be deleted first.",
       confirm: "Delete tenant",
       typed: id,
       async run() {
@@ -136,9 +147,13 @@ export function editTenant(held, onCreated) {
       quota[name] = isSize ? readSize(form, name) : readLimit(form, name)?.toString();
     }
     const [displayName, externalId] = [form.text("displayName"), form.text("externalId")];
-    const tenant = { name: held.name ?? readName(form, "tenants"), displayName, quota };
+    const [ordering, spendingLimit] = [form.checked("ordering"), form.text("spendingLimit")];
+    const tenant = { name: held.name ?? readName(form, "tenants"), displayName, quota, ordering, spendingLimit };
     if (held.name) {
-      await api("UpdateTenant", { tenant, updateMask: "displayName,quota" });
+      // During an upgrade, the leader may not know the newer paths yet.
+      const usesOrdering = ordering || spendingLimit || held.ordering || held.spendingLimit;
+      const updateMask = `displayName,quota${usesOrdering ? ",ordering,spendingLimit" : ""}`;
+      await api("UpdateTenant", { tenant, updateMask });
       if (externalId !== (held.externalId ?? "")) await api("SetExternalId", { name: held.name, externalId });
     } else {
       const created = await api("CreateTenant", { tenant: { ...tenant, externalId } });
@@ -156,6 +171,19 @@ export function editTenant(held, onCreated) {
         TextField({ label: "Display name", name: "displayName", value: held.displayName, optional: true }),
         TextField({ label: "Billing ID", name: "externalId", value: held.externalId, optional: true }),
       ),
+      Checkbox({
+        label: "Enable ordering",
+        name: "ordering",
+        checked: held.ordering,
+        hint: "The tenant creates, resizes and deletes domains and volumes itself.",
+      }),
+      AmountField({
+        label: "Monthly spending limit",
+        name: "spendingLimit",
+        value: held.spendingLimit,
+        placeholder: "Unlimited",
+        hint: "Orders that would exceed it are rejected. Nothing is stopped.",
+      }),
       held.name
         ? html`<h3>Quota</h3>
             ${Row(...limits)}`

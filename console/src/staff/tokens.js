@@ -2,8 +2,8 @@
 // API tokens, and the sessions of people who signed in through OpenID Connect.
 
 import { useState } from "preact/hooks";
-import { Ago, api, Button, component, confirmLoss, html, me, notify, openForm, PageHeader, Secret } from "../ui/kit.js";
-import { Select, short, Status, Table, time, usePaged } from "../ui/kit.js";
+import { Ago, api, Button, Checkbox, component, confirmLoss, html, me, notify, openForm } from "../ui/kit.js";
+import { PageHeader, Secret, Select, short, Status, Table, time, usePaged } from "../ui/kit.js";
 import { IdField, labelOf, Limit, readChoice, readName, Row } from "./parts/forms.js";
 import { Link, nameOf, SLOW_MS, TenantField } from "./parts/pickers.js";
 
@@ -31,7 +31,8 @@ const RoleFields = component(() => {
   const [chosen, onChange] = useState("");
   const { value, hint } = ROLES.find((role) => role.value === chosen) ?? ROLES[0];
   return html`${Select({ label: "Role", name: "role", options: ROLES, value, hint, onChange })}
-  ${value === "ROLE_TENANT" && TenantField({ label: "Tenant", name: "tenant" })}`;
+  ${value === "ROLE_TENANT" && TenantField({ label: "Tenant", name: "tenant" })}
+  ${value === "ROLE_TENANT" && Checkbox({ label: "May order", name: "mayOrder", hint: "Applies while ordering is enabled for the tenant." })}`;
 });
 
 function create() {
@@ -51,6 +52,7 @@ function create() {
         name: readName(form, "tokens"),
         role: readChoice(form, "role", ROLES),
         tenant: form.text("tenant"),
+        mayOrder: form.checked("mayOrder"),
         callsPerSecond: form.number("rate"),
       };
       const { secret } = await api("CreateToken", { token, lifetime: form.text("lifetime") || undefined });
@@ -91,8 +93,10 @@ export function TokensPage() {
       },
       {
         title: "Role",
-        cell: ({ role, tenant }) =>
-          html`${labelOf(ROLES, role)}<small class="below">${Link(nameOf("tenants", tenant))}</small>`,
+        cell: ({ role, tenant, mayOrder }) =>
+          html`${labelOf(ROLES, role)}${mayOrder && ", may order"}<small class="below"
+              >${Link(nameOf("tenants", tenant))}</small
+            >`,
       },
       {
         title: "State",

@@ -117,3 +117,25 @@ export const Checkbox = component((/** @type {CheckboxProps} */ { label, name, c
     ${hint && html`<small id="${id}-hint">${hint}</small>`}
   </div>`;
 });
+
+/**
+ * A radio button in a box. With `onChange`, the caller controls `checked`.
+ * @param {Omit<CheckboxProps, "hint" | "onChange"> & { notes?: View[], disabled?: boolean, onChange?: () => void }} props
+ */
+export function Choice({ label, notes, checked, ...attributes }) {
+  const state = attributes.onChange ? { checked } : { defaultChecked: checked };
+  return html`<label key=${attributes.value} class="choice">
+    <input type="radio" required ...${attributes} ...${state} />
+    <span><strong>${label}</strong>${notes?.map((note) => html`<small>${note}</small>`)}</span>
+  </label>`;
+}
+
+/**
+ * @param {string} legend
+ * @param {View[]} choices
+ */
+export const Choices = (legend, choices) =>
+  html`<fieldset>
+    <legend>${legend}</legend>
+    <div class="choices">${choices}</div>
+  </fieldset>`;

@@ -65,6 +65,23 @@ export class FormValues {
   }
 }
 
+/** @param {Record<string, string>} [pairs] */
+export const pairLines = (pairs = {}) => Object.entries(pairs).map((pair) => pair.join("="));
+
+/**
+ * Lines of the form `KEY=VALUE`.
+ * @param {FormValues} form
+ * @param {string} name
+ */
+export function readPairs(form, name) {
+  const pairs = form.lines(name).map((line) => {
+    const at = line.indexOf("=");
+    if (at < 1) throw new Error(`“${line}” is not of the form KEY=VALUE.`);
+    return [line.slice(0, at).trim(), line.slice(at + 1).trim()];
+  });
+  return /** @type {Record<string, string>} */ (Object.fromEntries(pairs));
+}
+
 /**
  * @typedef {object} FormProps
  * @property {string} confirm The label of the submit button.

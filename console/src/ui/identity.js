@@ -14,6 +14,9 @@ export const isCustomer = () => me().token?.role === "ROLE_TENANT";
 /** Whether the caller is a customer with access to the whole account, and not only to one server. */
 export const hasAccount = () => isCustomer() && !me().domain;
 
+/** Whether the caller is a customer who creates and deletes servers without the billing system. */
+export const canOrder = () => isCustomer() && may("OrderDomain");
+
 /** The prefix that the API requires in the ids of a customer's own resources. */
 export const ownPrefix = () => (me().token?.tenant ? `${me().token?.tenant}--` : "");
 

@@ -12,6 +12,7 @@ export * from "./form.js";
 export * from "./icons.js";
 export * from "./identity.js";
 export * from "./layout.js";
+export * from "./money.js";
 export { navigate } from "./router.js";
 export * from "./rules.js";
 export * from "./table.js";

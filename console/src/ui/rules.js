@@ -85,8 +85,10 @@ const tidy = (rule) => ({
   ipProtocol: rule.protocol === "FIREWALL_PROTOCOL_OTHER" ? rule.ipProtocol : undefined,
 });
 
+/** @typedef {{ name: string, rules?: Api.FirewallRule[], onlyAllows?: boolean }} RuleEditorProps */
+
 /** A form field. `rules` is the initial value. */
-export const RuleEditor = component((/** @type {{ name: string, rules?: Api.FirewallRule[] }} */ { name, rules }) => {
+export const RuleEditor = component((/** @type {RuleEditorProps} */ { name, rules, onlyAllows }) => {
   const box = useRef(/** @type {HTMLElement | null} */ (null));
   const [rows, setRows] = useState(() => (rules ?? []).map((rule, id) => ({ id, rule })));
   /** Focuses a row once it is rendered, or the last button if there is no such row. */
@@ -115,7 +117,7 @@ export const RuleEditor = component((/** @type {{ name: string, rules?: Api.Fire
     const update = (change) => setRows((rows) => rows.with(at, { ...row, rule: { ...rows[at].rule, ...change } }));
     return html`<fieldset key=${row.id} class="rule" aria-label="Rule ${at + 1}">
       <span class="rule-number" aria-hidden="true">${at + 1}</span>
-      ${RuleFields(row.rule, update)} ${Menu({ name: `Actions for rule ${at + 1}`, items })}
+      ${RuleFields(row.rule, update, onlyAllows)} ${Menu({ name: `Actions for rule ${at + 1}`, items })}
     </fieldset>`;
   });
   return html`<div class="rules" ref=${box}>
@@ -132,7 +134,7 @@ export const RuleEditor = component((/** @type {{ name: string, rules?: Api.Fire
  * @param {Api.FirewallRule} rule
  * @param {(change: Api.FirewallRule) => void} update
  */
-function RuleFields(rule, update) {
+function RuleFields(rule, update, onlyAllows = false) {
   /**
    * @param {string} label
    * @param {"action" | "direction" | "protocol"} field
@@ -156,9 +158,10 @@ function RuleFields(rule, update) {
       value: rule[field]?.join(", "),
       onChange: (text) => update({ [field]: split(text) }),
     });
+  const actions = onlyAllows ? FIREWALL_ACTIONS.slice(0, 1) : FIREWALL_ACTIONS;
   const isOther = rule.protocol === "FIREWALL_PROTOCOL_OTHER";
   const onChange = (/** @type {string} */ text) => update({ ipProtocol: text.trim() });
-  return html`${choice("Action", "action", FIREWALL_ACTIONS)} ${choice("Direction", "direction", DIRECTIONS)}
+  return html`${choice("Action", "action", actions)} ${choice("Direction", "direction", DIRECTIONS)}
   ${choice("Protocol", "protocol", PROTOCOLS, rule.protocol ?? "FIREWALL_PROTOCOL_UNSPECIFIED")}
   ${isOther && TextField({ label: "Name or number", name: "", placeholder: "gre", value: rule.ipProtocol, onChange })}
   ${!isOther && list("Ports", "ports", "All ports", !hasPorts(rule))}

@@ -1,8 +1,8 @@
 // @ts-check
 // Turns the API's errors into sentences. Customers get them without internal terms.
 
-import { capital, sentence } from "../format.js";
-import { isCustomer, ownId, ownPrefix } from "./identity.js";
+import { capital, sentence, size } from "../format.js";
+import { canOrder, isCustomer, ownId, ownPrefix } from "./identity.js";
 
 /** @typedef {Error & { status?: number, details?: { reason?: string }[] }} ApiError */
 
@@ -19,6 +19,7 @@ const BY_REASON = {
   BACKUP_NOT_READY: "This backup is incomplete. Choose another one.",
   CANCELLED: "The task was cancelled.",
   ETAG_MISMATCH: "The settings were changed in the meantime. Check them, and try again.",
+  FIREWALL_IN_USE: "This firewall still applies to a server. Remove its servers and label selectors first.",
   NETWORK_IN_USE: "Servers are still connected to this network.",
   NO_ADDRESS: "No free address is left in this network.",
   NO_CLOUD_INIT: "This setting cannot be applied to this server from here. Change it in its operating system.",
@@ -27,6 +28,7 @@ const BY_REASON = {
   NO_ROOM: "There is not enough capacity at the moment. Contact support.",
   OPERATION_RUNNING: BUSY,
   RATE_LIMITED: "There were too many requests. Wait a moment, and try again.",
+  SAME_NODE: "This server shares its hardware with another server of the placement group. Contact support.",
   SNAPSHOT_IN_USE: "This snapshot is being restored. Try again when that has finished.",
   SNAPSHOT_NOT_READY: "This snapshot is not ready. Wait, or choose another one.",
   START_FAILED: "The server could not start. Its console may show the cause.",
@@ -39,6 +41,7 @@ const BY_REASON = {
 
 /** @type {Record<string, string>} */
 const TERMS = {
+  "ask the provider to": "ask support to",
   "ask the provider": "contact support",
   "domain name": "domain name",
   "an operation": "a task",
@@ -63,9 +66,9 @@ const WORDS = { bytes: "size", dns: "DNS", ipv4: "IPv4", ipv6: "IPv6", remotes: 
 const PARTS = new RegExp(
   [
     // The API quotes the caller's input.
-    /(?<quoted>"(?:[^"\\]|\\.)*")/,
+    /(?<quoted>"(?:[^"\\]|\\.)*"|“[^”]*”)/,
     /(?<code> \((?:[A-Z]+(?:_[A-Z]+)*|--[a-z-]+)\))/,
-    /(?<![\w./-])(?<name>(?:domains|snapshots|backups|images|networks|floatingAddresses|tenants|tokens|sshKeys|plans|volumes|operations)\/[\w-]+)/,
+    /(?<![\w./-])(?<name>(?:domains|snapshots|backups|images|networks|floatingAddresses|tenants|tokens|sshKeys|plans|volumes|sharedFirewalls|operations)\/[\w-]+)/,
     /(?<= is )(?<state>[A-Z]{4,})\b/,
     /(?<= )(?<field>[a-z\d]+(?:_[a-z\d]+)+)(?![\w/@-]|\.\w)/,
     // Not within a host name, a URL or an address.
@@ -88,6 +91,7 @@ function translatePart({ quoted, name, state, field, term, plural }) {
   if (quoted) return quoted.replace(new RegExp(`^"(\\w+/)?${ownPrefix()}`), '"');
   if (name) return `“${ownId(name)}”`;
   if (field) return inWords(field);
+  if (term === "volume" && canOrder()) return term + plural;
   if (term) return TERMS[term] + plural;
   return state?.toLowerCase() ?? "";
 }
@@ -102,16 +106,37 @@ function translate(message) {
   return capital(text) + (/[.?!]$/.test(text) ? "" : ".");
 }
 
+/** @type {Record<string, string | undefined>} */
+const QUOTAS = { domains: "servers", vcpus: "vCPUs", memory_bytes: "memory", disk_bytes: "disk space" };
+
+/**
+ * Rewords a full quota or a duplicate name. A tenant receives their details only in the message.
+ * @param {string} message
+ */
+function orderingMessage(message) {
+  const name = message.match(/^\S+ with the name (".*") already exists$/)?.[1];
+  if (name) return `The name ${name} is already in use. Choose another one.`;
+  const [, field, ...amounts] = message.match(/^quota\.(\w+) of \S+ is (\d+): (\d+) in use\D+(\d+) more$/) ?? [];
+  if (!field) return undefined;
+  const [allowed, used, needed] = field.endsWith("_bytes") ? amounts.map(size) : amounts;
+  const problem = `Your quota for ${QUOTAS[field] ?? inWords(field)} is ${allowed}. You use ${used}, and this needs ${needed} more.`;
+  return `${problem} Delete something, or ask support to raise the quota.`;
+}
+
+/** @param {ApiError} error */
+export const reasonOf = ({ details }) => details?.find((detail) => detail.reason)?.reason ?? "";
+
 /**
  * The text to show for a failed call or operation.
  * @param {unknown} thrown
  */
 export function messageOf(thrown) {
   /** @type {ApiError} */
-  const { message, status, details } = thrown instanceof Error ? thrown : new Error(String(thrown));
+  const error = thrown instanceof Error ? thrown : new Error(String(thrown));
+  const { message, status } = error;
   if (!isCustomer()) return sentence(message);
   if (status === 0) return UNAVAILABLE;
-  const known = BY_REASON[details?.find((detail) => detail.reason)?.reason ?? ""];
+  const known = BY_REASON[reasonOf(error)] ?? (canOrder() && orderingMessage(message));
   if (known) return known;
   // Customers never receive the cause of a failed operation.
   return message === "ask the provider for details" ? "The task failed. Contact support." : translate(message);

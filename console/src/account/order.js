@@ -1,0 +1,192 @@
+// @ts-check
+// The page on which a customer creates a server.
+
+import { useState } from "preact/hooks";
+import { requestId } from "../api.js";
+import { track } from "../server/activity.js";
+import { diskNeeded, titleOf, useImages } from "../server/model.js";
+import { api, Card, Choice, Choices, component, describePrice, Empty, Form, html, Loaded, money } from "../ui/kit.js";
+import { navigate, number, PageHeader, reasonOf, short, size, SupportLink, TextField, useApi } from "../ui/kit.js";
+import { ownTenant, SpendingLimit } from "./costs.js";
+import { PlanChoice, planName, plansIn } from "./plans.js";
+import { locationsOf, ResourceChoices, SLOW_MS, useResources } from "./resources.js";
+import { KeyFields, readKeyFields } from "./ssh-keys.js";
+
+/** @typedef {import("../ui/kit.js").FormValues} FormValues */
+/**
+ * @typedef {object} Offer
+ * @property {Api.ListResourcesResponse} plans
+ * @property {Api.Image[]} images
+ * @property {Api.SshKey[]} [keys]
+ * @property {Api.Resource[]} [networks]
+ * @property {Api.Resource[]} [firewalls]
+ */
+
+/** The longest label of a host name. */
+const NAME_MAX = 63;
+const SOLD_OUT = "This plan is sold out here at the moment. Choose another plan or location, or try again later.";
+
+export function OrderPage() {
+  const [plans, images, keys] = [useResources("plans"), useImages({}, "disk"), useApi("ListSshKeys", {}, SLOW_MS)];
+  const [networks, firewalls] = [useResources("networks"), useResources("sharedFirewalls")];
+  const all = [plans, images, keys, networks, firewalls];
+  const offer = {
+    plans: plans.data ?? {},
+    images: images.data ?? [],
+    keys: keys.data?.sshKeys,
+    networks: networks.data?.resources,
+    firewalls: firewalls.data?.resources,
+  };
+  const from = { data: all.every(({ data }) => data) ? offer : null, error: all.find(({ error }) => error)?.error };
+  const text = `No ${offer.images.length ? "plan" : "operating system"} is on offer at the moment.`;
+  const nothing = Card({ children: Empty({ icon: "server", title: "Nothing to order", text, action: SupportLink() }) });
+  return html`${PageHeader({ title: "Create a server", back: { href: "#/servers", label: "All servers" } })}
+  ${Loaded({ from, children: () => (offer.plans.resources && offer.images.length ? OrderForm(offer) : nothing) })}`;
+}
+
+/**
+ * Identifies an image even if a newer version replaces it while the form is open.
+ * @param {Api.Image} image
+ */
+const imageKey = ({ stableName, name }) => stableName ?? name;
+
+const OrderForm = component((/** @type {Offer} */ offer) => {
+  const [chosen, setChosen] = useState(/** @type {{ location?: string, image?: string, plan?: string }} */ ({}));
+  const [requestIds] = useState(() => /** @type {Map<string, string>} */ (new Map()));
+  const locations = locationsOf(offer.plans).filter(({ value }) => plansIn(offer.plans, value).length);
+  const location = (locations.find(({ value }) => value === chosen.location) ?? locations.at(0))?.value;
+  const image = offer.images.find((image) => imageKey(image) === chosen.image) ?? offer.images[0];
+  const plans = plansIn(offer.plans, location);
+  const fitting = plans.filter(({ diskBytes }) => number(diskBytes) >= diskNeeded(image));
+  const plan = fitting.find(({ name }) => name === chosen.plan) ?? fitting.at(0);
+  const current = { location, image: imageKey(image), plan: plan?.name };
+  /**
+   * @param {keyof typeof current} name
+   * @param {string | undefined} value
+   */
+  const radio = (name, value) => ({
+    name,
+    value,
+    checked: value === current[name],
+    onChange: () => setChosen({ ...chosen, [name]: value }),
+  });
+
+  /** @param {FormValues} form */
+  function run(form) {
+    if (!plan) throw new Error("No plan has a disk that is large enough. Choose another operating system.");
+    // Without a known user, there would be no `ssh` command to show.
+    const rootLogin = !image.details?.defaultUser;
+    const request = { ...readOrder(form), location, plan: plan.name, image: image.name, rootLogin };
+    // The same order keeps its id, so that neither a second click nor a lost response creates another server.
+    const key = JSON.stringify(request);
+    if (!requestIds.has(key)) requestIds.set(key, requestId());
+    return order({ ...request, requestId: requestIds.get(key) });
+  }
+  const prices = offer.plans.priceList ?? {};
+  const tooSmall = `The system needs a disk of ${size(diskNeeded(image))}`;
+  const hint = "The host name is derived from it.";
+  const server = [
+    TextField({ label: "Name", name: "displayName", placeholder: "web1", maxLength: NAME_MAX, hint }),
+    location &&
+      Choices(
+        "Location",
+        locations.map(({ label, value }) => Choice({ label, ...radio("location", value) })),
+      ),
+    Choices(
+      "Operating system",
+      offer.images.map((each) =>
+        Choice({ label: titleOf(each), notes: [each.owner && "Own image"], ...radio("image", imageKey(each)) }),
+      ),
+    ),
+    Choices(
+      "Plan",
+      plans.map((each) =>
+        PlanChoice(each, {
+          currency: prices.currency,
+          obstacle: !fitting.includes(each) && tooSmall,
+          ...radio("plan", each.name),
+        }),
+      ),
+    ),
+  ];
+  const children = [Card({ children: server }), Access(offer), Networking(offer), plan && Price({ plan, prices })];
+  return Form({ confirm: "Create server", run, children });
+});
+
+/** @param {Offer} offer */
+const Access = ({ keys }) =>
+  Card({
+    title: "Access",
+    children: [
+      KeyFields(keys, () => true, "One public key per line."),
+      TextField({
+        label: "Root password",
+        name: "password",
+        type: "password",
+        autocomplete: "new-password",
+        optional: true,
+        hint: "You need one to sign in on the console.",
+      }),
+    ],
+  });
+
+/** @param {Offer} offer */
+const Networking = ({ networks, firewalls }) =>
+  (networks || firewalls) &&
+  Card({
+    title: "Networking",
+    children: [
+      ResourceChoices({ legend: "Private networks", name: "networks", resources: networks, hint: "Up to three." }),
+      ResourceChoices({
+        legend: "Shared firewalls",
+        name: "firewalls",
+        resources: firewalls,
+        hint: "They block all incoming connections that none of them allows, including SSH.",
+      }),
+    ],
+  });
+
+const Price = component((/** @type {{ plan: Api.Plan, prices: Api.PriceList }} */ { plan, prices }) => {
+  const { currency, trafficPerGib } = prices;
+  const from = useApi("GetStatement", { tenant: ownTenant() }, SLOW_MS);
+  const notes = [
+    (plan.price?.hourly || plan.price?.monthly) &&
+      "Each started hour is charged until you delete the server, even while it is stopped.",
+    plan.trafficBytes && trafficPerGib && `Further traffic costs ${money(trafficPerGib, currency)} per GiB.`,
+  ];
+  return Card({
+    title: "Price",
+    children: html`<div aria-live="polite">
+        <p><strong>${planName(plan)}: ${describePrice(plan.price, currency)}</strong></p>
+        <small>${notes.filter(Boolean).join(" ")}</small>
+      </div>
+      ${Loaded({ from, children: (statement) => SpendingLimit(statement, "This month's forecast without this server") })}`,
+  });
+});
+
+/** @param {FormValues} form */
+function readOrder(form) {
+  const [displayName, rootPassword] = [form.text("displayName"), form.exact("password")];
+  const sshAuthorizedKeys = readKeyFields(form);
+  if (!sshAuthorizedKeys.length && !rootPassword) {
+    throw new Error("Give an SSH key or a root password, so that you can sign in to the server.");
+  }
+  const labels = displayName.toLowerCase().split(".");
+  const hostName = labels.flatMap((label) => label.match(/[a-z\d]+/g)?.join("-") ?? []).join(".");
+  return {
+    metadata: { displayName },
+    cloudInit: { hostName, sshAuthorizedKeys },
+    rootPassword,
+    privateNetworks: form.all("networks"),
+    sharedFirewalls: form.all("firewalls"),
+  };
+}
+
+/** @param {Api.OrderDomainRequest} request */
+async function order(request) {
+  const operation = await api("OrderDomain", request).catch((error) => {
+    throw ["NO_ROOM", "NO_POOL"].includes(reasonOf(error)) ? new Error(SOLD_OUT) : error;
+  });
+  track(operation, `${request.metadata?.displayName || short(operation.target)} is running.`);
+  navigate(`servers/${short(operation.target)}`);
+}

@@ -1,0 +1,87 @@
+// @ts-check
+// Renaming, resizing and deleting a server, for a customer who can order.
+
+import { PlanChoice, plansIn } from "../account/plans.js";
+import { listResources, metadataItems } from "../account/resources.js";
+import { api, canOrder, Choices, confirmLoss, html, Menu, navigate, number, openForm, plural } from "../ui/kit.js";
+import { track } from "./activity.js";
+import { bitRate, dataDisks, isOutOfService, serverName } from "./model.js";
+
+/** @param {Api.Domain} domain */
+export function Manage(domain) {
+  if (!canOrder()) return null;
+  const { orderedByTenant, isolation, terminateTime, suspension, otherSuspensions = [] } = domain.contract ?? {};
+  // A server that the provider has sold or blocked stays under its control. Used-up traffic does not count as a block.
+  const isBlocked =
+    isolation || terminateTime || [suspension, ...otherSuspensions].some((one) => one && !one.forTraffic);
+  const isOwnOrder = orderedByTenant && !isBlocked;
+  return Menu({
+    label: "Manage",
+    items: [
+      ...(isOutOfService(domain) ? [] : metadataItems(domain)),
+      isOwnOrder && { label: "Resize", run: () => resize(domain) },
+      isOwnOrder && { label: "Delete", danger: true, run: () => remove(domain) },
+    ],
+  });
+}
+
+/** @param {Api.Domain} domain */
+async function resize(domain) {
+  const { name, contract, spec } = domain;
+  const list = await listResources("plans");
+  const plans = plansIn(list, spec?.location);
+  const diskBytes = number(dataDisks(domain)[0]?.sizeBytes) - number(contract?.addOns?.diskBytes);
+  /** @param {Api.Plan} plan */
+  function obstacleOf(plan) {
+    if (plan.name === contract?.plan && plan.version === contract?.planVersion) return "Current plan";
+    return number(plan.diskBytes) < diskBytes && "Its disk is too small";
+  }
+  if (plans.every(obstacleOf)) throw new Error("No other plan in this location has a disk that is large enough.");
+  const choices = plans.map((plan) =>
+    PlanChoice(plan, { currency: list.priceList?.currency, obstacle: obstacleOf(plan) }),
+  );
+  const title = `Resize ${serverName(domain)}`;
+  /** @param {import("../ui/kit.js").FormValues} form */
+  async function run(form) {
+    const request = { name, plan: form.text("plan") };
+    async function change() {
+      const { operation, changedAtRestart } = await api("ChangePlan", request);
+      track(
+        operation,
+        `${serverName(domain)} was resized.${changedAtRestart ? " Reboot it to complete the change." : ""}`,
+      );
+    }
+    const loses = lossesOf(await api("ChangePlan", { ...request, validateOnly: true }));
+    return loses ? confirmLoss({ title, confirm: "Resize anyway", loses, run: change }) : change();
+  }
+  const text = "The new price applies at once. Disks cannot shrink, so you cannot return to a plan with a smaller one.";
+  openForm({ title, confirm: "Resize", wide: true, body: [Choices("Plan", choices), html`<p>${text}</p>`], run });
+}
+
+/** @param {Api.ChangePlanResponse} preview */
+function lossesOf({ suspendsForTraffic, reducedBitsPerSecond, releasedAddresses, expiringBackups }) {
+  const slowed = reducedBitsPerSecond && `slowed to ${bitRate(number(reducedBitsPerSecond))}`;
+  const effect = suspendsForTraffic ? "suspended" : slowed;
+  const losses = [
+    effect && `The server will be ${effect}, because it has used too much traffic for this plan.`,
+    releasedAddresses && `The server will lose ${releasedAddresses.join(", ")}.`,
+    expiringBackups && `${plural(expiringBackups, "backup")} will be deleted after 7 days.`,
+  ];
+  return losses.filter(Boolean).join(" ");
+}
+
+/** @param {Api.Domain} domain */
+function remove(domain) {
+  const title = serverName(domain);
+  confirmLoss({
+    title: `Delete ${title}`,
+    confirm: "Delete server",
+    loses: "The server is powered off. Its disk, snapshots and IP addresses will be lost.",
+    body: html`<p>Its volumes and floating addresses stay in your account, and any charges for them continue.</p>`,
+    typed: title,
+    async run() {
+      track(await api("DeleteDomain", { name: domain.name, force: true }), `${title} was deleted.`);
+      navigate("servers");
+    },
+  });
+}
