@@ -166,6 +166,7 @@ pub(crate) fn excerpt(text: &str) -> String {
 /// Shortens the values from the request.
 fn excerpted(refusal: Refusal) -> Refusal {
     match refusal {
+        Refusal::NotFound { name } => Refusal::NotFound { name: cut(&name, 256) },
         Refusal::Invalid { field, value, expected } => {
             Refusal::Invalid { field, value: excerpt(&value), expected }
         }

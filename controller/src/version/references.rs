@@ -23,7 +23,6 @@ const WITH_IDENTITY: &[(&str, &str)] = &[
     ("Disk.volume", "BackupContentDisk.serial"),
     ("DomainSpec.labels", "BackupContent.tenant_identity"),
     ("FloatingAddress.domain", "FloatingAddressRecord.domain_uid"),
-    ("ResourceReference.name", "ResourceReference.number"),
     ("SnapshotPart.image", "SnapshotPart.origin_digest"),
     ("SnapshotPart.volume", "SnapshotPart.serial"),
     ("SnapshotRecord.domain", "SnapshotRecord.domain_uid"),
@@ -114,6 +113,7 @@ const WITHOUT_IDENTITY: &[(&str, &[&str])] = &[
             "VolumeRecord: id",
         ],
     ),
+    ("Its number is derived from the object's identity.", &["ResourceReference: name"]),
     ("None of these objects' names.", OTHER),
 ];
 

@@ -31,7 +31,8 @@ impl Service {
             // Each new month removes an old one from all accounts.
             let month = Month::at(self.hub.now().wall_ms);
             let before = previous.take().filter(|(_, then)| *then == month);
-            let changed = before.and_then(|(world, _)| self.changed_accounts(&world, &cluster));
+            let changed = before
+                .and_then(|(world, _)| run_blocking(|| self.changed_accounts(&world, &cluster)));
             due.extend(
                 changed.unwrap_or_else(|| charges::all_accounts(&cluster.world, &cluster.view)),
             );

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use drover_proto::v1::{DomainState, EventSeverity, OperationError, OperationState};
+use drover_proto::v1::{DomainState, EventSeverity, OperationError, OperationState, VolumeState};
 use drover_types::{OperationId, Reason};
 
-use crate::model::MigrationStage;
-use crate::model::{DomainRecord, EventRecord, OperationRecord, VolumeRecord, garbage, on_node};
+use crate::model::{
+    DomainRecord, EventRecord, MigrationStage, OperationRecord, VolumeRecord, garbage, on_node,
+};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::operation::{end, is_overdue};
@@ -153,6 +154,17 @@ impl<'a> DomainUpdate<'a> {
             .filter(|m| matches!(m.stage(), MigrationStage::HandedOver | MigrationStage::Granted));
         let node = handed_over.map_or(&domain.node, |m| &m.to);
         let node = stranded::holder(&self.cx, domain, volume).unwrap_or(node);
+        // After a restore of the cluster, the row may predate a migration.
+        let has_data = |node: &&str| {
+            self.cx
+                .observed
+                .volume(node, &volume.uid)
+                .is_some_and(|seen| seen.state() == VolumeState::Ready)
+        };
+        let is_missing =
+            volume.state() == VolumeState::Failed && domain.left_on.is_empty() && !has_data(&node);
+        let mut others = self.cx.world.nodes.keys().map(|id| id.as_str()).filter(|_| is_missing);
+        let node = others.find(has_data).unwrap_or(node);
         let there = on_node(migration, volume, node).into_owned();
         VolumeRecord {
             domain: String::new(),

@@ -13,7 +13,7 @@ use crate::workflows::backup::{health, takeover};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::delay::Delay;
 use crate::workflows::base::time::timestamp;
-use crate::workflows::billing::{ledger_time, periods, traffic};
+use crate::workflows::billing::{charges, ledger_time, periods, traffic};
 use crate::workflows::engine::housekeeping::{AUDIT_MAX, EVENTS_MAX};
 use crate::workflows::node::failover::health::restart_delay;
 use crate::workflows::storage::catalog;
@@ -34,6 +34,7 @@ pub(super) fn find(cx: &Context<'_>, view: &View, task: Task) -> Vec<Overdue> {
         Task::BackupDates => of_series(cx, health::future_dates),
         Task::ClusterState => cluster_states(cx),
         Task::UsageHour => of_cluster(ledger_time::delay(cx, view)),
+        Task::Charges => unrecorded_charges(cx, view),
         Task::Webhook => webhooks(cx, view),
         Task::CatalogRefresh => refreshes(cx, view),
         Task::Deletion => of_domains(cx, |domain| deletion(cx, domain)),
@@ -54,6 +55,24 @@ fn of_domains(cx: &Context<'_>, check: impl Fn(&DomainRecord) -> Option<Delay>) 
     let domains = cx.world.domains.values().map(|row| &row.value);
     domains
         .filter_map(|domain| check(domain).map(|delay| (domain_id(domain).name(), delay)))
+        .collect()
+}
+
+fn unrecorded_charges(cx: &Context<'_>, view: &View) -> Delays {
+    if cx.world.version() < crate::version::ClusterVersion::Ordering {
+        return Vec::new();
+    }
+    let is_behind = |id: &&String| {
+        let account = charges::account_key(cx.world, id);
+        account.is_some_and(|key| !charges::sync(cx, view, Default::default(), &key).is_empty())
+    };
+    let delay = || Delay::waiting("its charges differ from its resources", 10 * MINUTE_MS);
+    cx.world
+        .sales
+        .tenants
+        .keys()
+        .filter(is_behind)
+        .map(|id| (format!("tenants/{id}"), delay()))
         .collect()
 }
 

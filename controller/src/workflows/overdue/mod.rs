@@ -72,6 +72,8 @@ tasks! {
         "repair the target, or correct it with vpsctl backup target update";
     UsageHour: "usage-hour", "usage", true, "usage hours are not being closed",
         "correct the clocks of the controllers and nodes, and check the leader's log";
+    Charges: "charges", "usage", true, "changes of priced resources are not being recorded",
+        "check the leader's log and disk, and review these tenants' statements";
     Webhook: "webhook", "webhooks", false, "a webhook has undelivered events",
         "fix the receiver, then run: vpsctl webhook retry NAME";
     CatalogRefresh: "catalog-refresh", "catalog", false, "a catalogue image was not refreshed",

@@ -45,6 +45,7 @@ mod sim_agents;
 mod snapshots;
 mod stock;
 mod takeover;
+mod tenant_volumes;
 mod test_guest;
 mod traffic_periods;
 mod version_gates;

@@ -282,6 +282,7 @@ const CHECKED: &[(&str, Task)] = &[
     ("api/background/backup_jobs.rs", Task::Pruning),
     ("api/background/catalog.rs", Task::CatalogRefresh),
     ("api/background/billing.rs", Task::UsageHour),
+    ("api/background/charges.rs", Task::Charges),
     ("api/background/webhooks.rs", Task::Webhook),
     ("contract", Task::Deletion),
     ("garbage", Task::Garbage),
@@ -295,7 +296,7 @@ const SELF_REPORTING: &[(&str, &str)] = &[
     (
         "They advance an operation, which has a deadline and an error.",
         "create delete drain hotplug media migration reinstall resize restore save snapshot start \
-         stop volumes",
+         stop volume_move volumes",
     ),
     (
         "They set a state with a reason, or write an event of their own.",

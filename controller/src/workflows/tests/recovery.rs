@@ -224,3 +224,28 @@ fn a_node_that_joins_later_does_not_stop_the_guests_of_an_unreachable_one() {
     assert!(!sim.node("c").awaited);
     assert_eq!(sim.domain("vm").desired_power(), PowerState::Running);
 }
+
+#[test]
+fn shared_firewalls_stay_separate_unless_the_backup_lacks_them() {
+    use drover_proto::v1::{FirewallAction, SharedFirewall};
+
+    for (is_in_backup, own) in [(true, FirewallAction::Unspecified), (false, FirewallAction::Drop)]
+    {
+        let mut sim = SimCluster::with_nodes(&NODES);
+        order(&mut sim, "vm", "acme", "10.0.0.1");
+        let earlier = State::from(sim.view());
+        let firewall =
+            Some(SharedFirewall { label_selectors: vec!["!open".into()], ..Default::default() });
+        let row = crate::model::SharedFirewallRecord {
+            id: "acme--web".into(),
+            firewall,
+            ..Default::default()
+        };
+        assert!(sim.commit(&crate::store::Txn::new().put(&row)));
+        let backup = if is_in_backup { sim.view().into() } else { earlier };
+        restore(&mut sim, backup, false);
+        let specs = [sim.domain("vm").spec, sim.assignment("a", "vm").unwrap().spec];
+        let actions = specs.map(|spec| spec.unwrap().firewall.unwrap_or_default().incoming());
+        assert_eq!(actions, [own, FirewallAction::Drop]);
+    }
+}

@@ -569,6 +569,21 @@ fn a_domain_cannot_override_provider_rules() {
 }
 
 #[test]
+fn an_interface_with_its_own_rules_keeps_anti_spoofing() {
+    in_own_network(|mut net| {
+        let from = |address| ipv4(TO_B, (address, IP_B), 6, &tcp((1000, 80), SYN));
+        let shared = Firewall { outgoing: FirewallAction::Drop.into(), ..checked() };
+        for firewall in [None, Some(Firewall::default()), None] {
+            let is_open = firewall.is_some();
+            let assigned = AssignedInterface { firewall, ..AssignedInterface::default() };
+            net.apply(A, guard_of_a(shared.clone(), assigned));
+            assert_eq!(net.passes(&from(IP_A)), is_open);
+            assert!(!net.passes(&from(Ipv4Addr::new(192, 0, 2, 99))));
+        }
+    });
+}
+
+#[test]
 fn rules_match_any_ip_protocol() {
     in_own_network(|mut net| {
         let other = outgoing(FirewallAction::Accept, FirewallProtocol::Other, &[]);
