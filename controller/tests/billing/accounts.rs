@@ -10,7 +10,7 @@ const KEY: &str =
 const FINGERPRINT: &str = "SHA256:WV6oMUgFtq+GYQcM65ZE0xMTki9ezPTPTS7SrwJe/ao";
 
 /// Creates a sign-on link with this call, and redeems it.
-async fn session(maker: &Rest, call: &str) -> Rest {
+pub(super) async fn session(maker: &Rest, call: &str) -> Rest {
     let path = text(&maker.ok(call, json!({})).await["path"]);
     let secret = json!({"secret": path.trim_start_matches("/#link=")});
     let token = text(&maker.anonymous().ok("POST consoleLinks:redeem", secret).await["token"]);

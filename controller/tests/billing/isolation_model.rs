@@ -1,6 +1,6 @@
 //! Tenant isolation over REST: random calls return the same responses whether or not another tenant
 //! exists, and change nothing of that tenant. `access/tenants.rs` does the same for gRPC streams
-//! and the calls in [`IN_GRPC_MODEL`].
+//! and the calls in [`IN_GRPC_MODEL`], and `ordering.rs` for those of tenants that can order.
 
 use std::collections::BTreeSet;
 

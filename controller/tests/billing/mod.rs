@@ -7,14 +7,18 @@ mod catalog;
 mod clients;
 mod expiry;
 mod graphs;
+mod hetzner;
 mod images;
 mod isolation_model;
+mod killed_leader;
 mod lifecycle;
 mod limits;
 mod locations;
 mod month;
 mod networks;
 mod oidc;
+mod ordering;
+mod ordering_ui;
 mod random;
 mod recreate;
 mod rest;
@@ -153,7 +157,7 @@ fn refusal(answer: &Value) -> String {
     format!("{} {reason} {}", error["code"], text(&error["message"]))
 }
 
-fn merged(mut base: Value, more: Value) -> Value {
+pub(crate) fn merged(mut base: Value, more: Value) -> Value {
     base.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
     base
 }

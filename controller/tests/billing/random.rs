@@ -183,6 +183,7 @@ async fn random_messages_break_nothing() {
         "networks",
         "floatingAddresses",
         "operations",
+        "statements",
         "events",
         "audit",
         "cluster/policy",

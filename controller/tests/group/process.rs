@@ -22,7 +22,7 @@ const TRY_TIME: Duration = Duration::from_secs(5);
 pub(crate) const TRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// An administrator's token, which each member is started with.
-const ADMIN_TOKEN: &str = "drover_0123456789abcdef0123456789abcdef";
+pub(crate) const ADMIN_TOKEN: &str = "drover_0123456789abcdef0123456789abcdef";
 
 /// Puts the token into each call.
 #[derive(Clone)]
@@ -136,7 +136,7 @@ impl Processes {
         self.spawn(id, command);
     }
 
-    fn spawn(&mut self, id: usize, mut command: Command) {
+    pub(crate) fn spawn(&mut self, id: usize, mut command: Command) {
         let log = File::options()
             .create(true)
             .append(true)

@@ -1,7 +1,7 @@
 //! Whole controllers in this process: Raft on disk, workflows, and the API on real ports.
 
 #[path = "../group/address.rs"]
-mod address;
+pub(crate) mod address;
 pub(crate) mod agent;
 
 use std::collections::BTreeMap;
@@ -129,8 +129,12 @@ impl Controllers {
         let serving = tokio::spawn(async move { drop(server.await) });
         let (socket, web) = (tokio::net::TcpSocket::new_v4().unwrap(), address::reserve());
         socket.bind(web).unwrap();
-        let web_port =
-            drover_controller::web::serve(socket.listen(128).unwrap(), None, api::routes(&service));
+        let web_port = drover_controller::web::serve(
+            socket.listen(128).unwrap(),
+            None,
+            api::routes(&service),
+            drover_controller::web::Options { hetzner_api: true },
+        );
         let mut tasks = vec![
             tokio::spawn(workflows),
             serving,
