@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
 use drover_controller::api::Service;
-use drover_controller::model::ImageRecord;
+use drover_controller::model::{ChargeRecord, ImageRecord};
 use drover_controller::restore::{RestoreArgs, restore};
 use drover_controller::session::{ClusterSnapshot, Hub};
 use drover_controller::store::Txn;
@@ -33,7 +33,7 @@ use super::sim::{Node, Target};
 use crate::billing::{items, text};
 use crate::service::{Controllers, PATIENCE, Setup, within};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A node's lease, in seconds. Its session also ends after that much real time without a report.
 const LEASE: u64 = 120;
 /// Longer than any deadline of an operation.
@@ -139,6 +139,10 @@ impl Cluster {
 
     pub(super) fn revision(&self) -> u64 {
         self.service().store.view().revision()
+    }
+
+    pub(super) fn charges(&self) -> Vec<ChargeRecord> {
+        self.service().store.view().all().map(|row| row.value).collect()
     }
 
     /// Makes a call, and returns all messages of the response.

@@ -93,16 +93,14 @@ impl Run {
     }
 
     async fn send_traffic(&mut self, domain: String, bytes: u64) -> bool {
-        let Some(vps) = self.model.vpses.get_mut(&domain) else { return false };
+        let Some(vps) = self.model.vpses.get(&domain) else { return false };
         let guest = find_guest(&self.cluster, &vps.uid).filter(|(_, guest)| guest.runs());
         let Some((node, _)) = guest else { return false };
         let consumed = Some(Consumed { net_out_bytes: bytes, ..Consumed::default() });
         let hour = (self.model.now / HOUR).cast_signed();
-        self.cluster
-            .book(node, UsageEntry { domain, domain_uid: vps.uid.clone(), hour, consumed })
-            .await;
-        vps.traffic_bytes += bytes;
-        self.model.usage.entry(vps.owner.tenant.clone()).or_default()[0] += bytes;
+        let domain_uid = vps.uid.clone();
+        self.model.add_traffic(&domain, bytes);
+        self.cluster.book(node, UsageEntry { domain, domain_uid, hour, consumed }).await;
         true
     }
 
@@ -193,6 +191,9 @@ impl Run {
             if find_guest(cluster, &now.uid).is_none() {
                 model.vpses.remove(&name);
                 let then = saved.vpses.get(&name).filter(|then| then.uid == now.uid);
+                if then.is_none() {
+                    model.forget_settings(&name);
+                }
                 model.vpses.extend(then.map(|then| (name, then.after_loss(&now))));
             }
         }

@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | [`steps`], [`events`] | the stories that a seed is made of |
 //! | [`expected`] | the model, and the effect of each call on it |
-//! | [`invariants`] | disk content, tenant isolation, backups, and accounts |
+//! | [`invariants`] | disk content, tenant isolation, backups, accounts and statements |
 //! | [`sim`], [`cluster`] | nodes whose disks carry marks, the target, and the clocks |
 //! | [`coverage`] | the calls that are left out, with reasons |
 //!
@@ -18,6 +18,7 @@
 //! | --- | --- |
 //! | `DROVER_MODEL_SEED=n` | runs only this seed, or starts with it |
 //! | `DROVER_MODEL_TIME=15m` | runs seed after seed for this long |
+//! | `DROVER_MODEL_LOG=1` | prints the steps and refusals of seeds that pass, too |
 //!
 //! A seed fixes the steps, but not the generated uids, on which the hour of a scheduled backup
 //! depends. A failure names the invariant, and prints the steps so far.
@@ -44,6 +45,7 @@ use serde_json::Value;
 const SEEDS: u64 = 8;
 
 const MIB: u64 = 1 << 20;
+const GIB: u64 = 1 << 30;
 /// Times are in seconds.
 const HOUR: u64 = 3600;
 const DAY: u64 = 24 * HOUR;
@@ -57,11 +59,19 @@ enum Milestone {
     RequestedRebuild,
     Pruning,
     ReportedDelay,
+    VolumeMove,
+    VolumeOutlivesVps,
 }
 
 impl Milestone {
-    const ALL: [Self; 4] =
-        [Self::AutomaticRebuild, Self::RequestedRebuild, Self::Pruning, Self::ReportedDelay];
+    const ALL: [Self; 6] = [
+        Self::AutomaticRebuild,
+        Self::RequestedRebuild,
+        Self::Pruning,
+        Self::ReportedDelay,
+        Self::VolumeMove,
+        Self::VolumeOutlivesVps,
+    ];
 }
 
 type Milestones = BTreeSet<Milestone>;

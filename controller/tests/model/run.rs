@@ -11,11 +11,12 @@ use serde_json::{Value, json};
 use super::cluster::{Cluster, Site};
 use super::expected::{Image, Model, System};
 use super::invariants::accounts::{self, Books};
+use super::invariants::statements::Charges;
 use super::invariants::{Invariant, backups, content, ensure, isolation, listing};
 use super::sim::Target;
-use super::steps::{Call, Interruption, Step, plan};
-use super::{MIB, Milestones, START, number};
-use crate::billing::text;
+use super::steps::{Call, Interruption, Step, plan, price_list};
+use super::{MIB, Milestone, Milestones, START, number};
+use crate::billing::{merged, text};
 
 /// The provider's images: the id, the firmware and the kind.
 const IMAGES: [(&str, Firmware, ImageKind); 4] = [
@@ -38,6 +39,7 @@ pub(super) struct Run {
     /// The index of the node that has failed last.
     pub(super) failed_node: usize,
     pub(super) books: Books,
+    charges: Charges,
     pub(super) last_answer: Value,
     pub(super) reached: Milestones,
     pub(super) steps: usize,
@@ -46,14 +48,15 @@ pub(super) struct Run {
 
 impl Drop for Run {
     fn drop(&mut self) {
-        if std::thread::panicking() {
+        if std::thread::panicking() || std::env::var_os("DROVER_MODEL_LOG").is_some() {
             println!("{}\nrepeat with DROVER_MODEL_SEED={}", self.log.join("\n"), self.seed);
         }
     }
 }
 
 impl Run {
-    /// Starts a cluster with staff, images, a network, a target, plans and two tenants.
+    /// Starts a cluster with staff, images, a network, a target, prices, plans and two tenants that
+    /// can order.
     pub(super) async fn start(seed: u64) -> Self {
         let (site, mut model) = (Rc::<Site>::default(), Model::default());
         site.now.set(START);
@@ -68,6 +71,7 @@ impl Run {
             saved: None,
             failed_node: 0,
             books: Books::default(),
+            charges: Charges::default(),
             last_answer: Value::Null,
             reached: Milestones::new(),
             steps: 0,
@@ -87,14 +91,16 @@ impl Run {
                 json!({"network": {"name": "networks/lan", "subnet": "10.0.0.0/24"}}),
             ),
             (M::CreateBackupTarget, json!({"target": target})),
-            (M::CreateTenant, json!({"tenant": {"name": "tenants/acme"}})),
-            (M::CreateTenant, json!({"tenant": {"name": "tenants/bob"}})),
+            (M::CreateTenant, json!({"tenant": {"name": "tenants/acme", "ordering": true}})),
+            (M::CreateTenant, json!({"tenant": {"name": "tenants/bob", "ordering": true}})),
+            (M::SetPriceList, price_list(1)),
         ];
         let plans = ["small", "big", "safe"].map(|id| (M::CreatePlan, json!({"plan": plan(id)})));
         for (method, request) in calls.into_iter().chain(plans) {
             let answer = run.cluster.ok("admin", method, request.clone()).await;
             run.apply(&Call::new("admin", method, request), &answer).await;
         }
+        run.check().await;
         run
     }
 
@@ -105,6 +111,7 @@ impl Run {
 
     pub(super) async fn step(&mut self, step: Step) {
         self.steps += 1;
+        self.model.last_caller.clear();
         self.site.now.update(|now| now + 1);
         let has_changed = match step {
             Step::Call(call) => self.call(&call).await,
@@ -147,10 +154,12 @@ impl Run {
         if let Some(name) = operation {
             let ended = self.cluster.ok("admin", M::GetOperation, json!({"name": name})).await;
             let owner = self.model.vpses.get(&text(&ended["target"])).map(|vps| vps.owner.clone());
+            let owner = owner.or_else(|| self.model.tenants.get(caller).cloned());
             self.model.owners.extend(owner.map(|owner| (name.clone(), owner)));
             answer["operation"] = name.into();
             // These take effect when they are accepted, and complete when the node can.
-            let is_decided = [M::ChangePlan, M::ResizeDomain, M::DeleteDomain].contains(method)
+            let is_decided = [M::ChangePlan, M::ResizeDomain, M::ResizeVolume, M::DeleteDomain]
+                .contains(method)
                 || text(&ended["error"]["message"]).starts_with("the disks were replaced");
             if ended["state"] != "OPERATION_STATE_SUCCEEDED" && !is_decided {
                 self.log.push(format!("    failed: {}", text(&ended["error"]["message"])));
@@ -182,11 +191,17 @@ impl Run {
                 let customer = self.model.customers.last().unwrap();
                 let name = format!("tokens/{}{}", customer.tenant, customer.serial);
                 let token = json!({"name": name, "role": "ROLE_TENANT", "tenant": customer.tenant});
+                let token = merged(token, json!({"mayOrder": answer["ordering"]}));
                 self.cluster.add_token(&customer.tenant, token).await;
             }
             M::RestoreBackup if request["allowRestart"] == true => {
                 let then = &self.model.backups[&text(&request["name"])].vps;
                 content::check_can_boot(&self.cluster, &then.uid);
+            }
+            M::AttachVolume => {
+                let disks = &self.model.vpses[&text(&request["domain"])].disks;
+                let has_moved = disks.iter().any(|disk| disk.node != disks[0].node);
+                self.reached.extend(has_moved.then_some(Milestone::VolumeMove));
             }
             M::VerifyBackup => {
                 let (name, catalog) = (&request["name"], self.target.catalog().await);
@@ -214,9 +229,12 @@ impl Run {
         isolation::check_guests(cluster, model, &floating);
         isolation::check_lists(cluster, model, self.steps).await;
         accounts::check_contracts(cluster, model, &domains);
+        accounts::check_settings(cluster, model, &domains);
         accounts::check_pools(cluster, model).await;
         self.books.check_quotas(cluster, model, (&domains, &floating)).await;
         self.books.check_usage(cluster, model, &floating).await;
+        model.now = site.now.get();
+        self.charges.check(cluster, model, &floating).await;
         content::let_guests_write(cluster, model);
         Box::pin(self.check_bystander()).await;
     }
@@ -226,7 +244,7 @@ fn add_image(model: &mut Model, (id, firmware, kind): (&str, Firmware, ImageKind
     let (content, is_windows) = (format!("{:e>64}", model.next_serial()), id == "windows");
     let system =
         System { firmware: firmware.as_str_name().into(), is_windows, ..System::default() };
-    let image = Image { owner: None, content: content.clone(), size_bytes: MIB, system };
+    let image = Image { content: content.clone(), size_bytes: MIB, system, ..Image::default() };
     model.images.insert(format!("images/{id}"), image);
     let os_family = if is_windows { "windows" } else { "" }.into();
     ImageRecord {

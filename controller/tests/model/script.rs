@@ -58,7 +58,7 @@ pub(super) async fn play(seed: u64) -> (BTreeSet<M>, Milestones) {
     if seed >= SEEDS {
         stories.shuffle(&mut StdRng::seed_from_u64(seed / SEEDS));
     }
-    let (run, random) = (Run::start(seed).await, StdRng::seed_from_u64(seed));
+    let (run, random) = (Box::pin(Run::start(seed)).await, StdRng::seed_from_u64(seed));
     let mut script = Script { run, random, actions, is_disturbed: seed >= SEEDS };
     for story in stories.into_iter().skip((seed % SEEDS) as usize).step_by(SEEDS as usize) {
         script.tell(story).await;
@@ -129,7 +129,13 @@ impl Script {
         let is_restricted = self.run.saved.is_some() || model.is_clock_wrong;
         match step {
             Step::Call(call) => {
-                !is_restricted || is_read(call.method) || REMEMBERED.contains(&call.method)
+                // Only the controllers store which domains these have.
+                let joins = ["sharedFirewalls", "placementGroup"]
+                    .iter()
+                    .any(|it| !call.request[it].is_null());
+                !is_restricted
+                    || is_read(call.method)
+                    || REMEMBERED.contains(&call.method) && !joins
             }
             // These make sense only in the order of their story.
             Step::Event(

@@ -17,7 +17,7 @@ impl Model {
     pub(in crate::model) fn apply(&mut self, caller: &str, method: M, r: &Value, answer: &Value) {
         let name = text(&r["name"]);
         match method {
-            M::OrderDomain => self.order(r),
+            M::OrderDomain => self.order(caller, r),
             M::CreateDomain | M::RecreateDomain => self.create(&r["domain"]),
             M::UpdateDomain => self.update(&r["domain"], &text(&r["updateMask"])),
             M::ReinstallDomain => self.reinstall(r),
@@ -45,6 +45,8 @@ impl Model {
             _ if self.vpses.contains_key(&name) => self.change_vps(method, r),
             _ => self.change_account(caller, method, r, answer),
         }
+        self.apply_settings(method, r, answer);
+        caller.clone_into(&mut self.last_caller);
     }
 
     fn change_vps(&mut self, method: M, r: &Value) {
@@ -94,6 +96,10 @@ impl Model {
                 self.customers.push(Customer { tenant: tenant.clone(), serial });
                 self.tenants.insert(tenant.clone(), Customer { tenant, serial });
             }
+            M::UpdateTenant if r["updateMask"] == "spendingLimit" => {
+                let limit = r["tenant"]["spendingLimit"].clone();
+                self.spending_limits.insert(tenant(&answer["name"]), limit);
+            }
             M::UpdateTenant => {
                 self.quotas.insert(tenant(&answer["name"]), r["tenant"]["quota"].clone());
             }
@@ -110,8 +116,10 @@ impl Model {
             M::DeletePlan => drop(self.plans.remove(&name)),
             M::ImportImage | M::DownloadImage | M::CreateImage => {
                 let image = if answer["image"].is_object() { &answer["image"] } else { answer };
+                let serial = self.next_serial();
                 let then = self.snapshots.get(&text(&r["snapshot"]));
                 let image = Image {
+                    serial,
                     owner: customer,
                     content: then.map_or_else(
                         || text(&image["digest"]),
@@ -126,7 +134,12 @@ impl Model {
             M::CreateVolume => {
                 let volume = text(&r["volume"]["name"]);
                 let disk = Disk { volume: volume.clone(), ..self.new_disk(&r["volume"]) };
+                self.owners.extend(customer.map(|customer| (volume.clone(), customer)));
                 self.detached.insert(volume, disk);
+            }
+            M::ResizeVolume => {
+                let disk = self.disks_mut().find(|disk| disk.volume == name).unwrap();
+                disk.size_bytes = number(&r["sizeBytes"]);
             }
             M::DeleteVolume => drop(self.detached.remove(&name)),
             M::AttachVolume => {
@@ -141,7 +154,11 @@ impl Model {
                     }
                 }
             }
-            M::CreateNetwork | M::CreateFloatingAddress | M::CreateSshKey => {
+            M::CreateNetwork
+            | M::CreateFloatingAddress
+            | M::CreateSshKey
+            | M::CreateSharedFirewall
+            | M::CreatePlacementGroup => {
                 self.owners.extend(customer.map(|customer| (text(&answer["name"]), customer)));
             }
             M::DeleteNetwork | M::DeleteFloatingAddress | M::DeleteSshKey => {
@@ -183,13 +200,14 @@ impl Model {
         (product, versions[versions.len() - 1].clone())
     }
 
-    fn order(&mut self, r: &Value) {
+    fn order(&mut self, caller: &str, r: &Value) {
         let (product, plan) = self.product(&r["plan"]);
         let vps = Vps {
             owner: self.owner_of(&text(&r["tenant"])).unwrap().clone(),
             disks: vec![Disk { size_bytes: number(&plan["diskBytes"]), ..self.new_disk(r) }],
             system: self.new_system(&r["image"]),
             product,
+            is_ordered_by_tenant: self.tenants.contains_key(caller),
             size: (number(&plan["vcpus"]), number(&plan["memoryBytes"])),
             ..Vps::default()
         };
@@ -222,6 +240,8 @@ impl Model {
             vps.owner = buyer;
             (vps.has_exception, vps.extra_disk, vps.schedule) = (false, None, None);
             (vps.traffic_bytes, vps.backups_made) = (0, 0);
+            (vps.is_ordered_by_tenant, vps.group) = (false, String::new());
+            self.metadata.remove(&text(&domain["name"]));
         }
     }
 
@@ -273,6 +293,8 @@ impl Model {
             size: then.size,
             is_isolated: then.is_isolated,
             policy: then.policy,
+            is_ordered_by_tenant: then.is_ordered_by_tenant,
+            group: then.group,
             ..Vps::default()
         };
         if self.plan(&vps).is_null() && !vps.product.plan.is_empty() {

@@ -4,6 +4,7 @@
 //! reused name never matches its predecessor.
 
 mod effects;
+mod ordering;
 mod verdicts;
 
 use std::collections::BTreeMap;
@@ -104,6 +105,10 @@ pub(super) struct Vps {
     /// It ran when its node failed, and no call has concerned it since.
     pub(super) was_running: bool,
     pub(super) is_rebuild_requested: bool,
+    pub(super) is_ordered_by_tenant: bool,
+    /// Its placement group, which may have been deleted, and whether it has joined in this step.
+    pub(super) group: String,
+    pub(super) has_joined_group: bool,
 }
 
 impl Vps {
@@ -160,6 +165,7 @@ impl Backup {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Image {
+    pub(super) serial: u32,
     /// `None` for the provider's public images.
     pub(super) owner: Option<Customer>,
     pub(super) content: Content,
@@ -178,6 +184,14 @@ pub(super) struct Model {
     /// Also those who have left.
     pub(super) customers: Vec<Customer>,
     pub(super) quotas: BTreeMap<String, Value>,
+    pub(super) spending_limits: BTreeMap<String, Value>,
+    /// The caller of this step, if it has succeeded.
+    pub(super) last_caller: String,
+    pub(super) prices: Value,
+    /// The tenant, the VPS and the bytes of all traffic beyond an allowance.
+    pub(super) excess_traffic: Vec<(String, String, u64)>,
+    metadata: BTreeMap<String, Value>,
+    pub(super) firewalls: BTreeMap<String, ordering::SharedFirewall>,
     /// The serial number and the versions.
     pub(super) plans: BTreeMap<String, (u32, Vec<Value>)>,
     pub(super) images: BTreeMap<String, Image>,
@@ -188,7 +202,7 @@ pub(super) struct Model {
     /// The VPS at that time.
     pub(super) snapshots: BTreeMap<String, Vps>,
     pub(super) backups: BTreeMap<String, Backup>,
-    /// The owners of private networks, floating addresses, SSH keys and operations.
+    /// The owners of tenants' volumes, of operations, and of the resources that have no data.
     pub(super) owners: BTreeMap<String, Customer>,
     /// Each tenant's traffic and backups.
     pub(super) usage: BTreeMap<String, [u64; 2]>,
@@ -207,7 +221,7 @@ impl Model {
     }
 
     /// The plan version of a VPS, or null if the cluster has lost it.
-    fn plan(&self, vps: &Vps) -> &Value {
+    pub(super) fn plan(&self, vps: &Vps) -> &Value {
         let versions = self.plans.get(&vps.product.plan).map_or(&[][..], |(_, all)| all);
         versions.get(vps.product.version).unwrap_or(&Value::Null)
     }
@@ -237,6 +251,16 @@ impl Model {
             .or_else(|| self.owners.get(name))
             .or_else(|| self.images.get(name)?.owner.as_ref())
             .or_else(|| self.tenants.get(name.strip_prefix("tenants/")?))
+    }
+
+    pub(super) fn add_traffic(&mut self, name: &str, bytes: u64) {
+        let allowance = self.plan(&self.vpses[name])["trafficBytes"].as_u64().unwrap_or(u64::MAX);
+        let vps = self.vpses.get_mut(name).unwrap();
+        vps.traffic_bytes += bytes;
+        self.usage.entry(vps.owner.tenant.clone()).or_default()[0] += bytes;
+        if let excess @ 1.. = vps.traffic_bytes.saturating_sub(allowance).min(bytes) {
+            self.excess_traffic.push((vps.owner.tenant.clone(), name.to_owned(), excess));
+        }
     }
 
     /// Applies what follows from the plans and policies in force.
@@ -285,9 +309,12 @@ impl Model {
         self.snapshots.retain(|_, then| self.vpses.values().any(|vps| vps.uid == then.uid));
     }
 
-    /// Forgets a VPS that the cluster has deleted.
+    /// Forgets a VPS that the cluster has deleted. Its tenant's volumes stay.
     pub(super) fn remove_vps(&mut self, name: &str) {
-        let uid = self.vpses.remove(name).unwrap().uid;
+        let Vps { uid, disks, .. } = self.vpses.remove(name).unwrap();
+        let kept = disks.into_iter().filter(|disk| self.owners.contains_key(&disk.volume));
+        self.detached.extend(kept.map(|disk| (disk.volume.clone(), disk)));
+        self.forget_settings(name);
         self.snapshots.retain(|_, then| then.uid != uid);
         self.deleted.insert(uid, self.now);
     }

@@ -13,6 +13,7 @@ impl Model {
         let customer = self.tenants.get(caller);
         if let Some(customer) = customer {
             self.check_uses_only_own(customer, r);
+            self.check_entitlement(method, r);
         }
         let name = text(&r["name"]);
         match method {
@@ -47,6 +48,11 @@ impl Model {
                 let is_own = last.as_ref().is_none_or(|last| *last == vps.owner);
                 ensure!(Invariant::Isolation, is_own, "{name} has the data of {last:?}");
             }
+            M::DeleteSharedFirewall => {
+                let mut alive = self.vpses.iter().filter(|(_, vps)| vps.deletion.is_none());
+                let is_used = alive.any(|(vps, _)| self.firewalls_of(vps).contains(&&name));
+                ensure!(Invariant::Settings, !is_used, "{name} was in use");
+            }
             M::CreateFloatingAddress => {
                 let mut own = self.vpses.values().filter(|vps| Some(&vps.owner) == customer);
                 let is_entitled = own.any(|vps| vps.is_in_service());
@@ -60,12 +66,26 @@ impl Model {
         }
     }
 
+    /// A tenant respects protections, and changes only what it has ordered or can order.
+    fn check_entitlement(&self, method: M, r: &Value) {
+        let name = text(&r["name"]);
+        ensure!(Invariant::Content, !self.is_protected(method, &name), "{name} is protected");
+        if matches!(method, M::DeleteDomain | M::ChangePlan) {
+            let is_own = self.vpses[&name].is_ordered_by_tenant;
+            ensure!(Invariant::Accounts, is_own, "{name} was sold by billing");
+        }
+        if let Some(plan) = self.plans.get(&text(&r["plan"])).and_then(|(_, all)| all.last()) {
+            ensure!(Invariant::Accounts, plan["orderable"] == true, "{plan} cannot be ordered");
+        }
+    }
+
     fn check_uses_only_own(&self, customer: &Customer, request: &Value) {
         match request {
             Value::String(name) => {
                 let owner = self.owner_of(name).unwrap_or(customer);
                 ensure!(Invariant::Isolation, owner == customer, "{name} belongs to {owner:?}");
             }
+            Value::Array(all) => all.iter().for_each(|one| self.check_uses_only_own(customer, one)),
             Value::Object(fields) => {
                 fields.values().for_each(|field| self.check_uses_only_own(customer, field));
             }
@@ -82,6 +102,10 @@ impl Model {
     pub(in crate::model) fn judge_refusal(&self, method: M, r: &Value, error: &Value) {
         let reason: String = items(&error["details"]).iter().map(|d| text(&d["reason"])).collect();
         let is_true = match (method, reason.as_str()) {
+            (_, "PROTECTED") => self.is_protected(method, &text(&r["name"])),
+            (_, "QUOTA_EXCEEDED") if text(&error["message"]).contains("spending limit") => {
+                self.spending_limits.values().any(Value::is_string)
+            }
             (M::CreateBackup, "QUOTA_EXCEEDED") => {
                 self.has_used_all_backups(&r["domain"])
                     || self.policy(self.vps(&r["domain"])).is_null()

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use drover_proto::Method;
+use drover_proto::v1::FirewallAction;
 use serde_json::{Value, json};
 
-use super::Invariant::Accounts;
+use super::Invariant::{Accounts, Settings};
 use super::{Listing, ensure, find_guest, listing};
 use crate::billing::{items, text};
 use crate::model::cluster::Cluster;
@@ -45,6 +46,43 @@ pub(in crate::model) fn check_contracts(cluster: &Cluster, model: &mut Model, do
         let runs = find_guest(cluster, &vps.uid).is_some_and(|(_, guest)| guest.runs());
         ensure!(Accounts, !runs || vps.is_in_service(), "{name} runs, but is out of service");
     }
+}
+
+/// Each VPS has the metadata, the shared firewalls and the placement group that its tenant gave it.
+pub(in crate::model) fn check_settings(cluster: &Cluster, model: &mut Model, domains: &Listing) {
+    for (name, vps) in &model.vpses {
+        let (domain, firewalls) = (&domains[name], model.firewalls_of(name));
+        for field in ["displayName", "labels", "deleteProtection", "reinstallProtection"] {
+            let found = &domain["metadata"][field];
+            ensure!(
+                Settings,
+                *found == model.metadata_of(name)[field],
+                "{name} has {field} {found}"
+            );
+        }
+        let listed = items(&domain["sharedFirewalls"]);
+        ensure!(
+            Settings,
+            listed.iter().eq(firewalls.clone()),
+            "{name} has {listed:?}, not {firewalls:?}"
+        );
+        if let Some((_, guest)) = find_guest(cluster, &vps.uid) {
+            let filter = guest.spec().firewall.clone().unwrap_or_default();
+            for port in firewalls.into_iter().map(|name| &model.firewalls[name].port) {
+                let has_rule = filter.rules.iter().any(|rule| rule.ports.contains(port));
+                let is_closed = filter.incoming() == FirewallAction::Drop;
+                ensure!(Settings, has_rule && is_closed, "the node of {name} has {filter:?}");
+            }
+        }
+        let group =
+            format!("placementGroups/{}", text(&domain["spec"]["placement"]["groups"][0]["group"]));
+        let [found, expected] = [&group, &vps.group].map(|name| model.owners.get_key_value(name));
+        ensure!(Settings, found == expected, "{name} is in {found:?}, not {expected:?}");
+        let members = model.vpses.iter().filter(|(_, other)| other.group == vps.group);
+        let here = members.filter(|(other, _)| domains[*other]["node"] == domain["node"]).count();
+        ensure!(Settings, !vps.has_joined_group || here == 1, "{name} shares a node in {group}");
+    }
+    model.vpses.values_mut().for_each(|vps| vps.has_joined_group = false);
 }
 
 impl Books {
@@ -161,6 +199,9 @@ fn holdings(
             |disk: &&Value| disk["cdrom"] == true && disk["image"] != "images/installer";
         let copies = items(&spec["disks"]).iter().filter(is_own_cd);
         add("imageBytes", copies.map(|disk| number(&disk["sizeBytes"])).sum());
+    }
+    for name in model.detached.keys().filter(owned) {
+        add("diskBytes", model.detached[name].size_bytes);
     }
     for name in model.images.keys().filter(owned) {
         add("images", 1);

@@ -1,5 +1,7 @@
 //! Every disk holds the content that its owner expects, and boots with that content's firmware.
 
+use std::collections::BTreeSet;
+
 use drover_proto::Method;
 use drover_proto::agent::v1::AssignedDisk;
 use drover_proto::v1::{Disk, Firmware, GuestSystem};
@@ -20,7 +22,9 @@ pub(in crate::model) async fn check(
     reached: &mut Milestones,
 ) -> Listing {
     let domains = listing(cluster, Method::ListDomains).await;
+    let detached = model.detached.len();
     follow_deletions(model, &domains);
+    reached.extend((model.detached.len() > detached).then_some(Milestone::VolumeOutlivesVps));
     for (name, mut vps) in model.vpses.clone() {
         if let Some((node, guest)) = find_guest(cluster, &vps.uid) {
             if is_replaced(node, guest, &vps) {
@@ -138,6 +142,8 @@ fn follow_rebuild(
 fn check_disks(cluster: &Cluster, name: &str, vps: &mut Vps, (node, guest): (&Node, &Guest)) {
     let assigned = data_disks(guest);
     ensure!(Content, assigned.len() == vps.disks.len(), "{name} has the disks {assigned:?}");
+    let serials = BTreeSet::from_iter(assigned.iter().map(|(_, disk)| &disk.serial));
+    ensure!(Content, serials.len() == assigned.len(), "{name} has a serial twice: {assigned:?}");
     for (disk, (spec, assigned)) in vps.disks.iter_mut().zip(assigned) {
         disk.volume.clone_from(&spec.volume);
         let (volume, expected) = (&disk.volume, &disk.content);

@@ -33,6 +33,8 @@ pub(in crate::model) fn check_guests(cluster: &Cluster, model: &Model, floating:
         let Some((node, guest)) = find_guest(cluster, &vps.uid) else { continue };
         check_secrets(model, &vps.owner, name, &format!("{:?}", guest.assignment));
         check_extra_disks(model, name, vps, (node, guest));
+        let mut owners = vps.disks.iter().filter_map(|disk| model.owner_of(&disk.volume));
+        ensure!(Isolation, owners.all(|owner| *owner == vps.owner), "{name} has another's volume");
         let spec = guest.spec();
         let has_exception =
             spec.provider_rules.iter().any(|provider_rule| !provider_rule.rules.is_empty());

@@ -5,6 +5,7 @@ pub(super) mod accounts;
 pub(super) mod backups;
 pub(super) mod content;
 pub(super) mod isolation;
+pub(super) mod statements;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,6 +24,7 @@ pub(super) enum Invariant {
     Backups,
     Accounts,
     Keys,
+    Settings,
 }
 
 impl fmt::Display for Invariant {
@@ -31,7 +33,8 @@ impl fmt::Display for Invariant {
             Self::Content => "every disk has the expected content, and boots with its firmware",
             Self::Isolation => "no tenant receives another's data, keys, addresses or exceptions",
             Self::Backups => "every protected domain has its backups, or a reported reason",
-            Self::Accounts => "allocation, quota, usage and contracts agree",
+            Self::Accounts => "allocation, quota, usage, contracts and statements agree",
+            Self::Settings => "metadata, shared firewalls and placement groups apply as requested",
             Self::Keys => "a node receives the backup keys of only its own domains",
         })
     }

@@ -17,8 +17,10 @@ use super::sim::Target;
 use super::{DAY, MIB};
 
 const TENANTS: [&str; 2] = ["acme", "bob"];
-/// Few, so that tenants reuse each other's names and addresses.
-const DOMAINS: [&str; 4] = ["domains/vm0", "domains/vm1", "domains/vm2", "domains/vm3"];
+/// Few, so that tenants reuse each other's names and addresses. Billing sells them to anyone, and
+/// `acme` can order them itself.
+const DOMAINS: [&str; 4] =
+    ["domains/acme--vm0", "domains/acme--vm1", "domains/acme--vm2", "domains/acme--vm3"];
 /// The traffic at which all plans but `big` suspend.
 const ALLOWANCE: u64 = 100 * MIB;
 
@@ -105,10 +107,13 @@ impl Choice<'_> {
         if self.owner() == TENANTS[0] { TENANTS[1] } else { TENANTS[0] }
     }
 
+    fn is_intruder(&self) -> bool {
+        !self.is_directed && (self.dice >> 10).is_multiple_of(4)
+    }
+
     /// The tenant who calls.
     fn caller(&self) -> &str {
-        let is_intruder = !self.is_directed && (self.dice >> 10).is_multiple_of(4);
-        if is_intruder { self.other_tenant() } else { self.owner() }
+        if self.is_intruder() { self.other_tenant() } else { self.owner() }
     }
 
     fn customer(&self, tenant: &str) -> Customer {
@@ -146,7 +151,7 @@ impl Choice<'_> {
     }
 }
 
-/// A plan's first version. `safe` has daily backups and automatic rebuilds.
+/// A plan's first version. `safe` has daily backups and automatic rebuilds, and only billing sells it.
 pub(super) fn plan(id: &str) -> Value {
     let scale = if id == "big" { 2 } else { 1 };
     let mut plan = json!({
@@ -158,6 +163,8 @@ pub(super) fn plan(id: &str) -> Value {
         "trafficBytes": scale * ALLOWANCE,
         "thresholds": [{"percent": 100, "action": "TRAFFIC_ACTION_SUSPEND"}],
         "backups": 2,
+        "orderable": id != "safe",
+        "price": price(scale * 9_700),
         "backup": {"target": Target::NAME, "keepLast": 2, "keepManual": 100},
     });
     if id == "safe" {
@@ -165,6 +172,23 @@ pub(super) fn plan(id: &str) -> Value {
         plan["failover"] = json!({"mode": "FAILOVER_MODE_REBUILD"});
     }
     plan
+}
+
+/// This many millionths for an hour. The cap is reached after about two days.
+fn price(hourly: u64) -> Value {
+    json!({"hourly": format!("0.{hourly:06}"), "monthly": format!("0.{:06}", 50 * hourly + 1)})
+}
+
+/// A request for SetPriceList. The price of a MiB of traffic needs no rounding.
+pub(super) fn price_list(scale: u64) -> Value {
+    json!({"priceList": {
+        "currency": "EUR",
+        "volume": price(scale * 70),
+        "ipv4Address": price(scale * 1_100),
+        "snapshot": price(scale * 6_100),
+        "backup": price(scale * 4_300),
+        "trafficPerGib": "0.01024",
+    }})
 }
 
 fn daily(keep_last: u64) -> Value {

@@ -117,7 +117,7 @@ pub(super) const STORIES: &[Story] = &[
             |c| c.by_tenant(M::ReinstallDomain, json!({"allowRestart": true})),
             |c| c.order_as(c.focus.second_domain, c.other_tenant(), "small", "debian"),
             |c| {
-                let name = c.snapshot_name().replace(c.owner(), c.other_tenant());
+                let name = c.snapshot_name().replacen(c.owner(), c.other_tenant(), 1);
                 call(
                     c.other_tenant(),
                     M::CreateSnapshot,

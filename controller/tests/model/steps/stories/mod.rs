@@ -6,6 +6,7 @@
 mod accounts;
 mod disks;
 mod operations;
+mod ordering;
 mod protection;
 
 use super::Action;
@@ -14,7 +15,8 @@ use super::Action;
 pub(in crate::model) type Story = (&'static str, &'static [Action]);
 
 pub(in crate::model) fn all() -> Vec<Story> {
-    [disks::STORIES, accounts::STORIES, protection::STORIES, operations::STORIES].concat()
+    [disks::STORIES, accounts::STORIES, protection::STORIES, operations::STORIES, ordering::STORIES]
+        .concat()
 }
 
 pub(in crate::model) use protection::REPAIRS;

@@ -21,6 +21,7 @@ pub(in crate::model) const REPAIRS: &[Action] = &[
     |_| Event(Target(Works)),
     |_| named("operator", M::UncordonNode, "nodes/a"),
     |_| named("operator", M::UncordonNode, "nodes/b"),
+    |_| super::ordering::limit_spending(json!(null)),
     |c| {
         let tenant = json!({"name": format!("tenants/{}", c.focus.tenant), "quota": {}});
         call("billing", M::UpdateTenant, json!({"tenant": tenant, "updateMask": "quota"}))
