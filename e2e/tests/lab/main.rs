@@ -22,6 +22,7 @@ mod firmware;
 mod guest_network;
 mod handoff;
 mod hardware;
+mod hetzner;
 mod hosts;
 mod installer;
 mod isolation;
@@ -97,6 +98,7 @@ fn main() -> std::process::ExitCode {
         libvirt::SCENARIOS,
         // Last, because each of these uses up its lab.
         web_ui::SCENARIOS,
+        hetzner::SCENARIOS,
         private::SCENARIOS,
         bgp::SCENARIOS,
         routed::SCENARIOS,

@@ -1,0 +1,270 @@
+"""The Python library `hcloud`: its models, lists, errors, and the separation of tenants."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor, wait
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import hcloud
+import requests
+from provider import ANYWHERE, ENDPOINT, ORDER, SSH_RULE, Customer, admin, expect, new_key, run_tests
+
+UNLIMITED = 10_000
+SUBNET = {"type": "cloud", "network_zone": "eu-central", "ip_range": "10.1.0.0/24"}
+
+
+def refused(customer: Customer, code: str, call: str, **body: object) -> Any:
+    try:
+        response = customer.call(call, **body)
+    except hcloud.APIException as error:
+        assert error.code == code, f"{call} {body}: expected {code}, found {error}"
+        return error
+    raise AssertionError(f"{call} {body}: expected {code}, found {response}")
+
+
+def send(token: str, path: str, body: str | None = None) -> Any:
+    """A request without the library, which hides headers and retries."""
+    headers = {"Authorization": f"Bearer {token}"}
+    return requests.request("POST" if body else "GET", f"{ENDPOINT}/{path}", data=body, headers=headers)
+
+
+def one_of_each(customer: Customer) -> dict[str, int]:
+    bodies: dict[str, Any] = {
+        "servers": ORDER,
+        "volumes": {"size": 1, "location": "fra"},
+        "networks": {"ip_range": "10.1.0.0/16", "subnets": [SUBNET]},
+        "firewalls": {},
+        "floating_ips": {"type": "ipv4", "home_location": "fra"},
+        "placement_groups": {"type": "spread"},
+        "ssh_keys": {"public_key": new_key()},
+    }
+    ids = {path: customer.create(path, name="one", **body) for path, body in bodies.items()}
+    return ids | {"images": customer.call(f"POST servers/{ids['servers']}/actions/create_image")["image"]["id"]}
+
+
+def test_models_refer_to_each_other() -> None:
+    client = Customer().client
+    rule = hcloud.firewalls.FirewallRule("in", "icmp", ANYWHERE)
+    created = client.servers.create(
+        "web.example.org",
+        client.server_types.get_by_name("s1"),
+        client.images.get_by_name_and_architecture("debian", "x86"),
+        location=client.locations.get_by_name("fra"),
+        ssh_keys=[client.ssh_keys.create("me", new_key())],
+        networks=[client.networks.create("net", "10.1.0.0/16", [hcloud.networks.NetworkSubnet(**SUBNET)])],
+        firewalls=[client.firewalls.create("wall", [rule]).firewall],
+        placement_group=client.placement_groups.create("apart", "spread").placement_group,
+    )
+    server = created.server
+    # This does not wait for the server first.
+    client.volumes.create(1, "data", server=server).next_actions[0].wait_until_finished()
+    client.floating_ips.create("ipv4", server=server).action.wait_until_finished()
+    created.action.wait_until_finished()
+    server.reload()
+    expect((server.status, server.image.name, created.root_password), ("running", "debian", None))
+    public, private = server.public_net, server.private_net[0]
+    holders = [server.volumes[0], public.floating_ips[0], public.firewalls[0].firewall.applied_to[0]]
+    expect([holder.server.name for holder in holders], [server.name] * 3)
+    expect((private.ip, private.network.servers[0].id), ("10.1.0.2", server.id))
+    expect([public.primary_ipv6.assignee_id], server.placement_group.servers)
+    now = datetime.now(UTC)
+    assert "cpu" in server.get_metrics(["cpu", "disk"], now - timedelta(hours=1), now, 60).metrics.time_series
+    expect(server.get_actions(status=["success"], sort=["started"])[0].command, "create_server")
+    expect([action.command for action in client.volumes.actions.get_all()], ["create_volume", "attach_volume"])
+    expect(client.isos.get_by_name("installer").type, "public")
+    expect(client.request("GET", "/pricing")["pricing"]["volume"]["price_per_gb_month"]["net"], "0.05")
+    for absent in [client.load_balancers, client.certificates, client.zones, client.storage_boxes]:
+        expect(absent.get_all(), [])
+    server.delete().wait_until_finished()
+    expect([client.volumes.get_by_name("data").server, client.floating_ips.get_all()[0].server], [None, None])
+
+
+def test_paging_sorting_and_selectors() -> None:
+    groups = Customer(UNLIMITED).client.placement_groups
+    names = [f"g{number:02}" for number in range(30)]
+    for number, name in enumerate(names):
+        groups.create(name, "spread", {"example.org/n": str(number)} | ({"odd": ""} if number % 2 else {}))
+    page, meta = groups.get_list()
+    expect((len(page), meta.pagination.next_page, meta.pagination.total_entries), (25, 2, 30))
+    page, meta = groups.get_list(page=5, per_page=7, sort=["name:desc"])
+    expect(([it.name for it in page], meta.pagination.next_page, meta.pagination.last_page), (["g01", "g00"], None, 5))
+    expect(groups.get_list(page=9)[0], [])
+    expect(groups.get_list(per_page=999).meta.pagination.per_page, 50)
+    groups.max_per_page = 7
+    expect([it.id for it in groups.get_all(sort=["id"])], sorted(it.id for it in groups.get_all()))
+    for selector, selected in {
+        "": names,
+        "odd": names[1::2],
+        "!odd": names[::2],
+        "example.org/n==3": ["g03"],
+        "example.org/n!=0": names[1:],
+        "example.org/n in (1,2,3),odd": ["g01", "g03"],
+        "example.org/n notin (0, 1)": names[2:],
+    }.items():
+        expect(sorted(it.name for it in groups.get_all(label_selector=selector)), selected)
+
+
+def test_error_codes() -> None:
+    customer, key = Customer(quota={"domains": 1}), new_key()
+    server = f"servers/{customer.create('servers', name='web', **ORDER)}"
+    refused(customer, "resource_limit_exceeded", "POST servers", name="more", **ORDER)
+    refused(Customer(spendingLimit="1"), "resource_limit_exceeded", "POST servers", name="web", **ORDER)
+    refused(customer, "not_found", f"POST {server}/actions/change_type", server_type="small")
+    refused(customer, "resource_unavailable", "POST volumes", name="huge", size=4000, location="fra")
+    refused(customer, "unsupported_error", "POST zones", name="example.org")
+    customer.call(f"POST {server}/actions/change_protection", delete=True, rebuild=True)
+    refused(customer, "protected", f"POST {server}/actions/rebuild", image="debian")
+    customer.create("ssh_keys", name="me", public_key=key)
+    refused(customer, "uniqueness_error", "POST ssh_keys", name="me", public_key=new_key())
+    refused(customer, "uniqueness_error", "POST ssh_keys", name="again", public_key=key)
+    expect(send(customer.token, "servers", "{").json()["error"]["code"], "json_error")
+    expect(send("x" * 64, "servers").json()["error"]["code"], "unauthorized")
+    admin(f"PATCH {customer.name}", tenant={}, updateMask="ordering")
+    refused(customer, "forbidden", f"POST {server}/actions/poweroff")
+
+
+def test_a_refused_field_is_named_and_creates_nothing() -> None:
+    customer = Customer(UNLIMITED)
+    cases: list[tuple[str, Any, dict[str, object]]] = [
+        ("servers", ORDER, {"colour": "red", "automount": True, "public_net": {"ipv4": 1}, "name": "a\nb"}),
+        ("servers", ORDER, {"labels": {"": "x"}, "image": None, "user_data": "x" * 100_000}),
+        ("volumes", {"size": 1, "location": "fra"}, {"format": "xfs", "size": 0, "name": "a\nb"}),
+        ("networks", {"ip_range": "10.1.0.0/16"}, {"routes": [{}], "ip_range": "192.0.2.0/24", "name": ""}),
+        ("ssh_keys", {}, {"public_key": "text"}),
+    ]
+    for path, valid, fields in cases:
+        for field, value in fields.items():
+            error = refused(customer, "invalid_input", f"POST {path}", **{"name": "one", **valid, field: value})
+            expect(error.details["fields"][0]["name"], field)
+    for field, value in {"port": "70000", "source_ips": None, "protocol": "icmp"}.items():
+        refused(customer, "invalid_input", "POST firewalls", name="one", rules=[{**SSH_RULE, field: value}])
+    for query in ["page=-1", "per_page=x", "sort=colour", "colour=red", "label_selector=a in ("]:
+        expect(refused(customer, "invalid_input", f"GET servers?{query}").message.split(":")[0], query.split("=")[0])
+    customer.expect_empty()
+
+
+def test_rate_limit_headers() -> None:
+    token, started = Customer().token, int(time.time())
+    expect(send(token, "servers").headers["RateLimit-Limit"], "200")
+    headers = send(token, "firewalls", '{"name": "one"}').headers
+    expect((headers["RateLimit-Limit"], headers["RateLimit-Remaining"]), ("300", "299"))
+    assert int(headers["RateLimit-Reset"]) > started, headers
+    slow = Customer(calls_per_second=1)
+    limited = next(it for it in (send(slow.token, "servers") for _ in range(100)) if it.status_code == 429)
+    expect((limited.json()["error"]["code"], limited.headers["RateLimit-Remaining"]), ("rate_limit_exceeded", "0"))
+    expect(limited.headers["Retry-After"], "1")
+    expect(slow.client.servers.get_all(), [])
+
+
+def test_names_and_labels_stay_text() -> None:
+    customer = Customer(UNLIMITED)
+    for path, number in one_of_each(customer).items():
+        collection, field = getattr(customer.client, path), "description" if path == "images" else "name"
+        for text in ['"},<b>&\\u0041 %2F+ü', "../$(id) {{7*7}}", "007", "null"]:
+            # The provider's own label `tenant` decides who owns a domain.
+            labels = {"tenant": "bob", "note": text}
+            collection.get_by_id(number).update(**{field: text}, labels=labels)
+            found = collection.get_by_id(number) if path == "images" else collection.get_by_name(text)
+            expect((found.id, getattr(found, field), found.labels), (number, text, labels))
+
+
+def references(ids: dict[str, int]) -> list[tuple[str, str, dict[str, object]]]:
+    """Each body that has an id, with its collection and its action, if any."""
+    server, keys = {"server": ids["servers"]}, {"ssh_keys": [ids["ssh_keys"]]}
+    image, network = {"image": ids["images"]}, {"network": ids["networks"]}
+    group, targets = (
+        {"placement_group": ids["placement_groups"]},
+        [{"type": "server", "server": {"id": ids["servers"]}}],
+    )
+    parts: list[Any] = [keys, image, group, {"firewalls": [{"firewall": ids["firewalls"]}]}]
+    parts += [{path: [ids[path]]} for path in ["volumes", "networks"]]
+    all_bodies: list[Any] = [
+        *(("servers", "", {**ORDER, **part}) for part in parts),
+        ("volumes", "", {"size": 1, **server}),
+        ("floating_ips", "", {"type": "ipv4", **server}),
+        ("firewalls", "", {"apply_to": targets}),
+        ("servers", "rebuild", image),
+        ("servers", "enable_rescue", keys),
+        ("servers", "attach_iso", {"iso": ids["isos"]}),
+        ("servers", "add_to_placement_group", group),
+        *(("servers", action, network) for action in ["attach_to_network", "detach_from_network", "change_alias_ips"]),
+        ("volumes", "attach", server),
+        ("floating_ips", "assign", server),
+        ("firewalls", "apply_to_resources", {"apply_to": targets}),
+        ("firewalls", "remove_from_resources", {"remove_from": targets}),
+    ]
+    return all_bodies
+
+
+OTHER_ACTIONS = {
+    "servers": """poweron poweroff shutdown reboot reset reset_password disable_rescue detach_iso change_type
+        create_image change_dns_ptr enable_backup disable_backup request_console remove_from_placement_group""",
+    "volumes": "detach resize",
+    "networks": "add_subnet delete_subnet add_route delete_route change_ip_range",
+    "floating_ips": "unassign change_dns_ptr",
+    "firewalls": "set_rules",
+}
+
+
+def test_another_tenants_ids_are_not_found() -> None:
+    owner, other = Customer(UNLIMITED), Customer(UNLIMITED)
+    foreign = one_of_each(owner)
+    other.expect_empty()
+    expect(other.get("actions") + other.get("primary_ips"), [])
+    own, changeable = one_of_each(other), list(foreign)
+    admin(f"POST images/{owner.id}--cd:upload", b"ISO", owner.token)
+    address = owner.get("primary_ips")[0]
+    foreign |= {"primary_ips": address["id"], "isos": owner.get("isos?name=cd")[0]["id"]}
+    before = [owner.get(f"{path}/{number}") for path, number in foreign.items()]
+
+    def missing(call: str, **body: object) -> None:
+        # An unknown path has the same code, but another message.
+        message = refused(other, "not_found", call, **body).message
+        assert message.endswith(" not found") and owner.id not in message, message
+
+    for path, number in foreign.items():
+        missing(f"GET {path}/{number}")
+        missing(f"GET {path}/{number}/actions")
+    for path in changeable:
+        missing(f"PUT {path}/{foreign[path]}", labels={"a": "b"})
+        missing(f"DELETE {path}/{foreign[path]}")
+        for action in ["change_protection", *OTHER_ACTIONS.get(path, "").split()]:
+            missing(f"POST {path}/{foreign[path]}/actions/{action}")
+    missing(f"GET servers/{foreign['servers']}/metrics?type=cpu")
+    missing(f"POST primary_ips/{address['id']}/actions/change_dns_ptr", ip=address["ip"], dns_ptr="example.org")
+    for path, action, body in references(foreign):
+        if action:
+            missing(f"POST {path}/{own[path]}/actions/{action}", **body)
+            missing(f"POST {path}/{foreign[path]}/actions/{action}", **body)
+        else:
+            missing(f"POST {path}", name="new", **body)
+    missing(f"GET servers/{foreign['servers']}/actions/{other.get('actions')[0]['id']}")
+    actions = [action["id"] for action in owner.get("actions")]
+    assert actions
+    for number in actions:
+        expect(other.get(f"actions?id={number}"), [])
+        for prefix in ["", "servers/", f"servers/{own['servers']}/"]:
+            missing(f"GET {prefix}actions/{number}")
+    expect([owner.get(f"{path}/{number}") for path, number in foreign.items()], before)
+
+
+def test_a_change_waits_for_a_migration() -> None:
+    customer = Customer()
+    server = f"servers/{customer.create('servers', name='web', **ORDER)}"
+    Path("hold").touch()
+    volume = f"volumes/{customer.create('volumes', name='data', size=1, server='web')}"
+    domain, before = customer.domain("web"), customer.get(server)
+    admin(f"POST {domain['name']}:migrate")
+    with ThreadPoolExecutor() as pool:
+        changes = [
+            pool.submit(customer.call, f"POST {it}") for it in [f"{volume}/actions/detach", f"{server}/actions/reset"]
+        ]
+        ended, during = wait(changes, timeout=1).done, customer.get(server)
+        Path("hold").unlink()
+    expect([change.result()["action"]["status"] for change in changes], ["success"] * 2)
+    expect((ended, during), (set(), before))
+    assert customer.domain("web")["node"] != domain["node"]
+
+
+run_tests(globals())
