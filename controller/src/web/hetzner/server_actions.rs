@@ -114,8 +114,10 @@ async fn without_arguments(api: &Api, it: &Resource, action: &str) -> Result<Res
     };
     let (name, command, is_off) = (it.name.clone(), Command::on(it, command), status(it) == "off");
     // As on a physical server, an inserted ISO is tried first.
-    let (boot_from_cd, force) =
-        (!domain(it).media.is_empty(), matches!(action, "poweroff" | "reset"));
+    let boot_from_cd = !domain(it).media.is_empty()
+        && domain(it).rescue_image.is_empty()
+        && drover_types::MachineVersion::from(domain(it).machine_version).has_pc_devices();
+    let force = matches!(action, "poweroff" | "reset");
     match action {
         "poweron" if matches!(status(it), "running" | "starting" | "initializing") => {
             api.confirm(command).await
