@@ -120,7 +120,7 @@ async function refusedOrdersAreExplained() {
   await isRefused("Create server", "This plan is sold out here");
   await choose("costly");
   await customer.sees(`costly: ${LARGE_AMOUNT} EUR per month`);
-  await isRefused("Create server", "its spending limit is 20.00 EUR: delete something, or ask support to raise");
+  await isRefused("Create server", "its spending limit is 20.00 EUR: ask support to raise");
 }
 
 async function aRepeatedOrderCreatesOneServer() {

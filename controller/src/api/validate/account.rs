@@ -18,6 +18,13 @@ const FIREWALLS_MAX: usize = 8;
 pub(crate) fn metadata(given: Option<&ResourceMetadata>) -> Result<(), Refusal> {
     let Some(given) = given else { return Ok(()) };
     check_line(&given.display_name).map_err(at("metadata.display_name"))?;
+    if !given.display_name.is_empty() && given.display_name.trim().is_empty() {
+        return Err(invalid(
+            "metadata.display_name",
+            &given.display_name,
+            "a name that is not blank",
+        ));
+    }
     check_line(&given.description).map_err(at("metadata.description"))?;
     labels("metadata.labels", &given.labels)
 }

@@ -253,6 +253,11 @@ impl Api {
         }
     }
 
+    /// Waits a short time for an action, whatever its outcome.
+    pub(super) async fn allow_time(&self, action: &Resource) {
+        drop(self.await_end(&action.name, Instant::now()).await);
+    }
+
     /// Waits for an action that the request's next step depends on.
     pub(super) async fn finish(&self, action: &Resource) -> Result<()> {
         let ended = self.await_end(&action.name, Instant::now() + BUSY_WAIT).await?;

@@ -13,7 +13,7 @@ use crate::api::errors::excerpt;
 pub(super) type Result<T> = std::result::Result<T, Error>;
 
 /// The beginnings of fields in `drover.v1` that have another name here.
-const FIELDS: [(&str, &str); 17] = [
+const FIELDS: [(&str, &str); 18] = [
     ("metadata.display_name", "name"),
     ("metadata.labels", "labels"),
     ("metadata.description", "description"),
@@ -21,6 +21,7 @@ const FIELDS: [(&str, &str); 17] = [
     ("cloud_init.host_name", "name"),
     ("cloud_init.user_data", "user_data"),
     ("cloud_init.ssh_authorized_keys", "ssh_keys"),
+    ("floating_address.network", "type"),
     ("plan", "server_type"),
     ("private_networks", "networks"),
     ("shared_firewalls", "firewalls"),

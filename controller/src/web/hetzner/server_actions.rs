@@ -34,7 +34,10 @@ input! {
 
 pub(super) async fn delete(api: &Api, it: &Resource) -> Result<Json> {
     let request = DeleteDomainRequest { name: it.name.clone(), force: true, ..Default::default() };
-    Ok(actions::response(&api.act(Command::on(it, "delete_server"), request).await?))
+    let action = api.act(Command::on(it, "delete_server"), request).await?;
+    // Older clients do not poll this action, and use the server's name or volumes at once.
+    api.allow_time(&action).await;
+    Ok(actions::response(&action))
 }
 
 pub(super) async fn run(api: &Api, it: &Resource, action: &str, body: Body) -> Result<Json> {

@@ -8,7 +8,7 @@ use super::collections::show;
 use super::error::Result;
 use super::input::{Key, Labels, check};
 use super::json::Json;
-use super::resource::{named, operation, ssh_key, volume};
+use super::resource::{self, named, operation, ssh_key, volume};
 use super::{actions, addresses, volumes};
 use crate::api::handlers::password_hash::generate_password;
 
@@ -89,8 +89,11 @@ async fn order(api: &Api, given: Create) -> Result<OrderDomainRequest> {
     let firewalls: Vec<_> = given.firewalls.into_iter().map(|it| it.firewall).collect();
     let keys = api.find_all("ssh_keys", &given.ssh_keys).await?;
     let image = api.find("images", &given.image).await?;
+    let server_type = api.find("server_types", &given.server_type).await?;
+    let fits = resource::image(&image).size_bytes <= resource::plan(&server_type).disk_bytes;
+    check(fits, "server_type", "its disk is smaller than the image")?;
     Ok(OrderDomainRequest {
-        plan: api.find("server_types", &given.server_type).await?.name,
+        plan: server_type.name,
         root_password: new_password(!keys.is_empty(), &image)?,
         image: image.name,
         location: location + &datacenter,
@@ -119,7 +122,6 @@ async fn order(api: &Api, given: Create) -> Result<OrderDomainRequest> {
 
 /// A root password for a system that has no SSH keys; otherwise empty. Windows cannot use its hash.
 pub(super) fn new_password(has_keys: bool, image: &Resource) -> Result<String> {
-    let is_windows =
-        super::resource::image(image).details.iter().any(|it| it.os_family == "windows");
+    let is_windows = resource::image(image).details.iter().any(|it| it.os_family == "windows");
     Ok(if has_keys || is_windows { String::new() } else { generate_password()? })
 }

@@ -153,7 +153,10 @@ pub(crate) fn require_hardware(cx: &Context<'_>, domain: &DomainRecord) -> Resul
             needs.unmet_by(&node.value, cx.observed.nodes.get(&id).map(AsRef::as_ref))
         {
             let message = format!("{}: {why}", id.name());
-            return Err(Refusal::precondition(id.name(), Reason::WrongState, message));
+            let refusal = Refusal::precondition(id.name(), Reason::WrongState, message);
+            return Err(refusal.for_tenants(
+                "the server's host does not support this yet: ask the provider".into(),
+            ));
         }
     }
     Ok(())

@@ -89,8 +89,8 @@ pub(crate) fn check_limit(
     }
     let [cost, limit] = [cost, limit].map(|amount| format!("{amount} {}", world.prices().currency));
     let message = format!(
-        "the account would cost {} {period}, and its spending limit is {}: delete something, or ask \
-         the provider to raise the limit",
+        "the account would cost {} {period}, and its spending limit is {}: ask the provider to \
+         raise it",
         cost.trim_end(),
         limit.trim_end()
     );
