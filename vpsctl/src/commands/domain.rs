@@ -182,7 +182,7 @@ fn drain_policy(policy: Option<OnDrain>) -> DrainPolicy {
 async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
     let mut domain = get(context, &args.name.domain).await?;
     if args.dry_run {
-        super::target_backup::require_dry_run(context, &domain).await?;
+        Box::pin(super::target_backup::require_dry_run(context, &domain)).await?;
     }
     let mut spec = domain.spec.take().unwrap_or_default();
     let mut paths = Vec::new();

@@ -132,7 +132,7 @@ impl Import<'_> {
                 )));
             }
         }
-        self.release().await?;
+        Box::pin(self.release()).await?;
         let id = short(&self.name).to_owned();
         self.report.next_step = Some(format!("start it with vpsctl domain start {id}"));
         if self.args.start && (was_running || !self.is_batch) {

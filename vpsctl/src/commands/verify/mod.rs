@@ -158,8 +158,8 @@ impl NodeTest<'_> {
         }
         if is_current && hardware::is_supported(context).await? {
             self.stage = "firmware";
-            self.run_firmware(Firmware::Bios, "BIOS", "Booting from Hard Disk").await?;
-            self.run_firmware(Firmware::Uefi, "UEFI", "\"UEFI Misc Device\"").await?;
+            Box::pin(self.run_firmware(Firmware::Bios, "BIOS", "Booting from Hard Disk")).await?;
+            Box::pin(self.run_firmware(Firmware::Uefi, "UEFI", "\"UEFI Misc Device\"")).await?;
         }
         Ok(())
     }
