@@ -141,8 +141,11 @@ fn of_resource(world: &World, account: &str, resource: &ResourceRow<'_>) -> Vec<
         }
         _ => return all,
     };
-    let key = row_key(account, &resource.name(), resource.number());
-    all.push(Billable { key, display_name: resource.display_name().to_owned(), terms, is_pending });
+    if !terms.is_empty() {
+        let key = row_key(account, &resource.name(), resource.number());
+        let display_name = resource.display_name().to_owned();
+        all.push(Billable { key, display_name, terms, is_pending });
+    }
     all.retain(|billable| !billable.terms.is_empty());
     all
 }
