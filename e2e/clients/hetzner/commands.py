@@ -11,7 +11,7 @@ import shlex
 import subprocess
 from pathlib import Path
 
-from provider import SSH_RULE, Customer, expect, new_key, run_tests, until
+from provider import SSH_RULE, Customer, expect, new_key, run_tests
 
 CREATE = "server create --type s1 --image debian --name"
 VERSION = tuple(map(int, re.findall(r"\d+", subprocess.check_output(["hcloud", "version"], text=True))[:2]))
@@ -50,8 +50,6 @@ def manage_and_delete(customer: Customer, kind: str, name: str, protection: str 
         {kind} delete {number} !> \\(protected
         {kind} disable-protection {number} {protection}"""
     session(customer, f"{lines}\n{kind} delete {number}")
-    # Older versions do not wait for the deletion of a server.
-    until(lambda: number not in session(customer, f"{kind} list"))
     session(customer, f"{kind} describe {number} !> not found")
 
 
@@ -82,6 +80,7 @@ def test_power_and_size() -> None:
     lines = f"""
         {CREATE} web --start-after-create=false => IPv4: 192.0.2.*Root password: \\S+
         show server web .Status => off
+        server update web --name ' ' !> invalid_input
         server poweron web
         server reboot web
         server reset web
