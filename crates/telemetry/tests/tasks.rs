@@ -30,6 +30,7 @@ const UNSUPERVISED: [(&str, &[&str]); 4] = [
             "controller/src/api/handlers/volume_write.rs",
             "controller/src/raft/service.rs",
             "controller/src/api/handlers/agent_session/run.rs",
+            "controller/src/web/hetzner/mod.rs",
             "controller/src/web/mod.rs",
             "crates/identity/src/accept.rs",
             "crates/identity/src/admission.rs",
