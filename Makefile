@@ -12,8 +12,8 @@ BENCH := --features drover-e2e/bench
 
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-build check scenario docs site features build build-lab build-bench packages image test test-long fuzz demo \
-	bench-native bench-drain bench-migration bench-disk bench-net bench-routing bench-addresses bench-boot bench-scale bench-store bench-api \
-	bench-backup bench-failover bench-import lab-up lab-down lint fmt
+	bench-native bench-drain bench-migration bench-disk bench-zfs bench-net bench-routing bench-addresses bench-boot bench-scale bench-store bench-api \
+	bench-backup bench-failover bench-replicas bench-import lab-up lab-down lint fmt
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -75,6 +75,9 @@ bench-disk: build-bench ## Compare disk I/O with QEMU, and Xen with virtio guest
 	$(LAB) --name bench bench disk $(if $(RUNS),--runs $(RUNS))
 	$(LAB) --name bench bench disk --direct --compare qemu $(if $(RUNS),--runs $(RUNS))
 
+bench-zfs: build-bench ## Compare disk I/O on a zvol with QEMU (RUNS=10)
+	$(LAB) --name bench bench disk --zfs --direct $(if $(RUNS),--runs $(RUNS))
+
 bench-net: build-bench ## Compare network throughput, packet rate and latency with QEMU and vhost-net, and routed with bridged (RUNS=10, ONLY=qemu|routed)
 	$(if $(filter-out qemu routed,$(ONLY)),$(error ONLY=$(ONLY): qemu or routed is accepted))
 	$(if $(filter qemu,$(ONLY)),,$(LAB) --name bench bench net-routed $(if $(RUNS),--runs $(RUNS)))
@@ -110,6 +113,9 @@ bench-backup: setup ## Compare backup and restore with restic on one S3 server (
 
 bench-failover: build-bench ## Time a guest's automatic restart on another node after a power cut
 	$(LAB) --name bench bench failover $(if $(RUNS),--runs $(RUNS))
+
+bench-replicas: build-bench ## Time a drain and a restart with a ZFS replica, and measure the size of an update (RUNS=3)
+	$(LAB) --name bench bench replicas --runs $(or $(RUNS),3)
 
 bench-import: build-bench ## Compare importing a .qcow2.xz with xz -d and qemu-img convert (RUNS=10)
 	$(LAB) bench import $(if $(RUNS),--runs $(RUNS))

@@ -26,12 +26,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "drover/v1/location.proto",
         "drover/v1/metadata.proto",
         "drover/v1/metrics.proto",
+        "drover/v1/nat.proto",
         "drover/v1/network.proto",
         "drover/v1/node.proto",
         "drover/v1/operation.proto",
         "drover/v1/plan.proto",
         "drover/v1/price.proto",
         "drover/v1/protection.proto",
+        "drover/v1/replica.proto",
         "drover/v1/settings.proto",
         "drover/v1/sign_in.proto",
         "drover/v1/ssh_key.proto",
@@ -46,6 +48,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "drover/agent/v1/history.proto",
         "drover/agent/v1/jobs.proto",
         "drover/agent/v1/meter.proto",
+        "drover/agent/v1/nat.proto",
+        "drover/agent/v1/replica.proto",
         "drover/agent/v1/routing.proto",
         "drover/agent/v1/shutdown.proto",
         "drover/agent/v1/upgrade.proto",
@@ -82,7 +86,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".drover.store.v1.DomainRecord.metadata")
         .boxed(".drover.store.v1.OperationRecord.action")
         .boxed(".drover.store.v1.VolumeRecord.owner")
+        .boxed(".drover.store.v1.DomainRecord.replication")
+        .boxed(".drover.store.v1.VolumeRecord.replica")
+        .boxed(".drover.v1.Domain.replica")
+        .boxed(".drover.v1.DomainSpec.replica")
         .boxed(".drover.v1.DomainSpec.backup")
+        .boxed(".drover.v1.NetworkInterface.nat")
         .boxed(".drover.v1.Resource.detail.domain")
         .type_attribute(".drover.v1.Resource.detail", "#[allow(clippy::large_enum_variant)]")
         // These are part of a VMM's configuration file and exit record.

@@ -3,6 +3,7 @@
 // lab: controller/tests/billing/ordering_ui.rs runs it against simulated nodes with 2 GiB of memory each.
 
 import assert from "node:assert/strict";
+import { sellNatPlan } from "./nat.js";
 import { pageFindings } from "./sweep.js";
 import { MARKUP, PHONE, runParts, User } from "./user.js";
 
@@ -252,6 +253,8 @@ async function everythingIsDeleted() {
   );
 }
 
+const aNatPlanIsSold = () => sellNatPlan({ admin, customer, rest, isSound });
+
 await runParts([
   setUp,
   orderingIsOffByDefault,
@@ -265,4 +268,5 @@ await runParts([
   bothSeeTheStatement,
   tokensMayOrder,
   everythingIsDeleted,
+  aNatPlanIsSold,
 ]);

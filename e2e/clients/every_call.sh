@@ -79,6 +79,7 @@ api POST domains/web2:save | finished
 api POST domains/web2:start | finished
 api POST domains/web2:stop '{"force": true}' | finished
 api POST domains/web2:resize '{"vcpus": 2}' | finished
+rejected INVALID_FIELD POST domains/web2:updatePortForwards '{"add": [{"guestPort": 80}]}'
 api POST domains/web2:addInterface '{"interface": {"network": "networks/lan"}}' | finished
 api POST domains/web2:removeInterface "$(api GET domains/web2 | jq '.spec.interfaces[-1] | {mac}')" | finished
 api POST domains/web2:setSystem '{"system": {}}' | finished

@@ -76,6 +76,11 @@ pub fn ensure_busybox() -> Result<PathBuf> {
     Ok(ensure("busybox")?.join("busybox.cpio"))
 }
 
+/// An archive with ZFS's modules and tools for the hosts, built by `e2e/image/build-zfs`.
+pub fn ensure_zfs() -> Result<PathBuf> {
+    Ok(ensure("zfs")?.join("zfs.tar"))
+}
+
 /// The packages of a kernel that is newer than the guest image's, as an archive, made by
 /// `e2e/image/build-kernel`.
 pub fn ensure_kernel() -> Result<PathBuf> {

@@ -35,6 +35,7 @@ pub mod paths;
 pub mod pools;
 pub mod process;
 mod qmp;
+pub mod replicas;
 pub mod secrets;
 pub(crate) mod snapshot;
 pub mod speed;
@@ -46,6 +47,7 @@ pub mod tunnel;
 pub mod vps;
 pub mod vpsctl;
 pub mod website;
+pub mod zfs;
 
 pub use cluster::Cluster;
 pub use error::{Error, Result};

@@ -6,20 +6,30 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, list};
 use crate::process::wait_for;
-use crate::{Error, Result};
+use crate::{Error, Lab, Result};
 
 /// Timeout for agents to open their pools.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Adds `name=spec` to every agent, and waits until the pool is ready.
 pub fn add(cluster: &Cluster, name: &str, spec: &str) -> Result<()> {
+    add_to(cluster, &cluster.lab().hosts()?, name, spec)
+}
+
+/// As [`add`], for these hosts.
+pub(crate) fn add_to(
+    cluster: &Cluster,
+    hosts: &[impl AsRef<str>],
+    name: &str,
+    spec: &str,
+) -> Result<()> {
     let script = format!(
         "grep -qF ';{name}=' /etc/drover/agent.env || \
          sed -i 's#^DROVER_POOLS=.*#&;{name}={spec}#' /etc/drover/agent.env; \
          sync; systemctl restart drover-agent"
     );
-    on_each_host(cluster, &script)?;
-    cluster.lab().hosts()?.iter().try_for_each(|host| wait(cluster, host, name, "ready").map(drop))
+    on_hosts(cluster.lab(), hosts, &script)?;
+    hosts.iter().try_for_each(|host| wait(cluster, host.as_ref(), name, "ready").map(drop))
 }
 
 /// Removes a pool from every agent, keeping its content.
@@ -45,10 +55,14 @@ pub fn wait(cluster: &Cluster, host: &str, pool: &str, state: &str) -> Result<Va
 
 /// Runs a script on all hosts in parallel.
 pub fn on_each_host(cluster: &Cluster, script: &str) -> Result<()> {
-    let (lab, hosts) = (cluster.lab(), cluster.lab().hosts()?);
+    on_hosts(cluster.lab(), &cluster.lab().hosts()?, script)
+}
+
+pub(crate) fn on_hosts(lab: &Lab, hosts: &[impl AsRef<str>], script: &str) -> Result<()> {
     std::thread::scope(|scope| {
         let run = |host: &str| lab.ssh(host)?.run(script).map(drop);
-        let threads: Vec<_> = hosts.iter().map(|host| scope.spawn(move || run(host))).collect();
+        let threads: Vec<_> =
+            hosts.iter().map(AsRef::as_ref).map(|host| scope.spawn(move || run(host))).collect();
         threads.into_iter().try_for_each(|thread| {
             thread.join().unwrap_or_else(|_| Err(Error::other("a thread panicked")))
         })

@@ -142,6 +142,16 @@ impl Vps {
         self.of_interface(vpsctl, |domain| domain["addresses"].get(0))
     }
 
+    /// The address and port of its SSH server. With NAT, that is the first port of its range.
+    pub fn ssh_endpoint(&self, vpsctl: &Vpsctl) -> Result<(String, u64)> {
+        let domain = vpsctl.json(&["domain", "show", &self.name])?;
+        let shared = domain["nat"]["address"].as_str().zip(domain["nat"]["first_port"].as_u64());
+        let (address, port) = shared
+            .or_else(|| Some((domain["addresses"][0].as_str()?, 22)))
+            .ok_or_else(|| Error::other(format!("{} has no address: {domain:#}", self.name)))?;
+        Ok((address.to_owned(), port))
+    }
+
     /// The VPS's MAC address.
     pub fn mac(&self, vpsctl: &Vpsctl) -> Result<String> {
         self.of_interface(vpsctl, |domain| domain["spec"]["interfaces"].get(0)?.get("mac"))
@@ -164,8 +174,9 @@ impl Vps {
     /// Commands share one connection, because a login takes an emulated guest several seconds. If
     /// that connection has died, `ssh` opens another.
     pub fn command(&self, cluster: &Cluster, script: &str) -> Result<Command> {
-        let address = self.address(&cluster.vpsctl())?;
+        let (address, port) = self.ssh_endpoint(&cluster.vpsctl())?;
         let mut command = cluster.lab().netns().command("ssh")?;
+        command.arg("-p").arg(port.to_string());
         command.arg("-F").arg("none").arg("-i").arg(key(&self.lab)?);
         command.arg("-S").arg(self.control_socket());
         // The host key is generated at the first boot, so it cannot be verified.

@@ -15,8 +15,8 @@ use drover_proto::vmm::v1::{
     GuestAgentCallRequest, GuestAgentCallResponse, HandOffRequest, PauseRequest,
     PowerButtonRequest, PrepareIncomingRequest, PrepareIncomingResponse, QuitRequest, QuitResponse,
     RemoveInterfaceRequest, ResetRequest, ResumeRequest, SaveRequest, SetAllocationRequest,
-    SetCpuCapRequest, SetDiskLimitsRequest, SetGenerationRequest, SetOnRebootRequest,
-    StartMigrationRequest, TakeOverRequest, VmmState, VmmStatus,
+    SetCpuCapRequest, SetCpuCreditsRequest, SetDiskLimitsRequest, SetGenerationRequest,
+    SetOnRebootRequest, StartMigrationRequest, TakeOverRequest, VmmState, VmmStatus,
 };
 use drover_vmm_api::config::OnReboot;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -201,6 +201,13 @@ impl VmmService for Server {
         request: tonic::Request<SetCpuCapRequest>,
     ) -> Result<Response<VmmStatus>, Status> {
         self.ask(Request::SetCpuCap(request.into_inner().percent)).await
+    }
+
+    async fn set_cpu_credits(
+        &self,
+        request: tonic::Request<SetCpuCreditsRequest>,
+    ) -> Result<Response<VmmStatus>, Status> {
+        self.ask(Request::SetCpuCredits(request.into_inner())).await
     }
 
     async fn hand_off(

@@ -19,6 +19,7 @@ use drover_hv::migration::{
 use drover_hv::virtio::blk::{Volume, VolumeError};
 use drover_proto::agent::v1::ObservedMigration;
 use drover_proto::v1::{MigrationPhase, MigrationReport};
+use drover_proto::vmm::v1::ReplicaProgress;
 use tempfile::TempDir;
 
 const EPOCH: u64 = 5;
@@ -406,11 +407,54 @@ fn holes_are_confirmed_like_data() {
     assert!(matches!(outcome, SourceOutcome::Failed(_)), "{outcome:?}");
     assert_works(&mut vm);
     let told = destination.join().unwrap();
-    assert!(told.len() >= 4 && told.iter().all(|bytes| *bytes <= 64 << 20), "{told:?}");
+    assert!(told.len() >= 5 && told.iter().all(|bytes| *bytes <= 64 << 20), "{told:?}");
+}
+
+/// The source waits for the agents. It then sends only the tracked blocks of a disk that they have
+/// copied, and all of a disk that they have not.
+#[test]
+fn a_disk_from_a_replica_gets_only_the_tracked_blocks() {
+    for (copied_disks, expected) in [(vec!["root".to_owned()], 4096), (vec![], DISK_BYTES + 4096)] {
+        let nodes = Nodes::new();
+        file(&nodes.path("here", "root"), 0x11);
+        let root = disk::disk(&nodes.path("here", "root"), true, false, false);
+        root.volume.tracker().start(DISK_BYTES);
+        root.volume.tracker().mark(0, 4096);
+        let mut vm = nodes.source(vec![root]);
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let config = nodes.config(&listener.local_addr().unwrap().to_string(), vm.shape());
+        let destination = std::thread::spawn(move || disk_bytes_before_rounds(&listener));
+        let control = SourceControl::new();
+        control.set_replicated_disks(vec!["root".into()]);
+        control.set_replica_progress(ReplicaProgress { sent_bytes: 7, ..Default::default() });
+        let end = ReplicaProgress { finished: true, copied_disks, sent_bytes: 8 };
+        let mut observer = |seen: &ObservedMigration| {
+            if seen.report.as_ref().is_some_and(|report| report.disk_bytes_sent == 7) {
+                control.set_replica_progress(end.clone());
+            }
+        };
+        source::run(&mut vm, &config, vec![], &control, &mut observer);
+        assert_eq!(destination.join().unwrap().iter().sum::<u64>(), expected);
+    }
+}
+
+/// A blank destination has no replica, whatever the agents report.
+#[test]
+fn a_replicated_disk_is_copied_to_a_blank_destination() {
+    let nodes = Nodes::new();
+    let mut vm = nodes.source(nodes.local("here"));
+    let there = nodes.destination(nodes.local("there"));
+    let (control, copied_disks) = (SourceControl::new(), vec!["root".to_owned()]);
+    control.set_replicated_disks(copied_disks.clone());
+    control.set_replica_progress(ReplicaProgress { finished: true, copied_disks, sent_bytes: 0 });
+    let config = nodes.config(&there.address, vm.shape());
+    let outcome = source::run(&mut vm, &config, vec![], &control, &mut |_| {});
+    assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
+    assert!(vm.disks_at_pause == there.thread.join().unwrap().0.disks_at_pause, "a block was lost");
 }
 
 /// A destination whose disk does not read as zeros. Returns the bytes of disk that it was sent
-/// before each ROUND.
+/// before each ROUND, and after the last.
 fn disk_bytes_before_rounds(listener: &std::net::TcpListener) -> Vec<u64> {
     use drover_hv::migration::wire::{EXTENT_BYTES, header, parse_header};
     use drover_hv::migration::wire::{
@@ -448,7 +492,7 @@ fn disk_bytes_before_rounds(listener: &std::net::TcpListener) -> Vec<u64> {
                 link.write_all(&payload).unwrap();
             }
             // Memory transfer has begun, so the disk is complete.
-            _ => return told,
+            _ => return [told, vec![now]].concat(),
         }
     }
 }

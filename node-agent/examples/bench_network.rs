@@ -11,7 +11,9 @@ use clap::Parser;
 use drover_agent::net::firewall::{DomainFirewall, Firewalls};
 use drover_agent::net::routing::{INTERVAL, Router, RoutingConfig};
 use drover_agent::net::{ensure_bridge, ensure_taps, tap_name};
-use drover_proto::agent::v1::{AssignedInterface, Route, RoutePlace, RoutedPrefix};
+use drover_proto::agent::v1::{
+    AssignedInterface, NatForward, NatMapping, Route, RoutePlace, RoutedPrefix,
+};
 use drover_proto::v1::{
     Firewall, FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule, NetworkInterface,
     SourceCheck, Upstream,
@@ -21,6 +23,7 @@ use serde_json::{Value, json};
 
 /// The number of domains whose median time is one measurement.
 const ADDED: usize = 15;
+const IPERF_PORT: u32 = 5201;
 
 #[derive(Parser)]
 enum Measurement {
@@ -34,6 +37,11 @@ enum Measurement {
     Tcp {
         #[arg(long)]
         routed: bool,
+        #[arg(long, requires = "routed")]
+        nat: bool,
+        /// The guest opens the connection.
+        #[arg(long)]
+        outgoing: bool,
     },
 }
 
@@ -50,7 +58,7 @@ fn main() {
         Measurement::Connect { domains, provider_rule } => {
             runtime.block_on(connect(domains, provider_rule))
         }
-        Measurement::Tcp { routed } => runtime.block_on(tcp(routed)),
+        Measurement::Tcp { routed, nat, outgoing } => runtime.block_on(tcp(routed, nat, outgoing)),
     };
     println!("{result}");
 }
@@ -140,10 +148,25 @@ async fn connect(count: usize, has_rule: bool) -> Value {
     json!({ "ms": all, "routes_ms": routes, "rules_ms": rules, "tap_ms": tap })
 }
 
+/// Puts the guest behind NAT, and returns the public address and port of its iperf3 server.
+fn share_address(route: &mut Route, private: &str) -> (&'static str, u32) {
+    let (public, first_port) = ("203.0.113.7", 10_000);
+    route.prefixes[0].prefix = format!("{public}/32");
+    route.nat = Some(NatMapping {
+        private_address: private.into(),
+        public_address: public.into(),
+        first_port,
+        last_port: first_port + 999,
+        forwards: vec![NatForward { udp: false, public_port: first_port, guest_port: IPERF_PORT }],
+        ..NatMapping::default()
+    });
+    (public, first_port)
+}
+
 /// A veth takes the place of the guest's tap.
-async fn tcp(is_routed: bool) -> Value {
+async fn tcp(is_routed: bool, is_nat: bool, is_outgoing: bool) -> Value {
     let bridge = if is_routed { ManagedBridge::Routed.to_string() } else { "br0".into() };
-    let (guard, route) = domain(0, false, &bridge);
+    let (guard, mut route) = domain(0, false, &bridge);
     let (uid, nic) = (route.domain_uid.clone(), &guard.interfaces[0]);
     let (tap, mac, address) = (tap_name(&uid, 0), &nic.mac, &nic.addresses[0]);
     ensure_bridge("br0").unwrap();
@@ -164,13 +187,19 @@ async fn tcp(is_routed: bool) -> Value {
     let (mut router, mut firewalls) = node(is_routed).await;
     firewalls.apply(&[(uid.clone(), guard.clone())].into()).await.unwrap();
     ensure_taps(&uid, &guard.interfaces, "br0", "host1", false).unwrap();
+    let guest = if is_nat { share_address(&mut route, address) } else { (&**address, IPERF_PORT) };
     router.set_routes(Vec::from_iter(is_routed.then_some(route)), &BTreeSet::new()).await;
+    assert_eq!(router.status().borrow().error, "");
+    let (client, server, (address, port), keys) = match is_outgoing {
+        true => ("guest", "client", ("10.0.0.1", IPERF_PORT), ["out_gbit", "in_gbit"]),
+        false => ("client", "guest", guest, ["in_gbit", "out_gbit"]),
+    };
     let mut result = json!({});
-    for (key, flag) in [("in_gbit", ""), ("out_gbit", "--reverse")] {
+    for (key, flag) in keys.into_iter().zip(["", "--reverse"]) {
         let script = format!(
-            "ip netns exec guest timeout 20 iperf3 --server --one-off >/dev/null &
-             timeout 10 sh -c 'until ip netns exec guest ss -ltn | grep -q 5201; do sleep 0.02; done'
-             ip netns exec client timeout 20 iperf3 --client {address} --time 2 --affinity 0,1 --json {flag}; wait"
+            "ip netns exec {server} timeout 20 iperf3 --server --one-off >/dev/null &
+             timeout 10 sh -c 'until ip netns exec {server} ss -ltn | grep -q {IPERF_PORT}; do sleep 0.02; done'
+             ip netns exec {client} timeout 20 iperf3 --client {address} --port {port} --time 2 --affinity 0,1 --json {flag}; wait"
         );
         let mut iperf = tokio::task::spawn_blocking(move || sh(&script));
         let output = loop {

@@ -132,10 +132,10 @@ pub struct Options {
     #[arg(long = "domain-port", env = "DROVER_DOMAIN_PORTS", value_name = "PROTOCOL/PORT",
           value_delimiter = ',', default_value = "udp/67,udp/547", value_parser = parse_allowed_port)]
     pub domain_ports: Vec<AllowedPort>,
-    /// Storage pool: ID=lvm:VG/THINPOOL, ID=dir:/path, ID=shared:/path for a filesystem that
-    /// several nodes mount, or ID=rbd:POOL/NAMESPACE for Ceph, optionally with ",user=NAME" and
-    /// ",conf=FILE". Append ",overcommit=2.0" to allow allocating twice the pool's size. Repeat for
-    /// each pool, or separate pools with ';'
+    /// Storage pool: ID=lvm:VG/THINPOOL, ID=zfs:POOL/DATASET, ID=dir:/path, ID=shared:/path for a
+    /// filesystem that several nodes mount, or ID=rbd:POOL/NAMESPACE for Ceph, optionally with
+    /// ",user=NAME" and ",conf=FILE". Append ",overcommit=2.0" to allow allocating twice the pool's
+    /// size. Repeat for each pool, or separate pools with ';'
     #[arg(long = "pool", env = "DROVER_POOLS", value_name = "ID=POOL", value_delimiter = ';')]
     pub pools: Vec<PoolFlag>,
     /// Hardware watchdog, such as /dev/watchdog. It resets the host if the host hangs, or fails to
@@ -147,7 +147,8 @@ pub struct Options {
     #[arg(long, env = "DROVER_VCPU_OVERCOMMIT", value_name = "N", default_value_t = 4,
           value_parser = clap::value_parser!(u32).range(1..=i64::from(VCPU_OVERCOMMIT_MAX)))]
     pub vcpu_overcommit: u32,
-    /// Memory reserved for the node itself, such as 512MiB or 4GiB [default: 10 %, at least 512MiB]
+    /// Memory reserved for the node itself, such as 512MiB or 4GiB, in addition to the cache of
+    /// ZFS pools [default: 10 %, at least 512MiB]
     #[arg(long, env = "DROVER_MEMORY_RESERVED", value_name = "SIZE", value_parser = parse_size)]
     pub memory_reserved: Option<u64>,
     /// Ratio of the memory that may be allocated to the memory that is available to domains, from 1

@@ -59,6 +59,8 @@ pub struct DomainAssignment {
     pub boot_size: Option<BootSize>,
     /// How far the hardware clock is ahead when the guest boots.
     pub clock_offset_seconds: i64,
+    /// The Unix time at which the CPU credits are full, as far as the controller knows.
+    pub cpu_credits_full_seconds: u64,
     /// The CPU's name, from machine version 5.
     pub cpu_name: Option<String>,
     /// The command line for direct boot, if the firmware was detected instead of chosen.
@@ -332,6 +334,7 @@ fn parse(assignment: pb::Assignment) -> Result<DomainAssignment, String> {
             .map(|size| BootSize { vcpus: size.vcpus, memory_bytes: size.memory_bytes }),
         machine_version,
         clock_offset_seconds: assignment.clock_offset_seconds,
+        cpu_credits_full_seconds: assignment.cpu_credits_full_seconds,
         direct_command_line: assignment.direct_command_line,
         lease_generation: assignment.lease_generation,
         cause: Cause { operation: assignment.operation, trace_parent: assignment.trace_parent },

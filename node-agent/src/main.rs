@@ -28,7 +28,7 @@ use drover_agent::node::{FailoverHook, HostNetwork};
 use drover_agent::service::Service;
 use drover_agent::state::identity::StateDir;
 use drover_agent::state::records::AgentDirs;
-use drover_agent::storage::{self, Images, Volumes};
+use drover_agent::storage::{self, Images, ReplicaServer, Volumes};
 use drover_agent::upgrades::VmmUpgrades;
 use drover_agent::{metrics, net, node, session, shutdown, startup, usage};
 use drover_identity::Gate;
@@ -106,7 +106,7 @@ async fn run(options: Options) -> Result<(), Error> {
     };
     let listener = listener
         .map_err(|err| Error::Flag { flag: "--listen", reason: format!("{listen}: {err}") })?;
-    let ((network, tunnel), (cpu, cpu_model)) = tokio::join!(
+    let ((mut network, tunnel), (cpu, cpu_model)) = tokio::join!(
         startup::phase("wireguard-key", host_network(&options, listen.ip(), addresses.tunnel)),
         startup::phase("cpu", probe_cpu()),
     );
@@ -120,6 +120,7 @@ async fn run(options: Options) -> Result<(), Error> {
         options.vcpu_overcommit,
         options.memory_reserved,
         options.memory_overcommit,
+        &options.pools,
     );
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let hello = Hello {
@@ -140,6 +141,7 @@ async fn run(options: Options) -> Result<(), Error> {
         supports_failover: true,
         network_version: 3,
         import_version: 1,
+features: drover_proto::AGENT_FEATURES.map(String::from).into(),
         cpu_name: drover_vmm_api::cpu::cpuid::host_name().map(String::from).unwrap_or_default(),
         tunnel: Some(tunnel),
         uplinks: options.uplinks,
@@ -166,6 +168,7 @@ async fn run(options: Options) -> Result<(), Error> {
         changed.clone(),
         certificates.dialer.clone(),
     )?;
+    let replicas = ReplicaServer::server(&pools, certificates.grants.clone());
     let volumes = Volumes::new(pools.clone(), options.node.clone());
     let images = Images::new(pools.clone(), options.node.clone(), options.state_dir.clone())
         .with_controllers(&certificates);
@@ -209,6 +212,7 @@ async fn run(options: Options) -> Result<(), Error> {
         watchdog,
         routing: network.router.status(),
     };
+    let nat = network.router.serve_nat(certificates.dialer.clone());
     let node = node::start(context, home, network).await?;
     if let Some(address) = options.metrics_listen {
         let refused =
@@ -246,6 +250,8 @@ async fn run(options: Options) -> Result<(), Error> {
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .layer(Gate::new(certificates.links.clone()))
         .add_service(service.server())
+        .add_service(replicas)
+        .add_service(nat)
         .add_service(CheckServiceServer::new(checks))
         .add_service(HistoryServiceServer::new(history))
         .add_service(UpgradeServiceServer::new(upgrades));

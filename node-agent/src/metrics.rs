@@ -73,6 +73,9 @@ pub async fn read(id: String, node: NodeHandle, credentials: CredentialsWatch) -
 }
 
 fn pools(scrape: &mut Scrape, node: Label<'_>, view: &View) {
+    if let Some(bytes) = drover_storage::zfs::arc::size_bytes() {
+        scrape.add("drover_node_zfs_arc_bytes", "Memory in ZFS's cache", &[node], bytes as f64);
+    }
     for pool in &view.pools {
         let own = ("drover_pool_name", pool.id.as_str());
         scrape.add(
@@ -82,6 +85,12 @@ fn pools(scrape: &mut Scrape, node: Label<'_>, view: &View) {
             pool.state() == PoolState::Failed,
         );
         let Some(usage) = view.usage.get(&pool.id) else { continue };
+        scrape.add(
+            "drover_pool_degraded",
+            "1 while a ZFS pool works, but has lost a disk",
+            &[node, own],
+            usage.degraded.is_some(),
+        );
         scrape.add("drover_pool_limit_bytes", "Size of the pool", &[node, own], usage.bytes as f64);
         for (area, taken) in [
             ("data", Some(usage.data_fraction())),

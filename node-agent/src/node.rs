@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::agent::v1::{
-    Assignment, Desired, ObservedDomain, ObservedJob, Overlays, Peers, Welcome,
+    Assignment, Desired, ObservedDomain, ObservedJob, ObservedReplica, Overlays, Peers, Welcome,
 };
 use drover_proto::v1::{DomainUsage, NodeUsage};
 use drover_telemetry::tasks;
@@ -77,8 +77,12 @@ pub struct NodeReport {
     pub host_addresses: Vec<IpAddr>,
     /// Every job in the desired state.
     pub jobs: Vec<ObservedJob>,
+    /// Every replica that exists or is wanted.
+    pub replicas: Vec<ObservedReplica>,
     /// The domains for which the node has forwarded nothing for long enough.
     pub quiet_domains: Vec<String>,
+    /// The domains for which NAT has recently dropped a new connection.
+    pub nat_limited_domains: Vec<String>,
     /// Why the desired routes, tunnels or firewall rules are not in force; empty if they are.
     pub routing_error: String,
     /// Whether the host's kernel can encrypt migrations.
@@ -489,6 +493,8 @@ impl Node {
             let disks = domain.disks.iter().chain(&domain.memory);
             used.extend(disks.map(|disk| (disk.volume_uid.clone(), user.clone())));
         }
+        // Before the volumes: it decides whether a deleted one becomes a replica.
+        self.context.storage.replicas.desire(&desired);
         let Desired { domains, volumes, garbage, snapshots, jobs, routes, .. } = desired;
         self.jobs.desire(jobs);
         // Update storage first: the domain tasks look up their disks among these volumes.
@@ -710,7 +716,9 @@ impl Node {
             storage,
             host_addresses,
             jobs,
+            replicas: self.context.storage.replicas.report(),
             quiet_domains: routing.quiet_domains,
+            nat_limited_domains: routing.nat_limited_domains,
             routing_error: shorten(firewall_error.unwrap_or(routing.error)),
         }
     }

@@ -13,22 +13,26 @@ use procfs::{CpuTime, Current, CurrentSI, KernelStats, Meminfo};
 use tokio::time::Instant;
 
 use crate::domain::{has_bios, has_uefi};
+use crate::storage::PoolFlag;
 
 /// Shortest time over which a rate is measured.
 pub const INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Without `--memory-reserved`, the host reserves a tenth of its memory, but at least this much.
 const MEMORY_RESERVED_MIN: u64 = 512 << 20;
 
-/// The allocatable capacity: the cores, and the memory minus the reservation, each times its
-/// overcommit ratio.
+/// The allocatable capacity: the cores, and the memory minus the reservation and ZFS's cache, each
+/// times its overcommit ratio.
 pub fn capacity(
     vcpu_overcommit: u32,
     memory_reserved: Option<u64>,
     memory_overcommit: f64,
+    pools: &[PoolFlag],
 ) -> NodeCapacity {
     let cores = std::thread::available_parallelism().map_or(1, |n| n.get());
     let total = Meminfo::current().map_or(0, |memory| memory.mem_total);
     let reserved = memory_reserved.unwrap_or_else(|| MEMORY_RESERVED_MIN.max(total / 10));
+    let cache = pools.iter().any(PoolFlag::is_zfs).then(drover_storage::zfs::arc::limit_bytes);
+    let reserved = reserved.saturating_add(cache.unwrap_or(0));
     NodeCapacity {
         vcpus: u32::try_from(cores).unwrap_or(u32::MAX).saturating_mul(vcpu_overcommit),
         memory_bytes: (total.saturating_sub(reserved) as f64 * memory_overcommit) as u64,
@@ -47,6 +51,8 @@ pub(crate) fn of_status(status: &VmmStatus) -> DomainUsage {
         net_rx_bytes: status.net_rx_bytes,
         net_tx_bytes: status.net_tx_bytes,
         uptime: prost_types::Duration::try_from(uptime).ok(),
+        cpu_credit_seconds: (status.cpu_credits.filter(|account| account.credits.is_some()))
+            .and_then(|account| (account.balance_ms / 1000).try_into().ok()),
         ..DomainUsage::default()
     }
 }
@@ -148,7 +154,7 @@ mod tests {
 
     #[test]
     fn host_capacity_and_usage_are_plausible() {
-        let capacity = capacity(4, Some(0), 1.0);
+        let capacity = capacity(4, Some(0), 1.0, &[]);
         assert!(capacity.vcpus >= 4 && capacity.memory_bytes > 64 << 20);
         let node = Sampler::default().node(Instant::now());
         assert!(node.cpu_cores >= 1);

@@ -3,6 +3,7 @@
 //! ```text
 //! pool SPEC tour               every operation, with checks of what the volumes hold
 //! pool SPEC ranges             changed ranges and copies of snapshots, checked against a model
+//! pool SPEC sparse             the allocated ranges of a large volume that is in use
 //! pool SPEC chain              restores a snapshot 18 times in a row
 //! pool SPEC list|usage|clean-up|check
 //! pool SPEC create|activate|deactivate VOLUME
@@ -51,6 +52,7 @@ fn main() -> Done {
     let pool = pool::open(&spec, &rustix::system::uname().nodename().to_string_lossy())?;
     match (*command, rest) {
         ("ranges", []) => ranges(&pool),
+        ("sparse", []) => sparse(&pool),
         ("chain", []) => chain(&pool),
         ("create", [volume]) => Ok(pool.create_volume(volume.parse()?, 64 * MIB).map(drop)?),
         ("activate", [volume]) => {
@@ -332,6 +334,21 @@ fn ranges(pool: &Arc<dyn Pool>) -> Done {
     }
     assert_eq!(pool.list()?, before);
     Ok(())
+}
+
+fn sparse(pool: &Arc<dyn Pool>) -> Done {
+    let (volume, offsets) = (volume_id(8), [0, 5000 * MIB + 512, 8192 * MIB - 512]);
+    pool.create_volume(volume, 8192 * MIB)?;
+    let vmm = hold(&pool.activate(volume)?)?;
+    offsets.iter().try_for_each(|offset| vmm.write_all_at(&[1; 512], *offset))?;
+    let ranges = pool.allocated_ranges(volume)?;
+    println!("allocated: {ranges:?}");
+    if let Some(ranges) = ranges {
+        assert!(offsets.iter().all(|offset| ranges.iter().any(|range| range.contains(offset))));
+        assert!(ranges.iter().map(|range| range.end - range.start).sum::<u64>() < 16 * MIB);
+    }
+    drop(vmm);
+    Ok(pool.delete_volume(volume)?)
 }
 
 /// Each restore adds a parent to an RBD image, and the kernel maps at most 16.

@@ -1,4 +1,4 @@
-//! Runs the tools of LVM and Ceph in the C locale, with bounded output and a timeout.
+//! Runs the tools of LVM, ZFS and Ceph in the C locale, with bounded output and a timeout.
 
 use std::io::{self, Read};
 use std::os::fd::AsFd;
@@ -20,6 +20,27 @@ const STDOUT_BYTES_MAX: usize = 16 << 20;
 const STDERR_BYTES_MAX: usize = 2 << 10;
 const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
+/// A command with a clean environment, whose output goes to pipes.
+pub(crate) fn new(program: &str) -> Command {
+    let mut command = Command::new(program);
+    command
+        .env_clear()
+        .envs([("PATH", PATH), ("LC_ALL", "C"), ("LVM_SUPPRESS_FD_WARNINGS", "1")])
+        .current_dir("/")
+        // Use a separate process group, so that Ctrl-C does not interrupt LVM.
+        .process_group(0)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    command
+}
+
+/// Waits for a killed child in the background: even SIGKILL does not end a process that waits for an
+/// unreachable disk.
+pub(crate) fn reap(mut child: Child) -> io::Result<()> {
+    std::thread::Builder::new().name("reaper".into()).spawn(move || child.wait()).map(drop)
+}
+
 /// Runs a program and returns its standard output.
 pub(crate) fn run(program: &str, args: &[&str], time_max: Duration) -> Result<Vec<u8>> {
     run_explained(program, args, time_max, |_| String::new())
@@ -38,16 +59,8 @@ pub(crate) fn run_explained(
         status: "no exit status".into(),
         stderr: detail,
     };
-    let child = Command::new(program)
+    let child = new(program)
         .args(args)
-        .env_clear()
-        .envs([("PATH", PATH), ("LC_ALL", "C"), ("LVM_SUPPRESS_FD_WARNINGS", "1")])
-        .current_dir("/")
-        // Use a separate process group, so that Ctrl-C does not interrupt LVM.
-        .process_group(0)
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
         .spawn()
         .map_err(|error| failed(format!("cannot start {program}: {error}")))?;
     let ended = watch(child, time_max).map_err(|error| failed(error.to_string()))?;
@@ -87,8 +100,7 @@ fn watch(mut child: Child, time_max: Duration) -> io::Result<CommandOutput> {
         let _ = child.kill();
     }
     let status = if matches!(result, Ok((_, _, true, _))) {
-        // Even SIGKILL does not end a process that waits for an unreachable disk.
-        std::thread::Builder::new().name("reaper".into()).spawn(move || child.wait())?;
+        reap(child)?;
         std::process::ExitStatus::default()
     } else {
         child.wait()?

@@ -4,7 +4,7 @@
 //! # Pools
 //! A [`Pool`] holds volumes (the disks of domains), snapshots of them, and images, of which volumes
 //! are made. [`pool::open`] opens one from its specification: `lvm:VG/THINPOOL`, `dir:/path`,
-//! `shared:/path` or `rbd:POOL/NAMESPACE`. Everything in a pool is raw.
+//! `shared:/path`, `zfs:POOL/DATASET` or `rbd:POOL/NAMESPACE`. Everything in a pool is raw.
 //!
 //! ```text
 //! disk or archive ──── image::import ──▶ ImageWriter ──▶ image
@@ -20,7 +20,7 @@
 //! ```
 //!
 //! Start with [`pool`] for the contract of a pool and [`image`] for image ids and imports. The
-//! implementations are `dir` (the simplest), `lvm` and [`rbd`].
+//! implementations are `dir` (the simplest), `lvm`, [`zfs`] and [`rbd`].
 //!
 //! # Records
 //! A [record](mod@record) is a small file that survives a crash at any moment. The agent keeps its
@@ -44,8 +44,10 @@ mod sparse;
 mod volume_copy;
 mod volume_updater;
 mod volume_writer;
+pub mod zfs;
 
 pub use error::PoolError;
+pub use lvm::filter::lvm_ignores;
 pub use pool::{Pool, PoolSpec};
 pub use record::{Error, RECORD_BYTES_MAX, Record, create_dir, read, remove, sync_dir, write};
 pub use snapshot_writer::SnapshotWriter;

@@ -24,6 +24,8 @@ mod fake_nodes;
 mod floating;
 #[path = "controller/locations.rs"]
 mod locations;
+#[path = "controller/nat.rs"]
+mod nat;
 #[path = "controller/network_modes.rs"]
 mod network_modes;
 #[path = "controller/networks.rs"]

@@ -325,6 +325,9 @@ fn failed_preflight_checks_change_nothing() {
         2,
         "not a block device",
     );
+    machine.rejects("setup --zfs-mirror a", 2, "expected two devices");
+    machine.rejects("setup --zfs-dataset tank", 2, "such as tank/drover");
+    machine.rejects("setup --zfs-dataset tank/a --disk a", 2, "cannot be used with");
     machine.rejects("setup --pool-dir /usr", 4, "is not empty");
     machine.rejects("setup --controller-only --name host9", 2, "only to a node");
     machine.write("sys/class/net/eth0/mtu", "1500");

@@ -114,6 +114,13 @@ groups:
         annotations:
           summary: "The {{ $labels.drover_pool_area }} of pool {{ $labels.drover_pool_name }} on {{ $labels.drover_node_name }} is more than 80 % full."
           runbook: alerts.md#droverpoolfilling
+      - alert: DroverPoolDegraded
+        expr: drover_pool_degraded == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Pool {{ $labels.drover_pool_name }} on {{ $labels.drover_node_name }} has lost a disk."
+          runbook: alerts.md#droverpooldegraded
       - alert: DroverPoolFailed
         expr: drover_pool_failed == 1
         for: 2m
@@ -142,6 +149,13 @@ groups:
         annotations:
           summary: "Some domains with automatic restart would not fit after the loss of the largest node."
           runbook: alerts.md#drovernoroomforfailover
+      - alert: DroverReplicasLate
+        expr: max by (job) (drover_cluster_late_replicas) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The replicas of {{ $value }} domains cannot be updated, or are older than two intervals."
+          runbook: alerts.md#droverreplicaslate
       - alert: DroverBackupsOverdue
         expr: max by (job) (drover_cluster_backup_age_seconds) and max by (job) (drover_cluster_overdue_backups) > 0
         for: 15m

@@ -32,6 +32,7 @@ export const PlanChoice = (plan, { currency, obstacle, ...props }) =>
     notes: [
       sizeOf({ spec: { vcpus: plan.vcpus, memoryBytes: plan.memoryBytes, disks: [{ sizeBytes: plan.diskBytes }] } }),
       plan.trafficBytes && `${size(plan.trafficBytes)} of traffic per month`,
+      plan.natPorts && `${plan.natPorts} ports of a shared IPv4 address`,
       obstacle || describePrice(plan.price, currency),
     ],
     ...props,

@@ -20,7 +20,7 @@ const DAY_SECONDS = 86_400;
  * @param {Api.Metrics} metrics
  * @returns {Columns}
  */
-function columnsOf({ series, factor = 1 }, { points = [], step = "60s", unmeasuredFields = [] }) {
+function columnsOf({ series, factor = 1, optional }, { points = [], step = "60s", unmeasuredFields = [] }) {
   const timeOf = (/** @type {Api.MetricsPoint} */ point) => Date.parse(point.time ?? "") / 1000;
   const rows = points.flatMap((point, at) => {
     const row = { time: timeOf(point), point };
@@ -29,7 +29,9 @@ function columnsOf({ series, factor = 1 }, { points = [], step = "60s", unmeasur
   });
   const lines = Object.values(series).map((field) => {
     const isMeasured = !unmeasuredFields.includes(field.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`));
-    return rows.map(({ point }) => (point && isMeasured ? number(point[field]) * factor : null));
+    return rows.map(({ point }) =>
+      point && isMeasured && (!optional || field in point) ? number(point[field]) * factor : null,
+    );
   });
   return [rows.map(({ time }) => time), ...lines];
 }

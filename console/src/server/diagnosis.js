@@ -143,6 +143,8 @@ function Remedy(domain, { remedy, firewallRule }, probe) {
   switch (remedy) {
     case "REMEDY_START":
       return can(domain, "StartDomain") && StartButton(domain);
+    case "REMEDY_EDIT_PORT_FORWARDS":
+      return can(domain, "UpdatePortForwards") && link("networking", "Edit port forwards");
     case "REMEDY_EDIT_FIREWALL":
       return (
         can(domain, "SetFirewall") &&

@@ -21,7 +21,21 @@ const RANGES = [
  * @property {number} least The axis reaches at least this value, so that an idle server looks idle.
  * @property {number} [factor] Converts the field to the unit.
  * @property {boolean} [binary] Puts the ticks at powers of two.
+ * @property {boolean} [optional] A point without the field has no value, instead of 0.
  */
+
+/**
+ * @param {Api.CpuCredits} credits
+ * @returns {Graph}
+ */
+const creditsGraph = ({ baselinePercent, budgetSeconds }) => ({
+  title: `CPU credits, for use above ${baselinePercent} % of one CPU`,
+  series: { Left: "cpuCreditSeconds" },
+  unit: (minutes) => `${+minutes.toFixed(1)} min`,
+  least: number(budgetSeconds) / 60,
+  factor: 1 / 60,
+  optional: true,
+});
 
 /**
  * @param {Api.Domain} domain
@@ -29,6 +43,7 @@ const RANGES = [
  */
 const graphsOf = ({ spec }) => [
   { title: "CPU", series: { Used: "cpuPercent" }, unit: (value) => `${+value.toFixed(1)} %`, least: 100 },
+  ...(spec?.cpuCredits ? [creditsGraph(spec.cpuCredits)] : []),
   {
     title: "Memory, including caches",
     series: { Used: "memoryBytes" },

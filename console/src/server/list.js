@@ -4,6 +4,7 @@
 import { useState } from "preact/hooks";
 import { canOrder, Copy, html, Icon, PageHeader, SupportLink, Table, usePaged } from "../ui/kit.js";
 import { Badges, dateOf, planOf, ServerLink, serverName, sizeOf } from "./model.js";
+import { mainAddress } from "./nat.js";
 
 /** @param {import("../ui/kit.js").PageProps} props */
 export function ServerList({ query }) {
@@ -28,7 +29,7 @@ export function ServerList({ query }) {
     columns: [
       { title: "Name", sort: byName, cell: NameCell },
       { title: "Status", cell: Badges },
-      { title: "IP address", cell: ({ addresses }) => addresses && Copy(addresses[0]) },
+      { title: "IP address", cell: (domain) => domain.addresses && Copy(mainAddress(domain)) },
       {
         title: "Size",
         sort: "memory_bytes",

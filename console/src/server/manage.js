@@ -34,9 +34,11 @@ async function resize(domain) {
   /** @param {Api.Plan} plan */
   function obstacleOf(plan) {
     if (plan.name === contract?.plan && plan.version === contract?.planVersion) return "Current plan";
+    const ports = domain.nat && number(domain.nat.lastPort) - number(domain.nat.firstPort) + 1;
+    if (plan.natPorts !== ports) return "It has another kind of IPv4 address";
     return number(plan.diskBytes) < diskBytes && "Its disk is too small";
   }
-  if (plans.every(obstacleOf)) throw new Error("No other plan in this location has a disk that is large enough.");
+  if (plans.every(obstacleOf)) throw new Error("No other plan in this location suits this server's disk and address.");
   const choices = plans.map((plan) =>
     PlanChoice(plan, { currency: list.priceList?.currency, obstacle: obstacleOf(plan) }),
   );

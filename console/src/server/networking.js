@@ -23,6 +23,7 @@ import {
 } from "../ui/kit.js";
 import { track } from "./activity.js";
 import { can, dateOf, isPrivate } from "./model.js";
+import { PortForwards } from "./nat.js";
 
 /**
  * @param {Api.NetworkInterface} nic
@@ -43,7 +44,7 @@ export function Networking({ domain }) {
   const nics = domain.spec?.interfaces ?? [];
   const privateNics = nics.filter((nic) => isPrivate(domain, nic, networks));
   const publicNics = nics.filter((nic) => !privateNics.includes(nic));
-  return html`${Addresses(domain, publicNics)}
+  return html`${Addresses(domain, publicNics)}${PortForwards(domain)}
     <div class="cards">${HostName(domain)}${Floating(domain)}</div>
     ${(hasAccount() || privateNics.length > 0) && PrivateNetworks(domain, privateNics, networks ?? [], named)}
     ${may("ListTrafficPeriods") && html`<${TrafficPeriods} domain=${domain} />`}`;
@@ -80,6 +81,7 @@ function Addresses(domain, nics) {
   const { name, contract } = domain;
   /** @param {Api.Address} row */
   const edit = ({ address = "" }) =>
+    address !== domain.nat?.privateAddress &&
     Button({
       label: "Edit reverse DNS",
       name: `Edit reverse DNS of ${address}`,

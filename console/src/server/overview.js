@@ -22,6 +22,7 @@ import {
 } from "../ui/kit.js";
 import { Charts } from "./graphs.js";
 import { bitRate, dataDisks, dateOf, isPrivate, pageOf, planOf, titleOf } from "./model.js";
+import { natDetails, sshCommand } from "./nat.js";
 
 const SLOW_MS = 60_000;
 
@@ -70,7 +71,7 @@ function Location({ name }) {
 function Connect(domain, user = "") {
   const { name, addresses = [], floatingAddresses = [], spec } = domain;
   const inPrivate = spec?.interfaces?.flatMap((nic) => (isPrivate(domain, nic) && nic.addresses) || []) ?? [];
-  const inPublic = addresses.filter((address) => !inPrivate.includes(address));
+  const inPublic = addresses.filter((address) => ![...inPrivate, domain.nat?.privateAddress].includes(address));
   /** @param {string[]} list */
   const lines = (list) => list.length > 0 && list.map((address) => html`<div>${Copy(address)}</div>`);
   const hasSsh = addresses.length > 0 && spec?.guestSystem !== "GUEST_SYSTEM_WINDOWS";
@@ -80,6 +81,7 @@ function Connect(domain, user = "") {
   return Card({
     title: "Connect",
     children: html`${Details({
+        ...natDetails(domain),
         IPv4: lines(inPublic.filter((address) => !address.includes(":"))),
         IPv6: lines(inPublic.filter((address) => address.includes(":"))),
         Floating: lines(floatingAddresses),
@@ -87,7 +89,7 @@ function Connect(domain, user = "") {
         "Host name": spec?.cloudInit?.hostName,
       })}
       ${!addresses.length && html`<p class="muted">No IP address is assigned to this server.</p>`}
-      ${hasSsh && hasUser && Code(`ssh ${user}@${addresses[0]}`)}
+      ${hasSsh && hasUser && Code(sshCommand(domain, user))}
       <div class="buttons">
         ${may("AttachConsole") && html`<a class="button" href=${pageOf(name, "console")}>${Icon("terminal")}Open console</a>`}
         ${may("GetDiagnosis") && html`<a class="button" href=${pageOf(name, "diagnosis")}>${Icon("help")}${question}</a>`}

@@ -13,6 +13,7 @@ import { Graphs } from "./graphs.js";
 import { Iso } from "./iso.js";
 import { Manage } from "./manage.js";
 import { Badges, can, pageOf, serverName, sizeOf } from "./model.js";
+import { mainAddress } from "./nat.js";
 import { Networking } from "./networking.js";
 import { Overview } from "./overview.js";
 import { Power } from "./power.js";
@@ -88,7 +89,7 @@ export function ServerPage({ id, tab, query }) {
     subtitle:
       domain &&
       html`${otherNames.map((name) => name && name !== title && html`<span>${name}</span>`)}
-        ${domain.addresses?.[0] && Copy(domain.addresses[0])}<span>${sizeOf(domain)}</span>`,
+        ${domain.addresses?.[0] && Copy(mainAddress(domain))}<span>${sizeOf(domain)}</span>`,
     actions:
       domain && html`${Power(domain)}${Manage(domain)}${staff && html`<${staff.DomainActions} domain=${domain} />`}`,
   });

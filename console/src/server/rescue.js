@@ -18,6 +18,7 @@ import {
 } from "../ui/kit.js";
 import { track } from "./activity.js";
 import { can, isAtRest, pageOf, serverName, titleOf, useImages } from "./model.js";
+import { sshCommand } from "./nat.js";
 
 /** @param {import("./model.js").TabProps} props */
 export const Rescue = ({ domain }) =>
@@ -71,7 +72,7 @@ function enterRescue(domain) {
       track(operation, "The rescue system is running.");
       if (!password) return html`<p>The password was lost in transit. Leave the rescue system and start it again.</p>`;
       return html`<p>The rescue system is starting. Sign in as <strong>${user}</strong>, over SSH or in the console.</p>
-        ${Secret({ label: "One-time password", value: password })} ${addresses && Code(`ssh ${user}@${addresses[0]}`)}
+        ${Secret({ label: "One-time password", value: password })} ${addresses && Code(sshCommand(domain, user))}
         <small>SSH may warn that the host key has changed, because the rescue system has its own.</small>`;
     },
   });

@@ -6,7 +6,7 @@ import { PageHeader, refresh, Select, short, size, Status, Table, TextField, use
 import { askTask } from "./domain-actions.js";
 import { TASKS } from "./domain-tasks.js";
 import { useFilters } from "./parts/filters.js";
-import { Row } from "./parts/forms.js";
+import { Limit, Row } from "./parts/forms.js";
 import { Link, SLOW_MS } from "./parts/pickers.js";
 
 const HOUR_MS = 3_600_000;
@@ -33,22 +33,22 @@ const hourOf = (start) => `${inUtc(start).slice(0, 16)} to ${inUtc(Date.parse(st
  * Reports often have a port after the address, or brackets that keep it from becoming a link.
  * @param {string} text
  */
-const bareAddress = (text) =>
-  text
-    .replace(/[[(]([.:])[\])]/g, "$1")
-    .replace(/^\[(.*)\](:\d+)?$/, "$1")
-    .replace(/^([\d.]+):\d+$/, "$1");
+function addressAndPort(text) {
+  const plain = text.replace(/[[(]([.:])[\])]/g, "$1");
+  return (plain.match(/^\[(.*)\](?::(\d+))?$/) ?? plain.match(/^([\d.]+):(\d+)$/))?.slice(1) ?? [plain];
+}
 
 /** @param {import("../ui/kit.js").PageProps} props */
 export function AbusePage({ query }) {
   const filters = useFilters(query);
-  const [address, local] = ["address", "time"].map(filters.get);
+  const [address, port, local] = ["address", "port", "time"].map(filters.get);
   const zone = OFFSETS.find(({ value }) => value === filters.get("zone"))?.value ?? UTC;
   const instant = local ? new Date(local + zone) : undefined;
   const time = instant?.toJSON() ?? undefined;
   /** @param {import("../ui/kit.js").FormValues} form */
   function run(form) {
-    filters.set({ address: bareAddress(form.text("address")), time: form.text("time"), zone: form.text("zone") });
+    const [address, port = form.text("port")] = addressAndPort(form.text("address"));
+    filters.set({ address, port, time: form.text("time"), zone: form.text("zone") });
     refresh();
   }
   const children = Row(
@@ -58,6 +58,15 @@ export function AbusePage({ query }) {
       value: address,
       placeholder: "192.0.2.7",
       ...{ required: false },
+    }),
+    Limit({
+      label: "Source port",
+      name: "port",
+      value: port,
+      min: 1,
+      max: 65535,
+      placeholder: "Any",
+      hint: "For a shared address.",
     }),
     TextField({
       label: "Time",
@@ -77,7 +86,7 @@ export function AbusePage({ query }) {
   });
   if (instant && !time)
     return [header, Card({ children: form }), Banner({ tone: "bad", children: "The time is not valid." })];
-  return [header, Card({ children: form }), address && Sources({ address, time }), TopSenders({ time })];
+  return [header, Card({ children: form }), address && Sources({ address, port, time }), TopSenders({ time })];
 }
 
 /**
@@ -100,7 +109,7 @@ const Domain = (domain, { exists, isolation }) =>
     ? html`<${Name} of=${domain} /> ${isolation && Status("isolated")}`
     : html`${short(domain)} ${Status("deleted")}`;
 
-const Sources = component((/** @type {{ address: string, time?: string }} */ { address, time }) => {
+const Sources = component((/** @type {{ address: string, port: string, time?: string }} */ { address, port, time }) => {
   const when = time ? `at ${inUtc(time)}` : "now";
   /** @param {Api.AbuseSource} source */
   function card(source) {
@@ -117,6 +126,7 @@ const Sources = component((/** @type {{ address: string, time?: string }} */ { a
         Hour: hour && hourOf(hour),
         "Sent in that hour": consumed ? size(consumed.netOutBytes) : "No longer recorded",
         "Received in that hour": consumed && size(consumed.netInBytes),
+        Ports: holder.nat && `${holder.nat.firstPort} to ${holder.nat.lastPort}`,
         "Address held": held,
         "Isolated for": source.isolation?.reason,
       }),
@@ -124,11 +134,11 @@ const Sources = component((/** @type {{ address: string, time?: string }} */ { a
   }
   const nobody = {
     icon: /** @type {const} */ ("search"),
-    title: `No domain ${time ? "had" : "has"} ${address} ${when}`,
+    title: `No domain ${time ? "had" : "has"} ${address}${port && ` port ${port}`} ${when}`,
   };
   return html`<div class="stack" aria-live="polite">
     ${Loaded({
-      from: useApi("FindAbuseSource", { address, time }, SLOW_MS),
+      from: useApi("FindAbuseSource", { address, port: Number(port), time }, SLOW_MS),
       children: ({ sources }) =>
         sources?.map(card) ?? Card({ children: Empty({ ...nobody, text: "Check the time zone." }) }),
     })}

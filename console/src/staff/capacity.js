@@ -95,7 +95,7 @@ const POOL_KEYS = {
 };
 
 /** @type {Record<string, string | undefined>} */
-const KINDS = { lvm: "LVM thin", dir: "Directory", rbd: "Ceph RBD" };
+const KINDS = { lvm: "LVM thin", zfs: "ZFS", dir: "Directory", rbd: "Ceph RBD" };
 
 const Pools = component((/** @type {Props} */ { query }) => {
   const pools = useApi("ListPools", {}, SLOW_MS);

@@ -18,6 +18,7 @@ const FIELD_NAMES = {
   bits_per_second: "bandwidth",
   traffic_bytes: "traffic allowance",
   cpu_cap_percent: "CPU cap",
+  cpu_credits: "CPU credits",
   ipv4_addresses: "IPv4 addresses",
 };
 

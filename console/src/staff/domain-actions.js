@@ -11,6 +11,7 @@ import { labelOf, readChoice, Row } from "./parts/forms.js";
 import { isMailRule, mailRule } from "./parts/mail.js";
 import { Link, nameOf } from "./parts/pickers.js";
 import { Quantity, readSize, SIZES } from "./parts/quantity.js";
+import { describeReplica } from "./parts/replica.js";
 import { offerLink } from "./sign-on-link.js";
 
 /** @typedef {import("./domain-tasks.js").Task} Task */
@@ -162,6 +163,7 @@ export function DomainFacts({ domain }) {
     Node: node && html`<${Name} of=${node} />`,
     "Outgoing mail": labelOf(MAIL, mailOf(domain)) ?? INHERITED,
     "Automatic restart": domain.failoverReady ? "In force" : "Not in force",
+    Replica: domain.replica && describeReplica(domain.replica),
     "Deletion due": contract.deleteTime && time(contract.deleteTime),
     Labels: pairLines(labels).join(", "),
   });

@@ -1,6 +1,7 @@
 // @ts-check
 // The list of domains. The controller filters, sorts and pages it.
 
+import { mainAddress } from "../server/nat.js";
 import { Ago, Button, capital, component, html, may, Name, PageHeader, plural, short, size } from "../ui/kit.js";
 import { stateOf, Status, Table, useApi, word } from "../ui/kit.js";
 import { createDomain } from "./domain-create.js";
@@ -91,8 +92,8 @@ const columnsFor = (fixed) => [
   {
     title: "Name",
     sort: "name",
-    cell: ({ name, addresses }) =>
-      html`<span class="strong"><${Name} of=${name} /></span><small class="below mono">${addresses?.[0]}</small>`,
+    cell: ({ name, ...rest }) =>
+      html`<span class="strong"><${Name} of=${name} /></span><small class="below mono">${mainAddress(rest)}</small>`,
   },
   {
     title: "State",

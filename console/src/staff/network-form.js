@@ -102,6 +102,7 @@ export const NetworkForm = component((/** @type {{ initial: Api.Network, next: s
     children: [
       Card({ title: "Connection", children: connection }),
       Addresses(held, isRouted),
+      isRouted && (isNew || held.nat) && Nat(held),
       Allocation(held, isBridged),
       Card({ title: "Provider rules", text: rulesText, children: ProviderRulesFields(held.providerRules) }),
     ],
@@ -215,6 +216,28 @@ function Addresses(held, isRouted) {
   });
 }
 
+/** @param {Api.Network} network */
+function Nat({ nat }) {
+  const fixed = { max: 65535, disabled: !!nat };
+  return Card({
+    title: "NAT",
+    text: "With shared addresses, the IPv4 subnet must be private, and each domain gets a range of ports.",
+    children: [
+      TextField({
+        label: "Shared IPv4 addresses",
+        name: "natAddresses",
+        value: nat?.addresses?.join(", "),
+        optional: !nat,
+        hint: "Separated by commas. More can be appended later, but none removed.",
+      }),
+      Row(
+        Limit({ label: "First port", name: "firstPort", value: nat?.firstPort, placeholder: "10000", ...fixed }),
+        Limit({ label: "Ports per domain", name: "ports", value: nat?.portsPerDomain, placeholder: "1000", ...fixed }),
+      ),
+    ],
+  });
+}
+
 /**
  * A network has either ranges or a first and a last address for each IP version. The form shows both as ranges.
  * @param {Api.Network} network
@@ -278,12 +301,15 @@ function readNetwork(form, isRouted) {
     ipv6PrefixLength: form.number("prefix"),
     forwardSeconds: form.number("forwardSeconds"),
   };
+  const addresses = readList(form, "natAddresses");
+  const nat = { addresses, firstPort: form.number("firstPort"), portsPerDomain: form.number("ports") };
   const providerRules = readProviderRules(form);
   return {
     mode: readChoice(form, "mode", MODES),
     bridge: form.text("bridge"),
     vlan: form.number("vlan"),
     routing: isRouted ? routing : undefined,
+    nat: addresses.length ? nat : undefined,
     mtu: form.number("mtu"),
     nodeLabels: readList(form, "nodeLabels"),
     subnet: form.text("subnet"),
@@ -317,13 +343,16 @@ function differ(one, other) {
  */
 async function update(held, edited) {
   const shown = { ...held, ranges: rangesOf(held) };
+  // The form has no field for the ingress of a NAT network, which the controller chooses.
+  if (/BGP|ON_LINK/.test(held.routing?.upstream ?? "")) shown.routing = { ...held.routing, node: "" };
   /** @type {string[]} */
   const paths = [
     ...CHANGEABLE.filter((field) => differ(shown[field], edited[field])),
-    ...CHANGEABLE_ROUTING.filter((field) => differ(held.routing?.[field], edited.routing?.[field])).map(
+    ...CHANGEABLE_ROUTING.filter((field) => differ(shown.routing?.[field], edited.routing?.[field])).map(
       (field) => `routing.${field}`,
     ),
   ];
+  if (differ(held.nat?.addresses, edited.nat?.addresses)) paths.push("nat.addresses");
   if (paths.includes("ranges")) paths.push("firstAddress", "lastAddress", "ipv6FirstAddress", "ipv6LastAddress");
   if (paths.length) await api("UpdateNetwork", { network: { ...edited, name: held.name }, updateMask: paths.join() });
 }

@@ -61,8 +61,10 @@ export function NetworksPage() {
       { title: "Mode", cell: (network) => html`${Status(kindOf(network))} ${Link(network.tenant)}` },
       {
         title: "Subnets",
-        cell: ({ subnet, ipv6Subnet }) =>
-          [subnet, ipv6Subnet].map((text) => text && html`<div class="mono">${text}</div>`),
+        cell: ({ subnet, ipv6Subnet, nat }) =>
+          [subnet, nat && `NAT to ${nat.addresses?.join(", ")}`, ipv6Subnet].map(
+            (text) => text && html`<div class="mono">${text}</div>`,
+          ),
       },
       { title: "DHCP", cell: ({ dhcp }) => (dhcp ? "On" : "Off") },
       { title: "Addresses", cell: (network) => Share(network.addressesUsed, network.addressesTotal, usage(network)) },

@@ -9,6 +9,7 @@ import { ProviderRulesFields, readProviderRules } from "./parts/mail.js";
 import { NetworkSelect, TargetSelect, titleOf, useLocations, useNetworks, isPublic } from "./parts/pickers.js";
 import { BANDWIDTH, PERIODS, Quantity, readPeriod, readQuantity, readSize } from "./parts/quantity.js";
 import { SIZES, THROUGHPUT, TRAFFIC } from "./parts/quantity.js";
+import { readReplica, ReplicaFields } from "./parts/replica.js";
 import { PRICE_RULES, PriceFields, readPrice } from "./prices.js";
 
 /** @typedef {import("../ui/kit.js").FormValues} FormValues */
@@ -147,6 +148,26 @@ function Resources({ diskLimits: limits = {}, ...plan }) {
         NumberField({ label: "vCPUs", name: "vcpus", value: plan.vcpus, min: 1, max: 64 }),
         Quantity({ label: "Memory", name: "memory", value: plan.memoryBytes, ...sized }),
         Quantity({ label: "Disk", name: "disk", value: plan.diskBytes, ...sized }),
+      ),
+      Row(
+        Limit({
+          label: "CPU baseline (%)",
+          name: "cpuBaseline",
+          value: plan.cpuCredits?.baselinePercent,
+          min: 5,
+          max: 6400,
+          hint: "The rate at which a server earns CPU credits. 100 is one host CPU.",
+          ...UNLIMITED,
+        }),
+        Limit({
+          label: "CPU budget (seconds)",
+          name: "cpuBudget",
+          value: plan.cpuCredits?.budgetSeconds,
+          min: 1,
+          max: 2_592_000,
+          hint: "The CPU time that it can save for bursts. Required with a baseline.",
+          ...UNLIMITED,
+        }),
       ),
       Row(
         Limit({
@@ -305,13 +326,14 @@ const Protection = component((/** @type {{ plan: Api.Plan }} */ { plan }) => {
         Limit({ label: "Customer backups per month", name: "backups", value: plan.backups, ...UNLIMITED }),
       ),
       target && Schedule(backup.target ? backup : { interval: "86400s", keepDaily: 7 }),
+      ReplicaFields(plan.replica ?? {}),
       Row(
         Select({
           label: "If the node is lost",
           name: "failover",
           value: failover.mode,
           options: FAILOVER_MODES,
-          hint: "A rebuild loses the writes since the newest backup.",
+          hint: "A rebuild loses the writes since the replica or the newest backup.",
         }),
         Limit({
           label: "Restart priority",
@@ -380,6 +402,7 @@ function readPlan(form, held) {
     bytesPerSecond: readQuantity(form, "throughput"),
     bytesBurst: readQuantity(form, "burst"),
   };
+  const credits = { baselinePercent: form.number("cpuBaseline"), budgetSeconds: form.number("cpuBudget") };
   return {
     ...held,
     displayName: form.text("displayName"),
@@ -393,6 +416,7 @@ function readPlan(form, held) {
     diskBytes: readSize(form, "disk"),
     pool: form.text("pool"),
     cpuCapPercent: setting(form.number("cpuCap"), held.cpuCapPercent, 0),
+    cpuCredits: setting(/** @type {Api.CpuCredits} */ (credits), held.cpuCredits, {}),
     diskLimits: setting(/** @type {Api.DiskLimits} */ (diskLimits), held.diskLimits, {}),
     network: form.text("network"),
     ipv6PrefixLength: setting(form.number("prefix"), held.ipv6PrefixLength, 0),
@@ -407,6 +431,7 @@ function readPlan(form, held) {
     snapshots: readLimit(form, "snapshots"),
     backups: readLimit(form, "backups"),
     backup: setting(form.text("target") ? { ...held.backup, ...readBackup(form) } : {}, held.backup, {}),
+    replica: setting(readReplica(form), held.replica, {}),
     failover: setting({ ...held.failover, mode, priority: form.number("priority") }, held.failover, {
       mode,
       priority: 0,

@@ -173,6 +173,7 @@ export const ROUTES = {
   UpdateNetwork: "PATCH {network.name} requestId",
   UpdateNode: "PATCH {node.name}",
   UpdatePlan: "PUT {plan.name} requestId",
+  UpdatePortForwards: "POST {name}:updatePortForwards requestId",
   UpdateSettings: "PATCH settings requestId",
   UpdateSharedFirewall: "PATCH {name} requestId",
   UpdateTenant: "PATCH {tenant.name} requestId",

@@ -104,6 +104,8 @@ pub struct AddressIndex {
     releases: RedBlackTreeMapSync<SmolStr, Release>,
     /// The keys of the address rows, by address.
     release_keys: RedBlackTreeSetSync<(Slot, SmolStr)>,
+    /// The domains with a port range of each shared address.
+    sharers: RedBlackTreeSetSync<(Slot, DomainId)>,
 }
 
 /// An address, or an IPv6 prefix.
@@ -140,6 +142,8 @@ impl Slot {
 #[derive(Clone, Debug, PartialEq)]
 struct Release {
     slot: Slot,
+    /// The shared address, under which the row is found too.
+    shared: Option<Slot>,
     bridge: SmolStr,
     vlan: u32,
     /// The revision orders releases, because the clocks of leaders differ.
@@ -216,6 +220,13 @@ impl AddressIndex {
                 stored.users.get(&(address.number() >> host_bits))
             })
             .flatten()
+    }
+
+    /// The domains with a port range of the address.
+    pub fn sharers(&self, address: InterfaceAddress) -> impl Iterator<Item = &DomainId> {
+        let slot = Slot::around(address, 0);
+        let all = self.sharers.range((slot, DomainId::trusted(""))..);
+        all.take_while(move |(own, _)| *own == slot).map(|(_, id)| id)
     }
 
     /// The keys of the rows of the address, and of the prefixes that contain it.
@@ -315,6 +326,9 @@ impl AddressIndex {
         for (segment, slot) in slots_of(domain) {
             self.put_user(segment, slot, AddressUser::Domain(id.clone()));
         }
+        if let Some(slot) = shared_slot(domain) {
+            self.sharers.insert_mut((slot, id.clone()));
+        }
         for mac in macs_of(domain) {
             let mut users = self.macs.get(&mac).cloned().unwrap_or_default();
             if let Err(place) = users.binary_search(&id) {
@@ -330,6 +344,9 @@ impl AddressIndex {
         let user = AddressUser::Domain(id.clone());
         for (segment, slot) in slots_of(domain) {
             self.remove_user(segment, slot, &user);
+        }
+        if let Some(slot) = shared_slot(domain) {
+            self.sharers.remove_mut(&(slot, id.clone()));
         }
         for mac in macs_of(domain) {
             if let Some(users) = self.macs.get_mut(&mac) {
@@ -405,26 +422,32 @@ impl AddressIndex {
         let Some(slot) = Slot::parse(&holder.address) else { return };
         let network = NetworkId::trusted(holder.network.trim_start_matches("networks/"));
         let (bridge, vlan) = (SmolStr::new(&record.bridge), record.vlan);
-        let release = Release { slot, bridge, vlan, when: (revision, network) };
+        let shared = holder.nat.as_ref().and_then(|range| Slot::parse(&range.address));
+        let release = Release { slot, shared, bridge, vlan, when: (revision, network) };
         self.index_release(SmolStr::new(&record.id), release);
     }
 
     fn index_release(&mut self, key: SmolStr, release: Release) {
-        let Release { slot, bridge, vlan, when } = &release;
+        let Release { slot, shared, bridge, vlan, when } = &release;
         self.change(Segment { bridge, vlan: *vlan }, *slot, |stored| {
             insert_sorted(&mut stored.released, slot.number, when.clone());
         });
-        self.release_keys.insert_mut((*slot, key.clone()));
+        for slot in shared.iter().chain([slot]) {
+            self.release_keys.insert_mut((*slot, key.clone()));
+        }
         self.releases.insert_mut(key, release);
     }
 
     pub(super) fn remove_release(&mut self, key: &str) {
-        let Some(Release { slot, bridge, vlan, when }) = self.releases.get(key).cloned() else {
+        let Some(Release { slot, shared, bridge, vlan, when }) = self.releases.get(key).cloned()
+        else {
             return;
         };
         let segment = Segment { bridge: &bridge, vlan };
         self.change(segment, slot, |stored| remove_one(&mut stored.released, slot.number, &when));
-        self.release_keys.remove_mut(&(slot, SmolStr::new(key)));
+        for slot in shared.into_iter().chain([slot]) {
+            self.release_keys.remove_mut(&(slot, SmolStr::new(key)));
+        }
         self.releases.remove_mut(key);
     }
 
@@ -533,6 +556,10 @@ fn slots_of(domain: &DomainRecord) -> impl Iterator<Item = (Segment<'_>, Slot)> 
         let prefixes = prefixes.filter(|slot| slot.host_bits > 0);
         addresses.chain(prefixes).map(move |slot| (nic.into(), slot))
     })
+}
+
+fn shared_slot(domain: &DomainRecord) -> Option<Slot> {
+    Slot::parse(&super::nat::range_of(domain.spec.as_ref()?)?.address)
 }
 
 fn macs_of(domain: &DomainRecord) -> impl Iterator<Item = MacAddress> {

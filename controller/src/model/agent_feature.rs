@@ -19,12 +19,19 @@ pub(crate) enum AgentFeature {
     ImageFormats,
     ImagesFromSnapshots,
     FreeBsd,
+    Replicas,
+    Nat,
+    CpuCredits,
 }
 
 impl AgentFeature {
     /// Whether the node's agent has the feature.
     pub(crate) fn is_on(self, node: &NodeRecord) -> bool {
+        let has = |name: &str| node.features.iter().any(|feature| feature == name);
         match self {
+            Self::Replicas => has("replicas"),
+            Self::Nat => has("nat"),
+            Self::CpuCredits => has("cpu-credits"),
             Self::Backups
             | Self::AutomaticRestart
             | Self::PoolChange
@@ -55,6 +62,9 @@ impl AgentFeature {
             Self::ImageFormats => "importing other formats than raw and qcow2",
             Self::ImagesFromSnapshots => "creating images",
             Self::FreeBsd => "FreeBSD guests",
+            Self::Replicas => "replicas",
+            Self::Nat => "NAT networks",
+            Self::CpuCredits => "CPU credits",
         };
         format!("does not support {name}: upgrade its agent")
     }

@@ -11,6 +11,7 @@ use drover_proto::v1::{CpuFeatures, DomainState, NodeState, VolumeState};
 use drover_types::{DomainId, MachineVersion, NodeId, OperationId};
 
 use super::loads::{Share, SharedVolume};
+use super::replicas::replica_nodes;
 use super::routes::{gateways, has_same_routes};
 use super::world::{Rows, World};
 use super::{
@@ -263,6 +264,9 @@ impl World {
         for row in world.domains.clone().values() {
             let share = world.share_of(&row.value);
             world.loads.add(&share);
+            if let Some(share) = world.share_of_replicas(&row.value) {
+                world.loads.add(&share);
+            }
         }
         for row in world.volumes.clone().values() {
             if let Some(share) = world.share_of_detached(&row.value) {
@@ -298,7 +302,7 @@ impl World {
         }
         for (id, nodes) in &mut desired_changes.domains {
             nodes.extend(
-                self.domains.get(id).iter().flat_map(|row| self.desiring_nodes(&row.value)),
+                self.domains.get(id).iter().flat_map(|row| self.nodes_with_part(&row.value)),
             );
             dirty.nodes.extend(nodes.iter().cloned());
             nodes
@@ -331,6 +335,11 @@ impl World {
         let mut world = self.clone();
         world.apply(&ChangeSet { revision: self.revision + 1, changes: changes.collect() });
         world
+    }
+
+    /// The nodes whose desired state has a part for the domain.
+    fn nodes_with_part(&self, domain: &DomainRecord) -> impl Iterator<Item = NodeId> {
+        self.desiring_nodes(domain).into_iter().chain(replica_nodes(domain))
     }
 
     /// The nodes that have a fence job for one of these domains.
@@ -372,7 +381,7 @@ impl World {
         }
         for (id, nodes) in &mut desired_changes.domains {
             nodes.extend(
-                self.domains.get(id).iter().flat_map(|row| self.desiring_nodes(&row.value)),
+                self.domains.get(id).iter().flat_map(|row| self.nodes_with_part(&row.value)),
             );
         }
         desired_changes
@@ -554,6 +563,7 @@ impl World {
                     || now.shared_pools != stored.shared_pools
                     || now.fencing_pools != stored.fencing_pools
                     || now.supports_failover != stored.supports_failover
+                    || now.features != stored.features
                     || now.awaited != stored.awaited
                     || is_dead(now) != is_dead(stored)
             })
@@ -659,7 +669,8 @@ impl World {
         let domains = load_delta.domains.iter().filter_map(|id| self.domains.get(id));
         let volumes = load_delta.volumes.iter().filter_map(|id| self.volumes.get(id));
         let left = volumes.filter_map(|row| self.share_of_detached(&row.value));
-        domains.map(|row| self.share_of(&row.value)).chain(left).collect()
+        let replicas = domains.clone().filter_map(|row| self.share_of_replicas(&row.value));
+        domains.map(|row| self.share_of(&row.value)).chain(replicas).chain(left).collect()
     }
 
     /// A domain's contribution to the totals.
@@ -670,6 +681,7 @@ impl World {
         Share {
             owner: Some(NodeId::trusted(&domain.node)).filter(|id| !id.as_str().is_empty()),
             needs: records::needs(domain),
+            standby: Default::default(),
             moves: domain.migration.is_some(),
             interfaces: domain.spec.as_ref().map_or(0, |spec| spec.interfaces.len()),
             volumes,
@@ -752,6 +764,7 @@ impl World {
         if row.value.failover.is_some() {
             self.failing_over.insert_mut(id.clone());
         }
+        self.replicas.put(&row.value);
         self.addresses.put_domain(&row.value);
         self.domains.insert_mut(id, row);
     }
@@ -776,6 +789,7 @@ impl World {
         let is_state = both.is_some_and(|(stored, row)| has_same_load(&stored.value, &row.value));
         if let Some(stored) = stored.filter(|_| !is_state) {
             self.failing_over.remove_mut(id);
+            self.replicas.remove(id, &stored.value);
             self.addresses.remove_domain(&stored.value);
             for node in nodes_of(&stored.value) {
                 self.by_node.remove(&node, id);
@@ -896,6 +910,7 @@ fn has_same_load(before: &DomainRecord, now: &DomainRecord) -> bool {
         && before.memory_volume == now.memory_volume
         && before.rescue_image == now.rescue_image
         && ends(before) == ends(now)
+        && before.replication == now.replication
         && before.spec == now.spec
         && records::needs(before) == records::needs(now)
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use drover_proto::agent::v1::{ObservedPool, ObservedState};
 use drover_proto::v1::{
     Boot, DomainSpec, DomainState, DrainPolicy, DrainState, Firmware, NodeState, PlacementRules,
-    Platform, PoolState, VolumeState,
+    Platform, PoolKind, PoolState, VolumeState,
 };
 use drover_types::NodeId;
 
@@ -214,6 +214,8 @@ impl World {
                     || pool.shared_uid != self.shared_uid(node.as_str(), id),
                 shared_uid: pool.shared_uid.clone(),
                 closed,
+                replicates: pool.kind() == PoolKind::Zfs
+                    && self.supports(node.as_str(), super::AgentFeature::Replicas),
             };
             (id.clone(), view)
         };

@@ -86,6 +86,7 @@ pub(crate) struct HardwareNeeds<'a> {
     /// See [`needs_version_5_agent`].
     version_5_agent: bool,
     tpm: bool,
+    cpu_credits: bool,
     /// The guest needs a seed for nuageinit.
     freebsd: bool,
     /// The guest may run only with a lease.
@@ -109,6 +110,7 @@ impl<'a> HardwareNeeds<'a> {
             pc_devices: boots_cd_first(spec) || has_low_slot(spec),
             version_5_agent: needs_version_5_agent(spec),
             tpm: spec.tpm,
+            cpu_credits: spec.cpu_credits.is_some(),
             freebsd: spec.guest_system() == GuestSystem::Freebsd,
             ..Self::default()
         };
@@ -144,6 +146,9 @@ impl<'a> HardwareNeeds<'a> {
             return Some(format!(
                 "does not support machine version {version}: upgrade its agent or kernel"
             ));
+        }
+        if self.cpu_credits && !AgentFeature::CpuCredits.is_on(node) {
+            return Some(AgentFeature::CpuCredits.missing());
         }
         if self.hot_add_agent && !MachineVersion::from(node.machine_version).has_hot_add() {
             let missing = "supports neither CPU caps nor added interfaces";

@@ -12,7 +12,9 @@ use crate::scheduler::{PoolNeeds, Resources};
 pub struct Load {
     /// vCPUs and memory of the node's domains, including incoming and outgoing migrations.
     pub reserved: Resources,
-    /// The sizes of their volumes and of detached volumes, by the pool's id.
+    /// vCPUs and memory of the domains whose replicas it holds. They are not reserved.
+    pub standby: Resources,
+    /// The sizes of all these domains' volumes and of detached volumes, by the pool's id.
     pub pools: PoolNeeds,
     /// The number of domains that the node owns.
     pub owned: u32,
@@ -38,6 +40,7 @@ pub(super) struct Share {
     pub(super) nodes: BTreeSet<NodeId>,
     pub(super) owner: Option<NodeId>,
     pub(super) needs: Resources,
+    pub(super) standby: Resources,
     pub(super) moves: bool,
     pub(super) interfaces: usize,
     pub(super) volumes: Vec<SharedVolume>,
@@ -75,6 +78,7 @@ impl Loads {
         for node in &share.nodes {
             let mut load = self.nodes.get(node).cloned().unwrap_or_default();
             load.reserved = load.reserved.plus(share.needs);
+            load.standby = load.standby.plus(share.standby);
             for volume in share.volumes.iter().filter(|volume| volume.bytes > 0) {
                 *load.pools.entry(volume.pool.clone()).or_default() += volume.bytes;
             }
@@ -98,6 +102,7 @@ impl Loads {
         for node in &share.nodes {
             let Some(load) = self.nodes.get_mut(node) else { continue };
             load.reserved = load.reserved.less(share.needs);
+            load.standby = load.standby.less(share.standby);
             for volume in &share.volumes {
                 if let Some(bytes) = load.pools.get_mut(&volume.pool) {
                     *bytes = bytes.saturating_sub(volume.bytes);

@@ -37,6 +37,7 @@ pub(crate) struct NetworkNeeds<'a> {
     newer_agent: bool,
     has_floating_addresses: bool,
     is_isolated: bool,
+    has_nat: bool,
 }
 
 impl<'a> NetworkNeeds<'a> {
@@ -45,7 +46,8 @@ impl<'a> NetworkNeeds<'a> {
     pub(crate) fn of_spec(world: &'a World, spec: &'a DomainSpec, plan: Option<&Plan>) -> Self {
         let newer_agent = has_newer_network_fields(spec)
             || has_rules(plan.and_then(|plan| plan.provider_rules.as_ref()));
-        let mut needs = Self { newer_agent, ..Self::default() };
+        let mut needs =
+            Self { newer_agent, has_nat: super::nat::range_of(spec).is_some(), ..Self::default() };
         for nic in &spec.interfaces {
             if let Some(network) = world.network(&nic.network) {
                 needs.add(network);
@@ -105,6 +107,7 @@ impl<'a> NetworkNeeds<'a> {
     fn add(&mut self, network: &'a Network) {
         self.newer_agent |=
             network.dhcp || network.vlan != 0 || has_rules(network.provider_rules.as_ref());
+        self.has_nat |= network.nat.is_some();
         self.attachments.push(Attachment::of(network));
     }
 
@@ -122,6 +125,7 @@ impl<'a> NetworkNeeds<'a> {
         self.attachments.retain(|attachment| !before.attachments.contains(attachment));
         self.newer_agent &= !before.newer_agent;
         self.has_floating_addresses &= !before.has_floating_addresses;
+        self.has_nat &= !before.has_nat;
         self.is_isolated &= !before.is_isolated;
         self
     }
@@ -138,6 +142,9 @@ impl<'a> NetworkNeeds<'a> {
     pub(crate) fn unmet_by(&self, node: &NodeRecord, observed: &Observed) -> Option<String> {
         if self.is_isolated && !AgentFeature::Isolation.is_on(node) {
             return Some(AgentFeature::Isolation.missing());
+        }
+        if self.has_nat && !AgentFeature::Nat.is_on(node) {
+            return Some(AgentFeature::Nat.missing());
         }
         if self.newer_agent && !AgentFeature::NetworkSettings.is_on(node) {
             return Some(AgentFeature::NetworkSettings.missing());

@@ -9,6 +9,7 @@ use drover_types::{AddressPool, AddressRange, InterfaceAddress, Subnet};
 ///
 /// A routed network allocates IPv6 by the prefix. Its ranges then consist of the prefixes that lie
 /// completely within the configured ones, and a reserved or blocked address withholds its prefix.
+/// The IPv4 ranges of a NAT network end with the last address that has ports.
 #[derive(Clone, Debug)]
 pub struct NetworkPool {
     /// The subnet and gateway.
@@ -59,6 +60,10 @@ impl NetworkPool {
         let mut reserved = parse(&network.reserved);
         if ranges.is_empty() {
             ranges.push((&pool).into());
+        }
+        if let Some(nat) = network.nat.as_ref().filter(|_| pool.subnet().is_ipv4()) {
+            let mapped = super::nat::mapped(nat, pool.subnet());
+            ranges = ranges.iter().filter_map(|range| range.within(&mapped)).collect();
         }
         if host_bits > 0 {
             let (subnet, mask) = (pool.subnet(), (1 << host_bits) - 1);

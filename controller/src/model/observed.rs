@@ -11,11 +11,12 @@ use drover_proto::agent::v1::{
     ObservedDomain, ObservedImage, ObservedJob, ObservedPool, ObservedSnapshot, ObservedState,
     ObservedVolume, Report,
 };
-use drover_proto::v1::{DomainSpec, NodeUsage};
+use drover_proto::v1::{DomainSpec, NodeUsage, PoolState};
 use drover_types::NodeId;
 use rpds::RedBlackTreeMapSync;
 
 use super::progress::Transfers;
+use super::replicas::ReportedReplicas;
 use super::report_entries::{Keyed, ReportEntries};
 use super::{DesiredRevisions, GarbageRecord};
 
@@ -48,6 +49,8 @@ pub struct NodeObservation {
     /// Why the routes, tunnels or firewall rules of `acked_revision` are not in force; empty if
     /// they are. Like `quiet_domains` and `jobs`, it is examined periodically.
     pub routing_error: String,
+    /// The uids of the domains whose new outgoing connections NAT has recently dropped.
+    pub nat_limited_domains: BTreeSet<String>,
     /// All domains on the node, by uid.
     pub domains: ReportEntries<ObservedDomain>,
     /// The node's pools, by id. The first is the default pool.
@@ -60,6 +63,8 @@ pub struct NodeObservation {
     pub snapshots: ReportEntries<ObservedSnapshot>,
     /// The node's jobs. They are examined periodically, so their changes queue no work.
     pub jobs: Vec<ObservedJob>,
+    /// The replicas that it holds or should hold.
+    pub(crate) replicas: ReportedReplicas,
     /// The smoothed CPU usage of its domains.
     pub(crate) smooth: Arc<SmoothLoads>,
     /// The uids of the domains that it reports as unassigned.
@@ -129,10 +134,14 @@ impl NodeObservation {
         self.vlan_bridges = report.vlan_bridges;
         self.jobs = report.jobs;
         self.quiet_domains = report.quiet_domains.into_iter().collect();
+        self.nat_limited_domains = report.nat_limited_domains.into_iter().collect();
         self.routing_error = report.routing_error;
         let gone = report.only_changes.then_some(report.gone.as_slice());
         let has_loads = gone.is_none() || !report.domains.is_empty();
+        let replicas = ReportedReplicas::new(report.replicas, report.wall_seconds);
+        let replicas_before = mem::replace(&mut self.replicas, replicas);
         let changes = ReportChanges {
+            replicas: self.replicas.changes(&replicas_before),
             session_changed: self.session_state() != session_changed,
             acked_since: self.acked_since(knew),
             domains: self.domains.take(report.domains, gone, replace_domain),
@@ -173,6 +182,7 @@ impl NodeObservation {
             domains: changed(&before.domains, &self.domains),
             volumes: changed(&before.volumes, &self.volumes),
             snapshots: changed(&before.snapshots, &self.snapshots),
+            replicas: self.replicas.changes(&before.replicas),
             images: self.images != before.images,
             pools: self.pools != before.pools,
         }
@@ -200,6 +210,12 @@ impl NodeObservation {
         self.smooth.of(uid) as u32
     }
 
+    /// Whether the report lists the content of the node's pools.
+    pub(crate) fn has_scanned_pools(&self) -> bool {
+        !self.pools.is_empty()
+            && self.pools.values().all(|pool| pool.state() != PoolState::Unspecified)
+    }
+
     fn session_state(&self) -> (bool, bool) {
         (self.connected, self.reported)
     }
@@ -218,7 +234,9 @@ impl NodeObservation {
         self.images.clear();
         self.snapshots.clear();
         self.jobs.clear();
+        self.replicas = ReportedReplicas::default();
         self.quiet_domains.clear();
+        self.nat_limited_domains.clear();
         self.routing_error.clear();
         self.smooth = Arc::default();
         self.transfers = Transfers::default();
@@ -238,6 +256,8 @@ pub struct ReportChanges {
     pub volumes: BTreeSet<String>,
     /// The uids of changed snapshot parts.
     pub snapshots: BTreeSet<String>,
+    /// The uids of the domains whose replicas have changed.
+    pub replicas: BTreeSet<String>,
     /// The node's images have changed.
     pub images: bool,
     /// The node's pools have changed.
@@ -343,6 +363,9 @@ impl Observed {
         self.knows(&garbage.node, mod_revision)
             && !node.volumes.contains_key(&garbage.volume_uid)
             && !node.snapshots.contains_key(&garbage.snapshot_uid)
+&& node.replicas.get((&garbage.replica_domain_uid, &garbage.pool)).is_none()
+// An agent lists the replicas of a pool only after it has scanned it.
+&& (garbage.replica_domain_uid.is_empty() || node.has_scanned_pools())
             && !node.images.iter().any(|image| image.digest == garbage.image_digest)
     }
 

@@ -5,7 +5,8 @@
 //! 1. It owns the domain, or is an end of its live migration.
 //! 2. It is one of the domain's `forwarders`: the source of a recent live migration.
 //! 3. It is a *gateway* of one of the domain's STATIC or FAILOVER networks: it has the subnets, is
-//!    getting them, or is one of the network's `forwarders`.
+//!    getting them, or is one of the network's `forwarders`. A NAT network has gateways with any
+//!    upstream, because each shared address arrives at one node, its *ingress*.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -17,7 +18,7 @@ use drover_proto::v1::{DomainSpec, DomainState, NetworkMode, NodeState, Routing,
 use drover_types::{DomainId, ManagedBridge, NodeId};
 
 use super::apply::nodes_of;
-use super::{DomainRecord, MigrationStage, NetworkRecord, World};
+use super::{DomainRecord, MigrationStage, NetworkRecord, World, nat};
 use crate::scheduler::SubnetAffinity;
 use crate::store::Versioned;
 
@@ -32,6 +33,8 @@ const PREFERRED_MAX: usize = 4;
 pub(super) struct Prefix<'a> {
     interface: usize,
     text: String,
+    /// It is a shared address, which takes the place of the private one.
+    is_shared: bool,
     /// The wall time at which the domain got it.
     since_ms: i64,
     /// A bare id.
@@ -53,17 +56,25 @@ pub(super) fn prefixes_of(domain: &DomainRecord) -> Vec<Prefix<'_>> {
         let own = nic.addresses.iter().map(|address| {
             let other = nic.from_other_networks.iter().find(|other| other.address == *address);
             let prefix = nic.ipv6_prefixes.iter().find(|prefix| contains(prefix, address));
-            let text = prefix.cloned().unwrap_or_else(|| host_prefix(address));
+            let range = nic.nat.as_ref().filter(|range| range.private_address == *address);
+            let public = range.map_or(address, |range| &range.address);
+            let text = prefix.cloned().unwrap_or_else(|| host_prefix(public));
             let since_ms = domain.address_since_ms.get(address).copied().unwrap_or(created_ms);
-            (text, since_ms, other.map_or(&nic.network, |other| &other.network))
+            (text, range.is_some(), since_ms, other.map_or(&nic.network, |other| &other.network))
         });
         let floating = domain.floating_addresses.iter();
         let floating = floating.filter(|stored| stored.interface as usize == interface);
-        let floating =
-            floating.map(|stored| (host_prefix(&stored.address), stored.since_ms, &stored.network));
-        for (text, since_ms, network) in own.chain(floating) {
+        let floating = floating
+            .map(|stored| (host_prefix(&stored.address), false, stored.since_ms, &stored.network));
+        for (text, is_shared, since_ms, network) in own.chain(floating) {
             if prefixes.iter().all(|known| known.text != text) {
-                prefixes.push(Prefix { interface, text, since_ms, network: bare(network) });
+                prefixes.push(Prefix {
+                    interface,
+                    text,
+                    is_shared,
+                    since_ms,
+                    network: bare(network),
+                });
             }
         }
     }
@@ -95,20 +106,35 @@ pub(super) fn routing(record: &NetworkRecord) -> Option<&Routing> {
     network.routing.as_ref()
 }
 
-/// The settings of a STATIC or FAILOVER network, whose subnets arrive at one node.
+/// The settings of a STATIC, FAILOVER or NAT network, whose subnets arrive at one node.
 pub(crate) fn one_node_routing(record: &NetworkRecord) -> Option<&Routing> {
-    routing(record).filter(|stored| !matches!(stored.upstream(), Upstream::Bgp | Upstream::OnLink))
+    routing(record).filter(|stored| {
+        nat::has_chosen_ingress(record)
+            || !matches!(stored.upstream(), Upstream::Bgp | Upstream::OnLink)
+    })
 }
 
-/// The bare id of the node at which a STATIC or FAILOVER network's subnets arrive.
+/// The bare id of the node at which a STATIC, FAILOVER or NAT network's subnets arrive.
 pub(crate) fn subnets_node(record: &NetworkRecord) -> Option<&str> {
     one_node_routing(record).map(|stored| bare(&stored.node)).filter(|id| !id.is_empty())
 }
 
-/// The network's subnets, IPv4 first.
+/// The network's subnets that arrive at one node, IPv4 first. With NAT, the shared addresses replace
+/// the private subnet.
 pub(crate) fn subnets(record: &NetworkRecord) -> Vec<String> {
-    let both = record.network.iter().flat_map(|network| [&network.subnet, &network.ipv6_subnet]);
-    both.filter(|subnet| !subnet.is_empty()).cloned().collect()
+    let Some(network) = &record.network else { return Vec::new() };
+    let mut all = match &network.nat {
+        Some(nat) => nat.addresses.iter().map(|address| host_prefix(address)).collect(),
+        None => vec![network.subnet.clone()],
+    };
+    all.extend(moves_as_whole(record).then(|| network.ipv6_subnet.clone()));
+    all.retain(|subnet| !subnet.is_empty());
+    all
+}
+
+/// Whether all of the network's prefixes arrive at one node: it is STATIC or FAILOVER.
+fn moves_as_whole(record: &NetworkRecord) -> bool {
+    one_node_routing(record).is_some() && !nat::has_chosen_ingress(record)
 }
 
 /// The nodes that have routes for all of the network's prefixes.
@@ -149,8 +175,11 @@ impl World {
         let is_remote = route.place() == RoutePlace::Remote;
         let mut prefixes = prefixes_of(domain);
         if is_remote && forwarder.is_none() {
-            let is_gateway = |row: &Versioned<NetworkRecord>| gateways(&row.value).contains(node);
-            prefixes.retain(|prefix| self.networks.get(prefix.network).is_some_and(is_gateway));
+            prefixes.retain(|prefix| {
+                let record = self.networks.get(prefix.network).map(|row| &row.value);
+                let record = record.filter(|record| prefix.is_shared || moves_as_whole(record));
+                record.is_some_and(|record| gateways(record).contains(node))
+            });
         }
         if is_remote
             && forwarder.is_none_or(|forwarder| !forwarder.announces)
@@ -162,9 +191,14 @@ impl World {
         let nics = nics.filter(|(nic, _)| ManagedBridge::is_routed(&nic.bridge));
         let routes = nics.map(|(nic, interface)| {
             let own = prefixes.iter().filter(|prefix| prefix.interface == interface as usize);
-            let own = own.map(|prefix| self.routed_prefix(node, domain, &route, prefix));
+            let range = nic.nat.as_ref().filter(|_| own.clone().any(|prefix| prefix.is_shared));
+            let nat = range.map(|range| self.nat_mapping(domain, range, &route));
+            let own = own.map(|prefix| match prefix.is_shared {
+                true => self.shared_prefix(node, prefix),
+                false => self.routed_prefix(node, domain, &route, prefix),
+            });
             let interface = super::removed_interfaces::machine_index(domain, interface);
-            Route { interface, mac: nic.mac.clone(), prefixes: own.collect(), ..route.clone() }
+            Route { interface, mac: nic.mac.clone(), prefixes: own.collect(), nat, ..route.clone() }
         });
         routes.filter(|route| !is_remote || !route.prefixes.is_empty()).collect()
     }
@@ -194,11 +228,8 @@ impl World {
             (_, Upstream::Bgp) => announcers.find_map(|announcer| {
                 Some(announcer.node.as_str()).filter(|id| *id != node.as_str()).filter(is_ready)
             }),
-            // A node whose agent is unreachable may still forward, and no other gets these subnets.
-            _ => record.and_then(subnets_node).filter(|id| {
-                *id != node.as_str()
-                    && matches!(self.node_state(id), NodeState::Ready | NodeState::Lost)
-            }),
+            (_, Upstream::OnLink) => None,
+            _ => record.and_then(|record| self.other_gateway(record, node)),
         };
         RoutedPrefix {
             prefix: prefix.text.clone(),
@@ -207,6 +238,40 @@ impl World {
             held_since_seconds: u32::try_from(prefix.since_ms / 1000 - YEAR_2020_SECONDS)
                 .unwrap_or(0),
         }
+    }
+
+    /// A shared address, which is the same in all of a node's routes.
+    fn shared_prefix(&self, node: &NodeId, prefix: &Prefix<'_>) -> RoutedPrefix {
+        let plain = RoutedPrefix { prefix: prefix.text.clone(), ..RoutedPrefix::default() };
+        let Some(record) = self.networks.get(prefix.network).map(|row| &row.value) else {
+            return plain;
+        };
+        let upstream = routing(record).map(Routing::upstream).unwrap_or_default();
+        let is_ingress = subnets_node(record) == Some(node.as_str());
+        let overlaps = |former: &Forwarder| {
+            former.node == node.as_str() && (former.announces || former.confirmed_clock_ms == 0)
+        };
+        let announces = match upstream {
+            Upstream::Bgp => is_ingress || record.forwarders.iter().any(overlaps),
+            Upstream::OnLink => is_ingress,
+            _ => false,
+        };
+        let generation = u32::try_from(record.move_generation + u64::from(is_ingress));
+        RoutedPrefix {
+            announce: if announces { upstream } else { Upstream::Unspecified }.into(),
+            via: self.other_gateway(record, node).unwrap_or_default().to_owned(),
+            held_since_seconds: generation.ok().filter(|_| announces).unwrap_or(0),
+            ..plain
+        }
+    }
+
+    /// The node with the subnets, unless it is this one. A node whose agent is unreachable may still
+    /// forward, and no other gets these subnets.
+    fn other_gateway<'a>(&self, record: &'a NetworkRecord, node: &NodeId) -> Option<&'a str> {
+        subnets_node(record).filter(|id| {
+            *id != node.as_str()
+                && matches!(self.node_state(id), NodeState::Ready | NodeState::Lost)
+        })
     }
 
     /// A node's state; unspecified if it does not exist.
@@ -286,7 +351,7 @@ impl World {
         self.routing.forwarded.all_keys()
     }
 
-    /// The STATIC and FAILOVER networks.
+    /// The STATIC, FAILOVER and NAT networks.
     pub(crate) fn one_node_networks(&self) -> impl Iterator<Item = &Versioned<NetworkRecord>> {
         self.routing.on_one_node.iter().filter_map(|id| self.networks.get(id))
     }
@@ -316,7 +381,7 @@ impl World {
     /// Where the domain's traffic needs no forwarding, if it is in a STATIC or FAILOVER network.
     pub(crate) fn subnet_affinity(&self, domain: &DomainRecord) -> Option<SubnetAffinity> {
         let mut networks = self.routed_networks_of(domain).into_iter();
-        let record = networks.find(|record| one_node_routing(record).is_some())?;
+        let record = networks.find(|record| moves_as_whole(record))?;
         let nodes = self.near_subnets(record, &domain.node);
         Some(SubnetAffinity { network: record.id.clone(), nodes })
     }
@@ -325,7 +390,7 @@ impl World {
     pub(crate) fn preferred_nodes(&self, spec: &DomainSpec) -> Vec<NodeId> {
         let mut rows =
             spec.interfaces.iter().filter_map(|nic| self.networks.get(bare(&nic.network)));
-        let row = rows.find(|row| one_node_routing(&row.value).is_some());
+        let row = rows.find(|row| moves_as_whole(&row.value));
         row.map(|row| self.near_subnets(&row.value, "")).unwrap_or_default()
     }
 

@@ -17,7 +17,7 @@ use super::{DomainRecord, NetworkRecord, records};
 pub(super) struct RoutingIndex {
     /// The routed networks.
     pub(super) routed: RedBlackTreeSetSync<String>,
-    /// The STATIC and FAILOVER networks.
+    /// The STATIC, FAILOVER and NAT networks.
     pub(super) on_one_node: RedBlackTreeSetSync<String>,
     /// Whether each private network is encrypted, by VNI.
     pub(super) private: RedBlackTreeMapSync<u32, bool>,

@@ -63,8 +63,9 @@ impl Amounts {
     #[must_use]
     pub fn of(domain: &DomainRecord) -> Self {
         let needs = records::needs(domain);
-        let ipv4 =
-            records::provider_addresses(domain).filter(|address| !address.contains(':')).count();
+        let ipv4 = super::nat::dedicated_addresses(domain)
+            .filter(|address| !address.contains(':'))
+            .count();
         Self([1, needs.vcpus.into(), needs.memory_bytes, disk_bytes(domain), ipv4 as u64, 0, 0, 0])
     }
 

@@ -102,6 +102,7 @@ pub struct World {
     /// Domains that have an operation in progress or are not in their desired state.
     pub(super) unsettled: RedBlackTreeSetSync<DomainId>,
     pub(super) loads: Loads,
+    pub(super) replicas: super::replicas::ReplicaIndex,
     pub(super) routing: RoutingIndex,
     pub(super) speeds: MigrationSpeeds,
     /// The CPU baseline of each machine version and vendor.
@@ -158,6 +159,7 @@ impl World {
             ("volume_ids", self.volume_ids == other.volume_ids),
             ("creating", self.creating == other.creating),
             ("unsettled", self.unsettled == other.unsettled),
+            ("replicas", self.replicas == other.replicas),
             ("loads", self.loads == other.loads),
             ("routing", self.routing == other.routing),
             ("baselines", self.baselines == other.baselines),
@@ -446,7 +448,11 @@ impl World {
             let uid = self.shared_uid(&domain.node, pool);
             (!uid.is_empty()).then(|| (pool.to_owned(), uid.to_owned()))
         });
-        Origin { shared: shared.collect(), live: !records::is_at_rest(domain) }
+        Origin {
+            shared: shared.collect(),
+            live: !records::is_at_rest(domain),
+            replica: self.replica_space(domain),
+        }
     }
 
     /// The nodes that share a pool, sorted by id.

@@ -163,8 +163,8 @@ fn best_move(
         let targets = targets.filter(|to| can_accept(projected, to, domain));
         for to in targets.take(TARGETS_MAX) {
             let deviation = loads.deviation_after(from, to, f64::from(domain.cpu_millicores));
-            let copied =
-                projected.nodes[*to].copied(&domain.disks, &domain.origin).values().sum::<u64>();
+            let disks = domain.origin.beyond_replica(to, &domain.disks);
+            let copied = projected.nodes[*to].copied(&disks, &domain.origin).values().sum::<u64>();
             let bytes = domain.disk_bytes.min(copied) + domain.needs.memory_bytes;
             let worth = (now - deviation) / (1.0 + bytes as f64 / HALF_VALUE_BYTES);
             if best.as_ref().is_none_or(|best| worth > best.worth) {
@@ -179,7 +179,13 @@ fn best_move(
 pub(super) fn can_accept(projected: &ClusterView, to: &NodeId, domain: &DomainView) -> bool {
     let Some(node) = projected.nodes.get(to) else { return false };
     !domain.excluded.contains_key(to)
-        && shortage(node, domain.needs, &domain.disks, Some(&domain.origin)).is_none()
+        && shortage(
+            node,
+            domain.needs,
+            &domain.origin.beyond_replica(to, &domain.disks),
+            Some(&domain.origin),
+        )
+        .is_none()
         && domain.rules.as_ref().is_none_or(|rules| {
             rules.forbid(projected, to, node).is_none()
                 && rules.violated(projected, to, node).is_empty()

@@ -219,7 +219,7 @@ fn plan_move(
         disks: domain.disks.clone(),
         origin: Some(domain.origin.clone()),
         rules: domain.rules.clone(),
-        preferred: preferred.to_vec(),
+        preferred: domain.origin.replica_node().into_iter().chain(preferred).cloned().collect(),
         is_terse: true,
         ignores_cordon: false,
     };
@@ -232,6 +232,10 @@ fn plan_move(
                 (snapshots, shared) =
                     (domain.snapshots_to_copy(target), domain.disks_words(target));
             }
+            let has_replica = domain.origin.replica_node() == Some(&decision.node);
+            if has_replica {
+                copied = domain.origin.beyond_replica(&decision.node, &copied).into_owned();
+            }
             projected.allocate(&decision.node, domain.needs, &domain.disks, &domain.origin);
             projected.note(domain.rules.as_deref(), &decision.node);
             let violated = match decision.violated.as_slice() {
@@ -239,6 +243,7 @@ fn plan_move(
                 rules => format!("; soft placement rules not met: {}", rules.join(", ")),
             };
             let how = match options.strategy {
+                _ if has_replica => "has its replica",
                 _ if preferred.contains(&decision.node) => "kept together with its network",
                 Strategy::BestFit => "best fit",
                 Strategy::Spread => "least allocated",
@@ -257,6 +262,7 @@ fn plan_move(
                 false if disk_bytes > 0 => {
                     ("; cold migration, disks are copied", copy_time(disk_bytes, rate))
                 }
+                false if has_replica => ("; cold migration", MOVE_OVERHEAD),
                 false => ("; cold migration, no data to copy", Duration::ZERO),
             };
             ProposedMove {
@@ -305,15 +311,15 @@ fn suggest_fix(projected: &ClusterView, needs: Resources, choice: &PlaceOptions)
     let candidates = || {
         projected.nodes.iter().filter(|(id, n)| open(id, n) && n.ready && n.capacity.holds(needs))
     };
-    let disks = &choice.disks;
-    let origin = choice.origin.as_ref();
-    let closed = candidates()
-        .find(|(_, n)| (n.cordoned || n.draining) && shortage(n, needs, disks, origin).is_none());
+    let is_short = |id: &NodeId, node: &NodeView| {
+        shortage(node, needs, &choice.disks_on(id), choice.origin.as_ref()).is_some()
+    };
+    let closed = candidates().find(|(id, n)| (n.cordoned || n.draining) && !is_short(id, n));
     if let Some((id, _)) = closed {
         return format!("uncordon {id}");
     }
     let least = candidates()
-        .filter(|(_, n)| !n.cordoned && !n.draining && shortage(n, needs, disks, origin).is_some())
+        .filter(|(id, n)| !n.cordoned && !n.draining && is_short(id, n))
         .min_by_key(|(_, n)| (needs.less(n.free()).memory_bytes, needs.less(n.free()).vcpus));
     let Some((id, node)) = least else {
         return match choice.rules.as_ref().and_then(|rules| rules.location.as_ref()) {

@@ -33,9 +33,9 @@ pub(crate) use place::shortage;
 pub use place::{Decision, NoRoom, OTHER_NODE, PlaceOptions, Rejection, Strategy, place};
 pub use relief::plan_relief;
 pub use rules::{Group, Rules};
-pub use stock::{Limit, count_stock};
+pub use stock::{Limit, count_replicated_stock, count_stock};
 pub use view::{
     ClusterView, DomainView, LINK_BYTES_PER_SECOND, LOCATION_LABEL, Mobility, NodeView, Origin,
-    PoolNeeds, PoolView, Resources, SubnetAffinity,
+    PoolNeeds, PoolView, ReplicaSpace, Resources, SubnetAffinity,
 };
 pub(crate) use view::{snapshots_follow, vcpus};

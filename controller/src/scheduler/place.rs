@@ -1,5 +1,6 @@
 //! Chooses a node for one domain: filters the nodes, then ranks them.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -51,6 +52,12 @@ pub struct PlaceOptions {
 }
 
 impl PlaceOptions {
+    /// The space that the disks need on this node.
+    pub(super) fn disks_on(&self, node: &NodeId) -> Cow<'_, PoolNeeds> {
+        let beyond = self.origin.as_ref().map(|origin| origin.beyond_replica(node, &self.disks));
+        beyond.unwrap_or(Cow::Borrowed(&self.disks))
+    }
+
     /// Whether the node is outside the domain's location, and was not requested. Such a node is not
     /// listed as rejected, because it would hide the reasons of those in the location.
     pub(super) fn is_elsewhere(&self, node: &NodeView) -> bool {
@@ -188,13 +195,13 @@ pub(super) fn fits(
     options: &PlaceOptions,
 ) -> bool {
     let origin = options.origin.as_ref();
-    let mut disks = options.disks.iter();
+    let disks = options.disks_on(id);
     is_candidate(id, options)
         && node.ready
         && (options.ignores_cordon || !(node.draining || node.cordoned))
         && node.free().holds(needs)
         && !options.excluded.contains_key(id)
-        && disks.all(|(pool, bytes)| pool_shortage(node, pool, *bytes, origin).is_none())
+        && disks.iter().all(|(pool, bytes)| pool_shortage(node, pool, *bytes, origin).is_none())
         && options.rules.as_ref().is_none_or(|rules| rules.forbid(view, id, node).is_none())
 }
 
@@ -222,7 +229,7 @@ fn unfit(
         return Some("cordoned".into());
     }
     let rules = options.rules.as_ref().and_then(|rules| rules.forbid(view, id, node));
-    rules.or_else(|| shortage(node, needs, &options.disks, options.origin.as_ref()))
+    rules.or_else(|| shortage(node, needs, &options.disks_on(id), options.origin.as_ref()))
 }
 
 /// Describes a node's missing capacity: "needs 512 MiB of memory, 130 MiB of 2 GiB free".
@@ -261,13 +268,21 @@ fn pool_shortage(node: &NodeView, id: &str, bytes: u64, origin: Option<&Origin>)
             false => format!("has no pool {id}"),
         });
     };
-    if origin.is_some_and(|origin| origin.shares(id, pool)) {
-        // The disks are already in this shared pool, so they need no additional space.
+    if origin
+        .is_some_and(|origin| origin.shares(id, pool) || origin.replica.is_some() && bytes == 0)
+    {
+        // The disks or their replica are already in this pool, so they need no additional space.
         let why = pool.closed.as_ref().filter(|_| pool.broken)?;
         return Some(format!("pool {id} {why}"));
     }
     if let Some(why) = origin.and_then(|origin| pool_mismatch(id, pool, origin)) {
         return Some(why);
+    }
+    let replica = origin.and_then(|origin| origin.replica.as_ref());
+    if !pool.replicates && replica.is_some_and(|one| one.pool == *id && !one.nodes.is_empty()) {
+        return Some(format!(
+            "its pool {id} cannot update the domain's replica, which needs ZFS and a current agent"
+        ));
     }
     if let Some(why) = &pool.closed {
         return Some(format!("pool {id} {why}"));

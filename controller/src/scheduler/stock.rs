@@ -79,3 +79,35 @@ pub fn count_stock<'a>(
     let most = limits.into_iter().max_by_key(|(_, nodes)| *nodes);
     (total, most.map_or(Limit::Nodes, |(limit, _)| limit))
 }
+
+/// Like [`count_stock`], for domains whose local disk has a replica on a second node. With more than
+/// two nodes this is an upper limit: placement may leave the last free space on a single node.
+#[must_use]
+pub fn count_replicated_stock<'a>(
+    view: &ClusterView,
+    nodes: impl Iterator<Item = &'a NodeId>,
+    needs: Resources,
+    disk: (&str, u64),
+) -> (u64, Limit) {
+    let (mut shared, mut local) = (Vec::new(), Vec::new());
+    for (id, node) in nodes.filter_map(|id| view.nodes.get_key_value(id)) {
+        if node.pool(disk.0).is_some_and(|(_, pool)| !pool.shared_uid.is_empty()) {
+            shared.push(id);
+        } else if node.replicates(disk.0) && node.capacity.holds(needs) {
+            local.push(id);
+        }
+    }
+    let unreplicated = count_stock(view, shared.into_iter(), needs, disk);
+    let each =
+        local.iter().map(|id| count_stock(view, [*id].into_iter(), Resources::default(), disk));
+    let slots: Vec<_> =
+        each.filter(|(_, limit)| *limit != Limit::Nodes).map(|(count, _)| count).collect();
+    if slots.len() < 2 {
+        return unreplicated;
+    }
+    let all = slots.iter().copied().fold(0, u64::saturating_add);
+    let pairs = (all / 2).min(all - slots.into_iter().max().unwrap_or(0));
+    let (count, limit) =
+        count_stock(view, local.into_iter(), needs, disk).min((pairs, Limit::Disk));
+    (count.saturating_add(unreplicated.0), limit)
+}

@@ -1,6 +1,7 @@
 //! The cluster as the scheduler sees it.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::rules::{Group, Rules};
@@ -63,6 +64,21 @@ pub struct PoolView {
     pub broken: bool,
     /// The uid of a shared pool; empty for a local one.
     pub shared_uid: String,
+    /// Whether it can send and receive replicas.
+    pub replicates: bool,
+}
+
+/// The space that is allocated to a domain's replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReplicaSpace {
+    /// The nodes that hold one.
+    pub nodes: BTreeSet<NodeId>,
+    /// The one to which a migration sends only the latest changes.
+    pub current: Option<NodeId>,
+    /// The pool's id.
+    pub pool: String,
+    /// The size of each replica.
+    pub bytes: u64,
 }
 
 /// The current location of a migrating domain's volumes.
@@ -72,9 +88,29 @@ pub struct Origin {
     pub shared: BTreeMap<String, String>,
     /// Whether this is a live migration, in which both VMMs must agree on which disks are shared.
     pub live: bool,
+    /// Set if the domain is replicated.
+    pub replica: Option<ReplicaSpace>,
 }
 
 impl Origin {
+    /// The node to which a migration sends only the latest changes.
+    #[must_use]
+    pub fn replica_node(&self) -> Option<&NodeId> {
+        self.replica.as_ref()?.current.as_ref()
+    }
+
+    /// The space that the disks need on a node, beyond that of a replica there.
+    #[must_use]
+    pub fn beyond_replica<'a>(&self, node: &NodeId, disks: &'a PoolNeeds) -> Cow<'a, PoolNeeds> {
+        let mut disks = Cow::Borrowed(disks);
+        if let Some(replica) = self.replica.as_ref().filter(|replica| replica.nodes.contains(node))
+            && let Some(bytes) = disks.to_mut().get_mut(&replica.pool)
+        {
+            *bytes = bytes.saturating_sub(replica.bytes);
+        }
+        disks
+    }
+
     /// The uid of this pool on the source node; empty for a local pool.
     #[must_use]
     pub fn uid(&self, pool: &str) -> &str {
@@ -139,6 +175,12 @@ impl NodeView {
             "" => self.pools.first_key_value(),
             id => self.pools.get_key_value(id),
         }
+    }
+
+    /// Whether it has this pool, and can send and receive replicas with it.
+    #[must_use]
+    pub fn replicates(&self, id: &str) -> bool {
+        self.pool(id).is_some_and(|(_, pool)| pool.replicates)
     }
 
     /// Resolves a pool id on this node; `None` if there is no such pool.
@@ -248,7 +290,7 @@ pub(super) fn allocate(
 ) {
     let Some(node) = nodes.get_mut(to) else { return };
     node.reserved = node.reserved.plus(needs);
-    for (id, bytes) in node.copied(disks, origin) {
+    for (id, bytes) in node.copied(&origin.beyond_replica(to, disks), origin) {
         let Some(node) = nodes.get_mut(to) else { return };
         let Some(pool) = node.pool_id(&id).and_then(|id| node.pools.get_mut(&id)) else { continue };
         if pool.shared_uid.is_empty() {
@@ -264,10 +306,11 @@ pub(super) fn allocate(
 }
 
 impl DomainView {
-    /// The nodes that it prefers because of its network, best first.
+    /// The nodes that it prefers because of its replica or network, best first.
     #[must_use]
     pub fn preferred(&self) -> Vec<NodeId> {
-        self.subnets.as_ref().map(|subnets| subnets.nodes.clone()).unwrap_or_default()
+        let subnets = self.subnets.iter().flat_map(|subnets| &subnets.nodes);
+        self.origin.replica_node().into_iter().chain(subnets).cloned().collect()
     }
 
     /// How many snapshots must be copied after a move to that node.

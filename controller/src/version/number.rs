@@ -47,13 +47,15 @@ pub enum ClusterVersion {
     /// 17: orders by tenants, prices, tenants' volumes and metadata, shared firewalls and placement
     /// groups.
     Ordering,
+    /// 18: replicas, NAT networks and CPU credits.
+    SmallClusters,
     /// A number above [`Self::LATEST`], from a newer member or backup. Build it with `from`.
     Newer(u32),
 }
 
 impl ClusterVersion {
     /// The newest version that this controller supports.
-    pub const LATEST: Self = Self::Ordering;
+    pub const LATEST: Self = Self::SmallClusters;
 
     /// The number that is stored and sent to other members.
     #[must_use]
@@ -77,6 +79,7 @@ impl ClusterVersion {
             Self::Lifecycle => 15,
             Self::Hardware => 16,
             Self::Ordering => 17,
+            Self::SmallClusters => 18,
             Self::Newer(number) => number,
         }
     }
@@ -103,6 +106,7 @@ impl From<u32> for ClusterVersion {
             15 => Self::Lifecycle,
             16 => Self::Hardware,
             17 => Self::Ordering,
+            18 => Self::SmallClusters,
             _ => Self::Newer(number),
         }
     }

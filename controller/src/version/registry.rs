@@ -297,6 +297,32 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
             "VolumeRecord: owner copy_of",
         ],
     ),
+    (
+        ClusterVersion::SmallClusters,
+        &[
+            "DomainRecord: replication",
+            "DomainSpec: replica",
+            "GarbageRecord: replica_domain_uid",
+            "Plan: replica",
+            "Replica: node complete",
+            "ReplicaPolicy: interval bytes_per_second max_age",
+            "ReplicaSource: domain_uid volume_uid",
+            "Replication: policy pool target previous ready lacks_node lost_seconds",
+            "VolumeRecord: replica",
+            "AddressHolder: nat",
+            "DomainSpec: port_forwards",
+            "NatRange: address first_port last_port private_address",
+            "NatSettings: addresses first_port ports_per_domain",
+            "Network: nat",
+            "NetworkInterface: nat",
+            "Plan: nat_ports",
+            "PortForward: public_port guest_port udp",
+            "CpuCredits: baseline_percent budget_seconds",
+            "DomainRecord: cpu_credits_full_seconds",
+            "DomainSpec: cpu_credits",
+            "Plan: cpu_credits",
+        ],
+    ),
 ];
 
 /// Fields that are stored without a version gate, and why.
@@ -378,7 +404,7 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
         "The agent reports these again to every new leader.",
         &[
             "NodeCapacity: xen tpm",
-            "NodeRecord: cpu_name",
+            "NodeRecord: cpu_name features",
             "NodeRecord: default_bridge machine_version cpu_model supports_failover fencing_pools",
             "NodeRecord: network_version tunnel uplinks has_failover_hook import_version",
             "TunnelEndpoint: address wireguard_key",

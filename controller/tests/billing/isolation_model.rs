@@ -62,6 +62,7 @@ const CALLS: &[(M, &str, &str)] = &[
     (M::SetFirewall, "POST $D:setFirewall", r#"{"incoming": "FIREWALL_ACTION_DROP"}"#),
     (M::SetSystem, "POST $D:setSystem", r#"{"system": {}}"#),
     (M::RemoveInterface, "POST $D:removeInterface", r#"{"mac": "52:54:00:00:00:01"}"#),
+    (M::UpdatePortForwards, "POST $D:updatePortForwards", r#"{"add": [{"guestPort": 80}]}"#),
     (M::SetHostName, "POST $D:setHostName", r#"{"hostName": "www.example.com"}"#),
     (
         M::SetReverseDns,

@@ -15,6 +15,7 @@ mod lifecycle;
 mod limits;
 mod locations;
 mod month;
+mod nat;
 mod networks;
 mod oidc;
 mod ordering;

@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | [`steps`], [`events`] | the stories that a seed is made of |
 //! | [`expected`] | the model, and the effect of each call on it |
-//! | [`invariants`] | disk content, tenant isolation, backups, accounts and statements |
+//! | [`invariants`] | disk content, tenant isolation, backups, replicas, accounts and statements |
 //! | [`sim`], [`cluster`] | nodes whose disks carry marks, the target, and the clocks |
 //! | [`coverage`] | the calls that are left out, with reasons |
 //!
@@ -57,6 +57,7 @@ const START: u64 = 1_803_859_800;
 enum Milestone {
     AutomaticRebuild,
     RequestedRebuild,
+    RestartFromReplica,
     Pruning,
     ReportedDelay,
     VolumeMove,
@@ -64,9 +65,10 @@ enum Milestone {
 }
 
 impl Milestone {
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 7] = [
         Self::AutomaticRebuild,
         Self::RequestedRebuild,
+        Self::RestartFromReplica,
         Self::Pruning,
         Self::ReportedDelay,
         Self::VolumeMove,

@@ -12,7 +12,7 @@ use super::cluster::{Cluster, Site};
 use super::expected::{Image, Model, System};
 use super::invariants::accounts::{self, Books};
 use super::invariants::statements::Charges;
-use super::invariants::{Invariant, backups, content, ensure, isolation, listing};
+use super::invariants::{Invariant, backups, content, ensure, isolation, listing, ports, replicas};
 use super::sim::Target;
 use super::steps::{Call, Interruption, Step, plan, price_list};
 use super::{MIB, Milestone, Milestones, START, number};
@@ -90,12 +90,14 @@ impl Run {
                 M::CreateNetwork,
                 json!({"network": {"name": "networks/lan", "subnet": "10.0.0.0/24"}}),
             ),
+            (M::CreateNetwork, ports::network()),
             (M::CreateBackupTarget, json!({"target": target})),
             (M::CreateTenant, json!({"tenant": {"name": "tenants/acme", "ordering": true}})),
             (M::CreateTenant, json!({"tenant": {"name": "tenants/bob", "ordering": true}})),
             (M::SetPriceList, price_list(1)),
         ];
-        let plans = ["small", "big", "safe"].map(|id| (M::CreatePlan, json!({"plan": plan(id)})));
+        let plans = ["small", "big", "safe", "nat", "mirrored"]
+            .map(|id| (M::CreatePlan, json!({"plan": plan(id)})));
         for (method, request) in calls.into_iter().chain(plans) {
             let answer = run.cluster.ok("admin", method, request.clone()).await;
             run.apply(&Call::new("admin", method, request), &answer).await;
@@ -226,7 +228,9 @@ impl Run {
             domains = content::check(cluster, model, reached).await;
         }
         let floating = listing(cluster, M::ListFloatingAddresses).await;
+        replicas::check(cluster, model, &domains).await;
         isolation::check_guests(cluster, model, &floating);
+        ports::check(cluster, model).await;
         isolation::check_lists(cluster, model, self.steps).await;
         accounts::check_contracts(cluster, model, &domains);
         accounts::check_settings(cluster, model, &domains);

@@ -88,6 +88,7 @@ pub(crate) fn hello(node: &str) -> Hello {
         supports_failover: true,
         network_version: 3,
         import_version: 1,
+        features: drover_proto::AGENT_FEATURES.map(String::from).into(),
         tunnel: Some(TunnelEndpoint { address: "127.0.0.1".into(), ..Default::default() }),
         uplinks: vec!["eth0".into()],
         ..Hello::default()

@@ -144,8 +144,12 @@ fn machines_may_call_only_the_methods_of_their_role() {
             "agent.v1.JoinService/GetJoinProgress",
             "agent.v1.JoinService/Join",
             "agent.v1.HistoryService/ExportHistory",
+            "agent.v1.NatService/ListNatConnections",
             "agent.v1.MeterService/BookUsage",
             "agent.v1.MeterService/OfferHistory",
+            "agent.v1.ReplicaService/CatchUp",
+            "agent.v1.ReplicaService/SendSnapshot",
+            "agent.v1.ReplicaService/StartRound",
             "agent.v1.SessionService/OpenSession",
             "agent.v1.ShutdownService/SetShutdown",
             "agent.v1.CheckService/Probe",
@@ -158,6 +162,9 @@ fn machines_may_call_only_the_methods_of_their_role() {
         [
             "agent.v1.MeterService/BookUsage",
             "agent.v1.MeterService/OfferHistory",
+            "agent.v1.ReplicaService/CatchUp",
+            "agent.v1.ReplicaService/SendSnapshot",
+            "agent.v1.ReplicaService/StartRound",
             "agent.v1.SessionService/OpenSession",
             "agent.v1.ShutdownService/SetShutdown"
         ]

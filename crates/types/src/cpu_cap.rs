@@ -1,8 +1,8 @@
-//! The limit on the CPU time of a domain's vCPUs.
+//! The limits on the CPU time of a domain's vCPUs.
 
 use std::str::FromStr;
 
-use crate::{Rejection, Vcpus};
+use crate::{FieldError, Rejection, Vcpus};
 
 /// A percentage of one host CPU for all vCPUs together, like Xen's `cap`. 0 is unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,6 +44,31 @@ impl FromStr for CpuCap {
         let percent: Result<u32, _> = text.strip_suffix('%').unwrap_or(text).trim().parse();
         percent.map_err(|_| Self::reject(text))?.try_into()
     }
+}
+
+/// Validates the CPU credits in `field`.
+///
+/// # Errors
+/// The baseline or the budget is out of range.
+pub fn check_cpu_credits(
+    field: &str,
+    baseline_percent: u32,
+    budget_seconds: u32,
+) -> Result<(), FieldError> {
+    const BUDGET_SECONDS_MAX: u32 = 30 * 86_400;
+    if !(CpuCap::MIN..=CpuCap::MAX).contains(&baseline_percent) {
+        let accepted = format!("{} to {} percent of one CPU", CpuCap::MIN, CpuCap::MAX);
+        return Err(FieldError::new(
+            format!("{field}.baseline_percent"),
+            baseline_percent,
+            accepted,
+        ));
+    }
+    if !(1..=BUDGET_SECONDS_MAX).contains(&budget_seconds) {
+        let accepted = format!("1 to {BUDGET_SECONDS_MAX} seconds (30 days) of one CPU");
+        return Err(FieldError::new(format!("{field}.budget_seconds"), budget_seconds, accepted));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

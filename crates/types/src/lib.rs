@@ -53,7 +53,7 @@ mod xen_disk;
 pub use address_range::AddressRange;
 pub use cloud_config::DefinedUsers;
 pub use cluster_id::ClusterId;
-pub use cpu_cap::CpuCap;
+pub use cpu_cap::{CpuCap, check_cpu_credits};
 pub use cpu_name::CpuName;
 pub use day_hours::DayHours;
 pub use digest::{Checksum, Sha256Sum, Sha512Sum, line_names_file};

@@ -258,6 +258,8 @@ reasons! {
         PlanChanged,
         PoolReady,
         PoolTroubled,
+        ReplicaReady,
+        ReplicaRestored,
         RescueEnded,
         ResourcesReassigned,
         ReverseDnsChanged,

@@ -37,6 +37,7 @@ const FIO_TIMEOUT: Duration = Duration::from_secs(180);
 #[derive(Debug, Clone)]
 pub(super) struct Options {
     pub(super) is_cold: bool,
+    pub(super) is_zfs: bool,
     pub(super) is_direct: bool,
     pub(super) is_qemu_direct: bool,
     /// The configuration under test and its baseline.
@@ -188,7 +189,10 @@ pub(super) fn guest(fio: &Path, options: &Options) -> Result<Guest> {
         memory_mib: GUEST_MEMORY_MIB,
         words: String::new(),
         more: Some(fio.to_owned()),
-        volume: Some(|contender, _| volume_of(contender).to_owned()),
+        volume: Some(match options.is_zfs {
+            true => |_, _| volume::ZVOL.to_owned(),
+            false => |contender, _| volume_of(contender).to_owned(),
+        }),
         is_direct: options.is_direct,
         is_qemu_direct: options.is_qemu_direct,
         ..Guest::small()
@@ -197,13 +201,15 @@ pub(super) fn guest(fio: &Path, options: &Options) -> Result<Guest> {
 
 /// Runs the benchmark, prints the results, and returns the JSON summary.
 pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32, options: &Options) -> Result<Value> {
-    let mut volumes = options.pair.map(volume_of).to_vec();
+    let mut volumes =
+        if options.is_zfs { vec![volume::ZVOL] } else { options.pair.map(volume_of).to_vec() };
     volumes.dedup();
     // Together they fit into the host's page cache.
     let volume_bytes = VOLUME_BYTES / volumes.len() as u64;
+    let kind = if options.is_zfs { "zvol" } else { "thin volume" };
     let cache = if options.is_qemu_direct { "none" } else { "writeback" };
     println!(
-        "guest: {GUEST_MEMORY_MIB} MiB, 1 vCPU, a thin volume of {} MiB; \
+        "guest: {GUEST_MEMORY_MIB} MiB, 1 vCPU, a {kind} of {} MiB; \
          fio with O_DIRECT for {RUNTIME} after {RAMP}",
         volume_bytes >> 20
     );
@@ -316,6 +322,10 @@ fn run_workload(
     options: &Options,
 ) -> Result<f64> {
     rustix::fs::sync();
+    if options.is_zfs {
+        // Otherwise ZFS would write one contender's data during the other's turn.
+        crate::process::run(std::process::Command::new("zpool").arg("sync"))?;
+    }
     if options.is_cold {
         let path = "/proc/sys/vm/drop_caches";
         std::fs::write(path, "1").map_err(Error::io("cannot write", path))?;
@@ -355,6 +365,7 @@ fn line(rows: &[Row], options: &Options) -> Value {
     let mut line = json!({
         "bench": "disk",
         "runs": rows.first().map_or(0, |row| row.pairs.len()),
+        "zfs": options.is_zfs,
         "cold": options.is_cold,
         "direct": options.is_direct,
         "qemu_cache": if options.is_qemu_direct { "none" } else { "writeback" },

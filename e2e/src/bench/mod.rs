@@ -28,6 +28,7 @@ mod native;
 mod net;
 mod net_routed;
 mod qemu;
+mod replicas;
 mod rounds;
 mod routing;
 mod scale;
@@ -133,6 +134,9 @@ enum What {
     },
     /// Run fio in a guest on a thin volume: IOPS, throughput and fsync latency.
     Disk {
+        /// Use a zvol in a ZFS mirror, and compare only with QEMU.
+        #[arg(long, conflicts_with = "compare")]
+        zfs: bool,
         /// Empty the host's page cache before each measurement.
         #[arg(long)]
         cold: bool,
@@ -173,6 +177,9 @@ enum What {
     /// Cut a host's power, and measure the time until its guest starts on another host from Ceph. Each run
     /// takes a few minutes.
     Failover,
+    /// Drain a ZFS host with and without a replica, measure a round after 1 % has changed, and restart
+    /// the guest from its replica. Each run takes several minutes.
+    Replicas,
     /// Run three controllers with a thousand simulated agents on this machine: calls per second,
     /// the leader's memory and CPU use, and the time of a leader change.
     Scale(scale::ScaleArgs),
@@ -212,6 +219,7 @@ pub fn main(lab: &str, args: &BenchArgs) -> Result<ExitCode> {
     let rounds = [args.warm_up, args.runs];
     let measured = match args.what {
         What::Failover => failover::measure(lab, args.runs),
+        What::Replicas => replicas::measure(lab, args.runs),
         What::Drain => drain::measure(lab, rounds),
         What::NetRouted => net_routed::measure(lab, rounds),
         What::Routing { switch_seconds } => {
@@ -284,10 +292,11 @@ fn measure(args: &BenchArgs) -> Result<()> {
             println!("{}", Value::from(line));
             Ok(())
         }
-        What::Disk { cold, direct, qemu_direct, only } => {
+        What::Disk { zfs, cold, direct, qemu_direct, only } => {
             let compare = |pair| {
                 let options = disk::Options {
                     is_cold: *cold,
+                    is_zfs: *zfs,
                     is_direct: *direct,
                     is_qemu_direct: *direct || *qemu_direct,
                     pair,
@@ -299,13 +308,13 @@ fn measure(args: &BenchArgs) -> Result<()> {
                 true => compare([Contender::Drover, Contender::Qemu])?,
                 false => serde_json::json!({ "bench": "disk" }),
             };
-            if with_xen {
+            if with_xen && !zfs {
                 line["xen"] = compare([Contender::Xen, Contender::Drover])?;
             }
             println!("{line}");
             Ok(())
         }
-        What::Drain | What::Failover | What::NetRouted | What::Routing { .. } => {
+        What::Drain | What::Failover | What::NetRouted | What::Replicas | What::Routing { .. } => {
             Err(Error::other("this benchmark needs a lab"))
         }
         What::Native(args) => native::measure(args, [warm_up, runs]),
@@ -369,6 +378,9 @@ fn on_host(lab: &Lab, args: &BenchArgs) -> Result<ExitCode> {
     if matches!(args.what, What::Disk { .. } | What::Net { .. }) {
         ssh.push(&ensure_fio()?, REMOTE_FIO)?;
     }
+    if matches!(args.what, What::Disk { zfs: true, .. }) {
+        crate::zfs::create(lab, &[HOST])?;
+    }
     if matches!(args.what, What::Net { .. }) {
         ssh.push(&ensure_fio()?.with_extension("tar"), &REMOTE_FIO.replace(".cpio", ".tar"))?;
     }
@@ -415,14 +427,19 @@ impl BenchArgs {
                 words.extend(vcpus.map(|count| format!("--vcpus={count}")));
                 words.extend(only.iter().map(|work| format!("--only={work}")));
             }
-            What::Disk { cold, direct, qemu_direct, only } => {
+            What::Disk { zfs, cold, direct, qemu_direct, only } => {
                 words.push("disk".to_owned());
                 flag("--direct", *direct);
+                flag("--zfs", *zfs);
                 flag("--cold", *cold);
                 flag("--qemu-direct", *qemu_direct);
                 only.iter().for_each(|work| flag(&format!("--only={work}"), true));
             }
-            What::Drain | What::Failover | What::NetRouted | What::Routing { .. } => {}
+            What::Drain
+            | What::Failover
+            | What::NetRouted
+            | What::Replicas
+            | What::Routing { .. } => {}
             What::Native(_) | What::Scale(_) | What::Store | What::Api(_) | What::Import { .. } => {
             }
             What::Boot { only } => {

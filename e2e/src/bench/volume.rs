@@ -1,4 +1,4 @@
-//! Creates, fills and verifies thin volumes in the lab host's pool.
+//! Creates, fills and verifies thin volumes in the lab host's pool, and zvols.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -6,10 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::process::run;
-use crate::{Error, Result};
+use crate::{Error, Result, zfs};
 
 const GROUP: &str = "drover";
 const POOL: &str = "drover/thin";
+/// The one volume that is a zvol. Drover's udev rules match its name.
+pub(super) const ZVOL: &str = "drover_volume_bench";
 const UDEV_TIMEOUT: &str = "--timeout=60";
 const CHUNK_BYTES: usize = 1 << 20;
 
@@ -23,10 +25,16 @@ impl Volume {
     pub(super) fn make(name: &str, bytes: u64) -> Result<Self> {
         remove(name);
         let size = format!("{bytes}b");
-        let mut command = Command::new("lvcreate");
-        command.args(["--type", "thin", "--thinpool", POOL, "--name", name]);
-        command.args(["--virtualsize", &size, "--yes"]);
-        run(&mut command)?;
+        if name == ZVOL {
+            let create = ["create", "-s", "-b", "16K", "-o", "volmode=dev", "-V", &size];
+            run(Command::new("zfs").args(create).arg(zvol_dataset()))?;
+            run(Command::new("udevadm").args(["wait", UDEV_TIMEOUT]).arg(path_of(name)))?;
+        } else {
+            let mut command = Command::new("lvcreate");
+            command.args(["--type", "thin", "--thinpool", POOL, "--name", name]);
+            command.args(["--virtualsize", &size, "--yes"]);
+            run(&mut command)?;
+        }
         settle()?;
         Ok(Self { name: name.to_owned() })
     }
@@ -44,13 +52,23 @@ impl Drop for Volume {
 
 /// The device path of a volume.
 pub(super) fn path_of(name: &str) -> PathBuf {
-    Path::new("/dev").join(GROUP).join(name)
+    match name {
+        ZVOL => Path::new("/dev/zvol").join(zvol_dataset()),
+        _ => Path::new("/dev").join(GROUP).join(name),
+    }
+}
+
+fn zvol_dataset() -> String {
+    format!("{}/{ZVOL}", zfs::DATASET)
 }
 
 fn remove(name: &str) {
     if path_of(name).exists() {
         // Best effort: the next run tries again.
-        let _ = run(Command::new("lvremove").args(["--yes"]).arg(path_of(name)));
+        let _ = match name {
+            ZVOL => run(Command::new("zfs").arg("destroy").arg(zvol_dataset())),
+            _ => run(Command::new("lvremove").args(["--yes"]).arg(path_of(name))),
+        };
     }
 }
 

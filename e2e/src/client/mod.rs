@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-pub use page::{Page, PageStats, fetch, fetch_path, fetch_slow};
+pub use page::{Page, PageStats, fetch, fetch_from, fetch_path, fetch_slow};
 pub use ping::PingStats;
 
 use crate::netns::Netns;

@@ -122,9 +122,13 @@ pub fn fetch_path(address: Ipv4Addr, path: &str) -> Result<String> {
 
 /// Like `fetch_path`, with a custom timeout for slow pages.
 pub fn fetch_slow(address: Ipv4Addr, path: &str, timeout: Duration) -> Result<String> {
+    fetch_from((address, 80).into(), path, timeout)
+}
+
+/// Like `fetch_slow`, from any port.
+pub fn fetch_from(address: SocketAddr, path: &str, timeout: Duration) -> Result<String> {
     let failed = |e: std::io::Error| Error::other(format!("http://{address}{path}: {e}"));
-    let target = SocketAddr::from((address, 80));
-    let mut stream = TcpStream::connect_timeout(&target, TIMEOUT).map_err(failed)?;
+    let mut stream = TcpStream::connect_timeout(&address, TIMEOUT).map_err(failed)?;
     stream.set_read_timeout(Some(timeout)).map_err(failed)?;
     stream.set_write_timeout(Some(TIMEOUT)).map_err(failed)?;
     stream

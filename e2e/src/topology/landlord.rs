@@ -117,8 +117,11 @@ impl Landlord {
     }
 
     pub(super) fn route(&self, block: Block, to: &str) -> Result<()> {
-        let route = |subnet| self.ask(&format!("/route?subnet={subnet}&to={to}")).map(drop);
-        block.subnets().into_iter().try_for_each(route)
+        block.subnets().iter().try_for_each(|subnet| self.route_subnet(subnet, to))
+    }
+
+    pub(super) fn route_subnet(&self, subnet: &str, to: &str) -> Result<()> {
+        self.ask(&format!("/route?subnet={subnet}&to={to}")).map(drop)
     }
 
     fn ask(&self, path: &str) -> Result<Value> {

@@ -11,6 +11,7 @@
 //! faults. A topology stays until the lab is taken down.
 
 mod landlord;
+pub mod nat;
 pub mod private;
 mod racks;
 mod report;

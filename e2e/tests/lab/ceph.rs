@@ -60,7 +60,7 @@ fn wait_unmapped(world: &World, host: &str) -> Result<()> {
 }
 
 /// Migrates a writing guest, and waits until it has verified more blocks.
-fn migrate(world: &World, guest: &Guest, flags: &[&str]) -> Result<Value> {
+pub(crate) fn migrate(world: &World, guest: &Guest, flags: &[&str]) -> Result<Value> {
     let moved = run_operation(world, &[&["domain", "migrate", &guest.name], flags].concat())?;
     let before = wait_disk(world, guest, "an answer", |_| true)?;
     let after = wait_disk(world, guest, "more writes", |now| now.writes > before.writes + 16)?;
@@ -76,7 +76,7 @@ fn migrate_without_disk(world: &World, guest: &Guest, from: &str, to: &str) -> R
 }
 
 /// The disk is small, so that the guest soon reads back what it wrote on the other host.
-fn writer(pool: &str) -> Guest {
+pub(crate) fn writer(pool: &str) -> Guest {
     Guest { disk: Some(format!("size=4MiB,pool={pool}")), disk_kib: 512, ..Guest::new("web1", 11) }
 }
 

@@ -13,6 +13,7 @@ use crate::{ensure, handoff};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(a_cpu_cap_throttles_a_busy_guest).long().exact_timers(),
+    scenario!(cpu_credits_follow_a_busy_guest).long().exact_timers(),
     scenario!(debian_uses_added_hardware_and_returns_free_memory).long(),
     scenario!(guests_spread_over_numa_nodes).long(),
     scenario!(a_guest_leaves_an_overcommitted_node_that_runs_short).long(),
@@ -43,6 +44,47 @@ fn a_cpu_cap_throttles_a_busy_guest(world: &mut World) -> Result<()> {
     uses("host2", 20..40)?;
     world.vpsctl().run(&["domain", "set", "web1", "--cpu-cap", "0"])?;
     uses("host2", 60..120)
+}
+
+fn cpu_credits_follow_a_busy_guest(world: &mut World) -> Result<()> {
+    const PERMILLE: &str = r#"sample() { awk '/vcpu/ {n += $14 + $15} NF == 2 {print n, $1}' task/*/stat /proc/uptime; }
+        echo $(sample; sleep 30; sample) | awk '{printf "%.0f", 10 * ($3 - $1) / ($4 - $2)}'"#;
+    let guest = Guest { dirty_interval_ms: 0, ..Guest::new("web1", 11) };
+    world.domain_with_client(&guest, "host1").and_then(Watch::stop)?;
+    let balance = |range: std::ops::Range<u64>| {
+        wait_for(&format!("a balance of {range:?} s"), TIMEOUT, || {
+            let domain = world.vpsctl().json(&["domain", "show", "web1"])?;
+            Ok(domain["usage"]["cpu_credit_seconds"].as_u64().filter(|left| range.contains(left)))
+        })
+    };
+    world.vpsctl().run_line("domain set web1 --cpu-credits baseline=20,budget=30s")?;
+    balance(10..31)?;
+    balance(0..1)?;
+    let permille = measure(world, "host1", PERMILLE)?;
+    println!("  {permille} thousandths of a CPU, with a baseline of 200");
+    ensure!((150..250).contains(&permille), "the guest is not limited to its baseline");
+    let diagnosis = world.vpsctl().call(&["domain", "diagnose", "web1"])?.out;
+    ensure!(diagnosis.contains("used up its CPU credits"), "{diagnosis}");
+
+    // The graphs record every balance, so a refill at any step would show.
+    let stays_spent = |step: &str| {
+        std::thread::sleep(std::time::Duration::from_secs(10));
+        balance(0..1)?;
+        let metrics = world.vpsctl().json(&["domain", "metrics", "web1", "--range", "live"])?;
+        let points = metrics["points"].as_array().into_iter().flatten();
+        let most = points.filter_map(|point| point["cpu_credit_seconds"].as_u64()).max();
+        println!("  the highest balance after {step}: {most:?}");
+        ensure!(most.is_some_and(|most| most < 15), "{metrics}");
+        Ok::<(), Error>(())
+    };
+    run_operation(world, &["domain", "migrate", "web1", "--to", "host2"])?;
+    stays_spent("a migration")?;
+    handoff::upgrade(world, "host2")?;
+    stays_spent("an upgrade")?;
+    run_operation(world, &["domain", "stop", "web1", "--force"])?;
+    run_operation(world, &["domain", "migrate", "web1", "--to", "host3"])?;
+    run_operation(world, &["domain", "start", "web1"])?;
+    stays_spent("a restart on another node")
 }
 
 fn debian_uses_added_hardware_and_returns_free_memory(world: &mut World) -> Result<()> {

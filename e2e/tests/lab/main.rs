@@ -33,9 +33,11 @@ mod lifecycle;
 mod machine;
 mod marked_disk;
 mod moves;
+mod nat;
 mod networks;
 mod pool_drivers;
 mod private;
+mod replicas;
 mod resize;
 mod routed;
 mod runner;
@@ -54,6 +56,7 @@ mod world;
 mod xen;
 mod xen_import;
 mod xen_kernels;
+mod zfs;
 
 fn main() -> std::process::ExitCode {
     let scenarios = [
@@ -62,6 +65,7 @@ fn main() -> std::process::ExitCode {
         shared_pool::SCENARIOS,
         ceph::SCENARIOS,
         pool_drivers::SCENARIOS,
+        zfs::SCENARIOS,
         failover::SCENARIOS,
         leases::SCENARIOS,
         s3_backups::SCENARIOS,
@@ -96,10 +100,12 @@ fn main() -> std::process::ExitCode {
         xen_kernels::SCENARIOS,
         installer::SCENARIOS,
         libvirt::SCENARIOS,
+        replicas::SCENARIOS,
         // Last, because each of these uses up its lab.
         web_ui::SCENARIOS,
         hetzner::SCENARIOS,
         private::SCENARIOS,
+        nat::SCENARIOS,
         bgp::SCENARIOS,
         routed::SCENARIOS,
     ];

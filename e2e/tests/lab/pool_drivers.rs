@@ -19,8 +19,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 const FENCED: &str = "00000000-0000-0000-0000-0000000000f1";
 const OTHER: &str = "00000000-0000-0000-0000-0000000000f2";
 
-/// Starts Ceph, and installs the example as `pool` on two hosts.
-fn install(world: &World) -> Result<Ceph> {
+/// Installs the example as `pool` on two hosts.
+pub(crate) fn install_example(world: &World) -> Result<()> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let build = ["build", "--quiet", "--package", "drover-storage", "--example", "pool"];
     run(Command::new(cargo).current_dir(paths::source_dir()?).args(build))?;
@@ -29,6 +29,12 @@ fn install(world: &World) -> Result<Ceph> {
     for host in ["host1", "host2"] {
         world.lab().ssh(host)?.push(&stripped, "/usr/local/bin/pool")?;
     }
+    Ok(())
+}
+
+/// Installs the example, and starts Ceph.
+fn install(world: &World) -> Result<Ceph> {
+    install_example(world)?;
     let ceph = Ceph::start(world.lab())?;
     ceph.install_clients()?;
     Ok(ceph)

@@ -220,7 +220,7 @@ impl World {
     pub(crate) fn volumes_in(&self, host: &str, group: &str) -> Result<Vec<String>> {
         let list = format!(
             "lvs --noheadings -o lv_name {group} | tr -d ' ' | \
-             grep -vE '^(drover_image_.*|thin)$' || true"
+             grep -vE '^(drover_image_.*|thin|zfs[01])$' || true"
         );
         let list = self.lab().ssh(host)?.run(&list)?;
         Ok(list.split_whitespace().map(str::to_owned).collect())

@@ -3,6 +3,7 @@
 //! A cgroup quota would also stop the device and migration threads, and a throttled vCPU could not
 //! be parked until its period ends. Instead, a timer on each vCPU thread's own CPU clock interrupts
 //! the guest, and the thread sleeps until its time is paid for. An idle vCPU causes no wake-ups.
+//! The same timer enforces [CPU credits](super::cpu_credits).
 
 use std::io;
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use super::cpu_credits::ACCOUNT;
 use super::slowdown::thread_cpu_time;
 use super::thread_timer::ThreadTimer;
 use crate::log_limit::limited;
@@ -20,7 +22,7 @@ const SLICE: Duration = Duration::from_millis(5);
 const BURST: Duration = Duration::from_millis(100);
 
 /// With less, each vCPU would sleep long enough to trigger the guest's watchdogs.
-const VCPU_PERCENT_MIN: u32 = 5;
+pub(super) const VCPU_PERCENT_MIN: u32 = 5;
 
 /// The allowance that a machine's vCPUs share.
 #[derive(Debug, Clone, Default)]
@@ -55,7 +57,7 @@ impl CpuBudget {
 #[derive(Debug)]
 pub(super) struct CappedVcpu {
     budget: CpuBudget,
-    /// While there is a cap: the timer, and the CPU time that has been charged.
+    /// While there is a limit: the timer, and the CPU time that has been charged.
     metering: Option<(ThreadTimer, Duration)>,
 }
 
@@ -66,14 +68,18 @@ impl CappedVcpu {
 
     /// How long the calling vCPU thread must sleep now. The timer sends it `signal`.
     pub(super) fn due(&mut self, signal: libc::c_int) -> Duration {
-        match (self.budget.0.lock().as_mut(), &mut self.metering) {
-            (None, metering) => *metering = None,
-            (Some(allowance), Some((_, charged))) => {
+        let (mut cap, mut credits) = (self.budget.0.lock(), ACCOUNT.lock());
+        match (cap.is_some() || credits.is_some(), &mut self.metering) {
+            (false, metering) => *metering = None,
+            (true, Some((_, charged))) => {
                 let total = thread_cpu_time();
                 let used = total.saturating_sub(std::mem::replace(charged, total));
-                return allowance.charge(used, Instant::now());
+                let now = Instant::now();
+                let for_cap = cap.as_mut().map(|cap| cap.charge(used, now));
+                let for_credits = credits.as_mut().map(|credits| credits.charge(used, now));
+                return for_cap.max(for_credits).unwrap_or_default();
             }
-            (Some(_), metering) => match start_timer(signal) {
+            (true, metering) => match start_timer(signal) {
                 Ok(timer) => *metering = Some((timer, thread_cpu_time())),
                 Err(error) => limited!(error, %error, "cannot start the timer of the CPU cap"),
             },

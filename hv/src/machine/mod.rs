@@ -14,6 +14,7 @@
 pub mod clock;
 mod cpu;
 mod cpu_cap;
+pub(crate) mod cpu_credits;
 mod devices;
 mod disks;
 mod error;
@@ -544,6 +545,12 @@ impl Machine {
     /// Limits all vCPUs together to this percentage of one host CPU. 0 removes the limit.
     pub fn set_cpu_cap(&self, percent: u32) {
         self.slowdown.cap.set(percent, self.config.vcpus);
+        self.vcpus.iter().for_each(|vcpu| vcpu.interrupter().interrupt());
+    }
+
+    /// Sets or removes the CPU credits, also for this process's later machines.
+    pub fn set_cpu_credits(&self, request: &drover_proto::vmm::v1::SetCpuCreditsRequest) {
+        cpu_credits::set(request, self.config.vcpus);
         self.vcpus.iter().for_each(|vcpu| vcpu.interrupter().interrupt());
     }
 

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use drover_proto::vmm::v1::ReplicaProgress;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use vmm_sys_util::eventfd::EventFd;
 
@@ -50,6 +51,9 @@ struct SourceFlags {
     sockets: Vec<TcpStream>,
     /// Allocated ranges that the copy has not taken yet, by the disk's serial number.
     allocations: BTreeMap<String, Vec<Range<u64>>>,
+    /// The serial numbers of the disks that the agents may copy.
+    replicated_disks: Vec<String>,
+    replica_progress: Option<ReplicaProgress>,
 }
 
 impl SourceControl {
@@ -89,6 +93,25 @@ impl SourceControl {
 
     pub(super) fn take_allocation(&self, serial: &str) -> Option<Vec<Range<u64>>> {
         self.flags().allocations.remove(serial)
+    }
+
+    /// Makes the first round wait while the agents update these disks at the destination. Their
+    /// write trackers must be started before the agents begin.
+    pub fn set_replicated_disks(&self, serials: Vec<String>) {
+        self.flags().replicated_disks = serials;
+    }
+
+    pub(super) fn take_replicated_disks(&self) -> Vec<String> {
+        std::mem::take(&mut self.flags().replicated_disks)
+    }
+
+    /// Delivers the agents' progress with the replicated disks.
+    pub fn set_replica_progress(&self, progress: ReplicaProgress) {
+        self.flags().replica_progress = Some(progress);
+    }
+
+    pub(super) fn take_replica_progress(&self) -> Option<ReplicaProgress> {
+        self.flags().replica_progress.take()
     }
 
     pub(super) fn is_cancelled(&self) -> bool {

@@ -61,8 +61,8 @@
 //! machines against each other, with crashes and broken connections at every step.
 //! `make bench-native` measures the throughput.
 //!
-//! Each attempt starts with a full copy, and switches the logs of written pages and blocks off when
-//! it ends.
+//! Each attempt starts with a full copy, except of disks that the agents update from a replica. It
+//! switches the logs of written pages and blocks off when it ends.
 
 pub(crate) mod blocks;
 mod control;
@@ -148,6 +148,9 @@ pub enum MigrationError {
     /// The copy does not converge within its limits.
     #[error("{0}")]
     Limits(String),
+    /// The agent stopped reporting its progress with a replica.
+    #[error("the update of the destination's replica was interrupted; see the agents' logs")]
+    Replica,
     /// The migration was cancelled.
     #[error("cancelled")]
     Cancelled,

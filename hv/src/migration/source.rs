@@ -50,6 +50,8 @@ const CLEARED_BYTES: u64 = 16 << 20;
 const ROUND_BYTES: u64 = 16 << 20;
 /// After a round of at most this duration the pause is near, and the machine prepares for it.
 const SHORT_ROUND: Duration = Duration::from_millis(500);
+/// The longest silence of an agent that updates a replica. It may have restarted.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(30);
 const NOT_CONNECTED: MigrationError = MigrationError::Internal("no connection to the destination");
 
 /// The parameters of a source.
@@ -478,6 +480,7 @@ impl SourceSession<'_, '_> {
         if !self.disks.has_local() {
             return Ok(SourceEvent::DisksCopied);
         }
+        self.await_replica()?;
         let began = Instant::now();
         let before = self.report.bytes_sent;
         self.send_disks(&mut Pacer::begin(), SourceState::CopyingDisks)?;
@@ -493,6 +496,33 @@ impl SourceSession<'_, '_> {
             DiskDecision::Memory => Ok(SourceEvent::DisksCopied),
             DiskDecision::GiveUp(reason) => Err(self.give_up(reason, &progress)),
         }
+    }
+
+    /// Before the first pass, waits while the agents update the destination's volumes from a
+    /// replica. A timeout is an error, because a late update would race with this VMM's copy.
+    fn await_replica(&mut self) -> Result<(), MigrationError> {
+        if self.disks.replicated(&self.control.take_replicated_disks()).next().is_none() {
+            return Ok(());
+        }
+        let (before, mut updated) = (self.report.bytes_sent, Instant::now());
+        while updated.elapsed() < REPLICA_TIMEOUT {
+            self.check_limits()?;
+            if let Some(progress) = self.control.take_replica_progress() {
+                updated = Instant::now();
+                self.report.disk_bytes_sent = progress.sent_bytes;
+                self.report.bytes_sent = before.saturating_add(progress.sent_bytes);
+                self.report(SourceState::CopyingDisks, true);
+                if progress.finished {
+                    self.disks
+                        .replicated(&progress.copied_disks)
+                        .for_each(|it| it.is_copied = true);
+                    return Ok(());
+                }
+            }
+            keepalive::send_if_idle(self.link()?)?;
+            self.control.wait(PACE_MAX);
+        }
+        Err(MigrationError::Replica)
     }
 
     /// One pass over memory, and over the blocks that were written meanwhile.
@@ -634,6 +664,7 @@ impl SourceSession<'_, '_> {
         let mut blocks = blocks.into_iter();
         let passes: Vec<DiskPass<'_>> = disks
             .iter()
+            .filter(|disk| !(first && disk.is_copied))
             .map(|disk| match blocks.next() {
                 Some(blocks) => DiskPass::blocks(&disk.volume, disk.number, blocks),
                 None => DiskPass::all(&disk.volume, disk.number, disk.zeroed),

@@ -74,6 +74,7 @@ impl Supervisor {
         let (memory_bytes, disk_bytes) = (shape.memory_bytes, shape.disk_bytes());
         let limits = policy::limits(request.limits.as_ref(), memory_bytes, disk_bytes)?;
         let control = SourceControl::new();
+        control.set_replicated_disks(request.replicated_disks);
         let worker = {
             let control = control.clone();
             let view = Arc::clone(&self.view);
@@ -125,7 +126,10 @@ impl Supervisor {
             && task.id == request.migration_id
         {
             let ranges = request.ranges.iter().map(|range| range.start..range.end);
-            task.control.set_allocation(request.serial, ranges.collect());
+            match request.replica {
+                Some(progress) => task.control.set_replica_progress(progress),
+                None => task.control.set_allocation(request.serial, ranges.collect()),
+            }
         }
         Ok(())
     }

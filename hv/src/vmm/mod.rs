@@ -38,8 +38,8 @@ use std::time::Duration;
 
 use drover_proto::vmm::v1::{
     AttachDiskRequest, CancelMigrationRequest, DetachDiskRequest, GrowDiskRequest, HandOffRequest,
-    PrepareIncomingRequest, SaveRequest, SetAllocationRequest, SetDiskLimitsRequest,
-    SetGenerationRequest, StartMigrationRequest, TakeOverRequest,
+    PrepareIncomingRequest, SaveRequest, SetAllocationRequest, SetCpuCreditsRequest,
+    SetDiskLimitsRequest, SetGenerationRequest, StartMigrationRequest, TakeOverRequest,
 };
 use drover_vmm_api::config::{DomainConfig, OnReboot};
 use drover_vmm_api::exit::ExitRecord;
@@ -97,6 +97,8 @@ pub enum Request {
     SetOnReboot(OnReboot),
     /// Set the CPU cap, in percent.
     SetCpuCap(u32),
+    /// Set or remove the CPU credits.
+    SetCpuCredits(SetCpuCreditsRequest),
     /// Disconnects the interface with this index.
     RemoveInterface(u32),
     /// Hand the guest to a new VMM process and exit. Only a failure is answered.

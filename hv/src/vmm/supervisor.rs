@@ -354,6 +354,10 @@ impl Supervisor {
             Request::DetachDisk(request) => self.detach_disk(&request)?,
             Request::SetGeneration(request) => self.set_generation(&request)?,
             Request::RemoveInterface(index) => self.remove_interface(index)?,
+            Request::SetCpuCredits(request) => match &self.phase {
+                VmPhase::Active(machine) => machine.set_cpu_credits(&request),
+                _ => return Err(self.refuse("set the CPU credits").into()),
+            },
             Request::SetCpuCap(percent) => self.set_cpu_cap(percent)?,
             Request::HandOff(request) => return Err(self.hand_off(&request).into()),
             // Accepted in every phase, as it only matters at the next reboot.

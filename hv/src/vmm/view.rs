@@ -69,6 +69,7 @@ impl VmmView {
             seals_migrations: true,
             can_hand_off: true,
             can_copy_disks: true,
+            supports_replicas: true,
             removed_interfaces: Some(0),
             cpu_cap_percent: config.cpu_cap_percent,
             interface_count: config.interfaces.len() as u32,
@@ -105,6 +106,7 @@ impl VmmView {
             status.net_tx_bytes += counters.tx_bytes.load(Ordering::Relaxed);
         }
         status.consumed = Some(meter::read(status.vcpus, status.memory_bytes));
+        status.cpu_credits = Some(crate::machine::cpu_credits::status());
         status.disk_read_bytes = Some(meter::DISK_READ.get());
         if status.state != VmmState::Incoming as i32 {
             let uptime = parts.uptime.as_ref().and_then(UptimeClock::uptime);

@@ -137,7 +137,8 @@ class Drover extends Server
             $isNew = $vps->create($order, $tenant, $service->user->name, (string) $service->id);
             // A slow creation continues in the cluster. Failing here would lose the email with the password.
             Api::unless('STILL_RUNNING', $vps->wait(...));
-            return ['addresses' => $vps->addresses(), 'username' => 'root'] + ($isNew ? ['password' => $password] : []);
+            $login = ['addresses' => $vps->addresses(), 'ssh' => $vps->sshCommand(), 'username' => 'root'];
+            return $login + ($isNew ? ['password' => $password] : []);
         });
     }
 

@@ -53,6 +53,16 @@ class Error(Exception):
         self.reason = reason
 
 
+def endpoint(domain, port=22, udp=False):
+    """The address and port at which a guest's port is reached. Behind NAT, that needs a port forward."""
+    if not domain.HasField("nat") and domain.addresses:
+        return domain.addresses[0], port
+    for forward in domain.port_forwards:
+        if (forward.guest_port, forward.udp) == (port, udp):
+            return domain.nat.address, forward.public_port
+    raise Error("NOT_FOUND", f"{domain.name} has no address or port forward that leads to port {port}")
+
+
 def _error(call):
     status, info = rpc_status.from_call(call), ErrorInfo()
     for detail in status.details if status else ():

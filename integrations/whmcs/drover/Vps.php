@@ -109,7 +109,13 @@ final class Vps
     /** @return list<string> */
     public function addresses(): array
     {
-        return $this->api->get($this->name)['addresses'];
+        return self::publicAddresses($this->api->get($this->name));
+    }
+
+    /** The command with which root logs in. */
+    public function sshCommand(): string
+    {
+        return self::sshCommandOf($this->api->get($this->name));
     }
 
     /** A single-use URL that opens this VPS in the web UI. */
@@ -166,13 +172,49 @@ final class Vps
             'Suspended' => implode('; ', array_column($suspensions, 'reason')),
             'Network disconnected' => $domain['contract']['isolation']['reason'] ?? null,
             'Location' => $location === '' ? null : Order::locations($this->api)[$location] ?? $location,
-            'Addresses' => implode(', ', $domain['addresses']),
+            'Addresses' => implode(', ', self::publicAddresses($domain)),
+            ...self::natFacts($domain),
             'Size' => "{$domain['spec']['vcpus']} vCPU, {$gib($domain['spec']['memoryBytes'])}"
                 . ($waits ? ' (restart to apply the new size)' : ''),
             'Image' => $image . ($isInstalled ? '' : " (to get $chosen, reinstall in the web UI)"),
             'Disk' => $gib($month['diskBytes']),
             "Traffic this $period" => $gib($month['trafficBytes'] ?? 0) . $limit,
         ]);
+    }
+
+    /**
+     * Behind NAT, the shared address with the port for SSH takes the place of the private address.
+     *
+     * @param array<string, mixed> $domain
+     * @return list<string>
+     */
+    private static function publicAddresses(array $domain): array
+    {
+        $nat = $domain['nat'] ?? null;
+        $shared = $nat ? [$nat['privateAddress'] => "{$nat['address']}:{$nat['firstPort']}"] : [];
+        return array_map(fn (string $address): string => $shared[$address] ?? $address, $domain['addresses']);
+    }
+
+    /** @param array<string, mixed> $domain */
+    private static function sshCommandOf(array $domain): string
+    {
+        $nat = $domain['nat'] ?? null;
+        return $nat ? "ssh -p {$nat['firstPort']} root@{$nat['address']}" : "ssh root@{$domain['addresses'][0]}";
+    }
+
+    /**
+     * @param array<string, mixed> $domain
+     * @return array<string, string>
+     */
+    private static function natFacts(array $domain): array
+    {
+        if (!isset($domain['nat'])) {
+            return [];
+        }
+        ['address' => $address, 'firstPort' => $first, 'lastPort' => $last] = $domain['nat'];
+        $isWindows = ($domain['spec']['guestSystem'] ?? '') === 'GUEST_SYSTEM_WINDOWS';
+        $login = $isWindows ? ['Remote Desktop' => "$address:$first"] : ['SSH' => self::sshCommandOf($domain)];
+        return $login + ['IPv4 ports' => "$first to $last (forward them in the web UI)"];
     }
 
     /**

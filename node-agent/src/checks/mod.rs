@@ -5,6 +5,7 @@ mod ceph;
 mod cpu;
 mod host;
 mod pools;
+mod zfs;
 
 use std::path::Path;
 use std::sync::Arc;

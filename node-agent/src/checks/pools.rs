@@ -46,7 +46,11 @@ pub(super) fn check(flags: &[PoolFlag], view: &View) -> Vec<Finding> {
     if flags.iter().any(|flag| matches!(flag.spec, PoolSpec::Lvm { .. })) {
         findings.push(archive());
     }
-    if flags.iter().any(|flag| matches!(flag.spec, PoolSpec::Lvm { .. } | PoolSpec::Rbd(_))) {
+    if flags.iter().any(PoolFlag::is_zfs) {
+        findings.extend(super::zfs::check());
+    }
+    if flags.iter().any(|flag| !matches!(flag.spec, PoolSpec::Dir { .. } | PoolSpec::Shared { .. }))
+    {
         findings.push(guest_disks(Path::new("/")));
     }
     findings
@@ -63,6 +67,16 @@ fn usage_findings(flag: &PoolFlag, usage: &PoolUsage) -> Vec<Finding> {
         PoolSpec::Dir { .. } | PoolSpec::Shared { .. } => {
             let advice = "grow the filesystem, or migrate domains away";
             return vec![filled("pool", "its filesystem", usage.data_fraction(), advice)];
+        }
+        PoolSpec::Zfs { .. } => {
+            let advice = "add disks with zpool add, delete snapshots, or migrate domains away";
+            let health = usage.degraded.as_deref().unwrap_or("its zpool is not degraded");
+            let repair = "find the disk with zpool status, then run zpool online or zpool replace";
+            return vec![
+                filled("pool", "its space", usage.data_fraction(), advice),
+                Finding::new("zfs-health", format!("pool {}: {health}", flag.id))
+                    .warn_if(usage.degraded.is_some(), repair),
+            ];
         }
         PoolSpec::Rbd(_) => {
             let advice = "add OSDs or delete snapshots: a full Ceph pool blocks all guests' writes";
@@ -164,6 +178,7 @@ mod tests {
             chunk_bytes: None,
             sector_bytes: None,
             fault: None,
+            degraded: None,
         };
         let found = usage_findings(&"ssd=lvm:vg0/thin".parse().unwrap(), &usage);
         assert_eq!(
@@ -187,6 +202,7 @@ mod tests {
                 chunk_bytes: Some(chunk_kib << 10),
                 sector_bytes: None,
                 fault: None,
+                degraded: None,
             };
             chunk_size(&"ssd=lvm:vg0/thin".parse().unwrap(), &usage).unwrap().advice
         };

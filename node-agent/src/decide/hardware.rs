@@ -37,6 +37,9 @@ pub fn adjust_hardware(status: &VmmStatus, spec: &DomainSpec) -> Action {
     }
     match status.cpu_cap_percent == spec.cpu_cap_percent {
         true if lacks_hardware(status, spec) => Action::Grow,
+        true if spec.cpu_credits.is_some() && status.cpu_credits.is_none() => Action::Refuse(
+            "its VMM is too old for CPU credits: upgrade the VMM, or migrate the domain".into(),
+        ),
         true => Action::Nothing,
         false if status.can_hand_off => Action::SetCpuCap(spec.cpu_cap_percent),
         false => Action::Refuse(

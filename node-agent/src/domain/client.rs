@@ -98,6 +98,10 @@ impl VmmClient {
         call("SetCpuCap", self.inner.set_cpu_cap(pb::SetCpuCapRequest { percent })).await
     }
 
+    pub(crate) async fn set_cpu_credits(&mut self, request: pb::SetCpuCreditsRequest) -> Result<pb::VmmStatus, Error> {
+        call("SetCpuCredits", self.inner.set_cpu_credits(request)).await
+    }
+
     pub(crate) async fn remove_interface(&mut self, index: u32) -> Result<pb::VmmStatus, Error> {
         let request = pb::RemoveInterfaceRequest { index };
         call("RemoveInterface", self.inner.remove_interface(request)).await

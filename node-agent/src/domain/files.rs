@@ -122,6 +122,8 @@ pub(crate) struct VolumePaths {
     pub(crate) shared_pools: BTreeSet<String>,
     /// Pools whose volumes must bypass the page cache.
     pub(crate) direct_pools: BTreeSet<String>,
+    /// The volumes of an incoming migration that were created from a replica.
+    pub(crate) from_replica: BTreeSet<String>,
 }
 
 /// The BIOS of domains with firmware, from Debian's package `seabios`.
@@ -172,8 +174,8 @@ pub(crate) fn domain_config(
         xen_device: disk.xen_device.clone(),
         shared: is_shared(disk),
         // A destination volume was created for this migration, so it is zeroed. A shared volume
-        // already holds the data.
-        zeroed: is_incoming && !is_shared(disk),
+        // or one from a replica already holds data.
+        zeroed: is_incoming && !is_shared(disk) && !opened.from_replica.contains(&disk.volume),
         direct: opened.direct_pools.contains(&disk.pool),
         limits: DiskLimits {
             iops: disk.limits.requests_per_second,

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use drover_proto::agent::v1::CatchUpRequest;
 use drover_proto::vmm::v1::{PrepareIncomingRequest, StartMigrationRequest, VmmState, VmmStatus};
 
 use super::Domain;
@@ -73,7 +74,15 @@ impl Domain {
         let id = outgoing.migration_id.clone();
         let disks = self.assigned()?.disks;
         let sharing = disks.iter().map(|disk| (disk.serial.clone(), self.stays_in_place(disk)));
+        let replicated = self.replicated(&disks);
+        let replicated_disks = replicated.iter().flat_map(|(_, disks)| disks);
+        let catch_up = CatchUpRequest {
+            domain_uid: self.uid.clone(),
+            migration_id: id.clone(),
+            bytes_per_second: outgoing.limits.as_ref().map_or(0, |limits| limits.bandwidth_max),
+        };
         let request = StartMigrationRequest {
+            replicated_disks: replicated_disks.map(|disk| disk.serial.clone()).collect(),
             shared_disks: sharing.collect(),
             migration_id: outgoing.migration_id,
             address: outgoing.address,
@@ -89,7 +98,10 @@ impl Domain {
             Ok(status) => {
                 tracing::info!(uid = self.uid, migration = id, "outgoing migration started");
                 self.vmm.set_status(status);
-                self.send_allocation(&id);
+                match replicated {
+                    Some((wanted, disks)) => self.catch_up(catch_up, wanted, disks),
+                    None => self.send_allocation(&id),
+                }
                 None
             }
             // The guest stays, and another migration may be tried.

@@ -13,8 +13,10 @@
 
 mod act;
 mod allocation;
+mod catch_up;
 pub(crate) mod cgroup;
 pub(crate) mod client;
+mod cpu_credits;
 mod data_path;
 pub(crate) mod disk_copy;
 mod disks;
@@ -166,6 +168,7 @@ pub(crate) struct Domain {
     lease_extensions: Option<watch::Receiver<()>>,
     /// The pid and CPU weight last applied.
     cpu_weight: Option<(u32, u32)>,
+    credits: cpu_credits::CreditTracker,
     numa: Option<NumaPlacement>,
     upgrade_requests: mpsc::Receiver<UpgradeRequest>,
     saving: Option<Saving>,
@@ -215,6 +218,7 @@ impl Domain {
             lease_checked: None,
             lease_extensions: None,
             cpu_weight: None,
+credits: cpu_credits::CreditTracker::default(),
             saving: None,
             growing: JoinSet::new(),
             record: None,
@@ -403,6 +407,7 @@ impl Domain {
         {
             self.record_history(&status);
             self.vmm.set_status(status);
+self.follow_cpu_credits().await;
         }
         self.status_due = Instant::now() + STATUS_INTERVAL;
     }
@@ -504,6 +509,9 @@ impl Domain {
             // The next VMM will enforce it. The node task reports the lease of a running one.
             observed.lease_generation = assigned.lease_generation;
         }
+if let Some(observed) = &mut observed {
+observed.cpu_credits_full_seconds = self.credits.report(self.vmm.status().map(VmmStatus::state));
+}
         let mut has_news = false;
         self.view.send_modify(|view| {
             has_news = match (&view.observed, &observed) {

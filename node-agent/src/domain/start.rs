@@ -133,12 +133,19 @@ impl Domain {
                     _ => Error::Domain(format!("{name}: {error}")),
                 })
             };
+            let mut from_replica = std::collections::BTreeSet::new();
+            for disk in disks.iter().filter(|_| is_incoming) {
+                if storage.replicas.is_from_replica(&disk.pool, &disk.volume)? {
+                    from_replica.insert(disk.volume.clone());
+                }
+            }
             let disks = disks
                 .iter()
                 .enumerate()
                 .map(|(index, disk)| activate(&disk_name(index, rescue), disk));
             let pools = assigned_pools.into_iter().filter(|pool| storage.is_shared(pool));
             Ok(VolumePaths {
+                from_replica,
                 direct_pools: pools.clone().filter(|pool| storage.needs_direct_io(pool)).collect(),
                 shared_pools: pools.collect(),
                 disks: disks.collect::<Result<_, _>>()?,

@@ -16,6 +16,8 @@ pub(super) struct Bucket {
     pub(super) covered_ms: u32,
     /// In the order of the fields of [`MetricsPoint`].
     pub(super) values: [f32; VALUES],
+    /// The balance of CPU credits, in seconds.
+    pub(super) credits: Option<f32>,
 }
 
 /// The interval that contains a time, given in seconds since 1970.
@@ -40,14 +42,15 @@ impl Bucket {
     /// The weighted average of two parts of the same interval.
     pub(super) fn merged(self, other: Self) -> Self {
         let (own, others) = (f64::from(self.covered_ms), f64::from(other.covered_ms));
-        let mean = |at: usize| {
-            let sum = f64::from(self.values[at]) * own + f64::from(other.values[at]) * others;
+        let mean = |(one, another): (f32, f32)| {
+            let sum = f64::from(one) * own + f64::from(another) * others;
             (sum / (own + others).max(1.0)) as f32
         };
         Self {
             index: self.index,
             covered_ms: self.covered_ms.saturating_add(other.covered_ms),
-            values: std::array::from_fn(mean),
+            values: std::array::from_fn(|at| mean((self.values[at], other.values[at]))),
+            credits: self.credits.zip(other.credits).map(mean).or(other.credits).or(self.credits),
         }
     }
 
@@ -83,6 +86,7 @@ impl Bucket {
             net_out_bytes_per_second: whole(5),
             net_in_packets_per_second: whole(RECEIVED_PACKETS),
             net_out_packets_per_second: whole(SENT_PACKETS),
+            cpu_credit_seconds: self.credits.map(|seconds| seconds.round() as u32),
         }
     }
 }

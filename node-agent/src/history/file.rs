@@ -3,7 +3,10 @@
 //! ```text
 //! header  512 bytes  "DROVERH1", the domain's name, "\n", its tenant, "\n", zeros, CRC-32
 //! slots   44 bytes   interval number (u32), measured ms (u32), eight averages (f32), CRC-32
+//! credits 12 bytes   interval number (u32), balance of CPU credits (f32), CRC-32
 //! ```
+//!
+//! Each slot has an entry for credits. These follow both rings, where release 0.3.0 ignores them.
 //!
 //! Numbers are little-endian. An interval's slot is its number modulo the length of the ring, so there
 //! is no write position to lose. The file is never flushed: a damaged or missing slot is a gap, and a
@@ -23,8 +26,15 @@ const MAGIC: &str = "DROVERH1";
 const HEADER_BYTES: usize = 512;
 const CRC_BYTES: usize = 4;
 const SLOT_BYTES: usize = 8 + 4 * VALUES + CRC_BYTES;
+const CREDIT_BYTES: usize = 8 + CRC_BYTES;
+const RINGS_END: usize = Ring::Hours.start() + Ring::Hours.bytes();
 /// The size of every file.
-pub(super) const FILE_BYTES: usize = Ring::Hours.start() + Ring::Hours.bytes();
+pub(super) const FILE_BYTES: usize = credits_offset(RINGS_END);
+
+/// The offset of the credits that belong to the slot at this offset.
+const fn credits_offset(slot: usize) -> usize {
+    RINGS_END + (slot - HEADER_BYTES) / SLOT_BYTES * CREDIT_BYTES
+}
 
 /// One of the file's two rings.
 #[derive(Clone, Copy, Debug)]
@@ -53,8 +63,8 @@ impl Ring {
         self.range().intervals() as usize * SLOT_BYTES
     }
 
-    fn offset(self, index: u32) -> u64 {
-        (self.start() + (index % self.range().intervals()) as usize * SLOT_BYTES) as u64
+    fn offset(self, index: u32) -> usize {
+        self.start() + (index % self.range().intervals()) as usize * SLOT_BYTES
     }
 }
 
@@ -84,7 +94,10 @@ impl Content {
     /// The intact buckets of a ring, in no particular order.
     pub(super) fn buckets(&self, ring: Ring) -> impl Iterator<Item = Bucket> {
         let slots = self.0.get(ring.start()..).unwrap_or_default().chunks_exact(SLOT_BYTES);
-        slots.take(ring.range().intervals() as usize).filter_map(decode)
+        slots.take(ring.range().intervals() as usize).filter_map(decode).map(move |bucket| {
+            let at = credits_offset(ring.offset(bucket.index));
+            with_credits(bucket, self.0.get(at..at + CREDIT_BYTES).unwrap_or_default())
+        })
     }
 }
 
@@ -121,10 +134,17 @@ impl Writer {
     /// Merges a bucket into its slot, or replaces the other interval that the slot holds.
     pub(super) fn add(&self, ring: Ring, bucket: Bucket) -> io::Result<()> {
         let (offset, mut slot) = (ring.offset(bucket.index), [0; SLOT_BYTES]);
-        self.0.read_exact_at(&mut slot, offset)?;
+        let (credits_at, mut credits) = (credits_offset(offset) as u64, [0; CREDIT_BYTES]);
+        self.0.read_exact_at(&mut slot, offset as u64)?;
+        self.0.read_exact_at(&mut credits, credits_at)?;
         let current = decode(&slot).filter(|current| current.index == bucket.index);
-        self.0
-            .write_all_at(&encode(current.map_or(bucket, |current| current.merged(bucket))), offset)
+        let bucket =
+            current.map_or(bucket, |current| with_credits(current, &credits).merged(bucket));
+        if let Some(seconds) = bucket.credits {
+            let entry = [bucket.index.to_le_bytes(), seconds.to_le_bytes()].concat();
+            self.0.write_all_at(&with_crc(entry), credits_at)?;
+        }
+        self.0.write_all_at(&encode(bucket), offset as u64)
     }
 }
 
@@ -138,7 +158,15 @@ fn decode(slot: &[u8]) -> Option<Bucket> {
     let word = |at: usize| u32::from_le_bytes(words[at]);
     let values: [f32; VALUES] = std::array::from_fn(|at| f32::from_bits(word(2 + at)));
     let is_valid = values.iter().all(|value| value.is_finite() && *value >= 0.0);
-    is_valid.then(|| Bucket { index: word(0), covered_ms: word(1), values })
+    is_valid.then(|| Bucket { index: word(0), covered_ms: word(1), values, credits: None })
+}
+
+fn with_credits(bucket: Bucket, entry: &[u8]) -> Bucket {
+    let value = verified(entry).and_then(|entry| entry.strip_prefix(&bucket.index.to_le_bytes()));
+    Bucket {
+        credits: value.and_then(|bytes| bytes.try_into().ok()).map(f32::from_le_bytes),
+        ..bucket
+    }
 }
 
 fn with_crc(mut bytes: Vec<u8>) -> Vec<u8> {

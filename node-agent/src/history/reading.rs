@@ -69,6 +69,7 @@ impl Reading {
         Some(Bucket {
             index: 0,
             covered_ms: u32::try_from(used.running_ms).ok()?,
+            credits: crate::usage::of_status(&self.status).cpu_credit_seconds.map(|all| all as f32),
             values: [
                 cpu_percent as f32,
                 self.status.memory_allocated_bytes.min(self.status.memory_bytes) as f32,

@@ -124,7 +124,7 @@ async fn the_file_has_the_documented_size_and_the_rings_wrap() {
     for hour in 0..32 * 24 {
         node.run(HOUR, if hour < 30 * 24 { HOUR } else { 60 }, hour % 100);
         node.histories.save_one(UID).unwrap();
-        assert_eq!(fs::metadata(node.path()).unwrap().len(), 96_608);
+        assert_eq!(fs::metadata(node.path()).unwrap().len(), 122_816);
     }
     let hours: Vec<f64> = (24..32 * 24).map(|hour| f64::from(hour % 100)).collect();
     assert_eq!(node.loads(Month).await, hours);
@@ -287,4 +287,21 @@ fn only_a_guest_that_booted_in_this_vmm_counts_as_silent() {
         };
         assert_eq!(Reading { status, ..Reading::default() }.is_silent(), is_silent);
     }
+}
+
+#[tokio::test]
+async fn a_file_of_release_0_3_keeps_its_points_and_gains_credits() {
+    let mut node = Node::new();
+    node.run(60, 2, 50);
+    node.histories.save().await.unwrap();
+    fs::File::options().write(true).open(node.path()).unwrap().set_len(96_608).unwrap();
+    for balance_ms in [10_000, 30_000] {
+        let status = node.reading.status.cpu_credits.get_or_insert_default();
+        (status.credits, status.balance_ms) = (Some(Default::default()), balance_ms);
+        node.run(30, 2, 50);
+        node.histories.save().await.unwrap();
+    }
+    let metrics = node.histories.metrics(UID.into(), "acme".into(), Day, node.now).await.unwrap();
+    let points = metrics.points.iter().map(|point| (point.cpu_percent, point.cpu_credit_seconds));
+    assert_eq!(Vec::from_iter(points), [(50.0, None), (50.0, Some(20))]);
 }

@@ -78,10 +78,16 @@ pub(super) async fn run(tool: Tool, arguments: &[&str], input: &str) -> Result<V
 
 /// The elements of a set in a bridge table that have a counter or a timeout, in the JSON of `nft`.
 pub(super) async fn set_elements(table: &str, set: &str) -> Result<Vec<Value>, String> {
-    let text = run(NFT, &["-j", "list", "set", "bridge", table, set], "").await?;
+    let elements = elements("set", table, set).await?.into_iter();
+    Ok(elements.filter_map(|mut element| element.get_mut("elem").map(Value::take)).collect())
+}
+
+/// All elements of a `set` or `map` in a bridge table, in the JSON of `nft`.
+pub(super) async fn elements(kind: &str, table: &str, name: &str) -> Result<Vec<Value>, String> {
+    let text = run(NFT, &["-j", "list", kind, "bridge", table, name], "").await?;
     let mut answer: Value = serde_json::from_slice(&text)
         .map_err(|error| format!("cannot parse the JSON output of nft: {error}"))?;
     let items = answer.get_mut("nftables").and_then(Value::as_array_mut).into_iter().flatten();
-    let elements = items.filter_map(|item| item.pointer_mut("/set/elem")?.as_array_mut()).flatten();
-    Ok(elements.filter_map(|element| element.get_mut("elem").map(Value::take)).collect())
+    let lists = items.filter_map(|item| item.get_mut(kind)?.get_mut("elem")?.as_array_mut());
+    Ok(lists.flat_map(std::mem::take).collect())
 }

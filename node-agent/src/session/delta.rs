@@ -17,12 +17,14 @@ impl DesiredState {
     /// Applies a delta and returns the full desired state.
     pub(super) fn take(&mut self, mut desired: Desired) -> Desired {
         for part in std::mem::take(&mut desired.parts) {
-            let DesiredPart { key, domains, volumes, garbage, snapshots, jobs, routes } = &part;
+            let DesiredPart { key, domains, volumes, garbage, snapshots, jobs, routes, replicas } =
+                &part;
             let is_empty = domains.is_empty()
                 && volumes.is_empty()
                 && garbage.is_empty()
                 && snapshots.is_empty()
                 && jobs.is_empty()
+                && replicas.is_empty()
                 && routes.is_empty();
             match is_empty {
                 true => drop(self.parts.remove(key)),
@@ -35,6 +37,7 @@ impl DesiredState {
             desired.garbage.extend(part.garbage.iter().cloned());
             desired.snapshots.extend(part.snapshots.iter().cloned());
             desired.jobs.extend(part.jobs.iter().cloned());
+            desired.replicas.extend(part.replicas.iter().cloned());
             desired.routes.extend(part.routes.iter().cloned());
         }
         desired

@@ -280,7 +280,7 @@ fn describe(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
-fn wall_seconds() -> i64 {
+pub(crate) fn wall_seconds() -> i64 {
     (crate::meter::now_us() / 1_000_000) as i64
 }
 

@@ -23,7 +23,7 @@ pub fn order_after(pools: &[PoolFlag]) {
         .iter()
         .filter_map(|pool| match &pool.spec {
             PoolSpec::Dir { path } | PoolSpec::Shared { path } => Some(path.clone()),
-            PoolSpec::Lvm { .. } | PoolSpec::Rbd(_) => None,
+            PoolSpec::Lvm { .. } | PoolSpec::Zfs { .. } | PoolSpec::Rbd(_) => None,
         })
         .collect();
     let cgroup = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();

@@ -13,7 +13,7 @@ use drover_storage::pool::{SnapshotBase, SnapshotId, SnapshotInfo, VolumeId, Vol
 use drover_storage::{PoolError, SnapshotWriter, VolumeWriter};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
 use super::{NodePool, TransferProgress};
 use crate::error::{Error, blocking};
@@ -113,6 +113,19 @@ async fn copy<T: Send + 'static>(
     }
 }
 
+/// Connects to the agent at `source`.
+pub(super) async fn connect(source: &str, dialer: &Dialer) -> Result<Channel, Error> {
+    let wrong = |reason: &str| Error::Domain(format!("{source}: {reason}"));
+    let endpoint = Endpoint::from_shared(format!("http://{source}"))
+        .map_err(|_| wrong("invalid address; expected HOST:PORT, such as 10.0.0.11:7401"))?
+        .connect_timeout(CONNECT_TIMEOUT)
+        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
+    let connected = dialer.connect(&endpoint, ExpectedPeer::AnyNode, TlsMode::TlsFirst).await;
+    let unreachable = |error| wrong(&format!("unreachable: {}", with_causes(&error)));
+    connected.map_err(unreachable)
+}
+
 /// Receives the volume's blocks. `begin` gets the volume's size and returns the writer's channel. A
 /// writer that stops early reports its own error.
 async fn receive(
@@ -122,15 +135,7 @@ async fn receive(
     dialer: &Dialer,
 ) -> Result<(), Error> {
     let wrong = |reason: &str| Error::Domain(format!("{source}: {reason}"));
-    let endpoint = Endpoint::from_shared(format!("http://{source}"))
-        .map_err(|_| wrong("invalid address; expected HOST:PORT, such as 10.0.0.11:7401"))?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
-    let connected = dialer.connect(&endpoint, ExpectedPeer::AnyNode, TlsMode::TlsFirst).await;
-    let unreachable = |error| wrong(&format!("unreachable: {}", with_causes(&error)));
-    let channel = connected.map_err(unreachable)?;
-    let mut client = AgentServiceClient::new(channel);
+    let mut client = AgentServiceClient::new(connect(source, dialer).await?);
     let message = Some(read_volume_request::Message::Volume(disk));
     let request = tokio_stream::iter([ReadVolumeRequest { message }]);
     let silent = |_| wrong("timed out waiting for data");

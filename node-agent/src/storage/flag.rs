@@ -1,4 +1,4 @@
-//! Parses `--pool`: `ID=lvm:VG/THIN`, `ID=dir:/path`, `ID=shared:/path` or
+//! Parses `--pool`: `ID=lvm:VG/THIN`, `ID=zfs:POOL/DATASET`, `ID=dir:/path`, `ID=shared:/path` or
 //! `ID=rbd:POOL/NAMESPACE`, optionally followed by `,overcommit=2.0`.
 
 use std::str::FromStr;
@@ -22,12 +22,19 @@ pub struct PoolFlag {
     pub overcommit: f64,
 }
 
+impl PoolFlag {
+    pub(crate) fn is_zfs(&self) -> bool {
+        matches!(self.spec, PoolSpec::Zfs { .. })
+    }
+}
+
 impl FromStr for PoolFlag {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (id, rest) = text.split_once('=').ok_or(
-            "expected ID=lvm:VG/THINPOOL, ID=dir:/path, ID=shared:/path or ID=rbd:POOL/NAMESPACE",
+            "expected ID=lvm:VG/THINPOOL, ID=zfs:POOL/DATASET, ID=dir:/path, ID=shared:/path or \
+             ID=rbd:POOL/NAMESPACE",
         )?;
         let id = PoolId::parse(id).map_err(|rejection| rejection.at("id").to_string())?;
         let (place, overcommit) = match rest.rsplit_once(OVERCOMMIT) {
@@ -72,7 +79,8 @@ mod tests {
             ("lvm:vg0/thin", "ID=lvm:"),
             ("a/b=dir:/srv", "a-z"),
             ("=dir:/srv", "a-z"),
-            ("main=zfs:tank", "lvm:VG/THINPOOL"),
+            ("main=btrfs:tank", "lvm:VG/THINPOOL"),
+            ("main=zfs:tank", "zfs:POOL/DATASET"),
             ("main=dir:srv", "absolute"),
             ("main=dir:/srv,overcommit=", "factor"),
             ("main=dir:/srv,overcommit=0.5", "factor"),

@@ -11,6 +11,7 @@
 //! - `plan`: the pure function with all rules; start reading there
 //! - `task`: executes the plan on blocking threads
 //! - `fetch_image`, `copy_volume`, `restore_volume`, `take_snapshot`: jobs of several pool calls
+//! - `replica`: replicas between ZFS pools, which have a task of their own
 //! - `mappings`: unmaps the RBD volumes that no VMM needs
 //! - `images`, `import`, `download`, `read_volume`, `write_volume`: calls from controllers and other agents
 //!
@@ -28,6 +29,7 @@ mod import_stream;
 mod mappings;
 mod plan;
 mod read_volume;
+mod replica;
 mod restore_volume;
 mod shared_pool_record;
 mod take_snapshot;
@@ -56,6 +58,8 @@ pub use images::{ImageResponses, Images, ImportResponses};
 use mappings::VolumeClaims;
 pub use plan::{DesiredStorage, VolumeUser};
 pub use read_volume::{VolumeResponses, Volumes};
+pub use replica::ReplicaServer;
+use replica::Replicas;
 use shared_pool_record::SharedPoolRecord;
 pub use task::{start, start_with};
 pub use write_volume::WriteResponses;
@@ -128,6 +132,7 @@ pub struct StorageHandle {
     view: watch::Receiver<Arc<View>>,
     scanned: watch::Receiver<bool>,
     pools: NodePools,
+    pub(crate) replicas: Arc<Replicas>,
     /// The volumes that must stay mapped.
     pub(crate) claims: Arc<VolumeClaims>,
     /// The other nodes' addresses, which downloads with `public_url_only` must not reach.

@@ -28,8 +28,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use drover_proto::agent::v1::{
-    Garbage, ObservedImage, ObservedSnapshot, ObservedVolume, VolumeSource, WantedSnapshot,
-    WantedVolume,
+    Garbage, ObservedImage, ObservedSnapshot, ObservedVolume, ReplicaSource, VolumeSource,
+    WantedSnapshot, WantedVolume,
 };
 use drover_proto::v1::VolumeState;
 use drover_storage::pool::{
@@ -188,6 +188,8 @@ pub(super) enum StorageWork {
     },
     /// Create a volume with the content of a disk in a backup.
     Restore { backup: BackupAddress, disk: String, bytes: u64 },
+    /// Create a volume from a replica. `address` is the source of a cold migration, or empty.
+    FromReplica { source: ReplicaSource, address: String, bytes: u64 },
     /// Grow a volume.
     Grow { bytes: u64 },
     /// Copy an image of this size (0: not known) from another pool, or from one of these agents.
@@ -381,10 +383,15 @@ impl Planner<'_> {
                 StorageWork::Grow { .. } | StorageWork::TakeSnapshot => {
                     (VolumeState::Ready, String::new())
                 }
-                StorageWork::Copy { ref address, .. } => (
-                    VolumeState::Creating,
-                    running.progress.describe(&format!("copying from {address}")),
-                ),
+                StorageWork::Copy { ref address, .. }
+                | StorageWork::FromReplica { ref address, .. }
+                    if !address.is_empty() =>
+                {
+                    (
+                        VolumeState::Creating,
+                        running.progress.describe(&format!("copying from {address}")),
+                    )
+                }
                 // A retry must not hide the failure from the controller.
                 StorageWork::Restore { .. } => {
                     match self.progress_after_failure(&object, String::new()) {
@@ -417,6 +424,11 @@ impl Planner<'_> {
         }
         if let Some(source) = &wanted.snapshot {
             return self.volume_of_snapshot(wanted, source, &object);
+        }
+        if let Some(source) = wanted.replica.clone() {
+            let (address, bytes) = (wanted.copy_from.clone(), wanted.size_bytes);
+            self.begin(&object, StorageWork::FromReplica { source, address, bytes });
+            return self.unless_failed(&object, String::new());
         }
         if let Some(location) = &wanted.backup {
             let (backup, disk) = (location.clone().into(), wanted.backup_disk.clone());
@@ -599,7 +611,9 @@ impl Planner<'_> {
             let name = object.id.name();
             let mut volumes = wanted.about(&name).filter(|it| it.pool == object.pool && it.create);
             let is_wanted = match &running.work {
-                StorageWork::Copy { address, .. } => volumes.any(|it| it.copy_from == *address),
+                StorageWork::Copy { address, .. } | StorageWork::FromReplica { address, .. } => {
+                    volumes.any(|it| it.copy_from == *address)
+                }
                 StorageWork::Restore { .. } => volumes.any(|it| it.backup.is_some()),
                 StorageWork::CopySnapshot { address, .. } => {
                     wanted.copy_of(object).is_some_and(|copy| copy.address == *address)

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use drover_backup::ErrorKind;
 use drover_identity::Dialer;
-use drover_proto::agent::v1::ObservedPool;
+use drover_proto::agent::v1::{ObservedPool, VolumeSource};
 use drover_proto::v1::{PoolKind, PoolState};
 use drover_storage::pool::{
     Contents, FillLevel, FillThresholds, ImageInfo, PoolSpec, PoolUsage, SnapshotId, SnapshotInfo,
@@ -31,7 +31,7 @@ use super::restore_volume::restore_volume;
 use super::shared_pool_record::SharedPoolRecord;
 use super::take_snapshot::{SnapshotError, TakenSnapshot};
 use super::{
-    Command, NodePool, NodePools, PoolFlag, StorageHandle, TransferProgress, View, by_id,
+    Command, NodePool, NodePools, PoolFlag, Replicas, StorageHandle, TransferProgress, View, by_id,
     local_first,
 };
 use crate::domain::quiesce::Quiescer;
@@ -94,7 +94,9 @@ pub fn start_with(
         drover_telemetry::tasks::spawn("RBD mappings", sweep);
     }
     let (scanned_sink, scanned) = watch::channel(pools.is_empty());
+    let replicas = Replicas::start(&pools, dialer.clone(), changed.clone());
     let handle = StorageHandle {
+        replicas: Arc::clone(&replicas),
         scanned,
         commands: commands_sink,
         view,
@@ -120,6 +122,7 @@ pub fn start_with(
         quiesced: BTreeSet::new(),
         quiescer,
         dialer,
+        replicas,
         jobs: JoinSet::new(),
         clock: Instant::now(),
         view: view_sink,
@@ -133,7 +136,10 @@ impl StorageHandle {
     /// Waits until [`view`](Self::view) lists the pools' contents, unless a pool hangs.
     pub(crate) async fn first_scan(&self) {
         let mut scanned = self.scanned.clone();
-        let first = scanned.wait_for(|scanned| *scanned);
+        let first = async {
+            drop(scanned.wait_for(|scanned| *scanned).await);
+            self.replicas.first_scan().await;
+        };
         if tokio::time::timeout(FIRST_SCAN_TIMEOUT, first).await.is_err() {
             tracing::warn!("not all storage pools could be scanned within 10 s");
         }
@@ -194,6 +200,7 @@ struct StorageTask {
     quiescer: Quiescer,
     /// Connects to other nodes to copy images and volumes.
     dialer: Dialer,
+    replicas: Arc<Replicas>,
     jobs: JoinSet<JobEnd>,
     /// The task's start time, which is the origin of retry timestamps.
     clock: Instant,
@@ -347,7 +354,7 @@ impl StorageTask {
         let others =
             self.pools.values().filter(|other| other.id != pool.id && is_usable(&other.id));
         let others = local_first(others);
-        let dialer = self.dialer.clone();
+        let (dialer, replicas) = (self.dialer.clone(), Arc::clone(&self.replicas));
         self.jobs.spawn(async move {
             let result = match (work, object.id) {
                 (StorageWork::Fetch { sources, bytes }, ObjectId::Image(image)) => {
@@ -372,6 +379,21 @@ impl StorageTask {
                     restore_volume(&pool, volume, bytes, (&backup, &disk), &progress)
                         .await
                         .map(JobOutcome::Volume)
+                }
+                (StorageWork::FromReplica { source, address, bytes }, ObjectId::Volume(id)) => {
+                    let same = VolumeSource { volume_uid: id.to_string(), ..Default::default() };
+                    let from = RemoteDisk { address, source: same, dialer, progress };
+                    replicas
+                        .create_volume(pool, (id, bytes), &source, from)
+                        .await
+                        .map(JobOutcome::Volume)
+                }
+                (work @ StorageWork::Delete, id @ ObjectId::Volume(volume)) => {
+                    blocking(move || {
+                        replicas.detach(&pool.id, volume)?;
+                        call(&pool, id, work)
+                    })
+                    .await
                 }
                 (StorageWork::Delete, ObjectId::Snapshot(id)) => {
                     blocking(move || delete_snapshot(&pool, id, snapshotted)).await
@@ -505,6 +527,7 @@ impl StorageTask {
             Some(PoolSpec::Lvm { .. }) => PoolKind::Lvm,
             Some(PoolSpec::Dir { .. } | PoolSpec::Shared { .. }) => PoolKind::Dir,
             Some(PoolSpec::Rbd(_)) => PoolKind::Rbd,
+            Some(PoolSpec::Zfs { .. }) => PoolKind::Zfs,
             None => PoolKind::Unspecified,
         };
         let (state, state_reason) = state_of(usage, fault);
@@ -539,7 +562,7 @@ pub(super) fn state_of(usage: Option<&PoolUsage>, fault: Option<String>) -> (Poo
         return (PoolState::Failed, usage.to_string());
     }
     match usage.level(FillThresholds::default()) {
-        FillLevel::Fine => (PoolState::Ready, String::new()),
+        FillLevel::Fine => (PoolState::Ready, usage.degraded.clone().unwrap_or_default()),
         FillLevel::Filling | FillLevel::Full => (PoolState::Filling, usage.to_string()),
     }
 }
@@ -588,6 +611,9 @@ fn delete_snapshot(
 
 /// Whether the work copies data into the pool, and reports its progress.
 fn is_transfer(work: &StorageWork) -> bool {
+    if let StorageWork::FromReplica { address, .. } = work {
+        return !address.is_empty();
+    }
     matches!(
         work,
         StorageWork::Fetch { .. }

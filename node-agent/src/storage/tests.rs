@@ -417,6 +417,7 @@ fn a_pool_that_fills_is_reported() {
             vg_metadata_fraction: None,
             chunk_bytes: None,
             sector_bytes: None,
+            degraded: None,
             fault,
         };
         let refused = import::check_free_space("main", &usage, 100).is_err();

@@ -433,6 +433,7 @@ impl Pool for DirPool {
             chunk_bytes: None,
             sector_bytes: Some(crate::pool::SECTOR_BYTES as u32),
             fault: None,
+            degraded: None,
         })
     }
 

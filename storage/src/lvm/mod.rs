@@ -23,6 +23,7 @@
 mod command;
 mod delete;
 mod draft;
+pub(crate) mod filter;
 mod mapping;
 mod names;
 mod report;
@@ -182,6 +183,7 @@ impl Inner {
             chunk_bytes: pool.chunk_bytes,
             sector_bytes: sector_bytes(&pool.device_number),
             fault: self.fault(pool),
+            degraded: None,
         })
     }
 

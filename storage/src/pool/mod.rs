@@ -31,6 +31,7 @@ use crate::dir::DirPool;
 use crate::lvm::LvmPool;
 use crate::rbd::RbdPool;
 use crate::reader::DiskReader;
+use crate::zfs::ZfsPool;
 use crate::{PoolError, Result};
 
 /// The smallest unit of a disk.
@@ -46,6 +47,7 @@ pub fn open(spec: &PoolSpec, node: &str) -> Result<Arc<dyn Pool>> {
         PoolSpec::Dir { path } => Arc::new(DirPool::open(path)?),
         PoolSpec::Shared { path } => Arc::new(DirPool::open_shared(path, node)?),
         PoolSpec::Lvm { vg, thin_pool } => Arc::new(LvmPool::open(vg, thin_pool)?),
+        PoolSpec::Zfs { dataset } => Arc::new(ZfsPool::open(dataset)?),
         PoolSpec::Rbd(spec) => Arc::new(RbdPool::open(spec, node)?),
     })
 }
@@ -61,6 +63,11 @@ pub fn open(spec: &PoolSpec, node: &str) -> Result<Arc<dyn Pool>> {
 pub trait Pool: Send + Sync + fmt::Debug {
     /// The specification from which the pool was opened.
     fn spec(&self) -> &PoolSpec;
+
+    /// This pool, if it is a ZFS pool. Only those have replicas.
+    fn as_zfs(&self) -> Option<&ZfsPool> {
+        None
+    }
 
     /// Whether several nodes access the same volumes through this pool.
     fn is_shared(&self) -> bool {
@@ -163,8 +170,8 @@ pub trait Pool: Send + Sync + fmt::Debug {
     }
 
     /// The byte ranges of an active volume that may hold data, in ascending order. They include
-    /// every write that completed before the call. `None` if the volume is small, or if readers
-    /// find its holes with `SEEK_DATA`.
+    /// every write that completed before the call. `None` if the volume is small or mostly full, or if
+    /// readers find its holes with `SEEK_DATA`.
     fn allocated_ranges(&self, _id: VolumeId) -> Result<Option<Vec<Range<u64>>>> {
         Ok(None)
     }
@@ -359,7 +366,7 @@ pub enum SnapshotBase {
 /// The result of [`Pool::draft_snapshot_copy`].
 #[derive(Debug)]
 pub struct SnapshotCopy {
-    /// At least as long as the base and the snapshot. Must be closed before `draft` is used.
+    /// At least as long as `inherited` and the snapshot. Must be closed before `draft` is used.
     pub(crate) file: File,
     pub(crate) path: PathBuf,
     /// The ranges that may hold the base's data, in ascending order.

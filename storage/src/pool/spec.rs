@@ -9,9 +9,11 @@ use crate::PoolError;
 /// Maximum length of a volume group or thin pool name. Hyphens count twice because device-mapper
 /// doubles them. A device name is limited to 127 characters, of which an image's name uses 77.
 const LVM_NAME_CHARS_MAX: usize = 48;
-const ACCEPTED: &str =
-    "lvm:VG/THINPOOL, dir:/absolute/path, shared:/absolute/path or rbd:POOL/NAMESPACE";
+const ACCEPTED: &str = "lvm:VG/THINPOOL, zfs:POOL/DATASET, dir:/absolute/path, \
+                        shared:/absolute/path or rbd:POOL/NAMESPACE";
 const RBD_NAME_CHARS_MAX: usize = 64;
+/// ZFS limits a full name to 255 characters, of which a zvol and its snapshot use about 205.
+const ZFS_NAME_CHARS_MAX: usize = 48;
 
 /// The kind and location of a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -22,6 +24,11 @@ pub enum PoolSpec {
         vg: String,
         /// The thin pool in it.
         thin_pool: String,
+    },
+    /// Zvols in a ZFS dataset: `zfs:POOL/DATASET`.
+    Zfs {
+        /// The dataset's full name; it must exist.
+        dataset: String,
     },
     /// A directory with raw files: `dir:/path`.
     Dir {
@@ -53,11 +60,7 @@ pub struct RbdSpec {
 impl RbdSpec {
     fn parse(text: &str) -> Option<Self> {
         let name = |name: &str| {
-            let is_char = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
-            let is_valid = name.starts_with(|c: char| c.is_ascii_alphanumeric())
-                && name.len() <= RBD_NAME_CHARS_MAX
-                && name.chars().all(is_char);
-            is_valid.then(|| name.to_owned())
+            (is_plain_name(name) && name.len() <= RBD_NAME_CHARS_MAX).then(|| name.to_owned())
         };
         let mut parts = text.split(',');
         let (pool, namespace) = parts.next()?.split_once('/')?;
@@ -91,7 +94,7 @@ impl PoolSpec {
     #[must_use]
     pub fn is_shared(&self) -> bool {
         match self {
-            Self::Lvm { .. } | Self::Dir { .. } => false,
+            Self::Lvm { .. } | Self::Zfs { .. } | Self::Dir { .. } => false,
             Self::Shared { .. } | Self::Rbd(_) => true,
         }
     }
@@ -114,6 +117,16 @@ impl FromStr for PoolSpec {
                 }
                 Ok(Self::Lvm { vg: vg.into(), thin_pool: thin_pool.into() })
             }
+            ("zfs", dataset) if is_zfs_dataset(dataset) => {
+                Ok(Self::Zfs { dataset: dataset.into() })
+            }
+            ("zfs", _) => {
+                let accepted = format!(
+                    "zfs:POOL/DATASET, such as zfs:tank/drover, of at most {ZFS_NAME_CHARS_MAX} \
+                     letters, digits or any of _.- (each name starts with a letter or digit)"
+                );
+                Err(PoolError::invalid("pool", format!("{text:?}"), accepted))
+            }
             ("dir", path) if Path::new(path).is_absolute() => Ok(Self::Dir { path: path.into() }),
             ("shared", path) if Path::new(path).is_absolute() => {
                 Ok(Self::Shared { path: path.into() })
@@ -135,6 +148,7 @@ impl fmt::Display for PoolSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Lvm { vg, thin_pool } => write!(f, "lvm:{vg}/{thin_pool}"),
+            Self::Zfs { dataset } => write!(f, "zfs:{dataset}"),
             Self::Dir { path } => write!(f, "dir:{}", path.display()),
             Self::Shared { path } => write!(f, "shared:{}", path.display()),
             Self::Rbd(spec) => spec.fmt(f),
@@ -152,6 +166,18 @@ fn is_lvm_name(name: &str) -> bool {
         && ![".", ".."].contains(&name)
 }
 
+/// Whether `dataset` names a dataset below a zpool's root.
+fn is_zfs_dataset(dataset: &str) -> bool {
+    dataset.len() <= ZFS_NAME_CHARS_MAX
+        && dataset.contains('/')
+        && dataset.split('/').all(is_plain_name)
+}
+
+fn is_plain_name(name: &str) -> bool {
+    name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -163,6 +189,8 @@ mod tests {
             "lvm:a.b_c-d+1/POOL",
             "dir:/var/lib/drover/pool",
             "shared:/mnt/a",
+            "zfs:tank/drover",
+            "zfs:rpool/data/vms-1",
             "rbd:vms/drover",
             "rbd:vms/a.b,user=host-1,conf=/etc/ceph/b.conf",
         ] {
@@ -200,6 +228,12 @@ mod tests {
             "rbd:vms/a,conf=relative",
             "rbd:vms/a,key=secret",
             "zfs:x",
+            "zfs:tank/",
+            "zfs:/tank/a",
+            "zfs:-r/a",
+            "zfs:tank/../a",
+            "zfs:tank/a@b",
+            "zfs:tank/a b",
             "LVM:vg/thin",
             &long,
             &hyphens,

@@ -23,6 +23,8 @@ pub struct PoolUsage {
     pub sector_bytes: Option<u32>,
     /// If the pool rejects writes: LVM's health status ("out_of_data", "failed") and the remedy.
     pub fault: Option<String>,
+    /// If the pool works but has lost redundancy: a description.
+    pub degraded: Option<String>,
 }
 
 /// The fractions of data or metadata usage at which a pool counts as filling or full.
@@ -95,6 +97,7 @@ impl fmt::Display for PoolUsage {
         if self.is_vg_metadata_full() {
             write!(f, ", and the volume group's metadata area is full: see vpsctl doctor")?;
         }
+        self.degraded.iter().try_for_each(|degraded| write!(f, ", {degraded}"))?;
         self.fault.iter().try_for_each(|fault| write!(f, ", status: {fault}"))
     }
 }
@@ -113,6 +116,7 @@ mod tests {
             chunk_bytes: None,
             sector_bytes: None,
             fault: None,
+            degraded: None,
         };
         let level = |usage: PoolUsage| usage.level(FillThresholds::default());
         assert_eq!(level(usage(0, None)), FillLevel::Fine);

@@ -159,12 +159,7 @@ fn read_balancer(cli: &Cli) -> Option<Finding> {
 /// `None` if LVM is not installed.
 fn lvm_filter() -> Option<Finding> {
     let check = "lvm filter";
-    let args =
-        ["lvmconfig", "--typeconfig", "full", "devices/global_filter", "devices/use_devicesfile"];
-    let settings = String::from_utf8(run("lvm", &args, COMMAND_TIME_MAX).ok()?).ok()?;
-    let has_list = settings.contains("use_devicesfile=1")
-        && Path::new("/etc/lvm/devices/system.devices").exists();
-    Some(if has_list || rejects_rbd(&settings) {
+    Some(if crate::lvm_ignores("rbd")? {
         Finding::passed(check, "LVM does not scan RBD devices")
     } else {
         Finding::failed(
@@ -173,27 +168,4 @@ fn lvm_filter() -> Option<Finding> {
             r#"add to /etc/lvm/lvmlocal.conf: devices { global_filter = [ "r|^/dev/rbd|" ] }"#,
         )
     })
-}
-
-/// Recognises the usual filters: one that rejects RBD devices by name, or all unlisted devices.
-fn rejects_rbd(settings: &str) -> bool {
-    let mut patterns = settings.split('"').skip(1).step_by(2).filter_map(|rule| {
-        let (action, delimited) = rule.split_at_checked(1)?;
-        Some((action, delimited.get(1..delimited.len().checked_sub(1)?)?))
-    });
-    let first = patterns.find(|(_, pattern)| pattern.contains("rbd") || *pattern == ".*");
-    first.is_some_and(|(action, _)| action == "r")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_first_rule_that_matches_rbd_devices_decides() {
-        assert!(rejects_rbd(r#"global_filter="r|^/dev/rbd|""#));
-        assert!(rejects_rbd(r#"global_filter=["a|/dev/sda|","r/.*/"]"#));
-        assert!(!rejects_rbd(r#"global_filter=["a|.*|","r|/dev/rbd.*|"]"#));
-        assert!(!rejects_rbd(r#"global_filter=["r|/dev/zd.*|",""]"#));
-    }
 }

@@ -171,6 +171,7 @@ fn usage(pool: &CephPool) -> PoolUsage {
         chunk_bytes: None,
         sector_bytes: Some(SECTOR_BYTES as u32),
         fault: None,
+        degraded: None,
     }
 }
 

@@ -17,6 +17,9 @@ Examples:
         /// An IPv4 or IPv6 address
         #[arg(value_parser = parse::interface_address)]
         address: String,
+        /// Of a shared address, only the holders of this port
+        #[arg(long, value_parser = value_parser!(u32).range(1..=65535))]
+        port: Option<u32>,
         #[command(flatten)]
         time: ReportedTime,
     },

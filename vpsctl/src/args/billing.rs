@@ -133,6 +133,9 @@ pub(crate) struct PlanArgs {
     /// Limit all vCPUs together to this percentage of one host CPU; 0 removes the cap
     #[arg(long, value_name = "PERCENT", value_parser = parse::cpu_cap)]
     pub(crate) cpu_cap: Option<u32>,
+    /// CPU credits, such as baseline=20,budget=2h: it earns 20 % of one host CPU, and saves up to 2 CPU hours for bursts; or none
+    #[arg(long, value_name = "CREDITS", value_parser = parse::or_none(parse::cpu_credits))]
+    pub(crate) cpu_credits: Option<drover_proto::v1::CpuCredits>,
     /// I/O limits of the disk: iops=…, bps=… or both, comma-separated; or none
     #[arg(long, value_name = "LIMITS", value_parser = parse::or_none(parse::limits))]
     pub(crate) disk_limits: Option<DiskLimits>,

@@ -320,6 +320,9 @@ pub(crate) struct SetDomainArgs {
     /// Limit all vCPUs together to this percentage of one host CPU, 5 to 6400 (at least 5 per vCPU applies); 0 removes the cap
     #[arg(long, value_name = "PERCENT", value_parser = parse::cpu_cap)]
     pub(crate) cpu_cap: Option<u32>,
+    /// CPU credits, such as baseline=20,budget=2h: it earns 20 % of one host CPU, and saves up to 2 CPU hours for bursts; or none
+    #[arg(long, value_name = "CREDITS", value_parser = parse::or_none(parse::cpu_credits))]
+    pub(crate) cpu_credits: Option<drover_proto::v1::CpuCredits>,
     /// The first boot device, from its next start
     #[arg(long, value_name = "DEVICE")]
     pub(crate) boot_order: Option<BootDevice>,
@@ -361,6 +364,9 @@ pub(crate) struct CreateArgs {
     /// Limit all vCPUs together to this percentage of one host CPU, 5 to 6400 (at least 5 per vCPU applies)
     #[arg(long, value_name = "PERCENT", value_parser = parse::cpu_cap)]
     pub(crate) cpu_cap: Option<u32>,
+    /// CPU credits, such as baseline=20,budget=2h: it earns 20 % of one host CPU, and saves up to 2 CPU hours for bursts; or none
+    #[arg(long, value_name = "CREDITS", value_parser = parse::or_none(parse::cpu_credits))]
+    pub(crate) cpu_credits: Option<drover_proto::v1::CpuCredits>,
     /// Add a disk (up to 7), with comma-separated image=…, size=…, pool=…, read-only, iops=…, bps=…
     ///
     /// Without image= the disk is blank. size= defaults to the image's size, and pool= to the

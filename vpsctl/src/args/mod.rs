@@ -19,6 +19,7 @@ mod location;
 mod network;
 mod node;
 mod placement;
+mod port_forward;
 mod protection;
 #[cfg(test)]
 mod reference;
@@ -72,6 +73,7 @@ pub(crate) use self::{
         VerifyNodeArgs,
     },
     placement::PlacementArgs,
+    port_forward::PortForwardCommand,
     protection::ProtectionArgs,
     settings::{SetSettingsArgs, SettingsCommand},
     sign_in::{OidcCommand, SetOidcArgs},
@@ -202,6 +204,9 @@ pub(crate) enum Command {
     /// Manage floating IP addresses, which move between a tenant's domains
     #[command(subcommand)]
     Floating(FloatingCommand),
+    /// Manage the port forwards of a domain that shares its IPv4 address (NAT)
+    #[command(subcommand)]
+    PortForward(PortForwardCommand),
     /// Manage a domain's firewall rules, anti-spoofing and rate limits
     #[command(subcommand)]
     Firewall(FirewallCommand),

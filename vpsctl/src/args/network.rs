@@ -34,6 +34,10 @@ A subnet that the hosting provider routes to one node, which needs an uplink (DR
 Routed addresses that the nodes announce with BGP:
   vpsctl network create anywhere --mode routed --upstream bgp --subnet 198.51.100.0/24
 
+Private addresses that share the ports of a public one (NAT):
+  vpsctl network create nat --mode routed --upstream on-link --subnet 100.64.0.0/16 \\
+      --nat-address 203.0.113.7
+
 A tenant's private network:
   vpsctl network create backend --mode private --tenant acme --subnet 10.0.0.0/24 --encrypted
 
@@ -59,6 +63,9 @@ Example:
         /// An IPv4 or IPv6 address
         #[arg(value_parser = parse::interface_address)]
         address: String,
+        /// Of a shared address, only the holders of this port
+        #[arg(long, value_parser = value_parser!(u32).range(1..=65535))]
+        port: Option<u32>,
         /// List only the holders at this time. Without an offset, it is UTC
         #[arg(long, value_name = "TIME", value_parser = parse::time)]
         at: Option<Timestamp>,
@@ -97,6 +104,7 @@ pub(crate) struct CreateNetworkArgs {
 }
 
 const ROUTED: &str = "Routed networks";
+const NAT: &str = "NAT in routed networks";
 const PRIVATE: &str = "Private networks";
 
 #[derive(Args, Debug)]
@@ -120,6 +128,15 @@ pub(crate) struct ModeArgs {
     /// this many seconds, 1 to 3600 [default: 30]
     #[arg(long, help_heading = ROUTED, value_name = "N", value_parser = value_parser!(u32).range(1..=3600))]
     pub(crate) forward_seconds: Option<u32>,
+    /// A public IPv4 address whose ports the domains share (up to 16). --subnet must be private
+    #[arg(long, help_heading = NAT, value_name = "ADDRESS", value_parser = parse::interface_address, value_delimiter = ',')]
+    pub(crate) nat_address: Vec<String>,
+    /// The lowest port to assign, at least 1024 [default: 10000]
+    #[arg(long, help_heading = NAT, value_name = "PORT", requires = "nat_address", value_parser = value_parser!(u32).range(1..))]
+    pub(crate) nat_first_port: Option<u32>,
+    /// The ports of each domain, for incoming and outgoing connections, at least 20 [default: 1000]
+    #[arg(long, help_heading = NAT, value_name = "N", requires = "nat_address", value_parser = value_parser!(u32).range(1..))]
+    pub(crate) nat_ports: Option<u32>,
     /// The owner, whose domains can join the network [default: the token's tenant, otherwise the
     /// provider]
     #[arg(long, help_heading = PRIVATE, value_parser = parse::tenant)]
@@ -204,6 +221,9 @@ pub(crate) struct SetNetworkArgs {
     /// Turn anti-spoofing off, so that a guest can be a router for the others
     #[arg(long, help_heading = PRIVATE, value_name = "BOOL")]
     pub(crate) allow_any_source: Option<bool>,
+    /// Share another public IPv4 address
+    #[arg(long, help_heading = NAT, value_name = "ADDRESS", value_parser = parse::interface_address, value_delimiter = ',')]
+    pub(crate) add_nat_address: Vec<String>,
 }
 
 // An empty string stands for `none`.

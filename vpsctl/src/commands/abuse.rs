@@ -14,14 +14,19 @@ use crate::{
 
 pub(super) async fn run(context: &Context, command: AbuseCommand) -> Result<(), Error> {
     match command {
-        AbuseCommand::Find { address, time } => {
+        AbuseCommand::Find { address, port, time } => {
             let time = timestamp(&time);
-            let request = FindAbuseSourceRequest { address: address.clone(), time };
+            let request = FindAbuseSourceRequest {
+                address: address.clone(),
+                time,
+                port: port.unwrap_or_default(),
+            };
             let sources = call!(context, AbuseServiceClient::find_abuse_source, request)?.sources;
             if sources.is_empty() {
                 let when = time.map_or_else(|| "now".to_owned(), |time| format!("at {time}"));
+                let port = port.map(|port| format!(" port {port}")).unwrap_or_default();
                 let message = format!(
-                    "no domain is recorded with {address} {when}; to list all of its holders: vpsctl \
+                    "no domain is recorded with {address}{port} {when}; to list all of its holders: vpsctl \
                      network history {address}"
                 );
                 return Err(Error::Missing(message));

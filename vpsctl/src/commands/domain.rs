@@ -220,6 +220,10 @@ async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
         spec.set_drain_policy(drain_policy(args.drain_policy));
         paths.push("spec.drain_policy");
     }
+    if args.cpu_credits.is_some() {
+        spec.cpu_credits = args.cpu_credits;
+        paths.push("spec.cpu_credits");
+    }
     if let Some(percent) = args.cpu_cap {
         spec.cpu_cap_percent = percent;
         paths.push("spec.cpu_cap_percent");
@@ -251,6 +255,10 @@ async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
     if let Some(choice) = args.protection.backup {
         spec.backup = choice.for_domain().map(Box::new);
         paths.push("spec.backup");
+    }
+    if let Some(choice) = args.protection.replica {
+        spec.replica = choice.for_domain().map(Box::new);
+        paths.push("spec.replica");
     }
     if let Some(choice) = args.protection.failover {
         spec.failover = choice.for_domain();
@@ -317,6 +325,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Error> {
     let is_cd_first = args.boot_order.map(BootOrder::from) == Some(BootOrder::CdFirst);
     super::location::require_support(context, args.location.is_some()).await?;
     hardware::require_support(context, args.tpm.then_some("--tpm")).await?;
+    hardware::require_support(context, args.cpu_credits.map(|_| "--cpu-credits")).await?;
     let request = create_request(args)?;
     require_support(context, policy_flag).await?;
     let is_blank = request.domain.as_ref().is_some_and(boots_nothing);
@@ -377,6 +386,7 @@ fn create_request(args: CreateArgs) -> Result<CreateDomainRequest, Error> {
     let mut spec = DomainSpec {
         vcpus: args.vcpus.get(),
         cpu_cap_percent: args.cpu_cap.unwrap_or(0),
+        cpu_credits: args.cpu_credits,
         memory_bytes: args.memory.get(),
         boot: Some(boot),
         disks: args.disk.into_iter().chain(args.cdrom.into_iter().map(medium)).collect(),
@@ -387,6 +397,7 @@ fn create_request(args: CreateArgs) -> Result<CreateDomainRequest, Error> {
         location: args.location.unwrap_or_default(),
         clock_zone: args.clock_zone.map(|zone| zone.to_string()).unwrap_or_default(),
         backup: args.protection.backup.and_then(PolicyChoice::for_domain).map(Box::new),
+        replica: args.protection.replica.and_then(PolicyChoice::for_domain).map(Box::new),
         failover: args.protection.failover.and_then(PolicyChoice::for_domain),
         ..DomainSpec::default()
     };

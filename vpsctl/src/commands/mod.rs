@@ -31,6 +31,7 @@ mod new_file;
 mod node;
 mod operation;
 mod plan;
+mod port_forward;
 pub(crate) mod prompt;
 mod provider_rules;
 mod screen;
@@ -179,6 +180,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
         Command::Pool(command) => storage::pool(&context, command).await,
         Command::Network(command) => network::run(&context, command).await,
         Command::Floating(command) => floating::run(&context, command, cli.global.timeout).await,
+        Command::PortForward(command) => port_forward::run(&context, command).await,
         Command::Firewall(command) => firewall::run(&context, command).await,
         Command::Operation(command) => operation::run(&context, command).await,
         Command::Cluster(command) => cluster::run(&context, command).await,

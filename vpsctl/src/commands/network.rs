@@ -4,8 +4,9 @@ use std::time::SystemTime;
 
 use drover_proto::v1::{
     CreateNetworkRequest, DeleteNetworkRequest, GetNetworkRequest, ListAddressHoldersRequest,
-    ListFloatingAddressesRequest, ListNetworksRequest, Network, NetworkMode, Routing,
-    UpdateNetworkRequest, Upstream, floating_address_service_client::FloatingAddressServiceClient,
+    ListFloatingAddressesRequest, ListNetworksRequest, NatSettings, Network, NetworkMode, Routing,
+    UpdateNetworkRequest, UpdatePortForwardsRequest, Upstream,
+    floating_address_service_client::FloatingAddressServiceClient,
     network_service_client::NetworkServiceClient,
 };
 use drover_types::{AddressPool, AddressRange};
@@ -17,7 +18,7 @@ use crate::{
     args::{CreateNetworkArgs, ModeArgs, NetworkCommand, NetworkSettings, SetNetworkArgs, Switch},
     error::Error,
     out::{
-        human::{enum_name, short},
+        human::{enum_name, plural, short},
         json, pages,
     },
 };
@@ -27,6 +28,7 @@ pub(super) async fn run(context: &Context, command: NetworkCommand) -> Result<()
         NetworkCommand::Create(args) => {
             let network = network_from_args(*args)?;
             match network.mode() {
+                _ if network.nat.is_some() => require_nat(context).await?,
                 NetworkMode::Routed | NetworkMode::Private => require_modes(context).await?,
                 _ => require_support(context, has_newer_settings(&network)).await?,
             }
@@ -44,8 +46,13 @@ pub(super) async fn run(context: &Context, command: NetworkCommand) -> Result<()
             context
                 .answer(|| json::object(&network), || pages::network(&network, SystemTime::now()))
         }
-        NetworkCommand::History { address, at } => {
-            let request = ListAddressHoldersRequest { address, time: at, ..Default::default() };
+        NetworkCommand::History { address, port, at } => {
+            let request = ListAddressHoldersRequest {
+                address,
+                port: port.unwrap_or_default(),
+                time: at,
+                ..Default::default()
+            };
             let holders =
                 all_pages!(context, NetworkServiceClient::list_address_holders, request, holders);
             if holders.is_empty() {
@@ -83,6 +90,7 @@ pub(super) async fn run(context: &Context, command: NetworkCommand) -> Result<()
 /// Summarizes a new network. Points out a gateway outside the subnet, which may be a typo.
 fn created(network: &Network) -> String {
     let count = match network.addresses_total {
+        total if network.nat.is_some() => plural(total as usize, "port range"),
         1 => "1 address".to_owned(),
         u32::MAX => "over 4 billion addresses".to_owned(),
         total => format!("{total} addresses"),
@@ -115,6 +123,12 @@ pub(super) async fn require_support(context: &Context, is_used: bool) -> Result<
 pub(crate) async fn require_modes(context: &Context) -> Result<(), Error> {
     let request = ListFloatingAddressesRequest { page_size: 1, ..Default::default() };
     is_implemented(call!(context, FloatingAddressServiceClient::list_floating_addresses, request))
+}
+
+/// Fails if the controllers predate NAT, and would route the private subnet instead.
+async fn require_nat(context: &Context) -> Result<(), Error> {
+    let request = UpdatePortForwardsRequest::default();
+    is_implemented(call!(context, NetworkServiceClient::update_port_forwards, request))
 }
 
 pub(super) fn is_implemented<T>(probe: Result<T, Error>) -> Result<(), Error> {
@@ -181,6 +195,7 @@ fn apply_mode(network: &mut Network, args: ModeArgs) -> Result<(), Error> {
         ("--allow-forwarding", args.allow_forwarding, Routed),
         ("--ipv6-prefix-length", args.ipv6_prefix_length.is_some(), Routed),
         ("--forward-seconds", args.forward_seconds.is_some(), Routed),
+        ("--nat-address", !args.nat_address.is_empty(), Routed),
         ("--tenant", args.tenant.is_some(), Private),
         ("--encrypted", args.encrypted, Private),
         ("--allow-any-source", args.allow_any_source, Private),
@@ -201,6 +216,11 @@ fn apply_mode(network: &mut Network, args: ModeArgs) -> Result<(), Error> {
                         .into(),
                 ));
             }
+            network.nat = (!args.nat_address.is_empty()).then(|| NatSettings {
+                addresses: args.nat_address,
+                first_port: args.nat_first_port.unwrap_or_default(),
+                ports_per_domain: args.nat_ports.unwrap_or_default(),
+            });
             network.routing = Some(Routing {
                 upstream: upstream.into(),
                 node: args.node.unwrap_or_default(),
@@ -253,6 +273,10 @@ fn set_mode(network: &mut Network, args: &SetNetworkArgs) -> Result<Vec<&'static
 fn set(network: &mut Network, args: &SetNetworkArgs) -> Result<Vec<&'static str>, Error> {
     let mut paths = apply(network, &args.settings)?;
     paths.extend(set_mode(network, args)?);
+    if !args.add_nat_address.is_empty() {
+        network.nat.get_or_insert_default().addresses.extend_from_slice(&args.add_nat_address);
+        paths.push("nat.addresses");
+    }
     if !args.add_range.is_empty() {
         let mut ranges = parsed(&network.ranges);
         // Without ranges of its IP version, a network has one from its first to its last address.

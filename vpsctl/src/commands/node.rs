@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use drover_proto::v1::{
     CordonNodeRequest, DeclareNodeDeadRequest, DeleteNodeRequest, DrainNodeRequest,
     EndMaintenanceRequest, GetNodeRequest, ListNodesRequest, Node, Operation, OperationState,
-    PlanDrainRequest, ReadmitNodeRequest, RebuildNodeRequest, ResolveOrphanRequest,
+    PlanDrainRequest, ReadmitNodeRequest, RebuildNodeRequest, RebuiltDomain, ResolveOrphanRequest,
     UncordonNodeRequest, UpdateNodeRequest, node_service_client::NodeServiceClient,
 };
 
@@ -162,7 +162,9 @@ async fn rebuild(context: &Context, name: &str, dry_run: bool, yes: Yes) -> Resu
         call!(context, NodeServiceClient::rebuild_node, request).map(|answer| answer.domains)
     };
     let mut domains = send(true).await?;
-    let restorable = domains.iter().filter(|domain| !domain.backup.is_empty()).count();
+    let has_source =
+        |domain: &&RebuiltDomain| !domain.backup.is_empty() || !domain.replica_node.is_empty();
+    let restorable = domains.iter().filter(has_source).count();
     for domain in domains.iter().filter(|domain| !domain.backup.is_empty()) {
         super::target_backup::warn_of_unknown_disks(context, &domain.backup).await?;
     }
@@ -172,7 +174,7 @@ async fn rebuild(context: &Context, name: &str, dry_run: bool, yes: Yes) -> Resu
             eprint!("{}", pages::rebuilt(name, &domains, SystemTime::now()));
         }
         let count = plural(restorable, "domain");
-        confirm(yes, &format!("{count} will lose all changes since the backup"))?;
+        confirm(yes, &format!("{count} will lose all changes since the backup or replica"))?;
         domains = send(false).await?;
     }
     context
@@ -183,7 +185,7 @@ async fn rebuild(context: &Context, name: &str, dry_run: bool, yes: Yes) -> Resu
              it: see vpsctl domain list --watch"
         );
     }
-    match domains.iter().filter(|domain| domain.backup.is_empty()).count() {
+    match domains.iter().filter(|domain| !has_source(domain)).count() {
         0 => Ok(()),
         left => Err(Error::Left(format!(
             "{} cannot be rebuilt: there is no backup, or the newest one lacks a disk that is on {}, \

@@ -88,6 +88,7 @@ async fn require_support(context: &Context, args: &PlanArgs) -> Result<(), Error
     network::require_support(context, args.block_mail.is_some()).await?;
     account::require_support(context, args.orderable.is_some() || args.price.is_some()).await?;
     let flag = args.allow_system_change.map(|_| "--allow-system-change");
+    let flag = flag.or(args.cpu_credits.map(|_| "--cpu-credits"));
     super::hardware::require_support(context, flag).await?;
     let is_newer = !args.location.is_empty()
         || args.cpu_cap.or(args.ipv6_prefix).is_some()
@@ -103,6 +104,9 @@ fn apply_flags(mut plan: Plan, mut args: PlanArgs) -> Result<Plan, Error> {
     args.threshold.sort_by_key(|threshold| threshold.percent);
     if let Some(choice) = args.protection.backup {
         plan.backup = Some(choice.for_plan("--backup").map_err(Error::Usage)?);
+    }
+    if let Some(choice) = args.protection.replica {
+        plan.replica = Some(choice.for_plan("--replica").map_err(Error::Usage)?);
     }
     if let Some(choice) = args.protection.failover {
         plan.failover = Some(choice.for_plan("--failover").map_err(Error::Usage)?);
@@ -132,6 +136,7 @@ fn apply_flags(mut plan: Plan, mut args: PlanArgs) -> Result<Plan, Error> {
         snapshots: args.snapshots.or(plan.snapshots),
         backups: args.backups.or(plan.backups),
         cpu_cap_percent: args.cpu_cap.or(plan.cpu_cap_percent),
+        cpu_credits: args.cpu_credits.or(plan.cpu_credits),
         disk_limits: args.disk_limits.or(plan.disk_limits),
         packets_per_second: args.packets.or(plan.packets_per_second),
         allows_system_change: args.allow_system_change.or(plan.allows_system_change),

@@ -68,6 +68,7 @@ view!(
     Operation,
     Plan,
     Pool,
+    PortForward,
     PriceList,
     ProviderRules,
     RebuiltDomain,

@@ -5,6 +5,7 @@
 //! rejected before anything is sent.
 
 pub(crate) mod billing;
+mod cpu_credits;
 pub(crate) mod firewall;
 mod name;
 mod network;
@@ -23,7 +24,7 @@ use drover_types::{
 
 use crate::guest_import::Content;
 
-pub(crate) use self::{
+pub(crate) use self::{cpu_credits::cpu_credits,
     name::{
         backup_target, catalog_entry, context, domain, floating_address, image, location, network,
         node, operation, plan, pool, snapshot, subject, target_backup, tenant, token, volume,

@@ -1,12 +1,12 @@
-//! Parsers for backup and failover policies, and for the periods of a backup target.
+//! Parsers for backup, replica and failover policies, and for the periods of a backup target.
 
 use std::{ops::RangeInclusive, time::Duration};
 
-use drover_proto::v1::{BackupPolicy, FailoverMode, FailoverPolicy};
+use drover_proto::v1::{BackupPolicy, FailoverMode, FailoverPolicy, ReplicaPolicy};
 use drover_types::DayHours;
 
 use super::{
-    backup_target, lifetime,
+    backup_target, bytes, lifetime,
     settings::{checked, count, of_key},
 };
 use crate::args::proto_duration;
@@ -31,7 +31,7 @@ fn period(text: &str, seconds: RangeInclusive<u64>, accepted: &str) -> Result<Du
     period.ok_or_else(|| format!("accepted: {accepted}, as a number with m, h or d"))
 }
 
-/// The value of `--backup` or `--failover`.
+/// The value of `--backup`, `--replica` or `--failover`.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum PolicyChoice<T> {
     Off,
@@ -73,6 +73,34 @@ pub(crate) fn backup(text: &str) -> Result<PolicyChoice<BackupPolicy>, String> {
 /// `off`, `plan`, or a mode with an optional priority, such as `restart,priority=10`.
 pub(crate) fn failover(text: &str) -> Result<PolicyChoice<FailoverPolicy>, String> {
     choice(text, failover_settings)
+}
+
+/// `off`, `plan`, or settings such as `every=1m,bandwidth=50MiB,max-age=1h`.
+pub(crate) fn replica(text: &str) -> Result<PolicyChoice<ReplicaPolicy>, String> {
+    choice(text, replica_settings)
+}
+
+fn replica_settings(text: &str) -> Result<ReplicaPolicy, String> {
+    let (mut policy, mut seen) = (ReplicaPolicy::default(), Vec::new());
+    for part in text.split(',') {
+        let (key, value) = part.split_once('=').unwrap_or_default();
+        let time =
+            |range, accepted| of_key(key, period(value, range, accepted)).map(proto_duration);
+        match key {
+            _ if seen.contains(&key) => return Err(format!("\"{key}\" is given twice")),
+            "every" => policy.interval = Some(time(MINUTE..=DAY, "1m to 1d")?),
+            "max-age" => policy.max_age = Some(time(2 * MINUTE..=31 * DAY, "2m to 31d")?),
+            "bandwidth" => policy.bytes_per_second = of_key(key, bytes(value))?,
+            _ => {
+                return Err(format!(
+                    "unknown setting \"{part}\"; accepted: off, plan, or every=, bandwidth= and \
+                     max-age=, such as every=1m"
+                ));
+            }
+        }
+        seen.push(key);
+    }
+    policy.interval.map(|_| policy).ok_or_else(|| "every: is required, such as every=1m".to_owned())
 }
 
 fn backup_settings(text: &str) -> Result<BackupPolicy, String> {
@@ -164,6 +192,11 @@ mod tests {
         ] {
             let refused = backup(text).unwrap_err();
             assert!(refused.starts_with(expected), "\"{text}\": {refused}");
+        }
+        for text in
+            ["", "1m", "every=30s", "max-age=1h", "every=1m,every=2m", "every=1m,bandwidth=x"]
+        {
+            assert!(replica(text).is_err(), "{text}");
         }
         for text in ["", "on", "off,priority=1", "restart,first", "rebuild,priority=high"] {
             assert!(failover(text).is_err(), "{text}");

@@ -12,6 +12,7 @@ use super::{
     host::{AGENT_ENV, CA_DIR, CONTROLLER_DIR, CONTROLLER_ENV, Host, JOIN_TOKEN, at, run},
     plan::{Plan, Storage},
     remote::{self, JoinClient},
+    zfs,
 };
 use crate::{
     commands::{Context, identity::create_ca},
@@ -25,17 +26,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) async fn create_pool(
     host: &Host,
     plan: &Plan,
-    disk: Option<(Disk, DiskAction)>,
+    disks: Vec<(Disk, DiskAction)>,
 ) -> Result<(), Error> {
     let Some(node) = plan.node.as_ref().filter(|_| !host.exists(AGENT_ENV)) else { return Ok(()) };
     eprintln!("creating pool {} ({})", node.pool_name, node.storage);
-    if let Storage::Directory(path) = &node.storage {
-        host.create_dir(path)?;
+    match &node.storage {
+        Storage::Directory(path) => host.create_dir(path),
+        Storage::ZfsMirror(_) => zfs::create(zfs::MIRROR_DATASET, &disks).await,
+        Storage::ZfsDataset(name) => zfs::create(name, &[]).await,
+        Storage::Disk(_) => {
+            for (disk, action) in disks {
+                disk.create_pool(action).await?;
+            }
+            Ok(())
+        }
     }
-    if let Some((disk, action)) = disk {
-        disk.create_pool(action).await?;
-    }
-    Ok(())
 }
 
 pub(super) async fn configure_first_controller(host: &Host, plan: &Plan) -> Result<(), Error> {

@@ -29,6 +29,7 @@ const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
 Examples:
   vpsctl setup
   vpsctl setup --disk /dev/sdb --address 10.0.0.1 --yes
+  vpsctl setup --zfs-mirror /dev/sdb,/dev/sdc
 
 A rented server, to which the hosting provider routes subnets:
   vpsctl setup --routed 203.0.113.8/29 --routed 2001:db8:0:5::/64")]
@@ -98,14 +99,21 @@ pub(super) struct MachineArgs {
     /// Name of this node [default: the short host name]
     #[arg(long, value_parser = node_name)]
     pub(super) name: Option<String>,
-    /// Empty disk or partition for an LVM thin pool. Without it, a directory pool is used
-    #[arg(long, value_name = "DEVICE", conflicts_with = "pool_dir")]
+    /// Empty disk or partition for an LVM thin pool. By default, a directory pool is used
+    #[arg(long, value_name = "DEVICE", groups = ["storage", "disks"])]
     pub(super) disk: Option<PathBuf>,
-    /// Confirm that all data on --disk may be destroyed, by naming the device again
-    #[arg(long, value_name = "DEVICE", requires = "disk")]
-    pub(super) wipe_disk: Option<PathBuf>,
+    /// Two empty disks or partitions for a new ZFS mirror
+    #[arg(long, value_name = "DEVICE,DEVICE", groups = ["storage", "disks"], value_parser = two_devices)]
+    pub(super) zfs_mirror: Option<[PathBuf; 2]>,
+    /// New or empty dataset in an existing zpool, for a ZFS pool
+    #[arg(long, value_name = "POOL/DATASET", group = "storage", value_parser = dataset_name)]
+    pub(super) zfs_dataset: Option<String>,
+    /// Confirm that all data on a device of --disk or --zfs-mirror may be destroyed, by naming it
+    /// again; may be repeated
+    #[arg(long, value_name = "DEVICE", requires = "disks")]
+    pub(super) wipe_disk: Vec<PathBuf>,
     /// New or empty directory for a directory pool [default: /var/lib/drover/pool]
-    #[arg(long, value_name = "DIRECTORY", value_parser = plain_path)]
+    #[arg(long, value_name = "DIRECTORY", group = "storage", value_parser = plain_path)]
     pub(super) pool_dir: Option<PathBuf>,
     /// Name of the pool. Domains migrate between pools of the same name [default: local]
     #[arg(long, value_name = "NAME", value_parser = parse::pool)]
@@ -203,6 +211,19 @@ pub(super) fn node_name(text: &str) -> Result<String, String> {
 
 pub(super) fn bridge_name(text: &str) -> Result<String, String> {
     BridgeName::parse(text).map(|_| text.to_owned()).map_err(|error| error.to_string())
+}
+
+fn two_devices(text: &str) -> Result<[PathBuf; 2], String> {
+    let paths: Vec<_> =
+        text.split(',').filter(|path| !path.is_empty()).map(PathBuf::from).collect();
+    paths.try_into().map_err(|_| "expected two devices, such as /dev/sdb,/dev/sdc".into())
+}
+
+fn dataset_name(text: &str) -> Result<String, String> {
+    let expected = "expected a zpool and a dataset in it, such as tank/drover: at most 48 letters, \
+                    digits, '.', '_' and '-'";
+    let spec = format!("zfs:{text}").parse::<drover_storage::PoolSpec>();
+    spec.map(|_| text.to_owned()).map_err(|_| expected.into())
 }
 
 fn uplink_name(text: &str) -> Result<String, String> {

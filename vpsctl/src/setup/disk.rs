@@ -143,13 +143,40 @@ impl Disk {
         Err(Error::Conflict(format!("{} {problem}", self.path)))
     }
 
-    pub(super) async fn create_pool(&self, action: DiskAction) -> Result<(), Error> {
+    /// As [`decide`](Self::decide), for the two halves of a ZFS mirror.
+    pub(super) fn decide_mirror([a, b]: &[Self; 2]) -> Result<[DiskAction; 2], Error> {
+        if a.path == b.path || a.partitions.contains(&b.path) || b.partitions.contains(&a.path) {
+            return Err(Error::Usage(format!(
+                "--zfs-mirror: {} and {} are the same disk: name two different disks",
+                a.path, b.path
+            )));
+        }
+        let decide = |disk: &Self| Self { group_exists: false, ..disk.clone() }.decide(false);
+        Ok([decide(a)?, decide(b)?])
+    }
+
+    /// A name that stays the same after a reboot, if the disk has one.
+    pub(super) fn stable_path(&self) -> String {
+        let number = device_number(&self.path);
+        // LVM's link disappears with the signature that it is named after.
+        let links = entries("/dev/disk/by-id".into()).map(|link| link.display().to_string());
+        let links =
+            links.filter(|link| !link.contains("/lvm-pv-") && device_number(link) == number);
+        links.min().unwrap_or_else(|| self.path.clone())
+    }
+
+    pub(super) async fn wipe(&self, action: DiskAction) -> Result<(), Error> {
         if action == DiskAction::WipeAndCreate {
             // Without --force, wipefs also rejects a device that was mounted since the inspection.
             for device in self.partitions.iter().chain([&self.path]) {
                 run("wipefs", &["--all", device]).await?;
             }
         }
+        Ok(())
+    }
+
+    pub(super) async fn create_pool(&self, action: DiskAction) -> Result<(), Error> {
+        self.wipe(action).await?;
         if action != DiskAction::Resume {
             // The default metadata area holds only about 1,400 volumes.
             run("vgcreate", &["--metadatasize=32m", VOLUME_GROUP, &self.path]).await?;
@@ -281,6 +308,17 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn a_mirror_needs_two_separate_unused_disks() {
+        let first = Disk { partitions: vec!["/dev/sdb1".into()], group_exists: true, ..empty() };
+        let with = |path: &str, usage| {
+            Disk::decide_mirror(&[first.clone(), Disk { path: path.into(), usage, ..empty() }])
+        };
+        assert_eq!(with("/dev/sdc", None).unwrap(), [DiskAction::Create; 2]);
+        assert!(with("/dev/sdb", None).is_err() && with("/dev/sdb1", None).is_err());
+        assert!(with("/dev/sdc", Some("mounted".into())).is_err());
     }
 
     #[test]

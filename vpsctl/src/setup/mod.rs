@@ -10,7 +10,8 @@
 //! - [`plan`]: the decisions and the environment files, without I/O
 //! - [`routed`]: the network of routed mode, without I/O
 //! - [`preflight`]: the checks of the first phase; [`apply`]: the steps of the second
-//! - [`host`]: local files and tools; [`disk`]: the LVM pool; [`network`]: address and ports
+//! - [`host`]: local files and tools; [`disk`]: disks and LVM; [`zfs`]: a ZFS pool
+//! - [`network`]: address and ports
 //! - [`host_firewall`]: the rules for ufw, firewalld and Docker
 //! - [`remote`]: the calls to the controllers; [`report`]: the output
 
@@ -26,6 +27,7 @@ mod prompt;
 mod remote;
 mod report;
 mod routed;
+mod zfs;
 
 use std::time::Duration;
 
@@ -55,11 +57,11 @@ pub(crate) async fn setup(
     let (mut plan, mut network) =
         preflight::plan(&host, target, role, &args.machine, login).await?;
     let firewall_fix = host_firewall::offer(&host, &plan, &args.machine).await?;
-    let disk_action = preflight::storage(&host, &plan, &args.machine).await?;
+    let disks = preflight::storage(&host, &plan, &args.machine).await?;
 
     host.save_plan(&plan)?;
     host_firewall::apply(firewall_fix).await?;
-    apply::create_pool(&host, &plan, disk_action).await?;
+    apply::create_pool(&host, &plan, disks).await?;
     apply::configure_first_controller(&host, &plan).await?;
     let admin = apply::start_controller(&host, &mut plan, login, ready_timeout).await?;
     let node_token = remote::create_token(&admin, Role::Node, TOKEN_LIFETIME, false).await?.token;
@@ -93,11 +95,11 @@ pub(crate) async fn join(
         client.validate(plan.join_request(&host.installed())).await?;
     }
     let firewall_fix = host_firewall::offer(&host, &plan, &args.machine).await?;
-    let disk_action = preflight::storage(&host, &plan, &args.machine).await?;
+    let disks = preflight::storage(&host, &plan, &args.machine).await?;
 
     host.save_plan(&plan)?;
     host_firewall::apply(firewall_fix).await?;
-    apply::create_pool(&host, &plan, disk_action).await?;
+    apply::create_pool(&host, &plan, disks).await?;
     apply::register(&host, &plan, &client).await?;
     let (mut controllers, mut api) = (None, None);
     if plan.controller {

@@ -16,6 +16,7 @@ use super::{
     args::{MachineArgs, Role, node_name},
     disk::{THIN_POOL, VOLUME_GROUP},
     host::{AGENT_ENV, CONTROLLER_ENV, JOIN_TOKEN},
+    zfs::MIRROR_DATASET,
 };
 use crate::error::Error;
 
@@ -26,7 +27,7 @@ pub(super) const DEFAULT_POOL_DIR: &str = "/var/lib/drover/pool";
 pub(super) const UPLINKS: &str = "DROVER_UPLINKS";
 pub(super) const FAILOVER_HOOK: &str = "DROVER_FAILOVER_HOOK";
 const DEFAULT_CLUSTER: &str = "main";
-/// The same for both kinds of pool, because a domain migrates to the pool of the same name.
+/// The same for all kinds of pool, because a domain migrates to the pool of the same name.
 const DEFAULT_POOL: &str = "local";
 
 const START_OVER: &str = "To start over, purge and reinstall drover-agent and drover-controller, \
@@ -74,12 +75,18 @@ pub(super) struct NodePlan {
 pub(super) enum Storage {
     Disk(PathBuf),
     Directory(PathBuf),
+    ZfsMirror([PathBuf; 2]),
+    ZfsDataset(String),
 }
 
 impl fmt::Display for Storage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Disk(path) => write!(f, "LVM thin on {}", path.display()),
+            Self::ZfsMirror([a, b]) => {
+                write!(f, "ZFS mirror of {} and {}", a.display(), b.display())
+            }
+            Self::ZfsDataset(name) => write!(f, "ZFS dataset {name}"),
             Self::Directory(path) => write!(f, "directory {}", path.display()),
         }
     }
@@ -161,7 +168,9 @@ pub(super) fn check_flags(role: Role, args: &MachineArgs) -> Result<(), Error> {
     let has_name = args.name.is_some() || args.bridge.is_some() || args.pool_name.is_some();
     if !role.has_node() && (has_name || storage_flag(args).is_some()) {
         return Err(Error::Usage(
-            "--name, --bridge, --disk, --pool-dir and --pool-name apply only to a node".into(),
+            "--name, --bridge, --disk, --zfs-mirror, --zfs-dataset, --pool-dir and --pool-name \
+             apply only to a node"
+                .into(),
         ));
     }
     if !role.has_node() && args.routed.is_given() {
@@ -172,8 +181,13 @@ pub(super) fn check_flags(role: Role, args: &MachineArgs) -> Result<(), Error> {
     Ok(())
 }
 
-fn storage_flag(args: &MachineArgs) -> Option<Storage> {
-    args.disk.clone().map(Storage::Disk).or_else(|| args.pool_dir.clone().map(Storage::Directory))
+pub(super) fn storage_flag(args: &MachineArgs) -> Option<Storage> {
+    args.disk
+        .clone()
+        .map(Storage::Disk)
+        .or_else(|| args.pool_dir.clone().map(Storage::Directory))
+        .or_else(|| args.zfs_mirror.clone().map(Storage::ZfsMirror))
+        .or_else(|| args.zfs_dataset.clone().map(Storage::ZfsDataset))
 }
 
 /// A flag overrides the saved value, unless that value is already in the environment file `file`.
@@ -291,6 +305,8 @@ impl Plan {
         let NodePlan { name, bridge, pool_name, .. } = node;
         let pool = match &node.storage {
             Storage::Disk(_) => format!("lvm:{VOLUME_GROUP}/{THIN_POOL}"),
+            Storage::ZfsMirror(_) => format!("zfs:{MIRROR_DATASET}"),
+            Storage::ZfsDataset(name) => format!("zfs:{name}"),
             Storage::Directory(path) => format!("dir:{}", path.display()),
         };
         let mut text = format!(

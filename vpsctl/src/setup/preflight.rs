@@ -13,7 +13,7 @@ use super::{
     host::{AGENT_ENV, Host, at, controller_user},
     network::{self, HostNetwork},
     plan::{AGENT_PORT, Defaults, Plan, Storage, Target, WEB_PORT, check_flags, check_ownership},
-    prompt, routed,
+    prompt, routed, zfs,
 };
 use crate::{error::Error, login::Login};
 
@@ -91,21 +91,24 @@ pub(super) async fn storage(
     host: &Host,
     plan: &Plan,
     args: &MachineArgs,
-) -> Result<Option<(Disk, DiskAction)>, Error> {
+) -> Result<Vec<(Disk, DiskAction)>, Error> {
     let Some(node) = plan.node.as_ref().filter(|_| !host.installed().agent_env) else {
-        return Ok(None);
-    };
-    let path = match &node.storage {
-        Storage::Directory(path) => return check_directory(host, path).map(|()| None),
-        Storage::Disk(path) => path,
+        return Ok(Vec::new());
     };
     let saved = host.saved_plan()?.and_then(|plan| plan.node);
+    let resumed = saved.is_some_and(|saved| saved.storage == node.storage);
+    let path = match &node.storage {
+        Storage::Directory(path) => return check_directory(host, path).map(|()| Vec::new()),
+        Storage::ZfsDataset(name) => return zfs::check_dataset(name).await.map(|()| Vec::new()),
+        Storage::ZfsMirror(paths) => return zfs::check_mirror(paths, resumed, args).await,
+        Storage::Disk(path) => path,
+    };
     let disk = Disk::inspect(path).await?;
-    let action = disk.decide(saved.is_some_and(|saved| saved.storage == node.storage))?;
+    let action = disk.decide(resumed)?;
     if action == DiskAction::WipeAndCreate {
         prompt::confirm_wipe(args, path, &disk.contents)?;
     }
-    Ok(Some((disk, action)))
+    Ok(vec![(disk, action)])
 }
 
 fn check_directory(host: &Host, path: &Path) -> Result<(), Error> {

@@ -12,7 +12,7 @@ use super::{
     args::{MachineArgs, Role, bridge_name, node_name, plain_path},
     disk::device_number,
     host::run,
-    plan::{DEFAULT_BRIDGE, DEFAULT_POOL_DIR, Defaults, Plan},
+    plan::{DEFAULT_BRIDGE, DEFAULT_POOL_DIR, Defaults, Plan, storage_flag},
 };
 use crate::error::Error;
 
@@ -44,7 +44,7 @@ pub(super) async fn complete(
     if args.bridge.is_none() && !args.routed.is_given() {
         args.bridge = Some(ask("Bridge for guests", Some(DEFAULT_BRIDGE), bridge_name)?);
     }
-    if args.disk.is_none() && args.pool_dir.is_none() {
+    if storage_flag(&args).is_none() {
         let disks = run("lsblk", &["--paths", "--output=NAME,SIZE,FSTYPE,MOUNTPOINT"]).await;
         eprint!("{}", disks.unwrap_or_default());
         let parse = |text: &str| match device_number(text) {
@@ -67,16 +67,18 @@ pub(super) fn confirm_wipe(
     let name = disk.display();
     let found = format!("{name} is not empty ({})", contents.join(", "));
     let mut confirmed = args.wipe_disk.clone();
-    if confirmed.is_none() && is_interactive(args) {
+    if confirmed.is_empty() && is_interactive(args) {
         eprintln!("{found}.");
         let question = format!("Type {name} to destroy all data on it");
-        confirmed = Some(ask(&question, Some("cancel"), |text| Ok(text.into()))?);
+        confirmed.push(ask(&question, Some("cancel"), |text| Ok(text.into()))?);
     }
-    if confirmed.and_then(device_number).is_some_and(|number| Some(number) == device_number(disk)) {
+    if confirmed.iter().filter_map(device_number).any(|number| Some(number) == device_number(disk))
+    {
         return Ok(());
     }
+    let flags = if args.zfs_mirror.is_some() { "add".into() } else { format!("use --disk {name}") };
     Err(Error::Conflict(format!(
-        "{found}; nothing was changed. To destroy all data on it, use --disk {name} --wipe-disk {name}"
+        "{found}; nothing was changed. To destroy all data on it, {flags} --wipe-disk {name}"
     )))
 }
 

@@ -318,6 +318,12 @@ impl NetworkService for Scripted {
     ) -> Answer<drover_proto::v1::ListAddressHoldersResponse> {
         Err(Status::unimplemented("an older controller"))
     }
+    async fn update_port_forwards(
+        &self,
+        _: Request<UpdatePortForwardsRequest>,
+    ) -> Answer<UpdatePortForwardsResponse> {
+        Err(Status::unimplemented("an older controller"))
+    }
     async fn delete_network(
         &self,
         request: Request<DeleteNetworkRequest>,

@@ -75,6 +75,7 @@ fn a_rebuild_lists_each_domain_with_the_age_of_its_backup() {
             domain: "domains/web1".to_owned(),
             backup: "backups/6f1c".to_owned(),
             backup_time: Some(taken.into()),
+            ..RebuiltDomain::default()
         },
         RebuiltDomain { domain: "domains/db1".to_owned(), ..RebuiltDomain::default() },
     ];

@@ -10,8 +10,8 @@ use drover_proto::v1::{
     Address, Backup, BackupDisk, BackupPolicy, Boot, CloudInit, Contract, Disk, Domain, DomainSpec,
     DomainUsage, FailoverPolicy, Firewall, FloatingAddress, GetUsageResponse, Image, ImageDetails,
     Isolation, Location, Medium, MonthlyUsage, Network, NetworkInterface, Operation,
-    OperationError, Placement, Plan, PriceList, Role, Snapshot, SnapshotDisk, Suspension,
-    SystemSettings, Tenant, TrafficPeriod, UsageRecord, Volume,
+    OperationError, Placement, Plan, PriceList, ReplicaStatus, Role, Snapshot, SnapshotDisk,
+    Suspension, SystemSettings, Tenant, TrafficPeriod, UsageRecord, Volume,
 };
 
 use super::caller;
@@ -68,14 +68,14 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
     }
     let spec = allow!(DomainSpec:
         vcpus, memory_bytes, on_reboot, on_crash, guest_system, clock_zone, platform, cpu_cap_percent,
-        location, tpm, root_login,
+        location, tpm, root_login, port_forwards, cpu_credits,
         failover: allow!(FailoverPolicy: mode),
         backup: boxed(allow!(BackupPolicy: interval, window, keep_last, keep_daily, keep_weekly, keep_monthly, keep_manual)),
         boot: allow!(Boot: firmware, order),
         disks: allow!(Disk: volume, size_bytes, image, read_only, limits, uefi_variables, cdrom, cd_drive, xen_device),
         interfaces: allow!(NetworkInterface:
             mac, mtu, addresses, network, prefix_length, gateway, name_servers, ipv6_prefix_length, ipv6_gateway,
-            ipv6_prefixes,
+            ipv6_prefixes, nat,
             from_other_networks: allow!(Address: address, network, prefix_length, gateway),
         ),
         cloud_init: allow!(CloudInit: host_name, ssh_authorized_keys, user_data),
@@ -85,13 +85,15 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
         name, uid, state, desired_power, operation, create_time, last_exit, addresses, rescue_image, next_vcpus,
         next_memory_bytes, generation_id, firmware, machine_version, external_id, failover_ready, floating_addresses,
         clock_offset_seconds, plan_display_name, cpu_name, allows_system_change, metadata, shared_firewalls,
+        nat, port_forwards,
         suggested_system: allow!(SystemSettings: guest_system, firmware, tpm),
+        replica: boxed(allow!(ReplicaStatus: ready, age_seconds)),
         media: allow!(Medium: drive, image),
         spec: spec,
         contract: contract,
         usage: allow!(DomainUsage:
             cpu_millicores, memory_resident_bytes, net_rx_bytes, net_tx_bytes, uptime, net_foreign_source_frames,
-            net_denied_frames, net_over_limit_frames,
+            net_denied_frames, net_over_limit_frames, cpu_credit_seconds,
         ),
     );
     for_tenants(domain, filter)
@@ -131,7 +133,7 @@ pub(in crate::api) fn volume(volume: Volume) -> Volume {
 pub(in crate::api) fn plan(plan: Plan) -> Plan {
     let filter = allow!(Plan:
         name, version, display_name, vcpus, memory_bytes, disk_bytes, bits_per_second, traffic_bytes, incoming_is_free,
-        snapshots, backups, locations, cpu_cap_percent, orderable, price,
+        snapshots, backups, locations, cpu_cap_percent, cpu_credits, orderable, price, nat_ports,
     );
     for_tenants(plan, filter)
 }

@@ -232,7 +232,7 @@ pub(in crate::api) fn declaration(method: Method) -> Declaration {
         M::RestartDomain => change(POWER),
         M::EnterRescue | M::EjectMedium => change(POWER),
         M::InsertMedium => create(POWER),
-        M::SetFirewall | M::SetHostName | M::SetSystem => change(OWNER),
+        M::SetFirewall | M::SetHostName | M::SetSystem | M::UpdatePortForwards => change(OWNER),
         M::GetMetrics | M::GetDiagnosis | M::ListTrafficPeriods => read(ALL_ROLES),
         M::CreateSshKey => create(OWNER).account_wide(),
         M::ListSshKeys => read(OWNER),

@@ -26,6 +26,8 @@ use crate::workflows::{Now, Refusal, millis, timestamp};
 
 const SENDERS_DEFAULT: u32 = 20;
 const SENDERS_MAX: u32 = 100;
+/// The holders of a shared address that are listed without a port. Each costs a read of the ledger.
+const SHARERS_MAX: usize = 100;
 /// A caller's clock may be this far ahead. A later time usually has the wrong time zone.
 const CLOCK_SKEW_MS: i64 = 5 * 60_000;
 
@@ -39,8 +41,14 @@ impl AbuseService for Service {
         let address: InterfaceAddress = request.address.parse().map_err(at("address"))?;
         let (cluster, now) = (self.cluster_snapshot().await?, self.hub.now());
         let time_ms = past_time_ms(request.time, now)?;
+        let mut holders = history::holders(&cluster.world, &cluster.view, address, Some(time_ms));
+        holders.retain(history::port_filter(request.port)?);
+        let sharers = holders.iter().filter(|holder| holder.nat.is_some()).count();
+        if sharers > SHARERS_MAX {
+            let expected = format!("the source port, because {sharers} domains shared {address}");
+            return Err(invalid("port", &request.port.to_string(), &expected).into());
+        }
         let sources = read_ledger(move || {
-            let holders = history::holders(&cluster.world, &cluster.view, address, Some(time_ms));
             let source = |holder| source(&cluster, holder, time_ms / HOUR_MS, now);
             holders.into_iter().map(source).collect()
         });

@@ -156,6 +156,7 @@ impl Query {
             .chain(host_name)
             .chain(domain.metadata.iter().map(|own| &own.display_name))
             .chain(ip_addresses(domain))
+            .chain(crate::model::nat::range_of(spec).map(|range| &range.address))
             .chain(
                 domain.floating_addresses.iter().map(|floating_address| &floating_address.address),
             )

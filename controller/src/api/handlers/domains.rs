@@ -112,7 +112,7 @@ impl DomainService for Service {
         let row = view
             .get::<DomainRecord>(id.as_str())
             .ok_or_else(|| Refusal::NotFound { name: id.name() })?;
-        let usage = self.usages(&[&row.value]).await.pop().flatten();
+        let usage = self.usages(&[&row.value]).await.pop().unwrap_or_default();
         let world = self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?.world;
         Ok(Response::new(present::domain_with_usage(&row, &world, usage)))
     }

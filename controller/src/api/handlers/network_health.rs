@@ -25,7 +25,11 @@ pub(super) fn cluster_findings(cluster: &ClusterSnapshot) -> Vec<Finding> {
     for row in world.networks.values() {
         let network = network::present(world, row);
         let name = &network.name;
-        if network.addresses_used >= network.addresses_total {
+        let is_full = network.addresses_used >= network.addresses_total;
+        if is_full && network.nat.is_some() {
+            let advice = "add a shared address or a range: vpsctl network set --help";
+            warn(format!("{name} has no free port range or address"), advice);
+        } else if is_full {
             warn(format!("{name} has no free address"), "add a range: vpsctl network set --help");
         }
         let excluded = NetworkNeeds::of_network(&network).excluded(world, observed);

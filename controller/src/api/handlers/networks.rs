@@ -4,7 +4,8 @@ use drover_proto::v1::network_service_server::NetworkService;
 use drover_proto::v1::{
     CreateNetworkRequest, DeleteNetworkRequest, DeleteNetworkResponse, GetNetworkRequest,
     ListAddressHoldersRequest, ListAddressHoldersResponse, ListNetworksRequest,
-    ListNetworksResponse, Network, UpdateNetworkRequest,
+    ListNetworksResponse, Network, UpdateNetworkRequest, UpdatePortForwardsRequest,
+    UpdatePortForwardsResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -19,7 +20,7 @@ use crate::session::ClusterSnapshot;
 use crate::workflows::Refusal;
 use crate::workflows::account::metadata;
 use crate::workflows::billing::external_id;
-use crate::workflows::network::{self, history};
+use crate::workflows::network::{self, history, port_forwards};
 use drover_types::{InterfaceAddress, NetworkId};
 
 #[tonic::async_trait]
@@ -111,14 +112,26 @@ impl NetworkService for Service {
         let time_ms = request.time.map(|time| {
             time.seconds.saturating_mul(1000).saturating_add((time.nanos / 1_000_000).into())
         });
-        let filter = format!("{address} {time_ms:?}");
+        let has_port = history::port_filter(request.port)?;
+        let filter = format!("{address} {time_ms:?} {}", request.port);
         let after = page::after(&request.page_token, &filter)?;
         let ClusterSnapshot { view, world, .. } = self.cluster_snapshot().await?;
         let mut holders = history::holders(&world, &view, address, time_ms);
+        holders.retain(has_port);
         holders.retain(|holder| after.is_empty() || history::sort_key(holder) < after);
         let size = page::size(request.page_size);
         let (holders, next_page_token) = page::cut(holders, size, &filter, history::sort_key);
         Ok(Response::new(ListAddressHoldersResponse { holders, next_page_token }))
+    }
+
+    async fn update_port_forwards(
+        &self,
+        request: Request<UpdatePortForwardsRequest>,
+    ) -> Result<Response<UpdatePortForwardsResponse>, Status> {
+        let (call, request) = Call::split(request)?;
+        let id = validate::domain("name", &request.name)?;
+        let updated = self.answer_once(&call, |cx, _| port_forwards::update(cx, &id, &request));
+        Ok(Response::new(updated.await?))
     }
 
     async fn delete_network(

@@ -1,4 +1,4 @@
-//! Findings and metrics about backups and automatic restart.
+//! Findings and metrics about backups, replicas and automatic restart.
 
 use drover_proto::v1::Finding;
 use drover_telemetry::metrics::Scrape;
@@ -9,6 +9,7 @@ use crate::scheduler::listed;
 use crate::session::{ClusterSnapshot, run_blocking};
 use crate::workflows::Delay;
 use crate::workflows::backup::health::BackupHealth;
+use crate::workflows::domain::replica::health::ReplicaHealth;
 use crate::workflows::node::failover::health::FailoverHealth;
 use crate::workflows::overdue::{self, Overdue, Task};
 
@@ -28,7 +29,25 @@ impl Service {
         let cx = self.context(cluster);
         let (backups, failover) =
             run_blocking(|| (BackupHealth::of(cx.world, cx.now.wall_ms), FailoverHealth::of(&cx)));
+        let replicas = run_blocking(|| ReplicaHealth::of(&cx));
+        let help = "The age of the oldest complete replica on a reachable node";
+        scrape.add(
+            "drover_cluster_replica_age_seconds",
+            help,
+            &[],
+            f64::from(replicas.age_max_seconds),
+        );
         let counts = [
+            (
+                "drover_cluster_replicated_domains",
+                "Domains with a replica policy and local disks",
+                replicas.domains,
+            ),
+            (
+                "drover_cluster_late_replicas",
+                "Domains whose replica cannot be updated, or is older than two intervals",
+                replicas.late,
+            ),
             (
                 "drover_cluster_overdue_backups",
                 "Domains whose last good backup is older than two intervals of their schedule",
@@ -116,8 +135,8 @@ fn failover_findings(health: FailoverHealth) -> Vec<Finding> {
         let lines = health.unprotected.iter().map(|(id, why)| format!("{} ({why})", id.name()));
         let message =
             format!("would not restart automatically: {}", listed(lines, NAMED_MAX, ", "));
-        let advice = "move their disks to Ceph, or give them the failover mode rebuild, a backup schedule \
-             and a current backup (vpsctl backup create NAME)";
+        let advice = "move their disks to Ceph, or give them the failover mode rebuild and either \
+             a replica, or a backup schedule and a current backup (vpsctl backup create NAME)";
         findings.push(Finding::new("failover", message).warn_if(true, advice));
     }
     match health.unplaceable {

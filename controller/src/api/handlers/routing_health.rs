@@ -4,10 +4,14 @@ use drover_proto::v1::{Finding, NetworkMode, NodeState, Upstream};
 use drover_telemetry::metrics::Scrape;
 use drover_types::NodeId;
 
-use crate::model::{NetworkRecord, NodeRecord, Observed, World, one_node_routing, subnets_node};
+use crate::model::{
+    NetworkRecord, NodeRecord, Observed, World, domain_id, one_node_routing, subnets_node,
+};
+use crate::scheduler::listed;
 use crate::workflows::routing::Forwarding;
 
 const CHECK: &str = "routing";
+const NAMED_MAX: usize = 10;
 
 /// Finds failing hooks, subnets that arrive at no working node, and tunnels that cannot connect.
 pub(crate) fn cluster_findings(world: &World) -> Vec<Finding> {
@@ -66,7 +70,18 @@ pub(crate) fn node_findings(world: &World, observed: &Observed, node: &NodeRecor
         let advice = "these domains are unreachable while this node is down";
         Finding::new(CHECK, message).warn_if(true, advice)
     });
-    errors.into_iter().chain(permanent).collect()
+    errors.into_iter().chain(permanent).chain(check_nat_limits(world, observed, &id)).collect()
+}
+
+fn check_nat_limits(world: &World, observed: &Observed, node: &NodeId) -> Option<Finding> {
+    let uids = &observed.nodes.get(node)?.nat_limited_domains;
+    let limited = world.owned(node).filter(|row| uids.contains(&row.value.uid));
+    let mut names = limited.map(|row| domain_id(&row.value).name()).peekable();
+    names.peek()?;
+    let names = listed(names, NAMED_MAX, ", ");
+    let message = format!("NAT has dropped new outgoing connections of {names} at their limits");
+    let advice = "other domains are not affected; in case of abuse, use vpsctl vps isolate";
+    Some(Finding::new("nat", message).warn_if(true, advice))
 }
 
 /// Adds the forwarded domains, the state of subnet moves, and the floating addresses.

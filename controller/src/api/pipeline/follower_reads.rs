@@ -17,7 +17,6 @@ use drover_proto::raft::v1::read_service_server::ReadService;
 use drover_proto::raft::v1::{
     DomainOnNode, GetDomainUsagesRequest, GetDomainUsagesResponse, ReportedUsage,
 };
-use drover_proto::v1::DomainUsage;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tonic::codegen::http::HeaderMap;
@@ -28,6 +27,7 @@ use super::present::reported_usage;
 use super::service::Service;
 use crate::api::access::rights::declaration;
 use crate::model::DomainRecord;
+use crate::workflows::domain::replica;
 
 /// A read that waits longer for its read index is forwarded, which also waits for an election.
 const READ_INDEX_WAIT: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ tokio::task_local! {
     static SERVED_BY: FollowerReads;
 }
 
-type Usages = Vec<Option<DomainUsage>>;
+type Usages = Vec<ReportedUsage>;
 type UsageQuery = (Vec<DomainOnNode>, oneshot::Sender<Usages>);
 
 /// The state that a follower's reads share.
@@ -132,7 +132,7 @@ async fn fetch_usages(
         match timeout(USAGE_WAIT, fetch).await {
             Ok(Ok(response)) => {
                 terms.supported.store(term, Ordering::Relaxed);
-                let mut usages = response.into_inner().usages.into_iter().map(|one| one.usage);
+                let mut usages = response.into_inner().usages.into_iter();
                 for (count, reader) in readers {
                     // The caller may have gone.
                     let _ = reader.send(usages.by_ref().take(count).collect());
@@ -158,25 +158,42 @@ impl Service {
     /// new leader until the agents report.
     pub(in crate::api) async fn usages(&self, domains: &[&DomainRecord]) -> Usages {
         let count = domains.len();
-        let domains = domains.iter().copied();
+        let on_node = |domain: &&DomainRecord| DomainOnNode {
+            node: domain.node.clone(),
+            uid: domain.uid.clone(),
+            replicated_id: domain
+                .replication
+                .as_ref()
+                .map(|_| domain.id.clone())
+                .unwrap_or_default(),
+        };
+        let domains: Vec<_> = domains.iter().map(on_node).collect();
         let mut usages: Usages = match SERVED_BY.try_with(|reads| reads.queries.clone()) {
-            Err(_) => {
-                let observed = self.hub.observed();
-                domains.map(|domain| reported_usage(&observed, &domain.node, &domain.uid)).collect()
-            }
+            Err(_) => self.reported_usages(&domains),
             Ok(queries) => {
-                let on_node = |domain: &DomainRecord| DomainOnNode {
-                    node: domain.node.clone(),
-                    uid: domain.uid.clone(),
-                };
                 let (reader, usages) = oneshot::channel();
                 // On failure the reader is dropped, which ends the wait.
-                let _ = queries.try_send((domains.map(on_node).collect(), reader));
+                let _ = queries.try_send((domains, reader));
                 timeout(2 * USAGE_WAIT, usages).await.ok().and_then(Result::ok).unwrap_or_default()
             }
         };
-        usages.resize(count, None);
+        usages.resize(count, ReportedUsage::default());
         usages
+    }
+
+    fn reported_usages(&self, domains: &[DomainOnNode]) -> Usages {
+        let observed = self.hub.observed();
+        let replicated = domains.iter().find(|domain| !domain.replicated_id.is_empty());
+        let cluster = replicated.and_then(|_| self.hub.cluster_snapshot(&self.store).ok());
+        let cx = cluster.as_ref().map(|cluster| self.context(cluster));
+        let usage = |domain: &DomainOnNode| ReportedUsage {
+            usage: reported_usage(&observed, &domain.node, &domain.uid),
+            replica: cx.and_then(|cx| {
+                let row = cx.world.same_domain(&domain.replicated_id, &domain.uid)?;
+                replica::health::status(&cx, &row.value)
+            }),
+        };
+        domains.iter().map(usage).collect()
     }
 }
 
@@ -189,11 +206,7 @@ impl ReadService for Service {
         if !self.leads() {
             return Err(crate::api::errors::not_leading(None));
         }
-        let observed = self.hub.observed();
-        let usage = |domain: &DomainOnNode| ReportedUsage {
-            usage: reported_usage(&observed, &domain.node, &domain.uid),
-        };
-        let usages = request.get_ref().domains.iter().map(usage).collect();
+        let usages = self.reported_usages(&request.get_ref().domains);
         Ok(Response::new(GetDomainUsagesResponse { usages }))
     }
 }

@@ -1,5 +1,6 @@
 //! Builds API responses from stored rows and agent reports.
 
+use drover_proto::raft::v1::ReportedUsage;
 use drover_proto::v1::{
     ClusterPolicy, Domain, DomainState, DomainUsage, Medium, Member, MigrationPhase,
     MigrationReport, MoveState, Node, NodeCapacity, NodeState, Operation, OperationKind,
@@ -14,6 +15,7 @@ use crate::model::{
 };
 use crate::store::{MemberStatus, Versioned, View};
 use crate::workflows::domain::media;
+use crate::workflows::domain::replica::health::stored_status;
 use crate::workflows::migration::{cold, figures, merge_report};
 use crate::workflows::{etag, is_cancellable, routing};
 use drover_types::{DomainId, MachineVersion, NodeId, OperationId};
@@ -96,13 +98,14 @@ pub(in crate::api) fn domain(
     world: &World,
     observed: &Observed,
 ) -> Domain {
-    domain_with_usage(row, world, reported_usage(observed, &row.value.node, &row.value.uid))
+    let usage = reported_usage(observed, &row.value.node, &row.value.uid);
+    domain_with_usage(row, world, ReportedUsage { usage, replica: None })
 }
 
 pub(in crate::api) fn domain_with_usage(
     row: &Versioned<DomainRecord>,
     world: &World,
-    usage: Option<DomainUsage>,
+    ReportedUsage { usage, replica }: ReportedUsage,
 ) -> Domain {
     let record = &row.value;
     let mut spec = record.spec.clone().unwrap_or_default();
@@ -132,6 +135,8 @@ pub(in crate::api) fn domain_with_usage(
         addresses: addresses.collect(),
         floating_addresses: floating.map(|stored| stored.address.clone()).collect(),
         forwarding_nodes: routing::forwarding_nodes(world, record),
+        nat: crate::model::nat::range_of(&spec).cloned(),
+        port_forwards: crate::model::nat::forwards_in_force(record),
         spec: Some(spec),
         rescue_image: resource_name("images", &record.rescue_image),
         next_vcpus: record.next_vcpus,
@@ -140,6 +145,7 @@ pub(in crate::api) fn domain_with_usage(
         external_id: record.external_id.clone(),
         contract: record.contract.as_deref().cloned(),
         machine_version: MachineVersion::from(record.machine_version).number(),
+        replica: replica.or_else(|| stored_status(record)).map(Box::new),
         failover_ready: record.lease_confirmed,
         firmware: record.firmware,
         firmware_reason: record.firmware_reason.clone(),

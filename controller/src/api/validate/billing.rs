@@ -117,6 +117,7 @@ pub(in crate::api) fn plan(given: &mut Plan) -> Result<PlanId, Refusal> {
         network_id("plan.network", &given.network)?;
     }
     super::backup::policies("plan", given.backup.as_ref(), given.failover)?;
+    super::replica::policy("plan", given.replica.as_ref())?;
     if let Some(rules) = &mut given.provider_rules {
         // An empty list removes the rules, and an absent one keeps them.
         *rules = provider_rules("plan", Some(rules.clone()))?.unwrap_or_default();
@@ -170,6 +171,7 @@ fn plan_locations(given: &[String]) -> Result<(), Refusal> {
 }
 
 fn plan_limits(given: &Plan) -> Result<(), Refusal> {
+    super::domain::cpu_credits("plan.cpu_credits", given.cpu_credits)?;
     CpuCap::try_from(given.cpu_cap_percent()).map_err(at("plan.cpu_cap_percent"))?;
     if let Some(limits) = &given.disk_limits {
         disk_limits("plan.disk_limits", limits)?;

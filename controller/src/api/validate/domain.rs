@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use drover_proto::v1::{
-    Boot, BootOrder, DomainSpec, DrainPolicy, Firmware, GuestSystem, HyperVHint, PlacementRules,
-    Platform, ResizeDomainRequest, RestartPolicy, SystemSettings,
+    Boot, BootOrder, CpuCredits, DomainSpec, DrainPolicy, Firmware, GuestSystem, HyperVHint,
+    PlacementRules, Platform, ResizeDomainRequest, RestartPolicy, SystemSettings,
 };
 use drover_types::{
     CommandLine, CpuCap, DISKS_MAX, DiskBytes, DomainId, INTERFACES_MAX, LABELS_MAX, Label,
@@ -45,6 +45,7 @@ pub(in crate::api) fn spec_with_pools(
     crate::workflows::storage::install::apply_to_new(cx, &mut spec)?;
     Vcpus::try_from(spec.vcpus).map_err(at("domain.spec.vcpus"))?;
     MemoryBytes::try_from(spec.memory_bytes).map_err(at("domain.spec.memory_bytes"))?;
+    spec.cpu_credits = cpu_credits("domain.spec.cpu_credits", spec.cpu_credits)?;
     CpuCap::try_from(spec.cpu_cap_percent).map_err(at("domain.spec.cpu_cap_percent"))?;
     boot(spec.boot.as_ref(), !spec.disks.is_empty())?;
     policy::<RestartPolicy>("domain.spec.on_reboot", spec.on_reboot)?;
@@ -66,12 +67,14 @@ pub(in crate::api) fn spec_with_pools(
     placement("domain.spec.placement", spec.placement.as_ref())?;
     maybe_location("domain.spec.location", &spec.location)?;
     backup::policies("domain.spec", spec.backup.as_deref(), spec.failover)?;
+    super::replica::policy("domain.spec", spec.replica.as_deref())?;
     disks::disks(&spec.disks)?;
     if let Some(given) = &mut spec.cloud_init {
         *given = cloud_init::cloud_init("domain.spec.cloud_init", given)?;
     }
     spec.firewall = firewall::new(spec.firewall.take())?;
     spec.provider_rules = firewall::provider_rules("domain.spec", spec.provider_rules.take())?;
+    super::nat::forwards(&spec.port_forwards)?;
     let addresses = network::interfaces(cx, &mut spec.interfaces, is_used)?;
     Ok((spec, addresses))
 }
@@ -286,13 +289,25 @@ fn placement(field: &str, rules: Option<&PlacementRules>) -> Result<(), Refusal>
     Ok(())
 }
 
+/// Empty credits become none.
+pub(super) fn cpu_credits(
+    field: &str,
+    given: Option<CpuCredits>,
+) -> Result<Option<CpuCredits>, Refusal> {
+    let given = given.filter(|credits| *credits != CpuCredits::default());
+    if let Some(credits) = given {
+        drover_types::check_cpu_credits(field, credits.baseline_percent, credits.budget_seconds)?;
+    }
+    Ok(given)
+}
+
 /// Validates an update and returns the fields that its mask selects.
 pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result<Fields, Refusal> {
     let accepted = "one or more of spec.labels, spec.placement, spec.on_reboot, spec.on_crash, \
          spec.drain_policy, spec.cpu_cap_percent, spec.backup, spec.failover, spec.provider_rules, \
          spec.firewall (or spec.firewall.rules), spec.boot.order, spec.boot.firmware, \
-         spec.guest_system, spec.tpm, spec.disabled_hyper_v_hints, \
-         spec.location and import_source; use ResizeDomain to change sizes";
+         spec.guest_system, spec.tpm, spec.disabled_hyper_v_hints, spec.cpu_credits, \
+         spec.replica, spec.location and import_source; use ResizeDomain to change sizes";
     let mut fields = Fields::default();
     for path in paths {
         match path.strip_prefix("spec.").unwrap_or(path) {
@@ -303,8 +318,10 @@ pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result
             "on_crash" => fields.on_crash = true,
             "drain_policy" => fields.drain_policy = true,
             "cpu_cap_percent" => fields.cpu_cap = true,
+            "cpu_credits" => fields.cpu_credits = true,
             "backup" => fields.backup = true,
             "failover" => fields.failover = true,
+            "replica" => fields.replica = true,
             "firewall" => fields.firewall = true,
             "firewall.rules" => fields.firewall_rules = true,
             "provider_rules" => fields.provider_rules = true,
@@ -331,8 +348,10 @@ pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result
     policy::<RestartPolicy>("domain.spec.on_reboot", given.on_reboot)?;
     policy::<RestartPolicy>("domain.spec.on_crash", given.on_crash)?;
     policy::<DrainPolicy>("domain.spec.drain_policy", given.drain_policy)?;
+    given.cpu_credits = cpu_credits("domain.spec.cpu_credits", given.cpu_credits)?;
     CpuCap::try_from(given.cpu_cap_percent).map_err(at("domain.spec.cpu_cap_percent"))?;
     backup::policies("domain.spec", given.backup.as_deref(), given.failover)?;
+    super::replica::policy("domain.spec", given.replica.as_deref())?;
     given.firewall = firewall::firewall(given.firewall.take())?;
     given.provider_rules = firewall::provider_rules("domain.spec", given.provider_rules.take())?;
     Ok(fields)

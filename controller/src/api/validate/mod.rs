@@ -21,8 +21,10 @@ mod domain;
 mod firewall;
 mod floating;
 mod image;
+mod nat;
 mod network;
 mod network_mode;
+mod replica;
 mod self_service;
 
 use std::time::Duration;

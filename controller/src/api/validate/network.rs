@@ -13,7 +13,7 @@ use super::super::errors::{excerpt, invalid};
 use super::at;
 use super::domain::required_labels;
 use super::firewall::{at_most, provider_rules};
-use super::network_mode;
+use super::{nat, network_mode};
 use crate::model::{NetworkPool, network_pools};
 use crate::store::Txn;
 use crate::workflows::domain::hotplug::SLOTS;
@@ -95,6 +95,7 @@ pub(crate) fn network(given: Option<&Network>) -> Result<Network, Refusal> {
     let [ipv6_subnet, ipv6_gateway, ipv6_first_address, ipv6_last_address] =
         pool(&ipv6, &name_servers)?;
     let network = Network {
+        nat: given.nat.as_ref().map(|given| nat::settings(given, &subnet)).transpose()?,
         subnet,
         gateway,
         first_address,
@@ -140,7 +141,7 @@ pub(crate) fn network_update(
     macro_rules! replace {
         ($($field:ident)+; $($routing:ident)+) => {
             let accepted = [$(stringify!($field),)+ $(concat!("routing.", stringify!($routing))),+];
-            let accepted = format!("one or more of {}", accepted.join(", "));
+            let accepted = format!("one or more of {}, nat.addresses", accepted.join(", "));
             if paths.is_empty() {
                 return Err(invalid("update_mask", "", &accepted));
             }
@@ -151,6 +152,10 @@ pub(crate) fn network_update(
                     $(concat!("routing.", stringify!($routing)) => {
                         next.routing.get_or_insert_default().$routing.clone_from(&routing.$routing);
                     })+
+                    "nat.addresses" => {
+                        let addresses = given.nat.clone().unwrap_or_default().addresses;
+                        next.nat.get_or_insert_default().addresses = addresses;
+                    }
                     _ => return Err(invalid("update_mask", &excerpt(path), &accepted)),
                 }
             }
@@ -161,6 +166,7 @@ pub(crate) fn network_update(
         ipv6_last_address name_servers mtu ranges reserved blocked macs node_labels dhcp provider_rules
         allow_any_source; node allow_forwarding forward_seconds
     }
+    nat::check_update(stored, &next)?;
     // An IPv6 value in an unprefixed field replaces its counterpart.
     for (either, ipv6) in [
         (&mut next.gateway, &mut next.ipv6_gateway),

@@ -35,6 +35,7 @@ pub(super) fn settings(mut network: Network) -> Result<Network, Refusal> {
         ("vlan", network.vlan != 0, Bridged),
         ("macs", !network.macs.is_empty(), Bridged),
         ("routing", network.routing.is_some(), Routed),
+        ("nat", network.nat.is_some(), Routed),
         ("tenant", !network.tenant.is_empty(), Private),
         ("encrypted", network.encrypted, Private),
         ("allow_any_source", network.allow_any_source, Private),
@@ -56,7 +57,10 @@ pub(super) fn settings(mut network: Network) -> Result<Network, Refusal> {
         }
     }
     match mode {
-        Routed => network.routing = Some(routing(network.routing.unwrap_or_default())?),
+        Routed => {
+            network.routing =
+                Some(routing(network.routing.unwrap_or_default(), network.nat.is_some())?)
+        }
         Private if network.mtu == 0 => network.mtu = private_mtu(network.encrypted),
         Private => {}
         Bridged | NetworkMode::Unspecified => network.set_mode(NetworkMode::Unspecified),
@@ -67,7 +71,7 @@ pub(super) fn settings(mut network: Network) -> Result<Network, Refusal> {
     Ok(network)
 }
 
-fn routing(given: Routing) -> Result<Routing, Refusal> {
+fn routing(given: Routing, has_nat: bool) -> Result<Routing, Refusal> {
     const NODE: &str = "network.routing.node";
     policy::<Upstream>("network.routing.upstream", given.upstream)?;
     let upstream = match given.upstream() {
@@ -82,11 +86,11 @@ fn routing(given: Routing) -> Result<Routing, Refusal> {
                 "nodes/{id}: the node to which a STATIC upstream routes the subnets",
             ));
         }
-        (Upstream::Bgp | Upstream::OnLink, Some(_)) => {
+        (Upstream::Bgp | Upstream::OnLink, Some(_)) if !has_nat => {
             return Err(invalid(
                 NODE,
                 &excerpt(&given.node),
-                "an empty value, unless the upstream is STATIC or FAILOVER",
+                "an empty value, unless the upstream is STATIC or FAILOVER, or the network has NAT",
             ));
         }
         _ => {}
@@ -97,9 +101,11 @@ fn routing(given: Routing) -> Result<Routing, Refusal> {
     }
     let ipv6_prefix_length = match upstream {
         // Proxy NDP answers for single addresses.
-        Upstream::OnLink => number("ipv6_prefix_length", given.ipv6_prefix_length, 128, 128..=128),
+        Upstream::OnLink => {
+            number("routing.ipv6_prefix_length", given.ipv6_prefix_length, 128, 128..=128)
+        }
         _ => number(
-            "ipv6_prefix_length",
+            "routing.ipv6_prefix_length",
             given.ipv6_prefix_length,
             PREFIX_LENGTH_DEFAULT,
             PREFIX_LENGTHS,
@@ -111,7 +117,7 @@ fn routing(given: Routing) -> Result<Routing, Refusal> {
         allow_forwarding: given.allow_forwarding,
         ipv6_prefix_length,
         forward_seconds: number(
-            "forward_seconds",
+            "routing.forward_seconds",
             given.forward_seconds,
             FORWARD_SECONDS_DEFAULT,
             FORWARD_SECONDS,
@@ -120,7 +126,8 @@ fn routing(given: Routing) -> Result<Routing, Refusal> {
     })
 }
 
-fn number(
+/// A number of the network, or its default for 0.
+pub(super) fn number(
     field: &str,
     given: u32,
     default: u32,
@@ -132,7 +139,7 @@ fn number(
         (_, least, most) if least == most => format!("{least} with this upstream"),
         (_, least, most) => format!("{least} to {most}, or 0 for {default}"),
     };
-    Err(invalid(&format!("network.routing.{field}"), &given.to_string(), &expected))
+    Err(invalid(&format!("network.{field}"), &given.to_string(), &expected))
 }
 
 /// A routed network's IPv6 ranges must hold a whole prefix, and its gateway is fixed.

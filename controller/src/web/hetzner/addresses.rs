@@ -45,7 +45,8 @@ pub(super) struct Primary<'a> {
     names: Vec<(&'a str, &'a str)>,
 }
 
-/// A server's IPv4 and IPv6 address.
+/// A server's IPv4 and IPv6 address. A shared address is omitted, because clients would connect to
+/// its port 22.
 pub(super) fn primary(it: &Resource) -> [Option<Primary<'_>>; 2] {
     let contract = domain(it).contract.as_ref();
     [false, true].map(|is_ipv6| {
@@ -54,7 +55,9 @@ pub(super) fn primary(it: &Resource) -> [Option<Primary<'_>>; 2] {
             .iter()
             .filter(|nic| it.references.iter().all(|own| own.name != nic.network));
         let (nic, address) = public.find_map(|nic| {
-            Some((nic, nic.addresses.iter().find(|own| own.contains(':') == is_ipv6)?))
+            let private = nic.nat.as_ref().map(|range| &range.private_address);
+            let mut dedicated = nic.addresses.iter().filter(|own| Some(*own) != private);
+            Some((nic, dedicated.find(|own| own.contains(':') == is_ipv6)?))
         })?;
         let all = contract
             .iter()

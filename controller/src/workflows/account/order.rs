@@ -70,5 +70,8 @@ pub(crate) fn default_network<'a>(world: &'a World, location: &str) -> Option<&'
     let own = row.and_then(|row| row.value.location.as_ref()).map(|own| &own.network);
     let plans = world.sales.plans.values().filter_map(|row| row.value.versions.last());
     let plans = plans.filter(|plan| plan.orderable() && is_sold_in(plan, location));
-    plans.flat_map(|plan| own.into_iter().chain([&plan.network])).find(|name| !name.is_empty())
+    let names = plans.flat_map(|plan| own.into_iter().chain([&plan.network]));
+    // A NAT network has only IPv6 addresses to offer.
+    let has_nat = |name: &&String| world.network(name).is_some_and(|own| own.nat.is_some());
+    names.filter(|name| !name.is_empty()).min_by_key(has_nat)
 }

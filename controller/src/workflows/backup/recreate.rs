@@ -47,7 +47,7 @@ pub fn request(
         let add_ons = content.contract.as_ref().and_then(|stored| stored.add_ons);
         spec.vcpus = plan.vcpus;
         (spec.memory_bytes, _) = order::sizes(&plan, add_ons.unwrap_or_default())?;
-        spec.cpu_cap_percent = 0;
+        (spec.cpu_cap_percent, spec.cpu_credits) = (0, None);
         spec.disks.iter_mut().take(1).for_each(|disk| disk.limits = None);
         spec.firewall.iter_mut().for_each(|firewall| firewall.packets_per_second = 0);
         order::add_limits(&mut spec, &plan);

@@ -1,4 +1,5 @@
-//! Restores a backup onto its domain, or attaches one of its disks.
+//! Restores a backup onto its domain, or attaches one of its disks. A rebuild from a replica is a
+//! restore without a backup.
 //!
 //! The node first fills temporary volumes, while the domain may keep running. Only when all are
 //! complete does one transaction make them the domain's disks, so a damaged backup or a failing
@@ -6,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use drover_proto::agent::v1::ReplicaSource;
 use drover_proto::store::v1::BackupContentDisk;
 use drover_proto::v1::{
     DomainState, EventSeverity, OperationError, OperationKind, OperationState, PowerState,
@@ -32,7 +34,7 @@ use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::domain::attach::{self, AttachOptions};
 use crate::workflows::domain::changes::DomainUpdate;
-use crate::workflows::domain::{hotplug, power, snapshot, start, system};
+use crate::workflows::domain::{hotplug, power, replica, snapshot, start, system};
 use crate::workflows::storage::content::{self, NewContent, replace_content};
 use crate::workflows::storage::stranded;
 
@@ -188,6 +190,31 @@ pub(crate) fn replace(
     begin(cx, backup, row, domain, staged)
 }
 
+/// Begins to replace these stranded disks from the replica on the domain's node, whose space they
+/// share. `domain` is the new row.
+pub(crate) fn replace_from_replica(
+    cx: &Context<'_>,
+    row: &Versioned<DomainRecord>,
+    domain: DomainRecord,
+    disks: &[&VolumeRecord],
+) -> AcceptedOperation {
+    let target = domain_id(&domain).name();
+    let mut operation = new_operation(cx, OperationKind::RestoreBackup, target, FILL_WAIT_MS);
+    operation.status_message = format!("opening the replica on nodes/{}", domain.node);
+    let mut txn = Txn::new();
+    for disk in disks {
+        let id = format!("restore-{}", cx.ids.uuid());
+        let source = ReplicaSource { domain_uid: domain.uid.clone(), volume_uid: disk.uid.clone() };
+        let volume = VolumeRecord {
+            replica: Some(Box::new(source)),
+            ..staged_volume(cx, id, &domain, (&disk.pool, disk.size_bytes))
+        };
+        txn = txn.absent::<VolumeRecord>(volume.id.clone()).put(&volume);
+        operation.staged.insert(volume.id, disk.id.clone());
+    }
+    hold(cx, txn, row, domain, operation)
+}
+
 /// Attaches a copy of one disk of a backup to its domain, read-only.
 ///
 /// # Errors
@@ -238,9 +265,19 @@ fn temporary_volume(
     cx: &Context<'_>,
     id: String,
     domain: &DomainRecord,
-    (pool, size_bytes): (&str, u64),
+    place: (&str, u64),
     backup: &BackupRecord,
     disk: &BackupContentDisk,
+) -> VolumeRecord {
+    let (backup, backup_disk) = (backup.id.clone(), disk.volume.clone());
+    VolumeRecord { backup, backup_disk, ..staged_volume(cx, id, domain, place) }
+}
+
+fn staged_volume(
+    cx: &Context<'_>,
+    id: String,
+    domain: &DomainRecord,
+    (pool, size_bytes): (&str, u64),
 ) -> VolumeRecord {
     let uid = cx.ids.uuid();
     VolumeRecord {
@@ -252,8 +289,6 @@ fn temporary_volume(
         pool: pool.to_owned(),
         size_bytes,
         create_time: Some(timestamp(cx.now.wall_ms)),
-        backup: backup.id.clone(),
-        backup_disk: disk.volume.clone(),
         temporary: true,
         ..VolumeRecord::default()
     }
@@ -333,7 +368,7 @@ fn are_filled(
         are_filled &= row.value.state() == VolumeState::Ready;
     }
     if update.is_overdue(0) {
-        let what = if are_filled { "stop the domain" } else { "read the backup" };
+        let what = if are_filled { "stop the domain" } else { "fill the new disks" };
         let message = format!("nodes/{} did not {what} in time", update.domain.node);
         return Err(error(Reason::DeadlineExceeded, message));
     }
@@ -375,9 +410,10 @@ fn plug(update: &mut DomainUpdate<'_>, stored: &OperationRecord) {
 
 fn replace_disks(update: &mut DomainUpdate<'_>, operation: &OperationRecord) {
     let cx = update.cx;
-    let Some(backup) = &cx.world.backups.get(&operation.backup).map(|row| row.value) else {
+    let backup = &cx.world.backups.get(&operation.backup).map(|row| row.value);
+    if backup.is_none() && !operation.backup.is_empty() {
         return fail(update, operation, resource_is_gone());
-    };
+    }
     let mut domain = update.domain.clone();
     let mut missing = Vec::new();
     for (disk, old) in cx.world.disks_of(&update.row.value) {
@@ -388,6 +424,7 @@ fn replace_disks(update: &mut DomainUpdate<'_>, operation: &OperationRecord) {
                 let copy = NewContent::Copy(&new.value.uid);
                 let (txn, _) = replace_content(&cx, txn, &mut domain, old, copy);
                 let txn = set_size(txn, &mut domain, &old.value, new.value.size_bytes);
+                let Some(backup) = backup else { return txn };
                 restore_settings(&cx, txn, &mut domain, backup, &old.value)
             });
         } else if old.value.state() == VolumeState::Failed {
@@ -409,9 +446,13 @@ fn replace_disks(update: &mut DomainUpdate<'_>, operation: &OperationRecord) {
             missing.join(", ")
         );
     }
-    let is_whole = operation.staged.len() == content_of(backup).disks.len();
-    let severity = if is_whole { EventSeverity::Info } else { EventSeverity::Warning };
-    update.event(severity, Reason::BackupRestored, summary(backup, operation));
+    if let Some(backup) = backup {
+        let is_whole = operation.staged.len() == content_of(backup).disks.len();
+        let severity = if is_whole { EventSeverity::Info } else { EventSeverity::Warning };
+        update.event(severity, Reason::BackupRestored, summary(backup, operation));
+    } else {
+        finish_from_replica(update);
+    }
     if update.domain.state() != DomainState::Starting {
         return update.end(OperationState::Succeeded, None);
     }
@@ -420,6 +461,20 @@ fn replace_disks(update: &mut DomainUpdate<'_>, operation: &OperationRecord) {
         operation.staged.clear();
         set_deadline(&cx, operation, START_WAIT_MS);
     }
+}
+
+fn finish_from_replica(update: &mut DomainUpdate<'_>) {
+    let old_node = update.domain.left_on.last().cloned().unwrap_or_default();
+    replica::reverse(&mut update.domain, &old_node, false);
+    let lost = update.domain.replication.as_ref().map_or(0, |stored| stored.lost_seconds);
+    let message = format!(
+        "from its replica on nodes/{}, without the writes of the last {lost} s before nodes/{old_node} became unreachable",
+        update.domain.node
+    );
+    let mut event =
+        update.cx.event(EventSeverity::Warning, update.name(), Reason::ReplicaRestored, message);
+    event.data.insert("lost_seconds".into(), lost.to_string());
+    update.write(|txn| txn.put(&event));
 }
 
 fn summary(backup: &BackupRecord, operation: &OperationRecord) -> String {

@@ -1,11 +1,13 @@
-//! Chooses the backup from which the local disks of a lost node's domain are rebuilt.
+//! Chooses the replica or backup from which the local disks of a lost node's domain are rebuilt.
 
 use drover_proto::v1::{Disk, FailoverMode};
 
 use super::{DAY_MS, HOUR_MS, health, restore};
+use crate::model::replicas::replicas_of;
 use crate::model::{BackupRecord, DomainRecord, VolumeRecord, World, backup_ms};
 use crate::store::Versioned;
 use crate::workflows::base::context::Context;
+use crate::workflows::domain::replica::{self, Round};
 
 /// Covers one missed daily backup.
 const AGE_DEFAULT_MS: i64 = 2 * DAY_MS;
@@ -79,8 +81,43 @@ pub(crate) fn recent(
     }
 }
 
+/// The replica that a rebuild would use: one that was ready, or else is newer than every backup.
+pub(crate) fn replica<'a>(cx: &Context<'_>, domain: &'a DomainRecord) -> Option<Round<'a>> {
+    let round = Round::newest(cx, domain).filter(|_| replica::has_all_disks(cx, domain))?;
+    cx.world.replica_policy(domain)?;
+    let backup = || newest(cx, domain, &local_disks(cx.world, domain)?).ok();
+    let is_newer = || backup().is_none_or(|backup| backup_ms(&backup) <= round.wall_ms(cx));
+    (replica::is_ready(domain) || is_newer()).then_some(round)
+}
+
+/// The only node on which the domain of a lost node can be rebuilt, because its replica is there. A
+/// domain without a recent backup also waits for a replica that is unreachable.
+pub(crate) fn required_node<'a>(cx: &Context<'_>, domain: &'a DomainRecord) -> Option<&'a str> {
+    cx.world.replica_policy(domain)?;
+    let may_report = |node: &&str| match cx.is_lost(node) {
+        true => {
+            cx.node(node).is_some() && !cx.is_dead(node) && backup_obstacle(cx, domain).is_some()
+        }
+        false => !replica::is_reporting(cx, node),
+    };
+    let complete = replicas_of(domain).filter(|one| one.complete && one.node != domain.node);
+    let awaited = || complete.map(|one| one.node.as_str()).find(may_report);
+    replica(cx, domain).map(|round| round.node).or_else(awaited)
+}
+
 /// Why the domain's local disks could not be rebuilt automatically now.
 pub(crate) fn obstacle(cx: &Context<'_>, domain: &DomainRecord) -> Option<String> {
+    if replica::is_ready(domain) && replica(cx, domain).is_some() {
+        return None;
+    }
+    let why = backup_obstacle(cx, domain)?;
+    Some(match domain.replication {
+        Some(_) => format!("its replica is not ready, and {why}"),
+        None => why,
+    })
+}
+
+fn backup_obstacle(cx: &Context<'_>, domain: &DomainRecord) -> Option<String> {
     recent(cx, domain, &local_disks(cx.world, domain)?).err()
 }
 
@@ -94,13 +131,14 @@ fn exists(world: &World, domain: &DomainRecord) -> bool {
 /// The value of the series' `blocks_rebuild`: a backup exists, but a rebuild would not use it.
 pub(super) fn is_blocked(cx: &Context<'_>, domain: &DomainRecord) -> bool {
     cx.world.failover_policy(domain).mode() == FailoverMode::Rebuild
-        && obstacle(cx, domain).is_some()
+        && backup_obstacle(cx, domain).is_some()
         && exists(cx.world, domain)
 }
 
 /// Whether there was no [`obstacle`] at the scheduler's last scan. This depends only on rows, because
 /// the passing of time queues no domain for a reconcile pass.
 pub(crate) fn was_usable(world: &World, domain: &DomainRecord) -> bool {
-    exists(world, domain)
-        && world.backups.series.get(&domain.uid).is_none_or(|row| !row.value.blocks_rebuild)
+    replica::is_ready(domain)
+        || exists(world, domain)
+            && world.backups.series.get(&domain.uid).is_none_or(|row| !row.value.blocks_rebuild)
 }

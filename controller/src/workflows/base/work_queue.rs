@@ -223,6 +223,7 @@ impl WorkQueue {
         self.drains = true;
         self.nodes.insert(id.clone());
         self.domains.extend(now.concerning(id).map(|row| DomainId::trusted(&row.value.id)));
+        self.domains.extend(now.replicas_on(id).map(|(id, _)| id.clone()));
         now.owned(id).for_each(|row| self.add_snapshots_of(now, &row.value.id));
         self.volumes.extend(now.left_on(id).map(|row| row.value.id.clone()));
         self.snapshots.extend(now.snapshots_on(id).map(|row| row.value.id.clone()));
@@ -260,7 +261,18 @@ impl WorkQueue {
                 self.strays.insert(node.clone());
             }
         }
-        if !changes.volumes.is_empty() || !changes.snapshots.is_empty() || changes.images {
+        self.domains.extend(
+            changes.replicas.iter().filter_map(|uid| world.replicated_by_uid(uid)).cloned(),
+        );
+        if changes.session_changed || changes.pools {
+            // Replication is unchanged while the domain's node does not report.
+            let domains = world.concerning_by_id(node).filter(|(_, row)| {
+                row.value.replication.is_some() || world.replica_policy(&row.value).is_some()
+            });
+            self.domains.extend(domains.map(|(id, _)| id.clone()));
+        }
+        let data = [&changes.volumes, &changes.snapshots, &changes.replicas];
+        if data.iter().any(|uids| !uids.is_empty()) || changes.images {
             self.garbage.extend(world.garbage_on(node).map(|row| row.value.id.clone()));
         }
         if !changes.snapshots.is_empty() {

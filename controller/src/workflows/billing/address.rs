@@ -5,7 +5,7 @@ use drover_types::{
     ADDRESSES_MAX, DomainId, FieldError, InterfaceAddress, NetworkId, Reason, Rejection,
 };
 
-use crate::model::{DomainRecord, EventRecord, World, domain_id, ip_addresses, provider_addresses};
+use crate::model::{DomainRecord, EventRecord, World, domain_id, ip_addresses, nat};
 use crate::store::Txn;
 use crate::workflows::base::checks::{known_domain, require_idle_domain};
 use crate::workflows::base::context::{Context, event_data};
@@ -180,11 +180,14 @@ pub fn set_reverse_dns(
         _ => find_address(&row.value, address)?,
     };
     let is_private = ip_addresses(&row.value).any(|stored| *stored == address)
-        && provider_addresses(&row.value).all(|stored| *stored != address);
+        && nat::dedicated_addresses(&row.value).all(|stored| *stored != address);
     if is_private {
-        return Err(
-            FieldError::new("address", address, "an address outside private networks").into()
-        );
+        return Err(FieldError::new(
+            "address",
+            address,
+            "an address outside private networks and NAT",
+        )
+        .into());
     }
     let event = reverse_dns_event(cx, &row.value, &address, host_name);
     let mut contract = row.value.contract.clone().unwrap_or_default();

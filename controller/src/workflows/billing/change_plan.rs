@@ -15,7 +15,7 @@ use drover_types::{ADDRESSES_MAX, DomainId, FieldError, Reason, Rejection};
 use super::order::{self, nodes_in};
 use super::supply::Supply;
 use super::{address, periods, plan, suspension, traffic};
-use crate::model::{AgentFeature, DomainRecord};
+use crate::model::{AgentFeature, DomainRecord, nat};
 use crate::store::{Txn, View};
 use crate::workflows::base::checks::{known_domain, require_hardware};
 use crate::workflows::base::context::Context;
@@ -51,6 +51,7 @@ pub fn change_plan(
     let had = before.contract.as_ref().and_then(|contract| contract.add_ons).unwrap_or_default();
     let add_ons = change.add_ons.unwrap_or(had);
     let spec = before.spec.clone().unwrap_or_default();
+    check_nat(&spec, &old, plan)?;
     let resize = resize(&spec, &old, change, (had, add_ons))?;
     let accepted = resize_domain(cx, id, &resize)?;
 
@@ -131,6 +132,16 @@ fn check_location(
     }
 }
 
+/// A domain keeps its IPv4 address or port range, so the new plan must not sell another kind.
+fn check_nat(spec: &DomainSpec, old: &Plan, plan: &Plan) -> Result<(), FieldError> {
+    let expected = match nat::range_of(spec).map_or(0, nat::port_count) {
+        ports if [ports, old.nat_ports].contains(&plan.nat_ports) => return Ok(()),
+        0 => "a plan without NAT, because the domain keeps its addresses".to_owned(),
+        ports => format!("a NAT plan with {ports} ports, because the domain keeps its port range"),
+    };
+    Err(FieldError::new("plan", &plan.name, expected))
+}
+
 /// The new vCPUs and memory, and the first disk's new size and limits.
 fn resize(
     spec: &DomainSpec,
@@ -178,8 +189,13 @@ fn change_limits(
     if plan.packets_per_second != old.packets_per_second {
         spec.firewall.get_or_insert_default().packets_per_second = plan.packets_per_second();
     }
+    if plan.cpu_credits != old.cpu_credits {
+        spec.cpu_credits = plan.cpu_credits;
+    }
     if plan.cpu_cap_percent != old.cpu_cap_percent {
         spec.cpu_cap_percent = plan.cpu_cap_percent();
+    }
+    if (plan.cpu_cap_percent, plan.cpu_credits) != (old.cpu_cap_percent, old.cpu_credits) {
         require_hardware(cx, domain)?;
     }
     Ok(())
@@ -263,11 +279,13 @@ fn changed_settings(old: &Plan, plan: &Plan) -> impl Iterator<Item = String> {
         backups,
         provider_rules,
         cpu_cap_percent,
+        cpu_credits,
         disk_limits,
         packets_per_second,
         ipv6_prefix_length,
         backup,
         failover,
+        replica,
         traffic_resets_on_order_day,
         allows_system_change
     ))

@@ -85,6 +85,12 @@ fn write(
     create_time: Option<prost_types::Timestamp>,
 ) -> Result<Txn, Refusal> {
     check_network(cx.world, "location.network", &given.network)?;
+    if cx.world.network(&given.network).is_some_and(|network| network.nat.is_some()) {
+        let expected = "a network without NAT: set a NAT network in the plans that sell it";
+        return Err(
+            drover_types::FieldError::new("location.network", &given.network, expected).into()
+        );
+    }
     let location = Location {
         name: id.name(),
         display_name: given.display_name.clone(),

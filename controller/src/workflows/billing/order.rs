@@ -63,6 +63,8 @@ impl<'a> Order<'a> {
             }
         }
         let sizes = sizes(plan, choices.add_ons)?;
+        // A location's network would give a NAT plan a dedicated address.
+        let location = location.filter(|_| plan.nat_ports == 0);
         let defaults =
             location.map(|location| &location.network).into_iter().chain([&plan.network]);
         let network = [&choices.network].into_iter().chain(defaults).find(|name| !name.is_empty());
@@ -178,6 +180,7 @@ fn create_with_contract(
 
 /// Gives a specification those limits of the plan that it does not have itself.
 pub(crate) fn add_limits(spec: &mut DomainSpec, plan: &Plan) {
+    spec.cpu_credits = spec.cpu_credits.or(plan.cpu_credits);
     if spec.cpu_cap_percent == 0 {
         spec.cpu_cap_percent = plan.cpu_cap_percent();
     }

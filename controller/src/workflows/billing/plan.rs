@@ -106,12 +106,16 @@ fn add_version(
     let backup = given.backup.clone().or_else(|| last?.backup.clone());
     let failover = given.failover.or_else(|| last?.failover);
     let rules = given.provider_rules.clone().or_else(|| last?.provider_rules.clone());
+    let nat = cx.world.network(&given.network).and_then(|network| network.nat.as_ref());
     let plan = Plan {
         version,
+        nat_ports: nat.map_or(0, |nat| nat.ports_per_domain),
         provider_rules: rules.filter(|rules| !rules.rules.is_empty()),
         backup,
         failover,
+        replica: given.replica.or_else(|| last?.replica),
         cpu_cap_percent: kept(given, last, |plan| plan.cpu_cap_percent),
+        cpu_credits: kept(given, last, |plan| plan.cpu_credits),
         disk_limits: kept(given, last, |plan| plan.disk_limits),
         packets_per_second: kept(given, last, |plan| plan.packets_per_second),
         ipv6_prefix_length: kept(given, last, |plan| plan.ipv6_prefix_length),

@@ -3,14 +3,14 @@
 use drover_proto::v1::Provisioned;
 use drover_types::OperationId;
 
-use crate::model::{BackupSummary, DomainRecord, World, disk_bytes, provider_addresses};
+use crate::model::{BackupSummary, DomainRecord, World, disk_bytes, nat};
 
 pub(super) fn provisioned(world: &World, domain: &DomainRecord) -> Provisioned {
     let contract = domain.contract.clone().unwrap_or_default();
     let addresses = |ipv6| {
         let floating =
             domain.floating_addresses.iter().map(|floating_address| &floating_address.address);
-        let all = provider_addresses(domain).chain(floating);
+        let all = nat::dedicated_addresses(domain).chain(floating);
         all.filter(|address| address.contains(':') == ipv6).count() as u32
     };
     let backups = world.backups.ready(domain);

@@ -11,7 +11,7 @@ use super::order::{Choices, Order};
 use super::plan;
 use super::supply::Supply;
 use crate::model::NodeRecord;
-use crate::scheduler::{ClusterView, Limit, Resources, count_stock};
+use crate::scheduler::{ClusterView, Limit, Resources, count_replicated_stock, count_stock};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::placement::NodeNeeds;
 use crate::workflows::base::refusal::Refusal;
@@ -128,7 +128,9 @@ impl Counter<'_> {
         let usable = nodes.iter().filter(|(_, node)| features.unmet_by(cx, node).is_none());
         let (memory_bytes, disk_bytes) = order.sizes;
         let needs = Resources { vcpus: plan.vcpus, memory_bytes };
-        match count_stock(self.view, usable.map(|(id, _)| *id), needs, (&plan.pool, disk_bytes)) {
+        let is_replicated = plan.replica.is_some_and(|policy| policy.interval.is_some());
+        let count = if is_replicated { count_replicated_stock } else { count_stock };
+        match count(self.view, usable.map(|(id, _)| *id), needs, (&plan.pool, disk_bytes)) {
             (count, _) if addresses < count => (addresses, "addresses"),
             (count, Limit::Nodes) => (count, "nodes"),
             (count, Limit::Vcpus) => (count, "vcpus"),

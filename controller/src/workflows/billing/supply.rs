@@ -117,6 +117,10 @@ impl<'a> Supply<'a> {
         addressing: &mut Addressing<'_>,
         nic: &mut NetworkInterface,
     ) -> Result<String, Refusal> {
+        if self.network.nat.is_some() {
+            let expected = "0 for a domain that shares its IPv4 address";
+            return Err(Rejection::new("more", expected).at("add_ons.ipv4_addresses").into());
+        }
         let added = addressing.another(nic, &id_of(self.network), None, false)?;
         add_to_interface(cx.world, nic, &added);
         Ok(added.address)
@@ -143,7 +147,7 @@ impl<'a> Supply<'a> {
         more_ipv4: u32,
         mut free: impl FnMut(&'a Network, &NetworkPool) -> FreeAddresses,
     ) -> u64 {
-        if more_ipv4 > 0 && self.network.subnet.is_empty() {
+        if more_ipv4 > 0 && (self.network.subnet.is_empty() || self.network.nat.is_some()) {
             return 0;
         }
         let mut count = u64::MAX;

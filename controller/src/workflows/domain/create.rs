@@ -10,7 +10,7 @@ use drover_types::{DomainId, NodeId, Reason, UserData};
 
 use super::changes::DomainUpdate;
 use super::progress::{report_progress, why_not_started};
-use super::{cd_drives, hotplug, test_guest, uefi};
+use super::{cd_drives, hotplug, replica, test_guest, uefi};
 use crate::model::{AgentFeature, DomainRecord, ImageRecord, VolumeRecord, boots_cd_first, serial};
 use crate::scheduler::{
     Decision, NODES_NAMED_MAX, NodeView, PlaceOptions, PoolNeeds, Resources, Rules, Strategy, place,
@@ -113,6 +113,14 @@ pub(crate) fn create_domain_from(
             nodes.filter_map(|(id, row)| Some((id.clone(), feature.missing_on(&row.value)?))),
         );
     }
+    let plan = new.contract.as_ref().and_then(|contract| cx.world.sales.plan_in(contract));
+    let policy = spec.replica.as_deref().copied().or_else(|| plan?.replica);
+    // A restore must also work with the last node. Such a domain gets its replica later.
+    let needs_replica =
+        policy.is_some_and(|policy| policy.interval.is_some()) && !is_restored && !is_imported;
+    if needs_replica {
+        excluded.extend(replica::place::unfit_sources(cx, &view, &spec));
+    }
     let mut options = PlaceOptions {
         strategy: new.strategy,
         only: new.only.clone(),
@@ -172,6 +180,10 @@ pub(crate) fn create_domain_from(
     ownership::assign(&mut domain, &decision.node);
     cx.world.choose_hardware(cx.observed, &node.value, &mut domain);
     cd_drives::fill(cx, &mut domain);
+    let for_replica = match needs_replica {
+        true => replica::place::reserve_first(cx, &mut domain, &volumes)?,
+        false => Txn::new(),
+    };
     // Otherwise the guest could start before a reconcile pass has given it its lease.
     if cx.world.failover_policy(&domain).mode() != FailoverMode::Unspecified
         && AgentFeature::AutomaticRestart.is_on(&node.value)
@@ -218,7 +230,7 @@ pub(crate) fn create_domain_from(
     txn = warn_of_user_data(cx, &new.id, new.spec.cloud_init.as_ref(), txn);
     txn = install::warn_of_kinds(cx, &new.id, &new.spec.disks, txn);
     txn = admit_backup_policy(cx, txn, new.spec.backup.as_deref())?;
-    txn = txn.and(new.addresses.clone());
+    txn = txn.and(new.addresses.clone()).and(for_replica);
     Ok(AcceptedOperation { txn: reserve(txn, node), operation })
 }
 

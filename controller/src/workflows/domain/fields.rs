@@ -83,17 +83,18 @@ classify! {
         State: start_generation generation_id operation rescue_image memory_volume import_source;
         State: node epoch epoch_max boot_id placement migration left_on home moved_clock_ms;
         State: seed_slot cpu machine_version boot_size delete_clock_ms resumes;
-        State: lease_generation lease_confirmed failover was_running rebuild;
-        State: address_since_ms forwarders cpu_name removed_interfaces;
+        State: lease_generation lease_confirmed failover was_running rebuild replication;
+        State: address_since_ms forwarders cpu_name removed_interfaces cpu_credits_full_seconds;
     }
     DomainSpec {
         Nested: boot firewall;
         Content: guest_system;
         Seed: cloud_init;
+        Owner: port_forwards;
         // The disks and interfaces themselves are listed below, and are paired by their callers.
         Contract: vcpus memory_bytes cpu_cap_percent disks interfaces platform clock_zone labels;
         Contract: on_reboot on_crash backup failover provider_rules tpm disabled_hyper_v_hints;
-        Contract: root_login;
+        Contract: replica root_login cpu_credits;
         Identity: tpm_id;
         Placement: placement location drain_policy;
     }
@@ -122,7 +123,7 @@ classify! {
         Contract: network bridge vlan slot slot_gap;
         Identity: mac addresses;
         State: prefix_length gateway name_servers ipv6_prefix_length ipv6_gateway ipv6_prefixes mtu;
-        State: from_other_networks;
+        State: from_other_networks nat;
     }
 }
 

@@ -10,6 +10,7 @@
 pub mod attach;
 mod cd_drives;
 pub(super) mod changes;
+pub(crate) mod cpu_credits;
 pub mod create;
 pub mod delete;
 pub(super) mod fields;
@@ -23,6 +24,7 @@ pub mod password;
 pub(super) mod power;
 mod progress;
 pub mod reinstall;
+pub(crate) mod replica;
 pub mod rescue;
 pub(super) mod rescue_seed;
 pub mod resize;

@@ -93,6 +93,7 @@ pub fn resize_domain(
     let grows = after.less(before);
     if grows != Resources::default() || !more.is_empty() {
         txn = reserve_more(cx, txn, &row.value, grows, &more)?;
+        txn = super::replica::place::reserve_growth(cx, txn, &row.value, more)?;
     }
     if grown.is_empty() && (boot_size.is_none() || resize.in_background) {
         end(&mut operation, OperationState::Succeeded, None, cx.now);

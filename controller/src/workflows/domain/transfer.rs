@@ -153,6 +153,7 @@ pub(crate) fn revoke_exceptions(spec: &mut DomainSpec, plan: Option<&Plan>) {
         own.set_source_check(SourceCheck::On);
     }
     let Some(plan) = plan else { return };
+    spec.cpu_credits = plan.cpu_credits.or(spec.cpu_credits);
     if exceeds(spec.cpu_cap_percent.into(), plan.cpu_cap_percent().into()) {
         spec.cpu_cap_percent = plan.cpu_cap_percent();
     }

@@ -39,10 +39,14 @@ pub struct Fields {
     pub drain_policy: bool,
     /// `cpu_cap_percent`.
     pub cpu_cap: bool,
+    /// `cpu_credits`.
+    pub cpu_credits: bool,
     /// `backup`.
     pub backup: bool,
     /// `failover`.
     pub failover: bool,
+    /// `replica`.
+    pub replica: bool,
     /// `firewall`.
     pub firewall: bool,
     /// Only `firewall.rules`.
@@ -99,6 +103,9 @@ pub fn update_domain(
         spec.backup.clone_from(&given.backup);
         txn = admit_backup_policy(cx, txn, spec.backup.as_deref())?;
     }
+    if fields.replica {
+        spec.replica.clone_from(&given.replica);
+    }
     if fields.failover {
         spec.failover = given.failover;
     }
@@ -131,6 +138,9 @@ pub fn update_domain(
     let rules = Rules::of_spec(id, &spec);
     if changes_location || fields.placement && rules.is_some() {
         domain.placement = Some(evaluate_placement(cx, &row.value, &rules.unwrap_or_default()));
+    }
+    if fields.cpu_credits {
+        spec.cpu_credits = given.cpu_credits;
     }
     if fields.cpu_cap {
         spec.cpu_cap_percent = given.cpu_cap_percent;
@@ -168,7 +178,7 @@ pub fn update_domain(
             domain.state_reason.clear();
         }
     }
-    if fields.cpu_cap && given.cpu_cap_percent != 0 || fields.hyper_v_hints {
+    if fields.cpu_cap && given.cpu_cap_percent != 0 || fields.cpu_credits || fields.hyper_v_hints {
         require_hardware(cx, &domain)?;
     }
     if let Some(spec) = domain.spec.as_ref().filter(|_| fields.boot_order && boots_cd_first(given))

@@ -6,7 +6,7 @@ use std::hash::{BuildHasher, RandomState};
 use drover_proto::agent::v1::assignment::Role;
 use drover_proto::agent::v1::{
     AssignedDisk, Assignment, DesiredPart, Garbage, Incoming, Job, Outgoing, Owner, Route,
-    VolumeSource, WantedSnapshot, WantedSnapshotPart, WantedVolume,
+    VolumeSource, WantedReplica, WantedSnapshot, WantedSnapshotPart, WantedVolume,
 };
 use drover_proto::v1::{
     Boot, Disk, DomainSpec, DomainState, FirewallAction, FirewallDirection, FirewallRule,
@@ -15,6 +15,7 @@ use drover_proto::v1::{
 use drover_types::{DomainId, NodeId};
 use prost::Message as _;
 
+use crate::model::replicas::has_replica_on;
 use crate::model::{
     AgentFeature, DomainRecord, Migration, MigrationStage, SnapshotPart, SnapshotRecord,
     VolumeRecord, World, has_memory, has_routes, is_isolated, is_rescued, is_withdrawn, on_node,
@@ -24,9 +25,9 @@ use crate::store::Versioned;
 use crate::workflows::backup::{jobs, target};
 use crate::workflows::base::time::duration;
 use crate::workflows::billing::traffic::lower_limit;
-use crate::workflows::domain::rescue_seed;
 use crate::workflows::domain::resize::has_next_size;
 use crate::workflows::domain::snapshot::{relocate, transfer};
+use crate::workflows::domain::{replica, rescue_seed};
 use crate::workflows::node::failover::blocklist;
 use crate::workflows::node::recovery::metadata;
 use crate::workflows::routing::subnets;
@@ -47,6 +48,8 @@ pub struct NodeDesiredState {
     pub jobs: Vec<Job>,
     /// The routed interfaces that the node delivers or forwards to.
     pub routes: Vec<Route>,
+    /// The replicas that the node sends or holds.
+    pub replicas: Vec<WantedReplica>,
 }
 
 /// The desired state of one domain on a node.
@@ -55,6 +58,7 @@ struct Part {
     assignment: Option<Assignment>,
     volumes: Vec<WantedVolume>,
     routes: Vec<Route>,
+    replica: Option<WantedReplica>,
 }
 
 impl Part {
@@ -70,6 +74,9 @@ impl Part {
         for route in &self.routes {
             bytes.extend(route.encode_length_delimited_to_vec());
         }
+        bytes.extend(
+            self.replica.iter().flat_map(|replica| replica.encode_length_delimited_to_vec()),
+        );
         bytes
     }
 }
@@ -78,15 +85,25 @@ impl Part {
 #[must_use]
 pub fn desired(world: &World, node: &NodeId) -> NodeDesiredState {
     let mut level = NodeDesiredState::default();
-    for (_, row) in world.desired_domains(node) {
+    for (_, row) in domains_with_part(world, node) {
         let part = part(world, node, &row.value);
         level.domains.extend(part.assignment);
         level.volumes.extend(part.volumes);
         level.routes.extend(part.routes);
+        level.replicas.extend(part.replica);
     }
     let rest = non_domain_state(world, node);
     level.volumes.extend(rest.volumes);
     NodeDesiredState { snapshots: rest.snapshots, garbage: rest.garbage, jobs: rest.jobs, ..level }
+}
+
+/// The domains that the node runs or forwards to, and then those of which it only holds a replica.
+fn domains_with_part<'a>(
+    world: &'a World,
+    node: &'a NodeId,
+) -> impl Iterator<Item = (&'a DomainId, &'a Versioned<DomainRecord>)> {
+    let others = world.replicas_on(node).filter(|(id, _)| world.desired_domain(node, id).is_none());
+    world.desired_domains(node).chain(others)
 }
 
 /// Tracks the desired state last sent to a node, so that only changed domains are derived again. It
@@ -117,10 +134,11 @@ impl DesiredTracker {
 
     /// The parts that changed since the last call; `None` if there are none.
     pub fn changes(&mut self, world: &World, node: &NodeId) -> Option<Vec<DesiredPart>> {
-        let NodeDesiredState { domains, volumes, snapshots, garbage, jobs, routes } =
+        let NodeDesiredState { domains, volumes, snapshots, garbage, jobs, routes, replicas } =
             non_domain_state(world, node);
         let key = String::new();
-        let rest = DesiredPart { key, domains, volumes, garbage, snapshots, jobs, routes };
+        let rest =
+            DesiredPart { key, domains, volumes, garbage, snapshots, jobs, routes, replicas };
         let (is_first, mut parts) = (self.rest.is_none(), Vec::new());
         let digest = self.digests.hash_one(rest.encode_to_vec());
         if self.rest.replace(digest) != Some(digest) {
@@ -130,7 +148,10 @@ impl DesiredTracker {
         let changed = world.desired_revisions().since(node, seen).filter(|_| !is_first);
         if let Some(changed) = changed {
             for id in changed {
-                match world.desired_domain(node, id) {
+                let replicated = || {
+                    world.domains.get(id).filter(|row| has_replica_on(&row.value, node.as_str()))
+                };
+                match world.desired_domain(node, id).or_else(replicated) {
                     Some(row) => parts.extend(self.derive(world, node, id, row)),
                     None if self.parts.remove(id).is_some() => parts.push(empty_part(id)),
                     None => {}
@@ -139,12 +160,13 @@ impl DesiredTracker {
             return (!parts.is_empty()).then_some(parts);
         }
         let mut count = 0;
-        for (id, row) in world.desired_domains(node) {
+        for (id, row) in domains_with_part(world, node) {
             count += 1;
             parts.extend(self.derive(world, node, id, row));
         }
         if self.parts.len() > count {
-            let here: BTreeSet<&DomainId> = world.desired_domains(node).map(|(id, _)| id).collect();
+            let here: BTreeSet<&DomainId> =
+                domains_with_part(world, node).map(|(id, _)| id).collect();
             self.parts.retain(|id, _| {
                 let is_here = here.contains(id);
                 if !is_here {
@@ -178,7 +200,15 @@ impl DesiredTracker {
         }
         let domains = part.assignment.into_iter().collect();
         let (key, volumes, routes) = (id.as_str().to_owned(), part.volumes, part.routes);
-        (!is_same).then(|| DesiredPart { key, domains, volumes, routes, ..DesiredPart::default() })
+        let replicas = part.replica.into_iter().collect();
+        (!is_same).then(|| DesiredPart {
+            key,
+            domains,
+            volumes,
+            routes,
+            replicas,
+            ..DesiredPart::default()
+        })
     }
 }
 
@@ -219,6 +249,7 @@ fn non_domain_state(world: &World, node: &NodeId) -> NodeDesiredState {
             image_digest: row.value.image_digest.clone(),
             snapshot_uid: row.value.snapshot_uid.clone(),
             shared_uid: row.value.shared_uid.clone(),
+            replica_domain_uid: row.value.replica_domain_uid.clone(),
         });
     let snapshots = world.snapshots_on(node).map(|row| snapshot(&row.value));
     NodeDesiredState {
@@ -237,6 +268,7 @@ fn non_domain_state(world: &World, node: &NodeId) -> NodeDesiredState {
         ]
         .concat(),
         routes: Vec::new(),
+        replicas: Vec::new(),
     }
 }
 
@@ -249,7 +281,17 @@ fn part(world: &World, node: &NodeId, domain: &DomainRecord) -> Part {
     if is_dead(world, node) {
         return Part::default();
     }
-    Part { routes: world.routes(node, domain), ..assignment_and_volumes(world, node, domain) }
+    let replica = replica::desired::wanted(world, node, domain);
+    if has_replica_on(domain, node.as_str())
+        && world.desired_domain(node, &DomainId::trusted(&domain.id)).is_none()
+    {
+        return Part { replica, ..Part::default() };
+    }
+    Part {
+        routes: world.routes(node, domain),
+        replica,
+        ..assignment_and_volumes(world, node, domain)
+    }
 }
 
 fn assignment_and_volumes(world: &World, node: &NodeId, domain: &DomainRecord) -> Part {
@@ -274,9 +316,13 @@ fn assignment_and_volumes(world: &World, node: &NodeId, domain: &DomainRecord) -
             });
             match stays(domain, volume) {
                 true => here,
-                false => {
-                    WantedVolume { create: true, copy_from: source.clone(), copy_source, ..here }
-                }
+                false => WantedVolume {
+                    create: true,
+                    copy_from: source.clone(),
+                    copy_source,
+                    replica: replica::desired::migration_source(world, domain, volume),
+                    ..here
+                },
             }
         });
         return Part { volumes: copies.collect(), ..Part::default() };
@@ -413,6 +459,7 @@ fn owned(world: &World, node: &NodeId, volume: &VolumeRecord) -> WantedVolume {
         // Without a source that it understands, an agent would create a blank volume.
         create = backup.is_some() && world.supports(node.as_str(), AgentFeature::Backups);
     }
+    create &= volume.replica.is_none() || world.supports(node.as_str(), AgentFeature::Replicas);
     // Match by digest, because the image name may have been reused.
     let images =
         world.images.values().filter(|row| create && row.value.digest == volume.image_digest);
@@ -422,6 +469,7 @@ fn owned(world: &World, node: &NodeId, volume: &VolumeRecord) -> WantedVolume {
         create,
         backup_disk: if backup.is_some() { volume.backup_disk.clone() } else { String::new() },
         backup,
+        replica: volume.replica.as_deref().filter(|_| create).cloned(),
         image_digest: volume.image_digest.clone(),
         image_size_bytes: volume.image_size_bytes,
         image_sources: addresses.map(|row| row.value.address.clone()).collect(),
@@ -444,7 +492,8 @@ fn arriving(
 ) -> WantedVolume {
     let stage = domain.migration.as_ref().map(|m| m.stage());
     let create = stage == Some(MigrationStage::Preparing) && !stays(domain, volume);
-    WantedVolume { create, ..wanted(world, node, volume) }
+    let replica = replica::desired::migration_source(world, domain, volume);
+    WantedVolume { create, replica, ..wanted(world, node, volume) }
 }
 
 /// Whether a migration leaves the volume in its place, in a pool that both nodes share.
@@ -567,6 +616,7 @@ fn assign(domain: &DomainRecord, epoch: u64, role: Role, outgoing: Option<Outgoi
         trace_parent: String::new(),
         generation_id: domain.generation_id.clone(),
         clock_offset_seconds: domain.clock_offset_seconds,
+        cpu_credits_full_seconds: domain.cpu_credits_full_seconds,
         direct_command_line,
         isolated: is_isolated(domain),
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use drover_proto::v1::{OperationKind, OperationState};
+use drover_proto::v1::{NodeState, OperationKind, OperationState};
 use drover_types::DomainId;
 use prost::Message;
 
@@ -15,6 +15,7 @@ use crate::workflows::base::work_queue::WorkQueue;
 use crate::workflows::base::{clock, deadline};
 use crate::workflows::billing::contract;
 use crate::workflows::domain::changes::DomainUpdate;
+use crate::workflows::domain::replica::{self, place::ReplicaPlacer};
 use crate::workflows::domain::{
     self, create, delete, hot_add, hotplug, media, network_changes, power, reinstall, resize, save,
     snapshot, start, stop, test_guest,
@@ -52,6 +53,12 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
         queue.domains.extend(cx.world.unsettled().cloned());
         queue.domains.extend(cx.world.with_forwarders().cloned());
         queue.domains.extend(cx.world.sales.due(cx.clock_ms()).cloned());
+        queue.domains.extend(cx.world.lacking_replica_node().cloned());
+        for (node, _) in
+            cx.world.nodes.iter().filter(|(_, row)| row.value.state() == NodeState::Lost)
+        {
+            queue.domains.extend(cx.world.replicas_on(node).map(|(id, _)| id.clone()));
+        }
         queue.snapshots.extend(cx.world.relocating().map(|row| row.value.id.clone()));
         queue.garbage.extend(cx.world.garbage.keys().cloned());
     }
@@ -71,10 +78,10 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
         rest.domains = drains(cx, &mut steps);
     }
     // A domain's step may write rows of its volumes and snapshots, too.
-    let mut busy = BTreeSet::new();
+    let (mut busy, mut placer) = (BTreeSet::new(), ReplicaPlacer::default());
     let domains = queue.rows(&queue.domains, &cx.world.domains);
     for (id, row) in domains.filter(|(id, _)| !rest.domains.contains(id)) {
-        if let Some(step) = domain(cx, row) {
+        if let Some(step) = domain(cx, row, &mut placer) {
             busy.insert(id);
             // They wait for the next pass, even if the step leaves the domain's row unchanged.
             rest.snapshots
@@ -130,7 +137,11 @@ fn drains(cx: &Context<'_>, steps: &mut Vec<Step>) -> BTreeSet<DomainId> {
     claimed
 }
 
-fn domain(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Option<Step> {
+fn domain(
+    cx: &Context<'_>,
+    row: &Versioned<DomainRecord>,
+    placer: &mut ReplicaPlacer,
+) -> Option<Step> {
     let mut update = DomainUpdate::new(*cx, row);
     if let Some(operation) = &mut update.operation {
         deadline::follow_domain(cx, operation, &row.value);
@@ -145,8 +156,10 @@ fn domain(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Option<Step> {
     }
     let removed = update.is_removed();
     step_operation(&mut update, removed);
+    domain::cpu_credits::step(&mut update);
     contract::step(&mut update);
     test_guest::step(&mut update);
+    replica::step(&mut update, placer);
     lease::step(&mut update);
     network_changes::step(&mut update);
     routing::forwarders::step(&mut update);

@@ -27,7 +27,7 @@ pub use live::{
 pub use pool_change::PoolChange;
 
 use super::domain::changes::DomainUpdate;
-use super::domain::snapshot;
+use super::domain::{replica, snapshot};
 use crate::model::{Migration, MigrationStage};
 
 /// Advances the domain's migration as far as the reports allow.
@@ -43,6 +43,10 @@ pub(super) fn step(update: &mut DomainUpdate<'_>) {
 
 /// Completes the rows of a domain whose migration has ended with the destination as its owner.
 fn arrive(update: &mut DomainUpdate<'_>, migration: &Migration) {
+    // After the death of the destination, the source's disks are kept as they are.
+    if migration.new_uids.is_empty() && update.domain.left_on.is_empty() {
+        replica::reverse(&mut update.domain, &migration.from, true);
+    }
     pool_change::commit(update, migration);
     snapshot::follow_domain(update, &migration.from, &migration.to);
 }

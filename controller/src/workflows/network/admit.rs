@@ -2,7 +2,7 @@
 
 use drover_types::Reason;
 
-use super::{floating, history, overlap, private};
+use super::{floating, history, overlap, private, shared_addresses};
 use crate::model::{DomainRecord, NetworkNeeds, OperationRecord, domain_id, tenant_of};
 use crate::store::Txn;
 use crate::workflows::base::context::Context;
@@ -19,6 +19,7 @@ pub fn admit(cx: &Context<'_>, mut txn: Txn) -> Result<Txn, Refusal> {
         let before = cx.world.domains.get(&domain_id(&domain)).map(|row| &row.value);
         private::check_members(cx.world, before, &domain)?;
         check_subnets(cx, &txn, before, &domain)?;
+        shared_addresses::check_domain(cx.world, &domain)?;
         let Some(before) = before else { continue };
         check_nodes(cx, before, &domain)?;
         txn = history::note_change(cx, txn, before, &domain);

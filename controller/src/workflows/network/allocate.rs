@@ -196,6 +196,11 @@ impl<'a> Addressing<'a> {
         let pool = pool_for(&pools, wanted, ipv6).map_err(|expected| {
             Rejection::new(&network.name, expected).at("floating_address.network")
         })?;
+        if pool.is_ipv4() && network.nat.is_some() {
+            let rejection =
+                Rejection::new(&network.name, "a network without NAT for an IPv4 address");
+            return Err(rejection.at("floating_address.network").into());
+        }
         let mut address = wanted.map_or_else(|| self.choose(network, pool, Mac::Changing), Ok)?;
         check_in_range(&pools, FIELD, &mut address)?;
         if network.macs.contains_key(&address.to_string()) {
@@ -437,6 +442,9 @@ impl<'a> Addressing<'a> {
             };
             let ranges = pool.describe();
             let prefixes = match pool.host_bits {
+                0 if pool.is_ipv4() && network.nat.is_some() => {
+                    ": each needs a port range of a shared address".to_owned()
+                }
                 0 => String::new(),
                 bits => format!(": each interface takes a /{}", 128 - bits),
             };

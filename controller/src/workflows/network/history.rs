@@ -3,7 +3,8 @@
 //! A current holder is found in its domain's row. The transaction that takes an address from a domain,
 //! or the domain from its tenant, writes the period that has ended as an [`AddressRecord`]. An IPv6
 //! prefix has one period for all of its addresses. Private networks have no history, because many
-//! tenants use the same addresses in them.
+//! tenants use the same addresses in them. The period of an address behind NAT includes its port
+//! range, and is found under the shared address too.
 //!
 //! The same records give the order in which released addresses are reused.
 
@@ -12,13 +13,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use drover_proto::v1::{AddressHolder, NetworkInterface};
 use drover_types::{InterfaceAddress, ManagedBridge, Subnet};
 
-use super::{floating, prefixes};
+use super::{floating, port_forwards, prefixes};
 use crate::model::{
-    AddressRecord, AddressUser, DomainRecord, HeldFloatingAddress, World, domain_id,
+    AddressRecord, AddressUser, DomainRecord, HeldFloatingAddress, World, domain_id, nat,
     provider_addresses, tenant_name, tenant_of,
 };
 use crate::store::{Txn, View};
 use crate::workflows::base::context::Context;
+use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::{millis, timestamp};
 
 /// The default of `ClusterPolicy.address_history_days`.
@@ -149,6 +151,7 @@ fn holder(
         tenant: tenant_name(domain),
         external_id: domain.external_id.clone(),
         mac: nic.mac.clone(),
+        nat: nic.nat.as_deref().filter(|range| range.private_address == address).cloned(),
         ..AddressHolder::default()
     }
 }
@@ -169,7 +172,8 @@ pub fn holders(
         }
         AddressUser::Network(_) => None,
     };
-    let ids: BTreeSet<_> = world.addresses.users_anywhere(address).filter_map(domain_of).collect();
+    let users = world.addresses.users_anywhere(address).filter_map(domain_of);
+    let ids: BTreeSet<_> = users.chain(world.addresses.sharers(address).cloned()).collect();
     let domains = ids.iter().filter_map(|id| world.domains.get(id)).map(|row| &row.value);
     let open = domains.flat_map(|domain| {
         let floating = domain.floating_addresses.iter();
@@ -178,7 +182,10 @@ pub fn holders(
     });
     let includes = |holder: &AddressHolder| match holder.address.parse::<Subnet>() {
         Ok(prefix) if holder.address.contains('/') => prefix.contains(address),
-        _ => holder.address.parse() == Ok(address),
+        _ => {
+            let shared = holder.nat.iter().map(|range| &range.address);
+            shared.chain([&holder.address]).any(|own| own.parse() == Ok(address))
+        }
     };
     let rows =
         world.addresses.releases_of(address).filter_map(|key| view.get::<AddressRecord>(key));
@@ -192,6 +199,14 @@ pub fn holders(
         .collect();
     all.sort_by_cached_key(|holder| std::cmp::Reverse(sort_key(holder)));
     all
+}
+
+/// A test for the holders of a request's `port`. All pass if that is 0.
+pub(crate) fn port_filter(port: u32) -> Result<impl Fn(&AddressHolder) -> bool, Refusal> {
+    port_forwards::check_port("port", port.max(1))?;
+    Ok(move |holder: &AddressHolder| {
+        port == 0 || holder.nat.as_ref().is_none_or(|range| nat::ports(range).contains(&port))
+    })
 }
 
 /// Ascends with the start of a period.

@@ -4,7 +4,8 @@
 //! - `admit`: the checks of every transaction that changes a domain's networking
 //! - [`floating`]: addresses that move between domains
 //! - `overlap`: subnets that collide on one domain
-//! - `prefixes`: the IPv6 prefixes of routed interfaces
+//! - `prefixes`: the IPv6 prefixes and NAT ranges of routed interfaces
+//! - `shared_addresses`, `port_forwards`: NAT networks, whose mapping is in `model/nat.rs`
 //! - `private`: the VNIs and members of private networks
 //! - [`history`]: who had an address at which time
 //! - `refresh`: passes a network's changes on to its domains
@@ -14,9 +15,11 @@ mod allocate;
 pub mod floating;
 pub mod history;
 pub(crate) mod overlap;
+pub(crate) mod port_forwards;
 pub(crate) mod prefixes;
 pub(crate) mod private;
 pub(crate) mod refresh;
+mod shared_addresses;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -37,7 +40,7 @@ use super::base::time::timestamp;
 use super::base::version_gate::require_version;
 use crate::model::{
     AddressUser, AgentFeature, Amounts, CLUSTER_KEY, ClusterRecord, Forwarder, NetworkPool,
-    NetworkRecord, NodeRecord, World, network_pools,
+    NetworkRecord, NodeRecord, World, nat, network_pools,
 };
 use crate::scheduler::listed;
 use crate::store::{Txn, Versioned};
@@ -79,6 +82,7 @@ pub fn create(cx: &Context<'_>, id: &NetworkId, network: &Network) -> Result<Txn
         check_overlap(cx.world, &network, pool.pool.subnet())?;
     }
     check_node_addresses(cx.world, &network)?;
+    shared_addresses::check_network(cx.world, &network)?;
     let version = version_of(&network);
     let guards = quota::claim(
         cx,
@@ -97,23 +101,28 @@ pub fn create(cx: &Context<'_>, id: &NetworkId, network: &Network) -> Result<Txn
 
 /// A route to a guest with a node's address would cut that node off.
 fn check_node_addresses(world: &World, network: &Network) -> Result<(), Refusal> {
-    let pools = network_pools(network);
-    let nodes = world.nodes.values().filter(|_| network.mode() == NetworkMode::Routed);
-    for node in nodes.map(|row| &row.value) {
-        let agent = node.address.parse().ok().map(|address: SocketAddr| address.ip());
-        let tunnel = node.tunnel.as_ref().and_then(|tunnel| tunnel.address.parse().ok());
-        for address in agent.into_iter().chain(tunnel).flat_map(InterfaceAddress::try_from) {
-            if let Some(pool) = pools.iter().find(|pool| pool.allocates(address)) {
-                let field = if pool.is_ipv4() { "network.subnet" } else { "network.ipv6_subnet" };
-                let expected = format!(
-                    "no node's address, unless it is blocked: nodes/{} has {address}",
-                    node.id
-                );
-                return Err(Rejection::new(pool.pool.subnet(), expected).at(field).into());
-            }
+    // Further shared addresses will extend the ranges of a NAT network.
+    let pools = network_pools(&Network { nat: None, ..network.clone() });
+    for (id, address) in node_addresses(world).take_while(|_| network.mode() == NetworkMode::Routed)
+    {
+        if let Some(pool) = pools.iter().find(|pool| pool.allocates(address)) {
+            let field = if pool.is_ipv4() { "network.subnet" } else { "network.ipv6_subnet" };
+            let expected =
+                format!("no node's address, unless it is blocked: nodes/{id} has {address}");
+            return Err(Rejection::new(pool.pool.subnet(), expected).at(field).into());
         }
     }
     Ok(())
+}
+
+/// The addresses of the nodes' agents and tunnels.
+fn node_addresses(world: &World) -> impl Iterator<Item = (&NodeId, InterfaceAddress)> {
+    world.nodes.iter().flat_map(|(id, row)| {
+        let agent = row.value.address.parse().ok().map(|address: SocketAddr| address.ip());
+        let tunnel = row.value.tunnel.as_ref().and_then(|tunnel| tunnel.address.parse().ok());
+        let all = agent.into_iter().chain(tunnel).flat_map(InterfaceAddress::try_from);
+        all.map(move |address| (id, address))
+    })
 }
 
 /// The bare id of `routing.node`; empty without one.
@@ -122,10 +131,16 @@ fn routing_node(network: &Network) -> &str {
 }
 
 fn require_routing_node(cx: &Context<'_>, network: &Network) -> Result<Txn, Refusal> {
-    match routing_node(network) {
-        "" => Ok(Txn::new()),
-        id => known_node(cx, &NodeId::trusted(id)).map(|_| Txn::new().present::<NodeRecord>(id)),
+    let id = NodeId::trusted(routing_node(network));
+    if id.as_str().is_empty() {
+        return Ok(Txn::new());
     }
+    let missing = AgentFeature::Nat.missing_on(&known_node(cx, &id)?.value);
+    if let Some(why) = missing.filter(|_| network.nat.is_some()) {
+        let message = format!("{} {why}", id.name());
+        return Err(Refusal::precondition(id.name(), Reason::AgentTooOld, message));
+    }
+    Ok(Txn::new().present::<NodeRecord>(id.as_str()))
 }
 
 /// Subnets must not overlap on one segment, and public ones nowhere. All routed networks are one
@@ -221,12 +236,14 @@ pub fn update(
         }
     }
     check_holders(cx.world, &stored, &network)?;
+    shared_addresses::check_network(cx.world, &network)?;
     check_agents(cx, &network)?;
     network.update_time = Some(timestamp(cx.now.wall_ms));
     let (mut record, mut txn) = (row.value.clone(), Txn::new());
     let (before, now) = (routing_node(&stored), routing_node(&network));
     if before != now {
         txn = require_routing_node(cx, &network)?;
+        record.move_generation += u64::from(nat::has_chosen_ingress(&record));
         // The upstream router may take a while to follow.
         record.forwarders.retain(|old| old.node != before && old.node != now);
         let previous = Forwarder { node: before.to_owned(), ..Forwarder::default() };
@@ -238,7 +255,8 @@ pub fn update(
         overlap::check_network(cx.world, &stored, &network)?;
     }
     let has_hook = network.routing.as_ref().is_some_and(|own| own.upstream() == Upstream::Failover);
-    if has_new_subnet && has_hook && !now.is_empty() && before == now {
+    let has_grown = has_new_subnet || stored.nat != network.nat;
+    if has_grown && has_hook && !now.is_empty() && before == now {
         // Nobody knows where the new subnet arrives, which makes a call of the hook due.
         record.forwarders.retain(|old| old.node != now);
         record.forwarders.push(Forwarder {

@@ -1,11 +1,12 @@
-//! The IPv6 prefixes of interfaces in routed networks.
+//! The IPv6 prefixes and NAT ranges of interfaces in routed networks.
 
 use drover_proto::v1::NetworkInterface;
 use drover_types::{InterfaceAddress, ManagedBridge, Subnet};
 
-use crate::model::{World, network_pools};
+use crate::model::{World, nat, network_pools};
 
-/// Makes the interface's prefixes those around its IPv6 addresses.
+/// Derives the interface's prefixes and NAT range from its addresses. An address keeps those that it
+/// has, even if its network is unknown after a restore.
 pub(crate) fn update(world: &World, nic: &mut NetworkInterface) {
     if !ManagedBridge::is_routed(&nic.bridge) {
         return;
@@ -18,6 +19,10 @@ pub(crate) fn update(world: &World, nic: &mut NetworkInterface) {
     };
     nic.ipv6_prefixes =
         nic.addresses.iter().filter_map(prefix).map(|prefix| prefix.to_string()).collect();
+    if nic.nat.as_ref().is_none_or(|range| !nic.addresses.contains(&range.private_address)) {
+        let network = world.network(&nic.network);
+        nic.nat = nic.addresses.iter().find_map(|own| nat::range_in(network?, own)).map(Box::new);
+    }
 }
 
 /// The interface's prefix that contains the address.

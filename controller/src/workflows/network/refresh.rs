@@ -3,7 +3,7 @@
 use drover_proto::v1::{Network, NetworkInterface};
 
 use super::prefixes;
-use crate::model::{DomainRecord, World, network_pools};
+use crate::model::{DomainRecord, World, nat, network_pools};
 
 /// The MTU is part of a guest's device state, so it changes only if the guest `is_cold`.
 pub(crate) fn interfaces(world: &World, domain: &mut DomainRecord, is_cold: bool) {
@@ -23,6 +23,10 @@ pub(crate) fn interfaces(world: &World, domain: &mut DomainRecord, is_cold: bool
                 route(nic, &address, network);
             }
         }
+    }
+    if let Some(spec) = &mut domain.spec {
+        // A copy of a domain starts with the public ports of the original.
+        spec.port_forwards = nat::own_forwards(spec);
     }
 }
 

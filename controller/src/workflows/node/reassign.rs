@@ -18,7 +18,7 @@ use crate::scheduler::{
 };
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
 use crate::version::ClusterVersion;
-use crate::workflows::backup::takeover;
+use crate::workflows::backup::{source, takeover};
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::ownership;
 use crate::workflows::base::placement::{placement, reserve};
@@ -95,10 +95,17 @@ impl<'a> Reassignments<'a> {
         // As in a live migration, the new node must share the pools that can be fenced.
         let mut volumes = cx.world.volumes_of(domain);
         let live = volumes.any(|volume| cx.world.can_fence(&domain.node, &volume.value.pool));
-        let origin = Origin { live, ..cx.world.origin(domain) };
+        let only = source::required_node(cx, domain).map(NodeId::trusted);
+        let mut origin = Origin { live, ..cx.world.origin(domain) };
+        // A rebuild from a backup cannot use a replica's space, and needs no ZFS.
+        origin.replica.take_if(|_| only.is_none());
+        let mut disks = cx.world.pool_needs(domain);
+        // The other volumes in the replica's pool, such as CDs, are dropped.
+        disks.extend(origin.replica.iter().map(|replica| (replica.pool.clone(), replica.bytes)));
         let seen = self.view.domains.get(&domain_id(domain));
         excluded.extend(seen.map(|seen| seen.excluded.clone()).unwrap_or_default());
-        let copies = older_copies(cx, node, domain).into_iter();
+        let copies =
+            older_copies(cx, node, domain).into_iter().filter(|id| Some(id) != only.as_ref());
         excluded.extend(copies.map(|id| (id, "has an older copy of its disks".into())));
         let network = seen.and_then(|seen| Some(seen.subnets.as_ref()?.network.clone()));
         let mut preferred = seen.map(DomainView::preferred).unwrap_or_default();
@@ -106,7 +113,13 @@ impl<'a> Reassignments<'a> {
         let options = PlaceOptions {
             preferred,
             strategy: self.strategy,
-            disks: cx.world.pool_needs(domain),
+            disks,
+            // A replica's node that is cordoned is better than none.
+            ignores_cordon: only
+                .iter()
+                .filter_map(|id| cx.world.nodes.get(id))
+                .any(|row| row.value.shutdown.is_none()),
+            only,
             origin: Some(origin.clone()),
             excluded,
             rules: cx.world.rules_of(domain),
@@ -219,7 +232,10 @@ impl<'a> Reassignments<'a> {
             domain.rebuild &= !lacks_imports || row.value.rebuild;
             domain.set_desired_power(PowerState::Stopped);
             domain.set_state(DomainState::Failed);
+            let has_replica = source::replica(cx, &row.value).is_some();
             let remedy = match domain.rebuild {
+                true if has_replica => "it is rebuilt from its replica; only if that fails, ",
+                false if has_replica => "run vpsctl node rebuild to use its replica, ",
                 true => "it is rebuilt from its newest backup; only if that fails, ",
                 false => "",
             };

@@ -120,6 +120,9 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
         supports_failover: hello.supports_failover,
         network_version: hello.network_version,
         import_version: hello.import_version,
+        features: (drover_proto::AGENT_FEATURES.into_iter().map(String::from))
+            .filter(|known| hello.features.contains(known))
+            .collect(),
         tunnel: hello.tunnel.clone(),
         uplinks: hello.uplinks.clone(),
         has_failover_hook: hello.has_failover_hook,

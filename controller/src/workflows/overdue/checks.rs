@@ -14,6 +14,7 @@ use crate::workflows::base::context::Context;
 use crate::workflows::base::delay::Delay;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::billing::{charges, ledger_time, periods, traffic};
+use crate::workflows::domain::replica;
 use crate::workflows::engine::housekeeping::{AUDIT_MAX, EVENTS_MAX};
 use crate::workflows::node::failover::health::restart_delay;
 use crate::workflows::storage::catalog;
@@ -41,6 +42,7 @@ pub(super) fn find(cx: &Context<'_>, view: &View, task: Task) -> Vec<Overdue> {
         Task::Garbage => return garbage(cx),
         Task::TrafficAction => of_domains(cx, |domain| traffic_action(cx, view, domain)),
         Task::Restart => of_domains(cx, |domain| restart_delay(cx, domain)),
+        Task::Replica => of_domains(cx, |domain| replica::health::delay(cx, domain)),
         Task::PlanPolicy => of_domains(cx, |domain| unknown_plan(cx, domain)),
         Task::Clock => of_cluster(clock(cx)),
         Task::Cleanup => of_cluster(cleanup(view)),

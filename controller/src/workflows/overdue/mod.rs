@@ -86,6 +86,8 @@ tasks! {
         "check that usage hours are closed, and that the domain's node reports usage";
     Restart: "restart", "failover", true, "a domain was not restarted automatically",
         "bring its node back; if that is off, run vpsctl node declare-dead, then vpsctl node rebuild";
+    Replica: "replica", "replicas", false, "a replica is not up to date",
+        "check both nodes and their pools, or raise the policy's interval or bandwidth; updates resume by themselves";
     PlanPolicy: "plan", "plans", false, "the cluster does not know a domain's plan version",
         "create or update the plan as it was sold, then run: vpsctl vps change-plan NAME PLAN";
     Clock: "clock", "clock", true, "the leader's clock agrees with no node",

@@ -7,7 +7,7 @@ use drover_types::NodeId;
 
 use super::forwarders::OVERLAP_MS;
 use crate::model::{
-    DomainRecord, NetworkRecord, NodeRecord, Observed, World, domain_id, has_routes,
+    DomainRecord, NetworkRecord, NodeRecord, Observed, World, domain_id, has_routes, nat,
     one_node_routing, subnets_node,
 };
 use crate::scheduler::listed;
@@ -88,6 +88,9 @@ fn subnets_wait(
         None if subnets_node(record) != Some(node.as_str()) => {
             format!("until no more traffic arrives for {network}")
         }
+        None if nat::has_chosen_ingress(record) => {
+            format!("for another node to take the shared addresses of {network}")
+        }
         None if world.nodes.values().map(|row| &row.value).any(is_candidate) => {
             format!("for the subnets of {network} to follow its domains")
         }
@@ -108,6 +111,7 @@ fn names<'a>(domains: impl Iterator<Item = &'a DomainRecord>) -> String {
 /// Whether the network's subnets arrive at this node until an operator changes that.
 pub(crate) fn is_static_on(record: &NetworkRecord, node: &NodeId) -> bool {
     subnets_node(record) == Some(node.as_str())
+        && !nat::has_chosen_ingress(record)
         && one_node_routing(record).is_some_and(|current| current.upstream() != Upstream::Failover)
 }
 

@@ -3,6 +3,7 @@
 //!
 //! - `forwarders`: the source of a live migration forwards until the domain's traffic has followed
 //! - `subnets`: moves the subnets of a FAILOVER network, and retires their previous nodes
+//! - `ingress`: moves the shared addresses of a BGP or ON_LINK NAT network
 //! - `forwarding`: the reasons why a node still forwards
 //!
 //! All steps run on the leader's tick, so a report's `quiet_domains`, `routing_error` and jobs queue
@@ -10,6 +11,7 @@
 
 pub(crate) mod forwarders;
 mod forwarding;
+mod ingress;
 pub(crate) mod subnets;
 
 use drover_proto::v1::NodeState;

@@ -18,9 +18,9 @@ use drover_proto::store::v1::{Forwarder, SubnetMove};
 use drover_proto::v1::{DrainState, EventSeverity, MoveState, NodeState, Upstream};
 use drover_types::{DomainId, NodeId, Reason};
 
-use super::{has_confirmed, is_gone, is_quiet};
+use super::{has_confirmed, ingress, is_gone, is_quiet};
 use crate::model::{
-    EventRecord, NetworkNeeds, NetworkRecord, NodeRecord, World, one_node_routing,
+    EventRecord, NetworkNeeds, NetworkRecord, NodeRecord, World, nat, one_node_routing,
     receives_subnets, subnets, subnets_node,
 };
 use crate::store::{Txn, Versioned};
@@ -54,7 +54,7 @@ pub(crate) fn desired(world: &World, node: &NodeId) -> Vec<Job> {
     world.gateway_of(node).filter_map(job).collect()
 }
 
-/// The steps of all STATIC and FAILOVER networks.
+/// The steps of all STATIC, FAILOVER and NAT networks.
 pub(crate) fn steps(cx: &Context<'_>) -> Vec<Step> {
     cx.world.one_node_networks().filter_map(|row| step(cx, row)).collect()
 }
@@ -77,6 +77,8 @@ fn step(cx: &Context<'_>, row: &Versioned<NetworkRecord>) -> Option<Step> {
         event = state.follow_call(cx, stored);
     } else if one_node_routing(stored)?.upstream() == Upstream::Failover {
         state.plan(cx, row);
+    } else if nat::has_chosen_ingress(stored) {
+        event = ingress::step(cx, row, &mut state);
     }
     state.forwarders.drain(..state.forwarders.len().saturating_sub(FORWARDERS_MAX));
     if state == before {
@@ -93,12 +95,12 @@ fn step(cx: &Context<'_>, row: &Versioned<NetworkRecord>) -> Option<Step> {
 
 /// The fields of a network's row that this module changes.
 #[derive(Clone, PartialEq)]
-struct State {
+pub(super) struct State {
     /// The bare id of `routing.node`.
-    node: String,
-    next: Option<SubnetMove>,
-    generation: u64,
-    forwarders: Vec<Forwarder>,
+    pub(super) node: String,
+    pub(super) next: Option<SubnetMove>,
+    pub(super) generation: u64,
+    pub(super) forwarders: Vec<Forwarder>,
 }
 
 impl State {
@@ -125,6 +127,24 @@ impl State {
             announces: true,
             ..Forwarder::default()
         });
+    }
+
+    /// Records that the subnets have moved to this node. Returns the event to publish.
+    pub(super) fn finish_move(
+        &mut self,
+        cx: &Context<'_>,
+        record: &NetworkRecord,
+        to: String,
+    ) -> EventRecord {
+        let previous = std::mem::replace(&mut self.node, to);
+        if !previous.is_empty() {
+            self.add_forwarder(&previous);
+        }
+        self.confirm(cx);
+        self.next = None;
+        let message =
+            format!("{} now routed to nodes/{}", subnets(record).join(" and "), self.node);
+        cx.event(EventSeverity::Info, name(record), Reason::SubnetsMoved, message)
     }
 
     /// Between calls: chooses the target, and starts a call that is due.
@@ -183,17 +203,7 @@ impl State {
         let (to, all) = (next.to.clone(), subnets(record));
         let wait_ms = HOOK_WAIT_MS * i64::try_from(all.len()).unwrap_or(2) + DELIVERY_WAIT_MS;
         let why = match cx.observed.job(&to, &next.job).map(|job| (job.state(), &job.error)) {
-            Some((JobState::Succeeded, _)) => {
-                let previous = std::mem::replace(&mut self.node, to);
-                if !previous.is_empty() {
-                    self.add_forwarder(&previous);
-                }
-                self.confirm(cx);
-                self.next = None;
-                let message = format!("{} now routed to nodes/{}", all.join(" and "), self.node);
-                let (severity, reason) = (EventSeverity::Info, Reason::SubnetsMoved);
-                return Some(cx.event(severity, name(record), reason, message));
-            }
+            Some((JobState::Succeeded, _)) => return Some(self.finish_move(cx, record, to)),
             Some((JobState::Failed, error)) => cut(error, ERROR_BYTES_MAX),
             _ if is_gone(cx, &to) => "the node was declared dead or deleted".into(),
             // The hook of a node that is only lost may still be running.

@@ -1,4 +1,4 @@
-//! Tracks pool health, with an event when a pool fills up, fails or recovers.
+//! Tracks pool health, with an event when a pool fills up, loses a disk, fails or recovers.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +10,13 @@ use crate::model::NodeRecord;
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::{Context, Step};
 
-/// Records which of a node's pools are not READY, and which are shared.
+/// Follows a pool's id in `troubled_pools`, so that a later failure gets an event of its own.
+const DEGRADED: &str = "/degraded";
+
+/// Records which of a node's pools are degraded or not READY, and which are shared.
 pub(crate) fn step(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) -> Option<Step> {
     let seen = cx.observed.nodes.get(id).filter(|seen| seen.reported)?;
-    let troubled: Vec<String> = seen
-        .pools
-        .values()
-        .filter(|pool| pool.state() != PoolState::Ready)
-        .map(|pool| pool.id.clone())
-        .collect();
+    let troubled: Vec<String> = seen.pools.values().filter_map(trouble_key).collect();
     let stored = &row.value.troubled_pools;
     let shared = seen.pools.values().filter(|pool| !pool.shared_uid.is_empty());
     let shared: BTreeMap<_, _> =
@@ -37,15 +35,25 @@ pub(crate) fn step(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) -
         (node.shared_pools, node.fencing_pools) = (shared, fencing);
     }
     let mut txn = Txn::new().term_is(cx.term).unchanged(row).put(&node);
-    for pool in troubled.iter().filter(|pool| !stored.contains(pool)) {
-        let message = seen.pools.get(pool).map(trouble).unwrap_or_default();
+    let is_new = |pool: &&ObservedPool| trouble_key(pool).is_some_and(|key| !stored.contains(&key));
+    for message in seen.pools.values().filter(is_new).map(trouble) {
         txn = txn.put(&cx.event(EventSeverity::Warning, id.name(), Reason::PoolTroubled, message));
     }
-    for pool in stored.iter().filter(|pool| !troubled.contains(pool)) {
-        let message = format!("pool {pool} accepts new volumes again");
+    let before = stored.iter().map(|key| key.trim_end_matches(DEGRADED));
+    for pool in before.filter(|pool| seen.pools.get(pool).and_then(trouble_key).is_none()) {
+        let message = format!("pool {pool} is healthy and accepts new volumes again");
         txn = txn.put(&cx.event(EventSeverity::Info, id.name(), Reason::PoolReady, message));
     }
     Some(Step { subject: id.name(), txn })
+}
+
+/// A READY pool has a reason only while it is degraded.
+fn trouble_key(pool: &ObservedPool) -> Option<String> {
+    match pool.state() {
+        PoolState::Ready if pool.state_reason.is_empty() => None,
+        PoolState::Ready => Some(format!("{}{DEGRADED}", pool.id)),
+        _ => Some(pool.id.clone()),
+    }
 }
 
 fn trouble(pool: &ObservedPool) -> String {

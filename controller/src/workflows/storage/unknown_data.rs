@@ -8,9 +8,10 @@ use std::collections::BTreeSet;
 use drover_proto::v1::{NodeState, SnapshotState, VolumeState};
 use drover_types::{NodeId, format_size};
 
+use crate::model::replicas::{has_replica_on, replica_garbage};
 use crate::model::{GarbageRecord, Observed, SnapshotPart, World, garbage, snapshot_garbage};
 
-/// One volume or part of a snapshot.
+/// One volume, replica or part of a snapshot.
 pub(crate) struct UnknownData {
     pub(crate) uid: String,
     pub(crate) description: String,
@@ -74,6 +75,18 @@ pub(crate) fn find(world: &World, observed: &Observed, node: &NodeId) -> Vec<Unk
             };
             let row = snapshot_garbage(node.as_str(), shared(&data.pool), &part);
             found.push(entry("snapshot data", &data.uid, data.allocated_bytes, row));
+        }
+    }
+    for replica in report.replicas.all() {
+        let (uid, pool) = (&replica.domain_uid, &replica.pool);
+        let garbage = replica_garbage(node.as_str(), pool, uid);
+        let domain = world.replicated_by_uid(uid).and_then(|id| world.domains.get(id));
+        let is_known = domain.is_some_and(|row| {
+            row.value.node == node.as_str() || has_replica_on(&row.value, node.as_str())
+        });
+        if !is_known && !world.garbage.contains_key(&garbage.id) {
+            let description = format!("replica {uid} (in pool {pool})");
+            found.push(UnknownData { uid: uid.clone(), description, garbage });
         }
     }
     found

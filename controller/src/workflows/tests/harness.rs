@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use drover_proto::agent::v1::{
     Assignment, Hello, MigrationProgress, MigrationRole, ObservedDomain, ObservedImage,
-    ObservedJob, ObservedMigration, ObservedPool, ObservedSnapshot, ObservedState, ObservedVolume,
-    Report,
+    ObservedJob, ObservedMigration, ObservedPool, ObservedReplica, ObservedSnapshot, ObservedState,
+    ObservedVolume, Report,
 };
 use drover_proto::v1::{
     Boot, DomainSpec, DomainState, ExitReason, MigrationLimits, NodeCapacity, OperationState,
@@ -75,7 +75,8 @@ pub(super) struct SimCluster {
     pub(super) images: BTreeMap<String, Vec<ObservedImage>>,
     pub(super) snapshots: BTreeMap<String, Vec<ObservedSnapshot>>,
     pub(super) jobs: BTreeMap<String, Vec<ObservedJob>>,
-    /// Whether agents that connect from now on support jobs and leases.
+    pub(super) replicas: BTreeMap<String, Vec<ObservedReplica>>,
+    /// Whether agents that connect from now on support jobs, leases and replicas.
     pub(super) supports_failover: bool,
     ids: CountingIds,
 }
@@ -98,6 +99,7 @@ impl SimCluster {
             images: BTreeMap::new(),
             snapshots: BTreeMap::new(),
             jobs: BTreeMap::new(),
+            replicas: BTreeMap::new(),
             supports_failover: false,
             ids: CountingIds::default(),
         }
@@ -338,7 +340,9 @@ impl SimCluster {
     }
 
     pub(super) fn hello(&mut self, name: &str, boot_id: &str) {
-        let hello = Hello { supports_failover: self.supports_failover, ..hello(name, boot_id) };
+        let features = Vec::from_iter(self.supports_failover.then(|| "replicas".to_owned()));
+        let hello =
+            Hello { features, supports_failover: self.supports_failover, ..hello(name, boot_id) };
         let id = NodeId::trusted(name);
         self.with(|cx| Ok((registry::register(cx, &id, &hello)?.unwrap_or_default(), ()))).unwrap();
         let now_ms = self.now.mono_ms;
@@ -360,7 +364,10 @@ impl SimCluster {
         domains: Vec<ObservedDomain>,
     ) {
         let now_ms = self.now.mono_ms;
+        let replicas = self.replicas.get(node).cloned().unwrap_or_default();
         let report = Report {
+            wall_seconds: if replicas.is_empty() { 0 } else { self.now.wall_ms / 1000 },
+            replicas,
             domains,
             pools: self.pools.get(node).cloned().unwrap_or_default(),
             volumes: self.volumes.get(node).cloned().unwrap_or_default(),

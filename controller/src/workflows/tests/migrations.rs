@@ -570,3 +570,20 @@ fn bios_guest_requires_firmware_on_the_destination() {
         (Firmware::Unspecified, "/boot/vmlinuz")
     );
 }
+
+#[test]
+fn the_destination_gets_the_last_cpu_credits_of_the_source() {
+    let mut case = Case::copying();
+    case.sim.raise_version();
+    let mut domain = case.sim.domain("vm");
+    let credits = drover_proto::v1::CpuCredits { baseline_percent: 20, budget_seconds: 60 };
+    domain.spec.get_or_insert_default().cpu_credits = Some(credits);
+    assert!(case.sim.commit(&Txn::new().put(&domain)));
+    case.destination(S::Running, P::Succeeded);
+    let source = case.sim.observed("vm", 1, S::HandedOver).migrating(&case.id, SOURCE, P::Succeeded);
+    case.says("a", ObservedDomain { cpu_credits_full_seconds: 77, ..source });
+    assert_eq!(case.stage(), None);
+    assert_eq!(case.sim.assignment("b", "vm").unwrap().cpu_credits_full_seconds, 77);
+    let refusal = case.sim.migrate("vm", "a").unwrap_err().to_string();
+    assert!(refusal.contains("does not support CPU credits"), "{refusal}");
+}

@@ -37,6 +37,7 @@ mod orders;
 mod overdue;
 mod recovery;
 mod relocation;
+mod replicas;
 mod routed_addresses;
 mod routing;
 mod self_service;

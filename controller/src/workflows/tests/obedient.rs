@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use drover_proto::agent::v1::assignment::Role;
 use drover_proto::agent::v1::{
-    Job, JobState, ObservedDisk, ObservedDomain, ObservedJob, ObservedPool, ObservedSnapshot,
-    ObservedState, ObservedVolume,
+    Job, JobState, ObservedDisk, ObservedDomain, ObservedJob, ObservedPool, ObservedReplica,
+    ObservedSnapshot, ObservedState, ObservedVolume,
 };
 use drover_proto::v1::{
     BackupPolicy, BackupTarget, Disk, DomainSpec, PoolKind, PoolState, PowerState, SnapshotState,
@@ -29,8 +29,10 @@ pub(super) struct Obedient {
     pub(super) up: BTreeSet<&'static str>,
     /// The outcome of every job.
     pub(super) jobs: JobState,
-    /// The outcome of filling a volume from a backup, and of copying a snapshot.
+    /// The outcome of filling a volume from a backup or replica, and of copying a snapshot.
     pub(super) copies: VolumeState,
+    /// If not empty, every round of a replica fails with this error.
+    pub(super) replica_error: &'static str,
     /// Every job that was reported, in order.
     pub(super) seen: Vec<Job>,
     scheduler: BackupScheduler,
@@ -72,6 +74,7 @@ impl Obedient {
             up,
             jobs: JobState::Succeeded,
             copies: VolumeState::Ready,
+            replica_error: "",
             seen: Vec::new(),
             scheduler,
         }
@@ -142,13 +145,42 @@ impl Obedient {
         self.work();
     }
 
+    /// Pulls the rounds that are due, and deletes replicas as an agent does.
+    fn replicate(&mut self, node: &str) {
+        let (level, now) = (self.sim.level(node), self.sim.now.wall_ms / 1000);
+        let held = self.sim.replicas.entry(node.into()).or_default();
+        held.retain(|one| {
+            level.garbage.iter().all(|gone| gone.replica_domain_uid != one.domain_uid)
+        });
+        for wanted in level.replicas {
+            let stored = held.extract_if(.., |one| one.domain_uid == wanted.domain_uid).next();
+            let (domain_uid, pool, error) =
+                (wanted.domain_uid, wanted.pool, self.replica_error.into());
+            let mut replica =
+                ObservedReplica { domain_uid, pool, error, ..stored.unwrap_or_default() };
+            let is_due = replica.volume_uids != wanted.volume_uids
+                || now >= replica.wall_seconds + i64::from(wanted.interval_seconds);
+            let is_served = self.up.contains(wanted.peer_address.trim_end_matches(":7401"));
+            if is_due && is_served && replica.error.is_empty() {
+                (replica.volume_uids, replica.wall_seconds) = (wanted.volume_uids, now);
+            }
+            held.extend((!wanted.is_source).then_some(replica));
+        }
+    }
+
     fn report(&mut self, node: &str) {
+        self.replicate(node);
         let level = self.sim.level(node);
         let volumes = level.volumes.iter().map(|wanted| ObservedVolume {
             uid: wanted.uid.clone(),
             pool: wanted.pool.clone(),
             size_bytes: wanted.size_bytes,
-            state: if wanted.backup.is_some() { self.copies } else { VolumeState::Ready }.into(),
+            state: if wanted.backup.is_some() || wanted.replica.is_some() {
+                self.copies
+            } else {
+                VolumeState::Ready
+            }
+            .into(),
             ..ObservedVolume::default()
         });
         // Volumes that were left on a lost node do not exist on the domain's new one.

@@ -288,6 +288,7 @@ const CHECKED: &[(&str, Task)] = &[
     ("garbage", Task::Garbage),
     ("jobs", Task::Backup),
     ("rebuild", Task::Restart),
+    ("replica", Task::Replica),
     ("restart", Task::Restart),
 ];
 

@@ -157,3 +157,15 @@ async fn traffic_periods_and_add_ons_are_billed() {
         Command::new(cache().join("venv-clients/bin/python")).arg(script).output().await.unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+async fn the_python_client_finds_the_ports_of_a_nat_plan() {
+    let controllers = Controllers::start(1).await;
+    let (admin, _, _agents) = shop(&controllers).await;
+    nat::add_plan(&admin).await;
+    let billing = Billing::new(&admin).await;
+    let python = cache().join("venv-clients/bin/python");
+    let output = billing.script(python, "e2e/clients/port_forwards.py", &[]).await;
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}

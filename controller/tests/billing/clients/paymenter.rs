@@ -170,3 +170,17 @@ async fn paymenter_repeats_jobs_after_an_outage_unless_the_customer_has_paid() {
     billing.result("terminateServer", retry("Terminate", "cancelled")).await;
     assert!(admin.get(VPS).await["contract"]["terminateTime"].is_string());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+async fn paymenter_shows_the_port_of_a_nat_plan() {
+    let controllers = Controllers::start(1).await;
+    let (admin, _, _agents) = shop(&controllers).await;
+    nat::add_plan(&admin).await;
+    let billing = Billing::new(&admin).await;
+    let created = billing.result("createServer", json!({"settings": {"plan": "nat"}})).await;
+    assert_eq!(created["addresses"], json!(["203.0.113.7:64500", "2001:db8::1"]));
+    assert_eq!(created["ssh"], "ssh -p 64500 root@203.0.113.7");
+    let actions = billing.result("getActions", json!({})).await;
+    assert_eq!(by(&actions, "label", "text")["SSH"], created["ssh"]);
+}

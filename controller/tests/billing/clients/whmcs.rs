@@ -350,3 +350,20 @@ async fn whmcs_repeats_commands_after_an_outage_unless_the_customer_has_paid() {
     billing.whmcs("AfterCronJob", json!({}), &queued("Terminate", "Suspended")).await;
     assert!(admin.get(VPS).await["contract"]["terminateTime"].is_string());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+async fn whmcs_shows_the_port_of_a_nat_plan() {
+    let controllers = Controllers::start(1).await;
+    let (admin, _, _agents) = shop(&controllers).await;
+    nat::add_plan(&admin).await;
+    let billing = Billing::new(&admin).await;
+    billing.succeeds("CreateAccount", json!({"configoption1": "nat"})).await;
+    let page = billing.whmcs("ClientArea", json!({}), "").await;
+    assert_eq!(page["service"]["dedicatedip"], "203.0.113.7:64500");
+    let facts = &page["result"]["templateVariables"]["facts"];
+    assert_eq!(facts["SSH"], "ssh -p 64500 root@203.0.113.7");
+    assert!(text(&facts["IPv4 ports"]).starts_with("64500 to 64999"), "{facts}");
+    let refused = billing.whmcs("ChangePackage", json!({}), "").await;
+    assert!(text(&refused["result"]).contains("a NAT plan with 500 ports"), "{refused}");
+}

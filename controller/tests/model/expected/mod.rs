@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::DAY;
+use super::invariants::replicas::RecentWrites;
 use super::sim::Content;
 use crate::billing::text;
 
@@ -52,6 +53,7 @@ pub(super) struct Disk {
     pub(super) volume: String,
     pub(super) size_bytes: u64,
     pub(super) content: Content,
+    pub(super) recent: RecentWrites,
     /// The node on which the content was last found.
     pub(super) node: &'static str,
     /// That node has been off since.
@@ -212,6 +214,8 @@ pub(super) struct Model {
     /// The cluster was restored, and has not taken over its target.
     pub(super) awaits_takeover: bool,
     pub(super) was_restored: bool,
+    /// A VPS was deleted while a tenant's volume in it was on a failed node.
+    pub(super) has_lost_volumes_node: bool,
 }
 
 impl Model {
@@ -241,6 +245,10 @@ impl Model {
         let has_opted_in = self.nearest_plan(vps)["failover"]["mode"] == "FAILOVER_MODE_REBUILD";
         let interval = vps.schedule.map_or(0, |(interval, _)| interval);
         has_opted_in.then_some(2 * interval.max(DAY))
+    }
+
+    pub(super) fn is_replicated(&self, vps: &Vps) -> bool {
+        self.nearest_plan(vps)["replica"].is_object()
     }
 
     /// The customer whom an object belongs to.
@@ -312,6 +320,8 @@ impl Model {
     /// Forgets a VPS that the cluster has deleted. Its tenant's volumes stay.
     pub(super) fn remove_vps(&mut self, name: &str) {
         let Vps { uid, disks, .. } = self.vpses.remove(name).unwrap();
+        self.has_lost_volumes_node |=
+            disks.iter().any(|disk| disk.is_cut_off && self.owners.contains_key(&disk.volume));
         let kept = disks.into_iter().filter(|disk| self.owners.contains_key(&disk.volume));
         self.detached.extend(kept.map(|disk| (disk.volume.clone(), disk)));
         self.forget_settings(name);

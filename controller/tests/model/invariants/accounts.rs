@@ -193,6 +193,7 @@ fn holdings(
         add("diskBytes", vps.disks.iter().map(|disk| disk.size_bytes).sum());
         let public =
             items(&spec["interfaces"]).iter().filter(|nic| !text(&nic["network"]).contains("--"));
+        let public = public.filter(|nic| nic["network"] != "networks/nat");
         add("ipv4Addresses", public.map(|nic| items(&nic["addresses"]).len() as u64).sum());
         // Only the provider's ISO is free.
         let is_own_cd =
@@ -229,7 +230,12 @@ pub(in crate::model) async fn check_pools(cluster: &Cluster, model: &Model) {
     for node in cluster.nodes.iter().filter(is_ready).filter(is_complete) {
         let pool = &pools[&format!("{}/pools/ssd", node.name())];
         let current: u64 = node.volumes.values().map(|volume| volume.size_bytes).sum();
-        let is_same = number(&pool["promisedBytes"]) == current;
+        let size =
+            |uid| Some(cluster.nodes.iter().find_map(|node| node.volumes.get(uid))?.size_bytes);
+        let Some(replicas) = node.replicated_volumes().map(size).sum::<Option<u64>>() else {
+            continue;
+        };
+        let is_same = number(&pool["promisedBytes"]) == current + replicas;
         ensure!(Accounts, is_same, "{pool} has the volumes {:?}", node.volumes);
     }
 }

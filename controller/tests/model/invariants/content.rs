@@ -27,7 +27,11 @@ pub(in crate::model) async fn check(
     reached.extend((model.detached.len() > detached).then_some(Milestone::VolumeOutlivesVps));
     for (name, mut vps) in model.vpses.clone() {
         if let Some((node, guest)) = find_guest(cluster, &vps.uid) {
-            if is_replaced(node, guest, &vps) {
+            if is_replaced(node, guest, &vps)
+                && follow_replica(model, &name, &mut vps, (node, guest))
+            {
+                reached.insert(Milestone::RestartFromReplica);
+            } else if is_replaced(node, guest, &vps) {
                 let backups = listing(cluster, Method::ListBackups).await;
                 reached.insert(follow_rebuild(model, &name, &mut vps, (node, guest), &backups));
             }
@@ -85,6 +89,26 @@ fn is_replaced(node: &Node, guest: &Guest, vps: &Vps) -> bool {
         let content = node.content(&assigned.volume_uid);
         disk.is_cut_off && content.is_some_and(|content| content != disk.content)
     })
+}
+
+/// Accepts new disks that lack only the last writes. Any others must come from a backup.
+fn follow_replica(
+    model: &Model,
+    name: &str,
+    vps: &mut Vps,
+    (node, guest): (&Node, &Guest),
+) -> bool {
+    let found = vps.disks.iter().zip(data_disks(guest)).map(|(disk, (_, new))| {
+        node.content(&new.volume_uid)
+            .filter(|found| disk.recent.allow(&vps.owner, &disk.content, found))
+    });
+    let Some(found) = found.collect::<Option<Vec<_>>>().filter(|_| model.is_replicated(vps)) else {
+        return false;
+    };
+    vps.disks.iter_mut().zip(found).for_each(|(disk, content)| disk.content = content);
+    let should_run = vps.was_running && vps.is_in_service();
+    ensure!(Content, guest.runs() || !should_run, "{name} ran before its restart, and is stopped");
+    true
 }
 
 /// A rebuild takes the newest good backup of the present owner. It may skip misdated ones.
@@ -220,8 +244,9 @@ pub(in crate::model) fn let_guests_write(cluster: &mut Cluster, model: &mut Mode
                 continue;
             };
             for (disk, (_, assigned)) in vps.disks.iter_mut().zip(data_disks(guest)) {
-                disk.content =
-                    format!("write {serial} of {} to disk {}", vps.owner.tenant, disk.serial);
+                let new = format!("write {serial} of {} to disk {}", vps.owner.tenant, disk.serial);
+                let old = std::mem::replace(&mut disk.content, new);
+                disk.recent.note(&vps.owner, old, &disk.content, model.now);
                 node.volumes
                     .get_mut(&assigned.volume_uid)
                     .unwrap()

@@ -5,6 +5,8 @@ pub(super) mod accounts;
 pub(super) mod backups;
 pub(super) mod content;
 pub(super) mod isolation;
+pub(super) mod ports;
+pub(super) mod replicas;
 pub(super) mod statements;
 
 use std::collections::BTreeMap;
@@ -22,6 +24,7 @@ pub(super) enum Invariant {
     Content,
     Isolation,
     Backups,
+    Replicas,
     Accounts,
     Keys,
     Settings,
@@ -33,6 +36,7 @@ impl fmt::Display for Invariant {
             Self::Content => "every disk has the expected content, and boots with its firmware",
             Self::Isolation => "no tenant receives another's data, keys, addresses or exceptions",
             Self::Backups => "every protected domain has its backups, or a reported reason",
+            Self::Replicas => "exactly the domains with a replica policy have a current replica",
             Self::Accounts => "allocation, quota, usage, contracts and statements agree",
             Self::Settings => "metadata, shared firewalls and placement groups apply as requested",
             Self::Keys => "a node receives the backup keys of only its own domains",

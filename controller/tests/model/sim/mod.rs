@@ -5,6 +5,7 @@
 //! between two steps.
 
 mod guests;
+mod replicas;
 mod session;
 mod storage;
 mod target;
@@ -48,6 +49,8 @@ pub(super) struct Node {
     parts: BTreeMap<String, Content>,
     /// The content of the image that each part would become, by digest.
     images: BTreeMap<String, Content>,
+    /// By the domain's uid.
+    pub(super) replicas: BTreeMap<String, replicas::Round>,
     jobs: BTreeMap<String, ObservedJob>,
 }
 

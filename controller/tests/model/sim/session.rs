@@ -91,6 +91,7 @@ impl Node {
         }
         if session.received != 0 {
             self.work(peer, target).await;
+            self.work_on_replicas(peer, wall_seconds);
         } else if !session.recovers {
             self.session = Some(session);
             return false;
@@ -117,7 +118,9 @@ impl Node {
             assignment: session.recovers.then(|| Box::new(guest.assignment.clone())),
             ..guest.observed.clone()
         };
+        let idle = self.desired.routes.iter().filter(|route| route.quiet_seconds != 0);
         Report {
+            quiet_domains: idle.map(|route| route.domain_uid.clone()).collect(),
             desired_sequence: session.received,
             domains: self.guests.values().map(domain).collect(),
             jobs: self.jobs.values().cloned().collect(),

@@ -3,13 +3,13 @@
 use drover_proto::agent::v1::{
     Desired, ObservedPool, ObservedSnapshot, ObservedVolume, Report, VolumeSource, WantedVolume,
 };
-use drover_proto::v1::{PoolState, SnapshotState, VolumeState};
+use drover_proto::v1::{PoolKind, PoolState, SnapshotState, VolumeState};
 
 use super::{Content, Node, target};
 
 /// The content of a volume that has no source. That of an image is its digest.
 pub(in crate::model) const BLANK: &str = "blank";
-const POOL: &str = "ssd";
+pub(super) const POOL: &str = "ssd";
 
 #[derive(Clone, Debug)]
 pub(in crate::model) struct Volume {
@@ -59,6 +59,10 @@ impl Node {
             None
         } else if let Some(backup) = &wanted.backup {
             return Box::pin(target::read(backup, &wanted.backup_disk)).await;
+        } else if let Some(source) =
+            wanted.replica.as_ref().filter(|source| source.volume_uid != wanted.uid)
+        {
+            self.read_replica(source)
         } else if let Some(part) = &wanted.snapshot {
             self.read(part)
         } else if !wanted.copy_from.is_empty() {
@@ -122,12 +126,14 @@ impl Node {
             state: if self.is_filling { PoolState::Filling } else { PoolState::Ready }.into(),
             size_bytes: 10 << 30,
             overcommit: 1.0,
+            kind: PoolKind::Zfs.into(),
             ..ObservedPool::default()
         };
         let volumes = self.volumes.keys().map(|uid| volume(uid, VolumeState::Ready));
         let parts = self.parts.keys().map(|uid| part(uid, SnapshotState::Ready));
         Report {
             pools: vec![pool],
+            replicas: self.report_replicas(),
             volumes: volumes.chain(failed).collect(),
             snapshots: parts.chain(lost).collect(),
             ..Report::default()

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::events::Event;
 use super::expected::{Customer, Model};
+use super::invariants::replicas::INTERVAL;
 use super::sim::Target;
 use super::{DAY, MIB};
 
@@ -152,6 +153,7 @@ impl Choice<'_> {
 }
 
 /// A plan's first version. `safe` has daily backups and automatic rebuilds, and only billing sells it.
+/// `mirrored` restarts from a replica.
 pub(super) fn plan(id: &str) -> Value {
     let scale = if id == "big" { 2 } else { 1 };
     let mut plan = json!({
@@ -159,7 +161,7 @@ pub(super) fn plan(id: &str) -> Value {
         "vcpus": scale,
         "memoryBytes": scale * 32 * MIB,
         "diskBytes": scale * 8 * MIB,
-        "network": "networks/lan",
+        "network": if id == "nat" { "networks/nat" } else { "networks/lan" },
         "trafficBytes": scale * ALLOWANCE,
         "thresholds": [{"percent": 100, "action": "TRAFFIC_ACTION_SUSPEND"}],
         "backups": 2,
@@ -169,6 +171,11 @@ pub(super) fn plan(id: &str) -> Value {
     });
     if id == "safe" {
         plan["backup"] = daily(2);
+    }
+    if id == "mirrored" {
+        plan["replica"] = json!({"interval": format!("{INTERVAL}s")});
+    }
+    if ["safe", "mirrored"].contains(&id) {
         plan["failover"] = json!({"mode": "FAILOVER_MODE_REBUILD"});
     }
     plan

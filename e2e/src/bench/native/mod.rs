@@ -47,6 +47,8 @@ enum Part {
     Flushes,
     /// Send TCP through the routed rules, against the bridged ones.
     Routed,
+    /// Send TCP through NAT, against the routed rules.
+    Nat,
     /// Connect one more domain beside 1,000, against 10.
     Connect,
 }
@@ -85,6 +87,7 @@ pub(super) fn measure(args: &NativeArgs, [warm_up, runs]: [u32; 2]) -> Result<()
             Part::Disk => disk::throughput(&mut bench)?,
             Part::Flushes => disk::flushes(&mut bench)?,
             Part::Routed => network::routed(&mut bench)?,
+            Part::Nat => network::nat(&mut bench)?,
             Part::Connect => network::connect(&mut bench)?,
         }
     }

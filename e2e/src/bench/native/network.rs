@@ -20,6 +20,24 @@ pub(super) fn routed(bench: &mut Bench) -> Result<()> {
     Ok(())
 }
 
+pub(super) fn nat(bench: &mut Bench) -> Result<()> {
+    let mut all = Vec::new();
+    for (key, stream, flag) in [
+        ("nat_forwarded_ratio", "to a forwarded port", ""),
+        ("nat_outgoing_ratio", "that the guest opens", "--outgoing"),
+    ] {
+        let title = format!("One TCP stream {stream}, through NAT and through the routed rules.");
+        let tcp = |nat: &str| bench.sample("bench_network", &format!("tcp --routed {flag} {nat}"));
+        let rounds =
+            bench.alternate(&title, [("NAT", &|| tcp("--nat")), ("routed", &|| tcp(""))])?;
+        let both = ["in_gbit", "out_gbit"].map(|figure| ratios(&rounds, figure, [0, 1])).concat();
+        all.extend_from_slice(&both);
+        bench.record(key, "both, NAT / routed", both);
+    }
+    bench.record("nat_ratio", "all, NAT / routed", all);
+    Ok(())
+}
+
 pub(super) fn connect(bench: &mut Bench) -> Result<()> {
     for (key, with, flag) in [
         ("connect_ratio", "anti-spoofing", ""),

@@ -16,6 +16,8 @@ pub(super) struct LocalDisk {
     pub(super) volume: Arc<Volume>,
     /// The destination's volume reads as zeros.
     pub(super) zeroed: bool,
+    /// The destination lacks only the blocks that the tracker has recorded.
+    pub(super) is_copied: bool,
 }
 
 /// The guest's disks.
@@ -37,7 +39,7 @@ impl SourceDisks {
     pub(super) fn new(vm: &dyn MigratableVm) -> Self {
         let all = vm.disks().to_vec();
         let local = (0..).zip(&all).filter(|(_, disk)| !disk.shared).map(|(number, disk)| {
-            LocalDisk { number, volume: Arc::clone(&disk.volume), zeroed: false }
+            LocalDisk { number, volume: Arc::clone(&disk.volume), zeroed: false, is_copied: false }
         });
         Self { local: local.collect(), all, ..Self::default() }
     }
@@ -54,6 +56,16 @@ impl SourceDisks {
             disk.zeroed = zeroed[disk.number as usize];
         }
         Ok(())
+    }
+
+    /// The disks with these serial numbers whose destination may hold a replica.
+    pub(super) fn replicated(
+        &mut self,
+        serials: &[String],
+    ) -> impl Iterator<Item = &mut LocalDisk> {
+        self.local
+            .iter_mut()
+            .filter(|disk| !disk.zeroed && serials.contains(&self.all[disk.number as usize].serial))
     }
 
     /// Begins a round. Returns whether it is the first, the local disks, and each disk's dirty

@@ -15,6 +15,7 @@
 //! - `plan`: the wanted entries, without I/O
 //! - `pass`: applies the difference
 //! - `entries`, `links`, `filter`, `wireguard`: the kernel's objects
+//! - `nat`: shared public addresses
 //! - `checks`: findings for `vpsctl doctor`
 //!
 //! Because routed taps are bridge ports, one firewall serves all modes. A migrated guest's packets
@@ -28,6 +29,7 @@ pub(crate) mod checks;
 mod entries;
 mod filter;
 pub(super) mod links;
+mod nat;
 mod pass;
 mod plan;
 mod wireguard;
@@ -39,6 +41,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_atomic_file::AtomicFile;
+use drover_identity::Dialer;
+use drover_proto::agent::v1::nat_service_server::NatServiceServer;
 use drover_proto::agent::v1::{Assignment, Overlays, Peers, Route, RoutePlace};
 use drover_proto::v1::Upstream;
 use drover_types::{MacAddress, ManagedBridge};
@@ -47,6 +51,8 @@ use ipnet::IpNet;
 use prost::Message;
 use tokio::sync::watch;
 
+use self::nat::Nat;
+pub use self::nat::NatExports;
 use self::pass::Pass;
 use self::plan::DesiredRouting;
 pub use self::wireguard::WireGuardKey;
@@ -93,6 +99,8 @@ pub struct RoutingStatus {
     pub error: String,
     /// The uids of the domains whose forwarding has been idle for their `quiet_seconds`.
     pub quiet_domains: Vec<String>,
+    /// The uids of the domains for which NAT has recently dropped a new connection.
+    pub nat_limited_domains: Vec<String>,
     pub(crate) uplinks: Vec<String>,
     announces_by_bgp: bool,
     underlay_mtu: u32,
@@ -114,6 +122,7 @@ pub struct Router {
     /// When to check next that the tables exist.
     filter_check: Instant,
     wireguard: String,
+    nat: Nat,
     /// The remaining announcements of each new proxy entry.
     announcements: BTreeMap<(String, IpAddr), u32>,
     status: watch::Sender<RoutingStatus>,
@@ -138,6 +147,7 @@ impl Router {
             filter: None,
             filter_check: Instant::now(),
             wireguard: String::new(),
+            nat: Nat::new(),
             announcements: BTreeMap::new(),
             status: watch::Sender::new(status),
         };
@@ -152,6 +162,12 @@ impl Router {
     #[must_use]
     pub fn status(&self) -> watch::Receiver<RoutingStatus> {
         self.status.subscribe()
+    }
+
+    /// Lets NAT connections migrate: other agents call the returned service, and `dialer` calls theirs.
+    pub fn serve_nat(&mut self, dialer: Dialer) -> NatServiceServer<NatExports> {
+        self.nat.dialer = dialer;
+        NatServiceServer::new(self.nat.exports.clone())
     }
 
     pub(crate) async fn set_peers(&mut self, peers: Peers) {
@@ -281,6 +297,8 @@ impl Router {
         }
         if !self.waiting.is_empty() || self.filter_check <= Instant::now() {
             self.filter_check = Instant::now() + FILTER_INTERVAL;
+            let limited = self.nat.check().await;
+            self.status.send_modify(|status| status.nat_limited_domains = limited);
             match filter::idle_times().await {
                 Ok(idle) => self.note_quiet_domains(&idle),
                 Err(_) => {
@@ -336,6 +354,8 @@ impl Router {
         let pass = tokio::task::spawn_blocking(move || Pass::run(&config, &desired)).await;
         let pass = pass.map_err(|error| error.to_string())?;
         self.status.send_modify(|status| status.underlay_mtu = pass.underlay_mtu);
+        // NAT needs the routed bridge. No packet of a shared address passes without it.
+        let translated = self.nat.apply(&self.desired).await;
         self.announcements.retain(|entry, _| !pass.removed_proxies.contains(entry));
         for (uplink, address) in pass.added_proxies {
             announce(&uplink, address);
@@ -349,7 +369,7 @@ impl Router {
                 self.wireguard = configuration;
             }
         }
-        pass.error.map_or(Ok(()), Err)?;
+        pass.error.map_or(translated, Err)?;
         // A private bridge that still has taps is removed in a later pass.
         if !is_needed && !pass.has_bridges {
             if self.filter.take().is_some() {

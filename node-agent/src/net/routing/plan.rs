@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 
-use drover_proto::agent::v1::{Overlay, Overlays, Peers, Route, RoutePlace};
+use drover_proto::agent::v1::{Overlay, Overlays, Peers, Route, RoutePlace, RoutedPrefix};
 use drover_proto::v1::Upstream;
 use drover_types::MacAddress;
 use ipnet::IpNet;
 
 use super::links::{ROUTED_TUNNEL, tunnel_name};
+use super::nat::UNSTEERED_MAC;
 use super::wireguard;
 use crate::net::tap_name;
 
@@ -107,8 +108,8 @@ impl DesiredRouting {
         prefixes.filter_map(|own| Some((own.prefix.parse().ok()?, self.address_of(&own.via)?)))
     }
 
-    /// The new routes, if nothing else differs from `before` and they need neither a tunnel nor the
-    /// uplink.
+    /// The new routes, if nothing else differs from `before` and they need no tunnel, uplink or
+    /// NAT.
     pub(super) fn additions_to(&self, before: &Self) -> Option<Self> {
         let mut kept = before.routes.iter().peekable();
         let routes = self.routes.iter().filter(|route| kept.next_if_eq(route).is_none());
@@ -116,6 +117,7 @@ impl DesiredRouting {
         let is_plain = |route: &Route| {
             let mut prefixes = route.prefixes.iter();
             route.place() == RoutePlace::Local
+                && route.nat.is_none()
                 && prefixes.all(|own| own.via.is_empty() && own.announce() != Upstream::OnLink)
         };
         let is_rest_same =
@@ -202,13 +204,15 @@ fn add_prefixes(entries: &mut BTreeSet<Entry>, route: &Route, mac: Mac, uplinks:
         let Ok(prefix) = routed.prefix.parse().map(|prefix: IpNet| prefix.trunc()) else {
             continue;
         };
+        let (mac, epoch) =
+            if is_shared(route, routed) { (UNSTEERED_MAC, 0) } else { (mac, route.epoch) };
         // With one next hop for a whole prefix, a scan of it fills no neighbour table.
         let next_hop = prefix.addr().is_ipv6().then(|| link_local(mac));
         let address = next_hop.map_or_else(|| prefix.addr(), IpAddr::V6);
         entries.extend([Entry::Neighbour { address, mac }, Entry::Route { prefix, next_hop }]);
         match routed.announce() {
             Upstream::Bgp => {
-                let epoch = u32::try_from(route.epoch).unwrap_or(u32::MAX);
+                let epoch = u32::try_from(epoch).unwrap_or(u32::MAX);
                 let precedence =
                     epoch.saturating_add(routed.held_since_seconds).min(METRIC_BASE - 1);
                 entries.insert(Entry::Announcement { prefix, metric: METRIC_BASE - precedence });
@@ -221,6 +225,12 @@ fn add_prefixes(entries: &mut BTreeSet<Entry>, route: &Route, mac: Mac, uplinks:
             Upstream::Unspecified | Upstream::Static | Upstream::Failover => {}
         }
     }
+}
+
+/// Whether the prefix is a public address that the interface shares through NAT.
+pub(super) fn is_shared(route: &Route, routed: &RoutedPrefix) -> bool {
+    let address = routed.prefix.strip_suffix("/32");
+    route.nat.as_ref().is_some_and(|nat| address == Some(&nat.public_address))
 }
 
 /// RFC 4291, appendix A. The guest need not have this address.

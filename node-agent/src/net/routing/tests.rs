@@ -19,6 +19,7 @@ use crate::net::tests::own_network;
 use crate::net::{attach, tap_name};
 
 mod host_software;
+mod nat;
 
 const CLIENT: &str = "198.51.100.1";
 const CLIENT6: &str = "2001:db8:c::1";
@@ -188,6 +189,18 @@ impl Site {
             let firewalls = Firewalls::new("br0", &[], true);
             *agent = Agent { router: Some(Router::new(config)), firewalls };
         });
+    }
+
+    /// Replaces the node's `eth0` with a bridge of that name.
+    fn bridge_uplink(&self, n: usize) {
+        self.nodes[n].sh(&format!(
+            "mac=$(cat /sys/class/net/eth0/address); ip addr flush eth0; ip link set eth0 down
+             ip link set eth0 name port0 up; ip link add eth0 address $mac up type bridge mcast_snooping 0
+             ip link set port0 master eth0
+             ip addr add 10.0.{n}.2/24 dev eth0; ip route add default via 10.0.{n}.1
+             ip addr add fd00:{n}::2/64 dev eth0; ip route add default via fd00:{n}::1
+             until grep -qx up /sys/class/net/eth0/operstate; do sleep 0.02; done"
+        ));
     }
 
     fn point_upstream_to(&self, n: usize) {
@@ -364,14 +377,8 @@ fn an_uplink_can_be_a_bridge() {
     let (gateway, other) = (&site.nodes[0], Namespace::new().unwrap());
     gateway.link("lan0", &other, "eth0");
     other.sh("ip addr add 10.8.0.2/24 dev eth0; ip route add default via 10.8.0.1");
-    gateway.sh(
-        "mac=$(cat /sys/class/net/eth0/address); ip addr flush eth0; ip link set eth0 down
-         ip link set eth0 name port0 up; ip link add eth0 address $mac up type bridge mcast_snooping 0
-         ip link set port0 master eth0; ip addr add 10.8.0.1/24 dev lan0
-         ip addr add 10.0.0.2/24 dev eth0; ip route add default via 10.0.0.1
-         ip addr add fd00:0::2/64 dev eth0; ip route add default via fd00:0::1
-         until grep -qx up /sys/class/net/eth0/operstate; do sleep 0.02; done",
-    );
+    gateway.sh("ip addr add 10.8.0.1/24 dev lan0");
+    site.bridge_uplink(0);
     site.point_upstream_to(0);
     site.upstream.sh("ip route add 10.8.0.0/24 via 10.0.0.2");
     let guest = site.routed_guest(1, 1);

@@ -18,6 +18,7 @@ fn source(source: &AbuseSource) -> String {
     let (mut page, holder) = (Page::default(), source.holder.clone().unwrap_or_default());
     let until = holder.end_time.map_or_else(|| "now".to_owned(), |end| time(Some(end)));
     page.line("address", &holder.address);
+    page.line("nat", &super::nat::range(holder.nat.as_ref()));
     page.line("held", &format!("from {} until {until}", time(holder.start_time)));
     page.line("domain", short(&holder.domain));
     page.line("external id", &holder.external_id);

@@ -84,8 +84,12 @@ pub(crate) fn plan(plan: &Plan, currency: &str) -> String {
     page.line("price", &price(plan.price.as_ref(), currency));
     page.line("pool", &plan.pool);
     page.line("network", short(&plan.network));
+    if plan.nat_ports != 0 {
+        page.line("nat", &format!("{} ports of a shared address", plan.nat_ports));
+    }
     let locations: Vec<_> = plan.locations.iter().map(|name| short(name)).collect();
     page.line("locations", &locations.join(", "));
+    page.line("CPU credits", &super::inspect::cpu_credits(plan.cpu_credits, None));
     page.line("CPU cap", &limit(plan.cpu_cap_percent().into(), |percent| format!("{percent} %")));
     let disk = plan.disk_limits.unwrap_or_default();
     page.line("disk limit", &limit(disk.requests_per_second, |most| format!("{most} requests/s")));
@@ -122,6 +126,10 @@ pub(crate) fn plan(plan: &Plan, currency: &str) -> String {
     page.line("snapshots", &plan.snapshots.map(|most| most.to_string()).unwrap_or_default());
     page.line("backups", &plan.backups.map(|most| format!("{most} per month")).unwrap_or_default());
     page.line("backup policy", &plan.backup.as_ref().map(protection::backup).unwrap_or_default());
+    page.line(
+        "replica policy",
+        &plan.replica.as_ref().map(protection::replica).unwrap_or_default(),
+    );
     page.line("failover", &plan.failover.map(protection::failover).unwrap_or_default());
     for (key, value) in &plan.metadata {
         page.line("metadata", &format!("{key}={value}"));

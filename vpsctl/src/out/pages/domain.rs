@@ -25,7 +25,7 @@ pub(crate) fn domains(domains: &[Domain], now: SystemTime) -> String {
             short_or_dash(&domain.node),
             spec.vcpus.to_string(),
             format_size(spec.memory_bytes),
-            or_dash(&domain.addresses.join(" ")),
+            or_dash(&super::nat::public_addresses(domain)),
             age(domain.create_time.as_ref(), now),
             domain.state_reason.clone(),
         ]);
@@ -55,6 +55,7 @@ pub(crate) fn domain(domain: &Domain, plan: Option<&Plan>, now: SystemTime) -> S
     page.line("size", &format!("{} vCPU, {}", spec.vcpus, format_size(spec.memory_bytes)));
     page.line("next start", &next_text(domain, &spec));
     page.line("addresses", &domain.addresses.join(" "));
+    super::nat::add_lines(&mut page, domain);
     page.line("floating", &domain.floating_addresses.join(" "));
     let forwarding: Vec<_> = domain.forwarding_nodes.iter().map(|node| short(node)).collect();
     page.line("forwarded by", &forwarding.join(" "));
@@ -106,12 +107,19 @@ pub(crate) fn domain(domain: &Domain, plan: Option<&Plan>, now: SystemTime) -> S
     if spec.cpu_cap_percent != 0 {
         page.line("cpu cap", &format!("{} % of one CPU", spec.cpu_cap_percent));
     }
+    let balance = domain.usage.and_then(|usage| usage.cpu_credit_seconds);
+    page.line("cpu credits", &super::inspect::cpu_credits(spec.cpu_credits, balance));
     page.line("clock zone", &spec.clock_zone);
     if domain.clock_offset_seconds != 0 {
         page.line("clock offset", &format!("{:+} s", domain.clock_offset_seconds));
     }
     page.line("drain policy", &enum_name(spec.drain_policy().as_str_name(), "DRAIN_POLICY_"));
     page.line("backup", &protection::domain_backup(&spec, plan));
+    page.line("replication", &protection::domain_replication(&spec, plan));
+    page.line(
+        "replica",
+        &domain.replica.as_deref().map(protection::replica_status).unwrap_or_default(),
+    );
     page.line("failover", &protection::domain_failover(&spec, plan, domain.failover_ready));
     if let Some(usage) = &domain.usage {
         let memory = format_size(usage.memory_resident_bytes);
@@ -370,6 +378,7 @@ mod tests {
         let lan = NetworkInterface {
             slot: 0,
             slot_gap: 0,
+            nat: None,
             mtu: 0,
             vlan: 0,
             from_other_networks: Vec::new(),

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use drover_proto::v1::{DiagnosisCheck, MetricsPoint, Verdict};
+use drover_proto::v1::{CpuCredits, DiagnosisCheck, MetricsPoint, Verdict};
 use drover_types::format_size;
 
 use crate::out::table::Table;
@@ -52,6 +52,13 @@ fn cells(point: &MetricsPoint, cpu: String, size: fn(u64) -> String) -> Vec<Stri
     ]
 }
 
+/// Empty without credits.
+pub(super) fn cpu_credits(credits: Option<CpuCredits>, balance: Option<u32>) -> String {
+    let Some(CpuCredits { baseline_percent, budget_seconds }) = credits else { return String::new() };
+    let left = balance.map(|seconds| format!(", {seconds} left")).unwrap_or_default();
+    format!("baseline {baseline_percent} % of one CPU, budget {budget_seconds} CPU seconds{left}")
+}
+
 pub(crate) fn diagnosis(checks: &[DiagnosisCheck]) -> String {
     let mut text = String::new();
     for check in checks {
@@ -96,6 +103,7 @@ mod tests {
             net_out_bytes_per_second: 6,
             net_in_packets_per_second: 7,
             net_out_packets_per_second: 8,
+cpu_credit_seconds: None,
         };
         let line = "1970-01-01T00:01:00Z,1.25,2097152,3,4,5,6,7,8\r\n";
         assert_eq!(metrics_csv(&[point]), format!("{CSV_HEADING}{line}"));

@@ -15,6 +15,7 @@ mod floating;
 pub(crate) mod inspect;
 mod location;
 mod moves;
+pub(crate) mod nat;
 mod network;
 mod node;
 mod operation;

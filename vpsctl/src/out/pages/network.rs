@@ -45,6 +45,8 @@ pub(crate) fn networks(networks: &[Network], now: SystemTime) -> String {
             ),
         ]);
     }
+    let shared = networks.iter().map(|it| it.nat.clone().unwrap_or_default().addresses.join(" "));
+    table.optional_column("NAT", shared);
     table.render()
 }
 
@@ -60,6 +62,13 @@ pub(crate) fn network(network: &Network, now: SystemTime) -> String {
     if network.mode() == NetworkMode::Private {
         page.line("encryption", if network.encrypted { "WireGuard" } else { "off" });
         page.line("anti-spoofing", if network.allow_any_source { "off" } else { "on" });
+    }
+    if let Some(nat) = &network.nat {
+        page.line("nat", &nat.addresses.join(" "));
+        page.line(
+            "ports",
+            &format!("{} per domain, from {}", nat.ports_per_domain, nat.first_port),
+        );
     }
     page.line("subnet", &both(&network.subnet, &network.ipv6_subnet));
     page.line("gateway", &both(&network.gateway, &network.ipv6_gateway));
@@ -162,6 +171,7 @@ pub(crate) fn address_holders(holders: &[AddressHolder]) -> String {
             or_dash(&holder.mac),
         ]);
     }
+    table.optional_column("NAT", holders.iter().map(|it| super::nat::range(it.nat.as_ref())));
     table.render()
 }
 

@@ -1,8 +1,13 @@
-//! Backup and failover policies, as the flags `--backup` and `--failover` take them.
+//! Backup, replica and failover policies, as their flags take them.
 
-use drover_proto::v1::{BackupPolicy, DomainSpec, FailoverMode, FailoverPolicy, Plan};
+use std::time::Duration;
 
-use crate::out::human::{enum_name, period, short};
+use drover_proto::v1::{
+    BackupPolicy, DomainSpec, FailoverMode, FailoverPolicy, Plan, ReplicaPolicy, ReplicaStatus,
+};
+use drover_types::format_size;
+
+use crate::out::human::{enum_name, period, short, time};
 
 /// `target=offsite,every=1d,daily=7`, or `off`. Tenants do not see the target.
 pub(super) fn backup(policy: &BackupPolicy) -> String {
@@ -62,6 +67,44 @@ pub(super) fn domain_failover(spec: &DomainSpec, plan: Option<&Plan>, is_ready: 
     format!("{}{source}{state}", failover(policy))
 }
 
+/// `every=1m,max-age=1h`, or `off`.
+pub(super) fn replica(policy: &ReplicaPolicy) -> String {
+    let Some(interval) = &policy.interval else { return "off".to_owned() };
+    let bandwidth = match policy.bytes_per_second {
+        0 => String::new(),
+        bytes => format!(",bandwidth={}", format_size(bytes).replace(' ', "")),
+    };
+    let max_age = policy.max_age.map(|age| format!(",max-age={}", period(&age)));
+    format!("every={}{bandwidth}{}", period(interval), max_age.unwrap_or_default())
+}
+
+/// The domain's replica policy or else its plan's; empty if it has neither.
+pub(super) fn domain_replication(spec: &DomainSpec, plan: Option<&Plan>) -> String {
+    let inherited = || Some(format!("{} (from its plan)", replica(&plan?.replica?)));
+    spec.replica.as_deref().map(replica).or_else(inherited).unwrap_or_default()
+}
+
+/// The state, node and age of a domain's replica.
+pub(super) fn replica_status(status: &ReplicaStatus) -> String {
+    let node = match (short(&status.previous_node), short(&status.node)) {
+        (_, "") => None,
+        ("", node) => Some(format!("on {node}")),
+        (previous, node) => Some(format!("moving from {previous} to {node}")),
+    };
+    let size = |bytes: u64| (bytes > 0).then(|| format_size(bytes));
+    let parts = [
+        Some(if status.ready { "ready" } else { "not ready" }.to_owned()),
+        node,
+        status
+            .age_seconds
+            .map(|age| format!("{} old", time(Duration::from_secs(age.max(1).into())))),
+        size(status.sent_bytes).map(|size| format!("last update {size}")),
+        size(status.copied_bytes).map(|size| format!("{size} of the next received")),
+        Some(status.error.clone()).filter(|error| !error.is_empty()),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -77,6 +120,9 @@ mod tests {
             "target=nas,every=1d,window=01:00-06:00,last=1,daily=2,weekly=3,monthly=4,manual=0",
         ] {
             assert_eq!(backup(&parse::backup(text).unwrap().for_domain().unwrap()), text);
+        }
+        for text in ["off", "every=1m", "every=5m,bandwidth=50MiB,max-age=2h"] {
+            assert_eq!(replica(&parse::replica(text).unwrap().for_domain().unwrap()), text);
         }
         for text in ["off", "restart", "rebuild,priority=10"] {
             assert_eq!(failover(parse::failover(text).unwrap().for_domain().unwrap()), text);

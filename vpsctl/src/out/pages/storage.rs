@@ -34,7 +34,7 @@ pub(crate) fn pools(pools: &[Pool]) -> String {
             shared.entry(&pool.shared_uid).or_insert(words);
         }
         let state = pool_state(pool);
-        if !is_ready(pool) {
+        if !is_ready(pool) || !pool.state_reason.is_empty() {
             let state = if state == "-" { "not ready" } else { &state };
             let why = with_reason(state, &pool.state_reason).replace(['\n', '\r'], " ");
             let _ = writeln!(troubles, "{node}: pool {id} is {why}");

@@ -113,7 +113,11 @@ pub(crate) fn rebuilt(node: &str, domains: &[RebuiltDomain], now: SystemTime) ->
     for domain in domains {
         table.row(vec![
             short(&domain.domain).to_owned(),
-            if domain.backup.is_empty() { "none usable" } else { short(&domain.backup) }.to_owned(),
+            match (short(&domain.backup), short(&domain.replica_node)) {
+                ("", "") => "none usable".to_owned(),
+                ("", node) => format!("replica on {node}"),
+                (backup, _) => backup.to_owned(),
+            },
             age(domain.backup_time.as_ref(), now),
         ]);
     }

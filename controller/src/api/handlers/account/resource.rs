@@ -40,7 +40,7 @@ impl<'a> Account<'a> {
         let ClusterSnapshot { world, view, observed } = self.cluster;
         Some(match row {
             ResourceRow::Domain(row) => {
-                let mut domain = present::domain_with_usage(row, world, None);
+                let mut domain = present::domain_with_usage(row, world, Default::default());
                 let seeds = domain.spec.iter_mut().flat_map(|spec| &mut spec.cloud_init);
                 seeds.for_each(|seed| seed.user_data.clear());
                 Detail::Domain(Box::new(domain))

@@ -444,10 +444,11 @@ impl Session {
     }
 }
 
-/// The nodes that may read this node's volumes, for snapshots, cold migrations and moved volumes.
+/// The nodes that may read this node's volumes, for snapshots, replicas and moves.
 fn readers(world: &World, node: &NodeId) -> Vec<Reader> {
     let mut readers = relocate::readers(world, node);
     readers.extend(transfer::readers(world, node));
+    readers.extend(crate::workflows::domain::replica::desired::readers(world, node));
     for (source, copy) in world.volume_copies().filter(|(source, _)| source.node == node.as_str()) {
         readers.push(Reader { volume_uid: source.uid.clone(), node: copy.node.clone() });
     }
@@ -465,8 +466,8 @@ fn readers(world: &World, node: &NodeId) -> Vec<Reader> {
 }
 
 fn in_full(level: NodeDesiredState) -> Desired {
-    let NodeDesiredState { domains, volumes, garbage, snapshots, jobs, routes } = level;
-    Desired { domains, volumes, garbage, snapshots, jobs, routes, ..Desired::default() }
+    let NodeDesiredState { domains, volumes, garbage, snapshots, jobs, routes, replicas } = level;
+    Desired { domains, volumes, garbage, snapshots, jobs, routes, replicas, ..Desired::default() }
 }
 
 /// The desired states that were sent: each one's sequence number, and the newest revision up to

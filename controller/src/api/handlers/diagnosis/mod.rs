@@ -4,6 +4,7 @@
 //! Customers read the texts, so these use no internal terms. They never include a state reason, which
 //! can name a node, or any text from the guest.
 
+mod nat;
 mod network;
 mod rules;
 mod server;
@@ -50,6 +51,10 @@ struct Facts {
     pools: Vec<ObservedPool>,
     /// It needs routes, and those of its node are not in force.
     has_routing_error: bool,
+    /// Its shared address arrives at no working node.
+    is_ingress_down: bool,
+    /// NAT has recently dropped its new outgoing connections.
+    is_nat_limited: bool,
     /// As the agent receives them. May be shorter than the interfaces.
     interfaces: Vec<AssignedInterface>,
     overlaps: Vec<Overlap>,
@@ -117,6 +122,8 @@ impl Facts {
             pools: pools.cloned().collect(),
             has_routing_error: has_routes(domain)
                 && seen.is_some_and(|seen| !seen.routing_error.is_empty()),
+            is_nat_limited: seen.is_some_and(|seen| seen.nat_limited_domains.contains(&domain.uid)),
+            is_ingress_down: nat::is_ingress_down(cluster, domain),
             interfaces: world.assigned_interfaces(domain),
             overlaps: overlaps(world, domain, None),
             plan_bits_per_second: world.sales.plan_of(domain).map(|plan| plan.bits_per_second),
@@ -138,6 +145,7 @@ impl Facts {
 
 /// Runs all checks that apply. Among results with the same verdict, a cause precedes its effects.
 fn diagnose(facts: &Facts, probe: Probe) -> Vec<DiagnosisCheck> {
+    let (forward, probe) = nat::port_forward(facts, probe);
     let outcomes = [
         ("account", server::account(facts)),
         ("isolation", server::isolation(facts)),
@@ -149,11 +157,14 @@ fn diagnose(facts: &Facts, probe: Probe) -> Vec<DiagnosisCheck> {
         ("rescue", server::rescue(facts)),
         ("medium", server::medium(facts)),
         ("address", network::address(facts, probe)),
+        ("shared_address", nat::shared_address(facts)),
+        ("port_forward", forward),
         ("subnets", network::subnets(facts)),
         ("guest_network", network::guest_network(facts)),
         ("provider_firewall", network::provider_firewall(facts, probe)),
         ("provider_outgoing", network::provider_outgoing(facts, probe)),
         ("firewall", network::firewall(facts, probe)),
+        ("cpu_credits", server::cpu_credits(facts)),
         ("bandwidth", network::bandwidth(facts)),
         ("rate_limit", network::rate_limit(facts)),
     ];

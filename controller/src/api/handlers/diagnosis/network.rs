@@ -11,7 +11,7 @@ use drover_types::{ManagedBridge, Remote};
 
 use super::rules::{Effect, Probe, evaluate};
 use super::{ASK_PROVIDER, Facts, NO_ADVICE, Outcome, error, outcome, passed, unknown, warning};
-use crate::model::is_isolated;
+use crate::model::{is_isolated, nat};
 
 /// A guest has configured its network by this time after its boot.
 const NETWORK_TIME: Duration = Duration::from_secs(120);
@@ -68,6 +68,9 @@ pub(super) fn address(facts: &Facts, probe: Probe) -> Outcome {
         |address: &&IpAddr| probe.source.is_none_or(|ip| ip.is_ipv4() == address.is_ipv4());
     let is_private = entrances.iter().all(|(_, nic)| ManagedBridge::is_private(&nic.bridge));
     let is_inside = |source| entrances.iter().any(|(_, nic)| is_on_link(nic, source));
+    let range = facts.domain.spec.as_ref().and_then(nat::range_of);
+    let is_behind_nat =
+        |ip: &IpAddr| range.is_some_and(|own| own.private_address == ip.to_string());
     match (all.iter().find(usable), all.first()) {
         (_, None) => error("The server has no IP address.", ASK_PROVIDER),
         (None, Some(other)) => {
@@ -83,6 +86,9 @@ pub(super) fn address(facts: &Facts, probe: Probe) -> Outcome {
             "The server has addresses only in private networks.",
             ("Connect from another server in the same private network.", Remedy::Unspecified),
         ),
+        (Some(address), _) if is_behind_nat(address) => {
+            passed(&format!("The server has the private address {address}."))
+        }
         (Some(address), _) => passed(&format!("The server has the address {address}.")),
     }
 }

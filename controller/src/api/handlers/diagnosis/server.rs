@@ -228,3 +228,20 @@ pub(super) fn boot(facts: &Facts) -> Outcome {
     };
     error(&format!("The last output on the server's console shows {shown}."), advice)
 }
+
+pub(super) fn cpu_credits(facts: &Facts) -> Outcome {
+    let credits = facts.domain.spec.as_ref()?.cpu_credits.filter(|_| facts.is_running())?;
+    let balance = facts.report.as_ref()?.usage?.cpu_credit_seconds?;
+    let percent = (u64::from(balance) * 100).checked_div(credits.budget_seconds.into())?;
+    if percent > 0 {
+        return passed(&format!("The server has {percent} % of its CPU credits."));
+    }
+    let advice = "Stop busy programs, so that it earns credits again, or choose a larger plan.";
+    warning(
+        &format!(
+            "The server has used up its CPU credits, which limits it to its baseline of {} % of one CPU.",
+            credits.baseline_percent
+        ),
+        (advice, Remedy::OpenConsole),
+    )
+}

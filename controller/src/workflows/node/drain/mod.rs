@@ -4,7 +4,8 @@
 //! finished migrations, replans the remaining lines (drains only), and starts as many migrations as
 //! the nodes' bandwidth allows. A failed move is retried with another destination, up to
 //! [`ATTEMPTS_MAX`] attempts. A node is DRAINED when its agent reports that it is empty, and the
-//! domains' snapshots have followed them, and it forwards no more traffic.
+//! domains' snapshots have followed them, its replicas have moved where they can, and it forwards no
+//! more traffic.
 //!
 //! After a cancellation or the deadline, running migrations may finish but no new ones start. A
 //! drain never stops a domain. If the remaining domains cannot move for [`STALL_WAIT_MS`], it ends
@@ -43,6 +44,7 @@ use crate::workflows::base::operation::{
 };
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::{duration, ms, timestamp};
+use crate::workflows::domain::replica::health::DrainedReplicas;
 use crate::workflows::domain::snapshot::relocate;
 use crate::workflows::migration::{MigrationBatch, MoveCause};
 use crate::workflows::routing::{self, Forwarding};
@@ -479,13 +481,15 @@ impl<'a> MovesPass<'a> {
             .map(|row| format!("domains/{}", row.value.id))
             .collect();
         let on_its_way = !between.is_empty();
-        let (leaving, stuck) = self.snapshots_left(node);
+        let (mut leaving, stuck) = self.snapshots_left(node);
         if is_free && !on_its_way && leaving.is_empty() && !stuck.is_empty() {
             let names = listed(stuck.into_iter(), LEFT_NAMED_MAX, "; ");
             let message =
                 format!("left on {}, and retried in the background: {names}", node.name());
             return self.fail_drain(node, error(Reason::Blocked, message));
         }
+        let (replicas, has_snapshots) = (DrainedReplicas::on(&self.cx, node), !leaving.is_empty());
+        leaving.extend(replicas.leaving);
         let is_empty = is_free && !on_its_way && leaving.is_empty();
         let forwarding = if is_empty {
             Forwarding::of(world, self.cx.observed, node)
@@ -498,17 +502,28 @@ impl<'a> MovesPass<'a> {
         }
         let forwards = listed(forwarding.waits.into_iter(), LEFT_NAMED_MAX, ", and ");
         if is_empty && forwards.is_empty() && self.is_confirmed(node) {
-            return self.end_drain(node, DrainState::Drained, OperationState::Succeeded, None);
+            self.end_drain(node, DrainState::Drained, OperationState::Succeeded, None);
+            if replicas.staying > 0 {
+                self.operation.status_message += &format!(
+                    "; it keeps the replicas of {} of the domains, which are unprotected while it is down",
+                    replicas.staying
+                );
+            }
+            return;
         }
         if is_free {
             let waits = if on_its_way {
                 "for migrations that still involve the node"
             } else if !leaving.is_empty() {
                 // Each copy has a deadline of its own.
-                if self.operation.follows_progress && !self.is_ending() {
+                let is_copying = has_snapshots || replicas.is_copying;
+                if is_copying && self.operation.follows_progress && !self.is_ending() {
                     extend_deadline(&self.cx, &mut self.operation);
                 }
-                "for snapshots to follow their domains, and for backups to finish"
+                match has_snapshots {
+                    true => "for snapshots to follow their domains, and for backups to finish",
+                    false => "for replicas to be copied to other nodes",
+                }
             } else if !forwards.is_empty() {
                 &forwards
             } else {

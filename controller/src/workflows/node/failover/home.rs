@@ -98,8 +98,8 @@ fn explain(cx: &Context<'_>, domain: &DomainRecord, home: &NodeId) -> Option<Txn
         return None;
     }
     let why = match source::recent(cx, domain, &stranded(cx.world, domain)) {
-        Ok(_) => "no rebuild has succeeded (see vpsctl events)".to_owned(),
-        Err(why) => why,
+        Err(why) if source::replica(cx, domain).is_none() => why,
+        _ => "no rebuild has succeeded (see vpsctl events)".to_owned(),
     };
     let remedy = match cx.is_dead(home.as_str()) {
         true => format!("run vpsctl node rebuild {home}, readmit the node"),

@@ -14,6 +14,7 @@ use crate::model::{AgentFeature, DomainRecord, World};
 use crate::workflows::backup::{source, takeover};
 use crate::workflows::base::context::Context;
 use crate::workflows::domain::changes::DomainUpdate;
+use crate::workflows::domain::replica;
 
 /// Why a domain could not restart automatically; `None` if it could. Such a domain gets no lease,
 /// which would only pause it.
@@ -43,7 +44,13 @@ fn unfit(world: &World, domain: &DomainRecord) -> Option<String> {
             Some("the restored cluster has not taken over".into())
         }
         FailoverMode::Rebuild if world.backup_policy(domain).is_some() => None,
-        FailoverMode::Rebuild => Some(format!("pool {pool} is local, and it has no backup policy")),
+        FailoverMode::Rebuild if replica::is_ready(domain) => None,
+        FailoverMode::Rebuild if domain.replication.is_some() => {
+            Some("its replica is not ready".into())
+        }
+        FailoverMode::Rebuild => {
+            Some(format!("pool {pool} is local, and it has no backup policy or replica"))
+        }
         _ => Some(format!("pool {pool} is local")),
     })
 }

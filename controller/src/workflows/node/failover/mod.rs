@@ -9,7 +9,7 @@
 //! - `fence`: the wait, and the hold after the loss of many nodes
 //! - `restart`: takes the domains from fenced nodes, and places them by priority
 //! - `blocklist`: stops the old node's writes in shared storage
-//! - [`rebuild`]: replaces local disks from backups
+//! - [`rebuild`]: replaces local disks from replicas or backups
 //! - `home`: returns a domain that was not rebuilt to its node
 //! - [`health`]: whether the cluster could absorb the loss of a node
 

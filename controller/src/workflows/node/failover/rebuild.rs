@@ -1,5 +1,5 @@
-//! Replaces disks that were left on a lost node from the domain's newest backup. The old disks become
-//! detached volumes on that node (`storage/stranded.rs`).
+//! Replaces disks that were left on a lost node from the domain's replica or newest backup. The old
+//! disks become detached volumes on that node (`storage/stranded.rs`).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,6 +8,7 @@ use drover_proto::v1::{EventSeverity, FailoverMode, NodeState, OperationKind, Re
 use drover_types::{DomainId, NodeId, Reason};
 
 use super::home;
+use crate::model::replicas::has_replica_on;
 use crate::model::{
     AgentFeature, DomainRecord, OperationRecord, VolumeRecord, World, content_of, domain_id,
     is_at_rest,
@@ -17,6 +18,8 @@ use crate::workflows::backup::{manage, restore, source};
 use crate::workflows::base::checks::known_node;
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::time::{millis, timestamp};
+use crate::workflows::domain::replica::{self, Round};
 use crate::workflows::node::drain::MovesStep;
 use crate::workflows::storage::stranded::is_left_behind;
 
@@ -61,9 +64,11 @@ pub fn rebuild_node(cx: &Context<'_>, id: &NodeId) -> Result<(Txn, Vec<RebuiltDo
         if disks.is_empty() {
             continue;
         }
-        let backup = source::newest(cx, domain, &disks).ok();
+        let round = source::replica(cx, domain)
+            .filter(|round| [id.as_str(), round.node].contains(&domain.node.as_str()));
+        let backup = source::newest(cx, domain, &disks).ok().filter(|_| round.is_none());
         let backup = backup.as_ref().filter(|backup| !manage::is_superseded(cx, backup));
-        if backup.is_some()
+        if (backup.is_some() || round.is_some())
             && !domain.rebuild
             && !is_restoring(cx.world, domain)
             && txn.bytes() < TXN_BYTES_ENOUGH
@@ -73,7 +78,10 @@ pub fn rebuild_node(cx: &Context<'_>, id: &NodeId) -> Result<(Txn, Vec<RebuiltDo
         domains.push(RebuiltDomain {
             domain: name.name(),
             backup: backup.map(|backup| format!("backups/{}", backup.id)).unwrap_or_default(),
-            backup_time: backup.and_then(|backup| content_of(backup).time),
+            backup_time: round
+                .map(|round| timestamp(round.wall_ms(cx)))
+                .or_else(|| content_of(backup?).time),
+            replica_node: round.map(|round| format!("nodes/{}", round.node)).unwrap_or_default(),
         });
     }
     Ok((txn, domains))
@@ -99,6 +107,7 @@ pub(crate) fn step(cx: &Context<'_>) -> Option<MovesStep> {
             && domain.operation.is_empty()
             && domain.failover.is_none()
             && !cx.is_lost(&domain.node)
+            && (!has_replica_on(domain, &domain.node) || replica::is_reporting(cx, &domain.node))
             && restoring
                 .get(domain.node.as_str())
                 .is_none_or(|count| *count < world.failover_limits().starts_per_node)
@@ -117,11 +126,17 @@ pub(crate) fn step(cx: &Context<'_>) -> Option<MovesStep> {
 
 /// One attempt. After a failure, the domain waits for its node or for an operator.
 fn begin(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Txn {
-    let domain = DomainRecord { rebuild: false, ..row.value.clone() };
+    let mut domain = DomainRecord { rebuild: false, ..row.value.clone() };
     let unmarked = Txn::new().term_is(cx.term).unchanged(row).put(&domain);
     let disks = stranded(cx.world, &row.value);
     if disks.is_empty() || !is_at_rest(&domain) {
         return unmarked;
+    }
+    let starts = |operation: &mut OperationRecord| operation.starts_domain = row.value.was_running;
+    if let Some(round) = source::replica(cx, &row.value).filter(|round| round.node == domain.node) {
+        domain.replication.get_or_insert_default().lost_seconds =
+            lost_seconds(cx, &row.value, round);
+        return restore::replace_from_replica(cx, row, domain, &disks).txn.amend(starts);
     }
     // Only after a node was declared dead can an operator have requested the rebuild.
     let backup = match domain.left_on.iter().any(|node| cx.is_dead(node)) {
@@ -143,13 +158,21 @@ fn begin(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Txn {
         }
     };
     match begun {
-        Ok(begun) => begun
-            .txn
-            .amend(|operation: &mut OperationRecord| operation.starts_domain = domain.was_running),
+        Ok(begun) => begun.txn.amend(starts),
         Err(why) => {
             let (subject, message) =
                 (domain_id(&domain).name(), format!("cannot be rebuilt: {why}"));
             unmarked.put(&cx.event(EventSeverity::Error, subject, Reason::RestoreFailed, message))
         }
     }
+}
+
+/// The time from the start of the round until the domain's old node fell silent. A leader that never
+/// had its reports knows only when it was marked as lost or dead, which is later.
+fn lost_seconds(cx: &Context<'_>, domain: &DomainRecord, round: Round<'_>) -> u32 {
+    let silence_ms = domain.left_on.last().and_then(|node| {
+        let marked = cx.node(node)?.value.state_time.map(|time| cx.now.wall_ms - millis(&time));
+        replica::silence_ms(cx, node).or(marked)
+    });
+    round.age_seconds.saturating_sub(u32::try_from(silence_ms.unwrap_or(0) / 1000).unwrap_or(0))
 }

@@ -20,6 +20,7 @@ use super::{blocklist, lease};
 use crate::model::{DomainRecord, DomainReport, MigrationStage, NodeRecord, World, is_at_rest};
 use crate::scheduler::{Decision, Strategy};
 use crate::store::{Txn, Versioned};
+use crate::workflows::backup::source;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::error;
 use crate::workflows::base::version_gate::require_row_versions;
@@ -177,11 +178,13 @@ fn still_present(cx: &Context<'_>, row: &Row, from: &[String]) -> BTreeMap<NodeI
     let domain = &row.value;
     let is_shared =
         cx.world.volumes_of(domain).count() == blocklist::fenced_volumes(cx.world, domain).count();
-    let has_it = |node: &&String| match domain.failover {
-        Some(_) => {
-            !is_shared || cx.side(node, &domain.uid, row.mod_revision) != DomainReport::Absent
-        }
-        None => !is_shared,
+    // A rebuild from a replica creates new volumes, so an interrupted migration's do no harm.
+    let replica = source::replica(cx, domain).map(|round| round.node);
+    let has_it = |node: &&String| {
+        let has_disks = !is_shared && replica != Some(node.as_str());
+        has_disks
+            || domain.failover.is_some()
+                && cx.side(node, &domain.uid, row.mod_revision) != DomainReport::Absent
     };
     from.iter()
         .filter(has_it)

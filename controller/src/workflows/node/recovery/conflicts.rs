@@ -127,6 +127,7 @@ impl<'a> Claims<'a> {
                 None => nic.addresses.push(address),
             }
         }
+        crate::workflows::network::prefixes::update(self.cx.world, nic);
         had_none || !nic.addresses.is_empty()
     }
 }

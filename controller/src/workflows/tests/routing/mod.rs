@@ -1,6 +1,7 @@
 //! Routes, forwarding, subnet moves and overlays. [`site`] checks throughout that each guest is
 //! reachable.
 
+mod nat;
 mod site;
 
 use drover_proto::agent::v1::{Hello, JobState, Overlay, Peers, Route, RoutePlace};

@@ -98,6 +98,7 @@ impl Site {
             tunnel: Some(TunnelEndpoint { address, wireguard_key: "key".into() }),
             uplinks: vec!["eth0".into()],
             has_failover_hook: true,
+            features: drover_proto::AGENT_FEATURES.map(String::from).into(),
             ..hello(node, "boot-1")
         };
         change(&mut hello);
@@ -319,7 +320,9 @@ impl Site {
         }
         let announced = NODES.into_iter().filter_map(|node| {
             let route = self.route(node, uid)?;
-            (route.prefixes[0].announce() != Upstream::Unspecified).then_some((route.epoch, node))
+            let prefix = &route.prefixes[0];
+            let rank = route.nat.as_ref().map_or(route.epoch, |_| prefix.held_since_seconds.into());
+            (prefix.announce() != Upstream::Unspecified).then_some((rank, node))
         });
         let Some((_, node)) = announced.max() else {
             // With ON_LINK, the router's ARP cache still names the last node that answered.

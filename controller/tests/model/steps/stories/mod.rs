@@ -5,9 +5,11 @@
 
 mod accounts;
 mod disks;
+mod nat;
 mod operations;
 mod ordering;
 mod protection;
+mod replicas;
 
 use super::Action;
 
@@ -15,8 +17,16 @@ use super::Action;
 pub(in crate::model) type Story = (&'static str, &'static [Action]);
 
 pub(in crate::model) fn all() -> Vec<Story> {
-    [disks::STORIES, accounts::STORIES, protection::STORIES, operations::STORIES, ordering::STORIES]
-        .concat()
+    [
+        disks::STORIES,
+        accounts::STORIES,
+        protection::STORIES,
+        operations::STORIES,
+        ordering::STORIES,
+        nat::STORIES,
+        replicas::STORIES,
+    ]
+    .concat()
 }
 
 pub(in crate::model) use protection::REPAIRS;

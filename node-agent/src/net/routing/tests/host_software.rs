@@ -8,7 +8,7 @@ use super::*;
 use crate::net::flush_guard::{FlushGuard, watch_deletions};
 use crate::net::host_firewall;
 
-const STATEFUL_RULE: &str =
+pub(super) const STATEFUL_RULE: &str =
     "nft 'table inet host { chain input { type filter hook input priority 0;
     ct state established accept; }; }'";
 

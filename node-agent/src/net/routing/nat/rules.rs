@@ -1,0 +1,415 @@
+//! The table `bridge drover_nat`, which translates between a guest's firewall and the routed bridge.
+//! Does no I/O.
+//!
+//! Rules have no variables. Every translated frame has the gateway's MAC address, so the rules borrow
+//! those six bytes for three ports (the guest's, the remote one and the public one) and then restore
+//! them. `read-*` stores the two that the packet has, the interface's maps supply the third, and
+//! `write-*` or `error-*` puts it into the packet. A ping's identifier counts as a port.
+//!
+//! An outgoing connection is an element of `out-NAME`, which gives its public port, and one of
+//! `in-NAME`, which gives the guest's. Only the guest's packets create them and keep them alive.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::net::Ipv4Addr;
+
+use drover_proto::agent::v1::{NatConnection, NatForward};
+
+use super::mapping::Mapping;
+use super::steering::number;
+use super::{TABLE, fill};
+use crate::net::routing::links::GATEWAY_MAC;
+
+/// Longer than the two hours after which TCP sends a keep-alive.
+pub(super) const ESTABLISHED_SECONDS: u32 = 3 * 3600;
+/// For a TCP connection that opens or closes: as long as Linux's TIME-WAIT.
+const TRANSITORY_SECONDS: u32 = 60;
+/// As in the firewall.
+const UDP_SECONDS: u32 = 180;
+/// For DNS and ping. Each lookup takes another port towards the same server.
+const QUERY_SECONDS: u32 = 10;
+/// The kernel ends a hold this long after the first dropped packet, in case the agent has died (I4).
+pub(super) const HOLD_SECONDS: u64 = 20;
+/// With three quarters of the ports taken, one search in a hundred fails.
+const RANDOM_ATTEMPTS: usize = 15;
+
+pub(super) const LATER_FRAGMENT: &str = "ip frag-off & 0x1fff != 0";
+/// An ICMP error that quotes an IPv4 header without options, as the offsets below assume.
+pub(super) const ERROR: &str =
+    "icmp type { destination-unreachable, time-exceeded, parameter-problem } @th,64,8 0x45";
+pub(super) const QUOTED_PROTOCOL: &str = "@th,136,8";
+const QUOTED_CHECKSUM: &str = "@th,144,16";
+pub(super) const QUOTED_SOURCE_PORT: &str = "@th,224,16";
+const QUOTED_DESTINATION_PORT: &str = "@th,240,16";
+pub(super) const QUOTED_ID: &str = "@th,256,16";
+/// `nft` looks raw fields up only in maps of raw fields.
+const PROTOCOL: &str = "@nh,72,8";
+const ICMP_KIND: &str = "@th,0,16";
+const ICMP_CHECKSUM: &str = "@th,16,16";
+const ICMP_ID: &str = "@th,32,16";
+
+/// The fields of the packets in one direction. *Own* is the guest's end of the connection.
+struct Direction {
+    name: &'static str,
+    /// The gateway's MAC address, and its parts while it is borrowed.
+    gateway: &'static str,
+    guest_port: &'static str,
+    remote_port: &'static str,
+    public_port: &'static str,
+    /// The two parts that equal the start of a TCP or UDP header.
+    header_ports: &'static str,
+    remote_address: &'static str,
+    quoted_remote_address: &'static str,
+    /// The offset in the IP header, and that of the quoted address in an ICMP error.
+    own_address_bits: (u32, u32),
+    /// The field's name, and the raw field.
+    own_port: (&'static str, &'static str),
+    /// The own and the remote port in an ICMP error.
+    quoted_ports: (&'static str, &'static str),
+    ping: &'static str,
+}
+
+const OUT: Direction = Direction {
+    name: "out",
+    gateway: "@ll,0,48",
+    guest_port: "@ll,0,16",
+    remote_port: "@ll,16,16",
+    public_port: "@ll,32,16",
+    header_ports: "@ll,0,32",
+    remote_address: "@nh,128,32",
+    quoted_remote_address: "@th,160,32",
+    own_address_bits: (96, 192),
+    own_port: ("sport", "@th,0,16"),
+    quoted_ports: (QUOTED_DESTINATION_PORT, QUOTED_SOURCE_PORT),
+    ping: "echo-request",
+};
+
+const IN: Direction = Direction {
+    name: "in",
+    gateway: "@ll,48,48",
+    guest_port: "@ll,48,16",
+    remote_port: "@ll,64,16",
+    public_port: "@ll,80,16",
+    header_ports: "@ll,64,32",
+    remote_address: "@nh,96,32",
+    quoted_remote_address: "@th,192,32",
+    own_address_bits: (128, 160),
+    own_port: ("dport", "@th,16,16"),
+    quoted_ports: (QUOTED_SOURCE_PORT, QUOTED_DESTINATION_PORT),
+    ping: "echo-reply",
+};
+
+/// Creates or updates the parts that all interfaces share, and keeps the others.
+pub(super) fn table() -> String {
+    let taps = "type ifname; size 65535; flags dynamic,timeout";
+    // Prerouting is after the firewall and before the return paths; postrouting is the reverse.
+    let mut text = format!(
+        "table bridge {TABLE} {{
+  map senders {{ type ifname . ipv4_addr : verdict; }}
+  map receivers {{ type ifname . ipv4_addr : verdict; }}
+  set limited {{ {taps}; timeout 5m; }}
+  set held {{ {taps}; timeout 7d; }}
+  set unseen {{ {taps}; timeout 7d; }}
+  chain prerouting {{ type filter hook prerouting priority -295; policy accept; }}
+  chain postrouting {{ type filter hook postrouting priority -10; policy accept; }}
+}}
+"
+    );
+    text += &chain("prerouting", "iifname . ip saddr vmap @senders");
+    text += &chain("postrouting", "oifname . ip daddr vmap @receivers");
+    text += &chain("refuse", "update @limited { iifname }\ncounter drop");
+    let hold = format!(
+        "iifname != @held return
+         iifname @unseen update @held {{ iifname timeout {HOLD_SECONDS}s }} delete @unseen {{ iifname }}
+         counter drop"
+    );
+    text += &chain("hold", &hold);
+    for direction in [OUT, IN] {
+        text.extend([direction.read(), direction.write(), direction.write_error()]);
+    }
+    text
+}
+
+impl Direction {
+    /// The own port before and after the translation.
+    fn translation(&self) -> (&str, &str) {
+        match self.name == OUT.name {
+            true => (self.guest_port, self.public_port),
+            false => (self.public_port, self.guest_port),
+        }
+    }
+
+    fn key(&self, own_port: &str) -> String {
+        format!("{PROTOCOL} . {} . {} . {own_port}", self.remote_address, self.remote_port)
+    }
+
+    fn accept(&self) -> String {
+        format!("{} set {} accept", self.gateway, number(GATEWAY_MAC))
+    }
+
+    fn read(&self) -> String {
+        let Self { name, remote_port, header_ports, ping, quoted_ports: (own, remote), .. } = self;
+        let (old, _) = self.translation();
+        let rules = format!(
+            "{LATER_FRAGMENT} accept
+             ip protocol tcp {header_ports} set @th,0,32 return
+             ip protocol udp {header_ports} set @th,0,32 return
+             icmp type {ping} {old} set {ICMP_ID} {remote_port} set 0 return
+             {ERROR} {QUOTED_PROTOCOL} != 1 {old} set {own} {remote_port} set {remote} return
+             {ERROR} {QUOTED_PROTOCOL} 1 {old} set {QUOTED_ID} {remote_port} set 0 return
+             counter drop"
+        );
+        chain(&format!("read-{name}"), &rules)
+    }
+
+    /// Setting a named field updates the checksum, and setting a raw one does not. In UDP, 0 means none.
+    fn write(&self) -> String {
+        let Self { name, own_port: (port, raw_port), .. } = self;
+        let ((_, new), accept) = (self.translation(), self.accept());
+        let rules = format!(
+            "tcp {port} set {new} {accept}
+             udp checksum 0 {raw_port} set {new} {accept}
+             udp {port} set {new} {accept}
+             icmp id set {new} {accept}
+             drop"
+        );
+        chain(&format!("write-{name}"), &rules)
+    }
+
+    /// Translates the packet that an ICMP error quotes.
+    ///
+    /// No statement updates a checksum for a quoted field. The error therefore poses as an echo reply
+    /// for a moment, and each change is repeated on its identifier. For the address, the quoted header's
+    /// checksum takes the place of the error's, in which those two changes cancel out.
+    fn write_error(&self) -> String {
+        let Self { name, remote_port, own_address_bits: (outer, quoted), .. } = self;
+        let (old, new) = self.translation();
+        let change = |field: &str, value: &str| {
+            format!("{ICMP_ID} set {field} icmp id set {value} {field} set {value}")
+        };
+        let [port, id] = [self.quoted_ports.0, QUOTED_ID].map(|field| change(field, new));
+        let [high, low] = [0, 16].map(|half| {
+            change(&format!("@th,{},16", quoted + half), &format!("@nh,{},16", outer + half))
+        });
+        let rules = format!(
+            "{old} set {ICMP_KIND} {remote_port} set {ICMP_ID} {ICMP_KIND} set 0
+             {QUOTED_PROTOCOL} != 1 {port}
+             {QUOTED_PROTOCOL} 1 {id}
+             {new} set {ICMP_CHECKSUM} {ICMP_CHECKSUM} set {QUOTED_CHECKSUM}
+             {high}
+             {low}
+             {QUOTED_CHECKSUM} set {ICMP_CHECKSUM} {ICMP_CHECKSUM} set {new}
+             {ICMP_KIND} set {old} {ICMP_ID} set {remote_port} {}
+             drop",
+            self.accept()
+        );
+        chain(&format!("error-{name}"), &rules)
+    }
+
+    /// The statements that find the new port among an interface's connections, and among its forwards.
+    fn lookups(&self, interface: &str, protocol: &str, address: &str) -> [String; 2] {
+        let (Self { name, remote_port, .. }, (old, new)) = (self, self.translation());
+        [
+            format!(
+                "{new} set {protocol} . {address} . {remote_port} . {old} map @{name}-{interface}"
+            ),
+            format!("{new} set {protocol} . {old} map @forwards-{name}-{interface}"),
+        ]
+    }
+
+    /// The first rules of an interface's chain, which translate the address and handle ICMP errors.
+    /// The address of a truncated packet cannot be set.
+    fn prologue(&self, interface: &str, field: &str, address: Ipv4Addr) -> String {
+        let (name, is_error) = (self.name, format!("meta l4proto icmp icmp type != {}", self.ping));
+        let [connection, forward] =
+            self.lookups(interface, QUOTED_PROTOCOL, self.quoted_remote_address);
+        format!(
+            "{field} set {address} jump read-{name}
+             {field} != {address} drop
+             {is_error} {connection} goto error-{name}
+             {is_error} {forward} goto error-{name}
+             {is_error} drop"
+        )
+    }
+
+    /// Creates or renews a connection and passes the packet, unless the maps are full.
+    fn keep(&self, interface: &str, seconds: u32) -> String {
+        let Self { name, guest_port, public_port, .. } = self;
+        let [by_guest, by_public] = [guest_port, public_port].map(|port| self.key(port));
+        format!(
+            "update @in-{interface} {{ {by_public} timeout {seconds}s : {guest_port} }} \
+             update @out-{interface} {{ {by_guest} timeout {seconds}s : {public_port} }} goto write-{name}"
+        )
+    }
+}
+
+/// Creates an interface's maps, and ends the hold of an aborted migration.
+pub(super) fn create(mapping: &Mapping) -> String {
+    let (name, port, tap) = (mapping.name(), OUT.guest_port, &mapping.tap);
+    let (key, size) = (OUT.key(port), mapping.max_connections);
+    let bounded = format!(
+        "size {size}; flags dynamic,timeout; timeout {TRANSITORY_SECONDS}s; gc-interval 5s"
+    );
+    format!(
+        "table bridge {TABLE} {{
+  map out-{name} {{ typeof {key} : {port}; {bounded}; }}
+  map in-{name} {{ typeof {key} : {port}; {bounded}; }}
+  set closing-{name} {{ typeof {key}; {bounded}; }}
+  map forwards-out-{name} {{ typeof {PROTOCOL} . {port} : {port}; }}
+  map forwards-in-{name} {{ typeof {PROTOCOL} . {port} : {port}; }}
+  map ports-{name} {{ typeof numgen random mod 2 : {port}; }}
+}}
+{}{}",
+        element("add", "held", tap),
+        release(tap)
+    )
+}
+
+/// Replaces an interface's rules and forwards, and keeps its connections.
+pub(super) fn update(mapping: &Mapping) -> String {
+    let (name, ports) = (mapping.name(), mapping.outgoing_ports());
+    let forwards = mapping.forwards.iter().map(|NatForward { udp, public_port, guest_port }| {
+        let protocol = if *udp { libc::IPPROTO_UDP } else { libc::IPPROTO_TCP };
+        let element = |from, to| format!("{protocol} . {from} : {to}");
+        (element(guest_port, public_port), element(public_port, guest_port))
+    });
+    let (outgoing, incoming): (Vec<_>, Vec<_>) = forwards.unzip();
+    let numbered = ports.iter().enumerate().map(|(index, port)| format!("{index} : {port}"));
+    [
+        fill("map bridge", &format!("forwards-out-{name}"), outgoing),
+        fill("map bridge", &format!("forwards-in-{name}"), incoming),
+        fill("map bridge", &format!("ports-{name}"), numbered),
+        timeout_chains(&name),
+        from_guest(mapping, &name, ports.len()),
+        to_guest(mapping, &name),
+    ]
+    .concat()
+}
+
+/// The last packet of a TCP connection looks like any other, so `closing-NAME` remembers the FIN.
+fn timeout_chains(name: &str) -> String {
+    let key = OUT.key(OUT.guest_port);
+    let [established, transitory, udp, query] =
+        [ESTABLISHED_SECONDS, TRANSITORY_SECONDS, UDP_SECONDS, QUERY_SECONDS]
+            .map(|seconds| OUT.keep(name, seconds));
+    let open = format!(
+        "ip protocol tcp {transitory}
+         udp dport != 53 {udp}
+         {query}
+         goto refuse"
+    );
+    let renew = format!(
+        "tcp flags & (fin|syn|rst) == 0 {key} != @closing-{name} {established}
+         tcp flags & syn == 0 update @closing-{name} {{ {key} }}
+         tcp flags & syn == syn delete @closing-{name} {{ {key} }}
+         goto open-{name}"
+    );
+    chain(&format!("open-{name}"), &open) + &chain(&format!("renew-{name}"), &renew)
+}
+
+/// The first choice of a port depends only on the guest's port. A socket then normally has one public
+/// port for all its peers, as STUN needs, and gets it again if the maps are lost.
+fn from_guest(mapping: &Mapping, name: &str, port_count: usize) -> String {
+    let Direction { gateway, guest_port, public_port, remote_address, .. } = OUT;
+    let [connection, forward] = OUT.lookups(name, PROTOCOL, remote_address);
+    let attempt = |index: String| {
+        let key = OUT.key(public_port);
+        format!(
+            "{public_port} set {index} map @ports-{name} {key} != @in-{name} goto open-{name}\n"
+        )
+    };
+    // The kernel rejects a smaller modulus.
+    let count = port_count.max(2);
+    let first = attempt(format!("jhash {guest_port} mod {count} seed 1"));
+    let others = attempt(format!("numgen random mod {count}")).repeat(RANDOM_ATTEMPTS);
+    let rules = format!(
+        "{gateway} != {} drop
+         {}
+         {forward} goto write-out
+         {connection} goto renew-{name}
+         jump hold
+         {first}{others}goto refuse",
+        number(GATEWAY_MAC),
+        OUT.prologue(name, "ip saddr", mapping.public),
+    );
+    chain(&format!("from-{name}"), &rules)
+}
+
+/// A guest does not answer a reset, so the reset itself shortens the timeout.
+fn to_guest(mapping: &Mapping, name: &str) -> String {
+    let [connection, forward] = IN.lookups(name, PROTOCOL, IN.remote_address);
+    let rules = format!(
+        "{}
+         tcp flags & rst == rst {connection} {}
+         {connection} goto write-in
+         {forward} goto write-in
+         drop",
+        IN.prologue(name, "ip daddr", mapping.private),
+        IN.keep(name, TRANSITORY_SECONDS),
+    );
+    chain(&format!("to-{name}"), &rules)
+}
+
+/// Replaces the interfaces whose packets are translated.
+pub(super) fn dispatch(local: &BTreeMap<String, &Mapping>) -> String {
+    let elements = local.iter().map(|(name, Mapping { tap, private, public, .. })| {
+        let element = |address, chain| format!("\"{tap}\" . {address} : goto {chain}-{name}");
+        (element(private, "from"), element(public, "to"))
+    });
+    let (senders, receivers): (Vec<_>, Vec<_>) = elements.unzip();
+    fill("map bridge", "senders", senders) + &fill("map bridge", "receivers", receivers)
+}
+
+/// Removes what [`create`] and [`update`] have added.
+pub(super) fn remove(name: &str) -> String {
+    let mut text = String::new();
+    for (command, objects) in [
+        ("flush chain", "from to renew open"),
+        ("delete chain", "from to renew open"),
+        ("delete map", "out in forwards-out forwards-in ports"),
+        ("delete set", "closing"),
+    ] {
+        for object in objects.split(' ') {
+            let _ = writeln!(text, "{command} bridge {TABLE} {object}-{name}");
+        }
+    }
+    text
+}
+
+/// Drops the packets that would open a connection.
+pub(super) fn hold(tap: &str) -> String {
+    element("add", "held", tap) + &element("add", "unseen", tap)
+}
+
+/// Ends a hold. The whole script fails if there is none.
+pub(super) fn release(tap: &str) -> String {
+    element("delete", "held", tap)
+}
+
+/// Replaces an interface's connections.
+pub(super) fn set_connections(name: &str, connections: &[NatConnection]) -> String {
+    let key = |connection: &NatConnection, port| {
+        let NatConnection { protocol, remote_address, remote_port, expires_seconds, .. } =
+            connection;
+        format!("{protocol} . {remote_address} . {remote_port} . {port} timeout {expires_seconds}s")
+    };
+    let all = || connections.iter();
+    let outgoing = all().map(|one| format!("{} : {}", key(one, one.guest_port), one.public_port));
+    let incoming = all().map(|one| format!("{} : {}", key(one, one.public_port), one.guest_port));
+    let closing = all().filter(|one| one.closing).map(|one| key(one, one.guest_port));
+    fill("map bridge", &format!("out-{name}"), outgoing)
+        + &fill("map bridge", &format!("in-{name}"), incoming)
+        + &fill("set bridge", &format!("closing-{name}"), closing)
+}
+
+fn element(verb: &str, set: &str, tap: &str) -> String {
+    format!("{verb} element bridge {TABLE} {set} {{ \"{tap}\" }}\n")
+}
+
+/// Creates or replaces a chain. Each line is a rule.
+fn chain(name: &str, rules: &str) -> String {
+    let chain = format!("bridge {TABLE} {name}");
+    let mut text = format!("add chain {chain}\nflush chain {chain}\n");
+    rules.lines().for_each(|rule| _ = writeln!(text, "add rule {chain} {}", rule.trim_start()));
+    text
+}
