@@ -268,9 +268,9 @@ fn pool_shortage(node: &NodeView, id: &str, bytes: u64, origin: Option<&Origin>)
             false => format!("has no pool {id}"),
         });
     };
-    if origin
-        .is_some_and(|origin| origin.shares(id, pool) || origin.replica.is_some() && bytes == 0)
-    {
+    if origin.is_some_and(|origin| {
+        origin.shares(id, pool) || origin.replica_node().is_some() && bytes == 0
+    }) {
         // The disks or their replica are already in this pool, so they need no additional space.
         let why = pool.closed.as_ref().filter(|_| pool.broken)?;
         return Some(format!("pool {id} {why}"));

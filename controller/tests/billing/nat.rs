@@ -81,6 +81,10 @@ async fn a_tenant_forwards_only_the_ports_of_its_own_range() {
     assert_eq!(forwards(acme).await, "64500>22 64501>80 64501>80/udp");
     acme.ok(FORWARD, json!({"add": first, "remove": [{"publicPort": 64_501}]})).await;
     assert_eq!(forwards(acme).await, "64500>2222 64501>80/udp");
+    let ssh = json!([{"publicPort": 64_505, "guestPort": 22}]);
+    acme.ok(FORWARD, json!({"add": ssh})).await;
+    acme.refuses(FORWARD, json!({"remove": first}), "400 INVALID_FIELD remove").await;
+    acme.ok(FORWARD, json!({"remove": ssh})).await;
     let many: Vec<_> = (100..163).map(|port| json!({"guestPort": port})).collect();
     acme.refuses(FORWARD, json!({"add": many}), "429 QUOTA_EXCEEDED").await;
     acme.ok(FORWARD, json!({"add": many[1..]})).await;
@@ -140,7 +144,16 @@ async fn settings_that_cannot_work_or_would_give_a_port_twice_are_refused() {
     let sharing = |all: &[&str]| json!({"nat": {"addresses": all}});
     let second =
         |more| network(merged(json!({"name": "networks/two", "subnet": "100.65.0.0/27"}), more));
+    assert_eq!(admin.get("networks/nat").await["mtu"], 1430);
+    let failover = |subnet, blocked| {
+        let routing = json!({"upstream": "UPSTREAM_FAILOVER", "node": "nodes/a"});
+        json!({"nat": null, "subnet": subnet, "blocked": [blocked], "routing": routing})
+    };
+    let rented = merged(failover("192.0.2.8/29", "192.0.2.9"), json!({"name": "networks/rented"}));
+    admin.ok("POST networks", network(rented)).await;
     for (more, field) in [
+        (sharing(&["192.0.2.9"]), "nat.addresses[0]"),
+        (failover("203.0.113.0/24", SHARED), "subnet"),
         (json!({"mode": "NETWORK_MODE_BRIDGED", "routing": null}), "nat:"),
         (json!({"subnet": "11.0.0.0/24"}), "subnet"),
         (json!({"subnet": "2001:db8:1::/48"}), "subnet"),

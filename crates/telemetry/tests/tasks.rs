@@ -39,6 +39,7 @@ const UNSUPERVISED: [(&str, &[&str]); 4] = [
             "node-agent/src/storage/images.rs",
             "node-agent/src/storage/import.rs",
             "node-agent/src/storage/read_volume.rs",
+            "node-agent/src/storage/replica/serve.rs",
             "node-agent/src/storage/write_volume.rs",
         ],
     ),
@@ -46,6 +47,7 @@ const UNSUPERVISED: [(&str, &[&str]); 4] = [
         "It works for one domain, volume or job",
         &[
             "node-agent/src/domain/allocation.rs",
+            "node-agent/src/domain/catch_up.rs",
             "node-agent/src/domain/handoff.rs",
             "node-agent/src/domain/quiesce.rs",
             "node-agent/src/domain/save.rs",
@@ -53,6 +55,7 @@ const UNSUPERVISED: [(&str, &[&str]); 4] = [
             "node-agent/src/jobs/mod.rs",
             "node-agent/src/net/dhcp/mod.rs",
             "node-agent/src/net/floating.rs",
+            "node-agent/src/net/routing/nat/transfer.rs",
             "node-agent/src/storage/copy_volume.rs",
             "node-agent/src/storage/fetch_image.rs",
             "node-agent/src/storage/take_snapshot.rs",

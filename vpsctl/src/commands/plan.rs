@@ -88,7 +88,7 @@ async fn require_support(context: &Context, args: &PlanArgs) -> Result<(), Error
     network::require_support(context, args.block_mail.is_some()).await?;
     account::require_support(context, args.orderable.is_some() || args.price.is_some()).await?;
     let flag = args.allow_system_change.map(|_| "--allow-system-change");
-    let flag = flag.or(args.cpu_credits.map(|_| "--cpu-credits"));
+    let flag = flag.or_else(|| args.cpu_credits.map(|_| "--cpu-credits"));
     super::hardware::require_support(context, flag).await?;
     let is_newer = !args.location.is_empty()
         || args.cpu_cap.or(args.ipv6_prefix).is_some()

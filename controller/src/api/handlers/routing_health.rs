@@ -27,6 +27,16 @@ fn check_subnets(world: &World, record: &NetworkRecord) -> Option<Finding> {
         return Some(Finding::new(CHECK, message).fail(advice));
     }
     world.routed_domains(record).next()?;
+    let with_nat = record.network.iter().filter(|network| network.nat.is_some());
+    let mut former = record.forwarders.iter().map(|former| &former.node);
+    if with_nat.flat_map(|network| &network.routing).any(|it| it.upstream() == Upstream::OnLink)
+        && let Some(node) = former.find(|node| world.node_state(node) == NodeState::Lost)
+    {
+        let message =
+            format!("nodes/{node} may still answer ARP for the shared addresses of networks/{id}");
+        let advice = "start its agent, or power it off and declare it dead";
+        return Some(Finding::new(CHECK, message).fail(advice));
+    }
     let node = subnets_node(record).filter(|node| world.node_state(node) != NodeState::Ready)?;
     let message =
         format!("the subnets of networks/{id} arrive at nodes/{node}, which is not READY");

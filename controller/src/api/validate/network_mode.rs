@@ -16,6 +16,8 @@ const PREFIX_LENGTHS: RangeInclusive<u32> = 48..=128;
 const PREFIX_LENGTH_DEFAULT: u32 = 64;
 const FORWARD_SECONDS: RangeInclusive<u32> = 1..=3600;
 const FORWARD_SECONDS_DEFAULT: u32 = 30;
+/// Most guests behind NAT are always reached through a tunnel, which takes up to 70 of 1500 bytes.
+const NAT_MTU_DEFAULT: u32 = 1430;
 
 /// The MTU of a private network on a 1500-byte underlay: VXLAN takes 50 bytes, and WireGuard 80.
 pub(in crate::api) const fn private_mtu(is_encrypted: bool) -> u32 {
@@ -58,6 +60,9 @@ pub(super) fn settings(mut network: Network) -> Result<Network, Refusal> {
     }
     match mode {
         Routed => {
+            if network.nat.is_some() && network.mtu == 0 {
+                network.mtu = NAT_MTU_DEFAULT;
+            }
             network.routing =
                 Some(routing(network.routing.unwrap_or_default(), network.nat.is_some())?)
         }

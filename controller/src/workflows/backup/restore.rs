@@ -442,7 +442,8 @@ fn replace_disks(update: &mut DomainUpdate<'_>, operation: &OperationRecord) {
         start_again(update, operation.starts_domain);
     } else {
         update.domain.state_reason = format!(
-            "the backup does not contain these failed disks; detach them to start the domain: {}",
+            "the {} does not contain these failed disks; detach them to start the domain: {}",
+            if backup.is_some() { "backup" } else { "replica" },
             missing.join(", ")
         );
     }

@@ -82,10 +82,15 @@ pub(crate) fn recent(
 }
 
 /// The replica that a rebuild would use: one that was ready, or else is newer than every backup.
+/// Without a backup, a dead node's domain also gets the disks of a replica that lacks others.
 pub(crate) fn replica<'a>(cx: &Context<'_>, domain: &'a DomainRecord) -> Option<Round<'a>> {
-    let round = Round::newest(cx, domain).filter(|_| replica::has_all_disks(cx, domain))?;
     cx.world.replica_policy(domain)?;
     let backup = || newest(cx, domain, &local_disks(cx.world, domain)?).ok();
+    let Some(round) = Round::newest(cx, domain).filter(|_| replica::has_all_disks(cx, domain))
+    else {
+        let is_dead = domain.left_on.iter().chain([&domain.node]).any(|node| cx.is_dead(node));
+        return Round::best(cx, domain).filter(|_| is_dead && backup().is_none());
+    };
     let is_newer = || backup().is_none_or(|backup| backup_ms(&backup) <= round.wall_ms(cx));
     (replica::is_ready(domain) || is_newer()).then_some(round)
 }

@@ -5,9 +5,9 @@
 use drover_proto::v1::{Disk, DiskLimits, EventSeverity, OperationKind, VolumeState};
 use drover_types::{DISKS_MAX, DomainId, RESCUE_DISKS_MAX, Reason, VolumeId, XenDisk};
 
-use super::{cd_drives, hotplug, uefi, volume_move};
+use super::{cd_drives, hotplug, replica, uefi, volume_move};
 use crate::model::{DomainRecord, VolumeRecord, is_rescued};
-
+use crate::scheduler::PoolNeeds;
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{check_etag, check_not_importing, known_domain};
 use crate::workflows::base::context::Context;
@@ -77,14 +77,23 @@ pub fn attach_volume(
     let (mut record, mut volume) = (owner.value.clone(), row.value.clone());
     let cd_drive = if how.cdrom { cd_drives::choose(cx, &record, how.cd_drive)? } else { 0 };
     add_disk(cx, &mut record, &mut volume, &AttachOptions { cd_drive, ..*how });
+    let growth =
+        PoolNeeds::from_iter((!how.cdrom).then(|| (volume.pool.clone(), volume.size_bytes)));
+    let reserve = |txn| replica::place::reserve_growth(cx, txn, &owner.value, growth);
     if runs {
-        return Ok(hotplug::begin(cx, OperationKind::AttachVolume, (row, volume), owner, record));
+        return reserve(hotplug::begin(
+            cx,
+            OperationKind::AttachVolume,
+            (row, volume),
+            owner,
+            record,
+        ));
     }
     let mut txn = attachment_txn(cx, row, &volume, owner, &record, Reason::VolumeAttached);
     if how.cdrom {
         txn = content::forget_blank(cx, txn, &owner.value);
     }
-    Ok(txn)
+    reserve(txn)
 }
 
 /// A tenant's volume stays with its tenant, and in its location.
@@ -172,6 +181,7 @@ pub fn detach_volume(cx: &Context<'_>, id: &VolumeId, etag: &str) -> Result<Txn,
     let domain = DomainId::trusted(&row.value.domain);
     let (owner, runs) = hotplug::owner(cx, &domain)?;
     let place = check_removable(&owner.value, &row.value, runs)?;
+    replica::check_detachable(cx, &owner.value, &row.value)?;
     let (mut record, name) = (owner.value.clone(), id.name());
     let mut volume = row.value.clone();
     volume.last_tenant = crate::model::tenant_of(&owner.value).to_owned();

@@ -47,6 +47,7 @@ pub(super) fn begin(
     let txn = Txn::new().unchanged(row).put(volume).put(&copy);
     let needs = PoolNeeds::from([(copy.pool, copy.size_bytes)]);
     let txn = reserve_more(cx, txn, domain, Resources::default(), &needs)?;
+    let txn = super::replica::place::reserve_growth(cx, txn, domain, needs)?;
     Ok(hold(cx, txn, owner, domain.clone(), operation).txn)
 }
 

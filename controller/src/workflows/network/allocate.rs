@@ -20,7 +20,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::v1::{Address, CreateDomainRequest, DomainSpec, Network, NetworkInterface};
-use drover_types::{ADDRESSES_MAX, InterfaceAddress, MacAddress, NetworkId, Reason, Rejection};
+use drover_types::{
+    ADDRESSES_MAX, InterfaceAddress, MacAddress, ManagedBridge, NetworkId, Reason, Rejection,
+};
 
 use super::{prefixes, write_cluster};
 use crate::model::{AddressUser, NetworkPool, Segment, network_pools};
@@ -377,6 +379,7 @@ impl<'a> Addressing<'a> {
         let user = match users.iter().find_map(AddressUser::owner) {
             Some(owner) => owner,
             None if self.is_orphan_address(segment, host_bits, number) => "an orphan".to_owned(),
+            None if self.is_shared(segment, number) => "a domain behind NAT".to_owned(),
             None if self.is_allocated(segment, host_bits, number) => "this domain".to_owned(),
             None => return Ok(()),
         };
@@ -414,6 +417,7 @@ impl<'a> Addressing<'a> {
             fixed.get(&number).is_none_or(is_right)
                 && !self.is_allocated(segment, bits, number)
                 && !self.is_orphan_address(segment, bits, number)
+                && !self.is_shared(segment, number)
         };
         let if_free = |number: u128| {
             let is_free = index.run_end(segment, bits, number).is_none() && fits(number);
@@ -466,6 +470,16 @@ impl<'a> Addressing<'a> {
             text.parse::<InterfaceAddress>()
                 .is_ok_and(|address| address.number() >> host_bits == number >> host_bits)
         })
+    }
+
+    /// A shared address is blocked in other networks, unless a cluster restore has undone that.
+    fn is_shared(&self, segment: Segment<'_>, number: u128) -> bool {
+        let mut ranges = self.orphans.iter().filter_map(|nic| nic.nat.as_deref());
+        !ManagedBridge::is_private(segment.bridge)
+            && InterfaceAddress::from_number(number).is_some_and(|address| {
+                self.cx.world.addresses.sharers(address).next().is_some()
+                    || ranges.any(|range| range.address.parse().ok() == Some(address))
+            })
     }
 
     fn is_allocated(&self, segment: Segment<'_>, host_bits: u32, number: u128) -> bool {

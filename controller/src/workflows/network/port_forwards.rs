@@ -60,8 +60,16 @@ pub(crate) fn update(
         all.push(PortForward { public_port, ..*new });
     }
     let added = all[kept..].to_vec();
-    spec.port_forwards = all;
+    spec.port_forwards.clone_from(&all);
     spec.port_forwards = nat::own_forwards(spec);
+    if let Some(lost) = all.iter().find(|own| **own != default && !spec.port_forwards.contains(own))
+    {
+        let expected = format!(
+            "a list that also has {}, because the default forward would replace that one",
+            lost.public_port
+        );
+        return Err(FieldError::new("remove", default.public_port, expected).into());
+    }
     let txn = Txn::new().term_is(cx.term).unchanged(row).put(&domain);
     Ok((txn, UpdatePortForwardsResponse { added }))
 }

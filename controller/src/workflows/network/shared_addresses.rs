@@ -1,7 +1,7 @@
 //! The checks that give each port of a shared address at most one holder (I9).
 
-use drover_proto::v1::Network;
-use drover_types::{FieldError, InterfaceAddress, ManagedBridge};
+use drover_proto::v1::{Network, Upstream};
+use drover_types::{FieldError, InterfaceAddress, ManagedBridge, Subnet};
 
 use super::node_addresses;
 use crate::model::{AddressUser, DomainRecord, World, domain_id, nat, network_pools};
@@ -15,6 +15,11 @@ pub(super) fn check_network(world: &World, network: &Network) -> Result<(), Fiel
     let all = world.networks.values().filter_map(|row| row.value.network.as_ref());
     let others: Vec<_> = all.filter(is_public).filter(|other| other.name != network.name).collect();
     for other in &others {
+        if let Some(address) = shared_by(other).find(|address| moves(network, *address)) {
+            let expected =
+                format!("a subnet without {address}, which {} shares by NAT", other.name);
+            return Err(FieldError::new("network.subnet", &network.subnet, expected));
+        }
         if let Some(address) = shared_by(other).find(|address| offers(network, *address)) {
             let expected = format!("a list with {address}, which {} shares by NAT", other.name);
             return Err(FieldError::new("network.blocked", network.blocked.join(","), expected));
@@ -47,6 +52,9 @@ fn conflict(
     if let Some(holder) = holder.or(node).or_else(|| Some(sharing?.name.clone())) {
         return Some(format!("{holder} has this one"));
     }
+    if let Some(other) = others.iter().find(|other| moves(other, address)) {
+        return Some(format!("this one moves with the failover subnet of {}", other.name));
+    }
     if let Some(other) = others.iter().find(|other| offers(other, address)) {
         return Some(format!("block this one in {} first", other.name));
     }
@@ -63,6 +71,12 @@ fn conflict(
 
 fn shared_by(network: &Network) -> impl Iterator<Item = InterfaceAddress> {
     network.nat.iter().flat_map(|nat| &nat.addresses).flat_map(|text| text.parse())
+}
+
+/// Whether the address is in the network's failover subnet, which moves only as a whole.
+fn moves(network: &Network, address: InterfaceAddress) -> bool {
+    network.routing.iter().any(|routing| routing.upstream() == Upstream::Failover)
+        && network.subnet.parse().is_ok_and(|subnet: Subnet| subnet.contains(address))
 }
 
 fn offers(network: &Network, address: InterfaceAddress) -> bool {

@@ -99,6 +99,7 @@ impl<'a> Reassignments<'a> {
         let mut origin = Origin { live, ..cx.world.origin(domain) };
         // A rebuild from a backup cannot use a replica's space, and needs no ZFS.
         origin.replica.take_if(|_| only.is_none());
+        origin.replica.iter_mut().for_each(|replica| replica.current.clone_from(&only));
         let mut disks = cx.world.pool_needs(domain);
         // The other volumes in the replica's pool, such as CDs, are dropped.
         disks.extend(origin.replica.iter().map(|replica| (replica.pool.clone(), replica.bytes)));

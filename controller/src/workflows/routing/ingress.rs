@@ -1,8 +1,8 @@
 //! Chooses the ingress of a BGP or ON_LINK NAT network: the node that announces its shared addresses.
 //!
 //! The ingress stays until its node is drained, lost or disconnected from the network. The next one
-//! confirms its routes before it announces, and the previous one forwards until it is quiet. Both
-//! have routes for all ranges, so a lost node that still announces does no harm and needs no fence.
+//! confirms its routes before it announces, and the previous one forwards until it is quiet. A lost
+//! one may still answer ARP with outdated ranges, which `doctor` reports.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -6,7 +6,7 @@ use drover_proto::v1::{
     Disk, DomainSpec, DomainState, FailoverMode, FailoverPolicy, GroupRule, OperationState,
     PlacementRules, PoolKind, PoolState, PowerState, ReplicaPolicy, ReplicaStatus, VolumeState,
 };
-use drover_types::NodeId;
+use drover_types::{DomainId, NodeId, VolumeId};
 
 use super::harness::{MIB, limits, new_domain, split};
 use super::obedient::{HOUR_MS, Obedient, policy};
@@ -14,6 +14,7 @@ use super::overdue::doctor;
 use crate::model::{DomainRecord, EventRecord, VolumeRecord};
 use crate::scheduler::{Limit, Resources, Strategy, count_replicated_stock};
 use crate::store::Txn;
+use crate::workflows::domain::attach::{AttachOptions, attach_volume, detach_volume};
 use crate::workflows::domain::create::create_domain;
 use crate::workflows::domain::replica::{desired, health};
 use crate::workflows::duration;
@@ -256,6 +257,85 @@ fn a_domain_waits_for_its_replicas_node_although_another_has_capacity() {
     cluster.lose("b");
     declare_dead(&mut cluster);
     assert_at(&cluster, "a", DomainState::Lost);
+}
+
+#[test]
+fn a_rebuild_recovers_the_disks_that_the_replica_has_and_none_can_be_detached_before() {
+    let mut cluster = zfs(&["a", "b", "c"]);
+    cluster.domain("web", "a", "ssd", |spec| {
+        replicated(spec);
+        spec.disks = vec![spec.disks[0].clone(); 3];
+    });
+    cluster.replica_error = "out of space";
+    let added = VolumeRecord { uid: "not copied yet".into(), ..cluster.volume("web-2") };
+    assert!(cluster.sim.commit(&Txn::new().put(&added)));
+    cluster.wait(MINUTE_MS);
+    fence(&mut cluster, "a");
+    declare_dead(&mut cluster);
+    assert_at(&cluster, "b", DomainState::Failed);
+    let detach = |cluster: &mut Obedient, id| {
+        cluster.sim.with(|cx| Ok((detach_volume(cx, &VolumeId::trusted(id), "")?, ())))
+    };
+    assert!(detach(&mut cluster, "web-1").unwrap_err().to_string().contains("the only copy"));
+    assert_eq!(rebuild(&mut cluster), "nodes/b");
+    let states = ["web-0", "web-1", "web-2"].map(|id| cluster.volume(id).state());
+    assert_eq!(states, [VolumeState::Ready, VolumeState::Ready, VolumeState::Failed]);
+    detach(&mut cluster, "web-2").unwrap();
+}
+
+#[test]
+fn an_attached_volume_needs_space_for_its_replica() {
+    let mut cluster = protected(&["a", "b"]);
+    change(&mut cluster, |domain| domain.set_desired_power(PowerState::Stopped));
+    for (mib, fits) in [(100_000, false), (100, true)] {
+        let [id, uid, node, domain] = ["data", "data", "a", ""].map(String::from);
+        let volume = VolumeRecord {
+            id,
+            uid,
+            node,
+            domain,
+            size_bytes: mib * MIB,
+            ..cluster.volume("web-0")
+        };
+        assert!(cluster.sim.commit(&Txn::new().put(&volume)));
+        let (id, web, how) =
+            (VolumeId::trusted("data"), DomainId::trusted("web"), AttachOptions::default());
+        let refusal =
+            cluster.sim.with(|cx| Ok((attach_volume(cx, &id, &web, &how, "")?, ()))).err();
+        assert_eq!(
+            refusal.map(|why| why.to_string().contains("its replica")),
+            (!fits).then_some(true)
+        );
+    }
+}
+
+#[test]
+fn a_full_pool_accepts_a_migration_only_onto_a_complete_replica() {
+    for error in ["", "out of space"] {
+        let mut cluster = zfs(&["a", "b"]);
+        cluster.replica_error = error;
+        cluster.domain("web", "a", "ssd", replicated);
+        cluster.sim.pools.get_mut("b").unwrap()[1].set_state(PoolState::Filling);
+        cluster.work();
+        assert_eq!(cluster.sim.migrate("web", "b").is_ok(), error.is_empty());
+    }
+}
+
+#[test]
+fn a_drain_moves_two_replicas_at_a_time() {
+    let (mut cluster, ids) = (zfs(&["a", "b", "c"]), ["p", "q", "r", "s", "t"]);
+    cluster.lose("c");
+    ids.into_iter().for_each(|id| cluster.domain(id, "a", "ssd", replicated));
+    cluster.reconnect("c");
+    cluster.replica_error = "slow";
+    let id = drain(&mut cluster, "b", false);
+    cluster.wait(MINUTE_MS);
+    let replicas = cluster.sim.level("b").replicas;
+    assert_eq!(replicas.iter().filter(|one| !one.peer_address.is_empty()).count(), 3);
+    cluster.replica_error = "";
+    (0..3).for_each(|_| cluster.wait(MINUTE_MS));
+    assert_eq!(cluster.sim.operation(&id).state(), OperationState::Succeeded);
+    assert_eq!(ids.map(|id| holders(&cluster, id)), [["c"]; 5]);
 }
 
 #[test]

@@ -80,7 +80,7 @@ pub(super) fn measure(args: &ScaleArgs) -> Result<()> {
         println!("{} nodes are ready", args.nodes);
         let mut levels = Vec::new();
         for count in &args.domains {
-            levels.push(level(&mut group, &mut calls, &agents, *count, args).await?);
+            levels.push(Box::pin(level(&mut group, &mut calls, &agents, *count, args)).await?);
         }
         let mut line = json!({ "bench": "scale", "nodes": args.nodes, "levels": levels });
         if !args.skip_backups {

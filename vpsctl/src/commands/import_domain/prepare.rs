@@ -268,10 +268,10 @@ impl Import<'_> {
             let request = CreateDomainRequest { validate_only: true, ..self.request(spec.clone()) };
             call!(self.context, DomainServiceClient::create_domain, request)
         };
-        let operation = match validate(spec).await {
+        let operation = match Box::pin(validate(spec)).await {
             Err(error) if error.rejects_field("slot") => {
                 spec.interfaces.iter_mut().for_each(|interface| interface.slot = 0);
-                validate(spec).await?
+                Box::pin(validate(spec)).await?
             }
             result => result?,
         };

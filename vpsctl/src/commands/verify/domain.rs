@@ -45,7 +45,7 @@ pub(super) async fn create(
     }
     let (kernel, command_line) = (TEST_GUEST_KERNEL.into(), "console=ttyS0 quiet".into());
     let boot = Boot { kernel, command_line, ..Boot::default() };
-    create_with(context, name, args, boot, interfaces).await
+    Box::pin(create_with(context, name, args, boot, interfaces)).await
 }
 
 /// Creates a test guest that runs only this firmware, because its disk is empty.
@@ -57,7 +57,7 @@ pub(super) async fn create_with_firmware(
 ) -> Result<Operation, Error> {
     let boot =
         Boot { kernel: TEST_GUEST_KERNEL.into(), firmware: firmware.into(), ..Boot::default() };
-    create_with(context, name, args, boot, Vec::new()).await
+    Box::pin(create_with(context, name, args, boot, Vec::new())).await
 }
 
 async fn create_with(

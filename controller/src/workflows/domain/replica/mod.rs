@@ -4,7 +4,8 @@
 //! are only reported, never stored: the row changes when the replica becomes ready or stops being so.
 //!
 //! - A round counts only if it has the uids of all current disks, and began after the domain's last
-//!   transfer. A replica of replaced content therefore never starts.
+//!   transfer. A replica of replaced content therefore never starts. Only the rebuild of a dead node
+//!   also takes a round that lacks a disk.
 //! - A replica that has to move stays as `previous` until its successor is complete.
 //! - Nothing changes while the domain's node is silent or its disks have failed, because the replica
 //!   may be the only copy. The age limit thus applies to the time at which the node was lost.
@@ -22,39 +23,56 @@ use drover_types::{NodeId, Reason};
 
 use super::changes::DomainUpdate;
 use crate::model::replicas::{replica_garbage, replicas_of};
-use crate::model::{DomainRecord, is_importing};
+use crate::model::{DomainRecord, VolumeRecord, is_importing};
 use crate::workflows::base::context::Context;
+use crate::workflows::base::refusal::Refusal;
 use place::ReplicaPlacer;
 
 const MAX_AGE_DEFAULT_SECONDS: i64 = 3600;
 /// Ages are whole seconds, and a report takes time to arrive.
 const AGE_ERROR_MS: i64 = 2000;
 
-/// A complete round of a domain's current disks.
+/// A complete round with at least one of a domain's current disks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Round<'a> {
     pub(crate) node: &'a str,
     /// At the node's last report.
     pub(crate) age_seconds: u32,
+    /// It has all replicated disks.
+    is_whole: bool,
 }
 
 impl<'a> Round<'a> {
-    /// The newest round on a reachable node.
+    /// The newest round with all replicated disks.
     pub(crate) fn newest(cx: &Context<'_>, domain: &'a DomainRecord) -> Option<Self> {
+        Self::best(cx, domain).filter(|round| round.is_whole)
+    }
+
+    /// The newest round on a reachable node. One that lacks a disk is the last choice.
+    pub(crate) fn best(cx: &Context<'_>, domain: &'a DomainRecord) -> Option<Self> {
         let reachable = replicas_of(domain).filter(|replica| !cx.is_lost(&replica.node));
         let rounds = reachable.filter_map(|replica| Self::on(cx, domain, &replica.node));
-        rounds.min_by_key(|round| round.age_seconds)
+        rounds.min_by_key(|round| (!round.is_whole, round.age_seconds))
+    }
+
+    /// Whether the round has a copy of this disk.
+    pub(crate) fn has(self, cx: &Context<'_>, domain: &DomainRecord, disk: &VolumeRecord) -> bool {
+        let reported = cx.observed.replica(self.node, domain);
+        reported.is_some_and(|(reported, _)| reported.volume_uids.contains(&disk.uid))
     }
 
     fn on(cx: &Context<'_>, domain: &DomainRecord, node: &'a str) -> Option<Self> {
         let (reported, age_seconds) = cx.observed.replica(node, domain)?;
-        let mut disks = cx.world.replicated_disks(domain).peekable();
-        let has_all =
-            disks.peek().is_some() && disks.all(|disk| reported.volume_uids.contains(&disk.uid));
+        let has = |disk: &VolumeRecord| reported.volume_uids.contains(&disk.uid);
+        let disks = || cx.world.replicated_disks(domain);
         let began_clock_ms = cx.clock_ms() - silence_ms(cx, node)? - i64::from(age_seconds) * 1000;
         let is_owners = domain.transfer_clock_ms == 0
             || began_clock_ms > domain.transfer_clock_ms + AGE_ERROR_MS;
-        (has_all && is_owners).then_some(Self { node, age_seconds })
+        (disks().any(has) && is_owners).then(|| Self {
+            node,
+            age_seconds,
+            is_whole: disks().all(has),
+        })
     }
 
     /// When the round began, by the leader's clock.
@@ -101,6 +119,28 @@ fn may_be_only_copy(cx: &Context<'_>, domain: &DomainRecord) -> bool {
         || domain.failover.is_some()
         || !domain.left_on.is_empty()
         || cx.world.replicated_disks(domain).any(|disk| disk.state() == VolumeState::Failed)
+}
+
+/// Refuses to detach a failed disk that the replica has, because that would delete the copy.
+pub(super) fn check_detachable(
+    cx: &Context<'_>,
+    domain: &DomainRecord,
+    disk: &VolumeRecord,
+) -> Result<(), Refusal> {
+    let is_needed =
+        disk.state() == VolumeState::Failed && cx.world.replica_policy(domain).is_some();
+    match Round::best(cx, domain).filter(|round| is_needed && round.has(cx, domain, disk)) {
+        None => Ok(()),
+        Some(Round { node, .. }) => {
+            let name = format!("volumes/{}", disk.id);
+            let message = format!(
+                "the replica on nodes/{node} may be the only copy of {name}: recover it with vpsctl \
+                 node rebuild, or give it up with vpsctl domain set {} --replica off",
+                domain.id
+            );
+            Err(Refusal::precondition(name, Reason::WrongState, message))
+        }
+    }
 }
 
 /// Starts, follows, moves or ends the domain's replication.
@@ -150,7 +190,8 @@ fn follow_reports(cx: &Context<'_>, domain: &DomainRecord, stored: &Replication)
             is_ready |= stored.ready && replica.complete;
             continue;
         }
-        let age = Round::on(cx, domain, &replica.node).map(|round| i64::from(round.age_seconds));
+        let round = Round::on(cx, domain, &replica.node).filter(|round| round.is_whole);
+        let age = round.map(|round| i64::from(round.age_seconds));
         replica.complete = age.is_some();
         is_ready |= age.is_some_and(|age| age < max_age_seconds(stored));
     }
@@ -182,7 +223,8 @@ fn arrange(
     if next.target.as_ref().is_some_and(|target| Some(target.node.as_str()) == newest) {
         next.previous = None;
     }
-    next.lacks_node = !stays(&next.target);
+    let is_queued = |old| placer.must_wait(cx, old);
+    next.lacks_node = !stays(&next.target) && !next.target.as_ref().is_some_and(is_queued);
     if next.lacks_node
         && let Some(new) = placer.try_choose(cx, domain)
     {

@@ -24,6 +24,8 @@ use crate::workflows::base::time::millis;
 
 /// A complete replica waits this long for its node, so that a reboot costs no full copy.
 const REBOOT_WAIT_MS: i64 = 10 * 60_000;
+/// A replica is not updated while it moves, and an agent runs only two full copies at a time.
+const MOVES_MAX: usize = 2;
 
 /// The choices of one reconcile pass, which the rows do not show yet.
 #[derive(Default)]
@@ -33,6 +35,17 @@ pub(crate) struct ReplicaPlacer {
 }
 
 impl ReplicaPlacer {
+    /// Whether a working replica stays until others have left its node. Its domain is examined again
+    /// within a minute, when the replica's age changes.
+    pub(super) fn must_wait(&self, cx: &Context<'_>, replica: &Replica) -> bool {
+        let node = NodeId::trusted(&replica.node);
+        let moving = cx.world.replicas_on(&node).filter(|(id, row)| {
+            self.chosen.contains_key(*id)
+                || replica_nodes(&row.value).skip(1).any(|old| old == node)
+        });
+        replica.complete && !cx.is_lost(&replica.node) && moving.count() >= MOVES_MAX
+    }
+
     /// Chooses a node for another replica of a stored domain. A domain that finds none asks in every
     /// periodic pass, so the common obstacles are checked first, without copying the view.
     pub(super) fn try_choose(

@@ -136,6 +136,7 @@ fn begin(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Txn {
     if let Some(round) = source::replica(cx, &row.value).filter(|round| round.node == domain.node) {
         domain.replication.get_or_insert_default().lost_seconds =
             lost_seconds(cx, &row.value, round);
+        let disks = Vec::from_iter(disks.into_iter().filter(|disk| round.has(cx, &domain, disk)));
         return restore::replace_from_replica(cx, row, domain, &disks).txn.amend(starts);
     }
     // Only after a node was declared dead can an operator have requested the rebuild.

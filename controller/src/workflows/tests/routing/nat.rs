@@ -106,6 +106,7 @@ fn the_ingress_leaves_a_lost_node_and_restarted_guests_keep_their_ports() {
         let before = site.sim.domain("p").spec.unwrap().interfaces;
         site.lose("a");
         site.until(|site| site.subnets_node() == "nodes/b");
+        assert_eq!(findings(&site, "b").contains("answer ARP"), upstream == Upstream::OnLink);
         site.declare_dead("a");
         site.until(|site| site.sim.domain("p").node != "a" && site.network().forwarders.is_empty());
         assert_eq!(site.sim.domain("p").spec.unwrap().interfaces, before);
@@ -165,6 +166,23 @@ fn a_network_that_a_restore_has_lost_returns_only_with_the_same_ranges() {
     };
     assert!(create(500).unwrap_err().to_string().contains("domains/p has its ports 10000-10999"));
     create(1000).unwrap();
+}
+
+#[test]
+fn a_shared_address_is_not_allocated_after_a_restore_has_lost_its_network() {
+    let mut site = shared(Upstream::Bgp);
+    let stored = site.network().network.unwrap();
+    site.add_network("net", Network { subnet: "203.0.113.0/24".into(), nat: None, ..stored });
+    let world = site.sim.world();
+    let cx = site.sim.context(&world);
+    let mut addressing = Addressing::new(&cx);
+    let mut allocate = |addresses| {
+        let mut nic =
+            NetworkInterface { network: "networks/net".into(), addresses, ..Default::default() };
+        addressing.interface("", &mut nic).map(|()| nic.addresses)
+    };
+    assert!((0..9).all(|_| allocate(Vec::new()).unwrap() != ["203.0.113.7"]));
+    assert!(allocate(vec!["203.0.113.7".into()]).unwrap_err().to_string().contains("behind NAT"));
 }
 
 #[test]

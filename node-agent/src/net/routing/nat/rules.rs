@@ -32,6 +32,8 @@ const QUERY_SECONDS: u32 = 10;
 pub(super) const HOLD_SECONDS: u64 = 20;
 /// With three quarters of the ports taken, one search in a hundred fails.
 const RANDOM_ATTEMPTS: usize = 15;
+/// Only the first fragment has a port, so a flood of the others could not be traced to a guest.
+const FRAGMENT_RATE: &str = "limit rate over 2000/second burst 2000 packets";
 
 pub(super) const LATER_FRAGMENT: &str = "ip frag-off & 0x1fff != 0";
 /// An ICMP error that quotes an IPv4 header without options, as the offsets below assume.
@@ -324,6 +326,8 @@ fn from_guest(mapping: &Mapping, name: &str, port_count: usize) -> String {
     let others = attempt(format!("numgen random mod {count}")).repeat(RANDOM_ATTEMPTS);
     let rules = format!(
         "{gateway} != {} drop
+         {LATER_FRAGMENT} ip protocol != tcp ip protocol != udp ip protocol != icmp drop
+         {LATER_FRAGMENT} {FRAGMENT_RATE} drop
          {}
          {forward} goto write-out
          {connection} goto renew-{name}
