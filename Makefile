@@ -60,7 +60,7 @@ demo: setup ## Drain a node under load while the leader is killed, and report th
 	@scripts/build demo
 	$(LAB) --name demo demo $(if $(KEEP),--keep) $(if $(NETWORK),--network $(NETWORK))
 
-bench-native: build-bench ## Compare the data paths with QEMU, fio and plain copies on real cores (RUNS=3, ONLY=memory,sparse,mirror,disk,flushes,routed,connect)
+bench-native: build-bench ## Compare the data paths with QEMU, fio and plain copies on real cores (RUNS=3, ONLY=memory,sparse,mirror,disk,flushes,routed,nat,connect)
 	@. scripts/lib.sh && need fio iperf3
 	@scripts/progress cargo build --release --workspace --example bench_vmm --example bench_network
 	$(LAB) bench native --runs $(or $(RUNS),3) $(if $(ONLY),--only $(ONLY))

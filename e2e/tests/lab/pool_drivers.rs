@@ -21,9 +21,18 @@ const OTHER: &str = "00000000-0000-0000-0000-0000000000f2";
 
 /// Installs the example as `pool` on two hosts.
 pub(crate) fn install_example(world: &World) -> Result<()> {
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    // The build script of ring watches these, so this test's values would rebuild most crates twice.
+    for (name, _) in std::env::vars() {
+        if name.starts_with("CARGO_PKG_")
+            || name.starts_with("CARGO_MANIFEST_")
+            || name == "OUT_DIR"
+        {
+            cargo.env_remove(name);
+        }
+    }
     let build = ["build", "--quiet", "--package", "drover-storage", "--example", "pool"];
-    run(Command::new(cargo).current_dir(paths::source_dir()?).args(build))?;
+    run(cargo.current_dir(paths::source_dir()?).args(build))?;
     let stripped = paths::disk_dir(world.lab().name()).join("pool");
     run(Command::new("strip").arg("-o").arg(&stripped).arg(paths::program("examples/pool")))?;
     for host in ["host1", "host2"] {

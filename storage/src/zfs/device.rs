@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::ZfsPool;
+use super::names::{self, Kind};
 use crate::lock::{LockKind, open_locked_within};
 use crate::{PoolError, Result};
 
@@ -83,6 +84,10 @@ impl ZfsPool {
 
     /// Writes the device's dirty pages, because a ZFS snapshot is taken below the page cache.
     pub(super) fn sync(&self, name: &str) -> Result<()> {
+        // A read-only zvol fails a flush with EIO.
+        if matches!(names::kind(name), Kind::Snapshot(..) | Kind::Image(_)) {
+            return Ok(());
+        }
         let path = self.require_device(name, name)?;
         File::open(&path).and_then(|file| file.sync_data()).map_err(PoolError::io("sync", &path))
     }

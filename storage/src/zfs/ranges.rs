@@ -1,8 +1,8 @@
 //! Finds a zvol's allocated or changed ranges in the records of a send stream.
 //!
 //! ZFS has no other stable interface for this. The stream also carries the data, so finding the
-//! ranges costs as much disk I/O as reading them. An incremental stream reports the holes near a
-//! change as freed, even if they never held data.
+//! ranges costs as much disk I/O as reading them. An incremental stream reports most holes
+//! as freed, even if they never held data.
 
 use std::io::{self, BufReader, Read};
 use std::ops::Range;

@@ -46,6 +46,8 @@ const QUOTED_DESTINATION_PORT: &str = "@th,240,16";
 pub(super) const QUOTED_ID: &str = "@th,256,16";
 /// `nft` looks raw fields up only in maps of raw fields.
 const PROTOCOL: &str = "@nh,72,8";
+const SOURCE_PORT: (&str, &str) = ("sport", "@th,0,16");
+const DESTINATION_PORT: (&str, &str) = ("dport", "@th,16,16");
 const ICMP_KIND: &str = "@th,0,16";
 const ICMP_CHECKSUM: &str = "@th,16,16";
 const ICMP_ID: &str = "@th,32,16";
@@ -66,6 +68,7 @@ struct Direction {
     own_address_bits: (u32, u32),
     /// The field's name, and the raw field.
     own_port: (&'static str, &'static str),
+    other_port: (&'static str, &'static str),
     /// The own and the remote port in an ICMP error.
     quoted_ports: (&'static str, &'static str),
     ping: &'static str,
@@ -81,7 +84,8 @@ const OUT: Direction = Direction {
     remote_address: "@nh,128,32",
     quoted_remote_address: "@th,160,32",
     own_address_bits: (96, 192),
-    own_port: ("sport", "@th,0,16"),
+    own_port: SOURCE_PORT,
+    other_port: DESTINATION_PORT,
     quoted_ports: (QUOTED_DESTINATION_PORT, QUOTED_SOURCE_PORT),
     ping: "echo-request",
 };
@@ -96,7 +100,8 @@ const IN: Direction = Direction {
     remote_address: "@nh,96,32",
     quoted_remote_address: "@th,192,32",
     own_address_bits: (128, 160),
-    own_port: ("dport", "@th,16,16"),
+    own_port: DESTINATION_PORT,
+    other_port: SOURCE_PORT,
     quoted_ports: (QUOTED_SOURCE_PORT, QUOTED_DESTINATION_PORT),
     ping: "echo-reply",
 };
@@ -165,13 +170,16 @@ impl Direction {
     }
 
     /// Setting a named field updates the checksum, and setting a raw one does not. In UDP, 0 means none.
+    /// A named port can be set only from another, so the new one passes through the remote port's field.
     fn write(&self) -> String {
-        let Self { name, own_port: (port, raw_port), .. } = self;
+        let Self { name, own_port: (port, raw_port), other_port: (other, raw_other), .. } = self;
         let ((_, new), accept) = (self.translation(), self.accept());
+        let (stage, restore) = (copy(raw_other, new), copy(raw_other, self.remote_port));
+        let set_raw = copy(raw_port, new);
         let rules = format!(
-            "tcp {port} set {new} {accept}
-             udp checksum 0 {raw_port} set {new} {accept}
-             udp {port} set {new} {accept}
+            "ip protocol tcp {stage} tcp {port} set tcp {other} {restore} {accept}
+             udp checksum 0 {set_raw} {accept}
+             ip protocol udp {stage} udp {port} set udp {other} {restore} {accept}
              icmp id set {new} {accept}
              drop"
         );
@@ -193,15 +201,18 @@ impl Direction {
         let [high, low] = [0, 16].map(|half| {
             change(&format!("@th,{},16", quoted + half), &format!("@nh,{},16", outer + half))
         });
+        let (save_kind, restore_kind) = (copy(old, ICMP_KIND), copy(ICMP_KIND, old));
+        let swap = |to, from| format!("{} {}", copy(to, ICMP_CHECKSUM), copy(ICMP_CHECKSUM, from));
+        let (swap_in, swap_out) = (swap(new, QUOTED_CHECKSUM), swap(QUOTED_CHECKSUM, new));
         let rules = format!(
-            "{old} set {ICMP_KIND} {remote_port} set {ICMP_ID} {ICMP_KIND} set 0
+            "{save_kind} {remote_port} set {ICMP_ID} {ICMP_KIND} set 0
              {QUOTED_PROTOCOL} != 1 {port}
              {QUOTED_PROTOCOL} 1 {id}
-             {new} set {ICMP_CHECKSUM} {ICMP_CHECKSUM} set {QUOTED_CHECKSUM}
+             {swap_in}
              {high}
              {low}
-             {QUOTED_CHECKSUM} set {ICMP_CHECKSUM} {ICMP_CHECKSUM} set {new}
-             {ICMP_KIND} set {old} {ICMP_ID} set {remote_port} {}
+             {swap_out}
+             {restore_kind} {ICMP_ID} set {remote_port} {}
              drop",
             self.accept()
         );
@@ -404,6 +415,17 @@ pub(super) fn set_connections(name: &str, connections: &[NatConnection]) -> Stri
     fill("map bridge", &format!("out-{name}"), outgoing)
         + &fill("map bridge", &format!("in-{name}"), incoming)
         + &fill("set bridge", &format!("closing-{name}"), closing)
+}
+
+/// Copies a raw field of 16 bits byte by byte. `nft` gives the first two of a transport header the
+/// type of a port, and version 1.1 does not mix that with other raw fields.
+fn copy(to: &str, from: &str) -> String {
+    let byte = |field: &str, bit: u32| {
+        let (base, rest) = field.split_at("@th,".len());
+        let offset = rest.split(',').next().and_then(|bits| bits.parse::<u32>().ok());
+        format!("{base}{},8", offset.expect("a raw field has an offset") + bit)
+    };
+    [0, 8].map(|bit| format!("{} set {}", byte(to, bit), byte(from, bit))).join(" ")
 }
 
 fn element(verb: &str, set: &str, tap: &str) -> String {

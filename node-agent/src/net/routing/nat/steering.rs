@@ -15,6 +15,10 @@ use crate::net::routing::plan::{Mac, node_mac};
 pub(in crate::net::routing) const UNSTEERED_MAC: Mac = [0x02, 0x64, 0x76, 0, 0, 2];
 /// `ether daddr` would also test the input interface, which the node's own packets lack.
 const DESTINATION: &str = "@ll,0,48";
+/// Copies the destination port into the address that is about to be replaced. In its own place it has
+/// another type than the ICMP fields, so `nft` 1.1 would not look it up in the same map.
+const READ_PORT: &str = "@ll,0,32 set @th,0,32";
+const PORT: &str = "@ll,16,16";
 const DATAGRAM: &str = "ip saddr . ip daddr . ip protocol . ip id";
 /// One guest's share of the map `fragments` is about a hundredth.
 const FRAGMENTED_RATE: &str = "limit rate over 1000/second burst 1000 packets";
@@ -27,11 +31,11 @@ pub(super) fn table() -> String {
     let (bridge, unsteered) = (ManagedBridge::Routed, number(UNSTEERED_MAC));
     let by = |port| format!("{DESTINATION} set ip daddr . {port} map @ranges goto steered");
     let [port, id, quoted_port, quoted_id] =
-        ["@th,16,16", "@th,32,16", QUOTED_SOURCE_PORT, QUOTED_ID].map(by);
+        [PORT, "@th,32,16", QUOTED_SOURCE_PORT, QUOTED_ID].map(by);
     removal("netdev")
         + &format!(
             r#"table netdev {TABLE} {{
-  map ranges {{ typeof ip daddr . @th,16,16 : {DESTINATION}; flags interval; }}
+  map ranges {{ typeof ip daddr . {PORT} : {DESTINATION}; flags interval; }}
   map ingresses {{ typeof ip daddr : {DESTINATION}; }}
   map fragments {{ typeof {DATAGRAM} : {DESTINATION}; size 400000; flags dynamic,timeout; timeout 2s; }}
   set fragmented {{ typeof {DESTINATION}; size 65535; flags dynamic,timeout; timeout 1m; }}
@@ -53,8 +57,8 @@ pub(super) fn table() -> String {
     type filter hook egress device "{bridge}" priority 0; policy accept;
     {DESTINATION} != {unsteered} accept
     {LATER_FRAGMENT} goto fragment
-    ip protocol tcp {port}
-    ip protocol udp {port}
+    ip protocol tcp {READ_PORT} {port}
+    ip protocol udp {READ_PORT} {port}
     icmp type echo-reply {id}
     {ERROR} {QUOTED_PROTOCOL} != 1 {quoted_port}
     {ERROR} {QUOTED_PROTOCOL} 1 {quoted_id}

@@ -382,7 +382,7 @@ fn a_flood_fills_only_the_guests_own_maps_and_is_reported() {
     assert!(connections(&a).lines().count() == 1 && connections(&a).contains('h'));
     assert_eq!(node.tick().nat_limited_domains, [""; 0]);
 
-    for socket in (0..20).map(|_| a.udp(0)) {
+    for socket in (0..100).map(|_| a.udp(0)) {
         (1000..11_000).for_each(|port| drop(socket.send_to(b"x", (CLIENT, port))));
     }
     assert_eq!(connections(&a).lines().count(), CONNECTIONS_MAX as usize);
