@@ -100,6 +100,11 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             ("The backup is incomplete, or is being deleted.", "Choose another backup.")
         }
         R::BackupRestored => ("A backup was restored onto the domain, or attached to it.", ""),
+        R::ReplicaReady => ("The domain's replica is complete and recent.", ""),
+        R::ReplicaRestored => (
+            "The domain was rebuilt from its replica. `lost_seconds` is the time of the lost writes.",
+            "Recover newer files from the old disks when their node returns.",
+        ),
         R::BackupsExpiring => (
             "A domain's backup policy has changed, and no longer keeps some of its backups.",
             "To keep them, change the policy back within 7 days.",

@@ -101,6 +101,7 @@ fn point(seconds: u64, cpu_percent: f64) -> MetricsPoint {
         net_out_bytes_per_second: 400,
         net_in_packets_per_second: 5,
         net_out_packets_per_second: 6,
+        cpu_credit_seconds: None,
     }
 }
 
