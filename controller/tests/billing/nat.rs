@@ -233,11 +233,12 @@ async fn the_diagnosis_follows_a_forward_to_the_firewall() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hetzners_clients_see_a_server_with_only_ipv6() {
-    let ([admin, acme, _], _cluster) = &start().await;
+    let ([admin, ..], _cluster) = &start().await;
     admin
         .ok("PATCH tenants/acme", json!({"tenant": {"ordering": true}, "updateMask": "ordering"}))
         .await;
-    let compatible = Rest { address: format!("{}/hetzner", acme.address), ..acme.clone() };
+    let acme = ordering::token(admin, "orders", "acme", true).await;
+    let compatible = Rest { address: format!("{}/hetzner", acme.address), ..acme };
     let public = &compatible.get("servers").await["servers"][0]["public_net"];
     assert_eq!((&public["ipv4"], &public["ipv6"]["ip"]), (&Value::Null, &json!("2001:db8::/64")));
 }

@@ -131,7 +131,7 @@ async fn the_file_has_the_documented_size_and_the_rings_wrap() {
     assert_eq!(node.loads(Month).await, hours);
     assert_eq!(node.loads(Day).await.len(), 1440);
     assert_eq!(node.loads(Hour).await, [67.0; 60]);
-    assert!(include_str!("../../../docs/graphs.md").contains("96,608 bytes"));
+    assert!(include_str!("../../../docs/graphs.md").contains("122,816 bytes"));
 }
 
 #[tokio::test]

@@ -54,9 +54,9 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
         queue.domains.extend(cx.world.with_forwarders().cloned());
         queue.domains.extend(cx.world.sales.due(cx.clock_ms()).cloned());
         queue.domains.extend(cx.world.lacking_replica_node().cloned());
-        for (node, _) in
-            cx.world.nodes.iter().filter(|(_, row)| row.value.state() == NodeState::Lost)
-        {
+        for (node, _) in cx.world.nodes.iter().filter(|(_, row)| {
+            row.value.state() == NodeState::Lost || replica::place::is_vacated(&row.value)
+        }) {
             queue.domains.extend(cx.world.replicas_on(node).map(|(id, _)| id.clone()));
         }
         queue.snapshots.extend(cx.world.relocating().map(|row| row.value.id.clone()));

@@ -26,7 +26,7 @@ pub(super) const DAY_MS: u64 = 24 * HOUR_MS;
 pub(super) const YEAR_MS: i64 = 365 * DAY_MS.cast_signed();
 
 /// Runs the monitor, and returns the messages of the findings of one check.
-fn watch(sim: &mut SimCluster, monitor: &mut OverdueMonitor, check: &str) -> String {
+pub(super) fn watch(sim: &mut SimCluster, monitor: &mut OverdueMonitor, check: &str) -> String {
     let view = sim.view();
     let found = sim.with(|cx| {
         let found = overdue::find(cx, &view);
@@ -308,7 +308,10 @@ const SELF_REPORTING: &[(&str, &str)] = &[
         "`doctor` has findings of its own for them.",
         "api/background/backup_writers.rs forwarders lease subnets",
     ),
-    ("Nothing can refuse them, or nothing is due.", "balance clock network_changes test_guest"),
+    (
+        "Nothing can refuse them, or nothing is due.",
+        "balance clock cpu_credits network_changes test_guest",
+    ),
     (
         "They are the mechanism.",
         "api/background/overdue.rs api/pipeline/decisions.rs api/pipeline/service.rs",

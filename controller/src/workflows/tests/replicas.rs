@@ -10,7 +10,7 @@ use drover_types::{DomainId, NodeId, VolumeId};
 
 use super::harness::{MIB, limits, new_domain, split};
 use super::obedient::{HOUR_MS, Obedient, policy};
-use super::overdue::doctor;
+use super::overdue::{doctor, watch};
 use crate::model::{DomainRecord, EventRecord, VolumeRecord};
 use crate::scheduler::{Limit, Resources, Strategy, count_replicated_stock};
 use crate::store::Txn;
@@ -22,6 +22,7 @@ use crate::workflows::node::dead;
 use crate::workflows::node::drain::begin_drain;
 use crate::workflows::node::failover::health::FailoverHealth;
 use crate::workflows::node::failover::rebuild::rebuild_node;
+use crate::workflows::overdue::OverdueMonitor;
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -140,9 +141,10 @@ fn an_old_replica_is_reported_and_starts_only_on_request() {
     let mut cluster = protected(&["a", "b"]);
     cluster.replica_error = "out of space";
     cluster.wait(MINUTE_MS);
-    assert_eq!(doctor(&mut cluster.sim, "replicas"), "");
+    let monitor = &mut OverdueMonitor::default();
+    assert_eq!(watch(&mut cluster.sim, monitor, "replicas"), "");
     cluster.wait(58 * MINUTE_MS);
-    assert!(doctor(&mut cluster.sim, "replicas").contains("nodes/b: out of space"));
+    assert!(watch(&mut cluster.sim, monitor, "replicas").contains("nodes/b: out of space"));
     let totals = health::ReplicaHealth::of(&cluster.sim.context(&cluster.sim.world()));
     assert!(status(&cluster).ready && (totals.late, totals.age_max_seconds) == (1, 59 * 60));
     cluster.wait(MINUTE_MS);
@@ -333,7 +335,7 @@ fn a_drain_moves_two_replicas_at_a_time() {
     let replicas = cluster.sim.level("b").replicas;
     assert_eq!(replicas.iter().filter(|one| !one.peer_address.is_empty()).count(), 3);
     cluster.replica_error = "";
-    (0..3).for_each(|_| cluster.wait(MINUTE_MS));
+    cluster.work();
     assert_eq!(cluster.sim.operation(&id).state(), OperationState::Succeeded);
     assert_eq!(ids.map(|id| holders(&cluster, id)), [["c"]; 5]);
 }
@@ -470,7 +472,8 @@ fn a_policy_without_zfs_is_reported() {
     cluster.sim.raise_version();
     cluster.domain("web", "a", "ssd", |_| {});
     change(&mut cluster, |domain| replicated(domain.spec.as_mut().unwrap()));
-    doctor(&mut cluster.sim, "replicas");
+    let monitor = &mut OverdueMonitor::default();
+    watch(&mut cluster.sim, monitor, "replicas");
     cluster.wait(3 * MINUTE_MS);
-    assert!(doctor(&mut cluster.sim, "replicas").contains("a: has no ZFS pool ssd"));
+    assert!(watch(&mut cluster.sim, monitor, "replicas").contains("a: has no ZFS pool ssd"));
 }

@@ -35,15 +35,17 @@ pub(crate) struct ReplicaPlacer {
 }
 
 impl ReplicaPlacer {
-    /// Whether a working replica stays until others have left its node. Its domain is examined again
-    /// within a minute, when the replica's age changes.
+    /// Whether a working replica stays until others have left its drained node.
     pub(super) fn must_wait(&self, cx: &Context<'_>, replica: &Replica) -> bool {
         let node = NodeId::trusted(&replica.node);
         let moving = cx.world.replicas_on(&node).filter(|(id, row)| {
             self.chosen.contains_key(*id)
                 || replica_nodes(&row.value).skip(1).any(|old| old == node)
         });
-        replica.complete && !cx.is_lost(&replica.node) && moving.count() >= MOVES_MAX
+        replica.complete
+            && !cx.is_lost(&replica.node)
+            && cx.node(&replica.node).is_some_and(|row| is_vacated(&row.value))
+            && moving.count() >= MOVES_MAX
     }
 
     /// Chooses a node for another replica of a stored domain. A domain that finds none asks in every
@@ -167,7 +169,7 @@ pub(super) fn obstacle(cx: &Context<'_>, domain: &DomainRecord) -> Option<String
 
 /// Whether the node is being emptied for good. One that is expected back keeps its replicas, so that
 /// its domains return without a full copy.
-pub(super) fn is_vacated(node: &NodeRecord) -> bool {
+pub(crate) fn is_vacated(node: &NodeRecord) -> bool {
     node.drain_state() != DrainState::Unspecified && !node.in_maintenance && node.shutdown.is_none()
 }
 

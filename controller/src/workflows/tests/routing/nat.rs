@@ -172,13 +172,14 @@ fn a_network_that_a_restore_has_lost_returns_only_with_the_same_ranges() {
 fn a_shared_address_is_not_allocated_after_a_restore_has_lost_its_network() {
     let mut site = shared(Upstream::Bgp);
     let stored = site.network().network.unwrap();
-    site.add_network("net", Network { subnet: "203.0.113.0/24".into(), nat: None, ..stored });
+    assert!(site.sim.commit(&Txn::new().delete::<NetworkRecord>("net")));
+    site.add_network("old", Network { subnet: "203.0.113.0/24".into(), nat: None, ..stored });
     let world = site.sim.world();
     let cx = site.sim.context(&world);
     let mut addressing = Addressing::new(&cx);
     let mut allocate = |addresses| {
         let mut nic =
-            NetworkInterface { network: "networks/net".into(), addresses, ..Default::default() };
+            NetworkInterface { network: "networks/old".into(), addresses, ..Default::default() };
         addressing.interface("", &mut nic).map(|()| nic.addresses)
     };
     assert!((0..9).all(|_| allocate(Vec::new()).unwrap() != ["203.0.113.7"]));

@@ -260,9 +260,7 @@ impl Direction {
 pub(super) fn create(mapping: &Mapping) -> String {
     let (name, port, tap) = (mapping.name(), OUT.guest_port, &mapping.tap);
     let (key, size) = (OUT.key(port), mapping.max_connections);
-    let bounded = format!(
-        "size {size}; flags dynamic,timeout; timeout {TRANSITORY_SECONDS}s; gc-interval 5s"
-    );
+    let bounded = format!("size {size}; flags dynamic,timeout; timeout {TRANSITORY_SECONDS}s");
     format!(
         "table bridge {TABLE} {{
   map out-{name} {{ typeof {key} : {port}; {bounded}; }}
