@@ -141,9 +141,10 @@ async fn run(options: Options) -> Result<(), Error> {
         supports_failover: true,
         network_version: 3,
         import_version: 1,
-features: drover_proto::AGENT_FEATURES.map(String::from).into(),
+        features: drover_proto::AGENT_FEATURES.map(String::from).into(),
         cpu_name: drover_vmm_api::cpu::cpuid::host_name().map(String::from).unwrap_or_default(),
         tunnel: Some(tunnel),
+        uplink_addresses: net::ipv4_addresses(&options.uplinks),
         uplinks: options.uplinks,
         has_failover_hook: options.failover_hook.is_some(),
         ..Hello::default()

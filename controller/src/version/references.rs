@@ -195,7 +195,7 @@ const OTHER: &[&str] = &[
     "NetworkRecord: id external_id",
     "NodeRecord: id uid state_reason drain_operation address boot_id agent_version kernel_version",
     "NodeRecord: troubled_pools shared_pools default_bridge labels maintenance_run external_id",
-    "NodeRecord: fencing_pools uplinks cpu_name features",
+    "NodeRecord: fencing_pools uplinks cpu_name features uplink_addresses",
     "NodeRejection: node reason",
     "OidcProvider: issuer client_id client_secret redirect_urls display_name scopes groups_claim",
     "OidcProvider: ca_pem",

@@ -404,7 +404,7 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
         "The agent reports these again to every new leader.",
         &[
             "NodeCapacity: xen tpm",
-            "NodeRecord: cpu_name features",
+            "NodeRecord: cpu_name features uplink_addresses",
             "NodeRecord: default_bridge machine_version cpu_model supports_failover fencing_pools",
             "NodeRecord: network_version tunnel uplinks has_failover_hook import_version",
             "TunnelEndpoint: address wireguard_key",

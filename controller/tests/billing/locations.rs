@@ -88,8 +88,14 @@ async fn bad_locations_limits_and_add_ons_name_their_field() {
         (("GET stock?plan=small", json!({})), "plan: "),
         (update(json!({"locations": [fra, fra]})), "plan.locations[1]: "),
         (update(json!({"locations": ["locations/no"]})), "locations/no does not exist"),
-(update(json!({"cpuCredits": {"baselinePercent": 20}})), "plan.cpu_credits.budget_seconds: "),
-(update(json!({"cpuCredits": {"budgetSeconds": 60}})), "plan.cpu_credits.baseline_percent: "),
+        (
+            update(json!({"cpuCredits": {"baselinePercent": 20}})),
+            "plan.cpu_credits.budget_seconds: ",
+        ),
+        (
+            update(json!({"cpuCredits": {"budgetSeconds": 60}})),
+            "plan.cpu_credits.baseline_percent: ",
+        ),
         (update(json!({"cpuCapPercent": 1})), "plan.cpu_cap_percent: "),
         (update(json!({"packetsPerSecond": 1})), "plan.packets_per_second: "),
         (update(json!({"ipv6PrefixLength": 32})), "plan.ipv6_prefix_length: "),

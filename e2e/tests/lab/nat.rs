@@ -21,7 +21,7 @@ pub(crate) const SCENARIOS: &[Scenario] =
     &[scenario!(nat_connections_survive_migrations).changes_topology()];
 
 const ECHO_INTERVAL: Duration = Duration::from_millis(100);
-/// Several full packets, which a tunnel passes only after path MTU discovery.
+/// Several full packets, which must fit into the tunnel.
 const ECHO_BYTES: usize = 4000;
 
 fn nat_connections_survive_migrations(world: &mut World) -> Result<()> {

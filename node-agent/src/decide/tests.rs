@@ -96,7 +96,7 @@ fn assigned(epoch: u64, role: Role) -> DesiredDomain {
         machine_version: drover_types::MachineVersion::FIRST,
         tenant: String::new(),
         clock_offset_seconds: 0,
-cpu_credits_full_seconds: 0,
+        cpu_credits_full_seconds: 0,
         direct_command_line: None,
         lease_generation: 0,
         cause: Default::default(),

@@ -98,7 +98,10 @@ impl VmmClient {
         call("SetCpuCap", self.inner.set_cpu_cap(pb::SetCpuCapRequest { percent })).await
     }
 
-    pub(crate) async fn set_cpu_credits(&mut self, request: pb::SetCpuCreditsRequest) -> Result<pb::VmmStatus, Error> {
+    pub(crate) async fn set_cpu_credits(
+        &mut self,
+        request: pb::SetCpuCreditsRequest,
+    ) -> Result<pb::VmmStatus, Error> {
         call("SetCpuCredits", self.inner.set_cpu_credits(request)).await
     }
 

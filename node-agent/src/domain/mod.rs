@@ -218,7 +218,7 @@ impl Domain {
             lease_checked: None,
             lease_extensions: None,
             cpu_weight: None,
-credits: cpu_credits::CreditTracker::default(),
+            credits: cpu_credits::CreditTracker::default(),
             saving: None,
             growing: JoinSet::new(),
             record: None,
@@ -407,7 +407,7 @@ credits: cpu_credits::CreditTracker::default(),
         {
             self.record_history(&status);
             self.vmm.set_status(status);
-self.follow_cpu_credits().await;
+            self.follow_cpu_credits().await;
         }
         self.status_due = Instant::now() + STATUS_INTERVAL;
     }
@@ -509,9 +509,10 @@ self.follow_cpu_credits().await;
             // The next VMM will enforce it. The node task reports the lease of a running one.
             observed.lease_generation = assigned.lease_generation;
         }
-if let Some(observed) = &mut observed {
-observed.cpu_credits_full_seconds = self.credits.report(self.vmm.status().map(VmmStatus::state));
-}
+        if let Some(observed) = &mut observed {
+            observed.cpu_credits_full_seconds =
+                self.credits.report(self.vmm.status().map(VmmStatus::state));
+        }
         let mut has_news = false;
         self.view.send_modify(|view| {
             has_news = match (&view.observed, &observed) {

@@ -189,7 +189,7 @@ mod tests {
             machine_version: drover_types::MachineVersion::FIRST,
             tenant: String::new(),
             clock_offset_seconds: 0,
-cpu_credits_full_seconds: 0,
+            cpu_credits_full_seconds: 0,
             direct_command_line: None,
             cause: Default::default(),
         }

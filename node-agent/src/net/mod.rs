@@ -336,6 +336,12 @@ fn is_bridge(name: &str) -> bool {
     !name.contains('/') && attribute(name, "bridge").is_dir()
 }
 
+/// The IPv4 addresses of these interfaces.
+pub fn ipv4_addresses(interfaces: &[String]) -> Vec<String> {
+    let all = ioctl::addresses(|name| interfaces.iter().any(|own| own == name)).unwrap_or_default();
+    all.iter().filter(|address| address.is_ipv4()).map(ToString::to_string).collect()
+}
+
 fn ports_of(bridge: &str) -> Vec<String> {
     let ports = fs::read_dir(attribute(bridge, "brif")).into_iter().flatten().flatten();
     ports.map(|port| port.file_name().to_string_lossy().into_owned()).collect()

@@ -24,7 +24,8 @@ use drover_types::{
 
 use crate::guest_import::Content;
 
-pub(crate) use self::{cpu_credits::cpu_credits,
+pub(crate) use self::{
+    cpu_credits::cpu_credits,
     name::{
         backup_target, catalog_entry, context, domain, floating_address, image, location, network,
         node, operation, plan, pool, snapshot, subject, target_backup, tenant, token, volume,

@@ -47,6 +47,12 @@ fn conflict(
         _ => user.owner(),
     };
     let node = node_addresses(world).find(|(_, own)| *own == address).map(|(id, _)| id.name());
+    let mut nodes = world.nodes.iter();
+    if let Some((id, _)) =
+        nodes.find(|(_, row)| row.value.uplink_addresses.contains(&address.to_string()))
+    {
+        return Some(format!("an uplink of {} had this one when its agent started", id.name()));
+    }
     let sharing = others.iter().find(|other| shared_by(other).any(|own| own == address));
     let holder = world.addresses.users_anywhere(address).find_map(name);
     if let Some(holder) = holder.or(node).or_else(|| Some(sharing?.name.clone())) {

@@ -125,6 +125,11 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
             .collect(),
         tunnel: hello.tunnel.clone(),
         uplinks: hello.uplinks.clone(),
+        uplink_addresses: (hello.uplink_addresses.iter())
+            .filter(|text| text.parse::<std::net::Ipv4Addr>().is_ok())
+            .take(drover_types::ADDRESSES_MAX)
+            .cloned()
+            .collect(),
         has_failover_hook: hello.has_failover_hook,
         default_bridge: hello.default_bridge.clone(),
         boot_id: hello.boot_id.clone(),

@@ -580,7 +580,8 @@ fn the_destination_gets_the_last_cpu_credits_of_the_source() {
     domain.spec.get_or_insert_default().cpu_credits = Some(credits);
     assert!(case.sim.commit(&Txn::new().put(&domain)));
     case.destination(S::Running, P::Succeeded);
-    let source = case.sim.observed("vm", 1, S::HandedOver).migrating(&case.id, SOURCE, P::Succeeded);
+    let source =
+        case.sim.observed("vm", 1, S::HandedOver).migrating(&case.id, SOURCE, P::Succeeded);
     case.says("a", ObservedDomain { cpu_credits_full_seconds: 77, ..source });
     assert_eq!(case.stage(), None);
     assert_eq!(case.sim.assignment("b", "vm").unwrap().cpu_credits_full_seconds, 77);

@@ -367,7 +367,7 @@ fn a_drain_prefers_the_replicas_node_and_replication_reverses() {
         let id = drain(&mut cluster, "a", maintenance);
         let operation = cluster.sim.operation(&id);
         assert_eq!(operation.state(), OperationState::Succeeded, "{operation:?}");
-        assert_eq!(operation.status_message.contains("keeps the replicas of 1"), holder == "a");
+        assert_eq!(operation.status_message.contains("stay on it: 1"), holder == "a");
         assert_at(&cluster, "b", DomainState::Stopped);
         assert!(status(&cluster).ready && holders(&cluster, "web") == [holder]);
     }

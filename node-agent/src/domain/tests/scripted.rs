@@ -389,7 +389,10 @@ impl VmmService for Vmm {
         Err(Status::unimplemented(""))
     }
 
-    async fn set_cpu_credits(&self, _: Request<drover_proto::vmm::v1::SetCpuCreditsRequest>) -> Answer<VmmStatus> {
+    async fn set_cpu_credits(
+        &self,
+        _: Request<drover_proto::vmm::v1::SetCpuCreditsRequest>,
+    ) -> Answer<VmmStatus> {
         Err(Status::unimplemented(""))
     }
 

@@ -126,10 +126,7 @@ pub(crate) fn plan(plan: &Plan, currency: &str) -> String {
     page.line("snapshots", &plan.snapshots.map(|most| most.to_string()).unwrap_or_default());
     page.line("backups", &plan.backups.map(|most| format!("{most} per month")).unwrap_or_default());
     page.line("backup policy", &plan.backup.as_ref().map(protection::backup).unwrap_or_default());
-    page.line(
-        "replica policy",
-        &plan.replica.as_ref().map(protection::replica).unwrap_or_default(),
-    );
+    page.line("replication", &plan.replica.as_ref().map(protection::replica).unwrap_or_default());
     page.line("failover", &plan.failover.map(protection::failover).unwrap_or_default());
     for (key, value) in &plan.metadata {
         page.line("metadata", &format!("{key}={value}"));

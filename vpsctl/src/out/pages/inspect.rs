@@ -12,7 +12,7 @@ const CSV_HEADING: &str = "time,cpu_percent,memory_bytes,disk_read_bytes_per_sec
     net_in_packets_per_second,net_out_packets_per_second\r\n";
 
 pub(crate) fn metrics(points: &[MetricsPoint]) -> String {
-    let mut table = Table::new(&[
+    let mut headings = vec![
         "TIME",
         "CPU",
         "MEMORY",
@@ -22,10 +22,17 @@ pub(crate) fn metrics(points: &[MetricsPoint]) -> String {
         "OUT/S",
         "PKT-IN/S",
         "PKT-OUT/S",
-    ]);
+    ];
+    let has_credits = points.iter().any(|point| point.cpu_credit_seconds.is_some());
+    headings.extend(has_credits.then_some("CREDITS"));
+    let mut table = Table::new(&headings);
     for point in points {
         let cpu = format!("{:.1}%", point.cpu_percent);
-        table.row(cells(point, cpu, format_size));
+        let (mut row, balance) = (cells(point, cpu, format_size), point.cpu_credit_seconds);
+        row.extend(
+            has_credits.then(|| balance.map(|left| format!("{left} s")).unwrap_or_default()),
+        );
+        table.row(row);
     }
     table.render()
 }
@@ -54,7 +61,9 @@ fn cells(point: &MetricsPoint, cpu: String, size: fn(u64) -> String) -> Vec<Stri
 
 /// Empty without credits.
 pub(super) fn cpu_credits(credits: Option<CpuCredits>, balance: Option<u32>) -> String {
-    let Some(CpuCredits { baseline_percent, budget_seconds }) = credits else { return String::new() };
+    let Some(CpuCredits { baseline_percent, budget_seconds }) = credits else {
+        return String::new();
+    };
     let left = balance.map(|seconds| format!(", {seconds} left")).unwrap_or_default();
     format!("baseline {baseline_percent} % of one CPU, budget {budget_seconds} CPU seconds{left}")
 }
@@ -103,11 +112,14 @@ mod tests {
             net_out_bytes_per_second: 6,
             net_in_packets_per_second: 7,
             net_out_packets_per_second: 8,
-cpu_credit_seconds: None,
+            cpu_credit_seconds: None,
         };
         let line = "1970-01-01T00:01:00Z,1.25,2097152,3,4,5,6,7,8\r\n";
         assert_eq!(metrics_csv(&[point]), format!("{CSV_HEADING}{line}"));
         assert!(metrics(&[point]).contains(&format_size(2 << 20)));
+        assert!(
+            metrics(&[MetricsPoint { cpu_credit_seconds: Some(90), ..point }]).contains("90 s")
+        );
     }
 
     #[test]

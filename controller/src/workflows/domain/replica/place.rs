@@ -227,7 +227,7 @@ pub(in crate::workflows::domain) fn reserve_first(
                 .rejected
                 .iter_mut()
                 .for_each(|one| one.reason.insert_str(0, "for the replica: "));
-            Refusal::NoRoom { needs: needs(domain), no_room }
+            Refusal::NoRoom { needs: Resources::default(), no_room }
         })?;
     let node = known_node(cx, &NodeId::trusted(&target.node))?;
     let (policy, target) = (cx.world.replica_policy(domain), Some(target));

@@ -505,7 +505,7 @@ impl<'a> MovesPass<'a> {
             self.end_drain(node, DrainState::Drained, OperationState::Succeeded, None);
             if replicas.staying > 0 {
                 self.operation.status_message += &format!(
-                    "; it keeps the replicas of {} of the domains, which are unprotected while it is down",
+                    "; replicas that stay on it: {}; their domains are unprotected while it is down",
                     replicas.staying
                 );
             }

@@ -187,6 +187,17 @@ fn a_shared_address_is_not_allocated_after_a_restore_has_lost_its_network() {
 }
 
 #[test]
+fn the_address_of_an_uplink_cannot_be_shared() {
+    let mut site = Site::new(Upstream::OnLink);
+    site.register("c", |hello| hello.uplink_addresses = vec!["203.0.113.7".into()]);
+    let new = with_nat(site.network().network.unwrap(), 1000);
+    assert!(site.sim.commit(&Txn::new().delete::<NetworkRecord>("net")));
+    let created =
+        site.sim.with(|cx| Ok((network::create(cx, &NetworkId::trusted("net"), &new)?, ())));
+    assert!(created.unwrap_err().to_string().contains("an uplink of nodes/c"));
+}
+
+#[test]
 fn doctor_names_a_guest_at_its_connection_limit() {
     let mut site = shared(Upstream::Bgp);
     let uid = site.sim.domain("q").uid;
