@@ -112,7 +112,7 @@ final class Vps
         return self::publicAddresses($this->api->get($this->name));
     }
 
-    /** The command with which root logs in. */
+    /** The command with which root logs in; empty without an address. */
     public function sshCommand(): string
     {
         return self::sshCommandOf($this->api->get($this->name));
@@ -199,7 +199,8 @@ final class Vps
     private static function sshCommandOf(array $domain): string
     {
         $nat = $domain['nat'] ?? null;
-        return $nat ? "ssh -p {$nat['firstPort']} root@{$nat['address']}" : "ssh root@{$domain['addresses'][0]}";
+        $direct = $domain['addresses'] ? "ssh root@{$domain['addresses'][0]}" : '';
+        return $nat ? "ssh -p {$nat['firstPort']} root@{$nat['address']}" : $direct;
     }
 
     /**
