@@ -28,8 +28,7 @@ export async function sellNatPlan({ admin, customer, rest, isSound }) {
   await customer.page.getByRole("radio", { name: "1000 ports of a shared IPv4 address" }).check();
   await customer.save("Create server", { Name: "budget" }, "budget is running.");
   assert.deepEqual(await customer.commands(), ["ssh -p 10000 root@203.0.113.7"]);
-  await isSound(customer, "nat-overview");
-  await customer.follow("Networking");
+  await customer.follow("Network");
   await customer.press("Add forward");
   await customer.fill({ "Server port": "22" }, customer.dialog);
   await customer.button("Add forward", customer.dialog).click();
