@@ -79,7 +79,9 @@ export function AbusePage({ query }) {
     }),
     Select({ label: "Time zone", name: "zone", value: zone, options: OFFSETS, hint: "As stated in the report." }),
   );
-  const form = html`<div key=${query}>${Form({ confirm: "Look up", run, children })}</div>`;
+  // A new form drops a pasted port from the address, where it would override later edits of its own field.
+  const key = port ? `${query} ${address} ${port}` : query;
+  const form = html`<div key=${key}>${Form({ confirm: "Look up", run, children })}</div>`;
   const header = PageHeader({
     title: "Abuse desk",
     subtitle: "Find the customer who had an address at the reported time.",
