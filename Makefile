@@ -13,7 +13,7 @@ BENCH := --features drover-e2e/bench
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-build check scenario docs site features build build-lab build-bench packages image test test-long fuzz demo \
 	bench-native bench-drain bench-migration bench-disk bench-zfs bench-net bench-routing bench-addresses bench-boot bench-scale bench-store bench-api \
-	bench-backup bench-failover bench-replicas bench-import lab-up lab-down lint fmt
+	bench-backup bench-failover bench-replicas bench-paravirtual bench-import lab-up lab-down lint fmt
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -113,6 +113,9 @@ bench-backup: setup ## Compare backup and restore with restic on one S3 server (
 
 bench-failover: build-bench ## Time a guest's automatic restart on another node after a power cut
 	$(LAB) --name bench bench failover $(if $(RUNS),--runs $(RUNS))
+
+bench-paravirtual: build-bench ## Compare boot time and downtime on PVM and hardware nodes (see docs/paravirtual.md; RUNS=5)
+	$(LAB) --name bench bench paravirtual --runs $(or $(RUNS),5)
 
 bench-replicas: build-bench ## Time a drain and a restart with a ZFS replica, and measure the size of an update (RUNS=3)
 	$(LAB) --name bench bench replicas --runs $(or $(RUNS),3)

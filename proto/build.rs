@@ -98,6 +98,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute(".drover.v1.Consumed", SERDE)
         .type_attribute(".drover.v1.CpuFeatures", SERDE)
         .type_attribute(".drover.v1.CpuFeatureWord", SERDE)
+        .type_attribute(".drover.v1.Paravirtual", SERDE)
         .file_descriptor_set_path(&descriptors)
         .compile_protos(&protos, &["."])?;
     println!("cargo:descriptors={}", descriptors.display());

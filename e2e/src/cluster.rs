@@ -317,7 +317,7 @@ impl Cluster {
     }
 
     /// Adds lines to a host's `agent.env`, and waits until the restarted agent has reported.
-    pub(crate) fn configure_agent(&self, host: &str, settings: &str) -> Result<()> {
+    pub fn configure_agent(&self, host: &str, settings: &str) -> Result<()> {
         let (ssh, settings) = (self.lab.ssh(host)?, quote(settings));
         ssh.run(&format!(
             "printf %s {settings} >> /etc/drover/agent.env && systemctl restart drover-agent"

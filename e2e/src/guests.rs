@@ -39,6 +39,8 @@ pub struct Guest {
     pub kernel_messages: bool,
     /// The path of its initramfs on the hosts.
     pub initramfs: &'static str,
+    /// Its kernel on the hosts.
+    pub kernel: &'static str,
     /// Extra flags for `vpsctl domain create`.
     pub flags: &'static [&'static str],
     /// A routed network and an address in it, which replace the bridged ones. Needs busybox.
@@ -63,6 +65,7 @@ impl Guest {
             has_beacon: false,
             kernel_messages: false,
             initramfs: INITRAMFS,
+            kernel: KERNEL,
             flags: &[],
             routed: None,
         }
@@ -134,7 +137,8 @@ impl Guest {
         net.extend(self.routed.as_ref().map(|(network, _)| format!(",network={network}")));
         let line = self.command_line();
         let mut arguments = vec!["domain", "create", &self.name, "--memory", &memory];
-        arguments.extend(["--vcpus", &vcpus, "--kernel", KERNEL, "--initramfs", self.initramfs]);
+        arguments.extend(["--vcpus", &vcpus, "--kernel", self.kernel]);
+        arguments.extend(["--initramfs", self.initramfs]);
         arguments.extend(["--command-line", &line, "--net", &net]);
         if let Some(disk) = &self.disk {
             arguments.extend(["--disk", disk]);

@@ -26,6 +26,8 @@ pub struct HostSpec {
     /// Whether the host has two NUMA nodes, each with `vcpus` cores and half of the memory.
     #[serde(default)]
     pub has_numa: bool,
+    /// The kernel of a host without hardware virtualization.
+    pub pvm_kernel: Option<PathBuf>,
 }
 
 impl HostSpec {
@@ -125,9 +127,14 @@ pub fn start(
     let files = HostFiles::of(lab, &spec.name());
     let name = spec.name();
     let run_dir = paths::run_dir(lab);
+    let (kernel, options, hidden) = match &spec.pvm_kernel {
+        Some(kernel) => (kernel, " nokaslr", ",svm=off,vmx=off"),
+        None => (&common.kernel, "", ""),
+    };
     let append = format!(
         "console=ttyS0 quiet loglevel=4 panic=5 net.ifnames=0 mitigations=off tsc=reliable \
-         no_timer_check kvm.halt_poll_ns=0 drover.root=/dev/vda drover.address={}/24 systemd.hostname={name}",
+         no_timer_check kvm.halt_poll_ns=0 drover.root=/dev/vda drover.address={}/24 \
+         systemd.hostname={name}{options}",
         spec.address()
     );
     let mut command = Command::new("qemu-system-x86_64");
@@ -140,14 +147,14 @@ pub fn start(
         "q35,sata=off,hpet=off,vmport=off",
     ]);
     if has_hardware_virtualization() {
-        command.args(["-accel", "kvm", "-cpu", "host"]);
+        command.args(["-accel", "kvm", "-cpu", &format!("host{hidden}")]);
     } else {
         // Disable features that are slow to emulate: five-level paging; fast string instructions,
         // which kernels prefer but TCG executes byte by byte; and SMAP, which needs a second set of
         // translations for user memory.
         command.args(["-accel", "tcg,thread=multi,tb-size=512"]);
-        command
-            .args(["-cpu", "max,la57=off,erms=off,fsrm=off,fzrm=off,fsrs=off,fsrc=off,smap=off"]);
+        let cpu = "max,la57=off,erms=off,fsrm=off,fzrm=off,fsrs=off,fsrc=off,smap=off";
+        command.args(["-cpu", &format!("{cpu}{hidden}")]);
     }
     let mut cores = spec.vcpus.to_string();
     if spec.has_numa {
@@ -167,7 +174,7 @@ pub fn start(
         .args(["-smp", &cores, "-m", &format!("{}M", spec.memory_mib)])
         .args(["-nodefaults", "-no-user-config", "-display", "none"])
         .arg("-kernel")
-        .arg(&common.kernel)
+        .arg(kernel)
         .arg("-initrd")
         .arg(&common.initramfs)
         .args(["-append", &append])

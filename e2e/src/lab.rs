@@ -118,6 +118,7 @@ impl Lab {
                 vcpus: options.vcpus,
                 memory_mib: options.memory_mib,
                 has_numa: false,
+                pvm_kernel: None,
             };
             let snapshot = Snapshot::of(&spec, &state.common)?;
             let booted = snapshot.state().filter(|_| !options.boot && is_emulated);
@@ -375,6 +376,14 @@ impl Lab {
     pub fn set_numa(&self, host: &str, has_numa: bool) -> Result<()> {
         self.change(|state| {
             find_mut(&mut state.hosts, host)?.spec.has_numa = has_numa;
+            Ok(())
+        })
+    }
+
+    /// From its next start, a host has no hardware virtualization and boots this kernel.
+    pub(crate) fn set_pvm_kernel(&self, host: &str, kernel: PathBuf) -> Result<()> {
+        self.change(|state| {
+            find_mut(&mut state.hosts, host)?.spec.pvm_kernel = Some(kernel);
             Ok(())
         })
     }

@@ -31,6 +31,7 @@ pub mod lab;
 pub mod libvirt;
 pub mod netns;
 pub mod nfs;
+pub mod paravirtual;
 pub mod paths;
 pub mod pools;
 pub mod process;

@@ -2,7 +2,8 @@
 //! All formats are tried, as for a Xen guest.
 
 use drover_hv::bootdisk::{DiskFile, Formats, SizeLimits, find};
-use drover_hv::loader::{DISK_INITRD_BYTES_MAX, KERNEL_FILE_BYTES_MAX};
+use drover_hv::loader::DISK_INITRD_BYTES_MAX;
+use drover_types::KERNEL_FILE_BYTES_MAX;
 
 fn main() -> std::process::ExitCode {
     match run() {

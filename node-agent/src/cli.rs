@@ -79,6 +79,9 @@ pub struct Options {
     #[arg(long, env = "DROVER_CORE_SCHEDULING", value_name = "on|off", default_value = "on",
           action = ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     pub core_scheduling: bool,
+    /// For tests: register as a paravirtual node on any KVM, whose guests can have stock kernels
+    #[arg(long, env = "DROVER_ASSUME_PARAVIRTUAL", hide = true)]
+    pub assume_paravirtual: bool,
     /// Let the kernel transfer the frames of virtio interfaces. With `off` the jailed VMM does it,
     /// which is slower but exposes less kernel code to guests
     #[arg(long, env = "DROVER_VHOST_NET", value_name = "on|off", default_value = "on",

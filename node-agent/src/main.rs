@@ -108,7 +108,7 @@ async fn run(options: Options) -> Result<(), Error> {
         .map_err(|err| Error::Flag { flag: "--listen", reason: format!("{listen}: {err}") })?;
     let ((mut network, tunnel), (cpu, cpu_model)) = tokio::join!(
         startup::phase("wireguard-key", host_network(&options, listen.ip(), addresses.tunnel)),
-        startup::phase("cpu", probe_cpu()),
+        startup::phase("cpu", probe_cpu(options.assume_paravirtual)),
     );
     let began = Instant::now();
     let source = TokenSource { file: options.join_token_file, text: options.join_token };
@@ -282,10 +282,12 @@ async fn run(options: Options) -> Result<(), Error> {
 }
 
 /// The host's CPU features and model. Missing KVM is reported when a domain is started.
-async fn probe_cpu() -> (Option<CpuFeatures>, Option<CpuFeatures>) {
+async fn probe_cpu(assume_paravirtual: bool) -> (Option<CpuFeatures>, Option<CpuFeatures>) {
+    use drover_vmm_api::cpu::paravirtual;
     use drover_vmm_api::host::{cpu, probe_cpu_model};
     let probe = tokio::task::spawn_blocking(|| (cpu().ok(), probe_cpu_model().ok()));
-    probe.await.unwrap_or_default()
+    let (cpu, model) = probe.await.unwrap_or_default();
+    (cpu, if assume_paravirtual { model.map(paravirtual::limit) } else { model })
 }
 
 /// The parts that manage the host's network, and the node's end of its tunnels.

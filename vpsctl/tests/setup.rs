@@ -339,6 +339,10 @@ fn failed_preflight_checks_change_nothing() {
     machine.rejects("setup", 4, "logged in to another cluster");
     machine.write("proc/sys/kernel/hostname", "my_host");
     machine.rejects("setup", 2, "Set --name");
+    machine.write("sys/module/kvm_pvm/uevent", "");
+    machine.write("proc/cmdline", "ro pti=off\n");
+    machine.write("proc/cpuinfo", "bugs : spectre_v1\n");
+    machine.rejects("setup", 1, "add nokaslr");
     fs::remove_file(machine.path("dev/kvm")).unwrap();
     machine.rejects("setup", 1, "/dev/kvm");
     machine.write("etc/drover/agent.env", "DROVER_NODE=manual\n");

@@ -19,6 +19,7 @@ const FIELD_NAMES = {
   traffic_bytes: "traffic allowance",
   cpu_cap_percent: "CPU cap",
   cpu_credits: "CPU credits",
+  paravirtual: "use of paravirtual nodes",
   ipv4_addresses: "IPv4 addresses",
 };
 

@@ -159,6 +159,7 @@ export function NodePage({ id, tab, query }) {
       Address: node.address,
       Agent: node.agentVersion,
       Kernel: node.kernelVersion,
+      Virtualization: node.cpuModel?.paravirtual ? "Paravirtual (experimental)" : "Hardware",
       Labels: pairLines(node.labels).join(", "),
     });
     return html`${node.stateReason && Banner({ tone: "warn", children: capital(node.stateReason) })}

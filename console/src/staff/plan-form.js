@@ -195,6 +195,12 @@ function Resources({ diskLimits: limits = {}, ...plan }) {
         checked: plan.allowsSystemChange,
         hint: "For example to install Windows from an ISO.",
       }),
+      Checkbox({
+        label: "May also run on paravirtual nodes (experimental)",
+        name: "paravirtual",
+        checked: plan.paravirtual,
+        hint: "They have no hardware virtualization, and isolate guests less well.",
+      }),
       More(
         "Storage pool and bursts",
         Row(
@@ -425,6 +431,7 @@ function readPlan(form, held) {
     trafficBytes: readQuantity(form, "traffic"),
     trafficResetsOnOrderDay: setting(form.text("reset") === "order", held.trafficResetsOnOrderDay, false),
     allowsSystemChange: setting(form.checked("allowsSystemChange"), held.allowsSystemChange, false),
+    paravirtual: setting(form.checked("paravirtual"), held.paravirtual, false),
     incomingIsFree: form.checked("incomingIsFree"),
     thresholds: readThresholds(form),
     providerRules: setting(readProviderRules(form), held.providerRules, { rules: [] }),

@@ -282,6 +282,7 @@ impl World {
         let changes: Vec<RowChange> = set.changes.iter().filter_map(RowChange::read).collect();
         let load_delta = self.load_delta(&changes);
         let mut desired_changes = self.desired_changes(&changes);
+        let kernel = self.paravirtual_kernel();
         let had_tunnels = self.routing.has_tunnels();
         for share in self.shares(&load_delta) {
             self.loads.take(&share);
@@ -296,6 +297,10 @@ impl World {
         for share in self.shares(&load_delta) {
             self.loads.add(&share);
             dirty.nodes.extend(share.nodes);
+        }
+        if kernel != self.paravirtual_kernel() {
+            let nodes = self.nodes.iter().filter(|(_, row)| super::is_paravirtual(&row.value));
+            dirty.nodes.extend(nodes.map(|(id, _)| id.clone()));
         }
         if dirty.all {
             self.desired_revisions.change_all(set.revision);
@@ -568,7 +573,7 @@ impl World {
                     || is_dead(now) != is_dead(stored)
             })
         });
-        if stored.is_none() || record.is_none() {
+        if stored.is_none() || record.is_none() || !same_cpu {
             dirty.nodes.insert(id.clone());
         }
         match record.as_ref().is_some_and(is_awaited) {
@@ -597,7 +602,8 @@ impl World {
     fn find_baselines(&mut self) {
         let mut found = Vec::new();
         for version in (1..=MachineVersion::LATEST.number()).map(MachineVersion::from) {
-            let cpus = || self.nodes.values().filter_map(move |row| node_cpu(&row.value, version));
+            let nodes = || self.nodes.values().filter(|row| !super::is_paravirtual(&row.value));
+            let cpus = || nodes().filter_map(move |row| node_cpu(&row.value, version));
             for vendor in cpus().map(|cpu| &cpu.vendor).collect::<BTreeSet<_>>() {
                 let common = CpuFeatures::common(cpus().filter(|cpu| cpu.vendor == *vendor));
                 found.extend(common.map(|cpu| ((version, vendor.clone()), Arc::new(cpu))));

@@ -345,7 +345,7 @@ impl World {
         }
     }
 
-    fn is_reachable(&self, node: &NodeId) -> bool {
+    pub(super) fn is_reachable(&self, node: &NodeId) -> bool {
         self.nodes.get(node).is_some_and(|row| row.value.state() == NodeState::Ready)
     }
 }

@@ -6,10 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use drover_proto::v1::{BootOrder, CpuFeatures, DomainSpec, GuestSystem};
+use drover_proto::v1::{BootOrder, CpuFeatures, DomainSpec, Firmware, GuestSystem};
 use drover_types::{MachineVersion, ManagedBridge, Mtu, NodeId};
 
 use super::agent_feature::AgentFeature;
+use super::paravirtual::{self, is_paravirtual};
 use super::{DomainRecord, NodeObservation, NodeRecord, Observed, World, records};
 
 /// The sector size of ordinary disks, and of all disks from machine version 2.
@@ -87,6 +88,8 @@ pub(crate) struct HardwareNeeds<'a> {
     version_5_agent: bool,
     tpm: bool,
     cpu_credits: bool,
+    /// Why a paravirtual node cannot run the domain.
+    paravirtual_obstacle: Option<&'static str>,
     /// The guest needs a seed for nuageinit.
     freebsd: bool,
     /// The guest may run only with a lease.
@@ -100,12 +103,30 @@ pub(crate) struct HardwareNeeds<'a> {
 }
 
 impl<'a> HardwareNeeds<'a> {
-    /// The needs of a domain that has no node yet; `None` if any node meets them.
-    pub(crate) fn of_new(spec: &'a DomainSpec) -> Option<Self> {
+    /// The needs of a domain that has no node yet.
+    pub(crate) fn of_new(world: &World, spec: &'a DomainSpec) -> Self {
+        Self::of_spec(spec, Firmware::Unspecified).at_start(world, world.machine_version())
+    }
+
+    /// Adds what a paravirtual node needs to start a guest of this machine version.
+    fn at_start(mut self, world: &World, version: MachineVersion) -> Self {
+        if !version.has_cpu_model() {
+            self.paravirtual_obstacle.get_or_insert("is paravirtual, and needs machine version 2");
+        }
+        if world.paravirtual_kernel_id().is_none() {
+            self.paravirtual_obstacle.get_or_insert(
+                "has no guest kernel: run vpsctl cluster policy set paravirtual-kernel=IMAGE",
+            );
+        }
+        self
+    }
+
+    fn of_spec(spec: &'a DomainSpec, detected: Firmware) -> Self {
         let nics = spec.interfaces.iter().filter(|nic| nic.mtu != 0);
         let mtus: Vec<_> = nics.map(|nic| (nic.bridge.as_str(), nic.mtu)).collect();
-        let needs = Self {
+        Self {
             mtus,
+            paravirtual_obstacle: paravirtual::obstacle(spec, detected),
             hot_add_agent: needs_hot_add_agent(spec),
             pc_devices: boots_cd_first(spec) || has_low_slot(spec),
             version_5_agent: needs_version_5_agent(spec),
@@ -113,13 +134,13 @@ impl<'a> HardwareNeeds<'a> {
             cpu_credits: spec.cpu_credits.is_some(),
             freebsd: spec.guest_system() == GuestSystem::Freebsd,
             ..Self::default()
-        };
-        (needs != Self::default()).then_some(needs)
+        }
     }
 
     /// The needs of the domain's settings, without those of its disks and its running guest's CPU.
     pub(crate) fn of_settings(domain: &'a DomainRecord) -> Self {
-        let mut needs = domain.spec.as_ref().and_then(Self::of_new).unwrap_or_default();
+        let needs = domain.spec.as_ref().map(|spec| Self::of_spec(spec, domain.firmware()));
+        let mut needs = needs.unwrap_or_default();
         needs.version_5_agent |= !domain.removed_interfaces.is_empty();
         needs
     }
@@ -141,6 +162,9 @@ impl<'a> HardwareNeeds<'a> {
         node: &NodeRecord,
         seen: Option<&NodeObservation>,
     ) -> Option<String> {
+        if let Some(why) = self.paravirtual_obstacle.filter(|_| is_paravirtual(node)) {
+            return Some(why.into());
+        }
         if MachineVersion::from(node.machine_version) < self.version {
             let version = self.version;
             return Some(format!(
@@ -208,6 +232,9 @@ impl World {
     #[must_use]
     pub fn cpu_baseline(&self, node: &NodeRecord, version: MachineVersion) -> Option<CpuFeatures> {
         let host = node_cpu(node, version)?;
+        if is_paravirtual(node) {
+            return Some(host.clone());
+        }
         let baseline = self.baselines.get(&(version, host.vendor.clone()))?;
         Some(CpuFeatures { tsc_khz: host.tsc_khz, ..CpuFeatures::clone(baseline) })
     }
@@ -289,7 +316,7 @@ impl World {
             mtus: self.mtus(observed, domain),
             cpu: domain.cpu.as_ref().filter(|_| has_booted),
             sector_bytes: pools.filter_map(|(pool, bytes)| Some((pool, bytes?))).collect(),
-            ..HardwareNeeds::of_settings(domain)
+            ..HardwareNeeds::of_settings(domain).at_start(self, version)
         }
     }
 }

@@ -49,13 +49,15 @@ pub enum ClusterVersion {
     Ordering,
     /// 18: replicas, NAT networks and CPU credits.
     SmallClusters,
+    /// 19: domains and plans for paravirtual nodes, and their kernel.
+    Paravirtual,
     /// A number above [`Self::LATEST`], from a newer member or backup. Build it with `from`.
     Newer(u32),
 }
 
 impl ClusterVersion {
     /// The newest version that this controller supports.
-    pub const LATEST: Self = Self::SmallClusters;
+    pub const LATEST: Self = Self::Paravirtual;
 
     /// The number that is stored and sent to other members.
     #[must_use]
@@ -80,6 +82,7 @@ impl ClusterVersion {
             Self::Hardware => 16,
             Self::Ordering => 17,
             Self::SmallClusters => 18,
+            Self::Paravirtual => 19,
             Self::Newer(number) => number,
         }
     }
@@ -107,6 +110,7 @@ impl From<u32> for ClusterVersion {
             16 => Self::Hardware,
             17 => Self::Ordering,
             18 => Self::SmallClusters,
+            19 => Self::Paravirtual,
             _ => Self::Newer(number),
         }
     }

@@ -35,6 +35,7 @@ const WITHOUT_IDENTITY: &[(&str, &[&str])] = &[
     (
         "The object cannot be deleted while the reference exists.",
         &[
+            "ClusterPolicy: paravirtual_kernel",
             "DomainRecord: memory_volume",
             "FloatingAddress: tenant",
             "OperationRecord: volume staged",

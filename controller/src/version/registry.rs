@@ -323,6 +323,10 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
             "Plan: cpu_credits",
         ],
     ),
+    (
+        ClusterVersion::Paravirtual,
+        &["ClusterPolicy: paravirtual_kernel", "DomainSpec: paravirtual", "Plan: paravirtual"],
+    ),
 ];
 
 /// Fields that are stored without a version gate, and why.
@@ -409,6 +413,10 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
             "NodeRecord: network_version tunnel uplinks has_failover_hook import_version",
             "TunnelEndpoint: address wireguard_key",
         ],
+    ),
+    (
+        "Set only in a node's cpu_model, and in domains that cannot start without the gated opt-in.",
+        &["CpuFeatures: paravirtual", "Paravirtual: msrs address_range"],
     ),
     (
         "Written after every migration of a domain with snapshots. If dropped, the snapshot stays \

@@ -95,6 +95,7 @@ fn existing_versions_gain_no_fields() {
         (ClusterVersion::Hardware, 20),
         (ClusterVersion::Ordering, 76),
         (ClusterVersion::SmallClusters, 39),
+        (ClusterVersion::Paravirtual, 3),
     ];
     assert_eq!(counts.last().unwrap().0, ClusterVersion::LATEST, "add the new version's count");
     for (version, count) in counts {

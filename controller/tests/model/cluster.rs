@@ -73,8 +73,7 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// Starts an empty cluster with these images, and with a token for the caller `admin`.
-    pub(super) async fn create(site: &Rc<Site>, images: &[ImageRecord]) -> Self {
-        let nodes = ["a", "b"].map(Node::new);
+    pub(super) async fn create(site: &Rc<Site>, images: &[ImageRecord], nodes: [Node; 2]) -> Self {
         let cluster = Self::open(site, tempfile::tempdir().unwrap(), nodes).await;
         let images = images.iter().fold(Txn::new(), Txn::put);
         cluster.service().store.commit(images, Instant::now() + PATIENCE).await.unwrap();

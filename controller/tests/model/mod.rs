@@ -44,6 +44,11 @@ use serde_json::Value;
 /// because they mostly wait.
 const SEEDS: u64 = 8;
 
+/// Whether both nodes are paravirtual. The first such seed also runs by default.
+fn is_paravirtual(seed: u64) -> bool {
+    seed % (SEEDS + 1) == SEEDS
+}
+
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 /// Times are in seconds.
@@ -88,7 +93,7 @@ async fn invariants_hold_throughout_the_lives_of_vpses() {
     let first = std::env::var("DROVER_MODEL_SEED").ok().map(|seed| seed.parse().unwrap());
     let time = std::env::var("DROVER_MODEL_TIME").ok();
     let time = time.map(|time| humantime::parse_duration(&time).unwrap());
-    let (start, count) = (Instant::now(), if first.is_some() { 1 } else { SEEDS });
+    let (start, count) = (Instant::now(), if first.is_some() { 1 } else { SEEDS + 1 });
     let seeds = (0..).take_while(|done| time.map_or(*done < count, |time| start.elapsed() < time));
     // A runtime for each seed, so that all of its controllers' tasks end with it.
     let runs = seeds.map(|done| {
@@ -98,7 +103,7 @@ async fn invariants_hold_throughout_the_lives_of_vpses() {
         })
     });
     let (mut accepted, mut reached) = (BTreeSet::new(), Milestones::new());
-    let mut runs = futures::stream::iter(runs).buffer_unordered(SEEDS as usize);
+    let mut runs = futures::stream::iter(runs).buffer_unordered(SEEDS as usize + 1);
     while let Some(ended) = runs.next().await {
         let (methods, milestones) = ended.expect("a seed has failed");
         accepted.extend(methods);

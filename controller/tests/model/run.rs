@@ -5,7 +5,7 @@ use std::rc::Rc;
 use drover_controller::api::access::rights::is_read;
 use drover_controller::model::ImageRecord;
 use drover_proto::Method as M;
-use drover_proto::v1::{Firmware, ImageDetails, ImageKind};
+use drover_proto::v1::{Firmware, ImageDetails, ImageKind, ImageVisibility};
 use serde_json::{Value, json};
 
 use super::cluster::{Cluster, Site};
@@ -13,7 +13,7 @@ use super::expected::{Image, Model, System};
 use super::invariants::accounts::{self, Books};
 use super::invariants::statements::Charges;
 use super::invariants::{Invariant, backups, content, ensure, isolation, listing, ports, replicas};
-use super::sim::Target;
+use super::sim::{Node, Target};
 use super::steps::{Call, Interruption, Step, plan, price_list};
 use super::{MIB, Milestone, Milestones, START, number};
 use crate::billing::{merged, text};
@@ -60,10 +60,18 @@ impl Run {
     pub(super) async fn start(seed: u64) -> Self {
         let (site, mut model) = (Rc::<Site>::default(), Model::default());
         site.now.set(START);
-        let images = IMAGES.map(|image| add_image(&mut model, image));
+        let mut images = IMAGES.map(|image| add_image(&mut model, image)).to_vec();
+        let is_paravirtual = super::is_paravirtual(seed);
+        images.extend(is_paravirtual.then(|| ImageRecord {
+            id: "kernel".into(),
+            digest: "f".repeat(64),
+            visibility: ImageVisibility::Private.into(),
+            ..ImageRecord::default()
+        }));
+        let nodes = ["a", "b"].map(if is_paravirtual { Node::paravirtual } else { Node::new });
         let mut run = Self {
             seed,
-            cluster: Cluster::create(&site, &images).await,
+            cluster: Cluster::create(&site, &images, nodes).await,
             site,
             bystander: None,
             target: Target::new(),
@@ -96,8 +104,15 @@ impl Run {
             (M::CreateTenant, json!({"tenant": {"name": "tenants/bob", "ordering": true}})),
             (M::SetPriceList, price_list(1)),
         ];
-        let plans = ["small", "big", "safe", "nat", "mirrored"]
-            .map(|id| (M::CreatePlan, json!({"plan": plan(id)})));
+        let plans = ["small", "big", "safe", "nat", "mirrored"].map(|id| {
+            let mut plan = plan(id);
+            plan["paravirtual"] = is_paravirtual.into();
+            (M::CreatePlan, json!({"plan": plan}))
+        });
+        if is_paravirtual {
+            let policy = json!({"policy": {"paravirtualKernel": "images/kernel"}});
+            run.cluster.ok("admin", M::SetPolicy, policy).await;
+        }
         for (method, request) in calls.into_iter().chain(plans) {
             let answer = run.cluster.ok("admin", method, request.clone()).await;
             run.apply(&Call::new("admin", method, request), &answer).await;

@@ -15,8 +15,8 @@ const DRIVERS: [&str; 3] = ["virtio_pci", "virtio_blk", "virtio_net"];
 const LINKER: &str = "/lib64/ld-linux-x86-64.so.2";
 
 /// Writes the initramfs to a file. Overwrites a part of the guest's `volume` to measure its speed.
-pub fn write(path: &Path, volume: Option<&Path>) -> Result<()> {
-    let read = |path: &str| std::fs::read(path).map_err(context(path));
+/// A guest with another kernel than the node's must have its drivers built in.
+pub fn write(path: &Path, volume: Option<&Path>, with_drivers: bool) -> Result<()> {
     let mut archive = Archive::default();
     for directory in ["dev", "proc", "sys", MODULE_DIR] {
         archive.folder(directory);
@@ -35,7 +35,13 @@ pub fn write(path: &Path, volume: Option<&Path>) -> Result<()> {
         }
         archive.executable(&library[1..], &read(library)?);
     }
+    if with_drivers {
+        add_drivers(&mut archive)?;
+    }
+    std::fs::write(path, archive.finish()).map_err(context(path.display()))
+}
 
+fn add_drivers(archive: &mut Archive) -> Result<()> {
     let directory = format!("/lib/modules/{}", read_text("/proc/sys/kernel/osrelease")?);
     let dependencies = read_text(&format!("{directory}/modules.dep"))?;
     let built_in = read_text(&format!("{directory}/modules.builtin"))?;
@@ -43,7 +49,11 @@ pub fn write(path: &Path, volume: Option<&Path>) -> Result<()> {
         let name = format!("{MODULE_DIR}/{index:02}-{}", file_name(module));
         archive.executable(&name, &read(&format!("{directory}/{module}"))?);
     }
-    std::fs::write(path, archive.finish()).map_err(context(path.display()))
+    Ok(())
+}
+
+fn read(path: &str) -> Result<Vec<u8>> {
+    std::fs::read(path).map_err(context(path))
 }
 
 fn file_name(path: &str) -> &str {

@@ -12,8 +12,10 @@ fn main() -> ExitCode {
     let result = match arguments.as_slice() {
         // The checks overwrite a disk, so they run only under the name that the initramfs uses.
         [name, command] if name == "/init" && command == "serve" => init::serve(),
-        [_, command, path, volume @ ..] if command == "pack" => {
-            initramfs::write(path.as_ref(), volume.first().map(AsRef::as_ref))
+        [_, command, path, volume @ ..]
+            if command == "pack" || command == "pack-without-drivers" =>
+        {
+            initramfs::write(path.as_ref(), volume.first().map(AsRef::as_ref), command == "pack")
         }
         _ => Err("this program is started by drover-agent; run vpsctl node verify NODE".into()),
     };

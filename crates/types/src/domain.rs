@@ -12,6 +12,8 @@ pub const ADDRESSES_MAX: usize = 16;
 pub const COMMAND_LINE_BYTES_MAX: usize = 2047;
 /// The kernel path that selects the built-in guest of `vpsctl node verify`. No such file exists.
 pub const TEST_GUEST_KERNEL: &str = "/dev/drover/test-guest";
+/// Maximum size of a kernel file. Debian's cloud kernels are 12 MiB.
+pub const KERNEL_FILE_BYTES_MAX: u64 = 128 << 20;
 /// Default time allowed for a guest shutdown.
 pub const GRACE_DEFAULT: Duration = Duration::from_secs(60);
 /// Maximum time allowed for a guest shutdown.

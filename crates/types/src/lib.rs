@@ -63,7 +63,8 @@ pub use disk::{
 };
 pub use domain::{
     ADDRESSES_MAX, BridgeName, COMMAND_LINE_BYTES_MAX, CommandLine, GRACE_DEFAULT, GRACE_MAX,
-    GuestPassword, GuestUser, INTERFACES_MAX, MemoryBytes, NodePath, TEST_GUEST_KERNEL, Vcpus,
+    GuestPassword, GuestUser, INTERFACES_MAX, KERNEL_FILE_BYTES_MAX, MemoryBytes, NodePath,
+    TEST_GUEST_KERNEL, Vcpus,
 };
 pub use error::{FieldError, Rejection};
 pub use firewall::{

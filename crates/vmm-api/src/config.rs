@@ -137,8 +137,8 @@ pub struct DomainConfig {
     /// The guest's CPU features in machine version 1. None: all features of this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_features: Option<Vec<FeatureWord>>,
-    /// The kernel: a bzImage or an ELF `vmlinux`. This or `boot_disk`, not both. Not read with
-    /// `--incoming`.
+    /// The kernel: a bzImage or an ELF `vmlinux`. Only a paravirtual guest can have both this and
+    /// `boot_disk`, whose kernel it then replaces. Not read with `--incoming`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kernel: Option<PathBuf>,
     /// The initramfs for `kernel`, if any. Not read with `--incoming`.
@@ -349,6 +349,10 @@ impl DomainConfig {
             let accepted = "false when hyper_v or firmware is set";
             return Err(FieldError::new("xen", true, accepted));
         }
+        if self.paravirtual().is_some() && (self.xen || self.hyper_v || self.firmware.is_some()) {
+            let accepted = "a hardware node for a guest that needs firmware, Windows or Xen";
+            return Err(FieldError::new("cpu_model", "paravirtual", accepted));
+        }
         CommandLine::parse(&self.command_line).map_err(|rejection| rejection.at("command_line"))?;
         if let Some(direct) = &self.direct_boot {
             validate_path("direct_boot.disk.path", &direct.disk.path)?;
@@ -398,6 +402,11 @@ impl DomainConfig {
     /// The size with which the guest was started.
     pub fn size_at_boot(&self) -> BootSize {
         self.boot_size.unwrap_or(BootSize { vcpus: self.vcpus, memory_bytes: self.memory_bytes })
+    }
+
+    /// The node's PVM module, if the guest is paravirtual.
+    pub fn paravirtual(&self) -> Option<drover_proto::v1::Paravirtual> {
+        self.cpu_model.as_ref()?.paravirtual
     }
 
     /// Whether the machine can announce added vCPUs and memory to its guest.
@@ -596,7 +605,8 @@ impl DomainConfig {
                 validate_path("kernel", kernel)?;
                 self.initramfs.iter().try_for_each(|path| validate_path("initramfs", path))
             }
-            (None, Some(disk)) => {
+            (kernel, Some(disk)) if kernel.is_none() || self.paravirtual().is_some() => {
+                kernel.iter().try_for_each(|path| validate_path("kernel", path))?;
                 if let Some(initramfs) = &self.initramfs {
                     return Err(FieldError::new(
                         "initramfs",
@@ -612,7 +622,7 @@ impl DomainConfig {
                 }
                 Ok(())
             }
-            (Some(_), Some(_)) => Err(FieldError::new(
+            (_, Some(_)) => Err(FieldError::new(
                 "boot_disk",
                 "given together with kernel",
                 "either kernel or boot_disk",

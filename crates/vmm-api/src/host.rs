@@ -11,7 +11,7 @@ use kvm_bindings::{
 };
 use kvm_ioctls::{Cap, Kvm, VcpuFd};
 
-use crate::cpu::{cpu_features, cpuid, model};
+use crate::cpu::{cpu_features, cpuid, model, paravirtual};
 use crate::ktls::encrypt;
 
 /// A failed KVM call.
@@ -81,16 +81,24 @@ pub fn probe_cpu_model() -> Result<CpuFeatures, KvmError> {
 
 /// Reads this host's CPU model. The vCPU must be new, so that it has the host's TSC frequency.
 pub fn cpu_model(system: &Kvm, supported: &[kvm_cpuid_entry2], vcpu: &VcpuFd) -> CpuFeatures {
-    let entry = kvm_msr_entry { index: model::MSR_ARCH_CAPABILITIES, ..Default::default() };
-    let arch_capabilities = Msrs::from_entries(&[entry]).ok().and_then(|mut msrs| {
-        (system.get_msrs(&mut msrs).ok()? == 1).then(|| msrs.as_slice()[0].data)
-    });
-    CpuFeatures {
+    let arch_capabilities = read_msr(model::MSR_ARCH_CAPABILITIES, |msrs| system.get_msrs(msrs));
+    let address_range = || read_msr(paravirtual::MSR_ADDRESS_RANGE, |msrs| vcpu.get_msrs(msrs));
+    let listed = system.get_msr_index_list().ok();
+    let host = CpuFeatures {
+        paravirtual: listed.and_then(|msrs| paravirtual::detect(msrs.as_slice(), address_range)),
         // Rounded, so that identical hosts have identical models.
         tsc_khz: (vcpu.get_tsc_khz().unwrap_or(0) + 500) / 1000 * 1000,
         tsc_scaling: system.check_extension(Cap::TscControl),
-        ..model::of_host(supported, arch_capabilities.unwrap_or(0))
-    }
+        ..model::of_host(supported, arch_capabilities)
+    };
+    if host.is_paravirtual() { paravirtual::limit(host) } else { host }
+}
+
+/// An MSR's value, or 0 if KVM does not have it.
+fn read_msr(index: u32, get: impl FnOnce(&mut Msrs) -> Result<usize, kvm_ioctls::Error>) -> u64 {
+    let msrs = Msrs::from_entries(&[kvm_msr_entry { index, ..Default::default() }]).ok();
+    msrs.and_then(|mut msrs| (get(&mut msrs).ok()? == 1).then(|| msrs.as_slice()[0].data))
+        .unwrap_or(0)
 }
 
 /// Whether the kernel supports kTLS, tested on a loopback connection. With a privileged caller this

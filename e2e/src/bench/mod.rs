@@ -27,6 +27,7 @@ mod migration_disk;
 mod native;
 mod net;
 mod net_routed;
+mod paravirtual;
 mod qemu;
 mod replicas;
 mod rounds;
@@ -180,6 +181,9 @@ enum What {
     /// Drain a ZFS host with and without a replica, measure a round after 1 % has changed, and restart
     /// the guest from its replica. Each run takes several minutes.
     Replicas,
+    /// Boot and migrate a guest on PVM and on hardware nodes. Needs `DROVER_PVM_HOST_KERNEL` and
+    /// `DROVER_PVM_GUEST_KERNEL`.
+    Paravirtual,
     /// Run three controllers with a thousand simulated agents on this machine: calls per second,
     /// the leader's memory and CPU use, and the time of a leader change.
     Scale(scale::ScaleArgs),
@@ -220,6 +224,7 @@ pub fn main(lab: &str, args: &BenchArgs) -> Result<ExitCode> {
     let measured = match args.what {
         What::Failover => failover::measure(lab, args.runs),
         What::Replicas => replicas::measure(lab, args.runs),
+        What::Paravirtual => paravirtual::measure(lab, rounds),
         What::Drain => drain::measure(lab, rounds),
         What::NetRouted => net_routed::measure(lab, rounds),
         What::Routing { switch_seconds } => {
@@ -314,9 +319,12 @@ fn measure(args: &BenchArgs) -> Result<()> {
             println!("{line}");
             Ok(())
         }
-        What::Drain | What::Failover | What::NetRouted | What::Replicas | What::Routing { .. } => {
-            Err(Error::other("this benchmark needs a lab"))
-        }
+        What::Drain
+        | What::Failover
+        | What::NetRouted
+        | What::Paravirtual
+        | What::Replicas
+        | What::Routing { .. } => Err(Error::other("this benchmark needs a lab")),
         What::Native(args) => native::measure(args, [warm_up, runs]),
         What::Scale(args) => scale::measure(args),
         What::Api(args) => scale::api::measure(args, runs, warm_up),
@@ -438,6 +446,7 @@ impl BenchArgs {
             What::Drain
             | What::Failover
             | What::NetRouted
+            | What::Paravirtual
             | What::Replicas
             | What::Routing { .. } => {}
             What::Native(_) | What::Scale(_) | What::Store | What::Api(_) | What::Import { .. } => {

@@ -10,26 +10,18 @@ use crate::{Cluster, Error, Result};
 pub const NETWORK: &str = "nat";
 /// The shared address.
 pub const PUBLIC: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 120);
+/// The guests' public prefixes come from this subnet.
+const IPV6_SUBNET: &str = "2001:db8:7400:f00::/56";
 
-/// The way in which the landlord finds the node for the shared address.
-#[derive(Debug, Clone, Copy)]
-pub enum Upstream {
-    /// By ARP.
-    OnLink,
-    /// By a route that the failover hook moves. Only that node may send from the address.
-    Failover,
-}
-
-/// Creates the network in the rented topology. The shared address first arrives at `node`.
-pub fn create_network(cluster: &Cluster, upstream: Upstream, node: &str) -> Result<()> {
-    let (upstream, holder) = match upstream {
-        Upstream::OnLink => ("on-link", "on-link"),
-        Upstream::Failover => ("failover", node),
-    };
-    Landlord::of(cluster.lab()).route_subnet(&format!("{PUBLIC}/32"), holder)?;
+/// Creates the network in the rented topology. The shared address is a failover address, which
+/// first arrives at `node`.
+pub fn create_network(cluster: &Cluster, node: &str) -> Result<()> {
+    Landlord::of(cluster.lab()).route_subnet(&format!("{PUBLIC}/32"), node)?;
+    Landlord::of(cluster.lab()).route_subnet(IPV6_SUBNET, node)?;
     let line = format!(
-        "network create {NETWORK} --mode routed --upstream {upstream} --node {node} \
-         --subnet 100.64.0.0/24 --nat-address {PUBLIC} --forward-seconds {FORWARD_SECONDS}"
+        "network create {NETWORK} --mode routed --upstream failover --node {node} \
+         --subnet 100.64.0.0/24 --nat-address {PUBLIC} --ipv6-subnet {IPV6_SUBNET} \
+         --forward-seconds {FORWARD_SECONDS}"
     );
     cluster.vpsctl().run_line(&line).map(drop)
 }

@@ -35,6 +35,7 @@ mod marked_disk;
 mod moves;
 mod nat;
 mod networks;
+mod paravirtual;
 mod pool_drivers;
 mod private;
 mod replicas;
@@ -101,6 +102,7 @@ fn main() -> std::process::ExitCode {
         installer::SCENARIOS,
         libvirt::SCENARIOS,
         replicas::SCENARIOS,
+        paravirtual::SCENARIOS,
         // Last, because each of these uses up its lab.
         web_ui::SCENARIOS,
         hetzner::SCENARIOS,

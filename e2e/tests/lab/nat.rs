@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use drover_e2e::client::fetch_from;
 use drover_e2e::process::wait_for;
-use drover_e2e::topology::nat::{self, PUBLIC, Upstream};
+use drover_e2e::topology::nat::{self, PUBLIC};
 use drover_e2e::topology::{self, CLIENT, Topology};
 use drover_e2e::{Error, Result, speed};
 use drover_guest::probe::ECHO_PORT;
@@ -27,7 +27,7 @@ const ECHO_BYTES: usize = 4000;
 fn nat_connections_survive_migrations(world: &mut World) -> Result<()> {
     let steps = Steps::begin_on(world, Topology::Rented)?;
     let (cluster, lab) = (&world.cluster, world.lab());
-    nat::create_network(cluster, Upstream::Failover, "host1")?;
+    nat::create_network(cluster, "host1")?;
     for (name, number) in [("web1", 1), ("web2", 2)] {
         world.succeeds(&nat::guest(name, number).create(&world.vpsctl(), Some("host1"))?)?;
     }

@@ -8,8 +8,8 @@ use std::time::Instant;
 use drover_e2e::cluster::list;
 use drover_e2e::guests::{DiskFigures, Guest};
 use drover_e2e::process::wait_for;
-use drover_e2e::topology::Topology;
-use drover_e2e::topology::nat::{self, Upstream};
+use drover_e2e::topology::nat;
+use drover_e2e::topology::{CLIENT_V6, Topology};
 use drover_e2e::vps::{self, Vps};
 use drover_e2e::{Error, Result, replicas, tools, topology, zfs};
 
@@ -134,6 +134,15 @@ fn a_replica_outlasts_faults(world: &mut World) -> Result<()> {
         host2.run(&format!("zfs set quota=none {dataset}"))?;
         web.expect_incremental("the retry", replicas::wait_round(cluster, NAME, since)?)?;
 
+        for (host, policy) in HOSTS.into_iter().zip(["every=2h", "every=3h"]) {
+            let (ssh, disks) = (world.lab().ssh(host)?, zfs::DISKS.join(" "));
+            ssh.run(&format!("dmsetup suspend --nolockfs --noudevsync {disks}"))?;
+            let since = replicas::start_round(cluster, NAME, policy)?;
+            wait("a stalled pool", |it| it["age_seconds"].as_u64() > Some(45))?;
+            ssh.run(&format!("dmsetup resume {disks}"))?;
+            web.expect_incremental("the late round", replicas::wait_round(cluster, NAME, since)?)?;
+        }
+
         world.vpsctl().run_line("domain set web1 --failover rebuild")?;
         replicas::wait_protected(cluster, NAME)?;
         let newer = web.change()?;
@@ -167,11 +176,12 @@ fn a_nat_vps_survives_a_drain_and_a_power_failure(world: &mut World) -> Result<(
     let (cluster, vpsctl) = (&world.cluster, world.vpsctl());
     zfs::add_pool(cluster, &HOSTS)?;
     vpsctl.run_line("node cordon host3")?;
-    nat::create_network(cluster, Upstream::Failover, "host1")?;
+    nat::create_network(cluster, "host1")?;
     vps::prepare(cluster, "host1", |line| steps.done(line))?;
     let mut vps = Vps::new(cluster, NAME);
     (vps.network, vps.pool) = (nat::NETWORK.into(), zfs::POOL.into());
-    vps.flags = vec!["--replica=every=1m".into(), "--failover=rebuild".into()];
+    let flags = ["--replica=every=1m", "--failover=rebuild", "--cpu-credits=baseline=50,budget=1h"];
+    vps.flags = flags.map(String::from).into();
     cluster.wait_operation(&vps.create(&vpsctl, Some("host1"))?, vps::BOOT_TIMEOUT)?;
     vps.wait_ssh(cluster)?;
     replicas::wait_protected(cluster, NAME)?;
@@ -196,7 +206,9 @@ fn a_nat_vps_survives_a_drain_and_a_power_failure(world: &mut World) -> Result<(
     ensure!(cluster.domain(NAME)?.host() == "host2", "the VPS is not on its replica's node");
     let drained = number("cut -d. -f1 /proc/uptime")?;
     ensure!(logged.any(|uptime| uptime > drained), "the drain has ended the SSH session");
-    steps.done("the SSH session has survived the drain");
+    let over_ipv6 = format!("timeout 20 bash -c ': < /dev/tcp/{CLIENT_V6}/9' 2>&1 | grep refused");
+    vps.run(cluster, &over_ipv6)?;
+    steps.done("the SSH session has survived the drain, and IPv6 works");
 
     vpsctl.run_line("node uncordon host1")?;
     replicas::wait_round(cluster, NAME, Instant::now())?;

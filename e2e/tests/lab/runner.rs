@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use clap::Parser;
 use drover_e2e::{Error, Result, paths, topology};
-use libtest_mimic::{Arguments, Failed, Trial};
+use libtest_mimic::{Arguments, Completion, Failed, Trial};
 use parking_lot::Mutex;
 
 use crate::scenario::{Body, Scenario};
@@ -49,8 +49,11 @@ pub(crate) fn main(all: &[Scenario]) -> ExitCode {
         let keep_guest = scenario.uses_shared_guest()
             && libtest.skip.is_empty()
             && selected.get(index + 1).is_some_and(Scenario::uses_shared_guest);
-        Trial::test(scenario.name(), move || run(scenario, keep_guest))
-            .with_ignored_flag(!short && !long)
+        let body = move || match scenario.skip_reason() {
+            Some(reason) => Ok(Completion::ignored_with(reason)),
+            None => run(scenario, keep_guest).map(|()| Completion::Completed),
+        };
+        Trial::ignorable_test(scenario.name(), body).with_ignored_flag(!short && !long)
     };
     let trials = selected.iter().enumerate().map(trial).collect();
     libtest.test_threads = Some(1);

@@ -23,6 +23,7 @@ pub(crate) struct Scenario {
     pub(crate) needs_exact_timers: bool,
     pub(crate) changes_topology: bool,
     pub(crate) needs_new_lab: bool,
+    variables: &'static [&'static str],
 }
 
 impl Scenario {
@@ -34,6 +35,7 @@ impl Scenario {
             needs_exact_timers: false,
             changes_topology: false,
             needs_new_lab: false,
+            variables: &[],
         }
     }
 
@@ -56,6 +58,20 @@ impl Scenario {
     /// For scenarios that set a cluster up from nothing. They get a lab of their own.
     pub(crate) const fn needs_new_lab(self) -> Self {
         Self { needs_new_lab: true, ..self }
+    }
+
+    /// For scenarios that need files from the user. Without these variables they are skipped.
+    pub(crate) const fn needs_variables(self, variables: &'static [&'static str]) -> Self {
+        Self { variables, ..self }
+    }
+
+    /// Why the scenario cannot run here.
+    pub(crate) fn skip_reason(&self) -> Option<String> {
+        let is_unset = |name| std::env::var_os(name).is_none_or(|value| value.is_empty());
+        self.variables
+            .iter()
+            .any(is_unset)
+            .then(|| format!("needs {}", self.variables.join(" and ")))
     }
 
     /// Whether no other scenario can use the lab afterwards.

@@ -30,7 +30,7 @@
 //! Existing readers trust sizes that a guest controls. We therefore have our own FAT and LVM
 //! readers, validate input before passing it to `ext4-view`, and give `lamxfs` a read budget.
 //!
-//! Only Xen guests boot directly from XFS or LVM. Virtio guests keep their boot path, and with it
+//! Only Xen and PVM guests boot directly from XFS or LVM. Others keep their boot path, and with it
 //! their interface names.
 
 mod bls;
@@ -82,8 +82,8 @@ pub enum Formats {
     /// ext4 and FAT on partitions. Virtio guests with other formats boot through firmware, and must
     /// keep doing so: their interfaces would get other names without it.
     Basic,
-    /// Also XFS, LVM, `menu.lst`, and `grub.cfg` on the EFI system partition. For Xen guests, which
-    /// have no firmware.
+    /// Also XFS, LVM, `menu.lst`, and `grub.cfg` on the EFI system partition. For Xen and PVM
+    /// guests, which have no firmware.
     Extended,
 }
 

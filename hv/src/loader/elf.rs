@@ -40,6 +40,8 @@ pub(super) enum ElfError {
          {KERNEL_START_MIN:#x} to {ram_end:#x}"
     )]
     OutsideMemory { start: u64, end: u64, ram_end: u64 },
+    #[error("it lacks the modifications for paravirtual nodes (CONFIG_PVM_GUEST)")]
+    NoPvm,
     #[error("its entry point is outside the kernel image")]
     Entry,
     #[error("it has no PVH entry (CONFIG_PVH)")]
@@ -93,7 +95,7 @@ impl LoadedElf {
         match platform {
             Platform::Xen | Platform::XenPvh if !self.knows_xen => Err(ElfError::NoXen),
             Platform::XenPvh if !self.has_pvh_entry() => Err(ElfError::NoXenPvh),
-            Platform::Xen | Platform::XenPvh | Platform::Virtio => Ok(()),
+            _ => Ok(()),
         }
     }
 

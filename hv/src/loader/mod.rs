@@ -38,14 +38,12 @@ use zerocopy::IntoBytes;
 
 use crate::bootdisk::{self, Boot, BootDiskError, DiskFile, Formats, SizeLimits};
 use crate::memory::{self, GuestMemory, LOW_RAM_END, PAGE_BYTES};
-use drover_types::FieldError;
+use drover_types::{FieldError, KERNEL_FILE_BYTES_MAX};
 use elf::ElfError;
 use image::{KernelFile, Vmlinux};
 use kaslr::Randomness;
 use linux::BootParameters;
 
-/// Maximum size of a kernel file. Debian's cloud kernels are 12 MiB.
-pub const KERNEL_FILE_BYTES_MAX: u64 = 128 << 20;
 /// Maximum size of a decompressed kernel. Debian's cloud kernels are 60 MiB.
 pub const KERNEL_IMAGE_BYTES_MAX: u64 = 512 << 20;
 /// Lowest guest-physical address of a kernel. The boot structures lie below.
@@ -64,6 +62,9 @@ const KERNEL_ACCEPTED: &str =
     "a bzImage of Linux 3.8 or later, or an ELF file with a PVH entry, for x86-64";
 const XEN_KERNEL_ACCEPTED: &str = "a Linux kernel with CONFIG_XEN_PVHVM: install one from the guest's \
  distribution, or create the domain without platform XEN";
+const PVM_KERNEL_ACCEPTED: &str = "a guest kernel of the same PVM version as the node's kernel";
+/// The instructions by which a guest detects PVM: `invlpg 0xffffffffff4d5650; cpuid`.
+const PVM_CPUID: [u8; 10] = [0x0f, 0x01, 0x3c, 0x25, 0x50, 0x56, 0x4d, 0xff, 0x0f, 0xa2];
 /// The remedy for Xen guests on machine versions 1 to 3.
 const XEN_UPGRADE: &str = "machine version 4: run `vpsctl cluster policy set machine-version=4`, \
  then stop and start the domain";
@@ -122,11 +123,14 @@ enum Platform {
     /// Xen without its platform PCI device, which only kernels with `CONFIG_XEN_PVH` can use.
     XenPvh,
     Xen,
+    /// Virtio on PVM, which only kernels with `CONFIG_PVM_GUEST` can use.
+    Pvm,
 }
 
 impl Platform {
     fn of(config: &DomainConfig) -> Self {
         match config.xen {
+            false if config.paravirtual().is_some_and(|pvm| pvm.msrs != 0) => Self::Pvm,
             false => Self::Virtio,
             true if config.machine().has_xen_platform_device() => Self::Xen,
             true => Self::XenPvh,
@@ -187,7 +191,10 @@ pub fn load(
             let initramfs = boot.initrd.as_deref().filter(|bytes| !bytes.is_empty());
             let length = initramfs.map_or(0, <[u8]>::len) as u64;
             let randomness = randomness(memory, &boot.command_line, length);
-            let loaded = load_kernel(memory, &boot.kernel, platform, randomness, &wrong_kernel)?;
+            let loaded = match &config.kernel {
+                Some(kernel) => load_kernel_file(memory, kernel, platform, randomness)?,
+                None => load_kernel(memory, &boot.kernel, platform, randomness, &wrong_kernel)?,
+            };
             let initramfs = initramfs.map(|bytes| {
                 let length = bytes.len() as u64;
                 let start = initramfs_start(memory, length, loaded.end).map_err(wrong_initrd)?;
@@ -200,7 +207,9 @@ pub fn load(
         }
     };
     let command_line = if config.xen && loaded.has_pvh_entry {
-        with_xen_defaults(command_line)
+        with_default(XEN_DEFAULT, command_line)
+    } else if config.paravirtual().is_some() {
+        with_default(PARAVIRTUAL_DEFAULT, command_line)
     } else {
         command_line
     };
@@ -213,12 +222,17 @@ pub fn load(
 }
 
 /// Linux splits a Xen disk's requests at 128 KiB by default. This raises the limit to 512 KiB; with
-/// more, one busy disk could use up the grant table. The guest's own setting comes later, and wins.
+/// more, one busy disk could use up the grant table.
 ///
 /// Not for old kernels: the parameter has this name since Linux 4.6, and CentOS 7 refuses to load a
 /// module with an unknown parameter.
-fn with_xen_defaults(command_line: String) -> String {
-    let extended = format!("xen_blkfront.max_indirect_segments=128 {command_line}");
+const XEN_DEFAULT: &str = "xen_blkfront.max_indirect_segments=128";
+/// The guest reads its host's TSC, which jumps in a migration, so that must not be a clock source.
+const PARAVIRTUAL_DEFAULT: &str = "tsc=unstable";
+
+/// Adds a parameter if it fits. The guest's own setting comes later, and wins.
+fn with_default(parameter: &str, command_line: String) -> String {
+    let extended = format!("{parameter} {command_line}");
     if extended.len() <= drover_types::COMMAND_LINE_BYTES_MAX { extended } else { command_line }
 }
 
@@ -294,7 +308,8 @@ fn kernel_location(config: &DomainConfig) -> Result<KernelLocation<'_>, FieldErr
 fn read_disk(disk: &BootDiskConfig, config: &DomainConfig) -> Result<Boot, FieldError> {
     let path = &disk.path;
     let platform = Platform::of(config);
-    let formats = if platform == Platform::Xen { Formats::Extended } else { Formats::Basic };
+    let lacks_firmware = matches!(platform, Platform::Xen | Platform::Pvm);
+    let formats = if lacks_firmware { Formats::Extended } else { Formats::Basic };
     let wrong = |what: String| {
         let mut accepted = "a disk with a bootable Linux system".to_owned();
         if platform == Platform::XenPvh {
@@ -364,6 +379,8 @@ fn load_kernel(
     randomness: Option<Randomness>,
     wrong: &dyn Fn(String) -> FieldError,
 ) -> Result<KernelImage, FieldError> {
+    // A PVM guest moves itself into the address range that the host gives it.
+    let randomness = randomness.filter(|_| platform != Platform::Pvm);
     let loaded = match image::open(file, platform).map_err(|error| wrong(error.to_string()))? {
         KernelFile::Elf(vmlinux) => load_elf(memory, vmlinux, platform),
         KernelFile::BzImage { parameters, decompressor, vmlinux: Some(vmlinux) } => {
@@ -373,7 +390,14 @@ fn load_kernel(
             load_decompressor(memory, decompressor, parameters)
         }
     };
+    let loaded = loaded.and_then(|kernel| match platform {
+        Platform::Pvm => check_pvm(memory, kernel.end).map(|()| kernel),
+        _ => Ok(kernel),
+    });
     loaded.map_err(|error| match error {
+        ElfError::NoPvm => {
+            FieldError { accepted: PVM_KERNEL_ACCEPTED.into(), ..wrong(error.to_string()) }
+        }
         ElfError::OutsideMemory { .. } => FieldError {
             field: "memory_bytes".into(),
             accepted: "enough memory for the kernel".into(),
@@ -388,6 +412,13 @@ fn load_kernel(
         },
         ElfError::Read(source) => wrong(format!("is damaged: {source}")),
         other => wrong(format!("is not a bootable kernel: {other}")),
+    })
+}
+
+/// Checks that the loaded kernel or decompressor looks for PVM. Any other crashes without a message.
+fn check_pvm(memory: &GuestMemory, kernel_end: u64) -> Result<(), ElfError> {
+    elf::change(memory, 0, kernel_end, |bytes| {
+        memchr::memmem::find(bytes, &PVM_CPUID).map(drop).ok_or(ElfError::NoPvm)
     })
 }
 

@@ -478,6 +478,22 @@ fn a_disk_boots_its_own_kernel_and_is_read_at_each_boot() {
     assert!(error.to_string().contains("the disk cannot be read: No such file"), "{error}");
 }
 
+#[test]
+fn a_paravirtual_guest_boots_only_a_modified_kernel_with_the_initrd_of_its_disk() {
+    let disk = disk(b"the disk's own kernel", b"the disk's initrd");
+    let boot = |elf: &[u8]| {
+        let (kernel, memory) = (file(&bzimage(&zstd(elf))), memory::create(64 << 20).unwrap());
+        let mut config = config(kernel.path().to_owned(), None);
+        config.boot_disk = Some(BootDiskConfig { path: disk.path().to_owned(), own_root: false });
+        config.cpu_model.get_or_insert_default().paravirtual.get_or_insert_default().msrs = 1;
+        load(&memory, &config, GuestAddress(0xe0000)).map(|loaded| initramfs(&memory, loaded))
+    };
+    let mut elf = vmlinux();
+    assert!(boot(&elf).unwrap_err().to_string().contains("CONFIG_PVM_GUEST"));
+    elf[0x1800..][..PVM_CPUID.len()].copy_from_slice(&PVM_CPUID);
+    assert_eq!(boot(&elf).unwrap(), b"the disk's initrd");
+}
+
 /// A field in the parameters of a kernel that was loaded from a bzImage.
 fn parameter(memory: &GuestMemory, kernel: LoadedKernel, at: u64) -> u32 {
     let BootProtocol::Linux { parameters, .. } = kernel.protocol else { panic!("{kernel:?}") };

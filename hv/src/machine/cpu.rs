@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use drover_proto::v1::CpuFeatures;
+use drover_types::FieldError;
 use drover_vmm_api::config::DomainConfig;
-use drover_vmm_api::cpu::{cpuid, limit_features, model};
+use drover_vmm_api::cpu::{cpuid, limit_features, model, paravirtual};
 use drover_vmm_api::host::cpu_model;
 use kvm_bindings::{KVM_MAX_CPUID_ENTRIES, kvm_cpuid_entry2};
-use kvm_ioctls::{Cap, Kvm, VmFd};
+use kvm_ioctls::{Cap, Kvm, VcpuFd, VmFd};
 
 use super::devices::Devices;
 use super::error::{MachineError, kvm};
@@ -57,8 +58,10 @@ pub(super) fn create(
     // All are created first, so that KVM can match their TSCs at another frequency than the host's.
     let fds = (0..config.vcpus).map(|index| vm.create_vcpu(index.into()));
     for (index, fd) in (0..).zip(kvm("creating a vCPU", fds.collect::<Result<Vec<_>, _>>())?) {
+        if index == 0 {
+            host = host_model(system, supported.as_slice(), &fd, config)?;
+        }
         if has_model && index == 0 {
-            host = cpu_model(system, supported.as_slice(), &fd);
             model = host.limited_to(config.cpu_model.as_ref().unwrap_or(&host));
         }
         let mut cpuid = cpuid::adapt(supported.as_slice(), index, config.vcpus_max());
@@ -89,10 +92,29 @@ pub(super) fn create(
         if index == 0 {
             first.clone_from(&cpuid);
         }
-        let states = VcpuStates { msrs: msrs.clone(), cpuid };
+        let states =
+            VcpuStates { msrs: msrs.clone(), cpuid, is_paravirtual: host.is_paravirtual() };
         let on_exit = Arc::clone(on_exit);
         let vcpu = Vcpu::spawn(index, fd, states, bus, on_exit, slowdown, xen.cloned());
         vcpus.push(vcpu.map_err(device)?);
     }
     Ok(Cpu { vcpus, cpuid: first, model })
+}
+
+/// The host's CPU model. PVM runs only guests that were assigned as paravirtual ones.
+fn host_model(
+    system: &Kvm,
+    supported: &[kvm_cpuid_entry2],
+    vcpu: &VcpuFd,
+    config: &DomainConfig,
+) -> Result<CpuFeatures, FieldError> {
+    let host = cpu_model(system, supported, vcpu);
+    match config.paravirtual() {
+        Some(_) => Ok(paravirtual::limit(host)),
+        None if host.is_paravirtual() => {
+            let accepted = "a paravirtual guest, because the node has no hardware virtualization";
+            Err(FieldError::new("cpu_model", "that of a hardware node", accepted))
+        }
+        None => Ok(host),
+    }
 }

@@ -62,6 +62,8 @@ pub(super) struct VcpuStates {
     pub msrs: Vec<u32>,
     /// CPUID as the VMM set it. KVM's own copy also reflects control registers of the guest.
     pub cpuid: Vec<kvm_cpuid_entry2>,
+    /// The guest reads the host's TSC, so neither its value nor its rate is restored.
+    pub is_paravirtual: bool,
 }
 
 /// The MSRs of a guest's state: those that KVM lists, and two groups that it emulates without
@@ -253,6 +255,12 @@ impl VcpuStates {
         let events: kvm_vcpu_events = read(&mut fields, "vcpu events")?;
         fields.finish("vcpu")?;
 
+        // Once PVM has its MSRs, setting RFLAGS writes to guest memory, depending on the privilege
+        // level of the previous state. So a vCPU is restored only once.
+        if self.is_paravirtual && clock.is_none() {
+            return Ok(());
+        }
+        let (clock, tsc_khz) = if self.is_paravirtual { (None, 0) } else { (clock, tsc_khz) };
         let advance_tsc = |msrs: &mut Vec<kvm_msr_entry>| {
             msrs.retain(|msr| msr.index != MSR_TSC || clock.is_some());
             let tsc = msrs.iter_mut().find(|msr| msr.index == MSR_TSC);
@@ -485,7 +493,7 @@ mod tests {
 
     #[test]
     fn the_hypercall_msr_in_an_older_state_is_skipped_for_xen_only() {
-        let xen = VcpuStates { msrs: vec![MSR_TSC], cpuid: Vec::new() };
+        let xen = VcpuStates { msrs: vec![MSR_TSC], cpuid: Vec::new(), is_paravirtual: false };
         assert!(!xen.is_restored(HYPERCALL_MSR) && xen.is_restored(MSR_TSC_DEADLINE));
         assert!(VcpuStates { msrs: vec![HYPERCALL_MSR], ..xen }.is_restored(HYPERCALL_MSR));
     }

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use drover_identity::Credentials;
+use drover_proto::cpu::paravirtual::check_host;
 use drover_proto::v1::Finding;
 
 use crate::domain::{NodeContext, has_bios, has_uefi};
@@ -31,11 +32,16 @@ pub(super) fn check(context: &NodeContext, credentials: Option<&Credentials>) ->
 }
 
 fn kvm() -> Finding {
-    match drover_vmm_api::host::cpu() {
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    match drover_vmm_api::host::probe_cpu_model() {
+        Ok(cpu) if cpu.is_paravirtual() => {
+            check_host(&read("/proc/cpuinfo"), &read("/proc/cmdline"))
+        }
         Ok(cpu) => Finding::new("kvm", format!("KVM is available on {}", cpu.vendor)),
         Err(error) => Finding::new("kvm", error.to_string()).fail(
             "enable virtualization in the firmware settings, run modprobe kvm_intel or \
-                 modprobe kvm_amd, and restart the agent",
+                 modprobe kvm_amd, and restart the agent; a host without VT-x or AMD-V needs \
+                 modprobe kvm_pvm (see paravirtual.md in the manual)",
         ),
     }
 }

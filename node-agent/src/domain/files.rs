@@ -118,6 +118,8 @@ pub(crate) struct VolumePaths {
     pub(crate) disks: Vec<PathBuf>,
     /// The saved state to restore from.
     pub(crate) memory: Option<PathBuf>,
+    /// The kernel of a paravirtual guest.
+    pub(crate) kernel: Option<PathBuf>,
     /// Pools that are shared with other nodes.
     pub(crate) shared_pools: BTreeSet<String>,
     /// Pools whose volumes must bypass the page cache.
@@ -126,6 +128,8 @@ pub(crate) struct VolumePaths {
     pub(crate) from_replica: BTreeSet<String>,
 }
 
+/// The name of a paravirtual guest's kernel in its domain's directory.
+pub(super) const PARAVIRTUAL_KERNEL: &str = "paravirtual-kernel";
 /// The BIOS of domains with firmware, from Debian's package `seabios`.
 const BIOS: &str = "/usr/share/seabios/bios-256k.bin";
 /// UEFI firmware and the variable store template, from Debian's package `ovmf`.
@@ -231,6 +235,7 @@ pub(crate) fn domain_config(
     let firmware = match boot.firmware() {
         Firmware::Bios => Some(FirmwareConfig::Bios { image: BIOS.into() }),
         Firmware::Uefi => Some(FirmwareConfig::Uefi(uefi)),
+        Firmware::Unspecified if opened.kernel.is_some() => None,
         // Fallback in case the first disk has no kernel that the VMM can load. A rescue disk always
         // has one.
         Firmware::Unspecified if boot_disk.is_some() && !assigned.rescue && !by_xen => {
@@ -259,7 +264,10 @@ pub(crate) fn domain_config(
         tpm_id: (spec.tpm && boots_from_disk && !assigned.rescue).then(|| spec.tpm_id.clone()),
         idle_store,
         disabled_hyper_v_hints: spec.disabled_hyper_v_hints().filter_map(hyper_v_hint).collect(),
-        kernel: (!boot.kernel.is_empty()).then(|| boot.kernel.clone().into()),
+        kernel: match boot.kernel.as_str() {
+            "" => opened.kernel.clone().filter(|_| !by_firmware),
+            path => Some(path.into()),
+        },
         initramfs: (!boot.initramfs.is_empty()).then(|| boot.initramfs.into()),
         boot_disk,
         firmware,
@@ -311,6 +319,12 @@ pub(crate) fn name_disks(text: String, config: &Path, serials: &[String]) -> Str
     disks.sort_by_key(|(_, disk)| std::cmp::Reverse(disk.path.as_os_str().len()));
     let text = match &config.restore {
         Some(memory) => text.replace(&memory.display().to_string(), "the saved memory"),
+        None => text,
+    };
+    let text = match config.kernel.as_ref().filter(|path| path.ends_with(PARAVIRTUAL_KERNEL)) {
+        Some(kernel) => {
+            text.replace(&kernel.display().to_string(), "the cluster's paravirtual-kernel")
+        }
         None => text,
     };
     disks.into_iter().fold(text, |text, (index, disk)| {

@@ -1,5 +1,6 @@
 //! Starts a VMM to boot a guest, restore a saved one, or receive a migration.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use drover_vmm_api::config::{BootOrder, DomainConfig};
@@ -124,6 +125,7 @@ impl Domain {
         let assigned_pools: Vec<String> = disks.iter().map(|disk| disk.pool.clone()).collect();
         let rescue = assigned.rescue;
         let memory = restores(self.record.as_ref(), assigned).cloned();
+        let kernel = self.paravirtual_kernel(assigned, is_new).await?;
         blocking(move || {
             let activate = |name: &str, disk: &Disk| {
                 // The source of a migration still uses the volumes that are not copied.
@@ -145,6 +147,7 @@ impl Domain {
                 .map(|(index, disk)| activate(&disk_name(index, rescue), disk));
             let pools = assigned_pools.into_iter().filter(|pool| storage.is_shared(pool));
             Ok(VolumePaths {
+                kernel,
                 from_replica,
                 direct_pools: pools.clone().filter(|pool| storage.needs_direct_io(pool)).collect(),
                 shared_pools: pools.collect(),
@@ -153,6 +156,27 @@ impl Domain {
             })
         })
         .await
+    }
+
+    /// The kernel file of a paravirtual guest. A guest that migrates here needs it for its next reboot.
+    async fn paravirtual_kernel(
+        &self,
+        assigned: &DomainAssignment,
+        is_new: bool,
+    ) -> Result<Option<PathBuf>, Error> {
+        if !assigned.cpu.as_ref().is_some_and(|cpu| cpu.is_paravirtual()) {
+            return Ok(None);
+        }
+        let path = self.files.dir.join(files::PARAVIRTUAL_KERNEL);
+        // The node had hardware virtualization when the domain was placed.
+        if !assigned.spec.paravirtual {
+            let why = "the node has become paravirtual: migrate the domain, or set --paravirtual";
+            return Err(Error::Domain(why.into()));
+        }
+        if is_new {
+            self.storage.write_kernel(path.clone()).await?;
+        }
+        Ok(Some(path))
     }
 
     /// Checks prerequisites, creates the taps and the seed, and returns the VMM's configuration.

@@ -34,11 +34,15 @@ impl Domain {
         let is_writable = assigned.disks.first().is_some_and(|disk| !disk.read_only);
         let volume = opened.disks.first().filter(|_| is_writable && opened.memory.is_none());
         let failed = |reason| Error::Domain(format!("cannot prepare the test guest: {reason}"));
-        boot.kernel = running_kernel().map_err(failed)?;
+        let (kernel, command) = match &opened.kernel {
+            Some(paravirtual) => (paravirtual.display().to_string(), "pack-without-drivers"),
+            None => (running_kernel().map_err(failed)?, "pack"),
+        };
+        boot.kernel = kernel;
         drover_storage::create_dir(&self.files.dir)?;
         let initramfs = self.files.dir.join("test-guest.cpio");
         let program = self.context.vmm.with_file_name(PROGRAM);
-        pack(program, &initramfs, volume).await.map_err(failed)?;
+        pack(program, command, &initramfs, volume).await.map_err(failed)?;
         boot.initramfs = initramfs.display().to_string();
         Ok(())
     }
@@ -52,9 +56,14 @@ fn running_kernel() -> Result<String, String> {
     }
 }
 
-async fn pack(program: PathBuf, initramfs: &Path, volume: Option<&PathBuf>) -> Result<(), String> {
+async fn pack(
+    program: PathBuf,
+    name: &str,
+    initramfs: &Path,
+    volume: Option<&PathBuf>,
+) -> Result<(), String> {
     let mut command = Command::new(&program);
-    command.arg("pack").arg(initramfs).args(volume).kill_on_drop(true);
+    command.arg(name).arg(initramfs).args(volume).kill_on_drop(true);
     let reason = match tokio::time::timeout(PACK_TIMEOUT, command.output()).await {
         Ok(Ok(output)) if output.status.success() => return Ok(()),
         Ok(Ok(output)) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),

@@ -17,14 +17,24 @@ impl DesiredState {
     /// Applies a delta and returns the full desired state.
     pub(super) fn take(&mut self, mut desired: Desired) -> Desired {
         for part in std::mem::take(&mut desired.parts) {
-            let DesiredPart { key, domains, volumes, garbage, snapshots, jobs, routes, replicas } =
-                &part;
+            let DesiredPart {
+                key,
+                domains,
+                volumes,
+                garbage,
+                snapshots,
+                jobs,
+                routes,
+                replicas,
+                kernel,
+            } = &part;
             let is_empty = domains.is_empty()
                 && volumes.is_empty()
                 && garbage.is_empty()
                 && snapshots.is_empty()
                 && jobs.is_empty()
                 && replicas.is_empty()
+                && kernel.is_none()
                 && routes.is_empty();
             match is_empty {
                 true => drop(self.parts.remove(key)),
@@ -36,6 +46,7 @@ impl DesiredState {
             desired.volumes.extend(part.volumes.iter().cloned());
             desired.garbage.extend(part.garbage.iter().cloned());
             desired.snapshots.extend(part.snapshots.iter().cloned());
+            desired.kernel = desired.kernel.take().or_else(|| part.kernel.clone());
             desired.jobs.extend(part.jobs.iter().cloned());
             desired.replicas.extend(part.replicas.iter().cloned());
             desired.routes.extend(part.routes.iter().cloned());

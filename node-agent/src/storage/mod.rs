@@ -23,6 +23,7 @@ mod create_image;
 mod download;
 mod fetch_image;
 mod flag;
+mod guest_kernel;
 mod images;
 mod import;
 mod import_stream;
@@ -132,6 +133,8 @@ pub struct StorageHandle {
     view: watch::Receiver<Arc<View>>,
     scanned: watch::Receiver<bool>,
     pools: NodePools,
+    /// The image that paravirtual guests boot.
+    kernel_digest: Arc<parking_lot::Mutex<Option<String>>>,
     pub(crate) replicas: Arc<Replicas>,
     /// The volumes that must stay mapped.
     pub(crate) claims: Arc<VolumeClaims>,
@@ -149,6 +152,7 @@ impl StorageHandle {
     /// Sets what the pools should hold. When this returns, [`view`](Self::view) includes it.
     pub(crate) async fn desire(&self, wanted: DesiredStorage) -> Result<(), Error> {
         self.claims.allow_sweeps();
+        *self.kernel_digest.lock() = wanted.kernel.as_ref().map(|kernel| kernel.digest.clone());
         let (reply, answer) = oneshot::channel();
         let sent = self.commands.send(Command::Desire { wanted, reply }).await;
         sent.map_err(|_| Error::Ended("storage task"))?;

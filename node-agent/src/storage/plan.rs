@@ -28,8 +28,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use drover_proto::agent::v1::{
-    Garbage, ObservedImage, ObservedSnapshot, ObservedVolume, ReplicaSource, VolumeSource,
-    WantedSnapshot, WantedVolume,
+    Garbage, KernelImage, ObservedImage, ObservedSnapshot, ObservedVolume, ReplicaSource,
+    VolumeSource, WantedSnapshot, WantedVolume,
 };
 use drover_proto::v1::VolumeState;
 use drover_storage::pool::{
@@ -60,6 +60,8 @@ pub struct DesiredStorage {
     pub snapshots: Vec<WantedSnapshot>,
     /// The volumes of domains assigned to this node, by volume uid.
     pub used: BTreeMap<String, VolumeUser>,
+    /// An image that should exist in any pool.
+    pub kernel: Option<KernelImage>,
 }
 
 /// The owner of a volume, for logging.
@@ -94,6 +96,7 @@ impl DesiredStorage {
         let mut garbage = self.garbage.iter();
         self.about(name).next().is_some()
             || self.wants_part(name)
+            || self.kernel.as_ref().is_some_and(|kernel| kernel.digest == name)
             || garbage.any(|garbage| {
                 [&garbage.volume_uid, &garbage.image_digest, &garbage.snapshot_uid]
                     .into_iter()
@@ -330,6 +333,9 @@ struct Planner<'a> {
 impl Planner<'_> {
     fn wanted_volumes(&mut self, wanted: &DesiredStorage) -> Fetches {
         let mut fetches = Fetches::new();
+        fetches.extend(wanted.kernel.as_ref().and_then(|kernel| {
+            Some((self.missing_copy(kernel)?, (kernel.sources.clone(), kernel.size_bytes)))
+        }));
         for volume in &wanted.volumes {
             let (state, reason) = match volume.uid.parse::<VolumeId>() {
                 Ok(id) => {
@@ -348,6 +354,20 @@ impl Planner<'_> {
             self.begin(object, StorageWork::Fetch { sources: sources.clone(), bytes: *bytes });
         }
         fetches
+    }
+
+    /// The copy of the guests' kernel to make, if no usable pool has one. Local pools come first.
+    fn missing_copy(&self, kernel: &KernelImage) -> Option<StorageObject> {
+        let image = kernel.digest.parse().ok()?;
+        let usable = self
+            .facts
+            .pools
+            .iter()
+            .filter(|(_, pool)| pool.fault.is_none() && pool.inventory.is_some());
+        let mut inventories = usable.clone().flat_map(|(_, pool)| &pool.inventory);
+        let exists = inventories.any(|inventory| inventory.images.contains_key(&image));
+        let (pool, _) = usable.min_by_key(|(_, pool)| !pool.shared_uid.is_empty())?;
+        (!exists).then(|| StorageObject { pool: pool.clone(), id: ObjectId::Image(image) })
     }
 
     /// Plans the work for a desired volume and returns its reported state.

@@ -97,6 +97,7 @@ pub fn start_with(
     let replicas = Replicas::start(&pools, dialer.clone(), changed.clone());
     let handle = StorageHandle {
         replicas: Arc::clone(&replicas),
+        kernel_digest: Arc::default(),
         scanned,
         commands: commands_sink,
         view,

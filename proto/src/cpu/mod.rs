@@ -6,6 +6,7 @@
 //! migrations.
 
 pub mod known;
+pub mod paravirtual;
 
 use crate::v1::{CpuFeatureWord, CpuFeatures};
 use known::{NamedBits, Position};
@@ -59,9 +60,12 @@ impl CpuFeatures {
     }
 
     /// The CPU that this host presents to a guest with this baseline. It equals the baseline as far
-    /// as the host supports it.
+    /// as the host supports it. A paravirtual host cannot hide its own.
     #[must_use]
     pub fn limited_to(&self, baseline: &Self) -> Self {
+        if self.is_paravirtual() {
+            return self.clone();
+        }
         let mut limited = self.clone().intersect(baseline);
         if self.vendor == baseline.vendor {
             limited.signature = baseline.signature;
@@ -80,6 +84,9 @@ impl CpuFeatures {
 
     /// Explains why a running guest cannot continue on this host, if it cannot.
     pub fn incompatibility(&self, guest: &Self) -> Option<String> {
+        if let Some(difference) = self.paravirtual_difference(guest) {
+            return Some(format!("{difference}: stop the domain first"));
+        }
         if self.vendor != guest.vendor {
             return Some(format!(
                 "its CPU vendor is {}, but the guest runs on {}: stop the domain first",

@@ -155,6 +155,9 @@ pub(crate) struct PlanArgs {
     /// Let tenants change the guest system, firmware and TPM, for example to install Windows
     #[arg(long, value_name = "BOOL")]
     pub(crate) allow_system_change: Option<bool>,
+    /// Let its domains also run on paravirtual nodes, whose isolation is weaker (experimental)
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pub(crate) paravirtual: Option<bool>,
     /// Monthly traffic allowance, such as 1TiB
     #[arg(long, value_name = "SIZE", value_parser = parse::bytes)]
     pub(crate) traffic: Option<u64>,

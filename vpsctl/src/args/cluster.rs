@@ -196,6 +196,8 @@ Settings:
                    prevents a rollback of the controllers
   cpu-name         the CPU's name in guests of machine version 5: up to 47 ASCII characters without
                    a comma, or default
+  paravirtual-kernel
+                   the image with the kernel of guests on paravirtual nodes, or none
 
 Settings of automatic restart and backups (0 selects the default):
   failover.paused           true or false: restart no domain automatically [false]

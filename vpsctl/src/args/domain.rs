@@ -323,6 +323,9 @@ pub(crate) struct SetDomainArgs {
     /// CPU credits, such as baseline=20,budget=2h: it earns 20 % of one host CPU, and saves up to 2 CPU hours for bursts; or none
     #[arg(long, value_name = "CREDITS", value_parser = parse::or_none(parse::cpu_credits))]
     pub(crate) cpu_credits: Option<drover_proto::v1::CpuCredits>,
+    /// Let it also run on paravirtual nodes, whose isolation is weaker (experimental)
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pub(crate) paravirtual: Option<bool>,
     /// The first boot device, from its next start
     #[arg(long, value_name = "DEVICE")]
     pub(crate) boot_order: Option<BootDevice>,
@@ -367,6 +370,9 @@ pub(crate) struct CreateArgs {
     /// CPU credits, such as baseline=20,budget=2h: it earns 20 % of one host CPU, and saves up to 2 CPU hours for bursts; or none
     #[arg(long, value_name = "CREDITS", value_parser = parse::or_none(parse::cpu_credits))]
     pub(crate) cpu_credits: Option<drover_proto::v1::CpuCredits>,
+    /// Let it also run on paravirtual nodes, whose isolation is weaker (experimental)
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pub(crate) paravirtual: Option<bool>,
     /// Add a disk (up to 7), with comma-separated image=…, size=…, pool=…, read-only, iops=…, bps=…
     ///
     /// Without image= the disk is blank. size= defaults to the image's size, and pool= to the

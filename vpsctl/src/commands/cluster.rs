@@ -50,8 +50,9 @@ async fn policy(context: &Context, command: PolicyCommand) -> Result<(), Error> 
         }
         require_support(context, settings.iter().find_map(PolicyChange::protection_key)).await?;
         super::network::require_support(context, policy.address_history_days != 0).await?;
-        super::hardware::require_support(context, policy.cpu_name.as_ref().map(|_| "cpu-name"))
-            .await?;
+        let key = policy.cpu_name.as_ref().map(|_| "cpu-name");
+        let key = key.or_else(|| policy.paravirtual_kernel.as_ref().map(|_| "paravirtual-kernel"));
+        super::hardware::require_support(context, key).await?;
         if is_old_cluster && policy.machine_version > 1 {
             return Err(Error::Local("machine-version: upgrade the controllers first".into()));
         }

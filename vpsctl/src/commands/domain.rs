@@ -220,6 +220,10 @@ async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
         spec.set_drain_policy(drain_policy(args.drain_policy));
         paths.push("spec.drain_policy");
     }
+    if let Some(paravirtual) = args.paravirtual {
+        spec.paravirtual = paravirtual;
+        paths.push("spec.paravirtual");
+    }
     if args.cpu_credits.is_some() {
         spec.cpu_credits = args.cpu_credits;
         paths.push("spec.cpu_credits");
@@ -326,6 +330,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Error> {
     super::location::require_support(context, args.location.is_some()).await?;
     hardware::require_support(context, args.tpm.then_some("--tpm")).await?;
     hardware::require_support(context, args.cpu_credits.map(|_| "--cpu-credits")).await?;
+    hardware::require_support(context, args.paravirtual.map(|_| "--paravirtual")).await?;
     let request = create_request(args)?;
     require_support(context, policy_flag).await?;
     let is_blank = request.domain.as_ref().is_some_and(boots_nothing);
@@ -387,6 +392,7 @@ fn create_request(args: CreateArgs) -> Result<CreateDomainRequest, Error> {
         vcpus: args.vcpus.get(),
         cpu_cap_percent: args.cpu_cap.unwrap_or(0),
         cpu_credits: args.cpu_credits,
+        paravirtual: args.paravirtual.unwrap_or_default(),
         memory_bytes: args.memory.get(),
         boot: Some(boot),
         disks: args.disk.into_iter().chain(args.cdrom.into_iter().map(medium)).collect(),

@@ -89,6 +89,7 @@ async fn require_support(context: &Context, args: &PlanArgs) -> Result<(), Error
     account::require_support(context, args.orderable.is_some() || args.price.is_some()).await?;
     let flag = args.allow_system_change.map(|_| "--allow-system-change");
     let flag = flag.or_else(|| args.cpu_credits.map(|_| "--cpu-credits"));
+    let flag = flag.or_else(|| args.paravirtual.map(|_| "--paravirtual"));
     super::hardware::require_support(context, flag).await?;
     let is_newer = !args.location.is_empty()
         || args.cpu_cap.or(args.ipv6_prefix).is_some()
@@ -136,6 +137,7 @@ fn apply_flags(mut plan: Plan, mut args: PlanArgs) -> Result<Plan, Error> {
         snapshots: args.snapshots.or(plan.snapshots),
         backups: args.backups.or(plan.backups),
         cpu_cap_percent: args.cpu_cap.or(plan.cpu_cap_percent),
+        paravirtual: args.paravirtual.or(plan.paravirtual),
         cpu_credits: args.cpu_credits.or(plan.cpu_credits),
         disk_limits: args.disk_limits.or(plan.disk_limits),
         packets_per_second: args.packets.or(plan.packets_per_second),

@@ -124,6 +124,12 @@ impl PolicyChange {
                     cluster.cpu_name =
                         Some(of_key(key, checked(drover_types::CpuName::parse(value)))?.into());
                 }
+                "paravirtual-kernel" if value == "none" => {
+                    cluster.paravirtual_kernel = Some(String::new());
+                }
+                "paravirtual-kernel" => {
+                    cluster.paravirtual_kernel = Some(of_key(key, super::image(value))?);
+                }
                 "address-history-days" => {
                     let days = value.parse().ok().filter(|days| *days > 0);
                     cluster.address_history_days =
@@ -146,7 +152,8 @@ impl PolicyChange {
                 _ => {
                     return Err(format!(
                         "unknown setting \"{key}\"; accepted: balance, moves-per-hour, \
-                         at-once, rest, gain, quiet, machine-version, cpu-name, address-history-days, failover.paused, \
+                         at-once, rest, gain, quiet, machine-version, cpu-name, paravirtual-kernel, \
+                         address-history-days, failover.paused, \
                          failover.lost-nodes-max, failover.starts-per-node, failover.backup-age-hours, \
                          backups.jobs-per-node, backups.bytes-per-second"
                     ));

@@ -3,7 +3,8 @@
 use std::{fs::File, io::ErrorKind, os::unix::fs::PermissionsExt, path::Path};
 
 use drover_identity::JoinToken;
-use drover_proto::v1::Network;
+use drover_proto::cpu::paravirtual::check_host;
+use drover_proto::v1::{Network, Verdict};
 use drover_types::CONTROLLER_PORT;
 use uuid::Uuid;
 
@@ -126,12 +127,21 @@ fn check_directory(host: &Host, path: &Path) -> Result<(), Error> {
 }
 
 fn check_kvm(host: &Host) -> Result<(), Error> {
-    File::options().read(true).write(true).open(host.path("/dev/kvm")).map(drop).map_err(|error| {
+    File::options().read(true).write(true).open(host.path("/dev/kvm")).map_err(|error| {
         Error::Local(format!(
             "cannot open /dev/kvm: {error}. A node needs KVM: enable VT-x or AMD-V in the firmware, or \
-             nested virtualization if this is a virtual machine"
+             nested virtualization if this is a virtual machine. Without them, see paravirtual.md in \
+             the manual"
         ))
-    })
+    })?;
+    if !host.path("/sys/module/kvm_pvm").exists() {
+        return Ok(());
+    }
+    let found = check_host(&host.read("/proc/cpuinfo")?, &host.read("/proc/cmdline")?);
+    match found.verdict() {
+        Verdict::Ok => Ok(()),
+        _ => Err(Error::Local(format!("{}: {}", found.message, found.advice))),
+    }
 }
 
 /// A saved login may hold the only copy of another cluster's token.

@@ -68,7 +68,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
     }
     let spec = allow!(DomainSpec:
         vcpus, memory_bytes, on_reboot, on_crash, guest_system, clock_zone, platform, cpu_cap_percent,
-        location, tpm, root_login, port_forwards, cpu_credits,
+        location, tpm, root_login, port_forwards, cpu_credits, paravirtual,
         failover: allow!(FailoverPolicy: mode),
         backup: boxed(allow!(BackupPolicy: interval, window, keep_last, keep_daily, keep_weekly, keep_monthly, keep_manual)),
         boot: allow!(Boot: firmware, order),
@@ -133,7 +133,7 @@ pub(in crate::api) fn volume(volume: Volume) -> Volume {
 pub(in crate::api) fn plan(plan: Plan) -> Plan {
     let filter = allow!(Plan:
         name, version, display_name, vcpus, memory_bytes, disk_bytes, bits_per_second, traffic_bytes, incoming_is_free,
-        snapshots, backups, locations, cpu_cap_percent, cpu_credits, orderable, price, nat_ports,
+        snapshots, backups, locations, cpu_cap_percent, cpu_credits, orderable, price, nat_ports, paravirtual,
     );
     for_tenants(plan, filter)
 }

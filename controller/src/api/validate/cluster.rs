@@ -46,6 +46,9 @@ pub(in crate::api) fn policy(given: &ClusterPolicy) -> Result<ClusterPolicy, Ref
         return Err(invalid("policy.address_history_days", &days.to_string(), &expected));
     }
     super::backup::limits(given)?;
+    if let Some(name) = given.paravirtual_kernel.as_deref().filter(|name| !name.is_empty()) {
+        drover_types::ImageId::from_name(name).map_err(at("policy.paravirtual_kernel"))?;
+    }
     let cpu_name = match given.cpu_name.as_deref() {
         None | Some("") => given.cpu_name.clone(),
         Some(name) => Some(CpuName::parse(name).map_err(at("policy.cpu_name"))?.into()),

@@ -307,7 +307,8 @@ pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result
          spec.drain_policy, spec.cpu_cap_percent, spec.backup, spec.failover, spec.provider_rules, \
          spec.firewall (or spec.firewall.rules), spec.boot.order, spec.boot.firmware, \
          spec.guest_system, spec.tpm, spec.disabled_hyper_v_hints, spec.cpu_credits, \
-         spec.replica, spec.location and import_source; use ResizeDomain to change sizes";
+         spec.replica, spec.paravirtual, spec.location and import_source; \
+         use ResizeDomain to change sizes";
     let mut fields = Fields::default();
     for path in paths {
         match path.strip_prefix("spec.").unwrap_or(path) {
@@ -319,6 +320,7 @@ pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result
             "drain_policy" => fields.drain_policy = true,
             "cpu_cap_percent" => fields.cpu_cap = true,
             "cpu_credits" => fields.cpu_credits = true,
+            "paravirtual" => fields.paravirtual = true,
             "backup" => fields.backup = true,
             "failover" => fields.failover = true,
             "replica" => fields.replica = true,

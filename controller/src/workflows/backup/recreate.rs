@@ -47,7 +47,7 @@ pub fn request(
         let add_ons = content.contract.as_ref().and_then(|stored| stored.add_ons);
         spec.vcpus = plan.vcpus;
         (spec.memory_bytes, _) = order::sizes(&plan, add_ons.unwrap_or_default())?;
-        (spec.cpu_cap_percent, spec.cpu_credits) = (0, None);
+        (spec.cpu_cap_percent, spec.cpu_credits, spec.paravirtual) = (0, None, false);
         spec.disks.iter_mut().take(1).for_each(|disk| disk.limits = None);
         spec.firewall.iter_mut().for_each(|firewall| firewall.packets_per_second = 0);
         order::add_limits(&mut spec, &plan);
@@ -257,7 +257,8 @@ pub fn recreate(
             }
         }
     };
-    let AcceptedOperation { txn, operation } = create_domain_from(cx, &new, fill)?;
+    let AcceptedOperation { txn, operation } =
+        create_domain_from(cx, &new, stored.firmware(), fill)?;
     let txn = txn.amend(|domain: &mut DomainRecord| {
         // A local backup has only the specification, so the rest stays as for any new domain.
         if !is_local {

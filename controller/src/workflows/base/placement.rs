@@ -16,7 +16,7 @@ use crate::store::{Txn, Versioned};
 
 /// The features that a new domain requires of its node, apart from firmware.
 pub(crate) struct NodeNeeds<'a> {
-    hardware: Option<HardwareNeeds<'a>>,
+    hardware: HardwareNeeds<'a>,
     networks: NetworkNeeds<'a>,
     /// Its plan promises backups or automatic restart, which an old agent would not provide.
     is_protected: bool,
@@ -30,7 +30,7 @@ impl<'a> NodeNeeds<'a> {
                 || plan.failover.is_some_and(|policy| policy.mode() != FailoverMode::Unspecified)
         });
         let networks = NetworkNeeds::of_spec(world, spec, plan).with_contract(contract);
-        Self { hardware: HardwareNeeds::of_new(spec), networks, is_protected }
+        Self { hardware: HardwareNeeds::of_new(world, spec), networks, is_protected }
     }
 
     /// Why the node cannot run the domain.
@@ -41,18 +41,14 @@ impl<'a> NodeNeeds<'a> {
             );
         }
         self.networks.unmet_by(node, cx.observed).or_else(|| {
-            let hardware = self.hardware.as_ref()?;
             let seen = cx.observed.nodes.get(&NodeId::trusted(&node.id));
-            hardware.unmet_by(node, seen.map(AsRef::as_ref))
+            self.hardware.unmet_by(node, seen.map(AsRef::as_ref))
         })
     }
 
     /// The nodes that cannot run the domain, each with the reason.
     pub(crate) fn excluded(&self, cx: &Context<'_>) -> Vec<(NodeId, String)> {
-        let has_needs = self.is_protected
-            || self.hardware.is_some()
-            || self.networks != NetworkNeeds::default();
-        let nodes = cx.world.nodes.iter().take_while(|_| has_needs);
+        let nodes = cx.world.nodes.iter();
         nodes.filter_map(|(id, row)| Some((id.clone(), self.unmet_by(cx, &row.value)?))).collect()
     }
 }

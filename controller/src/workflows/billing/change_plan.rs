@@ -195,7 +195,11 @@ fn change_limits(
     if plan.cpu_cap_percent != old.cpu_cap_percent {
         spec.cpu_cap_percent = plan.cpu_cap_percent();
     }
-    if (plan.cpu_cap_percent, plan.cpu_credits) != (old.cpu_cap_percent, old.cpu_credits) {
+    if plan.paravirtual != old.paravirtual {
+        spec.paravirtual = plan.paravirtual();
+    }
+    let hardware = |plan: &Plan| (plan.cpu_cap_percent, plan.cpu_credits, plan.paravirtual);
+    if hardware(plan) != hardware(old) {
         require_hardware(cx, domain)?;
     }
     Ok(())
@@ -280,6 +284,7 @@ fn changed_settings(old: &Plan, plan: &Plan) -> impl Iterator<Item = String> {
         provider_rules,
         cpu_cap_percent,
         cpu_credits,
+        paravirtual,
         disk_limits,
         packets_per_second,
         ipv6_prefix_length,

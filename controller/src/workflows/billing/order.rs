@@ -180,6 +180,7 @@ fn create_with_contract(
 
 /// Gives a specification those limits of the plan that it does not have itself.
 pub(crate) fn add_limits(spec: &mut DomainSpec, plan: &Plan) {
+    spec.paravirtual |= plan.paravirtual();
     spec.cpu_credits = spec.cpu_credits.or(plan.cpu_credits);
     if spec.cpu_cap_percent == 0 {
         spec.cpu_cap_percent = plan.cpu_cap_percent();

@@ -121,6 +121,7 @@ fn add_version(
         ipv6_prefix_length: kept(given, last, |plan| plan.ipv6_prefix_length),
         allows_system_change: kept(given, last, |plan| plan.allows_system_change),
         traffic_resets_on_order_day: kept(given, last, |plan| plan.traffic_resets_on_order_day),
+        paravirtual: kept(given, last, |plan| plan.paravirtual),
         orderable: kept(given, last, |plan| plan.orderable),
         price: kept(given, last, |plan| plan.price.clone()),
         external_id: record.external_id.clone(),

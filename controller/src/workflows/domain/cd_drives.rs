@@ -88,6 +88,14 @@ pub(super) fn check_bootable(
 pub(super) fn boot_once(domain: &mut DomainRecord) -> Result<(), Refusal> {
     let (name, spec) = (domain_id(domain).name(), domain.spec.clone().unwrap_or_default());
     check_bootable(&spec, domain.machine_version.into(), ("boot_from_cd", "true"))?;
+    if domain.cpu.as_ref().is_some_and(|cpu| cpu.is_paravirtual()) {
+        let expected = "false, because the domain's node is paravirtual".into();
+        return Err(Refusal::Invalid {
+            field: "boot_from_cd".into(),
+            value: "true".into(),
+            expected,
+        });
+    }
     let (reason, obstacle) = if has_memory(domain) {
         (Reason::Saved, "it is saved: add --discard-saved".to_owned())
     } else if is_rescued(domain) {

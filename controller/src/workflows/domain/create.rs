@@ -3,7 +3,7 @@
 //! A failed creation is rolled back completely.
 
 use drover_proto::v1::{
-    CloudInit, Contract, Disk, DomainSpec, DomainState, EventSeverity, FailoverMode,
+    CloudInit, Contract, Disk, DomainSpec, DomainState, EventSeverity, FailoverMode, Firmware,
     OperationError, OperationKind, OperationState, PowerState, VolumeState,
 };
 use drover_types::{DomainId, NodeId, Reason, UserData};
@@ -11,6 +11,7 @@ use drover_types::{DomainId, NodeId, Reason, UserData};
 use super::changes::DomainUpdate;
 use super::progress::{report_progress, why_not_started};
 use super::{cd_drives, hotplug, replica, test_guest, uefi};
+use crate::model::paravirtual::{self, is_paravirtual};
 use crate::model::{AgentFeature, DomainRecord, ImageRecord, VolumeRecord, boots_cd_first, serial};
 use crate::scheduler::{
     Decision, NODES_NAMED_MAX, NodeView, PlaceOptions, PoolNeeds, Resources, Rules, Strategy, place,
@@ -61,13 +62,15 @@ pub struct NewDomain {
 /// # Errors
 /// The name is taken, no node has capacity, or the requested node does not exist.
 pub fn create_domain(cx: &Context<'_>, new: &NewDomain) -> Result<AcceptedOperation, Refusal> {
-    create_domain_from(cx, new, |_| {})
+    create_domain_from(cx, new, Firmware::Unspecified, |_| {})
 }
 
-/// Like [`create_domain`]. `fill` may give the new volumes another source.
+/// Like [`create_domain`]. `fill` may give the new volumes another source, whose system has
+/// booted through the `detected` firmware.
 pub(crate) fn create_domain_from(
     cx: &Context<'_>,
     new: &NewDomain,
+    detected: Firmware,
     fill: impl FnOnce(&mut [VolumeRecord]),
 ) -> Result<AcceptedOperation, Refusal> {
     if let Some(row) = cx.world.domains.get(&new.id) {
@@ -102,6 +105,12 @@ pub(crate) fn create_domain_from(
     let firmware = spec.boot.clone().unwrap_or_default().firmware();
     let mut excluded = cx.world.without_machine(firmware, spec.platform());
     excluded.extend(crate::model::CrowdedBridges::of(cx.world).excluded(&spec));
+    if detected != Firmware::Unspecified
+        && let Some(why) = paravirtual::obstacle(&spec, detected)
+    {
+        let nodes = cx.world.nodes.iter().filter(|(_, row)| is_paravirtual(&row.value));
+        excluded.extend(nodes.map(|(id, _)| (id.clone(), why.to_owned())));
+    }
     let is_restored = volumes.iter().any(|volume| !volume.backup.is_empty());
     let features = [
         is_restored.then_some(AgentFeature::Backups),

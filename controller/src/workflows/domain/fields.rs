@@ -94,7 +94,7 @@ classify! {
         // The disks and interfaces themselves are listed below, and are paired by their callers.
         Contract: vcpus memory_bytes cpu_cap_percent disks interfaces platform clock_zone labels;
         Contract: on_reboot on_crash backup failover provider_rules tpm disabled_hyper_v_hints;
-        Contract: replica root_login cpu_credits;
+        Contract: replica root_login cpu_credits paravirtual;
         Identity: tpm_id;
         Placement: placement location drain_policy;
     }

@@ -4,7 +4,7 @@ use drover_proto::v1::{Boot, Disk, DomainSpec, Firmware, GuestSystem, Platform};
 use drover_types::{NodeId, Reason};
 
 use super::fields::{Class, Classified};
-use crate::model::{DomainRecord, VolumeRecord, domain_id};
+use crate::model::{DomainRecord, VolumeRecord, domain_id, paravirtual};
 use crate::store::Txn;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
@@ -51,12 +51,15 @@ pub(crate) fn check_firmware(
         Some(boot) if boot.firmware != 0 => boot.firmware(),
         _ => of.firmware(),
     };
-    if firmware(saved) == firmware(domain) {
-        return Ok(());
-    }
-    let node = NodeId::trusted(&domain.node);
-    let mut unfit = cx.world.without_machine(firmware(saved), Platform::Unspecified);
-    let Some(why) = unfit.remove(&node) else { return Ok(()) };
+    let (node, mut restored) = (NodeId::trusted(&domain.node), domain.clone());
+    restore(&mut restored, saved);
+    let obstacle =
+        cx.node(&domain.node).and_then(|row| paravirtual::obstacle_on(&row.value, &restored));
+    let why = obstacle.map(String::from).or_else(|| {
+        let changed = Some(firmware(saved)).filter(|new| *new != firmware(domain))?;
+        cx.world.without_machine(changed, Platform::Unspecified).remove(&node)
+    });
+    let Some(why) = why else { return Ok(()) };
     let subject = domain_id(domain).name();
     let message = format!(
         "the restored system of {subject} could not boot, because {} {why}: migrate the domain first",

@@ -41,6 +41,8 @@ pub struct Fields {
     pub cpu_cap: bool,
     /// `cpu_credits`.
     pub cpu_credits: bool,
+    /// `paravirtual`.
+    pub paravirtual: bool,
     /// `backup`.
     pub backup: bool,
     /// `failover`.
@@ -142,6 +144,9 @@ pub fn update_domain(
     if fields.cpu_credits {
         spec.cpu_credits = given.cpu_credits;
     }
+    if fields.paravirtual {
+        spec.paravirtual = given.paravirtual;
+    }
     if fields.cpu_cap {
         spec.cpu_cap_percent = given.cpu_cap_percent;
     }
@@ -178,7 +183,8 @@ pub fn update_domain(
             domain.state_reason.clear();
         }
     }
-    if fields.cpu_cap && given.cpu_cap_percent != 0 || fields.cpu_credits || fields.hyper_v_hints {
+    let adds_cap = fields.cpu_cap && given.cpu_cap_percent != 0;
+    if adds_cap || fields.cpu_credits || fields.hyper_v_hints || fields.paravirtual {
         require_hardware(cx, &domain)?;
     }
     if let Some(spec) = domain.spec.as_ref().filter(|_| fields.boot_order && boots_cd_first(given))

@@ -5,8 +5,8 @@ use std::hash::{BuildHasher, RandomState};
 
 use drover_proto::agent::v1::assignment::Role;
 use drover_proto::agent::v1::{
-    AssignedDisk, Assignment, DesiredPart, Garbage, Incoming, Job, Outgoing, Owner, Route,
-    VolumeSource, WantedReplica, WantedSnapshot, WantedSnapshotPart, WantedVolume,
+    AssignedDisk, Assignment, DesiredPart, Garbage, Incoming, Job, KernelImage, Outgoing, Owner,
+    Route, VolumeSource, WantedReplica, WantedSnapshot, WantedSnapshotPart, WantedVolume,
 };
 use drover_proto::v1::{
     Boot, Disk, DomainSpec, DomainState, FirewallAction, FirewallDirection, FirewallRule,
@@ -18,8 +18,8 @@ use prost::Message as _;
 use crate::model::replicas::has_replica_on;
 use crate::model::{
     AgentFeature, DomainRecord, Migration, MigrationStage, SnapshotPart, SnapshotRecord,
-    VolumeRecord, World, has_memory, has_routes, is_isolated, is_rescued, is_withdrawn, on_node,
-    serial,
+    VolumeRecord, World, has_memory, has_routes, is_isolated, is_paravirtual, is_rescued,
+    is_withdrawn, on_node, serial,
 };
 use crate::store::Versioned;
 use crate::workflows::backup::{jobs, target};
@@ -50,6 +50,8 @@ pub struct NodeDesiredState {
     pub routes: Vec<Route>,
     /// The replicas that the node sends or holds.
     pub replicas: Vec<WantedReplica>,
+    /// The kernel of a paravirtual node's guests.
+    pub kernel: Option<KernelImage>,
 }
 
 /// The desired state of one domain on a node.
@@ -94,7 +96,8 @@ pub fn desired(world: &World, node: &NodeId) -> NodeDesiredState {
     }
     let rest = non_domain_state(world, node);
     level.volumes.extend(rest.volumes);
-    NodeDesiredState { snapshots: rest.snapshots, garbage: rest.garbage, jobs: rest.jobs, ..level }
+    let NodeDesiredState { snapshots, garbage, jobs, kernel, .. } = rest;
+    NodeDesiredState { snapshots, garbage, jobs, kernel, ..level }
 }
 
 /// The domains that the node runs or forwards to, and then those of which it only holds a replica.
@@ -134,11 +137,28 @@ impl DesiredTracker {
 
     /// The parts that changed since the last call; `None` if there are none.
     pub fn changes(&mut self, world: &World, node: &NodeId) -> Option<Vec<DesiredPart>> {
-        let NodeDesiredState { domains, volumes, snapshots, garbage, jobs, routes, replicas } =
-            non_domain_state(world, node);
+        let NodeDesiredState {
+            domains,
+            volumes,
+            snapshots,
+            garbage,
+            jobs,
+            routes,
+            replicas,
+            kernel,
+        } = non_domain_state(world, node);
         let key = String::new();
-        let rest =
-            DesiredPart { key, domains, volumes, garbage, snapshots, jobs, routes, replicas };
+        let rest = DesiredPart {
+            key,
+            domains,
+            volumes,
+            garbage,
+            snapshots,
+            jobs,
+            routes,
+            replicas,
+            kernel,
+        };
         let (is_first, mut parts) = (self.rest.is_none(), Vec::new());
         let digest = self.digests.hash_one(rest.encode_to_vec());
         if self.rest.replace(digest) != Some(digest) {
@@ -269,6 +289,11 @@ fn non_domain_state(world: &World, node: &NodeId) -> NodeDesiredState {
         .concat(),
         routes: Vec::new(),
         replicas: Vec::new(),
+        kernel: world
+            .nodes
+            .get(node)
+            .filter(|row| is_paravirtual(&row.value))
+            .and_then(|_| world.paravirtual_kernel()),
     }
 }
 

@@ -1,8 +1,8 @@
 //! The cluster policy: automatic balancing and restart, backup limits, the machine version, and
 //! the retention of address history.
 
-use drover_proto::v1::ClusterPolicy;
-use drover_types::MachineVersion;
+use drover_proto::v1::{ClusterPolicy, ImageVisibility};
+use drover_types::{KERNEL_FILE_BYTES_MAX, MachineVersion, format_size};
 
 use crate::model::{CLUSTER_KEY, ClusterRecord, NodeRecord};
 use crate::store::Txn;
@@ -12,11 +12,11 @@ use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::version_gate::require_version;
 
-/// Replaces the policy with a validated one. An omitted machine version, CPU name and limits stay as
-/// they are.
+/// Replaces the policy with a validated one. An omitted machine version, CPU name, kernel and limits
+/// stay as they are.
 ///
 /// # Errors
-/// The etag is stale, or a controller is too old.
+/// The etag is stale, the kernel is no suitable image, or a controller is too old.
 pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Result<Txn, Refusal> {
     let stored = cx.world.cluster.as_ref();
     check_etag(CLUSTER_KEY, etag, stored.map_or(0, |row| row.mod_revision))?;
@@ -33,6 +33,12 @@ pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Resul
         0 => last.address_history_days,
         days => days,
     };
+    let changed = policy
+        .paravirtual_kernel
+        .as_deref()
+        .filter(|name| !name.is_empty() && Some(*name) != last.paravirtual_kernel.as_deref());
+    let kernel_exists = changed.map(|name| admit_kernel(cx, name)).transpose()?;
+    let kernel = policy.paravirtual_kernel.clone().or(last.paravirtual_kernel);
     cluster.policy = Some(ClusterPolicy {
         etag,
         machine_version,
@@ -40,9 +46,10 @@ pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Resul
         backups,
         address_history_days,
         cpu_name: policy.cpu_name.clone().or(last.cpu_name).filter(|name| !name.is_empty()),
+        paravirtual_kernel: kernel.filter(|name| !name.is_empty()),
         ..policy.clone()
     });
-    let txn = Txn::new().term_is(cx.term).put(&cluster);
+    let txn = kernel_exists.unwrap_or_default().term_is(cx.term).put(&cluster);
     let txn = match stored {
         Some(row) => txn.unchanged(row),
         None => txn.absent::<ClusterRecord>(CLUSTER_KEY),
@@ -54,6 +61,24 @@ pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Resul
         _ => ClusterVersion::Initial,
     };
     require_version(cx, version, txn)
+}
+
+/// Checks the image that becomes the kernel of paravirtual guests, and guards against its deletion.
+fn admit_kernel(cx: &Context<'_>, name: &str) -> Result<Txn, Refusal> {
+    let row = name.strip_prefix("images/").and_then(|id| cx.world.images.get(id));
+    let row = row.ok_or_else(|| Refusal::NotFound { name: name.into() })?;
+    let expected = if row.value.size_bytes > KERNEL_FILE_BYTES_MAX {
+        format!("the image of a kernel file, of at most {}", format_size(KERNEL_FILE_BYTES_MAX))
+    } else if !row.value.owner.is_empty() || row.value.visibility() != ImageVisibility::Private {
+        "a private image without an owner, so that no tenant can install or delete it".into()
+    } else {
+        return Ok(Txn::new().unchanged(row).put(&row.value));
+    };
+    Err(Refusal::Invalid {
+        field: "policy.paravirtual_kernel".into(),
+        value: name.into(),
+        expected,
+    })
 }
 
 /// Gives a new cluster the machine version of its first node. A cluster that already has nodes or a

@@ -14,7 +14,9 @@ use drover_proto::v1::{DomainState, DrainState, EventSeverity, NodeState, PowerS
 use drover_types::{NodeId, Reason};
 
 use super::policy;
-use crate::model::{EventRecord, NodeRecord, SnapshotRecord, VolumeRecord, node_cpu};
+use crate::model::{
+    EventRecord, NodeRecord, SnapshotRecord, VolumeRecord, is_paravirtual, node_cpu,
+};
 use crate::scheduler::listed;
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
 use crate::workflows::base::checks::{busy, check_etag, known_node, lost_node_hint};
@@ -180,7 +182,7 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
     }
     txn = txn.put(&node);
     Ok(Some(if rebooted && !is_dead && !node.awaited {
-        restart_all(cx, id, &node.boot_id, txn)
+        restart_all(cx, id, &node, txn)
     } else {
         txn
     }))
@@ -189,8 +191,9 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
 /// An event if the node lowers its vendor's CPU baseline, which affects domains started later.
 fn lowers_baseline(cx: &Context<'_>, id: &NodeId, node: &NodeRecord) -> Option<EventRecord> {
     let version = cx.world.machine_version().min(node.machine_version.into());
-    let cpu = node_cpu(node, version)?;
-    let others = cx.world.nodes.iter().filter(|(other, _)| *other != id);
+    let cpu = node_cpu(node, version).filter(|_| !is_paravirtual(node))?;
+    let others =
+        cx.world.nodes.iter().filter(|(other, row)| *other != id && !is_paravirtual(&row.value));
     let same =
         |row: &&NodeRecord| node_cpu(row, version).is_some_and(|other| other.vendor == cpu.vendor);
     let other = others.map(|(_, row)| &row.value).find(same)?;
@@ -206,7 +209,9 @@ fn lowers_baseline(cx: &Context<'_>, id: &NodeId, node: &NodeRecord) -> Option<E
 
 /// Restarts the domains stopped by a node's reboot, as many as fit in one transaction. The agent
 /// restarts any others under their current epoch.
-fn restart_all(cx: &Context<'_>, id: &NodeId, boot_id: &str, mut txn: Txn) -> Txn {
+fn restart_all(cx: &Context<'_>, id: &NodeId, node: &NodeRecord, mut txn: Txn) -> Txn {
+    // A new kernel or microcode can change the CPU, and even make the node paravirtual.
+    let registered = cx.world.after(&Txn::new().put(node));
     for row in cx.world.owned(id) {
         let mut domain = row.value.clone();
         let ran = matches!(
@@ -222,7 +227,10 @@ fn restart_all(cx: &Context<'_>, id: &NodeId, boot_id: &str, mut txn: Txn) -> Tx
             break;
         }
         starts(cx, &mut domain);
-        domain.boot_id = boot_id.to_owned();
+        if !crate::model::has_memory(&domain) {
+            registered.choose_hardware(cx.observed, node, &mut domain);
+        }
+        domain.boot_id.clone_from(&node.boot_id);
         domain.state_reason = "the node has rebooted".into();
         let message =
             format!("{} has rebooted: restarting the domain, epoch {}", id.name(), domain.epoch);

@@ -117,6 +117,7 @@ pub fn update(
     if image == row.value {
         return Ok(Txn::new());
     }
+    check_not_kernel(cx, id)?;
     let message = match (visibility(&image), image.owner.as_str()) {
         _ if image.retired => "retired".to_owned(),
         (ImageVisibility::Public, _) if image.hidden => "hidden from tenants' lists".to_owned(),
@@ -126,6 +127,16 @@ pub fn update(
     };
     let event = cx.event(EventSeverity::Info, id.name(), Reason::ImageUpdated, message);
     Ok(txn.unchanged(row).put(&image).put(&event))
+}
+
+/// The kernel of paravirtual guests must exist, and stay private.
+fn check_not_kernel(cx: &Context<'_>, id: &ImageId) -> Result<(), Refusal> {
+    if cx.world.paravirtual_kernel_id() == Some(id.as_str()) {
+        let message =
+            format!("{} is the paravirtual-kernel: change the cluster's policy first", id.name());
+        return Err(Refusal::precondition(id.name(), Reason::WrongState, message));
+    }
+    Ok(())
 }
 
 /// Passes a deleted tenant's images to the provider, so that a later tenant with the same id does
@@ -268,10 +279,11 @@ pub fn discard(cx: &Context<'_>, node: &NodeId, digest: &str) -> Txn {
 /// Deletes an image. All its copies become garbage, unless another image has the same content.
 ///
 /// # Errors
-/// The image does not exist, or the etag is stale.
+/// The image does not exist or is the kernel of paravirtual guests, or the etag is stale.
 pub fn delete(cx: &Context<'_>, id: &ImageId, given: &str) -> Result<Txn, Refusal> {
     let row = known(cx, id)?;
     check_etag(&id.name(), given, row.mod_revision)?;
+    check_not_kernel(cx, id)?;
     let event = cx.event(EventSeverity::Info, id.name(), Reason::ImageDeleted, String::new());
     let txn = Txn::new().term_is(cx.term).unchanged(row).put(&event);
     let txn = txn.delete::<ImageRecord>(id.as_str());

@@ -164,6 +164,13 @@ pub(crate) fn system_after(
     let spec = domain.spec.clone().unwrap_or_default();
     let mut system = spec.guest_system();
     let mut firmware = spec.boot.as_ref().map(Boot::firmware).unwrap_or_default();
+    if (new.firmware != 0 || guest_system(&new) != GuestSystem::Unspecified)
+        && cx.node(&domain.node).is_some_and(|node| crate::model::is_paravirtual(&node.value))
+    {
+        return refuse(
+            "a Linux image that needs no firmware, because the node is paravirtual".into(),
+        );
+    }
     if !boots_any_system(&spec) {
         return Ok((system, firmware));
     }

@@ -35,6 +35,7 @@ mod node_management;
 mod obedient;
 mod orders;
 mod overdue;
+mod paravirtual;
 mod recovery;
 mod relocation;
 mod replicas;

@@ -30,6 +30,7 @@ pub(super) struct Node {
     /// The address of its `AgentService`.
     address: String,
     pub(super) is_off: bool,
+    is_paravirtual: bool,
     /// Its pool is above the usage threshold.
     pub(super) is_filling: bool,
     boots: u32,
@@ -59,6 +60,10 @@ impl Node {
         Self { id, address: crate::images::Receiver::default().serve(), ..Self::default() }
     }
 
+    pub(super) fn paravirtual(id: &'static str) -> Self {
+        Self { is_paravirtual: true, ..Self::new(id) }
+    }
+
     /// A node that a cluster knows, but cannot reach.
     pub(super) fn absent(id: &'static str) -> Self {
         Self { id, is_off: true, ..Self::default() }
@@ -79,12 +84,19 @@ impl Node {
     /// Replaces the disks of a host that is off with empty ones.
     pub(super) fn wipe(&mut self) {
         let address = std::mem::take(&mut self.address);
-        *self = Self { address, boots: self.boots, reports: self.reports, ..Self::absent(self.id) };
+        let Self { boots, reports, is_paravirtual, .. } = *self;
+        *self = Self { address, boots, reports, is_paravirtual, ..Self::absent(self.id) };
     }
 
     /// Applies the desired state.
     async fn work(&mut self, peer: &mut Self, target: &Target) {
         let desired = self.desired.clone();
+        for domain in desired.domains.iter().filter(|_| self.is_paravirtual) {
+            let spec = domain.spec.clone().unwrap_or_default();
+            let is_direct = spec.guest_system == 0 && spec.boot.unwrap_or_default().firmware == 0;
+            let can_boot = spec.paravirtual && is_direct && desired.kernel.is_some();
+            ensure!(Invariant::Content, can_boot, "a paravirtual node has got {domain:?}");
+        }
         self.work_on_storage(&desired, peer).await;
         self.work_on_guests(&desired, peer);
         self.remove_garbage(&desired);

@@ -46,6 +46,10 @@ impl Node {
             boot_id,
             capacity,
             machine_version: 5,
+            cpu_model: self.is_paravirtual.then(|| drover_proto::v1::CpuFeatures {
+                paravirtual: Some(Default::default()),
+                ..Default::default()
+            }),
             ..hello
         });
         let (outbound, messages) = mpsc::channel(4);

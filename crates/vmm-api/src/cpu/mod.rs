@@ -6,6 +6,7 @@
 
 pub mod cpuid;
 pub mod model;
+pub mod paravirtual;
 
 use drover_proto::v1::CpuFeatureWord;
 use kvm_bindings::kvm_cpuid_entry2;

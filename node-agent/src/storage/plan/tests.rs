@@ -408,3 +408,11 @@ fn retry_backoff_grows_up_to_a_limit() {
     let plan = world.plan(want(vec![from_image(1, 7)]));
     assert_eq!(first(&plan), (&[][..], VolumeState::Creating, "running"));
 }
+
+#[test]
+fn the_kernel_of_paravirtual_guests_is_copied_before_any_guest_needs_it() {
+    let kernel = Some(KernelImage { digest: image_id(7).to_string(), ..KernelImage::default() });
+    let wanted = || DesiredStorage { kernel: kernel.clone(), ..want(vec![]) };
+    assert_eq!(World::with(&[], &[]).plan(wanted()).begin[0].0, image_object(7));
+    assert!(World::with(&[], &[7]).plan(wanted()).begin.is_empty());
+}

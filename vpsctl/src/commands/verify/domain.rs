@@ -28,6 +28,7 @@ pub(super) async fn create(
     context: &Context,
     name: &str,
     args: &VerifyNodeArgs,
+    paravirtual: bool,
 ) -> Result<Operation, Error> {
     // Both interfaces use the same bridge, and only the first takes an address.
     let mut interfaces = vec![NetworkInterface::default(); 2];
@@ -45,7 +46,8 @@ pub(super) async fn create(
     }
     let (kernel, command_line) = (TEST_GUEST_KERNEL.into(), "console=ttyS0 quiet".into());
     let boot = Boot { kernel, command_line, ..Boot::default() };
-    Box::pin(create_with(context, name, args, boot, interfaces)).await
+    let spec = DomainSpec { boot: Some(boot), interfaces, paravirtual, ..DomainSpec::default() };
+    Box::pin(create_with(context, name, args, spec)).await
 }
 
 /// Creates a test guest that runs only this firmware, because its disk is empty.
@@ -57,27 +59,25 @@ pub(super) async fn create_with_firmware(
 ) -> Result<Operation, Error> {
     let boot =
         Boot { kernel: TEST_GUEST_KERNEL.into(), firmware: firmware.into(), ..Boot::default() };
-    Box::pin(create_with(context, name, args, boot, Vec::new())).await
+    let spec = DomainSpec { boot: Some(boot), ..DomainSpec::default() };
+    Box::pin(create_with(context, name, args, spec)).await
 }
 
 async fn create_with(
     context: &Context,
     name: &str,
     args: &VerifyNodeArgs,
-    boot: Boot,
-    interfaces: Vec<NetworkInterface>,
+    spec: DomainSpec,
 ) -> Result<Operation, Error> {
     let pool = args.pool.clone().unwrap_or_default();
     let spec = DomainSpec {
         vcpus: VCPUS,
         memory_bytes: MEMORY_BYTES,
-        boot: Some(boot),
         disks: vec![Disk { pool, size_bytes: 16 * MIB, ..Disk::default() }],
-        interfaces,
         on_reboot: RestartPolicy::Stop.into(),
         on_crash: RestartPolicy::Stop.into(),
         drain_policy: DrainPolicy::Stay.into(),
-        ..DomainSpec::default()
+        ..spec
     };
     let request = CreateDomainRequest {
         domain: Some(Domain { name: name.into(), spec: Some(spec), ..Domain::default() }),

@@ -74,6 +74,10 @@ impl NodeTest<'_> {
         self.report.findings.push(Finding { subject: self.node.clone(), ..finding });
     }
 
+    fn is_paravirtual(&self) -> bool {
+        self.report.nodes[0].cpu_model.as_ref().is_some_and(|cpu| cpu.is_paravirtual())
+    }
+
     async fn describe(&mut self, name: &str) -> Result<(), Error> {
         if self.report.nodes.iter().all(|node| node.name != name) {
             let request = GetNodeRequest { name: name.into() };
@@ -86,9 +90,12 @@ impl NodeTest<'_> {
     async fn run(&mut self) -> Result<(), Error> {
         let request = ListFindingsRequest { node: self.node.clone() };
         let doctor = call!(self.context, DoctorServiceClient::list_findings, request)?.findings;
-        let is_shown = |f: &Finding| f.verdict() != Verdict::Ok || f.check == "interrupts";
+        let is_shown = |f: &Finding| {
+            f.verdict() != Verdict::Ok || ["interrupts", "paravirtual"].contains(&&*f.check)
+        };
         self.report.findings.extend(doctor.into_iter().filter(is_shown));
-        let creation = domain::create(self.context, &self.domain, self.args).await?;
+        let creation =
+            domain::create(self.context, &self.domain, self.args, self.is_paravirtual()).await?;
         let Err(error) = Box::pin(self.exercise(creation)).await else { return Ok(()) };
         let mut message = error.to_string();
         let reason = get(self.context, &self.domain).await.unwrap_or_default().state_reason;
@@ -98,6 +105,7 @@ impl NodeTest<'_> {
         let advice = match error.exit() {
             // An older agent looks for a file of that name.
             _ if message.contains(TEST_GUEST_KERNEL) => "upgrade the node's agent",
+            _ if self.is_paravirtual() && self.stage == "boot" => "check the paravirtual-kernel",
             Exit::NoRoom => "fix the reason above, or choose another node with --peer",
             _ => REPORT_BUG,
         };
@@ -156,7 +164,7 @@ impl NodeTest<'_> {
             // The guest has changed to a new VMM process, as in an in-place upgrade.
             self.check(&request, at_boot).await?;
         }
-        if is_current && hardware::is_supported(context).await? {
+        if is_current && !self.is_paravirtual() && hardware::is_supported(context).await? {
             self.stage = "firmware";
             Box::pin(self.run_firmware(Firmware::Bios, "BIOS", "Booting from Hard Disk")).await?;
             Box::pin(self.run_firmware(Firmware::Uefi, "UEFI", "\"UEFI Misc Device\"")).await?;

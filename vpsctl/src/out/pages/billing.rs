@@ -112,6 +112,7 @@ pub(crate) fn plan(plan: &Plan, currency: &str) -> String {
     if plan.traffic_resets_on_order_day() {
         page.line("traffic reset", "on the order's day of the month");
     }
+    page.line("paravirtual", if plan.paravirtual() { "allowed" } else { "" });
     if plan.allows_system_change() {
         page.line("system change", "allowed for tenants");
     }

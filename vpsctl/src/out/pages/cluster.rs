@@ -117,6 +117,7 @@ pub(crate) fn policy(policy: &ClusterPolicy) -> String {
     };
     line("backups.bytes-per-second", &rate);
     line("cpu-name", policy.cpu_name.as_deref().unwrap_or("default"));
+    line("paravirtual-kernel", policy.paravirtual_kernel.as_deref().map_or("none", short));
     line("address-history-days", &or(policy.address_history_days, "180"));
     text
 }

@@ -83,6 +83,10 @@ pub(crate) fn node(node: &Node, now: SystemTime) -> String {
     if let Some(cpu) = &node.cpu_model {
         let scaling = if cpu.tsc_scaling { "with" } else { "without" };
         page.line("tsc", &format!("{} MHz, {scaling} scaling", cpu.tsc_khz / 1000));
+        if let Some(pvm) = cpu.paravirtual {
+            let (msrs, range) = (pvm.msrs, pvm.address_range);
+            page.line("paravirtual", &format!("PVM interface {msrs:#x}, address range {range:#x}"));
+        }
     }
     if node.machine_version != 0 {
         page.line("machines", &format!("up to version {}", node.machine_version));

@@ -466,8 +466,19 @@ fn readers(world: &World, node: &NodeId) -> Vec<Reader> {
 }
 
 fn in_full(level: NodeDesiredState) -> Desired {
-    let NodeDesiredState { domains, volumes, garbage, snapshots, jobs, routes, replicas } = level;
-    Desired { domains, volumes, garbage, snapshots, jobs, routes, replicas, ..Desired::default() }
+    let NodeDesiredState { domains, volumes, garbage, snapshots, jobs, routes, replicas, kernel } =
+        level;
+    Desired {
+        domains,
+        volumes,
+        garbage,
+        snapshots,
+        jobs,
+        routes,
+        replicas,
+        kernel,
+        ..Desired::default()
+    }
 }
 
 /// The desired states that were sent: each one's sequence number, and the newest revision up to

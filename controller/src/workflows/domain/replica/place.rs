@@ -188,6 +188,7 @@ pub(super) fn may_stay(cx: &Context<'_>, domain: &DomainRecord, replica: &Replic
     let mut labels = labels.chain(cx.world.location_of(domain).map(|id| (LOCATION_LABEL, id)));
     is_expected
         && !is_vacated(node)
+        && crate::model::paravirtual::obstacle_on(node, domain).is_none()
         && labels.all(|(key, value)| node.labels.get(key).is_some_and(|own| own == value))
 }
 
