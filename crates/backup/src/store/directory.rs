@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
+use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -115,9 +116,14 @@ fn create_folder(path: &Path) -> io::Result<()> {
     }
     create_folder(parent(path))?;
     match fs::create_dir(path) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-        _ => sync_directory(parent(path)),
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+        _ => {}
     }
+    // Agents run as root, but a controller must be able to delete their backups. This fails if the
+    // file server maps all users to one, and is then not needed.
+    let above = fs::metadata(parent(path))?;
+    let _ = lchown(path, Some(above.uid()), Some(above.gid()));
+    sync_directory(parent(path))
 }
 
 fn parent(path: &Path) -> &Path {
@@ -144,7 +150,11 @@ fn explain(verb: &str, path: &Path, error: &io::Error) -> Error {
         Io::StorageFull | Io::QuotaExceeded => {
             (ErrorKind::Full, "free space or keep fewer backups")
         }
-        Io::PermissionDenied | Io::ReadOnlyFilesystem => {
+        Io::ReadOnlyFilesystem => (
+            ErrorKind::Rejected,
+            "check the mount options; drover-controller.service can write only below /mnt and /srv",
+        ),
+        Io::PermissionDenied => {
             (ErrorKind::Rejected, "check the directory's permissions and mount options")
         }
         Io::NotADirectory | Io::IsADirectory => (ErrorKind::Rejected, "check the target's path"),
