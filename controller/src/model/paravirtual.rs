@@ -4,7 +4,7 @@
 //! and a security update must reach all guests, also those of old plan versions and backups.
 
 use drover_proto::agent::v1::KernelImage;
-use drover_proto::v1::{CpuFeatures, DomainSpec, Firmware, Platform};
+use drover_proto::v1::{CpuFeatures, DomainSpec, Finding, Firmware, Platform};
 use drover_types::NodeId;
 
 use super::{DomainRecord, NodeRecord, World, boots_cd_first};
@@ -21,7 +21,10 @@ pub(crate) fn is_paravirtual(node: &NodeRecord) -> bool {
 pub(crate) fn obstacle(spec: &DomainSpec, detected: Firmware) -> Option<&'static str> {
     let chosen = spec.boot.as_ref().map_or(0, |boot| boot.firmware);
     let obstacles = [
-        (!spec.paravirtual, "is paravirtual, and takes only domains and plans that opt in"),
+        (
+            !spec.paravirtual,
+            "is paravirtual, and takes only domains that opt in with --paravirtual",
+        ),
         (spec.platform() == Platform::Xen, "is paravirtual, and cannot run Xen guests"),
         (spec.guest_system != 0, "is paravirtual, and runs only Linux guests"),
         (
@@ -55,6 +58,22 @@ impl World {
             digest: image.digest.clone(),
             size_bytes: image.size_bytes,
             sources: holders.take(SOURCES_MAX).map(|row| row.value.address.clone()).collect(),
+        })
+    }
+
+    /// For `vpsctl doctor`: whether a paravirtual node has its guests' kernel.
+    pub(crate) fn paravirtual_kernel_finding(&self, node: &NodeRecord) -> Option<Finding> {
+        let finding = |message: String| Finding::new("guest-kernel", message);
+        let image = self.paravirtual_kernel_id().and_then(|id| self.images.get(id));
+        is_paravirtual(node).then(|| match image.map(|row| &row.value) {
+            None => finding("no kernel is selected, so no guest can start".into())
+                .fail("vpsctl cluster policy set paravirtual-kernel=IMAGE"),
+            Some(image) if !image.nodes.contains(&node.id) => finding(format!(
+                "the node has no copy of images/{} yet",
+                image.id
+            ))
+            .warn_if(true, "it needs a usable pool, and a reachable node that has the image"),
+            Some(image) => finding(format!("guests boot images/{}", image.id)),
         })
     }
 }

@@ -74,6 +74,7 @@ impl DoctorService for Service {
                     network_health::node_findings(&cluster, &row.value),
                     routing_health::node_findings(&world, &cluster.observed, &row.value),
                     check_memory(&cluster, &row.value).into_iter().collect(),
+                    world.paravirtual_kernel_finding(&row.value).into_iter().collect(),
                     check_orphans(&cluster, &id),
                 ]
                 .concat(),

@@ -107,6 +107,9 @@ fn only_linux_guests_that_opt_in_are_placed() {
     assert_refused(create(sim, "a", bios), "BIOS or UEFI");
     set_kernel(sim, Some("")).unwrap();
     assert_refused(create(sim, "a", |_| {}), "paravirtual-kernel=IMAGE");
+    let world = sim.world();
+    let finding = world.paravirtual_kernel_finding(&world.nodes.values().next().unwrap().value);
+    assert!(finding.unwrap().advice.contains("paravirtual-kernel=IMAGE"));
 }
 
 #[test]

@@ -77,6 +77,9 @@ pub(crate) fn domain(domain: &Domain, plan: Option<&Plan>, now: SystemTime) -> S
         firmware => firmware,
     };
     match firmware {
+        Firmware::Unspecified if boot.kernel.is_empty() && spec.paravirtual => {
+            page.line("kernel", "the provider's on a paravirtual node, or else from the first disk")
+        }
         Firmware::Unspecified if boot.kernel.is_empty() => {
             page.line("kernel", "from the first disk")
         }
@@ -102,9 +105,7 @@ pub(crate) fn domain(domain: &Domain, plan: Option<&Plan>, now: SystemTime) -> S
     let by_uefi = spec.boot.iter().any(|boot| boot.firmware() == drover_proto::v1::Firmware::Uefi);
     let tpm = if by_uefi { "2.0" } else { "2.0, but only when it boots with UEFI" };
     page.line("tpm", if spec.tpm { tpm } else { "" });
-    if spec.paravirtual {
-        page.line("paravirtual", "allowed; on such a node it boots the provider's kernel");
-    }
+    page.line("paravirtual", if spec.paravirtual { "allowed" } else { "" });
     page.line("cpu name", &domain.cpu_name);
     page.line("platform", &enum_name(spec.platform().as_str_name(), "PLATFORM_"));
     if spec.cpu_cap_percent != 0 {
