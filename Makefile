@@ -11,7 +11,7 @@ LAB := $(BIN)/drover-lab
 BENCH := --features drover-e2e/bench
 
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-build check scenario docs site features build build-lab build-bench packages image test test-long fuzz demo \
+.PHONY: help setup setup-build check scenario docs site features build build-lab build-bench packages release image test test-long fuzz demo \
 	bench-native bench-drain bench-migration bench-disk bench-zfs bench-net bench-routing bench-addresses bench-boot bench-scale bench-store bench-api \
 	bench-backup bench-failover bench-replicas bench-paravirtual bench-import lab-up lab-down lint fmt
 
@@ -37,6 +37,9 @@ build-bench: setup
 
 packages: setup-build ## Build the Debian packages, the controller's OCI image and the Helm chart in dist/
 	@packaging/build dist
+
+release: setup-build ## Build and sign all files of a release in dist/release/ (DROVER_SIGNING_KEY=FINGERPRINT)
+	@packaging/release dist/release
 
 image: setup ## Build the lab's Debian 13 cloud image and print its path
 	@ls "$$(e2e/image/ensure debian13)"/debian13.*
