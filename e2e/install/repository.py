@@ -44,7 +44,17 @@ def upgrade() -> None:
     assert (after["boot_id"], after["corrupt"]) == (before["boot_id"], "0")
 
 
+def the_controller_deletes_a_backup_in_a_directory() -> None:
+    """It runs in its unit's sandbox, and as another user than the agent that has written the backup."""
+    sh("install -d -o drover /mnt/backups; vpsctl backup key create master.key", HOST)
+    vpsctl("backup target create local --key-file master.key --directory /mnt/backups", HOST)
+    vpsctl("backup create web1 --target local", HOST)
+    vpsctl("domain delete web1 --force --yes", HOST)
+    vpsctl(f"backup delete {vpsctl('backup list', HOST)[0]['name']} --yes", HOST)
+    wait("an empty target", lambda: sh("find /mnt/backups -path '*/manifests/*'", HOST) == "")
+
+
 if __name__ == "__main__":
     handler = functools.partial(http.server.SimpleHTTPRequestHandler, directory="published")
     threading.Thread(target=http.server.ThreadingHTTPServer(SERVER, handler).serve_forever, daemon=True).start()
-    run_steps([HOST], [install, a_changed_index_is_rejected, upgrade])
+    run_steps([HOST], [install, a_changed_index_is_rejected, upgrade, the_controller_deletes_a_backup_in_a_directory])
