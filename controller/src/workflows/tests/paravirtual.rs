@@ -56,7 +56,7 @@ fn register(
 fn add_image(sim: &mut SimCluster, id: &str, size_bytes: u64, visibility: ImageVisibility) {
     let (id, digest, visibility) = (id.into(), id.into(), visibility.into());
     let image = ImageRecord { id, digest, size_bytes, visibility, ..Default::default() };
-    assert!(sim.commit(&Txn::new().put(&image)));
+    sim.with(|_| Ok((Txn::new().put(&image), ()))).unwrap();
 }
 
 fn set_kernel(sim: &mut SimCluster, name: Option<&str>) -> Result<(), Refusal> {
