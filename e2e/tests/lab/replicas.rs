@@ -135,6 +135,8 @@ fn a_replica_outlasts_faults(world: &mut World) -> Result<()> {
         web.expect_incremental("the retry", replicas::wait_round(cluster, NAME, since)?)?;
 
         for (host, policy) in HOSTS.into_iter().zip(["every=2h", "every=3h"]) {
+            // The replica's age measures the stall, so it must begin near zero.
+            web.round()?;
             let (ssh, disks) = (world.lab().ssh(host)?, zfs::DISKS.join(" "));
             ssh.run(&format!("dmsetup suspend --nolockfs --noudevsync {disks}"))?;
             let since = replicas::start_round(cluster, NAME, policy)?;

@@ -130,6 +130,7 @@ enum Platform {
 impl Platform {
     fn of(config: &DomainConfig) -> Self {
         match config.xen {
+            // A node with `--assume-paravirtual` has none of PVM's MSRs, and runs stock kernels.
             false if config.paravirtual().is_some_and(|pvm| pvm.msrs != 0) => Self::Pvm,
             false => Self::Virtio,
             true if config.machine().has_xen_platform_device() => Self::Xen,
@@ -415,7 +416,7 @@ fn load_kernel(
     })
 }
 
-/// Checks that the loaded kernel or decompressor looks for PVM. Any other crashes without a message.
+/// Checks that the loaded kernel or decompressor looks for PVM. No other can run there.
 fn check_pvm(memory: &GuestMemory, kernel_end: u64) -> Result<(), ElfError> {
     elf::change(memory, 0, kernel_end, |bytes| {
         memchr::memmem::find(bytes, &PVM_CPUID).map(drop).ok_or(ElfError::NoPvm)

@@ -17,28 +17,10 @@ impl DesiredState {
     /// Applies a delta and returns the full desired state.
     pub(super) fn take(&mut self, mut desired: Desired) -> Desired {
         for part in std::mem::take(&mut desired.parts) {
-            let DesiredPart {
-                key,
-                domains,
-                volumes,
-                garbage,
-                snapshots,
-                jobs,
-                routes,
-                replicas,
-                kernel,
-            } = &part;
-            let is_empty = domains.is_empty()
-                && volumes.is_empty()
-                && garbage.is_empty()
-                && snapshots.is_empty()
-                && jobs.is_empty()
-                && replicas.is_empty()
-                && kernel.is_none()
-                && routes.is_empty();
+            let is_empty = part == DesiredPart { key: part.key.clone(), ..DesiredPart::default() };
             match is_empty {
-                true => drop(self.parts.remove(key)),
-                false => drop(self.parts.insert(key.clone(), part)),
+                true => drop(self.parts.remove(&part.key)),
+                false => drop(self.parts.insert(part.key.clone(), part)),
             }
         }
         for part in self.parts.values() {

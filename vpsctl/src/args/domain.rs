@@ -371,8 +371,8 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "CREDITS", value_parser = parse::or_none(parse::cpu_credits))]
     pub(crate) cpu_credits: Option<drover_proto::v1::CpuCredits>,
     /// Let it also run on paravirtual nodes, whose isolation is weaker (experimental)
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
-    pub(crate) paravirtual: Option<bool>,
+    #[arg(long)]
+    pub(crate) paravirtual: bool,
     /// Add a disk (up to 7), with comma-separated image=…, size=…, pool=…, read-only, iops=…, bps=…
     ///
     /// Without image= the disk is blank. size= defaults to the image's size, and pool= to the

@@ -330,7 +330,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Error> {
     super::location::require_support(context, args.location.is_some()).await?;
     hardware::require_support(context, args.tpm.then_some("--tpm")).await?;
     hardware::require_support(context, args.cpu_credits.map(|_| "--cpu-credits")).await?;
-    hardware::require_support(context, args.paravirtual.map(|_| "--paravirtual")).await?;
+    hardware::require_support(context, args.paravirtual.then_some("--paravirtual")).await?;
     let request = create_request(args)?;
     require_support(context, policy_flag).await?;
     let is_blank = request.domain.as_ref().is_some_and(boots_nothing);
@@ -392,7 +392,7 @@ fn create_request(args: CreateArgs) -> Result<CreateDomainRequest, Error> {
         vcpus: args.vcpus.get(),
         cpu_cap_percent: args.cpu_cap.unwrap_or(0),
         cpu_credits: args.cpu_credits,
-        paravirtual: args.paravirtual.unwrap_or_default(),
+        paravirtual: args.paravirtual,
         memory_bytes: args.memory.get(),
         boot: Some(boot),
         disks: args.disk.into_iter().chain(args.cdrom.into_iter().map(medium)).collect(),

@@ -5,8 +5,8 @@ use std::hash::{BuildHasher, RandomState};
 
 use drover_proto::agent::v1::assignment::Role;
 use drover_proto::agent::v1::{
-    AssignedDisk, Assignment, DesiredPart, Garbage, Incoming, Job, KernelImage, Outgoing, Owner,
-    Route, VolumeSource, WantedReplica, WantedSnapshot, WantedSnapshotPart, WantedVolume,
+    AssignedDisk, Assignment, Desired, DesiredPart, Garbage, Incoming, Outgoing, Owner, Route,
+    VolumeSource, WantedReplica, WantedSnapshot, WantedSnapshotPart, WantedVolume,
 };
 use drover_proto::v1::{
     Boot, Disk, DomainSpec, DomainState, FirewallAction, FirewallDirection, FirewallRule,
@@ -31,28 +31,6 @@ use crate::workflows::domain::{replica, rescue_seed};
 use crate::workflows::node::failover::blocklist;
 use crate::workflows::node::recovery::metadata;
 use crate::workflows::routing::subnets;
-
-/// The complete desired state of a node.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct NodeDesiredState {
-    /// The assigned domains, sorted by id. The `orphans` module handles domains that are not
-    /// listed.
-    pub domains: Vec<Assignment>,
-    /// The domains' volumes and the node's detached volumes.
-    pub volumes: Vec<WantedVolume>,
-    /// Existing and requested snapshots on the node.
-    pub snapshots: Vec<WantedSnapshot>,
-    /// Volumes, images and snapshots to be removed.
-    pub garbage: Vec<Garbage>,
-    /// Backups, fences and failover hooks.
-    pub jobs: Vec<Job>,
-    /// The routed interfaces that the node delivers or forwards to.
-    pub routes: Vec<Route>,
-    /// The replicas that the node sends or holds.
-    pub replicas: Vec<WantedReplica>,
-    /// The kernel of a paravirtual node's guests.
-    pub kernel: Option<KernelImage>,
-}
 
 /// The desired state of one domain on a node.
 #[derive(Default)]
@@ -83,10 +61,10 @@ impl Part {
     }
 }
 
-/// Derives the node's complete desired state.
+/// Derives the node's complete desired state. Its session adds the term and sequence number.
 #[must_use]
-pub fn desired(world: &World, node: &NodeId) -> NodeDesiredState {
-    let mut level = NodeDesiredState::default();
+pub fn desired(world: &World, node: &NodeId) -> Desired {
+    let mut level = Desired::default();
     for (_, row) in domains_with_part(world, node) {
         let part = part(world, node, &row.value);
         level.domains.extend(part.assignment);
@@ -96,8 +74,8 @@ pub fn desired(world: &World, node: &NodeId) -> NodeDesiredState {
     }
     let rest = non_domain_state(world, node);
     level.volumes.extend(rest.volumes);
-    let NodeDesiredState { snapshots, garbage, jobs, kernel, .. } = rest;
-    NodeDesiredState { snapshots, garbage, jobs, kernel, ..level }
+    let DesiredPart { snapshots, garbage, jobs, kernel, .. } = rest;
+    Desired { snapshots, garbage, jobs, kernel, ..level }
 }
 
 /// The domains that the node runs or forwards to, and then those of which it only holds a replica.
@@ -131,34 +109,13 @@ struct Basis {
 
 impl DesiredTracker {
     /// The node's current desired state; `None` if it is unchanged since the last call.
-    pub fn next(&mut self, world: &World, node: &NodeId) -> Option<NodeDesiredState> {
+    pub fn next(&mut self, world: &World, node: &NodeId) -> Option<Desired> {
         self.changes(world, node).map(|_| desired(world, node))
     }
 
     /// The parts that changed since the last call; `None` if there are none.
     pub fn changes(&mut self, world: &World, node: &NodeId) -> Option<Vec<DesiredPart>> {
-        let NodeDesiredState {
-            domains,
-            volumes,
-            snapshots,
-            garbage,
-            jobs,
-            routes,
-            replicas,
-            kernel,
-        } = non_domain_state(world, node);
-        let key = String::new();
-        let rest = DesiredPart {
-            key,
-            domains,
-            volumes,
-            garbage,
-            snapshots,
-            jobs,
-            routes,
-            replicas,
-            kernel,
-        };
+        let rest = non_domain_state(world, node);
         let (is_first, mut parts) = (self.rest.is_none(), Vec::new());
         let digest = self.digests.hash_one(rest.encode_to_vec());
         if self.rest.replace(digest) != Some(digest) {
@@ -258,8 +215,8 @@ fn basis(world: &World, row: &Versioned<DomainRecord>) -> Option<Basis> {
     Some(basis)
 }
 
-/// The desired state other than domains: detached volumes, snapshots, garbage and jobs.
-fn non_domain_state(world: &World, node: &NodeId) -> NodeDesiredState {
+/// The desired state other than domains: detached volumes, snapshots, garbage, jobs and the kernel.
+fn non_domain_state(world: &World, node: &NodeId) -> DesiredPart {
     // A dead node that reconnects removes nothing until an administrator readmits it.
     let takes_part = !is_dead(world, node);
     let garbage =
@@ -272,7 +229,8 @@ fn non_domain_state(world: &World, node: &NodeId) -> NodeDesiredState {
             replica_domain_uid: row.value.replica_domain_uid.clone(),
         });
     let snapshots = world.snapshots_on(node).map(|row| snapshot(&row.value));
-    NodeDesiredState {
+    DesiredPart {
+        key: String::new(),
         domains: Vec::new(),
         volumes: world
             .left_on(node)

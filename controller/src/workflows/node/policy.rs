@@ -72,6 +72,7 @@ fn admit_kernel(cx: &Context<'_>, name: &str) -> Result<Txn, Refusal> {
     } else if !row.value.owner.is_empty() || row.value.visibility() != ImageVisibility::Private {
         "a private image without an owner, so that no tenant can install or delete it".into()
     } else {
+        // The write makes a concurrent deletion, which guards this row, fail.
         return Ok(Txn::new().unchanged(row).put(&row.value));
     };
     Err(Refusal::Invalid {

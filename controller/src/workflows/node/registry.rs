@@ -212,6 +212,7 @@ fn lowers_baseline(cx: &Context<'_>, id: &NodeId, node: &NodeRecord) -> Option<E
 fn restart_all(cx: &Context<'_>, id: &NodeId, node: &NodeRecord, mut txn: Txn) -> Txn {
     // A new kernel or microcode can change the CPU, and even make the node paravirtual.
     let registered = cx.world.after(&Txn::new().put(node));
+    let cx = &Context { world: &registered, cached_view: None, ..*cx };
     for row in cx.world.owned(id) {
         let mut domain = row.value.clone();
         let ran = matches!(
@@ -227,9 +228,6 @@ fn restart_all(cx: &Context<'_>, id: &NodeId, node: &NodeRecord, mut txn: Txn) -
             break;
         }
         starts(cx, &mut domain);
-        if !crate::model::has_memory(&domain) {
-            registered.choose_hardware(cx.observed, node, &mut domain);
-        }
         domain.boot_id.clone_from(&node.boot_id);
         domain.state_reason = "the node has rebooted".into();
         let message =

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use drover_proto::agent::v1::{
-    Assignment, Hello, MigrationProgress, MigrationRole, ObservedDomain, ObservedImage,
+    Assignment, Desired, Hello, MigrationProgress, MigrationRole, ObservedDomain, ObservedImage,
     ObservedJob, ObservedMigration, ObservedPool, ObservedReplica, ObservedSnapshot, ObservedState,
     ObservedVolume, Report,
 };
@@ -31,7 +31,7 @@ use crate::workflows::base::version_gate::require_version;
 use crate::workflows::base::work_queue::WorkQueue;
 use crate::workflows::domain::create::{NewDomain, create_domain};
 use crate::workflows::engine::batch::{StepBatch, into_batches};
-use crate::workflows::engine::desired::{DesiredTracker, NodeDesiredState, desired};
+use crate::workflows::engine::desired::{DesiredTracker, desired};
 use crate::workflows::engine::reconcile::reconcile;
 use crate::workflows::migration::migrate_domain;
 use crate::workflows::node::registry;
@@ -464,7 +464,7 @@ impl SimCluster {
         self.level(node).domains
     }
 
-    pub(super) fn level(&self, node: &str) -> NodeDesiredState {
+    pub(super) fn level(&self, node: &str) -> Desired {
         desired(&self.world(), &NodeId::trusted(node))
     }
 

@@ -11,12 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::agent::v1::assignment::Role;
 use drover_proto::agent::v1::{
-    Assignment, MigrationProgress as P, MigrationRole, ObservedDomain, ObservedMigration,
+    Assignment, Desired, MigrationProgress as P, MigrationRole, ObservedDomain, ObservedMigration,
     ObservedSnapshot, ObservedState as S, ObservedVolume, SnapshotCopy,
 };
 use drover_proto::v1::{ExitReason, PowerState, SnapshotState, VolumeState};
-
-use crate::workflows::engine::desired::NodeDesiredState;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum VmmState {
@@ -92,7 +90,7 @@ pub(super) struct Host {
     pub(super) up: bool,
     pub(super) records: BTreeMap<String, Record>,
     pub(super) vmms: BTreeMap<String, Vmm>,
-    pub(super) level: NodeDesiredState,
+    pub(super) level: Desired,
     /// The write count of each volume, by uid. An incoming volume starts at zero.
     pub(super) volumes: BTreeMap<String, u64>,
     /// The write count captured in each snapshot part.
@@ -133,7 +131,7 @@ impl Host {
         Self { up: true, boot: 1, ..Self::default() }
     }
 
-    pub(super) fn take(&mut self, term: u64, level: NodeDesiredState) -> bool {
+    pub(super) fn take(&mut self, term: u64, level: Desired) -> bool {
         if term < self.term {
             return false;
         }
@@ -485,7 +483,7 @@ impl Host {
 
     /// Restarts the agent, which loses its desired state but keeps its files.
     pub(super) fn restart(&mut self) {
-        self.level = NodeDesiredState::default();
+        self.level = Desired::default();
         self.told = false;
         self.looked = false;
     }

@@ -28,7 +28,7 @@ use crate::model::{AgentFeature, MigrationStage, NodeRecord, World};
 use crate::session::{ClusterSnapshot, HostAddresses, Listener, OpenSession};
 use crate::store::{Leadership, Revision};
 use crate::workflows::domain::snapshot::{relocate, transfer};
-use crate::workflows::engine::desired::{DesiredTracker, NodeDesiredState};
+use crate::workflows::engine::desired::DesiredTracker;
 use crate::workflows::node::failover::lease;
 use crate::workflows::node::{cluster_identity, orphans, registry};
 use crate::workflows::{Refusal, duration};
@@ -465,22 +465,6 @@ fn readers(world: &World, node: &NodeId) -> Vec<Reader> {
     readers
 }
 
-fn in_full(level: NodeDesiredState) -> Desired {
-    let NodeDesiredState { domains, volumes, garbage, snapshots, jobs, routes, replicas, kernel } =
-        level;
-    Desired {
-        domains,
-        volumes,
-        garbage,
-        snapshots,
-        jobs,
-        routes,
-        replicas,
-        kernel,
-        ..Desired::default()
-    }
-}
-
 /// The desired states that were sent: each one's sequence number, and the newest revision up to
 /// which it had not changed.
 #[derive(Default)]
@@ -501,7 +485,7 @@ impl SentStates {
                 let parts = self.last.changes(world, node);
                 parts.map(|parts| Desired { parts, ..Desired::default() })
             }
-            false => self.last.next(world, node).map(in_full),
+            false => self.last.next(world, node),
         };
         let Some(desired) = next else {
             if let Some(last) = self.sent.back_mut() {
