@@ -51,7 +51,8 @@ fn a_broken_network_and_a_missing_kernel_are_reported(world: &mut World) -> Resu
         world.vpsctl().run(&["node", "cordon", host])?;
     }
     let (code, report) = verify(world, "10.78.0.99")?;
-    ensure!(code == 1 && count(&report, "error", "gateway") == 1, "exit status {code}");
+    // The guest's checks run after the boot, and again after the hot-add.
+    ensure!(code == 1 && count(&report, "error", "gateway") == 2, "exit status {code}");
     ensure!(count(&report, "warning", "migration") == 1, "the skipped migration is not reported");
 
     let ssh = world.lab().ssh("host1")?;
