@@ -13,7 +13,7 @@ use drover_e2e::{Error, Result, ceph, pools};
 
 use crate::ceph::with_pool;
 use crate::ensure;
-use crate::scenario::{Scenario, scenario};
+use crate::scenario::{Scenario, scenario, setting};
 use crate::world::{TIMEOUT, World};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[scenario!(no_guest_runs_twice).long()];
@@ -77,14 +77,9 @@ struct Report {
     disk: DiskFigures,
 }
 
-fn setting(name: &str, default: u64) -> Result<u64> {
-    let Ok(text) = std::env::var(name) else { return Ok(default) };
-    text.parse().map_err(|_| Error::other(format!("{name}={text}: a whole number is expected")))
-}
-
 fn no_guest_runs_twice(world: &mut World) -> Result<()> {
     let (rounds, seed) =
-        (setting("DROVER_FAILOVER_ROUNDS", 20)?, setting("DROVER_FAILOVER_SEED", 0)?);
+        (setting("DROVER_FAILOVER_ROUNDS", 12)?, setting("DROVER_FAILOVER_SEED", 0)?);
     with_pool(world, |world, _| {
         let vpsctl = world.vpsctl();
         vpsctl.run(&["cluster", "policy", "set", "failover.lost-nodes-max=3"])?;

@@ -17,7 +17,6 @@ use crate::world::World;
 pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(a_bios_boots_what_the_hypervisor_cannot_read).long(),
     scenario!(uefi_boots_it_too_and_keeps_its_variables).long(),
-    scenario!(a_disk_boots_by_each_firmware).long(),
     scenario!(every_boot_loader_works).long(),
     scenario!(the_windows_machine_boots_and_migrates).long(),
     scenario!(plain_iso).long(),
@@ -56,6 +55,8 @@ pub(crate) fn create(world: &World, layout: &str, flags: &[&str]) -> Result<(Vps
     let is_how = |line: &&str| line.starts_with("firmware") || line.starts_with("kernel");
     let how = shown.lines().find(is_how).unwrap_or_default().to_owned();
     ensure!(!how.is_empty() && !how.contains("/dev/"), "it should say how it boots: {shown}");
+    let firmware = flags.iter().skip_while(|flag| **flag != "--firmware").nth(1);
+    ensure!(firmware.is_none_or(|kind| how.contains(kind)), "{flags:?} have no effect: {how}");
     println!("  {layout}: {how}");
     Ok((vps, how))
 }
@@ -142,17 +143,15 @@ fn uefi_boots_it_too_and_keeps_its_variables(world: &mut World) -> Result<()> {
     delete(world)
 }
 
-/// Firmware is optional when the hypervisor can read the kernel.
-fn a_disk_boots_by_each_firmware(world: &mut World) -> Result<()> {
-    let uefi = ("hybrid", &["--firmware", "uefi"][..], "uefi");
-    boots(world, &[uefi, ("hybrid", &["--firmware", "bios"], "bios"), ("hybrid", &[], "kernel")])
-}
-
 /// Covers other distributions' boot loaders, on disks built from Debian's packages.
 fn every_boot_loader_works(world: &mut World) -> Result<()> {
     let extlinux = ("extlinux", &[][..], "kernel");
     let systemd_boot = ("systemd-boot", &["--firmware", "uefi"][..], "uefi");
-    boots(world, &[extlinux, ("lvm", &[], "bios"), systemd_boot, ("systemd-boot", &[], "kernel")])
+    let grub = ("hybrid", &[][..], "kernel");
+    boots(
+        world,
+        &[grub, extlinux, ("lvm", &[], "bios"), systemd_boot, ("systemd-boot", &[], "kernel")],
+    )
 }
 
 /// Linux stands in for Windows: the machine with Hyper-V's interface boots and migrates, and its
@@ -236,7 +235,6 @@ fn plain_iso(world: &mut World) -> Result<()> {
 const RED: usize = 0;
 pub(crate) const BLUE: usize = 2;
 
-/// Imports a CD that is named after the colour of its GRUB menu. The only entry reboots.
 /// A directly booted VPS, whose disk has no boot loader, starts from a CD and returns to its own
 /// system: by a reboot on another node, and by a stop and start. The hardware clock keeps its date.
 fn once_from_cd(world: &mut World) -> Result<()> {
@@ -273,6 +271,7 @@ fn once_from_cd(world: &mut World) -> Result<()> {
     vpsctl.run(&["image", "delete", "blue", "--yes"]).map(drop)
 }
 
+/// Imports a CD that is named after the colour of its GRUB menu. The only entry reboots.
 pub(crate) fn import_plain_iso(world: &World, colour: &str) -> Result<()> {
     let folder = paths::run_dir(world.lab().name());
     let (menu, iso) = (folder.join("grub.cfg"), folder.join(format!("{colour}.iso")));

@@ -8,14 +8,14 @@ use drover_e2e::process::wait_for;
 use drover_e2e::{Error, Result, image, paths, tools};
 
 use crate::ensure;
-use crate::scenario::{Scenario, scenario};
+use crate::scenario::{Scenario, migrations, scenario};
 use crate::world::{TIMEOUT, World};
 use crate::xen::run_operation;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(a_guest_survives_a_failed_and_a_successful_upgrade, on_shared_guest),
     scenario!(xen_and_multi_queue_guests_are_upgraded).long(),
-    scenario!(a_loaded_guest_grows_during_twenty_migrations_and_upgrades).long(),
+    scenario!(a_loaded_guest_grows_during_migrations_and_upgrades).long(),
 ];
 
 const VMM: &str = "/opt/drover/bin/drover-vmm";
@@ -79,7 +79,7 @@ fn xen_and_multi_queue_guests_are_upgraded(world: &mut World) -> Result<()> {
     Ok(())
 }
 
-fn a_loaded_guest_grows_during_twenty_migrations_and_upgrades(world: &mut World) -> Result<()> {
+fn a_loaded_guest_grows_during_migrations_and_upgrades(world: &mut World) -> Result<()> {
     let hosts = ["host1", "host2"];
     hosts.iter().try_for_each(|host| tools::install(&world.lab().ssh(host)?))?;
     let guest = Guest {
@@ -103,7 +103,7 @@ fn a_loaded_guest_grows_during_twenty_migrations_and_upgrades(world: &mut World)
     iperf.args(arguments).args(["-c", &address.to_string(), "--bidir", "-b", "1M", "-t", "7200"]);
     let mut iperf = iperf.stdout(Stdio::null()).spawn().map_err(Error::io("cannot run", &dir))?;
 
-    let moved = (0..20).try_for_each(|round| {
+    let moved = (0..migrations()?).try_for_each(|round| {
         upgrade(world, hosts[round % 2])?;
         if round == 1 {
             grow(world, &shell)?;

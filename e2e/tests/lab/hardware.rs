@@ -1,23 +1,20 @@
-//! Hardware that real servers have and the lab's defaults lack: 4Kn disks, slow pools and bridges
-//! with a small MTU.
+//! Hardware that real servers have and the lab's defaults lack: 4Kn disks and slow pools.
 
 use std::time::{Duration, Instant};
 
 use drover_e2e::guests::Guest;
-use drover_e2e::process::wait_for;
 use drover_e2e::vps::{self, Vps};
 use drover_e2e::{Result, image};
 
 use crate::ensure;
 use crate::faulty_disk::{self, Disk, with_pool};
 use crate::scenario::{Scenario, scenario};
-use crate::world::{TIMEOUT, World};
+use crate::world::World;
 use crate::xen::run_operation;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(an_ordinary_image_boots_from_4k_sectors_and_migrates).long(),
     scenario!(a_guest_resumes_from_a_slow_pool).long(),
-    scenario!(a_guest_uses_the_mtu_of_its_network).long(),
 ];
 
 const IMAGE: &str = "on-4k-sectors";
@@ -72,39 +69,6 @@ fn version_1_stays_on_4k_sectors(world: &World) -> Result<()> {
     let refused = vpsctl.call(&["domain", "migrate", "web1", "--to", "host2"])?;
     ensure!(refused.err.contains("512-byte sectors, but the domain needs 4096"), "{refused:?}");
     run_operation(world, &["domain", "delete", "web1", "--force"]).map(drop)
-}
-
-fn a_guest_uses_the_mtu_of_its_network(world: &mut World) -> Result<()> {
-    let vpsctl = world.vpsctl();
-    let set_mtus = |mtus: [u32; 3]| {
-        ["host1", "host2", "host3"].into_iter().zip(mtus).try_for_each(|(host, mtu)| {
-            world.lab().ssh(host)?.run(&format!("ip link set br0 mtu {mtu}")).map(drop)
-        })
-    };
-    vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
-    vpsctl.run(&["network", "delete", vps::NETWORK])?;
-    let create = "network create lan --subnet 10.78.0.0/24 --first 10.78.0.100 --mtu 1450";
-    vpsctl.run(&Vec::from_iter(create.split(' ')))?;
-    set_mtus([1450, 1450, 1400])?;
-    let vps = Vps::new(&world.cluster, "vps1");
-    world.succeeds(&vps.create(&vpsctl, Some("host1"))?)?;
-    vps.wait_ssh(&world.cluster)?;
-
-    wait_for("doctor's warning", TIMEOUT, || {
-        let doctor = vpsctl.call(&["doctor", "--node", "host3"])?;
-        Ok(doctor.out.contains("MTU 1400, but guests in networks/lan use 1450").then_some(()))
-    })?;
-    let refused = vpsctl.call(&["domain", "migrate", "vps1", "--to", "host3"])?;
-    ensure!(refused.err.contains("MTU 1400, but the domain needs 1450"), "{refused:?}");
-    run_operation(world, &["domain", "migrate", "vps1", "--to", "host2"])?;
-    // Only the device can set the maximum. The zeros fill packets of the largest size.
-    let link = vps.run(&world.cluster, "ip -details link; head -c 100k /dev/zero")?;
-    let link = link.trim_end_matches('\0');
-    ensure!(link.contains(" mtu 1450 ") && link.contains("maxmtu 1450"), "{link}");
-
-    run_operation(world, &["domain", "delete", "vps1", "--force"])?;
-    vpsctl.run(&["network", "delete", vps::NETWORK])?;
-    set_mtus([1500; 3])
 }
 
 /// At 1 MB/s, the restore outlasts the agent's timeout for a VMM that does not respond.

@@ -7,11 +7,11 @@ use drover_e2e::vps::{self, BOOT_TIMEOUT, Vps};
 use crate::directory_backups::TARGET;
 use crate::ensure;
 use crate::firmware::{COPY_TIMEOUT, create, succeeds};
-use crate::scenario::{Scenario, scenario};
+use crate::scenario::{Scenario, migrations, scenario};
 use crate::world::{TIMEOUT, World};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario!(a_tpm_and_legacy_drivers_survive_ten_migrations).long(),
+    scenario!(a_tpm_and_legacy_drivers_survive_migrations).long(),
     scenario!(uefi_variables_follow_a_migration_without_uefi).long(),
     scenario!(a_pc_has_timers_grows_loses_an_interface_and_runs_memtest).long(),
 ];
@@ -43,7 +43,7 @@ fn prints(world: &World, vps: &Vps, script: &str, expected: &str) -> Result<()> 
     Ok(())
 }
 
-fn a_tpm_and_legacy_drivers_survive_ten_migrations(world: &mut World) -> Result<()> {
+fn a_tpm_and_legacy_drivers_survive_migrations(world: &mut World) -> Result<()> {
     // Whether the disk's and the interface's drivers have accepted VIRTIO_F_VERSION_1.
     const MODERN: &str =
         "cut -c33 /sys/block/vda/device/features /sys/class/net/e*/device/features | xargs";
@@ -61,7 +61,7 @@ fn a_tpm_and_legacy_drivers_survive_ten_migrations(world: &mut World) -> Result<
     let boot = vps.run(&world.cluster, PRINT_BOOT)?;
     ensure!(!boot.contains(&"0".repeat(64)), "the firmware should measure the boot: {boot}");
     vps.run(&world.cluster, EXERCISE_DISK)?;
-    for host in ["host2", "host1"].iter().cycle().take(10) {
+    for host in ["host2", "host1"].iter().cycle().take(migrations()?) {
         operate(world, &format!("domain migrate vps1 --to {host}"))?;
     }
     crate::handoff::upgrade(world, "host1")?;

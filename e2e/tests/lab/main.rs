@@ -3,7 +3,6 @@
 //! They need root and QEMU, so a plain `cargo test` ignores them. `make test` runs the short ones,
 //! `make test-long` the others, and `make scenario NAME=WORD` those whose name contains the word.
 
-mod backups;
 mod bad_input;
 mod bgp;
 mod billing;
@@ -93,7 +92,6 @@ fn main() -> std::process::ExitCode {
         vhost::SCENARIOS,
         resize::SCENARIOS,
         guest_network::SCENARIOS,
-        backups::SCENARIOS,
         billing::SCENARIOS,
         jail::SCENARIOS,
         xen::SCENARIOS,

@@ -1,4 +1,4 @@
-//! Dual-stack addresses with gateways outside their subnets.
+//! Dual-stack addresses with gateways outside their subnets, and a small MTU.
 
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, SocketAddr};
@@ -13,10 +13,11 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketType, ipproto};
 
 use crate::ensure;
 use crate::scenario::{Scenario, scenario};
-use crate::world::World;
+use crate::world::{TIMEOUT, World};
+use crate::xen::run_operation;
 
 pub(crate) const SCENARIOS: &[Scenario] =
-    &[scenario!(a_vps_has_routed_addresses_of_both_ip_versions).long()];
+    &[scenario!(a_vps_has_both_ip_versions_and_a_small_mtu).long()];
 
 const NETWORK: &str = "routed";
 const SUBNETS: [&str; 2] = ["203.0.113.8/29", "2001:db8:78::/64"];
@@ -25,7 +26,7 @@ const GATEWAYS: [&str; 2] = ["10.78.0.1", "fd78::1"];
 
 /// Each address is routed individually, as is common at hosting providers, so the gateways are
 /// outside the VPS's subnets.
-fn a_vps_has_routed_addresses_of_both_ip_versions(world: &mut World) -> Result<()> {
+fn a_vps_has_both_ip_versions_and_a_small_mtu(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let netns = world.lab().netns();
     let tap = Segment::Guest.tap();
@@ -38,10 +39,11 @@ fn a_vps_has_routed_addresses_of_both_ip_versions(world: &mut World) -> Result<(
     let [gateway, ipv6_gateway] = GATEWAYS;
     let ipv4 = ["--subnet", subnet, "--gateway", gateway];
     let ipv6 = ["--ipv6-subnet", ipv6_subnet, "--ipv6-gateway", ipv6_gateway];
-    let create = |name| [&["network", "create", name][..], &ipv4, &ipv6].concat();
+    let create = |name| [&["network", "create", name, "--mtu", "1450"][..], &ipv4, &ipv6].concat();
     vpsctl.run(&create(NETWORK))?;
     world.refuses(&create("twin"), 2, &["networks/routed"])?;
 
+    set_mtus(world, [1450, 1450, 1400])?;
     let begin = Instant::now();
     let mut vps = Vps::new(&world.cluster, "vps1");
     vps.network = NETWORK.to_owned();
@@ -65,9 +67,33 @@ fn a_vps_has_routed_addresses_of_both_ip_versions(world: &mut World) -> Result<(
     for gateway in GATEWAYS {
         ensure!(routes.contains(&format!("default via {gateway} ")), "no {gateway}: {routes}");
     }
+    check_mtu(world, &vps)?;
     let operation = vpsctl.start(&["domain", "delete", "vps1", "--force"])?;
     world.succeeds(&operation)?;
     vpsctl.run(&["network", "delete", NETWORK])?;
+    set_mtus(world, [1500; 3])
+}
+
+fn set_mtus(world: &World, mtus: [u32; 3]) -> Result<()> {
+    ["host1", "host2", "host3"].into_iter().zip(mtus).try_for_each(|(host, mtu)| {
+        world.lab().ssh(host)?.run(&format!("ip link set br0 mtu {mtu}")).map(drop)
+    })
+}
+
+/// The guest uses its network's MTU, and migrates only to bridges that carry it.
+fn check_mtu(world: &World, vps: &Vps) -> Result<()> {
+    let vpsctl = world.vpsctl();
+    wait_for("doctor's warning", TIMEOUT, || {
+        let doctor = vpsctl.call(&["doctor", "--node", "host3"])?;
+        Ok(doctor.out.contains("MTU 1400, but guests in networks/routed use 1450").then_some(()))
+    })?;
+    let refused = vpsctl.call(&["domain", "migrate", "vps1", "--to", "host3"])?;
+    ensure!(refused.err.contains("MTU 1400, but the domain needs 1450"), "{refused:?}");
+    run_operation(world, &["domain", "migrate", "vps1", "--to", "host2"])?;
+    // Only the device can set the maximum. The zeros fill packets of the largest size.
+    let link = vps.run(&world.cluster, "ip -details link; head -c 100k /dev/zero")?;
+    let link = link.trim_end_matches('\0');
+    ensure!(link.contains(" mtu 1450 ") && link.contains("maxmtu 1450"), "{link}");
     Ok(())
 }
 

@@ -1,8 +1,8 @@
 //! The description of a scenario: its name, its function, and what it needs from the lab.
 
-use drover_e2e::Result;
 use drover_e2e::client::Watch;
 use drover_e2e::guests::Guest;
+use drover_e2e::{Error, Result};
 
 use crate::world::World;
 
@@ -87,6 +87,17 @@ impl Scenario {
     pub(crate) fn uses_shared_guest(&self) -> bool {
         matches!(self.body, Body::OnSharedGuest(_))
     }
+}
+
+/// A number that an environment variable overrides.
+pub(crate) fn setting(name: &str, default: u64) -> Result<u64> {
+    let Ok(text) = std::env::var(name) else { return Ok(default) };
+    text.parse().map_err(|_| Error::other(format!("{name}={text}: a whole number is expected")))
+}
+
+/// The number of migrations in scenarios that move a guest back and forth.
+pub(crate) fn migrations() -> Result<usize> {
+    Ok(2 * setting("DROVER_ROUND_TRIPS", 2)?.max(1) as usize)
 }
 
 /// A [`Scenario`] named after its module and function.

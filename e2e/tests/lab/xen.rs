@@ -14,8 +14,7 @@ use crate::ensure;
 use crate::scenario::{Scenario, scenario};
 use crate::world::{TIMEOUT, World};
 
-pub(crate) const SCENARIOS: &[Scenario] =
-    &[scenario!(a_xen_guest_migrates).long(), scenario!(rescue_snapshots_and_backups).long()];
+pub(crate) const SCENARIOS: &[Scenario] = &[scenario!(a_xen_guest_migrates).long()];
 
 /// Timeout for copying an image and disks on emulated cores.
 const COPY_TIMEOUT: Duration = Duration::from_secs(900);
@@ -56,15 +55,17 @@ fn create(world: &World, pool: &str, user_data: Option<PathBuf>) -> Result<Vps> 
     Ok(vps)
 }
 
-fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
-    recover_a_file(world, vps::POOL)
-}
-
-/// A deleted file is recovered from a snapshot, verified in rescue mode, and from a backup.
+/// A deleted file is recovered from a snapshot, verified in rescue mode. Then the VPS is deleted,
+/// and one command recreates it from a backup, with the file, its addresses and its host keys.
 pub(crate) fn recover_a_file(world: &World, pool: &str) -> Result<()> {
     let (vps, vpsctl) = (create(world, pool, None)?, world.vpsctl());
     let write = "dd if=/dev/urandom of=data bs=1M count=4 status=none; sync; sha256sum < data";
     let sum = vps.run(&world.cluster, write)?;
+    let identity = || {
+        let names = vps.run(&world.cluster, "cat /etc/ssh/ssh_host_ed25519_key.pub; hostname")?;
+        Ok::<_, Error>((names, vps.address(&vpsctl)?, vps.mac(&vpsctl)?))
+    };
+    let before = identity()?;
     run_operation(world, &["snapshot", "create", "vps1", "before"])?;
     let folder = paths::disk_dir(world.lab().name()).join(format!("xen-backups-{pool}"));
     let folder = folder.to_string_lossy();
@@ -86,6 +87,8 @@ pub(crate) fn recover_a_file(world: &World, pool: &str) -> Result<()> {
     vps.wait_ssh(&world.cluster)?;
     let found = vps.run(&world.cluster, "findmnt -no SOURCE /; sha256sum < data")?;
     ensure!(found == format!("/dev/xvda1\n{sum}"), "the backup has: {found}");
+    let after = identity()?;
+    ensure!(after == before, "the recreated VPS has {after:?} instead of {before:?}");
     Ok(())
 }
 

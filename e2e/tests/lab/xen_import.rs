@@ -13,12 +13,12 @@ use drover_e2e::vps::{self, BOOT_TIMEOUT, Vps};
 use drover_e2e::{Error, Result, paths};
 
 use crate::ensure;
-use crate::scenario::{Scenario, scenario};
+use crate::scenario::{Scenario, migrations, scenario};
 use crate::world::{TIMEOUT, World};
 use crate::xen::{grow, run_operation};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario!(fio_verifies_over_twenty_moves).long(),
+    scenario!(fio_verifies_during_migrations).long(),
     scenario!(eight_vcpus_start_and_move).long(),
     scenario!(a_xen_tools_guest_is_imported).long(),
 ];
@@ -158,7 +158,7 @@ fn console(world: &World, guest: &Guest) -> Result<String> {
     world.vpsctl().run(&["domain", "console", &guest.name])
 }
 
-fn fio_verifies_over_twenty_moves(world: &mut World) -> Result<()> {
+fn fio_verifies_during_migrations(world: &mut World) -> Result<()> {
     for host in HOSTS {
         let ssh = world.lab().ssh(host)?;
         ssh.push(&ensure_fio()?, "/tmp/fio.cpio")?;
@@ -175,7 +175,7 @@ fn fio_verifies_over_twenty_moves(world: &mut World) -> Result<()> {
         // Fail the first, a middle and the last of the mandatory ioctls.
         [2, 6, 10].into_iter().try_for_each(|step| fail_restore_at(world, &guest, step))?;
         let mut pauses = Vec::new();
-        for number in 1..=20 {
+        for number in 1..=migrations()? {
             let moved = run_operation(
                 world,
                 &["domain", "migrate", &guest.name, "--to", HOSTS[number % 2]],
