@@ -59,6 +59,8 @@ struct State {
     ssh_key: PathBuf,
     known_hosts: PathBuf,
     hosts: Vec<HostEntry>,
+    #[serde(default)]
+    timers_are_late: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -108,6 +110,7 @@ impl Lab {
             ssh_key: image.ssh_key(),
             known_hosts: image.known_hosts(),
             hosts: Vec::new(),
+            timers_are_late: false,
         };
         lab.save(&state)?;
         let begin = std::time::Instant::now();
@@ -309,7 +312,7 @@ impl Lab {
         Ok(self.state()?.switch.is_alive())
     }
 
-    /// Enables or disables 20 ms of timer slack for the running emulated hosts.
+    /// Enables or disables 20 ms of timer slack for the emulated hosts, also after their restart.
     ///
     /// Each guest timer tick causes several VM exits, and each exit flushes the emulator's TLB. At
     /// 250 Hz this costs half of a busy guest's time. Slack coalesces ticks without affecting
@@ -320,7 +323,10 @@ impl Lab {
         }
         // QEMU's main thread handles all timers, and sets its own slack to 1 ns.
         let slack_ns = if are_late { TIMER_SLACK.as_nanos() } else { 1 };
-        let hosts = self.state()?.hosts;
+        let hosts = self.change(|state| {
+            state.timers_are_late = are_late;
+            Ok(state.hosts.clone())
+        })?;
         for qemu in hosts.iter().filter_map(|host| host.process).filter(Process::is_alive) {
             let path = PathBuf::from(format!("/proc/{}/timerslack_ns", qemu.pid));
             fs::write(&path, slack_ns.to_string()).map_err(Error::io("cannot write", &path))?;
@@ -369,7 +375,8 @@ impl Lab {
             entry.process = Some(host::start(&self.name, &entry.spec, &common, None)?);
             Ok(())
         })?;
-        self.wait_ready(host)
+        self.wait_ready(host)?;
+        self.set_timers_late(self.state()?.timers_are_late)
     }
 
     /// Gives a host two NUMA nodes, or one, from its next start.

@@ -71,6 +71,8 @@ enum Cmd {
         #[arg(long, default_value = "both")]
         cable: Cable,
     },
+    /// List, in order, the hosts that have sent frames from a guest's MAC address.
+    Senders { mac: String },
     /// Run a program in the client's network namespace.
     Exec {
         #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
@@ -123,6 +125,9 @@ struct UpArgs {
     /// Start three controllers as well, and an agent on each host.
     #[arg(long)]
     cluster: bool,
+    /// Let emulated hosts' timers fire up to 20 ms late, which doubles the speed of their guests.
+    #[arg(long)]
+    late_timers: bool,
 }
 
 /// vCPU overcommit ratio of a cluster started by `up --cluster`.
@@ -168,6 +173,7 @@ fn run(cli: &Cli) -> Result<ExitCode> {
                 boot: args.boot,
             };
             let lab = Lab::up(&options, |line| println!("{line}"))?;
+            lab.set_timers_late(args.late_timers)?;
             if args.cluster {
                 Cluster::start(&lab, VCPUS_PER_CORE, true, |line| println!("{line}"))?;
             }
@@ -190,6 +196,7 @@ fn run(cli: &Cli) -> Result<ExitCode> {
                 link.drop = *drop;
             })?;
         }
+        Cmd::Senders { mac } => println!("{}", open()?.hosts_of_address(mac)?.join(" ")),
         Cmd::Exec { command } => {
             let (program, arguments) =
                 command.split_first().ok_or_else(|| Error::other("exec: a program is expected"))?;

@@ -6,7 +6,7 @@
 //!
 //! | parameter | meaning |
 //! | --- | --- |
-//! | `drover.ip=10.78.0.11/24` | address of eth0 |
+//! | `drover.ip=10.78.0.11/24` | address of eth0; `dhcp` needs busybox |
 //! | `drover.gateway=169.254.0.1` | an on-link default gateway; needs busybox |
 //! | `drover.dirty_mib=2` | a process repeatedly dirties and verifies this much memory |
 //! | `drover.dirty_interval_ms=20` | the delay between passes (0: none) |
@@ -59,8 +59,14 @@ fn run() -> Result<(), String> {
     }
 
     let shared = Arc::new(Shared::new()?);
-    if let Some(address) = &options.address {
-        sys::configure_network("eth0", address)?;
+    match options.address.as_deref() {
+        Some("dhcp") => {
+            let script =
+                "/usr/bin/ip link set eth0 up && /usr/bin/udhcpc -q -t 0 -s /etc/use-lease";
+            sys::run_program(BUSYBOX, ["sh", "-c", script].into_iter())?;
+        }
+        Some(address) => sys::configure_network("eth0", address)?,
+        None => {}
     }
     if let Some(gateway) = &options.gateway {
         let route = ["ip", "route", "add", "default", "via", gateway, "dev", "eth0", "onlink"];

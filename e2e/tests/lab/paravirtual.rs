@@ -51,7 +51,6 @@ fn a_debian_vps_survives_twenty_migrations_on_pvm(world: &mut World) -> Result<(
     convert(&world.cluster, "host1")?;
     vps::prepare(&world.cluster, "host1", |step| steps.done(step))?;
     convert(&world.cluster, "host2")?;
-    world.lab().set_timers_late(true)?;
 
     set_guest_kernel(&world.cluster, "stock", &RootImage::ensure()?.kernel())?;
     let mut vps = Vps::new(&world.cluster, "web1");
