@@ -1,0 +1,219 @@
+"""A provider's month: three hosts start on the previous release, are upgraded, and suffer faults while tenants work.
+
+Each round runs one tenant's action beside one disturbance, waits until the cluster has settled, and checks all guests.
+DROVER_SOAK_SEED selects their order, and DROVER_SOAK_MINUTES the duration of all rounds together.
+"""
+
+import os
+import pickle
+import random
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+import manual_tasks
+import soak_audit
+import soak_tenants
+import three_machines
+from desk import DISK, HOSTS, each, manual, run_steps, say, sh, succeeds, take, vpsctl, wait
+from soak_guests import Fleet
+from soak_tenants import Action
+
+T = TypeVar("T")
+SEED, SECONDS = int(os.environ["DROVER_SOAK_SEED"]), 60 * float(os.environ["DROVER_SOAK_MINUTES"])
+E2E = Path(__file__).resolve().parents[1]
+SAVED = Path("soak.pickle")
+S3 = "http://10.77.0.1:7480"
+# The daemons of the remaining host are never killed, so that a leak in them has time to show.
+VICTIMS = [host for host in HOSTS if host != soak_audit.SPARED_HOST]
+GUEST_COMMAND_LINE = (
+    "console=ttyS0 quiet drover.ip=dhcp drover.fill_mib=2 drover.dirty_mib=1 drover.dirty_interval_ms=2000 "
+    "drover.disk=/dev/vda2 drover.disk_kib=256 drover.disk_check=1 drover.beacon=10.78.0.255:9"
+)
+
+
+@dataclass
+class Progress:
+    """Saved after each round, for `run --resume`."""
+
+    dice: random.Random
+    fleet: Fleet = field(default_factory=Fleet)
+    samples: list[dict[str, int]] = field(default_factory=list)
+    actions: list[Action] = field(default_factory=list)
+    disturbances: list[Callable[[], None]] = field(default_factory=list)
+    rounds: int = 0
+    seconds: float = 0
+
+    def draw(self, deck: list[T], cards: list[T]) -> T:
+        """Every card comes up once before any comes up again."""
+        if not deck:
+            deck += self.dice.sample(cards, len(cards))
+        return deck.pop()
+
+
+def the_others_join() -> None:
+    token = vpsctl("join-command --role both", "host1")["token"]
+    for host in VICTIMS:
+        manual("three-machines.md#The other machines", host, blocks=[2], DISK=DISK, TOKEN=token)
+    manual("three-machines.md#Log in from a workstation")
+    uplink = "echo DROVER_UPLINKS=br0 >>/etc/drover/agent.env; systemctl restart drover-agent"
+    each(lambda host: sh(uplink, host), HOSTS)
+
+
+def the_backup_target_starts() -> None:
+    sh(f"{E2E}/ceph-cluster start ceph 10.77.0.1; {E2E}/ceph-cluster start-s3 ceph; echo drover-secret >s3.secret")
+    sh(f"curl -fsS -X PUT --aws-sigv4 aws:amz:us-east-1:s3 --user drover:drover-secret {S3}/soak", "host1")
+    sh("vpsctl backup key create master.key")
+    location = f"--endpoint {S3} --bucket soak --access-key drover --secret-key-file s3.secret"
+    vpsctl(f"backup target create offsite --key-file master.key {location}")
+
+
+def the_shop_opens() -> None:
+    sh(f"scp 'host1:/srv/boot/*' .; cat $({E2E}/image/ensure busybox)/busybox.cpio >>initramfs.img")
+    sh(f"{E2E}/image/make-small-disk vmlinuz initramfs.img '{GUEST_COMMAND_LINE}' small.raw")
+    soak_tenants.open_shop("small.raw")
+
+
+def settle() -> None:
+    def is_settled() -> bool:
+        states = {it["state"] for kind in ("node", "pool") for it in vpsctl(f"{kind} list")}
+        has_all_members = all(it["reachable"] for it in vpsctl("cluster member list"))
+        return states == {"ready"} and has_all_members and not vpsctl("operation list --active")
+
+    wait("all machines, and the end of all operations", is_settled, 120)
+
+
+def play(disturbance: Callable[[], object] | None = None, action: Action | None = None) -> None:
+    """An action that fails during a disturbance must succeed afterwards."""
+    began, fleet = time.monotonic(), progress.fleet
+    action = action or progress.draw(progress.actions, soak_tenants.ACTIONS)
+    action, vps = soak_tenants.choose(action, fleet, progress.dice)
+    progress.rounds += 1
+    say(f"round {progress.rounds}: {action.__name__} {vps.name}")
+    with ThreadPoolExecutor() as pool:
+        attempt = pool.submit(action, vps)
+        if disturbance:
+            time.sleep(progress.dice.uniform(0, 8))
+            disturbance()
+    settle()
+    if disturbance and isinstance(error := attempt.exception(), soak_tenants.RequestError):
+        say(f"  repeating it after: {error}")
+        action(vps)
+    else:
+        attempt.result()
+    fleet.check()
+    progress.seconds += time.monotonic() - began
+    SAVED.write_bytes(pickle.dumps(progress))
+
+
+def choose_host(event: str, hosts: list[str]) -> str:
+    """Prefers hosts with guests."""
+    used = {it["node"] for it in vpsctl("domain list")}
+    host = progress.dice.choices(hosts, [10 if f"nodes/{it}" in used else 1 for it in hosts])[0]
+    say(f"  {event} {host}")
+    return host
+
+
+def drain() -> None:
+    host = choose_host("draining", list(HOSTS))
+    vpsctl(f"node drain {host}")
+    vpsctl(f"node uncordon {host}")
+
+
+def balance() -> None:
+    say("  balancing: " + sh("vpsctl cluster balance --apply 2>&1 | tail -n 1"))
+
+
+def kill_agent() -> None:
+    sh("systemctl kill --kill-whom=main --signal=KILL drover-agent", choose_host("killing the agent of", VICTIMS))
+
+
+def kill_controller() -> None:
+    leader = f"host{vpsctl('cluster status')['leader_id']}"
+    host = choose_host(f"{leader} leads; killing the controller of", [leader] if leader in VICTIMS else VICTIMS)
+    sh("systemctl kill --signal=KILL drover-controller", host)
+
+
+def cut_link() -> None:
+    host = choose_host("cutting off", list(HOSTS))
+    sh(f"./drover-lab cut {host} mgmt")
+    wait("the node's loss", lambda: succeeds(f"vpsctl -o json node show {host} | grep '\"lost\"'"), 60)
+    sh(f"./drover-lab join {host}")
+
+
+def cut_power() -> None:
+    host = choose_host("cutting the power of", VICTIMS)
+    boot = vpsctl(f"node show {host}")["boot_id"]
+    progress.fleet.note_flushed_writes()
+    sh(f"./drover-lab kill {host}")
+    progress.fleet.lost_power(host)
+    sh(f"./drover-lab start {host}")
+    wait("the node's return", lambda: vpsctl(f"node show {host}")["boot_id"] != boot, 120)
+
+
+def business_on_the_previous_release() -> None:
+    for action in [soak_tenants.order] * 3 + [soak_tenants.connect, soak_tenants.back_up]:
+        play(action=action)
+
+
+def a_rolling_upgrade() -> None:
+    take("next")
+    # The manual upgrades clients last.
+    sh("dpkg -x first/vpsctl_*.deb .")
+    for heading in ("Agents", "Controllers"):
+        for host in HOSTS:
+            play(partial(manual_tasks.upgrade, heading, [host]))
+    take("next")
+    for host in HOSTS:
+        manual("upgrading.md#Running guests", HOST=host)
+    vpsctl("backup target update offsite --key-file master.key")
+    vpsctl("cluster policy set machine-version=5")
+
+
+def business_with_faults() -> None:
+    disturbances = [drain, balance, kill_agent, kill_controller, cut_link, cut_power]
+    # The last deck is played to its end.
+    while progress.seconds < SECONDS or progress.disturbances or not progress.samples:
+        play(progress.draw(progress.disturbances, disturbances))
+        progress.samples.append(soak_audit.sample_daemons())
+    say(f"seed {SEED}: {progress.rounds} rounds in {progress.seconds / 60:.0f} minutes")
+
+
+def the_cluster_is_healthy() -> None:
+    soak_audit.check_doctor()
+    soak_audit.check_daemons(progress.samples)
+
+
+def the_tenants_leave() -> None:
+    while progress.fleet.running():
+        soak_tenants.delete(progress.fleet.running()[0])
+        SAVED.write_bytes(pickle.dumps(progress))
+    soak_tenants.close_shop()
+    settle()
+
+
+def the_accounts_are_closed() -> None:
+    soak_audit.check_usage(progress.fleet)
+    each(partial(soak_audit.check_leftovers, progress.fleet), HOSTS)
+    soak_audit.check_doctor()
+
+
+if __name__ == "__main__":
+    progress: Progress = pickle.loads(SAVED.read_bytes()) if SAVED.exists() else Progress(random.Random(SEED))
+    steps = [
+        three_machines.the_first_machine,
+        the_others_join,
+        the_backup_target_starts,
+        the_shop_opens,
+        business_on_the_previous_release,
+        a_rolling_upgrade,
+        business_with_faults,
+        the_cluster_is_healthy,
+        the_tenants_leave,
+        the_accounts_are_closed,
+    ]
+    run_steps(HOSTS, steps)
