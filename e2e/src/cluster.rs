@@ -327,7 +327,7 @@ impl Cluster {
 
     /// Waits until the leader has a newer report of a node than it has now. Each report has a new
     /// measurement of the host's load.
-    pub(crate) fn wait_report(&self, host: &str) -> Result<()> {
+    pub fn wait_report(&self, host: &str) -> Result<()> {
         let mut first = None;
         wait_for(&format!("a report from the agent of {host}"), START_TIMEOUT, || {
             let Ok(node) = self.vpsctl().json(&["node", "show", host]) else { return Ok(None) };

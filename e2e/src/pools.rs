@@ -36,9 +36,10 @@ pub(crate) fn add_to(
 pub fn remove(cluster: &Cluster, name: &str) -> Result<()> {
     let script = format!(
         "sed -i 's#;{name}=[^;]*##' /etc/drover/agent.env; systemctl restart drover-agent; \
-         rm -f /var/lib/drover/shared-pools/{name}"
+         rm -f /var/lib/drover/shared-pools/{name}; sync"
     );
-    on_each_host(cluster, &script)
+    on_each_host(cluster, &script)?;
+    cluster.lab().on_each_host(|_, host| cluster.wait_report(host))
 }
 
 /// Waits until a host's pool is in this state, and returns it.

@@ -63,7 +63,8 @@ fn every_operation_works_on_lvm_and_rbd(world: &mut World) -> Result<()> {
         );
     }
     ensure!(ceph.images()?.is_empty(), "images are left: {:?}", ceph.images()?);
-    ssh.run("systemctl start drover-agent").map(drop)
+    ssh.run("systemctl start drover-agent")?;
+    world.cluster.wait_report("host1")
 }
 
 fn a_long_chain_of_restores_is_flattened(world: &mut World) -> Result<()> {

@@ -232,7 +232,7 @@ fn eight_vcpus_start_and_move(world: &mut World) -> Result<()> {
     let world = &*world;
     let promise = |vcpus: u32| {
         HOSTS.into_iter().try_for_each(|host| {
-            let set = format!("sed -i 's/OVERCOMMIT=.*/OVERCOMMIT={vcpus}/' /etc/drover/agent.env; systemctl restart drover-agent");
+            let set = format!("sed -i 's/VCPU_OVERCOMMIT=.*/VCPU_OVERCOMMIT={vcpus}/' /etc/drover/agent.env; systemctl restart drover-agent");
             world.lab().ssh(host)?.run(&set)?;
             wait_for("the node's new capacity", TIMEOUT, || {
                 let node = world.vpsctl().json(&["node", "show", host])?;
