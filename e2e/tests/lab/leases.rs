@@ -31,7 +31,7 @@ fn leased_guests_pause_and_continue(world: &mut World) -> Result<()> {
         world,
         "sed -i /^DROVER_WATCHDOG=/d /etc/drover/agent.env; systemctl restart drover-agent",
     )?;
-    world.cluster.wait_report("host1")?;
+    world.cluster.wait_report(HOST)?;
     let resumed = pause("false").map(drop);
     result.and(resumed)
 }
