@@ -30,6 +30,7 @@ SAVED = Path("soak.pickle")
 S3 = "http://10.77.0.1:7480"
 # The daemons of the remaining host are never killed, so that a leak in them has time to show.
 VICTIMS = [host for host in HOSTS if host != soak_audit.SPARED_HOST]
+FIRST_ACTIONS = [soak_tenants.order] * 3 + [soak_tenants.connect, soak_tenants.back_up]
 GUEST_COMMAND_LINE = (
     "console=ttyS0 quiet drover.ip=dhcp drover.fill_mib=2 drover.dirty_mib=1 drover.dirty_interval_ms=2000 "
     "drover.disk=/dev/vda2 drover.disk_kib=256 drover.disk_check=1 drover.beacon=10.78.0.255:9"
@@ -156,7 +157,7 @@ def cut_power() -> None:
 
 
 def business_on_the_previous_release() -> None:
-    for action in [soak_tenants.order] * 3 + [soak_tenants.connect, soak_tenants.back_up]:
+    for action in FIRST_ACTIONS[progress.rounds :]:
         play(action=action)
 
 
@@ -164,9 +165,9 @@ def a_rolling_upgrade() -> None:
     take("next")
     # The manual upgrades clients last.
     sh("dpkg -x first/vpsctl_*.deb .")
-    for heading in ("Agents", "Controllers"):
-        for host in HOSTS:
-            play(partial(manual_tasks.upgrade, heading, [host]))
+    upgrades = [partial(manual_tasks.upgrade, part, [host]) for part in ("Agents", "Controllers") for host in HOSTS]
+    for upgrade in upgrades[progress.rounds - len(FIRST_ACTIONS) :]:
+        play(upgrade)
     take("next")
     for host in HOSTS:
         manual("upgrading.md#Running guests", HOST=host)

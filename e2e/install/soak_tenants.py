@@ -40,7 +40,7 @@ def request(token: str, words: str, accepted_status: int = 0) -> Any:
 
 def open_shop(image: str) -> None:
     vpsctl(f"image import small --file {image} --format raw")
-    for role in ("billing", "operator"):
+    for role in ("billing", "administrator"):
         sh(f"vpsctl token create {role} --role {role} >{role}.token")
     for tenant in TENANTS:
         vpsctl(f"tenant create {tenant}")
@@ -93,7 +93,7 @@ def resize(vps: Vps) -> None:
 def connect(vps: Vps) -> None:
     """Adds an interface, which needs tunnels or routes on the node, and a firewall rule."""
     if len(request(vps.tenant, f"domain show {vps.name}")["spec"]["interfaces"]) == 1:
-        request("operator", f"domain add-interface {vps.name} network={TENANTS[vps.tenant]}")
+        request("billing", f"domain add-interface {vps.name} network={TENANTS[vps.tenant]}")
     vps.has_second_interface = True
     request(vps.tenant, f"firewall allow {vps.name} in tcp/80")
 
@@ -119,7 +119,7 @@ def restore(vps: Vps) -> None:
 
 
 def delete(vps: Vps) -> None:
-    request("operator", f"domain delete {vps.name} --force --yes", NOT_FOUND)
+    request("administrator", f"domain delete {vps.name} --force --yes", NOT_FOUND)
     vps.deleted = time.time()
 
 
