@@ -121,6 +121,22 @@ impl Firewalls {
         Ok(())
     }
 
+    /// Removes the bridges of private networks that have left this node.
+    async fn forget_deleted_bridges(&mut self) {
+        let interfaces = self.guards.values().flat_map(|guard| &guard.interfaces);
+        let used =
+            BTreeSet::from_iter(interfaces.filter(|it| !it.is_removed()).map(|it| &it.bridge));
+        let is_deleted = |name: &&String| {
+            ManagedBridge::is_private(name) && !used.contains(name) && !super::exists(name)
+        };
+        let deleted = BTreeSet::from_iter(self.bridges.iter().filter(is_deleted).cloned());
+        let text: String = deleted.iter().map(|name| script::remove_bridge(name)).collect();
+        self.bridges.retain(|name| !deleted.contains(name));
+        if !text.is_empty() && nft(&text).await.is_err() {
+            self.is_made = false;
+        }
+    }
+
     /// Exempts the frames that arrive for guests from conntrack.
     async fn follow_bridge_uplinks(&mut self) {
         let own = self.bridges.iter().filter(|name| ManagedBridge::from_name(name).is_none());
@@ -195,6 +211,7 @@ impl Firewalls {
             match counters().await {
                 Ok(counters) => {
                     self.count(&counters);
+                    self.forget_deleted_bridges().await;
                     return self.follow_bridge_uplinks().await;
                 }
                 Err(why) => {

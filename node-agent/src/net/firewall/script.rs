@@ -271,6 +271,11 @@ pub(super) fn add_bridge(name: &str) -> String {
     format!("add element inet drover bridges {{ \"{name}\" }}\n")
 }
 
+/// A script that undoes [`add_bridge`].
+pub(super) fn remove_bridge(name: &str) -> String {
+    format!("delete element inet drover bridges {{ \"{name}\" }}\n")
+}
+
 /// A script that adds the elements and chains of a domain's interfaces.
 pub(super) fn add(uid: &str, guard: &DomainFirewall) -> String {
     if guard.is_isolated {

@@ -470,6 +470,30 @@ fn rules_are_restored_after_a_flush_and_removed_with_their_domain() {
 }
 
 #[test]
+fn a_private_bridge_is_listed_while_it_exists_or_a_domain_needs_it() {
+    in_own_network(|mut net| {
+        let is_listed = |net: &mut Net| {
+            net.runtime.block_on(net.firewalls.refresh());
+            let set = Program::new("nft").arg("list set inet drover bridges").output().unwrap();
+            String::from_utf8(set.stdout).unwrap().contains("dvp7")
+        };
+        let mut private = guard("52:54:00:00:00:0b", &["10.0.0.11"], checked());
+        private.interfaces[0].bridge = "dvp7".into();
+        for _ in 0..2 {
+            net.apply(B, private.clone());
+            assert!(is_listed(&mut net));
+            ensure_bridge("dvp7").unwrap();
+            net.runtime.block_on(net.firewalls.forget(B));
+            assert!(is_listed(&mut net));
+            assert!(
+                Program::new("ip").args(["link", "delete", "dvp7"]).status().unwrap().success()
+            );
+            assert!(!is_listed(&mut net));
+        }
+    });
+}
+
+#[test]
 fn the_table_of_an_earlier_release_stays_until_the_desired_rules_arrive() {
     in_own_network(|mut net| {
         let earlier = "flush ruleset
