@@ -15,25 +15,22 @@ const DEGRADED: &str = "/degraded";
 
 /// Records which of a node's pools are degraded or not READY, and which are shared.
 pub(crate) fn step(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) -> Option<Step> {
-    let seen = cx.observed.nodes.get(id).filter(|seen| seen.reported)?;
-    let troubled: Vec<String> = seen.pools.values().filter_map(trouble_key).collect();
+    // An agent that has just started reports no pools until it has opened them.
+    let seen = cx.observed.nodes.get(id).filter(|seen| seen.reported && !seen.pools.is_empty())?;
     let stored = &row.value.troubled_pools;
+    let trouble_key = |pool: &ObservedPool| trouble_key(pool, stored);
+    let troubled: Vec<String> = seen.pools.values().filter_map(trouble_key).collect();
     let shared = seen.pools.values().filter(|pool| !pool.shared_uid.is_empty());
     let shared: BTreeMap<_, _> =
         shared.map(|pool| (pool.id.clone(), pool.shared_uid.clone())).collect();
     let fencing: Vec<_> =
         seen.pools.values().filter(|pool| pool.can_fence).map(|pool| pool.id.clone()).collect();
-    // An agent that has just started reports no pools until it has opened them.
-    let is_known = seen.pools.is_empty()
-        || (shared == row.value.shared_pools && fencing == row.value.fencing_pools);
+    let is_known = shared == row.value.shared_pools && fencing == row.value.fencing_pools;
     if *stored == troubled && is_known {
         return None;
     }
     let mut node = row.value.clone();
-    node.troubled_pools.clone_from(&troubled);
-    if !is_known {
-        (node.shared_pools, node.fencing_pools) = (shared, fencing);
-    }
+    (node.troubled_pools, node.shared_pools, node.fencing_pools) = (troubled, shared, fencing);
     let mut txn = Txn::new().term_is(cx.term).unchanged(row).put(&node);
     let is_new = |pool: &&ObservedPool| trouble_key(pool).is_some_and(|key| !stored.contains(&key));
     for message in seen.pools.values().filter(is_new).map(trouble) {
@@ -47,9 +44,13 @@ pub(crate) fn step(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) -
     Some(Step { subject: id.name(), txn })
 }
 
-/// A READY pool has a reason only while it is degraded.
-fn trouble_key(pool: &ObservedPool) -> Option<String> {
+/// A READY pool has a reason only while it is degraded. Until its first scan, a pool keeps its
+/// stored key.
+fn trouble_key(pool: &ObservedPool, stored: &[String]) -> Option<String> {
     match pool.state() {
+        PoolState::Unspecified => {
+            stored.iter().find(|key| key.trim_end_matches(DEGRADED) == pool.id).cloned()
+        }
         PoolState::Ready if pool.state_reason.is_empty() => None,
         PoolState::Ready => Some(format!("{}{DEGRADED}", pool.id)),
         _ => Some(pool.id.clone()),

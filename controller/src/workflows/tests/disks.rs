@@ -277,6 +277,25 @@ fn pool_capacity_limits_placement() {
     assert!(refused.to_string().contains("at least 1073741824"), "{refused}");
 }
 
+#[test]
+fn a_starting_agent_neither_causes_nor_hides_pool_events() {
+    use PoolState::{Failed, Ready, Unspecified};
+    let mut sim = sim();
+    for (state, events) in [
+        (Some(Unspecified), [0, 0]),
+        (Some(Failed), [1, 0]),
+        (None, [1, 0]),
+        (Some(Unspecified), [1, 0]),
+        (Some(Ready), [1, 1]),
+    ] {
+        sim.pools.insert("b".into(), Vec::from_iter(state.map(pool)));
+        sim.report("b", vec![]);
+        sim.settle();
+        let count = |reason: &str| sim.events().iter().filter(|event| *event == reason).count();
+        assert_eq!(["POOL_TROUBLED", "POOL_READY"].map(count), events, "after {state:?}");
+    }
+}
+
 /// Copies are removed from all nodes, and from unreachable ones when they return. Until then,
 /// importing the same content there is rejected, because it would be removed.
 #[test]
