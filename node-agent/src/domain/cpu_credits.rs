@@ -22,6 +22,8 @@ pub(super) struct CreditTracker {
     /// The controller's last value that was passed to a VMM.
     assigned: u64,
     reported: u64,
+    /// The last migration for which the exact value was reported.
+    migration: String,
 }
 
 impl CreditTracker {
@@ -48,6 +50,14 @@ impl CreditTracker {
         let refill_ms = full.saturating_sub(now).saturating_mul(1000);
         (status.credits != credits || credits.is_some() && assigned != self.assigned)
             .then_some(SetCpuCreditsRequest { credits, refill_ms })
+    }
+
+    /// Reports the exact value once for each migration, so that the destination has it before the
+    /// guest arrives.
+    pub(super) fn follow_migration(&mut self, id: &str) {
+        if self.migration != id {
+            (self.migration, self.reported) = (id.to_owned(), self.measured);
+        }
     }
 
     /// The value for the controller: exact once the guest has stopped or left.
@@ -105,6 +115,16 @@ mod tests {
             reports.dedup();
             assert_eq!(reports.len() - 1, expected);
             assert_eq!(tracker.report(Some(VmmState::HandedOver)), NOW + 86_399 + refill);
+        }
+    }
+
+    #[test]
+    fn the_start_of_each_migration_is_reported() {
+        let mut tracker = CreditTracker::default();
+        for (migration, refill, reported) in [("a", 100, 100), ("a", 110, 100), ("b", 120, 120)] {
+            tracker.measure(&status(refill), NOW);
+            tracker.follow_migration(migration);
+            assert_eq!(tracker.report(Some(VmmState::Running)), NOW + reported);
         }
     }
 

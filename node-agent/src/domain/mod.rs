@@ -510,6 +510,9 @@ impl Domain {
             observed.lease_generation = assigned.lease_generation;
         }
         if let Some(observed) = &mut observed {
+            if let Some(migration) = &observed.migration {
+                self.credits.follow_migration(&migration.id);
+            }
             observed.cpu_credits_full_seconds =
                 self.credits.report(self.vmm.status().map(VmmStatus::state));
         }
