@@ -14,8 +14,8 @@ use crate::{cloud_init, ensure};
 pub(crate) const SCENARIOS: &[Scenario] =
     &[scenario!(host_isolation_anti_spoofing_and_firewall).long()];
 
-/// The address of host2 on the guests' network.
-const HOST_ADDRESS: &str = "10.78.0.102";
+/// The address of host2 on the guests' network, outside the range that VPSes get.
+const HOST_ADDRESS: &str = "10.78.0.202";
 /// Prints each reachable port of the hosts. Linux accepts any local address on any interface, so
 /// the management addresses are probed through the guests' network.
 const TRY_HOSTS: &str = "nic=$(ls /sys/class/net | grep -v '^lo$' | head -n 1)
@@ -23,7 +23,7 @@ sudo ip route replace 10.77.0.0/24 dev $nic
 for host in 101 102; do for port in 22 7401; do
   timeout 3 bash -c \"exec 3<>/dev/tcp/10.77.0.$host/$port\" 2>/dev/null && echo $host:$port
 done; done
-timeout 3 bash -c \"exec 3<>/dev/tcp/10.78.0.102/22\" 2>/dev/null && echo own:22
+timeout 3 bash -c \"exec 3<>/dev/tcp/10.78.0.202/22\" 2>/dev/null && echo own:22
 echo tried";
 /// Connects from a spoofed address. The lab resets the connection if the packet arrives.
 const CONNECT_AS_ANOTHER: &str = "nic=$(ls /sys/class/net | grep -v '^lo$' | head -n 1)
