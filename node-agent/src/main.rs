@@ -44,11 +44,19 @@ use tokio::sync::{Semaphore, watch};
 use tonic::transport::Server;
 
 fn main() -> ExitCode {
+    use_one_heap();
     if std::env::args_os().nth(1).is_some_and(|word| word == "shutdown") {
         return run_to_end(None, shutdown::run(drover_flags::parse(std::env::args_os().skip(1))));
     }
     let options: Options = drover_flags::parse(std::env::args_os());
     run_to_end(options.otlp_endpoint.clone(), run(options))
+}
+
+/// By default glibc spreads threads over eight arenas per core. Each one would keep up to 20 MiB of
+/// freed buffers after a backup or restore has run on it.
+fn use_one_heap() {
+    // SAFETY: mallopt is called before any other thread exists, with a known parameter.
+    unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) };
 }
 
 fn run_to_end(
