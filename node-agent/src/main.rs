@@ -52,7 +52,7 @@ fn main() -> ExitCode {
     run_to_end(options.otlp_endpoint.clone(), run(options))
 }
 
-/// By default glibc spreads threads over eight arenas per core. Each one would keep up to 20 MiB of
+/// By default glibc spreads threads over eight arenas per core. Each one could keep many MiB of
 /// freed buffers after a backup or restore has run on it.
 fn use_one_heap() {
     // SAFETY: mallopt is called before any other thread exists, with a known parameter.
