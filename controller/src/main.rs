@@ -45,6 +45,9 @@ const TASKS_PER_POLL: u32 = 13;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    // mimalloc asks for huge pages but fills them sparsely, which nearly quadruples a small cluster's
+    // memory. They gain nothing in `make bench-scale`.
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
     if std::env::args_os().nth(1).is_some_and(|word| word == "backup") {
         return backup();
     }
