@@ -45,8 +45,8 @@ const TASKS_PER_POLL: u32 = 13;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // mimalloc asks for huge pages but fills them sparsely, which nearly quadruples a small cluster's
-    // memory. They gain nothing in `make bench-scale`.
+    // mimalloc asks for huge pages but fills them sparsely, which triples a small cluster's
+    // memory. Disabling them is only an optimisation, so a failure is ignored.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     if std::env::args_os().nth(1).is_some_and(|word| word == "backup") {
         return backup();
