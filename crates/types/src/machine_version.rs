@@ -149,6 +149,12 @@ impl MachineVersion {
         self.0 >= 5
     }
 
+    /// Whether the graphics card of a UEFI machine may have another PCI class than VGA.
+    #[must_use]
+    pub fn has_uefi_display(self) -> bool {
+        self.0 >= 5
+    }
+
     /// The most queues of a virtio disk. Further vCPUs share them.
     #[must_use]
     pub fn disk_queues_max(self) -> u32 {

@@ -519,6 +519,14 @@ impl DomainConfig {
         self.machine().has_pc_devices() && self.active_firmware().is_some()
     }
 
+    /// Whether the graphics card has the PCI class of a VGA controller. Under UEFI, GRUB 2.12 drives
+    /// such a card itself and changes its mode, while Linux's `efifb` draws in the firmware's mode:
+    /// the screen stays black. Windows does not boot through GRUB.
+    pub fn has_vga_class(&self) -> bool {
+        let is_uefi = matches!(self.active_firmware(), Some(FirmwareConfig::Uefi(_)));
+        self.hyper_v || !(is_uefi && self.machine().has_uefi_display())
+    }
+
     /// The volume of the domain's UEFI variables.
     pub fn variables_store(&self) -> Option<&DiskConfig> {
         self.idle_store.as_ref().or_else(|| self.firmware.as_ref()?.uefi()?.store.as_ref())

@@ -204,7 +204,14 @@ impl Machine {
         let chipset = if rom.is_some() { Chipset::Pc } else { Chipset::HostBridge };
         let mut pci = PciBus::new(Arc::clone(&wiring), hot_plug, chipset);
         let PcDevices { ide, vga, usb } = match config.has_pc_devices() {
-            true => PcDevices::add_to(&mut pci, &vm, Arc::clone(&wiring), &memory, memory_slots)?,
+            true => PcDevices::add_to(
+                &mut pci,
+                config,
+                &vm,
+                Arc::clone(&wiring),
+                &memory,
+                memory_slots,
+            )?,
             false => PcDevices::default(),
         };
         pci.reserve(config.interface_slots());

@@ -16,7 +16,7 @@ use crate::pci::{self, PciBus, Wiring};
 use crate::platform::{ports, ticker::Ticker};
 use crate::tpm::Tpm;
 use crate::usb::Xhci;
-use crate::vga::Vga;
+use crate::vga::{DISPLAY_CLASS, VGA_CLASS, Vga};
 use crate::virtio::blk::Volume;
 
 /// The devices that installers expect of a PC. All are absent unless the machine [has them](drover_vmm_api::config::DomainConfig::has_pc_devices).
@@ -31,6 +31,7 @@ impl PcDevices {
     /// Creates the devices, and puts them on the bus.
     pub(super) fn add_to(
         bus: &mut PciBus,
+        config: &DomainConfig,
         vm: &Arc<VmFd>,
         wiring: Arc<dyn Wiring>,
         memory: &GuestMemory,
@@ -43,7 +44,8 @@ impl PcDevices {
                 limited!(warn, %error, ?address, "cannot move video memory");
             }
         });
-        let vga = Arc::new(Vga::new(memory.clone(), place));
+        let class = if config.has_vga_class() { VGA_CLASS } else { DISPLAY_CLASS };
+        let vga = Arc::new(Vga::new(memory.clone(), class, place));
         let usb = Xhci::new(memory.clone(), wiring).map_err(|source| MachineError::Device {
             device: "the USB controller".into(),
             source,

@@ -245,12 +245,13 @@ mod tests {
     use crate::memory::{Layout, VIDEO_START};
     use crate::screen::Peripherals;
     use crate::screen::tests::Guest;
+    use crate::vga::VGA_CLASS;
 
     /// A reboot can replace a terminal by firmware, whose card then changes modes.
     #[test]
     fn the_canvas_follows_the_display_and_its_mode() {
         let memory = Layout::new(2 << 20).with_video().create().unwrap();
-        let vga = Arc::new(Vga::new(memory.clone(), Box::new(|_| {})));
+        let vga = Arc::new(Vga::new(memory.clone(), VGA_CLASS, Box::new(|_| {})));
         let (mut canvas, mut now) = (Canvas::default(), Instant::now());
         let mut refresh = |canvas: &mut Canvas, display| {
             now += FRAME_TIME;

@@ -26,6 +26,11 @@ use crate::state::{self, MachineState, StateError, StateSection, kind};
 use registers::{Registers, WINDOW_BYTES, WINDOW_START};
 pub use render::Frame;
 
+/// The PCI class of a VGA-compatible controller.
+pub const VGA_CLASS: ClassCode = ClassCode(0x03, 0x00, 0x00);
+/// The class of other display controllers. OVMF and Linux drive the card with either class.
+pub const DISPLAY_CLASS: ClassCode = ClassCode(0x03, 0x80, 0x00);
+
 /// Shows video memory to the guest at this address, or hides it.
 pub type PlaceMemory = Box<dyn Fn(Option<u64>) + Send + Sync>;
 
@@ -45,8 +50,7 @@ impl std::fmt::Debug for Vga {
 
 impl Vga {
     /// Creates the card in its power-on state. `memory` must have a region of video memory.
-    pub fn new(memory: GuestMemory, place: PlaceMemory) -> Self {
-        let class = ClassCode(0x03, 0x00, 0x00);
+    pub fn new(memory: GuestMemory, class: ClassCode, place: PlaceMemory) -> Self {
         let identity = Identity {
             vendor: 0x1234,
             device: 0x1111,

@@ -15,7 +15,7 @@ fn card() -> (Vga, Arc<Mutex<Option<u64>>>) {
     let memory = Layout::new(2 << 20).with_video().create().unwrap();
     let placed = Arc::new(Mutex::new(None));
     let place = Arc::clone(&placed);
-    (Vga::new(memory, Box::new(move |at| *place.lock() = at)), placed)
+    (Vga::new(memory, VGA_CLASS, Box::new(move |at| *place.lock() = at)), placed)
 }
 
 fn set_vbe(vga: &Vga, values: &[(u16, u16)]) {
@@ -143,7 +143,7 @@ fn a_hostile_guest_gets_a_bounded_picture_that_migrates() {
         let frame = picture(&vga);
         assert!(frame.width <= 1920 && frame.height <= 1200);
         assert_eq!(frame.pixels.len(), 4 * usize::from(frame.width) * usize::from(frame.height));
-        let other = Vga::new(vga.memory.clone(), Box::new(|_| ()));
+        let other = Vga::new(vga.memory.clone(), VGA_CLASS, Box::new(|_| ()));
         other.restore(0, &MachineState { sections: vga.save(0) }).unwrap();
         assert!(picture(&other) == frame);
     }
