@@ -192,3 +192,23 @@ fn mac_addresses_print_as_they_were_read() {
     assert_eq!(mac.to_string(), "52:54:00:ab:cd:0f");
     assert_eq!(mac.bytes(), [0x52, 0x54, 0, 0xab, 0xcd, 0x0f]);
 }
+
+/// The class is part of the saved state, so it must never change for a released machine version.
+#[test]
+fn only_uefi_in_version_5_has_a_display_controller() {
+    let bios = serde_json::json!({"bios": {"image": "/b"}});
+    let uefi = serde_json::json!({"uefi": {"code": "/c", "variables": "/v"}});
+    for (version, firmware, hyper_v, is_vga) in [
+        (4, &uefi, false, true),
+        (5, &bios, false, true),
+        (5, &uefi, true, true),
+        (5, &uefi, false, false),
+    ] {
+        let json = serde_json::json!({
+            "uid": "u", "name": "domains/d", "epoch": 1, "vcpus": 1, "memory_bytes": 1,
+            "machine_version": version, "firmware": firmware, "hyper_v": hyper_v,
+        });
+        let config: DomainConfig = serde_json::from_value(json.clone()).unwrap();
+        assert_eq!(config.has_vga_class(), is_vga, "{json}");
+    }
+}
