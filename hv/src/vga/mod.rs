@@ -28,7 +28,7 @@ pub use render::Frame;
 
 /// The PCI class of a VGA-compatible controller.
 pub const VGA_CLASS: ClassCode = ClassCode(0x03, 0x00, 0x00);
-/// The class of other display controllers. OVMF and Linux drive the card with either class.
+/// The class of other display controllers. OVMF drives the card with either class.
 pub const DISPLAY_CLASS: ClassCode = ClassCode(0x03, 0x80, 0x00);
 
 /// Shows video memory to the guest at this address, or hides it.
