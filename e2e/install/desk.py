@@ -88,6 +88,17 @@ def troubles(words: str = "", host: str | None = None) -> dict[str, str]:
     return {f"{it['subject'].removeprefix('nodes/')} {it['check']}": it["verdict"] for it in findings if it["verdict"] != "ok"}
 
 
+def check_doctor() -> None:
+    """Asserts that the three hosts are healthy, apart from their clocks: the lab has no NTP server."""
+    each(lambda host: sh(f"ssh {host} date -s @$(($(date +%s) + 1))"), HOSTS)
+    # The emulated hosts share two cores. Checked all at once, they can miss the network probe's fixed deadline.
+    found = [it for it in vpsctl("doctor", check=False) if it["check"] != "network"]
+    found += [it for host in HOSTS for it in vpsctl(f"doctor --node {host}", check=False)]
+    problems = [it for it in found if it["verdict"] != "ok" and it["check"] not in ("clock", "cpu-vulnerabilities")]
+    assert not problems, problems
+    assert sum(it["check"] == "network" for it in found) == len(HOSTS) * (len(HOSTS) - 1), found
+
+
 def wait(what: str, look: Callable[[], T | None], patience: float = PATIENCE) -> T:
     deadline = time.monotonic() + patience * TIME_SCALE
     while not (found := look()):

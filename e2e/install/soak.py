@@ -19,7 +19,7 @@ import manual_tasks
 import soak_audit
 import soak_tenants
 import three_machines
-from desk import DISK, HOSTS, each, manual, run_steps, say, sh, succeeds, take, vpsctl, wait
+from desk import DISK, HOSTS, check_doctor, each, manual, run_steps, say, sh, succeeds, take, vpsctl, wait
 from soak_guests import Fleet
 from soak_tenants import Action
 
@@ -185,7 +185,7 @@ def business_with_faults() -> None:
 
 
 def the_cluster_is_healthy() -> None:
-    soak_audit.check_doctor()
+    check_doctor()
     soak_audit.check_daemons(progress.samples)
 
 
@@ -200,7 +200,7 @@ def the_tenants_leave() -> None:
 def the_accounts_are_closed() -> None:
     soak_audit.check_usage(progress.fleet)
     each(partial(soak_audit.check_leftovers, progress.fleet), HOSTS)
-    soak_audit.check_doctor()
+    check_doctor()
 
 
 if __name__ == "__main__":

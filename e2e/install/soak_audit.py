@@ -5,7 +5,7 @@ import json
 import re
 import statistics
 
-from desk import HOSTS, each, say, sh, troubles, vpsctl, wait
+from desk import say, sh, vpsctl, wait
 from soak_guests import Fleet
 
 SPARED_HOST = "host1"
@@ -21,12 +21,6 @@ INVENTORY = """lvs --noheadings -o lv_name; dmsetup ls; losetup -a; ip -o link; 
 for family in -4 -6; do ip $family route show table all; ip $family rule; ip $family neigh show proxy; done
 nft list ruleset; ps -eo stat,args; findmnt -rn
 find /var/lib/drover /run/drover* /tmp /var/tmp /dev/shm -xdev; find /sys/fs/cgroup -type d"""
-
-
-def check_doctor() -> None:
-    # The lab has no NTP server.
-    each(lambda host: sh(f"ssh {host} date -s @$(($(date +%s) + 1))"), HOSTS)
-    assert not [it for it in troubles() if "clock" not in it], sh("vpsctl doctor", check=False)
 
 
 def sample_daemons() -> dict[str, int]:

@@ -4,7 +4,7 @@ import functools
 
 import manual_tasks
 import setup_checks
-from desk import DISK, HOSTS, create_small_guest, each, manual, page, run_steps, say, sh, take, troubles, vpsctl, wait
+from desk import DISK, HOSTS, check_doctor, create_small_guest, each, manual, page, run_steps, say, sh, take, troubles, vpsctl, wait
 
 GUESTS = {"web1": ("10.78.0.11", "host3"), "web2": ("10.78.0.12", "host1")}
 
@@ -69,8 +69,7 @@ def the_first_machine_is_lost():
 
 
 def the_doctor_finds_faults():
-    each(lambda host: sh(f"ssh {host} date -s @$(($(date +%s) + 1))"), HOSTS)
-    assert not (found := {it for it in troubles() if "clock" not in it}), found
+    check_doctor()
     follower = next(host for host in ("host2", "host3") if host != f"host{vpsctl('cluster status')['leader_id']}")
     huge = "/sys/kernel/mm/transparent_hugepage/shmem_enabled"
     wall = "table inet wall { chain in { type filter hook input priority 0; tcp dport 32768-60999 tcp flags == syn drop; }; }"
