@@ -12,7 +12,7 @@ SPARED_HOST = "host1"
 DAEMONS = ("drover-agent", "drover-controller")
 # How much more a daemon may use in the last third of the samples than in the first. It varies with the host's guests
 # and the controller's role, and the store's history and write buffer fill up.
-GROWTH_MAX = {"KiB": 32 << 10, "threads": 4, "descriptors": 12}
+GROWTH_MAX = {"KiB": 16 << 10, "threads": 4, "descriptors": 12}
 WRITE_BYTES, WRITES_PER_SECOND = 64 << 10, 4
 # See "Usage" in docs/billing.md.
 UNCOUNTED_PER_POWER_LOSS_S = 12
