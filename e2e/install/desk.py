@@ -89,7 +89,7 @@ def troubles(words: str = "", host: str | None = None) -> dict[str, str]:
 
 
 def check_doctor() -> None:
-    """Asserts that the three hosts are healthy, apart from their clocks: the lab has no NTP server."""
+    """Asserts that the three hosts are healthy, except for clocks (no NTP) and CPU vulnerabilities (mitigations=off)."""
     each(lambda host: sh(f"ssh {host} date -s @$(($(date +%s) + 1))"), HOSTS)
     # The emulated hosts share two cores. Checked all at once, they can miss the network probe's fixed deadline.
     found = [it for it in vpsctl("doctor", check=False) if it["check"] != "network"]
