@@ -2,6 +2,7 @@
 
 import functools
 import http.server
+import re
 import threading
 
 from desk import DISK, create_small_guest, manual, page, run_steps, sh, troubles, vpsctl, wait
@@ -13,8 +14,8 @@ SERVER = ("10.77.0.1", 8080)
 
 def publish(release: str) -> str:
     """Serves a release's files, and returns its version."""
-    sh(f"ln -sfn {release} published; cd published; sha256sum -c SHA256SUMS")
-    sh("gpg --dearmor <published/drover.asc >key.gpg; gpgv --keyring ./key.gpg published/SHA256SUMS{.asc,}")
+    sh(f"ln -sfn {release} published")
+    manual("apt.md#Verify the files", DIRECTORY="published")
     return str(sh("dpkg -f published/vpsctl_*.deb Version"))
 
 
@@ -23,6 +24,7 @@ def install() -> None:
     # Debian's own repositories cannot be reached from the lab.
     sh("rm -f /etc/apt/sources.list /etc/apt/sources.list.d/*", HOST)
     manual("apt.md#Add the repository", HOST, URL="http://{}:{}".format(*SERVER))
+    assert "/usr/share/doc/vpsctl/CHANGELOG.md" in sh("dpkg --listfiles vpsctl", HOST).split()
     sh(f"vpsctl setup --yes --disk {DISK} --address 10.77.0.101", HOST)
     create_small_guest("web1", HOST, GUEST, HOST)
 
@@ -35,6 +37,8 @@ def a_changed_index_is_rejected() -> None:
 def upgrade() -> None:
     before, daemons = wait("the guest's page", lambda: page(GUEST)), "pidof drover-agent drover-controller"
     old, version = sh(daemons, HOST).split(), publish("next")
+    plan = sh("apt-get update; apt-get --simulate install drover-agent", HOST)
+    assert re.findall(r"^Inst (\S+)", plan, re.MULTILINE) == ["drover-agent"], plan
     manual("apt.md#Upgrade", HOST)
     assert sh("dpkg-query -Wf '${Version} ' 'drover-*' vpsctl", HOST).split() == [version] * 3
     assert not set(old) & set(sh(daemons, HOST).split())
