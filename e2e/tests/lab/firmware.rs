@@ -215,7 +215,7 @@ fn plain_iso(world: &mut World) -> Result<()> {
     let stopped = world.wait_domain(NAME, "finds nothing to boot", |domain| !domain.is_running());
     stopped.map_err(|error| Error::other(format!("{error}; the key press: {pressed:?}")))?;
     wait_for("the last screen and the serial log", BOOT_TIMEOUT, || {
-        let log = vpsctl.call(&["domain", "console", NAME, "--history-only"])?.out;
+        let log = serial_text(world, NAME).unwrap_or_default();
         let Ok((_, pixels)) = screenshot(world, NAME) else { return Ok(None) };
         let has_text = pixels.as_chunks::<3>().0.iter().any(|rgb| rgb.iter().all(|c| *c > 0x80));
         Ok((has_text && !shows_menu(&pixels, RED) && log.contains("bootable")).then_some(()))
@@ -229,6 +229,12 @@ fn plain_iso(world: &mut World) -> Result<()> {
         vpsctl.run(&["image", "delete", colour, "--yes"])?;
     }
     Ok(())
+}
+
+/// The serial log without escape sequences, which SeaBIOS inserts even inside words.
+fn serial_text(world: &World, name: &str) -> Result<String> {
+    let log = world.vpsctl().run(&["domain", "console", name, "--history-only"])?;
+    Ok(anstream::adapter::strip_str(&log).to_string())
 }
 
 /// The positions of two colours in a pixel.
@@ -250,7 +256,7 @@ fn once_from_cd(world: &mut World) -> Result<()> {
         operate("domain stop vps1")?;
         operate("domain start vps1 --from-cd")?;
         wait_for_menu(world, "vps1", BLUE)?;
-        vpsctl.run(&["domain", "console", "vps1", "--history-only"])
+        serial_text(world, "vps1")
     };
     vpsctl.run(&["domain", "cdrom", "vps1", "blue"])?;
     let log = from_cd()?;

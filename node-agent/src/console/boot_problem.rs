@@ -44,6 +44,8 @@ pub(crate) fn find(files: &DomainFiles, tenant: &str) -> BootProblem {
 fn classify(log: &[u8]) -> BootProblem {
     let tail = String::from_utf8_lossy(&log[log.len().saturating_sub(TAIL_BYTES)..]);
     let verdict = |line: &str| {
+        // SeaBIOS inserts cursor movements on timer ticks, even inside words.
+        let line = anstream::adapter::strip_str(line).to_string();
         let problem = PROBLEMS.iter().find(|(text, _)| line.contains(text));
         // A user at a shell prompt may have displayed an old log.
         let is_user = line.contains('@') && (line.ends_with("# ") || line.ends_with("$ "));
@@ -80,6 +82,8 @@ mod tests {
             ("(initramfs) \x1b[6n[ 9.1] random: crng init done\r\n".into(), InitramfsPrompt),
             ("dracut:/# ".into(), InitramfsPrompt),
             ("error: unknown filesystem.\n\rgrub rescue> ".into(), GrubPrompt),
+            ("grub res\x1b[06;08H\x1b[06;09Hcue> ".into(), GrubPrompt),
+            (format!("\x1b]0;an unfinished title\r\n{panic}"), KernelPanic),
         ] {
             assert_eq!(classify(log.as_bytes()), expected, "{log:.200?}");
         }
