@@ -40,6 +40,12 @@ pub(super) fn failed(status: Status) -> Error {
     Error::other(format!("{:?}: {}", status.code(), status.message()))
 }
 
+/// Whether the call was queued on a closed connection, such as one from before a restart. A status
+/// from a controller has no source.
+fn was_not_sent(status: &Status) -> bool {
+    status.code() == Code::Cancelled && std::error::Error::source(status).is_some()
+}
+
 impl Calls {
     pub(super) fn new(addresses: &[String]) -> Result<Self> {
         let channel = |address: &String| {
@@ -72,7 +78,7 @@ impl Calls {
             match call(channel.clone()).await {
                 Ok(answer) => return Ok(answer),
                 Err(status) if begun.elapsed() > CALL_TIMEOUT => return Err(failed(status)),
-                Err(status) if status.code() == Code::Unavailable => {
+                Err(status) if status.code() == Code::Unavailable || was_not_sent(&status) => {
                     sleep(Duration::from_millis(20)).await;
                 }
                 Err(status) => return Err(failed(status)),
