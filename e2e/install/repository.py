@@ -15,7 +15,9 @@ SERVER = ("10.77.0.1", 8080)
 def publish(release: str) -> str:
     """Serves a release's files, and returns its version."""
     sh(f"ln -sfn {release} published")
-    manual("apt.md#Verify the files", DIRECTORY="published")
+    assert "Packages: OK" in manual("apt.md#Verify the files", DIRECTORY="published")
+    # The manual's command accepts a partial download, but a release must be complete.
+    sh("cd published; sha256sum -c SHA256SUMS")
     return str(sh("dpkg -f published/vpsctl_*.deb Version"))
 
 
