@@ -79,9 +79,13 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
     }
     // A domain's step may write rows of its volumes and snapshots, too.
     let (mut busy, mut placer) = (BTreeSet::new(), ReplicaPlacer::default());
+    let mut deferred = Vec::new();
     let domains = queue.rows(&queue.domains, &cx.world.domains);
     for (id, row) in domains.filter(|(id, _)| !rest.domains.contains(id)) {
-        if let Some(step) = domain(cx, row, &mut placer) {
+        if volume_state::has_new_volume(cx, &row.value) {
+            // The volume goes first: a client that sees the operation end may use it immediately.
+            deferred.push(id);
+        } else if let Some(step) = domain(cx, row, &mut placer) {
             busy.insert(id);
             // They wait for the next pass, even if the step leaves the domain's row unchanged.
             rest.snapshots
@@ -107,7 +111,7 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
         let lost = cx.world.operations.values().filter(|row| is_orphan(cx, &row.value));
         steps.extend(lost.map(|row| end_orphan(cx, row)));
     }
-    rest.domains.extend(busy.into_iter().cloned());
+    rest.domains.extend(busy.into_iter().chain(deferred).cloned());
     ReconcileResult { steps, rest }
 }
 

@@ -18,15 +18,10 @@ use crate::workflows::storage::stranded::is_left_behind;
 /// Updates volumes whose state has changed. Those of `busy` domains wait for the next pass.
 pub(crate) fn steps(cx: &Context<'_>, queue: &WorkQueue, busy: &BTreeSet<&DomainId>) -> Vec<Step> {
     let mut steps = Vec::new();
-    // The volumes of a DELETING domain are removed with its row.
-    let stays = |row: &Versioned<DomainRecord>| row.value.state() != DomainState::Deleting;
     let domains = queue.rows(&queue.domains, &cx.world.domains);
-    let domains = domains.filter(|(id, row)| !busy.contains(id) && stays(row));
-    for (_, row) in domains {
+    for (_, row) in domains.filter(|(id, _)| !busy.contains(id)) {
         let (node, subject) = (&row.value.node, format!("domains/{}", row.value.id));
-        let volumes = cx.world.volumes_of(&row.value);
-        // Volumes on a dead node recover only when it is readmitted: see `node/dead.rs`.
-        let volumes = volumes.filter(|volume| !is_left_behind(&row.value, &volume.value));
+        let volumes = followed(cx, &row.value);
         steps.extend(volumes.filter_map(|volume| follow(cx, node, &subject, volume)));
     }
     let left = queue.rows(&queue.volumes, &cx.world.volumes).map(|(_, row)| row);
@@ -35,6 +30,25 @@ pub(crate) fn steps(cx: &Context<'_>, queue: &WorkQueue, busy: &BTreeSet<&Domain
         steps.extend(follow(cx, &row.value.node, &subject, row));
     }
     steps
+}
+
+/// Whether [`steps`] is about to mark a newly created volume of the domain READY.
+pub(crate) fn has_new_volume(cx: &Context<'_>, domain: &DomainRecord) -> bool {
+    followed(cx, domain)
+        .filter(|row| row.value.state() == VolumeState::Creating)
+        .filter_map(|row| cx.observed.volume(&domain.node, &row.value.uid))
+        .any(|reported| reported.state() == VolumeState::Ready)
+}
+
+/// The domain's volumes whose state follows its node's reports. Those of a DELETING domain are
+/// removed with its row. Those on a dead node recover only when it is readmitted: see
+/// `node/dead.rs`.
+fn followed<'a>(
+    cx: &Context<'a>,
+    domain: &'a DomainRecord,
+) -> impl Iterator<Item = &'a Versioned<VolumeRecord>> {
+    let stays = domain.state() != DomainState::Deleting;
+    cx.world.volumes_of(domain).filter(move |row| stays && !is_left_behind(domain, &row.value))
 }
 
 /// Applies a node's report of a volume. `subject` names the resource for a failure event.

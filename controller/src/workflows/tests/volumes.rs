@@ -94,6 +94,22 @@ fn at_rest(sim: &mut SimCluster) {
     sim.settle();
 }
 
+/// Otherwise a backup or migration that immediately follows the creation would be refused.
+#[test]
+fn disks_are_ready_when_the_creation_succeeds() {
+    let mut sim = sim();
+    let mut new = new_domain("vm", Some("a"));
+    new.spec.disks = vec![Disk { size_bytes: GIB, ..Disk::default() }];
+    let creation = sim.with(|cx| create_domain(cx, &new).map(split)).unwrap();
+    has(&mut sim, "a", &["vm-0"], VolumeState::Ready);
+    sim.report("a", vec![sim.observed("vm", sim.domain("vm").epoch, S::Running)]);
+    while sim.operation(&creation.id).state() != OperationState::Succeeded {
+        let steps = sim.pass();
+        assert!(!steps.is_empty() && steps.iter().all(|step| sim.commit(&step.txn)));
+    }
+    assert_eq!(row(&sim, "vm-0").unwrap().state(), VolumeState::Ready);
+}
+
 /// An installer booted from an ISO writes to the disk, so the domain can later start without the
 /// ISO.
 #[test]
