@@ -241,6 +241,13 @@ impl Host {
         Some(own.volume_uid.clone())
     }
 
+    /// Whether one of the domain's disks neither exists nor will be created.
+    fn lacks_data(&self, a: &Assignment) -> bool {
+        let expected = self.level.volumes.iter().filter(|wanted| !wanted.create);
+        let mut missing = expected.filter(|wanted| !self.volumes.contains_key(&wanted.uid));
+        missing.any(|wanted| a.disks.iter().any(|disk| disk.volume_uid == wanted.uid))
+    }
+
     /// The boot identifier for a start: that of the saved state, or a new one.
     fn life(&mut self, a: &Assignment, own: &str) -> u64 {
         self.lives += 1;
@@ -288,6 +295,7 @@ impl Host {
             _ => 0,
         };
         let starts = life != 0;
+        let fails = on && self.lacks_data(a) && self.starts(a, generation);
         let record = self.records.entry(a.uid.clone()).or_default();
         record.name.clone_from(&a.name);
         let handed_to = record.handover.as_ref().map_or(0, |(_, epoch)| *epoch);
@@ -312,9 +320,13 @@ impl Host {
                     opens: a.disks.iter().map(|disk| disk.volume_uid.clone()).collect(),
                 };
                 self.vmms.insert(a.uid.clone(), vmm);
-            } else if !on {
+            } else if !on || fails {
                 record.epoch = a.epoch;
                 record.start_generation = generation;
+                if fails {
+                    record.handover = None;
+                    record.end = Some((ExitReason::Error, a.epoch, None, false));
+                }
             }
             return;
         };
