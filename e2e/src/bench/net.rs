@@ -107,7 +107,7 @@ fn all_frames(contender: Contender) -> Result<f64> {
 /// Runs the workload once more, and returns its costs per frame.
 fn costs(mover: &mut dyn Mover, work: impl FnOnce() -> Result<f64>) -> Result<Value> {
     mover.resume()?;
-    guest::page(mover.contender().address())?;
+    tools::wait_for_iperf(mover.contender().address())?;
     let before = all_frames(mover.contender())?;
     let (costs, _) = Costs::of(mover.pid(), work)?;
     let frames = all_frames(mover.contender())? - before;
@@ -148,7 +148,7 @@ pub(super) fn measure(
             let mut pair = [0.0; 2];
             for side in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
                 movers[side].resume()?;
-                guest::page(movers[side].contender().address())?;
+                tools::wait_for_iperf(movers[side].contender().address())?;
                 pair[side] = work.run(stage, &iperf, movers[side].contender())?;
                 movers[side].pause()?;
             }
