@@ -270,8 +270,7 @@ fn costs(stage: &Stage, mover: &mut dyn Mover, work: &Workload) -> Result<Value>
     let (contender, pid) = (mover.contender(), mover.pid());
     let count = |requests: u32| {
         let path = format!("{}&--number_ios={requests}", work.path(stage.has_xen(contender), 0));
-        Costs::of(pid, || fetch_slow(contender.address(), &path, FIO_TIMEOUT))
-            .map(|(costs, _)| costs)
+        Costs::of(pid, || fio(stage, contender, &path)).map(|(costs, _)| costs)
     };
     let costs = count(COUNTED_REQUESTS + 1)?.less(count(1)?);
     mover.pause().map(|()| costs.per(COUNTED_REQUESTS.into()))
@@ -331,20 +330,28 @@ fn run_workload(
         std::fs::write(path, "1").map_err(Error::io("cannot write", path))?;
     }
     mover.resume()?;
-    let address = mover.contender().address();
     let path = work.path(stage.has_xen(mover.contender()), seed);
     let path = format!("{path}&--time_based&--runtime={RUNTIME}&--ramp_time={RAMP}");
-    let text = fetch_slow(address, &path, FIO_TIMEOUT).map_err(|error| {
+    let text = fio(stage, mover.contender(), &path)?;
+    mover.pause()?;
+    work.figure.read(&text)
+}
+
+/// Runs fio in a guest. An error includes the evidence that is deleted with the stage.
+fn fio(stage: &Stage, contender: Contender, path: &str) -> Result<String> {
+    let (name, address) = (contender.name(), contender.address());
+    fetch_slow(address, path, FIO_TIMEOUT).map_err(|error| {
         // Other guest threads serve this page, which distinguishes a hung guest from a hung disk.
         let page = match fetch_path(address, "/") {
             Ok(_) => "answers".to_owned(),
             Err(error) => format!("does not: {error}"),
         };
-        let contender = mover.contender().name();
-        Error::other(format!("{contender}, {}: {error}; the guest's page {page}", work.name))
-    })?;
-    mover.pause()?;
-    work.figure.read(&text)
+        let logs = ["log", "console", "state/console.log"]
+            .map(|kind| std::fs::read(stage.path(&format!("{name}0.{kind}"))).unwrap_or_default())
+            .concat();
+        let logs = String::from_utf8_lossy(&logs);
+        Error::other(format!("{name}: {error}; the guest's page {page}\n{logs}"))
+    })
 }
 
 fn summary(rows: &[Row], options: &Options) {
