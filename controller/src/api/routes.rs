@@ -1,5 +1,6 @@
 //! Connects the handlers to the pipeline.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use drover_proto::MESSAGE_BYTES_MAX;
@@ -42,12 +43,19 @@ use drover_proto::v1::tenant_service_server::TenantServiceServer;
 use drover_proto::v1::usage_service_server::UsageServiceServer;
 use drover_proto::v1::volume_service_server::VolumeServiceServer;
 use drover_proto::v1::webhook_service_server::WebhookServiceServer;
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+use tonic::server::NamedService;
+use tower::ServiceExt;
+use tower::util::BoxCloneSyncService;
 
 use super::pipeline::forward::Forwarder;
 use super::pipeline::gate::{Gate, Origin};
 use super::pipeline::precheck::{ANONYMOUS_BYTES_MAX, Precheck};
 use super::pipeline::service::Service;
 use crate::api::handlers::agent_session::Sessions;
+
+type PublicServer = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 
 /// All services of the API and the agents' sessions, to be added to a server.
 #[must_use]
@@ -56,44 +64,56 @@ pub fn routes(service: &Service) -> tonic::service::Routes {
     let uploads = Arc::default();
     let enrolment = EnrolmentServiceServer::new(service.clone());
     let join = JoinServiceServer::new(service.clone());
+    let mut router = tonic::service::Routes::default().into_axum_router();
+    // The servers are boxed, so that the pipeline's generic code is compiled once for all of them.
+    let mut add_public = |name: &str, server: PublicServer| {
+        let gate = Gate::new(service, server);
+        let pipeline = Origin(Precheck::new(service, &uploads, forwarder.wrap(gate)));
+        let pipeline =
+            pipeline.map_request(|request: axum::extract::Request| request.map(Body::new));
+        router =
+            std::mem::take(&mut router).route_service(&format!("/{name}/{{*method}}"), pipeline);
+    };
     macro_rules! public {
-        ($server:ident) => {{
-            let gate = Gate::new(service, $server::new(service.clone()));
-            Origin(Precheck::new(service, &uploads, forwarder.wrap(gate)))
-        }};
+        ($($server:ident),+) => {
+            $(add_public($server::<Service>::NAME, PublicServer::new($server::new(service.clone())));)+
+        };
     }
-    tonic::service::Routes::new(public!(NodeServiceServer))
-        .add_service(public!(AccessServiceServer))
-        .add_service(public!(DomainServiceServer))
-        .add_service(public!(PoolServiceServer))
-        .add_service(public!(VolumeServiceServer))
-        .add_service(public!(SnapshotServiceServer))
-        .add_service(public!(BackupServiceServer))
-        .add_service(public!(ImageServiceServer))
-        .add_service(public!(CatalogServiceServer))
-        .add_service(public!(NetworkServiceServer))
-        .add_service(public!(FloatingAddressServiceServer))
-        .add_service(public!(OperationServiceServer))
-        .add_service(public!(EventServiceServer))
-        .add_service(public!(ClusterServiceServer))
-        .add_service(public!(IdentityServiceServer))
-        .add_service(public!(TenantServiceServer))
-        .add_service(public!(PlanServiceServer))
-        .add_service(public!(BillingServiceServer))
-        .add_service(public!(UsageServiceServer))
-        .add_service(public!(WebhookServiceServer))
-        .add_service(public!(ChangeServiceServer))
-        .add_service(public!(DoctorServiceServer))
-        .add_service(public!(AbuseServiceServer))
-        .add_service(public!(DiagnosisServiceServer))
-        .add_service(public!(DomainActionServiceServer))
-        .add_service(public!(LocationServiceServer))
-        .add_service(public!(MetricsServiceServer))
-        .add_service(public!(SettingsServiceServer))
-        .add_service(public!(SignInServiceServer))
-        .add_service(public!(SshKeyServiceServer))
-        .add_service(public!(AccountServiceServer))
-        .add_service(public!(StatementServiceServer))
+    public!(
+        NodeServiceServer,
+        AccessServiceServer,
+        DomainServiceServer,
+        PoolServiceServer,
+        VolumeServiceServer,
+        SnapshotServiceServer,
+        BackupServiceServer,
+        ImageServiceServer,
+        CatalogServiceServer,
+        NetworkServiceServer,
+        FloatingAddressServiceServer,
+        OperationServiceServer,
+        EventServiceServer,
+        ClusterServiceServer,
+        IdentityServiceServer,
+        TenantServiceServer,
+        PlanServiceServer,
+        BillingServiceServer,
+        UsageServiceServer,
+        WebhookServiceServer,
+        ChangeServiceServer,
+        DoctorServiceServer,
+        AbuseServiceServer,
+        DiagnosisServiceServer,
+        DomainActionServiceServer,
+        LocationServiceServer,
+        MetricsServiceServer,
+        SettingsServiceServer,
+        SignInServiceServer,
+        SshKeyServiceServer,
+        AccountServiceServer,
+        StatementServiceServer
+    );
+    tonic::service::Routes::from(router)
         .add_service(ShutdownServiceServer::new(Sessions::new(service.clone())))
         .add_service(MeterServiceServer::new(Sessions::new(service.clone())))
         .add_service(forwarder.wrap(enrolment.max_decoding_message_size(ANONYMOUS_BYTES_MAX)))

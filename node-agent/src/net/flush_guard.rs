@@ -118,7 +118,8 @@ impl FlushGuard {
         }
         // As a writer of its own input, the owner never reads the end of it.
         let input = File::options().read(true).write(true).open(&self.fifo)?;
-        command(NFT)
+        // tokio reaps the process if it exits.
+        tokio::process::Command::from(command(NFT))
             .arg("--interactive")
             // It would keep a history there.
             .env("HOME", "/nonexistent")

@@ -1,17 +1,19 @@
 //! Runs `nft` and `wg`.
 
-use std::process::Stdio;
+use std::io::ErrorKind;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use drover_process::{Limits, Process};
 use serde_json::Value;
-use tokio::io::AsyncWriteExt;
-use tokio::process::Command;
 
 /// The programs are fast, but `nft` may wait for a concurrent ruleset update.
 const TIME_MAX: Duration = Duration::from_secs(10);
 /// A script gets another second for this many bytes. The rules of 1,000 domains take several seconds.
 const BYTES_PER_SECOND: usize = 64 << 10;
 const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
+/// The largest output is the list of all NAT connections.
+const STDOUT_BYTES_MAX: usize = 1 << 30;
 /// Error output is truncated to this length.
 const STDERR_CHARS_MAX: usize = 300;
 
@@ -40,40 +42,21 @@ pub(super) fn command(tool: Tool) -> Command {
 /// Runs a program, and returns its output.
 pub(super) async fn run(tool: Tool, arguments: &[&str], input: &str) -> Result<Vec<u8>, String> {
     let Tool { name, package } = tool;
+    let time = TIME_MAX + Duration::from_secs((input.len() / BYTES_PER_SECOND) as u64);
     let failed = |error: std::io::Error| match error.kind() {
-        std::io::ErrorKind::NotFound => {
-            format!("{name} is not installed: install the package {package}")
-        }
+        ErrorKind::NotFound => format!("{name} is not installed: install the package {package}"),
+        ErrorKind::TimedOut => format!("{name} timed out after {} s", time.as_secs()),
         _ => format!("{name} cannot be run: {error}"),
     };
-    let mut child = command(tool)
-        .args(arguments)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .map_err(failed)?;
-    let stdin = child.stdin.take();
-    let talk = async {
-        let write = async {
-            if let Some(mut stdin) = stdin {
-                // If the program exits early, its stderr has the reason.
-                let _ = stdin.write_all(input.as_bytes()).await;
-            }
-        };
-        tokio::join!(write, child.wait_with_output()).1
-    };
-    let time_max = TIME_MAX + Duration::from_secs((input.len() / BYTES_PER_SECOND) as u64);
-    let ended = tokio::time::timeout(time_max, talk).await;
-    let ended = ended.map_err(|_| format!("{name} timed out after {} s", time_max.as_secs()))?;
-    let ended = ended.map_err(failed)?;
-    if ended.status.success() {
-        return Ok(ended.stdout);
+    let mut command = command(tool);
+    command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let process = Process::start(&mut command).map_err(failed)?;
+    let limits = Limits { time, grace: Duration::ZERO, stdout_bytes: STDOUT_BYTES_MAX };
+    let output = process.finish_async(input.into(), limits).await.map_err(failed)?;
+    if output.status.success() {
+        return Ok(output.stdout);
     }
-    let complaint = String::from_utf8_lossy(&ended.stderr);
-    let complaint: String = complaint.trim().chars().take(STDERR_CHARS_MAX).collect();
-    Err(format!("{name}: {}", complaint.replace('\n', "; ")))
+    Err(format!("{name}: {:.STDERR_CHARS_MAX$}", output.message()))
 }
 
 /// The elements of a set in a bridge table that have a counter or a timeout, in the JSON of `nft`.

@@ -35,7 +35,7 @@ use crate::lock::{LockKind, open_locked};
 use crate::pool::{
     Contents, ImageClaim, ImageDraft, ImageId, ImageInfo, Pool, PoolSpec, PoolUsage, SnapshotBase,
     SnapshotCopy, SnapshotDraft, SnapshotId, SnapshotInfo, SnapshotSource, VolumeDraft, VolumeId,
-    VolumeInfo, grows, holds_source, round_up, same_size,
+    VolumeInfo, WritableDraft, grows, holds_source, round_up, same_size,
 };
 use crate::reader::DiskReader;
 use crate::{PoolError, Result, sparse};
@@ -526,7 +526,7 @@ impl Drop for DraftFile {
     }
 }
 
-impl ImageDraft for DraftFile {
+impl WritableDraft for DraftFile {
     fn file(&self) -> &File {
         &self.file
     }
@@ -534,7 +534,9 @@ impl ImageDraft for DraftFile {
     fn path(&self) -> &Path {
         &self.path
     }
+}
 
+impl ImageDraft for DraftFile {
     fn publish(self: Box<Self>, id: ImageId) -> Result<ImageInfo> {
         let read_only = Permissions::from_mode(0o400);
         self.file
@@ -549,14 +551,6 @@ impl ImageDraft for DraftFile {
 }
 
 impl VolumeDraft for DraftFile {
-    fn file(&self) -> &File {
-        &self.file
-    }
-
-    fn path(&self) -> &Path {
-        &self.path
-    }
-
     fn publish(self: Box<Self>, id: VolumeId) -> Result<VolumeInfo> {
         let bytes = self.file.metadata().map_err(PoolError::io("stat", &self.path))?.len();
         let path = self.root.join("volumes").join(id.to_string());

@@ -168,9 +168,13 @@ mod tests {
     /// 2 TiB of zeros; a plain SHA-256 would take hours.
     #[test]
     fn terabytes_of_zeros_are_cheap() {
-        let mut digester = Digester::new(2 << 40);
-        digester.data(b"begin");
-        digester.finish();
+        let id = |data: &[u8]| {
+            let mut digester = Digester::new(2 << 40);
+            digester.data(data);
+            digester.finish()
+        };
+        assert_eq!(id(b"begin"), id(b"begin\0"));
+        assert_ne!(id(b"begin"), id(b"other"));
     }
 
     proptest! {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::{Inner, names};
 use crate::pool::{
     ImageDraft, ImageId, ImageInfo, SnapshotDraft, SnapshotId, SnapshotInfo, VolumeDraft, VolumeId,
-    VolumeInfo,
+    VolumeInfo, WritableDraft,
 };
 use crate::{PoolError, Result};
 
@@ -51,7 +51,7 @@ pub(super) struct LvmDraft {
     pub(super) draft: DraftVolume,
 }
 
-impl ImageDraft for LvmDraft {
+impl WritableDraft for LvmDraft {
     fn file(&self) -> &File {
         &self.file
     }
@@ -59,7 +59,9 @@ impl ImageDraft for LvmDraft {
     fn path(&self) -> &Path {
         &self.path
     }
+}
 
+impl ImageDraft for LvmDraft {
     fn publish(self: Box<Self>, id: ImageId) -> Result<ImageInfo> {
         let Self { file, path, draft } = *self;
         file.sync_all().map_err(PoolError::io("sync", &path))?;
@@ -77,14 +79,6 @@ impl ImageDraft for LvmDraft {
 }
 
 impl VolumeDraft for LvmDraft {
-    fn file(&self) -> &File {
-        &self.file
-    }
-
-    fn path(&self) -> &Path {
-        &self.path
-    }
-
     fn publish(self: Box<Self>, id: VolumeId) -> Result<VolumeInfo> {
         let Self { file, path, draft } = *self;
         file.sync_all().map_err(PoolError::io("sync", &path))?;

@@ -426,27 +426,24 @@ impl ImageClaim {
     }
 }
 
-/// An image that is incomplete. A draft that is dropped before it is published is removed.
-pub trait ImageDraft: Send + fmt::Debug {
+/// The content of an incomplete image or volume.
+pub trait WritableDraft: Send + fmt::Debug {
     /// The file to write the content into.
     fn file(&self) -> &File;
 
     /// The file's path, for error messages.
     fn path(&self) -> &Path;
+}
 
+/// An image that is incomplete. A draft that is dropped before it is published is removed.
+pub trait ImageDraft: WritableDraft {
     /// Makes the image durable, read-only and visible under its id. When it exists already the
     /// draft is dropped, and the existing one returned.
     fn publish(self: Box<Self>, id: ImageId) -> Result<ImageInfo>;
 }
 
 /// A volume that is incomplete. A draft that is dropped before it is published is removed.
-pub trait VolumeDraft: Send + fmt::Debug {
-    /// The file to write the content into.
-    fn file(&self) -> &File;
-
-    /// The file's path, for error messages.
-    fn path(&self) -> &Path;
-
+pub trait VolumeDraft: WritableDraft {
     /// Makes the volume durable, and visible under its id. When one of that id and size exists
     /// already the draft is dropped, and the existing one returned.
     ///

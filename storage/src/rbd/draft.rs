@@ -14,7 +14,7 @@ use super::{Inner, image_info, snapshot_info};
 use crate::lock::LockKind;
 use crate::pool::{
     ImageDraft, ImageId, ImageInfo, SnapshotDraft, SnapshotId, SnapshotInfo, VolumeDraft, VolumeId,
-    VolumeInfo, same_size,
+    VolumeInfo, WritableDraft, same_size,
 };
 use crate::{PoolError, Result};
 
@@ -155,7 +155,7 @@ impl OpenDraft {
     }
 }
 
-impl ImageDraft for OpenDraft {
+impl WritableDraft for OpenDraft {
     fn file(&self) -> &File {
         &self.file
     }
@@ -163,7 +163,9 @@ impl ImageDraft for OpenDraft {
     fn path(&self) -> &Path {
         &self.path
     }
+}
 
+impl ImageDraft for OpenDraft {
     fn publish(self: Box<Self>, id: ImageId) -> Result<ImageInfo> {
         let (draft, bytes) = self.close()?;
         draft.pool.cli.create_snapshot(draft.name(), BASE)?;
@@ -173,14 +175,6 @@ impl ImageDraft for OpenDraft {
 }
 
 impl VolumeDraft for OpenDraft {
-    fn file(&self) -> &File {
-        &self.file
-    }
-
-    fn path(&self) -> &Path {
-        &self.path
-    }
-
     fn publish(self: Box<Self>, id: VolumeId) -> Result<VolumeInfo> {
         let (draft, bytes) = self.close()?;
         match draft.pool.volume(&draft.pool.list()?, id)? {

@@ -8,7 +8,7 @@ use super::{BLOCK_BYTES, ZfsPool, image_info, names, snapshot_info};
 use crate::lock::LockKind;
 use crate::pool::{
     ImageDraft, ImageId, ImageInfo, SnapshotDraft, SnapshotId, SnapshotInfo, VolumeDraft, VolumeId,
-    VolumeInfo, same_size,
+    VolumeInfo, WritableDraft, same_size,
 };
 use crate::{PoolError, Result};
 
@@ -129,7 +129,7 @@ impl OpenDraft {
     }
 }
 
-impl ImageDraft for OpenDraft {
+impl WritableDraft for OpenDraft {
     fn file(&self) -> &File {
         &self.file
     }
@@ -137,21 +137,15 @@ impl ImageDraft for OpenDraft {
     fn path(&self) -> &Path {
         &self.path
     }
+}
 
+impl ImageDraft for OpenDraft {
     fn publish(self: Box<Self>, id: ImageId) -> Result<ImageInfo> {
         Ok(image_info(id, &self.close()?.publish_read_only(&names::image(id))?))
     }
 }
 
 impl VolumeDraft for OpenDraft {
-    fn file(&self) -> &File {
-        &self.file
-    }
-
-    fn path(&self) -> &Path {
-        &self.path
-    }
-
     fn publish(self: Box<Self>, id: VolumeId) -> Result<VolumeInfo> {
         let bytes = self.bytes;
         self.close()?.publish_volume(id, bytes)

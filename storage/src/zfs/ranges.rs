@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::process::{ChildStdout, Stdio};
 use std::time::{Duration, Instant};
 
+use drover_process::Process;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::cli::Dataset;
@@ -63,13 +64,11 @@ impl ZfsPool {
             send.args(["-i", &self.full(from)]);
         }
         let failed = |error| PoolError::io("run", "zfs".as_ref())(error);
-        let mut child = send.arg(self.full(to)).spawn().map_err(failed)?;
+        let mut process = Process::start(send.arg(self.full(to))).map_err(failed)?;
         let deadline = Instant::now() + STREAM_TIME_MAX;
-        let ranges = child.stdout.take().and_then(|pipe| {
+        let ranges = process.take_stdout().and_then(|pipe| {
             parse(BufReader::with_capacity(64 << 10, TimedPipe { pipe, deadline }), from.is_some())
         });
-        let _ = child.kill();
-        command::reap(child).map_err(failed)?;
         Ok(ranges.map(|ranges| sparse::normalize(ranges, bytes)))
     }
 }

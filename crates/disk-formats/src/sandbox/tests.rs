@@ -12,7 +12,8 @@ use crate::process::{Output, find};
 /// Runs a program once for each mechanism. `INPUT` in an argument stands for the input file.
 fn run(program: &str, arguments: &[&str], input: &File) -> Vec<Output> {
     let program = find(program).unwrap();
-    let mechanisms = if drover_test_skip::is_root_or_skip() { 2 } else { 1 };
+    // Only root can create an empty root directory.
+    let mechanisms = if rustix::process::geteuid().is_root() { 2 } else { 1 };
     let once = |mechanism| {
         let mut sandbox = Sandbox::default();
         let name = sandbox.admit(input).unwrap();

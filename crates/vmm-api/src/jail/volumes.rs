@@ -95,12 +95,9 @@ fn may_open(found: &OwnedFd, user: u32) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Requires root, like starting a VMM.
     #[test]
+    #[ignore = "needs root"]
     fn a_volume_has_one_user_at_a_time() {
-        if !drover_test_skip::is_root_or_skip() {
-            return;
-        }
         let file = tempfile::NamedTempFile::new().unwrap();
         let descriptor = || OwnedFd::from(file.reopen().unwrap());
         for (user, other) in [(70_001, 70_002), (70_002, 70_001)] {

@@ -1,18 +1,20 @@
 //! Receives a round from the domain's node into `zfs receive`, which verifies the stream's checksums
 //! and changes nothing unless the stream is complete.
 
+use std::io::ErrorKind;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use drover_process::{Limits, Process};
 use drover_proto::agent::v1::replica_service_client::ReplicaServiceClient;
 use drover_proto::agent::v1::{SnapshotTransfer, StartRoundRequest, WantedReplica};
 use drover_storage::PoolError;
 use drover_storage::pool::{FillThresholds, Pool, VolumeId};
 use drover_storage::zfs::replica::{ReplicaContents, SnapshotName};
 use tokio::io::AsyncWriteExt;
-use tokio::process::{Child, ChildStdin};
+use tokio::process::ChildStdin;
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
@@ -146,7 +148,8 @@ impl Pull<'_> {
         base_guid: u64,
     ) -> Result<(), Error> {
         let mut child = spawn(command)?;
-        let input = child.stdin.take().ok_or(Error::Ended("zfs receive"))?;
+        let input = child.take_stdin().and_then(|pipe| ChildStdin::from_std(pipe).ok());
+        let input = input.ok_or(Error::Ended("zfs receive"))?;
         let transfer = SnapshotTransfer { name: name.to_string(), base_guid };
         let copied = self.while_wanted(self.copy(client, transfer, input)).await;
         match (copied, wait(child, "zfs receive").await) {
@@ -246,20 +249,17 @@ pub(super) fn parse_volumes(uids: &[String]) -> Result<Vec<VolumeId>, Error> {
     uids.iter().map(|uid| Ok(uid.parse()?)).collect()
 }
 
-pub(super) fn spawn(command: Command) -> Result<Child, Error> {
-    let child = tokio::process::Command::from(command).kill_on_drop(true).spawn();
-    child.map_err(|error| Error::io("start", "zfs".as_ref(), error))
+pub(super) fn spawn(mut command: Command) -> Result<Process, Error> {
+    Process::start(&mut command).map_err(|error| Error::io("start", "zfs".as_ref(), error))
 }
 
 /// Waits for a command whose stream has ended.
-pub(super) async fn wait(child: Child, command: &str) -> Result<(), PoolError> {
-    let output = timeout(STALL_TIMEOUT, child.wait_with_output()).await;
-    let (status, stderr) = match output.map_err(|_| stalled(command))? {
+pub(super) async fn wait(child: Process, command: &str) -> Result<(), PoolError> {
+    let limits = Limits { time: STALL_TIMEOUT, grace: Duration::ZERO, stdout_bytes: 0 };
+    let (status, stderr) = match child.finish_async(Vec::new(), limits).await {
         Ok(output) if output.status.success() => return Ok(()),
-        Ok(output) => {
-            let stderr = String::from_utf8_lossy(&output.stderr);
-            (output.status.to_string(), stderr.trim().replace('\n', " "))
-        }
+        Ok(output) => (output.status.to_string(), output.message()),
+        Err(error) if error.kind() == ErrorKind::TimedOut => return Err(stalled(command)),
         Err(error) => ("no exit status".into(), error.to_string()),
     };
     Err(PoolError::Command { command: command.into(), status, stderr })

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use drover_identity::Peer;
+use drover_process::Process;
 use drover_proto::agent::v1::replica_service_server::{ReplicaService, ReplicaServiceServer};
 use drover_proto::agent::v1::{
     CatchUpRequest, CatchUpResponse, SendSnapshotResponse, SnapshotTransfer, StartRoundRequest,
@@ -15,7 +16,7 @@ use drover_storage::PoolError;
 use drover_storage::pool::Pool;
 use drover_storage::zfs::replica::{Round, SnapshotName};
 use tokio::io::AsyncReadExt;
-use tokio::process::Child;
+use tokio::process::ChildStdout;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -187,11 +188,12 @@ impl Replicas {
 }
 
 async fn send(
-    mut child: Child,
+    mut child: Process,
     pieces: &mpsc::Sender<Piece>,
     activity: &DomainActivity,
 ) -> Result<(), Error> {
-    let mut output = child.stdout.take().ok_or(Error::Ended("zfs send"))?;
+    let output = child.take_stdout().and_then(|pipe| ChildStdout::from_std(pipe).ok());
+    let mut output = output.ok_or(Error::Ended("zfs send"))?;
     loop {
         let mut data = BytesMut::with_capacity(PIECE_BYTES);
         let read = timeout(STALL_TIMEOUT, output.read_buf(&mut data)).await;

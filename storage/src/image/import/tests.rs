@@ -323,12 +323,10 @@ fn the_headers_of_an_archive_are_bounded() {
     fixture.assert_refuses(&file, &fixture.options(), "headers exceed 4 MiB");
 }
 
-/// A file system of 8 MiB in this thread's own mount namespace. Needs root.
+/// A file system of 8 MiB in this thread's own mount namespace.
 #[test]
+#[ignore = "needs root"]
 fn a_full_pool_or_temporary_directory_ends_the_import() {
-    if !drover_test_skip::is_root_or_skip() {
-        return;
-    }
     // SAFETY: the file descriptor table is not unshared.
     unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }.unwrap();
     let private =
