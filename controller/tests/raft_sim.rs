@@ -8,8 +8,8 @@
 //! - client histories are linearizable per key, and acknowledged writes are never lost
 //! - once the faults stop, the group recovers and all members converge
 //!
-//! `DROVER_SIM_SEEDS=1000` (or `1000..2000`) runs more seeds. `DROVER_SIM_SEED=17` replays one and
-//! prints its events.
+//! `DROVER_SIM_SEEDS=1000` (or `1000..2000`) gives the ignored test more seeds.
+//! `DROVER_SIM_SEED=17` replays one and prints its events.
 
 #![allow(clippy::unwrap_used)]
 
@@ -21,6 +21,8 @@ use sim::Settings;
 use sim::world::{self, World};
 
 const SEEDS_DEFAULT: Range<u64> = 0..50;
+/// The seeds of `make test`.
+const SHORT_SEEDS: Range<u64> = 0..5;
 
 /// The seed to replay.
 fn seed_to_replay() -> Option<u64> {
@@ -49,15 +51,26 @@ fn random_faults_preserve_safety_and_liveness() {
         let summary = run(Settings { trace: true, ..Settings::of(seed) });
         panic!("seed {seed} (a replay always ends here): {summary:#?}");
     }
+    assert!(run_seeds(SHORT_SEEDS).acknowledged > 0);
+}
+
+fn run_seeds(seeds: Range<u64>) -> world::Summary {
     let mut sum = world::Summary::default();
-    for seed in seeds() {
+    for seed in seeds {
         match run(Settings::of(seed)) {
             Ok(summary) => sum += summary,
             Err(what) => panic!(
-                "DROVER_SIM_SEED={seed} cargo test -p drover-controller --test raft_sim faults_lose\n{what}"
+                "DROVER_SIM_SEED={seed} cargo test -p drover-controller --test raft_sim random_faults\n{what}"
             ),
         }
     }
+    sum
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn many_seeds_exercise_every_fault() {
+    let sum = run_seeds(seeds());
     println!("{sum:#?}");
     // A simulator in which nothing happens proves nothing.
     assert!(sum.acknowledged > 1000, "{sum:?}");

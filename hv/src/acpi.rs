@@ -728,6 +728,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs iasl: scripts/lint-tools"]
     fn a_pc_of_version_4_declares_legacy_ranges() {
         let ranges = ["0x0000,0x0CF7,", "0x000A0000,0x000BFFFF,", "PCI0.ISA.KBD"];
         for (number, is_pc, expected) in [(3, true, false), (4, false, false), (4, true, true)] {
@@ -741,6 +742,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs iasl: scripts/lint-tools"]
     fn version_4_declares_each_processor_once() {
         for (number, vcpus_max, expected) in [(3, None, 0), (4, None, 8), (4, Some(64), 64)] {
             let version = MachineVersion::from(number);
@@ -751,6 +753,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs iasl: scripts/lint-tools"]
     fn the_slots_of_interfaces_are_numbered() {
         let source = disassembled(&dsdt(&Hardware { named_slots: 1 << 3 | 1 << 18, ..HARDWARE }));
         let count = |number: u8| source.matches(&format!("Name(_SUN,0x{number:02X})")).count();
@@ -768,6 +771,7 @@ mod tests {
     };
 
     #[test]
+    #[ignore = "needs iasl: scripts/lint-tools"]
     fn acpica_compiles_every_table_of_version_5() {
         let extra: Vec<_> = extra_tables::tables(&LATEST_PC).collect();
         let [hpet, srat, tpm] = [0, 1, 2].map(|index| disassembled(&extra[index]));

@@ -338,6 +338,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs dmidecode: scripts/lint-tools"]
     fn dmidecode_shows_the_identity_and_size() {
         let config = config(json!({ "vcpus": 2, "memory_bytes": 512 << 20, "hyper_v": true }));
         let lines = [
@@ -358,6 +359,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs dmidecode: scripts/lint-tools"]
     fn dmidecode_shows_large_and_added_memory() {
         let boot_size = json!({ "vcpus": 8, "memory_bytes": 500_u64 << 30 });
         let config =

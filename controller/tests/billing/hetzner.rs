@@ -109,19 +109,19 @@ async fn run(script: &str, controller_count: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root and e2e/clients/hetzner/setup; scripts/test runs it"]
+#[ignore = "needs root and e2e/clients/hetzner/setup"]
 async fn each_hcloud_command_works_or_is_refused() {
     run("commands.py", 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root and e2e/clients/hetzner/setup; scripts/test runs it"]
+#[ignore = "needs root and e2e/clients/hetzner/setup"]
 async fn the_python_library_works() {
     run("library.py", 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root and e2e/clients/hetzner/setup; scripts/test runs it"]
+#[ignore = "needs root and e2e/clients/hetzner/setup"]
 async fn terraforms_calls_leave_no_drift() {
     run("terraform.py", 1).await;
 }

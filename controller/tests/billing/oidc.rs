@@ -87,7 +87,7 @@ async fn person_and_role(who: &Rest) -> [String; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn staff_sign_in_with_the_role_of_their_group() {
     let (controllers, provider) = tokio::join!(Controllers::start(1), IdentityProvider::start(&[]));
     let (admin, _, _agents) = shop(&controllers).await;
@@ -150,7 +150,7 @@ async fn staff_sign_in_with_the_role_of_their_group() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn staff_sign_in_through_glewlwyd() {
     // It stops when its input is closed.
     let mut provider =
@@ -182,7 +182,7 @@ async fn staff_sign_in_through_glewlwyd() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn sign_in_survives_a_new_key_and_a_new_leader_and_is_bounded() {
     let (mut controllers, mut provider) =
         tokio::join!(Controllers::start(3), IdentityProvider::start(&[]));
@@ -214,7 +214,7 @@ async fn sign_in_survives_a_new_key_and_a_new_leader_and_is_bounded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn a_provider_with_its_own_ca_is_trusted_only_with_that_ca() {
     let directory = tempfile::tempdir().unwrap();
     let [cert, key] = ["cert", "key"].map(|name| format!("{}/{name}", directory.path().display()));

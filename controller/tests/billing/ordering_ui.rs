@@ -6,7 +6,7 @@ use super::shop;
 use crate::service::Controllers;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn a_customer_orders_in_the_browser() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;

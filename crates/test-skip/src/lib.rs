@@ -1,8 +1,9 @@
 //! Reports tests that cannot run on this machine.
 //!
-//! Rust's test harness cannot skip a test at run time, and counts an early return as a pass. A test
-//! therefore records its skip in the file `$DROVER_SKIP_LOG`. `scripts/test` counts these tests as
-//! skipped, and fails for a skip that it does not expect. Without that file the test fails.
+//! A test that needs root, a tool or a kernel feature is marked `#[ignore = "needs …"]`, and
+//! `make test-ci` runs it. It cannot install a kernel feature, and Rust's test harness counts an
+//! early return as a pass. Such a test therefore records its skip in the file `$DROVER_SKIP_LOG`.
+//! `scripts/test` counts it as skipped, and fails for a skip that it does not expect.
 
 use std::fs::File;
 use std::io::Write;
@@ -10,10 +11,8 @@ use std::io::Write;
 /// A property of the machine that some tests need. `scripts/test` knows these names.
 #[derive(Clone, Copy, Debug)]
 pub enum Requirement {
-    /// The tests run as root.
-    Root,
-    /// `/dev/net/tun` exists.
-    Tun,
+    /// The kernel has loop devices.
+    LoopDevices,
     /// The kernel allows io_uring.
     IoUring,
     /// The kernel has Landlock.
@@ -30,9 +29,7 @@ pub enum Requirement {
 /// There is no log to report it in.
 pub fn skip(missing: Requirement) {
     let Some(log) = std::env::var_os("DROVER_SKIP_LOG") else {
-        panic!(
-            "this test needs {missing:?}: to skip it, run make check or set DROVER_SKIP_LOG=FILE"
-        );
+        panic!("this test needs {missing:?}: to skip it, set DROVER_SKIP_LOG=FILE");
     };
     // cargo-nextest runs each test in a process, and `cargo test` in a thread with the test's name.
     let test = std::env::var("NEXTEST_TEST_NAME")
@@ -40,14 +37,4 @@ pub fn skip(missing: Requirement) {
     let line = format!("{missing:?} {test}\n");
     let file = File::options().append(true).create(true).open(log);
     file.and_then(|mut file| file.write_all(line.as_bytes())).expect("a writable DROVER_SKIP_LOG");
-}
-
-/// Whether this process runs as root. Reports a [`skip`] otherwise.
-#[must_use]
-pub fn is_root_or_skip() -> bool {
-    let is_root = rustix::process::geteuid().is_root();
-    if !is_root {
-        skip(Requirement::Root);
-    }
-    is_root
 }

@@ -54,6 +54,7 @@ mod tests {
 
     /// Restricts only one thread, which exits with the test.
     #[test]
+    #[ignore = "needs Landlock"]
     fn files_can_be_created_only_in_the_state_directory() {
         if !drover_vmm_api::host::has_landlock() {
             return drover_test_skip::skip(drover_test_skip::Requirement::Landlock);

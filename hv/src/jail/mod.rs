@@ -233,15 +233,13 @@ mod tests {
         }
     }
 
-    /// Each case enters the jail in a child process, which runs this test again. Needs root.
+    /// Each case enters the jail in a child process, which runs this test again.
     #[test]
+    #[ignore = "needs root"]
     fn a_vmm_is_jailed_or_does_not_start() {
         const CHILD: &str = "DROVER_TEST_JAIL";
         if let Some(dir) = std::env::var_os(CHILD) {
             return enter_and_report(Path::new(&dir));
-        }
-        if !drover_test_skip::is_root_or_skip() {
-            return;
         }
         for (mode, has_mount_point, expected) in [
             (0o600, true, "user 1879048192, host visible: false, volume writable: true"),

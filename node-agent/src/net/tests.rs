@@ -1,7 +1,5 @@
 //! Tests of tap names, and of real taps and bridges in a private network namespace.
 
-use drover_test_skip::{Requirement, skip};
-
 use super::*;
 use std::process::Command;
 
@@ -27,16 +25,8 @@ fn a_port_never_gives_the_bridge_its_address() {
     assert_eq!(port_mac("nonsense"), None);
 }
 
-/// Moves this thread into private network and mount namespaces with a fresh /sys. Without root and
-/// /dev/net/tun, reports a skip and returns false.
-pub(crate) fn own_network() -> bool {
-    if !drover_test_skip::is_root_or_skip() {
-        return false;
-    }
-    if !std::path::Path::new("/dev/net/tun").exists() {
-        skip(Requirement::Tun);
-        return false;
-    }
+/// Moves this thread into private network and mount namespaces with a fresh /sys. Needs root.
+pub(crate) fn own_network() {
     // SAFETY: unshare changes the calling thread only, which is this test's own.
     let result = unsafe { libc::unshare(libc::CLONE_NEWNET | libc::CLONE_NEWNS | libc::CLONE_FS) };
     assert_eq!(result, 0, "{}", io::Error::last_os_error());
@@ -46,7 +36,6 @@ pub(crate) fn own_network() -> bool {
     // A new bridge sends IGMP reports at random moments of its first second. Tests that count
     // frames would count them.
     fs::write("/proc/sys/net/ipv4/igmp_link_local_mcast_reports", "0").unwrap();
-    true
 }
 
 fn interface(bridge: &str) -> NetworkInterface {
@@ -64,11 +53,10 @@ fn read(name: &str, what: &str) -> String {
 /// Taps are created, attached with the bridge's MTU, found again after an agent restart while open,
 /// never shared between domains, and removed.
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn taps_are_created_and_removed_with_their_domain() {
     std::thread::spawn(|| {
-        if !own_network() {
-            return;
-        }
+        own_network();
         ensure_bridge("br0").unwrap();
         ensure_bridge("br0").unwrap();
         ioctl::set_mtu("br0", 1400).unwrap();

@@ -99,7 +99,7 @@ fn size(domain: &Value) -> (u64, u64, usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn powerdns_publishes_reverse_dns_names() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;
@@ -115,7 +115,7 @@ async fn powerdns_publishes_reverse_dns_names() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn a_price_is_billed_or_its_plan_is_named() {
     // January 2027 has 744 hours.
     let january = || UNIX_EPOCH + Duration::from_secs(1_798_763_400);
@@ -147,7 +147,7 @@ async fn a_price_is_billed_or_its_plan_is_named() {
 }
 
 #[tokio::test]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn traffic_periods_and_add_ons_are_billed() {
     let script = concat!(
         env!("CARGO_MANIFEST_DIR"),
@@ -159,7 +159,7 @@ async fn traffic_periods_and_add_ons_are_billed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn the_python_client_finds_the_ports_of_a_nat_plan() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;

@@ -24,7 +24,7 @@ fn by(fields: &Value, key: &str, value: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn paymenter_manages_a_vps_from_order_to_termination() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;
@@ -91,7 +91,7 @@ async fn paymenter_manages_a_vps_from_order_to_termination() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn paymenter_offers_and_accepts_only_what_can_be_delivered() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;
@@ -143,7 +143,7 @@ async fn paymenter_offers_and_accepts_only_what_can_be_delivered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn paymenter_repeats_jobs_after_an_outage_unless_the_customer_has_paid() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;
@@ -172,7 +172,7 @@ async fn paymenter_repeats_jobs_after_an_outage_unless_the_customer_has_paid() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn paymenter_shows_the_port_of_a_nat_plan() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;

@@ -53,7 +53,7 @@ impl Billing {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn whmcs_accepts_what_customers_and_staff_type() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;
@@ -71,7 +71,7 @@ async fn whmcs_accepts_what_customers_and_staff_type() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn whmcs_downgrades_and_powers_a_vps_and_refuses_add_ons() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;
@@ -118,7 +118,7 @@ async fn whmcs_downgrades_and_powers_a_vps_and_refuses_add_ons() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn whmcs_validates_an_order_before_payment() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;
@@ -145,7 +145,7 @@ async fn whmcs_validates_an_order_before_payment() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn whmcs_bills_each_byte_in_exactly_one_month() {
     /// 2100-01-31T23:00:00Z: later than the month in which PHP starts counting.
     static SECONDS: AtomicU64 = AtomicU64::new(4_105_119_600);
@@ -186,7 +186,7 @@ async fn whmcs_bills_each_byte_in_exactly_one_month() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn whmcs_sells_locations_and_add_on_options() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;
@@ -225,7 +225,7 @@ async fn whmcs_sells_locations_and_add_on_options() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn whmcs_checks_carts_upgrades_and_stock() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;
@@ -286,7 +286,7 @@ async fn whmcs_checks_carts_upgrades_and_stock() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn whmcs_opens_an_account_only_if_it_has_no_transferred_service() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;
@@ -305,7 +305,7 @@ async fn whmcs_opens_an_account_only_if_it_has_no_transferred_service() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn whmcs_works_with_an_older_controller() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;
@@ -322,7 +322,7 @@ async fn whmcs_works_with_an_older_controller() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn whmcs_repeats_commands_after_an_outage_unless_the_customer_has_paid() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;
@@ -352,7 +352,7 @@ async fn whmcs_repeats_commands_after_an_outage_unless_the_customer_has_paid() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs e2e/clients/setup; scripts/test runs it"]
+#[ignore = "needs e2e/clients/setup"]
 async fn whmcs_shows_the_port_of_a_nat_plan() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;

@@ -21,7 +21,7 @@ const PATIENT: Timeouts =
     Timeouts { request: Duration::from_secs(30), retries: Duration::from_secs(2) };
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "starts Ceph, which needs root; `make test` runs it"]
+#[ignore = "needs root and Ceph"]
 async fn backups_in_s3() {
     let server = Server::start();
     chains_and_states_are_stored_and_deleted(&server).await;

@@ -85,7 +85,7 @@ enum BackendKind {
     ThreadBackend,
 }
 
-/// All backends that this host supports.
+/// All backends that this host supports. A test in `cached_reads` reports a missing io_uring.
 fn backends() -> Vec<BackendKind> {
     let file = file(1);
     match UringBackend::new(&open(&file, false), 8) {
@@ -94,7 +94,6 @@ fn backends() -> Vec<BackendKind> {
         }
         Err(error) => {
             println!("io_uring is not tested here: {error}");
-            drover_test_skip::skip(drover_test_skip::Requirement::IoUring);
             vec![BackendKind::ThreadBackend]
         }
     }

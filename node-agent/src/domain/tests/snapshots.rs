@@ -184,6 +184,7 @@ fn until<T>(find: impl Fn() -> Option<T>) -> T {
 }
 
 #[test]
+#[ignore = "needs a temporary directory without reflinks"]
 fn a_guest_is_frozen_and_paused_only_for_the_last_round() {
     let Some(guest) = Guest::start("agent-copies") else { return };
     guest.want_snapshot(true);
@@ -198,6 +199,7 @@ fn a_guest_is_frozen_and_paused_only_for_the_last_round() {
 }
 
 #[test]
+#[ignore = "needs a temporary directory without reflinks"]
 fn a_copy_starts_again_after_a_reboot_and_an_agent_restart() {
     let Some(guest) = Guest::start("agent-copies") else { return };
     guest.want_snapshot(true);
@@ -215,6 +217,7 @@ fn a_copy_starts_again_after_a_reboot_and_an_agent_restart() {
 }
 
 #[test]
+#[ignore = "needs a temporary directory without reflinks"]
 fn a_copy_continues_without_its_crashed_vmm() {
     let Some(guest) = Guest::start("agent-copies") else { return };
     guest.want_snapshot(true);
@@ -227,6 +230,7 @@ fn a_copy_continues_without_its_crashed_vmm() {
 }
 
 #[test]
+#[ignore = "needs a temporary directory without reflinks"]
 fn a_withdrawn_snapshot_cancels_its_copy_without_a_pause() {
     let Some(guest) = Guest::start("agent-copies") else { return };
     guest.want_snapshot(true);
@@ -237,6 +241,7 @@ fn a_withdrawn_snapshot_cancels_its_copy_without_a_pause() {
 }
 
 #[test]
+#[ignore = "needs a temporary directory without reflinks"]
 fn an_old_vmm_is_paused_once_for_a_small_disk() {
     let Some(guest) = Guest::start("no agent") else { return };
     guest.want_snapshot(true);

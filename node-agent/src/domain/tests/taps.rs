@@ -7,11 +7,10 @@ use super::*;
 use crate::net::{ensure_bridge, tap_name, tests::own_network};
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn a_restarted_agent_reports_and_reattaches_without_a_controller() {
     let test = || {
-        if !own_network() {
-            return;
-        }
+        own_network();
         ensure_bridge("br0").unwrap();
         let host = Host::new();
         let agent = host.agent();

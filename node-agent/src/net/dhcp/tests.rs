@@ -252,6 +252,7 @@ async fn exchange(tap: &mut std::fs::File, request: &[u8]) {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn a_tap_is_served_after_a_flood_a_replacement_and_during_isolation() {
     let serve = async || {
         ensure_bridge("br0").unwrap();
@@ -289,13 +290,12 @@ fn a_tap_is_served_after_a_flood_a_replacement_and_during_isolation() {
         }
     };
     let run = move || {
-        if own_network() {
-            tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .unwrap()
-                .block_on(serve());
-        }
+        own_network();
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap()
+            .block_on(serve());
     };
     std::thread::spawn(run).join().unwrap();
 }

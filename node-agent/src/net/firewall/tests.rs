@@ -148,11 +148,8 @@ struct Net {
 }
 
 impl Net {
-    /// Returns `None` if the host cannot run the test.
-    fn new() -> Option<Self> {
-        if !own_network() {
-            return None;
-        }
+    fn new() -> Self {
+        own_network();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         ensure_bridge("br0").unwrap();
         for (uid, mac) in [(A, "52:54:00:00:00:0a"), (B, "52:54:00:00:00:0b")] {
@@ -175,7 +172,7 @@ impl Net {
         }
         wait_open(&mut a, &mut b, MAC_A);
         wait_open(&mut b, &mut a, MAC_B);
-        Some(Self { runtime, firewalls, a, b, marks: 0 })
+        Self { runtime, firewalls, a, b, marks: 0 }
     }
 
     fn apply(&mut self, uid: &str, guard: DomainFirewall) {
@@ -200,18 +197,13 @@ impl Net {
 }
 
 fn in_own_network(test: impl FnOnce(Net) + Send + 'static) {
-    std::thread::spawn(|| {
-        if let Some(net) = Net::new() {
-            test(net);
-        }
-    })
-    .join()
-    .unwrap();
+    std::thread::spawn(|| test(Net::new())).join().unwrap();
 }
 
 const TO_B: ([u8; 6], [u8; 6]) = (MAC_A, MAC_B);
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn spoofed_source_addresses_are_dropped() {
     in_own_network(|mut net| {
         let own = ipv4(TO_B, (IP_A, IP_B), 6, &tcp((1000, 80), SYN));
@@ -279,6 +271,7 @@ fn rule(
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn unmatched_traffic_is_dropped_but_replies_pass() {
     use FirewallAction::{Accept, Drop};
     use FirewallDirection::{Incoming, Outgoing};
@@ -333,6 +326,7 @@ fn unmatched_traffic_is_dropped_but_replies_pass() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn rate_limits_are_enforced_and_drops_counted() {
     in_own_network(|mut net| {
         let firewall = Firewall { packets_per_second: 10, bits_per_second: 64_000, ..checked() };
@@ -349,6 +343,7 @@ fn rate_limits_are_enforced_and_drops_counted() {
 /// A domain cannot reach host services that listen on all addresses, but the host can reach the
 /// domain.
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn a_domain_reaches_no_port_of_the_host() {
     in_own_network(|mut net| {
         let ip = |arguments: &[&str]| {
@@ -407,6 +402,7 @@ fn a_domain_reaches_no_port_of_the_host() {
 
 /// B acts as another node with an address on the guest network.
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn a_domain_reaches_no_port_of_another_host() {
     in_own_network(|mut net| {
         let to_b = |protocol, body: &[u8]| ipv4(TO_B, (IP_A, IP_B), protocol, body);
@@ -441,6 +437,7 @@ fn a_domain_reaches_no_port_of_another_host() {
 
 /// The rules are reinstalled after a restart of the host firewall flushes them.
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn rules_are_restored_after_a_flush_and_removed_with_their_domain() {
     in_own_network(|mut net| {
         net.apply(A, guard("52:54:00:00:00:0a", &["10.0.0.10"], checked()));
@@ -470,6 +467,7 @@ fn rules_are_restored_after_a_flush_and_removed_with_their_domain() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn a_private_bridge_is_listed_while_it_exists_or_a_domain_needs_it() {
     in_own_network(|mut net| {
         let is_listed = |net: &mut Net| {
@@ -494,6 +492,7 @@ fn a_private_bridge_is_listed_while_it_exists_or_a_domain_needs_it() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn the_table_of_an_earlier_release_stays_until_the_desired_rules_arrive() {
     in_own_network(|mut net| {
         let earlier = "flush ruleset
@@ -506,6 +505,7 @@ fn the_table_of_an_earlier_release_stays_until_the_desired_rules_arrive() {
 
 /// All interfaces have their addresses, limits and counters in the same sets.
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn the_elements_of_one_interface_do_not_apply_to_another() {
     in_own_network(|mut net| {
         let own = |id: &str, ipv4: &str, firewall| {
@@ -566,6 +566,7 @@ fn guard_of_a(firewall: Firewall, assigned: AssignedInterface) -> DomainFirewall
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn a_domain_cannot_override_provider_rules() {
     use {FirewallAction::*, FirewallProtocol::Tcp};
     in_own_network(|mut net| {
@@ -593,6 +594,7 @@ fn a_domain_cannot_override_provider_rules() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn an_interface_with_its_own_rules_keeps_anti_spoofing() {
     in_own_network(|mut net| {
         let from = |address| ipv4(TO_B, (address, IP_B), 6, &tcp((1000, 80), SYN));
@@ -608,6 +610,7 @@ fn an_interface_with_its_own_rules_keeps_anti_spoofing() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn rules_match_any_ip_protocol() {
     in_own_network(|mut net| {
         let other = outgoing(FirewallAction::Accept, FirewallProtocol::Other, &[]);
@@ -627,6 +630,7 @@ fn rules_match_any_ip_protocol() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn dhcp_requests_that_the_agent_answers_reach_no_other_server() {
     in_own_network(|mut net| {
         let ips = (Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST);

@@ -15,9 +15,7 @@ const TAPS: [&str; 2] = ["dv4d8e0f0e-0", "dv4d8e0f0e-1"];
 /// Runs a test with a running domain that has interfaces on the default bridge br0 and on br1.
 fn with_domain(test: fn(&TapMonitor, watch::Sender<DomainView>)) {
     let run = move || {
-        if !own_network() {
-            return;
-        }
+        own_network();
         ensure_bridge("br0").unwrap();
         ensure_bridge("br1").unwrap();
         let interfaces = ["", "br1"]
@@ -55,6 +53,7 @@ fn verdict(monitor: &TapMonitor, check: &str) -> Option<Verdict> {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn one_pass_reattaches_a_tap_to_a_recreated_bridge() {
     with_domain(|monitor, _task| {
         assert!(ip_link("del br0") && ip_link(&format!("set {} down", TAPS[0])));
@@ -68,6 +67,7 @@ fn one_pass_reattaches_a_tap_to_a_recreated_bridge() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn faults_that_cannot_be_repaired_are_reported_until_they_end() {
     with_domain(|monitor, task| {
         assert!(ip_link("del br0") && ip_link(&format!("set {} nomaster", TAPS[1])));
@@ -91,6 +91,7 @@ fn faults_that_cannot_be_repaired_are_reported_until_they_end() {
 
 /// The lab's `vlans` scenario covers bridges that filter, which not every kernel supports.
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn a_tap_with_a_vlan_stays_down_on_a_bridge_that_does_not_filter() {
     with_domain(|monitor, task| {
         let interfaces = vec![NetworkInterface { vlan: 100, ..Default::default() }];
@@ -106,6 +107,7 @@ fn a_tap_with_a_vlan_stays_down_on_a_bridge_that_does_not_filter() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn doctor_checks_the_forward_chains_for_bridges_with_br_netfilter() {
     with_domain(|monitor, _task| {
         let set = |tables, value| {
@@ -125,6 +127,7 @@ fn doctor_checks_the_forward_chains_for_bridges_with_br_netfilter() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn a_port_that_stp_blocks_is_noticed_until_it_forwards() {
     with_domain(|monitor, _task| {
         let taps = TAPS.map(str::to_owned);

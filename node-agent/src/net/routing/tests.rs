@@ -43,20 +43,19 @@ struct Namespace {
 }
 
 impl Namespace {
-    fn new() -> Option<Self> {
+    fn new() -> Self {
         let ((work, queue), (started, thread_id)) =
             (mpsc::sync_channel::<Work>(1), mpsc::sync_channel(1));
         std::thread::spawn(move || {
-            if own_network() {
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-                let (runtime, mut agent) = (runtime.unwrap(), Agent::default());
-                started.send(rustix::thread::gettid().as_raw_nonzero().get()).unwrap();
-                queue.into_iter().for_each(|work| work(&runtime, &mut agent));
-            }
+            own_network();
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let (runtime, mut agent) = (runtime.unwrap(), Agent::default());
+            started.send(rustix::thread::gettid().as_raw_nonzero().get()).unwrap();
+            queue.into_iter().for_each(|work| work(&runtime, &mut agent));
         });
-        let namespace = Self { work, thread_id: thread_id.recv().ok()? };
+        let namespace = Self { work, thread_id: thread_id.recv().unwrap() };
         namespace.sh("ip link set lo up; echo 0 >/proc/sys/net/ipv6/conf/default/accept_dad");
-        Some(namespace)
+        namespace
     }
 
     fn run<T: Send + 'static>(
@@ -141,16 +140,16 @@ struct Site {
 }
 
 impl Site {
-    /// Node `n` is called `n`, and has the address `10.0.n.2`. `None` if the host cannot run the test.
-    fn new(count: usize) -> Option<Self> {
-        let upstream = Namespace::new()?;
+    /// Node `n` is called `n`, and has the address `10.0.n.2`.
+    fn new(count: usize) -> Self {
+        let upstream = Namespace::new();
         upstream.sh(&format!(
             "ip addr add {CLIENT} dev lo; ip addr add {CLIENT6} dev lo; cd /proc/sys/net
              echo 1 | tee ipv4/ip_forward ipv6/conf/all/forwarding ipv4/conf/default/rp_filter
              nft 'table ip6 t {{ chain c {{ type filter hook prerouting priority 0;
                  ip6 saddr 2001:db8:100::/48 fib saddr . iif oif missing drop; }}; }}'"
         ));
-        let nodes = (0..count).map(|_| Namespace::new()).collect::<Option<_>>()?;
+        let nodes = (0..count).map(|_| Namespace::new()).collect();
         let site = Self { upstream, nodes, dir: tempfile::tempdir().unwrap() };
         for (n, node) in site.nodes.iter().enumerate() {
             node.link("eth0", &site.upstream, &format!("n{n}"));
@@ -170,7 +169,7 @@ impl Site {
             let peers = Peers { nodes };
             assert_eq!(node.router(async |router| router.set_peers(peers).await).error, "");
         }
-        Some(site)
+        site
     }
 
     fn start_agent(&self, n: usize) {
@@ -231,7 +230,7 @@ impl Site {
     }
 
     fn guest(&self, id: u8, n: usize, nic: NetworkInterface) -> Guest {
-        let guest = Guest { namespace: Namespace::new().unwrap(), id };
+        let guest = Guest { namespace: Namespace::new(), id };
         let nic = NetworkInterface { mac: guest.mac().to_string(), ..nic };
         guest
             .namespace
@@ -321,9 +320,10 @@ impl Guest {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn routed_guests_reach_the_uplink_and_each_other_and_nothing_else() {
-    let Some(site) = Site::new(1) else { return };
-    let (node, management) = (&site.nodes[0], Namespace::new().unwrap());
+    let site = Site::new(1);
+    let (node, management) = (&site.nodes[0], Namespace::new());
     node.link("mgmt0", &management, "eth0");
     node.sh("ip addr add 10.8.0.1/24 dev mgmt0");
     management.sh("ip addr add 10.8.0.2/24 dev eth0; ip route add default via 10.8.0.1");
@@ -372,9 +372,10 @@ fn routed_guests_reach_the_uplink_and_each_other_and_nothing_else() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn an_uplink_can_be_a_bridge() {
-    let Some(site) = Site::new(2) else { return };
-    let (gateway, other) = (&site.nodes[0], Namespace::new().unwrap());
+    let site = Site::new(2);
+    let (gateway, other) = (&site.nodes[0], Namespace::new());
     gateway.link("lan0", &other, "eth0");
     other.sh("ip addr add 10.8.0.2/24 dev eth0; ip route add default via 10.8.0.1");
     gateway.sh("ip addr add 10.8.0.1/24 dev lan0");
@@ -383,8 +384,7 @@ fn an_uplink_can_be_a_bridge() {
     site.upstream.sh("ip route add 10.8.0.0/24 via 10.0.0.2");
     let guest = site.routed_guest(1, 1);
     // A domain that was left on a dead node is no error of this one.
-    let stranded =
-        Guest { namespace: Namespace::new().unwrap(), id: 2 }.route(RoutePlace::Remote, "9", "");
+    let stranded = Guest { namespace: Namespace::new(), id: 2 }.route(RoutePlace::Remote, "9", "");
     gateway.route(vec![guest.route(RoutePlace::Remote, "1", ""), stranded]);
     site.nodes[1].route(vec![guest.route(RoutePlace::Local, "", "0")]);
     guest.connect(&site)();
@@ -392,8 +392,9 @@ fn an_uplink_can_be_a_bridge() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn traffic_follows_a_migration_and_the_upstream_switch_without_an_agent() {
-    let Some(site) = Site::new(3) else { return };
+    let site = Site::new(3);
     let [source, destination, third] = &site.nodes[..] else { unreachable!() };
     site.point_upstream_to(0);
     let guest = site.routed_guest(1, 0);
@@ -443,8 +444,9 @@ fn traffic_follows_a_migration_and_the_upstream_switch_without_an_agent() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn addresses_are_announced_and_everything_is_repaired() {
-    let Some(site) = Site::new(1) else { return };
+    let site = Site::new(1);
     let (node, guest) = (&site.nodes[0], site.routed_guest(1, 0));
     let announced = |upstream: Upstream, epoch| {
         let mut route = Route { epoch, ..guest.local() };
@@ -488,8 +490,9 @@ fn addresses_are_announced_and_everything_is_repaired() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn private_networks_with_equal_subnets_stay_apart() {
-    let Some(site) = Site::new(3) else { return };
+    let site = Site::new(3);
     for (n, node) in site.nodes.iter().enumerate() {
         let nodes =
             Vec::from_iter((0..3).filter(|other| *other != n).map(|other| other.to_string()));
@@ -573,8 +576,9 @@ fn private_networks_with_equal_subnets_stay_apart() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn an_isolated_guest_migrates_unreachable_and_is_reachable_when_the_isolation_ends() {
-    let Some(site) = Site::new(2) else { return };
+    let site = Site::new(2);
     for (n, node) in site.nodes.iter().enumerate() {
         let overlays = vec![Overlay { vni: 7, encrypted: false, nodes: vec![(1 - n).to_string()] }];
         node.router(async |router| router.set_overlays(Overlays { overlays }).await);

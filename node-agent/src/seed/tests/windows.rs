@@ -36,6 +36,7 @@ fn first_boot(seed: &Seed) -> Value {
 }
 
 #[test]
+#[ignore = "needs cloudbase-init: scripts/lint-tools"]
 fn each_address_gets_the_gateway_of_its_ip_version() {
     let mut interfaces = seed().interfaces;
     interfaces[0].mtu = drover_types::Mtu::optional(1450).unwrap();
@@ -55,6 +56,7 @@ fn each_address_gets_the_gateway_of_its_ip_version() {
 }
 
 #[test]
+#[ignore = "needs cloudbase-init: scripts/lint-tools"]
 fn a_script_adds_further_addresses_and_outside_gateways() {
     let booted = first_boot(&windows("#ps1\necho 'é'\n", routed()));
     let addresses = json!([
@@ -74,6 +76,7 @@ exit 0
 }
 
 #[test]
+#[ignore = "needs cloudbase-init: scripts/lint-tools"]
 fn cloud_config_sets_the_password_also_inside_a_mime_message() {
     let config = "#cloud-config\nusers:\n- {name: Administrator, passwd: Secret-1}\n";
     let message = format!(
@@ -88,6 +91,7 @@ fn cloud_config_sets_the_password_also_inside_a_mime_message() {
 }
 
 #[test]
+#[ignore = "needs cloudbase-init: scripts/lint-tools"]
 fn a_template_is_still_rendered() {
     let template = "## template: jinja\n#ps1\necho {{ v1.local_hostname }}";
     let booted = first_boot(&windows(template, routed()));

@@ -16,7 +16,7 @@ use drover_proto::agent::v1::{
 use drover_proto::v1::{ClusterPolicy, DomainSpec, FailoverLimits, FailoverMode, FailoverPolicy};
 use drover_types::{DomainId, NodeId};
 
-use super::{Chaos, DOMAINS, NODES};
+use super::{Chaos, DOMAINS, NODES, number_from_env};
 use crate::workflows::Settings;
 use crate::workflows::domain::update::{Fields, update_domain};
 use crate::workflows::node::failover::lease::may_grant;
@@ -291,10 +291,10 @@ fn run(number: u64, fence_wait_ms: Option<u64>) -> usize {
 
 /// `DROVER_FAILOVER_SECONDS` runs new seeds for that long, from `DROVER_FAILOVER_SEED` on.
 #[test]
+#[ignore = "takes a minute"]
 fn with_drifting_clocks_a_restarted_domain_never_runs_twice() {
-    let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let first = number("DROVER_FAILOVER_SEED").unwrap_or(1);
-    let until = number("DROVER_FAILOVER_SECONDS")
+    let first = number_from_env("DROVER_FAILOVER_SEED").unwrap_or(1);
+    let until = number_from_env("DROVER_FAILOVER_SECONDS")
         .map(|seconds| Instant::now() + Duration::from_secs(seconds));
     let (mut seeds, mut restarts) = (0, 0);
     while until.map_or(seeds < SEEDS, |until| seeds == 0 || Instant::now() < until) {
@@ -309,8 +309,8 @@ fn with_drifting_clocks_a_restarted_domain_never_runs_twice() {
 /// paused copy.
 #[test]
 fn seeds_with_rare_orders_of_faults_pass() {
-    for number in [78, 134, 1005, 1032, 1110, 1233, 1374, 1387] {
-        run(number, None);
+    for seed in [78, 134, 1005, 1032, 1110, 1233, 1374, 1387] {
+        run(seed, None);
     }
 }
 

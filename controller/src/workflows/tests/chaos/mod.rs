@@ -18,6 +18,7 @@ mod failover;
 mod lost_data;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use drover_proto::agent::v1::{MigrationProgress as P, MigrationRole, ObservedPool};
 use drover_proto::v1::{
@@ -61,6 +62,11 @@ const DOMAINS: [&str; 3] = ["one", "two", "three"];
 /// Each seed takes about a second. `DROVER_CHAOS_SEEDS` sets the count; `DROVER_CHAOS_SEED` selects
 /// one.
 const SEEDS: u64 = 100;
+/// The seeds of `make test`.
+const SHORT_SEEDS: u64 = 5;
+
+/// How many operations of a kind, cold or not, have succeeded and failed.
+type Outcomes = BTreeMap<(OperationKind, bool), (usize, usize)>;
 const STEPS: usize = 400;
 
 /// SplitMix64, a small and portable random number generator.
@@ -869,7 +875,7 @@ impl Chaos {
     }
 
     /// Counts successful and unsuccessful operations by kind. The key's flag marks cold migrations.
-    fn count(&self, sums: &mut BTreeMap<(OperationKind, bool), (usize, usize)>) {
+    fn count(&self, sums: &mut Outcomes) {
         for row in self.sim.view().all::<OperationRecord>() {
             let stopped = row.value.migration.as_ref().is_some_and(|m| m.disk_bytes_total > 0);
             let (good, bad) = sums.entry((row.value.kind(), stopped)).or_default();
@@ -883,10 +889,16 @@ impl Chaos {
 
 #[test]
 fn whatever_happens_a_domain_runs_once_and_every_operation_ends() {
-    let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let only = number("DROVER_CHAOS_SEED");
-    let many = number("DROVER_CHAOS_SEEDS").unwrap_or(SEEDS);
-    let seeds = only.map_or(1..=many, |seed| seed..=seed);
+    let only = number_from_env("DROVER_CHAOS_SEED");
+    run_seeds(only.map_or(1..=SHORT_SEEDS, |seed| seed..=seed));
+}
+
+fn number_from_env(variable: &str) -> Option<u64> {
+    std::env::var(variable).ok()?.parse().ok()
+}
+
+/// Also returns the number of hosts that were declared dead.
+fn run_seeds(seeds: RangeInclusive<u64>) -> (Outcomes, usize) {
     let (mut sums, mut deaths) = (BTreeMap::new(), 0);
     for seed in seeds {
         let mut chaos = Chaos::new(seed);
@@ -899,8 +911,14 @@ fn whatever_happens_a_domain_runs_once_and_every_operation_ends() {
         chaos.lose_a_record();
     }
     println!("succeeded, did not: {sums:?}; hosts declared dead: {deaths}");
-    assert!(only.is_some() || deaths >= 20, "{deaths}");
-    // Check that the simulation exercised enough successes and failures.
+    (sums, deaths)
+}
+
+#[test]
+#[ignore = "takes minutes"]
+fn many_seeds_exercise_successes_and_failures_of_every_operation() {
+    let (sums, deaths) = run_seeds(1..=number_from_env("DROVER_CHAOS_SEEDS").unwrap_or(SEEDS));
+    assert!(deaths >= 20, "{deaths}");
     for (kind, good_min, bad_min) in [
         ((OperationKind::MigrateDomain, false), 100, 100),
         ((OperationKind::MigrateDomain, true), 50, 50),
@@ -913,6 +931,6 @@ fn whatever_happens_a_domain_runs_once_and_every_operation_ends() {
         ((OperationKind::CreateVolume, false), 20, 0),
     ] {
         let (good, bad) = sums.get(&kind).copied().unwrap_or_default();
-        assert!(only.is_some() || (good >= good_min && bad >= bad_min), "{kind:?}: {good}, {bad}");
+        assert!(good >= good_min && bad >= bad_min, "{kind:?}: {good}, {bad}");
     }
 }

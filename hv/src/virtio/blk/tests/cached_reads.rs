@@ -123,6 +123,7 @@ fn drain(backend: &mut UringBackend) -> usize {
 /// deferred reads. The backend submits those to the ring, and waits only for the one that the
 /// worker has begun.
 #[test]
+#[ignore = "needs io_uring"]
 fn a_pause_waits_only_for_the_read_that_the_worker_has_begun() {
     let file = file(SECTORS);
     let volume = open(&file, false);

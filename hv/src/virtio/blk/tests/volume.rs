@@ -65,11 +65,14 @@ fn with_4k_sectors(file: &NamedTempFile) -> Option<Arc<Volume>> {
 }
 
 #[test]
+#[ignore = "needs root and loop devices"]
 fn a_4k_device_serves_512_byte_sectors() {
     use crate::virtio::VirtioDevice;
 
     let file = file(SECTORS);
-    let Some(volume) = with_4k_sectors(&file) else { return println!("no loop device") };
+    let Some(volume) = with_4k_sectors(&file) else {
+        return drover_test_skip::skip(drover_test_skip::Requirement::LoopDevices);
+    };
     let memory = memory::create(MEMORY_BYTES).unwrap();
     let mut blk = Blk::new(Arc::clone(&volume), "", 1, memory).unwrap();
     assert_eq!(blk.config()[20..24], 512u32.to_le_bytes());

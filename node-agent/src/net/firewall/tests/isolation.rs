@@ -35,6 +35,7 @@ fn crosses(net: &mut Net, is_from_a: bool, frame: &[u8]) -> bool {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn no_frame_passes_in_either_direction() {
     in_own_network(|mut net| {
         let to_a = |ip, protocol, body: &[u8]| ipv4((MAC_B, MAC_A), (IP_B, ip), protocol, body);
@@ -58,6 +59,7 @@ fn no_frame_passes_in_either_direction() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn the_node_receives_nothing() {
     in_own_network(|mut net| {
         sh("ip address add 10.0.0.1/24 dev br0
@@ -84,6 +86,7 @@ fn the_node_receives_nothing() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn a_restarted_agent_restores_it_without_a_controller() {
     in_own_network(|mut net| {
         let frame = ipv4(TO_B, (IP_A, IP_B), 6, &tcp((1000, 80), ACK));
@@ -105,6 +108,7 @@ fn a_restarted_agent_restores_it_without_a_controller() {
 
 /// Taps are created after their rules, at a start, a migration and when an interface is added.
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn it_covers_taps_that_are_created_later_and_ends_with_the_domain() {
     in_own_network(|mut net| {
         const C: &str = "cccccccc-6c6f-4d3b-8f1e-0c6f7a9b2d33";
@@ -124,6 +128,7 @@ fn it_covers_taps_that_are_created_later_and_ends_with_the_domain() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn addresses_are_announced_only_when_it_ends() {
     in_own_network(|mut net| {
         let DomainFirewall { interfaces, assigned, .. } = usual();

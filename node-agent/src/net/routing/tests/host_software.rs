@@ -12,17 +12,17 @@ pub(super) const STATEFUL_RULE: &str =
     "nft 'table inet host { chain input { type filter hook input priority 0;
     ct state established accept; }; }'";
 
-fn with_guest() -> Option<(Site, Guest)> {
-    let site = Site::new(1)?;
+fn with_guest() -> (Site, Guest) {
+    let site = Site::new(1);
     site.point_upstream_to(0);
     let guest = site.routed_guest(1, 0);
     site.nodes[0].route(vec![guest.local()]);
-    Some((site, guest))
+    (site, guest)
 }
 
 /// Two guests on the bridge `br0`, of which the second is behind its uplink.
 fn bridged_pair(site: &Site) -> (UdpSocket, UdpSocket) {
-    let (node, outside) = (&site.nodes[0], Namespace::new().unwrap());
+    let (node, outside) = (&site.nodes[0], Namespace::new());
     node.sh("ip link add br0 up type bridge");
     node.link("eth1", &outside, "eth0");
     node.sh("ip link set eth1 master br0");
@@ -48,8 +48,9 @@ impl Namespace {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn a_stateful_host_rule_tracks_no_flow_of_a_guest() {
-    let Some((site, guest)) = with_guest() else { return };
+    let (site, guest) = with_guest();
     let (node, (bridged, outside)) = (&site.nodes[0], bridged_pair(&site));
     node.run(|runtime, agent| runtime.block_on(agent.firewalls.refresh()));
     node.sh(STATEFUL_RULE);
@@ -62,8 +63,9 @@ fn a_stateful_host_rule_tracks_no_flow_of_a_guest() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn a_flush_stops_traffic_until_the_rules_return_even_without_an_agent() {
-    let Some((site, guest)) = with_guest() else { return };
+    let (site, guest) = with_guest();
     let (node, fifo) = (&site.nodes[0], site.dir.path().join("guard"));
     let _owner = Owner(fifo.clone());
     let arm = |is_repairing: bool| {
@@ -122,8 +124,9 @@ impl Drop for Owner {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn doctor_names_the_rule_exactly_if_it_drops_a_guests_packets() {
-    let Some((site, guest)) = with_guest() else { return };
+    let (site, guest) = with_guest();
     let node = &site.nodes[0];
     let (own, client) = (guest.namespace.socket("203.0.113.1"), site.upstream.socket(CLIENT));
     exchange(&own, &client);
@@ -211,7 +214,7 @@ impl Drop for Debian<'_> {
 
 /// `doctor` fails while `start` leaves guests without a network, and its advice ends both.
 fn is_opened_by_the_script(table: &str, start: impl FnOnce(&mut Debian<'_>)) {
-    let (site, guest) = with_guest().unwrap();
+    let (site, guest) = with_guest();
     let (node, (bridged, outside)) = (&site.nodes[0], bridged_pair(&site));
     node.run(|runtime, agent| runtime.block_on(agent.firewalls.refresh()));
     let mut debian = Debian::on(&site);
@@ -261,7 +264,7 @@ fn with_docker() {
 #[test]
 #[ignore = "installs Debian's programs; scripts/test-long runs it"]
 fn with_networkd() {
-    let (site, guest) = with_guest().unwrap();
+    let (site, guest) = with_guest();
     let (node, mut route, mut debian) = (&site.nodes[0], guest.local(), Debian::on(&site));
     route.prefixes.iter_mut().for_each(|prefix| prefix.set_announce(Upstream::Bgp));
     node.route(vec![route]);

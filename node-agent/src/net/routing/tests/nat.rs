@@ -30,12 +30,12 @@ fn nat_interface(id: u8) -> NetworkInterface {
 
 impl Site {
     /// The shared address arrives at node 0.
-    fn with_nat(count: usize) -> Option<Self> {
-        let site = Self::new(count)?;
+    fn with_nat(count: usize) -> Self {
+        let site = Self::new(count);
         site.point_upstream_to(0);
         site.upstream.sh("nft 'table ip leaks { chain c { type filter hook prerouting priority 0;
             ip saddr 100.64.0.0/10 counter; }; }'");
-        Some(site)
+        site
     }
 
     fn nat_guest(&self, id: u8, n: usize) -> Guest {
@@ -206,8 +206,9 @@ fn lost(from: &UdpSocket, to: SocketAddr, socket: &UdpSocket) {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn guests_on_two_nodes_share_an_on_link_address() {
-    let Some(site) = Site::with_nat(2) else { return };
+    let site = Site::with_nat(2);
     site.bridge_uplink(0);
     site.upstream.sh(&format!("ip route add {PUBLIC} dev n0"));
     site.nodes.iter().for_each(|node| drop(node.sh(STATEFUL_RULE)));
@@ -250,8 +251,9 @@ fn guests_on_two_nodes_share_an_on_link_address() {
 
 /// Veths skip the checksums of ordinary sockets, but not those of raw ones.
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn pings_and_icmp_errors_are_translated_with_valid_checksums() {
-    let Some(site) = Site::with_nat(1) else { return };
+    let site = Site::with_nat(1);
     let (guest, private) = (site.nat_guest(1, 0), [100, 64, 0, 1]);
     site.nodes[0].route(vec![guest.shared(Local, "", "")]);
     let [inside, outside] = [&guest.namespace, &site.upstream];
@@ -306,8 +308,9 @@ fn pings_and_icmp_errors_are_translated_with_valid_checksums() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn connections_in_both_directions_survive_migrations() {
-    let Some(site) = Site::with_nat(2) else { return };
+    let site = Site::with_nat(2);
     site.nodes.iter().for_each(Namespace::serve_nat);
     let guest = site.nat_guest(1, 0);
     let route = |n: usize, place| {
@@ -371,8 +374,9 @@ fn connections_in_both_directions_survive_migrations() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn a_flood_fills_only_the_guests_own_maps_and_is_reported() {
-    let Some(site) = Site::with_nat(1) else { return };
+    let site = Site::with_nat(1);
     let (node, a, b) = (&site.nodes[0], site.nat_guest(1, 0), site.nat_guest(2, 0));
     node.route(vec![a.shared(Local, "", ""), b.shared(Local, "", "")]);
     let (server, client) = (site.upstream.listen(CLIENT, 80), site.upstream.socket(CLIENT));
@@ -408,8 +412,9 @@ fn a_flood_fills_only_the_guests_own_maps_and_is_reported() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn firewalls_apply_and_lost_tables_fail_closed() {
-    let Some(site) = Site::with_nat(1) else { return };
+    let site = Site::with_nat(1);
     let (node, guest) = (&site.nodes[0], site.nat_guest(1, 0));
     node.route(vec![guest.shared(Local, "", "")]);
     let (own, service, client) = (guest.udp(0), guest.udp(53), site.upstream.socket(CLIENT));
@@ -470,8 +475,9 @@ fn firewalls_apply_and_lost_tables_fail_closed() {
 }
 
 #[test]
+#[ignore = "needs root, for network namespaces"]
 fn a_ranges_new_holder_inherits_no_connection() {
-    let Some(site) = Site::with_nat(1) else { return };
+    let site = Site::with_nat(1);
     let (node, old, new) = (&site.nodes[0], site.nat_guest(1, 0), site.nat_guest(2, 0));
     let mut invalid = new.shared(Local, "", "");
     invalid.nat.as_mut().unwrap().forwards[0].public_port = old.port(0).port().into();
