@@ -56,6 +56,8 @@ class Vps:
         self.flushed = last_write(report)
         self.new_disk, self.has_lost_power = None, False
         assert wait("the memory check", lambda: page(self.address, "/check"), GUEST_TIMEOUT_S)["wrong_words"] == "0"
+        disk = wait("the disk check", lambda: page(self.address, "/check-disk"), GUEST_TIMEOUT_S)
+        assert disk["wrong_blocks"] == "0", (self, disk)
         wait(f"more writes of {self.name}", lambda: last_write(self.report()) > self.flushed, GUEST_TIMEOUT_S)
         size, expected_size = "/sh?echo%20sectors%20$(cat%20/sys/block/vda/size)", {"sectors": str(self.disk_mib << 11)}
         wait(f"the disk size of {self.name}", lambda: page(self.address, size) == expected_size, GUEST_TIMEOUT_S)

@@ -338,14 +338,6 @@ impl Cluster {
         .map_err(|e| self.with_logs(e))
     }
 
-    /// The lines in which a host's current agent has logged the duration of its start.
-    pub(crate) fn startup_phases(&self, host: &str) -> Result<String> {
-        self.lab.ssh(host)?.run(
-            "journalctl -o cat _SYSTEMD_INVOCATION_ID=$(systemctl show -P InvocationID drover-agent) \
-             | sed -n 's/.*start-up phase finished //p'",
-        )
-    }
-
     /// Kills a host's agent with SIGKILL, leaving its VMMs running. systemd restarts it after a
     /// second.
     pub fn kill_agent(&self, host: &str) -> Result<()> {
@@ -392,6 +384,8 @@ impl Cluster {
     /// Waits until an operation has ended and returns it.
     pub fn wait_operation(&self, name: &str, timeout: Duration) -> Result<Value> {
         wait_for(&format!("the end of {name}"), timeout, || {
+            // One call that blocks costs less than many polls. Its status also reports a failure.
+            self.vpsctl().call(&["operation", "wait", name, "--timeout", "20s"])?;
             // A leader may be missing for a moment.
             let Ok(operation) = self.vpsctl().json(&["operation", "show", name]) else {
                 return Ok(None);
@@ -403,10 +397,10 @@ impl Cluster {
     }
 
     /// Waits until an operation has ended, and fails unless it has succeeded.
-    pub(crate) fn wait_success(&self, name: &str, timeout: Duration) -> Result<()> {
+    pub fn wait_success(&self, name: &str, timeout: Duration) -> Result<Value> {
         let operation = self.wait_operation(name, timeout)?;
         match operation["state"] == "succeeded" {
-            true => Ok(()),
+            true => Ok(operation),
             false => Err(Error::other(format!("{name} should succeed: {operation:#}"))),
         }
     }

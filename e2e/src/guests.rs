@@ -1,14 +1,18 @@
 //! The small guest: a stock kernel with our own init, which boots in seconds.
 
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use drover_types::ROUTED_GATEWAY;
 
+use crate::client::{fetch_path, fetch_slow};
+use crate::speed::scaled;
 use crate::vpsctl::Vpsctl;
 use crate::{Error, Result, tools};
 
 const KERNEL: &str = "/var/lib/drover/boot/vmlinuz";
 pub(crate) const INITRAMFS: &str = "/var/lib/drover/boot/initramfs.img";
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Configuration of a test domain.
 #[derive(Debug, Clone)]
@@ -152,19 +156,29 @@ impl Guest {
 
     /// Reads the id of the guest's current boot. The calling thread must be in the lab's namespace.
     pub fn boot_id(&self) -> Result<String> {
-        let body = crate::client::fetch_path(self.address(), "/")?;
+        let body = fetch_path(self.address(), "/")?;
         let id = body.lines().find_map(|line| line.strip_prefix("boot_id ")).map(str::to_owned);
         id.ok_or_else(|| Error::other(format!("{}: no boot id in {body:?}", self.name)))
     }
 
     /// Asks the guest to verify its memory. The calling thread must be in the lab's namespace.
     pub fn check_memory(&self) -> Result<()> {
-        let body = crate::client::fetch_path(self.address(), "/check")?;
+        let body = fetch_slow(self.address(), "/check", scaled(CHECK_TIMEOUT))?;
         let good = format!("filled_mib {}\nwrong_words 0\n", self.fill_mib);
         if body == good {
             return Ok(());
         }
         Err(Error::other(format!("{}: memory is not as it was filled: {body:?}", self.name)))
+    }
+
+    /// Asks the guest to read back all that it has written to its disk. The calling thread must be
+    /// in the lab's namespace.
+    pub fn check_disk(&self) -> Result<()> {
+        let body = fetch_slow(self.address(), "/check-disk", scaled(CHECK_TIMEOUT))?;
+        if body.ends_with("\nwrong_blocks 0\n") && !body.starts_with("checked_blocks 0\n") {
+            return Ok(());
+        }
+        Err(Error::other(format!("{}: the disk is not as it was written: {body:?}", self.name)))
     }
 }
 
@@ -186,7 +200,7 @@ pub struct DiskFigures {
 impl DiskFigures {
     /// Fetches the counters over HTTP. The calling thread must be in the lab's namespace.
     pub fn of(guest: &Guest) -> Result<Self> {
-        let body = crate::client::fetch_path(guest.address(), "/")?;
+        let body = fetch_path(guest.address(), "/")?;
         Self::parse(&body)
             .ok_or_else(|| Error::other(format!("{}: no figures of a disk: {body:?}", guest.name)))
     }

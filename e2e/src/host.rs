@@ -91,6 +91,13 @@ pub struct CommonDisks {
     pub payload: PathBuf,
 }
 
+/// The name of this machine's CPU, on which all measurements depend.
+pub fn cpu_model() -> String {
+    let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let name = cpuinfo.lines().find_map(|line| line.strip_prefix("model name")?.split_once(':'));
+    name.map_or("unknown", |(_, name)| name.trim()).to_owned()
+}
+
 /// Whether the hosts can run on KVM. `/dev/kvm` alone is not enough: some sandboxes have one that
 /// cannot run a stock kernel.
 pub fn has_hardware_virtualization() -> bool {

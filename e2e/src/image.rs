@@ -88,12 +88,10 @@ pub fn ensure_kernel() -> Result<PathBuf> {
 }
 
 /// The kernel `alpine`, `debian11` or `xen-hvm` of `e2e/image/build-kernel`, and the content of an
-/// initramfs with its modules and the guests' init. A lab must have been started, which builds that
-/// init.
+/// initramfs with its modules and the guests' init.
 pub fn ensure_xen_kernel(name: &str) -> Result<(PathBuf, Vec<u8>)> {
     let dir = ensure(&format!("kernel-{name}"))?;
-    let init = paths::guest_target_dir().join("release/drover-guest");
-    Ok((dir.join("vmlinuz"), initramfs::with_modules(&init, &dir.join("modules"))?))
+    Ok((dir.join("vmlinuz"), initramfs::with_modules(&dir.join("modules"))?))
 }
 
 /// Builds a raw disk in `folder` that has this kernel on XFS in an LVM volume.
@@ -171,21 +169,9 @@ pub(crate) fn touch(dir: &Path) -> Result<()> {
     touched.map_err(Error::io("cannot touch", dir))
 }
 
-/// Builds the guests' init and the initramfs around it, in `dir`.
+/// Writes the initramfs of hosts and small guests into `dir`.
 pub fn make_initramfs(image: &RootImage, dir: &Path) -> Result<PathBuf> {
-    let target = paths::guest_target_dir();
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    // Link statically in a separate target directory, because the linker flags would otherwise make
-    // cargo rebuild everything.
-    run(Command::new(cargo)
-        .current_dir(paths::source_dir()?)
-        .args(["rustc", "--quiet", "--package", "drover-guest", "--release"])
-        .args(["--bin", "drover-guest"])
-        .arg("--target-dir")
-        .arg(&target)
-        .args(["--", "-C", "target-feature=+crt-static", "-C", "strip=symbols"])
-        .env_remove("RUSTFLAGS"))?;
-    let bytes = initramfs::with_modules(&target.join("release/drover-guest"), &image.modules())?;
+    let bytes = initramfs::with_modules(&image.modules())?;
     let path = dir.join("initramfs.img");
     fs::write(&path, bytes).map_err(Error::io("cannot write", &path))?;
     Ok(path)

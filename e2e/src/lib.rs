@@ -35,6 +35,7 @@ pub mod paravirtual;
 pub mod paths;
 pub mod pools;
 pub mod process;
+pub mod progress;
 mod qmp;
 pub mod replicas;
 pub mod secrets;

@@ -8,7 +8,6 @@ use drover_e2e::cluster::servers;
 use drover_e2e::lab::{Lab, LabOptions};
 use drover_e2e::secrets::Secrets;
 use drover_e2e::switch::Segment;
-use drover_e2e::topology::Topology;
 use drover_e2e::vpsctl::Vpsctl;
 use drover_e2e::{Cluster, Error, Result};
 
@@ -89,14 +88,7 @@ enum Cmd {
         port: u16,
     },
     /// Drain a node under load, kill the leader and an agent, and report the downtime.
-    Demo {
-        /// Leave the lab running.
-        #[arg(long)]
-        keep: bool,
-        /// How the guests' traffic reaches the hosts.
-        #[arg(long, default_value = "bridged")]
-        network: Topology,
-    },
+    Demo(drover_e2e::demo::DemoArgs),
     /// Build the guests' Debian image if it is not cached, and print its path.
     Image,
     /// Run a benchmark. The last line of output is JSON.
@@ -210,7 +202,7 @@ fn run(cli: &Cli) -> Result<ExitCode> {
             return pass_through(vpsctl.command(&arguments)?);
         }
         Cmd::Web { port } => drover_e2e::tunnel::run(&open()?, *port)?,
-        Cmd::Demo { keep, network } => drover_e2e::demo::run(&cli.name, *network, *keep)?,
+        Cmd::Demo(args) => drover_e2e::demo::run(&cli.name, args)?,
         Cmd::Image => {
             let image = drover_e2e::image::GuestImage::ensure()?;
             println!("{}\n{}", image.raw().display(), image.qcow2().display());

@@ -24,11 +24,6 @@ pub fn target_dir() -> PathBuf {
     profile.and_then(Path::parent).map_or_else(|| "target".into(), Path::to_owned)
 }
 
-/// The target directory of the small guest's init program, which is linked statically.
-pub fn guest_target_dir() -> PathBuf {
-    target_dir().join("guest")
-}
-
 /// A program of the workspace, as the dev profile builds it.
 pub fn program(name: &str) -> PathBuf {
     target_dir().join("debug").join(name)

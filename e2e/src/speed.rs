@@ -34,12 +34,14 @@ fn scale_of(mut samples: [Duration; SAMPLES]) -> f64 {
 fn workload() -> Duration {
     const ENTRIES: usize = 1 << 19;
     let mut table: Vec<usize> = (0..ENTRIES).collect();
-    let started = Instant::now();
-    let mut state = 1_usize;
-    for _ in 0..4 * ENTRIES {
-        let entry = &mut table[(state >> 32) % ENTRIES];
+    // A slice and a plain loop need no calls, so the time hardly depends on the optimisation level.
+    let (table, started) = (table.as_mut_slice(), Instant::now());
+    let (mut state, mut left) = (1_usize, 4 * ENTRIES);
+    while left > 0 {
+        let entry = &mut table[(state >> 32) & (ENTRIES - 1)];
         state = state.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(*entry | 1);
         *entry = state;
+        left -= 1;
     }
     black_box(state);
     started.elapsed()

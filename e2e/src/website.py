@@ -1,5 +1,5 @@
 """A customer's website: a counter in memory, and a journal on the disk that is flushed before each
-answer. It tells how it fares: / a page, /check the whole journal read again."""
+answer. It tells how it fares: / a page, /check the whole journal read again. /stall?SECONDS stops it."""
 import hashlib, os, socket, time
 
 JOURNAL = "/var/lib/website/journal"
@@ -50,6 +50,8 @@ def answer(client):
         if not part:
             return
         request += part
+    if request.startswith(b"GET /stall?"):
+        time.sleep(int(request.split()[1].partition(b"?")[2]))
     is_check = request.startswith(b"GET /check ")
     body = check() if is_check else page()
     head = f"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"

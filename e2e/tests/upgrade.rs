@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use drover_e2e::client::{Observations, Watch};
+use drover_e2e::client::Watch;
 use drover_e2e::cluster::CONTROLLERS;
 use drover_e2e::guests::Guest;
 use drover_e2e::lab::LabOptions;
@@ -89,26 +89,14 @@ fn upgrade(lab: &Lab, release: &Path) -> Result<()> {
         succeeds(&cluster, &migrate)?;
     }
     start_empty_controllers(&mut cluster, &hosts)?;
-    let before = watch.seen();
-    drover_e2e::process::wait_for("further answers of each guest", TIMEOUT, || {
-        let answers = |(now, before): (&Observations, &Observations)| {
-            now.pings.answered > before.pings.answered + 20
-        };
-        Ok(watch.seen().iter().zip(&before).all(answers).then_some(()))
-    })?;
-    let seen = watch.stop()?;
-    for seen in &seen {
+    for seen in watch.check_unnoticed()? {
         let pings = &seen.pings;
         println!(
             "{}: {} of {} pings answered, longest gap {:.2?}",
             seen.name, pings.answered, pings.sent, pings.longest_gap
         );
     }
-    let faults: Vec<String> = seen.iter().flat_map(Observations::faults).collect();
-    match faults.is_empty() {
-        true => Ok(()),
-        false => Err(Error::other(faults.join("; "))),
-    }
+    Ok(())
 }
 
 fn boot_id(lab: &Lab, guest: &Guest) -> Result<String> {

@@ -5,16 +5,12 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::process::Command;
 
 use rustix::fs::{MemfdFlags, memfd_create};
-use rustix::mount::{MountFlags, mount};
 
-use crate::initramfs::MODULE_DIR;
 use crate::kernel_log::KernelLog;
 use crate::protocol::{BOOT_ID, CheckResult, FATAL, ResponseLine, Status};
 use crate::workload::Workload;
-use crate::{Result, clock, context, cpu, disk_speed, hot_add, network};
+use crate::{Result, boot, clock, context, cpu, disk_speed, hot_add, network};
 
-/// A flag of finit_module(2).
-const MODULE_INIT_COMPRESSED_FILE: i32 = 4;
 const MEMORY_BYTES: usize = 16 << 20;
 const DISK: &str = "/dev/vda";
 const DISK_BYTES: usize = 8 << 20;
@@ -33,19 +29,11 @@ pub fn run() -> ! {
 }
 
 fn prepare() -> Result<()> {
-    for (kind, target) in [("proc", "/proc"), ("sysfs", "/sys"), ("devtmpfs", "/dev")] {
-        mount(kind, target, kind, MountFlags::empty(), None).map_err(context(target))?;
-    }
+    boot::mount_kernel_filesystems()?;
     // Added memory stays offline until it is checked. A kernel without hot-add lacks the file.
     let _ = std::fs::write("/sys/devices/system/memory/auto_online_blocks", "offline");
-    let entries = std::fs::read_dir(MODULE_DIR).map_err(context(MODULE_DIR))?;
-    let mut modules: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
-    modules.sort();
-    for path in modules {
-        let is_plain = path.extension().is_some_and(|extension| extension == "ko");
-        let flags = if is_plain { 0 } else { MODULE_INIT_COMPRESSED_FILE };
-        let file = File::open(&path).map_err(context(path.display()))?;
-        rustix::system::finit_module(&file, c"", flags).map_err(context(path.display()))?;
+    for path in boot::modules_in(boot::MODULE_DIR.as_ref())? {
+        boot::load_module(&path, c"").map_err(context(path.display()))?;
     }
     network::enable_interfaces()
 }

@@ -4,12 +4,11 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use crate::boot::{MODULE_DIR, initramfs_with};
 use crate::cpio::Archive;
 use crate::disk_speed::{BARE_FILE, Speed};
 use crate::{Result, context, read_text};
 
-/// The directory in the guest whose modules init loads, in the order of their names.
-pub(crate) const MODULE_DIR: &str = "modules";
 const DRIVERS: [&str; 3] = ["virtio_pci", "virtio_blk", "virtio_net"];
 /// The path of the dynamic linker, fixed by the x86-64 ABI.
 const LINKER: &str = "/lib64/ld-linux-x86-64.so.2";
@@ -17,12 +16,7 @@ const LINKER: &str = "/lib64/ld-linux-x86-64.so.2";
 /// Writes the initramfs to a file. Overwrites a part of the guest's `volume` to measure its speed.
 /// A guest with another kernel than the node's must have its drivers built in.
 pub fn write(path: &Path, volume: Option<&Path>, with_drivers: bool) -> Result<()> {
-    let mut archive = Archive::default();
-    for directory in ["dev", "proc", "sys", MODULE_DIR] {
-        archive.folder(directory);
-    }
-    archive.device("dev/console", 5, 1);
-    archive.executable("init", &read("/proc/self/exe")?);
+    let mut archive = initramfs_with(&read("/proc/self/exe")?);
     let speed = volume.map_or_else(|| Err("it is in use or read-only".into()), Speed::measure);
     archive.executable(BARE_FILE, Speed::encode(speed).as_bytes());
 

@@ -46,3 +46,22 @@ impl KernelLog {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::OwnedFd;
+    use std::os::unix::net::UnixDatagram;
+
+    use super::*;
+
+    #[test]
+    fn a_symptom_is_reported_once() {
+        let (kernel, reader) = UnixDatagram::pair().unwrap();
+        reader.set_nonblocking(true).unwrap();
+        let mut log = KernelLog(OwnedFd::from(reader).into());
+        kernel.send(b"6,1,0,-;virtio_blk virtio1: [vda] 32768 blocks\n").unwrap();
+        kernel.send(b"3,2,0,-;I/O error, dev vda, sector 8\n SUBSYSTEM=block\n").unwrap();
+        assert_eq!(log.check().unwrap_err(), "I/O error, dev vda, sector 8 (message 1 of 1)");
+        log.check().unwrap();
+    }
+}

@@ -6,6 +6,7 @@
 
 use std::fmt::Display;
 
+pub mod boot;
 mod clock;
 pub mod cpio;
 mod cpu;

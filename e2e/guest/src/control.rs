@@ -4,7 +4,6 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io::{BufRead, Read};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -49,7 +48,7 @@ fn read_keys(path: PathBuf) {
 }
 
 /// Executes commands typed on the serial console.
-pub(crate) fn watch_console(shared: Arc<Shared>) {
+pub(crate) fn watch_console(shared: &'static Shared) {
     std::thread::spawn(move || {
         for line in std::io::stdin().lock().lines().map_while(Result::ok) {
             let line = line.trim();
@@ -62,7 +61,7 @@ pub(crate) fn watch_console(shared: Arc<Shared>) {
                 ("", _) => {}
                 ("uptime", _) => println!("uptime {}", sys::uptime_seconds()),
                 ("counter", _) => println!("counter {}", shared.count(1)),
-                ("corrupt", _) => println!("corrupt {}", shared.corrupt().load(Relaxed)),
+                ("corrupt", _) => println!("corrupt {}", shared.corrupt.load(Relaxed)),
                 ("echo", text) => println!("{text}"),
                 (other, _) => println!(
                     "{other:?}: there are echo, uptime, counter, corrupt, poweroff, reboot, panic"

@@ -8,7 +8,7 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::time::{Duration, Instant};
 
 use crate::load::{Shared, map, spawn_background};
@@ -54,7 +54,7 @@ pub(crate) fn start_writing(
     if looks_back {
         let kept =
             disk.scan_persisted_writes().map_err(|e| format!("drover.disk={device}: {e}"))?;
-        shared.disk_kept().store(kept, Relaxed);
+        shared.disk_kept.store(kept, Relaxed);
     }
     spawn_background(|| disk.write_for_ever(shared, blocks))
 }
@@ -150,7 +150,7 @@ impl Disk {
                 match if index == 0 { self.is_as_written(block) } else { Ok(true) } {
                     Ok(true) => {}
                     Ok(false) => {
-                        shared.disk_wrong().fetch_add(1, Relaxed);
+                        shared.disk_wrong.fetch_add(1, Relaxed);
                     }
                     Err(_) => failed += 1,
                 }
@@ -160,15 +160,21 @@ impl Disk {
             let flushed = self.file.sync_data();
             failed += u64::from(flushed.is_err());
             if flushed.is_ok() {
-                shared.disk_writes().fetch_add(blocks as u64, Relaxed);
+                shared.disk_writes.fetch_add(blocks as u64, Relaxed);
             }
             if failed == 0 {
-                shared.disk_flushed().store(self.schedule.version, Relaxed);
+                shared.disk_flushed.store(self.schedule.version, Relaxed);
             } else {
                 // These blocks may hold either the old or the new data.
                 unflushed.iter().for_each(|block| self.versions[*block] = 0);
-                shared.disk_failed().fetch_add(failed, Relaxed);
-                shared.disk_wrong().fetch_add(failed, Relaxed);
+                shared.disk_failed.fetch_add(failed, Relaxed);
+                shared.disk_wrong.fetch_add(failed, Relaxed);
+            }
+            if shared.is_disk_check_due.load(Acquire) {
+                let (checked, wrong) = self.check_all();
+                shared.disk_checked.store(checked, Relaxed);
+                shared.disk_wrong.fetch_add(wrong, Relaxed);
+                shared.is_disk_check_due.store(false, Release);
             }
             due += INTERVAL;
             let now = Instant::now();
@@ -178,6 +184,14 @@ impl Disk {
             }
             std::thread::sleep(due - now);
         }
+    }
+
+    /// Reads every written block. Returns their number, and that of the wrong or unreadable ones.
+    fn check_all(&mut self) -> (u64, u64) {
+        let written = self.versions.iter().filter(|version| **version != 0).count();
+        let blocks = 0..self.versions.len();
+        let wrong = blocks.filter(|block| !self.is_as_written(*block).unwrap_or(false)).count();
+        (written as u64, wrong as u64)
     }
 
     fn offset(&self, block: usize) -> u64 {
@@ -324,6 +338,7 @@ mod tests {
         let newest = disk.versions.iter().position(|version| *version == 40).unwrap();
         fill(later.buffer, newest, 1);
         later.file.write_all_at(later.buffer, later.offset(newest)).unwrap();
+        assert_eq!(disk.check_all().1, 1, "the running guest notices it too");
         assert!(Disk::new(open().unwrap()).unwrap().scan_persisted_writes().unwrap() < 40);
         std::fs::remove_file(&path).unwrap();
     }

@@ -3,14 +3,18 @@
 //! `/sh?SCRIPT` does the same for a shell script in which each space is written as `%20`.
 //! `/probe?ADDRESS` starts a [`Probe`] of another guest, and `/probe` ends it and returns its report.
 //! `/udp?FROM&TO:PORT&HEX&COUNT` sends a datagram from one of the guest's addresses, ten times a second.
+//! `/check-disk` verifies all blocks that the disk workload has written.
+//! Two paths break the guest, to test the tests: `/stall?SECONDS` stops this server for that long,
+//! and `/corrupt` flips a bit of the memory that `/check` verifies.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use drover_guest::probe::Probe;
+use rustix::time::ClockId;
 
 use crate::BUSYBOX;
 use crate::load::{Fill, Shared};
@@ -22,20 +26,23 @@ const REQUEST_BYTES_MAX: usize = 2048;
 /// Present only if the initramfs includes fio.
 const FIO: &str = "/usr/bin/fio";
 const TIMEOUT: Duration = Duration::from_secs(10);
+const DISK_CHECK_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Held while the server is stopped.
+static STALL: Mutex<()> = Mutex::new(());
 
 /// Serves on port 80. Threads are spawned up front, because a new thread would fault on each stack
 /// page while dirty logging is active.
-pub(crate) fn serve(shared: &Arc<Shared>, fill: &Arc<Fill>) -> Result<(), String> {
+pub(crate) fn serve(shared: &'static Shared, fill: &Arc<Fill>) -> Result<(), String> {
     let listener =
         TcpListener::bind(("0.0.0.0", 80)).map_err(|e| format!("cannot listen on port 80: {e}"))?;
     let listener = Arc::new(listener);
     for _ in 0..WORKERS {
-        let (listener, shared, fill) =
-            (Arc::clone(&listener), Arc::clone(shared), Arc::clone(fill));
+        let (listener, fill) = (Arc::clone(&listener), Arc::clone(fill));
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 // Ignore client disconnects.
-                let _ = answer(stream, &shared, &fill);
+                let _ = answer(stream, shared, &fill);
             }
         });
     }
@@ -48,6 +55,7 @@ fn answer(mut stream: TcpStream, shared: &Shared, fill: &Fill) -> std::io::Resul
     let Some(path) = read_path(&mut stream)? else {
         return respond(&mut stream, "400 Bad Request", "expected GET /path\n");
     };
+    drop(STALL.lock());
     let word = path.trim_start_matches('/');
     let output = match word.split_once('?') {
         Some(("fio", arguments)) => Some(sys::run_program(FIO, arguments.split('&'))),
@@ -56,7 +64,13 @@ fn answer(mut stream: TcpStream, shared: &Shared, fill: &Fill) -> std::io::Resul
         }
         Some(("probe", address)) => Some(probe(Some(address))),
         Some(("udp", arguments)) => Some(send_udp(arguments).map_err(|e| format!("{word}: {e}"))),
+        Some(("stall", seconds)) => Some(stall(seconds)),
         None if word == "probe" => Some(probe(None)),
+        None if word == "check-disk" => Some(check_disk(shared)),
+        None if word == "corrupt" => {
+            fill.corrupt();
+            Some(Ok(String::new()))
+        }
         _ => None,
     };
     if let Some(output) = output {
@@ -79,12 +93,30 @@ fn answer(mut stream: TcpStream, shared: &Shared, fill: &Fill) -> std::io::Resul
             end.run();
             Ok(())
         }
-        _ => respond(
-            &mut stream,
-            "404 Not Found",
-            "there are /, /check, /fio, /sh, /probe, /udp, /poweroff, /reboot and /panic\n",
-        ),
+        _ => respond(&mut stream, "404 Not Found", "e2e/guest/src/http.rs lists the paths\n"),
     }
+}
+
+/// Returns when the server continues.
+fn stall(seconds: &str) -> Result<String, String> {
+    let seconds = seconds.parse().map_err(|_| format!("{seconds}: expected whole seconds"))?;
+    let _stopped = STALL.lock();
+    std::thread::sleep(Duration::from_secs(seconds));
+    Ok(String::new())
+}
+
+/// The workload's own process verifies the blocks, so an answer also shows that it still runs.
+fn check_disk(shared: &Shared) -> Result<String, String> {
+    let deadline = Instant::now() + DISK_CHECK_TIMEOUT;
+    shared.is_disk_check_due.store(true, Release);
+    while shared.is_disk_check_due.load(Acquire) {
+        if Instant::now() > deadline {
+            return Err("the disk workload does not run".into());
+        }
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    let (checked, wrong) = (shared.disk_checked.load(Relaxed), shared.disk_wrong.load(Relaxed));
+    Ok(format!("checked_blocks {checked}\nwrong_blocks {wrong}\n"))
 }
 
 /// Starts probing an address. Without one, ends the probe and returns its report.
@@ -125,18 +157,18 @@ fn page(shared: &Shared) -> String {
         shared.count(1),
         sys::uptime_seconds(),
         sys::boot_id(),
-        shared.passes().load(Relaxed),
-        shared.corrupt().load(Relaxed),
-        shared.clock_back().load(Relaxed),
-        sys::clock_ns(libc::CLOCK_REALTIME),
+        shared.passes.load(Relaxed),
+        shared.corrupt.load(Relaxed),
+        shared.clock_back.load(Relaxed),
+        sys::clock_ns(ClockId::Realtime),
     );
-    let (writes, wrong) = (shared.disk_writes().load(Relaxed), shared.disk_wrong().load(Relaxed));
+    let (writes, wrong) = (shared.disk_writes.load(Relaxed), shared.disk_wrong.load(Relaxed));
     format!(
         "{memory}disk_writes {writes}\ndisk_wrong {wrong}\ndisk_failed {}\ndisk_flushed {}\n\
          disk_kept {}\n",
-        shared.disk_failed().load(Relaxed),
-        shared.disk_flushed().load(Relaxed),
-        shared.disk_kept().load(Relaxed),
+        shared.disk_failed.load(Relaxed),
+        shared.disk_flushed.load(Relaxed),
+        shared.disk_kept.load(Relaxed),
     )
 }
 

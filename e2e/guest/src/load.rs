@@ -2,70 +2,51 @@
 //! continuously, memory that must not change, and a check of the clocks.
 
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
+
+use rustix::time::ClockId;
 
 use crate::sys::clock_ns;
 
 const PAGE: usize = 4096;
 const WORDS_PER_PAGE: usize = PAGE / 8;
 
-/// Counters in memory that this process and the one that dirties memory share.
+/// Counters in memory that init shares with the processes of the workloads.
 pub(crate) struct Shared {
-    counters: *const [AtomicU64; 9],
+    counter: AtomicU64,
+    /// Passes over the dirtied memory.
+    pub(crate) passes: AtomicU64,
+    /// The number of corrupt memory words found.
+    pub(crate) corrupt: AtomicU64,
+    /// Times that a clock went backwards.
+    pub(crate) clock_back: AtomicU64,
+    /// Blocks that were written to a disk and flushed.
+    pub(crate) disk_writes: AtomicU64,
+    /// The number of disk errors and verification failures.
+    pub(crate) disk_wrong: AtomicU64,
+    /// The number of disk I/O errors.
+    pub(crate) disk_failed: AtomicU64,
+    /// The number of the newest write that was flushed.
+    pub(crate) disk_flushed: AtomicU64,
+    /// The highest write number up to which no write was missing at boot.
+    pub(crate) disk_kept: AtomicU64,
+    /// Set to request a verification of all written blocks, and cleared when that has ended.
+    pub(crate) is_disk_check_due: AtomicBool,
+    /// The number of blocks that the last such verification has read.
+    pub(crate) disk_checked: AtomicU64,
 }
 
-// SAFETY: the pointer is to atomics in a mapping that is never unmapped.
-unsafe impl Send for Shared {}
-// SAFETY: as above.
-unsafe impl Sync for Shared {}
-
 impl Shared {
-    pub(crate) fn new() -> Result<Self, String> {
-        let counters = map(PAGE, libc::MAP_SHARED).map_err(|e| format!("shared memory: {e}"))?;
-        Ok(Self { counters: counters.cast() })
-    }
-
-    fn counters(&self) -> &[AtomicU64; 9] {
-        // SAFETY: a page that is mapped for ever, zeroed, and only used as these atomics.
-        unsafe { &*self.counters }
+    pub(crate) fn new() -> Result<&'static Self, String> {
+        let page = map(PAGE, libc::MAP_SHARED).map_err(|e| format!("shared memory: {e}"))?;
+        // SAFETY: the page is never unmapped, and zeros are valid for these atomics.
+        Ok(unsafe { &*page.cast() })
     }
 
     /// Adds `n` to the counter and returns the new value.
     pub(crate) fn count(&self, n: u64) -> u64 {
-        self.counters()[0].fetch_add(n, Relaxed) + n
-    }
-    /// Passes over the dirtied memory.
-    pub(crate) fn passes(&self) -> &AtomicU64 {
-        &self.counters()[1]
-    }
-    /// The number of corrupt memory words found.
-    pub(crate) fn corrupt(&self) -> &AtomicU64 {
-        &self.counters()[2]
-    }
-    /// Times that a clock went backwards.
-    pub(crate) fn clock_back(&self) -> &AtomicU64 {
-        &self.counters()[3]
-    }
-    /// Blocks that were written to a disk and flushed.
-    pub(crate) fn disk_writes(&self) -> &AtomicU64 {
-        &self.counters()[4]
-    }
-    /// The number of disk errors and verification failures.
-    pub(crate) fn disk_wrong(&self) -> &AtomicU64 {
-        &self.counters()[5]
-    }
-    /// The number of disk I/O errors.
-    pub(crate) fn disk_failed(&self) -> &AtomicU64 {
-        &self.counters()[6]
-    }
-    /// The number of the newest write that was flushed.
-    pub(crate) fn disk_flushed(&self) -> &AtomicU64 {
-        &self.counters()[7]
-    }
-    /// The highest write number up to which no write was missing at boot.
-    pub(crate) fn disk_kept(&self) -> &AtomicU64 {
-        &self.counters()[8]
+        self.counter.fetch_add(n, Relaxed) + n
     }
 }
 
@@ -127,14 +108,14 @@ fn dirty_for_ever(shared: &Shared, memory: &mut [u64], interval: Duration) -> ! 
             for at in [0, WORDS_PER_PAGE - 1] {
                 let expected = if pass == 1 { 0 } else { value(pass - 1, index) };
                 if page[at] != expected {
-                    shared.corrupt().fetch_add(1, Relaxed);
+                    shared.corrupt.fetch_add(1, Relaxed);
                 }
                 page[at] = value(pass, index);
             }
         }
         // Keep the compiler from removing the writes.
         std::hint::black_box(&mut *memory);
-        shared.passes().store(pass, Relaxed);
+        shared.passes.store(pass, Relaxed);
         if !interval.is_zero() {
             std::thread::sleep(interval);
         }
@@ -144,19 +125,25 @@ fn dirty_for_ever(shared: &Shared, memory: &mut [u64], interval: Duration) -> ! 
 
 /// Memory filled once with reproducible pseudorandom data.
 pub(crate) struct Fill {
-    words: Vec<u64>,
+    words: Vec<AtomicU64>,
 }
 
 impl Fill {
     pub(crate) fn new(mib: usize) -> Self {
         let count = mib * (1 << 20) / 8;
-        Self { words: Self::noise().take(count).collect() }
+        Self { words: Self::noise().take(count).map(AtomicU64::new).collect() }
     }
 
     /// Counts the words that have changed since the fill.
     pub(crate) fn wrong_words(&self) -> u64 {
-        let words = std::hint::black_box(&self.words);
-        words.iter().zip(Self::noise()).map(|(a, b)| u64::from(*a != b)).sum()
+        self.words.iter().zip(Self::noise()).map(|(a, b)| u64::from(a.load(Relaxed) != b)).sum()
+    }
+
+    /// Flips one bit, to show that a check notices it.
+    pub(crate) fn corrupt(&self) {
+        if let Some(word) = self.words.last() {
+            word.fetch_xor(1, Relaxed);
+        }
     }
 
     pub(crate) fn mib(&self) -> usize {
@@ -182,11 +169,11 @@ pub(crate) struct Clocks {
 
 impl Clocks {
     pub(crate) fn look(&mut self, shared: &Shared) {
-        let clocks = [libc::CLOCK_MONOTONIC, libc::CLOCK_REALTIME];
+        let clocks = [ClockId::Monotonic, ClockId::Realtime];
         for (last, clock) in self.last.iter_mut().zip(clocks) {
             let now = clock_ns(clock);
             if now < *last {
-                shared.clock_back().fetch_add(1, Relaxed);
+                shared.clock_back.fetch_add(1, Relaxed);
             }
             *last = now;
         }

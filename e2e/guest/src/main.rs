@@ -10,7 +10,7 @@
 //! | `drover.gateway=169.254.0.1` | an on-link default gateway; needs busybox |
 //! | `drover.dirty_mib=2` | a process repeatedly dirties and verifies this much memory |
 //! | `drover.dirty_interval_ms=20` | the delay between passes (0: none) |
-//! | `drover.disk=/dev/vda` | a process writes to this disk, on its last quarter, with flushes, and checks what it wrote |
+//! | `drover.disk=/dev/vda` | a process writes to this disk, on its last quarter, with flushes, and checks what it wrote; all of it for `GET /check-disk` |
 //! | `drover.disk_kib=2048` | the write rate in KiB/s |
 //! | `drover.disk_check=1` | first report the write number up to which an earlier boot's writes survived |
 //! | `drover.fill_mib=16` | memory filled once with noise, checked by `GET /check` |
@@ -50,15 +50,14 @@ fn main() {
 }
 
 fn run() -> Result<(), String> {
-    sys::mount_kernel_filesystems()?;
-    sys::open_console()?;
-    sys::load_modules("/modules");
+    drover_test_guest::boot::mount_kernel_filesystems()?;
+    sys::load_modules()?;
     let options = Options::read()?;
     if let Some(device) = &options.root {
         return host::hand_over(device);
     }
 
-    let shared = Arc::new(Shared::new()?);
+    let shared = Shared::new()?;
     match options.address.as_deref() {
         Some("dhcp") => {
             let script =
@@ -73,19 +72,19 @@ fn run() -> Result<(), String> {
         sys::run_program(BUSYBOX, route.into_iter())?;
     }
     // Before the first thread: a child of a threaded process may not allocate.
-    load::start_dirtying(&shared, options.dirty_mib, options.dirty_interval)?;
+    load::start_dirtying(shared, options.dirty_mib, options.dirty_interval)?;
     if let Some(device) = &options.disk {
-        disk::start_writing(&shared, device, options.disk_kib, options.disk_check)?;
+        disk::start_writing(shared, device, options.disk_kib, options.disk_check)?;
     }
     let fill = Arc::new(load::Fill::new(options.fill_mib));
     // Kept as long as the guest lives.
     std::hint::black_box(MARK.repeat((options.mark_mib << 20) / MARK.len()).leak());
     control::watch_power_button();
-    control::watch_console(Arc::clone(&shared));
+    control::watch_console(shared);
     if options.address.is_some() {
         let listener = TcpListener::bind(("0.0.0.0", probe::ECHO_PORT));
         probe::serve_echo(listener.map_err(|e| format!("cannot listen on the echo port: {e}"))?);
-        http::serve(&shared, &fill)?;
+        http::serve(shared, &fill)?;
     }
     println!(
         "drover-guest: ready address={} uptime={} boot_id={}",
@@ -102,7 +101,7 @@ fn run() -> Result<(), String> {
     loop {
         // One thread wakes for all of this: each wake costs an emulated host a millisecond.
         std::thread::sleep(Duration::from_millis(200));
-        clocks.look(&shared);
+        clocks.look(shared);
         // A lost datagram does not matter.
         let _ = beacon.as_ref().map(|socket| socket.send(beacon_text(start).as_bytes()));
         sys::reap_children();

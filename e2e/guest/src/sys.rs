@@ -1,81 +1,29 @@
-//! System calls: mounts, kernel modules, console, network and shutdown.
+//! System calls: kernel modules, network, child processes and shutdown.
 
 use std::ffi::CString;
-use std::fs::File;
 use std::io;
 use std::net::Ipv4Addr;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-/// Mounts /proc, /sys and /dev.
-pub(crate) fn mount_kernel_filesystems() -> Result<(), String> {
-    for (kind, target) in [("proc", "/proc"), ("sysfs", "/sys"), ("devtmpfs", "/dev")] {
-        std::fs::create_dir_all(target).map_err(|e| format!("cannot create {target}: {e}"))?;
-        match mount(kind, target, kind, 0) {
-            Err(e) if e.raw_os_error() == Some(libc::EBUSY) => {}
-            other => other.map_err(|e| format!("cannot mount {target}: {e}"))?,
-        }
-    }
-    Ok(())
-}
+use drover_test_guest::boot;
+use rustix::net::{AddressFamily, SocketType, socket};
+use rustix::process::{WaitOptions, wait};
+use rustix::system::{RebootCommand, reboot};
+use rustix::time::{ClockId, clock_gettime};
 
-/// mount(2).
-pub(crate) fn mount(
-    source: &str,
-    target: &str,
-    kind: &str,
-    flags: libc::c_ulong,
-) -> io::Result<()> {
-    let (source, target, kind) =
-        (CString::new(source)?, CString::new(target)?, CString::new(kind)?);
-    // SAFETY: three NUL-terminated strings that outlive the call, and no data.
-    let result = unsafe {
-        libc::mount(source.as_ptr(), target.as_ptr(), kind.as_ptr(), flags, std::ptr::null())
-    };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
-}
-
-/// Redirects standard input, output and error to the console.
-pub(crate) fn open_console() -> Result<(), String> {
-    let console = File::options()
-        .read(true)
-        .write(true)
-        .open("/dev/console")
-        .map_err(|e| format!("cannot open /dev/console: {e}"))?;
-    for fd in 0..3 {
-        // SAFETY: both are open descriptors, or numbers about to become one.
-        if unsafe { libc::dup2(console.as_raw_fd(), fd) } < 0 {
-            return Err(format!("dup2 to {fd}: {}", io::Error::last_os_error()));
-        }
-    }
-    if console.as_raw_fd() < 3 {
-        std::mem::forget(console);
-    }
-    Ok(())
-}
-
-/// Loads the directory's modules in name order and logs failures. A missing device is not a
-/// failure.
-pub(crate) fn load_modules(folder: &str) {
-    let mut paths: Vec<_> =
-        std::fs::read_dir(folder).into_iter().flatten().flatten().map(|e| e.path()).collect();
-    paths.sort();
-    for path in paths {
-        let loaded = File::open(&path).and_then(|file| {
-            let parameters = module_parameters(&path.to_string_lossy())?;
-            // SAFETY: an open descriptor and a parameter string.
-            let result = unsafe {
-                libc::syscall(libc::SYS_finit_module, file.as_raw_fd(), parameters.as_ptr(), 0)
-            };
-            if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
-        });
-        if let Err(error) = loaded
+/// Loads the initramfs's modules, and logs failures. A missing device is not a failure.
+pub(crate) fn load_modules() -> Result<(), String> {
+    for path in boot::modules_in(boot::MODULE_DIR.as_ref())? {
+        let parameters = module_parameters(&path.to_string_lossy());
+        if let Err(error) = parameters.and_then(|parameters| boot::load_module(&path, &parameters))
             && error.raw_os_error() != Some(libc::ENODEV)
         {
             println!("drover-guest: module {}: {error}", path.display());
         }
     }
+    Ok(())
 }
 
 /// The parameters for the file `NN-module.ko` on the kernel command line, as modprobe passes them.
@@ -96,7 +44,8 @@ pub(crate) fn configure_network(interface: &str, address: &str) -> Result<(), St
     let bits: u32 = bits.parse().ok().filter(|b| (1..=32).contains(b)).ok_or_else(bad)?;
     let mask = Ipv4Addr::from(u32::MAX << (32 - bits));
 
-    let socket = inet_socket().map_err(|e| format!("cannot open a socket: {e}"))?;
+    let socket = socket(AddressFamily::INET, SocketType::DGRAM, None)
+        .map_err(|e| format!("cannot open a socket: {e}"))?;
     let failed = |what: &str, e: io::Error| format!("{interface}: cannot {what}: {e}");
     wait_for_interface(interface)?;
     set_address(&socket, interface, libc::SIOCSIFADDR, ip).map_err(|e| failed("set address", e))?;
@@ -115,16 +64,6 @@ fn wait_for_interface(interface: &str) -> Result<(), String> {
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
     Err(format!("{interface}: no such network device after 5 s"))
-}
-
-fn inet_socket() -> io::Result<OwnedFd> {
-    // SAFETY: no pointers.
-    let fd = unsafe { libc::socket(libc::AF_INET, libc::SOCK_DGRAM | libc::SOCK_CLOEXEC, 0) };
-    if fd < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the descriptor was just opened and has no other owner.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
 fn interface_request(interface: &str) -> libc::ifreq {
@@ -188,14 +127,8 @@ pub(crate) fn run_program<'a>(
 pub(crate) fn reap_children() {
     // Do not reap a child that another thread is waiting for.
     let Ok(_alone) = WAITED_FOR.try_lock() else { return };
-    loop {
-        let mut status = 0;
-        // SAFETY: `status` is a valid place for the result.
-        let pid = unsafe { libc::waitpid(-1, &mut status, libc::WNOHANG) };
-        if pid <= 0 {
-            return;
-        }
-        println!("drover-guest: process {pid} ended with status {status:#x}");
+    while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
+        println!("drover-guest: process {pid} ended with status {:#x}", status.as_raw());
     }
 }
 
@@ -220,34 +153,28 @@ impl End {
     /// Ends the guest.
     pub(crate) fn run(self) {
         let command = match self {
-            Self::PowerOff => libc::RB_POWER_OFF,
-            Self::Reboot => libc::RB_AUTOBOOT,
+            Self::PowerOff => RebootCommand::PowerOff,
+            Self::Reboot => RebootCommand::Restart,
             Self::Panic => {
                 let done = std::fs::write("/proc/sysrq-trigger", "c");
                 println!("drover-guest: still here after the panic: {done:?}");
                 return;
             }
         };
-        // SAFETY: plain system calls.
-        let result = unsafe {
-            libc::sync();
-            libc::reboot(command)
-        };
-        println!("drover-guest: reboot() = {result}: {}", io::Error::last_os_error());
+        rustix::fs::sync();
+        println!("drover-guest: reboot() has returned: {:?}", reboot(command));
     }
 }
 
 /// Nanoseconds on one of the kernel's clocks.
-pub(crate) fn clock_ns(clock: libc::clockid_t) -> i64 {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: a valid place for the result.
-    unsafe { libc::clock_gettime(clock, &mut time) };
+pub(crate) fn clock_ns(clock: ClockId) -> i64 {
+    let time = clock_gettime(clock);
     time.tv_sec * 1_000_000_000 + time.tv_nsec
 }
 
 /// Seconds since the kernel started.
 pub(crate) fn uptime_seconds() -> String {
-    format!("{:.2}", clock_ns(libc::CLOCK_BOOTTIME) as f64 / 1e9)
+    format!("{:.2}", clock_ns(ClockId::Boottime) as f64 / 1e9)
 }
 
 /// The kernel's boot id, which changes on every boot.

@@ -67,7 +67,7 @@ pub(super) fn measure(data_mib: u32, [warm_up, runs]: [u32; 2]) -> Result<Map<St
         Ok([[drover], [by_hand]])
     })?;
     let spread = |of: fn(f64, f64) -> f64| {
-        Spread::of(measured.pairs.iter().map(|[[drover], [by_hand]]| of(*drover, *by_hand)))
+        Spread::of(measured.iter().map(|[[drover], [by_hand]]| of(*drover, *by_hand)))
     };
     let (drover, by_hand, ratio) = (spread(|a, _| a), spread(|_, b| b), spread(|a, b| a / b));
     println!("\n{}", heading());
@@ -77,7 +77,6 @@ pub(super) fn measure(data_mib: u32, [warm_up, runs]: [u32; 2]) -> Result<Map<St
     let figures = [
         ("bench", json!("import")),
         ("runs", json!(runs)),
-        ("failed", json!(measured.failed)),
         ("data_mib", json!(data_mib)),
         ("xz", json!(run(Command::new("xz").arg("--version"))?.lines().next())),
         ("drover_s", drover.json()),

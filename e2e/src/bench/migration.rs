@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 use super::drover::Drover;
 use super::guest;
 use super::qemu::{self, Qemu};
-use super::rounds::{self, Measured};
+use super::rounds::{self, Pair};
 use super::stage::{Contender, GUEST_DIRTY_MIB, GUEST_MEMORY_MIB, Stage};
 use super::stats::{Spread, heading, rounded, row};
 use crate::{Error, Result};
@@ -141,9 +141,8 @@ fn measure_once(
     Ok([moved.total_ms, moved.pause_ms, silence_ms])
 }
 
-fn summary(measured: &Measured<3>, options: Options) -> Map<String, Value> {
+fn summary(pairs: &[Pair<3>], options: Options) -> Map<String, Value> {
     let [ours, peer] = options.pair.map(Contender::name);
-    let pairs = &measured.pairs;
     let of =
         |contender: usize, what: usize| Spread::of(pairs.iter().map(|pair| pair[contender][what]));
     let ratio = |what: usize| Spread::of(pairs.iter().map(|p| p[0][what] / p[1][what]));
@@ -157,7 +156,6 @@ fn summary(measured: &Measured<3>, options: Options) -> Map<String, Value> {
     let mut line = Map::new();
     let mut put = |key: &str, value: Value| drop(line.insert(key.to_owned(), value));
     put("runs", pairs.len().into());
-    put("failed_rounds", measured.failed.into());
     put("pause_ratio_p50", rounded(ratio(1).p50).into());
     put("total_ratio_p50", rounded(ratio(0).p50).into());
     put("pause_ratio", ratio(1).json());

@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 
 use super::guest;
 use super::migration::{self, Mover};
-use super::rounds::{self, Measured};
+use super::rounds::{self, Pair};
 use super::stage::{Contender, GUEST_DIRTY_MIB, GUEST_MEMORY_MIB, Guest, Stage};
 use super::stats::{Spread, heading, rounded, row};
 use super::volume::{self, Volume};
@@ -123,8 +123,7 @@ fn loopback_bytes() -> Result<f64> {
     super::costs::read_number("/sys/class/net/lo/statistics/tx_bytes")
 }
 
-fn summary(measured: &Measured<{ FIGURES.len() }>) -> Map<String, Value> {
-    let pairs = &measured.pairs;
+fn summary(pairs: &[Pair<{ FIGURES.len() }>]) -> Map<String, Value> {
     let mut line = Map::new();
     println!("{}", heading());
     for (what, (label, key)) in FIGURES.into_iter().zip(KEYS).enumerate() {
@@ -140,6 +139,5 @@ fn summary(measured: &Measured<{ FIGURES.len() }>) -> Map<String, Value> {
         line.insert(format!("qemu_disk_{key}_p50"), rounded(of(1).p50).into());
     }
     line.insert("disk_runs".to_owned(), json!(pairs.len()));
-    line.insert("disk_failed_rounds".to_owned(), json!(measured.failed));
     line
 }

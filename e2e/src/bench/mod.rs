@@ -17,21 +17,15 @@ mod boot;
 mod child;
 mod costs;
 mod disk;
-mod drain;
 mod drover;
-mod failover;
 mod guest;
 mod import;
 mod migration;
 mod migration_disk;
 mod native;
 mod net;
-mod net_routed;
-mod paravirtual;
 mod qemu;
-mod replicas;
 mod rounds;
-mod routing;
 mod scale;
 mod stage;
 mod stats;
@@ -40,7 +34,6 @@ mod volume;
 
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
-use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Map, Value};
@@ -115,8 +108,6 @@ enum What {
     /// Measure migration, virtio disks and the network rules on this machine's own cores, without a
     /// guest, against QEMU, fio and plain copies.
     Native(native::NativeArgs),
-    /// Drain a node of small guests, and measure the waits before and between their migrations.
-    Drain,
     /// Migrate a busy guest between two VMMs on one host, with and without a disk: total time,
     /// downtime and bytes sent.
     Migration {
@@ -160,30 +151,12 @@ enum What {
         #[arg(long, value_name = "WORK", value_parser = net::work_names())]
         only: Vec<String>,
     },
-    /// Compare the TCP throughput of a routed guest with that of a bridged one.
-    NetRouted,
-    /// Migrate a guest in a bridged, a routed, a BGP and a private network: the longest gap in pings
-    /// 10 ms apart, and whether a TCP connection survives.
-    Routing {
-        /// The time that the upstream router takes to move a failover subnet.
-        #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(0..=120))]
-        switch_seconds: u64,
-    },
     /// Measure boot time and the VMM's memory overhead.
     Boot {
         /// Use only this boot method.
         #[arg(long)]
         only: Option<boot::Loader>,
     },
-    /// Cut a host's power, and measure the time until its guest starts on another host from Ceph. Each run
-    /// takes a few minutes.
-    Failover,
-    /// Drain a ZFS host with and without a replica, measure a round after 1 % has changed, and restart
-    /// the guest from its replica. Each run takes several minutes.
-    Replicas,
-    /// Boot and migrate a guest on PVM and on hardware nodes. Needs `DROVER_PVM_HOST_KERNEL` and
-    /// `DROVER_PVM_GUEST_KERNEL`.
-    Paravirtual,
     /// Run three controllers with a thousand simulated agents on this machine: calls per second,
     /// the leader's memory and CPU use, and the time of a leader change.
     Scale(scale::ScaleArgs),
@@ -220,16 +193,8 @@ pub fn main(lab: &str, args: &BenchArgs) -> Result<ExitCode> {
     if !(1..=RUNS_MAX).contains(&args.runs) {
         return Err(Error::other(format!("--runs {}: 1 to {RUNS_MAX} are accepted", args.runs)));
     }
-    let rounds = [args.warm_up, args.runs];
+    println!("CPU: {}", crate::host::cpu_model());
     let measured = match args.what {
-        What::Failover => failover::measure(lab, args.runs),
-        What::Replicas => replicas::measure(lab, args.runs),
-        What::Paravirtual => paravirtual::measure(lab, rounds),
-        What::Drain => drain::measure(lab, rounds),
-        What::NetRouted => net_routed::measure(lab, rounds),
-        What::Routing { switch_seconds } => {
-            routing::measure(lab, rounds, Duration::from_secs(switch_seconds))
-        }
         // These benchmarks run no guests, so they need no lab host.
         What::Native(_) | What::Scale(_) | What::Store | What::Api(_) | What::Import { .. } => {
             measure(args)
@@ -319,12 +284,6 @@ fn measure(args: &BenchArgs) -> Result<()> {
             println!("{line}");
             Ok(())
         }
-        What::Drain
-        | What::Failover
-        | What::NetRouted
-        | What::Paravirtual
-        | What::Replicas
-        | What::Routing { .. } => Err(Error::other("this benchmark needs a lab")),
         What::Native(args) => native::measure(args, [warm_up, runs]),
         What::Scale(args) => scale::measure(args),
         What::Api(args) => scale::api::measure(args, runs, warm_up),
@@ -443,12 +402,6 @@ impl BenchArgs {
                 flag("--qemu-direct", *qemu_direct);
                 only.iter().for_each(|work| flag(&format!("--only={work}"), true));
             }
-            What::Drain
-            | What::Failover
-            | What::NetRouted
-            | What::Paravirtual
-            | What::Replicas
-            | What::Routing { .. } => {}
             What::Native(_) | What::Scale(_) | What::Store | What::Api(_) | What::Import { .. } => {
             }
             What::Boot { only } => {

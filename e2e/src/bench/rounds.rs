@@ -2,65 +2,34 @@
 
 use crate::{Error, Result};
 
-/// Number of failed rounds after which the benchmark is aborted.
-const FAILED_MAX: u32 = 3;
-
 /// The measurements of both sides, Drover's first.
 pub(super) type Pair<const N: usize> = [[f64; N]; 2];
 
-/// The results of all rounds.
-pub(super) struct Measured<const N: usize> {
-    pub(super) pairs: Vec<Pair<N>>,
-    /// Number of rounds discarded because a guest or a migration failed.
-    pub(super) failed: u32,
-}
-
-/// Collects `runs` pairs. A failed round is reported, discarded and repeated; `round` must restart
-/// whatever it needs.
+/// Collects `runs` pairs, after `warm_up` pairs that are discarded.
 ///
 /// # Errors
-/// Returns the last error if too many rounds fail.
+/// A round has failed. Leaving it out would publish the figures of a VMM that has lost data.
 pub(super) fn measure<const N: usize>(
     runs: u32,
     warm_up: u32,
     mut round: impl FnMut(&str) -> Result<Pair<N>>,
-) -> Result<Measured<N>> {
-    let mut measured = Measured { pairs: Vec::new(), failed: 0 };
-    let mut warm_ups_left = warm_up;
-    while measured.pairs.len() < runs as usize {
-        let label = match warm_ups_left {
-            0 => (measured.pairs.len() + 1).to_string(),
-            _ => "warm-up".to_owned(),
-        };
-        match round(&label) {
-            Ok(_) if warm_ups_left > 0 => warm_ups_left -= 1,
-            Ok(pair) => measured.pairs.push(pair),
-            Err(error) => {
-                measured.failed += 1;
-                println!("{label:>7} FAILED and left out: {error}");
-                if measured.failed == FAILED_MAX {
-                    return Err(Error::other(format!("{FAILED_MAX} rounds failed: {error}")));
-                }
-            }
-        }
-    }
-    Ok(measured)
+) -> Result<Vec<Pair<N>>> {
+    let mut round =
+        |label: &str| round(label).map_err(|error| Error::other(format!("round {label}: {error}")));
+    (0..warm_up).try_for_each(|_| round("warm-up").map(drop))?;
+    (1..=runs).map(|number| round(&number.to_string())).collect()
 }
 
-/// Runs `work` on the instance in `place`, starting one if needed. Drops the instance if `work`
-/// fails.
+/// Runs `work` on the instance in `place`, which the first call starts.
 pub(super) fn with<C, T>(
     place: &mut Option<C>,
     start: impl FnOnce() -> Result<C>,
     work: impl FnOnce(&mut C) -> Result<T>,
 ) -> Result<T> {
-    let mut contestant = match place.take() {
+    work(match place {
         Some(contestant) => contestant,
-        None => start()?,
-    };
-    let done = work(&mut contestant)?;
-    *place = Some(contestant);
-    Ok(done)
+        None => place.insert(start()?),
+    })
 }
 
 #[cfg(test)]
@@ -68,27 +37,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_round_is_left_out_and_done_again() {
-        let mut place = None;
-        let mut starts = 0;
-        let mut calls = 0;
-        let measured = measure(3, 1, |_| {
-            calls += 1;
-            let start = || {
-                starts += 1;
-                Ok(())
-            };
-            let fails = calls == 1 || calls == 4;
-            with(&mut place, start, |()| match fails {
-                true => Err(Error::other("the guest rebooted")),
-                false => Ok([[f64::from(calls)], [0.0]]),
+    fn one_failed_round_fails_the_benchmark() {
+        let run = |failing: &str| {
+            measure(3, 1, |label| match label == failing {
+                true => Err(Error::other("the guest's memory is corrupt")),
+                false => Ok([[label.parse().unwrap_or(0.0)], [0.0]]),
             })
-        });
-        let measured = measured.unwrap();
-        assert_eq!((measured.failed, calls, starts), (2, 6, 3));
-        let figures: Vec<f64> = measured.pairs.iter().map(|pair| pair[0][0]).collect();
-        assert_eq!(figures, [3.0, 5.0, 6.0]);
-        let failed = measure::<1>(3, 0, |_| Err(Error::other("always"))).err().unwrap();
-        assert!(failed.to_string().contains("3 rounds failed: always"), "{failed}");
+        };
+        assert_eq!(run("none").unwrap(), [[[1.0], [0.0]], [[2.0], [0.0]], [[3.0], [0.0]]]);
+        for failing in ["warm-up", "3"] {
+            assert!(run(failing).unwrap_err().to_string().contains("corrupt"));
+        }
     }
 }

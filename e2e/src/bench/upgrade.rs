@@ -43,8 +43,7 @@ pub(super) fn measure(
                 })?,
             ])
         })?;
-        let pairs =
-            || measured.pairs.iter().map(|[[upgrade, _], [migration, _]]| (upgrade, migration));
+        let pairs = || measured.iter().map(|[[upgrade, _], [migration, _]]| (upgrade, migration));
         let upgrade = Spread::of(pairs().map(|(upgrade, _)| *upgrade));
         let migration = Spread::of(pairs().map(|(_, migration)| *migration));
         let ratio = Spread::of(pairs().map(|(upgrade, migration)| upgrade / migration));
@@ -58,7 +57,7 @@ pub(super) fn measure(
         if fill_mib > 0 {
             println!("first read of {fill_mib} MiB, divided by the second");
             for (side, name) in ["upgrade", "migration"].into_iter().enumerate() {
-                let slowdown = Spread::of(measured.pairs.iter().map(|pair| pair[side][1]));
+                let slowdown = Spread::of(measured.iter().map(|pair| pair[side][1]));
                 println!("{}", row(&format!("after the {name}"), &slowdown));
                 figures[format!("{name}_first_read_ratio")] = slowdown.json();
             }

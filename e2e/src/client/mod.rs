@@ -20,10 +20,11 @@ use crate::netns::Netns;
 use crate::process::wait_for;
 use crate::{Error, Result};
 
-/// The longest tolerated ping gap and page load time. They detect a hung guest and do not measure
-/// speed, which varies threefold on an emulated host; `make bench-migration` measures that.
+/// The longest tolerated ping gap. It detects a hung guest and does not measure speed, which varies
+/// threefold on an emulated host; `make bench-migration` measures that.
 const GAP_MAX: Duration = Duration::from_secs(10);
-const PAGE_MAX: Duration = Duration::from_secs(30);
+/// The wait for the last answers. It outlasts the request in progress and the one after it.
+const LAST_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Monitors a set of domains until dropped.
 pub struct Watch {
@@ -64,12 +65,17 @@ impl Observations {
         fault(pages.fetched == 0, "no page was ever fetched".to_owned());
         fault(gap > GAP_MAX, format!("no ping was answered for {gap:.2?}"));
         fault(pings.duplicates > 0, format!("{} pings were answered twice", pings.duplicates));
-        let slow = pages.slowest > PAGE_MAX;
-        fault(slow, format!("a page took {:.2?}", pages.slowest));
+        if let Some((_, error)) = &pages.first_failure {
+            let (failed, all) = (pages.failed, pages.requests());
+            fault(true, format!("{failed} of {all} requests failed, the first with: {error}"));
+        }
         fault(pages.went_back > 0, format!("its counter went backwards {} times", pages.went_back));
         fault(pages.reboots > 0, format!("it rebooted {} times", pages.reboots));
-        fault(pages.corrupt > 0, format!("{} words of its memory are wrong", pages.corrupt));
-        fault(pages.clock_back > 0, format!("its clock went backwards {} times", pages.clock_back));
+        // The guest never resets these counters.
+        let Page { corrupt, disk_wrong, clock_back, .. } = pages.last.clone().unwrap_or_default();
+        fault(corrupt > 0, format!("{corrupt} words of its memory are wrong"));
+        fault(disk_wrong > 0, format!("{disk_wrong} blocks of its disk are wrong"));
+        fault(clock_back > 0, format!("its clock went backwards {clock_back} times"));
         faults
     }
 }
@@ -141,7 +147,8 @@ impl Watch {
         self.forget();
         wait_for("three quick pages of every domain", timeout, || {
             let seen = self.seen();
-            if seen.iter().any(|s| s.pages.slowest > crate::speed::scaled(CALM)) {
+            let calm = crate::speed::scaled(CALM);
+            if seen.iter().any(|s| s.pages.failed > 0 || s.pages.slowest > calm) {
                 self.forget();
                 return Ok(None);
             }
@@ -159,13 +166,35 @@ impl Watch {
         }
     }
 
-    /// Stops the clients and returns their observations.
-    pub fn stop(mut self) -> Result<Vec<Observations>> {
+    /// Stops the clients after one more request to each domain, so that the observations cover
+    /// everything up to this call.
+    pub fn finish(mut self) -> Result<Vec<Observations>> {
+        let before = self.seen();
+        wait_for("one more request to every domain", LAST_ANSWER_TIMEOUT, || {
+            // The first request that ends may have begun earlier.
+            let is_covered = |(now, before): (&Observations, &Observations)| {
+                now.pages.requests() > before.pages.requests() + 1
+            };
+            Ok(self.seen().iter().zip(&before).all(is_covered).then_some(()))
+        })?;
         self.stop.store(true, Relaxed);
         for thread in self.threads.drain(..) {
             thread.join().unwrap_or_else(|_| Err(Error::other("a client panicked")))?;
         }
         Ok(self.seen())
+    }
+
+    /// As [`finish`](Self::finish), but fails if a customer would have noticed a fault.
+    pub fn check_unnoticed(self) -> Result<Vec<Observations>> {
+        let seen = self.finish()?;
+        let faults: Vec<String> = seen.iter().flat_map(Observations::faults).collect();
+        if !faults.is_empty() {
+            return Err(Error::other(format!(
+                "a customer would have noticed: {}",
+                faults.join("; ")
+            )));
+        }
+        Ok(seen)
     }
 }
 
@@ -183,4 +212,62 @@ fn spawn(
         .name(name.to_owned())
         .spawn(work)
         .map_err(|e| Error::other(format!("cannot start a thread: {e}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HEALTHY: PingStats =
+        PingStats { sent: 9, answered: 9, duplicates: 0, longest_gap: Duration::from_secs(1) };
+
+    fn page(counter: u64) -> Page {
+        Page { counter, boot_id: "a".to_owned(), ..Page::default() }
+    }
+
+    fn refused() -> Result<Page> {
+        Err(Error::other("refused"))
+    }
+
+    fn faults(pings: PingStats, responses: Vec<Result<Page>>) -> String {
+        let mut pages = PageStats::default();
+        for response in responses {
+            pages.add(response, Instant::now(), Duration::ZERO);
+        }
+        Observations { name: "web1".to_owned(), pings, pages }.faults().join("; ")
+    }
+
+    #[test]
+    fn requests_may_fail_only_before_the_first_page() {
+        assert_eq!(faults(HEALTHY, vec![refused(), Ok(page(1)), Ok(page(2))]), "");
+        assert_eq!(
+            faults(HEALTHY, vec![Ok(page(1)), refused(), Ok(page(2))]),
+            "web1: 1 of 3 requests failed, the first with: refused"
+        );
+        assert_eq!(faults(HEALTHY, vec![refused()]), "web1: no page was ever fetched");
+    }
+
+    #[test]
+    fn each_fault_on_a_page_is_reported() {
+        for (second, expected) in [
+            (page(5), "its counter went backwards 1 times"),
+            (Page { boot_id: "b".to_owned(), ..page(1) }, "it rebooted 1 times"),
+            (Page { corrupt: 2, ..page(6) }, "2 words of its memory are wrong"),
+            (Page { disk_wrong: 2, ..page(6) }, "2 blocks of its disk are wrong"),
+            (Page { clock_back: 2, ..page(6) }, "its clock went backwards 2 times"),
+        ] {
+            assert_eq!(faults(HEALTHY, vec![Ok(page(5)), Ok(second)]), format!("web1: {expected}"));
+        }
+    }
+
+    #[test]
+    fn each_fault_of_the_pings_is_reported() {
+        for (pings, expected) in [
+            (PingStats { answered: 0, ..HEALTHY }, "no ping was ever answered"),
+            (PingStats { duplicates: 2, ..HEALTHY }, "2 pings were answered twice"),
+            (PingStats { longest_gap: 2 * GAP_MAX, ..HEALTHY }, "no ping was answered for 20.00s"),
+        ] {
+            assert_eq!(faults(pings, vec![Ok(page(1))]), format!("web1: {expected}"));
+        }
+    }
 }

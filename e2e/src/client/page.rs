@@ -1,6 +1,6 @@
 //! Fetches a guest's counter page every second.
 
-use std::io::{Read as _, Write as _};
+use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -11,9 +11,10 @@ use parking_lot::Mutex;
 use crate::{Error, Result};
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Longest wait for a page.
+/// A request fails if its whole response takes longer, as a visitor would have given up. Being a
+/// promise, this does not depend on the machine's speed.
 const TIMEOUT: Duration = Duration::from_secs(10);
-const PAGE_BYTES_MAX: u64 = 64 << 10;
+const PAGE_BYTES_MAX: usize = 64 << 10;
 
 /// The counters on a guest's page.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -24,6 +25,8 @@ pub struct Page {
     pub boot_id: String,
     /// Number of dirtied memory words that failed verification.
     pub corrupt: u64,
+    /// Number of disk blocks that failed verification or could not be written.
+    pub disk_wrong: u64,
     /// Times that a clock of the guest went backwards.
     pub clock_back: u64,
     /// The guest's own uptime.
@@ -35,18 +38,16 @@ pub struct Page {
 pub struct PageStats {
     /// Number of successful requests.
     pub fetched: u64,
-    /// Number of failed requests, including those made before the guest was up.
+    /// Number of failed requests. Those before the first page do not count: the guest is booting.
     pub failed: u64,
+    /// The start and the error of the first of them.
+    pub first_failure: Option<(Instant, String)>,
     /// The longest response time.
     pub slowest: Duration,
     /// Times that the counter was not greater than before.
     pub went_back: u64,
     /// Times that the boot id changed.
     pub reboots: u64,
-    /// The highest number of corrupt memory words reported.
-    pub corrupt: u64,
-    /// The highest number of backward clock steps reported.
-    pub clock_back: u64,
     /// The last page.
     pub last: Option<Page>,
 }
@@ -68,19 +69,29 @@ pub(super) fn forget(stats: &Shared) {
 }
 
 impl PageStats {
-    fn add(&mut self, page: Page, took: Duration) {
-        if let Some(last) = &self.last {
-            if page.boot_id != last.boot_id {
-                self.reboots += 1;
-            } else if page.counter <= last.counter {
-                self.went_back += 1;
+    /// The number of requests that have ended.
+    pub fn requests(&self) -> u64 {
+        self.fetched + self.failed
+    }
+
+    pub(super) fn add(&mut self, result: Result<Page>, begin: Instant, took: Duration) {
+        match (result, &self.last) {
+            (Err(_), None) => return,
+            (Err(error), Some(_)) => {
+                self.failed += 1;
+                self.first_failure.get_or_insert_with(|| (begin, error.to_string()));
+            }
+            (Ok(page), last) => {
+                if let Some(last) = last {
+                    let has_rebooted = page.boot_id != last.boot_id;
+                    self.reboots += u64::from(has_rebooted);
+                    self.went_back += u64::from(!has_rebooted && page.counter <= last.counter);
+                }
+                self.fetched += 1;
+                self.last = Some(page);
             }
         }
-        self.fetched += 1;
         self.slowest = self.slowest.max(took);
-        self.corrupt = self.corrupt.max(page.corrupt);
-        self.clock_back = self.clock_back.max(page.clock_back);
-        self.last = Some(page);
     }
 }
 
@@ -89,20 +100,7 @@ pub(super) fn fetch_all_along(address: Ipv4Addr, stats: &Shared, stop: &AtomicBo
     while !stop.load(Relaxed) {
         let begin = Instant::now();
         let result = fetch(address);
-        let took = begin.elapsed();
-        {
-            let mut stats = stats.lock();
-            match result {
-                Ok(page) => stats.add(page, took),
-                Err(_) => {
-                    stats.failed += 1;
-                    // Before the first page the guest is still booting.
-                    if stats.last.is_some() {
-                        stats.slowest = stats.slowest.max(took);
-                    }
-                }
-            }
-        }
+        stats.lock().add(result, begin, begin.elapsed());
         let next = begin + INTERVAL;
         while !stop.load(Relaxed) && Instant::now() < next {
             std::thread::sleep(Duration::from_millis(20));
@@ -127,15 +125,15 @@ pub fn fetch_slow(address: Ipv4Addr, path: &str, timeout: Duration) -> Result<St
 
 /// Like `fetch_slow`, from any port.
 pub fn fetch_from(address: SocketAddr, path: &str, timeout: Duration) -> Result<String> {
-    let failed = |e: std::io::Error| Error::other(format!("http://{address}{path}: {e}"));
-    let mut stream = TcpStream::connect_timeout(&address, TIMEOUT).map_err(failed)?;
-    stream.set_read_timeout(Some(timeout)).map_err(failed)?;
-    stream.set_write_timeout(Some(TIMEOUT)).map_err(failed)?;
-    stream
-        .write_all(format!("GET {path} HTTP/1.1\r\nHost: {address}\r\n\r\n").as_bytes())
-        .map_err(failed)?;
-    let mut text = String::new();
-    stream.take(PAGE_BYTES_MAX).read_to_string(&mut text).map_err(failed)?;
+    let failed = |e: io::Error| Error::other(format!("http://{address}{path}: {e}"));
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\n\r\n");
+    let response = exchange(address, &request, timeout).map_err(|error| match error.kind() {
+        ErrorKind::WouldBlock | ErrorKind::TimedOut => {
+            failed(io::Error::other(format!("no response within {timeout:.0?}")))
+        }
+        _ => failed(error),
+    })?;
+    let text = String::from_utf8_lossy(&response);
     let (head, body) = text
         .split_once("\r\n\r\n")
         .ok_or_else(|| Error::other(format!("http://{address}{path}: no answer: {text:?}")))?;
@@ -143,6 +141,26 @@ pub fn fetch_from(address: SocketAddr, path: &str, timeout: Duration) -> Result<
         return Err(Error::other(format!("http://{address}{path}: {head}: {}", body.trim_end())));
     }
     Ok(body.to_owned())
+}
+
+/// Sends a request, and reads the response to its end. `timeout` covers all of that.
+fn exchange(address: SocketAddr, request: &str, timeout: Duration) -> io::Result<Vec<u8>> {
+    let deadline = Instant::now() + timeout;
+    let mut stream = TcpStream::connect_timeout(&address, timeout)?;
+    stream.set_write_timeout(Some(timeout))?;
+    stream.write_all(request.as_bytes())?;
+    let (mut response, mut piece) = (Vec::new(), [0; 4096]);
+    while response.len() < PAGE_BYTES_MAX {
+        let left = deadline.checked_duration_since(Instant::now()).ok_or(ErrorKind::TimedOut)?;
+        stream.set_read_timeout(Some(left))?;
+        match stream.read(&mut piece) {
+            Ok(0) => break,
+            Ok(count) => response.extend_from_slice(&piece[..count]),
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(response)
 }
 
 fn parse(body: &str) -> Result<Page> {
@@ -159,6 +177,8 @@ fn parse(body: &str) -> Result<Page> {
         counter: number("counter")? as u64,
         boot_id: value("boot_id")?.to_owned(),
         corrupt: number("corrupt")? as u64,
+        // The Debian guest's website has no such workload.
+        disk_wrong: number("disk_wrong").unwrap_or(0.0) as u64,
         clock_back: number("clock_back")? as u64,
         uptime_ms: (number("uptime")? * 1000.0) as u64,
     })
@@ -167,10 +187,6 @@ fn parse(body: &str) -> Result<Page> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn page(counter: u64, boot_id: &str) -> Page {
-        Page { counter, boot_id: boot_id.to_owned(), ..Page::default() }
-    }
 
     #[test]
     fn a_page_is_read() {
@@ -181,16 +197,20 @@ mod tests {
         assert!(parse("counter 7\n").is_err());
     }
 
-    /// A counter that does not increase within one boot indicates lost memory writes.
+    /// Each piece of the response arrives in time, but the whole does not.
     #[test]
-    fn counter_regressions_and_reboots_are_detected() {
-        let mut stats = PageStats::default();
-        stats.add(page(5, "a"), Duration::ZERO);
-        stats.add(page(6, "a"), Duration::ZERO);
-        assert_eq!((stats.went_back, stats.reboots), (0, 0));
-        stats.add(page(6, "a"), Duration::ZERO);
-        assert_eq!(stats.went_back, 1);
-        stats.add(page(1, "b"), Duration::ZERO);
-        assert_eq!((stats.went_back, stats.reboots), (1, 1));
+    fn the_timeout_covers_the_whole_response() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n");
+            for _ in 0..100 {
+                std::thread::sleep(Duration::from_millis(20));
+                let _ = stream.write_all(b".");
+            }
+        });
+        let error = fetch_from(address, "/", Duration::from_millis(200)).unwrap_err();
+        assert!(error.to_string().ends_with("no response within 200ms"), "{error}");
     }
 }

@@ -29,7 +29,7 @@ fn a_cpu_cap_throttles_a_busy_guest(world: &mut World) -> Result<()> {
     const PERCENT: &str = r#"ticks() { awk '/vcpu/ {n += $14 + $15} END {print n}' task/*/stat; }
         before=$(ticks); sleep 5; echo $((($(ticks) - before) / 5))"#;
     let guest = Guest { dirty_interval_ms: 0, ..Guest::new("web1", 11) };
-    world.domain_with_client(&guest, "host1").and_then(Watch::stop)?;
+    world.domain_with_client(&guest, "host1").and_then(Watch::finish)?;
     let uses = |host, range: std::ops::Range<u64>| {
         wait_for(&format!("a CPU use of {range:?} %"), TIMEOUT, || {
             let percent = measure(world, host, PERCENT)?;
@@ -50,7 +50,7 @@ fn cpu_credits_follow_a_busy_guest(world: &mut World) -> Result<()> {
     const PERMILLE: &str = r#"sample() { awk '/vcpu/ {n += $14 + $15} NF == 2 {print n, $1}' task/*/stat /proc/uptime; }
         echo $(sample; sleep 30; sample) | awk '{printf "%.0f", 10 * ($3 - $1) / ($4 - $2)}'"#;
     let guest = Guest { dirty_interval_ms: 0, ..Guest::new("web1", 11) };
-    world.domain_with_client(&guest, "host1").and_then(Watch::stop)?;
+    world.domain_with_client(&guest, "host1").and_then(Watch::finish)?;
     let balance = |range: std::ops::Range<u64>| {
         wait_for(&format!("a balance of {range:?} s"), TIMEOUT, || {
             let domain = world.vpsctl().json(&["domain", "show", "web1"])?;
@@ -129,12 +129,12 @@ fn guests_spread_over_numa_nodes(world: &mut World) -> Result<()> {
         world.revive("host3")
     };
     restart(world, true)?;
-    world.domain_with_client(&Guest::new("web1", 11), "host3")?.stop()?;
+    drop(world.domain_with_client(&Guest::new("web1", 11), "host3")?);
     // A new agent process must find out where the first guest is.
     let agent = world.cluster.agent_pid("host3")?;
     world.cluster.kill_agent("host3")?;
     world.cluster.wait_agent("host3", agent)?;
-    world.domain_with_client(&Guest::new("web2", 12), "host3")?.stop()?;
+    drop(world.domain_with_client(&Guest::new("web2", 12), "host3")?);
     let found = world.lab().ssh("host3")?.run(PLACEMENTS)?;
     ensure!(found.trim() == "Cpus_allowed_list: 0 N0\nCpus_allowed_list: 1 N1", "{found}");
     world.reset()?;

@@ -89,7 +89,7 @@ fn a_loaded_guest_grows_during_migrations_and_upgrades(world: &mut World) -> Res
         initramfs: tools::INITRAMFS,
         ..Guest::new("web1", 11)
     };
-    world.domain_with_client(&guest, hosts[0])?.stop()?;
+    drop(world.domain_with_client(&guest, hosts[0])?);
     let (netns, address) = (world.lab().netns(), guest.address());
     let shell = |script: &str| netns.run(|| tools::shell(address, script));
     shell(&format!(

@@ -76,7 +76,7 @@ fn a_guest_resumes_from_a_slow_pool(world: &mut World) -> Result<()> {
     const START_TIMEOUT: Duration = Duration::from_secs(60);
     const LIMIT: &str = "systemctl set-property --runtime drover-agent IOReadBandwidthMax=";
     let guest = Guest { fill_mib: 32, ..Guest::new("web1", 11) };
-    world.domain_with_client(&guest, "host1")?.stop()?;
+    drop(world.domain_with_client(&guest, "host1")?);
     let boot_id = world.lab().netns().run(|| guest.boot_id())?;
     run_operation(world, &["domain", "save", "web1"])?;
     let ssh = world.lab().ssh("host1")?;

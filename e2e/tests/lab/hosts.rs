@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use drover_e2e::client::{Observations, Watch};
+use drover_e2e::client::Watch;
 use drover_e2e::cluster::{CONTROLLERS, list};
 use drover_e2e::guests::Guest;
 use drover_e2e::process::wait_for;
@@ -91,10 +91,7 @@ fn a_controller_and_a_host_are_lost_for_good(world: &mut World) -> Result<()> {
     ensure!(world.cluster.vmm_pids("host3")?.is_empty(), "host3 runs what it has lost");
     world.wait_domain("web3", "stays elsewhere", |d| d.is_running() && d.host() != "host3")?;
 
-    watch.wait_all_answer(TIMEOUT)?;
-    let faults: Vec<String> = watch.stop()?.iter().flat_map(Observations::faults).collect();
-    ensure!(faults.is_empty(), "a customer would have noticed: {}", faults.join("; "));
-    Ok(())
+    watch.check_unnoticed().map(drop)
 }
 
 /// A guest that dirties memory faster than the link's bandwidth migrates only with throttling.
@@ -181,10 +178,7 @@ fn rolling_maintenance(world: &mut World) -> Result<()> {
     for (guest, host) in guests.iter().zip(hosts) {
         world.wait_domain(&guest.name, "is home", |d| d.is_running() && d.host() == host)?;
     }
-    watch.wait_all_answer(TIMEOUT)?;
-    let faults: Vec<String> = watch.stop()?.iter().flat_map(Observations::faults).collect();
-    ensure!(faults.is_empty(), "a customer would have noticed: {}", faults.join("; "));
-    Ok(())
+    watch.check_unnoticed().map(drop)
 }
 
 /// The policy spreads busy guests over the hosts, gives its reasons in events, and then stops.

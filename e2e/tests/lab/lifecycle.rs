@@ -4,7 +4,7 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use drover_e2e::client::{Observations, Watch, fetch_path};
+use drover_e2e::client::{Watch, fetch_path};
 use drover_e2e::cluster::list;
 use drover_e2e::guests::Guest;
 use drover_e2e::process::wait_for;
@@ -15,11 +15,11 @@ use crate::scenario::{Scenario, scenario};
 use crate::world::{TIMEOUT, World};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario!(a_migration_does_not_interrupt_clients, on_shared_guest),
+    scenario!(a_migration_does_not_interrupt_clients, on_shared_guest).quick(),
     scenario!(four_vcpus_migrate_there_and_back),
     scenario!(exit_reasons_are_distinguished).long(),
     scenario!(the_console_has_a_history),
-    scenario!(a_node_is_drained_while_the_leader_dies),
+    scenario!(a_node_is_drained_while_the_leader_dies).quick(),
     scenario!(an_agent_is_killed_and_comes_back, on_shared_guest),
     scenario!(a_balance_spreads_the_load).long().exact_timers(),
     scenario!(a_migration_is_cancelled, on_shared_guest),
@@ -118,7 +118,7 @@ fn start_again(world: &World, guest: &Guest) -> Result<()> {
 /// A late client still sees the boot messages, and its input reaches the guest.
 fn the_console_has_a_history(world: &mut World) -> Result<()> {
     let guest = Guest { kernel_messages: true, ..Guest::new("web1", 11) };
-    world.domain_with_client(&guest, "host1")?.stop()?;
+    drop(world.domain_with_client(&guest, "host1")?);
     let history = world.vpsctl().run(&["domain", "console", "web1", "--history-only"])?;
     ensure!(history.contains("Linux version"), "no boot in the history: {history}");
     ensure!(history.contains("drover-guest: ready"), "no init in the history: {history}");
@@ -167,9 +167,7 @@ fn a_node_is_drained_while_the_leader_dies(world: &mut World) -> Result<()> {
         "the next leader should have gone on with it: {operation:#}"
     );
     ensure!(world.cluster.vmm_pids("host1")?.is_empty(), "VMMs are left on host1");
-    let seen = watch.stop()?;
-    let faults: Vec<String> = seen.iter().flat_map(Observations::faults).collect();
-    ensure!(faults.is_empty(), "a customer would have noticed: {}", faults.join("; "));
+    watch.check_unnoticed()?;
     for guest in &guests {
         let host = world.cluster.domain(&guest.name)?.host().to_owned();
         world.ran_only_on(guest, &["host1", &host])?;

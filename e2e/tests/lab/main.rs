@@ -1,7 +1,7 @@
 //! End-to-end scenarios, which run one after the other on one cluster of three lab hosts.
 //!
-//! They need root and QEMU, so a plain `cargo test` ignores them. `make test` runs the short ones,
-//! `make test-long` the others, and `make scenario NAME=WORD` those whose name contains the word.
+//! They need root and QEMU, so a plain `cargo test` ignores them. Each belongs to one `Tier`, and
+//! `make scenario NAME=WORD` runs those whose name contains the word.
 
 mod bad_input;
 mod bgp;
@@ -48,6 +48,7 @@ mod shared_pool;
 mod storage_crash;
 mod storage_faults;
 mod thin_migration;
+mod verdicts;
 mod verify;
 mod vhost;
 mod vlans;
@@ -76,6 +77,7 @@ fn main() -> std::process::ExitCode {
         hardware::SCENARIOS,
         handoff::SCENARIOS,
         density::SCENARIOS,
+        verdicts::SCENARIOS,
         verify::SCENARIOS,
         thin_migration::SCENARIOS,
         storage_faults::SCENARIOS,

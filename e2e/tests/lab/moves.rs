@@ -14,7 +14,7 @@ use drover_guest::probe::{Probe, Report};
 use crate::ensure;
 use crate::world::{TIMEOUT, World};
 
-/// A longer gap is an outage. `make bench-routing` measures the gaps.
+/// A longer gap is an outage.
 const GAP_MAX: Duration = Duration::from_secs(3);
 /// On a slow machine, a ping every 10 ms takes all of an emulated host's core, and starves the guest's
 /// programs.

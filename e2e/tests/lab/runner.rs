@@ -8,11 +8,12 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
+use drover_e2e::progress::Progress;
 use drover_e2e::{Error, Result, paths, topology};
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
 use parking_lot::Mutex;
 
-use crate::scenario::{Body, Scenario};
+use crate::scenario::{Body, Scenario, Tier};
 use crate::world::World;
 
 /// The lab, between two scenarios.
@@ -24,16 +25,13 @@ struct Options {
     libtest: Arguments,
     /// Further filters. Scenarios run in the order of the filters that select them
     more_filters: Vec<String>,
-    /// Run the scenarios of `make test`
-    #[arg(long)]
-    short: bool,
-    /// Run the scenarios of `make test-long`
-    #[arg(long, conflicts_with = "short")]
-    long: bool,
+    /// Run the scenarios of these tiers
+    #[arg(long, value_delimiter = ',')]
+    tier: Vec<Tier>,
 }
 
 pub(crate) fn main(all: &[Scenario]) -> ExitCode {
-    let Options { mut libtest, more_filters, short, long } = Options::parse();
+    let Options { mut libtest, more_filters, tier } = Options::parse();
     let filters = [vec![libtest.filter.take().unwrap_or_default()], more_filters].concat();
     let rank = |scenario: &Scenario| {
         let name = scenario.name();
@@ -41,7 +39,7 @@ pub(crate) fn main(all: &[Scenario]) -> ExitCode {
     };
     let mut selected = all.to_vec();
     selected.retain(|scenario| {
-        rank(scenario).is_some() && if scenario.is_long { !short } else { !long }
+        rank(scenario).is_some() && (tier.is_empty() || tier.contains(&scenario.tier))
     });
     selected.sort_by_key(|scenario| (rank(scenario), !scenario.uses_shared_guest()));
 
@@ -53,7 +51,7 @@ pub(crate) fn main(all: &[Scenario]) -> ExitCode {
             Some(reason) => Ok(Completion::ignored_with(reason)),
             None => run(scenario, keep_guest).map(|()| Completion::Completed),
         };
-        Trial::ignorable_test(scenario.name(), body).with_ignored_flag(!short && !long)
+        Trial::ignorable_test(scenario.name(), body).with_ignored_flag(tier.is_empty())
     };
     let trials = selected.iter().enumerate().map(trial).collect();
     libtest.test_threads = Some(1);
@@ -67,6 +65,7 @@ pub(crate) fn main(all: &[Scenario]) -> ExitCode {
 
 fn run(scenario: Scenario, keep_guest: bool) -> Result<(), Failed> {
     let name = scenario.name();
+    let _progress = Progress::start(&format!("running {name}"));
     let logs = paths::cache_dir().join("logs/scenarios").join(name.replace("::", "-"));
     let failed = |error: Error| {
         let logs = logs.display();

@@ -15,11 +15,22 @@ pub(crate) enum Body {
     OnSharedGuest(fn(&mut World, Guest, Watch) -> Result<()>),
 }
 
+/// The command that runs a scenario.
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Tier {
+    /// `make test`
+    Quick,
+    /// `make test-ci`
+    Ci,
+    /// `make test-long`
+    Long,
+}
+
 #[derive(Clone, Copy)]
 pub(crate) struct Scenario {
     path: &'static str,
     pub(crate) body: Body,
-    pub(crate) is_long: bool,
+    pub(crate) tier: Tier,
     pub(crate) needs_exact_timers: bool,
     pub(crate) changes_topology: bool,
     pub(crate) needs_new_lab: bool,
@@ -31,7 +42,7 @@ impl Scenario {
         Self {
             path,
             body,
-            is_long: false,
+            tier: Tier::Ci,
             needs_exact_timers: false,
             changes_topology: false,
             needs_new_lab: false,
@@ -39,9 +50,14 @@ impl Scenario {
         }
     }
 
-    /// Runs in `make test-long` instead of `make test`.
+    /// Runs in `make test` instead of `make test-ci`.
+    pub(crate) const fn quick(self) -> Self {
+        Self { tier: Tier::Quick, ..self }
+    }
+
+    /// Runs in `make test-long` instead of `make test-ci`.
     pub(crate) const fn long(self) -> Self {
-        Self { is_long: true, ..self }
+        Self { tier: Tier::Long, ..self }
     }
 
     /// For scenarios that throttle guests, measure load or time a fault. In all others the hosts'

@@ -180,7 +180,7 @@ fn vnc_shows_the_screen_and_accepts_keys(world: &mut World) -> Result<()> {
 /// VMM and an agent restart, and is withheld from the next tenant.
 fn a_terminal_is_shown_while_running_and_after_a_failure(world: &mut World) -> Result<()> {
     const CONSOLE: &[&str] = &["domain", "console", "web1", "--history-only"];
-    world.domain_with_client(&Guest::new("web1", 11), "host1")?.stop()?;
+    drop(world.domain_with_client(&Guest::new("web1", 11), "host1")?);
     let vpsctl = world.vpsctl();
     let mut owner = Owner::of(world, "web1")?;
     // There is no tablet, so these are ignored.

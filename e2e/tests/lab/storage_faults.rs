@@ -197,8 +197,8 @@ fn a_thin_pool_is_full(world: &mut World) -> Result<()> {
         println!("  the pool: {}", pool["state_reason"]);
         let before = wait_disk(world, &settled, "an answer", |_| true)?;
         let goes_on = |d: &DiskFigures| d.writes > before.writes + 64;
-        let after = wait_disk(world, &settled, "writes to the room it has", goes_on)?;
-        ensure!(after.wrong == 0, "its neighbour took its room: {after:?}");
+        let after = wait_disk(world, &settled, "writes to its allocated blocks", goes_on)?;
+        ensure!(after.wrong == 0, "writes to allocated blocks failed in the full pool: {after:?}");
 
         let extend = format!("lvextend -q -L +96M {POOL}/thin");
         world.lab().ssh(HOST)?.run(&extend)?;

@@ -55,7 +55,7 @@ fn unallocated_space_is_not_read(world: &mut World) -> Result<()> {
         flags: &["--disk", "size=200GiB"],
         ..Guest::new("web1", 11)
     };
-    world.domain_with_client(&guest, "host1")?.stop()?;
+    drop(world.domain_with_client(&guest, "host1")?);
     let netns = world.lab().netns();
     let shell = |script: &str| netns.run(|| tools::shell(guest.address(), script));
     shell(&format!(

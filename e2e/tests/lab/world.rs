@@ -59,6 +59,14 @@ pub(crate) fn slow_bandwidth() -> String {
     format!("{:.0}KiB", 8192.0 / time_scale())
 }
 
+/// A command that lists the domains' volumes in a volume group.
+fn list_volumes(group: &str) -> String {
+    format!(
+        "lvs --noheadings -o lv_name {group} | tr -d ' ' | \
+         grep -vE '^(drover_image_.*|thin|zfs[01])$' || true"
+    )
+}
+
 impl World {
     /// Starts the lab and its cluster. After a failure, their logs are in `logs`.
     pub(crate) fn start(logs: &Path) -> Result<Self> {
@@ -122,9 +130,7 @@ impl World {
     }
 
     pub(crate) fn succeeds(&self, operation: &str) -> Result<Value> {
-        let value = self.ends(operation)?;
-        ensure!(value["state"] == "succeeded", "{operation} should succeed: {value:#}");
-        Ok(value)
+        self.cluster.wait_success(operation, TIMEOUT)
     }
 
     pub(crate) fn fails(&self, operation: &str) -> Result<Value> {
@@ -169,12 +175,7 @@ impl World {
 
     /// Asserts that the client of the one watched domain noticed no fault.
     pub(crate) fn unnoticed(&self, watch: Watch) -> Result<Observations> {
-        // One more page confirms that the guest is still healthy.
-        watch.wait_all_answer(TIMEOUT)?;
-        let seen = watch.stop()?;
-        let faults: Vec<String> = seen.iter().flat_map(Observations::faults).collect();
-        ensure!(faults.is_empty(), "a customer would have noticed: {}", faults.join("; "));
-        seen.into_iter().next().ok_or_else(|| Error::other("nothing was watched"))
+        watch.check_unnoticed()?.pop().ok_or_else(|| Error::other("nothing was watched"))
     }
 
     /// Asserts that the guest sent frames from exactly these hosts, in order, and that its memory
@@ -218,11 +219,7 @@ impl World {
 
     /// As [`volumes_on`](Self::volumes_on), of another volume group.
     pub(crate) fn volumes_in(&self, host: &str, group: &str) -> Result<Vec<String>> {
-        let list = format!(
-            "lvs --noheadings -o lv_name {group} | tr -d ' ' | \
-             grep -vE '^(drover_image_.*|thin|zfs[01])$' || true"
-        );
-        let list = self.lab().ssh(host)?.run(&list)?;
+        let list = self.lab().ssh(host)?.run(&list_volumes(group))?;
         Ok(list.split_whitespace().map(str::to_owned).collect())
     }
 
@@ -262,19 +259,13 @@ impl World {
     /// Uncordons all hosts, and checks that all but the `occupied` one are empty.
     fn reset_hosts(&self, occupied: Option<&str>) -> Result<()> {
         let vpsctl = self.vpsctl();
-        for host in self.lab().hosts()? {
-            vpsctl.run(&["node", "uncordon", &host])?;
-            if occupied == Some(&host) {
-                self.check_no_seccomp_denials(&host)?;
-                continue;
+        self.lab().on_each_host(|_, host| {
+            vpsctl.run(&["node", "uncordon", host])?;
+            if occupied != Some(host) {
+                self.leaks_nothing(host)?;
             }
-            let left = wait_for(&format!("{host} without VMMs"), TIMEOUT, || {
-                Ok(self.cluster.vmm_pids(&host)?.is_empty().then_some(()))
-            });
-            left.map_err(|e| Error::other(format!("{e}; {:?}", self.cluster.vmm_pids(&host))))?;
-            self.leaks_nothing(&host)?;
-            self.check_no_seccomp_denials(&host)?;
-        }
+            self.check_no_seccomp_denials(host)
+        })?;
         let active = vpsctl.json(&["operation", "list", "--active"])?;
         let stuck: Vec<&Value> = list(&active).collect();
         ensure!(stuck.is_empty(), "operations are left: {stuck:?}");
@@ -290,15 +281,16 @@ impl World {
         Ok(())
     }
 
-    /// Checks that a host without domains has no volumes, seeds, loop devices or TAP devices.
+    /// Checks that a host without domains has no VMMs, volumes, seeds, loop devices or TAP devices.
     fn leaks_nothing(&self, host: &str) -> Result<()> {
         let mut left = Vec::new();
         wait_for(&format!("{host} without leaks"), TIMEOUT, || {
-            left = self.volumes_on(host)?;
-            let rest = "losetup -nO NAME; ip -o link | grep -oE ' dv[^:@]*' || true; \
-                        ls -d /var/lib/drover/domains/* 2>/dev/null || true";
-            let rest = self.lab().ssh(host)?.run(rest)?;
-            left.extend(rest.split_whitespace().map(str::to_owned));
+            let script = format!(
+                "pgrep -ax drover-vmm; {}; losetup -nO NAME; ip -o link | grep -oE ' dv[^:@]*'; \
+                 ls -d /var/lib/drover/domains/* 2>/dev/null; true",
+                list_volumes("drover")
+            );
+            left = self.lab().ssh(host)?.run(&script)?.lines().map(str::to_owned).collect();
             Ok(left.is_empty().then_some(()))
         })
         .map_err(|e| Error::other(format!("{e}: {left:?}")))

@@ -1,6 +1,6 @@
 //! A migration between two processes over loopback, and a plain copy of the same memory.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Read};
 use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -81,11 +81,18 @@ impl Options {
         self.fill(&memory::create(self.memory_mib << 20).unwrap());
     }
 
-    fn checksum(&self, memory: &GuestMemory) -> u32 {
+    /// Covers the memory, and the disk in the file of this name.
+    fn checksum(&self, memory: &GuestMemory, disk: &str) -> u32 {
         let (mut sum, mut block) = (crc32fast::Hasher::new(), vec![0; BLOCK_BYTES]);
         for at in self.blocks(memory) {
             memory.read_slice(&mut block, at).unwrap();
             sum.update(&block);
+        }
+        if self.disk {
+            let mut file = std::fs::File::open(self.dir.join(disk)).unwrap();
+            while let count @ 1.. = file.read(&mut block).unwrap() {
+                sum.update(&block[..count]);
+            }
         }
         sum.finalize()
     }
@@ -106,7 +113,7 @@ pub(crate) fn receive(options: &Options) -> Value {
     let (outcome, _, cpu) = timed(|| incoming.run(&mut vm, &config, &control, &mut |_| {}));
     assert!(matches!(outcome, DestinationOutcome::Running), "{outcome:?}");
     std::io::read_to_string(std::io::stdin()).unwrap();
-    json!({ "cpu_seconds": cpu, "checksum": options.checksum(vm.memory()) })
+    json!({ "cpu_seconds": cpu, "checksum": options.checksum(vm.memory(), "destination") })
 }
 
 pub(crate) fn send(options: &Options) -> Value {
@@ -141,9 +148,9 @@ pub(crate) fn send(options: &Options) -> Value {
     });
     assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
     drop(receiver.stdin.take());
-    let (checksum, report) = (options.checksum(vm.memory()), report.unwrap());
+    let (checksum, report) = (options.checksum(vm.memory(), "source"), report.unwrap());
     let received: Value = serde_json::from_str(&lines.next().unwrap()).unwrap();
-    assert_eq!(received["checksum"], checksum, "the memories differ");
+    assert_eq!(received["checksum"], checksum, "the memories or the disks differ");
     receiver.wait().unwrap();
     remove_handover(&options.dir).unwrap();
     json!({
