@@ -11,9 +11,9 @@ LAB := $(BIN)/drover-lab
 BENCH := --features drover-e2e/bench
 
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-build check scenario docs site features build build-lab build-bench packages release image test test-long fuzz demo \
-	bench-native bench-drain bench-migration bench-disk bench-zfs bench-net bench-routing bench-addresses bench-boot bench-scale bench-store bench-api \
-	bench-backup bench-failover bench-replicas bench-paravirtual bench-import lab-up lab-down lint fmt
+.PHONY: help setup setup-build setup-demo check scenario docs site features build build-lab build-bench packages release image test test-ci test-long fuzz demo \
+	bench-native bench-migration bench-disk bench-zfs bench-net bench-addresses bench-boot bench-scale bench-store bench-api \
+	bench-backup bench-import lab-up lab-down lint fmt
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -24,6 +24,10 @@ setup: ## Install the packages for building and for the lab (Debian 12 or 13, as
 
 setup-build:
 	@scripts/setup build
+	@scripts/console
+
+setup-demo:
+	@scripts/setup demo
 	@scripts/console
 
 build: setup-build ## Build all programs
@@ -47,8 +51,11 @@ image: setup ## Build the lab's Debian 13 cloud image and print its path
 check: setup-build ## Format, lints, unit tests and simulations; needs neither root nor QEMU
 	@scripts/test check
 
-test: setup ## Run the CI suite: all lints, unit tests, simulations, clients, chart and short lab scenarios
-	@scripts/test
+test: setup-demo ## Run the unit tests, short simulations, tests with real controllers, and one lab with real guests
+	@scripts/test quick
+
+test-ci: setup ## Run the rest of CI: lints, long simulations, tests that need root or tools, clients, chart and short lab scenarios
+	@scripts/test lint unit lab
 
 test-long: setup ## Run or resume the long scenarios (ARGS=--report shows their results, ARGS=--help the options)
 	@scripts/test-long $(ARGS)
@@ -59,17 +66,14 @@ fuzz: setup-build ## Run the fuzz targets whose name contains NAME, by default a
 scenario: build-lab ## Run the lab scenarios whose name contains a word of NAME
 	cargo test --workspace --test lab -- --ignored $(or $(NAME),$(error give NAME=WORD; NAME=--list lists the scenarios))
 
-demo: setup ## Drain a node under load while the leader is killed, and report the downtime (KEEP=1 keeps the lab, NETWORK=bridged|rented|racks)
+demo: $(if $(filter racks,$(NETWORK)),setup,setup-demo) ## Drain a node under load while the leader and an agent are killed (GUEST=small|debian, NETWORK=bridged|rented|racks, KEEP=1)
 	@scripts/build demo
-	$(LAB) --name demo demo $(if $(KEEP),--keep) $(if $(NETWORK),--network $(NETWORK))
+	@$(LAB) --name demo demo $(if $(KEEP),--keep) $(if $(GUEST),--guest $(GUEST)) $(if $(NETWORK),--network $(NETWORK)) $(if $(STALL),--stall $(STALL))
 
 bench-native: build-bench ## Compare the data paths with QEMU, fio and plain copies on real cores (RUNS=3, ONLY=memory,sparse,mirror,disk,flushes,routed,nat,connect)
 	@. scripts/lib.sh && need fio iperf3
 	@scripts/progress cargo build --release --workspace --example bench_vmm --example bench_network
 	$(LAB) bench native --runs $(or $(RUNS),3) $(if $(ONLY),--only $(ONLY))
-
-bench-drain: build-bench ## Time the waits before and between the migrations of a drain (RUNS=10)
-	$(LAB) --name bench bench drain $(if $(RUNS),--runs $(RUNS))
 
 bench-migration: build-bench ## Compare live migration with QEMU and in-place upgrades, and Xen with virtio guests (RUNS=10)
 	$(LAB) --name bench bench migration $(if $(RUNS),--runs $(RUNS))
@@ -81,13 +85,8 @@ bench-disk: build-bench ## Compare disk I/O with QEMU, and Xen with virtio guest
 bench-zfs: build-bench ## Compare disk I/O on a zvol with QEMU (RUNS=10)
 	$(LAB) --name bench bench disk --zfs --direct $(if $(RUNS),--runs $(RUNS))
 
-bench-net: build-bench ## Compare network throughput, packet rate and latency with QEMU and vhost-net, and routed with bridged (RUNS=10, ONLY=qemu|routed)
-	$(if $(filter-out qemu routed,$(ONLY)),$(error ONLY=$(ONLY): qemu or routed is accepted))
-	$(if $(filter qemu,$(ONLY)),,$(LAB) --name bench bench net-routed $(if $(RUNS),--runs $(RUNS)))
-	$(if $(filter routed,$(ONLY)),,$(LAB) --name bench bench net $(if $(RUNS),--runs $(RUNS)))
-
-bench-routing: build-bench ## Compare a migration's ping gap in bridged, routed, BGP and private networks (RUNS=10, SWITCH_SECONDS=60)
-	$(LAB) --name bench bench routing $(if $(RUNS),--runs $(RUNS)) $(if $(SWITCH_SECONDS),--switch-seconds $(SWITCH_SECONDS))
+bench-net: build-bench ## Compare network throughput, packet rate and latency with QEMU and vhost-net (RUNS=10)
+	$(LAB) --name bench bench net $(if $(RUNS),--runs $(RUNS))
 
 bench-addresses: setup ## Compare allocating an address in a full and in an empty network
 	cargo test --workspace --lib -- --ignored --nocapture --test-threads 1 allocation_speed
@@ -113,15 +112,6 @@ bench-backup: setup ## Compare backup and restore with restic on one S3 server (
 	cargo build --package drover-backup --example bench_client
 	crates/backup/bench --client $(BIN)/examples/bench_client $(if $(RUNS),--runs $(RUNS)) \
 		--restic "$(or $(RESTIC),$$(scripts/tool restic)/usr/bin/restic)"
-
-bench-failover: build-bench ## Time a guest's automatic restart on another node after a power cut
-	$(LAB) --name bench bench failover $(if $(RUNS),--runs $(RUNS))
-
-bench-paravirtual: build-bench ## Compare boot time and downtime on PVM and hardware nodes (see docs/paravirtual.md; RUNS=5)
-	$(LAB) --name bench bench paravirtual --runs $(or $(RUNS),5)
-
-bench-replicas: build-bench ## Time a drain and a restart with a ZFS replica, and measure the size of an update (RUNS=3)
-	$(LAB) --name bench bench replicas --runs $(or $(RUNS),3)
 
 bench-import: build-bench ## Compare importing a .qcow2.xz with xz -d and qemu-img convert (RUNS=10)
 	$(LAB) bench import $(if $(RUNS),--runs $(RUNS))

@@ -8,8 +8,7 @@ PATH=$HOME/.cargo/bin:$DROVER_CACHE/tools/bin:$PATH
 # cargo_tool CRATE: installs a cargo subcommand into the cache if it is missing. Unoptimised, which compiles faster.
 cargo_tool() {
     command -v "$1" >/dev/null && return
-    say "installing $1 (a few minutes, once)"
-    CARGO_PROFILE_DEV_DEBUG=false cargo install --quiet --locked --debug "$1" \
+    quietly "$1" "compiling $1" env CARGO_PROFILE_DEV_DEBUG=false cargo install --locked --debug "$1" \
         --root "$DROVER_CACHE/tools" --target-dir "$DROVER_CACHE/target-tools" || return
     rm -rf "$DROVER_CACHE/target-tools"
 }
@@ -20,7 +19,8 @@ conda_package() {
     [ ! -e "$prefix/.complete" ] || return 0
     command -v micromamba >/dev/null || return
     rm -rf "$prefix"
-    micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "${2:-$1}" >&2 &&
+    quietly conda "installing $1 from conda-forge" \
+        micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "${2:-$1}" &&
         touch "$prefix/.complete"
 }
 

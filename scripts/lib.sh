@@ -4,6 +4,28 @@
 say() { printf '==> %s\n' "$*" >&2; }
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
+# heartbeat TEXT COMMAND...: runs a command, and prints the text every 15 s until it ends.
+heartbeat() {
+    local text=$1 start=$SECONDS pipe status=0; shift
+    # The reader ends when this shell closes the pipe or exits.
+    exec {pipe}> >(until read -rt 15 || [ $? = 1 ]; do printf '    still %s (%d s)\n' "$text" $((SECONDS - start)) >&2; done)
+    "$@" {pipe}>&- || status=$?
+    exec {pipe}>&-
+    return "$status"
+}
+
+# quietly NAME TEXT COMMAND...: announces a step, and sends its output to logs/NAME.log. Shows its end after a failure.
+quietly() {
+    local log=${DROVER_CACHE:-$HOME/.cache/drover}/logs/$1.log text=$2; shift 2
+    say "$text"
+    mkdir -p "${log%/*}"
+    heartbeat "$text" logged "$log" "$@" && return
+    tail -n 20 "$log" >&2
+    printf 'error: %s has failed: see %s\n' "$text" "$log" >&2
+    return 1
+}
+logged() { local log=$1; shift; "$@" >"$log" 2>&1; }
+
 DEBIAN_KEYRING=/usr/share/keyrings/debian-archive-keyring.gpg
 
 # The URI from which this machine gets its own Debian release ("main" of the plain suite).
@@ -27,16 +49,15 @@ installed() { [ "$(dpkg-query -W -f '${db:Status-Status}' "$1" 2>/dev/null)" = i
 updated=no
 apt_update() {
     [ "$updated" = yes ] && return
-    say "apt-get update"
-    ${SUDO:-} apt-get update -qq
+    quietly apt "updating the package lists" ${SUDO:-} apt-get update -qq
     updated=yes
 }
 apt_install() {
     [ "$(id -u)" = 0 ] || [ -n "${SUDO:-}" ] || die "missing packages: $*. Install them, or run this again as root or with SUDO=sudo"
     apt_update
     say "apt-get install $*"
-    ${SUDO:-} env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends -o Dpkg::Use-Pty=0 "$@" 2>&1 |
-        sed -u -n 's/^Setting up \(.*\) \.\.\.$/    \1/p; /^[EW]: /p' >&2
+    quietly apt "installing packages" ${SUDO:-} env DEBIAN_FRONTEND=noninteractive \
+        apt-get install -y -qq --no-install-recommends -o Dpkg::Use-Pty=0 "$@"
 }
 
 # Installs those of these packages that are not there.
