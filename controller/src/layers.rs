@@ -1,4 +1,5 @@
-//! Checks that imports point from higher layers to lower ones. Tests may import anything.
+//! Checks the layers: imports point from higher ones to lower ones, and only the id types convert
+//! between ids and names. Tests are exempt.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -47,22 +48,32 @@ fn imports<'a>(module: &[&'a str], code: &'a str) -> Vec<Vec<&'a str>> {
     found
 }
 
-#[test]
-fn no_module_imports_a_higher_layer() {
-    let (mut files, mut faults) = (vec![PathBuf::from("src")], BTreeSet::new());
+/// The path below `src` and the code of each module, without tests and comments.
+fn modules() -> Vec<(String, String)> {
+    let (mut files, mut modules) = (vec![PathBuf::from("src")], Vec::new());
     while let Some(file) = files.pop() {
         if file.is_dir() {
             files.extend(fs::read_dir(&file).unwrap().map(|entry| entry.unwrap().path()));
         }
-        let Some(name) = file.to_str().unwrap().strip_suffix(".rs") else { continue };
-        let module: Vec<_> = name.split('/').skip(1).filter(|part| *part != "mod").collect();
-        if module.contains(&"tests") || matches!(module[..], ["lib" | "main" | "layers"]) {
+        let name = file.to_str().unwrap().strip_prefix("src/");
+        let Some(name) = name.and_then(|name| name.strip_suffix(".rs")) else { continue };
+        if name.split('/').any(|part| part == "tests") || matches!(name, "lib" | "main" | "layers")
+        {
             continue;
         }
         let text = fs::read_to_string(&file).unwrap();
         let lines = text.lines().take_while(|line| *line != "mod tests {");
-        let code =
-            lines.filter(|line| !line.trim().starts_with("//")).collect::<Vec<_>>().join("\n");
+        let code = Vec::from_iter(lines.filter(|line| !line.trim().starts_with("//")));
+        modules.push((name.to_owned(), code.join("\n")));
+    }
+    modules
+}
+
+#[test]
+fn no_module_imports_a_higher_layer() {
+    let mut faults = BTreeSet::new();
+    for (name, code) in modules() {
+        let module: Vec<_> = name.split('/').filter(|part| *part != "mod").collect();
         for (parent, children) in LAYERS {
             let parent: Vec<_> = parent.split_terminator('/').collect();
             let rank = |child: &str| children.split(' ').position(|listed| listed == child);
@@ -78,4 +89,37 @@ fn no_module_imports_a_higher_layer() {
         }
     }
     assert!(faults.is_empty(), "{faults:#?}");
+}
+
+/// The id types and the records' accessors know the collections. Messages may still spell out names.
+#[test]
+fn no_module_builds_or_strips_a_resource_name() {
+    let collections = [
+        "backups",
+        "domains",
+        "images",
+        "locations",
+        "networks",
+        "nodes",
+        "operations",
+        "plans",
+        "snapshots",
+        "tenants",
+        "volumes",
+    ];
+    let mut faults = Vec::new();
+    for (name, code) in modules() {
+        for collection in collections {
+            let is_whole_name =
+                |rest: &str| rest.split_once('}').is_some_and(|(_, end)| end.starts_with('"'));
+            let builds =
+                code.split(&format!("format!(\"{collection}/{{")).skip(1).any(is_whole_name);
+            let strips = ["strip_prefix", "trim_start_matches"]
+                .map(|call| format!("{call}(\"{collection}/\")"));
+            if builds || strips.iter().any(|call| code.contains(call)) {
+                faults.push(format!("{name}: {collection}"));
+            }
+        }
+    }
+    assert!(faults.is_empty(), "use the id types of drover-types: {faults:#?}");
 }

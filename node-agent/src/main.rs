@@ -38,6 +38,7 @@ use drover_proto::agent::v1::upgrade_service_server::UpgradeServiceServer;
 use drover_proto::agent::v1::{Hello, TunnelEndpoint};
 use drover_proto::v1::CpuFeatures;
 use drover_telemetry::tasks;
+use drover_types::NodeId;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Semaphore, watch};
@@ -133,7 +134,7 @@ async fn run(options: Options) -> Result<(), Error> {
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let hello = Hello {
         cluster_id: options.cluster_id.clone(),
-        node: format!("nodes/{}", options.node),
+        node: NodeId::name_of(&options.node),
         node_uid: home.identity.uid.clone(),
         boot_id: boot_id.clone(),
         address: addresses.advertise,

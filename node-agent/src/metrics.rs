@@ -4,6 +4,7 @@ use drover_identity::CredentialsWatch;
 use drover_proto::agent::v1::{ObservedDomain, ObservedState};
 use drover_proto::v1::{Consumed, PoolState};
 use drover_telemetry::metrics::Scrape;
+use drover_types::DomainId;
 use drover_vmm_api::lease::Deadline;
 
 use crate::node::NodeHandle;
@@ -64,7 +65,7 @@ pub async fn read(id: String, node: NodeHandle, credentials: CredentialsWatch) -
             scrape.add(
                 "drover_domain_lease_remaining_seconds",
                 "Time until the domain's lease expires; 0 while the guest is paused without one",
-                &[own, ("drover_domain_name", seen.name.trim_start_matches("domains/"))],
+                &[own, ("drover_domain_name", DomainId::bare(&seen.name))],
                 deadline.since(Deadline::now()).as_secs_f64(),
             );
         }
@@ -111,10 +112,8 @@ fn pools(scrape: &mut Scrape, node: Label<'_>, view: &View) {
 
 /// Counters reset with each VMM process, and therefore after a migration.
 fn domain(scrape: &mut Scrape, node: Label<'_>, seen: &ObservedDomain, total: Consumed) {
-    let (own, usage) = (
-        ("drover_domain_name", seen.name.trim_start_matches("domains/")),
-        seen.usage.unwrap_or_default(),
-    );
+    let (own, usage) =
+        (("drover_domain_name", DomainId::bare(&seen.name)), seen.usage.unwrap_or_default());
     scrape.add(
         "drover_domain_cpu_time_seconds_total",
         "CPU time of the domain's VMM",

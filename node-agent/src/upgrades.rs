@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use drover_proto::agent::v1::upgrade_service_server::UpgradeService;
 use drover_proto::v1::{Finding, UpgradeVmmRequest, UpgradeVmmResponse};
+use drover_types::DomainId;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::{Request, Response, Status};
@@ -55,7 +56,7 @@ impl VmmUpgrades {
         let outdated =
             views.iter().filter(|view| view.pid.is_some_and(|pid| !is_current(pid, installed)));
         let mut names: Vec<&str> = outdated
-            .filter_map(|view| Some(view.observed.as_ref()?.name.trim_start_matches("domains/")))
+            .filter_map(|view| Some(DomainId::bare(&view.observed.as_ref()?.name)))
             .collect();
         if names.is_empty() {
             return Finding::new("vmms", "all running domains use the installed VMM");

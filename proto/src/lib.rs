@@ -14,6 +14,7 @@ pub mod v1 {
 mod consumed;
 pub mod cpu;
 mod finding;
+mod ids;
 mod interface;
 mod metrics;
 /// The methods of `drover.v1`, from its descriptors.

@@ -16,7 +16,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use drover_types::Reason;
+use drover_types::{OperationId, Reason};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -244,7 +244,7 @@ impl From<Refusal> for Status {
         };
         let mut info = HashMap::new();
         if let Refusal::Busy { operation, .. } = &refusal {
-            info.insert("operation".to_owned(), format!("operations/{operation}"));
+            info.insert("operation".to_owned(), OperationId::name_of(operation));
         }
         if let Some(text) = refusal.tenant_text() {
             info.insert(TENANT_MESSAGE.to_owned(), cut(text, MESSAGE_BYTES_MAX));

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use drover_proto::v1::{Firewall, FirewallAction, FirewallDirection, PriceList, SharedFirewall};
-use drover_types::{DomainId, LabelSelector};
+use drover_types::{DomainId, LabelSelector, TenantId};
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use super::index::Index;
@@ -58,7 +58,7 @@ impl Accounts {
             before.map(|it| (it, false)).into_iter().chain(now.map(|it| (it, true)))
         {
             let tenant = record.network.as_ref().map_or("", |network| &network.tenant);
-            self.networks.set(tenant.trim_start_matches("tenants/"), &record.id, is_added);
+            self.networks.set(TenantId::bare(tenant), &record.id, is_added);
         }
     }
 

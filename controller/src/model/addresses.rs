@@ -20,9 +20,7 @@ use smol_str::SmolStr;
 
 use super::network_pools::ipv6_host_bits;
 use super::runs::Runs;
-use super::{
-    AddressRecord, DomainRecord, FloatingAddressRecord, NetworkRecord, NodeRecord, records,
-};
+use super::{AddressRecord, DomainRecord, FloatingAddressRecord, NetworkRecord, NodeRecord};
 
 /// Assumed for an agent that is too old to report its default bridge: the default of `--bridge`.
 const UNREPORTED_BRIDGE: &str = "br0";
@@ -322,7 +320,7 @@ impl AddressIndex {
     }
 
     pub(super) fn put_domain(&mut self, domain: &DomainRecord) {
-        let id = records::domain_id(domain);
+        let id = domain.id();
         for (segment, slot) in slots_of(domain) {
             self.put_user(segment, slot, AddressUser::Domain(id.clone()));
         }
@@ -340,7 +338,7 @@ impl AddressIndex {
     }
 
     pub(super) fn remove_domain(&mut self, domain: &DomainRecord) {
-        let id = records::domain_id(domain);
+        let id = domain.id();
         let user = AddressUser::Domain(id.clone());
         for (segment, slot) in slots_of(domain) {
             self.remove_user(segment, slot, &user);
@@ -360,7 +358,7 @@ impl AddressIndex {
 
     pub(super) fn put_network(&mut self, record: &NetworkRecord) {
         let Some(network) = &record.network else { return };
-        let id = NetworkId::trusted(&record.id);
+        let id = record.id();
         for slot in reserved_by(network) {
             self.put_user(network.into(), slot, AddressUser::Network(id.clone()));
         }
@@ -370,7 +368,7 @@ impl AddressIndex {
 
     pub(super) fn remove_network(&mut self, record: &NetworkRecord) {
         let Some(network) = &record.network else { return };
-        let id = NetworkId::trusted(&record.id);
+        let id = record.id();
         self.segment(network.into(), 0).networks.remove_mut(&id);
         self.forget_if_empty(network.into(), 0);
         let user = AddressUser::Network(id);
@@ -383,10 +381,10 @@ impl AddressIndex {
     pub(super) fn put_floating(&mut self, record: &FloatingAddressRecord) {
         let Some(floating) = &record.floating_address else { return };
         let Ok(address) = floating.address.parse() else { return };
-        let network = NetworkId::trusted(floating.network.trim_start_matches("networks/"));
+        let network = NetworkId::trusted(NetworkId::bare(&floating.network));
         let network = self.get(record.into(), 0).and_then(|stored| stored.networks.get(&network));
         for slot in Slot::both(address, network.map_or(0, |(_, host_bits)| *host_bits)) {
-            let user = AddressUser::Floating(FloatingAddressId::trusted(&record.id));
+            let user = AddressUser::Floating(record.id());
             self.put_user(record.into(), slot, user);
         }
     }
@@ -395,7 +393,7 @@ impl AddressIndex {
     pub(super) fn remove_floating(&mut self, record: &FloatingAddressRecord) {
         let Some(floating) = &record.floating_address else { return };
         let Ok(address) = floating.address.parse() else { return };
-        let user = AddressUser::Floating(FloatingAddressId::trusted(&record.id));
+        let user = AddressUser::Floating(record.id());
         let keys = self.canonical(record.into(), 0)..=self.canonical(record.into(), HOST_BITS_MAX);
         let lengths: Vec<u32> = self.segments.range(keys).map(|((.., bits), _)| *bits).collect();
         for host_bits in lengths {
@@ -420,7 +418,7 @@ impl AddressIndex {
     pub(super) fn put_release(&mut self, record: &AddressRecord, revision: u64) {
         let Some(holder) = &record.holder else { return };
         let Some(slot) = Slot::parse(&holder.address) else { return };
-        let network = NetworkId::trusted(holder.network.trim_start_matches("networks/"));
+        let network = NetworkId::trusted(NetworkId::bare(&holder.network));
         let (bridge, vlan) = (SmolStr::new(&record.bridge), record.vlan);
         let shared = holder.nat.as_ref().and_then(|range| Slot::parse(&range.address));
         let release = Release { slot, shared, bridge, vlan, when: (revision, network) };

@@ -205,7 +205,7 @@ impl World {
         let mut world = Self { revision: view.revision(), ..Self::default() };
         world.desired_revisions.change_all(world.revision);
         for row in view.all::<NodeRecord>() {
-            let id = records::node_id(&row.value);
+            let id = row.value.id();
             if is_awaited(&row.value) {
                 world.awaited.insert_mut(id.clone());
             }
@@ -220,9 +220,7 @@ impl World {
             world.put_domain(row);
         }
         for row in view.all::<OperationRecord>() {
-            world
-                .history
-                .put((row.create_revision, records::operation_id(&row.value)), &row.value.target);
+            world.history.put((row.create_revision, row.value.id()), &row.value.target);
             world.put_operation(row);
         }
         world.forget_ended_moves();
@@ -463,7 +461,7 @@ impl World {
                 let created = stored.as_ref().map(|stored| stored.create_revision);
                 let row = versioned(record, created, revision);
                 for snapshot in stored.iter().chain(&row).map(|row| &row.value) {
-                    dirty.nodes.insert(NodeId::trusted(&snapshot.node));
+                    dirty.nodes.insert(snapshot.node_id());
                     dirty.nodes.extend(copier(snapshot));
                 }
                 if let Some(row) = row {
@@ -630,9 +628,9 @@ impl World {
         let volumes = self.creating.iter().filter_map(|id| self.volumes.get(id));
         let volumes = volumes.filter(|row| digests.contains(&&row.value.image_digest));
         let nodes = volumes.flat_map(|row| {
-            let domain = self.domains.get(&DomainId::trusted(&row.value.domain));
+            let domain = self.domains.get(&row.value.domain_id());
             let its = domain.map(|row| nodes_of(&row.value)).unwrap_or_default();
-            its.into_iter().chain([NodeId::trusted(&row.value.node)])
+            its.into_iter().chain([row.value.node_id()])
         });
         nodes.filter(|node| !node.as_str().is_empty()).collect()
     }
@@ -685,7 +683,7 @@ impl World {
         let volumes =
             self.volumes_of(domain).map(|row| self.volume_share(&row.value, &nodes)).collect();
         Share {
-            owner: Some(NodeId::trusted(&domain.node)).filter(|id| !id.as_str().is_empty()),
+            owner: Some(domain.node_id()).filter(|id| !id.as_str().is_empty()),
             needs: records::needs(domain),
             standby: Default::default(),
             moves: domain.migration.is_some(),
@@ -700,7 +698,7 @@ impl World {
         if volume.node.is_empty() {
             return None;
         }
-        let nodes = BTreeSet::from([NodeId::trusted(&volume.node)]);
+        let nodes = BTreeSet::from([volume.node_id()]);
         Some(Share { volumes: vec![self.volume_share(volume, &nodes)], nodes, ..Share::default() })
     }
 
@@ -732,7 +730,7 @@ impl World {
     }
 
     fn put_operation(&mut self, row: Versioned<OperationRecord>) {
-        let id = records::operation_id(&row.value);
+        let id = row.value.id();
         self.speeds.add(&row.value);
         if records::is_active(&row.value) {
             self.operations.insert_mut(id, row);
@@ -754,7 +752,7 @@ impl World {
 
     fn put_domain(&mut self, mut row: Versioned<DomainRecord>) {
         shrink(&mut row.value);
-        let id = records::domain_id(&row.value);
+        let id = row.value.id();
         for node in nodes_of(&row.value) {
             self.by_node.put(node, id.clone());
         }
@@ -828,7 +826,7 @@ impl World {
         self.sales.count_volume(volume, true);
         self.accounts.index_volume(volume, true);
         if !volume.node.is_empty() {
-            self.left.put(NodeId::trusted(&volume.node), volume.id.clone());
+            self.left.put(volume.node_id(), volume.id.clone());
         }
         if volume.state() == VolumeState::Creating {
             self.creating.insert_mut(volume.id.clone());
@@ -869,14 +867,14 @@ impl World {
         if self.volume_ids.get(&row.value.uid) == Some(&row.value.id) {
             self.volume_ids.remove_mut(&row.value.uid);
         }
-        self.left.remove(&NodeId::trusted(&row.value.node), id);
+        self.left.remove(&row.value.node_id(), id);
         self.volumes.remove_mut(id);
     }
 
     fn put_snapshot(&mut self, mut row: Versioned<SnapshotRecord>) {
         row.value.parts.shrink_to_fit();
         let snapshot = &row.value;
-        self.snapshots_by_node.put(NodeId::trusted(&snapshot.node), snapshot.id.clone());
+        self.snapshots_by_node.put(snapshot.node_id(), snapshot.id.clone());
         self.snapshots_by_domain.put(snapshot.domain_uid.clone(), snapshot.id.clone());
         if snapshot.relocation.is_some() {
             self.relocating.insert_mut(snapshot.id.clone());
@@ -890,7 +888,7 @@ impl World {
     fn remove_snapshot(&mut self, id: &str) -> Option<Versioned<SnapshotRecord>> {
         let row = self.snapshots.get(id)?.clone();
         self.snapshots.remove_mut(id);
-        self.snapshots_by_node.remove(&NodeId::trusted(&row.value.node), id);
+        self.snapshots_by_node.remove(&row.value.node_id(), id);
         self.snapshots_by_domain.remove(&row.value.domain_uid, id);
         self.relocating.remove_mut(id);
         if let Some(node) = copier(&row.value) {

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use drover_proto::v1::{
     BackupLimits, BackupPolicy, BackupState, FailoverLimits, FailoverPolicy, Plan,
 };
-use drover_types::{DomainId, NodeId};
+use drover_types::{DomainId, NodeId, PlanId};
 use prost_types::Timestamp;
 use rpds::RedBlackTreeSetSync;
 
@@ -72,7 +72,7 @@ pub fn backup_key(backup: &BackupRecord) -> BackupKey {
 
 /// The node that works on a backup, if any.
 fn job_node(backup: &BackupRecord) -> Option<NodeId> {
-    backup.job.as_ref().filter(|job| !job.node.is_empty()).map(|job| NodeId::trusted(&job.node))
+    backup.job.as_ref().filter(|job| !job.node.is_empty()).map(|job| job.node_id())
 }
 
 impl Backups {
@@ -188,7 +188,7 @@ impl World {
     #[must_use]
     pub fn nearest_plan(&self, domain: &DomainRecord) -> Option<&Plan> {
         self.sales.plan_of(domain).or_else(|| {
-            let id = domain.contract.as_ref()?.plan.strip_prefix("plans/")?;
+            let id = PlanId::in_name(&domain.contract.as_ref()?.plan)?;
             self.sales.plans.get(id)?.value.versions.iter().max_by_key(|plan| plan.version)
         })
     }

@@ -136,7 +136,7 @@ impl World {
                 rules,
                 subnets: self.subnet_affinity(domain),
             };
-            view.domains.insert(records::domain_id(domain), seen);
+            view.domains.insert(domain.id(), seen);
         }
     }
 
@@ -144,7 +144,7 @@ impl World {
     #[must_use]
     pub fn rules_of(&self, domain: &DomainRecord) -> Option<Arc<Rules>> {
         let rules = domain.spec.as_ref()?.placement.as_ref();
-        Rules::new(&records::domain_id(domain), rules, self.location_of(domain))
+        Rules::new(&domain.id(), rules, self.location_of(domain))
     }
 
     /// Adds the nodes of all domains in the groups that the rules name.
@@ -264,7 +264,7 @@ impl World {
     fn blocked_by_garbage(&self) -> BTreeMap<&str, Excluded> {
         let mut blocked: BTreeMap<&str, Excluded> = BTreeMap::new();
         for row in self.garbage.values().map(|row| &row.value) {
-            let node = NodeId::trusted(&row.node);
+            let node = row.node_id();
             if row.volume_uid.is_empty() || self.is_reachable(&node) {
                 continue;
             }

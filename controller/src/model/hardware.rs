@@ -280,7 +280,7 @@ impl World {
         observed: &'a Observed,
         domain: &'a DomainRecord,
     ) -> impl Iterator<Item = (&'a str, Option<u32>)> {
-        let node = observed.nodes.get(&NodeId::trusted(&domain.node)).map(AsRef::as_ref);
+        let node = observed.nodes.get(&domain.node_id()).map(AsRef::as_ref);
         let pools = self.disks_of(domain).map(|(_, volume)| volume.value.pool.as_str());
         pools.map(move |pool| (pool, sector_bytes(node, pool)))
     }
@@ -288,7 +288,7 @@ impl World {
     /// The bridge and MTU of each interface. A guest that is not given an MTU uses 1500, or was
     /// configured for the smaller one of its current bridge.
     fn mtus<'a>(&self, observed: &Observed, domain: &'a DomainRecord) -> Vec<(&'a str, u32)> {
-        let id = NodeId::trusted(&domain.node);
+        let id = domain.node_id();
         let assumed = |bridge: &str| {
             let seen = observed.nodes.get(&id).map(AsRef::as_ref);
             Some(bridge_mtu(&self.nodes.get(&id)?.value, seen, bridge)?.1.min(Mtu::ETHERNET))

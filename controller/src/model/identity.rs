@@ -6,6 +6,7 @@
 //! identities were recorded are compared by age: an object that is younger than the reference only
 //! shares the name.
 
+use drover_types::PlanId;
 use prost_types::Timestamp;
 
 use super::{
@@ -75,7 +76,7 @@ impl World {
     }
 
     fn plan_creation(&self, name: &str) -> Option<Creation> {
-        let row = self.sales.plans.get(name.strip_prefix("plans/")?)?;
+        let row = self.sales.plans.get(PlanId::in_name(name)?)?;
         let time = row.value.versions.first().and_then(|plan| plan.create_time);
         Some(Creation { revision: row.create_revision, time })
     }

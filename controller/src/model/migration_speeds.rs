@@ -52,7 +52,7 @@ impl MigrationSpeeds {
         }
         let is_unlimited = record.limits.is_none_or(|limits| limits.bandwidth_max == 0);
         let sample = Sample {
-            source: NodeId::trusted(report.from_node.trim_start_matches("nodes/")),
+            source: NodeId::trusted(NodeId::bare(&report.from_node)),
             bytes: report.memory_bytes.saturating_add(report.disk_bytes_sent),
             took_ms: u64::try_from(end - start).unwrap_or(0),
             copy: is_unlimited.then(|| (report.bytes_sent, (report.total_us / 1000).cast_signed())),

@@ -7,7 +7,7 @@ use drover_proto::v1::{
     Contract, DomainSpec, FirewallProtocol, FirewallRule, Network, NetworkInterface, NetworkMode,
     Plan, ProviderRules, Upstream,
 };
-use drover_types::{DomainId, ManagedBridge, NodeId};
+use drover_types::{DomainId, ManagedBridge, NetworkId, NodeId};
 
 use super::agent_feature::AgentFeature;
 use super::{
@@ -77,7 +77,7 @@ impl<'a> NetworkNeeds<'a> {
     pub(crate) fn of(world: &'a World, observed: &Observed, domain: &'a DomainRecord) -> Self {
         let Some(spec) = &domain.spec else { return Self::default() };
         let mut needs = Self::of_spec(world, spec, world.sales.plan_of(domain));
-        let seen = observed.nodes.get(&NodeId::trusted(&domain.node));
+        let seen = observed.nodes.get(&domain.node_id());
         for nic in spec.interfaces.iter().filter(|nic| nic.network.is_empty() && nic.vlan == 0) {
             if seen.is_some_and(|seen| seen.bridge_mtus.contains_key(&nic.bridge)) {
                 needs.add_bridge(nic);
@@ -94,13 +94,13 @@ impl<'a> NetworkNeeds<'a> {
     /// Why the domain cannot leave its node, with the remedy, if a STATIC network keeps it there.
     pub(crate) fn pinned_to(&self, node: &str) -> Option<String> {
         let is_here = |stored: &&Attachment<'_>| {
-            stored.only_node.and_then(|name| name.strip_prefix("nodes/")) == Some(node)
+            stored.only_node.and_then(|name| NodeId::in_name(name)) == Some(node)
         };
         let network = self.attachments.iter().find(is_here)?.network;
         Some(format!(
             "the upstream router sends the subnets of the STATIC network {network} only to this \
              node: let it forward to other nodes with vpsctl network set {} --allow-forwarding true",
-            network.trim_start_matches("networks/")
+            NetworkId::bare(network)
         ))
     }
 
@@ -152,7 +152,7 @@ impl<'a> NetworkNeeds<'a> {
         if self.has_floating_addresses && !AgentFeature::FloatingAddresses.is_on(node) {
             return Some(AgentFeature::FloatingAddresses.missing());
         }
-        let seen = observed.nodes.get(&NodeId::trusted(&node.id)).map(AsRef::as_ref);
+        let seen = observed.nodes.get(&node.id()).map(AsRef::as_ref);
         self.attachments.iter().find_map(|attachment| {
             let why = attachment.unmet_by(node, seen)?;
             Some(match attachment.network {
@@ -184,10 +184,8 @@ impl<'a> Attachment<'a> {
 
     /// The checks for a bridge that the agent creates when it is needed.
     fn managed_unmet_by(&self, node: &NodeRecord) -> Option<String> {
-        if let Some(only) =
-            self.only_node.filter(|only| only.strip_prefix("nodes/") != Some(&node.id))
-        {
-            let id = self.network.trim_start_matches("networks/");
+        if let Some(only) = self.only_node.filter(|only| NodeId::in_name(only) != Some(&node.id)) {
+            let id = NetworkId::bare(self.network);
             return Some(format!(
                 "does not receive the subnets, which arrive at {only}: allow other nodes with vpsctl \
                  network set {id} --allow-forwarding true"
@@ -251,7 +249,7 @@ impl World {
     /// The network named `networks/{id}`.
     #[must_use]
     pub fn network(&self, name: &str) -> Option<&Network> {
-        self.networks.get(name.strip_prefix("networks/")?)?.value.network.as_ref()
+        self.networks.get(NetworkId::in_name(name)?)?.value.network.as_ref()
     }
 
     /// The domains with an interface in the network: each has an address of its subnets.

@@ -359,7 +359,7 @@ impl Observed {
     /// row's last write, and no longer lists the data.
     #[must_use]
     pub fn is_without(&self, garbage: &GarbageRecord, mod_revision: u64) -> bool {
-        let Some(node) = self.nodes.get(&NodeId::trusted(&garbage.node)) else { return false };
+        let Some(node) = self.nodes.get(&garbage.node_id()) else { return false };
         self.knows(&garbage.node, mod_revision)
             && !node.volumes.contains_key(&garbage.volume_uid)
             && !node.snapshots.contains_key(&garbage.snapshot_uid)

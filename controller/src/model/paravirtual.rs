@@ -5,7 +5,7 @@
 
 use drover_proto::agent::v1::KernelImage;
 use drover_proto::v1::{CpuFeatures, DomainSpec, Finding, Firmware, Platform};
-use drover_types::NodeId;
+use drover_types::{ImageId, NodeId};
 
 use super::{DomainRecord, NodeRecord, World, boots_cd_first};
 
@@ -45,7 +45,7 @@ impl World {
     /// The id of the image with the kernel of paravirtual guests.
     pub(crate) fn paravirtual_kernel_id(&self) -> Option<&str> {
         let policy = self.cluster.as_ref()?.value.policy.as_ref()?;
-        policy.paravirtual_kernel.as_ref()?.strip_prefix("images/")
+        ImageId::in_name(policy.paravirtual_kernel.as_ref()?)
     }
 
     /// That image, with the agents that have a copy.

@@ -21,7 +21,7 @@ pub use drover_proto::store::v1::{
 use drover_proto::v1::{
     DomainState, Event, OperationKind, OperationState, PowerState, VolumeState,
 };
-use drover_types::{DomainId, ManagedBridge, NodeId, OperationId};
+use drover_types::{ManagedBridge, TenantId};
 
 use crate::scheduler::Resources;
 use crate::store::{Record, Table, Versioned, View};
@@ -121,24 +121,6 @@ impl From<&Versioned<EventRecord>> for Event {
             row.value.clone();
         Self { revision: row.create_revision, time, severity, subject, reason, message, data }
     }
-}
-
-/// A node row's id, typed.
-#[must_use]
-pub fn node_id(record: &NodeRecord) -> NodeId {
-    NodeId::trusted(&record.id)
-}
-
-/// A domain row's id, typed.
-#[must_use]
-pub fn domain_id(record: &DomainRecord) -> DomainId {
-    DomainId::trusted(&record.id)
-}
-
-/// An operation row's id, typed.
-#[must_use]
-pub fn operation_id(record: &OperationRecord) -> OperationId {
-    OperationId::trusted(&record.id)
 }
 
 /// Whether the operation has not ended.
@@ -335,7 +317,7 @@ pub fn tenant_of(record: &DomainRecord) -> &str {
 pub fn tenant_name(record: &DomainRecord) -> String {
     match tenant_of(record) {
         "" => String::new(),
-        id => format!("tenants/{id}"),
+        id => TenantId::name_of(id),
     }
 }
 

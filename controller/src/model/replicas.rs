@@ -12,7 +12,7 @@ use rpds::RedBlackTreeSetSync;
 use super::apply::nodes_of;
 use super::index::Index;
 use super::loads::{Share, SharedVolume};
-use super::{DomainRecord, GarbageRecord, Observed, VolumeRecord, World, domain_id, needs};
+use super::{DomainRecord, GarbageRecord, Observed, VolumeRecord, World, needs};
 use crate::scheduler::ReplicaSpace;
 use crate::store::Versioned;
 
@@ -26,7 +26,7 @@ pub(crate) fn replicas_of(domain: &DomainRecord) -> impl Iterator<Item = &Replic
 
 /// The nodes that hold a replica of the domain.
 pub(crate) fn replica_nodes(domain: &DomainRecord) -> impl Iterator<Item = NodeId> {
-    replicas_of(domain).map(|replica| NodeId::trusted(&replica.node))
+    replicas_of(domain).map(|replica| replica.node_id())
 }
 
 /// Whether the node holds a replica of the domain.
@@ -56,7 +56,7 @@ pub(super) struct ReplicaIndex {
 impl ReplicaIndex {
     pub(super) fn put(&mut self, domain: &DomainRecord) {
         let Some(stored) = &domain.replication else { return };
-        let id = domain_id(domain);
+        let id = domain.id();
         replica_nodes(domain).for_each(|node| self.by_node.put(node, id.clone()));
         self.by_uid.put(domain.uid.clone(), id.clone());
         if stored.lacks_node {
@@ -126,7 +126,7 @@ impl World {
         let complete = stored.target.as_ref().filter(|target| target.complete);
         Some(ReplicaSpace {
             nodes: replica_nodes(domain).collect(),
-            current: complete.map(|target| NodeId::trusted(&target.node)),
+            current: complete.map(|target| target.node_id()),
             pool: stored.pool.clone(),
             bytes: self.replicated_disks(domain).map(|volume| volume.size_bytes).sum(),
         })

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use drover_proto::v1::{ResourceMetadata, ResourceReference};
-use drover_types::DomainId;
+use drover_types::{DomainId, SshKeyId, TenantId};
 use prost_types::Timestamp;
 
 use super::accounts::{rows_of, tenant_in_id, volume_tenant};
@@ -145,7 +145,7 @@ impl ResourceRow<'_> {
             Self::SshKey(row) => row.value.ssh_key.as_ref().map(|key| &key.tenant),
             Self::Plan(_) | Self::Location(_) => None,
         };
-        name.map_or("", |name| name.trim_start_matches("tenants/"))
+        name.map_or("", |name| TenantId::bare(name))
     }
 
     /// The metadata as it is stored, whose display name may be empty.
@@ -222,7 +222,7 @@ impl World {
 
     /// The resource with this name, if the tenant owns it.
     pub(crate) fn own(&self, view: &View, tenant: &str, name: &str) -> Option<ResourceRow<'_>> {
-        let row = match name.strip_prefix("sshKeys/") {
+        let row = match SshKeyId::in_name(name) {
             Some(id) => ResourceRow::SshKey(Box::new(view.get(&format!("{tenant}/{id}"))?)),
             None => self.named(name)?,
         };
@@ -243,9 +243,7 @@ impl World {
             K::Volume => by_ids(self.accounts.volumes.slice(tenant)),
             K::Network => by_ids(self.accounts.networks.slice(tenant)),
             K::Image => by_ids(self.accounts.images.slice(tenant)),
-            K::FloatingAddress => {
-                by_ids(self.floating.by_tenant.slice(&format!("tenants/{tenant}")))
-            }
+            K::FloatingAddress => by_ids(self.floating.by_tenant.slice(&TenantId::name_of(tenant))),
             K::SshKey => {
                 let rows = view.list(&format!("{tenant}/"), "", usize::MAX);
                 rows.into_iter().map(|row| R::SshKey(Box::new(row))).collect()

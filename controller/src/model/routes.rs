@@ -15,7 +15,7 @@ use std::net::Ipv6Addr;
 use drover_proto::agent::v1::{Route, RoutePlace, RoutedPrefix};
 use drover_proto::store::v1::Forwarder;
 use drover_proto::v1::{DomainSpec, DomainState, NetworkMode, NodeState, Routing, Upstream};
-use drover_types::{DomainId, ManagedBridge, NodeId};
+use drover_types::{DomainId, ManagedBridge, NodeId, is_ipv6_text};
 
 use super::apply::nodes_of;
 use super::{DomainRecord, MigrationStage, NetworkRecord, World, nat};
@@ -82,7 +82,7 @@ pub(super) fn prefixes_of(domain: &DomainRecord) -> Vec<Prefix<'_>> {
 }
 
 fn host_prefix(address: &str) -> String {
-    format!("{address}/{}", if address.contains(':') { 128 } else { 32 })
+    format!("{address}/{}", if is_ipv6_text(address) { 128 } else { 32 })
 }
 
 fn contains(ipv6_prefix: &str, address: &str) -> bool {
@@ -298,7 +298,7 @@ impl World {
 
     /// The nodes that have routes for the domain in the roles of forwarder and gateway.
     pub(crate) fn forwarders_of(&self, domain: &DomainRecord) -> BTreeSet<NodeId> {
-        let former = domain.forwarders.iter().map(|forwarder| NodeId::trusted(&forwarder.node));
+        let former = domain.forwarders.iter().map(|forwarder| forwarder.node_id());
         let gateways = self.routed_networks_of(domain).into_iter().flat_map(gateways);
         former.chain(gateways).filter(|id| id.as_str() != domain.node).collect()
     }

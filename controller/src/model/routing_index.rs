@@ -5,12 +5,12 @@
 use std::collections::BTreeSet;
 
 use drover_proto::v1::{DomainState, NetworkMode};
-use drover_types::{DomainId, ManagedBridge, NodeId};
+use drover_types::{DomainId, ManagedBridge, NetworkId, NodeId};
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use super::apply::nodes_of;
 use super::routes::{gateways, has_routes, one_node_routing, prefixes_of};
-use super::{DomainRecord, NetworkRecord, records};
+use super::{DomainRecord, NetworkRecord};
 
 /// The indexes. Networks are given by their bare ids. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -56,7 +56,7 @@ impl Entries {
     fn of(domain: &DomainRecord) -> Option<Self> {
         let nics = domain.spec.iter().flat_map(|spec| &spec.interfaces);
         let private = nics.clone().filter(|nic| ManagedBridge::is_private(&nic.bridge));
-        let private = private.map(|nic| nic.network.trim_start_matches("networks/").to_owned());
+        let private = private.map(|nic| NetworkId::bare(&nic.network).to_owned());
         let vnis = nics.filter_map(|nic| vni(&nic.bridge));
         let overlays: Vec<_> =
             vnis.flat_map(|vni| nodes_of(domain).into_iter().map(move |id| (vni, id))).collect();
@@ -66,15 +66,11 @@ impl Entries {
         let prefixes = prefixes_of(domain).into_iter();
         let prefixes = prefixes.filter(|_| domain.state() != DomainState::Deleting);
         Some(Self {
-            id: records::domain_id(domain),
-            owner: NodeId::trusted(&domain.node),
+            id: domain.id(),
+            owner: domain.node_id(),
             heading: NodeId::trusted(domain.migration.as_ref().map_or(&domain.node, |m| &m.to)),
             networks: prefixes.map(|prefix| prefix.network.to_owned()).collect(),
-            forwarders: domain
-                .forwarders
-                .iter()
-                .map(|forwarder| NodeId::trusted(&forwarder.node))
-                .collect(),
+            forwarders: domain.forwarders.iter().map(|forwarder| forwarder.node_id()).collect(),
             overlays,
             private_networks: private.collect(),
         })

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use drover_proto::v1::{Contract, Plan, Quota};
-use drover_types::{DomainId, NodeId};
+use drover_types::{DomainId, LocationId, NodeId, PlanId, TenantId, is_ipv6_text};
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use smol_str::SmolStr;
 
@@ -64,7 +64,7 @@ impl Amounts {
     pub fn of(domain: &DomainRecord) -> Self {
         let needs = records::needs(domain);
         let ipv4 = super::nat::dedicated_addresses(domain)
-            .filter(|address| !address.contains(':'))
+            .filter(|address| !is_ipv6_text(address))
             .count();
         Self([1, needs.vcpus.into(), needs.memory_bytes, disk_bytes(domain), ipv4 as u64, 0, 0, 0])
     }
@@ -153,7 +153,7 @@ impl From<Amounts> for Quota {
 #[must_use]
 pub fn disk_bytes(domain: &DomainRecord) -> u64 {
     let disks = domain.spec.iter().flat_map(|spec| &spec.disks);
-    let backup = || super::domain_id(domain).backup_volume().name();
+    let backup = || domain.id().backup_volume().name();
     let disks = disks.filter(|disk| !(disk.read_only && disk.volume == backup()));
     disks.filter(|disk| !disk.cdrom && !disk.uefi_variables).map(|disk| disk.size_bytes).sum()
 }
@@ -237,7 +237,7 @@ impl Sales {
     /// The plan version that a contract names.
     #[must_use]
     pub fn plan_in(&self, contract: &Contract) -> Option<&Plan> {
-        let row = self.plans.get(contract.plan.strip_prefix("plans/")?)?;
+        let row = self.plans.get(PlanId::in_name(&contract.plan)?)?;
         row.value.versions.iter().find(|plan| plan.version == contract.plan_version)
     }
 
@@ -254,7 +254,7 @@ impl Sales {
     ) {
         for (record, is_added) in [(before, false), (now, true)] {
             if let Some(network) = record.and_then(|record| record.network.as_ref()) {
-                let tenant = network.tenant.trim_start_matches("tenants/");
+                let tenant = TenantId::bare(&network.tenant);
                 count(&mut self.used, tenant, Amounts::PRIVATE_NETWORK, is_added);
             }
         }
@@ -267,7 +267,7 @@ impl Sales {
         is_added: bool,
     ) {
         if let Some(floating) = record.floating_address.as_ref().filter(|floating| !floating.ipv6) {
-            let tenant = floating.tenant.trim_start_matches("tenants/");
+            let tenant = TenantId::bare(&floating.tenant);
             count(&mut self.used, tenant, Amounts::IPV4_ADDRESS, is_added);
         }
     }
@@ -310,7 +310,7 @@ impl Sales {
             count(&mut self.used, tenant, amounts, is_added);
             count(&mut self.sold, plan, amounts, is_added);
             count(&mut self.located, location, amounts, is_added);
-            let due = (delete_clock_ms, records::domain_id(domain));
+            let due = (delete_clock_ms, domain.id());
             match is_added && delete_clock_ms != 0 {
                 true => self.terminated.insert_mut(due),
                 false => drop(self.terminated.remove_mut(&due)),
@@ -339,8 +339,8 @@ impl World {
     /// that of its node.
     #[must_use]
     pub fn location_of<'a>(&'a self, domain: &'a DomainRecord) -> Option<&'a str> {
-        let named = domain.spec.as_ref().and_then(|spec| spec.location.strip_prefix("locations/"));
-        let node = || self.nodes.get(&NodeId::trusted(&domain.node));
+        let named = domain.spec.as_ref().and_then(|spec| LocationId::in_name(&spec.location));
+        let node = || self.nodes.get(&domain.node_id());
         named.or_else(|| self.sales.location_of(&node()?.value))
     }
 

@@ -188,7 +188,7 @@ impl World {
     /// Whether a domain is meant to run, which includes the shutdown phase of a restart.
     #[must_use]
     pub fn should_run(&self, domain: &DomainRecord) -> bool {
-        let operation = self.operations.get(&OperationId::trusted(&domain.operation));
+        let operation = self.operations.get(&domain.operation_id());
         domain.desired_power() == PowerState::Running
             || operation.is_some_and(|row| row.value.awaits_stop)
     }
@@ -301,7 +301,7 @@ impl World {
     ) -> impl Iterator<Item = (Option<&'a Disk>, &'a Versioned<VolumeRecord>)> {
         let own = domain.spec.iter().flat_map(|spec| &spec.disks);
         let own = own.filter_map(|disk| {
-            let row = self.volumes.get(disk.volume.strip_prefix("volumes/")?)?;
+            let row = self.volumes.get(disk.volume_id()?.as_str())?;
             Some((Some(disk), row))
         });
         self.rescue_of(domain).map(|row| (None, row)).into_iter().chain(own)
@@ -310,7 +310,7 @@ impl World {
     /// A domain's rescue disk.
     #[must_use]
     pub fn rescue_of(&self, domain: &DomainRecord) -> Option<&Versioned<VolumeRecord>> {
-        let volume = records::domain_id(domain).rescue_volume();
+        let volume = domain.id().rescue_volume();
         records::is_rescued(domain).then(|| self.volumes.get(volume.as_str())).flatten()
     }
 

@@ -10,11 +10,10 @@ pub(super) fn checklist(view: &View) -> String {
     let clock_ms = view.get::<ClockRecord>(CLOCK_KEY).map_or(0, |row| row.value.clock_ms);
     let valid =
         view.all::<TokenRecord>().filter(|row| validity(&row.value, clock_ms) == Validity::Valid);
-    let tokens = valid.map(|row| format!("tokens/{}", row.value.id)).collect();
+    let tokens = valid.map(|row| row.value.name()).collect();
     let (mut suspended, mut isolated, mut terminated) = (Vec::new(), Vec::new(), Vec::new());
     for row in view.all::<DomainRecord>() {
-        let (contract, name) =
-            (row.value.contract.unwrap_or_default(), format!("domains/{}", row.value.id));
+        let (name, contract) = (row.value.name(), row.value.contract.unwrap_or_default());
         suspended.extend(contract.suspension.map(|_| name.clone()));
         isolated.extend(contract.isolation.map(|_| name.clone()));
         terminated.extend(contract.terminate_time.map(|_| name));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use drover_proto::v1::{DomainSpec, GroupRule, PlacementRules};
 use drover_types::StablePhrase::OutsideLocation;
-use drover_types::{DomainId, NodeId};
+use drover_types::{DomainId, LocationId, NodeId};
 
 use super::view::{ClusterView, NodeView};
 
@@ -44,7 +44,7 @@ impl Rules {
     /// The rules that a domain's specification states.
     #[must_use]
     pub fn of_spec(domain: &DomainId, spec: &DomainSpec) -> Option<Arc<Self>> {
-        Self::new(domain, spec.placement.as_ref(), spec.location.strip_prefix("locations/"))
+        Self::new(domain, spec.placement.as_ref(), LocationId::in_name(&spec.location))
     }
 
     /// The id of the required location, if the node is outside it.

@@ -37,7 +37,7 @@ pub(super) fn answer(request: &Request) -> Response {
     let Some(text) = file(path) else {
         let why = match FILES {
             [] => {
-                "This controller was built without the web UI: run scripts/console and rebuild \
+                "This controller was built without the web UI: install npm and rebuild \
                  it.\n"
             }
             _ => "Page not found. The web UI is at /, and the API is under /v1/.\n",

@@ -48,7 +48,7 @@ pub fn create(
         // A concurrent revocation of the parent must not miss the new token.
         let row = view.get::<TokenRecord>(&parent.hash);
         let row = row.filter(|row| row.value.revoke_time.is_none());
-        let missing = || Refusal::NotFound { name: format!("tokens/{}", parent.id) };
+        let missing = || Refusal::NotFound { name: parent.name() };
         txn = txn.unchanged(&row.ok_or_else(missing)?);
         inherit(&mut record, parent);
     }

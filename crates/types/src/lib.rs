@@ -75,8 +75,9 @@ pub use host_name::HostName;
 pub use host_port::{CONTROLLER_PORT, HostPort};
 pub use id::{
     BackupId, BackupTargetId, CatalogEntryId, DomainId, FloatingAddressId, ID_BYTES_MAX, ID_SYNTAX,
-    ImageId, LocationId, NetworkId, NodeId, OperationId, PlanId, PoolId, SnapshotId, TenantId,
-    TokenId, VOLUME_ID_BYTES_MAX, VolumeId, WebhookId, is_request_id,
+    ImageId, LocationId, NetworkId, NodeId, OperationId, PlacementGroupId, PlanId, PoolId,
+    SharedFirewallId, SnapshotId, SshKeyId, TenantId, TokenId, VOLUME_ID_BYTES_MAX, VolumeId,
+    WebhookId, is_request_id,
 };
 pub use image_format::{
     FileFormat, ImageFormat, Partition, Qcow2Compression, Qcow2Header, is_restored_disk,
@@ -97,7 +98,7 @@ pub use report_time::ReportTime;
 pub use size::{format_size, parse_size, parse_size_strict};
 pub use ssh_key::{SSH_KEY_BYTES_MAX, SSH_KEYS_BYTES_MAX, SSH_KEYS_MAX, SshKey};
 pub use stable_phrase::StablePhrase;
-pub use subnet::{AddressPool, InterfaceAddress, Subnet};
+pub use subnet::{AddressPool, InterfaceAddress, Subnet, is_ipv6_text};
 pub use text::{decode as decode_text, decode_lines};
 pub use time_zone::TimeZone;
 pub use user_data::{UserData, UserDataFormat};

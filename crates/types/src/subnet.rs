@@ -359,6 +359,12 @@ fn is_link_local(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
+/// Whether a validated address, range or subnet is of IPv6, without the cost of parsing it.
+#[must_use]
+pub fn is_ipv6_text(text: &str) -> bool {
+    text.contains(':')
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

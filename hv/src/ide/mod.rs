@@ -144,10 +144,6 @@ impl Ide {
 }
 
 impl PciFunction for Ide {
-    fn window(&self) -> Option<(u64, u64)> {
-        None
-    }
-
     fn read_config(&self, offset: usize, data: &mut [u8]) {
         self.config.lock().read(offset, data);
     }
@@ -157,12 +153,6 @@ impl PciFunction for Ide {
         config.write(offset, data);
         self.follow_bar(&config);
     }
-
-    fn read_window(&self, _: u64, data: &mut [u8]) {
-        data.fill(0xff);
-    }
-
-    fn write_window(&self, _: u64, _: &[u8]) {}
 
     fn save(&self, id: u32) -> Vec<StateSection> {
         vec![state::section(kind::IDE, id, 1, |out| {

@@ -54,7 +54,7 @@ use crate::xen::{
     Call, CallerMemory, Device, MEMORY_OP, MachineAction, Removal, VCPU_INFO_BYTES, VERSION,
     VcpuAction, Xen, platform_device, read_unplug_port,
 };
-use drover_types::FieldError;
+use drover_types::{DomainId, FieldError};
 
 /// The event channel ABI that KVM supports (KVM_IRQ_ROUTING_XEN_EVTCHN_PRIO_2LEVEL).
 pub(super) const TWO_LEVELS: u32 = u32::MAX;
@@ -203,11 +203,7 @@ impl XenGuest {
         let guest = Self {
             devices: XenDevices::new(Arc::clone(&events), memory.clone(), on_eject),
             events,
-            xen: Mutex::new(Xen::new(
-                config.vcpus,
-                config.name.trim_start_matches("domains/"),
-                &config.uid,
-            )),
+            xen: Mutex::new(Xen::new(config.vcpus, DomainId::bare(&config.name), &config.uid)),
             vm,
             memory,
             console,

@@ -16,7 +16,9 @@ const ADDRESS_ENABLE: u32 = 1 << 31;
 /// A function on the bus. Calls come from any vCPU's thread.
 pub trait PciFunction: Send + Sync {
     /// The memory window as `(start, bytes)`, if the guest has enabled it.
-    fn window(&self) -> Option<(u64, u64)>;
+    fn window(&self) -> Option<(u64, u64)> {
+        None
+    }
     /// The same for the ports that the bus routes to the function.
     fn ports(&self) -> Option<(u64, u64)> {
         None
@@ -30,9 +32,11 @@ pub trait PciFunction: Send + Sync {
     /// Handles a write to configuration space: 1, 2 or 4 bytes within a word.
     fn write_config(&self, offset: usize, data: &[u8]);
     /// Handles a read of the window.
-    fn read_window(&self, offset: u64, data: &mut [u8]);
+    fn read_window(&self, _offset: u64, data: &mut [u8]) {
+        data.fill(0xff);
+    }
     /// Handles a write to the window.
-    fn write_window(&self, offset: u64, data: &[u8]);
+    fn write_window(&self, _offset: u64, _data: &[u8]) {}
     /// Saves the state as sections with instance `id`, which is `slot | function << 8`. The machine
     /// is paused.
     fn save(&self, id: u32) -> Vec<StateSection>;

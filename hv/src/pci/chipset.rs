@@ -118,19 +118,12 @@ impl PlainFunction {
 }
 
 impl PciFunction for PlainFunction {
-    fn window(&self) -> Option<(u64, u64)> {
-        None
-    }
     fn read_config(&self, offset: usize, data: &mut [u8]) {
         self.with(|config| config.read(offset, data));
     }
     fn write_config(&self, offset: usize, data: &[u8]) {
         self.with(|config| config.write(offset, data));
     }
-    fn read_window(&self, _: u64, data: &mut [u8]) {
-        data.fill(0xff);
-    }
-    fn write_window(&self, _: u64, _: &[u8]) {}
     fn save(&self, id: u32) -> Vec<StateSection> {
         vec![state::section(kind::PCI_FUNCTION, id, 1, |out| self.with(|c| c.save(out)))]
     }

@@ -110,15 +110,10 @@ fn firmware_finds_a_pc() {
 struct Simple;
 
 impl PciFunction for Simple {
-    fn window(&self) -> Option<(u64, u64)> {
-        None
-    }
     fn read_config(&self, _: usize, data: &mut [u8]) {
         data.fill(0x11);
     }
     fn write_config(&self, _: usize, _: &[u8]) {}
-    fn read_window(&self, _: u64, _: &mut [u8]) {}
-    fn write_window(&self, _: u64, _: &[u8]) {}
     fn save(&self, slot: u32) -> Vec<StateSection> {
         vec![state::section(kind::PCI_FUNCTION, slot, 1, |_| ())]
     }

@@ -29,6 +29,7 @@ pub mod viewer;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
+use drover_types::DomainId;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -78,7 +79,7 @@ impl Screen {
     /// Creates the screen of the named domain.
     pub fn new(name: &str) -> Self {
         Self {
-            name: name.trim_start_matches("domains/").to_owned(),
+            name: DomainId::bare(name).to_owned(),
             canvas: Mutex::default(),
             viewers: Arc::new(Semaphore::new(VIEWERS_MAX)),
         }

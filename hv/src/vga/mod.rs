@@ -114,12 +114,8 @@ impl Vga {
 
 static ZEROS: [u8; WINDOW_BYTES] = [0; WINDOW_BYTES];
 
+/// It has no window, because KVM serves BAR 0 from a memory slot.
 impl PciFunction for Vga {
-    /// KVM serves BAR 0 from a memory slot.
-    fn window(&self) -> Option<(u64, u64)> {
-        None
-    }
-
     fn read_config(&self, offset: usize, data: &mut [u8]) {
         self.config.lock().read(offset, data);
     }
@@ -129,12 +125,6 @@ impl PciFunction for Vga {
         config.write(offset, data);
         self.place_memory(&config);
     }
-
-    fn read_window(&self, _: u64, data: &mut [u8]) {
-        data.fill(0xff);
-    }
-
-    fn write_window(&self, _: u64, _: &[u8]) {}
 
     fn save(&self, id: u32) -> Vec<StateSection> {
         vec![state::section(kind::VGA, id, 1, |out| {

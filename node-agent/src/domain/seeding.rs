@@ -7,7 +7,7 @@ use std::path::Path;
 
 use drover_atomic_file::AtomicFile;
 use drover_proto::v1::{GuestSystem, NetworkInterface, Platform, SourceCheck};
-use drover_types::{FieldError, HostName, Mtu, SshKey, UserData};
+use drover_types::{DomainId, FieldError, HostName, Mtu, SshKey, UserData};
 
 use crate::desired::DomainAssignment;
 use crate::error::Error;
@@ -19,7 +19,7 @@ use crate::seed::{Addressing, Interface, Seed};
 /// Names the first invalid field of the specification.
 pub(super) fn seed_bytes(uid: &str, assigned: &DomainAssignment) -> Result<Option<Vec<u8>>, Error> {
     let Some(cloud_init) = &assigned.spec.cloud_init else { return Ok(None) };
-    let id = assigned.name.strip_prefix("domains/").unwrap_or(&assigned.name);
+    let id = DomainId::in_name(&assigned.name).unwrap_or(&assigned.name);
     let host_name = if cloud_init.host_name.is_empty() { id } else { &cloud_init.host_name };
     let host_name = HostName::parse(host_name).map_err(|rejection| rejection.at("host_name"));
     let interfaces = assigned.spec.interfaces.iter().enumerate();

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use drover_proto::Method;
 use drover_proto::v1::Role;
-use drover_types::DomainId;
+use drover_types::{DomainId, TenantId};
 
 use crate::model::{ConsoleRecord, TokenRecord};
 use crate::workflows::account::action::Command;
@@ -42,12 +42,10 @@ impl Identity {
     pub(in crate::api) fn customer(&self) -> Option<String> {
         match self {
             Self::Token(token) if token.role() == Role::Tenant => {
-                Some(format!("tenants/{}", token.tenant))
+                Some(TenantId::name_of(&token.tenant))
             }
-            Self::Console(link) if link.tenant.is_empty() => {
-                Some(format!("domains/{}", link.domain))
-            }
-            Self::Console(link) => Some(format!("tenants/{}", link.tenant)),
+            Self::Console(link) if link.tenant.is_empty() => Some(link.domain_id().name()),
+            Self::Console(link) => Some(TenantId::name_of(&link.tenant)),
             _ => None,
         }
     }

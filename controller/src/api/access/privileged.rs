@@ -5,9 +5,7 @@
 use drover_proto::v1::{CreateDomainRequest, NetworkInterface, Role, SourceCheck};
 
 use super::caller;
-use crate::model::{
-    Collection, DomainRecord, ImageRecord, VolumeRecord, World, domain_id, tenant_of,
-};
+use crate::model::{Collection, DomainRecord, ImageRecord, VolumeRecord, World, tenant_of};
 use crate::store::Txn;
 use crate::workflows::Refusal;
 use crate::workflows::domain::update;
@@ -81,7 +79,7 @@ pub(in crate::api) fn check_change(world: &World, txn: &Txn) -> Result<(), Refus
     }
     let domains: Vec<DomainRecord> = txn.records().collect();
     for after in &domains {
-        let before = world.domains.get(&domain_id(after));
+        let before = world.domains.get(&after.id());
         forbid_spoofing(before.is_some_and(|row| update::ends_source_check(&row.value, after)))?;
     }
     for volume in txn.records::<VolumeRecord>() {

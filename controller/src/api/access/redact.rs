@@ -13,6 +13,7 @@ use drover_proto::v1::{
     OperationError, Placement, Plan, PriceList, ReplicaStatus, Role, Snapshot, SnapshotDisk,
     Suspension, SystemSettings, Tenant, TrafficPeriod, UsageRecord, Volume,
 };
+use drover_types::TenantId;
 
 use super::caller;
 use super::tenancy::{self, is_tenant};
@@ -163,7 +164,7 @@ pub(in crate::api) fn backup(backup: Backup) -> Backup {
 }
 
 pub(in crate::api) fn image(mut image: Image) -> Image {
-    if tenancy::tenant().is_some_and(|own| image.owner != format!("tenants/{own}")) {
+    if tenancy::tenant().is_some_and(|own| image.owner != TenantId::name_of(&own)) {
         image.owner.clear();
     }
     let filter = allow!(Image:
@@ -210,9 +211,7 @@ pub(in crate::api) fn tenant(tenant: Tenant) -> Tenant {
 pub(in crate::api) fn usage(mut usage: GetUsageResponse) -> GetUsageResponse {
     // The domain may have belonged to another tenant.
     if let Some(own) = tenancy::tenant() {
-        usage
-            .records
-            .retain(|record| record.tenant.strip_prefix("tenants/").is_none_or(|id| id == own));
+        usage.records.retain(|record| TenantId::in_name(&record.tenant).is_none_or(|id| id == own));
     }
     let filter = allow!(GetUsageResponse:
         records: allow!(UsageRecord:

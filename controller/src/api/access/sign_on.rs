@@ -24,7 +24,7 @@ pub(in crate::api) fn is_valid(view: &View, link: &ConsoleRecord, clock_ms: i64)
 
 /// The link's domain as `domains/{id}`; empty for a link to a whole tenant.
 pub(in crate::api) fn domain_name(link: &ConsoleRecord) -> String {
-    if link.domain.is_empty() { String::new() } else { format!("domains/{}", link.domain) }
+    if link.domain.is_empty() { String::new() } else { link.domain_id().name() }
 }
 
 /// The error for a call that a tenant may make, but not through this sign-on link.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use drover_proto::Method;
 use drover_proto::v1::{OperationKind, Plan, Role};
-use drover_types::{DomainId, SnapshotId};
+use drover_types::{DomainId, SnapshotId, TenantId};
 use tonic::Status;
 
 use super::caller::{Caller, Identity, current, role};
@@ -19,7 +19,7 @@ use crate::api::errors::invalid;
 pub(in crate::api) use crate::api::validate::SEPARATOR;
 use crate::model::{
     BackupRecord, DomainRecord, FloatingAddressRecord, ImageRecord, NetworkRecord, OperationRecord,
-    Rows, SnapshotRecord, TENANT_LABEL, TenantRecord, World, content_of, domain_id, tenant_of,
+    Rows, SnapshotRecord, TENANT_LABEL, TenantRecord, World, content_of, tenant_of,
 };
 use crate::session::ClusterSnapshot;
 use crate::store::{Table, Txn, Versioned, View, Write};
@@ -39,8 +39,8 @@ fn scope_of(caller: &Caller) -> Option<Scope> {
             Some(Scope { tenant: token.tenant.clone(), only: None })
         }
         Identity::Console(link) => {
-            let only = (!link.domain.is_empty())
-                .then(|| (DomainId::trusted(&link.domain), link.domain_uid.clone()));
+            let only =
+                (!link.domain.is_empty()).then(|| (link.domain_id(), link.domain_uid.clone()));
             Some(Scope { tenant: link.tenant.clone(), only })
         }
         _ => None,
@@ -144,7 +144,7 @@ pub(in crate::api) fn check_plan(
 ) -> Result<(), Refusal> {
     match world.sales.plan_of(domain).and_then(limit) {
         Some(limit) if is_tenant() && stored >= limit.into() => {
-            let subject = domain_id(domain).name();
+            let subject = domain.id().name();
             Err(Refusal::Quota {
                 message: format!("the plan of {subject} limits {what} to {limit}"),
                 subject,
@@ -166,7 +166,7 @@ pub(in crate::api) fn view(view: View) -> View {
     let Some(tenant) = scope() else { return view };
     let (all, tenant_id) = (view.clone(), tenant.tenant.clone());
     let is_shown = shows_image(&view, Some(tenant_id.clone()));
-    let owner = tenant.only.is_none().then(|| format!("tenants/{tenant_id}"));
+    let owner = tenant.only.is_none().then(|| TenantId::name_of(&tenant_id));
     let unfiltered = view.clone();
     let own =
         move |id: &str| all.get::<DomainRecord>(id).filter(|domain| owns(&tenant, &domain.value));
@@ -184,7 +184,7 @@ pub(in crate::api) fn view(view: View) -> View {
             if owner.is_some() && has_begun(&unfiltered, &tenant_id, &operation) {
                 return true;
             }
-            let target = operation.value.target.strip_prefix("domains/");
+            let target = DomainId::in_name(&operation.value.target);
             // Hide operations on an earlier domain with the same name, and of earlier tenants.
             target.and_then(&own).is_some_and(|domain| {
                 operation.create_revision >= domain.create_revision
@@ -257,7 +257,7 @@ pub(in crate::api) fn world(world: &World) -> Option<World> {
     let mut seen = world.clone();
     seen.whole = Some(Arc::new(world.clone()));
     seen.snapshots = snapshots.map(|row| (row.value.id.clone(), row.clone())).collect();
-    seen.domains = own.iter().map(|row| (domain_id(&row.value), (*row).clone())).collect();
+    seen.domains = own.iter().map(|row| (row.value.id(), (*row).clone())).collect();
     // Reads find images in the view, and so avoid this scan.
     let offered =
         world.images.iter().filter(|(_, row)| image::is_offered(&row.value, &tenant.tenant));

@@ -6,7 +6,7 @@
 use std::ops::RangeInclusive;
 
 use drover_proto::v1::{DomainState, FloatingAddress, Network, NetworkInterface, NetworkMode};
-use drover_types::{FloatingAddressId, NetworkId, Subnet};
+use drover_types::{FloatingAddressId, NetworkId, Subnet, TenantId};
 
 use super::tenancy::{SEPARATOR, whole_tenant};
 use crate::api::errors::invalid;
@@ -20,7 +20,7 @@ const FLOATING_MAX: usize = 16;
 
 /// The caller's `tenants/{id}`.
 fn owner() -> Result<Option<String>, Refusal> {
-    Ok(whole_tenant()?.map(|id| format!("tenants/{id}")))
+    Ok(whole_tenant()?.map(|id| TenantId::name_of(&id)))
 }
 
 pub(super) fn forbid(field: &str, is_set: bool) -> Result<(), Refusal> {
@@ -41,7 +41,7 @@ pub(super) fn check_namespace(field: &str, name: &str, tenant: &str) -> Result<(
 
 /// Makes the caller the owner of a new resource.
 fn claim(field: &str, name: &str, tenant: &mut String, own: String) -> Result<(), Refusal> {
-    check_namespace(&format!("{field}.name"), name, own.trim_start_matches("tenants/"))?;
+    check_namespace(&format!("{field}.name"), name, TenantId::bare(&own))?;
     forbid(&format!("{field}.tenant"), !tenant.is_empty() && *tenant != own)?;
     *tenant = own;
     Ok(())

@@ -8,7 +8,7 @@ use drover_proto::v1::{
     FindAbuseSourceResponse, IsolateDomainRequest, Isolation, ListTopSendersRequest,
     ListTopSendersResponse, Sender, UsageRecord,
 };
-use drover_types::InterfaceAddress;
+use drover_types::{DomainId, InterfaceAddress, TenantId};
 use prost_types::Timestamp;
 use tonic::{Request, Response, Status};
 
@@ -134,7 +134,7 @@ fn source(
     hour: i64,
     now: Now,
 ) -> io::Result<AbuseSource> {
-    let tenant = cluster.world.sales.tenants.get(holder.tenant.trim_start_matches("tenants/"));
+    let tenant = cluster.world.sales.tenants.get(TenantId::bare(&holder.tenant));
     let tenant = tenant.and_then(|row| row.value.tenant.clone());
     // A tenant that was created after the holder released the address only shares the name.
     let created_ms =
@@ -170,6 +170,6 @@ fn sender(world: &World, record: UsageRecord) -> Sender {
 
 /// Whether the domain still exists, and its isolation.
 fn present_state(world: &World, (name, uid): (&str, &str)) -> (bool, Option<Isolation>) {
-    let row = world.same_domain(name.trim_start_matches("domains/"), uid);
+    let row = world.same_domain(DomainId::bare(name), uid);
     (row.is_some(), row.and_then(|row| row.value.contract.as_ref()?.isolation.clone()))
 }

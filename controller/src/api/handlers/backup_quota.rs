@@ -55,7 +55,7 @@ pub(super) struct DiskRead {
 impl DiskRead {
     pub(super) fn new(snapshot: &SnapshotRecord, disk: u32) -> Self {
         Self {
-            domain: DomainId::trusted(&snapshot.domain),
+            domain: snapshot.domain_id(),
             domain_uid: snapshot.domain_uid.clone(),
             // No request id contains a space.
             receipt: format!("backup {}", snapshot.uid),

@@ -283,7 +283,7 @@ impl Service {
             cx.world.find_external_id(Collection::Domains, tenant_id.as_str(), &order.external_id)
         {
             return Err(Refusal::ExternalIdTaken {
-                name: format!("domains/{stored}"),
+                name: DomainId::name_of(stored),
                 external_id: order.external_id.clone(),
             });
         }

@@ -124,7 +124,7 @@ fn target(view: &View, id: &str, name: &str) -> Result<Target, Refusal> {
     }
     let node = view
         .get::<NodeRecord>(&domain.node)
-        .ok_or_else(|| Refusal::NotFound { name: format!("nodes/{}", domain.node) })?;
+        .ok_or_else(|| Refusal::NotFound { name: domain.node_id().name() })?;
     Ok(Target { metadata: metadata(&domain), uid: domain.uid, node: node.value.id })
 }
 

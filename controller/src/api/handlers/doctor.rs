@@ -285,7 +285,7 @@ fn stalled(before: &RaftStatus, now: &RaftStatus) -> Vec<Finding> {
 }
 
 fn check_memory(cluster: &ClusterSnapshot, node: &NodeRecord) -> Option<Finding> {
-    let seen = cluster.observed.nodes.get(&NodeId::trusted(&node.id))?;
+    let seen = cluster.observed.nodes.get(&node.id())?;
     let memory = OvercommittedMemory::of(node, seen)?;
     let message =
         format!("memory is overcommitted, with {} available", format_size(memory.available_bytes));

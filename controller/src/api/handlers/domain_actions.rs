@@ -65,7 +65,7 @@ impl DomainActionService for Service {
                 Some(image) => RescueImage::Chosen(image),
             };
             let accepted = authorised(cx, rescue::enter_rescue(cx, &id, image, &hash)?)?;
-            begun.push(format!("operations/{}", accepted.operation.id));
+            begun.push(accepted.operation.name());
             Ok(accepted)
         };
         let operation = self.begin_with_view(&call, enter).await?;

@@ -187,7 +187,7 @@ fn target(view: &View, id: &DomainId) -> Result<(String, String), Refusal> {
     }
     let node = view
         .get::<NodeRecord>(&domain.node)
-        .ok_or_else(|| Refusal::NotFound { name: format!("nodes/{}", domain.node) })?;
+        .ok_or_else(|| Refusal::NotFound { name: domain.node_id().name() })?;
     Ok((domain.uid, node.value.id))
 }
 

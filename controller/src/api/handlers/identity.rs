@@ -456,7 +456,7 @@ fn enrol(
     hash: &str,
 ) -> Result<Txn, Refusal> {
     let node = &machine.node;
-    let name = format!("nodes/{node}");
+    let name = NodeId::name_of(node);
     let refuse = |reason, message: &str| {
         let message = format!("the join token {message}; get a new one: vpsctl node token {node}");
         precondition(name.clone(), reason, message)

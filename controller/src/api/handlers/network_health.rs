@@ -6,9 +6,7 @@ use drover_proto::v1::Finding;
 use drover_telemetry::metrics::Scrape;
 use drover_types::{Mtu, NodeId};
 
-use crate::model::{
-    AddressRecord, NetworkNeeds, NodeRecord, World, bridge_mtu, domain_id, subnets_node,
-};
+use crate::model::{AddressRecord, NetworkNeeds, NodeRecord, World, bridge_mtu, subnets_node};
 use crate::scheduler::listed;
 use crate::session::ClusterSnapshot;
 use crate::workflows::network::{self, history};
@@ -54,10 +52,10 @@ pub(super) fn cluster_findings(cluster: &ClusterSnapshot) -> Vec<Finding> {
 /// Finds the node's domains whose networks it lacks, and bridges with a small MTU.
 pub(super) fn node_findings(cluster: &ClusterSnapshot, node: &NodeRecord) -> Vec<Finding> {
     let mut stranded: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for row in cluster.world.owned(&NodeId::trusted(&node.id)) {
+    for row in cluster.world.owned(&node.id()) {
         let needs = NetworkNeeds::of(&cluster.world, &cluster.observed, &row.value);
         if let Some(why) = needs.unmet_by(node, &cluster.observed) {
-            stranded.entry(why).or_default().push(domain_id(&row.value).name());
+            stranded.entry(why).or_default().push(row.value.id().name());
         }
     }
     let findings = stranded.into_iter().map(|(why, domains)| {
@@ -70,7 +68,7 @@ pub(super) fn node_findings(cluster: &ClusterSnapshot, node: &NodeRecord) -> Vec
 
 /// Finds networks whose guests send larger packets than the node's bridge forwards.
 fn check_mtus(cluster: &ClusterSnapshot, node: &NodeRecord) -> Vec<Finding> {
-    let seen = cluster.observed.nodes.get(&NodeId::trusted(&node.id)).map(AsRef::as_ref);
+    let seen = cluster.observed.nodes.get(&node.id()).map(AsRef::as_ref);
     let networks = cluster.world.networks.values().filter_map(|row| row.value.network.as_ref());
     let findings = networks.filter_map(|network| {
         let used = if network.mtu == 0 { Mtu::ETHERNET } else { network.mtu };

@@ -2,6 +2,7 @@
 
 use drover_proto::v1::Finding;
 use drover_telemetry::metrics::Scrape;
+use drover_types::BackupId;
 
 use crate::api::pipeline::service::Service;
 use crate::model::CLUSTER_KEY;
@@ -113,8 +114,7 @@ fn backup_findings(health: BackupHealth) -> Vec<Finding> {
         findings.push(Finding::new("backups", message));
     }
     if !health.damaged.is_empty() {
-        let names =
-            listed(health.damaged.iter().map(|id| format!("backups/{id}")), NAMED_MAX, ", ");
+        let names = listed(health.damaged.iter().map(|id| BackupId::name_of(id)), NAMED_MAX, ", ");
         let advice = "make new backups of their domains, then delete the damaged ones";
         findings.push(Finding::new("backups", format!("damaged: {names}")).fail(advice));
     }

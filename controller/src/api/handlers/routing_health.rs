@@ -2,11 +2,9 @@
 
 use drover_proto::v1::{Finding, NetworkMode, NodeState, Upstream};
 use drover_telemetry::metrics::Scrape;
-use drover_types::NodeId;
+use drover_types::{NodeId, is_ipv6_text};
 
-use crate::model::{
-    NetworkRecord, NodeRecord, Observed, World, domain_id, one_node_routing, subnets_node,
-};
+use crate::model::{NetworkRecord, NodeRecord, Observed, World, one_node_routing, subnets_node};
 use crate::scheduler::listed;
 use crate::workflows::routing::Forwarding;
 
@@ -58,7 +56,7 @@ fn check_tunnel_addresses(world: &World) -> Option<Finding> {
     let first_with = |is_ipv6: bool| {
         let alive = world.nodes.values().filter(|row| row.value.state() != NodeState::Dead);
         let mut ends = alive.filter_map(|row| Some((&row.value.id, row.value.tunnel.as_ref()?)));
-        ends.find(|(_, end)| !end.address.is_empty() && end.address.contains(':') == is_ipv6)
+        ends.find(|(_, end)| !end.address.is_empty() && is_ipv6_text(&end.address) == is_ipv6)
     };
     let ((ipv4, _), (ipv6, _)) = (first_with(false)?, first_with(true)?);
     let message = format!(
@@ -70,7 +68,7 @@ fn check_tunnel_addresses(world: &World) -> Option<Finding> {
 
 /// Finds routes that the node could not install, and guests to which it forwards permanently.
 pub(crate) fn node_findings(world: &World, observed: &Observed, node: &NodeRecord) -> Vec<Finding> {
-    let id = NodeId::trusted(&node.id);
+    let id = node.id();
     let errors = observed.nodes.get(&id).map(|seen| &seen.routing_error);
     let errors = errors.filter(|error| !error.is_empty()).map(|error| {
         let message = format!("routes, tunnels or firewall rules are not in force: {error}");
@@ -86,7 +84,7 @@ pub(crate) fn node_findings(world: &World, observed: &Observed, node: &NodeRecor
 fn check_nat_limits(world: &World, observed: &Observed, node: &NodeId) -> Option<Finding> {
     let uids = &observed.nodes.get(node)?.nat_limited_domains;
     let limited = world.owned(node).filter(|row| uids.contains(&row.value.uid));
-    let mut names = limited.map(|row| domain_id(&row.value).name()).peekable();
+    let mut names = limited.map(|row| row.value.id().name()).peekable();
     names.peek()?;
     let names = listed(names, NAMED_MAX, ", ");
     let message = format!("NAT has dropped new outgoing connections of {names} at their limits");

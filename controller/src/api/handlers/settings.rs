@@ -5,6 +5,7 @@ use drover_proto::v1::{
     Branding, GetBrandingRequest, GetSettingsRequest, ImageKind, ImageVisibility, Settings,
     UpdateSettingsRequest,
 };
+use drover_types::ImageId;
 use tonic::{Request, Response, Status};
 
 use crate::api::access::tenancy::{self, SEPARATOR};
@@ -75,7 +76,7 @@ impl SettingsService for Service {
 /// The settings as the caller may see them.
 fn present(view: &View) -> Settings {
     let Settings { branding, rescue_image, .. } = settings::get(view);
-    let id = rescue_image.strip_prefix("images/");
+    let id = ImageId::in_name(&rescue_image);
     Settings {
         branding: Some(branding.unwrap_or_default()),
         rescue_available: id.and_then(|id| settings::installable_image(view, id)).is_some(),

@@ -216,7 +216,7 @@ pub(super) fn source(
         let last = record.parts.len().saturating_sub(1);
         invalid(field, &disk.to_string(), &format!("a disk index from 0 to {last}"))
     })?;
-    let node = NodeId::trusted(&record.node);
+    let node = record.node_id();
     if !cx.world.nodes.contains_key(&node) || cx.is_lost(node.as_str()) {
         let message = format!("{} is on {}, which is unreachable", id.name(), node.name());
         return Err(refuse(Reason::NodeLost, message));
@@ -335,7 +335,7 @@ fn check_known(known: &KnownBlocks, next: u64, blocks: u64) -> Result<u64, Refus
 fn present(row: &Versioned<SnapshotRecord>, observed: &Observed) -> Snapshot {
     let record = &row.value;
     let disk = |part: &SnapshotPart| SnapshotDisk {
-        volume: format!("volumes/{}", part.volume),
+        volume: part.volume_id().name(),
         pool: part.pool.clone(),
         size_bytes: part.size_bytes,
         allocated_bytes: observed
@@ -343,10 +343,10 @@ fn present(row: &Versioned<SnapshotRecord>, observed: &Observed) -> Snapshot {
             .map_or(0, |seen| seen.allocated_bytes),
     };
     redact::snapshot(Snapshot {
-        name: format!("snapshots/{}", record.id),
+        name: record.name(),
         uid: record.uid.clone(),
-        domain: format!("domains/{}", record.domain),
-        node: format!("nodes/{}", record.node),
+        domain: record.domain_id().name(),
+        node: record.node_id().name(),
         state: record.state,
         state_reason: record.state_reason.clone(),
         quiesced: record.quiesced,

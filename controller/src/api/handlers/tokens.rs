@@ -227,7 +227,7 @@ impl Service {
     fn present_token(&self, record: &TokenRecord) -> Token {
         let clock_ms = self.hub.now().clock_ms;
         Token {
-            name: format!("tokens/{}", record.id),
+            name: record.name(),
             role: record.role,
             tenant: record.tenant.clone(),
             create_time: record.create_time,

@@ -19,7 +19,7 @@ use crate::api::access::{redact, tenancy};
 use crate::api::errors::{invalid, with};
 use crate::api::pipeline::service::Service;
 use crate::api::{page, validate};
-use crate::model::{DomainRecord, LedgerPageRecord, disk_bytes, domain_id, tenant_name};
+use crate::model::{DomainRecord, LedgerPageRecord, disk_bytes, tenant_name};
 use crate::session::ClusterSnapshot;
 use crate::workflows::billing::{ledger, periods};
 use crate::workflows::{Now, Refusal};
@@ -182,7 +182,7 @@ fn month(cluster: &ClusterSnapshot, domain: &DomainRecord, now: Now) -> MonthlyU
         .disks_of(domain)
         .filter_map(|(_, row)| cluster.observed.volume(&domain.node, &row.value.uid));
     MonthlyUsage {
-        domain: domain_id(domain).name(),
+        domain: domain.id().name(),
         tenant: tenant_name(domain),
         external_id: domain.external_id.clone(),
         consumed: Some(ledger::month_so_far(&cluster.view, domain, now)),

@@ -165,7 +165,7 @@ fn target(view: &View, id: &VolumeId) -> Result<Target, Refusal> {
     let Some(domain) = domain.filter(|domain| !domain.import_source.is_empty()) else {
         return refuse(Reason::WrongState, "it is not a disk of a domain with an import_source");
     };
-    let node = NodeId::trusted(&domain.node);
+    let node = domain.node_id();
     match (volume.state(), domain.state()) {
         (VolumeState::Failed, _) => return refuse(Reason::VolumeFailed, &volume.state_reason),
         (_, DomainState::Deleting) => return refuse(Reason::WrongState, "it is being deleted"),

@@ -256,12 +256,12 @@ fn hotplug_operation(world: &World, domain: &DomainId, record: &VolumeRecord) ->
         let (_, copy) = world.volume_copies().find(|(source, _)| source.id == record.id)?;
         world.operations.values().map(|row| &row.value).find(|it| it.staged.contains_key(&copy.id))
     });
-    its.map(|stored| format!("operations/{}", stored.id)).unwrap_or_default()
+    its.map(|stored| stored.name()).unwrap_or_default()
 }
 
 pub(super) fn present(row: &Versioned<VolumeRecord>, world: &World, observed: &Observed) -> Volume {
     let record = &row.value;
-    let domain = DomainId::trusted(&record.domain);
+    let domain = record.domain_id();
     // An attached volume is on its domain's node; a detached volume records its own node.
     let node = world.domains.get(&domain).map_or(&record.node, |row| &row.value.node).clone();
     let reported = observed.volume(&node, &record.uid);
@@ -271,7 +271,7 @@ pub(super) fn present(row: &Versioned<VolumeRecord>, world: &World, observed: &O
         id => format!("{collection}/{id}"),
     };
     redact::volume(Volume {
-        name: format!("volumes/{}", record.id),
+        name: record.name(),
         uid: record.uid.clone(),
         state: record.state,
         state_reason: match reported.filter(|_| creating) {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use drover_types::NodeId;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
@@ -21,7 +22,7 @@ impl Service {
         let view = self.store.view();
         let row = view.get::<NodeRecord>(node);
         let NodeRecord { address, uid, .. } =
-            row.ok_or_else(|| Refusal::NotFound { name: format!("nodes/{node}") })?.value;
+            row.ok_or_else(|| Refusal::NotFound { name: NodeId::name_of(node) })?.value;
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|e| Status::unavailable(format!("invalid agent address {address}: {e}")))?
             .connect_timeout(CONNECT_WAIT)

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use drover_proto::v1::AuditEntry;
+use drover_types::{DomainId, TenantId, TokenId};
 use prost_types::Timestamp;
 use tokio::time::{Instant, sleep};
 use tonic::body::Body;
@@ -42,9 +43,7 @@ const USE_EVERY_MS: i64 = 3_600_000;
 
 fn entry(caller: &Caller, time: Timestamp, target: String, outcome: String) -> AuditEntry {
     let (token, tenant, person) = match &caller.identity {
-        Identity::Token(token) => {
-            (format!("tokens/{}", token.id), token.tenant.clone(), token.person.clone())
-        }
+        Identity::Token(token) => (token.name(), token.tenant.clone(), token.person.clone()),
         Identity::Console(link) => {
             ("a console link".to_owned(), link.tenant.clone(), String::new())
         }
@@ -76,7 +75,7 @@ fn refusal_entry(caller: &Caller, status: &Status) -> AuditEntry {
     let mut entry = entry(caller, wall_time(), target, outcome.trim_end().to_owned());
     // A revoked or expired token.
     if let Some(token) = info.and_then(|info| info.metadata.get("token")) {
-        entry.token = format!("tokens/{token}");
+        entry.token = TokenId::name_of(token);
     }
     entry
 }
@@ -127,15 +126,15 @@ fn target(txn: &Txn) -> String {
                 && let Ok(link) = <ConsoleRecord as prost::Message>::decode(value.clone())
             {
                 return match link.domain.as_str() {
-                    "" => format!("tenants/{}", link.tenant),
-                    domain => format!("domains/{domain}"),
+                    "" => TenantId::name_of(&link.tenant),
+                    domain => DomainId::name_of(domain),
                 };
             }
             if is(Table::Tokens)
                 && named.is_empty()
                 && let Ok(token) = <TokenRecord as prost::Message>::decode(value.clone())
             {
-                return format!("tokens/{}", token.id);
+                return token.name();
             }
         }
         let collections = [

@@ -20,7 +20,6 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
-use tonic::server::NamedService;
 use tonic::transport::server::TcpConnectInfo;
 
 use super::{audit, stream};
@@ -267,10 +266,6 @@ where
     }
 }
 
-impl<S: NamedService> NamedService for Gate<S> {
-    const NAME: &'static str = S::NAME;
-}
-
 /// Records the client's address in a request before it is forwarded.
 #[derive(Clone)]
 pub(in crate::api) struct Origin<S>(pub(in crate::api) S);
@@ -298,10 +293,6 @@ impl<S: tower::Service<Request<Body>>> tower::Service<Request<Body>> for Origin<
         }
         self.0.call(request)
     }
-}
-
-impl<S: NamedService> NamedService for Origin<S> {
-    const NAME: &'static str = S::NAME;
 }
 
 /// Appends the connection's address to those claimed by the request: `10.0.0.9 via 10.0.0.2`. A

@@ -22,7 +22,6 @@ use hyper::{Request, Response};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tonic::body::Body;
-use tonic::server::NamedService;
 use tonic::{Code, Status};
 use tonic_types::ErrorDetails;
 use tower::ServiceExt;
@@ -184,10 +183,6 @@ where
         let this = self.clone();
         Box::pin(async move { Ok(this.serve(request).await.unwrap_or_else(Status::into_http)) })
     }
-}
-
-impl<S: NamedService> NamedService for Precheck<S> {
-    const NAME: &'static str = S::NAME;
 }
 
 fn code(response: &Response<Body>) -> Code {

@@ -18,7 +18,7 @@ use crate::workflows::domain::media;
 use crate::workflows::domain::replica::health::stored_status;
 use crate::workflows::migration::{cold, figures, merge_report};
 use crate::workflows::{etag, is_cancellable, routing};
-use drover_types::{DomainId, MachineVersion, NodeId, OperationId};
+use drover_types::{DomainId, MachineVersion, OperationId, VolumeId};
 
 /// The share of a migration's progress bar for the first pre-copy round, which takes most of the
 /// time.
@@ -53,7 +53,7 @@ pub(in crate::api) fn node(
     observed: &Observed,
 ) -> Node {
     let record = &row.value;
-    let id = NodeId::trusted(&record.id);
+    let id = record.id();
     let load = world.load_of(&id);
     let reserved = load.map(|load| load.reserved).unwrap_or_default();
     let seen = observed.nodes.get(&id);
@@ -119,7 +119,7 @@ pub(in crate::api) fn domain_with_usage(
     let floating = record.floating_addresses.iter();
     let plan = world.sales.plan_of(record);
     redact::domain(Domain {
-        name: format!("domains/{}", record.id),
+        name: record.name(),
         uid: record.uid.clone(),
         state: record.state,
         state_reason: record.state_reason.clone(),
@@ -240,7 +240,7 @@ fn status(record: &OperationRecord, view: &View, observed: &Observed) -> String 
         .spec
         .iter()
         .flat_map(|spec| &spec.disks)
-        .filter_map(|disk| disk.volume.strip_prefix("volumes/"))
+        .filter_map(|disk| VolumeId::in_name(&disk.volume))
         .filter_map(|id| view.get::<VolumeRecord>(id).map(|row| row.value))
         .collect();
     match cold::progress(observed, migration, volumes.iter()) {

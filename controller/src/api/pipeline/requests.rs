@@ -59,14 +59,14 @@ impl Service {
                 // Only a new operation proves that an earlier attempt committed; one that already
                 // existed does not.
                 let is_new = view.get::<OperationRecord>(&operation.id).is_none();
-                begun = is_new.then(|| OperationId::trusted(&operation.id));
+                begun = is_new.then(|| operation.id());
                 let row =
                     RequestRecord { operation: operation.id.clone(), ..RequestRecord::default() };
                 Ok((remember(cx, txn, request_id, digest, row), operation))
             })
             .await;
         let (id, view) = match (decided, begun) {
-            (Ok((_, operation)), _) => (OperationId::trusted(&operation.id), self.store.view()),
+            (Ok((_, operation)), _) => (operation.id(), self.store.view()),
             // The operation may have been committed anyway.
             (Err(Fault::Unknown), Some(id)) => (id, self.read().await?),
             (Err(fault), _) => return Err(fault),
@@ -219,7 +219,7 @@ fn find_operation(
     match view.get::<OperationRecord>(&row.operation) {
         Some(operation) => Ok(Some(operation.value)),
         None => Err(Refusal::precondition(
-            format!("operations/{}", row.operation),
+            row.operation_id().name(),
             Reason::RequestDone,
             format!(
                 "request_id: the request was already accepted as operations/{}, which has \

@@ -45,15 +45,10 @@ pub(in crate::api) fn spec_with_pools(
     crate::workflows::storage::install::apply_to_new(cx, &mut spec)?;
     Vcpus::try_from(spec.vcpus).map_err(at("domain.spec.vcpus"))?;
     MemoryBytes::try_from(spec.memory_bytes).map_err(at("domain.spec.memory_bytes"))?;
-    spec.cpu_credits = cpu_credits("domain.spec.cpu_credits", spec.cpu_credits)?;
-    CpuCap::try_from(spec.cpu_cap_percent).map_err(at("domain.spec.cpu_cap_percent"))?;
+    changeable_settings(&mut spec)?;
     boot(spec.boot.as_ref(), !spec.disks.is_empty())?;
-    policy::<RestartPolicy>("domain.spec.on_reboot", spec.on_reboot)?;
-    policy::<RestartPolicy>("domain.spec.on_crash", spec.on_crash)?;
-    policy::<DrainPolicy>("domain.spec.drain_policy", spec.drain_policy)?;
     policy::<GuestSystem>("domain.spec.guest_system", spec.guest_system)?;
     platform(&spec)?;
-    hyper_v_hints(&mut spec.disabled_hyper_v_hints)?;
     let gaps = spec.interfaces.iter().map(|nic| u64::from(nic.slot_gap)).sum::<u64>();
     if gaps >= INTERFACES_MAX as u64 {
         let expected = format!("less than {INTERFACES_MAX} in all interfaces together");
@@ -63,17 +58,11 @@ pub(in crate::api) fn spec_with_pools(
         let zone: TimeZone = spec.clock_zone.parse().map_err(at("domain.spec.clock_zone"))?;
         spec.clock_zone = zone.to_string();
     }
-    labels("domain.spec.labels", &spec.labels)?;
-    placement("domain.spec.placement", spec.placement.as_ref())?;
-    maybe_location("domain.spec.location", &spec.location)?;
-    backup::policies("domain.spec", spec.backup.as_deref(), spec.failover)?;
-    super::replica::policy("domain.spec", spec.replica.as_deref())?;
     disks::disks(&spec.disks)?;
     if let Some(given) = &mut spec.cloud_init {
         *given = cloud_init::cloud_init("domain.spec.cloud_init", given)?;
     }
     spec.firewall = firewall::new(spec.firewall.take())?;
-    spec.provider_rules = firewall::provider_rules("domain.spec", spec.provider_rules.take())?;
     super::nat::forwards(&spec.port_forwards)?;
     let addresses = network::interfaces(cx, &mut spec.interfaces, is_used)?;
     Ok((spec, addresses))
@@ -173,7 +162,6 @@ fn boot_enums(boot: &Boot) -> Result<(), Refusal> {
 
 fn boot(boot: Option<&Boot>, has_disks: bool) -> Result<(), Refusal> {
     let boot = boot.cloned().unwrap_or_default();
-    boot_enums(&boot)?;
     if boot.firmware() != Firmware::Unspecified {
         let others = [
             ("kernel", &boot.kernel),
@@ -339,24 +327,30 @@ pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result
     if fields == Fields::default() {
         return Err(invalid("update_mask", "", accepted));
     }
-    given.boot.iter().try_for_each(boot_enums)?;
     if fields.guest_system {
         policy::<GuestSystem>("domain.spec.guest_system", given.guest_system)?;
     }
-    hyper_v_hints(&mut given.disabled_hyper_v_hints)?;
-    labels("domain.spec.labels", &given.labels)?;
-    placement("domain.spec.placement", given.placement.as_ref())?;
-    maybe_location("domain.spec.location", &given.location)?;
-    policy::<RestartPolicy>("domain.spec.on_reboot", given.on_reboot)?;
-    policy::<RestartPolicy>("domain.spec.on_crash", given.on_crash)?;
-    policy::<DrainPolicy>("domain.spec.drain_policy", given.drain_policy)?;
-    given.cpu_credits = cpu_credits("domain.spec.cpu_credits", given.cpu_credits)?;
-    CpuCap::try_from(given.cpu_cap_percent).map_err(at("domain.spec.cpu_cap_percent"))?;
-    backup::policies("domain.spec", given.backup.as_deref(), given.failover)?;
-    super::replica::policy("domain.spec", given.replica.as_deref())?;
+    changeable_settings(given)?;
     given.firewall = firewall::firewall(given.firewall.take())?;
-    given.provider_rules = firewall::provider_rules("domain.spec", given.provider_rules.take())?;
     Ok(fields)
+}
+
+/// Validates and normalises the settings that both a creation and an update accept.
+fn changeable_settings(spec: &mut DomainSpec) -> Result<(), Refusal> {
+    spec.boot.iter().try_for_each(boot_enums)?;
+    hyper_v_hints(&mut spec.disabled_hyper_v_hints)?;
+    labels("domain.spec.labels", &spec.labels)?;
+    placement("domain.spec.placement", spec.placement.as_ref())?;
+    maybe_location("domain.spec.location", &spec.location)?;
+    policy::<RestartPolicy>("domain.spec.on_reboot", spec.on_reboot)?;
+    policy::<RestartPolicy>("domain.spec.on_crash", spec.on_crash)?;
+    policy::<DrainPolicy>("domain.spec.drain_policy", spec.drain_policy)?;
+    spec.cpu_credits = cpu_credits("domain.spec.cpu_credits", spec.cpu_credits)?;
+    CpuCap::try_from(spec.cpu_cap_percent).map_err(at("domain.spec.cpu_cap_percent"))?;
+    backup::policies("domain.spec", spec.backup.as_deref(), spec.failover)?;
+    super::replica::policy("domain.spec", spec.replica.as_deref())?;
+    spec.provider_rules = firewall::provider_rules("domain.spec", spec.provider_rules.take())?;
+    Ok(())
 }
 
 #[cfg(test)]

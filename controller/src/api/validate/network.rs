@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use drover_proto::v1::{Network, NetworkInterface};
 use drover_types::{
     AddressPool, AddressRange, BridgeName, INTERFACES_MAX, InterfaceAddress, MacAddress,
-    ManagedBridge, Mtu, ROUTED_GATEWAY, ROUTED_IPV6_GATEWAY, Vlan,
+    ManagedBridge, Mtu, ROUTED_GATEWAY, ROUTED_IPV6_GATEWAY, Vlan, is_ipv6_text,
 };
 
 use super::super::errors::{excerpt, invalid};
@@ -173,7 +173,7 @@ pub(crate) fn network_update(
         (&mut next.first_address, &mut next.ipv6_first_address),
         (&mut next.last_address, &mut next.ipv6_last_address),
     ] {
-        if either.contains(':') && stored.subnet.is_empty() {
+        if is_ipv6_text(either) && stored.subnet.is_empty() {
             *ipv6 = std::mem::take(either);
         }
     }
@@ -199,7 +199,7 @@ pub(crate) fn network_update(
 }
 
 fn has_ranges(network: &Network, is_ipv6: bool) -> bool {
-    network.ranges.iter().any(|range| range.contains(':') == is_ipv6)
+    network.ranges.iter().any(|range| is_ipv6_text(range) == is_ipv6)
 }
 
 /// Ranges within the network's subnets, sorted and joined. Addresses that no interface can have,
@@ -295,7 +295,7 @@ fn by_version(given: &Network) -> Result<[[Field<'_>; 4]; 2], Refusal> {
 
 /// Only IPv6 is written with colons.
 fn is_ipv6(field: &Field<'_>) -> bool {
-    field.value.contains(':')
+    is_ipv6_text(field.value)
 }
 
 /// The canonical subnet, gateway, first and last address of one IP version; empty without a subnet.

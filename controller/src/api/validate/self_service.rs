@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_STANDARD_NO_PAD};
 use drover_proto::v1::{self, Branding};
-use drover_types::{Logo, SshKey, check_line, to_line};
+use drover_types::{Logo, SshKey, SshKeyId, check_line, to_line};
 use openidconnect::url::Url;
 use sha2::{Digest, Sha256};
 
@@ -99,6 +99,6 @@ pub(in crate::api) fn ssh_key(given: &v1::SshKey) -> Result<v1::SshKey, Refusal>
 
 /// Parses `sshKeys/{uuid}`.
 pub(in crate::api) fn ssh_key_id(field: &str, name: &str) -> Result<String, Refusal> {
-    let id = name.strip_prefix("sshKeys/").and_then(|id| uuid::Uuid::try_parse(id).ok());
+    let id = SshKeyId::in_name(name).and_then(|id| uuid::Uuid::try_parse(id).ok());
     id.map(|id| id.to_string()).ok_or_else(|| invalid(field, name, "sshKeys/{uuid}"))
 }

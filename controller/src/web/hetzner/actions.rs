@@ -6,15 +6,15 @@ use super::api::Api;
 use super::collections::{Collection, Paging};
 use super::error::Result;
 use super::input::{Key, Query, check};
-use super::json::Json;
+use super::json::{Json, time};
 use super::resource::{Page, ids, operation};
 
 pub(super) fn render(page: &Page) -> Vec<Json> {
-    page.resources.iter().map(one).collect()
+    page.resources.iter().map(render_action).collect()
 }
 
-pub(super) fn one(it: &Resource) -> Json {
-    let operation = operation(it);
+pub(super) fn render_action(resource: &Resource) -> Json {
+    let operation = operation(resource);
     let (status, progress) = match operation.state() {
         OperationState::Succeeded => ("success", 100),
         OperationState::Failed | OperationState::Cancelled => ("error", 100),
@@ -31,26 +31,26 @@ pub(super) fn one(it: &Resource) -> Json {
     };
     let error = (status == "error").then(|| {
         let error = operation.error.clone().unwrap_or_default();
-        object! {"code": "action_failed", "message": format!("{command} failed ({}): {}", error.reason, error.message)}
+        object! {code: "action_failed", message: format!("{command} failed ({}): {}", error.reason, error.message)}
     });
-    let subjects = it.references.iter();
+    let subjects = resource.references.iter();
     let resources = subjects.filter_map(|one| {
-        Some(object! {"id": one.number, "type": Collection::of(&one.name)?.singular})
+        Some(object! {id: one.number, r#type: Collection::of(&one.name)?.singular})
     });
     object! {
-        "id": it.number,
-        "command": command,
-        "status": status,
-        "progress": progress,
-        "started": operation.create_time,
-        "finished": operation.finish_time,
-        "resources": Vec::from_iter(resources),
-        "error": error,
+        id: resource.number,
+        command: command,
+        status: status,
+        progress: progress,
+        started: time(operation.create_time),
+        finished: time(operation.finish_time),
+        resources: Vec::from_iter(resources),
+        error: error,
     }
 }
 
-pub(super) fn response(it: &Resource) -> Json {
-    object! {"action": one(it)}
+pub(super) fn response(resource: &Resource) -> Json {
+    object! {action: render_action(resource)}
 }
 
 /// Lists all actions, those of a collection, or those of the resource with this id.
@@ -73,10 +73,12 @@ pub(super) async fn list(
     }
     if let Some((collection, number)) = of {
         let is_own = collection.unsupported.is_none();
-        found.retain(|it| {
+        found.retain(|resource| {
             is_own
-                && ids(it, collection.source).iter().any(|id| number.is_none_or(|own| own == *id))
+                && ids(resource, collection.source)
+                    .iter()
+                    .any(|id| number.is_none_or(|own| own == *id))
         });
     }
-    Collection::at("actions")?.select(found.iter().map(one).collect(), paging, query)
+    Collection::at("actions")?.select(found.iter().map(render_action).collect(), paging, query)
 }

@@ -8,12 +8,13 @@ use drover_proto::v1::{
     FloatingAddressState, GetFloatingAddressRequest, ListResourcesRequest, Resource,
     ResourceMetadata, SetReverseDnsRequest, UpdateFloatingAddressRequest,
 };
+use drover_types::is_ipv6_text;
 
 use super::api::{Api, Command};
 use super::collections::show;
 use super::error::{Error, Result};
 use super::input::{Body, Key, Labels, check};
-use super::json::Json;
+use super::json::{Json, time};
 use super::resource::{Page, domain, floating, ids, mask, metadata, new_name, non_empty, spec};
 use super::{actions, catalog};
 
@@ -47,29 +48,29 @@ pub(super) struct Primary<'a> {
 
 /// A server's IPv4 and IPv6 address. A shared address is omitted, because clients would connect to
 /// its port 22.
-pub(super) fn primary(it: &Resource) -> [Option<Primary<'_>>; 2] {
-    let contract = domain(it).contract.as_ref();
+pub(super) fn primary(resource: &Resource) -> [Option<Primary<'_>>; 2] {
+    let contract = domain(resource).contract.as_ref();
     [false, true].map(|is_ipv6| {
-        let mut public = spec(it)
+        let mut public = spec(resource)
             .interfaces
             .iter()
-            .filter(|nic| it.references.iter().all(|own| own.name != nic.network));
+            .filter(|nic| resource.references.iter().all(|own| own.name != nic.network));
         let (nic, address) = public.find_map(|nic| {
             let private = nic.nat.as_ref().map(|range| &range.private_address);
             let mut dedicated = nic.addresses.iter().filter(|own| Some(*own) != private);
-            Some((nic, dedicated.find(|own| own.contains(':') == is_ipv6)?))
+            Some((nic, dedicated.find(|own| is_ipv6_text(own) == is_ipv6)?))
         })?;
         let all = contract
             .iter()
             .flat_map(|own| &own.reverse_dns)
             .map(|(ip, name)| (ip.as_str(), name.as_str()));
         let mut names: Vec<_> =
-            all.filter(|(ip, _)| if is_ipv6 { ip.contains(':') } else { ip == address }).collect();
+            all.filter(|(ip, _)| if is_ipv6 { is_ipv6_text(ip) } else { ip == address }).collect();
         if names.is_empty() && !is_ipv6 {
             names.push((address, ""));
         }
         Some(Primary {
-            id: it.number ^ u64::from(is_ipv6),
+            id: resource.number ^ u64::from(is_ipv6),
             ip: nic
                 .ipv6_prefixes
                 .first()
@@ -87,7 +88,7 @@ impl Primary<'_> {
     /// Clients append `1` to a server's IPv6 prefix, which would turn a single address into another
     /// server's. Such an address is therefore omitted.
     pub(super) fn in_server(&self) -> Option<Json> {
-        let json = object! {"id": self.id, "ip": self.ip, "blocked": self.is_blocked};
+        let json = object! {id: self.id, ip: self.ip, blocked: self.is_blocked};
         match self.is_ipv6 {
             true if self.ip.ends_with("/128") => None,
             true => Some(json.and("dns_ptr", &reverse_names(&self.names))),
@@ -98,7 +99,7 @@ impl Primary<'_> {
 
 /// Clients parse an IPv6 address as a prefix.
 fn as_ip(address: &str) -> String {
-    if address.contains(':') { format!("{address}/128") } else { address.to_owned() }
+    if is_ipv6_text(address) { format!("{address}/128") } else { address.to_owned() }
 }
 
 fn version(is_ipv6: bool) -> &'static str {
@@ -106,34 +107,33 @@ fn version(is_ipv6: bool) -> &'static str {
 }
 
 fn reverse_names(names: &[(&str, &str)]) -> Vec<Json> {
-    names.iter().map(|(ip, name)| object! {"ip": ip, "dns_ptr": name}).collect()
+    names.iter().map(|(ip, name)| object! {ip: ip, dns_ptr: name}).collect()
 }
 
 pub(super) fn render_primary(page: &Page) -> Vec<Json> {
-    let all = page
-        .resources
-        .iter()
-        .flat_map(|it| primary(it).into_iter().flatten().map(move |address| (it, address)));
-    let one = |(it, address): (&Resource, Primary<'_>)| {
-        let location = catalog::location_of(page, it);
+    let all = page.resources.iter().flat_map(|resource| {
+        primary(resource).into_iter().flatten().map(move |address| (resource, address))
+    });
+    let render_address = |(resource, address): (&Resource, Primary<'_>)| {
+        let location = catalog::location_of(page, resource);
         object! {
-            "id": address.id,
-            "name": format!("{}-{}", metadata(it).display_name, version(address.is_ipv6)),
-            "created": it.create_time,
-            "labels": Labels::new(),
-            "protection": object! {"delete": false},
-            "type": version(address.is_ipv6),
-            "ip": address.ip,
-            "dns_ptr": reverse_names(&address.names),
-            "blocked": address.is_blocked,
-            "assignee_id": it.number,
-            "assignee_type": "server",
-            "auto_delete": true,
-            "location": catalog::location(location),
-            "datacenter": catalog::datacenter(location, &page.related),
+            id: address.id,
+            name: format!("{}-{}", metadata(resource).display_name, version(address.is_ipv6)),
+            created: time(resource.create_time),
+            labels: Labels::new(),
+            protection: object! {delete: false},
+            r#type: version(address.is_ipv6),
+            ip: address.ip,
+            dns_ptr: reverse_names(&address.names),
+            blocked: address.is_blocked,
+            assignee_id: resource.number,
+            assignee_type: "server",
+            auto_delete: true,
+            location: catalog::location(location),
+            datacenter: catalog::datacenter(location, &page.related),
         }
     };
-    all.map(one).collect()
+    all.map(render_address).collect()
 }
 
 pub(super) async fn set_name(api: &Api, server: &Resource, given: ReverseName) -> Result<Json> {
@@ -144,33 +144,34 @@ pub(super) async fn set_name(api: &Api, server: &Resource, given: ReverseName) -
 
 pub(super) async fn set_primary_name(api: &Api, id: &str, given: ReverseName) -> Result<Json> {
     let servers = api.all("domains", ListResourcesRequest::default()).await?.resources;
-    let server =
-        servers.iter().find(|it| primary(it).iter().flatten().any(|own| id.parse() == Ok(own.id)));
+    let server = servers
+        .iter()
+        .find(|resource| primary(resource).iter().flatten().any(|own| id.parse() == Ok(own.id)));
     set_name(api, server.ok_or_else(|| Error::missing("primary_ip", &id))?, given).await
 }
 
 pub(super) fn render_floating(page: &Page) -> Vec<Json> {
-    let one = |it: &Resource| {
+    let render_address = |resource: &Resource| {
         let (FloatingAddress { address, ipv6, reverse_dns, .. }, metadata) =
-            (floating(it), metadata(it));
+            (floating(resource), metadata(resource));
         let named =
             (!ipv6 || !reverse_dns.is_empty()).then_some((address.as_str(), reverse_dns.as_str()));
         object! {
-            "id": it.number,
-            "name": metadata.display_name,
-            "description": non_empty(&metadata.description),
-            "created": it.create_time,
-            "labels": metadata.labels,
-            "protection": object! {"delete": metadata.delete_protection},
-            "type": version(*ipv6),
-            "ip": as_ip(address),
-            "dns_ptr": reverse_names(named.as_slice()),
-            "blocked": false,
-            "server": ids(it, "domains/").first(),
-            "home_location": catalog::location(catalog::location_of(page, it)),
+            id: resource.number,
+            name: metadata.display_name,
+            description: non_empty(&metadata.description),
+            created: time(resource.create_time),
+            labels: metadata.labels,
+            protection: object! {delete: metadata.delete_protection},
+            r#type: version(*ipv6),
+            ip: as_ip(address),
+            dns_ptr: reverse_names(named.as_slice()),
+            blocked: false,
+            server: ids(resource, "domains/").first(),
+            home_location: catalog::location(catalog::location_of(page, resource)),
         }
     };
-    page.resources.iter().map(one).collect()
+    page.resources.iter().map(render_address).collect()
 }
 
 pub(super) async fn create(api: &Api, tenant: &str, given: Create) -> Result<Json> {
@@ -204,11 +205,11 @@ pub(super) async fn create(api: &Api, tenant: &str, given: Create) -> Result<Jso
         true => api.change::<()>(request).await.map(|()| None)?,
         false => Some(api.act(Command::on(&server, "assign_floating_ip"), request).await?),
     };
-    Ok(show(api, &name).await?.and("action", &action.as_ref().map(actions::one)))
+    Ok(show(api, &name).await?.and("action", &action.as_ref().map(actions::render_action)))
 }
 
-fn update(it: &Resource, path: &str, given: FloatingAddress) -> UpdateFloatingAddressRequest {
-    let floating_address = Some(FloatingAddress { name: it.name.clone(), ..given });
+fn update(resource: &Resource, path: &str, given: FloatingAddress) -> UpdateFloatingAddressRequest {
+    let floating_address = Some(FloatingAddress { name: resource.name.clone(), ..given });
     UpdateFloatingAddressRequest {
         floating_address,
         update_mask: mask([path]),
@@ -217,13 +218,16 @@ fn update(it: &Resource, path: &str, given: FloatingAddress) -> UpdateFloatingAd
 }
 
 /// Gives the address to the server with this name, or to none, and waits until that is in effect.
-async fn assign(api: &Api, it: &Resource, server: &str) -> Result<Resource> {
+async fn assign(api: &Api, resource: &Resource, server: &str) -> Result<Resource> {
     let name = if server.is_empty() { "unassign_floating_ip" } else { "assign_floating_ip" };
-    let request =
-        update(it, "domain", FloatingAddress { domain: server.to_owned(), ..Default::default() });
+    let request = update(
+        resource,
+        "domain",
+        FloatingAddress { domain: server.to_owned(), ..Default::default() },
+    );
     let command = Command {
-        server: non_empty(server).unwrap_or(&floating(it).domain),
-        ..Command::on(it, name)
+        server: non_empty(server).unwrap_or(&floating(resource).domain),
+        ..Command::on(resource, name)
     };
     let (action, mut now) = api.act_for::<FloatingAddress>(command, request).await?;
     for _ in 0..MOVE_POLLS {
@@ -241,29 +245,31 @@ async fn assign(api: &Api, it: &Resource, server: &str) -> Result<Resource> {
     ))
 }
 
-pub(super) async fn run(api: &Api, it: &Resource, action: &str, body: Body) -> Result<Json> {
+pub(super) async fn run(api: &Api, resource: &Resource, action: &str, body: Body) -> Result<Json> {
     let begun = match action {
         "assign" => {
-            assign(api, it, &api.find("servers", &body.parse::<Assign>()?.server).await?.name).await
+            assign(api, resource, &api.find("servers", &body.parse::<Assign>()?.server).await?.name)
+                .await
         }
         "unassign" => {
             body.expect_empty()?;
-            assign(api, it, "").await
+            assign(api, resource, "").await
         }
         "change_dns_ptr" => {
-            let (ReverseName { ip, dns_ptr }, own) = (body.parse()?, &floating(it).address);
+            let (ReverseName { ip, dns_ptr }, own) = (body.parse()?, &floating(resource).address);
             check(ip.parse::<std::net::IpAddr>() == own.parse(), "ip", &format!("expected {own}"))?;
             let named = FloatingAddress { reverse_dns: dns_ptr, ..Default::default() };
-            api.act(Command::on(it, action), update(it, "reverse_dns", named)).await
+            api.act(Command::on(resource, action), update(resource, "reverse_dns", named)).await
         }
         _ => Err(Error::unknown_path()),
     };
     Ok(actions::response(&begun?))
 }
 
-pub(super) async fn delete(api: &Api, it: &Resource) -> Result<()> {
-    if floating(it).state() != FloatingAddressState::Unassigned {
-        assign(api, it, "").await?;
+pub(super) async fn delete(api: &Api, resource: &Resource) -> Result<()> {
+    if floating(resource).state() != FloatingAddressState::Unassigned {
+        assign(api, resource, "").await?;
     }
-    api.change(DeleteFloatingAddressRequest { name: it.name.clone(), ..Default::default() }).await
+    api.change(DeleteFloatingAddressRequest { name: resource.name.clone(), ..Default::default() })
+        .await
 }

@@ -12,7 +12,7 @@ use drover_proto::v1::{
     Resource, SetMetadataRequest, WaitOperationRequest,
 };
 use drover_proto::{IdempotentRequest, MESSAGE_BYTES_MAX, Method};
-use drover_types::Reason;
+use drover_types::{Reason, TenantId};
 use hyper::HeaderMap;
 use hyper::http::uri::PathAndQuery;
 use parking_lot::Mutex;
@@ -211,15 +211,16 @@ impl Api {
                 Ok(answer) => return Ok(answer),
                 Err(status) => status,
             };
-            let is_busy = reason(&status) == Some(Reason::OperationRunning);
-            // A migration can outlast its operation.
-            let may_be_busy = is_busy || reason(&status) == Some(Reason::WrongState);
-            let has_waited = may_be_busy && self.await_idle(command.server, deadline).await?;
+            let tries_max = match reason(&status) {
+                Some(Reason::OperationRunning) => BUSY_TRIES_MAX,
+                // A migration can outlast its operation, and may have ended just now.
+                Some(Reason::WrongState) => 2,
+                _ => return Err(status.into()),
+            };
+            // Only refusals that no visible operation explains count as tries.
+            let has_waited = self.await_idle(command.server, deadline).await?;
             tries = if has_waited { 0 } else { tries + 1 };
-            if !(is_busy || may_be_busy && tries <= 1)
-                || tries >= BUSY_TRIES_MAX
-                || Instant::now() > deadline
-            {
+            if tries >= tries_max || Instant::now() > deadline {
                 return Err(status.into());
             }
             sleep(RETRY_PAUSE * tries * tries).await;
@@ -302,8 +303,11 @@ impl Api {
             filter.skip += filter.page_size;
             let next = self.page(collection, filter.clone()).await?;
             all.resources.extend(next.resources);
-            all.related
-                .extend(next.related.into_iter().filter(|it| !it.name.starts_with("locations/")));
+            all.related.extend(
+                next.related
+                    .into_iter()
+                    .filter(|resource| !resource.name.starts_with("locations/")),
+            );
         }
         Ok(all)
     }
@@ -311,7 +315,7 @@ impl Api {
     /// The id of the token's tenant.
     pub(super) async fn tenant(&self) -> Result<String> {
         let page = self.page("locations", ListResourcesRequest::default()).await?;
-        Ok(page.tenant.trim_start_matches("tenants/").to_owned())
+        Ok(TenantId::bare(&page.tenant).to_owned())
     }
 
     /// Looks up a resource under a path of this API. A text that is a number can be an id or a name.

@@ -24,14 +24,15 @@ fn locations(page: &Page) -> Vec<&Resource> {
             Some(ResourceMetadata { display_name: "default".into(), ..Default::default() });
         Resource { number: 1, metadata, ..Resource::default() }
     });
-    let all: Vec<_> = page.related.iter().filter(|it| it.name.starts_with("locations/")).collect();
+    let all: Vec<_> =
+        page.related.iter().filter(|resource| resource.name.starts_with("locations/")).collect();
     if all.is_empty() { vec![&DEFAULT] } else { all }
 }
 
 /// The location of a resource. One on a node without a location is shown in the first.
-pub(super) fn location_of<'a>(page: &'a Page, it: &Resource) -> &'a Resource {
+pub(super) fn location_of<'a>(page: &'a Page, resource: &Resource) -> &'a Resource {
     let all = locations(page);
-    all.iter().find(|location| location.name == it.location).unwrap_or(&all[0])
+    all.iter().find(|location| location.name == resource.location).unwrap_or(&all[0])
 }
 
 /// The name in `drover.v1` of a location or, with its suffix, of a data centre.
@@ -40,27 +41,28 @@ pub(super) async fn find_location(api: &Api, key: Option<&Key>, suffix: &str) ->
         return Ok(String::new());
     };
     let page = api.page("locations", ListResourcesRequest::default()).await?;
-    let is_named = |it: &&Resource| {
-        key == it.number.to_string() || key == format!("{}{suffix}", metadata(it).display_name)
+    let is_named = |resource: &&Resource| {
+        key == resource.number.to_string()
+            || key == format!("{}{suffix}", metadata(resource).display_name)
     };
-    let found = locations(&page).into_iter().find(is_named).map(|it| it.name.clone());
+    let found = locations(&page).into_iter().find(is_named).map(|resource| resource.name.clone());
     found.ok_or_else(|| Error::missing("location", &key))
 }
 
-fn title(it: &Resource) -> &str {
-    non_empty(&site(it).display_name).unwrap_or(&metadata(it).display_name)
+fn title(resource: &Resource) -> &str {
+    non_empty(&site(resource).display_name).unwrap_or(&metadata(resource).display_name)
 }
 
-pub(super) fn location(it: &Resource) -> Json {
+pub(super) fn location(resource: &Resource) -> Json {
     object! {
-        "id": it.number,
-        "name": metadata(it).display_name,
-        "description": title(it),
-        "city": title(it),
-        "country": "",
-        "latitude": 0.0,
-        "longitude": 0.0,
-        "network_zone": NETWORK_ZONE,
+        id: resource.number,
+        name: metadata(resource).display_name,
+        description: title(resource),
+        city: title(resource),
+        country: "",
+        latitude: 0.0,
+        longitude: 0.0,
+        network_zone: NETWORK_ZONE,
     }
 }
 
@@ -73,27 +75,28 @@ fn is_sold_in(plan: &Plan, location: &Resource) -> bool {
 }
 
 /// Lists the server types that are among `resources`.
-pub(super) fn datacenter(it: &Resource, resources: &[Resource]) -> Json {
-    let sold =
-        resources.iter().filter(|other| plan(other).orderable() && is_sold_in(plan(other), it));
+pub(super) fn datacenter(resource: &Resource, resources: &[Resource]) -> Json {
+    let sold = resources
+        .iter()
+        .filter(|other| plan(other).orderable() && is_sold_in(plan(other), resource));
     let types: Vec<_> = sold.map(|plan| plan.number).collect();
     object! {
-        "id": it.number,
-        "name": format!("{}{DATACENTER_SUFFIX}", metadata(it).display_name),
-        "description": title(it),
-        "location": location(it),
-        "server_types": object! {"supported": types, "available": types, "available_for_migration": types},
+        id: resource.number,
+        name: format!("{}{DATACENTER_SUFFIX}", metadata(resource).display_name),
+        description: title(resource),
+        location: location(resource),
+        server_types: object! {supported: types, available: types, available_for_migration: types},
     }
 }
 
 pub(super) fn render_datacenters(page: &Page) -> Vec<Json> {
-    locations(page).into_iter().map(|it| datacenter(it, &page.resources)).collect()
+    locations(page).into_iter().map(|resource| datacenter(resource, &page.resources)).collect()
 }
 
 /// Drover knows no taxes.
 fn amount(money: Money) -> Json {
     let text = money.to_string();
-    object! {"net": text, "gross": text}
+    object! {net: text, gross: text}
 }
 
 /// The price of an hour and of a month.
@@ -106,7 +109,7 @@ fn amounts(price: Option<&Price>) -> [Json; 2] {
 
 fn price_in(location: &Resource, price: Option<&Price>) -> Json {
     let [hourly, monthly] = amounts(price);
-    object! {"location": metadata(location).display_name, "price_hourly": hourly, "price_monthly": monthly}
+    object! {location: metadata(location).display_name, price_hourly: hourly, price_monthly: monthly}
 }
 
 fn traffic_price(page: &Page) -> Json {
@@ -119,8 +122,9 @@ fn plan_prices(page: &Page, plan: &Plan) -> Vec<Json> {
     let sold = locations(page).into_iter().filter(|location| is_sold_in(plan, location));
     let prices = sold.map(|location| price_in(location, plan.price.as_ref()));
     prices
-        .map(|it| {
-            it.and("included_traffic", &plan.traffic_bytes)
+        .map(|resource| {
+            resource
+                .and("included_traffic", &plan.traffic_bytes)
                 .and("price_per_tb_traffic", &traffic_price(page))
         })
         .collect()
@@ -128,38 +132,40 @@ fn plan_prices(page: &Page, plan: &Plan) -> Vec<Json> {
 
 pub(super) fn server_type(page: &Page, (number, name): (u64, &str), plan: &Plan) -> Json {
     let sold =
-        locations(page).into_iter().filter(|location| is_sold_in(plan, location)).map(|it| {
+        locations(page).into_iter().filter(|location| is_sold_in(plan, location)).map(|resource| {
             object! {
-                "id": it.number,
-                "name": metadata(it).display_name,
-                "deprecation": NULL,
-                "available": plan.orderable(),
-                "recommended": false,
+                id: resource.number,
+                name: metadata(resource).display_name,
+                deprecation: NULL,
+                available: plan.orderable(),
+                recommended: false,
             }
         });
     object! {
-        "id": number,
-        "name": name,
-        "description": non_empty(&plan.display_name).unwrap_or(name),
-        "cores": plan.vcpus,
-        "memory": gigabytes(plan.memory_bytes),
-        "disk": plan.disk_bytes.div_ceil(GIB),
-        "prices": plan_prices(page, plan),
-        "locations": Vec::from_iter(sold),
-        "included_traffic": plan.traffic_bytes,
-        "storage_type": "local",
-        "cpu_type": "shared",
-        "category": "shared",
-        "architecture": "x86",
-        "deprecated": false,
-        "deprecation": NULL,
+        id: number,
+        name: name,
+        description: non_empty(&plan.display_name).unwrap_or(name),
+        cores: plan.vcpus,
+        memory: gigabytes(plan.memory_bytes),
+        disk: plan.disk_bytes.div_ceil(GIB),
+        prices: plan_prices(page, plan),
+        locations: Vec::from_iter(sold),
+        included_traffic: plan.traffic_bytes,
+        storage_type: "local",
+        cpu_type: "shared",
+        category: "shared",
+        architecture: "x86",
+        deprecated: false,
+        deprecation: NULL,
     }
 }
 
 pub(super) fn render_types(page: &Page) -> Vec<Json> {
     page.resources
         .iter()
-        .map(|it| server_type(page, (it.number, &metadata(it).display_name), plan(it)))
+        .map(|resource| {
+            server_type(page, (resource.number, &metadata(resource).display_name), plan(resource))
+        })
         .collect()
 }
 
@@ -168,30 +174,31 @@ pub(super) async fn pricing(api: &Api, query: Query) -> Result<Json> {
     let page = &api.all("plans", ListResourcesRequest::default()).await?;
     let list = page.price_list.clone().unwrap_or_default();
     let addresses = |prices: [Option<&Price>; 2]| -> Vec<_> {
-        let everywhere =
-            |price| Vec::from_iter(locations(page).into_iter().map(|it| price_in(it, price)));
+        let everywhere = |price| {
+            Vec::from_iter(locations(page).into_iter().map(|resource| price_in(resource, price)))
+        };
         ["ipv4", "ipv6"]
             .into_iter()
             .zip(prices)
-            .map(|(kind, price)| object! {"type": kind, "prices": everywhere(price)})
+            .map(|(kind, price)| object! {r#type: kind, prices: everywhere(price)})
             .collect()
     };
-    let types = page.resources.iter().map(|it| {
-        object! {"id": it.number, "name": metadata(it).display_name, "prices": plan_prices(page, plan(it))}
+    let types = page.resources.iter().map(|resource| {
+        object! {id: resource.number, name: metadata(resource).display_name, prices: plan_prices(page, plan(resource))}
     });
     let pricing = object! {
-        "currency": list.currency,
-        "vat_rate": "0.00",
-        "server_types": Vec::from_iter(types),
-        "volume": object! {"price_per_gb_month": amounts(list.volume.as_ref())[1]},
-        "image": object! {"price_per_gb_month": amounts(list.snapshot.as_ref())[1]},
-        "floating_ip": object! {"price_monthly": amounts(list.ipv4_address.as_ref())[1]},
-        "floating_ips": addresses([list.ipv4_address.as_ref(), list.ipv6_address.as_ref()]),
+        currency: list.currency,
+        vat_rate: "0.00",
+        server_types: Vec::from_iter(types),
+        volume: object! {price_per_gb_month: amounts(list.volume.as_ref())[1]},
+        image: object! {price_per_gb_month: amounts(list.snapshot.as_ref())[1]},
+        floating_ip: object! {price_monthly: amounts(list.ipv4_address.as_ref())[1]},
+        floating_ips: addresses([list.ipv4_address.as_ref(), list.ipv6_address.as_ref()]),
         // A server's first addresses and its scheduled backups are in the price of its plan.
-        "primary_ips": addresses([None, None]),
-        "server_backup": object! {"percentage": "0.00"},
-        "traffic": object! {"price_per_tb": traffic_price(page)},
-        "load_balancer_types": EMPTY,
+        primary_ips: addresses([None, None]),
+        server_backup: object! {percentage: "0.00"},
+        traffic: object! {price_per_tb: traffic_price(page)},
+        load_balancer_types: EMPTY,
     };
-    Ok(object! {"pricing": pricing})
+    Ok(object! {pricing: pricing})
 }

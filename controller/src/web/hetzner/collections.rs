@@ -114,7 +114,7 @@ static ALL: [Collection; 20] = [
     },
     Collection {
         mapping: Mapping::Subset,
-        contains: |it| !images::is_iso(it),
+        contains: |resource| !images::is_iso(resource),
         ..same(
             ["images", "image", "images"],
             images::render,
@@ -264,7 +264,12 @@ impl Collection {
         Ok(paging.response(self.path, total, &shown.map(|(_, item)| item).collect()))
     }
 
-    pub(super) async fn update(&self, api: &Api, it: &Resource, given: Update) -> Result<Json> {
+    pub(super) async fn update(
+        &self,
+        api: &Api,
+        resource: &Resource,
+        given: Update,
+    ) -> Result<Json> {
         let is_image = self.path == "images";
         let is_described = is_image || self.path == "floating_ips";
         check(given.name.is_none() || !is_image, "name", "an image has only a description")?;
@@ -291,21 +296,22 @@ impl Collection {
             description: given.description.unwrap_or_default(),
             ..ResourceMetadata::default()
         };
-        api.change::<()>(set_metadata(&it.name, metadata, paths.into_iter().flatten())).await?;
-        show(api, &it.name).await
+        api.change::<()>(set_metadata(&resource.name, metadata, paths.into_iter().flatten()))
+            .await?;
+        show(api, &resource.name).await
     }
 
-    pub(super) async fn delete(&self, api: &Api, it: &Resource) -> Result<()> {
-        let name = it.name.clone();
+    pub(super) async fn delete(&self, api: &Api, resource: &Resource) -> Result<()> {
+        let name = resource.name.clone();
         // The servers of a protected resource must not lose it before its deletion is refused.
-        let may_detach = !metadata(it).delete_protection;
+        let may_detach = !metadata(resource).delete_protection;
         match self.path {
             "networks" | "floating_ips" if !may_detach => Err(Error::new(
                 "protected",
                 "the resource is protected against deletion: turn the protection off first",
             )),
-            "networks" => networks::delete(api, it).await,
-            "floating_ips" => addresses::delete(api, it).await,
+            "networks" => networks::delete(api, resource).await,
+            "floating_ips" => addresses::delete(api, resource).await,
             "volumes" => api.change(DeleteVolumeRequest { name, ..Default::default() }).await,
             "firewalls" => {
                 api.change(DeleteSharedFirewallRequest { name, ..Default::default() }).await
@@ -336,7 +342,7 @@ pub(super) async fn show(api: &Api, name: &str) -> Result<Json> {
     Ok(Json::with(collection.singular, &collection.items(page.await?).pop().ok_or_else(gone)?))
 }
 
-pub(super) async fn protect(api: &Api, it: &Resource, given: Protection) -> Result<Json> {
+pub(super) async fn protect(api: &Api, resource: &Resource, given: Protection) -> Result<Json> {
     let paths =
         [given.delete.map(|_| "delete_protection"), given.rebuild.map(|_| "reinstall_protection")];
     let metadata = ResourceMetadata {
@@ -344,8 +350,8 @@ pub(super) async fn protect(api: &Api, it: &Resource, given: Protection) -> Resu
         reinstall_protection: given.rebuild.unwrap_or_default(),
         ..ResourceMetadata::default()
     };
-    let request = set_metadata(&it.name, metadata, paths.into_iter().flatten());
-    Ok(actions::response(&api.act(Command::on(it, "change_protection"), request).await?))
+    let request = set_metadata(&resource.name, metadata, paths.into_iter().flatten());
+    Ok(actions::response(&api.act(Command::on(resource, "change_protection"), request).await?))
 }
 
 pub(super) fn set_metadata<'a>(
@@ -384,13 +390,13 @@ impl Paging {
     fn response(self, key: &str, total: usize, items: &Vec<Json>) -> Json {
         let (page, last) = (self.page as usize, total.div_ceil(self.per_page as usize).max(1));
         let pagination = object! {
-            "page": page,
-            "per_page": self.per_page,
-            "previous_page": (page > 1).then(|| page - 1),
-            "next_page": (page < last).then(|| page + 1),
-            "last_page": last,
-            "total_entries": total,
+            page: page,
+            per_page: self.per_page,
+            previous_page: (page > 1).then(|| page - 1),
+            next_page: (page < last).then(|| page + 1),
+            last_page: last,
+            total_entries: total,
         };
-        Json::with(key, items).and("meta", &object! {"pagination": pagination})
+        Json::with(key, items).and("meta", &object! {pagination: pagination})
     }
 }

@@ -48,8 +48,7 @@ impl Error {
     }
 
     pub(super) fn invalid(field: &str, message: &str) -> Self {
-        let details =
-            Some(object! {"fields": vec![object! {"name": field, "messages": vec![message]}]});
+        let details = Some(object! {fields: vec![object! {name: field, messages: vec![message]}]});
         Self { details, ..Self::new("invalid_input", &format!("{field}: {message}")) }
     }
 
@@ -79,8 +78,8 @@ impl Error {
             "unavailable" => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::UNPROCESSABLE_ENTITY,
         };
-        let error = object! {"code": self.code, "message": self.message, "details": self.details};
-        let mut response = object! {"error": error}.response(code);
+        let error = object! {code: self.code, message: self.message, details: self.details};
+        let mut response = object! {error: error}.response(code);
         response
             .headers_mut()
             .extend(self.retry_seconds.map(|seconds| (RETRY_AFTER, seconds.into())));
@@ -103,7 +102,7 @@ impl From<Status> for Error {
         }
         let code = match (status.code(), reason(&status)) {
             (Code::AlreadyExists, _) => {
-                let details = Some(object! {"fields": vec![object! {"name": "name"}]});
+                let details = Some(object! {fields: vec![object! {name: "name"}]});
                 return Self { details, ..Self::new("uniqueness_error", status.message()) };
             }
             (Code::Unauthenticated, _) => "unauthorized",

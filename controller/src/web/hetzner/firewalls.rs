@@ -4,14 +4,14 @@ use drover_proto::v1::{
     CreateSharedFirewallRequest, FirewallDirection, FirewallProtocol, FirewallRule,
     FirewallTargets, Resource, ResourceReference, SharedRule, UpdateSharedFirewallRequest,
 };
-use drover_types::LabelSelector;
+use drover_types::{LabelSelector, is_ipv6_text};
 
 use super::actions;
 use super::api::{Api, Command};
 use super::collections::show;
 use super::error::{Error, Result};
 use super::input::{Body, Key, Labels, check};
-use super::json::{EMPTY, Json};
+use super::json::{EMPTY, Json, time};
 use super::resource::{Page, firewall, metadata, named, non_empty};
 
 input! {
@@ -33,35 +33,35 @@ input! {
 }
 
 pub(super) fn render(page: &Page) -> Vec<Json> {
-    let server = |id: u64| object! {"type": "server", "server": object! {"id": id}};
+    let server = |id: u64| object! {r#type: "server", server: object! {id: id}};
     let selected = |text: &String| {
         let selector: LabelSelector = text.parse().unwrap_or_default();
-        let servers = page.related.iter().filter(|it| it.name.starts_with("domains/"));
-        let servers = servers.filter(|it| selector.matches(&metadata(it).labels));
+        let servers = page.related.iter().filter(|resource| resource.name.starts_with("domains/"));
+        let servers = servers.filter(|resource| selector.matches(&metadata(resource).labels));
         object! {
-            "type": "label_selector",
-            "label_selector": object! {"selector": text},
-            "applied_to_resources": Vec::from_iter(servers.map(|it| server(it.number))),
+            r#type: "label_selector",
+            label_selector: object! {selector: text},
+            applied_to_resources: Vec::from_iter(servers.map(|resource| server(resource.number))),
         }
     };
-    let one = |it: &Resource| {
-        let servers = firewall(it).domains.iter().map(|domain| server(domain.number));
+    let render_firewall = |resource: &Resource| {
+        let servers = firewall(resource).domains.iter().map(|domain| server(domain.number));
         object! {
-            "id": it.number,
-            "name": metadata(it).display_name,
-            "created": it.create_time,
-            "labels": metadata(it).labels,
-            "rules": Vec::from_iter(firewall(it).rules.iter().flat_map(render_rule)),
-            "applied_to": Vec::from_iter(servers.chain(firewall(it).label_selectors.iter().map(selected))),
+            id: resource.number,
+            name: metadata(resource).display_name,
+            created: time(resource.create_time),
+            labels: metadata(resource).labels,
+            rules: Vec::from_iter(firewall(resource).rules.iter().flat_map(render_rule)),
+            applied_to: Vec::from_iter(servers.chain(firewall(resource).label_selectors.iter().map(selected))),
         }
     };
-    page.resources.iter().map(one).collect()
+    page.resources.iter().map(render_firewall).collect()
 }
 
 /// A rule of Drover's own API can have several ports or all protocols, and then becomes several.
 fn render_rule(shared: &SharedRule) -> Vec<Json> {
     let rule = shared.rule.clone().unwrap_or_default();
-    let with_length = |remote: &String| match (remote.contains('/'), remote.contains(':')) {
+    let with_length = |remote: &String| match (remote.contains('/'), is_ipv6_text(remote)) {
         (true, _) => remote.clone(),
         (false, is_ipv6) => format!("{remote}/{}", if is_ipv6 { 128 } else { 32 }),
     };
@@ -86,12 +86,12 @@ fn render_rule(shared: &SharedRule) -> Vec<Json> {
             rule.ports.is_empty().then_some(matches!(*protocol, "tcp" | "udp").then_some("any"));
         all.extend(rule.ports.iter().map(|port| Some(port.as_str())).chain(any).map(|port| {
             object! {
-                "direction": direction,
-                "protocol": protocol,
-                "port": port,
-                "source_ips": sources,
-                "destination_ips": destinations,
-                "description": non_empty(&shared.description),
+                direction: direction,
+                protocol: protocol,
+                port: port,
+                source_ips: sources,
+                destination_ips: destinations,
+                description: non_empty(&shared.description),
             }
         }));
     }
@@ -99,7 +99,7 @@ fn render_rule(shared: &SharedRule) -> Vec<Json> {
 }
 
 fn rules(given: Vec<Rule>) -> Result<Vec<SharedRule>> {
-    let one = |(index, given): (usize, Rule)| {
+    let render_firewall = |(index, given): (usize, Rule)| {
         let field = |name: &str| format!("rules[{index}].{name}");
         let (sources, destinations) =
             (("source_ips", given.source_ips), ("destination_ips", given.destination_ips));
@@ -138,7 +138,7 @@ fn rules(given: Vec<Rule>) -> Result<Vec<SharedRule>> {
         };
         Ok(SharedRule { rule: Some(rule), description: given.description })
     };
-    given.into_iter().enumerate().map(one).collect()
+    given.into_iter().enumerate().map(render_firewall).collect()
 }
 
 async fn targets(api: &Api, given: Vec<Target>) -> Result<Option<FirewallTargets>> {
@@ -146,7 +146,7 @@ async fn targets(api: &Api, given: Vec<Target>) -> Result<Option<FirewallTargets
     for target in given {
         match (target.r#type.as_str(), target.server, target.label_selector) {
             ("server", Some(server), None) => servers.push(server.id),
-            ("label_selector", None, Some(it)) => label_selectors.push(it.selector),
+            ("label_selector", None, Some(resource)) => label_selectors.push(resource.selector),
             _ => {
                 return Err(Error::invalid(
                     "type",
@@ -155,7 +155,12 @@ async fn targets(api: &Api, given: Vec<Target>) -> Result<Option<FirewallTargets
             }
         }
     }
-    let domains = api.find_all("servers", &servers).await?.into_iter().map(|it| it.name).collect();
+    let domains = api
+        .find_all("servers", &servers)
+        .await?
+        .into_iter()
+        .map(|resource| resource.name)
+        .collect();
     Ok(Some(FirewallTargets { domains, label_selectors }))
 }
 
@@ -170,8 +175,9 @@ pub(super) async fn create(api: &Api, given: Create) -> Result<Json> {
     Ok(show(api, &created.name).await?.and("actions", &EMPTY))
 }
 
-pub(super) async fn run(api: &Api, it: &Resource, action: &str, body: Body) -> Result<Json> {
-    let mut request = UpdateSharedFirewallRequest { name: it.name.clone(), ..Default::default() };
+pub(super) async fn run(api: &Api, resource: &Resource, action: &str, body: Body) -> Result<Json> {
+    let mut request =
+        UpdateSharedFirewallRequest { name: resource.name.clone(), ..Default::default() };
     let command = match action {
         "set_rules" => {
             (request.rules, request.clear_rules) = (rules(body.parse::<SetRules>()?.rules)?, true);
@@ -187,6 +193,6 @@ pub(super) async fn run(api: &Api, it: &Resource, action: &str, body: Body) -> R
         }
         _ => return Err(Error::unknown_path()),
     };
-    let begun = api.act(Command::on(it, command), request).await?;
-    Ok(object! {"actions": vec![actions::one(&begun)]})
+    let begun = api.act(Command::on(resource, command), request).await?;
+    Ok(object! {actions: vec![actions::render_action(&begun)]})
 }

@@ -70,6 +70,6 @@ pub(super) async fn get(api: &Api, id: &Key, mut query: Query) -> Result<Json> {
     });
     let series: Map<_, _> = series.collect();
     Ok(
-        object! {"metrics": json!({"start": start.to_string(), "end": end.to_string(), "step": step, "time_series": series})},
+        object! {metrics: json!({"start": start.to_string(), "end": end.to_string(), "step": step, "time_series": series})},
     )
 }

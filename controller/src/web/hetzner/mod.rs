@@ -140,26 +140,32 @@ async fn change(
     if (verb, collection.path) == (&Method::POST, "primary_ips") {
         return addresses::set_primary_name(api, id, body.without_id(id).parse()?).await.map(Some);
     }
-    let it = &api.find(collection.path, &Key::in_path(id)).await?;
+    let resource = &api.find(collection.path, &Key::in_path(id)).await?;
     Ok(Some(match (verb.as_str(), collection.path, path) {
-        ("PUT", _, []) => collection.update(api, it, body.parse()?).await?,
-        ("DELETE", "servers", []) => server_actions::delete(api, it).await?,
-        ("DELETE", _, []) => return collection.delete(api, it).await.map(|()| None),
+        ("PUT", _, []) => collection.update(api, resource, body.parse()?).await?,
+        ("DELETE", "servers", []) => server_actions::delete(api, resource).await?,
+        ("DELETE", _, []) => return collection.delete(api, resource).await.map(|()| None),
         ("POST", _, ["actions", "change_protection"]) => {
-            collections::protect(api, it, body.parse()?).await?
+            collections::protect(api, resource, body.parse()?).await?
         }
         ("POST", "servers", ["actions", "create_image"]) => {
-            images::create(api, tenant, it, body.parse()?).await?
+            images::create(api, tenant, resource, body.parse()?).await?
         }
         ("POST", "servers", ["actions", action]) => {
-            server_actions::run(api, it, action, body).await?
+            server_actions::run(api, resource, action, body).await?
         }
-        ("POST", "volumes", ["actions", action]) => volumes::run(api, it, action, body).await?,
-        ("POST", "networks", ["actions", action]) => networks::run(api, it, action, body).await?,
+        ("POST", "volumes", ["actions", action]) => {
+            volumes::run(api, resource, action, body).await?
+        }
+        ("POST", "networks", ["actions", action]) => {
+            networks::run(api, resource, action, body).await?
+        }
         ("POST", "floating_ips", ["actions", action]) => {
-            addresses::run(api, it, action, body).await?
+            addresses::run(api, resource, action, body).await?
         }
-        ("POST", "firewalls", ["actions", action]) => firewalls::run(api, it, action, body).await?,
+        ("POST", "firewalls", ["actions", action]) => {
+            firewalls::run(api, resource, action, body).await?
+        }
         _ => return Err(Error::unknown_path()),
     }))
 }

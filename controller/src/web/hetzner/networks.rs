@@ -15,7 +15,7 @@ use super::catalog::NETWORK_ZONE;
 use super::collections::show;
 use super::error::{Error, Result};
 use super::input::{Body, Key, Labels, check};
-use super::json::{EMPTY, Json, NULL};
+use super::json::{EMPTY, Json, NULL, time};
 use super::resource::{Page, ids, mask, metadata, named, network, new_name, spec};
 use super::server_actions::Attachment;
 use super::{actions, server_actions};
@@ -36,7 +36,10 @@ input! {
 }
 
 fn parse(text: &str) -> Result<Subnet> {
-    let subnet = text.parse::<Subnet>().ok().filter(|it| it.is_ipv4() && it.prefix_length() <= 30);
+    let subnet = text
+        .parse::<Subnet>()
+        .ok()
+        .filter(|resource| resource.is_ipv4() && resource.prefix_length() <= 30);
     subnet.ok_or_else(|| {
         Error::invalid("ip_range", "expected an IPv4 subnet from /8 to /30, such as 10.0.1.0/24")
     })
@@ -46,7 +49,9 @@ fn parse(text: &str) -> Result<Subnet> {
 fn hosts(subnet: Subnet) -> [String; 2] {
     let (first, last) = subnet.addresses().into_inner();
     [first + 1, last - 1].map(|number| {
-        InterfaceAddress::from_number(number).map(|it| it.to_string()).unwrap_or_default()
+        InterfaceAddress::from_number(number)
+            .map(|resource| resource.to_string())
+            .unwrap_or_default()
     })
 }
 
@@ -67,33 +72,33 @@ fn subnets(network: &Network) -> Vec<Subnet> {
 }
 
 pub(super) fn render(page: &Page) -> Vec<Json> {
-    let one = |it: &Resource| {
-        let (network, metadata) = (network(it), metadata(it));
+    let render_network = |resource: &Resource| {
+        let (network, metadata) = (network(resource), metadata(resource));
         let gateway = parse(&network.subnet).ok().map(|all| hosts(all)[0].clone());
         let subnets = subnets(network).into_iter().map(|subnet| {
             object! {
-                "type": "cloud",
-                "ip_range": subnet.to_string(),
-                "network_zone": NETWORK_ZONE,
-                "gateway": gateway,
-                "vswitch_id": NULL,
+                r#type: "cloud",
+                ip_range: subnet.to_string(),
+                network_zone: NETWORK_ZONE,
+                gateway: gateway,
+                vswitch_id: NULL,
             }
         });
         object! {
-            "id": it.number,
-            "name": metadata.display_name,
-            "created": it.create_time,
-            "labels": metadata.labels,
-            "protection": object! {"delete": metadata.delete_protection},
-            "ip_range": if network.subnet.is_empty() { &network.ipv6_subnet } else { &network.subnet },
-            "subnets": Vec::from_iter(subnets),
-            "servers": ids(it, "domains/"),
-            "routes": EMPTY,
-            "load_balancers": EMPTY,
-            "expose_routes_to_vswitch": false,
+            id: resource.number,
+            name: metadata.display_name,
+            created: time(resource.create_time),
+            labels: metadata.labels,
+            protection: object! {delete: metadata.delete_protection},
+            ip_range: if network.subnet.is_empty() { &network.ipv6_subnet } else { &network.subnet },
+            subnets: Vec::from_iter(subnets),
+            servers: ids(resource, "domains/"),
+            routes: EMPTY,
+            load_balancers: EMPTY,
+            expose_routes_to_vswitch: false,
         }
     };
-    page.resources.iter().map(one).collect()
+    page.resources.iter().map(render_network).collect()
 }
 
 /// The allocation range of a new subnet. The default is the first free /24.
@@ -124,8 +129,12 @@ fn new_range(network: &Network, given: &NewSubnet) -> Result<String> {
 }
 
 /// The address for a new interface: the requested one, or else a free one in the requested subnet.
-pub(super) async fn choose_address(api: &Api, it: &Resource, given: &Attachment) -> Result<String> {
-    let mut allowed = subnets(network(it));
+pub(super) async fn choose_address(
+    api: &Api,
+    resource: &Resource,
+    given: &Attachment,
+) -> Result<String> {
+    let mut allowed = subnets(network(resource));
     if let Some(subnet) = given.ip_range.as_deref().map(parse).transpose()? {
         check(allowed.contains(&subnet), "ip_range", "expected a subnet of the network")?;
         let is_inside = given.ip.iter().all(|ip| ip.parse().is_ok_and(|ip| subnet.contains(ip)));
@@ -137,8 +146,9 @@ pub(super) async fn choose_address(api: &Api, it: &Resource, given: &Attachment)
     }
     let servers = api.all("domains", ListResourcesRequest::default()).await?.resources;
     let nics = servers.iter().flat_map(|server| &spec(server).interfaces);
-    let used = nics.filter(|nic| nic.network == it.name).flat_map(|nic| &nic.addresses);
-    let used: BTreeSet<_> = used.chain(&given.alias_ips).chain(&network(it).reserved).collect();
+    let used = nics.filter(|nic| nic.network == resource.name).flat_map(|nic| &nic.addresses);
+    let used: BTreeSet<_> =
+        used.chain(&given.alias_ips).chain(&network(resource).reserved).collect();
     let ends = allowed.iter().map(|subnet| subnet.addresses().into_inner());
     let all =
         ends.flat_map(|(first, last)| first + 1..last).filter_map(InterfaceAddress::from_number);
@@ -174,17 +184,17 @@ pub(super) async fn create(api: &Api, tenant: &str, given: Create) -> Result<Jso
     show(api, &name).await
 }
 
-pub(super) async fn run(api: &Api, it: &Resource, action: &str, body: Body) -> Result<Json> {
+pub(super) async fn run(api: &Api, resource: &Resource, action: &str, body: Body) -> Result<Json> {
     let mut request = UpdateNetworkRequest {
-        network: Some(Network { name: it.name.clone(), ..Network::default() }),
+        network: Some(Network { name: resource.name.clone(), ..Network::default() }),
         update_mask: mask(["ranges"]),
         ..Default::default()
     };
     match action {
-        "add_subnet" => request.add_ranges.push(new_range(network(it), &body.parse()?)?),
+        "add_subnet" => request.add_ranges.push(new_range(network(resource), &body.parse()?)?),
         "delete_subnet" => {
             let subnet = parse(&body.parse::<IpRange>()?.ip_range)?;
-            if !subnets(network(it)).contains(&subnet) {
+            if !subnets(network(resource)).contains(&subnet) {
                 return Err(Error::missing("subnet", &subnet));
             }
             request.remove_ranges.push(hosts(subnet).join("-"));
@@ -197,14 +207,15 @@ pub(super) async fn run(api: &Api, it: &Resource, action: &str, body: Body) -> R
         }
         _ => return Err(Error::unknown_path()),
     }
-    Ok(actions::response(&api.act(Command::on(it, action), request).await?))
+    Ok(actions::response(&api.act(Command::on(resource, action), request).await?))
 }
 
-pub(super) async fn delete(api: &Api, it: &Resource) -> Result<()> {
-    for id in ids(it, "domains/") {
+pub(super) async fn delete(api: &Api, resource: &Resource) -> Result<()> {
+    for id in ids(resource, "domains/") {
         let detached = async {
             api.finish(
-                &server_actions::detach(api, &api.find("servers", &Key::Id(id)).await?, it).await?,
+                &server_actions::detach(api, &api.find("servers", &Key::Id(id)).await?, resource)
+                    .await?,
             )
             .await
         };
@@ -213,5 +224,5 @@ pub(super) async fn delete(api: &Api, it: &Resource) -> Result<()> {
             .await
             .or_else(|error| if error.code == "not_found" { Ok(()) } else { Err(error) })?;
     }
-    api.change(DeleteNetworkRequest { name: it.name.clone(), ..Default::default() }).await
+    api.change(DeleteNetworkRequest { name: resource.name.clone(), ..Default::default() }).await
 }

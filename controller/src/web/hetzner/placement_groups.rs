@@ -6,7 +6,7 @@ use super::api::Api;
 use super::collections::show;
 use super::error::Result;
 use super::input::{Labels, check};
-use super::json::{Json, NULL};
+use super::json::{Json, NULL, time};
 use super::resource::{Page, ids, metadata, named};
 
 input! {
@@ -14,17 +14,17 @@ input! {
 }
 
 pub(super) fn render(page: &Page) -> Vec<Json> {
-    page.resources.iter().map(one).collect()
+    page.resources.iter().map(render_group).collect()
 }
 
-pub(super) fn one(it: &Resource) -> Json {
+pub(super) fn render_group(resource: &Resource) -> Json {
     object! {
-        "id": it.number,
-        "name": metadata(it).display_name,
-        "created": it.create_time,
-        "labels": metadata(it).labels,
-        "type": "spread",
-        "servers": ids(it, "domains/"),
+        id: resource.number,
+        name: metadata(resource).display_name,
+        created: time(resource.create_time),
+        labels: metadata(resource).labels,
+        r#type: "spread",
+        servers: ids(resource, "domains/"),
     }
 }
 

@@ -31,18 +31,18 @@ macro_rules! parts {
 }
 
 parts! {
-    metadata: ResourceMetadata = (_, Some(it)) => it;
-    domain: Domain = (Some(Detail::Domain(it)), _) => it;
-    spec: DomainSpec = (Some(Detail::Domain(it)), _) => it.spec.as_ref().unwrap_or(&EMPTY);
-    volume: Volume = (Some(Detail::Volume(it)), _) => it;
-    network: Network = (Some(Detail::Network(it)), _) => it;
-    floating: FloatingAddress = (Some(Detail::FloatingAddress(it)), _) => it;
-    image: Image = (Some(Detail::Image(it)), _) => it;
-    ssh_key: SshKey = (Some(Detail::SshKey(it)), _) => it;
-    firewall: SharedFirewall = (Some(Detail::SharedFirewall(it)), _) => it;
-    plan: Plan = (Some(Detail::Plan(it)), _) => it;
-    site: Location = (Some(Detail::Site(it)), _) => it;
-    operation: Operation = (Some(Detail::Operation(it)), _) => it;
+    metadata: ResourceMetadata = (_, Some(part)) => part;
+    domain: Domain = (Some(Detail::Domain(part)), _) => part;
+    spec: DomainSpec = (Some(Detail::Domain(part)), _) => part.spec.as_ref().unwrap_or(&EMPTY);
+    volume: Volume = (Some(Detail::Volume(part)), _) => part;
+    network: Network = (Some(Detail::Network(part)), _) => part;
+    floating: FloatingAddress = (Some(Detail::FloatingAddress(part)), _) => part;
+    image: Image = (Some(Detail::Image(part)), _) => part;
+    ssh_key: SshKey = (Some(Detail::SshKey(part)), _) => part;
+    firewall: SharedFirewall = (Some(Detail::SharedFirewall(part)), _) => part;
+    plan: Plan = (Some(Detail::Plan(part)), _) => part;
+    site: Location = (Some(Detail::Site(part)), _) => part;
+    operation: Operation = (Some(Detail::Operation(part)), _) => part;
 }
 
 /// The ids of the resources in one collection that this one refers to.

@@ -32,20 +32,21 @@ input! {
     Detachment { network: Key }
 }
 
-pub(super) async fn delete(api: &Api, it: &Resource) -> Result<Json> {
-    let request = DeleteDomainRequest { name: it.name.clone(), force: true, ..Default::default() };
-    let action = api.act(Command::on(it, "delete_server"), request).await?;
+pub(super) async fn delete(api: &Api, server: &Resource) -> Result<Json> {
+    let request =
+        DeleteDomainRequest { name: server.name.clone(), force: true, ..Default::default() };
+    let action = api.act(Command::on(server, "delete_server"), request).await?;
     // Older clients do not poll this action, and use the server's name or volumes at once.
     api.allow_time(&action).await;
     Ok(actions::response(&action))
 }
 
-pub(super) async fn run(api: &Api, it: &Resource, action: &str, body: Body) -> Result<Json> {
-    let (name, command) = (it.name.clone(), Command::on(it, action));
+pub(super) async fn run(api: &Api, server: &Resource, action: &str, body: Body) -> Result<Json> {
+    let (name, command) = (server.name.clone(), Command::on(server, action));
     let begun = match action {
-        "rebuild" => return rebuild(api, it, body.parse()?).await,
-        "enable_rescue" => return rescue(api, it, body.parse()?).await,
-        "change_dns_ptr" => return addresses::set_name(api, it, body.parse()?).await,
+        "rebuild" => return rebuild(api, server, body.parse()?).await,
+        "enable_rescue" => return rescue(api, server, body.parse()?).await,
+        "change_dns_ptr" => return addresses::set_name(api, server, body.parse()?).await,
         "reset_password" => {
             body.expect_empty()?;
             let password = generate_password()?;
@@ -63,7 +64,7 @@ pub(super) async fn run(api: &Api, it: &Resource, action: &str, body: Body) -> R
             let plan = api.find("server_types", &server_type).await?.name;
             let request =
                 ChangePlanRequest { name, plan, keep_disk: !upgrade_disk, ..Default::default() };
-            change_type(api, it, request).await
+            change_type(api, server, request).await
         }
         "attach_iso" => {
             let image = api.find("isos", &body.parse::<Iso>()?.iso).await?.name;
@@ -78,14 +79,14 @@ pub(super) async fn run(api: &Api, it: &Resource, action: &str, body: Body) -> R
             )
             .await
         }
-        "attach_to_network" => attach(api, it, body.parse()?).await,
+        "attach_to_network" => attach(api, server, body.parse()?).await,
         "detach_from_network" => {
-            detach(api, it, &api.find("networks", &body.parse::<Detachment>()?.network).await?)
+            detach(api, server, &api.find("networks", &body.parse::<Detachment>()?.network).await?)
                 .await
         }
         "change_alias_ips" => {
             let Aliases { network, alias_ips } = body.parse()?;
-            let has = interface(it, &api.find("networks", &network).await?)?
+            let has = interface(server, &api.find("networks", &network).await?)?
                 .addresses
                 .get(1..)
                 .unwrap_or_default();
@@ -100,13 +101,13 @@ pub(super) async fn run(api: &Api, it: &Resource, action: &str, body: Body) -> R
         }
         _ => {
             body.expect_empty()?;
-            without_arguments(api, it, action).await
+            without_arguments(api, server, action).await
         }
     };
     Ok(actions::response(&begun?))
 }
 
-async fn without_arguments(api: &Api, it: &Resource, action: &str) -> Result<Resource> {
+async fn without_arguments(api: &Api, server: &Resource, action: &str) -> Result<Resource> {
     let command = match action {
         "poweron" => "start_server",
         "poweroff" => "stop_server",
@@ -115,14 +116,15 @@ async fn without_arguments(api: &Api, it: &Resource, action: &str) -> Result<Res
         "reset" => "reset_server",
         other => other,
     };
-    let (name, command, is_off) = (it.name.clone(), Command::on(it, command), status(it) == "off");
+    let (name, command, is_off) =
+        (server.name.clone(), Command::on(server, command), status(server) == "off");
     // As on a physical server, an inserted ISO is tried first.
-    let boot_from_cd = !domain(it).media.is_empty()
-        && domain(it).rescue_image.is_empty()
-        && drover_types::MachineVersion::from(domain(it).machine_version).has_pc_devices();
+    let boot_from_cd = !domain(server).media.is_empty()
+        && domain(server).rescue_image.is_empty()
+        && drover_types::MachineVersion::from(domain(server).machine_version).has_pc_devices();
     let force = matches!(action, "poweroff" | "reset");
     match action {
-        "poweron" if matches!(status(it), "running" | "starting" | "initializing") => {
+        "poweron" if matches!(status(server), "running" | "starting" | "initializing") => {
             api.confirm(command).await
         }
         "poweron" => {
@@ -139,7 +141,7 @@ async fn without_arguments(api: &Api, it: &Resource, action: &str) -> Result<Res
             )
             .await
         }
-        "disable_rescue" if domain(it).rescue_image.is_empty() => api.confirm(command).await,
+        "disable_rescue" if domain(server).rescue_image.is_empty() => api.confirm(command).await,
         "disable_rescue" => {
             api.act(
                 command,
@@ -148,14 +150,14 @@ async fn without_arguments(api: &Api, it: &Resource, action: &str) -> Result<Res
             .await
         }
         "detach_iso" => {
-            let drive = domain(it).media.first().map_or(0, |medium| medium.drive);
+            let drive = domain(server).media.first().map_or(0, |medium| medium.drive);
             api.act(command, EjectMediumRequest { name, drive, ..Default::default() }).await
         }
         "remove_from_placement_group" => {
             api.act(command, SetPlacementGroupRequest { name, ..Default::default() }).await
         }
-        "enable_backup" if backup_window(it).is_some() => api.confirm(command).await,
-        "disable_backup" if backup_window(it).is_none() => api.confirm(command).await,
+        "enable_backup" if backup_window(server).is_some() => api.confirm(command).await,
+        "disable_backup" if backup_window(server).is_none() => api.confirm(command).await,
         "enable_backup" | "disable_backup" => Err(Error::unsupported(
             "scheduled backups are a part of the server type: change the type",
         )),
@@ -167,71 +169,71 @@ async fn without_arguments(api: &Api, it: &Resource, action: &str) -> Result<Res
 }
 
 /// Clients power a server off for this action, and expect it to run afterwards.
-async fn change_type(api: &Api, it: &Resource, request: ChangePlanRequest) -> Result<Resource> {
-    let command = Command::on(it, "change_server_type");
+async fn change_type(api: &Api, server: &Resource, request: ChangePlanRequest) -> Result<Resource> {
+    let command = Command::on(server, "change_server_type");
     let change = api.act(command, request).await?;
-    if status(it) != "off" {
+    if status(server) != "off" {
         return Ok(change);
     }
     api.finish(&change).await?;
-    api.act(command, StartDomainRequest { name: it.name.clone(), ..Default::default() }).await
+    api.act(command, StartDomainRequest { name: server.name.clone(), ..Default::default() }).await
 }
 
-fn keys_of(it: &Resource) -> &[String] {
-    spec(it).cloud_init.as_ref().map_or(&[], |seed| &seed.ssh_authorized_keys)
+fn keys_of(server: &Resource) -> &[String] {
+    spec(server).cloud_init.as_ref().map_or(&[], |seed| &seed.ssh_authorized_keys)
 }
 
-async fn rebuild(api: &Api, it: &Resource, given: Rebuild) -> Result<Json> {
+async fn rebuild(api: &Api, server: &Resource, given: Rebuild) -> Result<Json> {
     let image = api.find("images", &given.image).await?;
-    let password = new_password(!keys_of(it).is_empty(), &image)?;
+    let password = new_password(!keys_of(server).is_empty(), &image)?;
     let request = ReinstallDomainRequest {
-        name: it.name.clone(),
+        name: server.name.clone(),
         image: image.name,
         clear_user_data: given.user_data.is_some(),
         cloud_init: given
             .user_data
             .map(|user_data| CloudInit { user_data, ..CloudInit::default() }),
         root_password: password.clone(),
-        allow_restart: status(it) != "off",
+        allow_restart: status(server) != "off",
         ..Default::default()
     };
-    let action = api.act(Command::on(it, "rebuild_server"), request).await?;
+    let action = api.act(Command::on(server, "rebuild_server"), request).await?;
     Ok(actions::response(&action).and("root_password", &non_empty(&password)))
 }
 
-async fn rescue(api: &Api, it: &Resource, given: Rescue) -> Result<Json> {
+async fn rescue(api: &Api, server: &Resource, given: Rescue) -> Result<Json> {
     check(given.r#type.is_none_or(|kind| kind == "linux64"), "type", "expected linux64")?;
     let keys = api.find_all("ssh_keys", &given.ssh_keys).await?;
     let are_own = keys
         .iter()
-        .all(|key| keys_of(it).iter().any(|own| own.trim() == ssh_key(key).public_key.trim()));
+        .all(|key| keys_of(server).iter().any(|own| own.trim() == ssh_key(key).public_key.trim()));
     check(
         are_own,
         "ssh_keys",
         "a rescue system has only the keys that the server was created with",
     )?;
-    let request = EnterRescueRequest { name: it.name.clone(), ..Default::default() };
+    let request = EnterRescueRequest { name: server.name.clone(), ..Default::default() };
     let (action, answer) =
-        api.act_for::<EnterRescueResponse>(Command::on(it, "enable_rescue"), request).await?;
+        api.act_for::<EnterRescueResponse>(Command::on(server, "enable_rescue"), request).await?;
     Ok(actions::response(&action).and("root_password", &answer.password))
 }
 
-fn interface<'a>(it: &'a Resource, network: &Resource) -> Result<&'a NetworkInterface> {
-    let found = spec(it).interfaces.iter().find(|nic| nic.network == network.name);
+fn interface<'a>(server: &'a Resource, network: &Resource) -> Result<&'a NetworkInterface> {
+    let found = spec(server).interfaces.iter().find(|nic| nic.network == network.name);
     found.ok_or_else(|| {
         Error::new("server_not_attached_to_network", "the server is not attached to this network")
     })
 }
 
-async fn attach(api: &Api, it: &Resource, given: Attachment) -> Result<Resource> {
+async fn attach(api: &Api, server: &Resource, given: Attachment) -> Result<Resource> {
     let network = api.find("networks", &given.network).await?;
-    if interface(it, &network).is_ok() {
+    if interface(server, &network).is_ok() {
         return Err(Error::new(
             "server_already_attached",
             "the server is attached to this network already",
         ));
     }
-    let command = Command { server: &it.name, ..Command::on(&network, "attach_to_network") };
+    let command = Command { server: &server.name, ..Command::on(&network, "attach_to_network") };
     let add = |addresses| {
         let interface = Some(NetworkInterface {
             network: network.name.clone(),
@@ -240,7 +242,7 @@ async fn attach(api: &Api, it: &Resource, given: Attachment) -> Result<Resource>
         });
         api.act(
             command,
-            AddInterfaceRequest { name: it.name.clone(), interface, ..Default::default() },
+            AddInterfaceRequest { name: server.name.clone(), interface, ..Default::default() },
         )
     };
     if given.ip.is_none() && given.ip_range.is_none() && given.alias_ips.is_empty() {
@@ -259,8 +261,8 @@ async fn attach(api: &Api, it: &Resource, given: Attachment) -> Result<Resource>
     Err(Error::new("conflict", "other requests have taken the chosen addresses: try again"))
 }
 
-pub(super) async fn detach(api: &Api, it: &Resource, network: &Resource) -> Result<Resource> {
-    let (name, mac) = (it.name.clone(), interface(it, network)?.mac.clone());
-    let command = Command { server: &it.name, ..Command::on(network, "detach_from_network") };
+pub(super) async fn detach(api: &Api, server: &Resource, network: &Resource) -> Result<Resource> {
+    let (name, mac) = (server.name.clone(), interface(server, network)?.mac.clone());
+    let command = Command { server: &server.name, ..Command::on(network, "detach_from_network") };
     api.act(command, RemoveInterfaceRequest { name, mac, ..Default::default() }).await
 }

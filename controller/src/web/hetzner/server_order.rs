@@ -37,11 +37,11 @@ input! {
 pub(super) async fn create(api: &Api, given: Create) -> Result<Json> {
     let volumes = api.find_all("volumes", &given.volumes).await?;
     let mut order = order(api, given).await?;
-    for it in &volumes {
+    for item in &volumes {
         if order.location.is_empty() {
-            order.location.clone_from(&it.location);
+            order.location.clone_from(&item.location);
         }
-        let is_free = volume(it).domain.is_empty() && it.location == order.location;
+        let is_free = volume(item).domain.is_empty() && item.location == order.location;
         check(
             is_free,
             "volumes",
@@ -51,9 +51,9 @@ pub(super) async fn create(api: &Api, given: Create) -> Result<Json> {
     let password = Some(order.root_password.clone()).filter(|password| !password.is_empty());
     let action = api.act(Command { name: "create_server", ..Command::default() }, order).await?;
     let (name, mut next) = (&operation(&action).target, Vec::new());
-    for it in &volumes {
-        match volumes::attach(api, &it.name, name).await {
-            Ok(attachment) => next.push(actions::one(&attachment)),
+    for item in &volumes {
+        match volumes::attach(api, &item.name, name).await {
+            Ok(attachment) => next.push(actions::render_action(&attachment)),
             // The client gets no id, and could not delete the server.
             Err(error) => {
                 let request =
@@ -69,7 +69,7 @@ pub(super) async fn create(api: &Api, given: Create) -> Result<Json> {
             }
         }
     }
-    let response = show(api, name).await?.and("action", &actions::one(&action));
+    let response = show(api, name).await?.and("action", &actions::render_action(&action));
     Ok(response.and("next_actions", &next).and("root_password", &password))
 }
 
@@ -85,8 +85,8 @@ async fn order(api: &Api, given: Create) -> Result<OrderDomainRequest> {
         "datacenter",
         "expected a location or a data centre, not both",
     )?;
-    let names = |all: Vec<Resource>| Vec::from_iter(all.into_iter().map(|it| it.name));
-    let firewalls: Vec<_> = given.firewalls.into_iter().map(|it| it.firewall).collect();
+    let names = |all: Vec<Resource>| Vec::from_iter(all.into_iter().map(|item| item.name));
+    let firewalls: Vec<_> = given.firewalls.into_iter().map(|item| item.firewall).collect();
     let keys = api.find_all("ssh_keys", &given.ssh_keys).await?;
     let image = api.find("images", &given.image).await?;
     let server_type = api.find("server_types", &given.server_type).await?;
@@ -122,6 +122,6 @@ async fn order(api: &Api, given: Create) -> Result<OrderDomainRequest> {
 
 /// A root password for a system that has no SSH keys; otherwise empty. Windows cannot use its hash.
 pub(super) fn new_password(has_keys: bool, image: &Resource) -> Result<String> {
-    let is_windows = resource::image(image).details.iter().any(|it| it.os_family == "windows");
+    let is_windows = resource::image(image).details.iter().any(|item| item.os_family == "windows");
     Ok(if has_keys || is_windows { String::new() } else { generate_password()? })
 }

@@ -8,7 +8,7 @@ use super::api::Api;
 use super::collections::show;
 use super::error::Result;
 use super::input::Labels;
-use super::json::Json;
+use super::json::{Json, time};
 use super::resource::{Page, metadata, named, ssh_key};
 
 input! {
@@ -24,17 +24,17 @@ fn fingerprint(line: &str) -> Option<String> {
 }
 
 pub(super) fn render(page: &Page) -> Vec<Json> {
-    let one = |it: &Resource| {
+    let render_key = |resource: &Resource| {
         object! {
-            "id": it.number,
-            "name": metadata(it).display_name,
-            "created": it.create_time,
-            "labels": metadata(it).labels,
-            "public_key": ssh_key(it).public_key,
-            "fingerprint": fingerprint(&ssh_key(it).public_key),
+            id: resource.number,
+            name: metadata(resource).display_name,
+            created: time(resource.create_time),
+            labels: metadata(resource).labels,
+            public_key: ssh_key(resource).public_key,
+            fingerprint: fingerprint(&ssh_key(resource).public_key),
         }
     };
-    page.resources.iter().map(one).collect()
+    page.resources.iter().map(render_key).collect()
 }
 
 pub(super) async fn create(api: &Api, given: Create) -> Result<Json> {

@@ -9,7 +9,7 @@ use super::api::{Api, Command};
 use super::collections::show;
 use super::error::{Error, Result};
 use super::input::{Body, Key, Labels, check};
-use super::json::{Json, NULL};
+use super::json::{Json, NULL, time};
 use super::resource::{GIB, Page, ids, metadata, named, new_name, volume};
 use super::{actions, catalog};
 
@@ -30,23 +30,23 @@ input! {
 }
 
 pub(super) fn render(page: &Page) -> Vec<Json> {
-    let one = |it: &Resource| {
-        let (volume, metadata) = (volume(it), metadata(it));
+    let render_volume = |resource: &Resource| {
+        let (volume, metadata) = (volume(resource), metadata(resource));
         object! {
-            "id": it.number,
-            "name": metadata.display_name,
-            "status": if volume.state() == VolumeState::Creating { "creating" } else { "available" },
-            "created": it.create_time,
-            "labels": metadata.labels,
-            "protection": object! {"delete": metadata.delete_protection},
-            "size": volume.size_bytes / GIB,
-            "server": ids(it, "domains/").first(),
-            "location": catalog::location(catalog::location_of(page, it)),
-            "linux_device": format!("/dev/disk/by-id/virtio-{}", volume.serial),
-            "format": NULL,
+            id: resource.number,
+            name: metadata.display_name,
+            status: if volume.state() == VolumeState::Creating { "creating" } else { "available" },
+            created: time(resource.create_time),
+            labels: metadata.labels,
+            protection: object! {delete: metadata.delete_protection},
+            size: volume.size_bytes / GIB,
+            server: ids(resource, "domains/").first(),
+            location: catalog::location(catalog::location_of(page, resource)),
+            linux_device: format!("/dev/disk/by-id/virtio-{}", volume.serial),
+            format: NULL,
         }
     };
-    page.resources.iter().map(one).collect()
+    page.resources.iter().map(render_volume).collect()
 }
 
 pub(super) async fn create(api: &Api, tenant: &str, given: Create) -> Result<Json> {
@@ -72,7 +72,7 @@ pub(super) async fn create(api: &Api, tenant: &str, given: Create) -> Result<Jso
     if !server.is_empty() {
         api.finish(&action).await?;
         match attach(api, &name, &server).await {
-            Ok(attachment) => next.push(actions::one(&attachment)),
+            Ok(attachment) => next.push(actions::render_action(&attachment)),
             // The client gets no id, and could not delete the volume.
             Err(error) => {
                 drop(api.change::<()>(DeleteVolumeRequest { name, ..Default::default() }).await);
@@ -80,7 +80,10 @@ pub(super) async fn create(api: &Api, tenant: &str, given: Create) -> Result<Jso
             }
         }
     }
-    Ok(show(api, &name).await?.and("action", &actions::one(&action)).and("next_actions", &next))
+    Ok(show(api, &name)
+        .await?
+        .and("action", &actions::render_action(&action))
+        .and("next_actions", &next))
 }
 
 pub(super) async fn attach(api: &Api, subject: &str, server: &str) -> Result<Resource> {
@@ -92,9 +95,10 @@ pub(super) async fn attach(api: &Api, subject: &str, server: &str) -> Result<Res
     api.act(Command { name: "attach_volume", subject, server }, request).await
 }
 
-pub(super) async fn run(api: &Api, it: &Resource, action: &str, body: Body) -> Result<Json> {
-    let (name, server, command) = (it.name.clone(), &volume(it).domain, format!("{action}_volume"));
-    let command = Command { server, ..Command::on(it, &command) };
+pub(super) async fn run(api: &Api, resource: &Resource, action: &str, body: Body) -> Result<Json> {
+    let (name, server, command) =
+        (resource.name.clone(), &volume(resource).domain, format!("{action}_volume"));
+    let command = Command { server, ..Command::on(resource, &command) };
     let begun = match action {
         "attach" => {
             let given: Attach = body.parse()?;

@@ -5,7 +5,7 @@
 use drover_proto::store::v1::TenantAction;
 use drover_proto::v1::{OperationKind, OperationState};
 
-use crate::model::{OperationRecord, RequestRecord, ResourceRow, operation_id};
+use crate::model::{OperationRecord, RequestRecord, ResourceRow};
 use crate::store::{Txn, View};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{end, new_operation};
@@ -40,7 +40,7 @@ pub(crate) fn record(
         None => return txn,
     };
     txn = txn.amend(|request: &mut RequestRecord| request.operation.clone_from(&operation.id));
-    if cx.world.operations.contains_key(&operation_id(&operation)) {
+    if cx.world.operations.contains_key(&operation.id()) {
         return txn;
     }
     let existing = cx.world.named(&operation.target).as_ref().map(ResourceRow::reference);

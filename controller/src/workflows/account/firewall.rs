@@ -6,12 +6,12 @@
 use drover_proto::v1::{
     DomainState, FirewallTargets, ResourceMetadata, ResourceReference, SharedRule,
 };
-use drover_types::{FIREWALL_RULES_MAX, Reason, Rejection, TenantId};
+use drover_types::{FIREWALL_RULES_MAX, Reason, Rejection, SharedFirewallId, TenantId};
 
 use super::{claim_id, metadata};
 use crate::model::{
-    DomainRecord, ResourceRow, SharedFirewallRecord, World, domain_id, shared_firewall,
-    tenant_in_id, tenant_of,
+    DomainRecord, ResourceRow, SharedFirewallRecord, World, shared_firewall, tenant_in_id,
+    tenant_of,
 };
 use crate::store::{Txn, Versioned, View};
 use crate::workflows::base::context::Context;
@@ -78,7 +78,7 @@ pub(crate) fn delete(cx: &Context<'_>, name: &str) -> Result<(Txn, ResourceRefer
 }
 
 fn known<'a>(world: &'a World, name: &str) -> Result<&'a Versioned<SharedFirewallRecord>, Refusal> {
-    let row = name.strip_prefix("sharedFirewalls/").and_then(|id| world.accounts.firewalls.get(id));
+    let row = SharedFirewallId::in_name(name).and_then(|id| world.accounts.firewalls.get(id));
     row.ok_or_else(|| Refusal::NotFound { name: name.to_owned() })
 }
 
@@ -146,15 +146,14 @@ fn rule_count(world: &World, domain: &DomainRecord) -> usize {
 }
 
 fn check_rule_count([before, after]: [&World; 2], domain: &DomainRecord) -> Result<(), Refusal> {
-    let had =
-        || before.domains.get(&domain_id(domain)).map_or(0, |row| rule_count(before, &row.value));
+    let had = || before.domains.get(&domain.id()).map_or(0, |row| rule_count(before, &row.value));
     let count = rule_count(after, domain);
     if count <= FIREWALL_RULES_MAX || count <= had() {
         return Ok(());
     }
     let message = format!(
         "{} would have {count} rules in all its firewalls, and can have {FIREWALL_RULES_MAX}",
-        domain_id(domain).name()
+        domain.id().name()
     );
-    Err(Refusal::Quota { subject: format!("tenants/{}", tenant_of(domain)), message })
+    Err(Refusal::Quota { subject: TenantId::name_of(tenant_of(domain)), message })
 }

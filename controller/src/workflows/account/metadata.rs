@@ -2,7 +2,7 @@
 //! each resource's row, and so end with it.
 
 use drover_proto::v1::{OperationKind, ResourceMetadata};
-use drover_types::{Reason, Rejection};
+use drover_types::{Reason, Rejection, TenantId};
 
 use crate::model::{
     DomainRecord, FloatingAddressRecord, ImageRecord, NetworkRecord, OperationRecord,
@@ -51,7 +51,7 @@ pub(crate) fn attach(
 ) -> Result<Txn, Refusal> {
     use ResourceKind as K;
     let Some((given, kind)) = given.zip(ResourceKind::of(name)) else { return Ok(txn) };
-    let tenant = tenant.trim_start_matches("tenants/");
+    let tenant = TenantId::bare(tenant);
     if tenant.is_empty() {
         return Err(Rejection::new("set", "none for a resource without a tenant")
             .at("metadata")

@@ -13,7 +13,7 @@ pub(crate) mod order;
 pub(crate) mod placement_group;
 pub(crate) mod volume;
 
-use drover_types::{Rejection, TenantId};
+use drover_types::{LocationId, Rejection, TenantId};
 
 use crate::model::{Rows, World, rows_of};
 use crate::store::{Record, Txn};
@@ -43,7 +43,7 @@ fn claim_id<T: Record>(
 
 /// The name of an existing location. The default is the only one, or empty if there is none.
 pub(crate) fn location_or_default(world: &World, name: &str) -> Result<String, Refusal> {
-    let all: Vec<_> = world.sales.locations.keys().map(|id| format!("locations/{id}")).collect();
+    let all: Vec<_> = world.sales.locations.keys().map(|id| LocationId::name_of(id)).collect();
     match name {
         "" if all.len() <= 1 => Ok(all.concat()),
         "" => Err(Rejection::new("", format!("one of {}", all.join(", "))).at("location").into()),

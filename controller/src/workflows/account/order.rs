@@ -1,6 +1,7 @@
 //! Connects an ordered domain to the tenant's other resources, in the order's own transaction.
 
 use drover_proto::v1::{FirewallTargets, NetworkInterface, OrderDomainRequest};
+use drover_types::{LocationId, TenantId};
 
 use super::firewall::{self, FirewallChange};
 use super::{metadata, placement_group};
@@ -29,7 +30,7 @@ pub(crate) fn place(
     order: &TenantOrder<'_>,
 ) -> Result<AcceptedOperation, Refusal> {
     let (request, name) = (order.request, new.id.name());
-    let tenant = request.tenant.trim_start_matches("tenants/");
+    let tenant = TenantId::bare(&request.tenant);
     for name in request.private_networks.iter().chain(&request.shared_firewalls) {
         cx.world.own(view, tenant, name).ok_or_else(|| Refusal::NotFound { name: name.clone() })?;
     }
@@ -66,7 +67,7 @@ pub(crate) fn place(
 
 /// The network from which tenants' orders in a location get their addresses.
 pub(crate) fn default_network<'a>(world: &'a World, location: &str) -> Option<&'a String> {
-    let row = world.sales.locations.get(location.trim_start_matches("locations/"));
+    let row = world.sales.locations.get(LocationId::bare(location));
     let own = row.and_then(|row| row.value.location.as_ref()).map(|own| &own.network);
     let plans = world.sales.plans.values().filter_map(|row| row.value.versions.last());
     let plans = plans.filter(|plan| plan.orderable() && is_sold_in(plan, location));

@@ -4,7 +4,7 @@
 //! one would let a tenant block the drain of every node (I6).
 
 use drover_proto::v1::{DomainSpec, GroupRule, ResourceMetadata, ResourceReference};
-use drover_types::{DomainId, Reason, TenantId};
+use drover_types::{DomainId, PlacementGroupId, Reason, TenantId};
 
 use super::{claim_id, metadata};
 use crate::model::{PlacementGroupRecord, ResourceRow, World, tenant_in_id, tenant_of};
@@ -105,6 +105,6 @@ pub(super) fn soften(spec: &mut DomainSpec, id: &str) {
 }
 
 fn known<'a>(world: &'a World, name: &str) -> Result<&'a Versioned<PlacementGroupRecord>, Refusal> {
-    let row = name.strip_prefix("placementGroups/").and_then(|id| world.accounts.groups.get(id));
+    let row = PlacementGroupId::in_name(name).and_then(|id| world.accounts.groups.get(id));
     row.ok_or_else(|| Refusal::NotFound { name: name.to_owned() })
 }

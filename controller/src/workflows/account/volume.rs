@@ -4,7 +4,7 @@
 
 use drover_proto::store::v1::VolumeOwner;
 use drover_proto::v1::{DiskResize, OperationKind, OperationState, VolumeState};
-use drover_types::{DomainId, Reason, Rejection, TenantId, VolumeId};
+use drover_types::{LocationId, Reason, Rejection, TenantId, VolumeId};
 
 use super::location_or_default;
 use crate::model::{Amounts, ResourceKind, VolumeRecord, tenant_of, volume_tenant};
@@ -51,7 +51,7 @@ pub(crate) fn create(
         new.pool.clone_from(&cx.world.prices().volume_pool);
     }
     let claim = quota::claim(cx, Txn::new(), &tenant.name(), Amounts::disk(new.size_bytes))?;
-    let accepted = create_volume_in(cx, &new, location.strip_prefix("locations/"))?;
+    let accepted = create_volume_in(cx, &new, LocationId::in_name(&location))?;
     let txn = accepted.txn.and(claim).amend(|volume: &mut VolumeRecord| {
         volume.owner = Some(Box::new(VolumeOwner { tenant: tenant.to_string(), metadata: None }));
         volume.last_tenant = tenant.to_string();
@@ -74,7 +74,7 @@ pub(crate) fn resize(
         let accepted = format!("at least {}: volumes cannot shrink", volume.size_bytes);
         return Err(Rejection::new(size_bytes, accepted).at("size_bytes").into());
     };
-    let domain = DomainId::trusted(&volume.domain);
+    let domain = volume.domain_id();
     let specs = cx.world.domains.get(&domain).into_iter().flat_map(|row| &row.value.spec);
     let mut disks = specs.flat_map(|spec| &spec.disks).zip(0..);
     if let Some((_, disk)) = disks.find(|(disk, _)| disk.volume == id.name()) {
@@ -91,7 +91,7 @@ pub(crate) fn resize(
     let txn = Txn::new().term_is(cx.term).unchanged(row).put(&operation);
     let txn = txn.put(&VolumeRecord { size_bytes, ..volume.clone() });
     let txn =
-        quota::claim(cx, txn, &format!("tenants/{}", volume_tenant(volume)), Amounts::disk(more))?;
+        quota::claim(cx, txn, &TenantId::name_of(volume_tenant(volume)), Amounts::disk(more))?;
     let needs = PoolNeeds::from([(volume.pool.clone(), more)]);
     let txn = reserve_on(cx, txn, (id.name(), &volume.node), Resources::default(), &needs)?;
     Ok(AcceptedOperation { txn, operation })

@@ -5,7 +5,7 @@ use drover_proto::v1::{
     BackupState, DomainSpec, EventSeverity, OperationError, OperationKind, OperationState,
     SnapshotState,
 };
-use drover_types::{DomainId, Reason};
+use drover_types::{DomainId, ImageId, Reason, VolumeId};
 
 use super::{DAY_MS, health, jobs, manage, series, target};
 use crate::model::{
@@ -73,7 +73,7 @@ pub fn create_backup(
         return Err(refuse(Reason::TooManyBackups, message));
     }
     let is_data = |volume: &&VolumeRecord| {
-        let name = format!("volumes/{}", volume.id);
+        let name = volume.name();
         domain.spec.iter().flat_map(|spec| &spec.disks).any(|d| d.volume == name && !d.cdrom)
     };
     let volumes: Vec<_> =
@@ -128,7 +128,7 @@ fn choose_target<'a>(
         ("", Some(policy), _) => target::known(world, &policy.target),
         ("", None, Some(only)) if targets.size() == 1 => Ok(only),
         ("", None, any) => Err(Refusal::precondition(
-            format!("domains/{}", domain.id),
+            domain.name(),
             Reason::NoBackupTarget,
             match any {
                 Some(_) => {
@@ -169,8 +169,7 @@ fn describe(
     let mut next = world.with_merged_firewalls(domain);
     resize::take_next(&mut next);
     let mut spec: DomainSpec = next.spec.unwrap_or_default();
-    spec.disks
-        .retain(|disk| volumes.iter().any(|one| disk.volume == format!("volumes/{}", one.id)));
+    spec.disks.retain(|disk| volumes.iter().any(|one| disk.volume == one.name()));
     let disks = volumes.iter().zip(&snapshot.parts).map(|(volume, part)| BackupContentDisk {
         volume: volume.id.clone(),
         size_bytes: volume.size_bytes,
@@ -221,8 +220,8 @@ pub(super) fn origin<'a>(
     disk: &'a BackupContentDisk,
 ) -> (&'a str, &'a str) {
     let mut disks = content_of(backup).spec.iter().flat_map(|spec| &spec.disks);
-    let stored = disks.find(|stored| stored.volume.strip_prefix("volumes/") == Some(&disk.volume));
-    let image = stored.map_or("", |stored| stored.image.trim_start_matches("images/"));
+    let stored = disks.find(|stored| VolumeId::in_name(&stored.volume) == Some(&disk.volume));
+    let image = stored.map_or("", |stored| ImageId::bare(&stored.image));
     let revision = world.backups.get(&backup.id).map_or(0, |row| row.create_revision);
     match disk.origin_digest.as_str() {
         "" => (image, install::digest_at(world, image, revision)),

@@ -101,7 +101,7 @@ fn change_rules(
          days, unless the policy is changed back",
         GRACE_MS / DAY_MS
     );
-    let subject = format!("domains/{}", series.domain);
+    let subject = series.domain_id().name();
     let event = cx.event(EventSeverity::Warning, subject, Reason::BackupsExpiring, message);
     (txn.put(&event), u32::try_from(count).unwrap_or(u32::MAX))
 }

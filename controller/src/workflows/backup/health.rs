@@ -7,8 +7,7 @@ use super::create::{Requester, create_backup};
 use super::schedule::{is_due, needs_verification, newest_ready, schedule_of};
 use super::{DAY_MS, HOUR_MS, duration_ms, expiry, target};
 use crate::model::{
-    BackupRecord, BackupSeriesRecord, BackupSummary, DomainRecord, World, content_of, domain_id,
-    is_future,
+    BackupRecord, BackupSeriesRecord, BackupSummary, DomainRecord, World, content_of, is_future,
 };
 use crate::workflows::base::context::Context;
 use crate::workflows::base::delay::Delay;
@@ -88,7 +87,7 @@ pub(crate) fn backup_delay(cx: &Context<'_>, domain: &DomainRecord) -> Option<De
         return Some(Delay::blocked(&failed.read().value.state_reason));
     }
     is_due(cx, domain).then(|| {
-        let why = match create_backup(cx, &domain_id(domain), "", Requester::Schedule) {
+        let why = match create_backup(cx, &domain.id(), "", Requester::Schedule) {
             Ok(_) => format!("it waits for a free job on nodes/{}", domain.node),
             Err(refusal) => refusal.to_string(),
         };
@@ -118,7 +117,7 @@ pub(crate) fn verification_delay(cx: &Context<'_>, series: &BackupSeriesRecord) 
 
 /// `was_tried` is false if the row's reason cannot be that of the job in question.
 fn job_delay(backup: &BackupRecord, was_tried: bool) -> Delay {
-    let name = format!("backups/{}", backup.id);
+    let name = backup.name();
     match was_tried && backup.job.is_none() && !backup.state_reason.is_empty() {
         true => Delay::blocked(format!("{name}: {}", backup.state_reason)),
         false => {

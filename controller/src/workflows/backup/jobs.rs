@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::agent::v1::{CreateBackupJob, Job, JobDisk, JobState, ObservedJob, job::Work};
 use drover_proto::v1::{BackupState, EventSeverity, OperationError, OperationState, PoolKind};
-use drover_types::{DomainId, NodeId, OperationId, Reason, format_size};
+use drover_types::{DomainId, NodeId, Reason, format_size};
 use prost::Message;
 
 use super::create::snapshot_id;
@@ -107,7 +107,7 @@ pub(crate) fn conclude(cx: &Context<'_>, backup: &BackupRecord, result: &Observe
 
 /// Names the runner of a job.
 fn runner(job: &BackupJob) -> String {
-    if job.node == LEADER { "the leader".to_owned() } else { format!("nodes/{}", job.node) }
+    if job.node == LEADER { "the leader".to_owned() } else { job.node_id().name() }
 }
 
 /// The backup jobs in a node's desired state.
@@ -234,13 +234,13 @@ struct JobUpdate<'a> {
 
 impl<'a> JobUpdate<'a> {
     fn new(cx: &Context<'a>, row: &'a Versioned<BackupRecord>) -> Self {
-        let operation = cx.world.operations.get(&OperationId::trusted(&row.value.operation));
+        let operation = cx.world.operations.get(&row.value.operation_id());
         Self { cx: *cx, row, operation }
     }
 
     fn step(&self, slots: &mut JobSlots<'_>) -> Option<Step> {
         let txn = self.decide(slots)?.term_is(self.cx.term).unchanged(self.row);
-        Some(Step { subject: format!("backups/{}", self.row.value.id), txn })
+        Some(Step { subject: self.row.value.name(), txn })
     }
 
     fn decide(&self, slots: &mut JobSlots<'_>) -> Option<Txn> {
@@ -430,7 +430,7 @@ impl<'a> JobUpdate<'a> {
 
     /// Whether a pool can list the changes since this snapshot. A directory cannot.
     fn can_compare(&self, job: &BackupJob, snapshot: &SnapshotRecord) -> bool {
-        let seen = self.cx.observed.nodes.get(&NodeId::trusted(&job.node));
+        let seen = self.cx.observed.nodes.get(&job.node_id());
         let mut pools = snapshot.parts.iter().filter_map(|part| seen?.pools.get(&part.pool));
         pools.any(|pool| pool.kind() != PoolKind::Dir)
     }
@@ -480,14 +480,14 @@ impl<'a> JobUpdate<'a> {
 
     fn event(&self, txn: Txn, severity: EventSeverity, reason: Reason, message: &str) -> Txn {
         let (backup, content) = (&self.row.value, content_of(&self.row.value));
-        let subject = format!("domains/{}", content.domain);
+        let subject = content.domain_id().name();
         let mut event =
             self.cx.event(severity, subject, reason, format!("backups/{}: {message}", backup.id));
         // Another tenant's domain may have the name by now.
         if self.cx.world.same_domain(&content.domain, &content.domain_uid).is_none() {
             event.data.clear();
         }
-        event.data.insert("backup".into(), format!("backups/{}", backup.id));
+        event.data.insert("backup".into(), backup.name());
         txn.put(&event)
     }
 }

@@ -7,6 +7,7 @@ use drover_proto::store::v1::BackupContentDisk;
 use drover_proto::v1::{
     CloudInit, Contract, Disk, DomainSpec, Isolation, NetworkInterface, RecreateDomainRequest,
 };
+use drover_types::{DomainId, ImageId, LocationId, TenantId, VolumeId};
 
 use super::recreate;
 use crate::model::{
@@ -40,7 +41,7 @@ pub fn describe(
     let unsold = Contract { isolation, ..Contract::default() };
     let Contract { plan, plan_version, add_ons, traffic_reset_day, ordered_by_tenant, .. } = given;
     let mut content = BackupContent {
-        domain: domain.name.trim_start_matches("domains/").to_owned(),
+        domain: DomainId::bare(&domain.name).to_owned(),
         domain_uid: domain.uid,
         time: request.backup_time,
         contract: Some(Contract {
@@ -65,14 +66,14 @@ pub fn describe(
     if is_copy || !matches!(recreate::choose_plan(world, &dated, None), Ok(Some(_))) {
         content.contract = Some(unsold);
     }
-    let tenant = (how.tenant.strip_prefix("tenants/"))
+    let tenant = (TenantId::in_name(&how.tenant))
         .unwrap_or_else(|| spec.labels.get(TENANT_LABEL).map_or("", String::as_str));
     if is_copy
         || world.find_external_id(Collection::Domains, tenant, &content.external_id).is_some()
     {
         content.external_id.clear();
     }
-    if !world.sales.locations.contains_key(spec.location.trim_start_matches("locations/")) {
+    if !world.sales.locations.contains_key(LocationId::bare(&spec.location)) {
         spec.location.clear();
     }
     spec.backup.take_if(|policy| recreate::has_unknown_target(world, policy));
@@ -99,11 +100,11 @@ fn describe_disk(
     index: usize,
     disk: &mut Disk,
 ) -> BackupContentDisk {
-    let id = disk.image.trim_start_matches("images/");
+    let id = ImageId::bare(&disk.image);
     let image = image_versions::resolve(world, id)
         .filter(|image| precedes(image.create_time, backup) || world.is_younger_than(backup));
-    disk.image = image.map(|image| format!("images/{}", image.id)).unwrap_or_default();
-    disk.volume = format!("volumes/{index}");
+    disk.image = image.map(|image| image.name()).unwrap_or_default();
+    disk.volume = VolumeId::name_of(&index.to_string());
     BackupContentDisk {
         volume: index.to_string(),
         size_bytes: disk.size_bytes,

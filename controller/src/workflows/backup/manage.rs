@@ -1,12 +1,12 @@
 //! Requests that verify, delete and import backups.
 
 use drover_proto::v1::{BackupState, OperationKind, VolumeState};
-use drover_types::{BackupId, OperationId, Reason};
+use drover_types::{BackupId, Reason};
 
 use super::{DAY_MS, series, target};
 use crate::model::{
     BackupContent, BackupJob, BackupRecord, BackupTargetRecord, CLUSTER_KEY, World, backup_ms,
-    content_of, domain_id, is_future,
+    content_of, is_future,
 };
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
@@ -62,7 +62,7 @@ pub fn verify_backup(cx: &Context<'_>, id: &BackupId) -> Result<AcceptedOperatio
     let content = content_of(&row.value);
     // Another tenant's domain may have the name by now.
     let domain = cx.world.same_domain(&content.domain, &content.domain_uid);
-    let target = domain.map_or_else(|| CLUSTER_KEY.to_owned(), |row| domain_id(&row.value).name());
+    let target = domain.map_or_else(|| CLUSTER_KEY.to_owned(), |row| row.value.id().name());
     let mut operation = new_operation(cx, OperationKind::VerifyBackup, target, DAY_MS);
     operation.backup = id.to_string();
     operation.status_message = format!("verifying {}", id.name());
@@ -77,7 +77,7 @@ pub fn verify_backup(cx: &Context<'_>, id: &BackupId) -> Result<AcceptedOperatio
 /// damaged.
 pub(crate) fn note_failed_restore(update: &mut DomainUpdate<'_>) {
     let (cx, domain) = (update.cx, &update.row.value);
-    let Some(operation) = cx.world.operation(&OperationId::trusted(&domain.operation)) else {
+    let Some(operation) = cx.world.operation(&domain.operation_id()) else {
         return;
     };
     let Some(row) = &cx.world.backups.get(&operation.backup) else { return };

@@ -72,7 +72,7 @@ pub fn request(
     }
     // Another cluster may know the target by another name.
     if let Some(policy) = spec.backup.as_mut().filter(|policy| has_unknown_target(world, policy)) {
-        policy.target = format!("backupTargets/{}", backup.target);
+        policy.target = backup.target_id().name();
     }
     if !how.location.is_empty() || world.sales.locations.is_empty() {
         spec.location.clone_from(&how.location);
@@ -81,8 +81,7 @@ pub fn request(
     if let Some(seed) = spec.cloud_init.as_mut().filter(|_| how.new_identity) {
         seed.user_data.clear();
     }
-    let name =
-        if how.name.is_empty() { format!("domains/{}", content.domain) } else { how.name.clone() };
+    let name = if how.name.is_empty() { content.domain_id().name() } else { how.name.clone() };
     Ok((name, spec))
 }
 
@@ -99,7 +98,7 @@ fn choose_tenant(world: &World, backup: &BackupRecord, chosen: &str) -> Result<S
     let content = content_of(backup);
     match world.has_tenant_of(backup) {
         true => Ok(tenant_in(content).to_owned()),
-        false => Err(was_deleted(backup, "tenant", &format!("tenants/{}", tenant_in(content)))),
+        false => Err(was_deleted(backup, "tenant", &TenantId::name_of(tenant_in(content)))),
     }
 }
 
@@ -130,7 +129,7 @@ pub(super) fn choose_plan(
 fn was_deleted(backup: &BackupRecord, kind: &str, name: &str) -> Refusal {
     let (subject, described) = match local::is_local(backup) {
         true => (name.to_owned(), "the backup".to_owned()),
-        false => (format!("backups/{}", backup.id), format!("backups/{}", backup.id)),
+        false => (backup.name(), backup.name()),
     };
     let message = format!(
         "{name} was deleted after {described} was made, and a later {kind} with its name is another \
@@ -213,7 +212,7 @@ pub fn recreate(
     let plan = choose_plan(cx.world, backup, new.contract.as_ref())?;
     new.contract = new_contract(&stored, plan.as_ref(), new_identity);
     if let Some(plan) = &plan {
-        let id = plan.name.trim_start_matches("plans/");
+        let id = PlanId::bare(&plan.name);
         new.addresses = new.addresses.present::<PlanRecord>(id);
     }
     if new_identity || is_transfer {

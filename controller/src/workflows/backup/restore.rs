@@ -17,7 +17,7 @@ use drover_types::{BackupId, DomainId, Reason, Rejection, VolumeId};
 
 use super::{create, manage, series};
 use crate::model::{
-    AgentFeature, BackupRecord, DomainRecord, OperationRecord, VolumeRecord, content_of, domain_id,
+    AgentFeature, BackupRecord, DomainRecord, OperationRecord, VolumeRecord, content_of,
     is_at_rest, is_out_of_service, is_same_volume, serial, tenant_in, tenant_of,
 };
 use crate::scheduler::{PoolNeeds, Resources};
@@ -58,7 +58,7 @@ fn source<'a>(
         return Err(refuse(Reason::NoSuchDisks, message));
     };
     check_owner(cx, &backup, &row.value)?;
-    require_idle_domain(cx, &domain_id(&row.value))?;
+    require_idle_domain(cx, &row.value.id())?;
     if !cx.world.supports(&row.value.node, AgentFeature::Backups) {
         let message = format!("nodes/{} {}", row.value.node, AgentFeature::Backups.missing());
         return Err(refuse(Reason::AgentTooOld, message));
@@ -77,7 +77,7 @@ fn check_owner(
     {
         return Ok(());
     }
-    let subject = format!("backups/{}", backup.id);
+    let subject = backup.name();
     let message = format!(
         "{subject} was made for tenants/{then}, a previous owner of domains/{}: restore it as a new \
          domain (--copy)",
@@ -98,7 +98,7 @@ pub fn restore_backup(
     allow_restart: bool,
 ) -> Result<AcceptedOperation, Refusal> {
     let (ref backup, row) = source(cx, id)?;
-    let domain = domain_id(&row.value);
+    let domain = row.value.id();
     match row.value.state() {
         DomainState::Running if allow_restart => content::not_saved(&row.value)?,
         DomainState::Running => {
@@ -152,7 +152,7 @@ fn set_size(txn: Txn, domain: &mut DomainRecord, volume: &VolumeRecord, size_byt
     if size_bytes == volume.size_bytes {
         return txn;
     }
-    let name = format!("volumes/{}", volume.id);
+    let name = volume.name();
     let disks = domain.spec.iter_mut().flat_map(|spec| &mut spec.disks);
     disks.filter(|disk| disk.volume == name).for_each(|disk| disk.size_bytes = size_bytes);
     txn.amend(|written: &mut VolumeRecord| {
@@ -198,7 +198,7 @@ pub(crate) fn replace_from_replica(
     domain: DomainRecord,
     disks: &[&VolumeRecord],
 ) -> AcceptedOperation {
-    let target = domain_id(&domain).name();
+    let target = domain.id().name();
     let mut operation = new_operation(cx, OperationKind::RestoreBackup, target, FILL_WAIT_MS);
     operation.status_message = format!("opening the replica on nodes/{}", domain.node);
     let mut txn = Txn::new();
@@ -226,7 +226,7 @@ pub fn attach_backup(
     index: u32,
 ) -> Result<AcceptedOperation, Refusal> {
     let (ref backup, row) = source(cx, id)?;
-    let (content, owner) = (content_of(backup), domain_id(&row.value));
+    let (content, owner) = (content_of(backup), row.value.id());
     let Some(disk) = content.disks.get(index as usize) else {
         let accepted = format!("a disk index from 0 to {}", content.disks.len().saturating_sub(1));
         return Err(Rejection::new(index, accepted).at("extra_disk.disk").into());
@@ -302,7 +302,7 @@ fn begin(
     domain: DomainRecord,
     staged: Vec<(VolumeRecord, String)>,
 ) -> Result<AcceptedOperation, Refusal> {
-    let target = domain_id(&domain).name();
+    let target = domain.id().name();
     let mut operation = new_operation(cx, OperationKind::RestoreBackup, target, FILL_WAIT_MS);
     operation.backup.clone_from(&backup.id);
     operation.status_message = format!("reading backups/{} on nodes/{}", backup.id, domain.node);
@@ -432,7 +432,7 @@ fn replace_disks(update: &mut DomainUpdate<'_>, operation: &OperationRecord) {
                 Some(disk) => {
                     update.write(|txn| stranded::dispose(&cx, txn, &mut domain, (disk, old)))
                 }
-                None => missing.push(format!("volumes/{}", old.value.id)),
+                None => missing.push(old.value.name()),
             }
         }
     }

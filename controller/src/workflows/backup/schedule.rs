@@ -16,7 +16,7 @@ use super::manage::{begin_deletion, is_in_use};
 use super::{DAY_MS, duration_ms, expiry, series, source};
 use crate::model::{
     AgentFeature, BackupContent, BackupRecord, BackupSeriesRecord, BackupSummary, DomainRecord,
-    OperationRecord, World, content_of, domain_id, is_future, is_importing, is_refused,
+    OperationRecord, World, content_of, is_future, is_importing, is_refused,
 };
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::{Context, Step};
@@ -70,7 +70,7 @@ impl BackupScheduler {
         let all: Vec<_> = backups.series.range((after, Bound::Unbounded)).take(SLICE).collect();
         self.last_series = all.get(SLICE - 1).map(|(id, _)| (*id).clone()).unwrap_or_default();
         for (_, row) in all {
-            let subject = format!("domains/{}", row.value.domain);
+            let subject = row.value.domain_id().name();
             if steps.iter().all(|step| step.subject != subject) {
                 steps.extend(maintain(cx, row, &mut slots).map(|txn| Step { subject, txn }));
             }
@@ -200,7 +200,7 @@ fn record_refusal(
     let series = series::of(cx, &content);
     let backup = BackupRecord {
         id: earlier.map_or_else(|| cx.ids.uuid(), |row| row.value.id.clone()),
-        target: cx.world.backup_policy(domain)?.target.trim_start_matches("backupTargets/").into(),
+        target: drover_types::BackupTargetId::bare(&cx.world.backup_policy(domain)?.target).into(),
         key: series.key.clone(),
         content: Some(content),
         ..BackupRecord::default()
@@ -210,7 +210,7 @@ fn record_refusal(
     if let Some(row) = earlier {
         return Some(txn.unchanged(row));
     }
-    let (subject, name) = (domain_id(domain).name(), format!("backups/{}", backup.id));
+    let (subject, name) = (domain.id().name(), backup.name());
     let message = format!("{name}: {refusal}");
     let mut event = cx.event(EventSeverity::Error, subject, Reason::BackupFailed, message);
     event.data.insert("backup".into(), name);

@@ -37,9 +37,7 @@ fn has_all(backup: &BackupRecord, domain: &DomainRecord, disks: &[&VolumeRecord]
     let has = |volume: &VolumeRecord| restore::disk_for(backup, volume).is_some();
     let is_variables = |volume: &VolumeRecord| {
         let mut all = domain.spec.iter().flat_map(|spec| &spec.disks);
-        all.any(|disk| {
-            disk.uefi_variables && disk.volume.strip_prefix("volumes/") == Some(&volume.id)
-        })
+        all.any(|disk| disk.uefi_variables && disk.volume_id() == Some(volume.id()))
     };
     disks.iter().any(|volume| has(volume))
         && disks.iter().all(|volume| has(volume) || is_variables(volume))

@@ -26,7 +26,7 @@ pub fn known<'a>(
     world: &'a World,
     name: &str,
 ) -> Result<&'a Versioned<BackupTargetRecord>, Refusal> {
-    let id = name.strip_prefix("backupTargets/").unwrap_or_default();
+    let id = BackupTargetId::in_name(name).unwrap_or_default();
     world.backups.targets.get(id).ok_or_else(|| Refusal::NotFound { name: name.to_owned() })
 }
 
@@ -41,7 +41,7 @@ pub fn require_writable(world: &World, id: &str) -> Result<(), Refusal> {
     let target = world.backups.targets.get(id).and_then(|row| row.value.target.as_ref());
     let Some(why) = target.and_then(taken_over) else { return Ok(()) };
     Err(Refusal::precondition(
-        format!("backupTargets/{id}"),
+        BackupTargetId::name_of(id),
         Reason::BackupTargetTakenOver,
         format!(
             "{why}. If this cluster should use it instead, run vpsctl cluster take-over --target {id}"
@@ -137,7 +137,7 @@ pub fn delete(cx: &Context<'_>, id: &BackupTargetId, forget: bool) -> Result<(Tx
     let mut txn = Txn::new().term_is(cx.term).unchanged(row);
     for backup in world.backups.all().filter(|backup| backup.target == id.as_str()) {
         let backup = &backup.read();
-        let user = format!("backups/{}", backup.value.id);
+        let user = backup.value.name();
         if !forget {
             return Err(in_use(user, "delete its backups first, or use --forget-backups"));
         }

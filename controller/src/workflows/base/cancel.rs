@@ -19,7 +19,7 @@ pub fn cancel_operation(
     row: &Versioned<OperationRecord>,
 ) -> Result<AcceptedOperation, Refusal> {
     let mut operation = row.value.clone();
-    let name = format!("operations/{}", operation.id);
+    let name = operation.name();
     let refuse = |reason, message: String| {
         Refusal::precondition(name.clone(), reason, format!("{name}: {message}"))
     };

@@ -6,7 +6,7 @@ use drover_types::{DomainId, NodeId, OperationId, Reason, TenantId};
 use super::cancel::{is_cancellable, target};
 use super::context::Context;
 use super::refusal::Refusal;
-use crate::model::{DomainRecord, NodeRecord, TenantRecord, World, domain_id, is_out_of_service};
+use crate::model::{DomainRecord, NodeRecord, TenantRecord, World, is_out_of_service};
 use crate::store::Versioned;
 
 /// The etag of a row.
@@ -105,7 +105,7 @@ pub fn check_in_service(domain: &DomainRecord) -> Result<(), Refusal> {
     let Some(contract) = domain.contract.as_ref().filter(|_| is_out_of_service(domain)) else {
         return Ok(());
     };
-    let subject = domain_id(domain).name();
+    let subject = domain.id().name();
     let (reason, message) = match &contract.suspension {
         Some(stored) if contract.terminate_time.is_none() => (
             Reason::Suspended,
@@ -124,7 +124,7 @@ pub(crate) fn check_not_importing(domain: &DomainRecord) -> Result<(), Refusal> 
     if !crate::model::is_importing(domain) {
         return Ok(());
     }
-    let subject = domain_id(domain).name();
+    let subject = domain.id().name();
     let message = format!(
         "{subject} is being imported: finish the import (run vpsctl domain import again), or \
          delete the domain"
@@ -148,7 +148,7 @@ pub(crate) fn require_hardware(cx: &Context<'_>, domain: &DomainRecord) -> Resul
     let needs = crate::model::HardwareNeeds::of_settings(domain);
     let nodes = domain.migration.iter().map(|migration| &migration.to).chain([&domain.node]);
     for node in nodes.filter_map(|node| cx.node(node)) {
-        let id = NodeId::trusted(&node.value.id);
+        let id = node.value.id();
         if let Some(why) =
             needs.unmet_by(&node.value, cx.observed.nodes.get(&id).map(AsRef::as_ref))
         {

@@ -124,7 +124,7 @@ impl<'a> Context<'a> {
         reason: Reason,
         message: String,
     ) -> EventRecord {
-        let id = subject.strip_prefix("domains/").map(DomainId::trusted);
+        let id = DomainId::in_name(&subject).map(DomainId::trusted);
         let domain = id.and_then(|id| self.world.domains.get(&id));
         EventRecord {
             data: domain.map(|row| event_data(&row.value)).unwrap_or_default(),

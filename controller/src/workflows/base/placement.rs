@@ -2,7 +2,7 @@
 //! decisions.
 
 use drover_proto::v1::{Contract, DomainSpec, FailoverMode, NodeRejection, Placement};
-use drover_types::{NodeId, Reason};
+use drover_types::{LocationId, NodeId, Reason};
 
 use super::checks::known_node;
 use super::context::Context;
@@ -41,7 +41,7 @@ impl<'a> NodeNeeds<'a> {
             );
         }
         self.networks.unmet_by(node, cx.observed).or_else(|| {
-            let seen = cx.observed.nodes.get(&NodeId::trusted(&node.id));
+            let seen = cx.observed.nodes.get(&node.id());
             self.hardware.unmet_by(node, seen.map(AsRef::as_ref))
         })
     }
@@ -58,7 +58,7 @@ impl<'a> NodeNeeds<'a> {
 /// # Errors
 /// The location does not exist.
 pub(crate) fn admit_location(cx: &Context<'_>, txn: Txn, name: &str) -> Result<Txn, Refusal> {
-    let Some(id) = name.strip_prefix("locations/") else { return Ok(txn) };
+    let Some(id) = LocationId::in_name(name) else { return Ok(txn) };
     if !cx.world.sales.locations.contains_key(id) {
         return Err(Refusal::NotFound { name: name.to_owned() });
     }
@@ -98,7 +98,7 @@ pub(crate) fn reserve_more(
     needs: Resources,
     disks: &PoolNeeds,
 ) -> Result<Txn, Refusal> {
-    reserve_on(cx, txn, (format!("domains/{}", domain.id), &domain.node), needs, disks)
+    reserve_on(cx, txn, (domain.name(), &domain.node), needs, disks)
 }
 
 /// Like [`reserve_more`], for the resource with this name on the node with this id.

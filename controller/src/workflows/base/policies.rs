@@ -1,6 +1,7 @@
 //! Checks the backup policy that a domain or plan stores.
 
 use drover_proto::v1::BackupPolicy;
+use drover_types::BackupTargetId;
 
 use super::context::Context;
 use super::refusal::Refusal;
@@ -16,9 +17,9 @@ pub(crate) fn admit_backup_policy(
     mut txn: Txn,
     backup: Option<&BackupPolicy>,
 ) -> Result<Txn, Refusal> {
-    if let Some(id) = backup.and_then(|policy| policy.target.strip_prefix("backupTargets/")) {
+    if let Some(id) = backup.and_then(|policy| BackupTargetId::in_name(&policy.target)) {
         if !cx.world.backups.targets.contains_key(id) {
-            return Err(Refusal::NotFound { name: format!("backupTargets/{id}") });
+            return Err(Refusal::NotFound { name: BackupTargetId::name_of(id) });
         }
         txn = txn.present::<BackupTargetRecord>(id);
     }

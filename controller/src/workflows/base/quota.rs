@@ -23,7 +23,7 @@ pub(crate) fn check(world: &World, id: &str, more: Amounts) -> Result<(), Refusa
                 "quota.{name} of tenants/{id} is {allowed}: {used} in use, and the request needs \
                  {more} more"
             );
-            return Err(Refusal::Quota { subject: format!("tenants/{id}"), message });
+            return Err(Refusal::Quota { subject: TenantId::name_of(id), message });
         }
     }
     Ok(())

@@ -116,7 +116,7 @@ impl WorkQueue {
                     self.domains.insert(DomainId::trusted(&content_of(&row.value).domain));
                 }
             } else if let Some(series) = change.record::<BackupSeriesRecord>() {
-                self.domains.insert(DomainId::trusted(&series.domain));
+                self.domains.insert(series.domain_id());
             } else if change.is::<crate::model::ClusterRecord>() {
                 // Domains that would be rebuilt get no lease until a restored cluster takes over.
                 let [was, is] = [before, now].map(|world| {
@@ -132,7 +132,7 @@ impl WorkQueue {
                 }
             } else if change.is::<SnapshotRecord>() {
                 for row in [before, now].into_iter().filter_map(|world| world.snapshots.get(key)) {
-                    self.domains.insert(DomainId::trusted(&row.value.domain));
+                    self.domains.insert(row.value.domain_id());
                 }
                 self.snapshots.insert(key.to_owned());
             } else if change.is::<GarbageRecord>() {
@@ -174,7 +174,7 @@ impl WorkQueue {
 
     fn add_volume(&mut self, volume: &VolumeRecord) {
         if !volume.domain.is_empty() {
-            self.domains.insert(DomainId::trusted(&volume.domain));
+            self.domains.insert(volume.domain_id());
         }
         if !volume.node.is_empty() {
             self.volumes.insert(volume.id.clone());
@@ -193,7 +193,7 @@ impl WorkQueue {
 
     fn unsettled_on(&mut self, now: &World, node: &NodeId) {
         let open = now.concerning(node).filter(|row| !is_settled(&row.value));
-        self.domains.extend(open.map(|row| DomainId::trusted(&row.value.id)));
+        self.domains.extend(open.map(|row| row.value.id()));
     }
 
     fn add_node(
@@ -222,7 +222,7 @@ impl WorkQueue {
         }
         self.drains = true;
         self.nodes.insert(id.clone());
-        self.domains.extend(now.concerning(id).map(|row| DomainId::trusted(&row.value.id)));
+        self.domains.extend(now.concerning(id).map(|row| row.value.id()));
         self.domains.extend(now.replicas_on(id).map(|(id, _)| id.clone()));
         now.owned(id).for_each(|row| self.add_snapshots_of(now, &row.value.id));
         self.volumes.extend(now.left_on(id).map(|row| row.value.id.clone()));
@@ -251,12 +251,12 @@ impl WorkQueue {
         for uid in &changes.domains {
             let name = observed.domain(node.as_str(), uid).map_or("", |domain| &domain.name);
             let row = world.by_uid(node, uid, name);
-            self.domains.extend(row.map(|row| DomainId::trusted(&row.value.id)));
+            self.domains.extend(row.map(|row| row.value.id()));
         }
         for uid in &changes.volumes {
             let Some(row) = world.volume_by_uid(uid) else { continue };
             self.add_volume(&row.value);
-            let domain = world.domains.get(&DomainId::trusted(&row.value.domain));
+            let domain = world.domains.get(&row.value.domain_id());
             if domain.is_some_and(|row| row.value.node != node.as_str()) {
                 self.strays.insert(node.clone());
             }
@@ -282,7 +282,7 @@ impl WorkQueue {
                     self.snapshots.insert(row.value.id.clone());
                 }
                 if row.value.state() == SnapshotState::Creating {
-                    self.domains.insert(DomainId::trusted(&row.value.domain));
+                    self.domains.insert(row.value.domain_id());
                 }
             }
         }
@@ -312,7 +312,7 @@ impl WorkQueue {
                     !is_settled(&row.value) || !is_expected(&row.value, reported)
                 };
                 let open = world.concerning(node).filter(is_open);
-                self.domains.extend(open.map(|row| DomainId::trusted(&row.value.id)));
+                self.domains.extend(open.map(|row| row.value.id()));
             }
         }
         self.garbage.extend(world.garbage_on(node).map(|row| row.value.id.clone()));

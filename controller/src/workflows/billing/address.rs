@@ -3,9 +3,10 @@
 use drover_proto::v1::{AddAddressRequest, Address, Contract, EventSeverity, NetworkInterface};
 use drover_types::{
     ADDRESSES_MAX, DomainId, FieldError, InterfaceAddress, NetworkId, Reason, Rejection,
+    is_ipv6_text,
 };
 
-use crate::model::{DomainRecord, EventRecord, World, domain_id, ip_addresses, nat};
+use crate::model::{DomainRecord, EventRecord, World, ip_addresses, nat};
 use crate::store::Txn;
 use crate::workflows::base::checks::{known_domain, require_idle_domain};
 use crate::workflows::base::context::{Context, event_data};
@@ -114,11 +115,7 @@ pub(super) fn release(
                 "{address} is the interface's last address from its primary network: add another \
                  one first"
             );
-            return Err(Refusal::precondition(
-                domain_id(&before).name(),
-                Reason::LastAddress,
-                message,
-            ));
+            return Err(Refusal::precondition(before.id().name(), Reason::LastAddress, message));
         }
         // The first remaining address of this IP version determines the route.
         let first = nic.addresses.iter().find(|stored| is_ipv6(stored) == is_ipv6(address));
@@ -237,7 +234,7 @@ fn event(
     address: &str,
     message: String,
 ) -> EventRecord {
-    let mut event = cx.event(EventSeverity::Info, domain_id(domain).name(), reason, message);
+    let mut event = cx.event(EventSeverity::Info, domain.id().name(), reason, message);
     event.data.insert("address".into(), address.to_owned());
     event
 }
@@ -259,5 +256,5 @@ fn parse(text: &str) -> Result<InterfaceAddress, FieldError> {
 }
 
 fn is_ipv6(address: &str) -> bool {
-    address.contains(':')
+    is_ipv6_text(address)
 }

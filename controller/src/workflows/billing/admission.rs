@@ -1,7 +1,7 @@
 //! Quota and external id checks that apply to the transaction of every API call.
 
 use super::{external_id, tenant};
-use crate::model::{Collection, DomainRecord, VolumeRecord, domain_id, tenant_of};
+use crate::model::{Collection, DomainRecord, VolumeRecord, tenant_of};
 use crate::store::Txn;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
@@ -13,7 +13,7 @@ use crate::workflows::base::refusal::Refusal;
 /// A quota is exceeded, or an external id is in use.
 pub fn admit(cx: &Context<'_>, mut txn: Txn) -> Result<Txn, Refusal> {
     for domain in txn.records::<DomainRecord>().collect::<Vec<_>>() {
-        let before = cx.world.domains.get(&domain_id(&domain)).map(|row| &row.value);
+        let before = cx.world.domains.get(&domain.id()).map(|row| &row.value);
         txn = tenant::use_quota(cx, txn, before, &domain)?;
         txn = tenant::withdraw_reverse_dns(cx, txn, before, &domain);
         txn = external_id::claim(

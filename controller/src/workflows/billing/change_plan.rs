@@ -10,7 +10,9 @@ use drover_proto::v1::{
     AddOns, ChangePlanResponse, Contract, DiskResize, DomainSpec, EventSeverity, NetworkInterface,
     Plan, SuspensionCause,
 };
-use drover_types::{ADDRESSES_MAX, DomainId, FieldError, Reason, Rejection};
+use drover_types::{
+    ADDRESSES_MAX, DomainId, FieldError, LocationId, Reason, Rejection, is_ipv6_text,
+};
 
 use super::order::{self, nodes_in};
 use super::supply::Supply;
@@ -58,7 +60,7 @@ pub fn change_plan(
     let mut domain =
         accepted.txn.records::<DomainRecord>().next().unwrap_or_else(|| before.clone());
     let mut answer = ChangePlanResponse {
-        operation: format!("operations/{}", accepted.operation.id),
+        operation: accepted.operation.name(),
         ..ChangePlanResponse::default()
     };
     change_limits(cx, &mut domain, &old, plan)?;
@@ -124,7 +126,7 @@ fn check_location(
     old: &Plan,
     plan: &Plan,
 ) -> Result<(), FieldError> {
-    match cx.world.location_of(domain).map(|id| format!("locations/{id}")) {
+    match cx.world.location_of(domain).map(LocationId::name_of) {
         Some(location) if old.name != plan.name && !plan::is_sold_in(plan, &location) => {
             Err(Rejection::new(&plan.name, format!("a plan that is sold in {location}")).at("plan"))
         }
@@ -208,7 +210,7 @@ fn change_limits(
 /// The IPv4 addresses that an interface has from its own network, oldest first.
 fn own_ipv4(nic: &NetworkInterface) -> Vec<String> {
     let is_own = |address: &&String| {
-        !address.contains(':')
+        !is_ipv6_text(address)
             && nic.from_other_networks.iter().all(|other| other.address != **address)
     };
     nic.addresses.iter().filter(is_own).cloned().collect()
@@ -256,7 +258,7 @@ fn add_addresses(
             "a domain whose first interface belongs to a network, and has at most {ADDRESSES_MAX} \
              addresses with the {count} new ones"
         );
-        return Err(FieldError::new("name", format!("domains/{}", domain.id), expected).into());
+        return Err(FieldError::new("name", domain.name(), expected).into());
     };
     let length = if needs_prefix { prefix_length } else { 0 };
     let supply = Supply::find(cx, &nic.network, length, nodes_in(cx.world, location.as_deref()))?;

@@ -5,6 +5,7 @@
 use std::ops::RangeInclusive;
 
 use drover_proto::v1::{FloatingAddress, TenantUsageRecord};
+use drover_types::TenantId;
 
 use super::ledger::HOUR_MS;
 use crate::model::World;
@@ -30,7 +31,7 @@ pub(super) fn records(
     id: &str,
     hours: RangeInclusive<i64>,
 ) -> Vec<TenantUsageRecord> {
-    let (name, used) = (format!("tenants/{id}"), world.sales.used_by(id));
+    let (name, used) = (TenantId::name_of(id), world.sales.used_by(id));
     let tenant = world.sales.tenants.get(id).and_then(|row| row.value.tenant.as_ref());
     let unassigned: Vec<&FloatingAddress> = world.unassigned_floating_addresses(&name).collect();
     let hour_of = |time: Option<&prost_types::Timestamp>| time.map_or(0, millis) / HOUR_MS;

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use drover_proto::v1::{Consumed, UsageRecord};
+use drover_types::DomainId;
 
 use super::ledger::{self, first_open_hour, hour_of_record, page_key};
 use crate::model::{LedgerPageRecord, MeterRecord, World};
@@ -129,5 +130,5 @@ fn records_in(page: &LedgerPageRecord, hour: i64) -> io::Result<impl Iterator<It
 }
 
 fn key_of(name: &str, uid: &str) -> String {
-    ledger::key(name.trim_start_matches("domains/"), uid)
+    ledger::key(DomainId::bare(name), uid)
 }

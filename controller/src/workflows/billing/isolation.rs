@@ -51,7 +51,7 @@ fn check_agents(cx: &Context<'_>, id: &DomainId, domain: &DomainRecord) -> Resul
     let Some(old) = nodes.find(|row| !AgentFeature::Isolation.is_on(&row.value)) else {
         return Ok(());
     };
-    let subject = format!("nodes/{}", old.value.id);
+    let subject = old.value.name();
     let message = format!(
         "the agent of {subject} cannot isolate {}: upgrade it, migrate the domain to an upgraded \
          node, or suspend the domain",

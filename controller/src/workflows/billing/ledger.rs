@@ -15,7 +15,7 @@ use std::ops::RangeInclusive;
 
 use drover_proto::agent::v1::{UsageBatch, UsageEntry};
 use drover_proto::v1::{Consumed, ExportResponse, OperationKind, UsageRecord};
-use drover_types::{DomainId, NodeId, OperationId, Reason};
+use drover_types::{DomainId, NodeId, Reason};
 use prost::Message;
 
 use super::periods::{self, PeriodUpdate};
@@ -76,7 +76,7 @@ pub fn add(cx: &Context<'_>, view: &View, entries: &[UsageEntry]) -> Result<Txn,
     let cx = &ledger_time::trusted(cx, view);
     let mut by_meter: BTreeMap<String, Vec<&UsageEntry>> = BTreeMap::new();
     for entry in entries {
-        let id = entry.domain.trim_start_matches("domains/");
+        let id = DomainId::bare(&entry.domain);
         by_meter.entry(key(id, &entry.domain_uid)).or_default().push(entry);
     }
     let (mut txn, mut totals) = (Txn::new().term_is(cx.term), Vec::new());
@@ -359,7 +359,7 @@ pub fn hour_of(now: Now) -> i64 {
 pub(super) fn deleted(cx: &Context<'_>, domain: &DomainRecord) -> DeletedDomainRecord {
     let mut record = describe(cx.world, domain, hour_of(cx.now));
     // A domain whose creation failed was never provisioned.
-    let operation = cx.world.operation(&OperationId::trusted(&domain.operation));
+    let operation = cx.world.operation(&domain.operation_id());
     if operation.is_some_and(|operation| operation.kind() == OperationKind::CreateDomain) {
         record.create_hour = i64::MAX;
     }
@@ -395,7 +395,7 @@ fn described(world: &World, view: &View, key: &str) -> DeletedDomainRecord {
 /// A record without an hour and its usage.
 fn identity(key: &str, last: Option<&UsageRecord>) -> UsageRecord {
     let ((id, uid), last) = (split(key), last.cloned().unwrap_or_default());
-    UsageRecord { domain: format!("domains/{id}"), domain_uid: uid.to_owned(), ..last }
+    UsageRecord { domain: DomainId::name_of(id), domain_uid: uid.to_owned(), ..last }
 }
 
 /// All rows with one meter's key.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use drover_proto::v1::{Finding, Location, NodeState};
-use drover_types::{LocationId, NodeId, Reason, format_size};
+use drover_types::{LocationId, Reason, format_size};
 
 use super::order::nodes_in;
 use super::plan::check_network;
@@ -131,8 +131,8 @@ pub fn delete(cx: &Context<'_>, id: &LocationId, etag: &str) -> Result<Txn, Refu
 pub fn findings(world: &World) -> Vec<Finding> {
     let mut findings = Vec::new();
     let outside = world.domains.iter().filter_map(|(id, row)| {
-        let location = row.value.spec.as_ref()?.location.strip_prefix("locations/")?;
-        let node = &world.nodes.get(&NodeId::trusted(&row.value.node))?.value;
+        let location = LocationId::in_name(&row.value.spec.as_ref()?.location)?;
+        let node = &world.nodes.get(&row.value.node_id())?.value;
         let is_inside = node.labels.get(LOCATION_LABEL).is_some_and(|own| own == location);
         (!is_inside).then(|| format!("{} (on nodes/{}, not in {location})", id.name(), node.id))
     });
@@ -152,7 +152,7 @@ pub fn findings(world: &World) -> Vec<Finding> {
 fn capacity_finding(world: &World, id: &str) -> Finding {
     let (mut allocated, mut sizes) = (0, Vec::new());
     for node in nodes_in(world, Some(id)) {
-        let load = world.load_of(&NodeId::trusted(&node.id));
+        let load = world.load_of(&node.id());
         allocated += load.map_or(0, |load| load.reserved.memory_bytes);
         if node.state() == NodeState::Ready && !node.cordoned {
             sizes.push(node.capacity.unwrap_or_default().memory_bytes);

@@ -5,7 +5,7 @@
 //! read from the plan version that the contract names.
 
 use drover_proto::v1::{AddOns, Contract, Disk, DomainSpec, Plan, RestartPolicy};
-use drover_types::{DiskBytes, FieldError, MemoryBytes, PlanId, Rejection};
+use drover_types::{DiskBytes, FieldError, LocationId, MemoryBytes, PlanId, Rejection};
 use jiff::tz::Offset;
 
 use super::plan;
@@ -53,7 +53,7 @@ impl<'a> Order<'a> {
             choices.location = plan.locations.first().cloned().unwrap_or_default();
         }
         let mut location = None;
-        if let Some(id) = choices.location.strip_prefix("locations/") {
+        if let Some(id) = LocationId::in_name(&choices.location) {
             let missing = || Refusal::NotFound { name: choices.location.clone() };
             location = world.sales.locations.get(id).ok_or_else(missing)?.value.location.as_ref();
             if !plan::is_sold_in(plan, &choices.location) {
@@ -103,7 +103,7 @@ impl<'a> Order<'a> {
         mut new: NewDomain,
     ) -> Result<AcceptedOperation, Refusal> {
         let Choices { location, network, add_ons, .. } = &self.choices;
-        let nodes = nodes_in(cx.world, location.strip_prefix("locations/"));
+        let nodes = nodes_in(cx.world, LocationId::in_name(location));
         let supply = Supply::find(cx, network, self.plan.ipv6_prefix_length(), nodes)?;
         let mut addressing = Addressing::new(cx);
         let first = supply.interface(cx, &mut addressing, &self.choices)?;
@@ -123,7 +123,7 @@ pub(crate) fn add_prefix(
     length: u32,
 ) -> Result<(), Refusal> {
     let Some(nic) = new.spec.interfaces.first_mut() else { return Ok(()) };
-    let nodes = nodes_in(cx.world, new.spec.location.strip_prefix("locations/"));
+    let nodes = nodes_in(cx.world, LocationId::in_name(&new.spec.location));
     let supply = Supply::find(cx, &nic.network, length, nodes)?;
     let mut addressing = Addressing::new(cx);
     supply.add_prefix(cx, &mut addressing, nic)?;
@@ -174,7 +174,7 @@ fn create_with_contract(
         ..Contract::default()
     };
     let accepted = create_domain(cx, &NewDomain { contract: Some(contract), ..new })?;
-    let txn = accepted.txn.present::<PlanRecord>(plan.name.trim_start_matches("plans/"));
+    let txn = accepted.txn.present::<PlanRecord>(PlanId::bare(&plan.name));
     Ok(AcceptedOperation { txn, ..accepted })
 }
 

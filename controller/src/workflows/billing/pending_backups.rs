@@ -10,7 +10,7 @@ use drover_proto::agent::v1::UsageEntry;
 use drover_proto::v1::{Consumed, OperationState};
 
 use super::ledger::{self, hour_of, month_of};
-use crate::model::{DomainRecord, MeterRecord, OperationRecord, domain_id};
+use crate::model::{DomainRecord, MeterRecord, OperationRecord};
 use crate::store::{Txn, View};
 use crate::workflows::base::context::{Context, Now};
 use crate::workflows::base::refusal::Refusal;
@@ -30,7 +30,7 @@ pub fn begin(
 ) -> Result<Txn, Refusal> {
     let hour = hour_of(cx.now);
     // An empty entry creates the meter, and brings it to the current month.
-    let (domain_uid, domain) = (domain.uid.clone(), domain_id(domain).name());
+    let (domain_uid, domain) = (domain.uid.clone(), domain.id().name());
     let txn = ledger::add(cx, view, &[UsageEntry { domain, domain_uid, hour, consumed: None }])?;
     Ok(txn.amend(|meter: &mut MeterRecord| {
         meter.pending_backups.insert(id.to_owned(), hour);

@@ -1,7 +1,7 @@
 //! Plans and their versions. A version never changes.
 
 use drover_proto::v1::Plan;
-use drover_types::{PlanId, Reason, Rejection, format_size};
+use drover_types::{NetworkId, PlanId, Reason, Rejection, format_size};
 use prost::Message;
 
 use super::external_id;
@@ -37,7 +37,7 @@ pub(crate) fn is_sold_in(plan: &Plan, location: &str) -> bool {
 
 /// Checks the default network of a plan or location, which may be empty.
 pub(super) fn check_network(world: &World, field: &str, name: &str) -> Result<(), Refusal> {
-    if name.strip_prefix("networks/").is_some_and(|id| !world.networks.contains_key(id)) {
+    if NetworkId::in_name(name).is_some_and(|id| !world.networks.contains_key(id)) {
         return Err(Refusal::NotFound { name: name.to_owned() });
     }
     if world.network(name).is_some_and(|network| !network.tenant.is_empty()) {

@@ -1,7 +1,7 @@
 //! The resources of a domain, as its usage records list them.
 
 use drover_proto::v1::Provisioned;
-use drover_types::OperationId;
+use drover_types::is_ipv6_text;
 
 use crate::model::{BackupSummary, DomainRecord, World, disk_bytes, nat};
 
@@ -11,7 +11,7 @@ pub(super) fn provisioned(world: &World, domain: &DomainRecord) -> Provisioned {
         let floating =
             domain.floating_addresses.iter().map(|floating_address| &floating_address.address);
         let all = nat::dedicated_addresses(domain).chain(floating);
-        all.filter(|address| address.contains(':') == ipv6).count() as u32
+        all.filter(|address| is_ipv6_text(address) == ipv6).count() as u32
     };
     let backups = world.backups.ready(domain);
     let backups = backups.iter().filter(|row| is_kept(world, row, domain));
@@ -40,7 +40,7 @@ fn temporary_bytes(world: &World, domain: &DomainRecord) -> u64 {
         Some(disk) => Some(disk.size_bytes),
         None => Some(row.value.size_bytes),
     });
-    let operation = world.operation(&OperationId::trusted(&domain.operation));
+    let operation = world.operation(&domain.operation_id());
     let staged = operation.iter().flat_map(|operation| operation.staged.keys());
     let others = staged.filter_map(|id| world.volumes.get(id)).chain(world.memory_of(domain));
     let all: u64 = disks.chain(others.map(|row| row.value.size_bytes)).sum();

@@ -1,7 +1,7 @@
 //! Tenants' stored SSH keys.
 
 use drover_proto::v1::SshKey;
-use drover_types::{SSH_KEYS_MAX, TenantId};
+use drover_types::{SSH_KEYS_MAX, SshKeyId, TenantId};
 
 use crate::model::SshKeyRecord;
 use crate::store::{Txn, Versioned, View};
@@ -43,7 +43,7 @@ pub fn create(
     }
     let id = cx.ids.uuid();
     let key = SshKey {
-        name: format!("sshKeys/{id}"),
+        name: SshKeyId::name_of(&id),
         tenant: tenant.name(),
         create_time: Some(timestamp(cx.now.wall_ms)),
         ..given.clone()
@@ -70,7 +70,7 @@ pub fn delete(
         Some(tenant) => view.get(&format!("{tenant}{suffix}")),
         None => view.all::<SshKeyRecord>().find(|row| row.value.id.ends_with(&suffix)),
     };
-    let row = row.ok_or_else(|| Refusal::NotFound { name: format!("sshKeys/{id}") })?;
+    let row = row.ok_or_else(|| Refusal::NotFound { name: SshKeyId::name_of(id) })?;
     Ok(Txn::new().term_is(cx.term).unchanged(&row).delete::<SshKeyRecord>(row.value.id))
 }
 

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use drover_proto::v1::{Contract, Plan, Stock};
-use drover_types::{NodeId, PlanId, Rejection};
+use drover_types::{LocationId, NodeId, PlanId, Rejection};
 
 use super::order::{Choices, Order};
 use super::plan;
@@ -71,7 +71,7 @@ fn nodes_by_location<'a>(
     only: &str,
 ) -> Result<BTreeMap<String, Nodes<'a>>, Refusal> {
     let sales = &cx.world.sales;
-    let name = |id: &str| format!("locations/{id}");
+    let name = |id: &str| LocationId::name_of(id);
     let mut all: BTreeMap<_, _> = sales.locations.keys().map(|id| (name(id), Vec::new())).collect();
     if all.is_empty() {
         all.insert(String::new(), Vec::new());

@@ -173,5 +173,5 @@ fn has_prefixes(network: &Network, length: u32) -> bool {
 }
 
 fn id_of(network: &Network) -> NetworkId {
-    NetworkId::trusted(network.name.trim_start_matches("networks/"))
+    NetworkId::trusted(NetworkId::bare(&network.name))
 }

@@ -7,7 +7,7 @@ use drover_proto::v1::{
 use drover_types::{DomainId, Reason, format_size};
 
 use super::suspension;
-use crate::model::{DomainRecord, domain_id};
+use crate::model::DomainRecord;
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
 
@@ -39,7 +39,7 @@ pub(super) fn enforce(
         return txn;
     };
     let mut contract = stored.clone();
-    let txn = apply(cx, txn, &domain_id(&row.value), &mut contract, (plan, plan), period);
+    let txn = apply(cx, txn, &row.value.id(), &mut contract, (plan, plan), period);
     if contract == *stored {
         return txn;
     }

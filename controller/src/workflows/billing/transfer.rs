@@ -11,7 +11,7 @@ use drover_proto::v1::{Consumed, UsageRecord};
 use super::ledger::{self, HOUR_MS, hour_of};
 use super::periods::PeriodUpdate;
 use super::{pending_backups, traffic};
-use crate::model::{DomainRecord, MeterRecord, domain_id, tenant_of};
+use crate::model::{DomainRecord, MeterRecord, tenant_of};
 use crate::store::{Txn, View};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::time::timestamp;
@@ -27,7 +27,7 @@ pub fn close_usage(cx: &Context<'_>, view: &View, mut txn: Txn) -> Txn {
             continue;
         };
         txn = restart_meter(cx, view, txn, before);
-        let (id, plan) = (domain_id(&domain), cx.world.sales.plan_of(&domain));
+        let (id, plan) = (domain.id(), cx.world.sales.plan_of(&domain));
         if let Some((contract, plan)) = domain.contract.as_mut().zip(plan) {
             txn = traffic::apply(cx, txn, &id, contract, (plan, plan), Consumed::default());
             txn = txn.amend(|written: &mut DomainRecord| {

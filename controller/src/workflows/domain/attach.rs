@@ -3,7 +3,7 @@
 //! For a stopped domain this is one transaction. For a running one, `hotplug` waits for the guest.
 
 use drover_proto::v1::{Disk, DiskLimits, EventSeverity, OperationKind, VolumeState};
-use drover_types::{DISKS_MAX, DomainId, RESCUE_DISKS_MAX, Reason, VolumeId, XenDisk};
+use drover_types::{DISKS_MAX, DomainId, ImageId, RESCUE_DISKS_MAX, Reason, VolumeId, XenDisk};
 
 use super::{cd_drives, hotplug, replica, uefi, volume_move};
 use crate::model::{DomainRecord, VolumeRecord, is_rescued};
@@ -112,9 +112,7 @@ fn check_owner(
         }
         _ => return Ok(()),
     };
-    Err(drover_types::Rejection::new(format!("domains/{}", domain.id), expected)
-        .at("domain")
-        .into())
+    Err(drover_types::Rejection::new(domain.name(), expected).at("domain").into())
 }
 
 /// Refuses a domain that can have no further disk.
@@ -124,7 +122,7 @@ pub(crate) fn check_disk_count(domain: &DomainRecord) -> Result<(), Refusal> {
     if count < disks_max {
         return Ok(());
     }
-    let subject = format!("domains/{}", domain.id);
+    let subject = domain.name();
     let message = format!("{subject} already has the maximum of {count} disks: detach one first");
     Err(Refusal::precondition(subject, Reason::TooManyDisks, message))
 }
@@ -150,12 +148,12 @@ pub(crate) fn add_disk(
     let of_plan = disks.first().filter(|_| volume.owner.is_some()).and_then(|first| first.limits);
     disks.push(Disk {
         xen_device: xen_device.map(|name| name.to_string()).unwrap_or_default(),
-        volume: format!("volumes/{}", volume.id),
+        volume: volume.name(),
         pool: volume.pool.clone(),
         size_bytes: volume.size_bytes,
         image: match volume.image.as_str() {
             "" => String::new(),
-            image => format!("images/{image}"),
+            image => ImageId::name_of(image),
         },
         read_only: how.read_only,
         limits: how.limits.or(of_plan),
@@ -178,7 +176,7 @@ pub fn detach_volume(cx: &Context<'_>, id: &VolumeId, etag: &str) -> Result<Txn,
     if row.value.domain.is_empty() {
         return refuse(Reason::NotAttached, format!("{} is not attached to a domain", id.name()));
     }
-    let domain = DomainId::trusted(&row.value.domain);
+    let domain = row.value.domain_id();
     let (owner, runs) = hotplug::owner(cx, &domain)?;
     let place = check_removable(&owner.value, &row.value, runs)?;
     replica::check_detachable(cx, &owner.value, &row.value)?;
@@ -211,7 +209,7 @@ pub(super) fn check_removable(
     runs: bool,
 ) -> Result<usize, Refusal> {
     check_not_importing(domain)?;
-    let (name, owner) = (format!("volumes/{}", volume.id), format!("domains/{}", domain.id));
+    let (name, owner) = (volume.name(), domain.name());
     let refuse = |reason, message| Err(Refusal::precondition(name.clone(), reason, message));
     let disks = domain.spec.as_ref().map_or(&[][..], |spec| &spec.disks);
     let Some(place) = disks.iter().position(|disk| disk.volume == name) else {
@@ -238,7 +236,7 @@ fn attachment_txn(
     domain: &DomainRecord,
     reason: Reason,
 ) -> Txn {
-    let (subject, message) = (format!("domains/{}", domain.id), format!("volumes/{}", volume.id));
+    let (subject, message) = (domain.name(), volume.name());
     let event = cx.event(EventSeverity::Info, subject, reason, message);
     let txn = Txn::new().term_is(cx.term).unchanged(row).put(volume);
     txn.unchanged(owner).put(domain).put(&event)

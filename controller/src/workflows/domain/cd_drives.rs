@@ -8,7 +8,7 @@
 use drover_proto::v1::{Disk, DomainSpec, Platform};
 use drover_types::{CD_DRIVES, MachineVersion, Reason};
 
-use crate::model::{DomainRecord, domain_id, has_memory, is_rescued};
+use crate::model::{DomainRecord, has_memory, is_rescued};
 use crate::version::ClusterVersion;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
@@ -86,7 +86,7 @@ pub(super) fn check_bootable(
 
 /// Makes the boot that has just been prepared try the CD drives first.
 pub(super) fn boot_once(domain: &mut DomainRecord) -> Result<(), Refusal> {
-    let (name, spec) = (domain_id(domain).name(), domain.spec.clone().unwrap_or_default());
+    let (name, spec) = (domain.id().name(), domain.spec.clone().unwrap_or_default());
     check_bootable(&spec, domain.machine_version.into(), ("boot_from_cd", "true"))?;
     if domain.cpu.as_ref().is_some_and(|cpu| cpu.is_paravirtual()) {
         let expected = "false, because the domain's node is paravirtual".into();

@@ -64,7 +64,7 @@ impl<'a> DomainUpdate<'a> {
     }
 
     pub(crate) fn name(&self) -> String {
-        format!("domains/{}", self.domain.id)
+        self.domain.name()
     }
 
     pub(crate) fn event(&mut self, severity: EventSeverity, reason: Reason, message: String) {

@@ -324,7 +324,7 @@ fn pool_needs(volumes: &[VolumeRecord]) -> PoolNeeds {
 fn resolve_pools(volumes: &mut [VolumeRecord], disks: &mut [Disk], node: &NodeView) {
     for (volume, disk) in volumes.iter_mut().zip(disks) {
         volume.pool = node.pool_id(&volume.pool).unwrap_or_default();
-        disk.volume = format!("volumes/{}", volume.id);
+        disk.volume = volume.name();
         disk.pool.clone_from(&volume.pool);
         disk.size_bytes = volume.size_bytes;
     }

@@ -190,7 +190,7 @@ pub fn add_interface(
 
 /// An interface on a missing bridge would keep the domain from starting.
 fn check_bridge(cx: &Context<'_>, domain: &DomainRecord, bridge: &str) -> Result<(), Refusal> {
-    let seen = cx.observed.nodes.get(&drover_types::NodeId::trusted(&domain.node));
+    let seen = cx.observed.nodes.get(&domain.node_id());
     let is_created = ManagedBridge::from_name(bridge).is_some();
     if bridge.is_empty()
         || is_created

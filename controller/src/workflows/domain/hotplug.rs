@@ -9,12 +9,10 @@ use drover_proto::v1::{
     DomainSpec, DomainState, EventSeverity, OperationError, OperationKind, OperationState,
     PowerState,
 };
-use drover_types::{DomainId, Reason, VolumeId};
+use drover_types::{DomainId, Reason};
 
 use super::changes::DomainUpdate;
-use crate::model::{
-    DomainRecord, FIRST_HOT_PLUG_SLOT, VolumeRecord, domain_id, is_at_rest, serial_of,
-};
+use crate::model::{DomainRecord, FIRST_HOT_PLUG_SLOT, VolumeRecord, is_at_rest, serial_of};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{require_idle_domain, wrong_state};
 use crate::workflows::base::context::Context;
@@ -85,7 +83,7 @@ pub(super) fn check_detachable(
 ) -> Result<(), Refusal> {
     let boot = domain.spec.as_ref().and_then(|spec| spec.boot.as_ref());
     let boots_from_disk = boot.is_none_or(|boot| boot.kernel.is_empty());
-    let (subject, name) = (format!("volumes/{}", volume.id), format!("domains/{}", domain.id));
+    let (subject, name) = (volume.name(), domain.name());
     let refuse = |reason, why: String| Err(Refusal::precondition(subject.clone(), reason, why));
     if place == 0 && boots_from_disk {
         return refuse(
@@ -113,7 +111,7 @@ pub(super) fn begin(
     owner: &Versioned<DomainRecord>,
     domain: DomainRecord,
 ) -> Txn {
-    let target = format!("domains/{}", domain.id);
+    let target = domain.name();
     let mut operation = new_operation(cx, kind, target, PLUG_WAIT_MS);
     operation.volume.clone_from(&volume.id);
     operation.status_message = format!("waiting for nodes/{}", domain.node);
@@ -186,7 +184,7 @@ pub(super) fn advance(
 }
 
 fn succeed(update: &mut DomainUpdate<'_>, row: &Versioned<VolumeRecord>, attaches: bool) {
-    let name = format!("volumes/{}", row.value.id);
+    let name = row.value.name();
     if attaches {
         update.event(EventSeverity::Info, Reason::VolumeAttached, name);
     } else {
@@ -198,12 +196,12 @@ fn succeed(update: &mut DomainUpdate<'_>, row: &Versioned<VolumeRecord>, attache
 /// Detaches the volume from the domain. It stays on the domain's node unless it is only a copy of a
 /// backup or an ISO.
 fn release(update: &mut DomainUpdate<'_>, row: &Versioned<VolumeRecord>) {
-    let name = format!("volumes/{}", row.value.id);
+    let name = row.value.name();
     if let Some(spec) = &mut update.domain.spec {
         spec.disks.retain(|disk| disk.volume != name);
     }
     let ejects = update.operation.as_ref().is_some_and(|operation| operation.cd_drive != 0);
-    let is_own_cd = || VolumeId::trusted(&row.value.id).is_cd_of(&domain_id(&update.domain));
+    let is_own_cd = || row.value.id().is_cd_of(&update.domain.id());
     if row.value.temporary || ejects && is_own_cd() {
         let (cx, node) = (update.cx, update.domain.node.clone());
         return update.write(|txn| discard(&cx, txn, &node, row));

@@ -11,7 +11,7 @@ use drover_proto::v1::{
     Disk, DomainState, ImageKind, OperationError, OperationKind, OperationState, PowerState,
     VolumeState,
 };
-use drover_types::{CD_DRIVES, DomainId, ImageId, NodeId, Reason, Rejection, VolumeId};
+use drover_types::{CD_DRIVES, DomainId, ImageId, Reason, Rejection, TenantId, VolumeId};
 
 use super::attach::{self, AttachOptions};
 use super::changes::DomainUpdate;
@@ -52,7 +52,7 @@ fn ejectable<'a>(
 ) -> Result<Option<&'a Versioned<VolumeRecord>>, Refusal> {
     check_disks_available(cx, domain)?;
     let disk = in_drives(domain).find(|(its, _)| *its == drive);
-    let id = disk.and_then(|(_, disk)| disk.volume.strip_prefix("volumes/"));
+    let id = disk.and_then(|(_, disk)| VolumeId::in_name(&disk.volume));
     let Some(row) = id.and_then(|id| cx.world.volumes.get(id)) else { return Ok(None) };
     attach::check_removable(domain, &row.value, runs)?;
     Ok(Some(row))
@@ -120,8 +120,7 @@ fn claim_quota(
     }
     let old = old.filter(|old| old.value.image_owner == tenant);
     let more = size_bytes.saturating_sub(old.map_or(0, |old| old.value.size_bytes));
-    let claim =
-        quota::claim(cx, Txn::new(), &format!("tenants/{tenant}"), Amounts::image_copy(more));
+    let claim = quota::claim(cx, Txn::new(), &TenantId::name_of(tenant), Amounts::image_copy(more));
     claim.map_err(|mut refusal| {
         if let Refusal::Quota { message, .. } = &mut refusal {
             message.push_str(" for a copy of the ISO: eject another ISO or delete an image first");
@@ -133,7 +132,7 @@ fn claim_quota(
 /// The pool of the first disk, or else the node's default.
 fn pool(cx: &Context<'_>, domain: &DomainRecord) -> String {
     let first = cx.world.disks_of(domain).next().map(|(_, first)| first.value.pool.clone());
-    let default = || cx.cluster_view().nodes.get(&NodeId::trusted(&domain.node))?.pool_id("");
+    let default = || cx.cluster_view().nodes.get(&domain.node_id())?.pool_id("");
     first.or_else(default).unwrap_or_default()
 }
 

@@ -52,7 +52,7 @@ pub fn reset(
     let txn = Txn::new().put(&event);
     let (txn, operation) = if is_running {
         let accepted = restart::begin(cx, txn, row, domain);
-        (accepted.txn, format!("operations/{}", accepted.operation.id))
+        (accepted.txn, accepted.operation.name())
     } else {
         (txn.term_is(cx.term).unchanged(row).put(&domain), String::new())
     };
@@ -66,7 +66,7 @@ pub(crate) fn add_to_seed(
     user: &str,
     hash: &str,
 ) -> Result<(), Refusal> {
-    let name = format!("domains/{}", domain.id);
+    let name = domain.name();
     let refuse = |reason, why: &str| {
         Err(Refusal::precondition(name.clone(), reason, format!("{name} {why}")))
     };

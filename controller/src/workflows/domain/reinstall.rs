@@ -14,7 +14,7 @@ use super::changes::DomainUpdate;
 use super::create::warn_of_user_data;
 use super::restart::{self, Change, Prepared, Restart};
 use super::{password, rescue, system};
-use crate::model::{DomainRecord, ImageRecord, VolumeRecord, domain_id, is_rescued};
+use crate::model::{DomainRecord, ImageRecord, VolumeRecord, is_rescued};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{check_not_importing, known_domain, wrong_state};
 use crate::workflows::base::context::Context;
@@ -115,7 +115,7 @@ fn prepare(
     before: &DomainRecord,
     reinstall: &Reinstall,
 ) -> Result<Prepared, Refusal> {
-    let (&Reinstall { disk, keep_image, .. }, id) = (reinstall, &domain_id(before));
+    let (&Reinstall { disk, keep_image, .. }, id) = (reinstall, &before.id());
     check_not_importing(before)?;
     if cx.is_lost(&before.node) {
         return Err(wrong_state(
@@ -131,7 +131,7 @@ fn prepare(
     if image.size_bytes > volume.value.size_bytes {
         return Err(Refusal::Invalid {
             field: "image".into(),
-            value: format!("images/{}", image.id),
+            value: image.name(),
             expected: format!(
                 "an image of at most {} bytes, the size of volumes/{}: this one has {} (resize the \
                  disk to {} or more first)",
@@ -146,7 +146,7 @@ fn prepare(
     if let Some(disk) = disks.and_then(|disks| disks.get_mut(disk as usize))
         && !keep_image
     {
-        disk.image = format!("images/{}", image.id);
+        disk.image = image.name();
     }
     let is_new_system = disk == 0 && !keep_image;
     // A blank disk has never booted, so its passwords are still to be set.
@@ -204,7 +204,7 @@ fn restore_system(
         system::reset(domain, restored.guest_system(), restored.firmware());
         system::check_firmware(cx, &before, domain)?;
     }
-    let image = restored.image.trim_start_matches("images/");
+    let image = ImageId::bare(&restored.image);
     if image == volume.image {
         return Ok(txn);
     }
@@ -273,7 +273,7 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     let Some(volume) = rest.next() else {
         return restart::finish(update);
     };
-    let name = format!("volumes/{}", volume.value.id);
+    let name = volume.value.name();
     let reported = update.cx.observed.volume(&node, &volume.value.uid);
     let reason = reported.map_or("", |reported| reported.state_reason.as_str());
     if reported.is_some_and(|reported| reported.state() == VolumeState::Failed) {

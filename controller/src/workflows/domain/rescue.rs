@@ -17,7 +17,7 @@ use super::power::starts;
 use super::restart::{self, Change, Prepared, Restart};
 use super::start::{self, StartOptions};
 use super::uefi;
-use crate::model::{DomainRecord, ImageRecord, VolumeRecord, domain_id, is_rescued};
+use crate::model::{DomainRecord, ImageRecord, VolumeRecord, is_rescued};
 use crate::scheduler::{PoolNeeds, Resources};
 use crate::store::Txn;
 use crate::workflows::base::checks::{
@@ -129,7 +129,7 @@ pub(super) fn prepare(
     before: &DomainRecord,
     pending: &PendingRescue,
 ) -> Result<Prepared, Refusal> {
-    let id = domain_id(before);
+    let id = before.id();
     let pool = check_rescuable(cx, &id, before)?;
     let source = install::source(cx, &pending.image)?;
     let size_bytes = source.size_bytes.next_multiple_of(MIB);
@@ -240,7 +240,7 @@ fn check_rescued(domain: &DomainRecord) -> Result<(), Refusal> {
     if is_rescued(domain) {
         return Ok(());
     }
-    let subject = domain_id(domain).name();
+    let subject = domain.id().name();
     let message = format!("{subject} is not in rescue mode");
     Err(Refusal::precondition(subject, Reason::NotRescued, message))
 }
@@ -251,6 +251,6 @@ pub(super) fn leave(cx: &Context<'_>, mut txn: Txn, domain: &mut DomainRecord) -
         txn = discard(cx, txn, &domain.node, volume);
     }
     domain.rescue_image.clear();
-    let name = domain_id(domain).name();
+    let name = domain.id().name();
     txn.put(&cx.event(EventSeverity::Info, name, Reason::RescueEnded, String::new()))
 }

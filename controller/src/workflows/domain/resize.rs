@@ -14,7 +14,7 @@ use drover_proto::agent::v1::{FilesystemGrowth, ObservedDisk};
 use drover_proto::v1::{
     DiskResize, DomainState, GuestSystem, OperationKind, OperationState, VolumeState,
 };
-use drover_types::{DomainId, OperationId, Reason, format_size};
+use drover_types::{DomainId, Reason, format_size};
 
 use super::changes::DomainUpdate;
 use super::hot_add::{self, GROW_WAIT_MS};
@@ -194,7 +194,7 @@ fn disks<'a>(
             });
         }
         if stored.value.state() == VolumeState::Failed {
-            let name = format!("volumes/{}", stored.value.id);
+            let name = stored.value.name();
             return Err(Refusal::Precondition {
                 message: format!(
                     "{name} is FAILED ({}) and cannot be resized: reinstall the disk first",
@@ -248,7 +248,7 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
         (has < volume.value.size_bytes).then_some((volume, reported))
     });
     let Some((volume, reported)) = waits.next() else { return await_filesystems(update) };
-    let name = format!("volumes/{}", volume.value.id);
+    let name = volume.value.name();
     let reason = reported.map_or("", |reported| reported.state_reason.as_str());
     if !reason.is_empty() && volume.value.state() == VolumeState::Ready {
         let message = format!("nodes/{node}: {name}: {reason} (the agent keeps retrying)");
@@ -268,7 +268,7 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
 /// Waits a limited time for the filesystems on the resized volumes to grow.
 fn await_filesystems(update: &mut DomainUpdate<'_>) {
     let (cx, row) = (update.cx, update.row);
-    let stored = cx.world.operations.get(&OperationId::trusted(&row.value.operation));
+    let stored = cx.world.operations.get(&row.value.operation_id());
     let start_revision = stored.map_or(0, |stored| stored.create_revision);
     let reported =
         cx.observed.domain(&row.value.node, &row.value.uid).filter(|reported| reported.disks_known);

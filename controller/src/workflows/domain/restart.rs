@@ -15,7 +15,7 @@ pub use drover_proto::store::v1::pending_change::Change;
 use drover_proto::v1::{
     DomainState, OperationError, OperationKind, OperationState, PowerState, VolumeState,
 };
-use drover_types::{DomainId, OperationId, Reason, SnapshotId};
+use drover_types::{DomainId, ImageId, Reason, SnapshotId};
 
 use super::changes::DomainUpdate;
 use super::progress::report_progress;
@@ -126,7 +126,7 @@ fn force_pending_restart(
     row: &Versioned<DomainRecord>,
     change: Option<&Change>,
 ) -> Option<AcceptedOperation> {
-    let stored = cx.world.operations.get(&OperationId::trusted(&row.value.operation))?;
+    let stored = cx.world.operations.get(&row.value.operation_id())?;
     let pending = stored.value.after_stop.as_ref().and_then(|pending| pending.change.as_ref());
     (stored.value.awaits_stop && pending == change).then(|| {
         let domain = DomainRecord { grace_ms: 0, ..row.value.clone() };
@@ -220,7 +220,7 @@ fn stop_first(
     change: Option<Change>,
 ) -> OperationRecord {
     let wait_ms = START_WAIT_MS.saturating_add_unsigned(grace_ms);
-    let mut operation = new_operation(cx, kind, format!("domains/{}", domain.id), wait_ms);
+    let mut operation = new_operation(cx, kind, domain.name(), wait_ms);
     operation.awaits_stop = true;
     operation.after_stop = change.map(|change| Box::new(PendingChange { change: Some(change) }));
     domain.set_desired_power(PowerState::Stopped);
@@ -278,12 +278,12 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
 fn check_source(update: &DomainUpdate<'_>, change: Option<&Change>) -> Result<(), Refusal> {
     let world = update.cx.world;
     let image =
-        |id: &String| (format!("images/{id}"), world.images.get(id).map(|row| row.create_revision));
+        |id: &String| (ImageId::name_of(id), world.images.get(id).map(|row| row.create_revision));
     let (name, created) = match change {
         Some(Change::Reinstall(pending)) => image(&pending.image),
         Some(Change::EnterRescue(pending)) => image(&pending.image),
         Some(Change::RestoreSnapshot(id)) => {
-            (format!("snapshots/{id}"), world.snapshots.get(id).map(|row| row.create_revision))
+            (SnapshotId::name_of(id), world.snapshots.get(id).map(|row| row.create_revision))
         }
         None
         | Some(
@@ -295,7 +295,7 @@ fn check_source(update: &DomainUpdate<'_>, change: Option<&Change>) -> Result<()
             return Ok(());
         }
     };
-    let request = world.operations.get(&OperationId::trusted(&update.domain.operation));
+    let request = world.operations.get(&update.domain.operation_id());
     match created.zip(request) {
         Some((created, request)) if created <= request.create_revision => Ok(()),
         _ => Err(Refusal::NotFound { name }),
@@ -365,7 +365,7 @@ fn check_other_disks(update: &DomainUpdate<'_>) -> Result<(), Refusal> {
     let Some(failed) = volumes.find(|volume| volume.state() == VolumeState::Failed) else {
         return Ok(());
     };
-    let subject = format!("volumes/{}", failed.id);
+    let subject = failed.name();
     let message = format!("{subject} has failed: restore or detach it, then start the domain");
     Err(Refusal::precondition(subject, Reason::VolumeFailed, message))
 }

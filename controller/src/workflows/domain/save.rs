@@ -17,7 +17,7 @@ use drover_proto::v1::{
     DomainState, EventSeverity, OperationError, OperationKind, OperationState, PowerState,
     VolumeState,
 };
-use drover_types::{DomainId, MigrationLimits, NodeId, Reason};
+use drover_types::{DomainId, MigrationLimits, Reason, VolumeId};
 
 use super::changes::DomainUpdate;
 use crate::model::{DomainRecord, has_memory};
@@ -57,7 +57,7 @@ pub fn save_domain(cx: &Context<'_>, id: &DomainId) -> Result<AcceptedOperation,
         Some((_, first)) => Some(first.value.pool.clone()),
         None => {
             let view = cx.cluster_view();
-            view.nodes.get(&NodeId::trusted(&domain.node)).and_then(|node| node.pool_id(""))
+            view.nodes.get(&domain.node_id()).and_then(|node| node.pool_id(""))
         }
     };
     let Some(pool) = pool else {
@@ -110,7 +110,7 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     let node = update.domain.node.clone();
     let (world, row) = (update.cx.world, update.row);
     let volume = world.memory_of(&row.value).map(|volume| &volume.value);
-    let name = format!("volumes/{}", row.value.memory_volume);
+    let name = VolumeId::name_of(&row.value.memory_volume);
     let reported = volume.and_then(|volume| update.cx.observed.volume(&node, &volume.uid));
     if let Some(reported) = reported.filter(|reported| reported.state() == VolumeState::Failed) {
         let message = format!("nodes/{node}: {name}: {}", reported.state_reason);

@@ -123,7 +123,7 @@ pub fn suggestion(world: &World, domain: &DomainRecord) -> Option<SystemSettings
     let spec = domain.spec.as_ref().filter(|spec| install::boots_any_system(spec))?;
     let mut media = spec.disks.iter().filter(|disk| disk.cdrom);
     media.find_map(|disk| {
-        let image = world.images.get(disk.image.strip_prefix("images/")?)?;
+        let image = world.images.get(disk.image_id()?.as_str())?;
         let details = image.value.details.as_ref()?;
         let guest_system = Some(install::guest_system(details))
             .filter(|its| ![GuestSystem::Unspecified, spec.guest_system()].contains(its))?;
@@ -132,8 +132,7 @@ pub fn suggestion(world: &World, domain: &DomainRecord) -> Option<SystemSettings
             Firmware::Unspecified if is_windows => Firmware::Uefi,
             chosen => chosen,
         };
-        let has_emulator =
-            world.nodes.get(&NodeId::trusted(&domain.node)).and_then(|row| row.value.capacity);
+        let has_emulator = world.nodes.get(&domain.node_id()).and_then(|row| row.value.capacity);
         let can_have_tpm =
             has_emulator.is_some_and(|it| it.tpm) && world.machine_version().has_pc_timers();
         let tpm = is_windows && firmware == Firmware::Uefi && can_have_tpm;

@@ -12,7 +12,7 @@ use super::power::starts;
 use super::progress::{report_progress, why_not_started};
 use super::restart::{self, Prepared};
 use super::{cd_drives, rescue, save};
-use crate::model::{DomainRecord, VolumeRecord, domain_id, has_memory, is_at_rest};
+use crate::model::{DomainRecord, VolumeRecord, has_memory, is_at_rest};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{
     check_in_service, check_not_importing, known_domain, require_idle_domain, wrong_state,
@@ -66,7 +66,7 @@ pub(super) fn prepare(
     before: &DomainRecord,
     StartOptions { discard_saved, from_cd }: StartOptions,
 ) -> Result<Prepared, Refusal> {
-    let id = &domain_id(before);
+    let id = &before.id();
     check_not_importing(before)?;
     if !is_at_rest(before) {
         let accepted = "only a STOPPED, SAVED or FAILED domain can be started";

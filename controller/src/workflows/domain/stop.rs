@@ -1,7 +1,7 @@
 //! Stops a running domain: requests a guest shutdown, and powers it off after a grace period.
 
 use drover_proto::v1::{DomainState, EventSeverity, OperationKind, OperationState, PowerState};
-use drover_types::{DomainId, OperationId, Reason};
+use drover_types::{DomainId, Reason};
 
 use super::changes::DomainUpdate;
 use super::progress::report_progress;
@@ -64,7 +64,7 @@ fn force_pending_stop(
     cx: &Context<'_>,
     row: &Versioned<DomainRecord>,
 ) -> Option<AcceptedOperation> {
-    let stored = cx.world.operations.get(&OperationId::trusted(&row.value.operation))?;
+    let stored = cx.world.operations.get(&row.value.operation_id())?;
     if stored.value.kind() != OperationKind::StopDomain {
         return None;
     }

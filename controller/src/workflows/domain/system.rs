@@ -1,10 +1,10 @@
 //! The settings that come and go with the content of a domain's disks. See `fields`.
 
 use drover_proto::v1::{Boot, Disk, DomainSpec, Firmware, GuestSystem, Platform};
-use drover_types::{NodeId, Reason};
+use drover_types::{ImageId, Reason, VolumeId};
 
 use super::fields::{Class, Classified};
-use crate::model::{DomainRecord, VolumeRecord, domain_id, paravirtual};
+use crate::model::{DomainRecord, VolumeRecord, paravirtual};
 use crate::store::Txn;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
@@ -13,7 +13,7 @@ use crate::workflows::base::refusal::Refusal;
 pub(crate) fn is_on(domain: &DomainRecord, volume: &str) -> bool {
     let mut disks = domain.spec.iter().flat_map(|spec| &spec.disks);
     let first = disks.find(|disk| !disk.cdrom);
-    first.is_some_and(|disk| disk.volume.strip_prefix("volumes/") == Some(volume))
+    first.is_some_and(|disk| VolumeId::in_name(&disk.volume) == Some(volume))
 }
 
 /// The settings that [`restore`] reads.
@@ -51,7 +51,7 @@ pub(crate) fn check_firmware(
         Some(boot) if boot.firmware != 0 => boot.firmware(),
         _ => of.firmware(),
     };
-    let (node, mut restored) = (NodeId::trusted(&domain.node), domain.clone());
+    let (node, mut restored) = (domain.node_id(), domain.clone());
     restore(&mut restored, saved);
     let obstacle =
         cx.node(&domain.node).and_then(|row| paravirtual::obstacle_on(&row.value, &restored));
@@ -60,7 +60,7 @@ pub(crate) fn check_firmware(
         cx.world.without_machine(changed, Platform::Unspecified).remove(&node)
     });
     let Some(why) = why else { return Ok(()) };
-    let subject = domain_id(domain).name();
+    let subject = domain.id().name();
     let message = format!(
         "the restored system of {subject} could not boot, because {} {why}: migrate the domain first",
         node.name()
@@ -76,10 +76,10 @@ pub(crate) fn set_origin(
     volume: &str,
     (image, digest): (&str, &str),
 ) -> Txn {
-    let name = if image.is_empty() { String::new() } else { format!("images/{image}") };
+    let name = if image.is_empty() { String::new() } else { ImageId::name_of(image) };
     let saved = Disk { image: name, ..Disk::default() };
     let disks = domain.spec.iter_mut().flat_map(|spec| &mut spec.disks);
-    for disk in disks.filter(|disk| disk.volume.strip_prefix("volumes/") == Some(volume)) {
+    for disk in disks.filter(|disk| VolumeId::in_name(&disk.volume) == Some(volume)) {
         disk.copy_classes(&saved, &[Class::Content]);
     }
     txn.amend(|written: &mut VolumeRecord| {

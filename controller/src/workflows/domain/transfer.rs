@@ -10,12 +10,11 @@
 use drover_proto::v1::{
     CloudInit, DiskLimits, DomainSpec, Firewall, FirewallAction, Plan, SourceCheck,
 };
-use drover_types::VolumeId;
 
 use super::fields::{Class, Classified};
 use super::{attach, hotplug, rescue, system};
 use crate::model::{
-    ClockRecord, DomainRecord, OperationRecord, SnapshotRecord, VolumeRecord, domain_id, is_rescued,
+    ClockRecord, DomainRecord, OperationRecord, SnapshotRecord, VolumeRecord, is_rescued,
 };
 use crate::store::{Txn, Versioned, View};
 use crate::workflows::base::checks::require_idle_domain;
@@ -34,7 +33,7 @@ pub(super) fn prepare(
     domain: &mut DomainRecord,
     buyer: &str,
 ) -> Result<Txn, Refusal> {
-    let id = domain_id(domain);
+    let id = domain.id();
     let before = &require_idle_domain(cx, &id)?.value;
     let mut txn = Txn::new();
     if is_rescued(before) {
@@ -53,7 +52,7 @@ pub(super) fn prepare(
             ));
         }
         let is_private = has_private_origin(cx, row, buyer);
-        let is_own_cd = disk.cdrom && VolumeId::trusted(&row.value.id).is_cd_of(&id);
+        let is_own_cd = disk.cdrom && row.value.id().is_cd_of(&id);
         if row.value.temporary || is_own_cd && is_private {
             let (_, runs) = hotplug::owner(cx, &id)?;
             let place = attach::check_removable(domain, &row.value, runs)?;
@@ -87,7 +86,7 @@ pub(crate) fn order_operations(cx: &Context<'_>, view: &View, mut txn: Txn) -> T
         if before.is_none_or(|row| row.value.transfer_clock_ms == domain.transfer_clock_ms) {
             continue;
         }
-        let ids = cx.world.history.all_on(&domain_id(&domain).name());
+        let ids = cx.world.history.all_on(&domain.id().name());
         let own = ids.filter_map(|id| view.get::<OperationRecord>(id.as_str()));
         let ends = own.map(|row| row.value.finish_clock_ms);
         let transfer_ms = ends.fold(domain.transfer_clock_ms, i64::max);

@@ -6,7 +6,7 @@
 //! variables in memory until the volume exists.
 
 use drover_proto::v1::{Boot, Disk, DomainSpec, EventSeverity, Firmware};
-use drover_types::{DomainId, Reason};
+use drover_types::Reason;
 
 use super::changes::DomainUpdate;
 use super::hotplug;
@@ -50,7 +50,7 @@ pub(super) fn keep_variables(update: &mut DomainUpdate<'_>) {
 fn new_variables_disk(update: &DomainUpdate<'_>, domain: &DomainRecord) -> Option<(Disk, Txn)> {
     let (cx, spec) = (&update.cx, domain.spec.as_ref()?);
     let pool = &spec.disks.first()?.pool;
-    let id = DomainId::trusted(&domain.id);
+    let id = domain.id();
     let free = (spec.disks.len()..).map(|index| id.disk_volume(index));
     let id = free.take(64).find(|id| !cx.world.volumes.contains_key(id.as_str()))?;
     let new = new_volume(cx, Txn::new(), domain, &id, (pool, MIB), NewContent::Blank);

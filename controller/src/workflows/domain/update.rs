@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use drover_proto::v1::{
     DomainSpec, EventSeverity, NodeRejection, Placement, SourceCheck, SystemSettings,
 };
-use drover_types::{DomainId, LABELS_MAX, NodeId, Reason, Rejection};
+use drover_types::{DomainId, LABELS_MAX, Reason, Rejection};
 
 use super::{cd_drives, set_system, transfer};
 use crate::model::{DomainRecord, TENANT_LABEL, boots_cd_first, is_importing, tenant_of};
@@ -251,7 +251,7 @@ fn set_labels(
 fn evaluate_placement(cx: &Context<'_>, domain: &DomainRecord, rules: &Rules) -> Placement {
     let mut view = cx.cluster_view().into_owned();
     cx.world.add_groups(&mut view, &rules.rules);
-    let id = NodeId::trusted(&domain.node);
+    let id = domain.node_id();
     let stored = domain.placement.clone().unwrap_or_default();
     let broken = view.nodes.get(&id).into_iter().flat_map(|node| {
         let hard = rules.forbid(&view, &id, node);

@@ -8,7 +8,7 @@ use drover_proto::v1::{OperationKind, OperationState, VolumeState};
 use super::attach::{self, AttachOptions};
 use super::changes::DomainUpdate;
 use super::media::{await_copy, await_plug};
-use crate::model::{DomainRecord, VolumeRecord, domain_id};
+use crate::model::{DomainRecord, VolumeRecord};
 use crate::scheduler::{PoolNeeds, Resources};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
@@ -26,7 +26,7 @@ pub(super) fn begin(
     owner: &Versioned<DomainRecord>,
 ) -> Result<Txn, Refusal> {
     let (volume, domain, uid) = (&row.value, &owner.value, cx.ids.uuid());
-    let target = domain_id(domain).name();
+    let target = domain.id().name();
     let mut operation = new_operation(cx, OperationKind::AttachVolume, target, FILL_WAIT_MS);
     let copy = VolumeRecord {
         id: format!("copy-{uid}"),

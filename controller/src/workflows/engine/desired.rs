@@ -265,9 +265,7 @@ fn part(world: &World, node: &NodeId, domain: &DomainRecord) -> Part {
         return Part::default();
     }
     let replica = replica::desired::wanted(world, node, domain);
-    if has_replica_on(domain, node.as_str())
-        && world.desired_domain(node, &DomainId::trusted(&domain.id)).is_none()
-    {
+    if has_replica_on(domain, node.as_str()) && world.desired_domain(node, &domain.id()).is_none() {
         return Part { replica, ..Part::default() };
     }
     Part {
@@ -380,7 +378,7 @@ fn copied_from(world: &World, domain: &DomainRecord, node: &NodeId) -> Option<St
     if m.stage() != MigrationStage::ColdCopying || domain.state() == DomainState::Deleting {
         return None;
     }
-    let source = world.nodes.get(&NodeId::trusted(&m.from));
+    let source = world.nodes.get(&m.source_id());
     Some(source.map(|row| row.value.address.clone()).unwrap_or_default())
 }
 
@@ -424,7 +422,7 @@ fn owned(world: &World, node: &NodeId, volume: &VolumeRecord) -> WantedVolume {
         let Some(source) = world.volumes.get(&volume.copy_of).map(|row| &row.value) else {
             return here;
         };
-        let holder = world.nodes.get(&NodeId::trusted(&source.node));
+        let holder = world.nodes.get(&source.node_id());
         let copy_from = holder.map(|row| row.value.address.clone()).unwrap_or_default();
         let (pool, volume_uid) = (source.pool.clone(), source.uid.clone());
         let copy_source = Some(VolumeSource { pool, volume_uid, snapshot_uid: String::new() });
@@ -577,7 +575,7 @@ fn assign(domain: &DomainRecord, epoch: u64, role: Role, outgoing: Option<Outgoi
     }
     Assignment {
         uid: domain.uid.clone(),
-        name: format!("domains/{}", domain.id),
+        name: domain.name(),
         epoch,
         spec,
         outgoing,

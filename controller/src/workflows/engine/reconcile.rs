@@ -212,7 +212,7 @@ fn is_orphan(cx: &Context<'_>, operation: &OperationRecord) -> bool {
 fn end_orphan(cx: &Context<'_>, row: &Versioned<OperationRecord>) -> Step {
     let mut operation = row.value.clone();
     end(&mut operation, OperationState::Failed, Some(operation::resource_is_gone()), cx.now);
-    let subject = format!("operations/{}", operation.id);
+    let subject = operation.name();
     Step { subject, txn: Txn::new().term_is(cx.term).unchanged(row).put(&operation) }
 }
 

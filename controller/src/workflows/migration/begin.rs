@@ -95,10 +95,7 @@ pub fn migrate_to_pool(
     let options = PlaceOptions {
         only: to.cloned(),
         ignores_cordon: test_guest::ignores_cordon(cx, row.value.spec.as_ref(), to),
-        excluded: BTreeMap::from([(
-            NodeId::trusted(&row.value.node),
-            "the domain's current node".to_owned(),
-        )]),
+        excluded: BTreeMap::from([(row.value.node_id(), "the domain's current node".to_owned())]),
         ..PlaceOptions::default()
     };
     let mut moving = MigrationBatch::new(cx, cx.cluster_view_with([row].into_iter()));
@@ -178,7 +175,7 @@ impl<'a> MigrationBatch<'a> {
         options.disks = cx.world.pool_needs(&row.value);
         let origin = cx.world.origin(&row.value);
         options.origin = Some(origin.clone());
-        if let Some(domain) = self.view.domains.get(&DomainId::trusted(&row.value.id)) {
+        if let Some(domain) = self.view.domains.get(&row.value.id()) {
             options.excluded.extend(domain.excluded.clone());
             options.rules.clone_from(&domain.rules);
             options.preferred = domain.preferred();
@@ -186,7 +183,7 @@ impl<'a> MigrationBatch<'a> {
         // A domain without a location leaves its node's location only for a node that an operator has named,
         // or to return to its own.
         if options.only.is_some() && (parent.is_empty() || self.why == MoveCause::MigrateBack) {
-            let id = DomainId::trusted(&row.value.id);
+            let id = row.value.id();
             options.rules = row.value.spec.as_ref().and_then(|spec| Rules::of_spec(&id, spec));
         }
         let moved = self.pool_change.volumes(&cx, &row.value)?;
@@ -224,7 +221,7 @@ impl<'a> MigrationBatch<'a> {
         let first = |stage| if clears { MigrationStage::Clearing } else { stage };
         self.garbage.extend(earlier_copies);
 
-        let id = DomainId::trusted(&row.value.id);
+        let id = row.value.id();
         let wait_ms = wait_ms.min(wait_max_ms.unwrap_or(i64::MAX));
         let mut operation = new_operation(&cx, OperationKind::MigrateDomain, id.name(), wait_ms);
         operation.parent = parent.to_owned();
@@ -232,7 +229,7 @@ impl<'a> MigrationBatch<'a> {
         operation.limits = (limits.bandwidth_max > 0).then_some(limits);
         operation.trace_parent = cx.world.span_of(parent);
         operation.migration = Some(MigrationReport {
-            from_node: format!("nodes/{}", row.value.node),
+            from_node: row.value.node_id().name(),
             to_node: to.name(),
             ..MigrationReport::default()
         });
@@ -322,7 +319,7 @@ impl<'a> MigrationBatch<'a> {
             to.name(),
             self.reason
         );
-        let subject = format!("domains/{}", row.value.id);
+        let subject = row.value.name();
         let event = self.cx.event(EventSeverity::Info, subject, Reason::MigrationStarted, message);
         self.events.push(event);
     }

@@ -23,7 +23,7 @@
 use drover_proto::v1::{
     EventSeverity, MigrationPhase, OperationError, OperationState, VolumeState,
 };
-use drover_types::{NodeId, Reason};
+use drover_types::Reason;
 
 use super::live;
 use crate::model::{Migration, MigrationStage, Observed, VolumeRecord, on_node};
@@ -60,7 +60,7 @@ pub(super) fn step(update: &mut DomainUpdate<'_>) {
         return abort(update, &m, why);
     }
     if m.stage() == MigrationStage::Clearing {
-        if cx.world.removes_copies_of(&update.row.value, &NodeId::trusted(&m.to)) {
+        if cx.world.removes_copies_of(&update.row.value, &m.destination_id()) {
             let message = format!("removing an earlier copy of the disks from nodes/{}", m.to);
             return update.status(message);
         }

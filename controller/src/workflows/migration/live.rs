@@ -513,8 +513,8 @@ pub fn merge_report(
         MigrationStage::Settling => MigrationPhase::Done,
     };
     let mut report = reported.unwrap_or(stored);
-    report.from_node = format!("nodes/{}", m.from);
-    report.to_node = format!("nodes/{}", m.to);
+    report.from_node = m.source_id().name();
+    report.to_node = m.destination_id().name();
     report.set_phase(phase);
     report
 }
@@ -619,7 +619,7 @@ fn is_reachable(update: &DomainUpdate<'_>, node: &str) -> bool {
 }
 
 fn removes_earlier_copies(update: &DomainUpdate<'_>, m: &Migration) -> bool {
-    update.cx.world.removes_copies_of(&update.row.value, &NodeId::trusted(&m.to))
+    update.cx.world.removes_copies_of(&update.row.value, &m.destination_id())
 }
 
 fn stage_elapsed_ms(update: &DomainUpdate<'_>, m: &Migration) -> i64 {

@@ -54,7 +54,7 @@ impl PoolChange {
         let reported = cx.observed.domain(&domain.node, &domain.uid);
         let is_able = is_at_rest(domain) || reported.is_some_and(|vmm| vmm.supports_pool_change);
         if !is_able || !cx.world.supports(&domain.node, AgentFeature::PoolChange) {
-            let subject = format!("domains/{}", domain.id);
+            let subject = domain.name();
             let message = format!(
                 "{subject} cannot change its pool yet: upgrade the agent of nodes/{}, and then its VMMs",
                 domain.node
@@ -88,7 +88,7 @@ impl PoolChange {
             Some(cx.observed.nodes.get(node)?.pools.get(pool)?.sector_bytes)
         };
         let sees_sectors = !MachineVersion::from(domain.machine_version).has_fixed_sector_size();
-        let from = NodeId::trusted(&domain.node);
+        let from = domain.node_id();
         for (id, node) in &view.nodes {
             let why = if !cx.world.supports(id.as_str(), AgentFeature::PoolChange) {
                 Some(AgentFeature::PoolChange.missing())
@@ -128,7 +128,7 @@ pub(super) fn commit(update: &mut DomainUpdate<'_>, migration: &Migration) {
         let Cow::Owned(volume) = on_node(Some(migration), &row.value, &migration.to) else {
             continue;
         };
-        let name = format!("volumes/{}", volume.id);
+        let name = volume.name();
         let disks = update.domain.spec.iter_mut().flat_map(|spec| &mut spec.disks);
         disks
             .filter(|disk| disk.volume == name)

@@ -3,7 +3,7 @@
 use drover_types::Reason;
 
 use super::{floating, history, overlap, private, shared_addresses};
-use crate::model::{DomainRecord, NetworkNeeds, OperationRecord, domain_id, tenant_of};
+use crate::model::{DomainRecord, NetworkNeeds, OperationRecord, tenant_of};
 use crate::store::Txn;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
@@ -16,7 +16,7 @@ use crate::workflows::base::refusal::Refusal;
 /// another tenant, or the subnets of two interfaces would overlap.
 pub fn admit(cx: &Context<'_>, mut txn: Txn) -> Result<Txn, Refusal> {
     for domain in txn.records::<DomainRecord>().collect::<Vec<_>>() {
-        let before = cx.world.domains.get(&domain_id(&domain)).map(|row| &row.value);
+        let before = cx.world.domains.get(&domain.id()).map(|row| &row.value);
         private::check_members(cx.world, before, &domain)?;
         check_subnets(cx, &txn, before, &domain)?;
         shared_addresses::check_domain(cx.world, &domain)?;
@@ -66,7 +66,7 @@ pub(super) fn check_nodes(
     let nodes = now.migration.iter().map(|migration| &migration.to).chain([&now.node]);
     for node in nodes.filter_map(|node| cx.node(node)) {
         if let Some(why) = needs.unmet_by(&node.value, cx.observed) {
-            let subject = format!("nodes/{}", node.value.id);
+            let subject = node.value.name();
             let message = format!("{subject} {why}");
             return Err(Refusal::precondition(subject, Reason::WrongState, message));
         }

@@ -430,7 +430,7 @@ impl<'a> Addressing<'a> {
                 |number| run_end(number).or_else(|| (!fits(number)).then(|| prefix_end(number)));
             pool.automatic.iter().find_map(|range| range.lowest_free(skip))
         };
-        let id = NetworkId::trusted(network.name.trim_start_matches("networks/"));
+        let id = NetworkId::trusted(NetworkId::bare(&network.name));
         let mut own = fixed.iter().filter(|(_, own)| Mac::Given(**own) == mac);
         let free = own
             .find_map(|(number, _)| if_free(*number))

@@ -15,8 +15,8 @@ use drover_types::{InterfaceAddress, ManagedBridge, Subnet};
 
 use super::{floating, port_forwards, prefixes};
 use crate::model::{
-    AddressRecord, AddressUser, DomainRecord, HeldFloatingAddress, World, domain_id, nat,
-    provider_addresses, tenant_name, tenant_of,
+    AddressRecord, AddressUser, DomainRecord, HeldFloatingAddress, World, nat, provider_addresses,
+    tenant_name, tenant_of,
 };
 use crate::store::{Txn, View};
 use crate::workflows::base::context::Context;
@@ -146,7 +146,7 @@ fn holder(
     let prefix = prefix.filter(|prefix| prefix.prefix_length() < 128);
     AddressHolder {
         address: prefix.map_or_else(|| address.to_owned(), |prefix| prefix.to_string()),
-        domain: domain_id(domain).name(),
+        domain: domain.id().name(),
         domain_uid: domain.uid.clone(),
         tenant: tenant_name(domain),
         external_id: domain.external_id.clone(),
@@ -168,7 +168,7 @@ pub fn holders(
         AddressUser::Domain(id) => Some(id.clone()),
         AddressUser::Floating(id) => {
             floating::target(world, &world.floating_addresses.get(id.as_str())?.value)
-                .map(|row| domain_id(&row.value))
+                .map(|row| row.value.id())
         }
         AddressUser::Network(_) => None,
     };

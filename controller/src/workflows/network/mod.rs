@@ -27,6 +27,7 @@ use std::net::SocketAddr;
 use drover_proto::v1::{Finding, Network, NetworkMode, NodeState, Upstream};
 use drover_types::{
     DomainId, InterfaceAddress, ManagedBridge, NetworkId, NodeId, Reason, Rejection, Subnet,
+    is_ipv6_text,
 };
 
 pub use self::admit::admit;
@@ -78,18 +79,9 @@ pub fn create(cx: &Context<'_>, id: &NetworkId, network: &Network) -> Result<Txn
         create_time: Some(timestamp(cx.now.wall_ms)),
         ..network.clone()
     };
-    for pool in network_pools(&network) {
-        check_overlap(cx.world, &network, pool.pool.subnet())?;
-    }
-    check_node_addresses(cx.world, &network)?;
-    shared_addresses::check_network(cx.world, &network)?;
+    let guards = check(cx, &Network::default(), &network)?;
     let version = version_of(&network);
-    let guards = quota::claim(
-        cx,
-        require_routing_node(cx, &network)?,
-        &network.tenant,
-        Amounts::PRIVATE_NETWORK,
-    )?;
+    let guards = quota::claim(cx, guards, &network.tenant, Amounts::PRIVATE_NETWORK)?;
     let record = NetworkRecord {
         id: id.as_str().to_owned(),
         network: Some(network),
@@ -99,20 +91,49 @@ pub fn create(cx: &Context<'_>, id: &NetworkId, network: &Network) -> Result<Txn
     require_version(cx, version, write_cluster(cx, txn.and(guards)))
 }
 
-/// A route to a guest with a node's address would cut that node off.
-fn check_node_addresses(world: &World, network: &Network) -> Result<(), Refusal> {
-    // Further shared addresses will extend the ranges of a NAT network.
-    let pools = network_pools(&Network { nat: None, ..network.clone() });
-    for (id, address) in node_addresses(world).take_while(|_| network.mode() == NetworkMode::Routed)
-    {
-        if let Some(pool) = pools.iter().find(|pool| pool.allocates(address)) {
-            let field = if pool.is_ipv4() { "network.subnet" } else { "network.ipv6_subnet" };
-            let expected =
-                format!("no node's address, unless it is blocked: nodes/{id} has {address}");
-            return Err(Rejection::new(pool.pool.subnet(), expected).at(field).into());
+/// Checks a network's settings against the cluster, and returns the guards. `stored` is empty for a
+/// new network. Conflicts that it has already do not prevent other changes.
+fn check(cx: &Context<'_>, stored: &Network, network: &Network) -> Result<Txn, Refusal> {
+    for NetworkPool { pool, .. } in network_pools(network) {
+        let subnet = pool.subnet();
+        let stored_subnet = if subnet.is_ipv4() { &stored.subnet } else { &stored.ipv6_subnet };
+        if stored_subnet.is_empty() {
+            check_overlap(cx.world, network, subnet)?;
         }
     }
-    Ok(())
+    let known = allocatable_node_addresses(cx.world, stored);
+    let mut conflicts = allocatable_node_addresses(cx.world, network).into_iter();
+    if let Some((id, address, subnet)) = conflicts.find(|conflict| !known.contains(conflict)) {
+        let field = if subnet.is_ipv4() { "network.subnet" } else { "network.ipv6_subnet" };
+        let expected =
+            format!("no node's address, unless it is blocked: {} has {address}", id.name());
+        return Err(Rejection::new(subnet, expected).at(field).into());
+    }
+    check_holders(cx.world, stored, network)?;
+    shared_addresses::check_network(cx.world, network)?;
+    check_agents(cx, network)?;
+    match routing_node(stored) == routing_node(network) {
+        true => Ok(Txn::new()),
+        false => require_routing_node(cx, network),
+    }
+}
+
+/// The nodes' addresses that a routed network can give to a guest, whose route would cut that node
+/// off.
+fn allocatable_node_addresses<'a>(
+    world: &'a World,
+    network: &Network,
+) -> Vec<(&'a NodeId, InterfaceAddress, Subnet)> {
+    if network.mode() != NetworkMode::Routed {
+        return Vec::new();
+    }
+    // Further shared addresses will extend the ranges of a NAT network.
+    let pools = network_pools(&Network { nat: None, ..network.clone() });
+    let conflict = |(id, address)| {
+        let pool = pools.iter().find(|pool| pool.allocates(address))?;
+        Some((id, address, pool.pool.subnet()))
+    };
+    node_addresses(world).filter_map(conflict).collect()
 }
 
 /// The addresses of the nodes' agents and tunnels.
@@ -127,7 +148,7 @@ fn node_addresses(world: &World) -> impl Iterator<Item = (&NodeId, InterfaceAddr
 
 /// The bare id of `routing.node`; empty without one.
 fn routing_node(network: &Network) -> &str {
-    network.routing.as_ref().map_or("", |routing| routing.node.trim_start_matches("nodes/"))
+    network.routing.as_ref().map_or("", |routing| NodeId::bare(&routing.node))
 }
 
 fn require_routing_node(cx: &Context<'_>, network: &Network) -> Result<Txn, Refusal> {
@@ -191,7 +212,7 @@ pub fn with_whole_subnet(cx: &Context<'_>, mut network: Network) -> Network {
         return network;
     };
     if pool.assignable() == pool.subnet().interface_addresses()
-        || network.ranges.iter().any(|range| !range.contains(':'))
+        || network.ranges.iter().any(|range| !is_ipv6_text(range))
         || require_version(cx, ClusterVersion::Networks, Txn::new()).is_err()
     {
         return network;
@@ -229,20 +250,11 @@ pub fn update(
     if network == stored {
         return Ok(Txn::new());
     }
-    for NetworkPool { pool, .. } in network_pools(&network) {
-        let subnet = pool.subnet();
-        if if subnet.is_ipv4() { &stored.subnet } else { &stored.ipv6_subnet }.is_empty() {
-            check_overlap(cx.world, &network, subnet)?;
-        }
-    }
-    check_holders(cx.world, &stored, &network)?;
-    shared_addresses::check_network(cx.world, &network)?;
-    check_agents(cx, &network)?;
+    let txn = check(cx, &stored, &network)?;
     network.update_time = Some(timestamp(cx.now.wall_ms));
-    let (mut record, mut txn) = (row.value.clone(), Txn::new());
+    let mut record = row.value.clone();
     let (before, now) = (routing_node(&stored), routing_node(&network));
     if before != now {
-        txn = require_routing_node(cx, &network)?;
         record.move_generation += u64::from(nat::has_chosen_ingress(&record));
         // The upstream router may take a while to follow.
         record.forwarders.retain(|old| old.node != before && old.node != now);
@@ -319,7 +331,7 @@ fn check_agents(cx: &Context<'_>, network: &Network) -> Result<(), Refusal> {
         domains.flat_map(|row| row.value.migration.iter().map(|m| &m.to).chain([&row.value.node]));
     let Some(node) = nodes.find(is_old) else { return Ok(()) };
     Err(Refusal::precondition(
-        format!("nodes/{node}"),
+        NodeId::name_of(node),
         Reason::AgentTooOld,
         format!(
             "nodes/{node} has domains in {}, but supports neither DHCP nor provider rules: upgrade its agent",
@@ -374,11 +386,36 @@ pub fn conflicts_finding(world: &World) -> Finding {
     };
     let conflicts: Vec<String> = world.addresses.conflicts().map(names).collect();
     if conflicts.is_empty() {
-        return Finding::new("addresses", "no address is assigned twice");
+        return node_addresses_finding(world);
     }
     let conflicts = listed(conflicts.into_iter(), NAMED_MAX, "; ");
     Finding::new("addresses", format!("domains have the same address on one bridge: {conflicts}"))
         .fail("renumber the one that is in a network: vpsctl vps add-address, then vpsctl vps remove-address")
+}
+
+/// A node can join with an address from a network's ranges, and 0.4.0 let a range be added over one.
+fn node_addresses_finding(world: &World) -> Finding {
+    let (mut conflicts, mut is_assigned) = (Vec::new(), false);
+    for network in world.networks.values().filter_map(|row| row.value.network.as_ref()) {
+        for (id, address, _) in allocatable_node_addresses(world, network) {
+            let users = world.addresses.users(network.into(), address);
+            let holder = users.iter().find_map(AddressUser::owner);
+            is_assigned |= holder.is_some();
+            conflicts.push(match holder {
+                Some(holder) => format!("{holder} has {address}, the address of {}", id.name()),
+                None => {
+                    format!("{} can assign {address}, the address of {}", network.name, id.name())
+                }
+            });
+        }
+    }
+    if conflicts.is_empty() {
+        return Finding::new("addresses", "no address is assigned twice");
+    }
+    let advice = "renumber any domain that has it, and then block it: vpsctl network set NETWORK --block ADDRESS";
+    Finding::new("addresses", listed(conflicts.into_iter(), NAMED_MAX, "; "))
+        .warn_if(true, advice)
+        .fail_if(is_assigned, advice)
 }
 
 /// The network's API representation.

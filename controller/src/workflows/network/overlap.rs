@@ -5,7 +5,7 @@
 //! releases accepted do not block other changes; the diagnosis reports them.
 
 use drover_proto::v1::{Network, NetworkInterface};
-use drover_types::{FieldError, ManagedBridge, Rejection, Subnet};
+use drover_types::{FieldError, ManagedBridge, Rejection, Subnet, is_ipv6_text};
 
 use crate::model::{DomainRecord, World};
 
@@ -72,7 +72,7 @@ pub(crate) fn overlaps(
 fn without_network(nic: &NetworkInterface) -> impl Iterator<Item = Subnet> {
     let addresses = nic.addresses.iter().filter(|_| nic.network.is_empty());
     addresses
-        .flat_map(|text| format!("{text}/{}", if text.contains(':') { 128 } else { 32 }).parse())
+        .flat_map(|text| format!("{text}/{}", if is_ipv6_text(text) { 128 } else { 32 }).parse())
 }
 
 /// Refuses a change of a domain that adds an overlap. `field` names the request's field for the later

@@ -1,6 +1,7 @@
 //! Copies a changed network's gateways, name servers and MTU into its domains' interfaces.
 
 use drover_proto::v1::{Network, NetworkInterface};
+use drover_types::is_ipv6_text;
 
 use super::prefixes;
 use crate::model::{DomainRecord, World, nat, network_pools};
@@ -32,7 +33,7 @@ pub(crate) fn interfaces(world: &World, domain: &mut DomainRecord, is_cold: bool
 
 /// Applies the prefix length and gateway of one address.
 fn route(nic: &mut NetworkInterface, address: &str, network: &Network) {
-    let is_ipv4 = |address: &str| !address.contains(':');
+    let is_ipv4 = |address: &str| !is_ipv6_text(address);
     let pool = network_pools(network).into_iter().find(|pool| pool.is_ipv4() == is_ipv4(address));
     let Some((prefix_length, gateway)) = pool.map(|pool| pool.route()) else { return };
     let (own_prefix_length, own_gateway) = match is_ipv4(address) {

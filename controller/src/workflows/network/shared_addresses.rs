@@ -1,10 +1,10 @@
 //! The checks that give each port of a shared address at most one holder (I9).
 
 use drover_proto::v1::{Network, Upstream};
-use drover_types::{FieldError, InterfaceAddress, ManagedBridge, Subnet};
+use drover_types::{FieldError, InterfaceAddress, ManagedBridge, Subnet, is_ipv6_text};
 
 use super::node_addresses;
-use crate::model::{AddressUser, DomainRecord, World, domain_id, nat, network_pools};
+use crate::model::{AddressUser, DomainRecord, World, nat, network_pools};
 
 /// Refuses a new or changed network that shares an address in use, or offers a shared one.
 pub(super) fn check_network(world: &World, network: &Network) -> Result<(), FieldError> {
@@ -93,7 +93,7 @@ fn offers(network: &Network, address: InterfaceAddress) -> bool {
 pub(super) fn check_domain(world: &World, domain: &DomainRecord) -> Result<(), FieldError> {
     let mut count = 0;
     for nic in domain.spec.iter().flat_map(|spec| &spec.interfaces) {
-        for address in nic.addresses.iter().filter(|address| !address.contains(':')) {
+        for address in nic.addresses.iter().filter(|address| !is_ipv6_text(address)) {
             let other = nic.from_other_networks.iter().find(|other| other.address == *address);
             let name = other.map_or(&nic.network, |other| &other.network);
             if world.network(name).is_none_or(|network| network.nat.is_none()) {
@@ -101,7 +101,7 @@ pub(super) fn check_domain(world: &World, domain: &DomainRecord) -> Result<(), F
             }
             count += 1;
             if count > 1 || other.is_some() {
-                let domain = domain_id(domain).name();
+                let domain = domain.id().name();
                 let expected = format!("a network without NAT for more IPv4 addresses of {domain}");
                 return Err(FieldError::new("network", name, expected));
             }

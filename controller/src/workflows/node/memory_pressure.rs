@@ -5,7 +5,7 @@ use drover_proto::v1::{EventSeverity, MigrationLimits};
 use drover_types::Reason;
 
 use super::balance;
-use crate::model::{CLUSTER_KEY, OvercommittedMemory, domain_id};
+use crate::model::{CLUSTER_KEY, DomainRecord, OvercommittedMemory};
 use crate::scheduler::{BalanceProposal, SOURCES_MAX, plan_relief};
 use crate::store::Txn;
 use crate::workflows::base::context::{Context, Step};
@@ -36,12 +36,12 @@ pub(crate) fn step(cx: &Context<'_>) -> Option<Step> {
     for (available_bytes, shortfall_bytes, id) in nodes {
         let resident = cx.world.owned(id).filter_map(|row| {
             let usage = cx.observed.domain(id.as_str(), &row.value.uid)?.usage?;
-            Some((domain_id(&row.value), usage.memory_resident_bytes))
+            Some((row.value.id(), usage.memory_resident_bytes))
         });
         let tried = cx.world.owned(id).map(|row| &row.value).filter(|domain| {
             domain.moved_clock_ms != 0 && cx.clock_ms() - domain.moved_clock_ms < RETRY_AFTER_MS
         });
-        let tried = tried.map(domain_id).collect();
+        let tried = tried.map(DomainRecord::id).collect();
         let planned = plan_relief(&mut view, id, &resident.collect(), &tried, shortfall_bytes);
         if !planned.is_empty() {
             let message = format!(

@@ -9,7 +9,7 @@ use drover_proto::agent::v1::{Assignment, ObservedDomain, ObservedState};
 use drover_proto::v1::{
     DomainSpec, DomainState, EventSeverity, NetworkInterface, NodeState, PowerState, VolumeState,
 };
-use drover_types::{DomainId, NodeId, Reason};
+use drover_types::{DomainId, NodeId, Reason, VolumeId};
 
 use super::recovery;
 use crate::model::{DeletedDomainRecord, DomainRecord, Observed, VolumeRecord, World};
@@ -217,12 +217,12 @@ fn check_only_copy(cx: &Context<'_>, node: &NodeId, uid: &str) -> Result<(), Ref
 
 /// Finds a name, volume or address of the orphan that was given to another domain since.
 fn conflict(world: &World, orphan: &Assignment) -> Option<String> {
-    let id = DomainId::trusted(orphan.name.trim_start_matches("domains/"));
+    let id = DomainId::trusted(DomainId::bare(&orphan.name));
     if world.domains.get(&id).is_some_and(|row| row.value.uid != orphan.uid) {
         return Some("another domain has its name; delete that one first".into());
     }
     let spec = orphan.spec.as_ref()?;
-    let ids = spec.disks.iter().filter_map(|disk| disk.volume.strip_prefix("volumes/"));
+    let ids = spec.disks.iter().filter_map(|disk| VolumeId::in_name(&disk.volume));
     for volume in ids.filter_map(|id| world.volumes.get(id)).map(|row| &row.value) {
         let is_free = volume.domain.is_empty()
             && orphan.disks.iter().any(|disk| disk.volume_uid == volume.uid);

@@ -2,7 +2,7 @@
 //! the retention of address history.
 
 use drover_proto::v1::{ClusterPolicy, ImageVisibility};
-use drover_types::{KERNEL_FILE_BYTES_MAX, MachineVersion, format_size};
+use drover_types::{ImageId, KERNEL_FILE_BYTES_MAX, MachineVersion, format_size};
 
 use crate::model::{CLUSTER_KEY, ClusterRecord, NodeRecord};
 use crate::store::Txn;
@@ -65,7 +65,7 @@ pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Resul
 
 /// Checks the image that becomes the kernel of paravirtual guests, and guards against its deletion.
 fn admit_kernel(cx: &Context<'_>, name: &str) -> Result<Txn, Refusal> {
-    let row = name.strip_prefix("images/").and_then(|id| cx.world.images.get(id));
+    let row = ImageId::in_name(name).and_then(|id| cx.world.images.get(id));
     let row = row.ok_or_else(|| Refusal::NotFound { name: name.into() })?;
     let expected = if row.value.size_bytes > KERNEL_FILE_BYTES_MAX {
         format!("the image of a kernel file, of at most {}", format_size(KERNEL_FILE_BYTES_MAX))

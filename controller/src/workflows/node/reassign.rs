@@ -10,9 +10,7 @@ use drover_types::{DomainId, NodeId, Reason};
 
 use super::drain::MovesStep;
 use super::failover::rebuild;
-use crate::model::{
-    DomainRecord, NodeRecord, VolumeRecord, domain_id, has_memory, is_at_rest, needs,
-};
+use crate::model::{DomainRecord, NodeRecord, VolumeRecord, has_memory, is_at_rest, needs};
 use crate::scheduler::{
     ClusterView, Decision, DomainView, NoRoom, Origin, PlaceOptions, Strategy, place,
 };
@@ -75,7 +73,7 @@ impl<'a> Reassignments<'a> {
     /// Adds other writes of a domain's row.
     pub(super) fn add(&mut self, domain: &DomainRecord, txn: Txn) {
         self.txn = std::mem::take(&mut self.txn).and(txn);
-        self.claimed.insert(domain_id(domain));
+        self.claimed.insert(domain.id());
     }
 
     pub(super) fn finish(self, subject: String) -> Option<MovesStep> {
@@ -103,7 +101,7 @@ impl<'a> Reassignments<'a> {
         let mut disks = cx.world.pool_needs(domain);
         // The other volumes in the replica's pool, such as CDs, are dropped.
         disks.extend(origin.replica.iter().map(|replica| (replica.pool.clone(), replica.bytes)));
-        let seen = self.view.domains.get(&domain_id(domain));
+        let seen = self.view.domains.get(&domain.id());
         excluded.extend(seen.map(|seen| seen.excluded.clone()).unwrap_or_default());
         let copies =
             older_copies(cx, node, domain).into_iter().filter(|id| Some(id) != only.as_ref());
@@ -152,7 +150,7 @@ impl<'a> Reassignments<'a> {
         row: &Versioned<DomainRecord>,
         decision: &Decision,
     ) {
-        let (cx, id, to) = (&self.cx, domain_id(&row.value), decision.node.clone());
+        let (cx, id, to) = (&self.cx, row.value.id(), decision.node.clone());
         let Some(target) = cx.world.nodes.get(&to) else { return };
         self.destinations.insert(to.clone(), target);
         let fate = if cx.is_dead(node.as_str()) { "was declared dead" } else { "was fenced" };

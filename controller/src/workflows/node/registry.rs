@@ -232,7 +232,7 @@ fn restart_all(cx: &Context<'_>, id: &NodeId, node: &NodeRecord, mut txn: Txn) -
         domain.state_reason = "the node has rebooted".into();
         let message =
             format!("{} has rebooted: restarting the domain, epoch {}", id.name(), domain.epoch);
-        let subject = format!("domains/{}", domain.id);
+        let subject = domain.name();
         let event = cx.event(EventSeverity::Warning, subject, Reason::DomainRestarted, message);
         txn = txn.unchanged(row).put(&domain).put(&event);
     }
@@ -299,8 +299,7 @@ pub fn delete_node(cx: &Context<'_>, id: &NodeId, etag: &str) -> Result<Txn, Ref
     let row = known_node(cx, id)?;
     check_etag(&id.name(), etag, row.mod_revision)?;
     let refuse = |reason, message| Refusal::precondition(id.name(), reason, message);
-    let stored: Vec<String> =
-        cx.world.concerning(id).map(|row| format!("domains/{}", row.value.id)).collect();
+    let stored: Vec<String> = cx.world.concerning(id).map(|row| row.value.name()).collect();
     if !stored.is_empty() {
         // Neither a drain nor a deletion completes on an unreachable node.
         let hint = match row.value.state() {
@@ -324,12 +323,9 @@ pub fn delete_node(cx: &Context<'_>, id: &NodeId, etag: &str) -> Result<Txn, Ref
             .find(|node| *node != id && !cx.is_dead(node.as_str()))
             .filter(|_| volume.owner.is_some())
     };
-    let volumes = cx
-        .world
-        .left_on(id)
-        .filter(|row| heir(&row.value).is_none())
-        .map(|row| format!("volumes/{}", row.value.id));
-    let snapshots = cx.world.snapshots_on(id).map(|row| format!("snapshots/{}", row.value.id));
+    let volumes =
+        cx.world.left_on(id).filter(|row| heir(&row.value).is_none()).map(|row| row.value.name());
+    let snapshots = cx.world.snapshots_on(id).map(|row| row.value.name());
     let left = listed(volumes.chain(snapshots), NAMED_MAX, ", ");
     let is_dead = row.value.state() == NodeState::Dead;
     if !left.is_empty() && !is_dead {

@@ -96,9 +96,9 @@ impl Host<'_> {
     fn save(&self, done: &Shutdown) -> Next {
         let domains = || self.cx.world.owned(self.id).map(|row| &row.value);
         let mut untried = domains().filter(|domain| !done.saved.contains(&domain.id));
-        match untried.find_map(|domain| {
-            Some((domain, save::save_domain(self.cx, &DomainId::trusted(&domain.id)).ok()?))
-        }) {
+        match untried
+            .find_map(|domain| Some((domain, save::save_domain(self.cx, &domain.id()).ok()?)))
+        {
             Some((domain, accepted)) => self.commit(accepted.txn, |node| {
                 node.shutdown.get_or_insert_default().saved.push(domain.id.clone())
             }),

@@ -1,11 +1,12 @@
 //! Finds the work of each task that is due and not done.
 
 use drover_proto::v1::DomainState;
+use drover_types::TenantId;
 
 use super::{Overdue, Task};
 use crate::model::{
     AuditRecord, BackupSeriesRecord, CLUSTER_KEY, DomainRecord, EventRecord, WebhookRecord,
-    domain_id, is_withdrawn,
+    is_withdrawn,
 };
 use crate::store::View;
 use crate::workflows::backup::target::require_writable;
@@ -55,9 +56,7 @@ type Delays = Vec<(String, Delay)>;
 
 fn of_domains(cx: &Context<'_>, check: impl Fn(&DomainRecord) -> Option<Delay>) -> Delays {
     let domains = cx.world.domains.values().map(|row| &row.value);
-    domains
-        .filter_map(|domain| check(domain).map(|delay| (domain_id(domain).name(), delay)))
-        .collect()
+    domains.filter_map(|domain| check(domain).map(|delay| (domain.id().name(), delay))).collect()
 }
 
 fn unrecorded_charges(cx: &Context<'_>, view: &View) -> Delays {
@@ -74,7 +73,7 @@ fn unrecorded_charges(cx: &Context<'_>, view: &View) -> Delays {
         .tenants
         .keys()
         .filter(is_behind)
-        .map(|id| (format!("tenants/{id}"), delay()))
+        .map(|id| (TenantId::name_of(id), delay()))
         .collect()
 }
 
@@ -86,7 +85,7 @@ fn of_series(
         let delay = check(cx, series)?;
         // Another tenant's domain may have the name by now.
         let subject = match cx.world.same_domain(&series.domain, &series.id) {
-            Some(row) => domain_id(&row.value).name(),
+            Some(row) => row.value.id().name(),
             None => CLUSTER_KEY.to_owned(),
         };
         Some((subject, delay))
@@ -124,7 +123,7 @@ fn webhooks(cx: &Context<'_>, view: &View) -> Delays {
             }
             None => Delay::waiting("deliveries have been due for 15 minutes", MINUTE_MS),
         };
-        Some((format!("webhooks/{}", hook.id), delay))
+        Some((hook.name(), delay))
     });
     delays.collect()
 }
@@ -174,7 +173,7 @@ fn garbage(cx: &Context<'_>) -> Vec<Overdue> {
     let rows = cx.world.garbage.values().map(|row| &row.value);
     let late = rows.filter(|row| !cx.is_lost(&row.node) && !is_withdrawn(row)).map(|row| {
         let delay = Delay::waiting(format!("{} has not been removed", row.id), 6 * HOUR_MS);
-        let subject = format!("nodes/{}", row.node);
+        let subject = row.node_id().name();
         Overdue { item: row.id.clone(), ..Overdue::new(Task::Garbage, subject, delay) }
     });
     late.collect()

@@ -7,8 +7,8 @@ use drover_types::NodeId;
 
 use super::forwarders::OVERLAP_MS;
 use crate::model::{
-    DomainRecord, NetworkRecord, NodeRecord, Observed, World, domain_id, has_routes, nat,
-    one_node_routing, subnets_node,
+    DomainRecord, NetworkRecord, NodeRecord, Observed, World, has_routes, nat, one_node_routing,
+    subnets_node,
 };
 use crate::scheduler::listed;
 
@@ -75,7 +75,7 @@ fn subnets_wait(
     record: &NetworkRecord,
     node: &NodeId,
 ) -> String {
-    let network = format!("networks/{}", record.id);
+    let network = record.name();
     let is_candidate = |other: &NodeRecord| {
         other.has_failover_hook && other.id != node.as_str() && !other.cordoned
     };
@@ -105,7 +105,7 @@ fn confirmation(observed: &Observed, node: &str) -> String {
 }
 
 fn names<'a>(domains: impl Iterator<Item = &'a DomainRecord>) -> String {
-    listed(domains.map(|domain| domain_id(domain).name()), NAMED_MAX, ", ")
+    listed(domains.map(|domain| domain.id().name()), NAMED_MAX, ", ")
 }
 
 /// Whether the network's subnets arrive at this node until an operator changes that.

@@ -87,7 +87,7 @@ fn step(cx: &Context<'_>, row: &Versioned<NetworkRecord>) -> Option<Step> {
     let State { node, next: subnet_move, generation: move_generation, forwarders } = state;
     let mut record = NetworkRecord { subnet_move, move_generation, forwarders, ..stored.clone() };
     if node != before.node {
-        record.network.as_mut()?.routing.as_mut()?.node = format!("nodes/{node}");
+        record.network.as_mut()?.routing.as_mut()?.node = NodeId::name_of(&node);
     }
     let txn = Txn::new().term_is(cx.term).unchanged(row).put(&record);
     Some(Step { subject: name(stored), txn: event.iter().fold(txn, Txn::put) })
@@ -270,7 +270,7 @@ fn has_finished(cx: &Context<'_>, row: &Versioned<NetworkRecord>, stored: &Forwa
 }
 
 fn name(record: &NetworkRecord) -> String {
-    format!("networks/{}", record.id)
+    record.name()
 }
 
 #[cfg(test)]

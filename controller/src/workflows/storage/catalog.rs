@@ -108,7 +108,7 @@ pub fn entry(world: &World, view: &View, id: &CatalogEntryId) -> Result<CatalogE
         name: id.name(),
         source: Some(source),
         custom,
-        image: current.map(|image| format!("images/{}", image.id)).unwrap_or_default(),
+        image: current.map(|image| image.name()).unwrap_or_default(),
         version_count: u32::try_from(version_count).unwrap_or(u32::MAX),
         check_time: row.check_time,
         error: row.error,
@@ -224,7 +224,7 @@ pub fn pulled(world: &World, id: &CatalogEntryId, checksum: &str) -> Option<Imag
         image.version.as_ref().is_some_and(|version| version.checksum == checksum)
     };
     let image = image_versions::of(world, id.as_str()).find(has_checksum)?;
-    Some(ImageId::trusted(&image.id))
+    Some(image.id())
 }
 
 /// The entry's next version. It is offered to the same tenants as the newest one.
@@ -296,7 +296,7 @@ pub fn prune_one(cx: &Context<'_>, view: &View, id: &CatalogEntryId) -> Result<T
     let mut surplus =
         usable.into_iter().skip(kept + 1).chain(retired.into_iter().skip(kept.max(1)));
     match surplus.find(|image| !is_needed(image)) {
-        Some(image) => image::delete(cx, &ImageId::trusted(&image.id), ""),
+        Some(image) => image::delete(cx, &image.id(), ""),
         None => Ok(Txn::new()),
     }
 }

@@ -203,7 +203,7 @@ pub(crate) fn discard_left(
     volume: &VolumeRecord,
     keeper: Option<&str>,
 ) -> Txn {
-    let domain = cx.world.domains.get(&DomainId::trusted(&volume.domain));
+    let domain = cx.world.domains.get(&volume.domain_id());
     let left_on = domain.into_iter().flat_map(|row| &row.value.left_on);
     // A stray copy that has not been removed yet could not be recognised once the volume's row is
     // gone.
@@ -253,7 +253,7 @@ pub(crate) fn not_saved(domain: &DomainRecord) -> Result<(), Refusal> {
     if !has_memory(domain) {
         return Ok(());
     }
-    let name = format!("domains/{}", domain.id);
+    let name = domain.name();
     Err(Refusal::Precondition {
         reason: Reason::Saved,
         message: format!(
@@ -317,6 +317,6 @@ pub(crate) fn volume_at<'a>(
             },
         });
     };
-    let id = disk.volume.strip_prefix("volumes/").unwrap_or_default();
+    let id = VolumeId::in_name(&disk.volume).unwrap_or_default();
     cx.world.volumes.get(id).ok_or_else(|| Refusal::NotFound { name: disk.volume.clone() })
 }

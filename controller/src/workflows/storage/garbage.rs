@@ -20,7 +20,7 @@
 //! only when the node has acknowledged that. Until then the data is not accepted.
 
 use drover_proto::v1::{SnapshotState, VolumeState};
-use drover_types::{DomainId, NodeId};
+use drover_types::NodeId;
 
 use crate::model::{
     DomainRecord, GarbageRecord, SnapshotRecord, VolumeRecord, garbage, is_withdrawn,
@@ -70,7 +70,7 @@ fn stray_copies(cx: &Context<'_>, node: &NodeId, rest: &mut WorkQueue) -> Vec<St
     let uids = seen.into_iter().flat_map(|seen| seen.volumes.keys());
     let mut steps = Vec::new();
     for volume in uids.filter_map(|uid| cx.world.volume_by_uid(uid)).map(|row| &row.value) {
-        let Some(row) = cx.world.domains.get(&DomainId::trusted(&volume.domain)) else { continue };
+        let Some(row) = cx.world.domains.get(&volume.domain_id()) else { continue };
         let pool = (volume.pool.as_str(), cx.world.shared_uid(node.as_str(), &volume.pool));
         let listed = garbage(node.as_str(), pool, &volume.uid, "");
         let is_stray = node.as_str() != row.value.node
@@ -112,14 +112,14 @@ fn delegate(cx: &Context<'_>, row: &Versioned<GarbageRecord>) -> Option<Step> {
     other.pool.clone_from(pool);
     let forwarded = GarbageRecord { passed_on: true, ..row.value.clone() };
     let txn = Txn::new().term_is(cx.term).unchanged(row).put(&forwarded).put(&other);
-    Some(Step { subject: NodeId::trusted(&other.node).name(), txn })
+    Some(Step { subject: other.node_id().name(), txn })
 }
 
 /// Deletes the row once the node no longer reports the data, or the node was deleted and no other
 /// node can remove the data.
 fn removed(cx: &Context<'_>, row: &Versioned<GarbageRecord>) -> Option<Step> {
     let garbage = &row.value;
-    let node = NodeId::trusted(&garbage.node);
+    let node = garbage.node_id();
     let txn = Txn::new().term_is(cx.term).unchanged(row);
     if garbage.keep_until.is_some() && garbage.keep_until_clock_ms == 0 {
         // Written by 0.1.0, without the cluster clock: restart the wait.

@@ -37,7 +37,7 @@ pub fn visibility(image: &ImageRecord) -> ImageVisibility {
     }
     let is_from_xen =
         image.id.rsplit_once('-').is_some_and(|(_, disk)| XenDisk::parse(disk).is_ok());
-    match is_from_xen || is_restored_disk(&ImageId::trusted(&image.id)) {
+    match is_from_xen || is_restored_disk(&image.id()) {
         true => ImageVisibility::Private,
         false => ImageVisibility::Public,
     }
@@ -205,7 +205,7 @@ impl NewImage {
         };
         let mut txn = self.access.apply(cx, &mut record)?.absent::<ImageRecord>(id);
         if self.within_quota {
-            let owner = format!("tenants/{}", record.owner);
+            let owner = TenantId::name_of(&record.owner);
             txn = quota::claim(cx, txn, &owner, Amounts::image(size_bytes))?;
         }
         Ok((txn, record))
@@ -337,7 +337,7 @@ fn list_copies(
     }
     image.nodes.sort();
     (image != row.value).then(|| Step {
-        subject: format!("images/{}", image.id),
+        subject: image.name(),
         txn: Txn::new().term_is(cx.term).unchanged(row).put(&image),
     })
 }

@@ -4,7 +4,7 @@
 use drover_proto::v1::{
     Boot, Disk, DomainSpec, EventSeverity, Firmware, GuestSystem, ImageDetails, ImageKind, Platform,
 };
-use drover_types::{DomainId, NodeId, Reason};
+use drover_types::{DomainId, ImageId, Reason};
 
 use super::image_versions;
 use crate::model::{AgentFeature, DomainRecord, ImageRecord, VolumeRecord, World};
@@ -28,7 +28,7 @@ pub(crate) fn guest_system(details: &ImageDetails) -> GuestSystem {
 /// # Errors
 /// The image does not exist or is retired.
 pub(crate) fn source<'a>(cx: &Context<'a>, id: &str) -> Result<&'a ImageRecord, Refusal> {
-    let name = format!("images/{id}");
+    let name = ImageId::name_of(id);
     match image_versions::resolve(cx.world, id) {
         Some(image) if !image.retired => Ok(image),
         None if image_versions::of(cx.world, id).next().is_none() => {
@@ -80,7 +80,7 @@ pub(crate) fn origin_of<'a>(
 }
 
 fn image_of<'a>(cx: &Context<'a>, disk: &Disk) -> Option<&'a ImageRecord> {
-    image_versions::resolve(cx.world, disk.image.strip_prefix("images/")?)
+    image_versions::resolve(cx.world, ImageId::in_name(&disk.image)?)
 }
 
 /// Whether the domain's guest system and firmware can follow its first disk.
@@ -104,7 +104,7 @@ fn names_kernel(spec: &DomainSpec) -> bool {
 pub fn apply_to_new(cx: &Context<'_>, spec: &mut DomainSpec) -> Result<(), Refusal> {
     for disk in &mut spec.disks {
         if let Some(image) = image_of(cx, disk) {
-            disk.image = format!("images/{}", image.id);
+            disk.image = image.name();
         }
     }
     let first = spec.disks.iter().position(|disk| !disk.cdrom);
@@ -150,7 +150,7 @@ pub(crate) fn system_after(
 ) -> Result<(GuestSystem, Firmware), Refusal> {
     let disk = &row.value;
     let refuse = |expected| {
-        let value = format!("images/{}", image.id);
+        let value = image.name();
         Err(Refusal::Invalid { field: "image".into(), value, expected })
     };
     let new = image.details.clone().unwrap_or_default();
@@ -185,9 +185,7 @@ pub(crate) fn system_after(
         firmware = new.firmware();
     }
     let excluded = cx.world.without_machine(new.firmware(), Platform::Unspecified);
-    if new.firmware() != Firmware::Unspecified
-        && excluded.contains_key(&NodeId::trusted(&domain.node))
-    {
+    if new.firmware() != Firmware::Unspecified && excluded.contains_key(&domain.node_id()) {
         return refuse("an image whose firmware is installed on the domain's node".into());
     }
     let is_old =

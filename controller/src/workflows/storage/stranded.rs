@@ -5,7 +5,7 @@
 //! the node is readmitted.
 
 use drover_proto::v1::{Disk, EventSeverity, PoolState, VolumeState};
-use drover_types::{DomainId, ID_BYTES_MAX, NodeId, Reason};
+use drover_types::{ID_BYTES_MAX, NodeId, Reason};
 
 use crate::model::{DomainRecord, VolumeRecord, tenant_of};
 use crate::store::{Txn, Versioned};
@@ -62,12 +62,7 @@ pub(super) fn keep(
         ..volume.clone()
     };
     let message = format!("holds the previous data of volumes/{} on nodes/{node}", volume.id);
-    let event = cx.event(
-        EventSeverity::Warning,
-        format!("volumes/{}", kept.id),
-        Reason::VolumeKept,
-        message,
-    );
+    let event = cx.event(EventSeverity::Warning, kept.name(), Reason::VolumeKept, message);
     txn.absent::<VolumeRecord>(kept.id.as_str()).put(&kept).put(&event)
 }
 
@@ -99,11 +94,10 @@ pub(crate) fn check_disks_available(
     if !cx.world.volumes_of(domain).any(is_lost) {
         return Ok(());
     }
-    let name = DomainId::trusted(&domain.id).name();
+    let name = domain.id().name();
     let nodes = domain.left_on.iter().map(|node| NodeId::trusted(node).name());
     let lost = cx.world.volumes_of(domain).filter(|volume| is_lost(volume));
-    let lost =
-        lost.map(|volume| format!("volumes/{}", volume.value.id)).collect::<Vec<_>>().join(", ");
+    let lost = lost.map(|volume| volume.value.name()).collect::<Vec<_>>().join(", ");
     // A readmitted node takes back only domains that have no new disk.
     let hint = if cx.world.volumes_of(domain).all(is_lost) {
         "restore a snapshot or a backup, reinstall the first disk and detach the others, or readmit the node \

@@ -20,13 +20,13 @@ pub(crate) fn steps(cx: &Context<'_>, queue: &WorkQueue, busy: &BTreeSet<&Domain
     let mut steps = Vec::new();
     let domains = queue.rows(&queue.domains, &cx.world.domains);
     for (_, row) in domains.filter(|(id, _)| !busy.contains(id)) {
-        let (node, subject) = (&row.value.node, format!("domains/{}", row.value.id));
+        let (node, subject) = (&row.value.node, row.value.name());
         let volumes = followed(cx, &row.value);
         steps.extend(volumes.filter_map(|volume| follow(cx, node, &subject, volume)));
     }
     let left = queue.rows(&queue.volumes, &cx.world.volumes).map(|(_, row)| row);
     for row in left.filter(|row| !row.value.node.is_empty()) {
-        let subject = format!("volumes/{}", row.value.id);
+        let subject = row.value.name();
         steps.extend(follow(cx, &row.value.node, &subject, row));
     }
     steps
@@ -82,5 +82,5 @@ fn follow(
         let subject = subject.to_owned();
         txn = txn.put(&cx.event(EventSeverity::Error, subject, Reason::VolumeFailed, message));
     }
-    Some(Step { subject: format!("volumes/{}", volume.id), txn })
+    Some(Step { subject: volume.name(), txn })
 }

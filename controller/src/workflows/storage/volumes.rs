@@ -116,7 +116,7 @@ fn home<'a>(
     asked: Option<&NodeId>,
 ) -> Result<(NodeId, &'a Versioned<DomainRecord>), Refusal> {
     let row = known_domain(cx, domain)?;
-    let node = NodeId::trusted(&row.value.node);
+    let node = row.value.node_id();
     if row.value.state() == DomainState::Deleting {
         return Err(wrong_state(domain, &row.value, "volumes cannot be added to it"));
     }

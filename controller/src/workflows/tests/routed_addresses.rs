@@ -5,6 +5,7 @@ mod speed;
 use drover_proto::agent::v1::{Hello, TunnelEndpoint};
 use drover_proto::v1::{
     AddAddressRequest, Network, NetworkInterface, NetworkMode, Quota, Routing, Tenant, Upstream,
+    Verdict,
 };
 use drover_types::{DomainId, ManagedBridge, NetworkId, NodeId, TenantId};
 
@@ -180,6 +181,45 @@ fn a_network_that_would_not_work_is_refused_or_shows_what_runs_out() {
     assert_eq!(shown(&sim, "net").addresses_total, 1);
     next(&mut sim, "p").unwrap();
     refused(next(&mut sim, "q"), "each interface takes a /64");
+}
+
+#[test]
+fn no_change_lets_a_network_assign_the_address_of_a_node() {
+    let mut sim = cluster();
+    let ranges = vec!["10.9.0.200-10.9.0.210".into()];
+    let blocked = vec!["10.9.0.97".into()];
+    add(&mut sim, "net", &Network { ranges, blocked, ..routed("10.9.0.0/24") }).unwrap();
+    let mut change = |edit: fn(&mut Network)| {
+        let edited = |stored: &Network| {
+            let mut network = stored.clone();
+            edit(&mut network);
+            Ok(network)
+        };
+        call(&mut sim, |cx| network::update(cx, &NetworkId::trusted("net"), "", edited))
+    };
+    refused(change(|net| net.ranges.push("10.9.0.90-10.9.0.99".into())), "nodes/b has 10.9.0.98");
+    change(|net| net.ranges.push("10.9.0.90-10.9.0.97".into())).unwrap();
+    refused(change(|net| net.blocked.clear()), "nodes/a has 10.9.0.97");
+}
+
+/// Such a network can be stored by an older release, or predate the node.
+#[test]
+fn doctor_reports_a_network_that_can_assign_the_address_of_a_node() {
+    let mut sim = cluster();
+    let ranges = vec!["10.9.0.200".into()];
+    add(&mut sim, "net", &Network { ranges, ..routed("10.9.0.0/24") }).unwrap();
+    let finding = |sim: &SimCluster| network::conflicts_finding(&sim.world());
+    assert_eq!(finding(&sim).verdict(), Verdict::Ok);
+    call(&mut sim, |cx| {
+        let mut record = cx.world.networks["net"].value.clone();
+        record.network.get_or_insert_default().ranges = vec!["10.9.0.97".into()];
+        Ok(crate::store::Txn::new().put(&record))
+    })
+    .unwrap();
+    assert_eq!(finding(&sim).verdict(), Verdict::Warning);
+    next(&mut sim, "web").unwrap();
+    assert_eq!(finding(&sim).verdict(), Verdict::Error);
+    assert_eq!(finding(&sim).message, "domains/web has 10.9.0.97, the address of nodes/a");
 }
 
 #[test]

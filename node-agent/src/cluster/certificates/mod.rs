@@ -19,6 +19,7 @@ use drover_identity::{
 };
 use drover_proto::agent::v1::enrolment_service_client::EnrolmentServiceClient;
 use drover_proto::agent::v1::{Certificate, EnrolRequest, RenewRequest, Trust};
+use drover_types::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, interval, sleep_until, timeout};
@@ -333,7 +334,7 @@ impl CertificateManager {
             self.kept = next.clone();
         }
         let request = EnrolRequest {
-            node: format!("nodes/{}", self.identity.node),
+            node: NodeId::name_of(&self.identity.node),
             node_uid: self.identity.uid.clone(),
             secret: token.secret.clone(),
             signing_request: signing_request(&next.key)?,
@@ -359,7 +360,7 @@ impl CertificateManager {
     /// expired.
     async fn renew(&mut self) -> Result<(), Error> {
         let request = RenewRequest {
-            node: format!("nodes/{}", self.identity.node),
+            node: NodeId::name_of(&self.identity.node),
             signing_request: signing_request(&self.kept.key)?,
         };
         let trust = self.made.borrow().as_ref().map(|current| current.trust.clone());

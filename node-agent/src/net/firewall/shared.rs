@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use drover_proto::agent::v1::AssignedInterface;
 use drover_proto::v1::{Firewall, NetworkInterface, SourceCheck};
-use drover_types::{MacAddress, ManagedBridge};
+use drover_types::{MacAddress, ManagedBridge, is_ipv6_text};
 use ipnet::Ipv6Net;
 
 /// Marks frames of domains on their way into the host's own network stack.
@@ -130,7 +130,7 @@ impl Elements {
         [FOREIGN, DENIED, OVER].iter().for_each(|cause| all.pair("drops", cause));
         nic.mac.parse().into_iter().for_each(|mac: MacAddress| all.pair("macs", mac));
         for address in nic.addresses.iter().filter(|_| assigned.dhcp) {
-            all.join(if address.contains(':') { "dhcp6" } else { "dhcp4" });
+            all.join(if is_ipv6_text(address) { "dhcp6" } else { "dhcp4" });
         }
         all.add_limits(firewall);
         let managed = ManagedBridge::from_name(&nic.bridge);

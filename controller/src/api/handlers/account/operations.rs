@@ -3,6 +3,7 @@
 
 use drover_proto::v1::resource::Detail;
 use drover_proto::v1::{ListResourcesRequest, Resource};
+use drover_types::OperationId;
 
 use super::resource::Account;
 use crate::api::access::tenancy;
@@ -27,9 +28,7 @@ pub(super) fn select(
         return view.list(&format!("{:08x}-{:04x}-", number >> 16, number & 0xffff), "", 1);
     }
     if !request.name.is_empty() {
-        return Vec::from_iter(
-            request.name.strip_prefix("operations/").and_then(|id| view.get(id)),
-        );
+        return Vec::from_iter(OperationId::in_name(&request.name).and_then(|id| view.get(id)));
     }
     let own =
         ResourceKind::ALL.into_iter().flat_map(|(kind, _)| world.all_own(&view, tenant, kind));

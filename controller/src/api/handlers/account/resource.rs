@@ -2,7 +2,7 @@
 
 use drover_proto::v1::resource::Detail;
 use drover_proto::v1::{Resource, ResourceMetadata};
-use drover_types::{ManagedBridge, NodeId};
+use drover_types::{LocationId, ManagedBridge};
 
 use crate::api::access::redact;
 use crate::api::handlers::{images, volumes};
@@ -75,11 +75,10 @@ impl<'a> Account<'a> {
         let of_holder = || self.location(holder?, None);
         match row {
             ResourceRow::Domain(row) => world.location_of(&row.value),
-            ResourceRow::Volume(row) => of_holder().or_else(|| {
-                world.sales.location_of(&world.nodes.get(&NodeId::trusted(&row.value.node))?.value)
-            }),
+            ResourceRow::Volume(row) => of_holder()
+                .or_else(|| world.sales.location_of(&world.nodes.get(&row.value.node_id())?.value)),
             ResourceRow::FloatingAddress(row) => {
-                row.value.location.strip_prefix("locations/").or_else(of_holder)
+                LocationId::in_name(&row.value.location).or_else(of_holder)
             }
             _ => None,
         }

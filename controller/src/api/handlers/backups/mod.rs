@@ -19,7 +19,7 @@ use drover_proto::v1::{
     RestoreBackupRequest, TakeOverClusterRequest, TakeOverClusterResponse,
     UpdateBackupTargetRequest, VerifyBackupRequest,
 };
-use drover_types::{BackupId, DomainId};
+use drover_types::{BackupId, DomainId, TenantId, VolumeId};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -30,7 +30,7 @@ use crate::api::pipeline::service::{CALL_WAIT, Service};
 use crate::api::{page, validate};
 use crate::model::{
     BackupKey, BackupRecord, DomainRecord, OperationRecord, TENANT_LABEL, World, backup_key,
-    backup_ms, content_of, domain_id, is_future,
+    backup_ms, content_of, is_future,
 };
 use crate::store::{Versioned, View};
 use crate::workflows::backup::create::{self, Requester};
@@ -185,10 +185,7 @@ impl BackupService for Service {
         let id = validate::domain("name", &request.name)?;
         let ejected = self.answer_once(&call, |cx, _| {
             let txn = restore::eject_backup(cx, &id)?;
-            let operation = txn
-                .records::<OperationRecord>()
-                .map(|row| format!("operations/{}", row.id))
-                .collect();
+            let operation = txn.records::<OperationRecord>().map(|row| row.name()).collect();
             Ok((txn, EjectBackupResponse { operation }))
         });
         Ok(Response::new(ejected.await?))
@@ -307,7 +304,7 @@ fn forbid_tenants(field: &str, action: &str) -> Result<(), Refusal> {
 
 /// Checks a tenant's new backup against its plan and policy.
 fn admit_for_tenant(cx: &Context<'_>, view: &View, domain: &DomainRecord) -> Result<(), Refusal> {
-    let subject = domain_id(domain).name();
+    let subject = domain.id().name();
     let Some(policy) = cx.world.backup_policy(domain) else {
         let message = format!("backups are not enabled for {subject}: ask the provider");
         return Err(Refusal::Quota { subject, message });
@@ -386,11 +383,11 @@ fn present(cx: &Context<'_>, record: &BackupRecord) -> Backup {
     let tenant = tenant.filter(|id| !is_reused(id));
     let disks = content.disks.iter();
     redact::backup(Backup {
-        name: format!("backups/{}", record.id),
-        domain: format!("domains/{}", content.domain),
+        name: record.name(),
+        domain: content.domain_id().name(),
         domain_uid: content.domain_uid.clone(),
-        tenant: tenant.map(|id| format!("tenants/{id}")).unwrap_or_default(),
-        target: format!("backupTargets/{}", record.target),
+        tenant: tenant.map(|id| TenantId::name_of(id)).unwrap_or_default(),
+        target: record.target_id().name(),
         state: record.state,
         state_reason: state_reason.to_owned(),
         scheduled: content.scheduled,
@@ -398,7 +395,7 @@ fn present(cx: &Context<'_>, record: &BackupRecord) -> Backup {
         quiesced: content.quiesced,
         disks: disks
             .map(|disk| BackupDisk {
-                volume: format!("volumes/{}", disk.volume),
+                volume: VolumeId::name_of(&disk.volume),
                 size_bytes: disk.size_bytes,
             })
             .collect(),

@@ -63,14 +63,14 @@ impl Service {
             (request.target.unwrap_or_default(), request.update_mask.unwrap_or_default().paths);
         let id = validate::backup_target_id("target.name", &given.name)?;
         let changed = |stored: &Option<BackupTarget>| {
-            merge(stored.clone().unwrap_or_default(), &given, &paths)
+            let target = merge(stored.clone().unwrap_or_default(), &given, &paths)?;
+            check_settings(&target).map(|()| target)
         };
         let preview = |cx: &Context<'_>| {
             let target = changed(&target::known(cx.world, &given.name)?.value.target)?;
             Ok((target, target::require_writable(cx.world, id.as_str()).is_ok()))
         };
         let (tested, is_writable) = self.dry_run(preview).await?;
-        check_settings(&tested)?;
         // A target that is down can still get other settings.
         if paths.iter().any(|path| path.starts_with("s3.")) {
             let clients = Clients::of(&tested)?;
@@ -229,7 +229,7 @@ fn merge(
 
 /// Removes the secrets, and for other roles than the administrator's also the keys' ids.
 pub(super) fn present(world: &World, mut target: BackupTarget) -> BackupTarget {
-    let id = target.name.strip_prefix("backupTargets/").unwrap_or_default();
+    let id = BackupTargetId::in_name(&target.name).unwrap_or_default();
     let refusal = target::require_writable(world, id).err();
     target.write_refusal = refusal.map(|refusal| refusal.to_string()).unwrap_or_default();
     target.authenticates_states = !take(&mut target.state_key).is_empty();

@@ -21,7 +21,6 @@ use drover_proto::v1::{
     Diagnosis, DiagnosisCheck, DomainState, GetDiagnosisRequest, Guest, NodeState, OperationKind,
     Remedy, Verdict,
 };
-use drover_types::{NodeId, OperationId};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
@@ -109,10 +108,10 @@ impl Service {
 impl Facts {
     /// The facts that the controller has without asking the node.
     fn of(cluster: &ClusterSnapshot, domain: &DomainRecord) -> Self {
-        let (world, node) = (&cluster.world, NodeId::trusted(&domain.node));
+        let (world, node) = (&cluster.world, domain.node_id());
         let seen = cluster.observed.nodes.get(&node);
         let pools = world.volumes_of(domain).filter_map(|row| seen?.pools.get(&row.value.pool));
-        let operation = world.operations.get(&OperationId::trusted(&domain.operation));
+        let operation = world.operations.get(&domain.operation_id());
         Self {
             domain: world.with_merged_firewalls(domain),
             is_node_lost: domain.state() == DomainState::Lost

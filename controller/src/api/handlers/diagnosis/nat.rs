@@ -1,7 +1,7 @@
 //! The checks of a domain that shares its IPv4 address.
 
 use drover_proto::v1::{FirewallProtocol, NatRange, NodeState, Remedy};
-use drover_types::NodeId;
+use drover_types::{NetworkId, NodeId};
 
 use super::rules::Probe;
 use super::{ASK_PROVIDER, Facts, Outcome, error, passed, warning};
@@ -13,7 +13,7 @@ pub(super) fn is_ingress_down(cluster: &ClusterSnapshot, domain: &DomainRecord) 
     let world = &cluster.world;
     let nics = domain.spec.iter().flat_map(|spec| &spec.interfaces);
     nics.filter(|nic| nic.nat.is_some()).any(|nic| {
-        let row = world.networks.get(nic.network.trim_start_matches("networks/"));
+        let row = world.networks.get(NetworkId::bare(&nic.network));
         row.and_then(|row| subnets_node(&row.value)).is_none_or(|id| {
             let seen = cluster.observed.nodes.get(&NodeId::trusted(id));
             world.node_state(id) != NodeState::Ready

@@ -13,7 +13,7 @@ use crate::api::handlers::snapshots::{self, SnapshotSource};
 use crate::api::pipeline::requests::Call;
 use crate::api::pipeline::service::Service;
 use crate::api::validate;
-use crate::model::{AgentFeature, DomainRecord, ImageRecord, domain_id, tenant_of};
+use crate::model::{AgentFeature, DomainRecord, ImageRecord, tenant_of};
 use crate::workflows::domain::snapshot;
 use crate::workflows::storage::image::NewImage;
 use crate::workflows::storage::install;
@@ -58,7 +58,7 @@ fn plan(
     let domain = cx.world.same_domain(&record.domain, &record.domain_uid);
     let domain = &domain.ok_or_else(|| Refusal::NotFound { name: id.name() })?.value;
     tenancy::check_in_service(domain)?;
-    caller::hold(&domain_id(domain), &domain.uid);
+    caller::hold(&domain.id(), &domain.uid);
     if !cx.world.supports(&record.node, AgentFeature::ImagesFromSnapshots) {
         return Err(Refusal::agent_too_old(
             id.name(),
@@ -66,7 +66,7 @@ fn plan(
             AgentFeature::ImagesFromSnapshots,
         ));
     }
-    let volume = record.parts.get(disk as usize).map(|part| format!("volumes/{}", part.volume));
+    let volume = record.parts.get(disk as usize).map(|part| part.volume_id().name());
     let mut disks = domain.spec.iter().flat_map(|spec| &spec.disks);
     let stored = disks.find(|disk| Some(&disk.volume) == volume.as_ref());
     if stored.is_some_and(|stored| stored.uefi_variables) {

@@ -2,7 +2,7 @@
 
 use drover_proto::store::v1::ChargeTerms;
 use drover_proto::v1::{ChargeItem, Statement, StatementLine};
-use drover_types::{Money, Month};
+use drover_types::{Money, Month, TenantId};
 
 use super::terms::{UNIT, account_key, tenant_with};
 use super::{accrued, current, now_ms};
@@ -51,7 +51,7 @@ pub(crate) fn of(cx: &Context<'_>, view: &View, account: &str, month: Month) -> 
         sold_by_provider: line.terms.sold_by_provider,
     };
     Statement {
-        tenant: format!("tenants/{id}"),
+        tenant: TenantId::name_of(id),
         external_id: tenant
             .map(|it| &it.external_id)
             .or_else(stored_id)
@@ -94,7 +94,7 @@ pub(crate) fn check_limit(
         cost.trim_end(),
         limit.trim_end()
     );
-    Err(Refusal::Quota { subject: format!("tenants/{tenant}"), message })
+    Err(Refusal::Quota { subject: TenantId::name_of(tenant), message })
 }
 
 /// The cost of what the tenant has ordered if nothing changes: in this month, and in a whole one.

@@ -6,7 +6,7 @@ use drover_proto::store::v1::ChargeTerms;
 use drover_proto::v1::{
     BackupState, ChargeItem, DomainState, OperationKind, Price, SnapshotState, Tenant, VolumeState,
 };
-use drover_types::OperationId;
+use drover_types::{TenantId, is_ipv6_text};
 
 use crate::model::{
     BackupRecord, DomainRecord, FloatingAddressRecord, ImageRecord, ResourceKind, ResourceRow,
@@ -54,7 +54,7 @@ pub(super) fn is_ordered_by_tenant(domain: &DomainRecord) -> bool {
 pub(super) fn of_account(world: &World, view: &View, account: &str) -> Vec<Billable> {
     use ResourceKind as K;
     let Some(tenant) = tenant_with(world, account) else { return Vec::new() };
-    let id = tenant.name.trim_start_matches("tenants/");
+    let id = TenantId::bare(&tenant.name);
     let kinds = [K::Domain, K::Volume, K::FloatingAddress, K::Image].into_iter();
     let resources = kinds.flat_map(|kind| world.all_own(view, id, kind));
     resources.flat_map(|resource| of_resource(world, account, &resource)).collect()
@@ -62,31 +62,12 @@ pub(super) fn of_account(world: &World, view: &View, account: &str) -> Vec<Billa
 
 /// The accounts whose charges differ between two worlds because of a changed row.
 pub(crate) fn changed_accounts(worlds: [&World; 2], change: &Change) -> BTreeSet<String> {
-    let key = change.key.as_str();
     let [before, after] = worlds.map(|world| {
-        let resource = match () {
-            () if change.is::<DomainRecord>() => world.resource(ResourceKind::Domain, key),
-            () if change.is::<VolumeRecord>() => world.resource(ResourceKind::Volume, key),
-            () if change.is::<ImageRecord>() => world.resource(ResourceKind::Image, key),
-            () if change.is::<FloatingAddressRecord>() => {
-                world.resource(ResourceKind::FloatingAddress, key)
-            }
-            () if change.is::<SnapshotRecord>() => {
-                let snapshot =
-                    world.snapshots.get(key).filter(|row| row.value.backup.is_empty())?;
-                world.resource(ResourceKind::Domain, &snapshot.value.domain)
-            }
-            () if change.is::<BackupRecord>() => {
-                let backup =
-                    world.backups.get(key).filter(|row| content_of(&row.value).by_tenant)?;
-                world.resource(ResourceKind::Domain, &content_of(&backup.value).domain)
-            }
-            () if change.is::<TenantRecord>() => {
-                let account = account_key(world, key)?;
-                return Some((tenant_with(world, &account), Vec::new(), account));
-            }
-            () => None,
-        }?;
+        if change.is::<TenantRecord>() {
+            let account = account_key(world, &change.key)?;
+            return Some((tenant_with(world, &account), Vec::new(), account));
+        }
+        let resource = billed_resource(world, change)?;
         let account = account_key(world, resource.tenant())?;
         let billables = of_resource(world, &account, &resource);
         (!billables.is_empty()).then_some((None, billables, account))
@@ -95,6 +76,29 @@ pub(crate) fn changed_accounts(worlds: [&World; 2], change: &Change) -> BTreeSet
         true => BTreeSet::new(),
         false => before.into_iter().chain(after).map(|(_, _, account)| account).collect(),
     }
+}
+
+/// The resource under which a changed row is charged. Snapshots and backups count for their domain.
+fn billed_resource<'a>(world: &'a World, change: &Change) -> Option<ResourceRow<'a>> {
+    let key = change.key.as_str();
+    let (kind, id) = if change.is::<DomainRecord>() {
+        (ResourceKind::Domain, key)
+    } else if change.is::<VolumeRecord>() {
+        (ResourceKind::Volume, key)
+    } else if change.is::<ImageRecord>() {
+        (ResourceKind::Image, key)
+    } else if change.is::<FloatingAddressRecord>() {
+        (ResourceKind::FloatingAddress, key)
+    } else if change.is::<SnapshotRecord>() {
+        let snapshot = world.snapshots.get(key).filter(|row| row.value.backup.is_empty())?;
+        (ResourceKind::Domain, snapshot.value.domain.as_str())
+    } else if change.is::<BackupRecord>() {
+        let backup = world.backups.get(key).filter(|row| content_of(&row.value).by_tenant)?;
+        return world.resource(ResourceKind::Domain, &content_of(&backup.value).domain);
+    } else {
+        return None;
+    };
+    world.resource(kind, id)
 }
 
 fn priced(item: ChargeItem, price: Option<&Price>, quantity: u64) -> Vec<ChargeTerms> {
@@ -118,7 +122,7 @@ fn of_resource(world: &World, account: &str, resource: &ResourceRow<'_>) -> Vec<
                 return all;
             }
             all = copies_of(world, account, domain, resource.display_name());
-            let operation = world.operation(&OperationId::trusted(&domain.operation));
+            let operation = world.operation(&domain.operation_id());
             (
                 of_domain(world, domain),
                 operation.is_some_and(|it| it.kind() == OperationKind::CreateDomain),
@@ -154,7 +158,7 @@ fn of_domain(world: &World, domain: &DomainRecord) -> Vec<ChargeTerms> {
     let (prices, plan) = (world.prices(), world.sales.plan_of(domain));
     let add_ons =
         domain.contract.as_ref().and_then(|contract| contract.add_ons).unwrap_or_default();
-    let more_ipv4 = provider_addresses(domain).filter(|address| !address.contains(':')).skip(1);
+    let more_ipv4 = provider_addresses(domain).filter(|address| !is_ipv6_text(address)).skip(1);
     let mut all = priced(ChargeItem::Plan, plan.and_then(|plan| plan.price.as_ref()), UNIT);
     all.iter_mut().zip(plan).for_each(|(terms, plan)| terms.plan.clone_from(&plan.name));
     all.extend(priced(ChargeItem::Memory, prices.memory.as_ref(), add_ons.memory_bytes));
@@ -186,7 +190,7 @@ fn copies_of(
             let bytes = snapshot.parts.iter().map(|part| part.size_bytes).sum();
             let terms = priced(ChargeItem::Snapshot, prices.snapshot.as_ref(), bytes);
             let is_pending = snapshot.state() == SnapshotState::Creating;
-            add(format!("snapshots/{}", snapshot.id), &snapshot.uid, terms, is_pending);
+            add(snapshot.name(), &snapshot.uid, terms, is_pending);
         }
     }
     let backups =
@@ -198,7 +202,7 @@ fn copies_of(
         {
             let bytes = content_of(&backup).disks.iter().map(|disk| disk.size_bytes).sum();
             let terms = priced(ChargeItem::Backup, prices.backup.as_ref(), bytes);
-            add(format!("backups/{}", backup.id), "", terms, is_pending);
+            add(backup.name(), "", terms, is_pending);
         }
     }
     all

@@ -17,7 +17,7 @@ const FIRST_COPY_PATIENCE_MS: i64 = 6 * 60 * 60_000;
 /// The part of the status that needs no reports.
 pub(crate) fn stored_status(domain: &DomainRecord) -> Option<ReplicaStatus> {
     let stored = domain.replication.as_ref()?;
-    let name = |replica: &Replica| format!("nodes/{}", replica.node);
+    let name = |replica: &Replica| replica.node_id().name();
     Some(ReplicaStatus {
         node: stored.target.as_ref().map(name).unwrap_or_default(),
         previous_node: stored.previous.as_ref().map(name).unwrap_or_default(),

@@ -132,7 +132,7 @@ pub(super) fn check_detachable(
     match Round::best(cx, domain).filter(|round| is_needed && round.has(cx, domain, disk)) {
         None => Ok(()),
         Some(Round { node, .. }) => {
-            let name = format!("volumes/{}", disk.id);
+            let name = disk.name();
             let message = format!(
                 "the replica on nodes/{node} may be the only copy of {name}: recover it with vpsctl \
                  node rebuild, or give it up with vpsctl domain set {} --replica off",

@@ -10,7 +10,7 @@ use drover_proto::v1::{DomainSpec, DrainState, NodeState};
 use drover_types::{DomainId, NodeId};
 
 use crate::model::replicas::{has_replica_on, replica_garbage, replica_nodes, replicas_of};
-use crate::model::{AgentFeature, DomainRecord, NodeRecord, VolumeRecord, domain_id, needs};
+use crate::model::{AgentFeature, DomainRecord, NodeRecord, VolumeRecord, needs};
 use crate::scheduler::{
     ClusterView, LOCATION_LABEL, NoRoom, NodeView, PlaceOptions, PoolNeeds, Resources, Strategy,
     place, shortage,
@@ -37,7 +37,7 @@ pub(crate) struct ReplicaPlacer {
 impl ReplicaPlacer {
     /// Whether a working replica stays until others have left its drained node.
     pub(super) fn must_wait(&self, cx: &Context<'_>, replica: &Replica) -> bool {
-        let node = NodeId::trusted(&replica.node);
+        let node = replica.node_id();
         let moving = cx.world.replicas_on(&node).filter(|(id, row)| {
             self.chosen.contains_key(*id)
                 || replica_nodes(&row.value).skip(1).any(|old| old == node)
@@ -66,7 +66,7 @@ impl ReplicaPlacer {
                 && location.is_none_or(|id| node.location() == Some(id))
                 && shortage(node, Resources::default(), &disks, None).is_none()
         };
-        let can_send = view.nodes.get(&NodeId::trusted(&domain.node))?.replicates(pool);
+        let can_send = view.nodes.get(&domain.node_id())?.replicates(pool);
         if !can_send || !view.nodes.iter().any(is_candidate) {
             return None;
         }
@@ -79,7 +79,7 @@ impl ReplicaPlacer {
         domain: &DomainRecord,
         (pool, bytes): (&str, u64),
     ) -> Result<Replica, NoRoom> {
-        let (id, needs) = (domain_id(domain), needs(domain));
+        let (id, needs) = (domain.id(), needs(domain));
         let mut view = self.view_after_loss(cx, domain);
         let mut options = PlaceOptions {
             strategy: Strategy::Spread,
@@ -137,7 +137,7 @@ impl ReplicaPlacer {
             let member = cx.world.domains.get(id).map(|row| &row.value);
             let Some(member) = member.filter(|member| member.node == domain.node) else { continue };
             let stored = replicas_of(member).find(|replica| may_stay(cx, member, replica));
-            let stored = stored.map(|replica| NodeId::trusted(&replica.node));
+            let stored = stored.map(|replica| replica.node_id());
             *nodes = self.chosen.get(id).cloned().or(stored).into_iter().collect();
         }
         view
@@ -230,7 +230,7 @@ pub(in crate::workflows::domain) fn reserve_first(
                 .for_each(|one| one.reason.insert_str(0, "for the replica: "));
             Refusal::NoRoom { needs: Resources::default(), no_room }
         })?;
-    let node = known_node(cx, &NodeId::trusted(&target.node))?;
+    let node = known_node(cx, &target.node_id())?;
     let (policy, target) = (cx.world.replica_policy(domain), Some(target));
     domain.replication = Some(Box::new(Replication { policy, pool, target, ..Default::default() }));
     Ok(reserve(Txn::new(), node))
@@ -249,7 +249,7 @@ pub(in crate::workflows::domain) fn reserve_growth(
     growth.retain(|pool, _| domain.replication.iter().any(|stored| stored.pool == *pool));
     match replica_nodes(domain).next() {
         Some(node) if !growth.is_empty() && super::is_reporting(cx, node.as_str()) => {
-            let subject = (domain_id(domain).name(), node.as_str());
+            let subject = (domain.id().name(), node.as_str());
             let reserved = reserve_on(cx, txn, subject, Resources::default(), &growth);
             reserved.map_err(|mut refusal| {
                 if let Refusal::NoRoomThere { reason, .. } = &mut refusal {

@@ -23,13 +23,13 @@ use drover_proto::v1::{
     DomainState, EventSeverity, OperationError, OperationKind, OperationState, PoolState,
     SnapshotState, VolumeState,
 };
-use drover_types::{DomainId, MigrationLimits, NodeId, OperationId, Reason, SnapshotId};
+use drover_types::{DomainId, MigrationLimits, NodeId, Reason, SnapshotId};
 
 use super::changes::DomainUpdate;
 use super::restart::{self, Change, Prepared};
 use super::system;
 use crate::model::{
-    DomainRecord, ImageRecord, SnapshotPart, SnapshotRecord, VolumeRecord, domain_id, is_at_rest,
+    DomainRecord, ImageRecord, SnapshotPart, SnapshotRecord, VolumeRecord, is_at_rest,
     is_same_volume, serial_of, unready,
 };
 use crate::scheduler::listed;
@@ -96,7 +96,7 @@ pub(crate) fn new_snapshot(
     volumes: &[&VolumeRecord],
 ) -> Result<SnapshotRecord, Refusal> {
     check_not_importing(record)?;
-    let domain = &DomainId::trusted(&record.id);
+    let domain = &record.id();
     let running = record.state() == DomainState::Running && record.migration.is_none();
     if !running && !is_at_rest(record) {
         let accepted = "a snapshot requires a RUNNING, STOPPED, FAILED or SAVED domain";
@@ -156,7 +156,7 @@ fn check_pool(cx: &Context<'_>, domain: &DomainRecord, pool: &str) -> Result<(),
         _ => pool.state_reason.as_str(),
     };
     Err(Refusal::precondition(
-        format!("domains/{}", domain.id),
+        domain.name(),
         Reason::PoolClosed,
         format!("pool {} of nodes/{node} accepts no new volumes or snapshots: {why}", pool.id),
     ))
@@ -196,7 +196,7 @@ pub fn system_of<'a>(
 /// The snapshot does not exist or is not READY; the domain is busy, running or saved; its node or
 /// the snapshot's is lost; or none of its disks is in the snapshot.
 pub fn restore_snapshot(cx: &Context<'_>, id: &SnapshotId) -> Result<AcceptedOperation, Refusal> {
-    let row = resting(cx, &domain_id(&known_owner(cx, id)?.value))?;
+    let row = resting(cx, &known_owner(cx, id)?.value.id())?;
     Ok(prepare_restore(cx, &row.value, id)?.accept(cx, row))
 }
 
@@ -213,7 +213,7 @@ pub fn restore_with_restart(
         return restore_snapshot(cx, id);
     }
     let change = Change::RestoreSnapshot(id.to_string());
-    Ok(restart::with_change(cx, &domain_id(domain), change)?.accepted)
+    Ok(restart::with_change(cx, &domain.id(), change)?.accepted)
 }
 
 fn known_owner<'a>(
@@ -221,7 +221,7 @@ fn known_owner<'a>(
     id: &SnapshotId,
 ) -> Result<&'a Versioned<DomainRecord>, Refusal> {
     let record = &known(cx, id)?.value;
-    let name = || DomainId::trusted(&record.domain).name();
+    let name = || record.domain_id().name();
     owner(cx, record).ok_or_else(|| Refusal::NotFound { name: name() })
 }
 
@@ -232,7 +232,7 @@ pub(super) fn prepare_restore(
     id: &SnapshotId,
 ) -> Result<Prepared, Refusal> {
     let snapshot = known(cx, id)?;
-    let (record, domain_id) = (&snapshot.value, domain_id(before));
+    let (record, domain_id) = (&snapshot.value, before.id());
     // The name may have passed to another domain's snapshot while this domain was stopping.
     if record.domain_uid != before.uid {
         return Err(Refusal::NotFound { name: id.name() });
@@ -266,7 +266,7 @@ pub(super) fn prepare_restore(
     let disk = |part| own_disks(cx, before).find(|volume| is_part_of(snapshot, part, volume));
     let disks: Vec<_> = record.parts.iter().filter_map(|part| Some((part, disk(part)?))).collect();
     if disks.is_empty() {
-        let parts = record.parts.iter().map(|part| format!("volumes/{}", part.volume));
+        let parts = record.parts.iter().map(|part| part.volume_id().name());
         let message = format!(
             "{} contains {}, none of which is still attached to {}",
             id.name(),
@@ -348,9 +348,9 @@ fn begin_restore(
     before: &DomainRecord,
     disks: &[(&SnapshotPart, &Versioned<VolumeRecord>)],
 ) -> Result<Prepared, Refusal> {
-    let (mut domain, name) = (before.clone(), format!("domains/{}", before.id));
+    let (mut domain, name) = (before.clone(), before.name());
     let mut record = SnapshotRecord { node: source.to_owned(), ..snapshot.value.clone() };
-    let names: Vec<_> = disks.iter().map(|(part, _)| format!("volumes/{}", part.volume)).collect();
+    let names: Vec<_> = disks.iter().map(|(part, _)| part.volume_id().name()).collect();
     let what = format!("{} from snapshots/{}", names.join(", "), record.id);
     let mut bytes: u64 = disks.iter().map(|(_, volume)| volume.value.size_bytes).sum();
     let mut txn = Txn::new().unchanged(snapshot);
@@ -417,7 +417,7 @@ pub fn delete_snapshot(cx: &Context<'_>, id: &SnapshotId, etag: &str) -> Result<
         // A restore that begins at the same time writes the domain's row.
         txn = txn.unchanged(domain);
     }
-    let subject = format!("domains/{}", row.value.domain);
+    let subject = row.value.domain_id().name();
     let event = cx.event(EventSeverity::Info, subject, Reason::SnapshotDeleted, id.name());
     Ok(discard_snapshot(cx, txn.put(&event), row))
 }
@@ -591,11 +591,10 @@ pub(crate) fn steps(
     busy: &BTreeSet<&DomainId>,
     is_needed: impl Fn(&SnapshotRecord) -> bool,
 ) -> Vec<Step> {
-    let free =
-        |row: &&Versioned<SnapshotRecord>| !busy.contains(&DomainId::trusted(&row.value.domain));
+    let free = |row: &&Versioned<SnapshotRecord>| !busy.contains(&row.value.domain_id());
     let rows = queue.rows(&queue.snapshots, &cx.world.snapshots).map(|(_, row)| row);
     let step = |row: &Versioned<SnapshotRecord>| {
-        let subject = format!("snapshots/{}", row.value.id);
+        let subject = row.value.name();
         let txn = Txn::new().term_is(cx.term);
         if row.value.backup.is_empty() {
             follow(cx, row)
@@ -608,7 +607,7 @@ pub(crate) fn steps(
 }
 
 fn follow(cx: &Context<'_>, row: &Versioned<SnapshotRecord>) -> Option<Step> {
-    let subject = format!("snapshots/{}", row.value.id);
+    let subject = row.value.name();
     let txn = Txn::new().term_is(cx.term);
     let mut snapshot = row.value.clone();
     let (severity, reason, message) = match (row.value.state(), reported(cx, row)) {
@@ -632,13 +631,13 @@ fn follow(cx: &Context<'_>, row: &Versioned<SnapshotRecord>) -> Option<Step> {
     if snapshot == row.value {
         return None;
     }
-    let event = cx.event(severity, format!("domains/{}", snapshot.domain), reason, message);
+    let event = cx.event(severity, snapshot.domain_id().name(), reason, message);
     Some(Step { subject, txn: txn.unchanged(row).put(&snapshot).put(&event) })
 }
 
 /// Whether an operation is taking the snapshot.
 fn is_being_created(cx: &Context<'_>, snapshot: &SnapshotRecord) -> bool {
-    let operation = owner(cx, snapshot).map(|row| OperationId::trusted(&row.value.operation));
+    let operation = owner(cx, snapshot).map(|row| row.value.operation_id());
     let operation = operation.and_then(|id| cx.world.operation(&id));
     operation.is_some_and(|operation| operation.kind() == OperationKind::CreateSnapshot)
 }

@@ -12,7 +12,7 @@ use drover_proto::agent::v1::{
 };
 use drover_proto::store::v1::SnapshotRelocation;
 use drover_proto::v1::{EventSeverity, SnapshotState};
-use drover_types::{NodeId, Reason};
+use drover_types::{DomainId, NodeId, Reason};
 
 use super::{check_pool, source_node};
 use crate::model::{
@@ -29,7 +29,7 @@ const RETRY_MS: i64 = 5 * 60_000;
 /// The pool in which a part belongs: that of its disk, if the domain still has the disk.
 fn pool_for<'a>(domain: &'a DomainRecord, part: &'a SnapshotPart) -> &'a str {
     let mut disks = domain.spec.iter().flat_map(|spec| &spec.disks);
-    let disk = disks.find(|disk| disk.volume.strip_prefix("volumes/") == Some(&part.volume));
+    let disk = disks.find(|disk| disk.volume_id() == Some(part.volume_id()));
     disk.map_or(&part.pool, |disk| &disk.pool)
 }
 
@@ -181,7 +181,7 @@ fn switch(cx: &Context<'_>, row: &Versioned<SnapshotRecord>, stored: &SnapshotRe
     let (node, parts) = (stored.to.clone(), stored.parts.clone());
     let message = format!("snapshots/{id} from nodes/{from} to nodes/{node}");
     let event =
-        cx.event(EventSeverity::Info, format!("domains/{domain}"), Reason::SnapshotMoved, message);
+        cx.event(EventSeverity::Info, DomainId::name_of(domain), Reason::SnapshotMoved, message);
     let moved = SnapshotRecord { node, parts, relocation: None, ..row.value.clone() };
     copies(&row.value).fold(Txn::new().unchanged(row).put(&moved).put(&event), |txn, (old, _)| {
         txn.put(&snapshot_garbage(from, cx.world.shared_uid(from, &old.pool), old))
@@ -193,7 +193,7 @@ fn fail(cx: &Context<'_>, row: &Versioned<SnapshotRecord>, error: String) -> Txn
     let mut txn = discard_copies(cx, Txn::new(), &row.value);
     if relocation.as_ref().is_none_or(|relocation| relocation.error != error) {
         let message = format!("snapshots/{id} stays on nodes/{node} for now: {error}");
-        let subject = format!("domains/{domain}");
+        let subject = DomainId::name_of(domain);
         txn = txn.put(&cx.event(
             EventSeverity::Warning,
             subject,
@@ -213,7 +213,7 @@ pub(crate) fn wanted(world: &World, node: &NodeId) -> Vec<WantedSnapshot> {
         snapshot_uid: part.uid.clone(),
     };
     let wanted = |row: &Versioned<SnapshotRecord>| {
-        let address = &world.nodes.get(&NodeId::trusted(&row.value.node))?.value.address;
+        let address = &world.nodes.get(&row.value.node_id())?.value.address;
         let domain = world.same_domain(&row.value.domain, &row.value.domain_uid);
         let domain = &domain.filter(|domain| domain.value.node == node.as_str())?.value;
         let mut newer: Vec<_> = world.visible_snapshots_of(domain).collect();

@@ -67,7 +67,7 @@ pub(crate) fn destination_volumes(world: &World, domain: &DomainRecord) -> Vec<W
     else {
         return Vec::new();
     };
-    let Some(source) = world.nodes.get(&NodeId::trusted(&snapshot.node)) else { return Vec::new() };
+    let Some(source) = world.nodes.get(&snapshot.node_id()) else { return Vec::new() };
     let copies = clones(snapshot).map(|(part, uid)| {
         let mut volume = wanted(world, &domain.node, part, uid);
         // A disk that has grown keeps its size.

@@ -10,8 +10,7 @@ use drover_types::{DomainId, NodeId, Reason, Rejection};
 
 use super::event;
 use crate::model::{
-    DomainRecord, EventRecord, FloatingAddressRecord, HeldFloatingAddress, World, domain_id,
-    tenant_name,
+    DomainRecord, EventRecord, FloatingAddressRecord, HeldFloatingAddress, World, tenant_name,
 };
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{known_domain, wrong_state};
@@ -125,10 +124,7 @@ pub(crate) fn steps(cx: &Context<'_>, is_busy: impl Fn(&DomainId) -> bool) -> Ve
             return None;
         }
         let next = target(cx.world, &record);
-        if next
-            .map(|next| domain_id(&next.value))
-            .is_some_and(|id| is_busy(&id) || !written.insert(id))
-        {
+        if next.map(|next| next.value.id()).is_some_and(|id| is_busy(&id) || !written.insert(id)) {
             return None;
         }
         let mut txn = Txn::new().term_is(cx.term).unchanged(row);
@@ -139,7 +135,7 @@ pub(crate) fn steps(cx: &Context<'_>, is_busy: impl Fn(&DomainId) -> bool) -> Ve
             Some(_) => {}
             None => direct(&mut record, None),
         }
-        Some(Step { subject: format!("floatingAddresses/{}", record.id), txn: txn.put(&record) })
+        Some(Step { subject: record.name(), txn: txn.put(&record) })
     });
     steps.collect()
 }
@@ -175,7 +171,7 @@ fn with_address(
     record: &FloatingAddressRecord,
     domain: &DomainRecord,
 ) -> Result<DomainRecord, Refusal> {
-    let (floating, id) = (record.floating_address.clone().unwrap_or_default(), domain_id(domain));
+    let (floating, id) = (record.floating_address.clone().unwrap_or_default(), domain.id());
     if tenant_name(domain) != floating.tenant {
         return Err(unfit(
             &id,
@@ -222,8 +218,7 @@ fn unfit(id: &DomainId, expected: String) -> Refusal {
 }
 
 fn direct(record: &mut FloatingAddressRecord, to: Option<&DomainRecord>) {
-    let (name, uid) =
-        to.map(|domain| (domain_id(domain).name(), domain.uid.clone())).unwrap_or_default();
+    let (name, uid) = to.map(|domain| (domain.id().name(), domain.uid.clone())).unwrap_or_default();
     (record.floating_address.get_or_insert_default().domain, record.domain_uid) = (name, uid);
 }
 

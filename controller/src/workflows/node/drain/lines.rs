@@ -80,8 +80,8 @@ pub fn planned_move(line: &ProposedMove, from: &NodeId) -> PlannedMove {
 /// The move that migrates a domain back after maintenance.
 pub(super) fn return_move(domain: &DomainRecord, to: &NodeId) -> MoveRecord {
     let line = PlannedMove {
-        domain: format!("domains/{}", domain.id),
-        from_node: format!("nodes/{}", domain.node),
+        domain: domain.name(),
+        from_node: domain.node_id().name(),
         to_node: to.name(),
         reason: "migrating back after maintenance".into(),
         state: MoveState::Planned.into(),

@@ -24,7 +24,7 @@ use drover_proto::v1::{
     DrainState, EventSeverity, MigrationLimits, MoveState, NodeState, OperationError,
     OperationKind, OperationState, PlannedMove,
 };
-use drover_types::{DomainId, NodeId, OperationId, Reason};
+use drover_types::{BackupId, DomainId, NodeId, OperationId, Reason};
 use prost::Message;
 
 use crate::model::{
@@ -247,7 +247,7 @@ impl<'a> MovesPass<'a> {
             row.value.moves.iter().filter_map(|row| DomainId::from_name(domain_of(row)).ok());
         let mut domains: BTreeSet<DomainId> = moves.collect();
         let owned = node.iter().flat_map(|node| cx.world.owned(node));
-        domains.extend(owned.map(|row| DomainId::trusted(&row.value.id)));
+        domains.extend(owned.map(|row| row.value.id()));
         let domains = domains.iter().filter_map(|id| cx.world.domains.get(id));
         let mut moving = MigrationBatch::new(cx, cx.cluster_view_with(domains));
         let is_maintained =
@@ -310,7 +310,7 @@ impl<'a> MovesPass<'a> {
                 continue;
             }
             let Ok(id) = DomainId::from_name(&line.domain) else { continue };
-            let at = cx.world.domains.get(&id).map(|row| format!("nodes/{}", row.value.node));
+            let at = cx.world.domains.get(&id).map(|row| row.value.node_id().name());
             let open = matches!(line.state(), MoveState::Planned | MoveState::Blocked);
             if open && at.as_ref() != Some(&line.from_node) {
                 line.set_state(MoveState::Skipped);
@@ -410,7 +410,7 @@ impl<'a> MovesPass<'a> {
             let Some(line) = self.operation.moves[index].r#move.as_mut() else { continue };
             match result {
                 Ok(child) => {
-                    line.operation = format!("operations/{}", child.id);
+                    line.operation = child.name();
                     line.set_state(MoveState::Moving);
                     line.error.clear();
                     self.claimed.insert(id);
@@ -470,15 +470,14 @@ impl<'a> MovesPass<'a> {
 
     fn conclude_drain(&mut self, node: &NodeId) {
         let world = self.cx.world;
-        let left: Vec<String> =
-            world.owned(node).map(|row| format!("domains/{}", row.value.id)).collect();
+        let left: Vec<String> = world.owned(node).map(|row| row.value.name()).collect();
         let is_free = left.is_empty();
         // Domains in a migration that involves this node: they may still come to it, or have left
         // data.
         let between: Vec<String> = world
             .concerning(node)
             .filter(|row| row.value.node != node.as_str())
-            .map(|row| format!("domains/{}", row.value.id))
+            .map(|row| row.value.name())
             .collect();
         let on_its_way = !between.is_empty();
         let (mut leaving, stuck) = self.snapshots_left(node);
@@ -590,14 +589,12 @@ impl<'a> MovesPass<'a> {
         for snapshot in world.snapshots_on(node).map(|row| &row.value).filter(|_| !reboots) {
             match &snapshot.relocation {
                 _ if !snapshot.backup.is_empty() => {
-                    leaving.push(format!("backups/{}", snapshot.backup))
+                    leaving.push(BackupId::name_of(&snapshot.backup))
                 }
                 Some(stored) if !stored.error.is_empty() => {
                     stuck.push(format!("snapshots/{}: {}", snapshot.id, stored.error))
                 }
-                _ if relocate::may_leave(&self.cx, snapshot) => {
-                    leaving.push(format!("snapshots/{}", snapshot.id))
-                }
+                _ if relocate::may_leave(&self.cx, snapshot) => leaving.push(snapshot.name()),
                 _ => {}
             }
         }
@@ -702,7 +699,7 @@ impl<'a> MovesPass<'a> {
         let subject = operation.target.clone();
         let mut txn = Txn::new().term_is(self.cx.term).unchanged(self.row).put(&operation);
         if let Some((drain, record)) = self.outcome
-            && let Some(row) = self.cx.world.nodes.get(&NodeId::trusted(&record.id))
+            && let Some(row) = self.cx.world.nodes.get(&record.id())
         {
             let (severity, reason, message) = match drain {
                 DrainState::Drained => (

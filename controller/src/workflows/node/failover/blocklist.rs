@@ -11,7 +11,7 @@ use drover_proto::store::v1::Failover;
 use drover_proto::v1::{EventSeverity, PoolState};
 use drover_types::{NodeId, Reason};
 
-use crate::model::{DomainRecord, EventRecord, VolumeRecord, World, domain_id};
+use crate::model::{DomainRecord, EventRecord, VolumeRecord, World};
 use crate::workflows::base::context::Context;
 
 /// A node's own deadlines for Ceph commands end a job sooner.
@@ -75,7 +75,7 @@ pub(super) fn step(
     failover.job.clear();
     failover.job_node.clear();
     failover.job_clock_ms = cx.clock_ms() + RETRY_MS;
-    Some(cx.event(EventSeverity::Error, domain_id(domain).name(), Reason::FenceFailed, why?))
+    Some(cx.event(EventSeverity::Error, domain.id().name(), Reason::FenceFailed, why?))
 }
 
 /// A node that can use all of the pools. The choice varies, to spread the work and the retries.

@@ -8,7 +8,7 @@ use drover_types::{DomainId, NodeId};
 
 use super::fence::{hold, is_fenced};
 use super::{home, lease, restart};
-use crate::model::{DomainRecord, domain_id, is_at_rest, needs};
+use crate::model::{DomainRecord, is_at_rest, needs};
 use crate::scheduler::Strategy;
 use crate::store::Versioned;
 use crate::workflows::base::context::Context;
@@ -54,9 +54,9 @@ impl FailoverHealth {
             let is_unconfirmed = !domain.lease_confirmed && domain.state() == DomainState::Running;
             let why = "its VMM has not confirmed the lease: if this persists, upgrade it with vpsctl node upgrade-vmms";
             match lease::obstacle(cx, domain).or_else(|| is_unconfirmed.then(|| why.into())) {
-                Some(why) => health.unprotected.push((domain_id(domain), why)),
+                Some(why) => health.unprotected.push((domain.id(), why)),
                 None if is_at_rest(domain) || cx.is_lost(&domain.node) => {}
-                None => by_node.entry(NodeId::trusted(&domain.node)).or_default().push(row),
+                None => by_node.entry(domain.node_id()).or_default().push(row),
             }
         }
         health.waiting = world.failing_over().count();

@@ -6,7 +6,7 @@ use drover_proto::v1::{DomainState, EventSeverity, FailoverMode, VolumeState};
 use drover_types::{NodeId, Reason};
 
 use super::rebuild::stranded;
-use crate::model::{DomainRecord, VolumeRecord, domain_id, has_memory, is_out_of_service};
+use crate::model::{DomainRecord, VolumeRecord, has_memory, is_out_of_service};
 use crate::scheduler::Decision;
 use crate::store::{Txn, Versioned};
 use crate::workflows::backup::{source, takeover};
@@ -87,8 +87,7 @@ fn take_back(cx: &Context<'_>, row: &Row, home: &NodeId) -> Option<Txn> {
         starts(cx, &mut domain);
     }
     let message = format!("{} is back: the domain returns to its disks there", home.name());
-    let event =
-        cx.event(EventSeverity::Info, domain_id(&domain).name(), Reason::DomainFound, message);
+    let event = cx.event(EventSeverity::Info, domain.id().name(), Reason::DomainFound, message);
     Some(txn.put(&domain).put(&event))
 }
 

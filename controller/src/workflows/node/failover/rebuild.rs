@@ -10,8 +10,7 @@ use drover_types::{DomainId, NodeId, Reason};
 use super::home;
 use crate::model::replicas::has_replica_on;
 use crate::model::{
-    AgentFeature, DomainRecord, OperationRecord, VolumeRecord, World, content_of, domain_id,
-    is_at_rest,
+    AgentFeature, DomainRecord, OperationRecord, VolumeRecord, World, content_of, is_at_rest,
 };
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
 use crate::workflows::backup::{manage, restore, source};
@@ -77,18 +76,18 @@ pub fn rebuild_node(cx: &Context<'_>, id: &NodeId) -> Result<(Txn, Vec<RebuiltDo
         }
         domains.push(RebuiltDomain {
             domain: name.name(),
-            backup: backup.map(|backup| format!("backups/{}", backup.id)).unwrap_or_default(),
+            backup: backup.map(|backup| backup.name()).unwrap_or_default(),
             backup_time: round
                 .map(|round| timestamp(round.wall_ms(cx)))
                 .or_else(|| content_of(backup?).time),
-            replica_node: round.map(|round| format!("nodes/{}", round.node)).unwrap_or_default(),
+            replica_node: round.map(|round| NodeId::name_of(round.node)).unwrap_or_default(),
         });
     }
     Ok((txn, domains))
 }
 
 fn is_restoring(world: &World, domain: &DomainRecord) -> bool {
-    let operation = world.operation(&drover_types::OperationId::trusted(&domain.operation));
+    let operation = world.operation(&domain.operation_id());
     operation.is_some_and(|operation| operation.kind() == OperationKind::RestoreBackup)
 }
 
@@ -119,7 +118,7 @@ pub(crate) fn step(cx: &Context<'_>) -> Option<MovesStep> {
         Some(row) => (row, begin(cx, row)),
         None => rows.into_iter().find_map(|row| Some((row, home::step(cx, row)?)))?,
     };
-    let id: DomainId = domain_id(&row.value);
+    let id: DomainId = row.value.id();
     let step = Step { subject: id.name(), txn };
     Some(MovesStep { step, claimed: BTreeSet::from([id]) })
 }
@@ -161,8 +160,7 @@ fn begin(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Txn {
     match begun {
         Ok(begun) => begun.txn.amend(starts),
         Err(why) => {
-            let (subject, message) =
-                (domain_id(&domain).name(), format!("cannot be rebuilt: {why}"));
+            let (subject, message) = (domain.id().name(), format!("cannot be rebuilt: {why}"));
             unmarked.put(&cx.event(EventSeverity::Error, subject, Reason::RestoreFailed, message))
         }
     }

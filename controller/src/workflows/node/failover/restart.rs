@@ -157,7 +157,7 @@ fn way_home(
     domain: &DomainRecord,
     excluded: &BTreeMap<NodeId, String>,
 ) -> Option<Decision> {
-    let (node, last) = (NodeId::trusted(&domain.node), domain.failover.as_ref()?.from.last()?);
+    let (node, last) = (domain.node_id(), domain.failover.as_ref()?.from.last()?);
     let is_back = !cx.is_lost(last) && !cx.is_dead(last) && !excluded.contains_key(&node);
     let decision = Decision { node, score: 1.0, violated: Vec::new(), rejected: Vec::new() };
     (is_back && *last == domain.node).then_some(decision)
@@ -168,7 +168,7 @@ fn starting(world: &World) -> BTreeMap<NodeId, u32> {
     let mut counts = BTreeMap::new();
     let domains = world.unsettled().filter_map(|id| world.domains.get(id)).map(|row| &row.value);
     for domain in domains.filter(|domain| domain.state() == DomainState::Starting) {
-        *counts.entry(NodeId::trusted(&domain.node)).or_default() += 1;
+        *counts.entry(domain.node_id()).or_default() += 1;
     }
     counts
 }
@@ -195,7 +195,7 @@ fn still_present(cx: &Context<'_>, row: &Row, from: &[String]) -> BTreeMap<NodeI
 /// Removes the domain from all desired states. The last of `from` is fenced or dead.
 fn take(cx: &Context<'_>, row: &Row, from: Vec<String>) -> Option<Txn> {
     let node = cx.node(from.last()?)?;
-    let (name, stopped) = (format!("nodes/{}", node.value.id), vec![node.value.id.clone()]);
+    let (name, stopped) = (node.value.name(), vec![node.value.id.clone()]);
     let mut update = DomainUpdate::new(*cx, row);
     if update.domain.migration.take().is_some() {
         let why = error(Reason::NodeLost, format!("{name} was fenced, and the domain restarts"));

@@ -5,14 +5,14 @@ use drover_proto::agent::v1::{AssignedDisk, Assignment};
 use drover_proto::v1::{
     Boot, Disk, DomainSpec, DomainState, EventSeverity, PowerState, VolumeState,
 };
-use drover_types::{DomainId, Reason, VolumeId};
+use drover_types::{DomainId, ImageId, Reason, VolumeId};
 
 use super::metadata;
 use super::reports::{
     ReportedDomain, ReportedDomains, is_absent, is_unconfirmed, mark_absent, warning,
 };
 use crate::model::{
-    AgentFeature, Collection, DomainRecord, SnapshotRecord, VolumeRecord, domain_id, is_rescued,
+    AgentFeature, Collection, DomainRecord, SnapshotRecord, VolumeRecord, is_rescued,
 };
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
@@ -106,7 +106,7 @@ fn forget(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Txn {
     let message = "it was deleted after the backup, and another domain has its name".to_owned();
     txn.put(&cx.event(
         EventSeverity::Warning,
-        domain_id(&row.value).name(),
+        row.value.id().name(),
         Reason::DomainNotFound,
         message,
     ))
@@ -142,7 +142,7 @@ fn take_assignment(domain: &mut DomainRecord, assignment: &Assignment, is_old_ag
     domain.boot_size = assignment.boot_size;
     domain.clock_offset_seconds = assignment.clock_offset_seconds;
     domain.lease_generation = assignment.lease_generation;
-    let memory = assignment.memory.as_ref().map(|_| domain_id(domain).memory_volume().to_string());
+    let memory = assignment.memory.as_ref().map(|_| domain.id().memory_volume().to_string());
     domain.memory_volume = memory.unwrap_or_default();
     if assignment.rescue != is_rescued(domain) {
         domain.rescue_image = if assignment.rescue { "unknown".into() } else { String::new() };
@@ -198,7 +198,7 @@ fn write_volumes(
     domain: &DomainRecord,
     assignment: &Assignment,
 ) -> Txn {
-    let id = domain_id(domain);
+    let id = domain.id();
     let [rescue, memory] = [id.rescue_volume(), id.memory_volume()]
         .map(|id| Disk { volume: id.name(), ..Disk::default() });
     let own = domain.spec.iter().flat_map(|spec| &spec.disks);
@@ -217,7 +217,7 @@ fn write_volumes(
         if volumes.iter().any(|volume| volume.id == stored.id) {
             continue;
         }
-        let name = format!("volumes/{}", stored.id);
+        let name = stored.name();
         txn = match name == rescue.volume || name == memory.volume || VolumeId::is_medium(&name) {
             true => txn.delete::<VolumeRecord>(stored.id.clone()),
             false => txn.put(&detached(cx, stored, &domain.node)),
@@ -242,7 +242,7 @@ fn is_taken(
     volume: &VolumeRecord,
     domain: &DomainRecord,
 ) -> bool {
-    let owner = cx.world.domains.get(&DomainId::trusted(&volume.domain)).map(|row| &row.value);
+    let owner = cx.world.domains.get(&volume.domain_id()).map(|row| &row.value);
     owner.is_some_and(|owner| {
         owner.id != domain.id
             && (all.contains_key(owner.uid.as_str()) || !is_unconfirmed(cx, owner))
@@ -270,13 +270,13 @@ fn volume(
     disk: &Disk,
     assigned: &AssignedDisk,
 ) -> Option<VolumeRecord> {
-    let id = disk.volume.strip_prefix("volumes/")?.to_owned();
+    let id = VolumeId::in_name(&disk.volume)?.to_owned();
     let stored = cx.world.volumes.get(&id).map(|row| &row.value);
     let stored = stored.filter(|stored| stored.uid == assigned.volume_uid).cloned();
     let mut volume = stored.unwrap_or_else(|| VolumeRecord {
         id,
         uid: assigned.volume_uid.clone(),
-        image: disk.image.strip_prefix("images/").unwrap_or_default().to_owned(),
+        image: ImageId::in_name(&disk.image).unwrap_or_default().to_owned(),
         create_time: domain.create_time,
         ..VolumeRecord::default()
     });
@@ -288,7 +288,7 @@ fn volume(
     volume.size_bytes = volume.size_bytes.max(disk.size_bytes).max(reported);
     volume.serial.clone_from(&assigned.serial);
     (volume.slot, volume.detaching) = (assigned.slot, false);
-    volume.temporary |= disk.read_only && volume.id == domain_id(domain).backup_volume().as_str();
+    volume.temporary |= disk.read_only && volume.id == domain.id().backup_volume().as_str();
     volume.temporary |= disk.cdrom && VolumeId::is_medium(&disk.volume);
     // The guest may have written to it since.
     volume.blank = false;

@@ -6,12 +6,10 @@
 use std::collections::BTreeSet;
 
 use drover_proto::v1::{EventSeverity, NetworkInterface};
-use drover_types::{DomainId, NetworkId, Reason};
+use drover_types::{DomainId, NetworkId, Reason, VolumeId, is_ipv6_text};
 
 use super::reports::{ReportedDomains, is_unconfirmed, warning};
-use crate::model::{
-    AddressUser, DomainRecord, EventRecord, domain_id, ip_addresses, is_at_rest, tenant_of,
-};
+use crate::model::{AddressUser, DomainRecord, EventRecord, ip_addresses, is_at_rest, tenant_of};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
 use crate::workflows::network::Addressing;
@@ -48,7 +46,7 @@ impl<'a> Claims<'a> {
         let (mut domain, mut changes) = (row.value.clone(), Vec::new());
         let Some(spec) = &mut domain.spec else { return Txn::new() };
         spec.disks.retain(|disk| {
-            let volume = self.cx.world.volumes.get(disk.volume.trim_start_matches("volumes/"));
+            let volume = self.cx.world.volumes.get(VolumeId::bare(&disk.volume));
             let is_others = volume.is_some_and(|volume| volume.value.domain != domain.id);
             changes.extend(is_others.then(|| format!("{} is detached", disk.volume)));
             !is_others
@@ -110,7 +108,7 @@ impl<'a> Claims<'a> {
             let network = other.map_or(&nic.network, |at| &nic.from_other_networks[at].network);
             match NetworkId::from_name(network)
                 .ok()
-                .and_then(|id| self.addressing.another(nic, &id, None, address.contains(':')).ok())
+                .and_then(|id| self.addressing.another(nic, &id, None, is_ipv6_text(&address)).ok())
             {
                 Some(new) => {
                     changes.push(format!("{address} is replaced by {}", new.address));
@@ -143,12 +141,7 @@ pub(super) fn unresolved(cx: &Context<'_>, domain: &DomainRecord) -> Option<Even
             "{} has {address} too: remove the address from one of them, or delete one",
             other.name()
         );
-        Some(cx.event(
-            EventSeverity::Error,
-            domain_id(domain).name(),
-            Reason::AddressConflict,
-            message,
-        ))
+        Some(cx.event(EventSeverity::Error, domain.id().name(), Reason::AddressConflict, message))
     })
 }
 

@@ -6,6 +6,7 @@
 use drover_proto::agent::v1::RecoveryMetadata;
 use drover_proto::store::v1::VolumeOwner;
 use drover_proto::v1::PowerState;
+use drover_types::TenantId;
 
 use crate::model::{DomainRecord, TENANT_LABEL, VolumeRecord, World, is_out_of_service, tenant_of};
 
@@ -117,7 +118,7 @@ pub(super) fn summary(world: &World, domain: &DomainRecord) -> String {
     let contract = domain.contract.as_deref().cloned().unwrap_or_default();
     let tenant = match tenant_of(domain) {
         "" => "no tenant".to_owned(),
-        id => format!("tenants/{id}"),
+        id => TenantId::name_of(id),
     };
     let plan = match (contract.plan.as_str(), world.sales.plan_of(domain)) {
         ("", _) => "no plan".to_owned(),

@@ -6,7 +6,7 @@ use drover_proto::agent::v1::{ObservedDomain, ObservedState};
 use drover_proto::v1::{EventSeverity, VolumeState};
 use drover_types::{NodeId, Reason};
 
-use crate::model::{DomainRecord, EventRecord, VolumeRecord, domain_id};
+use crate::model::{DomainRecord, EventRecord, VolumeRecord};
 use crate::workflows::base::context::{Context, event_data};
 
 /// A domain on an awaited node.
@@ -99,6 +99,6 @@ pub(super) fn warning(
     reason: Reason,
     message: String,
 ) -> EventRecord {
-    let event = cx.event(EventSeverity::Warning, domain_id(domain).name(), reason, message);
+    let event = cx.event(EventSeverity::Warning, domain.id().name(), reason, message);
     EventRecord { data: event_data(domain), ..event }
 }
