@@ -1,7 +1,8 @@
-//! Embeds the web UI in the controller, with the libraries that `scripts/console` downloads.
+//! Embeds the web UI in the controller, with its libraries from the npm registry.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::{env, fs};
 
 use crate::Outcome;
@@ -36,19 +37,45 @@ const LIBRARIES: &[&str] = &[
 pub(crate) fn embed() -> Outcome {
     let console = Path::new(&env::var("CARGO_MANIFEST_DIR")?).join("../console");
     println!("cargo:rerun-if-changed=../console/src");
-    println!("cargo:rerun-if-changed=../console/node_modules/.package-lock.json");
-    let (libraries, mut list) = (console.join("node_modules"), String::new());
-    if libraries.exists() {
-        add(&mut list, "", &console.join("src"))?;
-        for name in LIBRARIES {
-            add(&mut list, &format!("/lib/{name}"), &libraries.join(name))?;
+    println!("cargo:rerun-if-changed=../console/package-lock.json");
+    let out = PathBuf::from(env::var("OUT_DIR")?);
+    let mut list = String::new();
+    match libraries(&console, &out) {
+        Ok(libraries) => {
+            add(&mut list, "", &console.join("src"))?;
+            for name in LIBRARIES {
+                add(&mut list, &format!("/lib/{name}"), &libraries.join(name))?;
+            }
         }
-    } else {
-        println!(
-            "cargo:warning=building the controller without the web UI: run scripts/console first"
-        );
+        Err(error) => {
+            // A missing file makes cargo try again at the next build.
+            println!("cargo:rerun-if-changed=../console/node_modules");
+            println!("cargo:warning=building the controller without the web UI: {error}");
+        }
     }
-    Ok(fs::write(PathBuf::from(env::var("OUT_DIR")?).join("console.rs"), format!("&[{list}]"))?)
+    Ok(fs::write(out.join("console.rs"), format!("&[{list}]"))?)
+}
+
+/// The directory of the libraries. `scripts/console` downloads them into a checkout. `cargo install`
+/// does not run it, and must not change its sources, so they are downloaded into `out`.
+fn libraries(console: &Path, out: &Path) -> Result<PathBuf, Box<dyn std::error::Error>> {
+    if console.join("node_modules").exists() {
+        println!("cargo:rerun-if-changed=../console/node_modules/.package-lock.json");
+        return Ok(console.join("node_modules"));
+    }
+    for name in ["package.json", "package-lock.json"] {
+        fs::write(out.join(name), fs::read(console.join(name))?)?;
+    }
+    let output = Command::new("npm")
+        .args(["ci", "--omit=dev", "--ignore-scripts", "--no-audit", "--no-fund"])
+        .current_dir(out)
+        .output()
+        .map_err(|error| format!("install npm, which downloads its libraries ({error})"))?;
+    if !output.status.success() {
+        let errors = String::from_utf8_lossy(&output.stderr).replace('\n', " ");
+        return Err(format!("npm could not download its libraries: {errors}").into());
+    }
+    Ok(out.join("node_modules"))
 }
 
 fn add(list: &mut String, url: &str, path: &Path) -> Outcome {

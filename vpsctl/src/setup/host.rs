@@ -51,7 +51,8 @@ impl Host {
         for (package, needed) in
             [("drover-controller", role.has_controller()), ("drover-agent", role.has_node())]
         {
-            if needed && !root.join("usr/bin").join(package).exists() {
+            let is_in = |directory| root.join(directory).join(package).exists();
+            if needed && !is_in("usr/bin") && !is_in("usr/local/bin") {
                 return Err(Error::Local(format!(
                     "the package {package} is not installed: run apt-get install ./{package}_*.deb"
                 )));
