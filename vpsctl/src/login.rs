@@ -68,11 +68,6 @@ impl Credentials {
         };
         token.map(header).transpose().map(Self)
     }
-
-    /// Whether the secret has 64 characters, as that of every token with `may_order` has.
-    pub(crate) fn has_ordering_length(&self) -> bool {
-        self.0.as_ref().is_some_and(|header| header.len() == "Bearer ".len() + 64)
-    }
 }
 
 /// `$XDG_CONFIG_HOME/drover`, or `~/.config/drover`.

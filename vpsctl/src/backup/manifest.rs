@@ -9,6 +9,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 
 use super::{BLOCK_BYTES, Digest, billing::Billing, failed, specification};
 use crate::error::Error;
@@ -50,6 +51,9 @@ pub(crate) struct ManifestDisk {
     pub(crate) size_bytes: u64,
     /// In ascending order. Blocks outside any run are zeros.
     runs: Vec<Run>,
+    /// Covers the size and the runs. Absent in backups from before 0.5.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    checksum: Option<Digest>,
 }
 
 /// Consecutive non-zero blocks.
@@ -194,7 +198,8 @@ impl ManifestDisk {
             }
             follows = digest.is_some();
         }
-        Self { volume: volume.to_owned(), pool: pool.to_owned(), size_bytes, runs }
+        let checksum = Some(checksum(size_bytes, &runs));
+        Self { volume: volume.to_owned(), pool: pool.to_owned(), size_bytes, runs, checksum }
     }
 
     fn check(&self) -> Result<(), String> {
@@ -214,6 +219,11 @@ impl ManifestDisk {
                     ));
                 }
             }
+        }
+        if self.checksum.is_some_and(|stored| stored != checksum(self.size_bytes, &self.runs)) {
+            return Err(
+                "checksum: the size or the list of blocks has changed since the backup".into()
+            );
         }
         Ok(())
     }
@@ -239,6 +249,18 @@ impl ManifestDisk {
         }
         blocks
     }
+}
+
+/// Without it, a changed digit would move intact blocks to other offsets, and pass a verification.
+fn checksum(size_bytes: u64, runs: &[Run]) -> Digest {
+    let mut hash = Sha256::new_with_prefix(size_bytes.to_le_bytes());
+    for run in runs {
+        for (number, digest) in (run.first_block..).zip(&run.digests) {
+            hash.update(number.to_le_bytes());
+            hash.update(digest.0);
+        }
+    }
+    Digest(hash.finalize().into())
 }
 
 #[cfg(test)]
@@ -282,6 +304,8 @@ mod tests {
         assert_eq!(manifest.view()["disks"][0]["block_count"], 1);
         std::fs::write(&path, format!("\u{feff}{}", good.replace('\n', "\r\n"))).unwrap();
         assert_eq!(Manifest::read(&path, "a").unwrap().view(), manifest.view());
+        std::fs::write(&path, good.replace("checksum", "unknown_to_older_releases")).unwrap();
+        Manifest::read(&path, "a").unwrap();
         let hex = digest(1).to_string();
         for (from, to, expected) in [
             ("{", "", "invalid backup manifest"),
@@ -291,6 +315,8 @@ mod tests {
             ("2097152", "18446744073709551615", "disks[0].size_bytes: "),
             ("\"first_block\": 0", "\"first_block\": 2", "disks[0].runs: 1 blocks from 2"),
             ("\"first_block\": 0", "\"first_block\": 18446744073709551615", "disks[0].runs: "),
+            ("\"first_block\": 0", "\"first_block\": 1", "disks[0].checksum: "),
+            ("2097152", "2097153", "disks[0].checksum: "),
             (&hex, "01", "invalid digest \"01\""),
         ] {
             std::fs::write(&path, good.replacen(from, to, 1)).unwrap();

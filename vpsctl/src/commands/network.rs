@@ -9,7 +9,7 @@ use drover_proto::v1::{
     floating_address_service_client::FloatingAddressServiceClient,
     network_service_client::NetworkServiceClient,
 };
-use drover_types::{AddressPool, AddressRange};
+use drover_types::{AddressPool, AddressRange, is_ipv6_text};
 use prost_types::FieldMask;
 use tonic::Code;
 
@@ -323,7 +323,7 @@ fn apply(network: &mut Network, settings: &NetworkSettings) -> Result<Vec<&'stat
         ("ipv6_last_address", &mut network.ipv6_last_address, &settings.ipv6_last),
     ] {
         let Some(given) = given else { continue };
-        let is_ranged = |range: &AddressRange| range.is_ipv4() != given.contains(':');
+        let is_ranged = |range: &AddressRange| range.is_ipv4() != is_ipv6_text(given);
         if path.ends_with("_address") && settings.range.iter().any(is_ranged) {
             return Err(Error::Usage(
                 "--range replaces the first and last address: omit those".into(),

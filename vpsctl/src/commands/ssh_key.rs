@@ -6,6 +6,7 @@ use drover_proto::v1::{
     CreateSshKeyRequest, DeleteSshKeyRequest, ListSshKeysRequest, SshKey,
     ssh_key_service_client::SshKeyServiceClient,
 };
+use drover_types::SshKeyId;
 
 use super::{Context, call, files, request_id};
 use crate::{
@@ -44,7 +45,7 @@ pub(super) async fn run(context: &Context, command: SshKeyCommand) -> Result<(),
         }
         SshKeyCommand::Delete { key, owner } => {
             let id = find(context, key.trim(), &owner.tenant.unwrap_or_default()).await?;
-            let name = format!("sshKeys/{id}");
+            let name = SshKeyId::name_of(&id);
             let request = DeleteSshKeyRequest { name: name.clone(), request_id: request_id() };
             call!(context, SshKeyServiceClient::delete_ssh_key, request)?;
             context.gone(&name, &format!("{id} is deleted"))
@@ -77,7 +78,7 @@ async fn duplicate(context: &Context, key: &SshKey) -> Option<Error> {
 
 /// The UUID of the key with this UUID or display name.
 async fn find(context: &Context, text: &str, tenant: &str) -> Result<String, Error> {
-    let id = text.trim_start_matches("sshKeys/");
+    let id = SshKeyId::bare(text);
     if tenant.is_empty() && uuid::Uuid::try_parse(id).is_ok() {
         return Ok(id.to_owned());
     }

@@ -4,6 +4,7 @@ use drover_proto::v1::{
     CreateTenantRequest, DeleteTenantRequest, GetTenantRequest, ListTenantsRequest, Tenant,
     UpdateTenantRequest, tenant_service_client::TenantServiceClient,
 };
+use drover_types::TenantId;
 
 use super::{
     Context, account, all_pages, backup::identity::found, call, catalog::require_catalog,
@@ -127,7 +128,7 @@ pub(super) async fn announce_transfer(
          its disks go with it"
     );
     let exists = async |id: &str| {
-        let request = GetTenantRequest { name: format!("tenants/{id}") };
+        let request = GetTenantRequest { name: TenantId::name_of(id) };
         found(call!(context, TenantServiceClient::get_tenant, request)).map(|it| it.is_some())
     };
     if buyer.is_empty() || !exists(seller).await? || exists(buyer).await? {

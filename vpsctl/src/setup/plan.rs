@@ -9,7 +9,7 @@ use std::{
 
 use drover_identity::JoinToken;
 use drover_proto::agent::v1::JoinRequest;
-use drover_types::{CONTROLLER_PORT, ClusterId};
+use drover_types::{CONTROLLER_PORT, ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -260,7 +260,7 @@ impl Plan {
     pub(super) fn join_request(&self, installed: &Installed) -> JoinRequest {
         let mut request = JoinRequest::default();
         if let Some(node) = self.node.as_ref().filter(|_| !installed.node_certificate) {
-            request.node = format!("nodes/{}", node.name);
+            request.node = NodeId::name_of(&node.name);
             request.node_secret.clone_from(&node.secret);
         }
         if self.controller && !installed.controller_env {

@@ -14,7 +14,7 @@ use drover_proto::{
         network_service_client::NetworkServiceClient,
     },
 };
-use drover_types::ClusterId;
+use drover_types::{ClusterId, NodeId};
 use tonic::Status;
 
 use super::{args::Role, routed};
@@ -75,7 +75,7 @@ impl JoinClient {
     pub(super) async fn node_pending(&self, name: &str) -> Result<Option<String>, Error> {
         let request = GetJoinProgressRequest {
             secret: self.token.secret.clone(),
-            node: format!("nodes/{name}"),
+            node: NodeId::name_of(name),
         };
         let progress = call!(self, call_again, JoinServiceClient::get_join_progress, request)?;
         Ok(Some(progress.pending).filter(|reason| !reason.is_empty()))

@@ -1,6 +1,7 @@
 //! The final output of `vpsctl setup`, `vpsctl join` and `vpsctl join-command`.
 
 use drover_proto::v1::{JoinToken, Network};
+use drover_types::NodeId;
 use serde_json::{Value, json};
 
 use super::{
@@ -141,7 +142,7 @@ fn summary(plan: &Plan, network: Option<&Network>) -> String {
 fn summary_json(plan: &Plan, network: Option<&Network>) -> Value {
     json!({
         "cluster_id": plan.cluster_id,
-        "node": plan.node.as_ref().map(|node| format!("nodes/{}", node.name)),
+        "node": plan.node.as_ref().map(|node| NodeId::name_of(&node.name)),
         "pool": plan.node.as_ref().map(|node| &node.pool_name),
         "network": network.map(|network| &network.name),
         "controller": plan.controller.then(|| plan.controller_address()),

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use drover_proto::v1::{Network, NetworkMode, Routing, Upstream};
-use drover_types::{AddressRange, InterfaceAddress, Subnet};
+use drover_types::{AddressRange, InterfaceAddress, NetworkId, NodeId, Subnet};
 
 use super::{
     args::RoutedArgs,
@@ -81,7 +81,7 @@ pub(super) fn network(
     }
     let name = match &args.network_name {
         Some(name) => name.clone(),
-        None if is_first_machine => format!("networks/{DEFAULT_NETWORK}"),
+        None if is_first_machine => NetworkId::name_of(DEFAULT_NETWORK),
         None => parse::network(&format!("{DEFAULT_NETWORK}-{node}")).map_err(|_| {
             Error::Usage("the node's name is too long for a network's: set --network-name".into())
         })?,
@@ -90,7 +90,7 @@ pub(super) fn network(
     let mut routing = Routing { upstream: upstream.into(), ..Routing::default() };
     // A failover subnet may lead to another server now, so its node is left to the hook.
     if upstream == Upstream::Static {
-        routing.node = format!("nodes/{node}");
+        routing.node = NodeId::name_of(node);
     }
     let mut network =
         Network { name, mode: NetworkMode::Routed.into(), dhcp: true, ..Network::default() };

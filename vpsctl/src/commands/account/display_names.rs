@@ -6,7 +6,7 @@ use clap::{CommandFactory, FromArgMatches};
 
 use super::Account;
 use crate::{
-    args::{Cli, Command, ResourceKind},
+    args::{BackupCommand, Cli, Command, ResourceKind},
     commands::Context,
     error::Error,
     out::human::short,
@@ -26,7 +26,8 @@ pub(in crate::commands) async fn resolve(
     context: &Context,
     command: Command,
 ) -> Result<Command, Error> {
-    if !context.cluster.credentials().has_ordering_length() {
+    // This command reads a directory, also while no controller is reachable.
+    if matches!(&command, Command::Backup(BackupCommand::List { directory: Some(_), .. })) {
         return Ok(command);
     }
     // Shell completion runs a command that is not in the arguments.

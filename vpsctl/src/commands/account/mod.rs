@@ -11,6 +11,7 @@ use drover_proto::v1::{
     ListResourcesRequest, Plan, Resource, ResourceMetadata, Volume,
     account_service_client::AccountServiceClient, resource::Detail,
 };
+use drover_types::TenantId;
 
 use super::{Context, PAGE_SIZE, call, network::is_implemented, self_service, statement};
 use crate::{
@@ -32,10 +33,10 @@ impl<'a> Account<'a> {
         Self { context, tenant: tenant.unwrap_or_default() }
     }
 
-    /// The caller's account, if it is a tenant that can order. Most other tokens need no call.
+    /// The caller's account, if it is a tenant that can order.
     pub(super) async fn of_caller(context: &'a Context) -> Result<Option<Self>, Error> {
-        let can_order = context.cluster.credentials().has_ordering_length()
-            && self_service::is_limited_to(context, "ListResources", "ListVolumes").await?;
+        let can_order =
+            self_service::is_limited_to(context, "ListResources", "ListVolumes").await?;
         Ok(can_order.then(|| Self::new(context, None)))
     }
 
@@ -119,7 +120,7 @@ impl<'a> Account<'a> {
 
 /// `tenants/{id}` of a domain, unless its labels are hidden because the caller is that tenant.
 pub(super) fn owner_of(domain: &drover_proto::v1::Domain) -> Option<String> {
-    domain.spec.as_ref()?.labels.get("tenant").map(|id| format!("tenants/{id}"))
+    domain.spec.as_ref()?.labels.get("tenant").map(|id| TenantId::name_of(id))
 }
 
 pub(super) fn plan_in(resource: &Resource) -> Plan {

@@ -6,6 +6,7 @@ use drover_proto::v1::{
     node_service_client::NodeServiceClient, tenant_service_client::TenantServiceClient,
     volume_service_client::VolumeServiceClient,
 };
+use drover_types::TenantId;
 use prost_types::Timestamp;
 
 use super::Context;
@@ -45,7 +46,7 @@ async fn is_later_tenant(context: &Context, manifest: &Manifest, id: &str) -> Re
     if id.is_empty() {
         return Ok(false);
     }
-    let request = GetTenantRequest { name: format!("tenants/{id}") };
+    let request = GetTenantRequest { name: TenantId::name_of(id) };
     let tenant = found(call!(context, TenantServiceClient::get_tenant, request))?;
     if !tenant.is_some_and(|tenant| is_later(tenant.create_time, manifest)) {
         return Ok(false);

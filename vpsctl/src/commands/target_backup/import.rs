@@ -12,7 +12,7 @@ use drover_proto::v1::{
     VerifyBackupRequest, backup_service_client::BackupServiceClient,
     domain_service_client::DomainServiceClient,
 };
-use drover_types::Reason;
+use drover_types::{BackupId, Reason};
 use prost_types::Timestamp;
 
 use super::{key, location, offline::catalog, target};
@@ -49,7 +49,7 @@ async fn import(
     for domain in &domains {
         for backup in &domain.backups {
             let request = ImportBackupRequest {
-                name: format!("backups/{}", backup.id),
+                name: BackupId::name_of(&backup.id.to_string()),
                 target: args.name.backup_target.clone(),
                 key: domain.key.as_bytes().to_vec().into(),
                 description: backup.description.clone().into(),
@@ -68,7 +68,8 @@ async fn import(
         }
     }
     let stored = domains.iter().flat_map(|domain| &domain.backups);
-    let stored: BTreeSet<_> = stored.map(|backup| format!("backups/{}", backup.id)).collect();
+    let stored: BTreeSet<_> =
+        stored.map(|backup| BackupId::name_of(&backup.id.to_string())).collect();
     let absent: Vec<_> = known.iter().filter(|backup| !stored.contains(&backup.name)).collect();
     mark_absent(context, &absent).await?;
     let page = || pages::target_backups(&imported, SystemTime::now());

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, os::unix::fs::FileExt, path::Path, sync::Arc, t
 use drover_backup::{
     BackupInfo, Control, DiskRestore, MasterSecretKey, StateInfo, StoredDomain, Target,
 };
-use drover_types::format_size;
+use drover_types::{BackupId, DomainId, TenantId, VolumeId, format_size};
 use serde_json::{Value, json};
 
 use super::{key, location};
@@ -126,7 +126,7 @@ impl<'a> Reader<'a> {
         new.finish()?;
         let file = path.display().to_string();
         let view = json!({
-            "file": file, "backup": format!("backups/{id}"), "disk": index,
+            "file": file, "backup": BackupId::name_of(id), "disk": index,
             "size_bytes": disk.size, "data_bytes": data_bytes,
         });
         let (size, data) = (format_size(disk.size), format_size(data_bytes));
@@ -252,16 +252,16 @@ fn time(time: SystemTime) -> String {
 /// A backup as JSON, with the keys of the API's `Backup`.
 fn backup_view(domain: &StoredDomain, backup: &BackupInfo) -> Value {
     let disks = backup.disks.iter().map(|disk| {
-        let volume = format!("volumes/{}", disk.id);
+        let volume = VolumeId::name_of(&disk.id);
         json!({ "volume": volume, "size_bytes": disk.size, "data_bytes": disk.data_bytes })
     });
     let tenant = match backup.tenant.as_str() {
         "" => String::new(),
-        id => format!("tenants/{id}"),
+        id => TenantId::name_of(id),
     };
     json!({
-        "name": format!("backups/{}", backup.id),
-        "domain": format!("domains/{}", backup.domain_name),
+        "name": BackupId::name_of(&backup.id.to_string()),
+        "domain": DomainId::name_of(&backup.domain_name),
         "domain_uid": domain.uid.to_string(),
         "tenant": tenant,
         "create_time": time(backup.time),

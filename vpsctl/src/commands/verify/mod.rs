@@ -158,8 +158,10 @@ impl NodeTest<'_> {
             self.stage = "hot-add";
             domain::grow(context, &self.domain).await?;
             self.console.attach(context, &self.domain).await?;
-            for result in self.console.request("hot-add").await? {
-                self.add(report::guest_check(result));
+            for finding in
+                report::guest_checks(self.console.request("hot-add").await?, &["hot-add"])
+            {
+                self.add(finding);
             }
             // The guest has changed to a new VMM process, as in an in-place upgrade.
             self.check(&request, at_boot).await?;
@@ -211,8 +213,10 @@ impl NodeTest<'_> {
     async fn check(&mut self, request: &str, at_boot: ClockOffset) -> Result<(), Error> {
         self.stage = "guest";
         eprintln!("running the checks on {}", short(&self.node));
-        for result in self.console.request(request).await? {
-            self.add(report::guest_check(result));
+        let mut expected = vec!["cpu", "clock", "memory", "disk", "network", "kernel"];
+        expected.extend((request != "check").then_some("gateway"));
+        for finding in report::guest_checks(self.console.request(request).await?, &expected) {
+            self.add(finding);
         }
         let now = self.console.clock_offset().await?;
         self.add(report::time(at_boot, now));

@@ -62,7 +62,17 @@ impl Report {
     }
 }
 
-pub(super) fn guest_check(result: CheckResult) -> Finding {
+/// A result that is missing is an error: a kernel message, as a fault causes one, can garble its line.
+pub(super) fn guest_checks(results: Vec<CheckResult>, expected: &[&str]) -> Vec<Finding> {
+    let is_missing = |check: &&&str| results.iter().all(|result| result.check != **check);
+    let missing = expected.iter().filter(is_missing).map(|check| {
+        Finding::new(check, "the guest's result did not arrive".to_owned()).fail(REPORT_BUG)
+    });
+    let missing = Vec::from_iter(missing);
+    results.into_iter().map(guest_check).chain(missing).collect()
+}
+
+fn guest_check(result: CheckResult) -> Finding {
     let advice = match result.check.as_str() {
         "network" => "check the bridge's MTU, and that the host's firewall passes bridged IPv6",
         "gateway" => {
@@ -103,6 +113,18 @@ pub(super) fn time(at_boot: ClockOffset, now: ClockOffset) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failed_and_a_missing_result_are_errors() {
+        let result =
+            |check: &str, status| CheckResult { status, check: check.into(), message: "-".into() };
+        let results = vec![result("cpu", Status::Ok), result("memory", Status::Error)];
+        let findings = guest_checks(results, &["cpu", "memory", "disk"]);
+        let verdicts = Vec::from_iter(findings.iter().map(|one| (&*one.check, one.verdict())));
+        let expected = [("cpu", Verdict::Ok), ("memory", Verdict::Error), ("disk", Verdict::Error)];
+        assert_eq!(verdicts, expected);
+        assert_eq!(Report { findings, ..Report::default() }.errors(), 2);
+    }
 
     #[test]
     fn drift_fails_an_offset_warns_and_a_slow_connection_does_neither() {

@@ -4,7 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
-use drover_types::{ADDRESSES_MAX, Subnet};
+use drover_types::{ADDRESSES_MAX, Subnet, is_ipv6_text};
 
 use super::{section, text_near};
 
@@ -76,7 +76,7 @@ impl Firewall {
 /// Whether two addresses or subnets have an address in common.
 fn overlap(one: &str, other: &str) -> bool {
     let subnet = |word: &str| {
-        let length = if word.contains(':') { 128 } else { 32 };
+        let length = if is_ipv6_text(word) { 128 } else { 32 };
         word.parse::<Subnet>().or_else(|_| format!("{word}/{length}").parse()).ok()
     };
     subnet(one).zip(subnet(other)).is_some_and(|(one, other)| one.overlaps(other))

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use drover_proto::v1::{
     BootOrder, CloudInit, Disk, Domain, DomainSpec, Firmware, Guest, NetworkInterface, Plan,
 };
-use drover_types::format_size;
+use drover_types::{format_size, is_ipv6_text};
 
 use super::{Page, cores, protection, with_reason};
 use crate::out::{
@@ -252,7 +252,7 @@ fn interface_text(interface: &NetworkInterface) -> String {
     }
     let bridge = if interface.bridge.is_empty() { "the node's bridge" } else { &interface.bridge };
     let with_prefix = |address: &String| {
-        let is_ipv6 = address.contains(':');
+        let is_ipv6 = is_ipv6_text(address);
         match if is_ipv6 { interface.ipv6_prefix_length } else { interface.prefix_length } {
             0 => address.clone(),
             length => format!("{address}/{length}"),

@@ -3,6 +3,7 @@
 use std::time::SystemTime;
 
 use drover_proto::v1::{AddressHolder, Network, NetworkMode, Routing, Upstream};
+use drover_types::is_ipv6_text;
 use prost_types::Timestamp;
 
 use super::{Page, with_reason};
@@ -87,7 +88,7 @@ pub(crate) fn network(network: &Network, now: SystemTime) -> String {
         (&network.ipv6_first_address, &network.ipv6_last_address),
     ] {
         let is_listed =
-            network.ranges.iter().any(|range| range.contains(':') == first.contains(':'));
+            network.ranges.iter().any(|range| is_ipv6_text(range) == is_ipv6_text(first));
         if !is_listed && (!first.is_empty() || !last.is_empty()) {
             page.line("range", &format!("{} to {}", or_dash(first), or_dash(last)));
         }
