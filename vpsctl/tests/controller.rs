@@ -18,10 +18,14 @@ mod backups;
 #[path = "controller/catalog.rs"]
 mod catalog;
 mod common;
+#[path = "controller/create.rs"]
+mod create;
 #[path = "controller/fake_nodes.rs"]
 mod fake_nodes;
 #[path = "controller/floating.rs"]
 mod floating;
+#[path = "controller/lifecycle.rs"]
+mod lifecycle;
 #[path = "controller/locations.rs"]
 mod locations;
 #[path = "controller/nat.rs"]
@@ -34,6 +38,8 @@ mod networks;
 mod ordering;
 #[path = "controller/self_service.rs"]
 mod self_service;
+#[path = "controller/storage.rs"]
+mod storage;
 #[path = "controller/usability.rs"]
 mod usability;
 
@@ -92,6 +98,22 @@ impl Controller {
 
     fn run(&self, args: &[&str]) -> Ended {
         run(&self.address, args)
+    }
+
+    /// Runs a command whose arguments have no spaces.
+    fn line(&self, line: &str) -> Ended {
+        self.run(&Vec::from_iter(line.split(' ')))
+    }
+
+    /// Runs a line that must succeed, and returns its standard output.
+    #[track_caller]
+    fn ok(&self, line: &str) -> String {
+        self.line(line).says(0, "").stdout.clone()
+    }
+
+    #[track_caller]
+    fn json(&self, line: &str) -> serde_json::Value {
+        self.line(&format!("{line} -o=json")).says(0, "").json()
     }
 
     fn wait_for_leader(&self) {

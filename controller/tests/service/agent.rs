@@ -47,6 +47,8 @@ pub(crate) struct Hosts {
     pub(crate) has_pool: bool,
     /// The machine version that agents report when they connect.
     pub(crate) machine_version: u32,
+    /// Whether agents report BIOS and UEFI firmware when they connect.
+    pub(crate) has_firmware: bool,
     /// The number of leases that each node has received.
     pub(crate) leases: BTreeMap<String, u32>,
 }
@@ -198,7 +200,11 @@ pub(crate) fn start_at(node: &str, own: String, addresses: Vec<String>, hosts: &
         loop {
             for address in &addresses {
                 let machine_version = hosts.lock().unwrap().machine_version;
-                let hello = Hello { address: own.clone(), machine_version, ..hello(&node) };
+                let mut hello = Hello { address: own.clone(), machine_version, ..hello(&node) };
+                if hosts.lock().unwrap().has_firmware {
+                    let capacity = hello.capacity.as_mut().unwrap();
+                    (capacity.bios, capacity.uefi) = (true, true);
+                }
                 let status = session(address, hello, &node, &hosts, &opened).await;
                 assert_ne!(status.code(), Code::FailedPrecondition, "{status}");
             }
@@ -291,12 +297,16 @@ impl Hosts {
                 domain.epoch = domain.epoch.max(a.epoch);
                 if owner.power() == PowerState::Stopped {
                     domain.set_state(S::Stopped);
+                } else if owner.power() == PowerState::Saved {
+                    domain.set_state(S::Stopped);
+                    domain.set_exit_reason(ExitReason::Saved);
                 } else if kernel.contains("missing") {
                     domain.set_state(S::Failed);
                     domain.set_exit_reason(ExitReason::Error);
                     domain.state_reason = format!("{kernel}: no such file");
                 } else if fresh {
                     domain.set_state(S::Running);
+                    domain.set_exit_reason(ExitReason::Unspecified);
                     domain.migration = None;
                 }
                 if let Some(outgoing) = &a.outgoing {

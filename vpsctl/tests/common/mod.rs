@@ -187,7 +187,7 @@ macro_rules! not_scripted {
         $(fn $method<'a, 'b>(
             &'a self,
             _: Request<$request>,
-        ) -> Pin<Box<dyn Future<Output = Answer<$answer>> + Send + 'b>>
+        ) -> std::pin::Pin<Box<dyn Future<Output = Answer<$answer>> + Send + 'b>>
         where
             'a: 'b,
             Self: 'b,

@@ -1,6 +1,6 @@
 //! Two nodes without guests, and the image `debian`.
 
-use std::{pin::Pin, time::Instant};
+use std::time::Instant;
 
 use drover_proto::{
     agent::v1::{
@@ -23,7 +23,11 @@ type Flow<T> = BoxStream<'static, Result<T, Status>>;
 
 /// The nodes run until the result is dropped.
 pub(super) fn start(cluster: &Controller) -> (Runtime, [agent::Agent; 2]) {
-    let (runtime, hosts) = (Runtime::new().unwrap(), agent::Shared::default());
+    start_with(cluster, &agent::Shared::default())
+}
+
+fn start_with(cluster: &Controller, hosts: &agent::Shared) -> (Runtime, [agent::Agent; 2]) {
+    let runtime = Runtime::new().unwrap();
     hosts.lock().unwrap().has_pool = true;
     let agents = ["a", "b"].map(|name| {
         let _entered = runtime.enter();
@@ -31,7 +35,7 @@ pub(super) fn start(cluster: &Controller) -> (Runtime, [agent::Agent; 2]) {
         let own = incoming.local_addr().unwrap().to_string();
         let server = Server::builder().add_service(AgentServiceServer::new(BlankStorage));
         runtime.spawn(server.serve_with_incoming(incoming));
-        agent::start_at(name, own, vec![cluster.address.clone()], &hosts)
+        agent::start_at(name, own, vec![cluster.address.clone()], hosts)
     });
     let deadline = Instant::now() + WAIT_MAX;
     while cluster.run(&["pool", "list", "-o", "name"]).stdout.lines().count() < 2 {
@@ -42,6 +46,37 @@ pub(super) fn start(cluster: &Controller) -> (Runtime, [agent::Agent; 2]) {
     let path = file.path().to_str().unwrap();
     cluster.run(&["image", "import", "debian", "--format", "raw", "--file", path]).says(0, "");
     (runtime, agents)
+}
+
+/// A controller with the two nodes.
+pub(super) struct Cluster {
+    // Dropped before the controller.
+    _nodes: (Runtime, [agent::Agent; 2]),
+    controller: Controller,
+}
+
+impl Cluster {
+    pub(super) fn start() -> Self {
+        let (controller, hosts) = (Controller::start(), agent::Shared::default());
+        hosts.lock().unwrap().machine_version = 4;
+        hosts.lock().unwrap().has_firmware = true;
+        Self { _nodes: start_with(&controller, &hosts), controller }
+    }
+
+    /// Also has the running domain `web1` on node `a`, with a disk of 1 GiB.
+    pub(super) fn with_domain() -> Self {
+        let cluster = Self::start();
+        cluster.ok("domain create web1 --node=a --memory=128MiB --disk=image=debian,size=1GiB");
+        cluster
+    }
+}
+
+impl std::ops::Deref for Cluster {
+    type Target = Controller;
+
+    fn deref(&self) -> &Controller {
+        &self.controller
+    }
 }
 
 /// An agent's service that discards imported images, and whose volumes are 1 GiB of zeros.

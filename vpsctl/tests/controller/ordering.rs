@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{Controller, access::user, common::Ended, fake_nodes, self_service::KEY};
+use super::{Controller, access::user, common::Ended, fake_nodes::Cluster, self_service::KEY};
 
 /// Returns a function that runs a line with this token.
 fn shell<'a>(cluster: &'a Controller, token: &'a str) -> impl Fn(&str) -> Ended + 'a {
@@ -50,11 +50,11 @@ fn a_change_of_prices_or_limits_keeps_the_other_settings() {
     }
 }
 
-#[test]
-fn a_tenant_orders_and_deletes_by_display_name_and_is_charged() {
-    let cluster = Controller::start();
-    let _nodes = fake_nodes::start(&cluster);
-    let run = |line: &str| cluster.run(&line.split(' ').collect::<Vec<_>>());
+const ORDER: &str = "vps order --plan small --image debian";
+
+/// A cluster with plans and prices, and the token of a tenant whose limit allows two servers.
+fn shop() -> (Cluster, String) {
+    let cluster = Cluster::start();
     for line in [
         "network create lan --subnet 10.0.0.0/24",
         "price set --currency EUR --volume hourly=0.001",
@@ -62,28 +62,43 @@ fn a_tenant_orders_and_deletes_by_display_name_and_is_charged() {
         "plan create large --memory 128MiB --disk 2GiB --network lan",
         "tenant create acme --ordering true --spending-limit 20",
     ] {
-        run(line).says(0, "");
+        cluster.ok(line);
     }
-    let old = run("token create old --role tenant --tenant acme").stdout;
-    shell(&cluster, &old)("vps order --plan small --image debian").says(9, "may order");
-    let token = run("token create new --role tenant --tenant acme --may-order").stdout;
+    let token = cluster.ok("token create new --role tenant --tenant acme --may-order");
+    (cluster, token)
+}
+
+#[test]
+fn a_tenant_orders_only_with_that_right_and_within_its_limit() {
+    let (cluster, token) = shop();
+    let old = cluster.ok("token create old --role tenant --tenant acme");
+    shell(&cluster, &old)(ORDER).says(9, "may order");
     let acme = shell(&cluster, &token);
     assert_eq!(acme("plan list -o name").stdout, "plans/small\n");
     prints(acme("plan show small"), "0.01 EUR/hour");
+    for name in ["web1", "web2"] {
+        acme(&format!("{ORDER} {name}")).says(0, "");
+    }
+    acme(ORDER).says(5, "spending limit");
+    prints(acme("domain list"), "web2\n");
+}
 
+#[test]
+fn an_order_uses_firewalls_groups_keys_and_networks_by_display_name() {
+    let (cluster, token) = shop();
+    let acme = shell(&cluster, &token);
     acme("firewall shared create web").says(0, "");
     prints(acme("firewall shared allow web in tcp/443"), "tcp/443");
     acme("placement-group create spread").says(0, "");
-    let order = "vps order --plan small --image debian";
-    acme(&format!("{order} --firewall nope")).says(3, "no firewall is named");
-    acme(&format!("{order} web1 --placement-group spread --firewall web --label a=b")).says(0, "");
+    acme(&format!("{ORDER} --firewall nope")).says(3, "no firewall is named");
+    acme(&format!("{ORDER} web1 --placement-group spread --firewall web --label a=b")).says(0, "");
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().display();
     std::fs::write(format!("{dir}/key"), format!("{KEY} ann@desk")).unwrap();
     acme(&format!("ssh-key add {dir}/key")).says(0, "");
     acme("network create acme--back --mode private --subnet 10.9.0.0/24").says(0, "");
     let more = "--placement-group spread --stored-key ann@desk --private-network back";
-    acme(&format!("{order} web2 {more}")).says(0, "");
+    acme(&format!("{ORDER} web2 {more}")).says(0, "");
     for part in [KEY, "networks/acme--back", r#""host_name": "web2""#] {
         prints(acme("domain show web2 -o json"), part);
     }
@@ -92,41 +107,54 @@ fn a_tenant_orders_and_deletes_by_display_name_and_is_charged() {
     for part in ["FIREWALL_ACTION_DROP", r#""443""#, "ordered_by_tenant"] {
         assert!(manifest.contains(part), "{part}: {manifest}");
     }
-    acme(order).says(5, "spending limit");
-    prints(acme("domain list"), "web2\n");
     prints(acme("firewall shared attach web web2"), "web1,web2");
     prints(acme("firewall shared detach web web1"), "used by       web2\n");
     prints(acme("firewall shared remove web 1"), "allows no incoming");
     acme("placement-group remove web2").says(0, "");
-    prints(run("placement-group list --tenant acme"), "web1\n");
+    prints(cluster.line("placement-group list --tenant acme"), "web1\n");
     prints(acme("placement-group add spread web2"), "web1,web2");
+    acme("domain delete web2 --force --yes").says(0, "");
+    for line in ["firewall shared delete web", "placement-group delete spread"] {
+        prints(acme(line), "is deleted");
+    }
+}
 
+#[test]
+fn a_server_is_renamed_protected_resized_and_charged() {
+    let (cluster, token) = shop();
+    let acme = shell(&cluster, &token);
+    acme(&format!("{ORDER} web1 --label a=b")).says(0, "");
     acme("resource set domain web1 --display-name shop --label c=d --delete-protection true")
         .says(0, "");
     prints(acme("domain show shop"), "a=b,c=d");
     acme("domain delete shop --force --yes").says(4, "protected");
-    acme("domain stop web2 --force").says(0, "");
-    run("plan set large --orderable true").says(0, "");
-    acme("vps change-plan web2 large").says(0, "");
-    // A tenant's ISOs are not volumes of its own.
-    acme("domain cdrom web2 nope").says(3, "images/nope");
-
-    prints(acme("volume create data --size 1GiB --for shop"), "acme--data is created");
-    acme("volume resize data --size 2GiB").says(0, "");
-    prints(acme("volume attach data web2"), "is attached to vps-");
-    prints(acme("volume list --domain web2"), "2 GiB");
-    prints(acme("volume detach data"), "is detached\n");
-    acme("volume attach data web2").says(0, "");
-    acme("domain delete web2").says(0, "its 1 disk ");
-    assert_eq!(acme("volume show data -o json").json()["domain"], "");
-    for line in
-        ["volume delete data --yes", "firewall shared delete web", "placement-group delete spread"]
-    {
-        prints(acme(line), "is deleted");
-    }
-
     acme("resource set domain shop --display-name =1+1").says(0, "");
     prints(acme("resource list domain --selector a=b"), "=1+1");
     prints(acme("statement show"), "plans/small");
-    prints(run("statement list --csv"), r#","'=1+1",plan,"plans/small",1,1,0.01,,0.01,EUR,false"#);
+    let line = r#","'=1+1",plan,"plans/small",1,1,0.01,,0.01,EUR,false"#;
+    prints(cluster.line("statement list --csv"), line);
+
+    acme(&format!("{ORDER} web2")).says(0, "");
+    acme("domain stop web2 --force").says(0, "");
+    cluster.ok("plan set large --orderable true");
+    acme("vps change-plan web2 large").says(0, "");
+}
+
+#[test]
+fn a_tenants_volume_outlives_its_server() {
+    let (cluster, token) = shop();
+    let acme = shell(&cluster, &token);
+    acme(&format!("{ORDER} web1")).says(0, "");
+    acme("domain stop web1 --force").says(0, "");
+    // A tenant's ISOs are not volumes of its own.
+    acme("domain cdrom web1 nope").says(3, "images/nope");
+    prints(acme("volume create data --size 1GiB --for web1"), "acme--data is created");
+    acme("volume resize data --size 2GiB").says(0, "");
+    prints(acme("volume attach data web1"), "is attached to vps-");
+    prints(acme("volume list --domain web1"), "2 GiB");
+    prints(acme("volume detach data"), "is detached\n");
+    acme("volume attach data web1").says(0, "");
+    acme("domain delete web1").says(0, "its 1 disk ");
+    assert_eq!(acme("volume show data -o json").json()["domain"], "");
+    prints(acme("volume delete data --yes"), "is deleted");
 }

@@ -15,7 +15,6 @@ use drover_proto::v1::{
     domain_service_server::{DomainService, DomainServiceServer},
     event_service_server::{EventService, EventServiceServer},
     image_service_server::ImageServiceServer,
-    network_service_server::NetworkServiceServer,
     node_service_server::{NodeService, NodeServiceServer},
     operation_service_server::{OperationService, OperationServiceServer},
     pool_service_server::PoolServiceServer,
@@ -58,7 +57,6 @@ pub(crate) struct Script {
     pub(crate) pools: Vec<Pool>,
     pub(crate) volumes: Vec<Volume>,
     pub(crate) images: Vec<Image>,
-    pub(crate) networks: Vec<Network>,
     /// The scripted behaviour of imports.
     pub(crate) import: ImportScript,
     /// The node's initial data.
@@ -79,7 +77,6 @@ pub(crate) struct Script {
 pub(crate) struct Asked {
     pub(crate) domains: Vec<CreateDomainRequest>,
     pub(crate) recreations: Vec<RecreateDomainRequest>,
-    pub(crate) networks: Vec<Network>,
     /// Names from delete requests, and filters from list requests.
     pub(crate) names: Vec<String>,
     pub(crate) resizes: Vec<ResizeDomainRequest>,
@@ -128,7 +125,6 @@ impl Member {
             .add_service(VolumeServiceServer::new(scripted.clone()))
             .add_service(ImageServiceServer::new(scripted.clone()))
             .add_service(SnapshotServiceServer::new(scripted.clone()))
-            .add_service(NetworkServiceServer::new(scripted.clone()))
             .add_optional_service(
                 scripted.script.has_backups.then(|| BackupServiceServer::new(scripted.clone())),
             )
@@ -420,24 +416,6 @@ impl DomainService for Scripted {
         }
         self.accepted()
     }
-    async fn upgrade_vmm(
-        &self,
-        _: Request<drover_proto::v1::UpgradeVmmRequest>,
-    ) -> Answer<drover_proto::v1::UpgradeVmmResponse> {
-        Err(Status::unimplemented(""))
-    }
-    async fn add_interface(
-        &self,
-        _: Request<drover_proto::v1::AddInterfaceRequest>,
-    ) -> Answer<Operation> {
-        self.accepted()
-    }
-    async fn remove_interface(
-        &self,
-        _: Request<drover_proto::v1::RemoveInterfaceRequest>,
-    ) -> Answer<Operation> {
-        self.accepted()
-    }
     async fn resize_domain(&self, request: Request<ResizeDomainRequest>) -> Answer<Operation> {
         self.asked.lock().unwrap().resizes.push(request.into_inner());
         self.accepted()
@@ -477,10 +455,6 @@ impl DomainService for Scripted {
         self.did(format!("end rescue of {}", request.get_ref().name));
         self.accepted()
     }
-    async fn save_domain(&self, request: Request<SaveDomainRequest>) -> Answer<Operation> {
-        self.did(format!("save {}", request.get_ref().name));
-        self.accepted()
-    }
     async fn get_guest(&self, _: Request<GetGuestRequest>) -> Answer<Guest> {
         Ok(Response::new(self.script.guest.clone()))
     }
@@ -503,5 +477,9 @@ impl DomainService for Scripted {
     }
     not_scripted! {
         stop_domain: StopDomainRequest => Operation,
+        save_domain: SaveDomainRequest => Operation,
+        upgrade_vmm: UpgradeVmmRequest => UpgradeVmmResponse,
+        add_interface: AddInterfaceRequest => Operation,
+        remove_interface: RemoveInterfaceRequest => Operation,
     }
 }

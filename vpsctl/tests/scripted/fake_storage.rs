@@ -1,9 +1,8 @@
-//! The fake controller's pool, volume, image and network services.
+//! The fake controller's pool, volume and image services.
 
 use drover_proto::v1::{
     image_service_server::ImageService, import_image_request::Message,
-    network_service_server::NetworkService, pool_service_server::PoolService,
-    volume_service_server::VolumeService, *,
+    pool_service_server::PoolService, volume_service_server::VolumeService, *,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -12,7 +11,7 @@ use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::{
     common::WAIT_MAX,
-    fake_controller::{Answer, Flow, Scripted},
+    fake_controller::{Answer, Flow, Scripted, not_scripted},
     fake_snapshots::image_digest,
 };
 
@@ -152,13 +151,6 @@ fn found<T: Clone>(items: &[T], is_it: impl Fn(&T) -> bool, name: &str) -> Answe
     })
 }
 
-/// Returns one item per page, to exercise pagination.
-fn page<T: Clone>(items: &[T], token: &str) -> (Vec<T>, String) {
-    let at: usize = token.parse().unwrap_or(0);
-    let next = if at + 1 < items.len() { (at + 1).to_string() } else { String::new() };
-    (items.get(at).cloned().into_iter().collect(), next)
-}
-
 #[tonic::async_trait]
 impl PoolService for Scripted {
     async fn list_pools(&self, request: Request<ListPoolsRequest>) -> Answer<ListPoolsResponse> {
@@ -182,51 +174,18 @@ impl VolumeService for Scripted {
         let name = &request.get_ref().name;
         found(&self.script.volumes, |volume| volume.name == *name, name)
     }
-    async fn list_volumes(
-        &self,
-        request: Request<ListVolumesRequest>,
-    ) -> Answer<ListVolumesResponse> {
-        self.noted(&request.get_ref().domain);
-        let (volumes, next_page_token) = page(&self.script.volumes, &request.get_ref().page_token);
-        Ok(Response::new(ListVolumesResponse { volumes, next_page_token }))
+    async fn list_volumes(&self, _: Request<ListVolumesRequest>) -> Answer<ListVolumesResponse> {
+        let volumes = self.script.volumes.clone();
+        Ok(Response::new(ListVolumesResponse { volumes, ..Default::default() }))
     }
-    async fn create_volume(&self, request: Request<CreateVolumeRequest>) -> Answer<Operation> {
-        let request = request.into_inner();
-        let volume = request.volume.unwrap_or_default();
-        let on = if request.domain.is_empty() { request.node } else { request.domain };
-        self.did(format!(
-            "create {} of {} bytes from \"{}\" in \"{}\" on \"{on}\"",
-            volume.name, volume.size_bytes, volume.image, volume.pool
-        ));
+    async fn create_volume(&self, _: Request<CreateVolumeRequest>) -> Answer<Operation> {
         self.accepted()
     }
-    async fn resize_volume(&self, _: Request<ResizeVolumeRequest>) -> Answer<Operation> {
-        self.accepted()
-    }
-    async fn delete_volume(
-        &self,
-        request: Request<DeleteVolumeRequest>,
-    ) -> Answer<DeleteVolumeResponse> {
-        let name = &request.get_ref().name;
-        self.did(format!("delete {name}"));
-        let volume = found(&self.script.volumes, |volume| volume.name == *name, name)?;
-        match volume.get_ref().domain.as_str() {
-            "" => Ok(Response::new(DeleteVolumeResponse {})),
-            domain => Err(Status::failed_precondition(format!("{name} belongs to {domain}"))),
-        }
-    }
-    async fn attach_volume(&self, request: Request<AttachVolumeRequest>) -> Answer<Volume> {
-        let AttachVolumeRequest { name, domain, read_only, limits, .. } = request.into_inner();
-        let iops = limits.map_or(0, |limits| limits.requests_per_second);
-        self.did(format!("attach {name} to {domain}, read-only {read_only}, iops {iops}"));
-        let volume = found(&self.script.volumes, |volume| volume.name == name, &name)?;
-        Ok(volume.map(|volume| Volume { domain, ..volume }))
-    }
-    async fn detach_volume(&self, request: Request<DetachVolumeRequest>) -> Answer<Volume> {
-        let name = &request.get_ref().name;
-        self.did(format!("detach {name}"));
-        let volume = found(&self.script.volumes, |volume| volume.name == *name, name)?;
-        Ok(volume.map(|volume| Volume { domain: String::new(), ..volume }))
+    not_scripted! {
+        resize_volume: ResizeVolumeRequest => Operation,
+        delete_volume: DeleteVolumeRequest => DeleteVolumeResponse,
+        attach_volume: AttachVolumeRequest => Volume,
+        detach_volume: DetachVolumeRequest => Volume,
     }
 }
 
@@ -247,31 +206,15 @@ impl ImageService for Scripted {
         tokio::spawn(self.clone().take_import(request.into_inner(), sender));
         Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
     }
-    async fn download_image(
-        &self,
-        _: Request<drover_proto::v1::ImportImageSpec>,
-    ) -> Answer<Flow<ImportImageResponse>> {
-        Err(Status::unimplemented("vpsctl calls ImportImage"))
-    }
-    async fn create_image(
-        &self,
-        _: Request<drover_proto::v1::CreateImageRequest>,
-    ) -> Answer<Flow<ImportImageResponse>> {
-        Err(Status::unimplemented("no script copies a snapshot"))
-    }
-    async fn update_image(
-        &self,
-        _: Request<drover_proto::v1::UpdateImageRequest>,
-    ) -> Answer<Image> {
-        Err(Status::unimplemented("no script changes an image"))
+    not_scripted! {
+        download_image: ImportImageSpec => Flow<ImportImageResponse>,
+        create_image: CreateImageRequest => Flow<ImportImageResponse>,
+        update_image: UpdateImageRequest => Image,
+        list_images: ListImagesRequest => ListImagesResponse,
     }
     async fn get_image(&self, request: Request<GetImageRequest>) -> Answer<Image> {
         let name = &request.get_ref().name;
         found(&self.script.images, |image| image.name == *name, name)
-    }
-    async fn list_images(&self, request: Request<ListImagesRequest>) -> Answer<ListImagesResponse> {
-        let (images, next_page_token) = page(&self.script.images, &request.get_ref().page_token);
-        Ok(Response::new(ListImagesResponse { images, next_page_token }))
     }
     async fn delete_image(
         &self,
@@ -284,56 +227,5 @@ impl ImageService for Scripted {
         }
         found(&self.script.images, |image| image.name == *name, name)?;
         Ok(Response::new(DeleteImageResponse {}))
-    }
-}
-
-#[tonic::async_trait]
-impl NetworkService for Scripted {
-    async fn create_network(&self, request: Request<CreateNetworkRequest>) -> Answer<Network> {
-        let network = request.into_inner().network.unwrap_or_default();
-        self.asked.lock().unwrap().networks.push(network.clone());
-        Ok(Response::new(Network { addresses_total: 253, ..network }))
-    }
-    async fn get_network(&self, request: Request<GetNetworkRequest>) -> Answer<Network> {
-        let name = &request.get_ref().name;
-        found(&self.script.networks, |network| network.name == *name, name)
-    }
-    async fn list_networks(
-        &self,
-        request: Request<ListNetworksRequest>,
-    ) -> Answer<ListNetworksResponse> {
-        let (networks, next_page_token) =
-            page(&self.script.networks, &request.get_ref().page_token);
-        Ok(Response::new(ListNetworksResponse { networks, next_page_token }))
-    }
-    async fn update_network(
-        &self,
-        _: Request<drover_proto::v1::UpdateNetworkRequest>,
-    ) -> Answer<Network> {
-        Err(Status::unimplemented("an older controller"))
-    }
-    async fn list_address_holders(
-        &self,
-        _: Request<drover_proto::v1::ListAddressHoldersRequest>,
-    ) -> Answer<drover_proto::v1::ListAddressHoldersResponse> {
-        Err(Status::unimplemented("an older controller"))
-    }
-    async fn update_port_forwards(
-        &self,
-        _: Request<UpdatePortForwardsRequest>,
-    ) -> Answer<UpdatePortForwardsResponse> {
-        Err(Status::unimplemented("an older controller"))
-    }
-    async fn delete_network(
-        &self,
-        request: Request<DeleteNetworkRequest>,
-    ) -> Answer<DeleteNetworkResponse> {
-        let name = &request.get_ref().name;
-        self.noted(name);
-        let network = found(&self.script.networks, |network| network.name == *name, name)?;
-        if network.get_ref().addresses_used > 0 {
-            return Err(Status::failed_precondition(format!("{name} is used by domains/web1")));
-        }
-        Ok(Response::new(DeleteNetworkResponse {}))
     }
 }

@@ -1,14 +1,13 @@
 //! Tests of `vpsctl` against scripted gRPC servers: requests and output, controller failures in the
 //! middle of a stream, Ctrl-C, timeouts and incomplete drains. The servers are fakes because a real
-//! controller cannot be made to fail between two events of one revision. `controller.rs` tests
-//! against a real one.
+//! controller cannot be made to fail between two events of one revision, or to be older. Tests that
+//! need neither belong in `controller.rs`.
 
 #![expect(clippy::unwrap_used, reason = "a test")]
 
 mod backup;
 #[path = "../common/mod.rs"]
 mod common;
-mod create;
 mod fake_controller;
 mod fake_snapshots;
 mod fake_storage;
@@ -20,7 +19,6 @@ mod protection;
 mod recreate;
 mod screen;
 mod self_service;
-mod storage;
 
 use common::{Running, run};
 use drover_proto::v1::{

@@ -1,7 +1,5 @@
 //! The commands that use `DomainActionService`, with a tenant's token.
 
-use std::pin::Pin;
-
 use drover_proto::v1::{
     CreateTokenRequest, CreateTokenResponse, Domain, EjectMediumRequest, EnterRescueRequest,
     EnterRescueResponse, InsertMediumRequest, ListAuditRequest, ListAuditResponse,

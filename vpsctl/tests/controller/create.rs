@@ -1,0 +1,178 @@
+//! `domain create` with disks, networks and cloud-init: the stored spec, and client-side validation.
+
+use serde_json::{Value, json};
+
+use super::{common::run, fake_nodes::Cluster, self_service::KEY};
+
+const LINE: [&str; 4] = ["domain", "create", "web1", "--memory=128MiB"];
+
+/// Creates `web1` with these flags, deletes it again, and returns its spec and the command's stderr.
+fn created(cluster: &Cluster, flags: &str) -> (Value, String) {
+    let ended = cluster.line(&format!("{} {flags}", LINE.join(" ")));
+    ended.says(0, "");
+    let spec = cluster.json("domain show web1")["spec"].take();
+    cluster.ok("domain delete web1 --force --yes");
+    (spec, ended.stderr)
+}
+
+/// Writes a key and user data, and returns the flags that name them.
+fn seed_flags(folder: &tempfile::TempDir, user_data: &str) -> String {
+    let folder = folder.path().display();
+    std::fs::write(format!("{folder}/key.pub"), format!("{KEY}\n")).unwrap();
+    std::fs::write(format!("{folder}/user"), user_data).unwrap();
+    format!("--ssh-key {folder}/key.pub --user-data {folder}/user")
+}
+
+/// Combines all flags, and checks that their order is preserved.
+#[test]
+fn a_vps_with_disks_networks_and_a_seed() {
+    let (cluster, folder) = (Cluster::start(), tempfile::tempdir().unwrap());
+    cluster.ok("network create lan --subnet 10.0.0.0/24 --first 10.0.0.5");
+    let said = cluster.ok(&format!(
+        "{} --node=a --disk=image=debian,size=2GiB,pool=ssd --network=lan \
+         --disk size=1GiB,read-only,iops=500,bps=1MiB --net=bridge=br1 {} --host-name=www",
+        LINE.join(" "),
+        seed_flags(&folder, "#cloud-config\n")
+    ));
+    assert_eq!(said, "web1 is running on a\n");
+    let spec = &cluster.json("domain show web1")["spec"];
+    let [root, data] = [&spec["disks"][0], &spec["disks"][1]];
+    assert_eq!(
+        json!([root["volume"], root["image"], root["size_bytes"], root["pool"], root["read_only"]]),
+        json!(["volumes/web1-0", "images/debian", 2_u64 << 30, "ssd", false])
+    );
+    let limits = &data["limits"];
+    assert_eq!(
+        json!([data["read_only"], limits["requests_per_second"], limits["bytes_per_second"]]),
+        json!([true, 500, 1 << 20])
+    );
+    let interfaces = &spec["interfaces"];
+    assert_eq!(
+        json!([interfaces[0]["network"], interfaces[1]["bridge"]]),
+        json!(["networks/lan", "br1"])
+    );
+    let seed =
+        json!({"host_name": "www", "ssh_authorized_keys": [KEY], "user_data": "#cloud-config\n"});
+    assert_eq!(spec["cloud_init"], seed);
+    assert_eq!(json!([spec["boot"]["kernel"], spec["boot"]["command_line"]]), json!(["", ""]));
+
+    let page = cluster.ok("domain show web1");
+    for text in [
+        "disk          web1-0: 2 GiB in ssd, from debian\n",
+        " in lan on the node's bridge: 10.0.0.5/24\n",
+    ] {
+        assert!(page.contains(text), "no \"{text}\": {page}");
+    }
+}
+
+/// A cloud-init seed is sent only on request, and direct kernel boot is unaffected.
+#[test]
+fn cloud_init_is_opt_in_and_kernel_boot_is_unaffected() {
+    let cluster = Cluster::start();
+    let spec = |flags: &str| created(&cluster, flags).0;
+    assert_eq!(spec("--disk=image=debian")["cloud_init"], Value::Null);
+    assert_eq!(spec("--disk=image=debian --cloud-init")["cloud_init"]["user_data"], "");
+    let named = &spec("--disk=image=debian --host-name=www")["cloud_init"];
+    assert_eq!(json!([named["host_name"], named["ssh_authorized_keys"]]), json!(["www", []]));
+    let direct = spec("--kernel=/k --initramfs=/i --net=address=10.0.0.5");
+    let boot = &direct["boot"];
+    assert_eq!(
+        json!([boot["kernel"], boot["initramfs"], boot["command_line"], direct["disks"]]),
+        json!(["/k", "/i", "console=ttyS0", []])
+    );
+    assert_eq!(direct["interfaces"][0]["addresses"], json!(["10.0.0.5"]));
+    assert_eq!(spec("--disk=image=debian --firmware=bios")["boot"]["firmware"], "bios");
+    assert_eq!(spec("--disk=image=debian --command-line=quiet")["boot"]["command_line"], "quiet");
+    assert_eq!(spec("--kernel=/k --disk=size=1GiB")["disks"][0]["image"], "");
+}
+
+#[test]
+fn two_cds_without_a_disk() {
+    let cluster = Cluster::start();
+    let flags = "--cdrom=debian --cdrom=debian --firmware=bios --boot-order=cd --guest=freebsd";
+    let (spec, _) = created(&cluster, flags);
+    let media =
+        [0, 1].map(|index| json!([spec["disks"][index]["image"], spec["disks"][index]["cdrom"]]));
+    assert_eq!(json!(media), json!([["images/debian", true], ["images/debian", true]]));
+    assert_eq!(
+        json!([spec["guest_system"], spec["boot"]["order"]]),
+        json!(["freebsd", "cd_first"])
+    );
+    cluster
+        .run(&[&LINE[..], &["--cdrom=a"; 3]].concat())
+        .says(2, "--cdrom: 3; accepted: at most 2");
+}
+
+/// A blank first disk boots nothing: the domain is left stopped, and the next steps are named.
+#[test]
+fn a_blank_first_disk_is_filled_later() {
+    let cluster = Cluster::start();
+    let ended = cluster.run(&[&LINE[..], &["--disk=size=1GB"]].concat());
+    for next in [
+        "The first disk is blank",
+        "vpsctl domain reinstall web1 --image IMAGE",
+        "vpsctl backup restore DIR BACKUP web1",
+        "vpsctl domain rescue web1 --image IMAGE",
+    ] {
+        ended.says(0, next);
+    }
+    let domain = cluster.json("domain show web1");
+    assert_eq!(
+        json!([domain["state"], domain["spec"]["disks"][0]["size_bytes"]]),
+        json!(["stopped", 1 << 30])
+    );
+}
+
+/// Only a warning: the guest may allow other ways to log in.
+#[test]
+fn keys_installed_for_no_user_cause_a_warning() {
+    let (cluster, folder) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let own_key = format!("#cloud-config\nusers:\n- name: a\n  ssh_authorized_keys: [{KEY}]\n");
+    for (text, warning) in [
+        (own_key.as_str(), "have their own SSH keys"),
+        ("## template: jinja\n#cloud-config\nusers: [a]\n", "a template or multipart archive"),
+        ("#cloud-config\nusers: [a]\n", ""),
+    ] {
+        let (_, stderr) =
+            created(&cluster, &format!("--disk=image=debian {}", seed_flags(&folder, text)));
+        assert_eq!(
+            stderr.contains("warning: --ssh-key: the keys"),
+            !warning.is_empty(),
+            "{stderr}"
+        );
+        assert!(stderr.contains(warning), "{stderr}");
+    }
+}
+
+/// Each case prints one error and exits with status 2, without an API call.
+#[test]
+fn invalid_arguments_make_no_api_call() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
+    std::fs::write(path("id"), "-----BEGIN OPENSSH PRIVATE KEY-----\nc2VjcmV0\n").unwrap();
+    std::fs::write(path("large"), vec![b'a'; (64 << 10) + 1]).unwrap();
+    let (private, large, none) = (path("id"), path("large"), path("none"));
+    let boots = "--disk=image=a";
+    for (flags, expected) in [
+        (&[][..], "<--disk <SETTINGS>|--cdrom <IMAGE>|--kernel <PATH>>"),
+        (&["--disk=image=a,size=10X"], "size: accepted: a number with KiB, MiB"),
+        (&[boots; 8], "error: --disk: 8; accepted: at most 7"),
+        (&[boots, "--net", "--net", "--net", "--net", "--net"], "accepted: at most 4"),
+        (&["--disk=image=a,cache=none"], "unknown setting \"cache=none\"; accepted: image=, size="),
+        (&[boots, "--initramfs=/i"], "--kernel <PATH>"),
+        (&["--firmware=bios", "--kernel=/k"], "--firmware <KIND>"),
+        (
+            &[boots, "--network=nodes/a"],
+            "has the wrong resource type (nodes): lan or networks/lan is expected",
+        ),
+        (&[boots, "--net=network="], "network: is empty"),
+        (&[boots, "--host-name="], "--host-name <NAME>"),
+        (&[boots, "--ssh-key", &private], "contains a private key; expected the public key"),
+        (&[boots, "--ssh-key", &none], "error: --ssh-key: \""),
+        (&[boots, "--user-data", &large], "is too large; accepted: at most 64 KiB"),
+    ] {
+        let ended = run("127.0.0.1:1", &[&LINE[..], flags].concat());
+        ended.says(2, expected);
+        assert!(!ended.stderr.contains("c2VjcmV0"), "{ended:#?}");
+    }
+}
