@@ -23,13 +23,16 @@ def web1_boot_id() -> str:
 
 def images(host: str) -> None:
     manual("images.md#Reinstall a domain", host, blocks=[1])
-    manual("images.md#Update or delete an image", host)
-    assert vpsctl("image list", host) == []
     sh(f"sha512sum debian13.qcow2 | ssh {host} 'cat > SHA512SUMS'")
     manual("images.md#Import a file", host)
     volume = vpsctl("volume show web1-0", host)["uid"]
     manual("images.md#Reinstall a domain", host, blocks=[2, 3])
     assert vpsctl("volume show web1-0", host)["uid"] != volume
+
+
+def delete_image(host: str) -> None:
+    manual("images.md#Update or delete an image", host)
+    assert "images/debian13" not in [image["name"] for image in vpsctl("image list", host)]
 
 
 def image_from_url(host: str) -> None:

@@ -3,13 +3,16 @@
 import time
 import uuid
 from functools import partial, update_wrapper
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from threading import Thread
 
 import manual_tasks
 import setup_checks
 from desk import DISK, manual, run_steps, say, sh, troubles, vpsctl, wait
 
 HOST = "host1"
+OUTSIDE = "198.18.0.1"
 FILES = "find /etc /usr /var/lib /run -xdev \\( -ipath '*drover*' -o -path '*vpsctl*' \\) | grep -v -e /lvm/ -e /udev/ -e /run/systemd/ | sort"
 
 
@@ -28,10 +31,20 @@ def install():
 
 
 def a_vps_runs():
-    manual("quick-start.md#A first VPS", HOST)
-    login = "ssh -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null debian@10.78.0.100 hostname"
-    wait("its owner's login", lambda: sh(login, check=False) == "web1")
-    say("the VPS runs")
+    """The lab has no internet: a mirror stands in for Debian's site, and an address behind the router for the world."""
+    folder = "mirror/cloud.debian.org/images/cloud/trixie/latest"
+    sh(f"mkdir -p {folder}; ln -sf $PWD/debian13.qcow2 {folder}/debian-13-generic-amd64.qcow2; cd {folder}; sha512sum *.qcow2 > SHA512SUMS")
+    sh(f"ip address replace {OUTSIDE}/32 dev lo")
+    with ThreadingHTTPServer(("", 0), partial(SimpleHTTPRequestHandler, directory="mirror")) as server:
+        Thread(target=server.serve_forever, daemon=True).start()
+        vpsctl(f"image catalog set --mirror http://10.77.0.1:{server.server_port}", HOST)
+        manual("quick-start.md#A first VPS", HOST)
+        login = "ssh -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null debian@10.78.0.100"
+        wait("its owner's login", lambda: sh(f"{login} hostname", check=False) == "web1")
+        sh(f"{login} 'exec 3<>/dev/tcp/{OUTSIDE}/{server.server_port}'")
+        assert "10.78.0.1" in sh(f"{login} 'resolvectl dns || cat /etc/resolv.conf'")
+        server.shutdown()
+    say("the VPS runs, and reaches an address behind its gateway")
 
 
 def add_in_bulk(first, count):
@@ -101,6 +114,7 @@ if __name__ == "__main__":
         on_host(manual_tasks.rescue),
         on_host(manual_tasks.image_from_url),
         on_host(manual_tasks.networks),
+        on_host(manual_tasks.delete_image),
         lvm_has_no_room_and_gets_more,
         nothing_but_disks_is_left,
     ]
