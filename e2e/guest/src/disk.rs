@@ -214,10 +214,10 @@ impl Disk {
     }
 }
 
-/// The expected content of a block.
-fn words(block: usize, version: u64) -> impl Iterator<Item = u64> {
+/// The expected content of a block, from this byte on.
+fn words(block: usize, version: u64, from: usize) -> impl Iterator<Item = u64> {
     let seed = version.wrapping_mul(FACTOR) ^ (block as u64) << 40;
-    (0..(BLOCK_BYTES / 8) as u64).map(move |at| seed.wrapping_add(at))
+    ((from / 8) as u64..(BLOCK_BYTES / 8) as u64).map(move |at| seed.wrapping_add(at))
 }
 
 /// Odd, so that it has a multiplicative inverse modulo 2^64.
@@ -245,7 +245,7 @@ fn version_of(sector: &[u8], index: usize, block: usize) -> Option<u64> {
     let first = u64::from_ne_bytes(sector.first_chunk().copied()?);
     let seed = first.wrapping_sub((index * SECTOR_BYTES / 8) as u64);
     let version = (seed ^ (block as u64) << 40).wrapping_mul(FACTOR_INVERSE);
-    let mut expected = words(block, version).skip(index * SECTOR_BYTES / 8);
+    let mut expected = words(block, version, index * SECTOR_BYTES);
     let is_whole = sector
         .chunks_exact(8)
         .all(|bytes| expected.next().is_some_and(|w| bytes == w.to_ne_bytes()));
@@ -253,7 +253,7 @@ fn version_of(sector: &[u8], index: usize, block: usize) -> Option<u64> {
 }
 
 fn fill(buffer: &mut [u8], block: usize, version: u64) {
-    for (bytes, word) in buffer.chunks_exact_mut(8).zip(words(block, version)) {
+    for (bytes, word) in buffer.chunks_exact_mut(8).zip(words(block, version, 0)) {
         bytes.copy_from_slice(&word.to_ne_bytes());
     }
 }
@@ -261,7 +261,7 @@ fn fill(buffer: &mut [u8], block: usize, version: u64) {
 fn is_filled(buffer: &[u8], block: usize, version: u64) -> bool {
     buffer
         .chunks_exact(8)
-        .zip(words(block, version))
+        .zip(words(block, version, 0))
         .all(|(bytes, word)| bytes == word.to_ne_bytes())
 }
 

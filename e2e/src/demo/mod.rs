@@ -53,8 +53,13 @@ pub struct DemoArgs {
 /// Runs the demo, and fails if a client noticed a fault.
 pub fn run(name: &str, args: &DemoArgs) -> Result<()> {
     let progress = Progress::start("starting the hosts");
-    progress.say("starting three hosts (Debian 13 in QEMU, each with its own kernel and KVM)");
-    let options = LabOptions { name: name.to_owned(), ..LabOptions::default() };
+    // One host receives all small guests. A third would only take time to boot.
+    let hosts =
+        if (args.guest, args.network) == (GuestKind::Small, Topology::Bridged) { 2 } else { 3 };
+    progress.say(&format!(
+        "starting {hosts} hosts (Debian 13 in QEMU, each with its own kernel and KVM)"
+    ));
+    let options = LabOptions { name: name.to_owned(), hosts, ..LabOptions::default() };
     let lab = Lab::up(&options, |line| progress.say(line))?;
     let result = run_steps(&lab, args, &progress);
     if result.is_err() {
@@ -76,7 +81,7 @@ pub fn run(name: &str, args: &DemoArgs) -> Result<()> {
 }
 
 fn run_steps(lab: &Lab, args: &DemoArgs, progress: &Progress) -> Result<()> {
-    progress.begin("starting three controllers and three agents");
+    progress.begin("starting three controllers and the agents");
     let encrypts = args.guest == GuestKind::Small || has_hardware_virtualization();
     let mut cluster = Cluster::start(lab, OVERCOMMIT, encrypts, |line| progress.say(line))?;
     progress.say(match encrypts {
@@ -85,17 +90,21 @@ fn run_steps(lab: &Lab, args: &DemoArgs, progress: &Progress) -> Result<()> {
             "migration encryption is off: with disks of this size, it is very slow without KVM"
         }
     });
-    // Timer slack halves the boot time. It is disabled before downtime is measured.
+    // Without timer slack, a guest that shares its emulated core does little but handle ticks.
     lab.set_timers_late(true)?;
     let sites = sites::create(&cluster, args.guest, args.network, progress)?;
     progress.say(&cluster.vpsctl().run(&["domain", "list"])?);
-    progress.begin("booting the guests on Drover's hypervisor");
+    progress.begin("waiting for the guests' websites");
     let targets: Vec<_> = sites.iter().map(|site| (site.name.clone(), site.address)).collect();
     let watch = Watch::start(&lab.netns(), &targets)?;
     watch.wait_all_answer(BOOT_TIMEOUT)?;
-    lab.set_timers_late(false)?;
     watch.wait_calm(BOOT_TIMEOUT)?;
     progress.say("from now on, each guest must serve a page every second, within 10 s");
+    if !has_hardware_virtualization() {
+        progress.say(
+            "without KVM, pages can take seconds while a guest shares its emulated core with a copy",
+        );
+    }
     if let Some(seconds) = args.stall {
         progress.begin(&format!("stopping the web server of web1 for {seconds} s"));
         let path = format!("/stall?{seconds}");
@@ -254,7 +263,7 @@ fn print_what_to_try(name: &str) {
         page,
         "web",
         "ssh host2",
-        "kill host3",
+        "kill host2",
     ] {
         println!("  {lab} {words}");
     }

@@ -7,9 +7,10 @@ use clap::ValueEnum;
 
 use super::{FIRST, SECOND};
 use crate::guests::Guest;
+use crate::process::wait_for;
 use crate::progress::Progress;
 use crate::topology::{Block, Landlord, Mode, Topology};
-use crate::vps::{self, Vps};
+use crate::vps::{self, BOOT_TIMEOUT, Vps};
 use crate::{Cluster, Result, tools, website};
 
 const CREATE_TIMEOUT: Duration = Duration::from_secs(240);
@@ -26,8 +27,7 @@ pub(super) enum GuestKind {
 }
 
 impl GuestKind {
-    /// The initial host of each guest. Two Debian guests that boot on one emulated core take three
-    /// times as long, so each gets its own host.
+    /// The initial host of each guest. Debian guests boot at the same time, so each gets its own.
     fn hosts(self) -> &'static [&'static str] {
         match self {
             Self::Small => &[FIRST; 3],
@@ -56,7 +56,7 @@ impl Site {
     }
 }
 
-/// Builds the topology, and creates the guests. They are still booting on return.
+/// Builds the topology, and creates the guests. Debian guests are still booting on return.
 pub(super) fn create(
     cluster: &Cluster,
     kind: GuestKind,
@@ -71,10 +71,10 @@ pub(super) fn create(
         vpsctl.run(&["image", "set", vps::IMAGE, "--default-user", "debian"])?;
     }
     build_topology(cluster, kind, topology, progress)?;
-    progress.begin(&format!("creating {} domains with local disks", kind.hosts().len()));
     let mut created = Vec::new();
     for (index, host) in (0..).zip(kind.hosts()) {
         let name = format!("web{}", index + 1);
+        progress.begin(&format!("creating {name} on {host}, with a local disk"));
         let block = (topology != Topology::Bridged).then(|| block(index));
         let small_guest = (kind == GuestKind::Small).then(|| small_guest(&name, index, block));
         let mut vps = Vps::new(cluster, &name);
@@ -86,6 +86,13 @@ pub(super) fn create(
                 vps.create(&vpsctl, Some(host))?
             }
         };
+        // Guests that boot together on one emulated core each take three times as long.
+        if let Some(guest) = &small_guest {
+            cluster.wait_success(&operation, CREATE_TIMEOUT)?;
+            wait_for(&format!("the website of {name}"), BOOT_TIMEOUT, || {
+                Ok(cluster.lab().netns().run(|| guest.boot_id()).ok())
+            })?;
+        }
         created.push((operation, vps, small_guest, *host));
     }
     let site = |(operation, vps, small_guest, first_host): (String, Vps, _, _)| {
