@@ -116,6 +116,10 @@ impl Cluster {
         }
     }
 
+    pub(crate) fn credentials(&self) -> &Credentials {
+        &self.credentials
+    }
+
     /// The controllers' addresses.
     pub(crate) fn servers(&self) -> Vec<String> {
         self.members.iter().map(|(server, _)| server.clone()).collect()

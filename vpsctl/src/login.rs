@@ -68,6 +68,10 @@ impl Credentials {
         };
         token.map(header).transpose().map(Self)
     }
+
+    pub(crate) fn has_token(&self) -> bool {
+        self.0.is_some()
+    }
 }
 
 /// `$XDG_CONFIG_HOME/drover`, or `~/.config/drover`.

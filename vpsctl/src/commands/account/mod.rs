@@ -35,8 +35,8 @@ impl<'a> Account<'a> {
 
     /// The caller's account, if it is a tenant that can order.
     pub(super) async fn of_caller(context: &'a Context) -> Result<Option<Self>, Error> {
-        let can_order =
-            self_service::is_limited_to(context, "ListResources", "ListVolumes").await?;
+        let can_order = context.cluster.credentials().has_token()
+            && self_service::is_limited_to(context, "ListResources", "ListVolumes").await?;
         Ok(can_order.then(|| Self::new(context, None)))
     }
 
