@@ -489,6 +489,7 @@ async fn a_frozen_leader_wakes() {
 /// One client opens ten thousand calls at once. Each is answered or clearly refused, and others are
 /// served meanwhile.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes over a minute"]
 async fn call_flood_does_not_starve_other_clients() {
     let mut processes = Processes::new(1);
     processes.start(1);

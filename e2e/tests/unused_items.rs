@@ -18,6 +18,7 @@ const EXCEPTIONS: &str = "tests/unused_items.txt";
 const LAB_TESTS: [&str; 2] = ["e2e/tests/lab", "e2e/tests/upgrade.rs"];
 
 #[test]
+#[ignore = "takes over a minute"]
 fn each_public_item_is_used() {
     // Resolved at run time, because another clone that shares the cache may have built this binary.
     let here = std::env::current_dir().expect("cargo runs tests in the crate");

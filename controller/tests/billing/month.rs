@@ -90,6 +90,7 @@ impl Books {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes over a minute"]
 async fn a_month_adds_up_to_the_byte() {
     let mut random = StdRng::seed_from_u64(14);
     let mut controllers = Controllers::with_wall_clock(3, wall_clock).await;

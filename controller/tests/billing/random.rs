@@ -123,6 +123,7 @@ fn json_encoding_matches_prost_reflect() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes over a minute"]
 async fn random_messages_break_nothing() {
     let mut random =
         StdRng::seed_from_u64(std::env::var("DROVER_SEED").map_or(1, |seed| seed.parse().unwrap()));

@@ -55,6 +55,12 @@ pub(crate) fn main(all: &[Scenario]) -> ExitCode {
     };
     let trials = selected.iter().enumerate().map(trial).collect();
     libtest.test_threads = Some(1);
+    if tier.is_empty() && !libtest.ignored && !libtest.include_ignored && !libtest.list {
+        println!(
+            "\nThe lab's scenarios are ignored, because they need root and QEMU: see docs/lab.md"
+        );
+        libtest.quiet = libtest.format.is_none();
+    }
     let conclusion = libtest_mimic::run(&libtest, trials);
     if let Some(Err(error)) = WORLD.lock().take().map(World::end) {
         eprintln!("error: cannot stop the lab: {error}");

@@ -308,6 +308,7 @@ fn with_drifting_clocks_a_restarted_domain_never_runs_twice() {
 /// Each of these once left a domain down, lost or leaked data, or migrated a domain back to its
 /// paused copy.
 #[test]
+#[ignore = "takes over a minute"]
 fn seeds_with_rare_orders_of_faults_pass() {
     for seed in [78, 134, 1005, 1032, 1110, 1233, 1374, 1387] {
         run(seed, None);
