@@ -4,7 +4,6 @@
 //! Deadlines in the source are those of the reference machine. Limits that Drover promises, such
 //! as the longest gap that a client may see, are not scaled.
 
-use std::hint::black_box;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
@@ -34,16 +33,32 @@ fn scale_of(mut samples: [Duration; SAMPLES]) -> f64 {
 fn workload() -> Duration {
     const ENTRIES: usize = 1 << 19;
     let mut table: Vec<usize> = (0..ENTRIES).collect();
-    // A slice and a plain loop need no calls, so the time hardly depends on the optimisation level.
-    let (table, started) = (table.as_mut_slice(), Instant::now());
-    let (mut state, mut left) = (1_usize, 4 * ENTRIES);
-    while left > 0 {
-        let entry = &mut table[(state >> 32) & (ENTRIES - 1)];
-        state = state.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(*entry | 1);
-        *entry = state;
-        left -= 1;
+    let started = Instant::now();
+    // In assembly, because the time of Rust code would depend on the optimisation level.
+    // SAFETY: the index is masked to the length of the table, which is not otherwise borrowed.
+    unsafe {
+        std::arch::asm!(
+            "2:",
+            "mov {index}, {state}",
+            "shr {index}, 32",
+            "and {index}, {mask}",
+            "imul {state}, {factor}",
+            "mov {entry}, [{table} + {index} * 8]",
+            "or {entry}, 1",
+            "add {state}, {entry}",
+            "mov [{table} + {index} * 8], {state}",
+            "dec {left}",
+            "jnz 2b",
+            table = in(reg) table.as_mut_ptr(),
+            factor = in(reg) 0x9e37_79b9_7f4a_7c15_u64,
+            mask = const ENTRIES - 1,
+            state = inout(reg) 1_u64 => _,
+            left = inout(reg) 4 * ENTRIES => _,
+            index = out(reg) _,
+            entry = out(reg) _,
+            options(nostack),
+        );
     }
-    black_box(state);
     started.elapsed()
 }
 
