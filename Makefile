@@ -6,9 +6,11 @@ CACHE := $(or $(DROVER_CACHE),$(HOME)/.cache/drover)
 export DROVER_CACHE := $(CACHE)
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
 export PATH := $(HOME)/.cargo/bin:$(CACHE)/tools/bin:$(PATH)
-BIN := $(CARGO_TARGET_DIR)/debug
-LAB := $(BIN)/drover-lab
-BENCH := --features drover-e2e/bench
+LAB := $(CARGO_TARGET_DIR)/debug/drover-lab
+# The benchmarks measure the programs as they are released.
+RELEASE := $(CARGO_TARGET_DIR)/release
+BENCH := $(RELEASE)/drover-lab
+BUILD_BENCH := scripts/build release --features drover-e2e/bench
 
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-build setup-demo check scenario docs site features build build-lab build-bench packages release image test test-ci test-long fuzz demo \
@@ -37,7 +39,7 @@ build-lab: setup
 	@scripts/build lab
 
 build-bench: setup
-	@scripts/build demo $(BENCH)
+	@$(BUILD_BENCH)
 
 packages: setup-build ## Build the Debian packages, the controller's OCI image and the Helm chart in dist/
 	@packaging/build dist
@@ -72,49 +74,49 @@ demo: $(if $(filter racks,$(NETWORK)),setup,setup-demo) ## Drain a node under lo
 
 bench-native: build-bench ## Compare the data paths with QEMU, fio and plain copies on real cores (RUNS=3, ONLY=memory,sparse,mirror,disk,flushes,routed,nat,connect)
 	@. scripts/lib.sh && need fio iperf3
-	@scripts/progress cargo build --release --workspace --example bench_vmm --example bench_network
-	$(LAB) bench native --runs $(or $(RUNS),3) $(if $(ONLY),--only $(ONLY))
+	@$(BUILD_BENCH) --example bench_vmm --example bench_network
+	$(BENCH) bench native --runs $(or $(RUNS),3) $(if $(ONLY),--only $(ONLY))
 
 bench-migration: build-bench ## Compare live migration with QEMU and in-place upgrades, and Xen with virtio guests (RUNS=10)
-	$(LAB) --name bench bench migration $(if $(RUNS),--runs $(RUNS))
+	$(BENCH) --name bench bench migration $(if $(RUNS),--runs $(RUNS))
 
 bench-disk: build-bench ## Compare disk I/O with QEMU, and Xen with virtio guests (RUNS=10)
-	$(LAB) --name bench bench disk $(if $(RUNS),--runs $(RUNS))
-	$(LAB) --name bench bench disk --direct --compare qemu $(if $(RUNS),--runs $(RUNS))
+	$(BENCH) --name bench bench disk $(if $(RUNS),--runs $(RUNS))
+	$(BENCH) --name bench bench disk --direct --compare qemu $(if $(RUNS),--runs $(RUNS))
 
 bench-zfs: build-bench ## Compare disk I/O on a zvol with QEMU (RUNS=10)
-	$(LAB) --name bench bench disk --zfs --direct $(if $(RUNS),--runs $(RUNS))
+	$(BENCH) --name bench bench disk --zfs --direct $(if $(RUNS),--runs $(RUNS))
 
 bench-net: build-bench ## Compare network throughput, packet rate and latency with QEMU and vhost-net (RUNS=10)
-	$(LAB) --name bench bench net $(if $(RUNS),--runs $(RUNS))
+	$(BENCH) --name bench bench net $(if $(RUNS),--runs $(RUNS))
 
 bench-addresses: setup ## Compare allocating an address in a full and in an empty network
 	cargo test --workspace --lib -- --ignored --nocapture --test-threads 1 allocation_speed
 
 bench-boot: build-bench ## Compare boot time and memory overhead with QEMU: direct, BIOS and UEFI (RUNS=10)
-	$(LAB) --name bench bench boot $(if $(RUNS),--runs $(RUNS))
+	$(BENCH) --name bench bench boot $(if $(RUNS),--runs $(RUNS))
 
 bench-scale: setup ## Measure the controllers with 1,000 simulated agents and up to 100,000 domains
-	@scripts/build release $(BENCH) --example bench_backups
-	$(CARGO_TARGET_DIR)/release/drover-lab bench scale
+	@$(BUILD_BENCH) --example bench_backups
+	$(BENCH) bench scale
 
 bench-store: setup ## Compare committed writes per second with etcd (RUNS=10)
 	@scripts/tool etcd-server >/dev/null
-	@scripts/build release $(BENCH)
-	$(CARGO_TARGET_DIR)/release/drover-lab bench store $(if $(RUNS),--runs $(RUNS))
+	@$(BUILD_BENCH)
+	$(BENCH) bench store $(if $(RUNS),--runs $(RUNS))
 
 bench-api: setup ## Compare REST with gRPC and the Hetzner-compatible API at 100,000 domains, and time search and the web UI's pages (RUNS=10)
 	@e2e/clients/setup
-	@scripts/build release $(BENCH)
-	$(CARGO_TARGET_DIR)/release/drover-lab bench api $(if $(RUNS),--runs $(RUNS))
+	@$(BUILD_BENCH)
+	$(BENCH) bench api $(if $(RUNS),--runs $(RUNS))
 
 bench-backup: setup ## Compare backup and restore with restic on one S3 server (RUNS=5, RESTIC=another binary)
-	cargo build --package drover-backup --example bench_client
-	crates/backup/bench --client $(BIN)/examples/bench_client $(if $(RUNS),--runs $(RUNS)) \
+	@$(BUILD_BENCH) --example bench_client
+	crates/backup/bench --client $(RELEASE)/examples/bench_client $(if $(RUNS),--runs $(RUNS)) \
 		--restic "$(or $(RESTIC),$$(scripts/tool restic)/usr/bin/restic)"
 
 bench-import: build-bench ## Compare importing a .qcow2.xz with xz -d and qemu-img convert (RUNS=10)
-	$(LAB) bench import $(if $(RUNS),--runs $(RUNS))
+	$(BENCH) bench import $(if $(RUNS),--runs $(RUNS))
 
 lab-up: build-lab ## Start three empty lab hosts
 	$(LAB) up

@@ -14,25 +14,16 @@ pub fn cache_dir() -> PathBuf {
     home.join(".cache/drover")
 }
 
-/// Cargo's target directory: `$CARGO_TARGET_DIR`, or the one that contains this program.
-pub fn target_dir() -> PathBuf {
-    if let Some(dir) = std::env::var_os("CARGO_TARGET_DIR") {
-        return dir.into();
-    }
+/// Cargo's directory for the profile in which this program or test was built.
+fn profile_dir() -> PathBuf {
     let this = std::env::current_exe().unwrap_or_default();
     let profile = this.ancestors().find(|dir| dir.join("deps").is_dir());
-    profile.and_then(Path::parent).map_or_else(|| "target".into(), Path::to_owned)
+    profile.map_or_else(|| "target/debug".into(), Path::to_owned)
 }
 
-/// A program of the workspace, as the dev profile builds it.
+/// A program of the workspace, in the same profile as this one.
 pub fn program(name: &str) -> PathBuf {
-    target_dir().join("debug").join(name)
-}
-
-/// A program that was built with this one, in the same profile.
-pub fn sibling(name: &str) -> Result<PathBuf> {
-    let this = std::env::current_exe().map_err(Error::io("cannot find", "this program"))?;
-    Ok(this.with_file_name(name))
+    profile_dir().join(name)
 }
 
 /// Sockets, logs and state of the lab of that name.

@@ -96,7 +96,7 @@ fn final_pass(dir: &Path, disk_mib: u32) -> Result<Map<String, Value>> {
     let mut command = Command::new("unshare");
     command.args(["--net", "--mount-proc", "--pid", "--kill-child", "python3"]);
     command.arg(paths::source_dir()?.join("e2e/src/bench/final_pass.py"));
-    command.arg(paths::sibling("")?).arg(work).arg(disk_mib.to_string());
+    command.arg(paths::program("")).arg(work).arg(disk_mib.to_string());
     let figures: Map<String, Value> = serde_json::from_str(&run(&mut command)?)
         .map_err(|error| Error::other(format!("final_pass.py: {error}")))?;
     for kind in ["contiguous", "scattered"] {

@@ -133,7 +133,7 @@ impl Bench {
 
     /// Takes a sample with one of the example programs.
     fn sample(&self, example: &str, arguments: &str) -> Result<Sample> {
-        let program = paths::target_dir().join("release/examples").join(example);
+        let program = paths::program("examples").join(example);
         let program = program
             .canonicalize()
             .map_err(Error::io("`make bench-native` has not built", &program))?;

@@ -53,7 +53,7 @@ impl Group {
     pub(super) fn start_member(&mut self, id: usize) -> Result<()> {
         // It must also end if the benchmark is killed.
         let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "KILL"]).arg(paths::sibling("drover-controller")?);
+        command.args(["--pdeathsig", "KILL"]).arg(paths::program("drover-controller"));
         let number = |id: usize| (id + 1).to_string();
         command.args(["--id", &number(id), "--cluster-id", CLUSTER_ID]);
         command.args(["--listen", &self.addresses[id], "--web-listen", &self.web_addresses[id]]);

@@ -174,7 +174,7 @@ async fn steady(calls: &Calls) -> Result<Value> {
 
 /// Runs the controller's example of that name, and returns its output.
 fn bench_backups(data_dirs: &[PathBuf]) -> Result<String> {
-    let program = paths::sibling("examples/bench_backups")?;
+    let program = paths::program("examples/bench_backups");
     let output = Command::new(&program).args(data_dirs).stderr(Stdio::inherit()).output();
     let output = output.map_err(Error::io("cannot run", &program))?;
     match output.status.success() {
