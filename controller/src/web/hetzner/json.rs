@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use axum::response::Response;
 use hyper::StatusCode;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::value::{RawValue, to_raw_value};
 
 /// An object with these members, in this order.
@@ -24,8 +24,16 @@ macro_rules! object {
 #[serde(untagged)]
 pub(super) enum Json {
     Text(Box<RawValue>),
-    /// An object that has received members after its creation.
-    Members(BTreeMap<String, Box<RawValue>>),
+    /// An object that has received members after its creation. They stay in the order of their
+    /// addition, so that a response begins with its resource.
+    #[serde(serialize_with = "as_object")]
+    Members(Vec<Member>),
+}
+
+type Member = (String, Box<RawValue>);
+
+fn as_object<S: Serializer>(members: &[Member], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(members.iter().map(|(key, value)| (key, value)))
 }
 
 pub(super) const NULL: Option<bool> = None;
@@ -38,16 +46,19 @@ impl Json {
 
     /// An object with one member.
     pub(super) fn with(key: &str, value: &impl Serialize) -> Self {
-        Self::Members(BTreeMap::new()).and(key, value)
+        Self::Members(Vec::new()).and(key, value)
     }
 
     /// Adds a member to an object.
     pub(super) fn and(self, key: &str, value: &impl Serialize) -> Self {
         let mut members = match self {
-            Self::Text(text) => serde_json::from_str(text.get()).unwrap_or_default(),
+            Self::Text(text) => {
+                let members: BTreeMap<_, _> = serde_json::from_str(text.get()).unwrap_or_default();
+                members.into_iter().collect()
+            }
             Self::Members(members) => members,
         };
-        members.insert(key.to_owned(), text(value));
+        members.push((key.to_owned(), text(value)));
         Self::Members(members)
     }
 
