@@ -255,7 +255,8 @@ mod tests {
                 std::fs::create_dir(dir.path().join("run")).unwrap();
             }
             let child = std::process::Command::new(std::env::current_exe().unwrap())
-                .args(["--nocapture", "--exact", "jail::tests::a_vmm_is_jailed_or_does_not_start"])
+                .args(["--nocapture", "--ignored", "--exact"])
+                .arg("jail::tests::a_vmm_is_jailed_or_does_not_start")
                 .env(CHILD, dir.path())
                 .output()
                 .unwrap();
