@@ -29,9 +29,7 @@ class GuestChecks(unittest.TestCase):
 
         def page(_address, path="/", **_):
             fields = {"disk_flushed": str(next(flushed) * step), "wrong_words": "0", "wrong_blocks": "0"}
-            return (
-                {"sectors": changes.get("sectors", "65536")} if path.startswith("/sh") else REPORT | fields | changes
-            )
+            return {"sectors": changes.get("sectors", "65536")} if path.startswith("/sh") else REPORT | fields | changes
 
         with mock.patch.multiple(soak_guests, page=page, sh=lambda _: senders, vpsctl=lambda _: []):
             (vps or running_vps()).check()
