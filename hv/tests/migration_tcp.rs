@@ -6,7 +6,7 @@
 mod common;
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -138,6 +138,25 @@ fn a_step_that_outlasts_the_idle_timeout_does_not_fail_the_migration() {
     let (outcome, _) = send(&mut vm, &config(&there.address, &dir));
     assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
     assert!(there.thread.join().unwrap().0.memory_at_pause == vm.memory_at_pause);
+}
+
+/// On a saturated host, a thread of low priority would miss the destination's deadline for it.
+#[test]
+fn the_handshake_runs_at_normal_priority() {
+    let (running_vms, dir) = (RunningVms::default(), TempDir::new().unwrap());
+    let mut vm = FakeVm::running(&running_vms, FEW_PAGES);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let config = config(&listener.local_addr().unwrap().to_string(), &dir);
+    let source = rustix::thread::gettid();
+    let nice = move || rustix::process::getpriority_process(Some(source)).unwrap();
+    let before = nice();
+    let destination = std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        stream.read_exact(&mut [0]).unwrap();
+        nice()
+    });
+    send(&mut vm, &config);
+    assert_eq!(destination.join().unwrap(), before);
 }
 
 /// The destination's memory matches the paused source, even if restoring the state then fails.

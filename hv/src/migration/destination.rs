@@ -119,7 +119,7 @@ impl Incoming {
             image: Vec::new(),
             paused_at: None,
             times: PauseTimes::default(),
-            priority: LowPriorityGuard::begin(),
+            priority: LowPriorityGuard::inactive(),
             error: None,
         };
         session.run()
@@ -354,6 +354,7 @@ impl DestinationSession<'_, '_> {
             inbox.failure.check()?;
             let receivers = self.receivers()?;
             if receivers.are_complete() {
+                self.priority = LowPriorityGuard::begin();
                 return Ok(DestinationEvent::Joined);
             }
             let left = deadline.saturating_duration_since(Instant::now());
@@ -368,8 +369,7 @@ impl DestinationSession<'_, '_> {
                     );
                     // Valid connections count too, so that the total is bounded.
                     self.rejected += 1;
-                    let priority = self.priority.inherited();
-                    self.receivers()?.add(stream, &inbox, priority)?;
+                    self.receivers()?.add(stream, &inbox)?;
                     continue;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}

@@ -2,6 +2,9 @@
 //! the longest, and should use only spare CPU time on both hosts. The low priority is time-limited,
 //! because an overloaded host must still be able to migrate guests away. A VMM with its own cgroup
 //! copies within its domain's CPU share and yields only to its own guest.
+//!
+//! Each thread lowers its own priority, after its handshake. The handshake has short deadlines, which
+//! a thread of low priority misses on a saturated host.
 
 use std::time::{Duration, Instant};
 
@@ -22,23 +25,23 @@ pub(super) struct LowPriorityGuard {
 }
 
 impl LowPriorityGuard {
+    /// Leaves the priority as it is.
+    pub(super) fn inactive() -> Self {
+        Self { before: None, until: Instant::now() }
+    }
+
     /// Lowers the priority, if the thread may raise it again (`CAP_SYS_NICE` or `RLIMIT_NICE`).
     /// Otherwise the guest's pause would be slow, too.
     pub(super) fn begin() -> Self {
         let thread = Some(gettid());
         let until = Instant::now() + LOW_MAX;
-        let Ok(before) = getpriority_process(thread) else { return Self { before: None, until } };
+        let Ok(before) = getpriority_process(thread) else { return Self::inactive() };
         // Probe by raising the priority: without the privilege, lowering it cannot be undone.
         let may_return = setpriority_process(thread, before - 1)
             .and_then(|()| setpriority_process(thread, before))
             .is_ok();
         let lowered = may_return && setpriority_process(thread, before + NICE).is_ok();
         Self { before: lowered.then_some(before), until }
-    }
-
-    /// The priority inherited by threads that this thread spawns.
-    pub(super) fn inherited(&self) -> InheritedPriority {
-        InheritedPriority { before: self.before, until: self.until }
     }
 
     /// Restores the priority once the time limit has passed. Call it periodically.
@@ -58,20 +61,6 @@ impl LowPriorityGuard {
                 "cannot restore the priority of a migration thread: downtime may be longer"
             );
         }
-    }
-}
-
-/// The inherited priority of a thread that has just started.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct InheritedPriority {
-    before: Option<i32>,
-    until: Instant,
-}
-
-impl InheritedPriority {
-    /// Creates the guard. Must be called on the new thread.
-    pub(super) fn begin(self) -> LowPriorityGuard {
-        LowPriorityGuard { before: self.before, until: self.until }
     }
 }
 

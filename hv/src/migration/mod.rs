@@ -46,7 +46,7 @@
 //!
 //! # Other guests come first
 //!
-//! The first pre-copy round is by far the longest, so the threads at both ends start at a low
+//! The first pre-copy round is by far the longest, so the threads at both ends send it at a low
 //! priority (`low_priority`). This is time-limited, or a guest could never leave a host without
 //! spare CPU time. Disk I/O bypasses the page cache, to avoid evicting other guests' data. After
 //! the migration the guest's vCPUs get a higher priority for one second, because its caches are

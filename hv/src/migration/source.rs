@@ -131,7 +131,7 @@ pub fn run(
         logging: false,
         pause: None,
         throttle: 0,
-        priority: LowPriorityGuard::begin(),
+        priority: LowPriorityGuard::inactive(),
         error: None,
         broken: false,
     };
@@ -272,7 +272,11 @@ impl SourceSession<'_, '_> {
                 self.connections = welcome.connections.min(offered);
                 SourceEvent::Welcomed
             }
-            SourceAction::Join => self.join()?,
+            SourceAction::Join => {
+                self.join()?;
+                self.priority = LowPriorityGuard::begin();
+                SourceEvent::Joined
+            }
             SourceAction::CopyDisks => self.copy_disks()?,
             SourceAction::CopyRound => self.copy_memory()?,
             SourceAction::Stop => self.pause_guest()?,
@@ -789,9 +793,9 @@ impl SourceSession<'_, '_> {
     }
 
     /// Opens the additional connections, each with its own thread.
-    fn join(&mut self) -> Result<SourceEvent, MigrationError> {
+    fn join(&mut self) -> Result<(), MigrationError> {
         if self.connections <= 1 {
-            return Ok(SourceEvent::Joined);
+            return Ok(());
         }
         let mut senders = Senders::new(self.vm.memory().clone())?;
         for index in 1..self.connections {
@@ -803,10 +807,10 @@ impl SourceSession<'_, '_> {
             };
             link.send(MessageKind::Join, &join.encode())?;
             link.expect(MessageKind::Joined, IDLE_TIMEOUT)?;
-            senders.add(link, self.priority.inherited())?;
+            senders.add(link)?;
         }
         self.senders = Some(senders);
-        Ok(SourceEvent::Joined)
+        Ok(())
     }
 
     /// Waits for a message on the first connection. Fails as soon as an additional connection

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::super::encryption;
 use super::super::link::{Link, protocol_error, wait_for};
-use super::super::low_priority::{InheritedPriority, LowPriorityGuard};
+use super::super::low_priority::LowPriorityGuard;
 use super::super::wire::{self, Join, MessageKind};
 use super::super::{IDLE_TIMEOUT, MigrationError};
 use super::HELLO_TIMEOUT;
@@ -84,7 +84,6 @@ impl Receivers {
         &mut self,
         stream: TcpStream,
         inbox: &Arc<Inbox>,
-        priority: InheritedPriority,
     ) -> Result<(), MigrationError> {
         let link = Link::new(stream)?;
         let handle = link.handle()?;
@@ -92,7 +91,7 @@ impl Receivers {
         let thread = std::thread::Builder::new()
             .name("mover-link".into())
             .stack_size(STACK_BYTES)
-            .spawn(move || receive(link, &check, &inbox, priority.begin()))
+            .spawn(move || receive(link, &check, &inbox))
             .map_err(MigrationError::link("starting a thread for a connection"))?;
         self.threads.push((handle, thread));
         Ok(())
@@ -111,7 +110,7 @@ impl Drop for Receivers {
     }
 }
 
-fn receive(mut link: Link, check: &JoinCheck, inbox: &Inbox, priority: LowPriorityGuard) {
+fn receive(mut link: Link, check: &JoinCheck, inbox: &Inbox) {
     let first = encryption::as_destination(&mut link, &check.token).and_then(|()| {
         link.receive_first(MessageKind::Join, HELLO_TIMEOUT).map_err(|error| error.to_string())
     });
@@ -126,17 +125,14 @@ fn receive(mut link: Link, check: &JoinCheck, inbox: &Inbox, priority: LowPriori
     }
     // Wake the main migration thread to check whether all connections have joined.
     inbox.failure.wake();
-    let Err(error) = receive_all(&mut link, inbox, priority);
+    let Err(error) = receive_all(&mut link, inbox);
     inbox.fail(error);
 }
 
 /// Receives data until the connection ends.
-fn receive_all(
-    link: &mut Link,
-    inbox: &Inbox,
-    mut priority: LowPriorityGuard,
-) -> Result<std::convert::Infallible, MigrationError> {
+fn receive_all(link: &mut Link, inbox: &Inbox) -> Result<std::convert::Infallible, MigrationError> {
     link.send(MessageKind::Joined, &[])?;
+    let mut priority = LowPriorityGuard::begin();
     let mut buffer = Vec::new();
     loop {
         // No timeout, because the source may use only the other connections. The main migration

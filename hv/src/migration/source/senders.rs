@@ -17,7 +17,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::super::failure_signal::FailureSignal;
 use super::super::link::{Link, iovec};
-use super::super::low_priority::{InheritedPriority, LowPriorityGuard};
+use super::super::low_priority::LowPriorityGuard;
 use super::super::wire::{self, DATA_BYTES_MAX, HEADER_BYTES, MessageKind, PageRun};
 use super::super::{MigrationError, blocks, pages};
 use crate::memory::{GuestMemory, backing_file};
@@ -160,7 +160,8 @@ impl SendQueue {
         }
     }
 
-    fn send_messages(&self, mut link: Link, mut priority: LowPriorityGuard) {
+    fn send_messages(&self, mut link: Link) {
+        let mut priority = LowPriorityGuard::begin();
         while let Some(message) = self.next() {
             if self.first_pass_over.load(Ordering::Relaxed) {
                 priority.end();
@@ -194,17 +195,13 @@ impl Senders {
     }
 
     /// Adds a connection that the destination has accepted, with a thread for it.
-    pub(super) fn add(
-        &mut self,
-        link: Link,
-        priority: InheritedPriority,
-    ) -> Result<(), MigrationError> {
+    pub(super) fn add(&mut self, link: Link) -> Result<(), MigrationError> {
         let handle = link.handle()?;
         let queue = Arc::clone(&self.queue);
         let thread = std::thread::Builder::new()
             .name("mover-link".into())
             .stack_size(STACK_BYTES)
-            .spawn(move || queue.send_messages(link, priority.begin()))
+            .spawn(move || queue.send_messages(link))
             .map_err(MigrationError::link("starting a thread for a connection"))?;
         self.threads.push((handle, thread));
         Ok(())
