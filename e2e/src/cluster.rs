@@ -22,6 +22,8 @@ const WEB_PORT: u16 = 7443;
 /// The cluster ID. Agents of other clusters are rejected.
 pub const CLUSTER_ID: &str = "lab";
 const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// Number of console lines printed after a failure.
+const LAST_LINES: usize = 12;
 
 /// A cluster that runs in a lab.
 #[derive(Debug)]
@@ -403,6 +405,36 @@ impl Cluster {
             true => Ok(operation),
             false => Err(Error::other(format!("{name} should succeed: {operation:#}"))),
         }
+    }
+
+    /// Saves the lab's logs, the cluster's state and the serial consoles, and prints the end of
+    /// each console.
+    pub fn save_logs(&self, folder: &Path) -> Result<()> {
+        self.lab.save_logs(folder)?;
+        let save = |file: &str, arguments: &[&str]| -> Result<String> {
+            let (answer, path) = (self.vpsctl().call(arguments)?, folder.join(file));
+            let text = answer.out + &answer.err;
+            fs::write(&path, &text).map_err(Error::io("cannot write", &path))?;
+            Ok(text)
+        };
+        save("events.txt", &["events", "--limit", "500"])?;
+        for kind in ["node", "domain", "operation"] {
+            save(&format!("{kind}s.json"), &[kind, "list", "-o", "json"])?;
+        }
+        for host in self.lab.hosts()? {
+            if !self.lab.is_running(&host)? {
+                println!("    {host} is down");
+            }
+        }
+        for domain in self.domains()? {
+            let name = domain.name.trim_start_matches("domains/");
+            let history = ["domain", "console", name, "--history-only"];
+            let console = save(&format!("{name}.console"), &history)?;
+            for line in console.lines().skip(console.lines().count().saturating_sub(LAST_LINES)) {
+                println!("    {name}: {}", line.replace(char::is_control, ""));
+            }
+        }
+        Ok(())
     }
 }
 

@@ -15,6 +15,7 @@ use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use super::page;
 use crate::{Error, Result};
 
+/// The time per ping, over all targets: each ping costs an emulated host several VM exits.
 const INTERVAL: Duration = Duration::from_millis(50);
 const ECHO_REQUEST: u8 = 8;
 const ECHO_REPLY: u8 = 0;
@@ -96,6 +97,7 @@ pub(super) fn ping_all_along(targets: &[Target], stop: &AtomicBool) -> Result<()
     )
     .map_err(os("cannot open a raw socket"))?;
     let identifier = std::process::id() as u16;
+    let interval = INTERVAL * targets.len().max(1) as u32;
     let mut next = Instant::now();
     for number in 0u64.. {
         if stop.load(Relaxed) {
@@ -111,10 +113,10 @@ pub(super) fn ping_all_along(targets: &[Target], stop: &AtomicBool) -> Result<()
             let _ = net::sendto(&socket, &packet, net::SendFlags::empty(), &to);
             pings.lock().stats.sent += 1;
         }
-        next += INTERVAL;
+        next += interval;
         receive_until(&socket, next, identifier, targets).map_err(os("cannot receive answers"))?;
         // Do not catch up after the whole machine has stalled.
-        next = next.max(Instant::now() - INTERVAL);
+        next = next.max(Instant::now() - interval);
     }
     Ok(())
 }

@@ -50,6 +50,12 @@ pub struct DemoArgs {
     keep: bool,
 }
 
+impl DemoArgs {
+    fn encrypts(&self) -> bool {
+        self.guest == GuestKind::Small || has_hardware_virtualization()
+    }
+}
+
 /// Runs the demo, and fails if a client noticed a fault.
 pub fn run(name: &str, args: &DemoArgs) -> Result<()> {
     let progress = Progress::start("starting the hosts");
@@ -61,11 +67,14 @@ pub fn run(name: &str, args: &DemoArgs) -> Result<()> {
     ));
     let options = LabOptions { name: name.to_owned(), hosts, ..LabOptions::default() };
     let lab = Lab::up(&options, |line| progress.say(line))?;
-    let result = run_steps(&lab, args, &progress);
+    progress.begin("starting three controllers and the agents");
+    let mut cluster = None;
+    let result = Cluster::start(&lab, OVERCOMMIT, args.encrypts(), |line| progress.say(line))
+        .and_then(|started| run_steps(cluster.insert(started), args, &progress));
     if result.is_err() {
         let folder = paths::cache_dir().join("logs").join(name);
         progress.begin("saving the logs");
-        match lab.save_logs(&folder) {
+        match cluster.map_or_else(|| lab.save_logs(&folder), |cluster| cluster.save_logs(&folder)) {
             Ok(()) => progress.say(&format!("logs are in {}", folder.display())),
             Err(error) => progress.say(&format!("cannot save the logs: {error}")),
         }
@@ -80,11 +89,9 @@ pub fn run(name: &str, args: &DemoArgs) -> Result<()> {
     result
 }
 
-fn run_steps(lab: &Lab, args: &DemoArgs, progress: &Progress) -> Result<()> {
-    progress.begin("starting three controllers and the agents");
-    let encrypts = args.guest == GuestKind::Small || has_hardware_virtualization();
-    let mut cluster = Cluster::start(lab, OVERCOMMIT, encrypts, |line| progress.say(line))?;
-    progress.say(match encrypts {
+fn run_steps(cluster: &mut Cluster, args: &DemoArgs, progress: &Progress) -> Result<()> {
+    let lab = cluster.lab().clone();
+    progress.say(match args.encrypts() {
         true => "migrations are encrypted",
         false => {
             "migration encryption is off: with disks of this size, it is very slow without KVM"
@@ -92,7 +99,7 @@ fn run_steps(lab: &Lab, args: &DemoArgs, progress: &Progress) -> Result<()> {
     });
     // Without timer slack, a guest that shares its emulated core does little but handle ticks.
     lab.set_timers_late(true)?;
-    let sites = sites::create(&cluster, args.guest, args.network, progress)?;
+    let sites = sites::create(cluster, args.guest, args.network, progress)?;
     progress.say(&cluster.vpsctl().run(&["domain", "list"])?);
     progress.begin("waiting for the guests' websites");
     let targets: Vec<_> = sites.iter().map(|site| (site.name.clone(), site.address)).collect();
@@ -111,19 +118,19 @@ fn run_steps(lab: &Lab, args: &DemoArgs, progress: &Progress) -> Result<()> {
         lab.netns().run(|| fetch_slow(sites[0].address, &path, DRAIN_TIMEOUT))?;
     }
 
-    let mut moves = drain(&mut cluster, args.guest, &sites, progress)?;
+    let mut moves = drain(cluster, args.guest, &sites, progress)?;
     if args.guest == GuestKind::Debian {
-        moves.push(migrate_after_a_killed_agent(&cluster, progress)?);
+        moves.push(migrate_after_a_killed_agent(cluster, progress)?);
     }
     progress.begin("checking the guests");
     for site in &sites {
-        topology::wait_unforwarded(&cluster, &site.name)?;
+        topology::wait_unforwarded(cluster, &site.name)?;
     }
-    if encrypts {
-        check_encrypted(&cluster)?;
+    if args.encrypts() {
+        check_encrypted(cluster)?;
     }
     let sites = Vec::from_iter(sites.into_iter().zip(watch.finish()?));
-    report::conclude(&cluster, args.network, &sites, &moves, progress)
+    report::conclude(cluster, args.network, &sites, &moves, progress)
 }
 
 /// A migration falls back to plaintext, with an event, if one of its nodes cannot encrypt.

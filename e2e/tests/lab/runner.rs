@@ -92,7 +92,7 @@ fn run(scenario: Scenario, keep_guest: bool) -> Result<(), Failed> {
         Ok(()) if scenario.ends_lab() => world.end().map_err(failed)?,
         Ok(()) => *WORLD.lock() = Some(world),
         Err(_) => {
-            let saved = world.save_logs(&logs);
+            let saved = world.cluster.save_logs(&logs);
             if scenario.changes_topology {
                 let state = topology::describe(world.lab(), &logs);
                 println!("{}", state.unwrap_or_else(|error| error.to_string()));

@@ -1,7 +1,6 @@
 //! The lab and cluster that every scenario runs in, with helpers that wait and assert.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
@@ -19,8 +18,6 @@ use serde_json::Value;
 
 /// Timeout for anything that takes seconds on real hardware.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
-/// Number of console lines printed when a test fails.
-const LAST_LINES: usize = 12;
 /// The host on which scenarios find the shared guest.
 const SHARED_GUEST_HOST: &str = "host1";
 /// The last octets of the addresses that tests assign to domains.
@@ -304,36 +301,6 @@ impl World {
                     sed -E 's/.*(comm=[^ ]*).*(syscall=[0-9]*).*/\\1 \\2/' | sort | uniq -c; true";
         let calls = self.lab().ssh(host)?.run(find)?;
         ensure!(calls.trim().is_empty(), "VMMs on {host} were refused system calls:\n{calls}");
-        Ok(())
-    }
-
-    /// Saves the lab's logs, the cluster's state and the serial consoles, and prints the end of
-    /// each console.
-    pub(crate) fn save_logs(&self, folder: &Path) -> Result<()> {
-        self.lab().save_logs(folder)?;
-        let save = |file: &str, arguments: &[&str]| -> Result<String> {
-            let (answer, path) = (self.vpsctl().call(arguments)?, folder.join(file));
-            let text = answer.out + &answer.err;
-            fs::write(&path, &text).map_err(Error::io("cannot write", &path))?;
-            Ok(text)
-        };
-        save("events.txt", &["events", "--limit", "500"])?;
-        for kind in ["node", "domain", "operation"] {
-            save(&format!("{kind}s.json"), &[kind, "list", "-o", "json"])?;
-        }
-        for host in self.lab().hosts()? {
-            if !self.lab().is_running(&host)? {
-                println!("    {host} is down");
-            }
-        }
-        for domain in self.cluster.domains()? {
-            let name = domain.name.trim_start_matches("domains/");
-            let history = ["domain", "console", name, "--history-only"];
-            let console = save(&format!("{name}.console"), &history)?;
-            for line in console.lines().skip(console.lines().count().saturating_sub(LAST_LINES)) {
-                println!("    {name}: {}", line.replace(char::is_control, ""));
-            }
-        }
         Ok(())
     }
 }
