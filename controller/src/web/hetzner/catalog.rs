@@ -122,8 +122,8 @@ fn plan_prices(page: &Page, plan: &Plan) -> Vec<Json> {
     let sold = locations(page).into_iter().filter(|location| is_sold_in(plan, location));
     let prices = sold.map(|location| price_in(location, plan.price.as_ref()));
     prices
-        .map(|resource| {
-            resource
+        .map(|price| {
+            price
                 .and("included_traffic", &plan.traffic_bytes)
                 .and("price_per_tb_traffic", &traffic_price(page))
         })

@@ -99,7 +99,7 @@ fn render_rule(shared: &SharedRule) -> Vec<Json> {
 }
 
 fn rules(given: Vec<Rule>) -> Result<Vec<SharedRule>> {
-    let render_firewall = |(index, given): (usize, Rule)| {
+    let parse_rule = |(index, given): (usize, Rule)| {
         let field = |name: &str| format!("rules[{index}].{name}");
         let (sources, destinations) =
             (("source_ips", given.source_ips), ("destination_ips", given.destination_ips));
@@ -138,7 +138,7 @@ fn rules(given: Vec<Rule>) -> Result<Vec<SharedRule>> {
         };
         Ok(SharedRule { rule: Some(rule), description: given.description })
     };
-    given.into_iter().enumerate().map(render_firewall).collect()
+    given.into_iter().enumerate().map(parse_rule).collect()
 }
 
 async fn targets(api: &Api, given: Vec<Target>) -> Result<Option<FirewallTargets>> {
@@ -146,7 +146,7 @@ async fn targets(api: &Api, given: Vec<Target>) -> Result<Option<FirewallTargets
     for target in given {
         match (target.r#type.as_str(), target.server, target.label_selector) {
             ("server", Some(server), None) => servers.push(server.id),
-            ("label_selector", None, Some(resource)) => label_selectors.push(resource.selector),
+            ("label_selector", None, Some(labels)) => label_selectors.push(labels.selector),
             _ => {
                 return Err(Error::invalid(
                     "type",
