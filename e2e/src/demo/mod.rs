@@ -109,7 +109,7 @@ fn run_steps(cluster: &mut Cluster, args: &DemoArgs, progress: &Progress) -> Res
     progress.say("from now on, each guest must serve a page every second, within 10 s");
     if !has_hardware_virtualization() {
         progress.say(
-            "without KVM, pages can take seconds while a guest shares its emulated core with a copy",
+            "without KVM, a page can take seconds during a migration, also if QEMU migrates the guest",
         );
     }
     if let Some(seconds) = args.stall {

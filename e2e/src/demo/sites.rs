@@ -86,7 +86,7 @@ pub(super) fn create(
                 vps.create(&vpsctl, Some(host))?
             }
         };
-        // Guests that boot together on one emulated core each take three times as long.
+        // The guests share one emulated core, so they boot in turn.
         if let Some(guest) = &small_guest {
             cluster.wait_success(&operation, CREATE_TIMEOUT)?;
             wait_for(&format!("the website of {name}"), BOOT_TIMEOUT, || {
