@@ -84,10 +84,17 @@ impl FromStr for ImageUrl {
                     "a URL without user and password, because URLs are logged",
                 ))
             }
+            Some(authority) if has_invalid_port(authority) => refuse("a port up to 65535"),
             Some(authority) if !authority.host().is_empty() => Ok(Self(uri)),
             _ => refuse("a URL that names a host"),
         }
     }
+}
+
+/// `Uri` accepts any text as a port, and clients then connect to the default one.
+fn has_invalid_port(authority: &http::uri::Authority) -> bool {
+    let port = authority.as_str().strip_prefix(authority.host()).unwrap_or_default();
+    !matches!(port, "" | ":") && authority.port().is_none()
 }
 
 impl fmt::Display for ImageUrl {
@@ -138,6 +145,7 @@ mod tests {
         {
             assert!(text.parse::<ImageUrl>().is_err(), "{text}");
         }
+        assert!("http://h:65536/x".parse::<ImageUrl>().is_err());
         let rejection = "http://me:secret@host/x".parse::<ImageUrl>().unwrap_err().to_string();
         assert!(!rejection.contains("secret") && rejection.contains("host"), "{rejection}");
     }
