@@ -22,7 +22,8 @@ const SWITCH_DELAY: Duration = Duration::from_secs(5);
 pub(super) enum GuestKind {
     /// Three guests with Debian's kernel, a small web server as init, and 64 MiB of disk.
     Small,
-    /// Two VPSes from a Debian cloud image, set up by cloud-init. Takes several times as long.
+    /// Two VPSes from a Debian cloud image, set up by cloud-init. Takes several times as long, and
+    /// without KVM their migrations are not encrypted.
     Debian,
 }
 

@@ -2,7 +2,8 @@
 //!
 //! A domain holds an address for as long as its row lists it. Addresses are unique per segment,
 //! whether allocated or specified by the user; [`AddressIndex`](crate::model::AddressIndex) tracks
-//! those in use. The gateways and name servers of all networks on the segment are never allocated.
+//! those in use. The gateways and name servers of all networks on the segment are never allocated,
+//! nor are the nodes' addresses.
 //! A routed network allocates IPv6 by the prefix, and the interface lists one address of it.
 //!
 //! # Concurrent allocation
@@ -17,6 +18,7 @@
 //! If two transactions assign the same address, the second fails its guard and is retried on the
 //! updated rows.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::v1::{Address, CreateDomainRequest, DomainSpec, Network, NetworkInterface};
@@ -24,7 +26,7 @@ use drover_types::{
     ADDRESSES_MAX, InterfaceAddress, MacAddress, ManagedBridge, NetworkId, Reason, Rejection,
 };
 
-use super::{prefixes, write_cluster};
+use super::{node_addresses, prefixes, write_cluster};
 use crate::model::{AddressUser, NetworkPool, Segment, network_pools};
 use crate::store::Txn;
 use crate::workflows::base::context::Context;
@@ -58,6 +60,8 @@ pub struct Addressing<'a> {
     given: Vec<(String, u32, InterfaceAddress)>,
     /// The interfaces of orphans, which hold addresses without a record.
     orphans: Vec<&'a NetworkInterface>,
+    /// The nodes' addresses, read when they are first needed.
+    nodes: OnceCell<Vec<InterfaceAddress>>,
     /// The networks whose rows the transaction writes.
     networks: BTreeSet<NetworkId>,
     /// Whether the transaction writes the cluster's row.
@@ -79,6 +83,7 @@ impl<'a> Addressing<'a> {
                 .flat_map(|node| node.unassigned_specs())
                 .flat_map(|spec| &spec.interfaces)
                 .collect(),
+            nodes: OnceCell::new(),
             networks: BTreeSet::new(),
             writes_cluster: false,
         }
@@ -223,17 +228,17 @@ impl<'a> Addressing<'a> {
             let total = ((numbers.end() - numbers.start()) >> bits) + 1;
             total - index.count_used(segment, bits, &numbers)
         });
-        let unused = |text: &String| {
-            let address = text.parse().ok().filter(|address| pool.allocates(*address))?;
-            index
-                .run_end(segment, bits, address.number())
-                .is_none()
-                .then(|| address.number() >> bits)
+        let unused_slot = |address: InterfaceAddress| {
+            let is_unused =
+                pool.allocates(address) && index.run_end(segment, bits, address.number()).is_none();
+            is_unused.then(|| address.number() >> bits)
         };
+        let unused = |text: &String| unused_slot(text.parse().ok()?);
         let orphans =
             self.orphans.iter().filter(|nic| self.is_same_segment((**nic).into(), segment));
         let mut withheld: BTreeSet<u128> =
             orphans.flat_map(|nic| &nic.addresses).filter_map(unused).collect();
+        withheld.extend(self.node_addresses(segment).iter().copied().filter_map(unused_slot));
         let mut macs = BTreeSet::new();
         for (address, mac) in &network.macs {
             if unused(address).is_some_and(|slot| withheld.insert(slot)) {
@@ -379,6 +384,7 @@ impl<'a> Addressing<'a> {
         let user = match users.iter().find_map(AddressUser::owner) {
             Some(owner) => owner,
             None if self.is_orphan_address(segment, host_bits, number) => "an orphan".to_owned(),
+            None if self.is_node_address(segment, host_bits, number) => "a node".to_owned(),
             None if self.is_shared(segment, number) => "a domain behind NAT".to_owned(),
             None if self.is_allocated(segment, host_bits, number) => "this domain".to_owned(),
             None => return Ok(()),
@@ -417,6 +423,7 @@ impl<'a> Addressing<'a> {
             fixed.get(&number).is_none_or(is_right)
                 && !self.is_allocated(segment, bits, number)
                 && !self.is_orphan_address(segment, bits, number)
+                && !self.is_node_address(segment, bits, number)
                 && !self.is_shared(segment, number)
         };
         let if_free = |number: u128| {
@@ -470,6 +477,19 @@ impl<'a> Addressing<'a> {
             text.parse::<InterfaceAddress>()
                 .is_ok_and(|address| address.number() >> host_bits == number >> host_bits)
         })
+    }
+
+    fn node_addresses(&self, segment: Segment<'_>) -> &[InterfaceAddress] {
+        let world = self.cx.world;
+        if !node_addresses::is_shared_with(world, segment) {
+            return &[];
+        }
+        self.nodes.get_or_init(|| node_addresses::all(world).map(|(_, address)| address).collect())
+    }
+
+    fn is_node_address(&self, segment: Segment<'_>, host_bits: u32, number: u128) -> bool {
+        let mut addresses = self.node_addresses(segment).iter();
+        addresses.any(|address| address.number() >> host_bits == number >> host_bits)
     }
 
     /// A shared address is blocked in other networks, unless a cluster restore has undone that.

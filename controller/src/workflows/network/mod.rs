@@ -14,6 +14,7 @@ mod admit;
 mod allocate;
 pub mod floating;
 pub mod history;
+mod node_addresses;
 pub(crate) mod overlap;
 pub(crate) mod port_forwards;
 pub(crate) mod prefixes;
@@ -22,7 +23,6 @@ pub(crate) mod refresh;
 mod shared_addresses;
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 
 use drover_proto::v1::{Finding, Network, NetworkMode, NodeState, Upstream};
 use drover_types::{
@@ -101,14 +101,7 @@ fn check(cx: &Context<'_>, stored: &Network, network: &Network) -> Result<Txn, R
             check_overlap(cx.world, network, subnet)?;
         }
     }
-    let known = allocatable_node_addresses(cx.world, stored);
-    let mut conflicts = allocatable_node_addresses(cx.world, network).into_iter();
-    if let Some((id, address, subnet)) = conflicts.find(|conflict| !known.contains(conflict)) {
-        let field = if subnet.is_ipv4() { "network.subnet" } else { "network.ipv6_subnet" };
-        let expected =
-            format!("no node's address, unless it is blocked: {} has {address}", id.name());
-        return Err(Rejection::new(subnet, expected).at(field).into());
-    }
+    node_addresses::check_ranges(cx.world, stored, network)?;
     check_holders(cx.world, stored, network)?;
     shared_addresses::check_network(cx.world, network)?;
     check_agents(cx, network)?;
@@ -116,34 +109,6 @@ fn check(cx: &Context<'_>, stored: &Network, network: &Network) -> Result<Txn, R
         true => Ok(Txn::new()),
         false => require_routing_node(cx, network),
     }
-}
-
-/// The nodes' addresses that a routed network can give to a guest, whose route would cut that node
-/// off.
-fn allocatable_node_addresses<'a>(
-    world: &'a World,
-    network: &Network,
-) -> Vec<(&'a NodeId, InterfaceAddress, Subnet)> {
-    if network.mode() != NetworkMode::Routed {
-        return Vec::new();
-    }
-    // Further shared addresses will extend the ranges of a NAT network.
-    let pools = network_pools(&Network { nat: None, ..network.clone() });
-    let conflict = |(id, address)| {
-        let pool = pools.iter().find(|pool| pool.allocates(address))?;
-        Some((id, address, pool.pool.subnet()))
-    };
-    node_addresses(world).filter_map(conflict).collect()
-}
-
-/// The addresses of the nodes' agents and tunnels.
-fn node_addresses(world: &World) -> impl Iterator<Item = (&NodeId, InterfaceAddress)> {
-    world.nodes.iter().flat_map(|(id, row)| {
-        let agent = row.value.address.parse().ok().map(|address: SocketAddr| address.ip());
-        let tunnel = row.value.tunnel.as_ref().and_then(|tunnel| tunnel.address.parse().ok());
-        let all = agent.into_iter().chain(tunnel).flat_map(InterfaceAddress::try_from);
-        all.map(move |address| (id, address))
-    })
 }
 
 /// The bare id of `routing.node`; empty without one.
@@ -386,36 +351,11 @@ pub fn conflicts_finding(world: &World) -> Finding {
     };
     let conflicts: Vec<String> = world.addresses.conflicts().map(names).collect();
     if conflicts.is_empty() {
-        return node_addresses_finding(world);
+        return node_addresses::finding(world);
     }
     let conflicts = listed(conflicts.into_iter(), NAMED_MAX, "; ");
     Finding::new("addresses", format!("domains have the same address on one bridge: {conflicts}"))
         .fail("renumber the one that is in a network: vpsctl vps add-address, then vpsctl vps remove-address")
-}
-
-/// A node can join with an address from a network's ranges, and 0.4.0 let a range be added over one.
-fn node_addresses_finding(world: &World) -> Finding {
-    let (mut conflicts, mut is_assigned) = (Vec::new(), false);
-    for network in world.networks.values().filter_map(|row| row.value.network.as_ref()) {
-        for (id, address, _) in allocatable_node_addresses(world, network) {
-            let users = world.addresses.users(network.into(), address);
-            let holder = users.iter().find_map(AddressUser::owner);
-            is_assigned |= holder.is_some();
-            conflicts.push(match holder {
-                Some(holder) => format!("{holder} has {address}, the address of {}", id.name()),
-                None => {
-                    format!("{} can assign {address}, the address of {}", network.name, id.name())
-                }
-            });
-        }
-    }
-    if conflicts.is_empty() {
-        return Finding::new("addresses", "no address is assigned twice");
-    }
-    let advice = "renumber any domain that has it, and then block it: vpsctl network set NETWORK --block ADDRESS";
-    Finding::new("addresses", listed(conflicts.into_iter(), NAMED_MAX, "; "))
-        .warn_if(true, advice)
-        .fail_if(is_assigned, advice)
 }
 
 /// The network's API representation.

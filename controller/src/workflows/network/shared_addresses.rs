@@ -46,7 +46,7 @@ fn conflict(
         AddressUser::Network(id) => Some(id.name()),
         _ => user.owner(),
     };
-    let node = node_addresses(world).find(|(_, own)| *own == address).map(|(id, _)| id.name());
+    let node = node_addresses::all(world).find(|(_, own)| *own == address).map(|(id, _)| id.name());
     let mut nodes = world.nodes.iter();
     if let Some((id, _)) =
         nodes.find(|(_, row)| row.value.uplink_addresses.contains(&address.to_string()))

@@ -202,24 +202,20 @@ fn no_change_lets_a_network_assign_the_address_of_a_node() {
     refused(change(|net| net.blocked.clear()), "nodes/a has 10.9.0.97");
 }
 
-/// Such a network can be stored by an older release, or predate the node.
 #[test]
-fn doctor_reports_a_network_that_can_assign_the_address_of_a_node() {
-    let mut sim = cluster();
-    let ranges = vec!["10.9.0.200".into()];
-    add(&mut sim, "net", &Network { ranges, ..routed("10.9.0.0/24") }).unwrap();
-    let finding = |sim: &SimCluster| network::conflicts_finding(&sim.world());
-    assert_eq!(finding(&sim).verdict(), Verdict::Ok);
-    call(&mut sim, |cx| {
-        let mut record = cx.world.networks["net"].value.clone();
-        record.network.get_or_insert_default().ranges = vec!["10.9.0.97".into()];
-        Ok(crate::store::Txn::new().put(&record))
-    })
-    .unwrap();
-    assert_eq!(finding(&sim).verdict(), Verdict::Warning);
-    next(&mut sim, "web").unwrap();
-    assert_eq!(finding(&sim).verdict(), Verdict::Error);
-    assert_eq!(finding(&sim).message, "domains/web has 10.9.0.97, the address of nodes/a");
+fn doctor_reports_a_node_that_joins_with_the_address_of_a_guest() {
+    for mode in [NetworkMode::Routed, NetworkMode::Unspecified] {
+        let mut sim = cluster();
+        let mut network = Network { ranges: vec!["10.9.0.99".into()], ..routed("10.9.0.0/24") };
+        network.routing.take_if(|_| mode != NetworkMode::Routed);
+        add(&mut sim, "net", &Network { mode: mode.into(), ..network }).unwrap();
+        next(&mut sim, "web").unwrap();
+        let finding = |sim: &SimCluster| network::conflicts_finding(&sim.world());
+        assert_eq!(finding(&sim).verdict(), Verdict::Ok);
+        set_network_version(&mut sim, "c", 2);
+        assert_eq!(finding(&sim).verdict(), Verdict::Error);
+        assert_eq!(finding(&sim).message, "domains/web has 10.9.0.99, the address of nodes/c");
+    }
 }
 
 #[test]
@@ -385,4 +381,21 @@ fn a_tenant_has_16_private_networks_by_default_which_end_with_it() {
     refused(add(&mut sim, "more", &private("acme")), "is 16: 16 in use");
     delete_tenant(&mut sim, "acme").unwrap();
     assert!(sim.world().networks.keys().eq(["bob"]));
+}
+
+/// The nodes have 10.9.0.97 and 10.9.0.98.
+#[test]
+fn no_guest_gets_the_address_of_a_node() {
+    let ranges = vec!["10.9.0.97-10.9.0.99".to_owned()];
+    let bridged = Network { subnet: "10.9.0.0/24".into(), ranges, ..Network::default() };
+    let mut sim = cluster();
+    add(&mut sim, "net", &bridged).unwrap();
+    refused(create(&mut sim, ("asks", "acme", "a"), "net", &["10.9.0.98"]), "a node has this one");
+    assert_eq!(next(&mut sim, "first").unwrap(), "10.9.0.99");
+    refused(next(&mut sim, "second"), "no address left");
+
+    let mut sim = cluster();
+    let reserved = vec!["10.9.0.97-10.9.0.98".to_owned()];
+    add(&mut sim, "net", &Network { reserved, ..routed("10.9.0.0/24") }).unwrap();
+    refused(create(&mut sim, ("asks", "acme", "a"), "net", &["10.9.0.98"]), "a node has this one");
 }
