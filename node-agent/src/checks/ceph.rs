@@ -9,10 +9,9 @@ use drover_storage::{PoolSpec, rbd};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
+use super::WAIT_MAX;
 use crate::storage::PoolFlag;
 
-/// The controller waits 8 s for all checks of a node.
-const WAIT_MAX: Duration = Duration::from_secs(6);
 /// Older findings are not shown in place of a check that is still running.
 const AGE_MAX: Duration = Duration::from_secs(600);
 

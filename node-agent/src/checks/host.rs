@@ -15,7 +15,7 @@ use crate::shutdown;
 const VALIDITY_MIN: Duration = Duration::from_secs(48 * 3600);
 const STATE_FREE_MIB_MIN: u64 = 512;
 
-/// Runs all host checks. Blocks.
+/// Runs the host checks, except [`image_formats`]. Blocks.
 pub(super) fn check(context: &NodeContext, credentials: Option<&Credentials>) -> Vec<Finding> {
     vec![
         kvm(),
@@ -24,7 +24,6 @@ pub(super) fn check(context: &NodeContext, credentials: Option<&Credentials>) ->
         context.data_path.finding(),
         context.upgrades.finding(&context.vmm, &context.node),
         firmware(),
-        image_formats(),
         state(&context.dirs.state),
         certificate(credentials),
         guests_unit(context),
@@ -61,7 +60,8 @@ fn firmware() -> Finding {
         .warn_if(!has_bios() || !has_uefi(), "apt install seabios ovmf, and restart the agent")
 }
 
-fn image_formats() -> Finding {
+/// Starts `qemu-nbd`, which can take seconds on a busy host. Blocks.
+pub(super) fn image_formats() -> Finding {
     let formats = "VMDK, VHD, VHDX and VDI images";
     let problem = drover_disk_formats::probe().err();
     let message = match &problem {

@@ -34,6 +34,8 @@ use crate::net::{bridge_checks, host_firewall};
 use crate::storage::PoolFlag;
 pub use ceph::CephChecks;
 
+/// The controller waits 8 s for all checks of a node, so slower ones must not hold up the rest.
+const WAIT_MAX: Duration = Duration::from_secs(6);
 const PROBE_TIME: Duration = Duration::from_secs(5);
 /// More than the largest MTU.
 const PADDING_BYTES: usize = 128 << 10;
@@ -67,30 +69,28 @@ impl CheckService for Checks {
         let probes: JoinSet<_> = peers
             .map(|(name, address)| network(self.certificates.dialer.clone(), name, address))
             .collect();
-        let (context, flags) = (self.context.clone(), self.pools.clone());
         let credentials = self.certificates.credentials.borrow().clone();
-        let routing = self.routing.borrow().clone();
+        let (routing, flags) = (self.routing.borrow().clone(), self.pools.clone());
         let uplinks = routing.uplinks.clone();
-        let filtered = bridge_checks::filtered_bridges(&context.bridge, &context.taps);
-        let local = blocking(move || {
-            Ok([
-                bridge_checks::check(&context.bridge, &context.taps, !routing.uplinks.is_empty()),
-                routing::checks::check(&routing),
-                host::check(&context, credentials.as_deref()),
-                Vec::from_iter(context.numa.finding()),
-                cpu::check(context.core_scheduling),
-                pools::check(&flags, &context.storage.view()),
-            ]
-            .concat())
-        });
-        let (local, rules, ceph, vmm) = tokio::join!(
-            local,
-            host_firewall::check(&uplinks, &filtered),
+        let filtered = bridge_checks::filtered_bridges(&self.context.bridge, &self.context.taps);
+        let (bridges, host, formats, pools, rules, ceph, vmm) = tokio::join!(
+            self.run_blocking("bridge", move |context| {
+                let routes = !routing.uplinks.is_empty();
+                let bridges = bridge_checks::check(&context.bridge, &context.taps, routes);
+                [bridges, routing::checks::check(&routing)].concat()
+            }),
+            self.run_blocking("host", move |context| {
+                let mut findings = host::check(context, credentials.as_deref());
+                findings.extend(context.numa.finding());
+                [findings, cpu::check(context.core_scheduling)].concat()
+            }),
+            self.run_blocking("image-formats", |_| vec![host::image_formats()]),
+            self.run_blocking("pool", move |context| pools::check(&flags, &context.storage.view())),
+            within(WAIT_MAX, "host-firewall", host_firewall::check(&uplinks, &filtered)),
             self.ceph.run(),
             vmm_program(&self.context.vmm)
         );
-        let mut findings = local.map_err(|error| Status::internal(error.to_string()))?;
-        findings.extend(rules.into_iter().chain(ceph));
+        let mut findings = [bridges, host, formats, pools, rules, ceph].concat();
         findings.extend(self.watchdog.as_ref().map(Watchdog::finding));
         findings.push(vmm);
         findings.extend(probes.join_all().await);
@@ -127,6 +127,36 @@ impl CheckService for Checks {
         }
         Ok(Response::new(answer))
     }
+}
+
+impl Checks {
+    async fn run_blocking(
+        &self,
+        check: &str,
+        work: impl FnOnce(&NodeContext) -> Vec<Finding> + Send + 'static,
+    ) -> Vec<Finding> {
+        let context = self.context.clone();
+        let failed = |error| {
+            let finding = Finding::new(check, format!("the check failed: {error}"));
+            vec![finding.fail("see journalctl -u drover-agent")]
+        };
+        let work = async { blocking(move || Ok(work(&context))).await.unwrap_or_else(failed) };
+        within(WAIT_MAX, check, work).await
+    }
+}
+
+/// The findings of `work`, or an error for `check` alone if they take too long.
+async fn within(
+    limit: Duration,
+    check: &str,
+    work: impl Future<Output = Vec<Finding>>,
+) -> Vec<Finding> {
+    timeout(limit, work).await.unwrap_or_else(|_| {
+        let message = format!("the check timed out after {} s", limit.as_secs());
+        vec![Finding::new(check, message).fail(
+            "try again; if this persists, check the node for high load (top) or a hung disk (dmesg)",
+        )]
+    })
 }
 
 /// Checks that the installed VMM runs. Every start, incoming migration and hot-add needs it.
@@ -180,5 +210,19 @@ async fn network(dialer: Dialer, name: String, address: String) -> Finding {
         Ok(Ok(_)) => found(format!("can reach {name}")),
         _ => found(format!("cannot migrate to {name}: {target} is unreachable"))
             .fail("open the TCP ports of net.ipv4.ip_local_port_range between the nodes' migration addresses"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::Verdict;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_check_that_hangs_is_named_in_an_error() {
+        let found = within(Duration::ZERO, "pool", std::future::pending()).await;
+        let found = found.iter().map(|finding| (&*finding.check, finding.verdict()));
+        assert!(found.eq([("pool", Verdict::Error)]));
     }
 }
