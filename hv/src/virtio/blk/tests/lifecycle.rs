@@ -10,12 +10,10 @@ fn pages_that_were_read_into_are_dirty() {
         let mut bench = Bench::new(which);
         let memory = bench.driver.memory.clone();
         let region = memory.iter().next().unwrap();
-        bench.put(
-            0,
-            0,
-            TestRequest { kind: IN, sector: 0, room: 9 * 512, ..TestRequest::default() },
-        );
+        bench.write(0, 0, TestRequest { kind: IN, room: 9 * 512, ..TestRequest::default() });
+        // Before the offer, because a device that is awake takes a request without a kick.
         std::ops::Deref::deref(region).bitmap().reset();
+        bench.driver.offer(0, 0);
         bench.driver.kick(0);
         bench.driver.wait_used(0);
         let dirty =
