@@ -539,6 +539,28 @@ fn invalid_joins_are_rejected() {
     drop((silent, second, third));
 }
 
+/// The agent opens all connections before its VMM sends anything, however long that takes.
+#[test]
+fn connections_that_are_still_silent_are_kept_and_delay_no_other() {
+    use drover_hv::migration::wire::{self, Hello, Join, MessageKind};
+    let running_vms = RunningVms::default();
+    let there = destination_with(&running_vms, 2, |_| {});
+    let [mut first, mut second, mut other] = [(); 3].map(|()| Peer::connect(&there.address));
+    other.send(MessageKind::Round, &wire::encode_round(1, wire::TransferTotals::default()));
+    assert_eq!(other.read().0[4], MessageKind::Refuse as u8);
+
+    let (migration_id, token) = ("m".to_owned(), "secret".to_owned());
+    let join = Join { migration_id: migration_id.clone(), token: token.clone(), index: 1 };
+    let hello = Hello { migration_id, token, to_epoch: EPOCH, shape: shape() }.encode();
+    first.0.write_all(&wire::greeting(MessageKind::Hello, hello.len(), 2)).unwrap();
+    first.0.write_all(&hello).unwrap();
+    assert_eq!(first.read().0[4], MessageKind::Welcome as u8);
+    second.send(MessageKind::Join, &join.encode());
+    assert_eq!(second.read().0[4], MessageKind::Joined as u8);
+    first.send(MessageKind::Abort, &wire::encode_reason("enough"));
+    there.thread.join().unwrap();
+}
+
 /// A scripted source.
 struct Peer(TcpStream);
 

@@ -10,8 +10,9 @@ mod fuzz;
 mod inbox;
 mod receivers;
 
+use std::collections::VecDeque;
 use std::io;
-use std::net::{TcpListener, ToSocketAddrs};
+use std::net::{TcpListener, TcpStream, ToSocketAddrs};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -34,11 +35,9 @@ use inbox::Inbox;
 use receivers::Receivers;
 
 /// Maximum number of rejected connections from other peers before the migration fails.
-const REJECTED_MAX: u32 = 64;
+const REJECTED_MAX: usize = 64;
 /// The disks are synced this often within a round, which bounds the data in their own caches.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for the first message on a connection.
-pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The parameters of a destination.
 #[derive(Debug, Clone)]
@@ -112,6 +111,7 @@ impl Incoming {
             observer,
             deadline,
             rejected: 0,
+            silent: VecDeque::new(),
             link: None,
             receivers: None,
             inbox: None,
@@ -133,7 +133,10 @@ struct DestinationSession<'a, 'o> {
     control: &'a DestinationControl,
     observer: Observer<'o>,
     deadline: Instant,
-    rejected: u32,
+    rejected: usize,
+    /// Accepted connections that have sent nothing yet. The source's agent opens them, and a busy
+    /// host can take many seconds to pass them to its VMM.
+    silent: VecDeque<TcpStream>,
     link: Option<Link>,
     /// The additional connections. Like `inbox`, set when WELCOME is sent.
     receivers: Option<Receivers>,
@@ -266,15 +269,14 @@ impl DestinationSession<'_, '_> {
                 return Ok(self.cancelled());
             }
             let left = self.deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() || self.rejected > REJECTED_MAX {
+            if left.is_zero() || self.rejected + self.silent.len() > REJECTED_MAX {
                 self.error = Some(failed(io::ErrorKind::TimedOut.into()));
                 return Ok(DestinationEvent::Failed);
             }
             match self.incoming.listener.accept() {
                 Ok((stream, peer)) => {
                     tracing::info!(%peer, "accepted a connection for the incoming migration");
-                    self.link = Some(Link::new(stream)?);
-                    return Ok(DestinationEvent::Connected);
+                    self.silent.push_back(stream);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => {
@@ -282,10 +284,18 @@ impl DestinationSession<'_, '_> {
                     return Ok(DestinationEvent::Failed);
                 }
             }
-            let listener = self.incoming.listener.as_fd();
-            if let Err(error) = wait_for(&[listener, self.wake()], Some(left)) {
-                self.error = Some(failed(error));
-                return Ok(DestinationEvent::Failed);
+            let others = [self.incoming.listener.as_fd(), self.wake()];
+            let fds = Vec::from_iter(self.silent.iter().map(AsFd::as_fd).chain(others));
+            let first = match wait_for(&fds, Some(left)) {
+                Ok(readable) => readable.into_iter().position(|is_readable| is_readable),
+                Err(error) => {
+                    self.error = Some(failed(error));
+                    return Ok(DestinationEvent::Failed);
+                }
+            };
+            if let Some(stream) = first.and_then(|index| self.silent.remove(index)) {
+                self.link = Some(Link::new(stream)?);
+                return Ok(DestinationEvent::Connected);
             }
         }
     }
@@ -300,7 +310,7 @@ impl DestinationSession<'_, '_> {
         if let Err(why) = encryption::as_destination(self.link()?, &token) {
             return Ok(self.reject(&why));
         }
-        let message = match self.link()?.receive_first(MessageKind::Hello, HELLO_TIMEOUT) {
+        let message = match self.link()?.receive_first(MessageKind::Hello) {
             Ok(message) => message,
             Err(error) => return Ok(self.reject(&error.to_string())),
         };
@@ -354,6 +364,7 @@ impl DestinationSession<'_, '_> {
             inbox.failure.check()?;
             let receivers = self.receivers()?;
             if receivers.are_complete() {
+                self.silent.clear();
                 self.priority = LowPriorityGuard::begin();
                 return Ok(DestinationEvent::Joined);
             }
@@ -361,12 +372,9 @@ impl DestinationSession<'_, '_> {
             if left.is_zero() || self.rejected > REJECTED_MAX {
                 return Err(failed(io::ErrorKind::TimedOut.into()));
             }
-            match self.incoming.listener.accept() {
-                Ok((stream, peer)) => {
-                    tracing::debug!(
-                        %peer,
-                        "accepted an additional connection for the incoming migration"
-                    );
+            let accept = || self.incoming.listener.accept().map(|(stream, _)| stream);
+            match self.silent.pop_front().map_or_else(accept, Ok) {
+                Ok(stream) => {
                     // Valid connections count too, so that the total is bounded.
                     self.rejected += 1;
                     self.receivers()?.add(stream, &inbox)?;
@@ -383,7 +391,7 @@ impl DestinationSession<'_, '_> {
             inbox.failure.clear_wake();
             // Before all connections are made, the source sends nothing here but ABORT.
             if readable[3] && !self.receivers()?.are_complete() {
-                self.link()?.expect(MessageKind::Abort, HELLO_TIMEOUT)?;
+                self.link()?.expect(MessageKind::Abort, IDLE_TIMEOUT)?;
                 return Err(failed(io::ErrorKind::ConnectionAborted.into()));
             }
         }

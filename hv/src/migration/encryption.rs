@@ -18,7 +18,6 @@ use drover_vmm_api::ktls::encrypt;
 use sha2::{Digest, Sha256};
 use snow::HandshakeState;
 
-use super::destination::HELLO_TIMEOUT;
 use super::link::Link;
 use super::wire::{MessageKind, SEAL_BYTES};
 use super::{IDLE_TIMEOUT, MigrationError};
@@ -42,10 +41,11 @@ pub(super) fn as_source(link: &mut Link, token: &str) -> Result<(), MigrationErr
 pub(super) fn as_destination(link: &mut Link, token: &str) -> Result<(), String> {
     let mut seal = || {
         let Some(mut noise) = begin(token, false)? else { return Ok(()) };
-        let message = link.receive_first(MessageKind::Seal, HELLO_TIMEOUT)?;
+        let message = link.receive_first(MessageKind::Seal)?;
         read(&mut noise, &message.payload)?;
         let answer = write(&mut noise)?;
         link.send(MessageKind::Seal, &answer)?;
+        link.is_encrypted = true;
         let (back, out) = noise.dangerously_get_raw_split();
         encrypt(link.stream(), &out, &back)
             .map_err(MigrationError::link("encrypting the connection"))

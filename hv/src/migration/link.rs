@@ -19,6 +19,8 @@ use super::{IDLE_TIMEOUT, MigrationError};
 const CONNECT_POLL: Duration = Duration::from_millis(100);
 /// Idle time after which the kernel sends keepalive probes, and the interval between them.
 const KEEPALIVE: Duration = Duration::from_secs(5);
+/// How long a peer that has not authenticated itself may pause within its first message.
+const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of messages that are searched for the peer's ABORT after an error.
 const ABORT_SEARCH_MAX: u32 = 8;
 
@@ -234,13 +236,14 @@ impl Link {
         Ok(IncomingMessage { kind, payload, length, connections })
     }
 
-    /// Receives the first message from an unauthenticated peer. Any other kind than `wanted` is
-    /// rejected before its payload is read.
+    /// Receives a new peer's SEAL, HELLO or JOIN. Any other kind than `wanted` is rejected before
+    /// its payload is read.
     pub(super) fn receive_first(
         &mut self,
         wanted: MessageKind,
-        timeout: Duration,
     ) -> Result<IncomingMessage, MigrationError> {
+        // A peer that has completed the key exchange knows the token.
+        let timeout = if self.is_encrypted { IDLE_TIMEOUT } else { UNAUTHENTICATED_TIMEOUT };
         self.receive_if(|kind| kind == wanted, timeout)
     }
 

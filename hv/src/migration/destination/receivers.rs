@@ -6,6 +6,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use drover_vmm_api::sockets::CONNECT_TIMEOUT;
 use parking_lot::Mutex;
 
 use super::super::encryption;
@@ -13,7 +14,6 @@ use super::super::link::{Link, protocol_error, wait_for};
 use super::super::low_priority::LowPriorityGuard;
 use super::super::wire::{self, Join, MessageKind};
 use super::super::{IDLE_TIMEOUT, MigrationError};
-use super::HELLO_TIMEOUT;
 use super::inbox::Inbox;
 
 const STACK_BYTES: usize = 128 << 10;
@@ -111,9 +111,10 @@ impl Drop for Receivers {
 }
 
 fn receive(mut link: Link, check: &JoinCheck, inbox: &Inbox) {
-    let first = encryption::as_destination(&mut link, &check.token).and_then(|()| {
-        link.receive_first(MessageKind::Join, HELLO_TIMEOUT).map_err(|error| error.to_string())
-    });
+    // The source joins its connections one by one. After an error, the next step fails too.
+    let _ = wait_for(&[link.stream().as_fd()], Some(CONNECT_TIMEOUT));
+    let first = encryption::as_destination(&mut link, &check.token)
+        .and_then(|()| link.receive_first(MessageKind::Join).map_err(|error| error.to_string()));
     if let Err(why) = first.and_then(|message| check.accept(&message.payload)) {
         tracing::warn!(
             why,
