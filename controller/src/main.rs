@@ -14,7 +14,6 @@ use drover_controller::raft::{
     self, Claim, Failure, Limits, RunningMember, StartError, StartOptions,
 };
 use drover_controller::restore::{self, RestoreArgs, RestoreError};
-use drover_controller::scheduler::Strategy;
 use drover_controller::session::Hub;
 use drover_controller::workflows::Settings;
 use drover_controller::{driver, web};
@@ -297,12 +296,8 @@ fn serve(config: &Config, running: &RunningMember, mtls: &Mtls) -> (Service, Joi
     drop(hub.cluster_snapshot(&running.store));
     let workflows =
         tasks::spawn("reconcile loop", driver::run(running.store.clone(), hub.clone(), settings));
-    let options = ServiceOptions {
-        cluster_id: config.cluster_id.clone(),
-        member: config.id,
-        settings,
-        strategy: Strategy::default(),
-    };
+    let options =
+        ServiceOptions { cluster_id: config.cluster_id.clone(), member: config.id, settings };
     let mut service = Service::new(running.store.clone(), hub, options);
     service.mtls = mtls.clone();
     service.history_max = config.history_max;

@@ -352,7 +352,7 @@ async fn a_migration_is_cancelled_and_the_domain_stays() {
     let moving = client.domains().migrate_domain(request.clone()).await.unwrap().into_inner();
     let status = client.domains().migrate_domain(request).await.unwrap_err();
     assert_eq!(status.code(), Code::Aborted);
-    let cancel = CancelOperationRequest { name: moving.name.clone() };
+    let cancel = CancelOperationRequest { name: moving.name.clone(), ..Default::default() };
     client.operations().cancel_operation(cancel.clone()).await.unwrap();
     let done = client.wait(&moving.name).await;
     assert_eq!(done.state(), OperationState::Cancelled, "{done:?}");

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use drover_proto::agent::v1::{ObservedPool, ObservedState};
 use drover_proto::v1::{
     Boot, DomainSpec, DomainState, DrainPolicy, DrainState, Firmware, NodeState, PlacementRules,
-    Platform, PoolKind, PoolState, VolumeState,
+    PlacementStrategy, Platform, PoolKind, PoolState, VolumeState,
 };
 use drover_types::NodeId;
 
@@ -14,8 +14,10 @@ use super::apply::nodes_of;
 use super::hardware::HardwareNeeds;
 use super::network_needs::NetworkNeeds;
 use super::records::{self, needs};
-use super::{DomainRecord, NodeObservation, NodeRecord, Observed, VolumeRecord, World};
-use crate::scheduler::{ClusterView, DomainView, Mobility, NodeView, PoolView, Resources, Rules};
+use super::{DomainRecord, NodeObservation, NodeRecord, Observed, World};
+use crate::scheduler::{
+    ClusterView, DomainView, Mobility, NodeView, PoolNeeds, PoolView, Resources, Rules, Strategy,
+};
 use crate::store::Versioned;
 
 /// Nodes that cannot accept a domain regardless of capacity, with the reasons.
@@ -50,15 +52,25 @@ impl World {
         }
     }
 
-    /// Adds domains to a view of the nodes. Also updates the migration speeds, which change without
-    /// marking a node as dirty.
+    /// The provider's choice between packing and spreading.
+    #[must_use]
+    pub fn strategy(&self) -> Strategy {
+        let policy = self.cluster.as_ref().and_then(|row| row.value.policy.as_ref());
+        match policy.map(|policy| policy.placement()) {
+            Some(PlacementStrategy::Spread) => Strategy::Spread,
+            _ => Strategy::BestFit,
+        }
+    }
+
+    /// Adds domains to a view of the nodes. Also updates the strategy and the migration speeds, which
+    /// change without marking a node as dirty.
     pub fn add_domains<'a>(
         &self,
         view: &mut ClusterView,
         observed: &Observed,
         domains: impl Iterator<Item = &'a Versioned<DomainRecord>>,
     ) {
-        view.slower = self.speeds.slowdown();
+        (view.slower, view.strategy) = (self.speeds.slowdown(), self.strategy());
         for (id, node) in &mut view.nodes {
             node.link_bytes_per_second = self.speeds.link_of(id);
         }
@@ -108,8 +120,6 @@ impl World {
                 let node = &snapshot.node;
                 snapshots_shared += usize::from(self.snapshot_is_shared(snapshot, node, node));
             }
-            let usage =
-                observed.domain(&domain.node, &domain.uid).and_then(|reported| reported.usage);
             let mobility = match domain.spec.as_ref().map(|spec| spec.drain_policy()) {
                 Some(DrainPolicy::Stay) => Mobility::Fixed(
                     "its drain policy is STAY: change the policy, or migrate or delete the \
@@ -126,13 +136,13 @@ impl World {
                 node: NodeId::parse(&domain.node).ok(),
                 needs: needs(domain),
                 disks: self.pool_needs(domain),
-                disk_bytes: self.disk_bytes(domain, observed),
+                data: self.data_of(domain, observed),
                 mobility,
                 excluded,
                 origin: self.origin(domain),
                 snapshots,
                 snapshots_shared,
-                cpu_millicores: usage.map_or(0, |usage| usage.cpu_millicores),
+                load: observed.load_of(domain),
                 rules,
                 subnets: self.subnet_affinity(domain),
             };
@@ -178,7 +188,8 @@ impl World {
                 + memory.spare_bytes();
             capacity.memory_bytes = capacity.memory_bytes.min(usable);
         }
-        NodeView {
+        let mut view = NodeView {
+            load: seen.map(|seen| seen.load.node(capacity.vcpus)).unwrap_or_default(),
             ready: node.state() == NodeState::Ready,
             cordoned: node.cordoned,
             draining: node.drain_state() != DrainState::Unspecified,
@@ -188,6 +199,36 @@ impl World {
             link_bytes_per_second: self.speeds.link_of(id),
             migrations: load.map_or(0, |load| load.migrations),
             labels: Arc::new(node.labels.clone()),
+        };
+        if view.migrations > 0 {
+            self.add_migrations(&mut view, id, observed);
+        }
+        view
+    }
+
+    /// Counts the load and the remaining data of the migrations in progress on their destination.
+    fn add_migrations(&self, view: &mut NodeView, id: &NodeId, observed: &Observed) {
+        for domain in self.concerning(id).map(|row| &row.value) {
+            // After the handover the guest is measured on its new node.
+            let Some(migration) = domain.migration.as_deref().filter(|m| m.from == domain.node)
+            else {
+                continue;
+            };
+            if migration.to != id.as_str() {
+                view.load.measured -= observed.load_of(domain);
+                continue;
+            }
+            view.load.measured += observed.load_of(domain);
+            let volumes = self.volumes_of(domain).map(|row| &row.value);
+            for volume in volumes.filter(|one| !migration.shared_volumes.contains(&one.uid)) {
+                let copy = super::on_node(Some(migration), volume, &migration.to);
+                let written = observed.volume(&migration.to, &copy.uid);
+                let written = written.map_or(0, |copy| copy.allocated_bytes);
+                if let Some(pool) = view.pools.get_mut(&copy.pool) {
+                    pool.incoming_bytes +=
+                        observed.data_bytes(&domain.node, volume).saturating_sub(written);
+                }
+            }
         }
     }
 
@@ -210,6 +251,9 @@ impl World {
                     "" => promised.and_then(|pools| pools.get(id)).copied().unwrap_or_default(),
                     uid => self.shared_allocation(uid).bytes,
                 },
+                size_bytes: pool.size_bytes,
+                used_bytes: pool.used_bytes,
+                incoming_bytes: 0,
                 broken: !matches!(pool.state(), PoolState::Ready | PoolState::Filling)
                     || pool.shared_uid != self.shared_uid(node.as_str(), id),
                 shared_uid: pool.shared_uid.clone(),
@@ -279,16 +323,14 @@ impl World {
         blocked
     }
 
-    /// Bytes that a migration copies: each volume's allocated size if known, otherwise its full
-    /// size.
-    fn disk_bytes(&self, domain: &DomainRecord, observed: &Observed) -> u64 {
-        let of = |volume: &VolumeRecord| {
-            let reported = observed.volume(&domain.node, &volume.uid);
-            let taken =
-                reported.map(|reported| reported.allocated_bytes).filter(|bytes| *bytes > 0);
-            taken.map_or(volume.size_bytes, |bytes| bytes.min(volume.size_bytes))
-        };
-        self.volumes_of(domain).map(|row| of(&row.value)).fold(0, u64::saturating_add)
+    /// The data of the domain's volumes in each pool.
+    fn data_of(&self, domain: &DomainRecord, observed: &Observed) -> PoolNeeds {
+        let mut data = PoolNeeds::new();
+        for volume in self.volumes_of(domain).map(|row| &row.value) {
+            *data.entry(volume.pool.clone()).or_default() +=
+                observed.data_bytes(&domain.node, volume);
+        }
+        data
     }
 
     /// Whether and how the domain can be migrated now. Used to validate migrations and to plan

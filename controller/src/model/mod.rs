@@ -19,6 +19,7 @@ mod hardware;
 mod history;
 mod identity;
 mod index;
+mod load_history;
 mod loads;
 mod memory_pressure;
 mod migration_speeds;

@@ -8,17 +8,19 @@ use std::mem;
 use std::sync::Arc;
 
 use drover_proto::agent::v1::{
-    ObservedDomain, ObservedImage, ObservedJob, ObservedPool, ObservedSnapshot, ObservedState,
-    ObservedVolume, Report,
+    ObservedDomain, ObservedImage, ObservedJob, ObservedPool, ObservedSnapshot, ObservedVolume,
+    Report,
 };
 use drover_proto::v1::{DomainSpec, NodeUsage, PoolState};
 use drover_types::NodeId;
 use rpds::RedBlackTreeMapSync;
 
+use super::load_history::LoadHistory;
 use super::progress::Transfers;
 use super::replicas::ReportedReplicas;
 use super::report_entries::{Keyed, ReportEntries};
-use super::{DesiredRevisions, GarbageRecord};
+use super::{DesiredRevisions, DomainRecord, GarbageRecord, VolumeRecord};
+use crate::scheduler::MeasuredLoad;
 
 /// The last report of one node's agent.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -65,56 +67,12 @@ pub struct NodeObservation {
     pub jobs: Vec<ObservedJob>,
     /// The replicas that it holds or should hold.
     pub(crate) replicas: ReportedReplicas,
-    /// The smoothed CPU usage of its domains.
-    pub(crate) smooth: Arc<SmoothLoads>,
+    /// The averages of its load.
+    pub(crate) load: Arc<LoadHistory>,
     /// The uids of the domains that it reports as unassigned.
     pub(crate) unassigned_uids: BTreeSet<String>,
     /// The progress of its volume copies and migrations.
     pub(crate) transfers: Transfers,
-}
-
-/// Exponential moving averages of the domains' CPU usage, in millicores.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct SmoothLoads {
-    /// Time of the first sample.
-    since_ms: u64,
-    /// Time of the latest sample.
-    taken_ms: u64,
-    /// Sorted by domain uid; `None` if the usage is not reported.
-    millicores: Vec<(String, Option<f32>)>,
-}
-
-/// The time constant of the moving average.
-const SMOOTH_MS: f32 = 120_000.0;
-
-impl SmoothLoads {
-    /// Adds the current usage. `are_others`: the set of domains may have changed.
-    fn take(&mut self, domains: &ReportEntries<ObservedDomain>, are_others: bool, now_ms: u64) {
-        if are_others {
-            let current: BTreeMap<String, Option<f32>> =
-                mem::take(&mut self.millicores).into_iter().collect();
-            let load = |uid: &str| (uid.to_owned(), current.get(uid).copied().flatten());
-            self.millicores = domains.keys().map(load).collect();
-        }
-        let passed = now_ms.saturating_sub(mem::replace(&mut self.taken_ms, now_ms)) as f32;
-        let weight = 1.0 - (-passed / SMOOTH_MS).exp();
-        for ((_, current), reported) in self.millicores.iter_mut().zip(domains.values()) {
-            // The usage of a VMM that is receiving a migration does not represent its guest.
-            let usage =
-                reported.usage.as_ref().filter(|_| reported.state() != ObservedState::Incoming);
-            let now = usage.map(|usage| usage.cpu_millicores as f32);
-            *current =
-                now.map(|now| current.map_or(now, |current| current + (now - current) * weight));
-        }
-        if self.since_ms == 0 {
-            self.since_ms = now_ms;
-        }
-    }
-
-    fn of(&self, uid: &str) -> f32 {
-        let at = self.millicores.binary_search_by(|(current, _)| current.as_str().cmp(uid));
-        at.ok().and_then(|at| self.millicores[at].1).unwrap_or_default()
-    }
 }
 
 impl NodeObservation {
@@ -163,12 +121,9 @@ impl NodeObservation {
                 false => self.unassigned_uids.remove(uid),
             };
         }
-        if has_loads || !changes.domains.is_empty() {
-            Arc::make_mut(&mut self.smooth).take(
-                &self.domains,
-                !changes.domains.is_empty(),
-                now_ms,
-            );
+        if has_loads || !changes.domains.is_empty() || self.domains.is_empty() {
+            let are_others = !changes.domains.is_empty();
+            Arc::make_mut(&mut self.load).take((&self.usage, &self.domains), are_others, now_ms);
         }
         changes
     }
@@ -196,18 +151,6 @@ impl NodeObservation {
     /// The last known specs of unassigned domains, whose addresses and memory remain in use.
     pub(crate) fn unassigned_specs(&self) -> impl Iterator<Item = &DomainSpec> {
         self.unassigned().filter_map(|domain| domain.assignment.as_ref()?.spec.as_ref())
-    }
-
-    /// How long the load of its domains has been measured without a break.
-    #[must_use]
-    pub fn measured_ms(&self) -> u64 {
-        if self.smooth.since_ms == 0 { 0 } else { self.last_seen_ms - self.smooth.since_ms }
-    }
-
-    /// A domain's smoothed CPU usage, in millicores.
-    #[must_use]
-    pub fn smooth_millicores(&self, uid: &str) -> u32 {
-        self.smooth.of(uid) as u32
     }
 
     /// Whether the report lists the content of the node's pools.
@@ -238,7 +181,7 @@ impl NodeObservation {
         self.quiet_domains.clear();
         self.nat_limited_domains.clear();
         self.routing_error.clear();
-        self.smooth = Arc::default();
+        self.load = Arc::default();
         self.transfers = Transfers::default();
     }
 }
@@ -290,7 +233,7 @@ fn replace_any<T: PartialEq>(current: &mut T, reported: T) -> bool {
     is_other
 }
 
-/// Usage does not count as a change: only balancing reads it, and that scans all domains.
+/// Usage does not count as a change, because no step waits for it.
 fn replace_domain(current: &mut ObservedDomain, reported: ObservedDomain) -> bool {
     current.usage = reported.usage;
     replace_any(current, reported)
@@ -384,6 +327,19 @@ impl Observed {
         self.nodes.get(&NodeId::trusted(node))?.volumes.get(uid)
     }
 
+    /// The data that a copy of this node's volume writes: its used space if known, otherwise its size.
+    pub(crate) fn data_bytes(&self, node: &str, volume: &VolumeRecord) -> u64 {
+        let used = self.volume(node, &volume.uid).map(|reported| reported.allocated_bytes);
+        used.filter(|bytes| *bytes > 0)
+            .map_or(volume.size_bytes, |used| used.min(volume.size_bytes))
+    }
+
+    /// A domain's load, as last reported by its node.
+    pub(crate) fn load_of(&self, domain: &DomainRecord) -> MeasuredLoad {
+        let seen = self.nodes.get(&domain.node_id());
+        seen.map(|seen| seen.load.domain(&domain.uid)).unwrap_or_default()
+    }
+
     /// A node's latest report of a snapshot part, regardless of revision.
     #[must_use]
     pub fn snapshot(&self, node: &str, part: &str) -> Option<&ObservedSnapshot> {
@@ -426,24 +382,6 @@ mod tests {
 
     use super::*;
 
-    /// A migrated guest's load must count in full on its new node immediately, or the balancer
-    /// would move another guest there.
-    #[test]
-    fn load_of_a_migrated_guest_counts_immediately() {
-        let mut seen = NodeObservation::default();
-        let mut report = |state: ObservedState, cpu_millicores, now_ms| {
-            let usage = Some(DomainUsage { cpu_millicores, ..DomainUsage::default() });
-            let domain = ObservedDomain { uid: "a".into(), usage, ..ObservedDomain::default() };
-            let domains = vec![ObservedDomain { state: state.into(), ..domain }];
-            seen.take(Report { domains, ..Report::default() }, 1, now_ms);
-            seen.smooth_millicores("a")
-        };
-        assert_eq!(report(ObservedState::Incoming, 10, 1), 0);
-        assert_eq!(report(ObservedState::Incoming, 10, 60_000), 0);
-        assert_eq!(report(ObservedState::Running, 900, 61_000), 900);
-        assert!((800..900).contains(&report(ObservedState::Running, 100, 70_000)));
-    }
-
     /// For any sequence of full or incremental reports, the observation equals the latest state,
     /// and the returned changes equal the difference.
     #[test]
@@ -483,7 +421,6 @@ mod tests {
             assert_eq!(by_changes.take(report, 1, now_ms), changes);
             assert_eq!(by_changes.domains, seen.domains);
             assert!(seen.domains.values().eq(reported.values()));
-            assert!(seen.smooth.millicores.iter().map(|(uid, _)| uid).eq(reported.keys()));
             let before: BTreeMap<_, _> =
                 before.domains.values().map(|d| (d.uid.clone(), d.clone())).collect();
             let epoch = |domains: &BTreeMap<String, ObservedDomain>, uid: &String| {

@@ -383,7 +383,8 @@ impl World {
         let mut networks = self.routed_networks_of(domain).into_iter();
         let record = networks.find(|record| moves_as_whole(record))?;
         let nodes = self.near_subnets(record, &domain.node);
-        Some(SubnetAffinity { network: record.id.clone(), nodes })
+        let follow = one_node_routing(record)?.upstream() == Upstream::Failover;
+        Some(SubnetAffinity { network: record.id.clone(), follow, nodes })
     }
 
     /// The nodes that a new domain prefers because of its networks.

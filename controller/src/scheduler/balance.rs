@@ -1,49 +1,49 @@
-//! Plans a few migrations that balance the measured CPU load.
+//! Plans the migrations that relieve contention, and no others.
 //!
-//! The algorithm is greedy over single moves. The imbalance is the standard deviation of the nodes'
-//! load: the CPU used by their domains, in thousandths of their vCPU capacity. Running sums of the
-//! loads and their squares make each candidate O(1). Candidates pair the domains of the busiest
-//! nodes with the idlest nodes that have capacity, so apart from ranking the nodes, a step's cost
-//! does not depend on the cluster's size.
+//! An uneven cluster harms no guest, while every migration does. So only a node above
+//! [`CONTENDED_LEVEL`] is a source. Of its domains, the one that removes the most of its excess for
+//! each copied byte goes to the idlest node that fits.
 //!
-//! Each location is balanced by itself, and so are the nodes outside all locations.
-//!
-//! To avoid oscillation, nothing is proposed below [`BalanceOptions::imbalance_min`], a move must
-//! gain at least [`BalanceOptions::gain_min`], and each domain moves at most once. Domains that
-//! should stay with their subnets do not move.
+//! The destination is not contended before the move. Afterwards it is at most at
+//! [`RELIEVED_LEVEL`], or else clearly below the source's old level. Each move thus lowers the
+//! higher of the two levels, and no sequence of moves can return to its start.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use super::place::shortage;
-use super::view::{ClusterView, DomainView, Mobility, allocate, snapshots_follow};
-use drover_types::{DomainId, NodeId};
+use super::drain::{listed, live_move_time};
+use super::load::{Bottleneck, CONTENDED_LEVEL, MeasuredLoad, RELIEVED_LEVEL, percent};
+use super::place::{Ceiling, PlaceOptions, Strategy, choose, place};
+use super::unit::{Member, Unit, units};
+use super::view::{ClusterView, Mobility, NodeView, snapshots_follow};
+use drover_types::{DomainId, NodeId, format_size};
 
-/// The number of busiest nodes considered as sources.
+/// The number of contended nodes that one plan considers.
 pub const SOURCES_MAX: usize = 16;
-/// The number of idlest eligible nodes considered for each domain.
-const TARGETS_MAX: usize = 4;
-/// Copying this many bytes halves the value of a move.
-const HALF_VALUE_BYTES: f64 = 100e9;
+/// Contention lasts once it has continued this long. A burst of five minutes must not count, although
+/// it takes another minute to leave the average.
+const LASTING_MIN: Duration = Duration::from_secs(7 * 60);
+/// Contention that has continued this long justifies a copy of any duration.
+pub const LASTING_MAX: Duration = Duration::from_secs(30 * 60);
+/// The cost of a migration apart from its bytes: a pause for its guest, and a part of the hourly budget.
+const MOVE_COST_BYTES: f64 = 30e9;
 
-/// Thresholds and limits for a balance plan.
+/// Limits for a balance plan.
 #[derive(Clone, Debug)]
 pub struct BalanceOptions {
-    /// The maximum number of moves.
+    /// The maximum number of moves. A group that must move together may exceed it.
     pub moves_max: usize,
-    /// Leave the cluster alone below this imbalance, in thousandths.
-    pub imbalance_min: f64,
-    /// A move must reduce the imbalance by at least this fraction of the initial imbalance.
+    /// A destination that becomes contended must stay below the source's level by this fraction.
     pub gain_min: f64,
+    /// Requires that the contention has lasted about as long as the copy will.
+    pub needs_lasting: bool,
     /// Domains in their cooldown, which must not move.
     pub rests: BTreeSet<DomainId>,
-    /// The ids of the cluster's locations.
-    pub locations: BTreeSet<String>,
 }
 
 impl Default for BalanceOptions {
     fn default() -> Self {
-        let (rests, locations) = (BTreeSet::new(), BTreeSet::new());
-        Self { moves_max: 5, imbalance_min: 20.0, gain_min: 0.05, rests, locations }
+        Self { moves_max: 5, gain_min: 0.1, needs_lasting: false, rests: BTreeSet::new() }
     }
 }
 
@@ -56,216 +56,303 @@ pub struct BalanceMove {
     pub from: NodeId,
     /// The destination node.
     pub to: NodeId,
-    /// A description of the gain.
+    /// Why it moves.
     pub reason: String,
     /// The domain's memory size.
     pub memory_bytes: u64,
+    /// The estimated duration.
+    pub expected_time: Duration,
 }
 
-/// The proposed moves, best first, and their effect on the imbalance.
-#[derive(Clone, Debug, PartialEq)]
+/// The proposed moves, and their effect.
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct BalanceProposal {
     /// In execution order.
     pub moves: Vec<BalanceMove>,
-    /// Standard deviation of the nodes' load before, in thousandths of their capacity. With
-    /// locations, it is the largest of theirs.
+    /// Why there are no moves, or why nodes remain contended after them.
+    pub remarks: Vec<String>,
+    /// The standard deviation of the nodes' CPU demand, in thousandths of their cores.
     pub before: f64,
     /// The standard deviation after all moves.
     pub after: f64,
 }
 
-/// Proposes moves, or none if the cluster is already balanced. `loads` holds the CPU usage of each
-/// node's domains in millicores. `view` needs only the domains of the busiest nodes.
+/// The nodes that need relief, worst first.
+#[must_use]
+pub fn contended_nodes<'a>(view: &'a ClusterView, options: &BalanceOptions) -> Vec<&'a NodeId> {
+    let level = |node: &NodeView| node.load.busiest().1;
+    let lasts = |node: &NodeView| !options.needs_lasting || node.load.contended_for >= LASTING_MIN;
+    let nodes = open_nodes(view).filter(|(_, node)| level(node) > CONTENDED_LEVEL && lasts(node));
+    let mut nodes: Vec<_> = nodes.collect();
+    nodes.sort_by(|(_, a), (_, b)| level(b).total_cmp(&level(a)));
+    nodes.into_iter().map(|(id, _)| id).collect()
+}
+
+/// Proposes moves off `sources`, whose domains `view` must contain.
 #[must_use]
 pub fn plan_balance(
     view: &ClusterView,
-    loads: &BTreeMap<NodeId, u64>,
+    sources: &[NodeId],
     options: &BalanceOptions,
 ) -> BalanceProposal {
-    let (nodes, groups) = (view.nodes.clone(), view.groups.clone());
-    let mut projected = ClusterView { nodes, groups, ..ClusterView::default() };
-    let mut locations = Loads::by_location(view, loads, &options.locations);
-    let initial: Vec<f64> = locations.iter().map(Loads::deviation).collect();
-    let mut moved = options.rests.clone();
-    let mut moves = Vec::new();
-    while moves.len() < options.moves_max {
-        let uneven = locations.iter_mut().zip(&initial);
-        let uneven = uneven.filter(|(_, before)| **before >= options.imbalance_min);
-        let candidates = uneven.filter_map(|(loads, before)| {
-            let best = best_move(view, &projected, loads, &moved)?;
-            let gain = loads.deviation() - best.deviation;
-            (gain >= options.gain_min * before).then_some((best, loads))
-        });
-        let Some((best, loads)) = candidates.max_by(|a, b| a.0.worth.total_cmp(&b.0.worth)) else {
-            break;
-        };
-        let now = loads.deviation();
-        let domain = &view.domains[&best.domain];
-        let (there, here) = (loads.percent(&best.from), loads.percent(&best.to));
-        loads.shift(&best.from, &best.to, f64::from(domain.cpu_millicores));
-        if let Some(node) = projected.nodes.get_mut(&best.from) {
-            node.reserved = node.reserved.less(domain.needs);
+    let mut on_node: BTreeMap<&NodeId, Vec<Member<'_>>> = BTreeMap::new();
+    for member in view.domains.iter().filter(|(_, domain)| domain.origin.live) {
+        member.1.node.iter().for_each(|node| on_node.entry(node).or_default().push(member));
+    }
+    let source = |id| Source::new(view, id, &on_node.remove(id).unwrap_or_default());
+    let mut sources: Vec<_> = sources.iter().map(source).collect();
+    let mut projected = view.projection();
+    let mut plan = BalanceProposal { before: deviation(view), ..BalanceProposal::default() };
+    loop {
+        let level = |source: &Source<'_>| projected.nodes[source.id].load.busiest().1;
+        sources.retain(|source| level(source) > CONTENDED_LEVEL);
+        sources.sort_by(|a, b| level(a).total_cmp(&level(b)));
+        let Some(mut source) = sources.pop() else { break };
+        if plan.moves.len() >= options.moves_max {
+            let state = state(source.id, &projected.nodes[source.id]);
+            plan.remarks.push(format!("{state} after these migrations, and needs more"));
+            continue;
         }
-        let to = &projected.nodes[&best.to];
-        let (snapshots, shared) = (domain.snapshots_to_copy(to), domain.disks_words(to));
-        allocate(&mut projected.nodes, &best.to, domain.needs, &domain.disks, &domain.origin);
-        projected.note(domain.rules.as_deref(), &best.to);
-        moved.insert(best.domain.clone());
-        moves.push(BalanceMove {
+        match source.best_move(&projected, options) {
+            Ok((index, to)) => {
+                let unit = source.units.swap_remove(index);
+                plan.moves.extend(make_move(&mut projected, &unit, source.id, &to));
+                sources.push(source);
+            }
+            Err(why) => plan.remarks.push(why),
+        }
+    }
+    plan.after = deviation(&projected);
+    plan.remarks.extend(general_remarks(view));
+    plan
+}
+
+/// A contended node.
+struct Source<'a> {
+    id: &'a NodeId,
+    /// Its running domains that the plan has not moved.
+    units: Vec<Unit<'a>>,
+    /// The sum of their loads.
+    total: MeasuredLoad,
+}
+
+/// Why a unit stays on a contended node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Obstacle {
+    NoDestination,
+    TooBusy,
+    Immovable,
+    StaticSubnets,
+    Cooldown,
+    NotLasting,
+    TooIdle,
+}
+
+impl Obstacle {
+    fn words(self) -> &'static str {
+        match self {
+            Self::NoDestination => "no suitable node has capacity",
+            Self::TooBusy => "every other node would become too busy",
+            Self::Immovable => "cannot be migrated now",
+            Self::StaticSubnets => "must stay with the subnets of a STATIC network",
+            Self::Cooldown => "migrated recently",
+            Self::NotLasting => "the copy would take longer than the contention has lasted",
+            Self::TooIdle => "too idle to make a difference",
+        }
+    }
+}
+
+impl<'a> Source<'a> {
+    fn new(view: &'a ClusterView, id: &'a NodeId, running: &[Member<'a>]) -> Self {
+        Self { id, units: units(view, running), total: load_of(running) }
+    }
+
+    /// The index of the unit to move and its destination, or why no move helps.
+    fn best_move(
+        &self,
+        projected: &ClusterView,
+        options: &BalanceOptions,
+    ) -> Result<(usize, NodeId), String> {
+        let node = &projected.nodes[self.id];
+        let (resource, level) = node.load.busiest();
+        let excess = level - RELIEVED_LEVEL;
+        let ceiling = Ceiling(RELIEVED_LEVEL.max(level * (1.0 - options.gain_min)));
+        let mean = node.load.share(resource, self.total.low(resource)) / self.units.len() as f64;
+        let mut obstacles: BTreeMap<Obstacle, Vec<&Unit<'_>>> = BTreeMap::new();
+        let mut candidates = Vec::new();
+        for (index, unit) in self.units.iter().enumerate() {
+            let relief = node.load.share(resource, load_of(&unit.0).low(resource));
+            let is_idle = relief <= (mean / 2.0).min(excess / 4.0);
+            match obstacle(unit, node, options).or(is_idle.then_some(Obstacle::TooIdle)) {
+                Some(obstacle) => obstacles.entry(obstacle).or_default().push(unit),
+                None => {
+                    let cost = bytes_to_copy(unit) as f64 + MOVE_COST_BYTES;
+                    candidates.push((relief.min(excess) / cost, index, unit));
+                }
+            }
+        }
+        candidates.sort_by(|a, b| b.0.total_cmp(&a.0));
+        // Only these can be destinations, and in a busy cluster they are few.
+        let calm = open_nodes(projected).map(|(_, node)| &node.load);
+        let calm: Vec<_> = calm.filter(|load| ceiling.admits(load, Default::default())).collect();
+        let placement = |unit: &Unit<'_>| PlaceOptions {
+            strategy: Some(Strategy::Idlest),
+            ceiling: Some(ceiling),
+            ..unit.place_options(projected)
+        };
+        for (_, index, unit) in candidates {
+            let load = load_of(&unit.0);
+            let obstacle = if !calm.iter().any(|node| ceiling.admits(node, load)) {
+                Obstacle::TooBusy
+            } else if let Some((to, _)) = choose(projected, unit.needs(), &placement(unit)) {
+                return Ok((index, to.clone()));
+            } else {
+                Obstacle::NoDestination
+            };
+            obstacles.entry(obstacle).or_default().push(unit);
+        }
+        let describe = |(obstacle, units): (Obstacle, Vec<&Unit<'_>>)| {
+            let members = || units.iter().flat_map(|unit| &unit.0);
+            let example = match obstacle {
+                Obstacle::NoDestination => {
+                    let refusal = place(projected, units[0].needs(), &placement(units[0])).err();
+                    let others = refusal.into_iter().flat_map(|refusal| refusal.rejected);
+                    let others = others.filter(|one| one.node != *self.id);
+                    listed(others.map(|one| format!("{}: {}", one.node, one.reason)), 2, "; ")
+                }
+                Obstacle::Immovable => {
+                    let mut reasons = members().filter_map(|one| one.1.mobility.obstacle());
+                    reasons.next().unwrap_or_default().to_owned()
+                }
+                _ => String::new(),
+            };
+            let names = listed(members().map(|(id, _)| id.to_string()), 2, ", ");
+            let example = if example.is_empty() { example } else { format!(" ({example})") };
+            format!("{names}: {}{example}", obstacle.words())
+        };
+        let reasons: Vec<_> = obstacles.into_iter().map(describe).collect();
+        let reasons =
+            if reasons.is_empty() { "It runs no domain".into() } else { reasons.join(". ") };
+        Err(format!("{}, but no migration would help. {reasons}", state(self.id, node)))
+    }
+}
+
+/// What keeps a unit on its node, whatever the destination.
+fn obstacle(unit: &Unit<'_>, node: &NodeView, options: &BalanceOptions) -> Option<Obstacle> {
+    let domains = || unit.0.iter().map(|(_, domain)| domain);
+    let copy_time = live_move_time(bytes_to_copy(unit), node.link_bytes_per_second);
+    Some(if !domains().all(|domain| domain.is_movable()) {
+        Obstacle::Immovable
+    } else if domains().flat_map(|domain| &domain.subnets).any(|subnets| !subnets.follow) {
+        Obstacle::StaticSubnets
+    } else if unit.0.iter().any(|(id, _)| options.rests.contains(*id)) {
+        Obstacle::Cooldown
+    } else if options.needs_lasting && node.load.contended_for < copy_time.min(LASTING_MAX) {
+        Obstacle::NotLasting
+    } else {
+        return None;
+    })
+}
+
+fn load_of(members: &[Member<'_>]) -> MeasuredLoad {
+    let mut sum = MeasuredLoad::default();
+    members.iter().for_each(|(_, domain)| sum += domain.load);
+    sum
+}
+
+/// The memory, and the data that is neither in a shared pool nor in a current replica.
+pub(super) fn bytes_to_copy(unit: &Unit<'_>) -> u64 {
+    let of = |(_, domain): &Member<'_>| {
+        let replica = domain.origin.replica.as_ref().filter(|replica| replica.current.is_some());
+        let is_copied = |pool: &String| {
+            domain.origin.uid(pool).is_empty() && replica.is_none_or(|one| one.pool != *pool)
+        };
+        let data = domain.data.iter().filter(|(pool, _)| is_copied(pool));
+        domain.needs.memory_bytes + data.map(|(_, bytes)| bytes).sum::<u64>()
+    };
+    unit.0.iter().map(of).sum()
+}
+
+/// Records the move in `projected`, and explains it.
+fn make_move(
+    projected: &mut ClusterView,
+    unit: &Unit<'_>,
+    from: &NodeId,
+    to: &NodeId,
+) -> Vec<BalanceMove> {
+    let (resource, _) = projected.nodes[from].load.busiest();
+    let level = |view: &ClusterView, id| percent(view.nodes[id].load.level(resource));
+    let (source, before) = (state(from, &projected.nodes[from]), level(projected, to));
+    unit.allocate(projected, to);
+    let (lowered, raised) = (level(projected, from), level(projected, to));
+    let effect =
+        format!("{source}: this lowers it to {lowered}, and raises {to} from {before} to {raised}");
+    moves_of(projected, unit, (from, to), &effect)
+}
+
+/// One move for each member of a unit.
+pub(super) fn moves_of(
+    view: &ClusterView,
+    unit: &Unit<'_>,
+    (from, to): (&NodeId, &NodeId),
+    effect: &str,
+) -> Vec<BalanceMove> {
+    let target = &view.nodes[to];
+    let line = |&(id, domain): &Member<'_>| {
+        let memory_bytes =
+            if domain.mobility == Mobility::Live { domain.needs.memory_bytes } else { 0 };
+        let bytes = memory_bytes + domain.data_to_copy(to, target);
+        BalanceMove {
+            domain: id.clone(),
+            from: from.clone(),
+            to: to.clone(),
             reason: format!(
-                "{} uses {there:.0} % of its CPU, {} {here:.0} %; imbalance {now:.0} → {:.0} ‰{shared}{}",
-                best.from,
-                best.to,
-                best.deviation,
-                snapshots_follow(snapshots)
+                "{effect}; copies {}{}{}{}",
+                format_size(bytes >> 20 << 20),
+                domain.disks_words(target),
+                snapshots_follow(domain.snapshots_to_copy(target)),
+                unit.companions_of(id)
             ),
             memory_bytes: domain.needs.memory_bytes,
-            domain: best.domain,
-            from: best.from,
-            to: best.to,
-        });
-    }
-    let before = initial.into_iter().fold(0.0, f64::max);
-    let after = locations.iter().map(Loads::deviation).fold(0.0, f64::max);
-    BalanceProposal { moves, before, after }
-}
-
-struct Candidate {
-    domain: DomainId,
-    from: NodeId,
-    to: NodeId,
-    deviation: f64,
-    /// The gain, discounted by the bytes to copy.
-    worth: f64,
-}
-
-fn best_move(
-    view: &ClusterView,
-    projected: &ClusterView,
-    loads: &Loads,
-    moved: &BTreeSet<DomainId>,
-) -> Option<Candidate> {
-    let idlest = loads.ascending();
-    let busiest: BTreeSet<&NodeId> = idlest.iter().rev().take(SOURCES_MAX).copied().collect();
-    let now = loads.deviation();
-    let mut best: Option<Candidate> = None;
-    for (id, domain) in view.domains.iter().filter(|(id, _)| !moved.contains(*id)) {
-        let Some(from) = domain.node.as_ref().filter(|node| busiest.contains(node)) else {
-            continue;
-        };
-        if domain.mobility != Mobility::Live
-            || domain.cpu_millicores == 0
-            || domain.subnets.is_some()
-        {
-            continue;
+            expected_time: live_move_time(bytes, view.nodes[from].link_bytes_per_second),
         }
-        let targets = idlest.iter().take_while(|to| **to != from);
-        let targets = targets.filter(|to| can_accept(projected, to, domain));
-        for to in targets.take(TARGETS_MAX) {
-            let deviation = loads.deviation_after(from, to, f64::from(domain.cpu_millicores));
-            let disks = domain.origin.beyond_replica(to, &domain.disks);
-            let copied = projected.nodes[*to].copied(&disks, &domain.origin).values().sum::<u64>();
-            let bytes = domain.disk_bytes.min(copied) + domain.needs.memory_bytes;
-            let worth = (now - deviation) / (1.0 + bytes as f64 / HALF_VALUE_BYTES);
-            if best.as_ref().is_none_or(|best| worth > best.worth) {
-                let (domain, from, to) = (id.clone(), from.clone(), (*to).clone());
-                best = Some(Candidate { domain, from, to, deviation, worth });
-            }
-        }
-    }
-    best
+    };
+    unit.0.iter().map(line).collect()
 }
 
-pub(super) fn can_accept(projected: &ClusterView, to: &NodeId, domain: &DomainView) -> bool {
-    let Some(node) = projected.nodes.get(to) else { return false };
-    !domain.excluded.contains_key(to)
-        && shortage(
-            node,
-            domain.needs,
-            &domain.origin.beyond_replica(to, &domain.disks),
-            Some(&domain.origin),
-        )
-        .is_none()
-        && domain.rules.as_ref().is_none_or(|rules| {
-            rules.forbid(projected, to, node).is_none()
-                && rules.violated(projected, to, node).is_empty()
-        })
+/// "host1 is at 104 % of its CPU".
+fn state(id: &NodeId, node: &NodeView) -> String {
+    let (resource, level) = node.load.busiest();
+    format!("{id} is at {} of its {}", percent(level), resource.name())
 }
 
-/// Loads in thousandths, with their running sums.
-#[derive(Default)]
-struct Loads {
-    /// Load and capacity in vCPUs.
-    nodes: BTreeMap<NodeId, (f64, f64)>,
-    sum: f64,
-    squares: f64,
+/// Remarks on a cluster without contention, and on pressure that migrations do not address.
+fn general_remarks(view: &ClusterView) -> Vec<String> {
+    let level = |node: &NodeView| node.load.busiest().1;
+    let busiest = open_nodes(view).min_by(|(_, a), (_, b)| level(b).total_cmp(&level(a)));
+    let calm = busiest.filter(|(_, node)| level(node) <= CONTENDED_LEVEL).map(|(id, node)| {
+        let (limit, state) = (percent(CONTENDED_LEVEL), state(id, node));
+        format!("no node is above {limit} of its CPU or uplink. The busiest: {state}")
+    });
+    let stalled = open_nodes(view).filter_map(|(id, node)| {
+        let resource = node.load.stalls_on?;
+        Some(format!(
+            "{id} has {resource} pressure. It gets no domains from balancing, which cannot tell \
+             which of its own cause the pressure"
+        ))
+    });
+    calm.into_iter().chain(stalled.take(SOURCES_MAX)).collect()
 }
 
-impl Loads {
-    /// The loads of each location's schedulable nodes. Domains on other nodes are not moved.
-    fn by_location(
-        view: &ClusterView,
-        loads: &BTreeMap<NodeId, u64>,
-        locations: &BTreeSet<String>,
-    ) -> Vec<Self> {
-        let open = view.nodes.iter().filter(|(_, node)| {
-            node.ready && !node.cordoned && !node.draining && node.capacity.vcpus > 0
-        });
-        let mut all: BTreeMap<Option<&str>, Self> = BTreeMap::new();
-        for (id, node) in open {
-            let own = all.entry(node.location().filter(|id| locations.contains(*id))).or_default();
-            let vcpus = f64::from(node.capacity.vcpus);
-            let load = loads.get(id).copied().unwrap_or(0) as f64 / vcpus;
-            own.nodes.insert(id.clone(), (load, vcpus));
-            own.sum += load;
-            own.squares += load * load;
-        }
-        all.into_values().collect()
-    }
+/// The nodes that take part. An operator is working on the others.
+fn open_nodes(view: &ClusterView) -> impl Iterator<Item = (&NodeId, &NodeView)> {
+    view.nodes.iter().filter(|(_, node)| node.ready && !node.cordoned && !node.draining)
+}
 
-    /// The idlest node first.
-    fn ascending(&self) -> Vec<&NodeId> {
-        let mut nodes: Vec<(&NodeId, f64)> = self.nodes.iter().map(|(id, n)| (id, n.0)).collect();
-        nodes.sort_by(|a, b| a.1.total_cmp(&b.1).then_with(|| a.0.cmp(b.0)));
-        nodes.into_iter().map(|(id, _)| id).collect()
-    }
-
-    /// A node's CPU usage as a percentage of its capacity.
-    fn percent(&self, node: &NodeId) -> f64 {
-        self.nodes.get(node).map_or(0.0, |(load, _)| load / 10.0)
-    }
-
-    fn deviation(&self) -> f64 {
-        self.deviation_of(self.sum, self.squares)
-    }
-
-    fn deviation_of(&self, sum: f64, squares: f64) -> f64 {
-        let n = self.nodes.len().max(1) as f64;
-        // Rounding errors can make the variance slightly negative.
-        (squares / n - (sum / n).powi(2)).max(0.0).sqrt()
-    }
-
-    fn after(&self, from: &NodeId, to: &NodeId, millicores: f64) -> (f64, f64, f64, f64) {
-        let (a, a_vcpus) = self.nodes[from];
-        let (b, b_vcpus) = self.nodes[to];
-        let (a_then, b_then) = (a - millicores / a_vcpus, b + millicores / b_vcpus);
-        let sum = self.sum - a - b + a_then + b_then;
-        let squares = self.squares - a * a - b * b + a_then * a_then + b_then * b_then;
-        (a_then, b_then, sum, squares)
-    }
-
-    fn deviation_after(&self, from: &NodeId, to: &NodeId, millicores: f64) -> f64 {
-        let (_, _, sum, squares) = self.after(from, to, millicores);
-        self.deviation_of(sum, squares)
-    }
-
-    fn shift(&mut self, from: &NodeId, to: &NodeId, millicores: f64) {
-        let (a, b, sum, squares) = self.after(from, to, millicores);
-        (self.sum, self.squares) = (sum, squares);
-        for (node, load) in [(from, a), (to, b)] {
-            if let Some(current) = self.nodes.get_mut(node) {
-                current.0 = load;
-            }
-        }
-    }
+fn deviation(view: &ClusterView) -> f64 {
+    let levels = open_nodes(view).map(|(_, node)| node.load.level(Bottleneck::Cpu) * 1000.0);
+    let levels: Vec<f64> = levels.collect();
+    let count = levels.len().max(1) as f64;
+    let mean = levels.iter().sum::<f64>() / count;
+    (levels.iter().map(|level| (level - mean).powi(2)).sum::<f64>() / count).sqrt()
 }

@@ -3,14 +3,14 @@
 //! Domains are assigned largest first (best-fit decreasing). Each assignment reserves capacity in a
 //! copy of the cluster view, so the plan fits as a whole. [`parallel_moves`] limits the number of
 //! concurrent migrations. The domains of a STATIC or FAILOVER network are assigned before the others,
-//! and to one node if they fit there.
+//! and to one node if they fit there. Those of a hard affinity group go to one node, or stay.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::place::{PlaceOptions, Strategy, place, shortage};
-use super::rules::Rules;
+use super::load::percent;
+use super::place::{Decision, NoRoom, PlaceOptions, Strategy, choose, lacks, place};
+use super::unit::{Member, Unit, member_options};
 use super::view::{
     ClusterView, DomainView, LOCATION_LABEL, Mobility, NodeView, Resources, snapshots_follow, vcpus,
 };
@@ -39,12 +39,10 @@ const NODES_NAMED_MAX: usize = 5;
 /// The options of a drain.
 #[derive(Clone, Debug, Default)]
 pub struct DrainOptions {
-    /// How destinations are ranked.
-    pub strategy: Strategy,
     /// A cap on each migration's bandwidth; 0 for none.
     pub bandwidth_max: u64,
-    /// Destinations that have already failed, by domain, with the errors.
-    pub failed: BTreeMap<DomainId, BTreeMap<NodeId, String>>,
+    /// The destinations to which each domain has failed to migrate.
+    pub failed: BTreeMap<DomainId, BTreeSet<NodeId>>,
 }
 
 /// The plan for one domain.
@@ -62,6 +60,10 @@ pub struct ProposedMove {
     pub reason: String,
     /// The domain's memory size.
     pub memory_bytes: u64,
+    /// The memory and disk data that the migration copies.
+    pub bytes: u64,
+    /// The destination's expected load after this move, as a level.
+    pub destination_level: f64,
     /// Estimated from the memory size, the used disk space and the migration's share of the
     /// bandwidth.
     pub expected_time: Duration,
@@ -116,19 +118,24 @@ pub fn plan_drain(view: &ClusterView, node: &NodeId, options: &DrainOptions) -> 
         networks.then_with(|| largest(b).cmp(&largest(a))).then_with(|| a_id.cmp(b_id))
     });
 
-    let (nodes, groups) = (view.nodes.clone(), view.groups.clone());
-    let mut projected =
-        ClusterView { nodes, groups, slower: view.slower, ..ClusterView::default() };
-    let mut moves = Vec::with_capacity(domains.len());
-    let share = bandwidth_per_move(link, parallel, options.bandwidth_max);
+    let rate = bandwidth_per_move(link, parallel, options.bandwidth_max);
+    let mut planner = Planner { view, projected: view.projection(), from: node, rate, options };
+    let (mut moves, mut planned) = (Vec::with_capacity(domains.len()), BTreeSet::new());
     for group in domains.chunk_by(|(_, a), (_, b)| network_of(a) == network_of(b)) {
-        let mut preferred = common_destination(&projected, node, group, options);
-        for (id, domain) in group {
-            let line = plan_move(&mut projected, node, (id, domain), &preferred, share, options);
-            if domain.subnets.is_some() {
-                preferred.extend(line.to.clone().filter(|to| !preferred.contains(to)));
+        let mut preferred = planner.common_destination(group);
+        for &first in group {
+            // The other members of its groups follow at once, before others take their capacity.
+            let unit = Unit::of(&view.domains, &planner.projected, first);
+            for &member in unit.0.iter().filter(|(id, _)| planned.insert(*id)) {
+                let mut line = planner.plan_move(member, &preferred);
+                if member.1.subnets.is_some() {
+                    preferred.extend(line.to.clone().filter(|to| !preferred.contains(to)));
+                }
+                if line.to.is_some() {
+                    line.reason += &unit.companions_of(member.0);
+                }
+                moves.push(line);
             }
-            moves.push(line);
         }
     }
 
@@ -142,153 +149,146 @@ fn network_of(domain: &DomainView) -> Option<&str> {
     domain.subnets.as_ref().map(|subnets| subnets.network.as_str())
 }
 
-/// The preferred destinations for the domains of one network: first a node that fits them all.
-fn common_destination(
-    projected: &ClusterView,
-    from: &NodeId,
-    group: &[(&DomainId, &DomainView)],
-    options: &DrainOptions,
-) -> Vec<NodeId> {
-    let Some(subnets) = group.first().and_then(|(_, domain)| domain.subnets.as_ref()) else {
-        return Vec::new();
-    };
-    let mut needs = Resources::default();
-    let location = group.iter().find_map(|(_, domain)| domain.rules.as_ref()?.location.clone());
-    let mut all = PlaceOptions {
-        rules: Some(Arc::new(Rules { location, ..Rules::default() })),
-        strategy: options.strategy,
-        preferred: subnets.nodes.clone(),
-        is_terse: true,
-        ..PlaceOptions::default()
-    };
-    all.excluded.insert(from.clone(), String::new());
-    // Migrations in progress have their capacity, and their destination is in `subnets.nodes`.
-    let movable = group
-        .iter()
-        .filter(|(_, domain)| matches!(domain.mobility, Mobility::Live | Mobility::Cold));
-    for (id, domain) in movable {
-        needs = needs.plus(domain.needs);
-        for (pool, bytes) in &domain.disks {
-            *all.disks.entry(pool.clone()).or_default() += bytes;
-        }
-        all.origin.get_or_insert_default().shared.extend(domain.origin.shared.clone());
-        all.excluded.extend(domain.excluded.clone());
-        all.excluded.extend(options.failed.get(*id).cloned().unwrap_or_default());
-    }
-    let common = place(projected, needs, &all).ok().map(|decision| decision.node);
-    common.into_iter().chain(all.preferred).collect()
+struct Planner<'a> {
+    view: &'a ClusterView,
+    /// The cluster after the moves planned so far.
+    projected: ClusterView,
+    from: &'a NodeId,
+    /// The bandwidth of each migration.
+    rate: u64,
+    options: &'a DrainOptions,
 }
 
-fn plan_move(
-    projected: &mut ClusterView,
-    from: &NodeId,
-    (id, domain): (&DomainId, &DomainView),
-    preferred: &[NodeId],
-    rate: u64,
-    options: &DrainOptions,
-) -> ProposedMove {
-    let memory_bytes = domain.needs.memory_bytes;
-    let blocked = |reason: String| ProposedMove {
-        domain: id.clone(),
-        to: None,
-        waits: false,
-        unreachable: false,
-        reason,
-        memory_bytes,
-        expected_time: Duration::ZERO,
-    };
-    let live = match &domain.mobility {
-        Mobility::Fixed(reason) => return blocked(reason.clone()),
-        Mobility::Busy(reason) => {
-            return ProposedMove { waits: true, ..blocked(reason.clone()) };
+impl<'a> Planner<'a> {
+    /// The preferred destinations for the domains of one network: first a node that fits them all.
+    fn common_destination(&self, group: &[Member<'a>]) -> Vec<NodeId> {
+        let Some(subnets) = group.first().and_then(|(_, domain)| domain.subnets.as_ref()) else {
+            return Vec::new();
+        };
+        // Migrations in progress have their capacity, and their destination is in `subnets.nodes`.
+        let unit = Unit(group.iter().copied().filter(|(_, domain)| domain.is_movable()).collect());
+        let options = self.adjust(unit.place_options(&self.projected), &unit, &subnets.nodes);
+        let options = PlaceOptions { preferred: subnets.nodes.clone(), ..options };
+        let common = choose(&self.projected, unit.needs(), &options).map(|(id, _)| id.clone());
+        common.into_iter().chain(options.preferred).collect()
+    }
+
+    /// Adds this drain's failures and preferences.
+    fn adjust(&self, options: PlaceOptions, unit: &Unit<'_>, preferred: &[NodeId]) -> PlaceOptions {
+        let failed = unit.0.iter().filter_map(|(id, _)| self.options.failed.get(*id));
+        let replica = unit.0.first().and_then(|(_, domain)| domain.origin.replica_node());
+        PlaceOptions {
+            avoided: failed.flatten().cloned().collect(),
+            preferred: replica.into_iter().chain(preferred).cloned().collect(),
+            is_terse: true,
+            ..options
         }
-        Mobility::Unreachable(reason) => {
-            let line = blocked(reason.clone());
-            return ProposedMove { waits: true, unreachable: true, ..line };
+    }
+
+    fn plan_move(&mut self, (id, domain): Member<'a>, preferred: &[NodeId]) -> ProposedMove {
+        let stays = |mobility: &Mobility, reason: String| ProposedMove {
+            domain: id.clone(),
+            to: None,
+            waits: matches!(mobility, Mobility::Busy(_) | Mobility::Unreachable(_)),
+            unreachable: matches!(mobility, Mobility::Unreachable(_)),
+            reason,
+            memory_bytes: domain.needs.memory_bytes,
+            bytes: 0,
+            destination_level: 0.0,
+            expected_time: Duration::ZERO,
+        };
+        if let Some(why) = domain.mobility.obstacle() {
+            return stays(&domain.mobility, why.to_owned());
         }
-        Mobility::Live => true,
-        Mobility::Cold => false,
-    };
-    let mut excluded = domain.excluded.clone();
-    excluded.extend(options.failed.get(id).cloned().unwrap_or_default());
-    excluded.insert(from.clone(), "the domain's current node".into());
-    let choice = PlaceOptions {
-        strategy: options.strategy,
-        only: None,
-        excluded,
-        disks: domain.disks.clone(),
-        origin: Some(domain.origin.clone()),
-        rules: domain.rules.clone(),
-        preferred: domain.origin.replica_node().into_iter().chain(preferred).cloned().collect(),
-        is_terse: true,
-        ignores_cordon: false,
-    };
-    match place(projected, domain.needs, &choice) {
-        Ok(decision) => {
-            let (mut copied, mut snapshots, mut shared) =
-                (domain.disks.clone(), domain.snapshots, "");
-            if let Some(target) = projected.nodes.get(&decision.node) {
-                copied = target.copied(&domain.disks, &domain.origin);
-                (snapshots, shared) =
-                    (domain.snapshots_to_copy(target), domain.disks_words(target));
-            }
-            let has_replica = domain.origin.replica_node() == Some(&decision.node);
-            if has_replica {
-                copied = domain.origin.beyond_replica(&decision.node, &copied).into_owned();
-            }
-            projected.allocate(&decision.node, domain.needs, &domain.disks, &domain.origin);
-            projected.note(domain.rules.as_deref(), &decision.node);
-            let violated = match decision.violated.as_slice() {
-                [] => String::new(),
-                rules => format!("; soft placement rules not met: {}", rules.join(", ")),
-            };
-            let how = match options.strategy {
-                _ if has_replica => "has its replica",
-                _ if preferred.contains(&decision.node) => "kept together with its network",
-                Strategy::BestFit => "best fit",
-                Strategy::Spread => "least allocated",
-            };
-            let link = projected.nodes.get(from).map_or(rate, |node| node.link_bytes_per_second);
-            // Space usage is only known for all disks together.
-            let (all, some) = (domain.disks.values().sum::<u64>(), copied.values().sum());
-            let disk_bytes =
-                if some < all { domain.disk_bytes.min(some) } else { domain.disk_bytes };
-            let (what, expected_time) = match live {
-                true => {
-                    let bytes = memory_bytes.saturating_add(disk_bytes);
-                    let alone = live_move_time(bytes, link).mul_f64(projected.slower);
-                    ("", live_move_time(bytes, rate).max(alone))
+        let unit = Unit::of(&self.view.domains, &self.projected, (id, domain));
+        let mut options = self.adjust(domain.place_options(), &unit, preferred);
+        // An affinity by rack may let the domain move by itself.
+        if unit.0.len() > 1 && choose(&self.projected, domain.needs, &options).is_none() {
+            for (other, member) in &unit.0 {
+                if let Some(why) = member.mobility.obstacle() {
+                    let reason = format!("must move together with {}: {why}", other.name());
+                    return stays(&member.mobility, reason);
                 }
-                false if disk_bytes > 0 => {
-                    ("; cold migration, disks are copied", copy_time(disk_bytes, rate))
+            }
+            let all = self.adjust(unit.place_options(&self.projected), &unit, preferred);
+            match place(&self.projected, unit.needs(), &all) {
+                Ok(decision) => {
+                    options.only = Some(decision.node);
+                    options.rules = member_options(domain).rules;
                 }
-                false if has_replica => ("; cold migration", MOVE_OVERHEAD),
-                false => ("; cold migration, no data to copy", Duration::ZERO),
-            };
-            ProposedMove {
-                domain: id.clone(),
-                reason: format!(
-                    "{how}, {:.0} % allocated afterwards{what}{shared}{}{violated}",
-                    decision.score * 100.0,
-                    snapshots_follow(snapshots)
-                ),
-                to: Some(decision.node),
-                waits: false,
-                unreachable: false,
-                memory_bytes,
-                expected_time,
+                Err(none) => {
+                    let why = self.explain(&none, unit.needs(), &all);
+                    return stays(&domain.mobility, why + &unit.companions_of(id));
+                }
             }
         }
-        Err(none) => {
-            let others = none.rejected.iter().filter(|r| r.node != *from);
-            let others = others.map(|r| format!("{}: {}", r.node, r.reason));
-            let within = none.location.map(|id| format!(" in locations/{id}")).unwrap_or_default();
-            let why = match listed(others, NODES_NAMED_MAX, "; ") {
-                names if names.is_empty() => format!("there is no other node{within}"),
-                names => format!("no node{within} fits ({names})"),
-            };
-            blocked(format!("{why}; {}", suggest_fix(projected, domain.needs, &choice)))
+        match place(&self.projected, domain.needs, &options) {
+            Ok(decision) => {
+                let line = stays(&domain.mobility, String::new());
+                let line = self.describe(line, domain, &decision, preferred);
+                self.projected.allocate(&decision.node, domain.needs, &options);
+                line
+            }
+            Err(none) => stays(&domain.mobility, self.explain(&none, domain.needs, &options)),
         }
+    }
+
+    /// Completes the line of a domain that has a destination.
+    fn describe(
+        &self,
+        line: ProposedMove,
+        domain: &DomainView,
+        decision: &Decision,
+        preferred: &[NodeId],
+    ) -> ProposedMove {
+        let (to, target) = (&decision.node, &self.projected.nodes[&decision.node]);
+        let has_replica = domain.origin.replica_node() == Some(to);
+        let how = match self.view.strategy {
+            _ if has_replica => "has its replica",
+            _ if preferred.contains(to) => "kept together with its network",
+            _ if target.load.strain_with(domain.load) > 0.0 => "least busy",
+            Strategy::BestFit => "best fit",
+            Strategy::Spread | Strategy::Idlest => "least allocated",
+        };
+        let mut bytes = domain.data_to_copy(to, target);
+        let (what, expected_time) = match domain.mobility {
+            Mobility::Live => {
+                bytes = bytes.saturating_add(domain.needs.memory_bytes);
+                let from = self.view.nodes.get(self.from);
+                let link = from.map_or(self.rate, |node| node.link_bytes_per_second);
+                let alone = live_move_time(bytes, link).mul_f64(self.view.slower);
+                ("", live_move_time(bytes, self.rate).max(alone))
+            }
+            _ if bytes > 0 => ("; cold migration, disks are copied", copy_time(bytes, self.rate)),
+            _ if has_replica => ("; cold migration", MOVE_OVERHEAD),
+            _ => ("; cold migration, no data to copy", Duration::ZERO),
+        };
+        let violated = match decision.violated.as_slice() {
+            [] => String::new(),
+            rules => format!("; soft placement rules not met: {}", rules.join(", ")),
+        };
+        let reason = format!(
+            "{how}, {} allocated and {} busy afterwards{what}{}{}{violated}",
+            percent(decision.score),
+            percent(decision.level),
+            domain.disks_words(target),
+            snapshots_follow(domain.snapshots_to_copy(target))
+        );
+        let (to, destination_level) = (Some(to.clone()), decision.level);
+        ProposedMove { to, reason, bytes, destination_level, expected_time, ..line }
+    }
+
+    /// Why no node fits, and what to do.
+    fn explain(&self, none: &NoRoom, needs: Resources, options: &PlaceOptions) -> String {
+        let others = none.relevant_rejections().into_iter().filter(|one| one.node != *self.from);
+        let others = others.map(|one| format!("{}: {}", one.node, one.reason));
+        let within = none.location.as_ref().map(|id| format!(" in locations/{id}"));
+        let within = within.unwrap_or_default();
+        let why = match listed(others, NODES_NAMED_MAX, "; ") {
+            names if names.is_empty() => format!("there is no other node{within}"),
+            names => format!("no node{within} fits ({names})"),
+        };
+        format!("{why}; {}", suggest_fix(&self.projected, needs, options))
     }
 }
 
@@ -311,9 +311,7 @@ fn suggest_fix(projected: &ClusterView, needs: Resources, choice: &PlaceOptions)
     let candidates = || {
         projected.nodes.iter().filter(|(id, n)| open(id, n) && n.ready && n.capacity.holds(needs))
     };
-    let is_short = |id: &NodeId, node: &NodeView| {
-        shortage(node, needs, &choice.disks_on(id), choice.origin.as_ref()).is_some()
-    };
+    let is_short = |id: &NodeId, node: &NodeView| lacks(id, node, needs, choice).is_some();
     let closed = candidates().find(|(id, n)| (n.cordoned || n.draining) && !is_short(id, n));
     if let Some((id, _)) = closed {
         return format!("uncordon {id}");
@@ -330,13 +328,13 @@ fn suggest_fix(projected: &ClusterView, needs: Resources, choice: &PlaceOptions)
             None => "add a node with enough capacity, or stop the domain and start it later".into(),
         };
     };
-    let lacks = needs.less(node.free());
+    let missing = needs.less(node.free());
     let mut parts = Vec::new();
-    if lacks.memory_bytes > 0 {
-        parts.push(format_size(lacks.memory_bytes));
+    if missing.memory_bytes > 0 {
+        parts.push(format_size(missing.memory_bytes));
     }
-    if lacks.vcpus > 0 {
-        parts.push(vcpus(lacks.vcpus));
+    if missing.vcpus > 0 {
+        parts.push(vcpus(missing.vcpus));
     }
     if parts.is_empty() {
         return "free space on another node, in pools with the same names as the domain's".into();

@@ -1,9 +1,14 @@
-//! Chooses a node for one domain: filters the nodes, then ranks them.
+//! Chooses a node for one domain. Orders, migrations, drains, automatic restart and balancing all
+//! use this function.
+//!
+//! A node must have the allocatable capacity, and the real space for the domain's data. [`Rank`]
+//! orders those that do.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::load::{CONTENDED_LEVEL, MeasuredLoad, NodeLoad, percent};
 use super::rules::Rules;
 use super::view::{ClusterView, NodeView, Origin, PoolNeeds, PoolView, Resources, vcpus};
 use drover_types::StablePhrase::{EmptyLocation, NoOtherNode};
@@ -18,7 +23,14 @@ pub(crate) const NODES_NAMED_MAX: usize = 32;
 /// domain.
 const LARGE_CLUSTER_REJECTIONS_MAX: usize = 2;
 
-/// The ranking of nodes that have enough capacity.
+/// A pool above this usage accepts no new volumes, as its agent decides. A plan must expect that.
+const POOL_CLOSED_PERCENT: u64 = 80;
+/// A migration's data may fill a pool up to this usage. The rest is for what guests write meanwhile.
+const POOL_FILLED_PERCENT: u64 = 90;
+/// When spreading, a node that has the image wins unless it is this much fuller.
+const IMAGE_ADVANTAGE: f64 = 0.1;
+
+/// The ranking of nodes that have enough capacity, and are not busy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Strategy {
     /// The fullest first: keeps whole nodes free for large domains and for maintenance.
@@ -26,13 +38,25 @@ pub enum Strategy {
     BestFit,
     /// The emptiest first: a failing node takes fewer domains with it.
     Spread,
+    /// The node with the lowest measured load. Only the balancer uses it.
+    Idlest,
+}
+
+/// The criteria for a node, most important first. The lowest value is best.
+#[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
+struct Rank {
+    soft_rules_violated: usize,
+    is_avoided: bool,
+    preference: usize,
+    strain: f64,
+    by_strategy: f64,
 }
 
 /// Placement constraints other than vCPUs and memory.
 #[derive(Clone, Debug, Default)]
 pub struct PlaceOptions {
-    /// How to rank.
-    pub strategy: Strategy,
+    /// Overrides the cluster's strategy.
+    pub strategy: Option<Strategy>,
     /// Restricts placement to this node.
     pub only: Option<NodeId>,
     /// Allows cordoned and drained nodes.
@@ -41,6 +65,16 @@ pub struct PlaceOptions {
     pub excluded: BTreeMap<NodeId, String>,
     /// The space that the domain's disks need.
     pub disks: PoolNeeds,
+    /// For a migration, the data in those disks.
+    pub data: PoolNeeds,
+    /// The domain's load, if it is known.
+    pub load: MeasuredLoad,
+    /// The ids of the nodes that have the domain's image.
+    pub with_image: BTreeSet<String>,
+    /// Nodes that are chosen only if no other fits, because a migration to them has failed.
+    pub avoided: BTreeSet<NodeId>,
+    /// Rejects nodes that are not better off than this after the move.
+    pub ceiling: Option<Ceiling>,
     /// For a migration, the current location of the disks.
     pub origin: Option<Origin>,
     /// The domain's placement rules.
@@ -51,11 +85,44 @@ pub struct PlaceOptions {
     pub is_terse: bool,
 }
 
+/// The highest level that an optional move may cause on its destination. Such a move also uses no
+/// node that is contended already, and violates no soft rule.
+#[derive(Clone, Copy, Debug)]
+pub struct Ceiling(pub f64);
+
+impl Ceiling {
+    pub(super) fn admits(self, node: &NodeLoad, more: MeasuredLoad) -> bool {
+        node.stalls_on.is_none()
+            && node.level_with(MeasuredLoad::default()) <= CONTENDED_LEVEL
+            && node.level_with(more) <= self.0
+    }
+}
+
 impl PlaceOptions {
     /// The space that the disks need on this node.
     pub(super) fn disks_on(&self, node: &NodeId) -> Cow<'_, PoolNeeds> {
         let beyond = self.origin.as_ref().map(|origin| origin.beyond_replica(node, &self.disks));
         beyond.unwrap_or(Cow::Borrowed(&self.disks))
+    }
+
+    /// The data that this node does not hold in a replica.
+    pub(super) fn data_on(&self, node: &NodeId) -> Cow<'_, PoolNeeds> {
+        let beyond = self.origin.as_ref().map(|origin| origin.beyond_replica(node, &self.data));
+        beyond.unwrap_or(Cow::Borrowed(&self.data))
+    }
+
+    /// The first of the node's pools that the data would overfill, and that data's size.
+    fn overfilled<'a>(
+        &self,
+        id: &NodeId,
+        node: &'a NodeView,
+    ) -> Option<(&'a String, &'a PoolView, u64)> {
+        self.data_on(id).iter().find_map(|(pool, &bytes)| {
+            let (id, pool) = node.pool(pool)?;
+            let stays = self.origin.as_ref().is_some_and(|origin| origin.shares(id, pool));
+            let is_short = !stays && pool.size_bytes > 0 && bytes > real_space(pool);
+            is_short.then_some((id, pool, bytes))
+        })
     }
 
     /// Whether the node is outside the domain's location, and was not requested. Such a node is not
@@ -82,10 +149,20 @@ pub struct Decision {
     pub node: NodeId,
     /// The node's allocation after the placement, from 0 to 1: the mean of vCPUs and memory.
     pub score: f64,
+    /// The node's expected load after the placement, as a level.
+    pub level: f64,
     /// The soft placement rules that the chosen node violates.
     pub violated: Vec<String>,
     /// The rejected nodes, up to a limit. Omits nodes that only ranked lower or were not requested.
     pub rejected: Vec<Rejection>,
+}
+
+impl Decision {
+    /// A placement that was not the scheduler's to choose.
+    #[must_use]
+    pub fn fixed(node: NodeId) -> Self {
+        Self { node, score: 1.0, level: 0.0, violated: Vec::new(), rejected: Vec::new() }
+    }
 }
 
 /// No node can accept the domain. Lists the reason for each node.
@@ -131,55 +208,87 @@ pub fn place(
     needs: Resources,
     options: &PlaceOptions,
 ) -> Result<Decision, NoRoom> {
-    let rejections_max = if view.nodes.len() > NODES_NAMED_MAX {
-        LARGE_CLUSTER_REJECTIONS_MAX
-    } else {
-        NODES_NAMED_MAX
+    let considered = view.nodes.iter().filter(|(_, node)| !options.is_elsewhere(node));
+    let reject = |(id, node): (&NodeId, &NodeView)| {
+        Some(Rejection { node: id.clone(), reason: unfit(view, id, node, needs, options)? })
     };
-    let mut rejected = Vec::new();
-    // Rank by the number of violated soft rules first, then by preference, then by score.
-    let mut best: Option<(NodeId, (usize, usize), f64)> = None;
-    let violated = |id: &NodeId, node: &NodeView| {
-        options.rules.as_ref().map(|rules| rules.violated(view, id, node)).unwrap_or_default()
+    let Some((id, node)) = choose(view, needs, options) else {
+        let rules = options.rules.as_ref().filter(|_| options.only.is_none());
+        let location = rules.and_then(|rules| rules.location.clone());
+        return Err(NoRoom { rejected: considered.filter_map(reject).collect(), location });
     };
-    let reject = |id: &NodeId, node| {
-        let reason = unfit(view, id, node, needs, options)?;
-        Some(Rejection { node: id.clone(), reason })
+    let rejections_max = match view.nodes.len() {
+        _ if options.is_terse => 0,
+        0..=NODES_NAMED_MAX => NODES_NAMED_MAX,
+        _ => LARGE_CLUSTER_REJECTIONS_MAX,
     };
-    let considered = || view.nodes.iter().filter(|(_, node)| !options.is_elsewhere(node));
-    for (id, node) in considered() {
-        let preference = options.preferred.iter().position(|one| one == id).unwrap_or(usize::MAX);
-        let (rank, score) = ((violated(id, node).len(), preference), fullness(node, needs));
+    let rejected = considered
+        .filter(|(id, node)| is_candidate(id, options) && !fits(view, id, node, needs, options));
+    Ok(Decision {
+        node: id.clone(),
+        score: fullness(node, needs),
+        level: node.load.level_with(options.load),
+        violated: violated(view, id, node, options),
+        rejected: rejected.filter_map(reject).take(rejections_max).collect(),
+    })
+}
+
+/// The node that [`place`] chooses, without the cost of explaining it.
+pub(super) fn choose<'a>(
+    view: &'a ClusterView,
+    needs: Resources,
+    options: &PlaceOptions,
+) -> Option<(&'a NodeId, &'a NodeView)> {
+    let mut best: Option<(Rank, &NodeId, &NodeView)> = None;
+    for (id, node) in view.nodes.iter().filter(|(_, node)| !options.is_elsewhere(node)) {
+        let rank = rank(view, id, node, needs, options);
         // Compare strictly, so that ties always go to the lowest node id.
-        let better = match (&best, options.strategy) {
-            (None, _) => true,
-            (Some((_, current, _)), _) if *current != rank => rank < *current,
-            (Some((_, _, current)), Strategy::BestFit) => score > *current,
-            (Some((_, _, current)), Strategy::Spread) => score < *current,
-        };
-        let is_named = !options.is_terse && rejected.len() < rejections_max;
-        if !better && !is_named {
-            continue;
-        }
-        if !fits(view, id, node, needs, options) {
-            if is_named && is_candidate(id, options) {
-                rejected.extend(reject(id, node));
-            }
-        } else if better {
-            best = Some((id.clone(), rank, score));
+        if best.is_none_or(|(best, ..)| rank < best) && fits(view, id, node, needs, options) {
+            best = Some((rank, id, node));
         }
     }
-    match best {
-        Some((node, _, score)) => {
-            let violated = view.nodes.get(&node).map(|chosen| violated(&node, chosen));
-            Ok(Decision { node, score, violated: violated.unwrap_or_default(), rejected })
-        }
-        None => {
-            let rejected = considered().filter_map(|(id, node)| reject(id, node)).collect();
-            let rules = options.rules.as_ref().filter(|_| options.only.is_none());
-            Err(NoRoom { rejected, location: rules.and_then(|rules| rules.location.clone()) })
-        }
+    best.map(|(_, id, node)| (id, node))
+}
+
+fn rank(
+    view: &ClusterView,
+    id: &NodeId,
+    node: &NodeView,
+    needs: Resources,
+    options: &PlaceOptions,
+) -> Rank {
+    let has_image = f64::from(options.with_image.contains(id.as_str()));
+    Rank {
+        soft_rules_violated: violated(view, id, node, options).len(),
+        is_avoided: options.avoided.contains(id),
+        preference: options.preferred.iter().position(|one| one == id).unwrap_or(usize::MAX),
+        strain: node.load.strain_with(options.load),
+        by_strategy: match options.strategy.unwrap_or(view.strategy) {
+            Strategy::BestFit => -fullness(node, needs) - has_image,
+            Strategy::Spread => fullness(node, needs) - has_image * IMAGE_ADVANTAGE,
+            Strategy::Idlest => node.load.level_with(options.load),
+        },
     }
+}
+
+fn violated(
+    view: &ClusterView,
+    id: &NodeId,
+    node: &NodeView,
+    options: &PlaceOptions,
+) -> Vec<String> {
+    options.rules.as_ref().map(|rules| rules.violated(view, id, node)).unwrap_or_default()
+}
+
+fn is_below_ceiling(
+    view: &ClusterView,
+    id: &NodeId,
+    node: &NodeView,
+    options: &PlaceOptions,
+) -> bool {
+    options.ceiling.is_none_or(|ceiling| {
+        ceiling.admits(&node.load, options.load) && violated(view, id, node, options).is_empty()
+    })
 }
 
 fn is_candidate(id: &NodeId, options: &PlaceOptions) -> bool {
@@ -200,7 +309,9 @@ pub(super) fn fits(
         && node.ready
         && (options.ignores_cordon || !(node.draining || node.cordoned))
         && node.free().holds(needs)
+        && is_below_ceiling(view, id, node, options)
         && !options.excluded.contains_key(id)
+        && options.overfilled(id, node).is_none()
         && disks.iter().all(|(pool, bytes)| pool_shortage(node, pool, *bytes, origin).is_none())
         && options.rules.as_ref().is_none_or(|rules| rules.forbid(view, id, node).is_none())
 }
@@ -229,7 +340,40 @@ fn unfit(
         return Some("cordoned".into());
     }
     let rules = options.rules.as_ref().and_then(|rules| rules.forbid(view, id, node));
-    rules.or_else(|| shortage(node, needs, &options.disks_on(id), options.origin.as_ref()))
+    rules.or_else(|| lacks(id, node, needs, options)).or_else(|| {
+        (!is_below_ceiling(view, id, node, options)).then(|| {
+            let soft = violated(view, id, node, options).pop();
+            let stalls = node.load.stalls_on.map(|resource| format!("has {resource} pressure"));
+            soft.or(stalls).unwrap_or_else(|| {
+                format!("would be at {} load", percent(node.load.level_with(options.load)))
+            })
+        })
+    })
+}
+
+/// Describes the allocatable capacity or the real space that a node lacks.
+pub(crate) fn lacks(
+    id: &NodeId,
+    node: &NodeView,
+    needs: Resources,
+    options: &PlaceOptions,
+) -> Option<String> {
+    shortage(node, needs, &options.disks_on(id), options.origin.as_ref()).or_else(|| {
+        let (id, pool, bytes) = options.overfilled(id, node)?;
+        let taken = pool.used_bytes.saturating_add(pool.incoming_bytes);
+        let [bytes, taken, size] = [bytes, taken, pool.size_bytes].map(format_size);
+        Some(format!(
+            "{bytes} of data would overfill pool {id}, in which {taken} of {size} are used or \
+             reserved for migrations"
+        ))
+    })
+}
+
+/// The data that one more migration may write to a pool.
+fn real_space(pool: &PoolView) -> u64 {
+    let limit = |percent: u64| pool.size_bytes / 100 * percent;
+    let taken = pool.used_bytes.saturating_add(pool.incoming_bytes);
+    if taken >= limit(POOL_CLOSED_PERCENT) { 0 } else { limit(POOL_FILLED_PERCENT) - taken }
 }
 
 /// Describes a node's missing capacity: "needs 512 MiB of memory, 130 MiB of 2 GiB free".

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use drover_types::{DomainId, NodeId, format_size};
 
-use super::balance::{BalanceMove, can_accept};
+use super::balance::{BalanceMove, bytes_to_copy, moves_of};
+use super::place::{PlaceOptions, Strategy, choose};
+use super::unit::Unit;
 use super::view::{ClusterView, Mobility};
 
 /// The node is measured again after this many migrations.
@@ -20,47 +22,36 @@ pub fn plan_relief(
     tried: &BTreeSet<DomainId>,
     mut shortfall_bytes: u64,
 ) -> Vec<BalanceMove> {
-    let movable = view.on(from).filter(|(_, domain)| domain.mobility == Mobility::Live);
-    let mut candidates: Vec<_> = movable
-        .filter_map(|(id, domain)| {
-            let bytes = resident.get(id).copied().filter(|bytes| *bytes > 0)?;
-            let is_shared = domain.disks.keys().all(|pool| !domain.origin.uid(pool).is_empty());
-            let copied = bytes + if is_shared { 0 } else { domain.disk_bytes };
-            Some((
-                bytes.min(shortfall_bytes) as f64 / copied as f64,
-                bytes,
-                id.clone(),
-                domain.clone(),
-            ))
-        })
-        .collect();
-    candidates.sort_by(|a, b| b.0.total_cmp(&a.0).then(b.1.cmp(&a.1)));
+    let domains = std::mem::take(&mut view.domains);
+    let frees = |unit: &Unit<'_>| unit.0.iter().filter_map(|one| resident.get(one.0)).sum::<u64>();
+    let running = domains.iter().filter(|(_, domain)| {
+        domain.node.as_ref() == Some(from) && domain.mobility == Mobility::Live
+    });
+    let mut units: Vec<_> = running.map(|first| Unit::of(&domains, view, first)).collect();
+    units.retain(|unit| frees(unit) > 0 && unit.0.iter().all(|(_, domain)| domain.is_movable()));
+    let worth =
+        |unit: &Unit<'_>| frees(unit).min(shortfall_bytes) as f64 / bytes_to_copy(unit) as f64;
+    units.sort_by(|a, b| worth(b).total_cmp(&worth(a)).then_with(|| frees(b).cmp(&frees(a))));
     // A domain that leaves its subnets' node has its traffic forwarded.
-    candidates.sort_by_key(|(_, _, id, domain)| (tried.contains(id), domain.subnets.is_some()));
-    let mut moves = Vec::new();
-    for (_, bytes, id, domain) in candidates {
-        if shortfall_bytes == 0 || moves.len() == MOVES_MAX {
+    units.sort_by_key(|unit| (tried.contains(unit.0[0].0), unit.0[0].1.subnets.is_some()));
+    let mut moves: Vec<BalanceMove> = Vec::new();
+    for unit in units {
+        if shortfall_bytes == 0 || moves.len() >= MOVES_MAX {
             break;
         }
-        let open = view.nodes.iter().filter(|(to, node)| {
-            *to != from
-                && node.ready
-                && !node.cordoned
-                && !node.draining
-                && can_accept(view, to, &domain)
-        });
-        let emptiest = open.max_by_key(|(_, node)| node.free().memory_bytes);
-        let Some(to) = emptiest.map(|(to, _)| to.clone()) else { continue };
-        view.allocate(&to, domain.needs, &domain.disks, &domain.origin);
-        view.note(domain.rules.as_deref(), &to);
-        shortfall_bytes = shortfall_bytes.saturating_sub(bytes);
-        moves.push(BalanceMove {
-            reason: format!("{from} is short of memory; frees {}", format_size(bytes >> 20 << 20)),
-            memory_bytes: domain.needs.memory_bytes,
-            domain: id,
-            from: from.clone(),
-            to,
-        });
+        if unit.0.iter().any(|(id, _)| moves.iter().any(|line| line.domain == **id)) {
+            continue;
+        }
+        let options = PlaceOptions { strategy: Some(Strategy::Spread), ..unit.place_options(view) };
+        let Some(to) = choose(view, unit.needs(), &options).map(|(to, _)| to.clone()) else {
+            continue;
+        };
+        unit.allocate(view, &to);
+        shortfall_bytes = shortfall_bytes.saturating_sub(frees(&unit));
+        let freed = format_size(frees(&unit) >> 20 << 20);
+        let effect = format!("{from} is short of memory; frees {freed}");
+        moves.extend(moves_of(view, &unit, (from, &to), &effect));
     }
+    view.domains = domains;
     moves
 }

@@ -22,6 +22,8 @@ pub struct Rules {
     pub rules: PlacementRules,
     /// The id of the location that the domain must be in.
     pub location: Option<String>,
+    /// The members of its hard affinity groups on this node are leaving it too, and do not bind it.
+    pub leaves: Option<NodeId>,
 }
 
 impl Rules {
@@ -37,6 +39,7 @@ impl Rules {
                 domain: Some(domain.clone()),
                 rules: rules.cloned().unwrap_or_default(),
                 location: location.map(str::to_owned),
+                leaves: None,
             })
         })
     }
@@ -45,6 +48,17 @@ impl Rules {
     #[must_use]
     pub fn of_spec(domain: &DomainId, spec: &DomainSpec) -> Option<Arc<Self>> {
         Self::new(domain, spec.placement.as_ref(), LocationId::in_name(&spec.location))
+    }
+
+    /// These rules for a move from `node` that the domain's affinity groups make together.
+    #[must_use]
+    pub fn leaving(&self, node: &NodeId) -> Arc<Self> {
+        Arc::new(Self { leaves: Some(node.clone()), ..self.clone() })
+    }
+
+    /// The groups whose members must stay together.
+    pub fn affinity_groups(&self) -> impl Iterator<Item = &String> {
+        self.rules.groups.iter().filter(|rule| rule.together && !rule.soft).map(|rule| &rule.group)
     }
 
     /// The id of the required location, if the node is outside it.
@@ -111,7 +125,9 @@ impl Rules {
                 Some(format!("anti-affinity: {} of group {} is {place}", other.name(), rule.group))
             }
             true => {
-                let (other, _) = others.find(|(_, at)| !at.is_empty() && !is_here(at))?;
+                let leaves = self.leaves.as_ref().filter(|_| !rule.soft);
+                let binds = |at: &BTreeSet<NodeId>| at.iter().any(|at| Some(at) != leaves);
+                let (other, _) = others.find(|(_, at)| binds(at) && !is_here(at))?;
                 Some(format!("affinity: {} of group {} is not {place}", other.name(), rule.group))
             }
         }

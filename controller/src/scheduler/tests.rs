@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use proptest::prelude::{
     Just, any, prop, prop_assert, prop_assert_eq, prop_assert_ne, prop_compose, prop_oneof,
@@ -25,6 +26,10 @@ fn domain_id(n: usize) -> DomainId {
     DomainId::trusted(&format!("vm{n:03}"))
 }
 
+fn cores(cores: f64) -> MeasuredLoad {
+    MeasuredLoad { now: Demand([cores, 0.0]), usual: Demand([cores, 0.0]) }
+}
+
 fn node(vcpus: u32, mib: u64) -> NodeView {
     NodeView {
         pools: BTreeMap::new(),
@@ -35,6 +40,7 @@ fn node(vcpus: u32, mib: u64) -> NodeView {
         reserved: Resources::default(),
         link_bytes_per_second: LINK_BYTES_PER_SECOND,
         migrations: 0,
+        load: NodeLoad { capacity: cores(f64::from(vcpus) / 4.0).now, ..NodeLoad::default() },
         labels: Arc::default(),
     }
 }
@@ -42,15 +48,15 @@ fn node(vcpus: u32, mib: u64) -> NodeView {
 fn domain(on: usize, vcpus: u32, mib: u64) -> DomainView {
     DomainView {
         disks: PoolNeeds::new(),
-        disk_bytes: 0,
+        data: PoolNeeds::new(),
         node: Some(node_id(on)),
         needs: Resources { vcpus, memory_bytes: mib * MIB },
         mobility: Mobility::Live,
         excluded: BTreeMap::new(),
-        origin: super::Origin::default(),
+        origin: Origin { live: true, ..Origin::default() },
         snapshots: 0,
         snapshots_shared: 0,
-        cpu_millicores: 0,
+        load: MeasuredLoad::default(),
         rules: None,
         subnets: None,
     }
@@ -67,6 +73,7 @@ fn cluster(nodes: Vec<NodeView>, domains: Vec<DomainView>) -> ClusterView {
         let owner = domain.node.as_ref().and_then(|n| view.nodes.get_mut(n));
         if let Some(node) = owner {
             node.reserved = node.reserved.plus(domain.needs);
+            node.load.measured += domain.load;
         }
     }
     view
@@ -89,9 +96,9 @@ prop_compose! {
             2 => Just(Mobility::Cold),
             1 => Just(Mobility::Fixed("its policy is STAY".into())),
         ],
-        cpu_millicores in 0_u32..8000,
+        load in 0.0..4.0,
     ) -> DomainView {
-        DomainView { mobility, cpu_millicores, ..domain(on, vcpus, mib) }
+        DomainView { mobility, load: cores(load), ..domain(on, vcpus, mib) }
     }
 }
 
@@ -113,11 +120,8 @@ fn added(moves: impl Iterator<Item = (NodeId, Resources)>) -> BTreeMap<NodeId, R
 }
 
 fn balance(view: &ClusterView, options: &BalanceOptions) -> BalanceProposal {
-    let mut loads: BTreeMap<NodeId, u64> = BTreeMap::new();
-    for domain in view.domains.values() {
-        *loads.entry(domain.node.clone().unwrap()).or_default() += u64::from(domain.cpu_millicores);
-    }
-    plan_balance(view, &loads, options)
+    let sources: Vec<_> = contended_nodes(view, options).into_iter().cloned().collect();
+    plan_balance(view, &sources, options)
 }
 
 proptest! {
@@ -127,7 +131,7 @@ proptest! {
     ) {
         let needs = Resources { vcpus, memory_bytes: mib * MIB };
         let strategy = if spread { Strategy::Spread } else { Strategy::BestFit };
-        let options = PlaceOptions { strategy, ..PlaceOptions::default() };
+        let options = PlaceOptions { strategy: Some(strategy), ..PlaceOptions::default() };
         let answer = place(&view, needs, &options);
         prop_assert_eq!(&answer, &place(&view, needs, &options));
         let fits = |n: &NodeView| n.ready && !n.cordoned && n.free().holds(needs);
@@ -169,25 +173,29 @@ proptest! {
     }
 
     #[test]
-    fn a_balance_lowers_the_imbalance_and_fits(view in any_cluster()) {
+    fn each_move_of_a_balance_relieves_contention_and_fits(view in any_cluster()) {
         let options = BalanceOptions::default();
         let plan = balance(&view, &options);
         prop_assert_eq!(&plan, &balance(&view, &options));
         prop_assert!(plan.moves.len() <= options.moves_max);
-        if plan.moves.is_empty() {
-            prop_assert!((plan.after - plan.before).abs() < 1e-6);
-        } else {
-            prop_assert!(plan.after < plan.before);
-        }
-        // Check capacity in execution order.
         let mut nodes = view.nodes.clone();
+        let level = |node: &NodeView| node.load.busiest().1;
         for step in &plan.moves {
-            let needs = view.domains[&step.domain].needs;
-            prop_assert!(nodes[&step.to].free().holds(needs));
+            let domain = &view.domains[&step.domain];
+            let before = level(&nodes[&step.from]);
+            prop_assert!(before > CONTENDED_LEVEL && level(&nodes[&step.to]) <= CONTENDED_LEVEL);
+            prop_assert!(nodes[&step.to].free().holds(domain.needs));
+            nodes.get_mut(&step.from).unwrap().load.measured -= domain.load;
             let to = nodes.get_mut(&step.to).unwrap();
-            to.reserved = to.reserved.plus(needs);
-            let from = nodes.get_mut(&step.from).unwrap();
-            from.reserved = from.reserved.less(needs);
+            to.reserved = to.reserved.plus(domain.needs);
+            to.load.measured += domain.load;
+            prop_assert!(to.ready && !to.cordoned && level(to) < before);
+        }
+        // Each node that remains contended is explained.
+        let open = nodes.iter().filter(|(_, node)| node.ready && !node.cordoned);
+        for (id, _) in open.filter(|(id, node)| level(node).min(level(&view.nodes[*id])) > CONTENDED_LEVEL) {
+            let start = format!("{id} is at");
+            prop_assert!(plan.remarks.iter().any(|remark| remark.starts_with(&start)));
         }
     }
 }
@@ -196,7 +204,9 @@ proptest! {
 fn best_fit_fills_and_spread_spreads() {
     let view = cluster(vec![node(8, 4096), node(8, 4096)], vec![domain(2, 2, 512)]);
     let needs = Resources { vcpus: 1, memory_bytes: 256 * MIB };
-    let ask = |strategy| place(&view, needs, &PlaceOptions { strategy, ..Default::default() });
+    let ask = |strategy| {
+        place(&ClusterView { strategy, ..view.clone() }, needs, &PlaceOptions::default())
+    };
     assert_eq!(ask(Strategy::BestFit).unwrap().node, node_id(2));
     assert_eq!(ask(Strategy::Spread).unwrap().node, node_id(1));
 }
@@ -235,19 +245,18 @@ fn blocked_move_suggests_a_fix() {
     assert!(plan.moves[0].reason.starts_with("there is no other node; add a node"));
 }
 
-/// A destination that failed before is not tried again for that domain, with the reason shown.
 #[test]
-fn a_failed_destination_is_left_out_for_that_domain_only() {
+fn a_failed_destination_is_the_last_choice_for_that_domain_only() {
     let view = cluster(
         vec![node(8, 4096), node(8, 4096), node(8, 8192)],
         vec![domain(1, 1, 512), domain(1, 1, 256), domain(2, 2, 1024)],
     );
     let first = plan_drain(&view, &node_id(1), &DrainOptions::default());
     assert_eq!(first.moves[0].to, Some(node_id(2)));
-    let failed = BTreeMap::from([(
-        domain_id(0),
-        BTreeMap::from([(node_id(2), "the migration there failed".to_owned())]),
-    )]);
+    let failed = BTreeMap::from([(domain_id(0), BTreeSet::from([node_id(2)]))]);
+    let all = BTreeMap::from([(domain_id(0), BTreeSet::from([node_id(2), node_id(3)]))]);
+    let last = plan_drain(&view, &node_id(1), &DrainOptions { failed: all, ..Default::default() });
+    assert_eq!(last.moves[0].to, Some(node_id(2)));
     let again = plan_drain(&view, &node_id(1), &DrainOptions { failed, ..Default::default() });
     assert_eq!(again.moves[0].to, Some(node_id(3)));
     assert_eq!(again.moves[1].to, Some(node_id(2)));
@@ -270,8 +279,8 @@ fn estimate_uses_recent_migration_times() {
 #[test]
 fn estimate_includes_local_disks() {
     let with = |disk_mib, mobility| {
-        let vm = DomainView { disk_bytes: disk_mib * MIB, mobility, ..domain(1, 1, 512) };
-        let view = cluster(vec![node(4, 4096), node(4, 4096)], vec![vm]);
+        let vm = DomainView { mobility, ..with_data(domain(1, 1, 512), disk_mib) };
+        let view = cluster(vec![with_pool(node(4, 4096), 0); 2], vec![vm]);
         plan_drain(&view, &node_id(1), &DrainOptions::default()).expected_time.as_secs_f64()
     };
     let sends = |mib: f64| 1.0 + mib * f64::from(1 << 20) / LINK_BYTES_PER_SECOND as f64;
@@ -297,25 +306,18 @@ fn parallelism_follows_the_link_and_the_processors() {
 }
 
 #[test]
-fn an_even_cluster_is_left_alone() {
-    let mut domains = vec![domain(1, 1, 256), domain(2, 1, 256)];
-    domains[0].cpu_millicores = 500;
-    domains[1].cpu_millicores = 480;
-    let view = cluster(vec![node(8, 4096), node(8, 4096)], domains);
-    assert!(balance(&view, &BalanceOptions::default()).moves.is_empty());
+fn an_uneven_cluster_without_contention_is_left_alone() {
+    let busy = DomainView { load: cores(0.8), ..domain(1, 1, 256) };
+    let plan = balance(&cluster(vec![node(8, 4096); 2], vec![busy; 2]), &BalanceOptions::default());
+    assert!(plan.moves.is_empty());
+    assert!(plan.remarks[0].ends_with("host1 is at 80 % of its CPU"), "{plan:?}");
 }
 
 /// Scale: 1,000 nodes and 10,000 domains: one node is emptied.
 #[test]
 fn ten_thousand_domains_are_planned() {
     let nodes: Vec<_> = (0..1000).map(|_| node(64, 65_536)).collect();
-    let domains: Vec<_> = (0..10_000_usize)
-        .map(|n| {
-            let mut domain = domain(n % 1000 + 1, 2, 2048);
-            domain.cpu_millicores = (n as u32 * 7919) % 2000;
-            domain
-        })
-        .collect();
+    let domains: Vec<_> = (0..10_000_usize).map(|n| domain(n % 1000 + 1, 2, 2048)).collect();
     let view = cluster(nodes, domains);
     let plan = plan_drain(&view, &node_id(1), &DrainOptions::default());
     assert_eq!(plan.moves.len(), 10);
@@ -337,7 +339,7 @@ fn racks() -> ClusterView {
 fn rules(domain: usize, labels: &[&str], groups: Vec<GroupRule>) -> Option<Arc<Rules>> {
     let node_labels = labels.iter().map(|label| (*label).to_owned()).collect();
     let rules = PlacementRules { node_labels, groups };
-    Some(Arc::new(Rules { domain: Some(domain_id(domain)), rules, location: None }))
+    Some(Arc::new(Rules { domain: Some(domain_id(domain)), rules, ..Rules::default() }))
 }
 
 #[test]
@@ -391,31 +393,156 @@ fn drain_respects_anti_affinity() {
     assert!(left[0].reason.contains("of group web is on this node"), "{}", left[0].reason);
 }
 
-/// A domain moves from the busy node to the idle one, with a reason. Large disks make a move more
-/// costly.
+/// Adds a thin pool of a million MiB, with this share used.
+fn with_pool(node: NodeView, used_percent: u64) -> NodeView {
+    let (size_bytes, used_bytes) = (1_000_000 * MIB, used_percent * 10_000 * MIB);
+    let pool = PoolView { capacity_bytes: 1 << 50, size_bytes, used_bytes, ..PoolView::default() };
+    NodeView { pools: BTreeMap::from([("ssd".to_owned(), pool)]), ..node }
+}
+
+fn with_data(domain: DomainView, mib: u64) -> DomainView {
+    let disks = PoolNeeds::from([("ssd".to_owned(), mib * MIB)]);
+    DomainView { data: disks.clone(), disks, ..domain }
+}
+
 #[test]
-fn a_balance_moves_what_is_cheap_to_move() {
-    let busy = |disk_gib: u64| DomainView {
-        cpu_millicores: 3000,
-        disk_bytes: disk_gib << 30,
-        disks: BTreeMap::from([("ssd".to_owned(), disk_gib << 30)]),
-        ..domain(1, 2, 1024)
-    };
-    let pool = PoolView { capacity_bytes: 1 << 45, ..PoolView::default() };
-    let pools = BTreeMap::from([("ssd".to_owned(), pool)]);
-    let node = || NodeView { pools: pools.clone(), ..node(8, 8192) };
-    let view = cluster(vec![node(), node()], vec![busy(900), busy(1)]);
+fn a_balance_moves_what_is_cheap_to_move_or_explains_why_not() {
+    let busy = |mib| DomainView { load: cores(1.2), ..with_data(domain(1, 2, 1024), mib) };
+    let nodes = || vec![with_pool(node(8, 8192), 0); 2];
+    let view = cluster(nodes(), vec![busy(800_000), busy(1024)]);
     let plan = balance(&view, &BalanceOptions::default());
-    assert_eq!(plan.moves.len(), 1, "{plan:?}");
-    assert_eq!(plan.moves[0].domain, domain_id(1));
-    let reason = &plan.moves[0].reason;
-    assert!(reason.starts_with("host1 uses 75 % of its CPU, host2 0 %"), "{reason}");
-    // A domain stays with its subnets, even if the other is more costly to move.
-    let subnets = Some(SubnetAffinity { network: "net".into(), nodes: Vec::new() });
-    let routed = cluster(vec![node(), node()], vec![busy(900), DomainView { subnets, ..busy(1) }]);
-    assert_eq!(balance(&routed, &BalanceOptions::default()).moves[0].domain, domain_id(0));
-    // Nothing moves while both domains are in their cooldown.
+    assert_eq!((plan.moves.len(), &plan.moves[0].domain), (1, &domain_id(1)), "{plan:?}");
+    assert_eq!(
+        plan.moves[0].reason,
+        "host1 is at 120 % of its CPU: this lowers it to 60 %, and raises host2 from 0 % to 60 %; \
+         copies 2 GiB"
+    );
+    let remark = |view: &ClusterView, options| balance(view, &options).remarks.join("\n");
     let rests = view.domains.keys().cloned().collect();
-    let options = BalanceOptions { rests, ..BalanceOptions::default() };
-    assert!(balance(&view, &options).moves.is_empty());
+    assert_eq!(
+        remark(&view, BalanceOptions { rests, ..BalanceOptions::default() }),
+        "host1 is at 120 % of its CPU, but no migration would help. vm000, vm001: migrated recently"
+    );
+    let mut full = view.clone();
+    full.nodes.insert(node_id(2), with_pool(node(8, 8192), 85));
+    assert!(remark(&full, BalanceOptions::default()).contains("would overfill pool ssd"));
+    full.nodes.get_mut(&node_id(2)).unwrap().load.measured = cores(1.5);
+    assert!(remark(&full, BalanceOptions::default()).ends_with("would become too busy"));
+}
+
+#[test]
+fn idle_domains_do_not_move_for_a_busy_one_that_cannot() {
+    let pinned = Mobility::Fixed("its policy is STAY".into());
+    let mut domains = vec![DomainView { load: cores(0.01), ..domain(1, 1, 64) }; 20];
+    domains.push(DomainView { load: cores(16.0), mobility: pinned, ..domain(1, 16, 64) });
+    let plan = balance(&cluster(vec![node(64, 8192); 2], domains), &BalanceOptions::default());
+    assert!(plan.moves.is_empty());
+    let expected =
+        "vm020: cannot be migrated now (its policy is STAY). vm000, vm001 and 18 more: too idle";
+    assert!(plan.remarks[0].contains(expected), "{plan:?}");
+}
+
+#[test]
+fn a_long_copy_needs_contention_that_has_lasted_as_long() {
+    let busy = DomainView { load: cores(1.2), ..with_data(domain(1, 2, 1024), 100_000) };
+    let mut view = cluster(vec![with_pool(node(8, 8192), 0); 2], vec![busy; 2]);
+    let options = BalanceOptions { needs_lasting: true, ..BalanceOptions::default() };
+    let moves = [5, 10, 20].map(|minutes| {
+        view.nodes.get_mut(&node_id(1)).unwrap().load.contended_for = Duration::from_mins(minutes);
+        balance(&view, &options).moves.len()
+    });
+    assert_eq!(moves, [0, 0, 1]);
+}
+
+#[test]
+fn a_saturated_uplink_is_relieved_by_its_senders() {
+    let sends = |bytes| MeasuredLoad { now: Demand([0.1, bytes]), usual: Demand([0.1, bytes]) };
+    let domains =
+        [1e6, 60e6, 60e6].map(|bytes| DomainView { load: sends(bytes), ..domain(1, 1, 64) });
+    let mut view = cluster(vec![node(64, 8192); 2], domains.to_vec());
+    view.nodes.values_mut().for_each(|node| node.load.capacity.0[1] = 125e6);
+    let plan = balance(&view, &BalanceOptions::default());
+    assert_eq!(Vec::from_iter(plan.moves.iter().map(|line| &line.domain)), [&domain_id(1)]);
+    assert!(plan.moves[0].reason.starts_with("host1 is at 97 % of its uplink"), "{plan:?}");
+}
+
+/// Domains 0 and 1 must stay together, and domain 2 is free.
+fn with_pair(nodes: Vec<NodeView>) -> ClusterView {
+    let together = GroupRule { group: "pair".into(), together: true, ..GroupRule::default() };
+    let member = |n| DomainView {
+        rules: rules(n, &[], vec![together.clone()]),
+        load: cores(0.5),
+        ..domain(1, 1, 1024)
+    };
+    let other = DomainView { load: cores(1.2), ..domain(1, 1, 1536) };
+    let mut view = cluster(nodes, vec![member(0), member(1), other]);
+    let at = |n| (domain_id(n), BTreeSet::from([node_id(1)]));
+    view.groups = BTreeMap::from([("pair".to_owned(), (0..2).map(at).collect())]);
+    view
+}
+
+#[test]
+fn an_affinity_group_is_drained_to_one_node_or_not_at_all() {
+    let destinations = |view: &ClusterView| {
+        let mut moves = plan_drain(view, &node_id(1), &DrainOptions::default()).moves;
+        moves.sort_by(|a, b| a.domain.cmp(&b.domain));
+        (Vec::from_iter(moves.iter().map(|line| line.to.clone())), moves.remove(0).reason)
+    };
+    // Either member by itself would fit host2 best.
+    let mut view = with_pair(vec![node(8, 8192), node(8, 2600), node(8, 8192)]);
+    let (to, reason) = destinations(&view);
+    assert_eq!(to, [3, 3, 2].map(|n| Some(node_id(n))));
+    assert!(reason.ends_with("moves together with domains/vm001"), "{reason}");
+    view.domains.get_mut(&domain_id(1)).unwrap().mobility = Mobility::Fixed("STAY".into());
+    let (to, reason) = destinations(&view);
+    assert_eq!(to, [None, None, Some(node_id(2))]);
+    assert_eq!(reason, "must move together with domains/vm001: STAY");
+}
+
+#[test]
+fn a_balance_moves_groups_and_failover_networks_whole() {
+    let moved = |view: &ClusterView| {
+        let rests = BTreeSet::from([domain_id(2)]);
+        let plan = balance(view, &BalanceOptions { moves_max: 1, rests, ..Default::default() });
+        Vec::from_iter(plan.moves.into_iter().map(|line| (line.domain, line.to)))
+    };
+    let mut view = with_pair(vec![node(8, 8192); 3]);
+    let both = [0, 1].map(|n| (domain_id(n), node_id(2)));
+    assert_eq!(moved(&view), both);
+    for follow in [true, false] {
+        for domain in view.domains.values_mut().take(2) {
+            domain.rules = None;
+            domain.subnets =
+                Some(SubnetAffinity { network: "net".into(), follow, nodes: Vec::new() });
+        }
+        assert_eq!(moved(&view), if follow { &both[..] } else { &[] });
+    }
+}
+
+#[test]
+fn placement_prefers_calm_nodes_and_then_the_image() {
+    let mut view = cluster(vec![node(8, 4096); 3], vec![domain(1, 1, 256), domain(2, 4, 2048)]);
+    let ask = |view: &ClusterView, image: &[&str]| {
+        let with_image = image.iter().map(|id| (*id).to_owned()).collect();
+        let options = PlaceOptions { with_image, ..PlaceOptions::default() };
+        place(view, Resources::default(), &options).unwrap().node
+    };
+    assert_eq!([ask(&view, &[]), ask(&view, &["host3"])], [2, 3].map(node_id));
+    // Spreading accepts only a slightly fuller node for the image.
+    view.strategy = Strategy::Spread;
+    assert_eq!([ask(&view, &["host1"]), ask(&view, &["host2"])], [1, 3].map(node_id));
+    view.strategy = Strategy::BestFit;
+    view.nodes.get_mut(&node_id(2)).unwrap().load.measured = cores(1.9);
+    assert_eq!(ask(&view, &["host2"]), node_id(1));
+    view.nodes.get_mut(&node_id(1)).unwrap().load.stalls_on = Some("I/O");
+    assert_eq!(ask(&view, &[]), node_id(3));
+}
+
+#[test]
+fn a_drain_reserves_the_real_space_of_its_data() {
+    let nodes = vec![with_pool(node(8, 8192), 0), with_pool(node(8, 8192), 50)];
+    let view = cluster(nodes, vec![with_data(domain(1, 1, 256), 250_000); 2]);
+    let moves = plan_drain(&view, &node_id(1), &DrainOptions::default()).moves;
+    assert_eq!([&moves[0].to, &moves[1].to], [&Some(node_id(2)), &None]);
+    assert!(moves[1].reason.contains("of data would overfill pool ssd"), "{}", moves[1].reason);
 }

@@ -4,6 +4,8 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::load::{MeasuredLoad, NodeLoad};
+use super::place::{PlaceOptions, Strategy};
 use super::rules::{Group, Rules};
 use drover_types::{DomainId, NodeId};
 
@@ -58,6 +60,12 @@ pub struct PoolView {
     pub capacity_bytes: u64,
     /// The total size of the pool's volumes, including incoming migrations.
     pub allocated_bytes: u64,
+    /// Its real size; 0 if unknown.
+    pub size_bytes: u64,
+    /// The space that holds data.
+    pub used_bytes: u64,
+    /// The data that incoming migrations have yet to write.
+    pub incoming_bytes: u64,
     /// The reason why it accepts no new volumes, if any.
     pub closed: Option<String>,
     /// Whether existing volumes are unusable too.
@@ -143,6 +151,8 @@ pub struct NodeView {
     pub link_bytes_per_second: u64,
     /// The number of incoming and outgoing migrations in progress.
     pub migrations: u32,
+    /// Its measured load.
+    pub load: NodeLoad,
     /// The node's labels, for placement rules.
     pub labels: Arc<BTreeMap<String, String>>,
 }
@@ -205,12 +215,25 @@ pub enum Mobility {
     Fixed(String),
 }
 
+impl Mobility {
+    /// Why the domain cannot be migrated now.
+    #[must_use]
+    pub fn obstacle(&self) -> Option<&str> {
+        match self {
+            Self::Live | Self::Cold => None,
+            Self::Busy(why) | Self::Unreachable(why) | Self::Fixed(why) => Some(why),
+        }
+    }
+}
+
 /// A domain's network whose subnets arrive at one node. Traffic to any other node is forwarded, so
 /// the network's domains are kept together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SubnetAffinity {
     /// The network's id.
     pub network: String,
+    /// Whether the subnets follow the domains to another node without an operator.
+    pub follow: bool,
     /// The other nodes that have the subnets or domains of the network, best first.
     pub nodes: Vec<NodeId>,
 }
@@ -224,8 +247,8 @@ pub struct DomainView {
     pub needs: Resources,
     /// Its allocated space in each pool.
     pub disks: PoolNeeds,
-    /// The bytes that a migration copies: the disks' used space if known, otherwise their sizes.
-    pub disk_bytes: u64,
+    /// The data in each pool: the disks' used space if known, otherwise their sizes.
+    pub data: PoolNeeds,
     /// Whether it can be moved.
     pub mobility: Mobility,
     /// Nodes that cannot accept it regardless of capacity, with the reasons.
@@ -236,8 +259,8 @@ pub struct DomainView {
     pub snapshots: usize,
     /// The number of those that are entirely in shared pools, and can follow a migration.
     pub snapshots_shared: usize,
-    /// Measured CPU usage in millicores.
-    pub cpu_millicores: u32,
+    /// Its measured load.
+    pub load: MeasuredLoad,
     /// Its placement rules, if any.
     pub rules: Option<Arc<Rules>>,
     /// Set in a STATIC or FAILOVER network.
@@ -255,19 +278,44 @@ pub struct ClusterView {
     pub groups: BTreeMap<String, Group>,
     /// The ratio of recent migrations' duration to the estimate for an idle link; 0 without any.
     pub slower: f64,
+    /// The provider's choice between packing and spreading.
+    pub strategy: Strategy,
 }
 
 impl ClusterView {
-    /// Allocates a domain's resources on a node. Space in a shared pool counts on all nodes that
-    /// share it, unless the disks are already in that pool.
-    pub fn allocate(&mut self, to: &NodeId, needs: Resources, disks: &PoolNeeds, origin: &Origin) {
-        allocate(&mut self.nodes, to, needs, disks, origin);
+    /// A copy without the domains, in which a plan records its moves.
+    #[must_use]
+    pub(super) fn projection(&self) -> Self {
+        let (nodes, groups) = (self.nodes.clone(), self.groups.clone());
+        Self { nodes, groups, domains: BTreeMap::new(), ..*self }
     }
 
-    /// Records a domain's new node for the affinity rules of its groups.
-    pub fn note(&mut self, rules: Option<&Rules>, to: &NodeId) {
-        if let Some(rules) = rules {
+    /// Counts a domain that was placed with these options on its new node. Space in a shared pool
+    /// counts on all nodes that share it, unless the disks are already in that pool.
+    pub fn allocate(&mut self, to: &NodeId, needs: Resources, options: &PlaceOptions) {
+        if let Some(rules) = &options.rules {
             rules.note(&mut self.groups, to);
+        }
+        let Some(node) = self.nodes.get_mut(to) else { return };
+        node.reserved = node.reserved.plus(needs);
+        node.load.measured += options.load;
+        let data = options.data_on(to);
+        let origin = options.origin.clone().unwrap_or_default();
+        for (id, bytes) in node.copied(&options.disks_on(to), &origin) {
+            let grow = |pool: &mut PoolView| {
+                pool.allocated_bytes = pool.allocated_bytes.saturating_add(bytes);
+                pool.incoming_bytes += data.get(&id).copied().unwrap_or(0);
+            };
+            let Some(node) = self.nodes.get_mut(to) else { return };
+            match node.pool_id(&id).and_then(|id| node.pools.get_mut(&id)) {
+                Some(pool) if pool.shared_uid.is_empty() => grow(pool),
+                Some(pool) => {
+                    let uid = pool.shared_uid.clone();
+                    let all = self.nodes.values_mut().flat_map(|node| node.pools.values_mut());
+                    all.filter(|pool| pool.shared_uid == uid).for_each(grow);
+                }
+                None => {}
+            }
         }
     }
 
@@ -280,32 +328,41 @@ impl ClusterView {
     }
 }
 
-/// See [`ClusterView::allocate`].
-pub(super) fn allocate(
-    nodes: &mut BTreeMap<NodeId, NodeView>,
-    to: &NodeId,
-    needs: Resources,
-    disks: &PoolNeeds,
-    origin: &Origin,
-) {
-    let Some(node) = nodes.get_mut(to) else { return };
-    node.reserved = node.reserved.plus(needs);
-    for (id, bytes) in node.copied(&origin.beyond_replica(to, disks), origin) {
-        let Some(node) = nodes.get_mut(to) else { return };
-        let Some(pool) = node.pool_id(&id).and_then(|id| node.pools.get_mut(&id)) else { continue };
-        if pool.shared_uid.is_empty() {
-            pool.allocated_bytes = pool.allocated_bytes.saturating_add(bytes);
-            continue;
-        }
-        let uid = pool.shared_uid.clone();
-        let all = nodes.values_mut().flat_map(|node| node.pools.values_mut());
-        for pool in all.filter(|pool| pool.shared_uid == uid) {
-            pool.allocated_bytes = pool.allocated_bytes.saturating_add(bytes);
+impl DomainView {
+    /// The options with which every kind of migration places the domain.
+    #[must_use]
+    pub fn place_options(&self) -> PlaceOptions {
+        let mut excluded = self.excluded.clone();
+        excluded.extend(self.node.clone().map(|node| (node, "the domain's current node".into())));
+        PlaceOptions {
+            excluded,
+            disks: self.disks.clone(),
+            data: self.data.clone(),
+            load: self.load,
+            origin: Some(self.origin.clone()),
+            rules: self.rules.clone(),
+            preferred: self.preferred(),
+            ..PlaceOptions::default()
         }
     }
-}
 
-impl DomainView {
+    /// Whether it can be migrated now.
+    #[must_use]
+    pub fn is_movable(&self) -> bool {
+        self.mobility.obstacle().is_none()
+    }
+
+    /// The disk data that a migration to that node copies.
+    #[must_use]
+    pub fn data_to_copy(&self, id: &NodeId, to: &NodeView) -> u64 {
+        match self.origin.replica_node() == Some(id) {
+            true => to.copied(&self.origin.beyond_replica(id, &self.data), &self.origin),
+            false => to.copied(&self.data, &self.origin),
+        }
+        .values()
+        .sum()
+    }
+
     /// The nodes that it prefers because of its replica or network, best first.
     #[must_use]
     pub fn preferred(&self) -> Vec<NodeId> {

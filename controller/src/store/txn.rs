@@ -136,6 +136,15 @@ impl Txn {
         self
     }
 
+    /// Withdraws the writes of one row.
+    pub fn without<T: Record>(mut self, withdrawn: &str) -> Self {
+        self.writes.retain(|write| {
+            let (Write::Put { table, key, .. } | Write::Delete { table, key }) = write;
+            *table != T::TABLE.number() || key != withdrawn
+        });
+        self
+    }
+
     /// Adds any guard.
     pub fn guard(mut self, guard: Guard) -> Self {
         self.guards.push(guard);

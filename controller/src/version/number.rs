@@ -51,13 +51,15 @@ pub enum ClusterVersion {
     SmallClusters,
     /// 19: domains and plans for paravirtual nodes, and their kernel.
     Paravirtual,
+    /// 20: spreading as the placement strategy, and plan changes that migrate their domain.
+    Placement,
     /// A number above [`Self::LATEST`], from a newer member or backup. Build it with `from`.
     Newer(u32),
 }
 
 impl ClusterVersion {
     /// The newest version that this controller supports.
-    pub const LATEST: Self = Self::Paravirtual;
+    pub const LATEST: Self = Self::Placement;
 
     /// The number that is stored and sent to other members.
     #[must_use]
@@ -83,6 +85,7 @@ impl ClusterVersion {
             Self::Ordering => 17,
             Self::SmallClusters => 18,
             Self::Paravirtual => 19,
+            Self::Placement => 20,
             Self::Newer(number) => number,
         }
     }
@@ -111,6 +114,7 @@ impl From<u32> for ClusterVersion {
             17 => Self::Ordering,
             18 => Self::SmallClusters,
             19 => Self::Paravirtual,
+            20 => Self::Placement,
             _ => Self::Newer(number),
         }
     }

@@ -203,6 +203,7 @@ const OTHER: &[&str] = &[
     "OidcRecord: id",
     "OperationError: reason message",
     "OperationRecord: id status_message parent trace_parent backup",
+    "PendingSize: domain_uid",
     "PendingReinstall: root_password_hash",
     "PendingRescue: password_hash",
     "Placement: node reason",

@@ -327,6 +327,16 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
         ClusterVersion::Paravirtual,
         &["ClusterPolicy: paravirtual_kernel", "DomainSpec: paravirtual", "Plan: paravirtual"],
     ),
+    (
+        ClusterVersion::Placement,
+        &[
+            "ClusterPolicy: placement",
+            "OperationRecord: pending_size",
+            "PendingSize: domain_uid vcpus memory_bytes disk_bytes",
+            "PlacementStrategy: PLACEMENT_STRATEGY_UNSPECIFIED PLACEMENT_STRATEGY_PACK",
+            "PlacementStrategy: PLACEMENT_STRATEGY_SPREAD",
+        ],
+    ),
 ];
 
 /// Fields that are stored without a version gate, and why.
@@ -479,6 +489,10 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
         "Written by every snapshot restore. If dropped, the restore cannot be undone, and `doctor` \
          lists the previous volumes as data without a record.",
         &["OperationRecord: undo", "RestoreUndo: volumes system"],
+    ),
+    (
+        "Written after any failed migration of a drain. If dropped, it is retried at once.",
+        &["MoveRecord: retry_clock_ms did_not_converge"],
     ),
     (
         "Written at every detach. If dropped, the volume belongs to the provider, as in 0.2.0.",

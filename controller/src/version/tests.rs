@@ -96,6 +96,7 @@ fn existing_versions_gain_no_fields() {
         (ClusterVersion::Ordering, 76),
         (ClusterVersion::SmallClusters, 39),
         (ClusterVersion::Paravirtual, 3),
+        (ClusterVersion::Placement, 9),
     ];
     assert_eq!(counts.last().unwrap().0, ClusterVersion::LATEST, "add the new version's count");
     for (version, count) in counts {

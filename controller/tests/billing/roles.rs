@@ -355,7 +355,6 @@ async fn one_tenant_cannot_fill_the_history_and_a_full_one_allows_suspensions() 
         cluster_id: crate::service::CLUSTER.into(),
         member: 1,
         settings: Default::default(),
-        strategy: Default::default(),
     };
     let mut service = Service::new(world.controllers.store(1).clone(), Hub::new(), options);
     service.history_max = 60;

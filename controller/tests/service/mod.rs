@@ -14,7 +14,6 @@ use std::time::{Duration, Instant, SystemTime};
 use drover_controller::api::{self, Service, ServiceOptions};
 use drover_controller::driver;
 use drover_controller::raft::{self, Claim, Limits, RunningMember, StartOptions};
-use drover_controller::scheduler::Strategy;
 use drover_controller::session::Hub;
 use drover_controller::store::Store;
 use drover_controller::workflows::Settings;
@@ -117,12 +116,7 @@ impl Controllers {
         let running = raft::start(options).unwrap();
         let (hub, settings) = ((self.setup.hub)(), self.setup.settings);
         let workflows = driver::run(running.store.clone(), hub.clone(), settings);
-        let options = ServiceOptions {
-            cluster_id: CLUSTER.into(),
-            member: id,
-            settings,
-            strategy: Strategy::BestFit,
-        };
+        let options = ServiceOptions { cluster_id: CLUSTER.into(), member: id, settings };
         let service = Service::new(running.store.clone(), hub, options);
         let routes = api::routes(&service).add_service(running.server.clone());
         let server = Server::builder().add_routes(routes).serve_with_incoming(incoming);

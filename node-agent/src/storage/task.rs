@@ -468,6 +468,10 @@ impl StorageTask {
             {
                 WorkFailure::lasting(reason, self.now_ms())
             }
+            // Each attempt would fill the pool to its limit again, while another node may have space.
+            Error::InPool(drover_storage::PoolError::NoRoom { .. }) => {
+                WorkFailure::lasting(reason, self.now_ms())
+            }
             _ => WorkFailure::again(before, reason, self.now_ms()),
         };
         self.scan_soon(&object.pool);

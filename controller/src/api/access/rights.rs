@@ -139,7 +139,9 @@ pub(in crate::api) fn declaration(method: Method) -> Declaration {
         M::SetPolicy => change(OPERATOR).without_request_id(),
         M::BalanceCluster => change(OPERATOR),
 
-        M::GetNode | M::ListNodes | M::PlanDrain | M::ListPools => read(STAFF),
+        M::GetNode | M::ListNodes | M::PlanDrain | M::ListDrainEstimates | M::ListPools => {
+            read(STAFF)
+        }
         M::CordonNode | M::UncordonNode | M::UpdateNode | M::DeleteNode => {
             change(OPERATOR).without_request_id()
         }

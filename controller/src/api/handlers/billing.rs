@@ -310,7 +310,6 @@ impl Service {
             addresses,
             only: None,
             leave_stopped: order.leave_stopped,
-            strategy: self.strategy,
             external_id: order.external_id.clone(),
             contract: None,
             import_source: String::new(),

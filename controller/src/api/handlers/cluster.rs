@@ -75,11 +75,12 @@ impl ClusterService for Service {
         request: Request<PlanBalanceRequest>,
     ) -> Result<Response<BalancePlan>, Status> {
         let moves_max = moves(request.get_ref().moves_max)?;
-        let plan = self.dry_run(|cx| Ok(balance::propose_balance(cx, moves_max))).await?;
+        let plan = self.plan(move |cx| Ok(balance::propose_balance(cx, moves_max))).await?;
         Ok(Response::new(BalancePlan {
             moves: plan.moves.iter().map(drain::balance_move).collect(),
             imbalance_before: plan.before,
             imbalance_after: plan.after,
+            remarks: plan.remarks,
         }))
     }
 
@@ -90,8 +91,8 @@ impl ClusterService for Service {
         let (call, request) = Call::split(request)?;
         let moves_max = moves(request.moves_max)?;
         let limits = validate::limits(request.limits.as_ref())?;
-        let operation =
-            self.begin(&call, |cx| balance::begin_balance(cx, moves_max, &limits)).await?;
+        let plan = self.plan(move |cx| Ok(balance::propose_balance(cx, moves_max))).await?;
+        let operation = self.begin(&call, |cx| balance::begin_balance(cx, &plan, &limits)).await?;
         Ok(Response::new(operation))
     }
 

@@ -36,9 +36,10 @@ impl DomainActionService for Service {
         let given = request.grace_period.as_ref();
         let grace = validate::duration("grace_period", given, GRACE_DEFAULT, GRACE_MAX)?;
         let grace_ms = if request.force { 0 } else { validate::ms(grace) };
-        let restart =
-            |cx: &Context<'_>| restart::restart_domain(cx, &id, grace_ms, request.boot_from_cd);
-        Ok(Response::new(self.begin(&call, restart).await?))
+        let restart = |cx: &Context<'_>, _: &str| {
+            restart::restart_domain(cx, &id, grace_ms, request.boot_from_cd)
+        };
+        Ok(Response::new(self.begin_interrupting(&call, (&id, "", "restart"), restart).await?))
     }
 
     async fn enter_rescue(

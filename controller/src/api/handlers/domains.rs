@@ -61,7 +61,6 @@ impl DomainService for Service {
                 addresses,
                 only: only.clone(),
                 leave_stopped: request.leave_stopped,
-                strategy: self.strategy,
                 external_id: given.external_id.clone(),
                 contract: None,
                 import_source: given.import_source.clone(),
@@ -131,9 +130,9 @@ impl DomainService for Service {
         let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let operation = self
-            .begin(&call, |cx| {
+            .begin_interrupting(&call, (&id, &request.etag, "deletion"), |cx, etag| {
                 ordering::check_ordered(cx.world, &id)?;
-                delete_domain(cx, &id, &request.etag, request.force)
+                delete_domain(cx, &id, etag, request.force)
             })
             .await?;
         Ok(Response::new(operation))
@@ -146,7 +145,7 @@ impl DomainService for Service {
         let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let operation = self
-            .begin(&call, |cx| {
+            .begin_interrupting(&call, (&id, "", "start"), |cx, _| {
                 let (discard_saved, from_cd) = (request.discard_saved, request.boot_from_cd);
                 start_domain_with(cx, &id, StartOptions { discard_saved, from_cd })
             })
@@ -163,7 +162,9 @@ impl DomainService for Service {
         let given = request.grace_period.as_ref();
         let grace = validate::duration("grace_period", given, GRACE_DEFAULT, GRACE_MAX)?;
         let grace_ms = if request.force { 0 } else { validate::ms(grace) };
-        let operation = self.begin(&call, |cx| stop_domain(cx, &id, grace_ms)).await?;
+        let operation = self
+            .begin_interrupting(&call, (&id, "", "stop"), |cx, _| stop_domain(cx, &id, grace_ms))
+            .await?;
         Ok(Response::new(operation))
     }
 

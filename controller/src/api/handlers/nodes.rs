@@ -4,9 +4,10 @@ use drover_proto::Method;
 use drover_proto::v1::node_service_server::NodeService;
 use drover_proto::v1::{
     CordonNodeRequest, DeclareNodeDeadRequest, DeleteNodeRequest, DeleteNodeResponse,
-    DrainNodeRequest, DrainPlan, EndMaintenanceRequest, GetNodeRequest, ListNodesRequest,
-    ListNodesResponse, Node, Operation, PlanDrainRequest, ReadmitNodeRequest, RebuildNodeRequest,
-    RebuildNodeResponse, ResolveOrphanRequest, UncordonNodeRequest, UpdateNodeRequest,
+    DrainNodeRequest, DrainPlan, EndMaintenanceRequest, GetNodeRequest, ListDrainEstimatesRequest,
+    ListDrainEstimatesResponse, ListNodesRequest, ListNodesResponse, Node, Operation,
+    PlanDrainRequest, ReadmitNodeRequest, RebuildNodeRequest, RebuildNodeResponse,
+    ResolveOrphanRequest, UncordonNodeRequest, UpdateNodeRequest,
 };
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -26,6 +27,8 @@ use drover_types::NodeId;
 
 /// Maximum length of the name of a rolling maintenance run.
 const RUN_BYTES_MAX: usize = 100;
+/// Bounds the time of one page of drain estimates, each of which compares its domains with all nodes.
+const ESTIMATED_PAIRS_MAX: usize = 10_000;
 
 #[tonic::async_trait]
 impl NodeService for Service {
@@ -70,7 +73,7 @@ impl NodeService for Service {
     ) -> Result<Response<DrainPlan>, Status> {
         let id = validate::node("name", &request.get_ref().name)?;
         let limits = validate::limits(None)?;
-        let plan = self.dry_run(|cx| drain::propose_drain(cx, &id, &limits, self.strategy)).await?;
+        let plan = self.dry_run(|cx| drain::propose_drain(cx, &id, &limits)).await?;
         let moves = plan.moves.iter().map(|line| drain::planned_move(line, &id)).collect();
         Ok(Response::new(DrainPlan {
             node: id.name(),
@@ -78,6 +81,26 @@ impl NodeService for Service {
             expected_time: Some(duration(validate::ms(plan.expected_time))),
             parallel_moves: plan.parallel,
         }))
+    }
+
+    async fn list_drain_estimates(
+        &self,
+        request: Request<ListDrainEstimatesRequest>,
+    ) -> Result<Response<ListDrainEstimatesResponse>, Status> {
+        let request = request.into_inner();
+        let after = page::after(&request.page_token, "drainEstimates")?;
+        let page = self.plan(move |cx| {
+            let affordable = ESTIMATED_PAIRS_MAX / cx.world.nodes.size().max(1);
+            let size = page::size(request.page_size).min(affordable.max(1));
+            let nodes = cx.world.nodes.keys().filter(|id| id.as_str() > after.as_str());
+            let nodes = nodes.take(size + 1).collect();
+            let (nodes, next_page_token) =
+                page::cut(nodes, size, "drainEstimates", |id| id.as_str().to_owned());
+            let estimates = nodes.into_iter().map(|id| drain::estimate_drain(cx, id));
+            let estimates = estimates.collect::<Result<_, _>>()?;
+            Ok(ListDrainEstimatesResponse { estimates, next_page_token })
+        });
+        Ok(Response::new(page.await?))
     }
 
     async fn drain_node(
@@ -209,9 +232,7 @@ impl Service {
             validate::duration("deadline", given, drain::DEADLINE_DEFAULT, drain::DEADLINE_MAX)?;
         let limits = validate::limits(request.limits.as_ref())?;
         let wait = given.map(|_| i64::try_from(wait.as_millis()).unwrap_or(i64::MAX));
-        let begin = |cx: &Context<'_>| {
-            drain::begin_drain(cx, &id, &limits, wait, self.strategy, maintenance)
-        };
+        let begin = |cx: &Context<'_>| drain::begin_drain(cx, &id, &limits, wait, maintenance);
         Ok(self.begin(&call, begin).await?)
     }
 

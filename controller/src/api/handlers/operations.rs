@@ -119,7 +119,11 @@ impl OperationService for Service {
         let id = validate::operation("name", &request.get_ref().name)?;
         self.decide(Instant::now() + CALL_WAIT, |cx, view| {
             let row = find_operation(view, &id)?;
-            Ok((cancel_operation(cx, &row)?.txn, ()))
+            let txn = cancel_operation(cx, &row)?.txn;
+            match request.get_ref().cancel_migrations {
+                true => Ok((crate::workflows::cancel_migrations(cx, txn, &row.value), ())),
+                false => Ok((txn, ())),
+            }
         })
         .await?;
         let view = self.read().await?;
@@ -242,7 +246,6 @@ mod tests {
 
     use super::*;
     use crate::api::pipeline::service::ServiceOptions;
-    use crate::scheduler::Strategy;
     use crate::session::Hub;
     use crate::store::{Leadership, RaftChannels, RocksEngine, State, Store, Txn};
     use crate::workflows::Settings;
@@ -264,12 +267,8 @@ mod tests {
         let (requests, _requests) = mpsc::channel(1);
         let engine = Arc::new(RocksEngine::open(dir.path()).unwrap());
         let store = Store::new(RaftChannels { engine, state, leadership, status, requests });
-        let options = ServiceOptions {
-            cluster_id: "test".into(),
-            member: 1,
-            settings: Settings::default(),
-            strategy: Strategy::default(),
-        };
+        let options =
+            ServiceOptions { cluster_id: "test".into(), member: 1, settings: Settings::default() };
         let hub = Hub::new();
         let service = Service::new(store, hub.clone(), options);
         let id = OperationId::trusted(ID);

@@ -67,6 +67,20 @@ impl Service {
         decide(&cx).map_err(|refusal| unless_premature(&cx, refusal.into()))
     }
 
+    /// Like [`Service::dry_run`], for a plan that may take long enough to delay other calls.
+    pub(in crate::api) async fn plan<T: Send + 'static>(
+        &self,
+        plan: impl FnOnce(&Context<'_>) -> Result<T, Refusal> + Send + 'static,
+    ) -> Result<T, Fault> {
+        let (cluster, service) = (self.cluster_snapshot().await?, self.clone());
+        let planning = tokio::task::spawn_blocking(move || {
+            let cx = service.context(&cluster);
+            let nodes = cx.cluster_view();
+            plan(&Context { cached_view: Some(&nodes), ..cx })
+        });
+        Ok(planning.await.map_err(|_| Fault::Busy)??)
+    }
+
     /// Commits a background decision outside the group commit, so that it does not delay callers.
     /// Returns false if there was nothing to write or the commit failed.
     pub(in crate::api) async fn commit_alone(

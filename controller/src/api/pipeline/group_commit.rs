@@ -37,6 +37,8 @@ use crate::workflows::{Context, RandomIds, Settings};
 const BATCH_MAX: usize = 512;
 /// A batch is committed after this time, even if more callers wait.
 const BATCH_TIME: Duration = Duration::from_millis(100);
+/// Loads and pool usage change without marking a node as dirty, so the cached view expires.
+const VIEW_AGE_MAX: Duration = Duration::from_secs(2);
 /// The number of queues over which clients are distributed.
 const CLIENT_QUEUES: usize = 32;
 const COMMIT_WAIT: Duration = Duration::from_secs(10);
@@ -69,6 +71,8 @@ struct Inner {
     batch_max: usize,
     /// The nodes as the scheduler sees them, kept between transactions.
     cached_view: ClusterView,
+    /// When all of it was last built.
+    view_built: Instant,
     /// Nodes whose cached view is stale.
     moved: DirtyNodes,
 }
@@ -80,6 +84,7 @@ impl Default for Inner {
             committing: None,
             batch_max: BATCH_MAX,
             cached_view: ClusterView::default(),
+            view_built: Instant::now(),
             moved: DirtyNodes { all: true, ..DirtyNodes::default() },
         }
     }
@@ -244,9 +249,12 @@ impl Committer<'_> {
         inner.moved.add(moved);
         let moved = std::mem::take(&mut inner.moved);
         let (world, observed) = (&cluster.world, &cluster.observed);
-        match moved.all {
-            true => inner.cached_view = world.cluster_view(observed, std::iter::empty()),
-            false => refresh(&mut inner.cached_view, world, observed, &moved.nodes),
+        if moved.all || inner.view_built.elapsed() > VIEW_AGE_MAX {
+            inner.cached_view = world.cluster_view(observed, std::iter::empty());
+            inner.view_built = Instant::now();
+        } else {
+            refresh(&mut inner.cached_view, world, observed, &moved.nodes);
+            inner.cached_view.strategy = world.strategy();
         }
         Ok(Batch {
             base: cluster.view.revision(),

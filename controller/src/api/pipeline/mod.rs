@@ -15,6 +15,7 @@ pub(super) mod forward;
 pub(super) mod gate;
 mod group_commit;
 mod history;
+mod interrupting;
 mod leader_channel;
 pub(super) mod precheck;
 pub(super) mod present;

@@ -44,7 +44,9 @@ pub(in crate::api) fn policy(world: &World) -> ClusterPolicy {
     let row = world.cluster.as_ref();
     let stored = row.and_then(|row| row.value.policy.clone()).unwrap_or_default();
     let machine_version = world.machine_version().number();
-    ClusterPolicy { etag: etag(row.map_or(0, |row| row.mod_revision)), machine_version, ..stored }
+    let placement = stored.placement.max(drover_proto::v1::PlacementStrategy::Pack.into());
+    let etag = etag(row.map_or(0, |row| row.mod_revision));
+    ClusterPolicy { etag, machine_version, placement, ..stored }
 }
 
 pub(in crate::api) fn node(

@@ -10,7 +10,6 @@ use crate::api::access::{RateLimits, StreamLimits, admin_token};
 use crate::api::errors::Fault;
 use crate::api::oidc::SignIns;
 use crate::mtls::Mtls;
-use crate::scheduler::Strategy;
 use crate::session::{ClusterSnapshot, Hub};
 use crate::store::{MemberId, Store};
 use crate::workflows::{Context, RandomIds, Settings};
@@ -44,8 +43,6 @@ pub struct Service {
     pub cluster_id: String,
     /// This controller's id in the Raft group.
     pub member: MemberId,
-    /// The scheduler's ranking strategy.
-    pub strategy: Strategy,
     /// Certificates and connections. Defaults to plaintext.
     pub mtls: Mtls,
     /// Maximum number of stored operations and request ids.
@@ -70,15 +67,13 @@ pub struct ServiceOptions {
     pub member: MemberId,
     /// Leases and intervals.
     pub settings: Settings,
-    /// The scheduler's ranking strategy.
-    pub strategy: Strategy,
 }
 
 impl Service {
     /// Creates the service, which [`routes`](crate::api::routes()) exposes over gRPC.
     #[must_use]
     pub fn new(store: Store, hub: Arc<Hub>, options: ServiceOptions) -> Self {
-        let ServiceOptions { cluster_id, member, settings, strategy } = options;
+        let ServiceOptions { cluster_id, member, settings } = options;
         let (mtls, group_commit, audit) = (Mtls::default(), Arc::default(), Arc::default());
         let admin_token = admin_token();
         Self {
@@ -87,7 +82,6 @@ impl Service {
             settings,
             cluster_id,
             member,
-            strategy,
             mtls,
             history_max: HISTORY_MAX,
             secret_files: None,

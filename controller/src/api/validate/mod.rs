@@ -145,7 +145,8 @@ pub(crate) fn limits(given: Option<&MigrationLimits>) -> Result<MigrationLimits,
         Rejection::new(error.value, error.accepted).at(format!("limits.{}", error.field))
     })?;
     Ok(MigrationLimits {
-        downtime: Some(to_proto(limits.downtime)),
+        // Left unset, so that a retry can tell the default from a choice.
+        downtime: (!request.downtime.is_zero()).then(|| to_proto(limits.downtime)),
         rounds_max: limits.rounds_max,
         total_time: (!request.total_time.is_zero()).then(|| to_proto(request.total_time)),
         ..given

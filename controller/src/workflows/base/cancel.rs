@@ -39,6 +39,14 @@ pub fn cancel_operation(
     Ok(AcceptedOperation { txn, operation })
 }
 
+/// Adds the cancellation of the operation's migrations, as far as they can still be cancelled.
+#[must_use]
+pub fn cancel_migrations(cx: &Context<'_>, txn: Txn, parent: &OperationRecord) -> Txn {
+    let children = cx.world.operations.values().filter(|row| row.value.parent == parent.id);
+    let cancelled = children.filter_map(|row| cancel_operation(cx, row).ok());
+    cancelled.fold(txn, |txn, child| txn.and(child.txn))
+}
+
 /// Whether [`cancel_operation`] would be accepted now. `domain` is the row of the operation's
 /// target, where that is a domain.
 #[must_use]

@@ -1,7 +1,7 @@
 //! The inputs of every decision: rows, agent reports and the time.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::v1::{EventSeverity, NodeState};
 use drover_types::{DomainId, NodeId, Reason};
@@ -186,4 +186,11 @@ pub struct Step {
     pub subject: String,
     /// Guarded by the leader's term and the rows that the decision depends on.
     pub txn: Txn,
+}
+
+/// The step of an operation that moves domains.
+pub(crate) struct MovesStep {
+    pub(crate) step: Step,
+    /// Domains whose rows the step writes.
+    pub(crate) claimed: BTreeSet<DomainId>,
 }

@@ -16,13 +16,14 @@ use drover_types::{
 
 use super::order::{self, nodes_in};
 use super::supply::Supply;
-use super::{address, periods, plan, suspension, traffic};
-use crate::model::{AgentFeature, DomainRecord, nat};
+use super::{address, move_to_grow, periods, plan, suspension, traffic};
+use crate::model::{AgentFeature, DomainRecord, OperationRecord, nat};
 use crate::store::{Txn, View};
 use crate::workflows::base::checks::{known_domain, require_hardware};
 use crate::workflows::base::context::Context;
+use crate::workflows::base::operation::AcceptedOperation;
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::domain::resize::{Resize, has_next_size, resize_domain};
+use crate::workflows::domain::resize::{Resize, has_next_size, needs_restart, resize_domain};
 use crate::workflows::network::Addressing;
 
 /// A validated request.
@@ -40,14 +41,16 @@ pub struct PlanChange<'a> {
 ///
 /// # Errors
 /// The plan is not sold in the domain's location, the disk would shrink, no addresses are left, or
-/// the domain cannot be resized now.
+/// the domain cannot be resized now, on its node or another.
 pub fn change_plan(
     cx: &Context<'_>,
     view: &View,
     id: &DomainId,
     change: PlanChange<'_>,
 ) -> Result<(Txn, ChangePlanResponse), Refusal> {
-    let (before, plan) = (&known_domain(cx, id)?.value, change.plan);
+    let row = known_domain(cx, id)?;
+    let (before, plan) = (&row.value, change.plan);
+    move_to_grow::check_none(cx, before)?;
     let old = cx.world.sales.plan_of(before).cloned().unwrap_or_default();
     check_location(cx, before, &old, plan)?;
     let had = before.contract.as_ref().and_then(|contract| contract.add_ons).unwrap_or_default();
@@ -55,12 +58,24 @@ pub fn change_plan(
     let spec = before.spec.clone().unwrap_or_default();
     check_nat(&spec, &old, plan)?;
     let resize = resize(&spec, &old, change, (had, add_ons))?;
-    let accepted = resize_domain(cx, id, &resize)?;
+    let accepted = match resize_domain(cx, id, &resize) {
+        Err(refusal @ Refusal::NoRoomThere { .. }) => {
+            let operation = move_to_grow::begin(cx, row, &resize)?.ok_or(refusal)?;
+            // Only the disk's limits change now.
+            let disks = resize.disks.iter().map(|disk| DiskResize { size_bytes: 0, ..*disk });
+            let now =
+                resize_domain(cx, id, &Resize { disks: disks.collect(), ..Resize::default() })?;
+            let txn = now.txn.without::<OperationRecord>(&now.operation.id).put(&operation);
+            AcceptedOperation { txn, operation }
+        }
+        result => result?,
+    };
 
     let mut domain =
         accepted.txn.records::<DomainRecord>().next().unwrap_or_else(|| before.clone());
     let mut answer = ChangePlanResponse {
         operation: accepted.operation.name(),
+        migrates_first: accepted.operation.pending_size.is_some(),
         ..ChangePlanResponse::default()
     };
     change_limits(cx, &mut domain, &old, plan)?;
@@ -88,7 +103,14 @@ pub fn change_plan(
         ("vcpus", resize.vcpus != spec.vcpus),
         ("memory_bytes", resize.memory_bytes != spec.memory_bytes),
     ];
-    match has_next_size(&domain) {
+    let awaits_restart = match answer.migrates_first {
+        true => {
+            let (next_vcpus, next_memory_bytes) = (resize.vcpus, resize.memory_bytes);
+            needs_restart(&DomainRecord { next_vcpus, next_memory_bytes, ..domain.clone() })
+        }
+        false => has_next_size(&domain),
+    };
+    match awaits_restart {
         true => answer.changed_at_restart.extend(names(sizes)),
         false => answer.changed_now.extend(names(sizes)),
     }

@@ -18,6 +18,7 @@ use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::domain::{power, stop};
+use crate::workflows::migration::interrupt::interrupt_now;
 use crate::workflows::storage::stranded::check_disks_available;
 
 /// How long the guest of a suspended or terminated domain may take to shut down.
@@ -163,6 +164,11 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     // The tenant chooses the grace period of its own stop, and must not delay a suspension with it.
     if is_out_of_service(row) {
         stop::limit_grace(update, GRACE_MS);
+        if row.delete_clock_ms != 0 && row.delete_clock_ms <= cx.clock_ms() {
+            interrupt_now(update, "deletion");
+        } else if row.desired_power() == PowerState::Running {
+            interrupt_now(update, "suspension");
+        }
     }
     let is_idle = row.operation.is_empty();
     let is_free = (is_idle || update.operation.as_ref().is_some_and(is_copying))

@@ -25,6 +25,7 @@ pub mod isolation;
 pub mod ledger;
 pub(crate) mod ledger_time;
 pub mod location;
+pub(crate) mod move_to_grow;
 pub mod order;
 pub mod pending_backups;
 pub mod periods;

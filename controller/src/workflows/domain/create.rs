@@ -2,6 +2,8 @@
 //!
 //! A failed creation is rolled back completely.
 
+use std::collections::BTreeSet;
+
 use drover_proto::v1::{
     CloudInit, Contract, Disk, DomainSpec, DomainState, EventSeverity, FailoverMode, Firmware,
     OperationError, OperationKind, OperationState, PowerState, VolumeState,
@@ -14,7 +16,7 @@ use super::{cd_drives, hotplug, replica, test_guest, uefi};
 use crate::model::paravirtual::{self, is_paravirtual};
 use crate::model::{AgentFeature, DomainRecord, ImageRecord, VolumeRecord, boots_cd_first, serial};
 use crate::scheduler::{
-    Decision, NODES_NAMED_MAX, NodeView, PlaceOptions, PoolNeeds, Resources, Rules, Strategy, place,
+    Decision, NODES_NAMED_MAX, NodeView, PlaceOptions, PoolNeeds, Resources, Rules, place,
 };
 use crate::store::Txn;
 use crate::workflows::base::checks::{busy, known_node};
@@ -46,8 +48,6 @@ pub struct NewDomain {
     pub only: Option<NodeId>,
     /// Do not start the domain.
     pub leave_stopped: bool,
-    /// How nodes are ranked.
-    pub strategy: Strategy,
     /// The domain's id in the billing system, or empty.
     pub external_id: String,
     /// The contract, if the domain was ordered with a plan.
@@ -131,7 +131,7 @@ pub(crate) fn create_domain_from(
         excluded.extend(replica::place::unfit_sources(cx, &view, &spec));
     }
     let mut options = PlaceOptions {
-        strategy: new.strategy,
+        with_image: nodes_with_image(cx, &volumes),
         only: new.only.clone(),
         ignores_cordon: test_guest::ignores_cordon(cx, Some(&spec), new.only.as_ref()),
         disks: pool_needs(&volumes),
@@ -370,4 +370,10 @@ fn why_not_restored(update: &DomainUpdate<'_>) -> Option<OperationError> {
     let reported = update.cx.observed.volume(node, &restoring(update)?.uid)?;
     let message = format!("nodes/{node}: {}", reported.state_reason);
     (reported.state() == VolumeState::Failed).then(|| error(Reason::RestoreFailed, message))
+}
+
+/// The nodes that have the first image among these volumes, and so need not fetch it.
+fn nodes_with_image(cx: &Context<'_>, volumes: &[VolumeRecord]) -> BTreeSet<String> {
+    let image = volumes.iter().find_map(|volume| cx.world.images.get(&volume.image));
+    image.into_iter().flat_map(|row| row.value.nodes.iter().cloned()).collect()
 }

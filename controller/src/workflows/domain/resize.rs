@@ -114,6 +114,11 @@ pub(crate) fn has_next_size(domain: &DomainRecord) -> bool {
     domain.next_vcpus != 0 || domain.next_memory_bytes != 0
 }
 
+/// Whether the pending size cannot be applied to the guest as it runs.
+pub(crate) fn needs_restart(domain: &DomainRecord) -> bool {
+    !is_at_rest(domain) && !(hot_add::is_supported(domain) && hot_add::plan(domain).is_ok())
+}
+
 /// Formats the domain's current vCPUs and memory.
 pub(super) fn size_of(domain: &DomainRecord) -> String {
     let spec = domain.spec.as_ref();

@@ -6,14 +6,14 @@ use drover_proto::v1::{NodeState, OperationKind, OperationState};
 use drover_types::DomainId;
 use prost::Message;
 
-use crate::model::{DomainRecord, OperationRecord, moves_many};
+use crate::model::{CLUSTER_KEY, DomainRecord, OperationRecord, moves_many};
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::operation::{self, end};
 use crate::workflows::base::time::timestamp;
 use crate::workflows::base::work_queue::WorkQueue;
 use crate::workflows::base::{clock, deadline};
-use crate::workflows::billing::contract;
+use crate::workflows::billing::{contract, move_to_grow};
 use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::domain::replica::{self, place::ReplicaPlacer};
 use crate::workflows::domain::{
@@ -107,7 +107,10 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
     if queue.time {
         steps.extend(backup::jobs::steps(cx, &busy));
         steps.extend(routing::subnets::steps(cx));
-        steps.extend(memory_pressure::step(cx).or_else(|| balance::step(cx)));
+        // A running balance's own step writes the same row.
+        if steps.iter().all(|step| step.subject != CLUSTER_KEY) {
+            steps.extend(memory_pressure::step(cx).or_else(|| balance::step(cx)));
+        }
         let lost = cx.world.operations.values().filter(|row| is_orphan(cx, &row.value));
         steps.extend(lost.map(|row| end_orphan(cx, row)));
     }
@@ -115,13 +118,15 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
     ReconcileResult { steps, rest }
 }
 
-/// Steps of drains and balance operations. Returns the domains whose rows they write.
+/// Steps of the operations that start migrations. Returns the domains whose rows they write.
 ///
 /// They compete for capacity, so only the one that has waited longest starts migrations in a pass.
 /// The others write only their own rows.
 fn drains(cx: &Context<'_>, steps: &mut Vec<Step>) -> BTreeSet<DomainId> {
+    let migrates =
+        |operation: &OperationRecord| moves_many(operation) || operation.pending_size.is_some();
     let mut rows: Vec<_> =
-        cx.world.operations.values().filter(|row| moves_many(&row.value)).collect();
+        cx.world.operations.values().filter(|row| migrates(&row.value)).collect();
     rows.sort_by_key(|row| row.mod_revision);
     let mut claimed = BTreeSet::new();
     // Domains of dead and fenced nodes take priority, because they are down.
@@ -130,7 +135,11 @@ fn drains(cx: &Context<'_>, steps: &mut Vec<Step>) -> BTreeSet<DomainId> {
         claimed = taken.claimed;
         steps.push(taken.step);
     }
-    for pass in rows.into_iter().filter_map(|row| drain::step(cx, row)) {
+    let step = |row: &Versioned<OperationRecord>| match row.value.pending_size {
+        Some(_) => move_to_grow::step(cx, row),
+        None => drain::step(cx, row),
+    };
+    for pass in rows.into_iter().filter_map(step) {
         if pass.claimed.is_empty() {
             steps.push(pass.step);
         } else if claimed.is_empty() {
@@ -195,7 +204,7 @@ fn take_over(cx: &Context<'_>) -> Option<Step> {
 
 /// Whether the operation no longer holds its resource, and so would never finish.
 fn is_orphan(cx: &Context<'_>, operation: &OperationRecord) -> bool {
-    if moves_many(operation) {
+    if moves_many(operation) || operation.pending_size.is_some() {
         return false;
     }
     if operation.kind() == OperationKind::CreateVolume {

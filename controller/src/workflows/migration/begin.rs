@@ -1,6 +1,6 @@
 //! Accepting migrations: one, or many in one transaction, as drains and balances do.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::v1::{
     DomainState, EventSeverity, MigrationLimits, MigrationPhase, MigrationReport, OperationKind,
@@ -14,7 +14,10 @@ use crate::model::{
     DomainRecord, EventRecord, GarbageRecord, Migration, MigrationStage, NodeRecord,
     OperationRecord, is_at_rest, needs,
 };
-use crate::scheduler::{ClusterView, Mobility, PlaceOptions, PoolNeeds, Rules, place};
+use crate::scheduler::{
+    ClusterView, Decision, DomainView, Member, Mobility, PlaceOptions, PoolNeeds, Resources, Rules,
+    Strategy, Unit, place,
+};
 use crate::store::{Txn, Versioned};
 use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{known_node, require_idle_domain, wrong_state};
@@ -30,7 +33,8 @@ use crate::workflows::storage::garbage;
 /// The time allowed for preparation and switchover, in addition to copying.
 const MIGRATE_WAIT_MS: i64 = 60_000;
 
-/// Starts a migration: live if the domain is running, cold otherwise.
+/// Starts a migration: live if the domain is running, cold otherwise. Domains that a hard affinity
+/// rule ties to it get migrations of their own.
 ///
 /// # Errors
 /// The domain or node does not exist, the domain is busy, already on that node or cannot move now
@@ -92,17 +96,36 @@ pub fn migrate_to_pool(
             return Err(wrong_state(id, &row.value, accepted));
         }
     }
-    let options = PlaceOptions {
-        only: to.cloned(),
+    let mut target = Target {
+        node: to.cloned(),
         ignores_cordon: test_guest::ignores_cordon(cx, row.value.spec.as_ref(), to),
-        excluded: BTreeMap::from([(row.value.node_id(), "the domain's current node".to_owned())]),
-        ..PlaceOptions::default()
+        ..Target::default()
     };
-    let mut moving = MigrationBatch::new(cx, cx.cluster_view_with([row].into_iter()));
-    let txn = Txn::new().term_is(cx.term);
+    let mut moving = MigrationBatch::with_companions(cx, row);
     moving.pool_change = change;
-    let operation = moving.add(row, &options, limits, None, "")?;
-    Ok(AcceptedOperation { txn: moving.finish(txn), operation })
+    let operation = match moving.add(row, &target, limits, None, "") {
+        Err(Refusal::NoRoom { .. }) if moving.unit(row).len() > 1 => {
+            target.node = Some(moving.common_node(
+                row,
+                (to, BTreeSet::new()),
+                (Resources::default(), &PoolNeeds::new()),
+            )?);
+            moving.add_unit(row, target, limits, "")?
+        }
+        result => result?,
+    };
+    Ok(AcceptedOperation { txn: moving.finish(Txn::new().term_is(cx.term)), operation })
+}
+
+/// Where a migration may go.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Target {
+    /// `None` lets the scheduler choose.
+    pub(crate) node: Option<NodeId>,
+    /// Allows a cordoned or drained node.
+    pub(crate) ignores_cordon: bool,
+    /// The caller moves the rest of the domain's affinity groups there too.
+    pub(crate) takes_groups: bool,
 }
 
 /// Migrations that start in one transaction. Each reserves capacity before the next is placed.
@@ -154,6 +177,90 @@ impl<'a> MigrationBatch<'a> {
         }
     }
 
+    /// A batch for one domain, and for those that may have to move with it.
+    pub(crate) fn with_companions(cx: &Context<'a>, row: &Versioned<DomainRecord>) -> Self {
+        let has_groups = |row: &Versioned<DomainRecord>| {
+            cx.world.rules_of(&row.value).is_some_and(|own| own.affinity_groups().next().is_some())
+        };
+        let node = row.value.node_id();
+        let others = cx.world.owned(&node).take_while(|_| has_groups(row));
+        let rows = others.filter(|other| has_groups(other)).chain([row]);
+        Self::new(cx, cx.cluster_view_with(rows))
+    }
+
+    /// The domain and those that hard affinity rules tie to it.
+    fn unit(&self, row: &Versioned<DomainRecord>) -> Vec<Member<'_>> {
+        let first = self.view.domains.get_key_value(&row.value.id());
+        first.map(|first| Unit::of(&self.view.domains, &self.view, first).0).unwrap_or_default()
+    }
+
+    /// Chooses a node for the domain and its affinity groups, with capacity for `growth` too.
+    pub(crate) fn common_node(
+        &self,
+        row: &Versioned<DomainRecord>,
+        (only, avoided): (Option<&NodeId>, BTreeSet<NodeId>),
+        (growth, more): (Resources, &PoolNeeds),
+    ) -> Result<NodeId, Refusal> {
+        let unit = Unit(self.unit(row));
+        for (other, member) in unit.0.iter().skip(1) {
+            if let Some(why) = member.mobility.obstacle() {
+                let (name, other) = (row.value.name(), other.name());
+                let message = format!("{name} must move together with {other}, but {why}");
+                return Err(Refusal::precondition(name, Reason::WrongState, message));
+            }
+        }
+        let mut options =
+            PlaceOptions { only: only.cloned(), avoided, ..unit.place_options(&self.view) };
+        if growth != Resources::default() || !more.is_empty() {
+            // Nothing is reserved for the growth, so the node with the most to spare is safest.
+            options.strategy = Some(Strategy::Spread);
+        }
+        for (pool, bytes) in more {
+            *options.disks.entry(pool.clone()).or_default() += bytes;
+        }
+        Ok(self.place(row, unit.needs().plus(growth), &options)?.node)
+    }
+
+    /// Adds the migrations of the domain and its affinity groups, and returns the domain's.
+    pub(crate) fn add_unit(
+        &mut self,
+        row: &'a Versioned<DomainRecord>,
+        target: Target,
+        limits: &MigrationLimits,
+        parent: &str,
+    ) -> Result<OperationRecord, Refusal> {
+        let (target, world) = (Target { takes_groups: true, ..target }, self.cx.world);
+        let others = self.unit(row).into_iter().skip(1).filter_map(|(id, _)| world.domains.get(id));
+        let others: Vec<_> = others.collect();
+        let operation = self.add(row, &target, limits, None, parent)?;
+        self.pool_change = PoolChange::default();
+        self.reason = format!("moves together with {}", row.value.name());
+        for other in others {
+            self.add(other, &target, limits, None, parent)?;
+        }
+        Ok(operation)
+    }
+
+    fn place(
+        &self,
+        row: &Versioned<DomainRecord>,
+        needs: Resources,
+        options: &PlaceOptions,
+    ) -> Result<Decision, Refusal> {
+        place(&self.view, needs, options).map_err(|mut no_room| {
+            // Omit the domain's own node, unless it is the only one.
+            if no_room.rejected.len() > 1 {
+                no_room.rejected.retain(|rejection| rejection.node.as_str() != row.value.node);
+            }
+            Refusal::NoRoom { needs, no_room }
+        })
+    }
+
+    /// The domains whose rows the batch writes.
+    pub(crate) fn claimed(&self) -> BTreeSet<DomainId> {
+        self.domains.iter().map(|(row, _)| row.value.id()).collect()
+    }
+
     /// The cluster, including the capacity reserved by this batch.
     pub(crate) fn view(&self) -> &ClusterView {
         &self.view
@@ -164,41 +271,35 @@ impl<'a> MigrationBatch<'a> {
     pub(crate) fn add(
         &mut self,
         row: &'a Versioned<DomainRecord>,
-        options: &PlaceOptions,
+        target: &Target,
         limits: &MigrationLimits,
         wait_max_ms: Option<i64>,
         parent: &str,
     ) -> Result<OperationRecord, Refusal> {
         let cx = self.cx;
         let needs = needs(&row.value);
-        let mut options = options.clone();
-        options.disks = cx.world.pool_needs(&row.value);
         let origin = cx.world.origin(&row.value);
-        options.origin = Some(origin.clone());
-        if let Some(domain) = self.view.domains.get(&row.value.id()) {
-            options.excluded.extend(domain.excluded.clone());
-            options.rules.clone_from(&domain.rules);
-            options.preferred = domain.preferred();
-        }
+        let seen = self.view.domains.get(&row.value.id());
+        let mut options = PlaceOptions {
+            only: target.node.clone(),
+            ignores_cordon: target.ignores_cordon,
+            ..seen.map(DomainView::place_options).unwrap_or_default()
+        };
         // A domain without a location leaves its node's location only for a node that an operator has named,
         // or to return to its own.
         if options.only.is_some() && (parent.is_empty() || self.why == MoveCause::MigrateBack) {
             let id = row.value.id();
             options.rules = row.value.spec.as_ref().and_then(|spec| Rules::of_spec(&id, spec));
         }
+        if let Some(rules) = options.rules.as_mut().filter(|_| target.takes_groups) {
+            *rules = rules.leaving(&row.value.node_id());
+        }
         let moved = self.pool_change.volumes(&cx, &row.value)?;
         self.pool_change.adjust(&cx, &self.view, (&row.value, &moved), &mut options);
-        let decision = place(&self.view, needs, &options).map_err(|mut no_room| {
-            // Omit the domain's own node, unless it is the only one.
-            if no_room.rejected.len() > 1 {
-                no_room.rejected.retain(|rejection| rejection.node.as_str() != row.value.node);
-            }
-            Refusal::NoRoom { needs, no_room }
-        })?;
+        let decision = self.place(row, needs, &options)?;
         let node = known_node(&cx, &decision.node)?;
         let to = decision.node.clone();
-        self.view.allocate(&to, needs, &options.disks, &origin);
-        self.view.note(options.rules.as_deref(), &to);
+        self.view.allocate(&to, needs, &options);
         let mut copied = options.disks.clone();
         if let Some(target) = self.view.nodes.get_mut(&to) {
             copied = target.copied(&options.disks, &origin);
@@ -261,6 +362,7 @@ impl<'a> MigrationBatch<'a> {
             self.log_start(row, &to, "");
         } else if is_at_rest(&row.value) {
             ownership::hand_over(&mut domain, to.as_str(), to_epoch);
+            super::forget_home(&mut domain);
             end(&mut operation, OperationState::Succeeded, None, cx.now);
             let message = format!("cold migration from nodes/{} to {}", row.value.node, to.name());
             self.events.push(cx.event(
@@ -301,11 +403,12 @@ impl<'a> MigrationBatch<'a> {
             return;
         }
         match self.why {
-            MoveCause::Requested | MoveCause::MigrateBack => domain.home.clear(),
+            MoveCause::Requested => domain.home.clear(),
             MoveCause::Maintenance if domain.home.is_empty() => {
                 domain.home.clone_from(&domain.node)
             }
-            MoveCause::Maintenance | MoveCause::Balance => {}
+            // The home node is forgotten on arrival there, so that a failed return can be repeated.
+            MoveCause::Maintenance | MoveCause::MigrateBack | MoveCause::Balance => {}
         }
         domain.moved_clock_ms = self.cx.clock_ms();
     }

@@ -17,8 +17,8 @@
 //! access them, and they stay in place whatever the outcome.
 //!
 //! An agent retries an interrupted copy a few times, for example after either agent restarts. The
-//! migration ends without moving the domain if the destination reports FAILED, a node is lost, it
-//! is cancelled, or the deadline passes.
+//! migration ends without moving the domain if the destination reports FAILED, a node is lost, its
+//! pool is nearly full, it is cancelled, or the deadline passes.
 
 use drover_proto::v1::{
     EventSeverity, MigrationPhase, OperationError, OperationState, VolumeState,
@@ -77,6 +77,9 @@ pub(super) fn step(update: &mut DomainUpdate<'_>) {
     }
     if left.volumes == 0 {
         return complete(update, &m);
+    }
+    if let Some(full) = super::pool_guard::check(update, &m) {
+        return abort(update, &m, Some(full));
     }
     let snapshots = cx.world.snapshots_follow(&update.row.value, &m.from, &m.to);
     update.status(format!("{}{snapshots}", progress_message(&m, &left)));

@@ -221,7 +221,10 @@ fn copying(
             _ if update.cx.is_lost(&to) => {
                 Some(error(Reason::DestinationLost, format!("nodes/{to} is unreachable")))
             }
-            _ => return,
+            _ => match super::pool_guard::check(update, &m) {
+                None => return,
+                full => full,
+            },
         };
         let cancelled = why.is_none();
         return enter(update, Migration { error: why, cancelled, ..m }, MigrationStage::Cancelling);

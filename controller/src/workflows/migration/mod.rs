@@ -4,6 +4,9 @@
 //! - `live`: the protocol for a running domain; the ownership rules are in `base/ownership.rs`
 //! - [`cold`]: copies the volumes of a domain that is not running
 //! - `pool_change`: moves disks into another pool on the way
+//! - `pool_guard`: ends a copy before it fills its pool
+//! - [`interrupt`]: cancels a copy for a request that cannot wait for it
+//! - `retry`: whether, when and how an operation repeats a failed migration
 //!
 //! Attached volumes are always on their domain's node, so a migration changes their rows only if it
 //! changes their pool. Snapshots follow afterwards (`domain/snapshot/relocate.rs`).
@@ -16,10 +19,13 @@
 
 mod begin;
 pub mod cold;
+pub mod interrupt;
 mod live;
 mod pool_change;
+mod pool_guard;
+pub(crate) mod retry;
 
-pub(crate) use begin::{MigrationBatch, MoveCause};
+pub(crate) use begin::{MigrationBatch, MoveCause, Target};
 pub use begin::{migrate_domain, migrate_to_pool};
 pub use live::{
     CANCEL_WAIT_MS, COMMIT_WAIT_MS, PREPARE_WAIT_MS, SETTLE_WAIT_MS, figures, merge_report,
@@ -28,7 +34,7 @@ pub use pool_change::PoolChange;
 
 use super::domain::changes::DomainUpdate;
 use super::domain::{replica, snapshot};
-use crate::model::{Migration, MigrationStage};
+use crate::model::{DomainRecord, Migration, MigrationStage};
 
 /// Advances the domain's migration as far as the reports allow.
 pub(super) fn step(update: &mut DomainUpdate<'_>) {
@@ -47,6 +53,14 @@ fn arrive(update: &mut DomainUpdate<'_>, migration: &Migration) {
     if migration.new_uids.is_empty() && update.domain.left_on.is_empty() {
         replica::reverse(&mut update.domain, &migration.from, true);
     }
+    forget_home(&mut update.domain);
     pool_change::commit(update, migration);
     snapshot::follow_domain(update, &migration.from, &migration.to);
+}
+
+/// Ends a domain's absence for maintenance once it is back.
+fn forget_home(domain: &mut DomainRecord) {
+    if domain.home == domain.node {
+        domain.home.clear();
+    }
 }

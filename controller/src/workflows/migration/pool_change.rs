@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use drover_types::{MachineVersion, NodeId, Reason, Rejection};
 
 use crate::model::{AgentFeature, DomainRecord, Migration, VolumeRecord, is_at_rest, on_node};
-use crate::scheduler::{ClusterView, PlaceOptions, PoolNeeds, Resources, shortage};
+use crate::scheduler::{ClusterView, PlaceOptions, PoolNeeds, Resources, lacks};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::domain::changes::DomainUpdate;
@@ -75,15 +75,16 @@ impl PoolChange {
         if moved.is_empty() {
             return;
         }
+        let (mut size, mut data) = (0, 0);
         for volume in moved {
-            options
-                .disks
-                .entry(volume.pool.clone())
-                .and_modify(|bytes| *bytes -= volume.size_bytes);
+            let bytes = cx.observed.data_bytes(&domain.node, volume);
+            options.disks.entry(volume.pool.clone()).and_modify(|all| *all -= volume.size_bytes);
+            options.data.entry(volume.pool.clone()).and_modify(|all| *all -= bytes);
+            (size, data) = (size + volume.size_bytes, data + bytes);
         }
         options.disks.retain(|_, bytes| *bytes > 0);
-        let needs =
-            PoolNeeds::from([(self.pool.clone(), moved.iter().map(|one| one.size_bytes).sum())]);
+        let [disks, data] = [size, data].map(|bytes| PoolNeeds::from([(self.pool.clone(), bytes)]));
+        let in_new_pool = PlaceOptions { disks, data, ..PlaceOptions::default() };
         let sectors = |node: &NodeId, pool: &str| {
             Some(cx.observed.nodes.get(node)?.pools.get(pool)?.sector_bytes)
         };
@@ -92,7 +93,7 @@ impl PoolChange {
         for (id, node) in &view.nodes {
             let why = if !cx.world.supports(id.as_str(), AgentFeature::PoolChange) {
                 Some(AgentFeature::PoolChange.missing())
-            } else if let Some(why) = shortage(node, Resources::default(), &needs, None) {
+            } else if let Some(why) = lacks(id, node, Resources::default(), &in_new_pool) {
                 Some(why)
             } else {
                 let differs = moved

@@ -1,17 +1,17 @@
-//! Balances measured CPU load between nodes, on request or by the cluster's policy.
+//! Relieves contended nodes, on request or by the cluster's policy.
 //!
-//! Automatic balancing avoids oscillation. It uses load smoothed over minutes, has an hourly budget
+//! Automatic balancing avoids oscillation. It waits until contention has lasted, has an hourly budget
 //! of moves, runs one operation at a time and pauses during drains. A domain that was migrated for
 //! any reason has a cooldown before it is moved again.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use drover_proto::v1::{BalancePolicy, EventSeverity, MigrationLimits, OperationKind};
-use drover_types::{DayHours, DomainId, NodeId, Reason};
+use drover_types::{DayHours, NodeId, Reason};
 
 use super::drain::{balance_rows, summary};
-use crate::model::{CLUSTER_KEY, ClusterRecord, moves_many};
-use crate::scheduler::{BalanceOptions, BalanceProposal, SOURCES_MAX, plan_balance};
+use crate::model::{CLUSTER_KEY, ClusterRecord, DomainRecord, moves_many};
+use crate::scheduler::{
+    BalanceOptions, BalanceProposal, SOURCES_MAX, contended_nodes, plan_balance,
+};
 use crate::store::Txn;
 use crate::workflows::base::checks::busy;
 use crate::workflows::base::context::{Context, Step};
@@ -24,82 +24,57 @@ const BALANCE_WAIT_MS: i64 = 60 * 60_000;
 const EVALUATION_INTERVAL_MS: u64 = 10_000;
 /// The policy is evaluated in this window at the start of each interval: a few leader ticks.
 const EVALUATION_WINDOW_MS: u64 = 600;
-/// The minimum period for a reliable load measurement.
-const MEASURED_MS_MIN: u64 = 2 * 60_000;
-/// For this long after a migration, the domain's load may still be attributed to the source instead
-/// of the destination.
-const SETTLE_MS: u64 = 30_000;
-/// The locations share the budget of busy nodes, but each has at least this many considered.
-const SOURCES_PER_LOCATION_MIN: usize = 4;
+/// For this long after a migration, its copy still shows in the load of both nodes.
+const SETTLE_MS: u64 = 60_000;
 const HOUR_MS: i64 = 3_600_000;
 
 const MOVES_PER_HOUR_DEFAULT: u32 = 6;
 const COOLDOWN_DEFAULT_MS: i64 = 6 * HOUR_MS;
 const GAIN_PERCENT_DEFAULT: u32 = 10;
 
-/// The moves that would even out the load as it is now.
+/// The moves that would relieve the nodes that are contended now.
 #[must_use]
 pub fn propose_balance(cx: &Context<'_>, moves_max: usize) -> BalanceProposal {
-    let options = BalanceOptions { moves_max, ..BalanceOptions::default() };
-    let load = |node: &NodeId, uid: &str| {
-        let usage = cx.observed.domain(node.as_str(), uid).and_then(|reported| reported.usage);
-        usage.map_or(0, |usage| usage.cpu_millicores)
-    };
-    propose(cx, options, load)
+    propose(cx, BalanceOptions { moves_max, ..BalanceOptions::default() }, 0)
 }
 
-/// Considers only the domains of the busiest nodes, because no others would be moved.
-fn propose(
-    cx: &Context<'_>,
-    options: BalanceOptions,
-    load: impl Fn(&NodeId, &str) -> u32,
-) -> BalanceProposal {
-    let mut loads: BTreeMap<NodeId, u64> = BTreeMap::new();
-    for (node, seen) in &cx.observed.nodes {
-        let sum = seen.domains.keys().map(|uid| u64::from(load(node, uid))).sum();
-        loads.insert(node.clone(), sum);
+/// Reads only the domains of contended nodes. Those migrated within `rest_ms` stay.
+fn propose(cx: &Context<'_>, mut options: BalanceOptions, rest_ms: i64) -> BalanceProposal {
+    let mut view = cx.cluster_view().into_owned();
+    let mut sources: Vec<NodeId> = contended_nodes(&view, &options).into_iter().cloned().collect();
+    // The evaluations take turns, because no migration may be able to help the worst nodes.
+    if options.needs_lasting && sources.len() > SOURCES_MAX {
+        let turn = (cx.now.mono_ms / EVALUATION_INTERVAL_MS) as usize;
+        let first = turn % sources.len().div_ceil(SOURCES_MAX) * SOURCES_MAX;
+        sources.drain(..first);
     }
-    let share = |node: &NodeId| {
-        let vcpus =
-            cx.node(node.as_str()).and_then(|row| row.value.capacity).map_or(0, |c| c.vcpus);
-        loads.get(node).copied().unwrap_or(0) / u64::from(vcpus.max(1))
-    };
-    let mut by_location: BTreeMap<Option<&str>, Vec<(u64, &NodeId)>> = BTreeMap::new();
-    for node in loads.keys() {
-        let row = cx.world.nodes.get(node);
-        let location = row.and_then(|row| cx.world.sales.location_of(&row.value));
-        by_location.entry(location).or_default().push((share(node), node));
-    }
-    let sources = (SOURCES_MAX / by_location.len().max(1)).max(SOURCES_PER_LOCATION_MIN);
-    let busiest = by_location.into_values().flat_map(|mut nodes| {
-        nodes.sort_unstable_by(|a, b| b.cmp(a));
-        nodes.into_iter().take(sources).map(|(_, node)| node)
+    let omitted = sources.len().saturating_sub(SOURCES_MAX);
+    sources.truncate(SOURCES_MAX);
+    let rows = || sources.iter().flat_map(|node| cx.world.owned(node));
+    let resting = rows().map(|row| &row.value).filter(|domain| {
+        domain.moved_clock_ms != 0 && cx.clock_ms() - domain.moved_clock_ms < rest_ms
     });
-    let mut view = cx.cluster_view_with(busiest.flat_map(|node| cx.world.owned(node)));
-    for (id, domain) in &mut view.domains {
-        let row = cx.world.domains.get(id);
-        if let (Some(row), Some(node)) = (row, &domain.node) {
-            domain.cpu_millicores = load(node, &row.value.uid);
-        }
-    }
-    let locations = cx.world.sales.locations.keys().cloned().collect();
-    plan_balance(&view, &loads, &BalanceOptions { locations, ..options })
+    options.rests.extend(resting.map(DomainRecord::id));
+    cx.world.add_domains(&mut view, cx.observed, rows());
+    let mut plan = plan_balance(&view, &sources, &options);
+    plan.remarks.extend((omitted > 0).then(|| format!("{omitted} more nodes are contended")));
+    plan
 }
 
-/// Starts the migrations that [`propose_balance`] proposes.
+/// Starts the migrations of a proposal. Each is checked again when it begins.
 ///
 /// # Errors
 /// A balance operation is already running.
 pub fn begin_balance(
     cx: &Context<'_>,
-    moves_max: usize,
+    proposal: &BalanceProposal,
     limits: &MigrationLimits,
 ) -> Result<AcceptedOperation, Refusal> {
     let running = cx.world.cluster.as_ref().map(|row| row.value.balance_operation.clone());
     if let Some(running) = running.filter(|running| !running.is_empty()) {
         return Err(busy(cx, CLUSTER_KEY.into(), &running));
     }
-    Ok(begin(cx, &propose_balance(cx, moves_max), limits, |cluster| cluster))
+    Ok(begin(cx, proposal, limits, |cluster| cluster))
 }
 
 pub(super) fn begin(
@@ -155,27 +130,13 @@ pub(crate) fn step(cx: &Context<'_>) -> Option<Step> {
         return None;
     }
     let rest_ms = policy.rest.as_ref().map_or(COOLDOWN_DEFAULT_MS, |rest| rest.seconds * 1000);
-    let rests = cx.world.domains.iter().filter(|(_, row)| {
-        let moved = row.value.moved_clock_ms;
-        moved != 0 && now - moved < rest_ms
-    });
-    let rests: BTreeSet<DomainId> = rests.map(|(id, _)| id.clone()).collect();
     let options = BalanceOptions {
         moves_max,
         gain_min: f64::from(or(policy.gain_percent, GAIN_PERCENT_DEFAULT)) / 100.0,
-        rests,
+        needs_lasting: true,
         ..BalanceOptions::default()
     };
-    let is_measured = |node: &NodeId| {
-        cx.observed.nodes.get(node).is_some_and(|seen| seen.measured_ms() >= MEASURED_MS_MIN)
-    };
-    if !cx.world.nodes.keys().filter(|id| !cx.is_lost(id.as_str())).all(is_measured) {
-        return None;
-    }
-    let load = |node: &NodeId, uid: &str| {
-        cx.observed.nodes.get(node).map_or(0, |seen| seen.smooth_millicores(uid))
-    };
-    let proposal = propose(cx, options, load);
+    let proposal = propose(cx, options, rest_ms);
     if proposal.moves.is_empty() {
         return None;
     }

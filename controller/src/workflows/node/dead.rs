@@ -17,15 +17,13 @@ use drover_proto::v1::{DomainState, EventSeverity, NodeState, VolumeState};
 use drover_types::StablePhrase::AwaitsCapacity;
 use drover_types::{NodeId, Reason};
 
-use super::drain::MovesStep;
 use super::failover::blocklist::fenced_volumes;
 use super::reassign::Reassignments;
 use super::recovery;
 use crate::model::{DomainRecord, NodeRecord, VolumeRecord, has_memory, is_at_rest};
-use crate::scheduler::Strategy;
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
 use crate::workflows::base::checks::known_node;
-use crate::workflows::base::context::{Context, Step};
+use crate::workflows::base::context::{Context, MovesStep, Step};
 use crate::workflows::base::ownership;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
@@ -124,7 +122,7 @@ fn take(cx: &Context<'_>, node: &NodeId) -> Option<MovesStep> {
     if rows.is_empty() {
         return None;
     }
-    let mut moves = Reassignments::new(cx, &rows, Strategy::default());
+    let mut moves = Reassignments::new(cx, &rows, cx.world.strategy());
     for row in rows {
         if moves.is_full() {
             break;

@@ -1,10 +1,12 @@
 //! Migrates domains off overcommitted nodes that are running out of memory, before the OOM killer
-//! stops a guest. The migrations run as a balance operation, whatever the balance policy is.
+//! stops a guest. The migrations run as a balance operation, whatever the balance policy is. If one
+//! is running, they join it, so that they wait for no unrelated migration.
 
-use drover_proto::v1::{EventSeverity, MigrationLimits};
-use drover_types::Reason;
+use drover_proto::v1::{EventSeverity, MigrationLimits, MoveState};
+use drover_types::{OperationId, Reason};
 
 use super::balance;
+use super::drain::balance_rows;
 use crate::model::{CLUSTER_KEY, DomainRecord, OvercommittedMemory};
 use crate::scheduler::{BalanceProposal, SOURCES_MAX, plan_relief};
 use crate::store::Txn;
@@ -12,18 +14,31 @@ use crate::workflows::base::context::{Context, Step};
 
 /// For this long after its last migration began, other domains are preferred to a domain.
 const RETRY_AFTER_MS: i64 = 30 * 60_000;
+/// A running balance takes no more moves than this, which bounds its row.
+const LINES_MAX: usize = 200;
 
 /// Starts the migrations for the nodes with the least available memory.
 pub(crate) fn step(cx: &Context<'_>) -> Option<Step> {
-    let cluster = cx.world.cluster.as_ref();
-    if !balance::is_due(cx) || cluster.is_some_and(|row| !row.value.balance_operation.is_empty()) {
+    if !balance::is_due(cx) {
         return None;
     }
+    let running = cx.world.cluster.as_ref().map(|row| &row.value.balance_operation);
+    let running = running.and_then(|id| cx.world.operations.get(&OperationId::trusted(id)));
+    let lines = || running.iter().flat_map(|row| &row.value.moves).flat_map(|row| &row.r#move);
+    let is_full =
+        running.is_some_and(|row| row.value.cancel_requested || lines().count() >= LINES_MAX);
+    if is_full {
+        return None;
+    }
+    let open =
+        || lines().filter(|line| matches!(line.state(), MoveState::Planned | MoveState::Moving));
     let nodes = cx.observed.nodes.iter().filter_map(|(id, seen)| {
         // A drain already empties the node.
         let node = cx.node(id.as_str()).filter(|row| row.value.drain_operation.is_empty())?;
         let memory = OvercommittedMemory::of(&node.value, seen).filter(|_| seen.connected)?;
-        Some((memory.available_bytes, memory.shortfall_bytes()?, id))
+        let shortfall_bytes = memory.shortfall_bytes()?;
+        let is_served = open().any(|line| line.from_node == id.name());
+        (!is_served).then_some((memory.available_bytes, shortfall_bytes, id))
     });
     let mut nodes: Vec<_> = nodes.collect();
     if nodes.is_empty() {
@@ -60,7 +75,14 @@ pub(crate) fn step(cx: &Context<'_>) -> Option<Step> {
     if moves.is_empty() {
         return None;
     }
-    let proposal = BalanceProposal { moves, before: 0.0, after: 0.0 };
-    let accepted = balance::begin(cx, &proposal, &MigrationLimits::default(), |cluster| cluster);
-    Some(Step { subject: CLUSTER_KEY.into(), txn: accepted.txn.and(events) })
+    let proposal = BalanceProposal { moves, ..BalanceProposal::default() };
+    let txn = match running {
+        None => balance::begin(cx, &proposal, &MigrationLimits::default(), |cluster| cluster).txn,
+        Some(row) => {
+            let mut operation = row.value.clone();
+            operation.moves.splice(..0, balance_rows(&proposal));
+            Txn::new().term_is(cx.term).unchanged(row).put(&operation)
+        }
+    };
+    Some(Step { subject: CLUSTER_KEY.into(), txn: txn.and(events) })
 }

@@ -1,7 +1,7 @@
-//! The cluster policy: automatic balancing and restart, backup limits, the machine version, and
-//! the retention of address history.
+//! The cluster policy: placement, automatic balancing and restart, backup limits, the machine version,
+//! and the retention of address history.
 
-use drover_proto::v1::{ClusterPolicy, ImageVisibility};
+use drover_proto::v1::{ClusterPolicy, ImageVisibility, PlacementStrategy};
 use drover_types::{ImageId, KERNEL_FILE_BYTES_MAX, MachineVersion, format_size};
 
 use crate::model::{CLUSTER_KEY, ClusterRecord, NodeRecord};
@@ -12,8 +12,8 @@ use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::version_gate::require_version;
 
-/// Replaces the policy with a validated one. An omitted machine version, CPU name, kernel and limits
-/// stay as they are.
+/// Replaces the policy with a validated one. An omitted machine version, CPU name, kernel, placement
+/// strategy and limits stay as they are.
 ///
 /// # Errors
 /// The etag is stale, the kernel is no suitable image, or a controller is too old.
@@ -45,6 +45,12 @@ pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Resul
         failover,
         backups,
         address_history_days,
+        // The default is not stored, because that would raise the cluster version.
+        placement: match policy.placement() {
+            PlacementStrategy::Unspecified => last.placement,
+            PlacementStrategy::Pack => 0,
+            PlacementStrategy::Spread => policy.placement,
+        },
         cpu_name: policy.cpu_name.clone().or(last.cpu_name).filter(|name| !name.is_empty()),
         paravirtual_kernel: kernel.filter(|name| !name.is_empty()),
         ..policy.clone()

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use drover_proto::v1::{DomainState, EventSeverity, PowerState, VolumeState};
 use drover_types::{DomainId, NodeId, Reason};
 
-use super::drain::MovesStep;
 use super::failover::rebuild;
 use crate::model::{DomainRecord, NodeRecord, VolumeRecord, has_memory, is_at_rest, needs};
 use crate::scheduler::{
@@ -17,7 +16,7 @@ use crate::scheduler::{
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
 use crate::version::ClusterVersion;
 use crate::workflows::backup::{source, takeover};
-use crate::workflows::base::context::{Context, Step};
+use crate::workflows::base::context::{Context, MovesStep, Step};
 use crate::workflows::base::ownership;
 use crate::workflows::base::placement::{placement, reserve};
 use crate::workflows::domain::power::starts;
@@ -111,7 +110,8 @@ impl<'a> Reassignments<'a> {
         preferred.extend(network.as_ref().and_then(|id| self.networks.get(id)).cloned());
         let options = PlaceOptions {
             preferred,
-            strategy: self.strategy,
+            strategy: Some(self.strategy),
+            load: seen.map(|seen| seen.load).unwrap_or_default(),
             disks,
             // A replica's node that is cordoned is better than none.
             ignores_cordon: only
@@ -119,14 +119,13 @@ impl<'a> Reassignments<'a> {
                 .filter_map(|id| cx.world.nodes.get(id))
                 .any(|row| row.value.shutdown.is_none()),
             only,
-            origin: Some(origin.clone()),
+            origin: Some(origin),
             excluded,
             rules: cx.world.rules_of(domain),
             ..PlaceOptions::default()
         };
         let decision = place(&self.view, needs(domain), &options)?;
-        self.view.allocate(&decision.node, needs(domain), &options.disks, &origin);
-        self.view.note(options.rules.as_deref(), &decision.node);
+        self.view.allocate(&decision.node, needs(domain), &options);
         self.networks.extend(network.map(|id| (id, decision.node.clone())));
         Ok(decision)
     }

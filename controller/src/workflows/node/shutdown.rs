@@ -11,7 +11,6 @@ use drover_types::{DomainId, NodeId, Reason};
 
 use super::drain;
 use crate::model::{DomainRecord, NodeRecord};
-use crate::scheduler::Strategy;
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::known_node;
 use crate::workflows::base::context::Context;
@@ -65,17 +64,8 @@ impl Host<'_> {
         let was_open = !self.row.value.cordoned;
         // Domains migrate back only if no operator has cordoned the node. If the drain is rejected,
         // another one is running or the guests will be shut down.
-        let drain = || {
-            drain::begin_drain(
-                self.cx,
-                self.id,
-                self.limits,
-                Some(wait_ms),
-                Strategy::default(),
-                was_open,
-            )
-            .ok()
-        };
+        let drain =
+            || drain::begin_drain(self.cx, self.id, self.limits, Some(wait_ms), was_open).ok();
         let drain = (policy == ShutdownPolicy::Migrate).then(drain).flatten();
         let done = Shutdown {
             cordoned: was_open,

@@ -9,7 +9,6 @@ use drover_types::{DomainId, NodeId};
 use super::disks::{garbage, running, says, volume};
 use super::harness::{SimCluster, ended, limits, split};
 use crate::model::OperationRecord;
-use crate::scheduler::Strategy;
 use crate::workflows::domain::start::start_domain;
 use crate::workflows::domain::stop::stop_domain;
 use crate::workflows::migration::{cold, migrate_domain};
@@ -216,7 +215,7 @@ fn drain_migrates_stopped_domains() {
     let plan = {
         let world = sim.world();
         let cx = sim.context(&world);
-        drain::propose_drain(&cx, &node, &limits(), Strategy::BestFit).unwrap()
+        drain::propose_drain(&cx, &node, &limits()).unwrap()
     };
     assert!(plan.moves[0].reason.ends_with("cold migration, disks are copied"), "{plan:?}");
     assert!(plan.expected_time.as_secs() > 2, "{plan:?}");
@@ -234,14 +233,11 @@ fn drain_migrates_stopped_domains() {
     let less = {
         let world = sim.world();
         let cx = sim.context(&world);
-        drain::propose_drain(&cx, &node, &limits(), Strategy::BestFit).unwrap()
+        drain::propose_drain(&cx, &node, &limits()).unwrap()
     };
     assert!(less.expected_time < plan.expected_time / 2, "{less:?}");
     let operation = sim
-        .with(|cx| {
-            drain::begin_drain(cx, &node, &limits(), Some(3_600_000), Strategy::BestFit, false)
-                .map(split)
-        })
+        .with(|cx| drain::begin_drain(cx, &node, &limits(), Some(3_600_000), false).map(split))
         .unwrap();
     sim.settle();
     let line = sim.operation(&operation.id).moves[0].r#move.clone().unwrap();

@@ -7,7 +7,6 @@ use drover_types::{DomainId, NodeId};
 use super::harness::{Observe as _, SimCluster, limits, split};
 use super::{cold_migrations, disks};
 use crate::model::MigrationStage;
-use crate::scheduler::Strategy;
 use crate::workflows::migration::migrate_domain;
 use crate::workflows::node::drain::{begin_drain, default_deadline};
 
@@ -61,8 +60,7 @@ fn a_slow_cold_migration_continues_until_it_stalls() {
 fn drain_slowly(sim: &mut SimCluster, limits: MigrationLimits, wait_ms: Option<i64>) -> String {
     sim.running("vm", "a");
     let node = NodeId::trusted("a");
-    let drain = sim
-        .with(|cx| begin_drain(cx, &node, &limits, wait_ms, Strategy::BestFit, false).map(split));
+    let drain = sim.with(|cx| begin_drain(cx, &node, &limits, wait_ms, false).map(split));
     sim.settle();
     let id = sim.domain("vm").migration.unwrap().id;
     let listening = sim.observed("vm", 2, ObservedState::Incoming);

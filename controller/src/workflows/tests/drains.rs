@@ -11,21 +11,17 @@ use drover_types::{NodeId, Reason};
 use super::cold_migrations;
 use super::harness::{MIB, Observe, SimCluster, ended, limits, new_domain, split};
 use crate::model::OperationRecord;
-use crate::scheduler::Strategy;
 use crate::store::Txn;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::domain::create::create_domain;
-use crate::workflows::node::balance::begin_balance;
-use crate::workflows::node::drain::{
-    ATTEMPTS_MAX, STALL_WAIT_MS, begin_drain, planned_move, propose_drain,
-};
+use crate::workflows::migration::retry::ATTEMPTS_MAX;
+use crate::workflows::node::balance::{begin_balance, propose_balance};
+use crate::workflows::node::drain::{STALL_WAIT_MS, begin_drain, planned_move, propose_drain};
 use crate::workflows::node::shutdown::{self, Next};
 
 fn drain(sim: &mut SimCluster, node: &str) -> Result<OperationRecord, Refusal> {
     let id = NodeId::trusted(node);
-    sim.with(|cx| {
-        begin_drain(cx, &id, &limits(), Some(3_600_000), Strategy::BestFit, false).map(split)
-    })
+    sim.with(|cx| begin_drain(cx, &id, &limits(), Some(3_600_000), false).map(split))
 }
 
 fn moves(sim: &SimCluster, drain: &OperationRecord) -> Vec<PlannedMove> {
@@ -171,7 +167,7 @@ fn nothing_moves_from_a_host_that_does_not_answer() {
     let a = NodeId::trusted("a");
     let plan = {
         let world = sim.world();
-        propose_drain(&sim.context(&world), &a, &limits(), Strategy::BestFit).unwrap()
+        propose_drain(&sim.context(&world), &a, &limits()).unwrap()
     };
     assert_eq!(plan.expected_time.as_secs(), 0);
     let lines: Vec<_> = plan.moves.iter().map(|line| planned_move(line, &a)).collect();
@@ -284,9 +280,8 @@ fn blocked_drain(nodes: usize, name_bytes: usize, domains: usize) -> OperationRe
     let here: Vec<_> = ids.iter().map(|id| sim.observed(id, 1, S::Running)).collect();
     sim.report(names[0], here);
     sim.settle();
-    let operation = sim.with(|cx| {
-        begin_drain(cx, &id, &limits(), Some(3_600_000), Strategy::BestFit, false).map(split)
-    });
+    let operation =
+        sim.with(|cx| begin_drain(cx, &id, &limits(), Some(3_600_000), false).map(split));
     let operation = operation.unwrap();
     sim.settle();
     sim.pass_time(u64::try_from(STALL_WAIT_MS).unwrap());
@@ -463,11 +458,8 @@ fn a_drain_past_its_deadline_stops_nothing() {
     let mut sim = SimCluster::with_nodes(&["a"]);
     sim.running("vm", "a");
     let id = NodeId::trusted("a");
-    let operation = sim
-        .with(|cx| {
-            begin_drain(cx, &id, &limits(), Some(5_000), Strategy::BestFit, false).map(split)
-        })
-        .unwrap();
+    let operation =
+        sim.with(|cx| begin_drain(cx, &id, &limits(), Some(5_000), false).map(split)).unwrap();
     sim.settle();
     sim.pass_time(5_001);
     sim.beat("a");
@@ -509,9 +501,10 @@ fn a_balance_moves_what_it_proposed() {
         domain
     });
     sim.report("a", busy.to_vec());
-    let operation = sim.with(|cx| begin_balance(cx, 5, &limits()).map(split)).unwrap();
+    let operation =
+        sim.with(|cx| begin_balance(cx, &propose_balance(cx, 5), &limits()).map(split)).unwrap();
     assert_eq!(operation.moves.len(), 2, "one stays");
-    let again = sim.with(|cx| begin_balance(cx, 5, &limits()).map(split));
+    let again = sim.with(|cx| begin_balance(cx, &propose_balance(cx, 5), &limits()).map(split));
     assert!(matches!(again, Err(Refusal::Busy { .. })));
     for _ in 0..12 {
         sim.settle();

@@ -18,7 +18,7 @@ use prost::Message as _;
 use crate::model::{
     DomainRecord, EventRecord, NodeObservation, NodeRecord, Observed, OperationRecord, World,
 };
-use crate::scheduler::{ClusterView, Strategy};
+use crate::scheduler::ClusterView;
 use crate::store::{Change, ChangeSet, Outcome, Record, State, TXN_BYTES_MAX, Txn, View, Write};
 use crate::version::ClusterVersion;
 use crate::version::{reflection::gated_fields, required};
@@ -525,7 +525,6 @@ pub(super) fn new_domain(id: &str, node: Option<&str>) -> NewDomain {
         },
         only: node.map(NodeId::trusted),
         leave_stopped: false,
-        strategy: Strategy::BestFit,
     }
 }
 

@@ -180,7 +180,7 @@ fn balance_compares_the_nodes_of_each_location() {
         cluster.domain(id, node, "ssd", |_| {});
     }
     let sim = &mut cluster.sim;
-    for (node, cpu_millicores) in [("a", 6000), ("d", 6000), ("b", 1000)] {
+    for (node, cpu_millicores) in [("a", 3000), ("d", 3000), ("b", 1800)] {
         let usage = Some(DomainUsage { cpu_millicores, ..DomainUsage::default() });
         let busy = |n| ObservedDomain {
             usage,

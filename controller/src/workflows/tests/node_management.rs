@@ -11,7 +11,6 @@ use super::disks::{self, garbage, says, volume};
 use super::harness::{SimCluster, hello, limits, split};
 use super::shared_pools;
 use crate::model::{CLUSTER_KEY, ClusterRecord, DomainRecord, NodeRecord};
-use crate::scheduler::Strategy;
 use crate::store::Txn;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::domain::attach::detach_volume;
@@ -186,8 +185,7 @@ fn domains_migrate_back_after_maintenance() {
     };
     let refused = end(&mut sim).unwrap_err().to_string();
     assert!(refused.contains("is not in maintenance"), "{refused}");
-    sim.with(|cx| begin_drain(cx, &a, &limits(), Some(60_000), Strategy::BestFit, true).map(split))
-        .unwrap();
+    sim.with(|cx| begin_drain(cx, &a, &limits(), Some(60_000), true).map(split)).unwrap();
     for _ in 0..3 {
         sim.settle();
         sim.report("a", vec![]);
@@ -223,7 +221,7 @@ fn policy_balances_sustained_load_within_its_budget() {
     let policy = ClusterPolicy { balance: Some(balance), ..ClusterPolicy::default() };
     let pass = |sim: &mut SimCluster| {
         sim.pass_time(10_000 - sim.now.mono_ms % 10_000);
-        let busy = ["one", "two", "three"].map(|id| uses(sim, id, 4000)).to_vec();
+        let busy = ["one", "two", "three"].map(|id| uses(sim, id, 1600)).to_vec();
         sim.report("a", busy);
         sim.report("b", vec![]);
         sim.settle();
@@ -231,10 +229,10 @@ fn policy_balances_sustained_load_within_its_budget() {
     sim.with(|cx| set_policy(cx, &policy, "").map(|txn| (txn, ()))).unwrap();
     let balances =
         |sim: &SimCluster| sim.events().iter().filter(|e| *e == "BALANCE_STARTED").count();
-    for _ in 0..11 {
+    for _ in 0..41 {
         pass(&mut sim);
     }
-    assert_eq!(balances(&sim), 0, "two minutes are not over");
+    assert_eq!(balances(&sim), 0, "seven minutes are not over");
     for _ in 0..3 {
         pass(&mut sim);
     }
@@ -247,7 +245,7 @@ fn policy_balances_sustained_load_within_its_budget() {
         .collect();
     assert_eq!(moving.len(), 1);
     let reason = &moving[0].placement.as_ref().unwrap().reason;
-    assert!(reason.starts_with("a uses 75 % of its CPU, b 0 %"), "{reason}");
+    assert!(reason.starts_with("a is at 120 % of its CPU: this lowers it to 80 %"), "{reason}");
     // The attempt uses up the hourly budget regardless of its outcome.
     sim.pass_time(700_000);
     for _ in 0..20 {

@@ -7,7 +7,6 @@ use drover_types::{DomainId, NodeId, SnapshotId};
 use super::harness::{Observe, ended, limits, split};
 use super::obedient::Obedient;
 use crate::model::{OperationRecord, SnapshotRecord};
-use crate::scheduler::Strategy;
 use crate::workflows::domain::snapshot::{
     create_snapshot, delete_snapshot, relocate, restore_snapshot,
 };
@@ -33,9 +32,8 @@ fn cluster() -> Obedient {
 
 fn drain(cluster: &mut Obedient, maintenance: bool) -> OperationRecord {
     let node = NodeId::trusted("a");
-    let begun = cluster.sim.with(|cx| {
-        begin_drain(cx, &node, &limits(), None, Strategy::BestFit, maintenance).map(split)
-    });
+    let begun =
+        cluster.sim.with(|cx| begin_drain(cx, &node, &limits(), None, maintenance).map(split));
     cluster.work();
     begun.unwrap()
 }

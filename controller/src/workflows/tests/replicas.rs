@@ -12,7 +12,7 @@ use super::harness::{MIB, limits, new_domain, split};
 use super::obedient::{HOUR_MS, Obedient, policy};
 use super::overdue::{doctor, watch};
 use crate::model::{DomainRecord, EventRecord, VolumeRecord};
-use crate::scheduler::{Limit, Resources, Strategy, count_replicated_stock};
+use crate::scheduler::{Limit, Resources, count_replicated_stock};
 use crate::store::Txn;
 use crate::workflows::domain::attach::{AttachOptions, attach_volume, detach_volume};
 use crate::workflows::domain::create::create_domain;
@@ -95,10 +95,9 @@ fn rebuild(cluster: &mut Obedient) -> String {
 }
 
 fn drain(cluster: &mut Obedient, node: &str, maintenance: bool) -> String {
-    let (node, strategy) = (NodeId::trusted(node), Strategy::default());
-    let begun = cluster
-        .sim
-        .with(|cx| begin_drain(cx, &node, &limits(), None, strategy, maintenance).map(split));
+    let node = NodeId::trusted(node);
+    let begun =
+        cluster.sim.with(|cx| begin_drain(cx, &node, &limits(), None, maintenance).map(split));
     cluster.work();
     begun.unwrap().id
 }

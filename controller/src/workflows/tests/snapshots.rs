@@ -11,7 +11,6 @@ use super::disks::{garbage, pool, running, says, volume};
 use super::harness::{SimCluster, ended, limits, split};
 use super::node_management::{declare, falls_silent};
 use crate::model::{OperationRecord, SnapshotRecord, VolumeRecord};
-use crate::scheduler::Strategy;
 use crate::store::Txn;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::domain::attach::detach_volume;
@@ -346,7 +345,7 @@ fn local_snapshots_stay_behind_while_the_new_agent_cannot_copy_them() {
     let node = NodeId::trusted("a");
     let plan = {
         let world = sim.world();
-        drain::propose_drain(&sim.context(&world), &node, &limits(), Strategy::BestFit).unwrap()
+        drain::propose_drain(&sim.context(&world), &node, &limits()).unwrap()
     };
     let reason = &plan.moves[0].reason;
     assert!(reason.ends_with("; its 2 snapshots are copied afterwards"), "{reason}");

@@ -164,7 +164,7 @@ impl TemporarySnapshot {
         let until = Instant::now() + CLEAN_UP_TIME_MAX;
         let operation = self.operation.take();
         if !operation.is_empty() {
-            let request = CancelOperationRequest { name: operation };
+            let request = CancelOperationRequest { name: operation, ..Default::default() };
             // An operation that can no longer be cancelled will finish soon.
             let _ = call!(context, OperationServiceClient::cancel_operation, request);
         }

@@ -141,7 +141,7 @@ pub(super) async fn delete(context: &Context, name: &str) -> Result<(), Error> {
             let operation = call!(context, DomainServiceClient::delete_domain, request)?;
             return wait::finished(&context.cluster, operation).await;
         }
-        let request = CancelOperationRequest { name: operation };
+        let request = CancelOperationRequest { name: operation, ..Default::default() };
         call!(context, OperationServiceClient::cancel_operation, request)
     };
     let until_gone = async {

@@ -275,7 +275,6 @@ impl Service {
             addresses,
             only: validate::maybe_node("new_domain.node", &how.node)?,
             leave_stopped: how.leave_stopped,
-            strategy: self.strategy,
             external_id: String::new(),
             contract: recreate::chosen_plan(how),
             import_source: String::new(),

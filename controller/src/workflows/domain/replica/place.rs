@@ -82,7 +82,7 @@ impl ReplicaPlacer {
         let (id, needs) = (domain.id(), needs(domain));
         let mut view = self.view_after_loss(cx, domain);
         let mut options = PlaceOptions {
-            strategy: Strategy::Spread,
+            strategy: Some(Strategy::Spread),
             excluded: view.domains.remove(&id).map(|seen| seen.excluded).unwrap_or_default(),
             disks: PoolNeeds::from([(pool.to_owned(), bytes)]),
             rules: cx.world.rules_of(domain),
@@ -131,7 +131,11 @@ impl ReplicaPlacer {
             node.reserved = node.reserved.plus(standby.unwrap_or_default());
         }
         for (id, (standby, disks)) in &self.added {
-            view.allocate(id, *standby, disks, &Default::default());
+            view.allocate(
+                id,
+                *standby,
+                &PlaceOptions { disks: disks.clone(), ..Default::default() },
+            );
         }
         for (id, nodes) in view.groups.values_mut().flatten() {
             let member = cx.world.domains.get(id).map(|row| &row.value);

@@ -1,19 +1,16 @@
 //! The lines of a drain's or a balance's plan.
 
-use drover_proto::v1::{MoveState, OperationState, PlannedMove};
+use drover_proto::v1::{MoveState, PlannedMove};
 use drover_types::NodeId;
 use prost::Message;
 
-use super::ATTEMPTS_MAX;
 use crate::model::{DomainRecord, MoveRecord, OperationRecord, needs};
 use crate::scheduler::{BalanceMove, BalanceProposal, DrainProposal, ProposedMove};
 use crate::store::TXN_BYTES_ENOUGH;
 use crate::workflows::base::refusal::cut;
 use crate::workflows::base::time::{duration, ms};
 
-/// The maximum length of a failed move's reason.
-const REASON_BYTES_MAX: usize = 500;
-/// The reduced length in a very large plan.
+/// The length of a reason in a very large plan.
 const REASON_BYTES_MIN: usize = 100;
 
 /// Truncates the reasons in a large plan, to keep the operation's row well below the transaction
@@ -28,29 +25,19 @@ pub(super) fn fits(operation: &mut OperationRecord) -> bool {
     operation.encoded_len() <= TXN_BYTES_ENOUGH
 }
 
-/// Updates the line of a move whose migration has ended.
-pub(super) fn end_move(row: &mut MoveRecord, child: Option<&OperationRecord>, last_try: bool) {
-    let Some(line) = row.r#move.as_mut() else { return };
-    if let Some(child) = child.filter(|child| child.state() == OperationState::Succeeded) {
-        line.set_state(MoveState::Moved);
-        line.progress_percent = 100;
-        if let Some(report) = &child.migration {
-            line.pause_us = report.pause_us;
-            line.total_us = report.total_us;
+/// Whether two plans differ only in what replanning changes with every measurement: the destinations,
+/// reasons and estimates of moves that have not started.
+pub(super) fn differ_in_details_only(stored: &[MoveRecord], new: &[MoveRecord]) -> bool {
+    let outline = |row: &MoveRecord| {
+        let mut row = row.clone();
+        let is_open = is(&row, MoveState::Planned) || is(&row, MoveState::Blocked);
+        if let Some(line) = row.r#move.as_mut().filter(|_| is_open) {
+            line.to_node = if line.to_node.is_empty() { String::new() } else { "some".into() };
+            (line.reason, line.expected_time) = (String::new(), None);
         }
-        return;
-    }
-    let why = child.and_then(|child| child.error.as_ref());
-    line.error = match why {
-        Some(why) => cut(&why.message, REASON_BYTES_MAX),
-        None => "the record of the migration no longer exists".into(),
+        row
     };
-    row.attempts += 1;
-    if let Ok(node) = NodeId::from_name(&line.to_node) {
-        row.failed_nodes.push(node.as_str().to_owned());
-    }
-    let again = !last_try && row.attempts < ATTEMPTS_MAX;
-    line.set_state(if again { MoveState::Planned } else { MoveState::Failed });
+    stored.iter().map(outline).eq(new.iter().map(outline))
 }
 
 pub(super) fn rows(proposal: &DrainProposal, node: &NodeId) -> Vec<MoveRecord> {
@@ -106,6 +93,7 @@ pub fn balance_move(line: &BalanceMove) -> PlannedMove {
         reason: line.reason.clone(),
         state: MoveState::Planned.into(),
         memory_bytes: line.memory_bytes,
+        expected_time: Some(duration(ms(line.expected_time))),
         ..PlannedMove::default()
     }
 }

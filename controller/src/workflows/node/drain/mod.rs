@@ -2,17 +2,17 @@
 //!
 //! The operation's row contains the plan, with one line per domain. Each reconcile pass records
 //! finished migrations, replans the remaining lines (drains only), and starts as many migrations as
-//! the nodes' bandwidth allows. A failed move is retried with another destination, up to
-//! [`ATTEMPTS_MAX`] attempts. A node is DRAINED when its agent reports that it is empty, and the
+//! the nodes' bandwidth allows. `migration/retry.rs` decides about failed moves. A node is DRAINED when its agent reports that it is empty, and the
 //! domains' snapshots have followed them, its replicas have moved where they can, and it forwards no
 //! more traffic.
 //!
-//! After a cancellation or the deadline, running migrations may finish but no new ones start. A
+//! After a cancellation or the deadline, no new migrations start. Running ones finish, unless they are cancelled too. A
 //! drain never stops a domain. If the remaining domains cannot move for [`STALL_WAIT_MS`], it ends
 //! INCOMPLETE, and each line gives the cause and a fix. If the drained node is unreachable, the
 //! drain waits until its deadline. While the node is shutting down, the drain also retries failed
 //! migrations and waits for unreachable destinations until the deadline.
 
+mod estimate;
 mod lines;
 
 use std::cmp::Reverse;
@@ -28,16 +28,14 @@ use drover_types::{BackupId, DomainId, NodeId, OperationId, Reason};
 use prost::Message;
 
 use crate::model::{
-    CLUSTER_KEY, DomainRecord, MoveRecord, NodeObservation, NodeRecord, OperationRecord, is_active,
-    needs,
+    CLUSTER_KEY, DomainRecord, MoveRecord, NodeObservation, NodeRecord, OperationRecord, needs,
 };
 use crate::scheduler::{
-    ClusterView, DrainOptions, DrainProposal, Mobility, PlaceOptions, Strategy, listed,
-    parallel_moves, plan_drain,
+    ClusterView, DrainOptions, DrainProposal, Mobility, listed, parallel_moves, plan_drain,
 };
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
 use crate::workflows::base::checks::{busy, known_node};
-use crate::workflows::base::context::{Context, Step};
+use crate::workflows::base::context::{Context, MovesStep, Step};
 use crate::workflows::base::deadline;
 use crate::workflows::base::operation::{
     AcceptedOperation, end, error, extend_deadline, is_overdue, new_operation,
@@ -46,15 +44,14 @@ use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::{duration, ms, timestamp};
 use crate::workflows::domain::replica::health::DrainedReplicas;
 use crate::workflows::domain::snapshot::relocate;
-use crate::workflows::migration::{MigrationBatch, MoveCause};
+use crate::workflows::migration::{MigrationBatch, MoveCause, Target, retry};
 use crate::workflows::routing::{self, Forwarding};
-use lines::{domain_of, end_move, fits, is, planned, return_move, rows};
+use lines::{differ_in_details_only, domain_of, fits, is, planned, return_move, rows};
 
+pub use estimate::estimate_drain;
 pub use lines::{balance_move, planned_move};
 pub(super) use lines::{balance_rows, summary};
 
-/// How many migrations of a domain may fail before its move is FAILED.
-pub const ATTEMPTS_MAX: u32 = 3;
 /// The time that a blocked drain waits for capacity before it fails.
 pub const STALL_WAIT_MS: i64 = 20_000;
 /// How long after its deadline a drain waits for the migrations under way.
@@ -82,11 +79,9 @@ pub fn propose_drain(
     cx: &Context<'_>,
     node: &NodeId,
     limits: &MigrationLimits,
-    strategy: Strategy,
 ) -> Result<DrainProposal, Refusal> {
     known_node(cx, node)?;
-    let options =
-        DrainOptions { strategy, bandwidth_max: limits.bandwidth_max, ..DrainOptions::default() };
+    let options = DrainOptions { bandwidth_max: limits.bandwidth_max, ..DrainOptions::default() };
     let mut proposal = plan_drain(&cx.cluster_view_with(cx.world.owned(node)), node, &options);
     proposal.expected_time += routing::expected_wait(cx.world, node);
     for line in proposal.moves.iter_mut().filter(|line| line.to.is_some()) {
@@ -116,14 +111,13 @@ pub fn begin_drain(
     id: &NodeId,
     limits: &MigrationLimits,
     wait_ms: Option<i64>,
-    strategy: Strategy,
     maintenance: bool,
 ) -> Result<AcceptedOperation, Refusal> {
     let row = known_node(cx, id)?;
     if !row.value.drain_operation.is_empty() {
         return Err(busy(cx, id.name(), &row.value.drain_operation));
     }
-    let proposal = propose_drain(cx, id, limits, strategy)?;
+    let proposal = propose_drain(cx, id, limits)?;
     let first_wait_ms =
         wait_ms.unwrap_or_else(|| ms(default_deadline(proposal.expected_time)).cast_signed());
     let mut operation = new_operation(cx, OperationKind::DrainNode, id.name(), first_wait_ms);
@@ -154,10 +148,10 @@ pub fn begin_drain(
 }
 
 /// Ends maintenance: uncordons the node and migrates its domains back. `run` is stored in the
-/// node's row.
+/// node's row. It can be repeated for domains that are still away.
 ///
 /// # Errors
-/// The node does not exist, is not in maintenance, is not back yet, or is still being drained.
+/// The node does not exist, has nothing to end, is not back yet, or is still being drained.
 pub fn end_maintenance(
     cx: &Context<'_>,
     id: &NodeId,
@@ -167,12 +161,22 @@ pub fn end_maintenance(
 ) -> Result<AcceptedOperation, Refusal> {
     let row = known_node(cx, id)?;
     let refuse = |reason, message| Refusal::precondition(id.name(), reason, message);
-    if !row.value.in_maintenance {
+    let away = cx.world.domains.values().map(|row| &row.value);
+    let away = away.filter(|domain| !leave_domains && domain.home == id.as_str());
+    let mut away: Vec<&DomainRecord> = away.filter(|domain| domain.node != domain.home).collect();
+    if !row.value.in_maintenance && away.is_empty() {
         let message = format!("{} is not in maintenance", id.name());
         return Err(refuse(Reason::NotInMaintenance, message));
     }
     if !row.value.drain_operation.is_empty() {
         return Err(busy(cx, id.name(), &row.value.drain_operation));
+    }
+    let mut active = cx.world.operations.values().map(|row| &row.value);
+    let returns = |one: &&OperationRecord| {
+        one.kind() == OperationKind::EndMaintenance && one.target == id.name()
+    };
+    if let Some(running) = active.find(returns).filter(|_| !row.value.in_maintenance) {
+        return Err(busy(cx, id.name(), &running.id));
     }
     if row.value.state() != NodeState::Ready {
         let message = format!("{} is not ready: {}", id.name(), row.value.state_reason);
@@ -182,9 +186,6 @@ pub fn end_maintenance(
         new_operation(cx, OperationKind::EndMaintenance, id.name(), MIGRATE_BACK_WAIT_MS);
     operation.follows_progress = true;
     operation.limits = Some(*limits);
-    let away = cx.world.domains.values().map(|row| &row.value);
-    let away = away.filter(|domain| !leave_domains && domain.home == id.as_str());
-    let mut away: Vec<&DomainRecord> = away.filter(|domain| domain.node != domain.home).collect();
     // Place the largest first, so that the domains fit as before.
     away.sort_by_key(|domain| Reverse((needs(domain).memory_bytes, &domain.id)));
     operation.moves = away.into_iter().map(|domain| return_move(domain, id)).collect();
@@ -201,13 +202,6 @@ pub fn end_maintenance(
     let event = cx.event(EventSeverity::Info, id.name(), Reason::MaintenanceEnded, message);
     let txn = Txn::new().term_is(cx.term).unchanged(row).put(&node).put(&operation).put(&event);
     Ok(AcceptedOperation { txn, operation })
-}
-
-/// The result of one pass over a drain, a balance or a dead node.
-pub(crate) struct MovesStep {
-    pub(crate) step: Step,
-    /// Domains whose rows the step writes.
-    pub(crate) claimed: BTreeSet<DomainId>,
 }
 
 /// One pass over a drain or a balance; None when there is nothing to write.
@@ -296,19 +290,26 @@ impl<'a> MovesPass<'a> {
     /// Updates the lines whose migrations have ended, or whose domains are not on the node any
     /// more.
     fn follow_moves(&mut self) {
-        let last_try = self.is_ending() || self.node.is_none();
-        let cx = self.cx;
+        let (cx, is_ending) = (self.cx, self.is_ending());
+        let is_optional = self.operation.kind() == OperationKind::BalanceCluster;
         for row in &mut self.operation.moves {
-            let Some(line) = row.r#move.as_mut() else { continue };
-            if line.state() == MoveState::Moving {
-                let child = OperationId::from_name(&line.operation).ok();
-                let child = child.and_then(|id| cx.world.operation(&id));
-                match child {
-                    Some(child) if is_active(child) => {}
-                    child => end_move(row, child, last_try),
+            if is(row, MoveState::Moving) {
+                retry::follow(&cx, row, !is_ending);
+                // A balance is no reason for a longer downtime, or for copying a guest that its
+                // owner has stopped. The next one decides by the load as it is then.
+                let is_spared = is_optional && row.failed_nodes.is_empty();
+                if let Some(line) = row.r#move.as_mut().filter(|_| is_spared)
+                    && line.state() == MoveState::Planned
+                {
+                    line.set_state(if row.did_not_converge {
+                        MoveState::Failed
+                    } else {
+                        MoveState::Skipped
+                    });
                 }
                 continue;
             }
+            let Some(line) = row.r#move.as_mut() else { continue };
             let Ok(id) = DomainId::from_name(&line.domain) else { continue };
             let at = cx.world.domains.get(&id).map(|row| row.value.node_id().name());
             let open = matches!(line.state(), MoveState::Planned | MoveState::Blocked);
@@ -329,7 +330,6 @@ impl<'a> MovesPass<'a> {
             return;
         }
         let options = DrainOptions {
-            strategy: Strategy::default(),
             bandwidth_max: self.operation.limits.map_or(0, |limits| limits.bandwidth_max),
             failed: self.failed_destinations(),
         };
@@ -355,26 +355,13 @@ impl<'a> MovesPass<'a> {
         }
     }
 
-    fn failed_destinations(&self) -> BTreeMap<DomainId, BTreeMap<NodeId, String>> {
-        let mut failed = BTreeMap::new();
-        for row in &self.operation.moves {
-            let Ok(id) = DomainId::from_name(domain_of(row)) else { continue };
-            let why = row.r#move.as_ref().map(|line| line.error.clone()).unwrap_or_default();
-            let nodes: BTreeMap<_, _> = row
-                .failed_nodes
-                .iter()
-                .map(|node| {
-                    (
-                        NodeId::trusted(node),
-                        format!("an earlier migration to this node failed: {why}"),
-                    )
-                })
-                .collect();
-            if !nodes.is_empty() {
-                failed.insert(id, nodes);
-            }
-        }
-        failed
+    fn failed_destinations(&self) -> BTreeMap<DomainId, BTreeSet<NodeId>> {
+        let failed = self.operation.moves.iter().filter(|row| !row.failed_nodes.is_empty());
+        let entry = |row: &MoveRecord| {
+            let nodes = row.failed_nodes.iter().map(|node| NodeId::trusted(node));
+            Some((DomainId::from_name(domain_of(row)).ok()?, nodes.collect()))
+        };
+        failed.filter_map(entry).collect()
     }
 
     fn start_moves(&mut self) {
@@ -397,16 +384,17 @@ impl<'a> MovesPass<'a> {
             else {
                 continue;
             };
-            if line.state() != MoveState::Planned || !self.may_start(&id, &line, &to) {
+            if line.state() != MoveState::Planned || !self.may_start(index, &id, &line, &to) {
                 continue;
             }
+            let limits = retry::limits(&self.operation.moves[index], limits);
             let Some(row) = self.cx.world.domains.get(&id) else { continue };
-            let options = PlaceOptions { only: Some(to), ..PlaceOptions::default() };
+            let target = Target { node: Some(to), takes_groups: true, ..Target::default() };
             let parent = self.operation.id.clone();
             if self.operation.kind() == OperationKind::BalanceCluster {
                 self.moving.reason.clone_from(&line.reason);
             }
-            let result = self.moving.add(row, &options, &limits, left_ms, &parent);
+            let result = self.moving.add(row, &target, &limits, left_ms, &parent);
             let Some(line) = self.operation.moves[index].r#move.as_mut() else { continue };
             match result {
                 Ok(child) => {
@@ -426,7 +414,12 @@ impl<'a> MovesPass<'a> {
     }
 
     /// Whether the domain can move now, and both nodes have bandwidth for another migration.
-    fn may_start(&mut self, id: &DomainId, line: &PlannedMove, to: &NodeId) -> bool {
+    fn may_start(&mut self, index: usize, id: &DomainId, line: &PlannedMove, to: &NodeId) -> bool {
+        let row = &self.operation.moves[index];
+        let needs_whole_link = row.did_not_converge;
+        if retry::backs_off(&self.cx, row, to) {
+            return false;
+        }
         let bandwidth = self.operation.limits.map_or(0, |limits| limits.bandwidth_max);
         let domain = self.view().domains.get(id);
         let copies = domain.is_some_and(|domain| !domain.disks.is_empty());
@@ -440,16 +433,17 @@ impl<'a> MovesPass<'a> {
             Some(Mobility::Fixed(_)) | None => return false,
         }
         let has_free_slot = |node: &NodeId, more: u32| {
-            self.view()
-                .nodes
-                .get(node)
-                .is_some_and(|view| view.migrations + more < parallel_moves(view, bandwidth))
+            self.view().nodes.get(node).is_some_and(|view| {
+                let slots = if needs_whole_link { 1 } else { parallel_moves(view, bandwidth) };
+                view.migrations + more < slots
+            })
         };
         // The source's count excludes migrations started in this pass.
         let started = u32::try_from(self.claimed.len()).unwrap_or(u32::MAX);
         let from =
             NodeId::from_name(&line.from_node).is_ok_and(|from| has_free_slot(&from, started));
-        let may = from && has_free_slot(to, 0);
+        let is_taken = |row: &MoveRecord| row.did_not_converge && is(row, MoveState::Moving);
+        let may = from && has_free_slot(to, 0) && !self.operation.moves.iter().any(is_taken);
         if !may {
             self.waiting.insert(line.domain.clone());
         }
@@ -614,7 +608,7 @@ impl<'a> MovesPass<'a> {
     /// Lets the next pass plan the failed moves again, with all nodes as candidates.
     fn forget_failures(&mut self) {
         for row in self.operation.moves.iter_mut().filter(|row| is_stuck_after_failure(row)) {
-            row.attempts = 0;
+            (row.attempts, row.retry_clock_ms) = (0, 0);
             row.failed_nodes.clear();
             if let Some(line) = &mut row.r#move {
                 line.set_state(MoveState::Planned);
@@ -691,9 +685,15 @@ impl<'a> MovesPass<'a> {
 
     fn finish(mut self) -> Option<MovesStep> {
         fits(&mut self.operation);
-        if self.operation == self.row.value && self.moving.is_empty() {
+        // Otherwise a drain would rewrite its row with every report, for hours.
+        let moves = std::mem::replace(&mut self.operation.moves, self.row.value.moves.clone());
+        if self.operation == self.row.value
+            && self.moving.is_empty()
+            && differ_in_details_only(&self.row.value.moves, &moves)
+        {
             return None;
         }
+        self.operation.moves = moves;
         let mut operation = self.operation;
         operation.update_time = Some(timestamp(self.cx.now.wall_ms));
         let subject = operation.target.clone();

@@ -76,8 +76,7 @@ fn take_back(cx: &Context<'_>, row: &Row, home: &NodeId) -> Option<Txn> {
         state_reason: String::new(),
         ..row.value.clone()
     };
-    let decision =
-        Decision { node: home.clone(), score: 1.0, violated: Vec::new(), rejected: Vec::new() };
+    let decision = Decision::fixed(home.clone());
     domain.placement = Some(placement(cx, &decision));
     ownership::assign(&mut domain, home);
     domain.set_state(if has_memory(&domain) { DomainState::Saved } else { DomainState::Stopped });

@@ -15,11 +15,10 @@ use crate::model::{
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
 use crate::workflows::backup::{manage, restore, source};
 use crate::workflows::base::checks::known_node;
-use crate::workflows::base::context::{Context, Step};
+use crate::workflows::base::context::{Context, MovesStep, Step};
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::{millis, timestamp};
 use crate::workflows::domain::replica::{self, Round};
-use crate::workflows::node::drain::MovesStep;
 use crate::workflows::storage::stranded::is_left_behind;
 
 /// The domain's data disks that are on a lost node.

@@ -21,12 +21,11 @@ use crate::model::{DomainRecord, DomainReport, MigrationStage, NodeRecord, World
 use crate::scheduler::{Decision, Strategy};
 use crate::store::{Txn, Versioned};
 use crate::workflows::backup::source;
-use crate::workflows::base::context::Context;
+use crate::workflows::base::context::{Context, MovesStep};
 use crate::workflows::base::operation::error;
 use crate::workflows::base::version_gate::require_row_versions;
 use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::node::dead;
-use crate::workflows::node::drain::MovesStep;
 use crate::workflows::node::reassign::Reassignments;
 
 /// The number of domains that are taken but not yet placed, which bounds the fence jobs.
@@ -159,7 +158,7 @@ fn way_home(
 ) -> Option<Decision> {
     let (node, last) = (domain.node_id(), domain.failover.as_ref()?.from.last()?);
     let is_back = !cx.is_lost(last) && !cx.is_dead(last) && !excluded.contains_key(&node);
-    let decision = Decision { node, score: 1.0, violated: Vec::new(), rejected: Vec::new() };
+    let decision = Decision::fixed(node);
     (is_back && *last == domain.node).then_some(decision)
 }
 

@@ -32,7 +32,6 @@ use super::sim_agents::{Host, Vmm, VmmState};
 use crate::model::{
     ImageRecord, NodeObservation, OperationRecord, SnapshotRecord, VolumeRecord, World, is_at_rest,
 };
-use crate::scheduler::Strategy;
 use crate::store::Txn;
 use crate::workflows::base::clock::ClusterClock;
 use crate::workflows::base::context::Now;
@@ -464,15 +463,7 @@ impl Chaos {
                 let wait = 120_000;
                 self.sim
                     .with(|cx| {
-                        drain::begin_drain(
-                            cx,
-                            &node,
-                            &limits(),
-                            Some(wait),
-                            Strategy::BestFit,
-                            false,
-                        )
-                        .map(split)
+                        drain::begin_drain(cx, &node, &limits(), Some(wait), false).map(split)
                     })
                     .map(|_| format!("drain {node}"))
             }

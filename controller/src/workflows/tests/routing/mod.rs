@@ -14,7 +14,6 @@ use self::site::{FORWARD_SECONDS, NODES, Site};
 use super::harness::{SimCluster, ended, limits, split};
 use crate::api::handlers::routing_health;
 use crate::model::{HeldFloatingAddress, NetworkRecord};
-use crate::scheduler::Strategy;
 use crate::store::Txn;
 use crate::workflows::domain::stop::stop_domain;
 use crate::workflows::network;
@@ -340,7 +339,7 @@ fn a_static_network_blocks_a_drain_and_names_the_remedy() {
     let mut site = with_guest(Upstream::Static);
     let plan = |sim: &SimCluster| {
         let (world, id) = (sim.world(), NodeId::trusted("a"));
-        let plan = drain::propose_drain(&sim.context(&world), &id, &limits(), Strategy::default());
+        let plan = drain::propose_drain(&sim.context(&world), &id, &limits());
         plan.unwrap().moves.remove(0)
     };
     let remedy = "vpsctl network set net --allow-forwarding true";

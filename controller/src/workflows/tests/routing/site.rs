@@ -15,7 +15,6 @@ use drover_types::NodeId;
 
 use super::super::harness::{Observe, SimCluster, hello, limits, new_domain, split};
 use crate::model::{NetworkRecord, OperationRecord, has_routes, is_active};
-use crate::scheduler::Strategy;
 use crate::store::Txn;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
@@ -159,9 +158,8 @@ impl Site {
 
     pub(super) fn drain(&mut self, node: &str) -> String {
         let id = NodeId::trusted(node);
-        let begin = |cx: &Context<'_>| {
-            drain::begin_drain(cx, &id, &limits(), None, Strategy::default(), false).map(split)
-        };
+        let begin =
+            |cx: &Context<'_>| drain::begin_drain(cx, &id, &limits(), None, false).map(split);
         self.sim.with(begin).unwrap().id
     }
 

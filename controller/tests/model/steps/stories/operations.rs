@@ -15,6 +15,7 @@ pub(super) const STORIES: &[Story] = &[
             |c| c.snapshot(),
             |c| named("operator", M::CordonNode, c.focus.node),
             |c| named("operator", M::PlanDrain, c.focus.node),
+            |_| call("operator", M::ListDrainEstimates, json!({})),
             |c| named("operator", M::DrainNode, c.focus.node),
             |c| named("operator", M::UncordonNode, c.focus.node),
             |c| c.migrate(),
