@@ -143,6 +143,7 @@ api GET nodes/host3
 api PATCH nodes/host3 '{"node": {"labels": {"rack": "b"}}}'
 api POST nodes/host3:cordon
 api GET nodes/host3/drainPlan
+api GET drainEstimates
 drain=$(api POST nodes/host3:drain | jq -r .name)
 api GET "$drain:watch"
 api GET "$drain"

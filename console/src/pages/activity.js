@@ -79,15 +79,21 @@ function Operation({ operation }) {
     Downtime: pause(operation),
     Transferred: migration?.bytesSent && size(migration.bytesSent),
     "Pre-copy rounds": migration?.rounds,
-    "Part of": operation.parent && html`<a href="#/${operation.parent}">a drain or balance</a>`,
+    "Part of": operation.parent && html`<a href="#/${operation.parent}">a drain, balance or plan change</a>`,
   };
   const cancel = Button({ label: "Cancel", run: () => api("CancelOperation", { name: operation.name }) });
+  const cancelAll =
+    operation.moves?.some((move) => move.state === "MOVE_STATE_MOVING") &&
+    Button({
+      label: "Cancel with its migrations",
+      run: () => api("CancelOperation", { name: operation.name, cancelMigrations: true }),
+    });
   const drained = html`${short(target)} was drained. Open <a href="#/${target}">its page</a> to return it to service.`;
   const label = capital(operation.statusMessage ?? "progress");
   return html`${PageHeader({
       title: `${kindOf(operation)} ${short(target)}`,
       badges: Status(stateOf(operation)),
-      actions: operation.cancellable && may("CancelOperation") && cancel,
+      actions: operation.cancellable && may("CancelOperation") && [cancel, cancelAll],
       back: { href: "#/operations", label: "Activity" },
     })}
     ${error && html`<div role="alert">${Banner({ tone: "bad", children: error.message })}</div>`}

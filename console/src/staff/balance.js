@@ -18,19 +18,19 @@ export function BalancePage() {
     may("BalanceCluster") &&
       Button({ label: "Balance now", tone: "primary", disabled: !plan.data?.moves, run: balance }),
   ];
-  return html`${PageHeader({ title: "Balance", subtitle: "Live migration evens out the load of the nodes.", actions })}
+  return html`${PageHeader({ title: "Balance", subtitle: "Migrations relieve contended nodes.", actions })}
   ${Card({ title: "Planned migrations", children: Loaded({ from: plan, children: Plan }) })}
   ${Card({ title: "Automatic balancing", children: Loaded({ from: policy, children: Policy }) })}`;
 }
 
 /** @param {Api.BalancePlan} plan */
-function Plan({ moves, imbalanceBefore = 0, imbalanceAfter = 0 }) {
-  if (!moves)
-    return Empty({ icon: "check", title: "Nothing to migrate", text: "No migration would improve the balance." });
-  const [before, after] = [imbalanceBefore, imbalanceAfter].map((thousandths) => (thousandths / 10).toFixed(1));
-  return html`<p>The standard deviation of the nodes' load would fall from ${before} % to ${after} %.</p>
-    <${Moves} moves=${moves} />`;
+function Plan({ moves, remarks = [] }) {
+  if (!moves) return Empty({ icon: "check", title: "Nothing to migrate", text: remarks.map(sentence).join(" ") });
+  return html`<${Moves} moves=${moves} />${remarks.map((remark) => html`<p>${sentence(remark)}</p>`)}`;
 }
+
+/** @param {string} remark */
+const sentence = (remark) => `${remark.replace(/^no /, "No ")}.`;
 
 function balance() {
   openForm({
@@ -46,7 +46,7 @@ function balance() {
 }
 
 /** @param {Api.ClusterPolicy} policy */
-function Policy({ balance: held = {} }) {
+function Policy({ balance: held = {}, placement }) {
   /**
    * @param {string} label
    * @param {"movesPerHour" | "movesAtOnce" | "gainPercent"} name
@@ -60,6 +60,11 @@ function Policy({ balance: held = {} }) {
     allowed: may("SetPolicy"),
     confirm: "Save policy",
     children: [
+      Checkbox({
+        label: "Spread new and drained domains over the nodes, instead of packing them",
+        name: "spread",
+        checked: placement === "PLACEMENT_STRATEGY_SPREAD",
+      }),
       Checkbox({ label: "Balance automatically", name: "enabled", checked: held.enabled }),
       Row(
         limit("Migrations per hour", "movesPerHour", 6, 1000),
@@ -83,7 +88,8 @@ function Policy({ balance: held = {} }) {
         rest: readPeriod(form, "rest"),
         quietHours: form.text("quietHours"),
       };
-      await api("SetPolicy", { policy: { ...policy, machineVersion: 0, balance }, etag });
+      const placement = form.checked("spread") ? "PLACEMENT_STRATEGY_SPREAD" : "PLACEMENT_STRATEGY_PACK";
+      await api("SetPolicy", { policy: { ...policy, machineVersion: 0, balance, placement }, etag });
       notify("The policy was saved.");
     },
   });

@@ -1,8 +1,8 @@
 // @ts-check
-// Capacity: the stock of plans, and the allocated resources of locations and pools.
+// Capacity: the stock of plans, the allocated resources of locations and pools, and whether nodes can be drained.
 
 import { component, html, may, Name, number, PageHeader, short, size, Status, Table, Tabs } from "../ui/kit.js";
-import { useApi, word } from "../ui/kit.js";
+import { duration, useApi, usePaged, word } from "../ui/kit.js";
 import { inBrowser, useFilters } from "./parts/filters.js";
 import { SLOW_MS, useNodes } from "./parts/pickers.js";
 import { count } from "./parts/quantity.js";
@@ -14,13 +14,14 @@ import { StockTable } from "./stock.js";
 const TABS = [
   { id: "stock", title: "Stock", text: "The orders that would succeed now. Plans share capacity, so do not add them." },
   { id: "nodes", title: "Nodes", text: "The allocated vCPUs and memory of the nodes that accept domains." },
+  { id: "drains", title: "Drains", text: "Whether each node, by itself, could be drained right now." },
   { id: "pools", title: "Pools", text: "The storage of all nodes, the fullest first." },
 ];
 
 /** @param {import("../ui/kit.js").PageProps} props */
 export function CapacityPage({ id, query }) {
   const tab = (may("ListNodes") && TABS.find((each) => each.id === id)) || TABS[0];
-  const content = { nodes: ByLocation, pools: Pools }[tab.id] ?? StockTable;
+  const content = { nodes: ByLocation, drains: Drains, pools: Pools }[tab.id] ?? StockTable;
   return html`${PageHeader({ title: "Capacity", subtitle: tab.text })}
   ${may("ListNodes") && Tabs({ label: "Capacity", base: "#/capacity", current: tab.id, tabs: TABS })}
   ${content({ query })}`;
@@ -78,6 +79,39 @@ const ByLocation = component(() =>
     empty: { icon: "node", title: "No nodes have joined yet" },
   }),
 );
+
+/** @param {Api.DrainEstimate} estimate */
+const Drainable = ({ blockedCount, obstacle }) =>
+  blockedCount
+    ? html`${Status(`${count(blockedCount)} blocked`, "warn")}<small class="below">${obstacle}</small>`
+    : Status("yes", "good");
+
+const Drains = component(() => {
+  const estimates = usePaged("ListDrainEstimates", {}, 50, SLOW_MS);
+  return Table({
+    label: "Drains",
+    from: estimates,
+    pager: estimates.pager,
+    rows: (answer) => answer.estimates ?? [],
+    columns: [
+      { title: "Node", cell: ({ node }) => html`<${Name} of=${node} />` },
+      { title: "Domains", numeric: true, cell: ({ domainCount }) => count(domainCount) },
+      { title: "Can be drained", cell: Drainable },
+      { title: "Data to copy", numeric: true, cell: ({ copiedBytes }) => copiedBytes && size(copiedBytes) },
+      {
+        title: "Time",
+        numeric: true,
+        cell: ({ copiedBytes, expectedTime = "0s" }) => copiedBytes && duration(parseFloat(expectedTime)),
+      },
+      {
+        title: "Busiest destination",
+        numeric: true,
+        cell: ({ copiedBytes, destinationLoadPercent = 0 }) => copiedBytes && `${destinationLoadPercent} % load`,
+      },
+    ],
+    empty: { icon: "node", title: "No nodes have joined yet" },
+  });
+});
 
 /** @param {Api.Pool} pool */
 const allocatable = ({ sizeBytes, overcommit }) => number(sizeBytes) * (overcommit ?? 1);

@@ -54,7 +54,7 @@ export function changePlan(domain) {
 const describe = (fields = []) => fields.map((field) => FIELD_NAMES[field] ?? field.replaceAll("_", " ")).join(", ");
 
 /** @param {Api.ChangePlanResponse} response */
-const Preview = ({ changedNow, changedAtRestart, addedAddresses, releasedAddresses, expiringBackups, ...traffic }) =>
+const Preview = ({ changedNow, changedAtRestart, addedAddresses, releasedAddresses, expiringBackups, ...rest }) =>
   html`${Details({
     "Changes now": describe(changedNow) || "Nothing",
     "Changes at the next restart": describe(changedAtRestart) || "Nothing",
@@ -62,7 +62,8 @@ const Preview = ({ changedNow, changedAtRestart, addedAddresses, releasedAddress
     "Backups deleted after 7 days": expiringBackups,
   })}
   ${releasedAddresses && Banner({ tone: "warn", children: `The domain will lose ${releasedAddresses.join(", ")}.` })}
-  ${TrafficWarning(traffic)}`;
+  ${rest.migratesFirst && Banner({ tone: "warn", children: "The size changes after a migration to a node where it fits." })}
+  ${TrafficWarning(rest)}`;
 
 /** @param {Api.ChangePlanResponse} response */
 function TrafficWarning({ suspendsForTraffic, reducedBitsPerSecond }) {

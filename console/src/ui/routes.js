@@ -95,6 +95,7 @@ export const ROUTES = {
   ListCatalog: "GET catalogEntries",
   ListDeliveries: "GET {name}/deliveries",
   ListDomains: "GET domains",
+  ListDrainEstimates: "GET drainEstimates",
   ListEvents: "GET events",
   ListFindings: "GET findings",
   ListFloatingAddresses: "GET floatingAddresses",

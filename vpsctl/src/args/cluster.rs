@@ -30,12 +30,16 @@ The exit code reflects the result: 0 if the operation succeeded, 6 if the timeou
     Wait(OperationName),
     /// Cancel an operation and wait for it to stop
     ///
-    /// A cancelled drain finishes the migrations in progress and starts no more; migrated domains
-    /// stay on their new nodes. Stop and delete operations cannot be cancelled, nor can an
+    /// A cancelled drain starts no more migrations, and finishes those in progress unless
+    /// --migrations is given; migrated domains stay on their new nodes.
+    /// Stop and delete operations cannot be cancelled, nor can an
     /// operation past its point of no return (exit code 4).
     Cancel {
         #[command(flatten)]
         name: OperationName,
+        /// Also cancel the migrations that a drain, a balance or the end of maintenance has in progress
+        #[arg(long)]
+        migrations: bool,
         #[command(flatten)]
         detach: Detach,
     },
@@ -64,10 +68,13 @@ Examples:
     Init(InitArgs),
     /// Require TLS and a token for all API calls; fails while any peer still connects without TLS
     RequireTls,
-    /// Balance the measured load of the nodes by migrating domains
+    /// Relieve contended nodes by migrating domains
+    ///
+    /// A node is contended while its guests demand more than 85 % of its CPU or uplink. Unlike
+    /// automatic balancing, this command does not wait for the contention to last.
     #[command(after_help = "\
 Examples:
-  vpsctl cluster balance --dry-run                 list proposed migrations, best first
+  vpsctl cluster balance --dry-run                 list the migrations, or why none would help
   vpsctl cluster balance --apply --moves-max 2     run the best two")]
     Balance(BalanceArgs),
     /// Manage the controllers (Raft members)
@@ -181,16 +188,19 @@ Examples:
   vpsctl cluster policy set balance=on
   vpsctl cluster policy set moves-per-hour=10,at-once=2,rest=12h,gain=15,quiet=22:00-06:00
   vpsctl cluster policy set balance=off
+  vpsctl cluster policy set placement=spread
   vpsctl cluster policy set machine-version=5
   vpsctl cluster policy set failover.paused=true
   vpsctl cluster policy set backups.jobs-per-node=4 backups.bytes-per-second=100MiB
 
 Settings:
-  balance          on or off: live migrations even out the nodes' CPU load, measured over minutes
+  placement        pack or spread: prefer the fullest or the emptiest node that is not busy [pack]
+  balance          on or off: live migrations relieve nodes whose CPU or uplink stays above 85 %
   moves-per-hour   maximum migrations per hour [6]
   at-once          maximum concurrent migrations [1]
   rest             cooldown before a domain can be migrated again [6h]
-  gain             minimum reduction of the imbalance per migration, in percent [10]
+  gain             a destination may exceed 80 % load only if it stays this many percent below
+                   the source [10]
   quiet            daily window in UTC without migrations, or none
   machine-version  virtual hardware that domains get at their next start: 1 to 5. Raising it
                    prevents a rollback of the controllers

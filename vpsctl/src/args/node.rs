@@ -28,6 +28,11 @@ Examples:
   vpsctl node drain host1              drain it, and watch
   vpsctl node drain host1 --detach     drain it, and print the operation's name")]
     Drain(DrainArgs),
+    /// Show whether each node could be drained right now, and how long that would take
+    ///
+    /// Each line assumes that only this node is drained. Changes nothing. Exits with status 7 if a
+    /// node could not be drained; `node drain NODE --dry-run` lists all of its obstacles.
+    Drainable,
     /// Move a node's running guests to the VMM that is installed there, without migrating them
     ///
     /// Each guest is paused briefly; no memory or disk data is copied. If the new VMM fails to take

@@ -4,9 +4,10 @@ use std::time::SystemTime;
 
 use drover_proto::v1::{
     CordonNodeRequest, DeclareNodeDeadRequest, DeleteNodeRequest, DrainNodeRequest,
-    EndMaintenanceRequest, GetNodeRequest, ListNodesRequest, Node, Operation, OperationState,
-    PlanDrainRequest, ReadmitNodeRequest, RebuildNodeRequest, RebuiltDomain, ResolveOrphanRequest,
-    UncordonNodeRequest, UpdateNodeRequest, node_service_client::NodeServiceClient,
+    EndMaintenanceRequest, GetNodeRequest, ListDrainEstimatesRequest, ListNodesRequest, Node,
+    Operation, OperationState, PlanDrainRequest, ReadmitNodeRequest, RebuildNodeRequest,
+    RebuiltDomain, ResolveOrphanRequest, UncordonNodeRequest, UpdateNodeRequest,
+    node_service_client::NodeServiceClient,
 };
 
 use super::{
@@ -34,6 +35,7 @@ pub(super) async fn run(context: &Context, command: NodeCommand) -> Result<(), E
             let nodes = all_pages!(context, NodeServiceClient::list_nodes, request, nodes);
             context.answer(|| json::array(&nodes), || pages::nodes(&nodes, SystemTime::now()))
         }
+        NodeCommand::Drainable => drainable(context).await,
         NodeCommand::Show(name) => {
             let request = GetNodeRequest { name: name.node };
             let node = call!(context, NodeServiceClient::get_node, request)?;
@@ -210,6 +212,16 @@ async fn plan(context: &Context, args: DrainArgs) -> Result<(), Error> {
             "{} cannot move; the drain would be incomplete",
             plural(n, "domain")
         ))),
+    }
+}
+
+async fn drainable(context: &Context) -> Result<(), Error> {
+    let request = ListDrainEstimatesRequest::default();
+    let all = all_pages!(context, NodeServiceClient::list_drain_estimates, request, estimates);
+    context.answer(|| json::array(&all), || pages::drain_estimates(&all))?;
+    match all.iter().filter(|estimate| estimate.blocked_count > 0).count() {
+        0 => Ok(()),
+        n => Err(Error::Left(format!("{} could not be drained", plural(n, "node")))),
     }
 }
 

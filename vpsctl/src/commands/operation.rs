@@ -40,8 +40,9 @@ pub(super) async fn run(context: &Context, command: OperationCommand) -> Result<
             let operation = wait::finished(&context.cluster, operation).await?;
             ended(context, operation)
         }
-        OperationCommand::Cancel { name, detach } => {
-            let request = CancelOperationRequest { name: name.operation };
+        OperationCommand::Cancel { name, migrations, detach } => {
+            let request =
+                CancelOperationRequest { name: name.operation, cancel_migrations: migrations };
             let operation = call!(context, OperationServiceClient::cancel_operation, request)?;
             let done = wait::accepted(&context.cluster, operation, &detach, context.json).await?;
             done.map_or(Ok(()), |operation| cancelled(context, operation))

@@ -49,6 +49,7 @@ view!(
     Diagnosis,
     Domain,
     DomainSpec,
+    DrainEstimate,
     DrainPlan,
     EnterRescueResponse,
     Event,

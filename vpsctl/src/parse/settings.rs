@@ -3,7 +3,9 @@
 
 use std::net::IpAddr;
 
-use drover_proto::v1::{ClusterPolicy, Disk, DiskLimits, DiskResize, GroupRule, NetworkInterface};
+use drover_proto::v1::{
+    ClusterPolicy, Disk, DiskLimits, DiskResize, GroupRule, NetworkInterface, PlacementStrategy,
+};
 use drover_types::{
     BridgeName, ByteLimit, DayHours, DomainId, FieldError, Label, MacAddress, Rejection,
     RequestLimit,
@@ -93,6 +95,18 @@ impl PolicyChange {
             };
             match key.as_str() {
                 "balance" => policy.enabled = of_key(key, switch(value))?,
+                "placement" => {
+                    let strategy = match value.to_ascii_lowercase().as_str() {
+                        "pack" => PlacementStrategy::Pack,
+                        "spread" => PlacementStrategy::Spread,
+                        _ => {
+                            return Err(format!(
+                                "placement: expected pack or spread, got \"{value}\""
+                            ));
+                        }
+                    };
+                    cluster.placement = strategy.into();
+                }
                 "failover.paused" => {
                     cluster.failover.get_or_insert_default().paused = of_key(key, switch(value))?;
                 }
@@ -151,7 +165,7 @@ impl PolicyChange {
                 }
                 _ => {
                     return Err(format!(
-                        "unknown setting \"{key}\"; accepted: balance, moves-per-hour, \
+                        "unknown setting \"{key}\"; accepted: placement, balance, moves-per-hour, \
                          at-once, rest, gain, quiet, machine-version, cpu-name, paravirtual-kernel, \
                          address-history-days, failover.paused, \
                          failover.lost-nodes-max, failover.starts-per-node, failover.backup-age-hours, \

@@ -201,6 +201,9 @@ pub(crate) fn plan_change(change: &ChangePlanResponse) -> String {
             &format!("slows the domain to {speed}: it has reached a threshold of this plan"),
         );
     }
+    if change.migrates_first {
+        page.line("migration", "the new size does not fit its node, so the domain moves first");
+    }
     page.line("backups", &super::expiring_backups(change.expiring_backups).unwrap_or_default());
     page.text
 }

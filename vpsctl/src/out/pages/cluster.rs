@@ -95,6 +95,8 @@ pub(crate) fn policy(policy: &ClusterPolicy) -> String {
     // The keys are longer than the labels of a `Page`.
     let mut text = String::new();
     let mut line = |key: &str, value: &str| text.push_str(&format!("{key:<25} {value}\n"));
+    let spreads = policy.placement() == drover_proto::v1::PlacementStrategy::Spread;
+    line("placement", if spreads { "spread" } else { "pack" });
     line("balance", if balance.enabled { "on" } else { "off" });
     line("moves-per-hour", &or(balance.moves_per_hour, "6"));
     line("at-once", &or(balance.moves_at_once, "1"));

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use drover_proto::v1::{BalancePlan, DrainPlan, MoveState, PlannedMove};
+use drover_proto::v1::{BalancePlan, DrainEstimate, DrainPlan, MoveState, PlannedMove};
 use drover_types::format_size;
 
 use crate::out::{
@@ -78,20 +78,45 @@ pub(crate) fn moves_done(moves: &[PlannedMove]) -> String {
 
 /// The moves that the balancer proposes.
 pub(crate) fn balance_plan(plan: &BalancePlan) -> String {
-    if plan.moves.is_empty() {
-        let imbalance = plan.imbalance_before;
-        return format!(
-            "Nothing to move: no migration would reduce the imbalance ({imbalance:.1}).\n"
-        );
+    let mut text = match plan.moves.len() {
+        0 => "Nothing to move.\n".to_owned(),
+        count => format!(
+            "{} would relieve contention.\n\n{}",
+            plural(count, "migration"),
+            moves_planned(&plan.moves)
+        ),
+    };
+    for remark in &plan.remarks {
+        let _ = writeln!(text, "- {remark}");
     }
-    format!(
-        "{} would bring the imbalance from {:.1} to {:.1} (standard deviation of the nodes' load, \
-         in thousandths of their capacity).\n\n{}",
-        plural(plan.moves.len(), "migration"),
-        plan.imbalance_before,
-        plan.imbalance_after,
-        moves_planned(&plan.moves)
-    )
+    text
+}
+
+/// Whether each node could be drained, followed by the obstacles.
+pub(crate) fn drain_estimates(estimates: &[DrainEstimate]) -> String {
+    let mut table =
+        Table::new(&["NODE", "DOMAINS", "DRAINABLE", "COPIED", "TIME", "BUSIEST TARGET"]);
+    let mut obstacles = String::new();
+    for estimate in estimates {
+        let node = short(&estimate.node);
+        let moves = estimate.domain_count > estimate.blocked_count;
+        let if_moves = |text: String| if moves { text } else { "-".to_owned() };
+        table.row(vec![
+            node.to_owned(),
+            estimate.domain_count.to_string(),
+            match estimate.blocked_count {
+                0 => "yes".to_owned(),
+                count => format!("no, {count} blocked"),
+            },
+            if_moves(format_size(estimate.copied_bytes)),
+            if_moves(time_of(estimate.expected_time.as_ref())),
+            if_moves(format!("{} % load", estimate.destination_load_percent)),
+        ]);
+        if !estimate.obstacle.is_empty() {
+            let _ = write!(obstacles, "\n{node}: {}\n", estimate.obstacle);
+        }
+    }
+    table.render() + &obstacles
 }
 
 #[cfg(test)]

@@ -184,7 +184,7 @@ pub(crate) fn done(operation: &Operation, now: SystemTime) -> String {
         OperationKind::RestoreBackup => format!("restored backup {backup} to {target}"),
         OperationKind::VerifyBackup => format!("backup {backup} is intact"),
         OperationKind::BalanceCluster if operation.moves.is_empty() => {
-            return "nothing to move\n".to_owned();
+            return "nothing to move; --dry-run shows why\n".to_owned();
         }
         _ => format!("{}: done", operation_title(operation)),
     };
