@@ -2,7 +2,7 @@
 
 use drover_identity::CredentialsWatch;
 use drover_proto::agent::v1::{ObservedDomain, ObservedState};
-use drover_proto::v1::{Consumed, PoolState};
+use drover_proto::v1::{Consumed, NodeUsage, PoolState};
 use drover_telemetry::metrics::Scrape;
 use drover_types::DomainId;
 use drover_vmm_api::lease::Deadline;
@@ -29,6 +29,7 @@ pub async fn read(id: String, node: NodeHandle, credentials: CredentialsWatch) -
         &[own, ("system_memory_state", "used")],
         usage.memory_used_bytes as f64,
     );
+    contention(&mut scrape, own, &usage);
     if let Some(credentials) = &*credentials.borrow() {
         scrape.add(
             "drover_node_certificate_validity_seconds",
@@ -71,6 +72,51 @@ pub async fn read(id: String, node: NodeHandle, credentials: CredentialsWatch) -
         }
     }
     scrape
+}
+
+/// A value that cannot be measured on this node has no series.
+fn contention(scrape: &mut Scrape, node: Label<'_>, usage: &NodeUsage) {
+    let contention = usage.contention.unwrap_or_default();
+    if let Some(millicores) = contention.cpu_wait_millicores {
+        scrape.add(
+            "drover_node_cpu_wait_ratio",
+            "Average number of vCPUs that are waiting for a core, per core of the node",
+            &[node],
+            f64::from(millicores) / 1000.0 / f64::from(usage.cpu_cores.max(1)),
+        );
+    }
+    for (resource, percent) in
+        [("memory", contention.memory_pressure_percent), ("io", contention.io_pressure_percent)]
+    {
+        let Some(percent) = percent else { continue };
+        scrape.add(
+            "drover_node_pressure_ratio",
+            "Fraction of the time in which some task is stalled on the resource (Linux PSI)",
+            &[node, ("drover_pressure_resource", resource)],
+            f64::from(percent) / 100.0,
+        );
+    }
+    for (direction, rate) in [
+        ("receive", contention.uplink_rx_bytes_per_second),
+        ("transmit", contention.uplink_tx_bytes_per_second),
+    ] {
+        let Some(rate) = rate else { continue };
+        let labels = [node, ("network_io_direction", direction)];
+        scrape.add(
+            "drover_node_uplink_bytes_per_second",
+            "Traffic on the uplink, including migrations and backups",
+            &labels,
+            rate as f64,
+        );
+        if let Some(speed) = contention.uplink_bytes_per_second {
+            scrape.add(
+                "drover_node_uplink_utilization_ratio",
+                "Used fraction of the uplink's speed",
+                &labels,
+                rate as f64 / speed as f64,
+            );
+        }
+    }
 }
 
 fn pools(scrape: &mut Scrape, node: Label<'_>, view: &View) {
@@ -120,6 +166,14 @@ fn domain(scrape: &mut Scrape, node: Label<'_>, seen: &ObservedDomain, total: Co
         &[node, own],
         total.cpu_ms as f64 / 1000.0,
     );
+    if let Some(millicores) = usage.cpu_wait_millicores {
+        scrape.add(
+            "drover_domain_cpu_wait_cores",
+            "Average number of the domain's vCPUs that are waiting for a core",
+            &[node, own],
+            f64::from(millicores) / 1000.0,
+        );
+    }
     scrape.add(
         "drover_domain_memory_usage_bytes",
         "Resident memory of the domain's VMM",

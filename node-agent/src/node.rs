@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::panic::catch_unwind;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,6 +43,8 @@ use crate::state::identity::StateDir;
 use crate::state::state_entry::StateEntry;
 use crate::storage::{DesiredStorage, View as StorageView, VolumeUser};
 use crate::usage::Sampler;
+use crate::usage::contention::{self, ContentionSampler};
+use crate::usage::cpu_wait::cpu_limit;
 use crate::{net, startup};
 
 /// Timeout for the initial observation of all domains; the first report does not wait for hung
@@ -67,7 +70,7 @@ pub struct NodeHandle {
 /// The observed state of the node.
 #[derive(Debug, Clone, Default)]
 pub struct NodeReport {
-    /// CPU and memory of the host.
+    /// CPU, memory and contention of the host.
     pub usage: NodeUsage,
     /// Every domain that still has state on the node.
     pub domains: Vec<ObservedDomain>,
@@ -217,6 +220,7 @@ struct Node {
     tasks: JoinSet<String>,
     jobs: Jobs,
     sampler: Sampler,
+    contention: ContentionSampler,
     assignments: AssignmentCache,
     /// `None` if the agent does not manage the host's network, like `router`.
     firewalls: Option<Firewalls>,
@@ -298,6 +302,7 @@ pub(crate) async fn start_with(
         domains: BTreeMap::new(),
         tasks: JoinSet::new(),
         sampler: Sampler::default(),
+        contention: ContentionSampler::default(),
         assignments,
         firewalls,
         firewall_error: None,
@@ -355,6 +360,8 @@ impl Node {
         firewall_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut routing_tick = tokio::time::interval(routing::INTERVAL);
         routing_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut contention_tick = tokio::time::interval(contention::INTERVAL);
+        contention_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // Without this signal, the ticks restore the tables.
         let table_deleted = self.flush_guard.as_ref().and_then(|_| {
             watch_deletions()
@@ -369,6 +376,7 @@ impl Node {
             tokio::select! {
                 _ = firewall_tick.tick() => self.refresh_firewalls().await,
                 _ = routing_tick.tick() => self.refresh_routing().await,
+                _ = contention_tick.tick() => self.sample_contention().await,
                 () = table_deleted.notified() => {
                     self.flush_guard.iter_mut().for_each(FlushGuard::invalidate);
                     self.router.iter_mut().for_each(Router::doubt_tables);
@@ -595,6 +603,26 @@ impl Node {
         }
     }
 
+    async fn sample_contention(&mut self) {
+        let vmm = |task: &DomainTask| {
+            let view = task.view.borrow();
+            let usage = view.observed.as_ref().and_then(|observed| observed.usage);
+            let limit =
+                task.desired.borrow().assigned().and_then(|own| cpu_limit(&own.spec, usage));
+            Some((view.pid?, limit))
+        };
+        let vmms = self.domains.values().filter_map(vmm).collect();
+        let uplinks = self.router.as_ref().map(|router| router.status().borrow().uplinks.clone());
+        let (bridge, mut sampler) =
+            (self.context.bridge.clone(), std::mem::take(&mut self.contention));
+        let sample = move || {
+            let ports = net::uplink::ports(&uplinks.unwrap_or_default(), &bridge);
+            sampler.sample(Instant::now(), Path::new("/proc"), &vmms, ports);
+            Ok(sampler)
+        };
+        self.contention = blocking(sample).await.unwrap_or_default();
+    }
+
     async fn refresh_firewalls(&mut self) {
         let Some(firewalls) = &mut self.firewalls else { return };
         firewalls.refresh().await;
@@ -683,6 +711,7 @@ impl Node {
                 pids.push(pid);
                 let usage = observed.usage.get_or_insert_with(DomainUsage::default);
                 self.sampler.process(now, pid, usage);
+                usage.cpu_wait_millicores = self.contention.cpu_wait(pid);
                 observed.network_error = self.context.taps.error_of(uid);
             }
             if let Some(lease) = self.context.leases.status(uid) {
@@ -711,7 +740,10 @@ impl Node {
             seals_migrations: self.seals_migrations,
             vlan_bridges: vlan_bridges.cloned().collect(),
             bridge_mtus,
-            usage: self.sampler.node(now),
+            usage: NodeUsage {
+                contention: Some(self.contention.node(&pids)),
+                ..self.sampler.node(now)
+            },
             domains,
             storage,
             host_addresses,

@@ -16,6 +16,7 @@ mod netlink;
 mod packet;
 pub mod routing;
 mod tools;
+pub(crate) mod uplink;
 mod vlan;
 
 use std::collections::BTreeMap;

@@ -1,7 +1,10 @@
 //! The node's capacity and the resource usage of the node and its VMMs, read from `/proc`.
 //!
 //! Rates are measured between two samples at least [`INTERVAL_MIN`] apart, so that reports in
-//! quick succession do not show noise.
+//! quick succession do not show noise. Contention has its own, longer interval.
+
+pub(crate) mod contention;
+pub(crate) mod cpu_wait;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
