@@ -94,7 +94,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
         contract: contract,
         usage: allow!(DomainUsage:
             cpu_millicores, memory_resident_bytes, net_rx_bytes, net_tx_bytes, uptime, net_foreign_source_frames,
-            net_denied_frames, net_over_limit_frames, cpu_credit_seconds,
+            net_denied_frames, net_over_limit_frames, cpu_credit_seconds, cpu_wait_millicores,
         ),
     );
     for_tenants(domain, filter)

@@ -164,6 +164,7 @@ fn diagnose(facts: &Facts, probe: Probe) -> Vec<DiagnosisCheck> {
         ("provider_outgoing", network::provider_outgoing(facts, probe)),
         ("firewall", network::firewall(facts, probe)),
         ("cpu_credits", server::cpu_credits(facts)),
+        ("steal_time", server::steal_time(facts)),
         ("bandwidth", network::bandwidth(facts)),
         ("rate_limit", network::rate_limit(facts)),
     ];

@@ -1,4 +1,4 @@
-//! The checks of a domain's contract, node, storage, power state and boot.
+//! The checks of a domain's contract, node, storage, power state, boot and CPU time.
 
 use std::time::Duration;
 
@@ -15,6 +15,8 @@ use crate::model::is_rescued;
 const BOOT_TIME: Duration = Duration::from_secs(60);
 /// A pool with less free space rejects writes. LVM reports this as a fault; a filesystem does not.
 const FREE_BYTES_MIN: u64 = 64 << 20;
+/// Steal time from this percentage on makes a guest noticeably slower.
+const STEAL_PERCENT_MIN: u32 = 10;
 
 const WAIT: Advice<'static> = ("Wait a few minutes, then try again.", Remedy::Unspecified);
 
@@ -243,5 +245,26 @@ pub(super) fn cpu_credits(facts: &Facts) -> Outcome {
             credits.baseline_percent
         ),
         (advice, Remedy::OpenConsole),
+    )
+}
+
+/// The percentage is of all vCPUs' time, like the `st` that `top` shows in the guest.
+pub(super) fn steal_time(facts: &Facts) -> Outcome {
+    let vcpus = facts.domain.spec.as_ref().filter(|_| facts.is_running())?.vcpus;
+    let millicores = facts.report.as_ref()?.usage?.cpu_wait_millicores?;
+    let percent = (millicores / 10).checked_div(vcpus)?.min(100);
+    if percent < STEAL_PERCENT_MIN {
+        return passed(&format!(
+            "The server is not short of CPU time: its steal time is {percent} %."
+        ));
+    }
+    let advice =
+        "Check again in a few minutes. If the steal time stays high, contact your provider.";
+    warning(
+        &format!(
+            "The server is waiting for CPU time {percent} % of the time (steal time), so it may \
+             respond slowly."
+        ),
+        (advice, Remedy::ContactProvider),
     )
 }

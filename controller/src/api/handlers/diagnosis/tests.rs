@@ -464,6 +464,24 @@ fn reduced_bandwidth_and_rate_limits() {
 }
 
 #[test]
+fn steal_time_is_a_share_of_all_vcpus() {
+    fn waits(facts: &mut Facts, vcpus: u32, millicores: u32) -> &mut Facts {
+        facts.spec().vcpus = vcpus;
+        facts.seen().usage.get_or_insert_default().cpu_wait_millicores = Some(millicores);
+        facts
+    }
+    table(&[
+        (|f| _ = waits(f, 4, 399), &[]),
+        (|f| _ = waits(f, 4, 400), &["Warning steal_time ContactProvider…10 % of the time"]),
+        (|f| _ = waits(f, 1, 1800), &["Warning steal_time…100 % of the time"]),
+        (|f| _ = waits(f, 1, 900).stops(), &["Error power"]),
+    ]);
+    let is_checked = |facts: &Facts| diagnose(facts, SSH).iter().any(|c| c.check == "steal_time");
+    assert!(is_checked(waits(&mut healthy(), 1, 0)));
+    assert!(!is_checked(&healthy()), "an older agent reports no value");
+}
+
+#[test]
 fn the_probe_has_defaults_and_rejects_bad_input() {
     let mut facts = healthy();
     facts.spec().set_guest_system(GuestSystem::Windows);
