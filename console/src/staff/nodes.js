@@ -9,6 +9,7 @@ import { Findings } from "./doctor.js";
 import { DomainList } from "./domains.js";
 import { actionsOf, addNode, setLocation } from "./node-actions.js";
 import { BatchProgress, listOf, SelectionBar, useSelection } from "./parts/bulk.js";
+import { ContentionCell, contentionFacts } from "./parts/contention.js";
 import { ChoiceFilter, FilterBar, inBrowser, matches, NO_MATCHES, TextFilter, useFilters } from "./parts/filters.js";
 import { LocationSelect, useNodes } from "./parts/pickers.js";
 import { percentOf, Share } from "./parts/share.js";
@@ -24,6 +25,7 @@ const KEYS = {
   location: (node) => node.labels?.location,
   domains: (node) => node.domainCount ?? 0,
   load: ({ usage }) => percentOf(usage?.cpuMillicores, 1000 * number(usage?.cpuCores)),
+  wait: ({ usage }) => usage?.contention?.cpuWaitMillicores ?? 0,
   memory: ({ reserved, capacity }) => percentOf(reserved?.memoryBytes, capacity?.memoryBytes),
   vcpus: ({ reserved, capacity }) => percentOf(reserved?.vcpus, capacity?.vcpus),
 };
@@ -44,6 +46,7 @@ const COLUMNS = [
     sort: "load",
     cell: ({ usage }) => usage?.cpuCores && Share(usage.cpuMillicores, 1000 * usage.cpuCores),
   },
+  { title: "CPU wait", sort: "wait", cell: ContentionCell },
   {
     title: "Allocated memory",
     sort: "memory",
@@ -156,6 +159,7 @@ export function NodePage({ id, tab, query }) {
   /** @param {Api.Node} node */
   function content(node) {
     const facts = Details({
+      ...contentionFacts(node),
       Address: node.address,
       Agent: node.agentVersion,
       Kernel: node.kernelVersion,

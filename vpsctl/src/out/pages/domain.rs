@@ -129,6 +129,7 @@ pub(crate) fn domain(domain: &Domain, plan: Option<&Plan>, now: SystemTime) -> S
         let memory = format_size(usage.memory_resident_bytes);
         let uptime = time_of(usage.uptime.as_ref());
         page.line("usage", &format!("{}, {memory}, up {uptime}", cores(usage.cpu_millicores)));
+        page.line("cpu wait", &usage.cpu_wait_millicores.map(cores).unwrap_or_default());
     }
     page.line("last exit", &enum_name(domain.last_exit().as_str_name(), "EXIT_REASON_"));
     for (key, value) in &spec.labels {

@@ -8,6 +8,7 @@ mod backup_target;
 mod billing;
 mod catalog;
 mod cluster;
+mod contention;
 mod doctor;
 mod domain;
 mod firewall;

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use drover_proto::v1::{CpuFeatureWord, CpuFeatures, DrainState, Node, NodeCapacity, NodeState};
 use drover_types::format_size;
 
-use super::{Page, cores, with_reason};
+use super::{Page, contention, cores, with_reason};
 use crate::out::{
     human::{age, enum_name, or_dash, short},
     table::Table,
@@ -13,8 +13,9 @@ use crate::out::{
 
 /// The nodes with their state and capacity.
 pub(crate) fn nodes(nodes: &[Node], now: SystemTime) -> String {
-    let mut table =
-        Table::new(&["NAME", "STATE", "DOMAINS", "VCPUS", "MEMORY", "CPU", "ADDRESS", "AGE"]);
+    let mut table = Table::new(&[
+        "NAME", "STATE", "DOMAINS", "VCPUS", "MEMORY", "CPU", "CPU WAIT", "ADDRESS", "AGE",
+    ]);
     for node in nodes {
         let (reserved, capacity) = allocation(node);
         table.row(vec![
@@ -28,10 +29,12 @@ pub(crate) fn nodes(nodes: &[Node], now: SystemTime) -> String {
                 format_size(capacity.memory_bytes)
             ),
             node.usage.as_ref().map_or_else(|| "-".to_owned(), |u| cores(u.cpu_millicores)),
+            contention::cpu_wait(node),
             or_dash(&node.address),
             age(node.register_time.as_ref(), now),
         ]);
     }
+    table.optional_column("PRESSURE", nodes.iter().map(contention::notable_pressures));
     table.render()
 }
 
@@ -77,6 +80,7 @@ pub(crate) fn node(node: &Node, now: SystemTime) -> String {
         let memory = format_size(usage.memory_used_bytes);
         page.line("usage", &format!("{}, {memory}", cores(usage.cpu_millicores)));
     }
+    contention::lines(&mut page, node);
     if let Some(cpu) = &node.cpu {
         page.line("cpu", &format!("{}, {}", cpu.vendor, level(cpu)));
     }
