@@ -332,6 +332,10 @@ class Alerts(unittest.TestCase):
             'drover_operation_duration_seconds_count{drover_operation_kind="migrate_domain",drover_operation_state="failed"}', "5", "0+1"
         ),
         "DroverNoRoomToDrain": ("drover_node_memory_reserved_bytes", "8", "9"),
+        "DroverCpuContention": ("drover_node_cpu_wait_ratio", "0.05", "0.2"),
+        "DroverMemoryPressure": ('drover_node_pressure_ratio{drover_pressure_resource="memory"}', "0.05", "0.2"),
+        "DroverIoPressure": ('drover_node_pressure_ratio{drover_pressure_resource="io"}', "0.3", "0.6"),
+        "DroverUplinkSaturated": ("drover_node_uplink_utilization_ratio", "0.8", "0.95"),
         "DroverFailoverHookFailing": ("drover_network_failover_hook_failing", "0", "1"),
         "DroverPoolFilling": ("drover_pool_utilization_ratio", "0.7", "0.9"),
         "DroverPoolDegraded": ("drover_pool_degraded", "0", "1"),

@@ -100,6 +100,34 @@ groups:
         annotations:
           summary: "The cluster lacks the spare memory to drain its largest node."
           runbook: alerts.md#drovernoroomtodrain
+      - alert: DroverCpuContention
+        expr: avg_over_time(drover_node_cpu_wait_ratio[5m]) > 0.1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Guests on {{ $labels.drover_node_name }} are waiting for CPU cores."
+          runbook: alerts.md#drovercpucontention
+      - alert: DroverMemoryPressure
+        expr: avg_over_time(drover_node_pressure_ratio{drover_pressure_resource="memory"}[5m]) > 0.1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Tasks on {{ $labels.drover_node_name }} are stalled for lack of memory more than 10 % of the time."
+          runbook: alerts.md#drovermemorypressure
+      - alert: DroverIoPressure
+        expr: avg_over_time(drover_node_pressure_ratio{drover_pressure_resource="io"}[5m]) > 0.5
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Tasks on {{ $labels.drover_node_name }} are waiting for disks more than half of the time."
+          runbook: alerts.md#droveriopressure
+      - alert: DroverUplinkSaturated
+        expr: avg_over_time(drover_node_uplink_utilization_ratio[5m]) > 0.9
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The uplink of {{ $labels.drover_node_name }} is more than 90 % used ({{ $labels.network_io_direction }})."
+          runbook: alerts.md#droveruplinksaturated
       - alert: DroverFailoverHookFailing
         expr: max by (job, drover_network_name) (drover_network_failover_hook_failing) > 0
         for: 2m
