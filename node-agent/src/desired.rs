@@ -179,6 +179,16 @@ pub fn is_uid(uid: &str) -> bool {
     uid.len() == 36 && uuid::Uuid::try_parse(uid).is_ok()
 }
 
+/// Rejects an assignment's epoch if it is below the highest one that the node has seen.
+pub fn check_epoch(epoch: u64, seen: u64) -> Result<(), String> {
+    if epoch < seen {
+        return Err(format!(
+            "rejected stale epoch {epoch}: this node has already seen epoch {seen}"
+        ));
+    }
+    Ok(())
+}
+
 impl Owner {
     /// Whether the domain should be running.
     pub fn runs(&self) -> bool {

@@ -294,11 +294,8 @@ pub fn decide(facts: Facts<'_>) -> Action {
         DesiredDomain::Absent => end_vmm(facts),
         DesiredDomain::Assigned(assigned) => {
             let seen = facts.record.map_or(0, |record| record.epoch);
-            if assigned.epoch < seen {
-                return Action::Refuse(format!(
-                    "rejected stale epoch {}: this node has already seen epoch {seen}",
-                    assigned.epoch
-                ));
+            if let Err(reason) = crate::desired::check_epoch(assigned.epoch, seen) {
+                return Action::Refuse(reason);
             }
             match &assigned.role {
                 Role::Owner(owner) => decide_owner(facts, assigned, owner),

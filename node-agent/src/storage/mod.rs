@@ -9,6 +9,7 @@
 //! ```
 //!
 //! - `plan`: the pure function with all rules; start reading there
+//! - `validate`: the checks of the desired state that need no pool contents
 //! - `task`: executes the plan on blocking threads
 //! - `fetch_image`, `copy_volume`, `restore_volume`, `take_snapshot`: jobs of several pool calls
 //! - `replica`: replicas between ZFS pools, which have a task of their own
@@ -35,6 +36,7 @@ mod restore_volume;
 mod shared_pool_record;
 mod take_snapshot;
 mod task;
+pub mod validate;
 mod write_volume;
 
 use std::collections::{BTreeMap, BTreeSet};

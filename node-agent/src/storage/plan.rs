@@ -36,7 +36,7 @@ use drover_storage::pool::{
     ImageId, ImageInfo, SnapshotBase, SnapshotId, SnapshotInfo, VolumeId, VolumeInfo,
 };
 
-use super::TransferProgress;
+use super::{TransferProgress, validate};
 use crate::jobs::BackupAddress;
 pub(super) use pool_status::PoolStatus;
 
@@ -380,12 +380,7 @@ impl Planner<'_> {
     ) -> (VolumeState, String) {
         let failed = |reason: String| (VolumeState::Failed, reason);
         let Some(pool) = self.facts.pools.get(&wanted.pool) else {
-            let pools: Vec<_> = self.facts.pools.keys().map(String::as_str).collect();
-            let has = if pools.is_empty() { "none".into() } else { pools.join(", ") };
-            return failed(format!(
-                "pool {:?} is not on this node; available pools: {has}",
-                wanted.pool
-            ));
+            return failed(validate::unknown_pool(&wanted.pool, self.facts.pools.keys()));
         };
         if let Some(fault) = &pool.fault {
             return failed(format!("pool {}: {fault}", wanted.pool));
@@ -501,17 +496,9 @@ impl Planner<'_> {
         object: &StorageObject,
     ) -> (VolumeState, String) {
         let failed = |reason: String| (VolumeState::Failed, reason);
-        if source.pool != wanted.pool {
-            let reason = format!(
-                "snapshot.pool: {:?}; accepted: the volume's own pool, {}",
-                source.pool, wanted.pool
-            );
-            return failed(reason);
-        }
-        let volume = source.volume_uid.parse::<VolumeId>();
-        let (volume, snapshot) = match (volume, source.snapshot_uid.parse::<SnapshotId>()) {
-            (Ok(volume), Ok(snapshot)) => (volume, snapshot),
-            (Err(err), _) | (_, Err(err)) => return failed(err.to_string()),
+        let (volume, snapshot) = match validate::snapshot_source(wanted, source) {
+            Ok(ids) => ids,
+            Err(reason) => return failed(reason),
         };
         let inventory = self.facts.pools.get(&wanted.pool).and_then(|pool| pool.inventory.as_ref());
         if !inventory.is_some_and(|inventory| inventory.snapshots.contains_key(&snapshot)) {

@@ -1,6 +1,6 @@
 //! The state of one pool, as a plan needs it.
 
-use super::Inventory;
+use super::{Inventory, validate};
 
 /// A pool, as the last scan found it.
 #[derive(Debug, Clone, Default)]
@@ -28,16 +28,6 @@ impl PoolStatus {
 
     /// Describes the mismatch if this is not the pool that the controller expects.
     pub(super) fn identity_mismatch(&self, meant: &str) -> Option<String> {
-        let say = |uid: &str| match uid {
-            "" => "a local pool".to_owned(),
-            uid => format!("the shared pool {uid}"),
-        };
-        (self.shared_uid != meant).then(|| {
-            format!(
-                "this node has {}, but the controller expects {}",
-                say(&self.shared_uid),
-                say(meant)
-            )
-        })
+        validate::identity_mismatch(&self.shared_uid, meant)
     }
 }
