@@ -26,7 +26,7 @@ fn each_public_item_is_used() {
     let mut files = Vec::new();
     collect(root, &mut files);
     // These crates exist only for tests.
-    for name in ["crates/fuzz", "crates/test-skip"] {
+    for name in ["crates/fleet", "crates/fuzz", "crates/test-skip"] {
         files.retain(|file| !file.starts_with(root.join(name)));
     }
     let found = unused(root, &files);
