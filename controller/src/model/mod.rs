@@ -9,7 +9,6 @@ mod accounts;
 mod addresses;
 mod agent_feature;
 mod apply;
-mod backup_summary;
 mod backups;
 mod bridge_ports;
 mod cluster_view;
@@ -45,7 +44,7 @@ pub(crate) use accounts::{PRICES_KEY, rows_of, shared_firewall, tenant_in_id, vo
 pub use addresses::{AddressIndex, AddressUser, Segment};
 pub(crate) use agent_feature::AgentFeature;
 pub use apply::DirtyNodes;
-pub(crate) use backup_summary::BackupSummary;
+pub(crate) use backups::BackupSummary;
 pub use backups::{BackupKey, Backups, backup_key, backup_ms, content_of, is_future, is_refused};
 pub(crate) use bridge_ports::CrowdedBridges;
 pub use desired_revisions::DesiredRevisions;

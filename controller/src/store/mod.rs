@@ -15,6 +15,7 @@
 //! - [`State`]: all rows, in persistent in-memory maps, with backups compressed; a view is a clone
 //! - [`Engine`]: the storage interface, implemented by [`RocksEngine`]
 
+mod backup_head;
 mod engine;
 mod handle;
 mod packed;
@@ -26,13 +27,14 @@ mod tests;
 mod txn;
 mod watch;
 
+pub(crate) use backup_head::unix_ms;
 pub(crate) use engine::REPLACE_MEMBER;
 pub use engine::{Batch, Engine, EngineError, Family, KEY_END, KeyValue, Op};
 pub use handle::{
     CommitError, DiskSpace, Leadership, MemberChange, MemberId, MemberStatus, RaftChannels,
     ReadError, Request, Revision, Role, Status, Store, TXN_BYTES_ENOUGH, TXN_BYTES_MAX,
 };
-pub(crate) use packed::{KeyedRow, PackedRows};
+pub(crate) use packed::{BackupSummary, KeyedRow, PackedRows};
 pub use rocks::{OpenError, RocksEngine};
 pub use state::{Outcome, Row, RowFilter, State, StateLoader, View};
 pub(crate) use state::{RowKey, data_key, parse_data_key};

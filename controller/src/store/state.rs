@@ -13,6 +13,7 @@ use drover_proto::raft::v1 as pb;
 use rpds::RedBlackTreeMapSync;
 use smol_str::SmolStr;
 
+use super::packed::RowBatch;
 use super::{Guard, KeyedRow, PackedRows, Record, Table, Txn, Versioned, Write};
 
 /// A row's key: the table's number, and the key in the table.
@@ -31,8 +32,8 @@ pub struct Row {
 
 /// The table that is kept in [`PackedRows`].
 const PACKED: u8 = Table::Backups as u8;
-/// The most uncompressed bytes of that table that a [`StateLoader`] holds.
-const LOADER_BYTES_MAX: usize = 256 << 20;
+/// The number of rows that a [`StateLoader`] hashes together; see [`sum_of_hashes`].
+const LANES: usize = 4;
 
 /// Every row at one revision.
 #[derive(Clone, Default)]
@@ -47,28 +48,37 @@ pub struct State {
 #[derive(Default)]
 pub struct StateLoader {
     state: State,
-    unpacked: Vec<KeyedRow>,
-    unpacked_bytes: usize,
+    unhashed: Vec<(RowKey, Row)>,
+    unpacked: RowBatch,
 }
 
 impl StateLoader {
     /// Adds a row. Its key must not exist yet.
     pub fn add(&mut self, key: RowKey, row: Row) {
-        self.state.content_hash = self.state.content_hash.wrapping_add(row_hash(&key, &row));
-        if key.0 != PACKED {
-            return self.state.insert(key, row);
+        self.unhashed.push((key, row));
+        if self.unhashed.len() == LANES {
+            self.hash();
         }
-        self.unpacked_bytes += row.value.len();
-        self.unpacked.push((key.1.into(), row));
-        if self.unpacked_bytes > LOADER_BYTES_MAX {
+        if self.unpacked.is_full() {
             self.pack();
+        }
+    }
+
+    fn hash(&mut self) {
+        let sum = sum_of_hashes(&self.unhashed);
+        self.state.content_hash = self.state.content_hash.wrapping_add(sum);
+        for (key, row) in self.unhashed.drain(..) {
+            match key.0 {
+                PACKED => self.unpacked.push((key.1.into(), row)),
+                _ => self.state.insert(key, row),
+            }
         }
     }
 
     /// Compresses the backups added so far. Doing that often is cheap if they come by domain.
     pub(crate) fn pack(&mut self) {
-        self.state.packed.add(self.unpacked.drain(..));
-        self.unpacked_bytes = 0;
+        self.hash();
+        self.state.packed.add(std::mem::take(&mut self.unpacked));
     }
 
     /// The state with these rows.
@@ -200,7 +210,7 @@ impl State {
     fn insert(&mut self, (table, key): RowKey, row: Row) {
         if table == PACKED {
             self.packed.remove(&key);
-            self.packed.add([(key.into(), row)]);
+            self.packed.insert((key.into(), row));
         } else if let Some(rows) = self.tables.get_mut(&table) {
             rows.insert_mut(key, row);
         } else {
@@ -369,20 +379,47 @@ impl View {
     }
 }
 
-/// FNV-1a over the row, with a final mixing step so that sums of hashes do not cancel.
+/// FNV-1a over the row, with a final mixing step so that sums of hashes do not cancel. It is stored,
+/// and members compare it, so it must never change.
 fn row_hash(key: &RowKey, row: &Row) -> u64 {
-    let mut hash = 0xcbf2_9ce4_8422_2325_u64;
-    let mut eat = |bytes: &[u8]| {
-        for byte in bytes {
-            hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
-        }
+    finish_hash(begin_hash(key, row), &row.value)
+}
+
+/// The sum of the rows' [`row_hash`]. Each step of FNV-1a waits for the previous multiplication, so
+/// a CPU hashes [`LANES`] interleaved rows nearly as fast as one.
+fn sum_of_hashes(rows: &[(RowKey, Row)]) -> u64 {
+    let Ok(lanes) = <&[_; LANES]>::try_from(rows) else {
+        return rows.iter().map(|(key, row)| row_hash(key, row)).fold(0, u64::wrapping_add);
     };
-    eat(&[key.0]);
-    eat(&(key.1.len() as u64).to_be_bytes());
-    eat(key.1.as_bytes());
-    eat(&row.create_revision.to_be_bytes());
-    eat(&row.mod_revision.to_be_bytes());
-    eat(&row.value);
+    let mut hashes = lanes.each_ref().map(|(key, row)| begin_hash(key, row));
+    let common = rows.iter().map(|(_, row)| row.value.len()).min().unwrap_or(0);
+    let [a, b, c, d] = lanes.each_ref().map(|(_, row)| &row.value[..common]);
+    for at in 0..common {
+        let [ha, hb, hc, hd] = hashes;
+        hashes = [fnv(ha, &a[at]), fnv(hb, &b[at]), fnv(hc, &c[at]), fnv(hd, &d[at])];
+    }
+    let ends = rows.iter().zip(hashes);
+    ends.map(|((_, row), hash)| finish_hash(hash, &row.value[common..])).fold(0, u64::wrapping_add)
+}
+
+fn fnv(hash: u64, byte: &u8) -> u64 {
+    (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
+}
+
+/// Hashes everything that precedes the row's value.
+fn begin_hash(key: &RowKey, row: &Row) -> u64 {
+    let parts: [&[u8]; 5] = [
+        &[key.0],
+        &(key.1.len() as u64).to_be_bytes(),
+        key.1.as_bytes(),
+        &row.create_revision.to_be_bytes(),
+        &row.mod_revision.to_be_bytes(),
+    ];
+    parts.iter().fold(0xcbf2_9ce4_8422_2325, |hash, part| part.iter().fold(hash, fnv))
+}
+
+fn finish_hash(hash: u64, rest: &[u8]) -> u64 {
+    let mut hash = rest.iter().fold(hash, fnv);
     hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     hash ^ (hash >> 31)

@@ -150,6 +150,18 @@ fn malformed_commands_are_rejected() {
     assert!(Txn::decode(newer.encode_to_vec().into()).is_err());
 }
 
+/// Data directories, snapshots and members of earlier releases have this digest for these rows.
+#[test]
+fn the_content_hash_is_the_released_one() {
+    let mut loader = StateLoader::default();
+    for number in 0..11_u8 {
+        let value = (0..number * 7 % 10 + 3).map(|byte| byte ^ number).collect();
+        let row = Row { create_revision: 1, mod_revision: number.into(), value };
+        loader.add((33 + number % 2, format!("row-{number}").into()), row);
+    }
+    assert_eq!(loader.finish(1).content_hash(), 0x5dd8_a96c_d7c6_b32e);
+}
+
 proptest! {
     /// Any sequence of transactions matches a reference map, and the digest depends only on the
     /// rows.

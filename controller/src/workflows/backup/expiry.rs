@@ -176,7 +176,7 @@ pub(super) fn expired<'a>(
     let is_expired = |backup: &&BackupSummary| match backup.state {
         BackupState::Deleting => true,
         _ if series.deleted_clock_ms != 0 => {
-            cx.clock_ms() >= end_of_deleted(cx, series, &backup.target)
+            cx.clock_ms() >= end_of_deleted(cx, series, &backup.origin.target)
         }
         BackupState::Failed => {
             last.is_none_or(|last| last.id != backup.id)

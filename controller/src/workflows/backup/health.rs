@@ -69,7 +69,7 @@ pub(super) fn is_retry(world: &World, backup: &BackupRecord) -> bool {
         return has_failed && backup.operation.is_empty();
     }
     let rows = world.backups.summaries(&content.domain, &content.domain_uid).into_iter();
-    let earlier = rows.filter(|row| row.id != backup.id).max_by_key(BackupSummary::create_revision);
+    let earlier = rows.filter(|row| row.id != backup.id).max_by_key(|row| row.create_revision);
     content.scheduled && earlier.is_some_and(|row| is_failed_attempt(&row))
 }
 
@@ -99,7 +99,7 @@ pub(crate) fn backup_delay(cx: &Context<'_>, domain: &DomainRecord) -> Option<De
 pub(crate) fn deletion_delay(cx: &Context<'_>, series: &BackupSeriesRecord) -> Option<Delay> {
     let rows = cx.world.backups.summaries(&series.domain, &series.id);
     let delays = expiry::expired(cx, series, &rows).into_iter().map(|row| {
-        match target::require_writable(cx.world, &row.target) {
+        match target::require_writable(cx.world, &row.origin.target) {
             Ok(()) => job_delay(&row.read().value, row.state == BackupState::Deleting),
             // The takeover has its own event and finding.
             Err(refusal) => Delay::waiting(refusal.to_string(), QUEUE_PATIENCE_MS),

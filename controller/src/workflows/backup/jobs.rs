@@ -176,7 +176,7 @@ pub(crate) fn needs_snapshot(world: &World, snapshot: &SnapshotRecord) -> bool {
     let running = backups.iter().find(|row| row.state == BackupState::Creating);
     // By the order of creation, because the clock may have been wrong.
     let ready = backups.iter().filter(|row| row.state == BackupState::Ready);
-    let last_made = ready.max_by_key(|row| row.create_revision());
+    let last_made = ready.max_by_key(|row| row.create_revision);
     let is_current = |part: &SnapshotPart| {
         world.volumes_of(domain).any(|volume| volume.value.uid == part.volume_uid)
     };

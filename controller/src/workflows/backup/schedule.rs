@@ -106,10 +106,7 @@ pub(crate) fn is_due(cx: &Context<'_>, domain: &DomainRecord) -> bool {
     }
     let backups = cx.world.backups.summaries(&domain.id, &domain.uid);
     let past = backups.iter().filter(|it| it.scheduled && !is_future(it.time_ms, now_ms));
-    let last = past.rev().find(|last| {
-        let last = last.read().value;
-        cx.world.is_owners_backup(&last, domain) && !is_refused(&last)
-    });
+    let last = past.rev().find(|last| !last.is_refused && cx.world.is_owners_summary(last, domain));
     last.is_none_or(|last| match last.state {
         BackupState::Failed => {
             cx.clock_ms() >= last.retry_clock_ms - RETRY_MS + retry_wait_ms(&backups)
@@ -320,7 +317,8 @@ pub(super) fn needs_verification(
     series: &BackupSeriesRecord,
     rows: &[BackupSummary],
 ) -> bool {
-    let Some(target) = newest_ready(cx, rows).and_then(|row| target_of(cx, &row.target)) else {
+    let Some(target) = newest_ready(cx, rows).and_then(|row| target_of(cx, &row.origin.target))
+    else {
         return false;
     };
     let now_ms = cx.now.wall_ms;

@@ -135,7 +135,7 @@ pub fn delete(cx: &Context<'_>, id: &BackupTargetId, forget: bool) -> Result<(Tx
         return Err(in_use(user, "change its backup policy first"));
     }
     let mut txn = Txn::new().term_is(cx.term).unchanged(row);
-    for backup in world.backups.all().filter(|backup| backup.target == id.as_str()) {
+    for backup in world.backups.all().filter(|backup| backup.origin.target == id.as_str()) {
         let backup = &backup.read();
         let user = backup.value.name();
         if !forget {
