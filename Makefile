@@ -96,9 +96,9 @@ bench-addresses: setup ## Compare allocating an address in a full and in an empt
 bench-boot: build-bench ## Compare boot time and memory overhead with QEMU: direct, BIOS and UEFI (RUNS=10)
 	$(BENCH) --name bench bench boot $(if $(RUNS),--runs $(RUNS))
 
-bench-scale: setup ## Measure the controllers with 1,000 simulated agents and up to 100,000 domains
+bench-scale: setup ## Measure the controllers with 1,000 simulated agents and up to 100,000 domains (ARGS=--only-backups)
 	@$(BUILD_BENCH) --example bench_backups
-	$(BENCH) bench scale
+	$(BENCH) bench scale $(ARGS)
 
 bench-store: setup ## Compare committed writes per second with etcd (RUNS=10)
 	@scripts/tool etcd-server >/dev/null

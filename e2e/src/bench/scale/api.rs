@@ -335,7 +335,7 @@ impl Caller {
         self.send("POST", path, body.to_string().into_bytes()).await
     }
 
-    async fn send(&self, method: &str, path: &str, body: Vec<u8>) -> Result<()> {
+    pub(super) async fn send(&self, method: &str, path: &str, body: Vec<u8>) -> Result<()> {
         self.fetch(method, path, body).await.map(drop)
     }
 

@@ -24,6 +24,7 @@ pub(super) struct Group {
     dir: PathBuf,
     addresses: Vec<String>,
     pub(super) web_addresses: Vec<String>,
+    pub(super) metrics_addresses: Vec<String>,
     members: Vec<Option<Process>>,
 }
 
@@ -33,14 +34,16 @@ impl Group {
         fs::create_dir_all(&dir).map_err(Error::io("cannot create", &dir))?;
         // Keep all listeners open together, so that the ports are distinct.
         let ports: std::io::Result<Vec<_>> =
-            (0..2 * MEMBERS).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
+            (0..3 * MEMBERS).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
         let addresses = ports.and_then(|ports| {
             ports.iter().map(|port| Ok(port.local_addr()?.to_string())).collect()
         });
         let mut addresses: Vec<String> =
             addresses.map_err(|e| Error::other(format!("no free port: {e}")))?;
+        let metrics_addresses = addresses.split_off(2 * MEMBERS);
         let web_addresses = addresses.split_off(MEMBERS);
-        let mut group = Self { dir, addresses, web_addresses, members: vec![None; MEMBERS] };
+        let mut group =
+            Self { dir, addresses, web_addresses, metrics_addresses, members: vec![None; MEMBERS] };
         (0..MEMBERS).try_for_each(|id| group.start_member(id))?;
         Ok(group)
     }
@@ -57,7 +60,7 @@ impl Group {
         let number = |id: usize| (id + 1).to_string();
         command.args(["--id", &number(id), "--cluster-id", CLUSTER_ID]);
         command.args(["--listen", &self.addresses[id], "--web-listen", &self.web_addresses[id]]);
-        command.arg("--hetzner-api");
+        command.args(["--metrics-listen", &self.metrics_addresses[id], "--hetzner-api"]);
         command.arg("--data-dir").arg(self.dir.join(number(id)));
         for (member, address) in self.addresses.iter().enumerate() {
             command.args(["--member", &format!("{}={address}", number(member))]);

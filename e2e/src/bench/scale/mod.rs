@@ -29,6 +29,7 @@ use tokio::runtime::Runtime;
 use super::stats::{Spread, heading, rounded, row};
 use crate::{Error, Result, paths};
 use agents::Agents;
+use api::{Caller, Protocol};
 use calls::Calls;
 use group::Group;
 
@@ -42,6 +43,10 @@ const CREATES: Duration = Duration::from_secs(5);
 const STEADY_RATE: u32 = 500;
 const STEADY_CALLERS: usize = 256;
 const STEADY_TIME: Duration = Duration::from_secs(10);
+/// The leader's metrics are scraped at this interval during that measurement, from its beginning.
+const SCRAPE_INTERVAL: Duration = Duration::from_secs(5);
+/// A controller closes the connection of a scrape after this time.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
 const READS: usize = 20;
 /// Concurrency while the cluster is filled between measurements.
 const FILL_CALLERS: usize = 64;
@@ -61,6 +66,9 @@ pub(super) struct ScaleArgs {
     /// Omit the last step, which gives each domain 14 backups.
     #[arg(long)]
     skip_backups: bool,
+    /// Only create the domains, and then measure restarts and creates without and with backups.
+    #[arg(long, conflicts_with = "skip_backups")]
+    only_backups: bool,
 }
 
 fn at_least(least: u64) -> RangedU64ValueParser<usize> {
@@ -73,18 +81,22 @@ pub(super) fn measure(args: &ScaleArgs) -> Result<()> {
     let agents = Agents::start(&runtime, group.addresses(), args.nodes)?;
     let result = runtime.block_on(async {
         group.wait_leader(SETTLE_TIMEOUT).await?;
-        let mut calls = Calls::new(group.addresses())?;
+        let calls = Calls::new(group.addresses())?;
         calls.wait_ready(args.nodes, SETTLE_TIMEOUT).await?;
         calls.make_network().await?;
         calls.make_target(group.backup_directory()?, bench_backups(&[])?).await?;
         println!("{} nodes are ready", args.nodes);
         let mut levels = Vec::new();
         for count in &args.domains {
-            levels.push(Box::pin(level(&mut group, &mut calls, &agents, *count, args)).await?);
+            fill(&calls, &agents, *count, args.nodes).await?;
+            if !args.only_backups {
+                levels.push(Box::pin(level(&mut group, &calls, &agents, args)).await?);
+            }
         }
         let mut line = json!({ "bench": "scale", "nodes": args.nodes, "levels": levels });
         if !args.skip_backups {
-            line["backups"] = with_backups(&mut group, &calls, args.nodes).await?;
+            line["backups"] =
+                Box::pin(with_backups(&mut group, &calls, &agents, args.nodes)).await?;
         }
         Ok::<_, Error>(line)
     });
@@ -93,14 +105,8 @@ pub(super) fn measure(args: &ScaleArgs) -> Result<()> {
     Ok(())
 }
 
-/// Takes all measurements for one cluster size.
-async fn level(
-    group: &mut Group,
-    calls: &mut Calls,
-    agents: &Agents,
-    count: usize,
-    args: &ScaleArgs,
-) -> Result<Value> {
+/// Creates domains until `count` are running, and gives each of them a meter.
+async fn fill(calls: &Calls, agents: &Agents, count: usize, nodes: usize) -> Result<()> {
     let begun = Instant::now();
     let made = calls.create_up_to(count, FILL_CALLERS).await?;
     agents.wait_running(calls.made(), SETTLE_TIMEOUT).await?;
@@ -109,9 +115,18 @@ async fn level(
         "\n{count} domains ({made} made and started in {:.1} s)",
         begun.elapsed().as_secs_f64()
     );
-    agents.book_usage(args.nodes).await?;
+    agents.book_usage(nodes).await
+}
+
+/// Takes all measurements for the current cluster size.
+async fn level(
+    group: &mut Group,
+    calls: &Calls,
+    agents: &Agents,
+    args: &ScaleArgs,
+) -> Result<Value> {
     println!("{}", heading());
-    let mut figures = json!({ "domains": count });
+    let mut figures = json!({ "domains": calls.made() });
     let mut show = |label: &str, key: &str, spread: Spread| {
         println!("{}", row(label, &spread));
         figures[key] = spread.json();
@@ -128,7 +143,7 @@ async fn level(
     println!("idle leader: {memory} MiB, {cores:.2} cores");
     figures["leader_mib"] = memory.into();
     figures["leader_idle_cores"] = rounded(cores).into();
-    figures["steady"] = steady(calls).await?;
+    figures["steady"] = steady(group, calls).await?;
     let mut creates = Vec::new();
     for callers in &args.callers {
         let begun = Instant::now();
@@ -164,12 +179,43 @@ async fn level(
     Ok(figures)
 }
 
-/// The latency of creates at a steady rate.
-async fn steady(calls: &Calls) -> Result<Value> {
-    let at = quantiles(calls.create_at(STEADY_RATE, STEADY_CALLERS, STEADY_TIME).await?);
+/// The latency of creates at a steady rate, while the leader's metrics are scraped.
+async fn steady(group: &Group, calls: &Calls) -> Result<Value> {
+    let leader = group.wait_leader(SETTLE_TIMEOUT).await?;
+    let cpu = group.cpu(leader)?;
+    let (creates, scrapes) = tokio::try_join!(
+        calls.create_at(STEADY_RATE, STEADY_CALLERS, STEADY_TIME),
+        scrape(&group.metrics_addresses[leader]),
+    )?;
+    let cpu = group.cpu(leader)?.saturating_sub(cpu).as_secs_f64();
+    let (at, scrape_ms) = (quantiles(creates), quantiles(scrapes)(1.0));
     let (p50, p99) = (at(0.5), at(0.99));
-    println!("a steady {STEADY_RATE} creates a second: {p50:.1} ms (p50), {p99:.1} ms (p99)");
-    Ok(json!({ "creates_per_second": STEADY_RATE, "p50_ms": rounded(p50), "p99_ms": rounded(p99) }))
+    println!(
+        "a steady {STEADY_RATE} creates a second: {p50:.1} ms (p50), {p99:.1} ms (p99); \
+         slowest scrape {scrape_ms:.0} ms, leader's CPU time {cpu:.1} s"
+    );
+    Ok(json!({
+        "creates_per_second": STEADY_RATE, "p50_ms": rounded(p50), "p99_ms": rounded(p99),
+        "scrape_ms": rounded(scrape_ms), "leader_cpu_s": rounded(cpu),
+    }))
+}
+
+/// Scrapes a member's metrics during the steady creates, and returns each scrape's duration.
+async fn scrape(address: &str) -> Result<Vec<Duration>> {
+    let (caller, end) = (Caller::new(address, "", Protocol::Rest), Instant::now() + STEADY_TIME);
+    let (mut times, mut due) = (Vec::new(), Instant::now());
+    while due + SCRAPE_INTERVAL / 2 < end {
+        tokio::time::sleep_until(due.into()).await;
+        let begun = Instant::now();
+        let scraped = caller.send("GET", "/metrics", Vec::new()).await;
+        // A scrape that is too slow is a result of the measurement.
+        if begun.elapsed() < SCRAPE_TIMEOUT {
+            scraped?;
+        }
+        times.push(begun.elapsed());
+        due += SCRAPE_INTERVAL;
+    }
+    Ok(times)
 }
 
 /// Runs the controller's example of that name, and returns its output.
@@ -184,9 +230,15 @@ fn bench_backups(data_dirs: &[PathBuf]) -> Result<String> {
 }
 
 /// Compares a restarted cluster without backups and with 14 for each domain.
-async fn with_backups(group: &mut Group, calls: &Calls, nodes: usize) -> Result<Value> {
-    let (mut figures, mut memory) = (json!({ "domains": calls.made() }), Vec::new());
+async fn with_backups(
+    group: &mut Group,
+    calls: &Calls,
+    agents: &Agents,
+    nodes: usize,
+) -> Result<Value> {
+    let mut figures = json!({});
     for (key, adds) in [("without", false), ("with", true)] {
+        agents.wait_running(calls.made(), SETTLE_TIMEOUT).await?;
         let leader = group.wait_leader(SETTLE_TIMEOUT).await?;
         let count = group
             .restart(leader, |dirs| if adds { bench_backups(dirs) } else { Ok("no".into()) })?;
@@ -197,15 +249,23 @@ async fn with_backups(group: &mut Group, calls: &Calls, nodes: usize) -> Result<
         let leader = group.wait_leader(SETTLE_TIMEOUT).await?;
         let mib = group.memory_mib(leader)?;
         println!(
-            "\n{} domains, {count} backups added: restarted in {start:.0} s, {lost} nodes lost, \
+            "\n{} domains, {count} backups added: restarted in {start:.1} s, {lost} nodes lost, \
              leader {mib} MiB",
             calls.made()
         );
         figures[key] = json!({ "leader_mib": mib, "start_s": rounded(start), "nodes_lost": lost });
-        memory.push(mib as f64);
+        figures["domains"] = calls.made().into();
+        figures[key]["steady"] = steady(group, calls).await?;
     }
-    figures["memory_ratio"] = rounded(memory[1] / memory[0]).into();
-    figures["steady"] = steady(calls).await?;
+    let ratio = |path: &str| {
+        let of = |key: &str| figures[key].pointer(path).and_then(Value::as_f64).unwrap_or(f64::NAN);
+        of("with") / of("without")
+    };
+    let (memory, latency) = (ratio("/leader_mib"), ratio("/steady/p50_ms"));
+    println!("create latency (p50) with backups: {latency:.2} times that without");
+    figures["memory_ratio"] = rounded(memory).into();
+    figures["create_latency_ratio"] = rounded(latency).into();
+    figures["steady"] = figures["with"]["steady"].clone();
     Ok(figures)
 }
 
