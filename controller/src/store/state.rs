@@ -141,7 +141,7 @@ impl State {
 
     /// Applies a transaction from an entry of `term`. Calls `changed` with each new row, in write
     /// order.
-    pub(crate) fn apply(
+    pub fn apply(
         &mut self,
         term: u64,
         txn: &Txn,

@@ -71,8 +71,8 @@ fn cancel_blocker(
 ) -> Option<(Reason, &'static str)> {
     let stage = || domain.and_then(|domain| domain.migration.as_ref()).map(|m| m.stage());
     Some(match operation.kind() {
-        // The change of a restart has not been made yet.
-        _ if operation.awaits_stop => return None,
+        // The change of a restart, or the size of a plan, has not been applied yet.
+        _ if operation.awaits_stop || operation.pending_size.is_some() => return None,
         OperationKind::StopDomain | OperationKind::DeleteDomain => {
             (Reason::NotCancellable, "a stop or a deletion cannot be cancelled")
         }

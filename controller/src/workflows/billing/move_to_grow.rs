@@ -5,6 +5,8 @@
 //! operation resizes it if that fits, and from then on is an ordinary resize. Otherwise it starts a
 //! migration, which it follows in its only line.
 
+use std::collections::BTreeSet;
+
 use drover_proto::store::v1::PendingSize;
 use drover_proto::v1::{
     DiskResize, EventSeverity, MigrationLimits, MoveState, OperationError, OperationKind,
@@ -19,7 +21,9 @@ use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::busy;
 use crate::workflows::base::context::{Context, MovesStep, Step};
 use crate::workflows::base::deadline;
-use crate::workflows::base::operation::{end, error, is_overdue, new_operation, set_deadline};
+use crate::workflows::base::operation::{
+    end, error, is_overdue, new_operation, set_deadline, state_after,
+};
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::domain::resize::{Resize, resize_domain};
 use crate::workflows::migration::{MigrationBatch, Target, retry};
@@ -63,7 +67,7 @@ pub(super) fn begin(
         .iter_mut()
         .take(1)
         .for_each(|disk| disk.size_bytes = disk.size_bytes.max(size.disk_bytes));
-    admit(cx, Txn::new().put(&grown))?;
+    drop(admit(cx, Txn::new().put(&grown))?);
     let mut operation = new_operation(cx, OperationKind::ResizeDomain, row.value.name(), WAIT_MS);
     operation.status_message = "migrating to a node where the new size fits".into();
     (operation.pending_size, operation.follows_progress) = (Some(size), true);
@@ -93,20 +97,7 @@ pub(crate) fn step(cx: &Context<'_>, row: &Versioned<OperationRecord>) -> Option
     let mut operation = row.value.clone();
     let (txn, claimed) = match advance(cx, &mut operation) {
         Ok(written) => written.unwrap_or_default(),
-        Err(why) => {
-            let message = format!("the plan has changed, but not the size: {}", why.message);
-            let subject = operation.target.clone();
-            let event =
-                cx.event(EventSeverity::Error, subject, Reason::MigrationFailed, message.clone());
-            let message = message + "; repeat the plan change to try again";
-            end(
-                &mut operation,
-                OperationState::Failed,
-                Some(OperationError { message, ..why }),
-                cx.now,
-            );
-            (Txn::new().put(&event), Default::default())
-        }
+        Err(why) => (give_up(cx, &mut operation, why), BTreeSet::new()),
     };
     (operation != row.value).then(|| {
         let txn = txn.term_is(cx.term).unchanged(row).put(&operation);
@@ -114,8 +105,20 @@ pub(crate) fn step(cx: &Context<'_>, row: &Versioned<OperationRecord>) -> Option
     })
 }
 
+/// Ends the operation without the size, and returns the event that tells the provider.
+fn give_up(cx: &Context<'_>, operation: &mut OperationRecord, why: OperationError) -> Txn {
+    let message = format!(
+        "the plan has changed, but not the size: {}; repeat the plan change to try again",
+        why.message
+    );
+    let subject = operation.target.clone();
+    let event = cx.event(EventSeverity::Warning, subject, Reason::MigrationFailed, message.clone());
+    end(operation, state_after(&why), Some(OperationError { message, ..why }), cx.now);
+    Txn::new().put(&event)
+}
+
 /// The other rows that a step writes, and the domains among them.
-type Written = (Txn, std::collections::BTreeSet<DomainId>);
+type Written = (Txn, BTreeSet<DomainId>);
 
 fn advance(
     cx: &Context<'_>,
@@ -124,7 +127,14 @@ fn advance(
     let size = operation.pending_size.clone().unwrap_or_default();
     let id = DomainId::trusted(DomainId::bare(&operation.target));
     let row = cx.world.domains.get(&id).filter(|row| row.value.uid == size.domain_uid);
-    let row = row.ok_or_else(|| error(Reason::Cancelled, "the domain was deleted"))?;
+    let Some(row) = row else {
+        let why = error(Reason::Cancelled, "the domain was deleted");
+        end(operation, OperationState::Cancelled, Some(why), cx.now);
+        return Ok(None);
+    };
+    if operation.cancel_requested {
+        return Err(error(Reason::Cancelled, "cancelled on request"));
+    }
     let mut line = operation.moves.pop().unwrap_or_default();
     let state = |line: &MoveRecord| line.r#move.as_ref().map(PlannedMove::state);
     if state(&line) == Some(MoveState::Moving) {

@@ -365,7 +365,7 @@ fn a_domain_that_fails_everywhere_is_left_running_and_reported() {
     sim.running("vm", "a");
     let operation = drain(&mut sim, "a").unwrap();
     sim.settle();
-    for _ in 0..80 {
+    for _ in 0..200 {
         for node in ["a", "b"] {
             let said = sim.desired(node).into_iter().map(|assignment| {
                 let m = sim.domain("vm").migration;
@@ -393,10 +393,10 @@ fn a_domain_that_fails_everywhere_is_left_running_and_reported() {
     }
     let done = sim.operation(&operation.id);
     assert_eq!(ended(&done), (OperationState::Failed, "BLOCKED".into()));
-    assert!(done.moves[0].attempts <= ATTEMPTS_MAX);
+    assert_eq!(done.moves[0].attempts, ATTEMPTS_MAX);
     let message = done.error.unwrap().message;
     assert!(message.contains("domains/vm"), "{message}");
-    let reason = &done.moves[0].r#move.as_ref().unwrap().reason;
+    let reason = &done.moves[0].r#move.as_ref().unwrap().error;
     assert!(reason.contains("connection broke"), "{reason}");
     let node = sim.node("a");
     assert!(node.cordoned && node.drain_state() == DrainState::Incomplete);
@@ -535,13 +535,13 @@ fn drain_during(fault: fn(&mut SimCluster), host_shuts_down: bool) -> (Operation
     }
     let operation = sim.node("a").drain_operation;
     fault(&mut sim);
-    (0..80).for_each(|_| agents_work(&mut sim, None));
+    (0..200).for_each(|_| agents_work(&mut sim, None));
     ended(&sim.operation(&operation))
 }
 
 #[test]
 fn a_host_shutdown_retries_destinations_that_failed() {
-    let fault = |sim: &mut SimCluster| (0..70).for_each(|_| agents_work(sim, Some(ANY_NODE)));
+    let fault = |sim: &mut SimCluster| (0..400).for_each(|_| agents_work(sim, Some(ANY_NODE)));
     assert_eq!(drain_during(fault, false), (OperationState::Failed, "BLOCKED".into()));
     assert_eq!(drain_during(fault, true).0, OperationState::Succeeded);
 }

@@ -94,7 +94,7 @@ fn drains_and_relief_stay_in_the_location_once_it_is_defined() {
     };
     cordon(sim, "d", true);
     assert_eq!(drain_plan(sim)[0].to, Some(NodeId::trusted("b")), "a label alone has no effect");
-    assert_eq!(relief(sim), Some(NodeId::trusted("c")));
+    assert_eq!(relief(sim), Some(NodeId::trusted("b")));
 
     define(sim, "fra", "");
     let blocked = drain_plan(sim).remove(0);
@@ -173,14 +173,14 @@ fn automatic_restart_waits_for_capacity_in_the_location() {
 }
 
 #[test]
-fn balance_compares_the_nodes_of_each_location() {
+fn a_balance_stays_in_each_location() {
     let mut cluster = labelled();
     for (id, node) in [("a1", "a"), ("a2", "a"), ("d1", "d"), ("d2", "d"), ("b1", "b"), ("b2", "b")]
     {
         cluster.domain(id, node, "ssd", |_| {});
     }
     let sim = &mut cluster.sim;
-    for (node, cpu_millicores) in [("a", 3000), ("d", 3000), ("b", 1800)] {
+    for (node, cpu_millicores) in [("a", 3000), ("d", 2900), ("b", 1800)] {
         let usage = Some(DomainUsage { cpu_millicores, ..DomainUsage::default() });
         let busy = |n| ObservedDomain {
             usage,

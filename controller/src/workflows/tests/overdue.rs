@@ -296,8 +296,8 @@ const CHECKED: &[(&str, Task)] = &[
 const SELF_REPORTING: &[(&str, &str)] = &[
     (
         "They advance an operation, which has a deadline and an error.",
-        "create delete drain hotplug media migration reinstall resize restore save snapshot start \
-         stop volume_move volumes",
+        "create delete drain hotplug media migration move_to_grow reinstall resize restore save \
+         snapshot start stop volume_move volumes",
     ),
     (
         "They set a state with a reason, or write an event of their own.",
