@@ -15,7 +15,7 @@ BUILD_BENCH := scripts/build release --features drover-e2e/bench
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-build setup-demo check scenario docs site features build build-lab build-bench packages release image test test-ci test-long fuzz demo \
 	bench-native bench-migration bench-disk bench-zfs bench-net bench-addresses bench-boot bench-scale bench-store bench-api \
-	bench-backup bench-import lab-up lab-down lint fmt
+	bench-backup bench-balance bench-import lab-up lab-down lint fmt
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -95,6 +95,11 @@ bench-addresses: setup ## Compare allocating an address in a full and in an empt
 
 bench-boot: build-bench ## Compare boot time and memory overhead with QEMU: direct, BIOS and UEFI (RUNS=10)
 	$(BENCH) --name bench bench boot $(if $(RUNS),--runs $(RUNS))
+
+bench-balance: setup-build ## Compare a day of automatic balancing with Ganeti's hbal (TRACE=FILE or FOLDER, RUNS=1)
+	@. scripts/lib.sh && need ganeti-htools
+	@scripts/progress cargo build --release --workspace --example bench_balance
+	@$(RELEASE)/examples/bench_balance $(if $(TRACE),--trace "$(TRACE)") $(if $(RUNS),--runs $(RUNS))
 
 bench-scale: setup ## Measure the controllers with 1,000 simulated agents and up to 100,000 domains (ARGS=--only-backups)
 	@$(BUILD_BENCH) --example bench_backups

@@ -229,6 +229,12 @@ impl Cluster {
         .map_err(|e| self.with_logs(e))
     }
 
+    /// The average number of vCPUs that wait for a core of this host, in thousandths.
+    pub fn cpu_wait_millicores(&self, host: &str) -> Result<u64> {
+        let node = self.vpsctl().json(&["node", "show", host])?;
+        Ok(node["usage"]["contention"]["cpu_wait_millicores"].as_u64().unwrap_or(0))
+    }
+
     /// Waits until `count` nodes are ready, and have reported their state to the leader.
     pub fn wait_nodes_ready(&self, count: usize, timeout: Duration) -> Result<()> {
         wait_for(&format!("readiness of {count} nodes"), timeout, || {

@@ -579,7 +579,7 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "Wait for it to finish, then migrate the domain back.",
         ),
         R::PoolClosed => (
-            "The pool has failed or is above its usage threshold.",
+            "The pool has failed or is above its usage threshold, or a migration was about to fill it.",
             "Check `vpsctl pool list`, then repair the pool or free space.",
         ),
         R::PoolReady => ("The pool accepts new volumes again.", ""),

@@ -3,6 +3,7 @@
 //! `/sh?SCRIPT` does the same for a shell script in which each space is written as `%20`.
 //! `/probe?ADDRESS` starts a [`Probe`] of another guest, and `/probe` ends it and returns its report.
 //! `/udp?FROM&TO:PORT&HEX&COUNT` sends a datagram from one of the guest's addresses, ten times a second.
+//! `/busy?PERCENT` adds that much CPU load for good.
 //! `/check-disk` verifies all blocks that the disk workload has written.
 //! Two paths break the guest, to test the tests: `/stall?SECONDS` stops this server for that long,
 //! and `/corrupt` flips a bit of the memory that `/check` verifies.
@@ -65,6 +66,7 @@ fn answer(mut stream: TcpStream, shared: &Shared, fill: &Fill) -> std::io::Resul
         Some(("probe", address)) => Some(probe(Some(address))),
         Some(("udp", arguments)) => Some(send_udp(arguments).map_err(|e| format!("{word}: {e}"))),
         Some(("stall", seconds)) => Some(stall(seconds)),
+        Some(("busy", percent)) => Some(keep_busy(percent)),
         None if word == "probe" => Some(probe(None)),
         None if word == "check-disk" => Some(check_disk(shared)),
         None if word == "corrupt" => {
@@ -95,6 +97,22 @@ fn answer(mut stream: TcpStream, shared: &Shared, fill: &Fill) -> std::io::Resul
         }
         _ => respond(&mut stream, "404 Not Found", "e2e/guest/src/http.rs lists the paths\n"),
     }
+}
+
+/// Starts a thread that computes for this share of every tenth of a second.
+fn keep_busy(percent: &str) -> Result<String, String> {
+    let share = percent.parse::<u64>().ok().filter(|share| *share <= 100);
+    let share = share.ok_or_else(|| format!("{percent}: expected a percentage"))?;
+    std::thread::spawn(move || {
+        loop {
+            let began = Instant::now();
+            while began.elapsed() < Duration::from_millis(share) {
+                (0..10_000).for_each(|n| _ = std::hint::black_box(n));
+            }
+            std::thread::sleep(Duration::from_millis(100 - share));
+        }
+    });
+    Ok(String::new())
 }
 
 /// Returns when the server continues.

@@ -1,8 +1,9 @@
 //! `make demo`: drains a node under load, kills the leader and an agent, and fails if the guests'
 //! clients notice.
 //!
-//! This file has the steps, `sites` the guests, and `report` the verdict.
+//! This file has the steps, `sites` the guests, `report` the drain's verdict, and `balance` a last step.
 
+mod balance;
 mod report;
 mod sites;
 
@@ -130,7 +131,16 @@ fn run_steps(cluster: &mut Cluster, args: &DemoArgs, progress: &Progress) -> Res
         check_encrypted(cluster)?;
     }
     let sites = Vec::from_iter(sites.into_iter().zip(watch.finish()?));
-    report::conclude(cluster, args.network, &sites, &moves, progress)
+    report::conclude(cluster, args.network, &sites, &moves, progress)?;
+    if (args.guest, args.network) == (GuestKind::Small, Topology::Bridged) {
+        balance::relieve(cluster, &Vec::from_iter(sites.iter().map(|(site, _)| site)), progress)?;
+    }
+    let requests: u64 = sites.iter().map(|(_, seen)| seen.pages.requests()).sum();
+    progress.say(&format!(
+        "passed: all {requests} requests were served, memory and disks are intact, and no guest \
+         rebooted or ran twice"
+    ));
+    Ok(())
 }
 
 /// A migration falls back to plaintext, with an event, if one of its nodes cannot encrypt.

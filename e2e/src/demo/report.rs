@@ -26,7 +26,7 @@ const HEADER: [&str; 10] = [
 /// A finished migration.
 pub(super) struct Move {
     pub(super) domain: String,
-    from: String,
+    pub(super) from: String,
     pub(super) to: String,
     total_us: u64,
     pause_us: u64,
@@ -83,11 +83,6 @@ pub(super) fn conclude(
             faults.join("\n  ")
         )));
     }
-    let requests: u64 = sites.iter().map(|(_, seen)| seen.pages.requests()).sum();
-    progress.say(&format!(
-        "passed: all {requests} requests were served, memory and disks are intact, and no guest \
-         rebooted or ran twice"
-    ));
     Ok(())
 }
 

@@ -16,8 +16,8 @@ use crate::world::{TIMEOUT, World, encrypts};
 
 /// Timeout for draining, rebooting and repopulating three hosts in turn.
 const MAINTENANCE_TIMEOUT: Duration = Duration::from_mins(25);
-/// The balancer measures load for several minutes, and again after each migration.
-const BALANCE_TIMEOUT: Duration = Duration::from_secs(12 * 60);
+/// Contention must last seven minutes, and a saturated core copies slowly.
+const BALANCE_TIMEOUT: Duration = Duration::from_mins(30);
 /// Timeout for several pre-copy rounds at 1 MiB/s.
 const SLOW_MOVE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The period in which no further migration may start.
@@ -181,7 +181,8 @@ fn rolling_maintenance(world: &mut World) -> Result<()> {
     watch.check_unnoticed().map(drop)
 }
 
-/// The policy spreads busy guests over the hosts, gives its reasons in events, and then stops.
+/// With default settings, the policy spreads busy guests until they no longer wait, gives its reasons
+/// in events, and then stops.
 fn automatic_balancing_converges(world: &mut World) -> Result<()> {
     let busy = |n: u8| Guest { dirty_interval_ms: 1, ..Guest::new(format!("busy{n}"), 20 + n) };
     let guests: Vec<Guest> = (1..=3).map(busy).collect();
@@ -189,7 +190,10 @@ fn automatic_balancing_converges(world: &mut World) -> Result<()> {
     for guest in &guests {
         world.succeeds(&guest.create(&vpsctl, Some("host1"))?)?;
     }
-    vpsctl.run(&["cluster", "policy", "set", "balance=on,moves-per-hour=10,rest=1h"])?;
+    let before = wait_for("two vCPUs that wait for host1's core", TIMEOUT, || {
+        Ok(Some(world.cluster.cpu_wait_millicores("host1")?).filter(|waiting| *waiting > 1500))
+    })?;
+    vpsctl.run(&["cluster", "policy", "set", "balance=on"])?;
     let hosts = |world: &World| -> Result<Vec<String>> {
         let mut hosts: Vec<_> =
             world.cluster.domains()?.iter().map(|d| d.host().to_owned()).collect();
@@ -204,9 +208,16 @@ fn automatic_balancing_converges(world: &mut World) -> Result<()> {
         ensure!(hosts(world)? == ["host1", "host2", "host3"], "migrations continue");
         std::thread::sleep(Duration::from_secs(5));
     }
+    for host in hosts(world)? {
+        let after = world.cluster.cpu_wait_millicores(&host)?;
+        println!(
+            "  waiting vCPUs, in thousandths: {before} on host1 before, {after} on {host} now"
+        );
+        ensure!(after < before / 3, "the guest on {host} still waits");
+    }
     vpsctl.run(&["cluster", "policy", "set", "balance=off"])?;
     let events = vpsctl.run(&["events", "--limit", "200"])?;
-    let reasons = events.lines().filter(|line| line.contains("host1 uses "));
+    let reasons = events.lines().filter(|line| line.contains("host1 is at "));
     ensure!(reasons.count() >= 2, "the events do not say why: {events}");
     Ok(())
 }
