@@ -177,6 +177,10 @@ fn write_scalar(kind: &Kind, encoded: &mut &[u8], text: &mut Vec<u8>) -> Outcome
         Kind::Int64 => {
             write_quoted(decode_varint(encoded)?.cast_signed().to_string().as_bytes(), text);
         }
+        Kind::Float => match encoded.try_get_f32_le()? {
+            number if number.is_finite() => serde_json::to_writer(text, &number)?,
+            number => write_quoted(number.to_string().replace("inf", "Infinity").as_bytes(), text),
+        },
         Kind::Double => match encoded.try_get_f64_le()? {
             number if number.is_finite() => serde_json::to_writer(text, &number)?,
             number => write_quoted(number.to_string().replace("inf", "Infinity").as_bytes(), text),
