@@ -31,6 +31,8 @@ pub enum Outcome {
     Proceeds,
     /// They make no progress.
     Held,
+    /// Live migrations stop halfway, and other transfers make no progress.
+    Stalls,
     /// They fail.
     Fails,
 }

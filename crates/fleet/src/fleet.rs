@@ -111,7 +111,11 @@ impl Fleet {
 
     /// The node's complete report, without `sequence`.
     pub fn report(&self, node: &str) -> Report {
-        Report { wall_seconds: (self.now_ms / 1000).cast_signed(), ..self.node(node).report() }
+        Report { wall_seconds: self.wall_seconds(), ..self.node(node).report() }
+    }
+
+    pub(crate) fn wall_seconds(&self) -> i64 {
+        (self.now_ms / 1000).cast_signed()
     }
 
     /// Cuts a node's power. Its guests stop and its disks survive. The caller stops its reports.
@@ -121,7 +125,9 @@ impl Fleet {
 
     /// Boots a node. It must register again, and receive its complete desired state.
     pub fn power_on(&mut self, node: &str) {
-        self.node_mut(node).power_on();
+        let node = self.node_mut(node);
+        node.power_on();
+        node.has_inspected = true;
     }
 
     /// The CPU time that the node's guests demanded at the last [`Self::advance`], in thousandths

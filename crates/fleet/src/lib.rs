@@ -20,19 +20,27 @@
 //! - `transfers`: migrations and copies, which share the nodes' links
 //! - [`Workload`]: a guest's use of resources over time
 //! - [`Faults`]: failures that a test injects
+//! - [`Session`], [`Agent`] and [`serve`]: a node's connections to and from real controllers
+//! - `examples/sandbox`: the program behind `make sandbox`
 
+mod agent;
 mod dice;
 mod faults;
 mod fleet;
 pub mod node;
+mod service;
+mod session;
 mod spec;
 mod transfers;
 mod workload;
 
+pub use agent::{Agent, AgentOptions, AgentStatus};
 pub use dice::Dice;
 pub use faults::{Faults, MigrationFault, Outcome};
 pub use fleet::Fleet;
 pub use node::Node;
+pub use service::serve;
+pub use session::{Session, SharedFleet};
 pub use spec::{NodeSpec, PoolSpec};
 pub use workload::{Load, Workload};
 

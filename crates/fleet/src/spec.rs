@@ -25,6 +25,8 @@ pub struct NodeSpec {
     pub supports_hot_add: bool,
     /// Whether its VMMs attach and detach the disks of a running guest.
     pub supports_hot_plug: bool,
+    /// Whether it reports guests' uptime, which makes any two views of a running domain differ.
+    pub reports_uptime: bool,
     /// The agent's first message, with its capacity, address and features. The node fills in the
     /// boot id and what it knows of the cluster.
     pub hello: Hello,
@@ -66,6 +68,7 @@ impl NodeSpec {
             link_bytes_per_second: None,
             supports_hot_add: true,
             supports_hot_plug: true,
+            reports_uptime: true,
             hello,
         }
     }

@@ -123,11 +123,8 @@ impl Fleet {
     /// Begins or fails the node's outgoing live migrations, and adds those that can progress.
     fn collect_migrations(&mut self, from: usize, flows: &mut Vec<Flow>) {
         for (uid, outgoing) in self.nodes[from].outgoing() {
-            let id = outgoing.address.rsplit_once(':').map_or("", |(host, _)| host);
-            let to = self.indexes.get(id).copied().filter(|to| {
-                self.are_connected(from, *to)
-                    && self.nodes[*to].awaits(&uid, &outgoing.migration_id)
-            });
+            let awaits = |node: &Node| node.awaits(&uid, &outgoing.migration_id);
+            let to = self.nodes.iter().position(awaits).filter(|to| self.are_connected(from, *to));
             let Some(to) = to.filter(|_| self.faults.migrations != Outcome::Fails) else {
                 self.change(from).fail_migration(&uid, CONNECTION_RESET);
                 continue;
@@ -136,12 +133,15 @@ impl Fleet {
                 self.begin_migration(from, to, &uid, &outgoing);
             }
             let Some(progress) = self.nodes[from].live_progress(&uid) else { continue };
-            let bandwidth_max = outgoing.limits.map(|limits| limits.bandwidth_max);
-            let (remaining_bytes, bandwidth_max) =
-                (progress.remaining_bytes(), bandwidth_max.filter(|limit| *limit != 0));
-            if self.faults.migrations == Outcome::Proceeds {
-                flows.push(Flow { from, to, uid, data: None, remaining_bytes, bandwidth_max });
-            }
+            let until_half = (progress.total_bytes / 2).saturating_sub(progress.done_bytes);
+            let remaining_bytes = match self.faults.migrations {
+                Outcome::Proceeds => progress.remaining_bytes(),
+                Outcome::Stalls if until_half > 0 => until_half,
+                _ => continue,
+            };
+            let limit = outgoing.limits.map(|limits| limits.bandwidth_max);
+            let bandwidth_max = limit.filter(|limit| *limit != 0);
+            flows.push(Flow { from, to, uid, data: None, remaining_bytes, bandwidth_max });
         }
     }
 
@@ -226,7 +226,7 @@ impl Fleet {
             };
             let found = match outcome {
                 Outcome::Proceeds => self.read(to, &source),
-                Outcome::Held => Ok(None),
+                Outcome::Held | Outcome::Stalls => Ok(None),
                 Outcome::Fails => Err("the copy has failed".into()),
             };
             match found {

@@ -3,6 +3,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use drover_proto::v1::DomainSpec;
+
 /// A quantity that depends on the fleet's time. A number converts to a constant load.
 #[derive(Clone)]
 pub struct Load(Arc<dyn Fn(u64) -> u64 + Send + Sync>);
@@ -56,6 +58,17 @@ pub struct Workload {
     pub rx_bytes_per_second: Load,
     /// Its live migrations do not converge with a `limits.downtime` below this.
     pub downtime_ms: u64,
+}
+
+impl Workload {
+    pub(crate) fn demand_millicores(&self, spec: &DomainSpec, now_ms: u64) -> u64 {
+        let cap = Some(spec.cpu_cap_percent * 10).filter(|cap| *cap != 0).unwrap_or(u32::MAX);
+        self.cpu_millicores.at(now_ms).min(cap.min(spec.vcpus * 1000).into())
+    }
+
+    pub(crate) fn resident_bytes_at(&self, spec: &DomainSpec, now_ms: u64) -> u64 {
+        self.resident_bytes.as_ref().map_or(u64::MAX, |load| load.at(now_ms)).min(spec.memory_bytes)
+    }
 }
 
 /// The workloads of a fleet's domains.

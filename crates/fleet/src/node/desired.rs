@@ -36,7 +36,7 @@ impl DesiredState {
     /// Applies a message. A complete one replaces all parts.
     pub(super) fn merge(&mut self, desired: Desired, is_complete: bool) -> Changes {
         let Desired { mut parts, domains, volumes, garbage, snapshots, jobs, routes, .. } = desired;
-        if parts.is_empty() {
+        if is_complete && parts.is_empty() {
             let (key, kernel, replicas) = (String::new(), desired.kernel, desired.replicas);
             parts.push(DesiredPart {
                 key,

@@ -35,7 +35,7 @@ impl GuestLoad {
         Self { booted_ms: now_ms, measured_ms: now_ms, ..Self::default() }
     }
 
-    pub(super) fn report(&self) -> DomainUsage {
+    pub(super) fn report(&self, with_uptime: bool) -> DomainUsage {
         let uptime = Duration::from_secs(self.measured_ms.saturating_sub(self.booted_ms) / 1000);
         DomainUsage {
             cpu_millicores: self.used_millicores as u32,
@@ -43,7 +43,7 @@ impl GuestLoad {
             memory_resident_bytes: self.resident_bytes,
             net_tx_bytes: self.tx_bytes,
             net_rx_bytes: self.rx_bytes,
-            uptime: uptime.try_into().ok(),
+            uptime: uptime.try_into().ok().filter(|_| with_uptime),
             ..DomainUsage::default()
         }
     }
@@ -84,11 +84,8 @@ impl Node {
                 (load.demand_millicores, load.measured_ms) = (0, now_ms);
                 continue;
             }
-            let cap = Some(spec.cpu_cap_percent * 10).filter(|cap| *cap != 0).unwrap_or(u32::MAX);
-            load.demand_millicores =
-                workload.cpu_millicores.at(now_ms).min(cap.min(spec.vcpus * 1000).into());
-            let resident = workload.resident_bytes.as_ref().map_or(u64::MAX, |one| one.at(now_ms));
-            load.resident_bytes = resident.min(spec.memory_bytes);
+            load.demand_millicores = workload.demand_millicores(spec, now_ms);
+            load.resident_bytes = workload.resident_bytes_at(spec, now_ms);
             let ms = now_ms.saturating_sub(load.measured_ms);
             let rates = [&workload.tx_bytes_per_second, &workload.rx_bytes_per_second]
                 .map(|rate| rate.at(now_ms));
@@ -150,7 +147,7 @@ impl Node {
             memory_total_bytes: spec.memory_bytes,
             contention: Some(Contention {
                 cpu_wait_millicores: Some((load.cpu_demand_millicores - used_millicores) as u32),
-                memory_pressure_percent: Some((100.0 * pressure) as f32),
+                memory_pressure_percent: Some((100.0 * pressure) as _),
                 io_pressure_percent: Some(0.0),
                 uplink_rx_bytes_per_second: Some(load.rx_bytes_per_second),
                 uplink_tx_bytes_per_second: Some(load.tx_bytes_per_second),

@@ -23,7 +23,7 @@ mod storage;
 use std::collections::{BTreeMap, BTreeSet};
 
 use drover_agent::desired::DesiredDomain;
-use drover_proto::agent::v1::{Desired, Hello, JobState, ObservedJob};
+use drover_proto::agent::v1::{Desired, Hello, JobState, ObservedJob, Welcome};
 use drover_proto::v1::ExitReason;
 
 use crate::NodeSpec;
@@ -65,6 +65,11 @@ pub struct Node {
     pub save_outcome: SaveOutcome,
     /// Paths of kernels that do not exist on the host.
     pub missing_kernels: Vec<String>,
+    /// Whether volumes and snapshots that the controller takes to exist appear, for a stored cluster
+    /// whose nodes are gone.
+    pub assumes_data: bool,
+    /// The number of leases that it has received.
+    pub leases: u32,
     /// Volumes in shared pools that guests on other nodes have open.
     pub locked: BTreeSet<String>,
     /// Descriptions of events that must never happen.
@@ -78,7 +83,7 @@ pub struct Node {
     /// The names and uids of the domains whose guests have begun to run, until the fleet takes them.
     pub(crate) started: Vec<(String, String)>,
     /// The highest Raft term seen.
-    pub(crate) term: u64,
+    term: u64,
     /// Why the real agent rejects each invalid assignment.
     invalid: BTreeMap<String, String>,
     /// Domains that the controller has neither listed nor released.
@@ -90,9 +95,11 @@ pub struct Node {
     /// nothing.
     has_desired: bool,
     /// Whether the agent has inspected its domains since it started. Until then it only lists them.
-    has_inspected: bool,
+    pub(crate) has_inspected: bool,
     /// Whether the next desired state is the first of its session.
     is_new_session: bool,
+    /// Whether a desired state without parts means that nothing has changed.
+    receives_deltas: bool,
     guest_boots: u64,
 }
 
@@ -128,7 +135,10 @@ impl Node {
             unreconciled: None,
             unreported: None,
             has_desired: false,
-            has_inspected: false,
+            has_inspected: true,
+            receives_deltas: false,
+            leases: 0,
+            assumes_data: false,
             is_new_session: false,
             guest_boots: 0,
         }
@@ -146,9 +156,9 @@ impl Node {
 
     /// Pins the cluster's identity. Domains that the session's first desired state omits are left
     /// untouched until they are released.
-    pub fn begin_session(&mut self, cluster_uid: &str) {
-        self.cluster_uid = cluster_uid.into();
-        self.is_new_session = true;
+    pub fn begin_session(&mut self, welcome: &Welcome) {
+        self.cluster_uid.clone_from(&welcome.cluster_uid);
+        (self.is_new_session, self.receives_deltas) = (true, welcome.takes_changes);
     }
 
     /// Stores a desired state without acting on it. Returns false if an outdated leader sent it.
@@ -161,7 +171,7 @@ impl Node {
         if is_first {
             self.unassigned = self.records.keys().cloned().collect();
         }
-        let is_complete = is_first || desired.parts.is_empty();
+        let is_complete = is_first || desired.parts.is_empty() && !self.receives_deltas;
         let changes = self.desired.merge(desired, is_complete);
         for uid in &changes.assignments {
             let assignment = self.desired.domains[uid].clone();

@@ -20,11 +20,11 @@ impl Node {
         self.report_of(None)
     }
 
-    /// A report of what has changed since the last call, which is complete if `is_first`. With
+    /// A report of what has changed since the last call, which is complete if `is_complete`. With
     /// `with_usage` it lists every object, for the sake of its measurements.
-    pub fn report_changes(&mut self, is_first: bool, with_usage: bool) -> Report {
+    pub(crate) fn report_changes(&mut self, is_complete: bool, with_usage: bool) -> Report {
         let changed = self.unreported.replace(BTreeSet::new());
-        let Some(mut gone) = changed.filter(|_| !is_first) else { return self.report() };
+        let Some(mut gone) = changed.filter(|_| !is_complete) else { return self.report() };
         let report = self.report_of(Some(&gone).filter(|_| !with_usage));
         let domains = report.domains.iter().map(|domain| &domain.uid);
         let volumes = report.volumes.iter().map(|volume| &volume.uid);
@@ -159,7 +159,7 @@ impl Node {
             VmmState::Incoming => ObservedState::Incoming,
             VmmState::HandedOver => ObservedState::HandedOver,
         });
-        domain.usage = vmm.is_alive().then(|| vmm.load.report());
+        domain.usage = vmm.is_alive().then(|| vmm.load.report(self.spec.reports_uptime));
         domain.migration = vmm.migration.as_ref().map(|one| {
             let mut observed = migration(&one.id, one.role, one.progress, &one.error);
             observed.report = one.report();

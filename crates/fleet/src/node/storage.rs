@@ -110,7 +110,7 @@ impl Node {
         if let Some(why) = validate::identity_mismatch(&pool.spec.shared_uid, &wanted.shared_uid) {
             return Ok(Origin::Wait(format!("pool {}: {why}", wanted.pool)));
         }
-        if !wanted.create {
+        if !wanted.create && !self.assumes_data {
             return Err("its data is missing".into());
         }
         let contents = pool.contents.lock();
@@ -174,6 +174,7 @@ impl Node {
         }
         let is_coming = desired.volumes.get(&part.volume_uid).is_some_and(|wanted| wanted.create);
         match self.volume(&part.volume_uid) {
+            data if !create && self.assumes_data => Ok(Origin::Local(data.unwrap_or_default())),
             _ if !create => Err("the snapshot's data is missing".into()),
             Some(volume) => Ok(Origin::Local(volume)),
             None if is_coming => Ok(Origin::Wait(format!("waiting for volume {id}"))),
