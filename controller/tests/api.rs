@@ -16,6 +16,7 @@ mod volume_write;
 
 use std::sync::{Arc, Mutex};
 
+use drover_proto::agent::v1::Hello;
 use drover_proto::v1::cluster_service_client::ClusterServiceClient;
 use drover_proto::v1::event_service_client::EventServiceClient;
 use drover_proto::v1::{
@@ -26,7 +27,6 @@ use drover_proto::v1::{
 };
 use service::agent::{self, Shared};
 use service::{Controllers, create, within};
-use tokio::sync::watch;
 use tonic::Code;
 use tonic_types::StatusExt;
 
@@ -39,7 +39,7 @@ async fn agents(controllers: &Controllers, names: &[&str], hosts: &Shared) -> Ve
     let mut agents = Vec::new();
     for name in names {
         let mut agent = agent::start(name, controllers.addresses(), hosts);
-        let opened = agent.sessions.wait_for(|count| *count > 0);
+        let opened = agent.status.wait_for(|status| status.sessions > 0);
         within("a session", opened).await.unwrap();
         agents.push(agent);
     }
@@ -75,7 +75,7 @@ async fn domain_is_created_migrated_and_deleted() {
     assert_eq!(client.wait(&gone.name).await.state(), OperationState::Succeeded);
     let missing = GetDomainRequest { name: "domains/web".into() };
     assert_eq!(client.domains().get_domain(missing).await.unwrap_err().code(), Code::NotFound);
-    assert!(!hosts.lock().unwrap().twice);
+    hosts.lock().unwrap().check();
 }
 
 /// I7: one clear error each, with the field and what is accepted, and nothing changed.
@@ -228,7 +228,7 @@ async fn a_kernel_that_is_missing_fails_the_create_and_leaves_nothing() {
     let client = controllers.client(1);
     let mut request = create("web", "a");
     let spec = request.domain.as_mut().unwrap().spec.as_mut().unwrap();
-    spec.boot.as_mut().unwrap().kernel = "/boot/missing".into();
+    spec.boot.as_mut().unwrap().kernel = agent::MISSING_KERNEL.into();
     let operation = client.domains().create_domain(request).await.unwrap().into_inner();
     let done = client.wait(&operation.name).await;
     let error = done.error.unwrap();
@@ -271,16 +271,19 @@ async fn foreign_agents_are_rejected() {
     let controllers = Controllers::start(1).await;
     let hosts = hosts();
     let _agents = agents(&controllers, &["a"], &hosts).await;
-    let address = controllers.addresses()[0].clone();
-    let (opened, _) = watch::channel(0);
-    let mut foreign = agent::hello("b");
-    foreign.cluster_id = "other".into();
-    let status = agent::session(&address, foreign, "b", &hosts, &opened).await;
+    let refusal = async |node: &str, change: fn(&mut Hello)| {
+        let other = agent::Hosts::default();
+        other.add(node, service::address::reserve().to_string());
+        change(&mut other.fleet.lock().node_mut(node).spec.hello);
+        let mut agent = other.connect(node, controllers.addresses());
+        let refused = agent.status.wait_for(|status| status.refusal.is_some());
+        within("a refusal", refused).await.unwrap().refusal.clone().unwrap()
+    };
+    let status = refusal("b", |hello| hello.cluster_id = "other".into()).await;
     assert_eq!(status.code(), Code::FailedPrecondition);
     assert!(status.message().contains("--cluster-id test"), "{status}");
-    let mut double = agent::hello("a");
-    double.node_uid = "99999999-0000-4000-8000-000000000000".into();
-    let status = agent::session(&address, double, "a", &hosts, &opened).await;
+    let status =
+        refusal("a", |hello| hello.node_uid = "99999999-0000-4000-8000-000000000000".into()).await;
     assert_eq!(status.code(), Code::FailedPrecondition);
     assert!(status.message().contains("vpsctl node delete a"), "{status}");
     let missing = GetNodeRequest { name: "nodes/b".into() };
@@ -302,7 +305,7 @@ async fn a_drain_survives_its_leader_and_any_member_answers() {
         assert_eq!(created.state(), OperationState::Succeeded, "{created:?}");
     }
 
-    hosts.lock().unwrap().hold = true;
+    hosts.lock().unwrap().hold(true);
     let request = DrainNodeRequest { name: "nodes/a".into(), ..Default::default() };
     let drain = client.nodes().drain_node(request.clone()).await.unwrap().into_inner();
     let status = client.nodes().drain_node(request).await.unwrap_err();
@@ -323,7 +326,7 @@ async fn a_drain_survives_its_leader_and_any_member_answers() {
     controllers.kill(leader).await;
     let next = controllers.leader().await;
     assert_ne!(next, leader);
-    hosts.lock().unwrap().hold = false;
+    hosts.lock().unwrap().hold(false);
     let done = client.wait(&drain.name).await;
     assert_eq!(done.state(), OperationState::Succeeded, "{done:?}");
     assert!(done.resumed_count >= 1);
@@ -331,7 +334,7 @@ async fn a_drain_survives_its_leader_and_any_member_answers() {
     let node = GetNodeRequest { name: "nodes/a".into() };
     let node = client.nodes().get_node(node).await.unwrap().into_inner();
     assert_eq!((node.drain_state(), node.domain_count), (DrainState::Drained, 0));
-    assert!(!hosts.lock().unwrap().twice, "a domain ran on two nodes");
+    hosts.lock().unwrap().check();
 
     let mut cluster = ClusterServiceClient::new(controllers.client(follower).channel());
     let status = cluster.get_status(GetStatusRequest {}).await.unwrap().into_inner();
@@ -347,7 +350,7 @@ async fn a_migration_is_cancelled_and_the_domain_stays() {
     let _agents = agents(&controllers, &["a", "b"], &hosts).await;
     let client = controllers.client(1);
     client.run_domain("web", "a").await;
-    hosts.lock().unwrap().hold = true;
+    hosts.lock().unwrap().hold(true);
     let request = MigrateDomainRequest { name: "domains/web".into(), ..Default::default() };
     let moving = client.domains().migrate_domain(request.clone()).await.unwrap().into_inner();
     let status = client.domains().migrate_domain(request).await.unwrap_err();

@@ -109,12 +109,8 @@ async fn a_tenant_can_clean_up_but_only_staff_end_an_isolation() {
     let first = admin.ok("POST domains/web:isolate", json!({"reason": "spam"})).await;
     admin.ok("POST domains/web:isolate", json!({"reason": "port scans\r\n"})).await;
     let expected = json!({"reason": "port scans", "time": first["isolation"]["time"]});
-    let assigned = || {
-        let hosts = hosts.lock().unwrap();
-        Vec::from_iter(
-            hosts.desired.values().flat_map(|node| &node.domains).map(|domain| domain.isolated),
-        )
-    };
+    let assigned =
+        || Vec::from_iter(hosts.lock().unwrap().assignments().iter().map(|domain| domain.isolated));
 
     acme.refuses("POST domains/web:endIsolation", json!({}), "403").await;
     for (client, call, body) in [

@@ -166,7 +166,7 @@ async fn leases_are_granted_only_while_a_quorum_confirms_them() {
         )
         .await;
     admin.until("domains/web", |domain| domain["failoverReady"] == true).await;
-    let leases = |node: &str| hosts.lock().unwrap().leases.get(node).copied().unwrap_or_default();
+    let leases = |node: &str| hosts.lock().unwrap().fleet.lock().node(node).leases;
     admin.until("domains/web", |_| leases("a") > 1).await;
     assert_eq!(leases("b"), 0);
 
@@ -179,6 +179,7 @@ async fn leases_are_granted_only_while_a_quorum_confirms_them() {
     within("the leader to step down", leadership.wait_for(|now| !now.is_leader)).await.unwrap();
     // The agent has reported dozens of times since, and two answers may have been under way.
     assert!(leases("a") <= before + 2, "{} after {before}", leases("a"));
+    hosts.lock().unwrap().check();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -38,7 +38,7 @@ impl Node {
         let address = incoming.local_addr().unwrap().to_string();
         tokio::spawn(Server::builder().add_optional_service(service).serve_with_incoming(incoming));
         let mut agent = agent::start_at(id, address, controllers.addresses(), hosts);
-        within("a session", agent.sessions.wait_for(|count| *count > 0)).await.unwrap();
+        within("a session", agent.status.wait_for(|status| status.sessions > 0)).await.unwrap();
         Self { name: format!("nodes/{id}"), histories, dirs, _directory: directory, _agent: agent }
     }
 

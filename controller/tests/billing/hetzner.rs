@@ -6,58 +6,16 @@ use std::path::Path;
 use drover_agent::history::{Histories, HistoryServer};
 use drover_agent::state::records::AgentDirs;
 use drover_identity::Dialer;
-use drover_proto::agent::v1::agent_message::Message;
 use drover_proto::agent::v1::agent_service_server::AgentServiceServer;
 use drover_proto::agent::v1::history_service_server::HistoryServiceServer;
-use drover_proto::agent::v1::session_service_client::SessionServiceClient;
-use drover_proto::agent::v1::session_service_server::{SessionService, SessionServiceServer};
-use drover_proto::agent::v1::{AgentMessage, ControllerMessage, ObservedDisk};
 use drover_types::MachineVersion;
 use tokio::process::Command;
-use tokio_stream::StreamExt;
 use tonic::service::Routes;
+use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
-use tonic::transport::{Channel, Server};
-use tonic::{Status, Streaming};
 
 use super::*;
 use crate::images::Receiver;
-
-/// Relays the fake agents' sessions, and adds a BIOS and hot-plugged hardware to their reports.
-struct HotPlugRelay(Channel, Shared);
-
-#[tonic::async_trait]
-impl SessionService for HotPlugRelay {
-    type OpenSessionStream = Streaming<ControllerMessage>;
-
-    async fn open_session(
-        &self,
-        request: tonic::Request<Streaming<AgentMessage>>,
-    ) -> Result<tonic::Response<Self::OpenSessionStream>, Status> {
-        let hosts = self.1.clone();
-        let messages = request.into_inner().map_while(move |message| {
-            let (mut message, hosts) = (message.ok()?, hosts.lock().unwrap());
-            if let Some(Message::Hello(hello)) = &mut message.message {
-                hello.capacity.get_or_insert_default().bios = true;
-            }
-            let Some(Message::Report(report)) = &mut message.message else { return Some(message) };
-            for domain in &mut report.domains {
-                let mut all = hosts.desired.values().flat_map(|desired| &desired.domains);
-                let Some(assigned) = all.find(|it| it.uid == domain.uid) else { continue };
-                let (spec, disks) =
-                    (assigned.spec.clone().unwrap_or_default(), assigned.disks.iter().cloned());
-                (domain.vcpus, domain.memory_bytes) = (spec.vcpus, spec.memory_bytes);
-                domain.interface_count = spec.interfaces.len() as u32;
-                domain.disks = disks
-                    .map(|it| ObservedDisk { serial: it.serial, ..Default::default() })
-                    .collect();
-                domain.disks_known = true;
-            }
-            Some(message)
-        });
-        SessionServiceClient::new(self.0.clone()).open_session(messages).await
-    }
-}
 
 /// Returns the address.
 fn serve(routes: Routes) -> String {
@@ -82,14 +40,14 @@ async fn run(script: &str, controller_count: u64) {
     let leader = controllers.leader().await;
     let (admin, hosts, _) = shop(&controllers).await;
     hosts.lock().unwrap().machine_version = MachineVersion::LATEST.number();
-    let relay = HotPlugRelay(controllers.client(leader).channel(), hosts.clone());
-    let (relay, dir) =
-        (serve(Routes::new(SessionServiceServer::new(relay))), tempfile::tempdir().unwrap());
+    hosts.lock().unwrap().has_firmware = true;
+    hosts.lock().unwrap().has_hot_plug = true;
+    let dir = tempfile::tempdir().unwrap();
     let mut agents = ["a", "b", "c"].map(|node| {
-        agent::start_at(node, serve_agent(&dir.path().join(node)), vec![relay.clone()], &hosts)
+        agent::start_at(node, serve_agent(&dir.path().join(node)), controllers.addresses(), &hosts)
     });
     for agent in &mut agents {
-        within("a session", agent.sessions.wait_for(|count| *count > 0)).await.unwrap();
+        within("a session", agent.status.wait_for(|status| status.sessions > 0)).await.unwrap();
     }
     admin.until("pools", |answer| items(&answer["pools"]).len() == 3).await;
     let policy = json!({"policy": {"machineVersion": MachineVersion::LATEST.number()}});
@@ -102,7 +60,7 @@ async fn run(script: &str, controller_count: u64) {
     command.env("DROVER_TOKEN", &admin.token).arg(script).current_dir(&dir);
     let mut child = command.kill_on_drop(true).spawn().unwrap();
     while child.try_wait().unwrap().is_none() {
-        hosts.lock().unwrap().hold = dir.path().join("hold").exists();
+        hosts.lock().unwrap().hold(dir.path().join("hold").exists());
         sleep(Duration::from_millis(10)).await;
     }
     assert!(child.wait().await.unwrap().success(), "{script} has failed");

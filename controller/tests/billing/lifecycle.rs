@@ -104,11 +104,11 @@ async fn a_suspended_vps_stays_stopped_wherever_it_goes() {
     let owner =
         admin.with(json!({"name": "tokens/acme", "role": "ROLE_TENANT", "tenant": "acme"})).await;
     admin.run("POST domains:order", order(json!({"name": "domains/web"}))).await;
-    hosts.lock().unwrap().hold = true;
+    hosts.lock().unwrap().hold(true);
     admin.ok("POST domains/web:migrate", json!({})).await;
     let suspend = json!({"requestId": ID, "reason": "overdue"});
     let first = admin.ok("POST domains/web:suspend", suspend.clone()).await;
-    hosts.lock().unwrap().hold = false;
+    hosts.lock().unwrap().hold(false);
     let node = text(&admin.becomes("domains/web", "STOPPED").await["node"]);
 
     owner

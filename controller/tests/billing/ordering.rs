@@ -59,9 +59,8 @@ impl Cloud {
     /// Waits until the node of [`WEB`] has rules for exactly these ports, and returns its assignment.
     async fn filters(&self, expected: &[&str]) -> Assignment {
         let find = || {
-            let hosts = self.hosts.lock().unwrap();
-            let mut all = hosts.desired.values().flat_map(|desired| &desired.domains);
-            all.find(|one| one.name == WEB && ports(&firewall_of(one)) == expected).cloned()
+            let mut all = self.hosts.lock().unwrap().assignments().into_iter();
+            all.find(|one| one.name == WEB && ports(&firewall_of(one)) == expected)
         };
         eventually(&format!("a firewall for {expected:?}"), find).await
     }

@@ -208,7 +208,7 @@ pub(crate) async fn world_of(count: u64) -> World {
     let hosts: agent::Shared = Arc::new(Mutex::default());
     hosts.lock().unwrap().has_pool = true;
     let mut agent = agent::start_at("a", address, controllers.addresses(), &hosts);
-    let opened = agent.sessions.wait_for(|count| *count > 0);
+    let opened = agent.status.wait_for(|status| status.sessions > 0);
     within("a session", opened).await.unwrap();
     let world = World { controllers, guests, specs, hosts, ends: seen, _agent: agent };
     within("the pool", async {

@@ -300,13 +300,12 @@ impl Cluster {
 
     /// Lets the nodes work. Returns true if they are connected, and had nothing new to report.
     async fn poll_nodes(&mut self, target: &Target) -> bool {
-        let (mut is_quiet, now) = (true, self.site.now.get().cast_signed());
-        for index in 0..2 {
-            let [node, peer] = self.nodes.get_disjoint_mut([index, 1 - index]).unwrap();
+        let (mut is_quiet, now) = (true, self.site.now.get());
+        for node in &mut self.nodes {
             if !node.is_off {
                 node.connect(self.channel.clone()).await;
                 let reports = node.reports;
-                is_quiet &= node.poll(peer, target, now).await && node.reports == reports;
+                is_quiet &= node.poll(target, now).await && node.reports == reports;
             }
         }
         is_quiet

@@ -125,7 +125,7 @@ impl Run {
         self.stop_bystander().await;
         let ((state, _), files) = (self.saved.take().unwrap(), self.target.files());
         let mut copy =
-            Cluster::restore(&self.site, &state, ["c", "d"].map(Node::new), is_declared).await;
+            Cluster::restore(&self.site, &state, Node::pair(["c", "d"], false), is_declared).await;
         copy.outlast_leases(&self.target).await;
         for method in [M::DeclareNodeDead, M::RebuildNode] {
             for node in &self.cluster.nodes {

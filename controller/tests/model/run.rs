@@ -68,7 +68,7 @@ impl Run {
             visibility: ImageVisibility::Private.into(),
             ..ImageRecord::default()
         }));
-        let nodes = ["a", "b"].map(if is_paravirtual { Node::paravirtual } else { Node::new });
+        let nodes = Node::pair(["a", "b"], is_paravirtual);
         let mut run = Self {
             seed,
             cluster: Cluster::create(&site, &images, nodes).await,

@@ -80,7 +80,7 @@ async fn a_store_is_kept() {
     let made = volumes.create_volume(request).await.unwrap().into_inner();
     assert_eq!(client.wait(&made.name).await.state(), OperationState::Succeeded);
 
-    world.hosts.lock().unwrap().hold = true;
+    world.hosts.lock().unwrap().hold(true);
     let request = MigrateDomainRequest {
         name: "domains/web".into(),
         to_node: "nodes/b".into(),
@@ -160,9 +160,22 @@ async fn opens_whole(file: &Path) {
     let moving = moving.expect("the migration is under way").name.clone();
     let hosts: agent::Shared = Arc::new(Mutex::default());
     hosts.lock().unwrap().has_pool = true;
-    let _agents = ["a", "b"].map(|node| agent::start(node, controllers.addresses(), &hosts));
+    // The source begins the migration again, which needs a destination that listens.
+    let mut agents = Vec::new();
+    for id in ["b", "a"] {
+        let fleet = hosts.lock().unwrap().fleet.clone();
+        hosts.lock().unwrap().add(id, crate::service::address::reserve().to_string());
+        fleet.lock().node_mut(id).assumes_data = true;
+        agents.push(hosts.lock().unwrap().connect(id, controllers.addresses()));
+        within("a VMM", async {
+            while fleet.lock().node(id).vmms.is_empty() {
+                tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+            }
+        })
+        .await;
+    }
     let done = client.wait(&moving).await;
     assert_eq!(done.state(), OperationState::Succeeded, "{done:?}");
     assert_eq!(client.domain("web").await.node, "nodes/b");
-    assert!(!hosts.lock().unwrap().twice);
+    hosts.lock().unwrap().check();
 }

@@ -180,21 +180,3 @@ impl Running {
         (code, self.seen)
     }
 }
-
-/// Methods that no test calls.
-macro_rules! not_scripted {
-    ($($method:ident: $request:ty => $answer:ty),* $(,)?) => {
-        $(fn $method<'a, 'b>(
-            &'a self,
-            _: Request<$request>,
-        ) -> std::pin::Pin<Box<dyn Future<Output = Answer<$answer>> + Send + 'b>>
-        where
-            'a: 'b,
-            Self: 'b,
-        {
-            Box::pin(async { Err(Status::unimplemented("not in the script")) })
-        })*
-    };
-}
-
-pub(crate) use not_scripted;

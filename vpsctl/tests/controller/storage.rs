@@ -82,8 +82,9 @@ fn a_snapshot_is_seen_restored_and_deleted() {
 fn images_are_listed_shown_and_deleted() {
     let cluster = Cluster::start();
     let table = cluster.ok("image list");
-    assert!(last_row(&table).starts_with("debian 1 MiB 000000000000 "), "{table}");
-    assert!(cluster.ok("image show images/debian").contains(&"0".repeat(64)));
+    let digest = cluster.json("image show debian")["digest"].as_str().unwrap().to_owned();
+    assert!(last_row(&table).starts_with(&format!("debian 1 MiB {} ", &digest[..12])), "{table}");
+    assert!(digest.len() == 64 && cluster.ok("image show images/debian").contains(&digest));
     let said = "debian is deleted; volumes created from it are not affected\n";
     assert_eq!(cluster.ok("image delete debian"), said);
     for verb in ["show", "delete"] {

@@ -26,11 +26,28 @@ use futures::{Stream, StreamExt, stream};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming, transport::Server};
 
-pub(crate) use crate::common::not_scripted;
 use crate::{
     fake_snapshots::{Content, missing},
     fake_storage::{ImportScript, Imported},
 };
+
+/// Methods that no test calls.
+macro_rules! not_scripted {
+    ($($method:ident: $request:ty => $answer:ty),* $(,)?) => {
+        $(fn $method<'a, 'b>(
+            &'a self,
+            _: Request<$request>,
+        ) -> std::pin::Pin<Box<dyn Future<Output = Answer<$answer>> + Send + 'b>>
+        where
+            'a: 'b,
+            Self: 'b,
+        {
+            Box::pin(async { Err(Status::unimplemented("not in the script")) })
+        })*
+    };
+}
+
+pub(crate) use not_scripted;
 
 /// The scripted responses.
 #[derive(Clone, Default)]

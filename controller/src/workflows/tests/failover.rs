@@ -1,6 +1,6 @@
 //! Automatic restart and rebuilds. `chaos/failover.rs` tests their safety under random faults.
 
-use drover_proto::agent::v1::{JobState, ObservedVolume, job::Work};
+use drover_proto::agent::v1::{JobState, job::Work};
 use drover_proto::v1::{
     ClusterPolicy, DomainSpec, DomainState, FailoverLimits, FailoverMode, FailoverPolicy,
     GroupRule, PlacementRules, VolumeState,
@@ -342,12 +342,10 @@ fn a_domain_whose_rebuild_has_failed_returns_to_its_node() {
     assert!(!failed.lease_confirmed && health(&cluster).unprotected.len() == 1);
     assert!(doctor(&mut cluster.sim, "failover").contains("no rebuild has succeeded"));
 
+    let pools = std::mem::take(&mut cluster.fleet.node_mut("a").pools);
     cluster.reconnect("a");
     assert_eq!(at(&cluster, "web").0, "b", "the node does not report the disk");
-    let disk = ObservedVolume { uid: old.clone(), pool: "ssd".into(), ..Default::default() };
-    cluster.sim.volumes.insert("a".into(), vec![disk]);
-    cluster.sim.report("a", Vec::new());
-    cluster.sim.settle();
+    cluster.fleet.node_mut("a").pools = pools;
     cluster.wait(0);
     assert_eq!(at(&cluster, "web"), ("a".into(), DomainState::Running));
     assert!(cluster.volume("web-0").uid == old && cluster.sim.domain("web").lease_confirmed);

@@ -1,7 +1,7 @@
 //! Tests of the workflows, without a network or a real clock.
 //!
 //! [`harness`] is an in-memory cluster that checks ownership rules and version gates on every
-//! transaction. [`chaos`] runs it with simulated agents ([`sim_agents`]) and seeded faults. Each of
+//! transaction. [`chaos`] runs it with simulated nodes (`drover-fleet`) and seeded faults. Each of
 //! the other modules covers one subject.
 
 mod backups;
@@ -43,7 +43,6 @@ mod routed_addresses;
 mod routing;
 mod self_service;
 mod shared_pools;
-mod sim_agents;
 mod snapshots;
 mod stock;
 mod takeover;

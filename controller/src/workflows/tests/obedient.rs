@@ -1,15 +1,12 @@
-//! Agents that reach their desired state at once, for the tests of backups and automatic restart.
+//! Simulated nodes that reach their desired state at once, for the tests of backups and automatic
+//! restart.
 
 use std::collections::BTreeSet;
 
-use drover_proto::agent::v1::assignment::Role;
-use drover_proto::agent::v1::{
-    Job, JobState, ObservedDisk, ObservedDomain, ObservedJob, ObservedPool, ObservedReplica,
-    ObservedSnapshot, ObservedState, ObservedVolume,
-};
+use drover_fleet::{Fleet, NodeSpec, Outcome, PoolSpec};
+use drover_proto::agent::v1::{Job, JobState, ObservedJob, ObservedPool};
 use drover_proto::v1::{
-    BackupPolicy, BackupTarget, Disk, DomainSpec, PoolKind, PoolState, PowerState, SnapshotState,
-    VolumeState,
+    BackupPolicy, BackupTarget, Disk, DomainSpec, PoolKind, PoolState, VolumeState,
 };
 use drover_types::{BackupTargetId, DomainId};
 
@@ -25,6 +22,7 @@ pub(super) const HOUR_MS: u64 = 60 * 60_000;
 /// Nodes with a local pool `ssd` and a shared pool `ceph`, and a backup target `s3`.
 pub(super) struct Obedient {
     pub(super) sim: SimCluster,
+    pub(super) fleet: Fleet,
     /// The nodes that report.
     pub(super) up: BTreeSet<&'static str>,
     /// The outcome of every job.
@@ -71,6 +69,7 @@ impl Obedient {
         let (up, scheduler) = (nodes.iter().copied().collect(), BackupScheduler::default());
         Self {
             sim,
+            fleet: Fleet::new(0),
             up,
             jobs: JobState::Succeeded,
             copies: VolumeState::Ready,
@@ -109,6 +108,7 @@ impl Obedient {
 
     /// One report from each node, and the workflows' reaction.
     pub(super) fn round(&mut self) {
+        self.update_fleet();
         self.up.clone().into_iter().for_each(|node| self.report(node));
         for backup in jobs::of_leader(&self.sim.world()) {
             let result = ObservedJob { state: self.jobs.into(), ..ObservedJob::default() };
@@ -145,92 +145,52 @@ impl Obedient {
         self.work();
     }
 
-    /// Pulls the rounds that are due, and deletes replicas as an agent does.
-    fn replicate(&mut self, node: &str) {
-        let (level, now) = (self.sim.level(node), self.sim.now.wall_ms / 1000);
-        let held = self.sim.replicas.entry(node.into()).or_default();
-        held.retain(|one| {
-            level.garbage.iter().all(|gone| gone.replica_domain_uid != one.domain_uid)
-        });
-        for wanted in level.replicas {
-            let stored = held.extract_if(.., |one| one.domain_uid == wanted.domain_uid).next();
-            let (domain_uid, pool, error) =
-                (wanted.domain_uid, wanted.pool, self.replica_error.into());
-            let mut replica =
-                ObservedReplica { domain_uid, pool, error, ..stored.unwrap_or_default() };
-            let is_due = replica.volume_uids != wanted.volume_uids
-                || now >= replica.wall_seconds + i64::from(wanted.interval_seconds);
-            let is_served = self.up.contains(wanted.peer_address.trim_end_matches(":7401"));
-            if is_due && is_served && replica.error.is_empty() {
-                (replica.volume_uids, replica.wall_seconds) = (wanted.volume_uids, now);
+    /// Applies the test's settings, and gives the nodes that are up their desired state.
+    fn update_fleet(&mut self) {
+        for (id, pools) in &self.sim.pools {
+            if self.fleet.nodes().iter().all(|node| node.spec.id != *id) {
+                let spec = |pool: &ObservedPool| PoolSpec {
+                    shared_uid: pool.shared_uid.clone(),
+                    ..PoolSpec::new(&pool.id, pool.size_bytes)
+                };
+                let pools = pools.iter().map(spec).collect();
+                self.fleet.add_node(NodeSpec {
+                    pools,
+                    supports_hot_add: false,
+                    ..NodeSpec::new(id, 4, 4096 * MIB)
+                });
             }
-            held.extend((!wanted.is_source).then_some(replica));
+            let node = self.fleet.node_mut(id);
+            (node.job_state, node.is_cut_off) = (self.jobs, !self.up.contains(id.as_str()));
         }
+        let copies = match self.copies {
+            VolumeState::Ready => Outcome::Proceeds,
+            VolumeState::Failed => Outcome::Fails,
+            _ => Outcome::Held,
+        };
+        let faults = &mut self.fleet.faults;
+        (faults.restores, faults.replica_restores, faults.snapshot_copies) =
+            (copies, copies, copies);
+        faults.replica_error = self.replica_error.into();
+        // A round that falls due must see the nodes' new instructions.
+        self.up.iter().for_each(|node| self.fleet.apply(node, self.sim.level(node)));
+        self.fleet.advance(self.sim.now.wall_ms.cast_unsigned());
     }
 
     fn report(&mut self, node: &str) {
-        self.replicate(node);
-        let level = self.sim.level(node);
-        let volumes = level.volumes.iter().map(|wanted| ObservedVolume {
-            uid: wanted.uid.clone(),
-            pool: wanted.pool.clone(),
-            size_bytes: wanted.size_bytes,
-            state: if wanted.backup.is_some() || wanted.replica.is_some() {
-                self.copies
-            } else {
-                VolumeState::Ready
-            }
-            .into(),
-            ..ObservedVolume::default()
-        });
-        // Volumes that were left on a lost node do not exist on the domain's new one.
-        let world = self.sim.world();
-        let is_here = |volume: &ObservedVolume| {
-            let row = world.volume_by_uid(&volume.uid).map(|row| &row.value);
-            row.is_none_or(|row| row.state() != VolumeState::Failed || row.domain.is_empty())
-        };
-        let copied = match self.copies {
-            VolumeState::Ready => SnapshotState::Ready,
-            VolumeState::Failed => SnapshotState::Failed,
-            _ => SnapshotState::Creating,
-        };
-        let parts =
-            level.snapshots.iter().flat_map(|wanted| &wanted.parts).map(|part| ObservedSnapshot {
-                uid: part.uid.clone(),
-                pool: part.pool.clone(),
-                state: if part.copy_from.is_some() { copied } else { SnapshotState::Ready }.into(),
-                ..ObservedSnapshot::default()
-            });
-        let jobs = level.jobs.iter().map(|job| ObservedJob {
-            id: job.id.clone(),
-            state: self.jobs.into(),
-            error: "the bucket is full".into(),
-            ..ObservedJob::default()
-        });
-        self.sim.volumes.insert(node.into(), volumes.filter(is_here).collect());
-        self.sim.snapshots.insert(node.into(), parts.collect());
-        self.sim.jobs.insert(node.into(), jobs.collect());
-        for job in level.jobs {
+        for job in self.fleet.node(node).desired.jobs() {
             if self.seen.iter().all(|seen| seen.id != job.id) {
-                self.seen.push(job);
+                self.seen.push(job.clone());
             }
         }
-        let domains = level.domains.iter().map(|one| {
-            let runs = matches!(&one.role, Some(Role::Owner(owner)) if owner.power() == PowerState::Running);
-            ObservedDomain {
-                uid: one.uid.clone(),
-                name: one.name.clone(),
-                epoch: one.epoch,
-                state: if runs { ObservedState::Running } else { ObservedState::Stopped }.into(),
-                lease_generation: one.lease_generation,
-                disks_known: true,
-                disks: one.disks.iter().map(|disk| ObservedDisk { serial: disk.serial.clone(), ..Default::default() }).collect(),
-                supports_pool_change: true,
-                supports_password_hashes: true,
-                ..ObservedDomain::default()
-            }
-        });
-        self.sim.report(node, domains.collect());
+        let mut report = self.fleet.report(node);
+        // With it, the controller would add a disk for the variables of UEFI guests.
+        report.domains.iter_mut().for_each(|domain| domain.firmware = 0);
+        self.sim.volumes.insert(node.into(), report.volumes);
+        self.sim.snapshots.insert(node.into(), report.snapshots);
+        self.sim.jobs.insert(node.into(), report.jobs);
+        self.sim.replicas.insert(node.into(), report.replicas);
+        self.sim.report(node, report.domains);
     }
 
     /// Begins a backup, and lets it run.

@@ -44,7 +44,7 @@ pub(super) fn register(sim: &mut SimCluster, name: &str, hello: &Hello) {
 pub(super) fn add_image(sim: &mut SimCluster) {
     let image = ImageRecord {
         id: "debian".into(),
-        digest: "d".into(),
+        digest: "d".repeat(64),
         size_bytes: MIB,
         ..Default::default()
     };

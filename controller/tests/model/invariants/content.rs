@@ -239,7 +239,7 @@ pub(in crate::model) fn let_guests_write(cluster: &mut Cluster, model: &mut Mode
     let serial = model.next_serial();
     for vps in model.vpses.values_mut() {
         vps.is_running = find_guest(cluster, &vps.uid).is_some_and(|(_, guest)| guest.runs());
-        for node in &mut cluster.nodes {
+        for node in &cluster.nodes {
             let Some(guest) = node.guests.get(&vps.uid).filter(|guest| guest.runs()) else {
                 continue;
             };
@@ -247,12 +247,9 @@ pub(in crate::model) fn let_guests_write(cluster: &mut Cluster, model: &mut Mode
                 let new = format!("write {serial} of {} to disk {}", vps.owner.tenant, disk.serial);
                 let old = std::mem::replace(&mut disk.content, new);
                 disk.recent.note(&vps.owner, old, &disk.content, model.now);
-                node.volumes
-                    .get_mut(&assigned.volume_uid)
-                    .unwrap()
-                    .content
-                    .clone_from(&disk.content);
+                node.write(&assigned.volume_uid, &disk.content);
             }
         }
     }
+    cluster.nodes.iter_mut().for_each(Node::copy_state);
 }

@@ -52,7 +52,7 @@ pub(in crate::model) async fn check(cluster: &Cluster, model: &Model, domains: &
         }
         let round = other.replicas.get(&vps.uid).cloned().unwrap_or_default();
         let mut disks = guest.disks().filter(|(disk, _)| !disk.read_only);
-        let has_all = disks.all(|(_, disk)| round.contents.contains_key(&disk.volume_uid));
+        let has_all = disks.all(|(_, disk)| round.volumes.contains_key(&disk.volume_uid));
         ensure!(Replicas, has_all && status["node"] == other.name(), "{name} has {status}");
         let age = status["ageSeconds"].as_u64();
         let is_consistent = (status["ready"] == true) == age.is_some_and(|age| age <= INTERVAL);

@@ -21,7 +21,7 @@ use drover_proto::agent::v1::{
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::Content;
+use super::{Content, Volume};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(in crate::model) enum TargetState {
@@ -118,7 +118,7 @@ impl Target {
     }
 
     /// Runs a job to its end, as an agent does. `parts` are the snapshot parts of its node.
-    pub(super) async fn run(&self, job: &Job, parts: &BTreeMap<String, Content>) -> ObservedJob {
+    pub(super) async fn run(&self, job: &Job, parts: &BTreeMap<String, Volume>) -> ObservedJob {
         let ended = |state: JobState, error: String| ObservedJob {
             id: job.id.clone(),
             state: state.into(),
@@ -189,11 +189,11 @@ impl ReadAt for Mark {
 
 async fn upload(
     job: &CreateBackupJob,
-    parts: &BTreeMap<String, Content>,
+    parts: &BTreeMap<String, Volume>,
 ) -> drover_backup::Result<u64> {
     let (backups, id) = open(job.location.as_ref().unwrap());
     let disk = |disk: &JobDisk| {
-        let content = &parts[&disk.snapshot_uid];
+        let content = &parts[&disk.snapshot_uid].content;
         SourceDisk {
             id: disk.id.clone(),
             size: content.len() as u64,

@@ -13,7 +13,6 @@ mod calls;
 mod etcd;
 mod group;
 mod hetzner;
-mod importer;
 pub(super) mod store;
 mod web_ui;
 

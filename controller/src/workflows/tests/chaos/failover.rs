@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use drover_fleet::node::{Node, VmmState};
 use drover_proto::agent::v1::{
     Assignment, JobState, ObservedDomain, ObservedJob, assignment::Role, job::Work,
 };
@@ -21,7 +22,6 @@ use crate::workflows::Settings;
 use crate::workflows::domain::update::{Fields, update_domain};
 use crate::workflows::node::failover::lease::may_grant;
 use crate::workflows::node::policy::set_policy;
-use crate::workflows::tests::sim_agents::{Host, VmmState};
 
 const STEPS: usize = 1500;
 const SEEDS: u64 = 12;
@@ -143,9 +143,9 @@ impl Chaos {
     }
 
     fn run_fence_jobs(&mut self, host: usize) {
-        let Some(leases) = self.leases.as_mut().filter(|_| self.hosts[host].up) else { return };
+        let Some(leases) = self.leases.as_mut().filter(|_| self.hosts[host].is_on) else { return };
         let mut reports = Vec::new();
-        for job in &self.hosts[host].level.jobs {
+        for job in self.hosts[host].desired.jobs() {
             let Some(Work::Fence(fence)) = &job.work else { continue };
             let is_due =
                 self.dice.once_in(3) && leases.hosts[host].done_jobs.insert(job.id.clone());
@@ -154,7 +154,7 @@ impl Chaos {
             {
                 for (uid, vmm) in &self.hosts[old].vmms {
                     let file = leases.hosts[old].files.get_mut(uid);
-                    let is_named = fence.volumes.iter().any(|volume| volume.uid == vmm.volume);
+                    let is_named = fence.volumes.iter().any(|volume| volume.uid == vmm.root_volume);
                     file.into_iter().for_each(|file| file.is_blocked |= is_named);
                 }
             }
@@ -176,7 +176,7 @@ impl Chaos {
             (&mut self.hosts[index], &mut leases.hosts[index]);
         // The agent kills a guest whose lease has expired if the domain migrates back to it.
         for one in
-            host.level.domains.iter().filter(|one| matches!(one.role, Some(Role::Incoming(_))))
+            host.desired.domains.values().filter(|one| matches!(one.role, Some(Role::Incoming(_))))
         {
             let is_expired = files.get(&one.uid).is_some_and(|file| file.deadline_ms < *clock_ms);
             if is_expired && host.vmms.get(&one.uid).is_some_and(|vmm| vmm.epoch < one.epoch) {
@@ -204,7 +204,7 @@ impl Chaos {
         let (host, leased) = (&self.hosts[index], &mut leases.hosts[index]);
         leased.requested_ms = Some(leased.clock_ms);
         for domain in report {
-            let assigned = host.level.domains.iter().find(|one| one.uid == domain.uid);
+            let assigned = host.desired.domains.get(&domain.uid);
             domain.lease_generation = match leased.files.get(&domain.uid) {
                 Some(file) if host.vmms.contains_key(&domain.uid) => file.generation,
                 _ => assigned.map_or(0, |one| one.lease_generation),
@@ -244,7 +244,7 @@ impl Chaos {
             let guest = |host: usize| {
                 let vmm =
                     self.hosts[host].vmms.get(uid).filter(|vmm| vmm.state == VmmState::Running)?;
-                Some((host, vmm.life, leases.hosts[host].files.get(uid)?.is_blocked))
+                Some((host, vmm.guest_boot, leases.hosts[host].files.get(uid)?.is_blocked))
             };
             let guests: Vec<_> = (0..3).filter_map(guest).collect();
             let Some((host, life, is_blocked)) =
@@ -276,8 +276,8 @@ impl Chaos {
 }
 
 /// The assignments whose VMM runs under their epoch. The agent changes no other VMM's lease.
-fn with_own_vmm(host: &Host) -> impl Iterator<Item = &Assignment> {
-    let all = host.level.domains.iter();
+fn with_own_vmm(host: &Node) -> impl Iterator<Item = &Assignment> {
+    let all = host.desired.domains.values();
     all.filter(|one| host.vmms.get(&one.uid).is_some_and(|vmm| vmm.epoch == one.epoch))
 }
 

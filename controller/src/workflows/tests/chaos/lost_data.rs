@@ -1,6 +1,6 @@
 //! Faults in which the controllers lose data: all of it, or the rows of one domain.
 
-use drover_proto::agent::v1::Hello;
+use drover_proto::agent::v1::{Hello, Welcome};
 use drover_proto::v1::NetworkInterface;
 
 use super::*;
@@ -10,7 +10,7 @@ use crate::workflows::network::Addressing;
 use crate::workflows::node::{cluster_identity, orphans};
 
 /// Offers a host to a cluster; returns the identity that its agent would pin.
-fn connect(sim: &mut SimCluster, name: &str, host: &Host) -> Result<String, Refusal> {
+fn connect(sim: &mut SimCluster, name: &str, host: &Node) -> Result<String, Refusal> {
     let hello = Hello {
         cluster_uid: host.cluster_uid.clone(),
         has_domains: !host.records.is_empty(),
@@ -20,17 +20,20 @@ fn connect(sim: &mut SimCluster, name: &str, host: &Host) -> Result<String, Refu
     Ok(sim.with(|cx| cluster_identity::admit(cx, &view, &node, &hello, false))?.uid)
 }
 
+fn new_host() -> Node {
+    Node::new(NodeSpec::new("any", 1, MIB))
+}
+
 impl Chaos {
     pub(super) fn pin_cluster(&mut self, host: usize) {
-        self.hosts[host].cluster_uid =
-            connect(&mut self.sim, NODES[host], &self.hosts[host]).unwrap();
-        self.hosts[host].is_new_session = true;
+        let cluster_uid = connect(&mut self.sim, NODES[host], &self.hosts[host]).unwrap();
+        self.hosts[host].begin_session(&Welcome { cluster_uid, ..Welcome::default() });
     }
 
     pub(super) fn release_unassigned(&mut self, host: usize) {
         let (sim, node) = (&self.sim, NodeId::trusted(NODES[host]));
         for uid in orphans::classify(&sim.world(), &sim.view(), &sim.observed, &node).released {
-            self.hosts[host].unassigned.remove(&uid);
+            self.hosts[host].release(&uid);
         }
     }
 
@@ -61,14 +64,14 @@ impl Chaos {
         });
         let uid = self.sim.domain("forgotten").uid;
         let reserved = self.sim.cluster_view().nodes[&node].reserved;
-        let Vmm { life, volume, .. } = self.hosts[2].vmms[&uid].clone();
-        let guest = |chaos: &Self| chaos.hosts[2].vmms.get(&uid).map(|vmm| vmm.life);
+        let Vmm { guest_boot: life, root_volume: volume, .. } = self.hosts[2].vmms[&uid].clone();
+        let guest = |chaos: &Self| chaos.hosts[2].vmms.get(&uid).map(|vmm| vmm.guest_boot);
 
         assert!(self.sim.commit(
             &Txn::new().delete::<DomainRecord>("forgotten").delete::<VolumeRecord>("forgotten-0")
         ));
         for _ in 0..=self.dice.below(2) {
-            self.hosts[self.dice.below(3)].restart();
+            self.hosts[self.dice.below(3)].restart_agent();
             self.sim.another_leader(0);
             self.sim.forget_reports();
             self.sessions = vec![None; 3];
@@ -93,9 +96,7 @@ impl Chaos {
         let (view, discard) = (self.sim.view(), self.dice.once_in(2));
         self.sim.with(|cx| Ok((orphans::resolve(cx, &view, &node, &uid, discard)?, ()))).unwrap();
         self.run_until("it is resolved", |chaos| match discard {
-            true => {
-                chaos.sim.domain_count() == others && !chaos.hosts[2].volumes.contains_key(&volume)
-            }
+            true => chaos.sim.domain_count() == others && !chaos.hosts[2].has_volume(&volume),
             false => chaos.sim.domain("forgotten").state() == DomainState::Running,
         });
         assert_eq!(guest(self), (!discard).then_some(life), "seed {}", self.seed);
@@ -115,18 +116,18 @@ impl Chaos {
 #[test]
 fn a_cluster_restored_from_a_backup_without_identity_accepts_pinned_agents() {
     let restored = crate::model::ClusterRecord { restored: true, ..Default::default() };
-    let mut pinned = Host::booted();
+    let mut pinned = new_host();
     pinned.cluster_uid = "pinned after the backup".into();
     for backup_has_identity in [false, true] {
         let mut sim = SimCluster::with_nodes(&["a", "b"]);
         if backup_has_identity {
-            connect(&mut sim, "b", &Host::booted()).unwrap();
+            connect(&mut sim, "b", &new_host()).unwrap();
         }
         sim.raise_version();
         assert!(sim.commit(&Txn::new().put(&restored)));
-        let uid = connect(&mut sim, "b", &Host::booted()).unwrap();
+        let uid = connect(&mut sim, "b", &new_host()).unwrap();
         assert_eq!(connect(&mut sim, "a", &pinned).ok(), (!backup_has_identity).then_some(uid));
-        let mut foreign = Host::booted();
+        let mut foreign = new_host();
         foreign.cluster_uid = "a third cluster".into();
         assert!(connect(&mut sim, "c", &foreign).is_err());
     }
@@ -138,7 +139,8 @@ fn a_guest_and_its_disk_survive_a_lost_migration() {
     chaos.heal();
     // The rows place it on `b`, as before a migration to `a`.
     let mut domain = chaos.sim.domain("one");
-    let Vmm { life, volume, .. } = chaos.hosts[0].vmms[&domain.uid].clone();
+    let Vmm { guest_boot: life, root_volume: volume, .. } =
+        chaos.hosts[0].vmms[&domain.uid].clone();
     ownership::assign(&mut domain, &NodeId::trusted("b"));
     assert!(chaos.sim.commit(&Txn::new().put(&domain)));
     chaos.sessions = vec![None; 3];
@@ -147,6 +149,6 @@ fn a_guest_and_its_disk_survive_a_lost_migration() {
     chaos.sim.with(|cx| Ok((orphans::resolve(cx, &view, &node, &domain.uid, false)?, ()))).unwrap();
     chaos.heal();
     assert_eq!(chaos.sim.domain("one").node, "a");
-    assert_eq!(chaos.hosts[0].vmms[&domain.uid].life, life);
-    assert!(chaos.hosts[0].volumes.contains_key(&volume));
+    assert_eq!(chaos.hosts[0].vmms[&domain.uid].guest_boot, life);
+    assert!(chaos.hosts[0].has_volume(&volume));
 }

@@ -20,7 +20,9 @@ mod lost_data;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use drover_proto::agent::v1::{MigrationProgress as P, MigrationRole, ObservedPool};
+use drover_fleet::node::{SaveOutcome, Source, Vmm, VmmState, Volume};
+use drover_fleet::{Dice, Node, NodeSpec, PoolSpec};
+use drover_proto::agent::v1::{Desired, MigrationProgress as P, MigrationRole, ObservedPool};
 use drover_proto::v1::{
     Disk, DiskResize, DomainState, ExitReason, OperationKind, OperationState, PoolState,
     PowerState, VolumeState,
@@ -28,7 +30,6 @@ use drover_proto::v1::{
 use drover_types::{DomainId, ImageId, NodeId, OperationId, SnapshotId, VolumeId};
 
 use super::harness::{MIB, SimCluster, ended, hello, limits, new_domain, split};
-use super::sim_agents::{Host, Vmm, VmmState};
 use crate::model::{
     ImageRecord, NodeObservation, OperationRecord, SnapshotRecord, VolumeRecord, World, is_at_rest,
 };
@@ -68,25 +69,6 @@ const SHORT_SEEDS: u64 = 5;
 type Outcomes = BTreeMap<(OperationKind, bool), (usize, usize)>;
 const STEPS: usize = 400;
 
-/// SplitMix64, a small and portable random number generator.
-struct Dice(u64);
-
-impl Dice {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-    fn below(&mut self, n: usize) -> usize {
-        usize::try_from(self.next() % n as u64).unwrap()
-    }
-    /// Returns true with probability `1/n`.
-    fn once_in(&mut self, n: usize) -> bool {
-        self.below(n) == 0
-    }
-}
-
 /// A controller's clocks.
 #[derive(Clone, Copy, Default)]
 struct Member {
@@ -100,7 +82,7 @@ struct Chaos {
     /// The domains' uids, in the order of `DOMAINS`. No domains are created or deleted.
     uids: [String; 3],
     sim: SimCluster,
-    hosts: Vec<Host>,
+    hosts: Vec<Node>,
     /// Each agent's acknowledged revision, or `None` if it has no session.
     sessions: Vec<Option<u64>>,
     /// The time until which each host is partitioned from the controller.
@@ -130,15 +112,19 @@ impl Chaos {
     fn new(seed: u64) -> Self {
         let mut sim = SimCluster::new();
         let shared = seed.is_multiple_of(2);
-        let hosts = NODES.map(|name| {
-            let mut host = Host::booted();
-            host.is_shared = shared && name != "c";
-            host
-        });
+        let (mut hosts, digest) = (Vec::<Node>::new(), "0".repeat(64));
         for name in NODES {
             let (id, size_bytes) = ("ssd".to_owned(), 4096 * MIB);
             let state = PoolState::Ready.into();
             let shared_uid = if shared && name != "c" { "one pool" } else { "" }.to_owned();
+            let pool =
+                PoolSpec { shared_uid: shared_uid.clone(), ..PoolSpec::new(&id, size_bytes) };
+            let spec = NodeSpec::new(name, 4, 4096 * MIB).with_pool(pool);
+            let mut host =
+                Node::new(NodeSpec { supports_hot_add: false, supports_hot_plug: false, ..spec });
+            hosts.iter().for_each(|other| host.share_pools_with(other));
+            host.add_image(&digest, &Volume::filled("image", MIB));
+            hosts.push(host);
             let pool = ObservedPool {
                 id,
                 state,
@@ -151,12 +137,8 @@ impl Chaos {
             sim.hello(name, "boot-1");
         }
         sim.settle();
-        let image = ImageRecord {
-            id: "image".into(),
-            digest: "digest".into(),
-            size_bytes: MIB,
-            ..ImageRecord::default()
-        };
+        let image =
+            ImageRecord { id: "image".into(), digest, size_bytes: MIB, ..ImageRecord::default() };
         assert!(sim.commit(&Txn::new().put(&image)));
         for (domain, node) in DOMAINS.iter().zip(NODES) {
             let mut new = new_domain(domain, Some(node));
@@ -168,7 +150,7 @@ impl Chaos {
             seed,
             uids,
             sim,
-            hosts: hosts.into_iter().collect(),
+            hosts,
             sessions: vec![None; 3],
             cut_until: [0; 3],
             wire_until: 0,
@@ -191,7 +173,7 @@ impl Chaos {
     }
 
     fn reached(&self, host: usize) -> bool {
-        self.hosts[host].up && self.sim.now.mono_ms >= self.cut_until[host]
+        self.hosts[host].is_on && self.sim.now.mono_ms >= self.cut_until[host]
     }
 
     fn step(&mut self) {
@@ -208,13 +190,17 @@ impl Chaos {
             self.session(host);
         }
         self.switch_over();
+        self.update_locks();
         self.copy();
         for host in 0..3 {
-            if self.hosts[host].up && !self.dice.once_in(4) {
-                self.hosts[host].luck = self.dice.below(4);
-                self.see(host);
+            if self.hosts[host].is_on && !self.dice.once_in(4) {
+                self.hosts[host].save_outcome = match self.dice.below(4) {
+                    0 => SaveOutcome::Fails,
+                    1 => SaveOutcome::Continues,
+                    _ => SaveOutcome::Completes,
+                };
                 self.hosts[host].work();
-                self.seen(host);
+                self.update_locks();
                 self.follow_vmms(host);
                 self.clear_false_losses(host);
                 self.check();
@@ -265,18 +251,20 @@ impl Chaos {
 
     fn guests_write(&mut self) {
         for host in 0..3 {
-            self.see(host);
             let paused = self.paused(host);
             let host = &mut self.hosts[host];
             let vmms = host.vmms.iter_mut().filter(|(uid, _)| !paused.contains(*uid));
+            let mut written = Vec::new();
             for vmm in vmms.map(|(_, vmm)| vmm).filter(|vmm| vmm.state == VmmState::Running) {
-                let writes = self.writes.entry(vmm.volume.clone()).or_default();
+                let writes = self.writes.entry(vmm.root_volume.clone()).or_default();
                 *writes += 1;
-                vmm.knows = *writes;
-                host.volumes.insert(vmm.volume.clone(), *writes);
+                vmm.known_writes = *writes;
+                written.push((vmm.root_volume.clone(), *writes));
+            }
+            for (uid, writes) in written {
+                host.update_volume(&uid, |volume| volume.writes = writes);
             }
         }
-        self.seen(1);
     }
 
     /// Runs one reconcile pass, whose steps may be outdated or delayed.
@@ -341,8 +329,8 @@ impl Chaos {
         }
         // Deliver the desired state and send a report. Either may be delayed.
         if !self.faults || !self.dice.once_in(3) {
-            let level = self.sim.level(name);
-            if self.hosts[host].take(self.sim.term, level) {
+            let desired = Desired { term: self.sim.term, ..self.sim.level(name) };
+            if self.hosts[host].receive(desired) {
                 self.sessions[host] = Some(self.sim.state.revision());
                 self.release_unassigned(host);
                 self.grant_lease(host);
@@ -351,10 +339,10 @@ impl Chaos {
         if !self.faults || !self.dice.once_in(3) {
             let acked_revision = self.sessions[host].unwrap_or(0);
             let mut report = self.hosts[host].report();
-            self.request_lease(host, &mut report);
-            self.sim.volumes.insert(name.into(), self.hosts[host].report_volumes());
-            self.sim.snapshots.insert(name.into(), self.hosts[host].report_snapshots());
-            self.sim.report_knowing(name, acked_revision, report);
+            self.request_lease(host, &mut report.domains);
+            self.sim.volumes.insert(name.into(), report.volumes);
+            self.sim.snapshots.insert(name.into(), report.snapshots);
+            self.sim.report_knowing(name, acked_revision, report.domains);
         }
     }
 
@@ -366,20 +354,18 @@ impl Chaos {
         let host = self.dice.below(3);
         let now = self.sim.now.mono_ms;
         match self.dice.below(60) {
-            0 if self.hosts[host].up => {
+            0 if self.hosts[host].is_on => {
                 self.note(format!("host {} crashes", NODES[host]));
-                self.hosts[host].crash();
+                self.hosts[host].power_off();
             }
-            1..=6 if !self.hosts[host].up => {
+            1..=6 if !self.hosts[host].is_on => {
                 self.note(format!("host {} boots", NODES[host]));
-                self.hosts[host].up = true;
-                self.hosts[host].boot += 1;
-                self.hosts[host].restart();
+                self.hosts[host].power_on();
                 self.sessions[host] = None;
             }
             7 => {
                 self.note(format!("agent {} restarts", NODES[host]));
-                self.hosts[host].restart();
+                self.hosts[host].restart_agent();
                 self.sessions[host] = None;
                 self.disconnect(host);
             }
@@ -402,7 +388,7 @@ impl Chaos {
                 if !uids.is_empty() {
                     let uid = uids[self.dice.below(uids.len())].clone();
                     self.note(format!("a VMM on {} is killed", NODES[host]));
-                    self.hosts[host].end(&uid, ExitReason::Killed);
+                    self.hosts[host].end_vmm(&uid, ExitReason::Killed);
                 }
             }
             13 | 14 => {
@@ -418,7 +404,7 @@ impl Chaos {
                 }
             }
             // An operator confirms that the host is off. It may still return.
-            16..=18 if !self.hosts[host].up => {
+            16..=18 if !self.hosts[host].is_on => {
                 let id = NodeId::trusted(NODES[host]);
                 let declared =
                     self.sim.with(|cx| dead::declare(cx, &id, true).map(|txn| (txn, ())));
@@ -534,7 +520,8 @@ impl Chaos {
         let view = self.sim.view();
         let row = view.get::<SnapshotRecord>(id.as_str()).unwrap().value;
         let host = NODES.iter().position(|name| *name == row.node).unwrap();
-        let Some(writes) = self.hosts[host].parts.get(&row.parts[0].uid).copied() else {
+        let Some(writes) = self.hosts[host].snapshot(&row.parts[0].uid).map(|part| part.writes)
+        else {
             self.fail(&format!("{id} is READY and not there"));
         };
         let volume = view.get::<VolumeRecord>(&row.parts[0].volume).unwrap().value;
@@ -578,51 +565,28 @@ impl Chaos {
         Ok(format!("{} {domain}", begun.kind().as_str_name()))
     }
 
-    /// Copies the peer's changes to the shared pool to this host.
-    fn see(&mut self, host: usize) {
-        if let [a, b, _] = self.hosts.as_mut_slice()
-            && a.is_shared
-        {
-            match host {
-                0 => a.see_disks_of(b),
-                1 => b.see_disks_of(a),
-                _ => {}
-            }
+    /// Shows each of the hosts that share a pool which volumes the other's guests have open.
+    fn update_locks(&mut self) {
+        for host in 0..2 {
+            self.hosts[host].locked = self.hosts[1 - host].locked_shared_volumes().collect();
         }
     }
 
-    /// Copies this host's changes to the shared pool to its peer.
-    fn seen(&mut self, host: usize) {
-        match host {
-            0 => self.see(1),
-            1 => self.see(0),
-            _ => {}
-        }
-    }
-
-    /// Copies the volumes of stopped domains between agents, each atomically.
+    /// Copies snapshots, and the volumes of stopped domains, between agents, each atomically.
     fn copy(&mut self) {
         for to in 0..3 {
-            for (uid, from) in self.hosts[to].copies() {
-                let wire = self.hosts[to].up && self.sim.now.mono_ms >= self.wire_until;
-                let from = NODES.iter().position(|name| from == format!("{name}:7401"));
-                let read = from.and_then(|from| self.hosts[from].read(&uid));
-                if let Some(read) = read.filter(|_| wire)
-                    && !self.dice.once_in(3)
-                {
-                    self.hosts[to].copied(uid, read);
-                    self.seen(to);
-                }
-            }
-            for (uid, copy) in self.hosts[to].part_copies() {
-                let from = NODES.iter().position(|name| copy.address == format!("{name}:7401"));
-                let from =
-                    from.map(|from| &self.hosts[from]).filter(|from| from.up && self.hosts[to].up);
-                let writes =
-                    from.and_then(|from| from.parts.get(&copy.source?.snapshot_uid)).copied();
-                if let Some(writes) = writes.filter(|_| self.dice.once_in(3)) {
-                    self.hosts[to].parts.insert(uid, writes);
-                    self.seen(to);
+            for (uid, source) in self.hosts[to].copies() {
+                let Source::Peer { address, source } = source else { continue };
+                let is_snapshot = !source.snapshot_uid.is_empty();
+                let wire = self.hosts[to].is_on
+                    && (is_snapshot || self.sim.now.mono_ms >= self.wire_until);
+                let from = self.hosts.iter().find(|from| from.spec.hello.address == address);
+                let data = from
+                    .filter(|from| wire && from.is_on)
+                    .and_then(|from| from.read(&source).ok()?);
+                // Snapshots take longer.
+                if let Some(data) = data.filter(|_| self.dice.once_in(3) == is_snapshot) {
+                    self.hosts[to].complete_copy(&uid, data);
                 }
             }
         }
@@ -630,10 +594,10 @@ impl Chaos {
 
     /// Stops counting a removed saved state as lost if another host has it.
     fn clear_false_losses(&mut self, host: usize) {
-        let lost = std::mem::take(&mut self.hosts[host].lost);
-        let nowhere = |uid: &String| !self.hosts.iter().any(|host| host.has_saved(uid));
+        let lost = std::mem::take(&mut self.hosts[host].discarded_saves);
+        let nowhere = |uid: &String| !self.hosts.iter().any(|host| host.has_saved_guest(uid));
         let lost = lost.into_iter().filter(nowhere).collect();
-        self.hosts[host].lost = lost;
+        self.hosts[host].discarded_saves = lost;
     }
 
     /// Advances each live migration by one protocol step, which may fail.
@@ -655,80 +619,38 @@ impl Chaos {
         if ends || self.dice.once_in(3) {
             return;
         }
-        let wire = self.hosts[from].up && self.sim.now.mono_ms >= self.wire_until;
-        let to = (0..3).find(|to| {
-            self.hosts[*to].up
-                && self.hosts[*to].vmms.get(uid).is_some_and(|vmm| {
-                    vmm.migration
-                        .as_ref()
-                        .is_some_and(|d| d.id == m.id && d.role == MigrationRole::Destination)
-                })
-        });
-        let life = source.life;
+        let wire = self.hosts[from].is_on && self.sim.now.mono_ms >= self.wire_until;
+        let to = self.hosts.iter().position(|to| to.is_on && to.awaits(uid, &m.id));
         let broken = !wire || to.is_none() || (self.faults && self.dice.once_in(15));
-        let set_source = |hosts: &mut Vec<Host>, state: Option<VmmState>, progress: P| {
-            if let Some(vmm) = hosts[from].vmms.get_mut(uid) {
-                vmm.state = state.unwrap_or(vmm.state);
-                if let Some(m) = &mut vmm.migration {
-                    m.progress = progress;
-                }
-            }
-        };
         if source.state == VmmState::HandedOver {
             return;
         }
         let Some(to) = to.filter(|_| !broken) else {
-            // Failure before the handover: the source keeps the guest. The destination is not
-            // notified, and keeps waiting if it is READY.
-            set_source(&mut self.hosts, None, P::Failed);
-            return;
+            return self.hosts[from].fail_migration(uid, "the connection broke");
         };
-        let Some(destination) = self.hosts[to].vmms.get_mut(uid) else { return };
-        let Some(d) = destination.migration.as_mut() else { return };
-        match d.progress {
-            P::Listening => d.progress = P::Copying,
-            P::Copying => {
-                d.progress = P::Ready;
-                destination.life = life;
-            }
+        let [source, destination] = self.hosts.get_disjoint_mut([from, to]).unwrap();
+        match destination.vmms[uid].migration.as_ref().unwrap().progress {
+            P::Listening => destination.set_progress(uid, P::Copying),
+            P::Copying => source.send_state(destination, uid),
             P::Ready => {
-                // The point of no return: persist the handover, then send COMMIT, which may be
-                // lost.
-                let lost = self.faults && self.dice.once_in(3);
-                set_source(&mut self.hosts, Some(VmmState::HandedOver), P::HandedOver);
-                let record = self.hosts[from].records.entry(uid.to_owned()).or_default();
-                record.handover = Some((m.id.clone(), m.to_epoch));
-                // READY implies that the disk copy is complete.
-                let volume = self.hosts[to].vmms.get(uid).map(|vmm| vmm.volume.clone());
-                let volume = volume.unwrap_or_default();
-                let writes = self.writes.get(&volume).copied().unwrap_or_default();
-                self.hosts[to].volumes.insert(volume, writes);
-                self.seen(to);
-                if lost {
-                    self.note(format!("COMMIT of {} is lost", m.id));
-                    return;
+                source.hand_over(destination, uid);
+                if self.faults && self.dice.once_in(3) {
+                    return self.note(format!("COMMIT of {} is lost", m.id));
                 }
-                let Some(destination) = self.hosts[to].vmms.get_mut(uid) else { return };
-                // A destination that has received a grant is already running.
-                if destination.state == VmmState::Incoming {
-                    destination.state = VmmState::Running;
-                }
-                if let Some(d) = &mut destination.migration {
-                    d.progress = P::Succeeded;
-                }
+                destination.commit(uid);
                 if !self.faults || !self.dice.once_in(4) {
-                    set_source(&mut self.hosts, None, P::Succeeded);
+                    source.set_progress(uid, P::Succeeded);
                 }
             }
-            _ => set_source(&mut self.hosts, None, P::Failed),
+            _ => source.fail_migration(uid, "the destination has failed"),
         }
     }
 
     /// Checks the safety invariants, including I1.
     fn check(&self) {
         for host in &self.hosts {
-            let lost = host.lost.iter().find(|uid| !self.unwanted.contains(*uid));
-            if let Some(lost) = lost.or_else(|| host.wrong.first()) {
+            let lost = host.discarded_saves.iter().find(|uid| !self.unwanted.contains(*uid));
+            if let Some(lost) = lost.or_else(|| host.violations.first()) {
                 self.fail(&format!("a guest that was saved or handed over: {lost}"));
             }
         }
@@ -746,13 +668,13 @@ impl Chaos {
             for (index, host) in self.hosts.iter().enumerate() {
                 let vmm = host.vmms.get(uid).filter(|_| !self.paused(index).contains(uid));
                 let Some(vmm) = vmm else { continue };
-                let written = self.writes.get(&vmm.volume).copied().unwrap_or_default();
-                let current = host.volumes.get(&vmm.volume);
-                if vmm.is_alive() && current != Some(&written) {
+                let written = self.writes.get(&vmm.root_volume).copied().unwrap_or_default();
+                let current = host.volume(&vmm.root_volume).map(|volume| volume.writes);
+                if vmm.is_alive() && current != Some(written) {
                     self.fail(&format!("{id} runs with {current:?} of {written} writes"));
                 }
                 let row = self.sim.view().get::<VolumeRecord>(&format!("{id}-0"));
-                if vmm.is_alive() && row.is_none_or(|row| row.value.uid != vmm.volume) {
+                if vmm.is_alive() && row.is_none_or(|row| row.value.uid != vmm.root_volume) {
                     self.fail(&format!("{id} runs with a disk that was replaced"));
                 }
             }
@@ -765,10 +687,8 @@ impl Chaos {
         self.cut_until = [0; 3];
         self.wire_until = 0;
         for host in 0..3 {
-            if !self.hosts[host].up {
-                self.hosts[host].up = true;
-                self.hosts[host].boot += 1;
-                self.hosts[host].restart();
+            if !self.hosts[host].is_on {
+                self.hosts[host].power_on();
                 self.sessions[host] = None;
             }
         }
@@ -787,9 +707,10 @@ impl Chaos {
             self.fail(&format!("an operation hangs: {:?}", row.value));
         }
         for (host, node) in self.hosts.iter().zip(NODES) {
-            let current: Vec<&String> = host.volumes.keys().collect();
+            let (volumes, snapshots) = (host.volumes(), host.snapshots());
+            let current: Vec<&String> = volumes.keys().collect();
             let mut level = self.sim.level(node);
-            if host.is_shared {
+            if !host.pools["ssd"].spec.shared_uid.is_empty() {
                 // Data in the shared pool may belong to either node.
                 let other = self.sim.level(if node == "a" { "b" } else { "a" });
                 level.volumes.extend(other.volumes);
@@ -807,8 +728,8 @@ impl Chaos {
             }
             let parts = level.snapshots.iter().flat_map(|wanted| &wanted.parts);
             let parts: BTreeSet<&String> = parts.map(|part| &part.uid).collect();
-            if host.parts.keys().collect::<BTreeSet<_>>() != parts {
-                self.fail(&format!("{node} holds {:?}, should {level:?}", host.parts));
+            if snapshots.keys().collect::<BTreeSet<_>>() != parts {
+                self.fail(&format!("{node} holds {snapshots:?}, should {level:?}"));
             }
         }
         for row in self.sim.world().domains.values() {
@@ -846,7 +767,7 @@ impl Chaos {
 
     fn fail(&self, what: &str) -> ! {
         let hosts = self.hosts.iter().zip(NODES).map(|(host, name)| {
-            format!("{name} up {}: {:#?} {:#?}", host.up, host.records, host.vmms)
+            format!("{name} up {}: {:#?} {:#?}", host.is_on, host.records, host.vmms)
         });
         let hosts = hosts.collect::<Vec<_>>().join("\n");
         let world = self.sim.world();

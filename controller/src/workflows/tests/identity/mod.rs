@@ -81,7 +81,7 @@ impl Shop {
         let (os_family, firmware) = (os_family.to_owned(), firmware.into());
         let image = ImageRecord {
             id: id.into(),
-            digest: format!("digest-{}", self.0.sim.state.revision()),
+            digest: format!("{:064}", self.0.sim.state.revision()),
             size_bytes: MIB,
             kind: if os_family.is_empty() { ImageKind::Iso } else { ImageKind::Disk }.into(),
             details: Some(ImageDetails { os_family, firmware, ..ImageDetails::default() }),

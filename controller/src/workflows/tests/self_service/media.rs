@@ -113,7 +113,7 @@ fn copies_of_a_tenants_own_iso_use_its_quota_while_they_exist() {
     });
     let own = ImageRecord {
         id: "own".into(),
-        digest: "own".into(),
+        digest: "1".repeat(64),
         owner: "acme".into(),
         size_bytes: 8 * MIB,
         ..ImageRecord::default()

@@ -38,7 +38,7 @@ fn cluster() -> Obedient {
         ("installer", ImageKind::Iso, 1),
         ("drivers", ImageKind::Iso, 1),
     ] {
-        let (digest, size_bytes) = (format!("digest-of-{id}"), mib * MIB);
+        let (digest, size_bytes) = (format!("{:0>64}", hex::encode(id)), mib * MIB);
         let image =
             ImageRecord { id: id.into(), kind: kind.into(), digest, size_bytes, ..<_>::default() };
         assert!(cluster.sim.commit(&Txn::new().put(&image)));

@@ -192,6 +192,7 @@ fn a_snapshot_restore_keeps_the_power_state_also_from_another_node() {
         if is_elsewhere {
             let mut snapshot = cluster.sim.world().snapshots["monday"].value.clone();
             snapshot.node = "b".into();
+            cluster.fleet.node_mut("b").assumes_data = true;
             // The snapshot's copy to the domain's node never finishes.
             cluster.copies = VolumeState::Creating;
             assert!(cluster.sim.commit(&Txn::new().put(&snapshot)));
