@@ -13,7 +13,7 @@ BENCH := $(RELEASE)/drover-lab
 BUILD_BENCH := scripts/build release --features drover-e2e/bench
 
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-build setup-demo check scenario docs site features build build-lab build-bench packages release image test test-ci test-long fuzz demo \
+.PHONY: help setup setup-build setup-demo check scenario docs site features build build-lab build-bench packages release image test test-ci test-long fuzz demo sandbox \
 	bench-native bench-migration bench-disk bench-zfs bench-net bench-addresses bench-boot bench-scale bench-store bench-api \
 	bench-backup bench-balance bench-import lab-up lab-down lint fmt
 
@@ -71,6 +71,10 @@ scenario: build-lab ## Run the lab scenarios whose name contains a word of NAME
 demo: $(if $(filter racks,$(NETWORK)),setup,setup-demo) ## Drain a node under load while the leader and an agent are killed (GUEST=small|debian, NETWORK=bridged|rented|racks, KEEP=1)
 	@scripts/build demo
 	@$(LAB) --name demo demo $(if $(KEEP),--keep) $(if $(GUEST),--guest $(GUEST)) $(if $(NETWORK),--network $(NETWORK)) $(if $(STALL),--stall $(STALL))
+
+sandbox: setup-build ## Start a controller with simulated nodes and VPSes, without root or QEMU (ARGS=--help lists the options)
+	@scripts/progress cargo build --workspace --bin drover-controller --bin vpsctl --example sandbox
+	@exec $(CARGO_TARGET_DIR)/debug/examples/sandbox $(ARGS)
 
 bench-native: build-bench ## Compare the data paths with QEMU, fio and plain copies on real cores (RUNS=3, ONLY=memory,sparse,mirror,disk,flushes,routed,nat,connect)
 	@. scripts/lib.sh && need fio iperf3
