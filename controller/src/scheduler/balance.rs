@@ -1,13 +1,14 @@
 //! Plans the migrations that relieve contention, and no others.
 //!
 //! An uneven cluster harms no guest, while every migration does. So only a node above
-//! [`CONTENDED_LEVEL`] is a source. Of its domains, the one that removes the most of its excess for
-//! each copied byte goes to the idlest node that fits.
+//! [`CONTENDED_LEVEL`] is a source, and those above [`SEVERE_LEVEL`] come first. The domain that
+//! removes the most excess load for each copied byte goes to the idlest node that fits.
 //!
 //! The destination is not contended before the move. Afterwards it is at most at
 //! [`RELIEVED_LEVEL`], or else clearly below the source's old level. Each move thus lowers the
 //! higher of the two levels, and no sequence of moves can return to its start.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -23,6 +24,10 @@ pub const SOURCES_MAX: usize = 16;
 /// Contention lasts once it has continued this long. A burst of five minutes must not count, although
 /// it takes another minute to leave the average.
 const LASTING_MIN: Duration = Duration::from_secs(7 * 60);
+/// Below this level guests wait little, and contention often ends by itself.
+const SEVERE_LEVEL: f64 = 0.9;
+/// Such contention must therefore continue this long.
+const MILD_LASTING_MIN: Duration = Duration::from_secs(20 * 60);
 /// Contention that has continued this long justifies a copy of any duration.
 pub const LASTING_MAX: Duration = Duration::from_secs(30 * 60);
 /// The cost of a migration apart from its bytes: a pause for its guest, and a part of the hourly budget.
@@ -81,7 +86,10 @@ pub struct BalanceProposal {
 #[must_use]
 pub fn contended_nodes<'a>(view: &'a ClusterView, options: &BalanceOptions) -> Vec<&'a NodeId> {
     let level = |node: &NodeView| node.load.busiest().1;
-    let lasts = |node: &NodeView| !options.needs_lasting || node.load.contended_for >= LASTING_MIN;
+    let lasts = |node: &NodeView| {
+        let least = if level(node) > SEVERE_LEVEL { LASTING_MIN } else { MILD_LASTING_MIN };
+        !options.needs_lasting || node.load.contended_for >= least
+    };
     let nodes = open_nodes(view).filter(|(_, node)| level(node) > CONTENDED_LEVEL && lasts(node));
     let mut nodes: Vec<_> = nodes.collect();
     nodes.sort_by(|(_, a), (_, b)| level(b).total_cmp(&level(a)));
@@ -106,7 +114,8 @@ pub fn plan_balance(
     loop {
         let level = |source: &Source<'_>| projected.nodes[source.id].load.busiest().1;
         sources.retain(|source| level(source) > CONTENDED_LEVEL);
-        sources.sort_by(|a, b| level(a).total_cmp(&level(b)));
+        let priority = |source: &Source<'_>| (level(source) > SEVERE_LEVEL, source.worth);
+        sources.sort_by(|a, b| priority(a).partial_cmp(&priority(b)).unwrap_or(Ordering::Equal));
         let Some(mut source) = sources.pop() else { break };
         if plan.moves.len() >= options.moves_max {
             let state = state(source.id, &projected.nodes[source.id]);
@@ -114,9 +123,12 @@ pub fn plan_balance(
             continue;
         }
         match source.best_move(&projected, options) {
-            Ok((index, to)) => {
-                let unit = source.units.swap_remove(index);
-                plan.moves.extend(make_move(&mut projected, &unit, source.id, &to));
+            Ok((worth, index, to)) => {
+                source.worth = worth;
+                if sources.last().is_none_or(|next| priority(next) <= priority(&source)) {
+                    let unit = source.units.swap_remove(index);
+                    plan.moves.extend(make_move(&mut projected, &unit, source.id, &to));
+                }
                 sources.push(source);
             }
             Err(why) => plan.remarks.push(why),
@@ -134,6 +146,9 @@ struct Source<'a> {
     units: Vec<Unit<'a>>,
     /// The sum of their loads.
     total: MeasuredLoad,
+    /// The worth of its best move when it was last examined. Other moves rarely raise that, so only
+    /// the most promising source is examined again.
+    worth: f64,
 }
 
 /// Why a unit stays on a contended node.
@@ -164,15 +179,15 @@ impl Obstacle {
 
 impl<'a> Source<'a> {
     fn new(view: &'a ClusterView, id: &'a NodeId, running: &[Member<'a>]) -> Self {
-        Self { id, units: units(view, running), total: load_of(running) }
+        Self { id, units: units(view, running), total: load_of(running), worth: f64::INFINITY }
     }
 
-    /// The index of the unit to move and its destination, or why no move helps.
+    /// The worth of the best move, the index of its unit and its destination; or why no move helps.
     fn best_move(
         &self,
         projected: &ClusterView,
         options: &BalanceOptions,
-    ) -> Result<(usize, NodeId), String> {
+    ) -> Result<(f64, usize, NodeId), String> {
         let node = &projected.nodes[self.id];
         let (resource, level) = node.load.busiest();
         let excess = level - RELIEVED_LEVEL;
@@ -200,12 +215,12 @@ impl<'a> Source<'a> {
             ceiling: Some(ceiling),
             ..unit.place_options(projected)
         };
-        for (_, index, unit) in candidates {
+        for (worth, index, unit) in candidates {
             let load = load_of(&unit.0);
             let obstacle = if !calm.iter().any(|node| ceiling.admits(node, load)) {
                 Obstacle::TooBusy
             } else if let Some((to, _)) = choose(projected, unit.needs(), &placement(unit)) {
-                return Ok((index, to.clone()));
+                return Ok((worth, index, to.clone()));
             } else {
                 Obstacle::NoDestination
             };

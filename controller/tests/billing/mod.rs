@@ -14,6 +14,7 @@ mod killed_leader;
 mod lifecycle;
 mod limits;
 mod locations;
+mod migrations;
 mod month;
 mod nat;
 mod networks;

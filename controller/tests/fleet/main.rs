@@ -10,12 +10,19 @@ mod virtual_cluster;
 
 use std::time::Duration;
 
+use drover_controller::model::DomainRecord;
 use drover_controller::workflows::node::drain::begin_drain;
 use drover_fleet::{Load, Workload};
 use drover_proto::v1::MigrationLimits;
-use drover_types::NodeId;
+use drover_types::{DomainId, NodeId};
 
 use virtual_cluster::{GB, VirtualCluster, host, vps};
+
+impl VirtualCluster {
+    fn domain(&self, id: &str) -> &DomainRecord {
+        &self.world.domains[&DomainId::trusted(id)].value
+    }
+}
 
 /// Hosts named `a`, `b` and so on.
 fn cluster(count: usize, cores: u32, tick_seconds: u64) -> VirtualCluster {

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use drover_controller::model::{
-    DomainRecord, NodeObservation, Observed, OperationRecord, World, is_active,
-};
+use drover_controller::model::{NodeObservation, Observed, OperationRecord, World, is_active};
 use drover_controller::scheduler::ClusterView;
 use drover_controller::store::{Change, ChangeSet, Outcome, State, Txn, View};
 use drover_controller::workflows::domain::create::{NewDomain, create_domain};
@@ -176,10 +174,6 @@ impl VirtualCluster {
         let balance = Some(BalancePolicy { enabled: true, ..BalancePolicy::default() });
         let policy = ClusterPolicy { balance, ..ClusterPolicy::default() };
         self.write(|cx| set_policy(cx, &policy, "")).expect("a valid policy");
-    }
-
-    pub(crate) fn domain(&self, id: &str) -> &DomainRecord {
-        &self.world.domains[&DomainId::trusted(id)].value
     }
 
     pub(crate) fn operation(&self, id: &str) -> OperationRecord {

@@ -309,6 +309,7 @@ impl NodeService for Scripted {
         cordon_node: CordonNodeRequest => Node,
         uncordon_node: UncordonNodeRequest => Node,
         plan_drain: PlanDrainRequest => DrainPlan,
+        list_drain_estimates: drover_proto::v1::ListDrainEstimatesRequest => drover_proto::v1::ListDrainEstimatesResponse,
         delete_node: DeleteNodeRequest => DeleteNodeResponse,
         update_node: UpdateNodeRequest => Node,
         start_maintenance: DrainNodeRequest => Operation,

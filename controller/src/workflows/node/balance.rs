@@ -38,26 +38,32 @@ pub fn propose_balance(cx: &Context<'_>, moves_max: usize) -> BalanceProposal {
     propose(cx, BalanceOptions { moves_max, ..BalanceOptions::default() }, 0)
 }
 
-/// Reads only the domains of contended nodes. Those migrated within `rest_ms` stay.
+/// Reads only the domains of the most contended nodes. Those migrated within `rest_ms` stay.
 fn propose(cx: &Context<'_>, mut options: BalanceOptions, rest_ms: i64) -> BalanceProposal {
     let mut view = cx.cluster_view().into_owned();
-    let mut sources: Vec<NodeId> = contended_nodes(&view, &options).into_iter().cloned().collect();
-    // The evaluations take turns, because no migration may be able to help the worst nodes.
-    if options.needs_lasting && sources.len() > SOURCES_MAX {
-        let turn = (cx.now.mono_ms / EVALUATION_INTERVAL_MS) as usize;
-        let first = turn % sources.len().div_ceil(SOURCES_MAX) * SOURCES_MAX;
-        sources.drain(..first);
+    let contended: Vec<NodeId> = contended_nodes(&view, &options).into_iter().cloned().collect();
+    let mut plan_for = |sources: &[NodeId]| {
+        let rows = || sources.iter().flat_map(|node| cx.world.owned(node));
+        let resting = rows().map(|row| &row.value).filter(|domain| {
+            domain.moved_clock_ms != 0 && cx.clock_ms() - domain.moved_clock_ms < rest_ms
+        });
+        options.rests.extend(resting.map(DomainRecord::id));
+        cx.world.add_domains(&mut view, cx.observed, rows());
+        plan_balance(&view, sources, &options)
+    };
+    let (worst, others) = contended.split_at(contended.len().min(SOURCES_MAX));
+    let mut plan = plan_for(worst);
+    if others.is_empty() {
+        return plan;
     }
-    let omitted = sources.len().saturating_sub(SOURCES_MAX);
-    sources.truncate(SOURCES_MAX);
-    let rows = || sources.iter().flat_map(|node| cx.world.owned(node));
-    let resting = rows().map(|row| &row.value).filter(|domain| {
-        domain.moved_clock_ms != 0 && cx.clock_ms() - domain.moved_clock_ms < rest_ms
-    });
-    options.rests.extend(resting.map(DomainRecord::id));
-    cx.world.add_domains(&mut view, cx.observed, rows());
-    let mut plan = plan_balance(&view, &sources, &options);
-    plan.remarks.extend((omitted > 0).then(|| format!("{omitted} more nodes are contended")));
+    // If the worst nodes cannot be helped, the others take turns.
+    if plan.moves.is_empty() {
+        let turn = (cx.now.mono_ms / EVALUATION_INTERVAL_MS) as usize;
+        let next = others.chunks(SOURCES_MAX).nth(turn % others.len().div_ceil(SOURCES_MAX));
+        let remarks = plan.remarks;
+        plan = BalanceProposal { remarks, ..plan_for(next.unwrap_or_default()) };
+    }
+    plan.remarks.push(format!("{} more nodes are contended", others.len()));
     plan
 }
 

@@ -16,6 +16,10 @@ pub(super) const STORIES: &[Story] = &[
             |c| named("operator", M::CordonNode, c.focus.node),
             |c| named("operator", M::PlanDrain, c.focus.node),
             |_| call("operator", M::ListDrainEstimates, json!({})),
+            |_| {
+                let policy = json!({"placement": "PLACEMENT_STRATEGY_SPREAD"});
+                call("operator", M::SetPolicy, json!({"policy": policy}))
+            },
             |c| named("operator", M::DrainNode, c.focus.node),
             |c| named("operator", M::UncordonNode, c.focus.node),
             |c| c.migrate(),
