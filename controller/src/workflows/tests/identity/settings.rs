@@ -163,6 +163,9 @@ fn a_reinstall_drops_failed_uefi_variables_and_names_a_failed_data_disk() {
         let mut lost = shop.0.volume("vm-1");
         lost.set_state(drover_proto::v1::VolumeState::Failed);
         shop.commit(&Txn::new().put(&image).put(&lost));
+        for pool in shop.0.fleet.node_mut("a").pools.values_mut() {
+            *pool = drover_fleet::node::Pool::new(pool.spec.clone());
+        }
         // The node reports before the next reconcile pass.
         shop.0.reconnect("a");
 
