@@ -461,6 +461,7 @@ impl World {
                 let created = stored.as_ref().map(|stored| stored.create_revision);
                 let row = versioned(record, created, revision);
                 for snapshot in stored.iter().chain(&row).map(|row| &row.value) {
+                    self.desired_revisions.change_snapshots(&snapshot.node_id(), revision);
                     dirty.nodes.insert(snapshot.node_id());
                     dirty.nodes.extend(copier(snapshot));
                 }
@@ -876,6 +877,9 @@ impl World {
         let snapshot = &row.value;
         self.snapshots_by_node.put(snapshot.node_id(), snapshot.id.clone());
         self.snapshots_by_domain.put(snapshot.domain_uid.clone(), snapshot.id.clone());
+        if snapshot.transfer.is_some() || snapshot.relocation.is_some() {
+            self.outgoing_snapshots.put(snapshot.node_id(), snapshot.id.clone());
+        }
         if snapshot.relocation.is_some() {
             self.relocating.insert_mut(snapshot.id.clone());
         }
@@ -889,6 +893,7 @@ impl World {
         let row = self.snapshots.get(id)?.clone();
         self.snapshots.remove_mut(id);
         self.snapshots_by_node.remove(&row.value.node_id(), id);
+        self.outgoing_snapshots.remove(&row.value.node_id(), id);
         self.snapshots_by_domain.remove(&row.value.domain_uid, id);
         self.relocating.remove_mut(id);
         if let Some(node) = copier(&row.value) {

@@ -23,6 +23,8 @@ pub struct DesiredRevisions {
 struct Changes {
     /// The last revision.
     last: u64,
+    /// The last revision that may have changed the snapshots on the node.
+    snapshots: u64,
     /// Domains that have changed after this revision are all in `recent`.
     complete_after: u64,
     /// The newest first.
@@ -52,6 +54,12 @@ impl DesiredRevisions {
     #[must_use]
     pub fn changed(&self, node: &NodeId) -> u64 {
         self.nodes.get(node).map_or(0, |changes| changes.last).max(self.all)
+    }
+
+    /// The last revision that may have changed the snapshots on this node.
+    #[must_use]
+    pub fn snapshots(&self, node: &NodeId) -> u64 {
+        self.nodes.get(node).map_or(0, |changes| changes.snapshots).max(self.all)
     }
 
     /// The node's domains that may have changed since `revision`; `None` if that is no longer
@@ -93,6 +101,11 @@ impl DesiredRevisions {
         }
     }
 
+    /// Records a change of a snapshot on the node.
+    pub(super) fn change_snapshots(&mut self, node: &NodeId, revision: u64) {
+        self.node_mut(node).snapshots = revision;
+    }
+
     /// Records a change on the node that affects no domain.
     pub(super) fn change_rest(&mut self, node: &NodeId, revision: u64) {
         self.node_mut(node).last = revision;
@@ -101,7 +114,8 @@ impl DesiredRevisions {
     /// Records a change that may affect every domain on the node.
     pub(super) fn change_node(&mut self, node: &NodeId, revision: u64) {
         let changes = self.node_mut(node);
-        *changes = Changes { last: revision, complete_after: revision, ..Changes::default() };
+        (changes.last, changes.complete_after) = (revision, revision);
+        changes.recent = ListSync::default();
     }
 
     fn node_mut(&mut self, node: &NodeId) -> &mut Changes {

@@ -81,6 +81,8 @@ pub struct World {
     /// Detached volumes, by node.
     pub(super) left: Index<NodeId, String>,
     pub(super) snapshots_by_node: Index<NodeId, String>,
+    /// The subset of those that have a transfer or a relocation.
+    pub(super) outgoing_snapshots: Index<NodeId, String>,
     /// Snapshot ids by domain uid.
     pub(super) snapshots_by_domain: Index<String, String>,
     /// Ids of the snapshots that are to follow their domain.
@@ -152,6 +154,7 @@ impl World {
             ("by_node", self.by_node == other.by_node),
             ("left", self.left == other.left),
             ("snapshots_by_node", self.snapshots_by_node == other.snapshots_by_node),
+            ("outgoing_snapshots", self.outgoing_snapshots == other.outgoing_snapshots),
             ("snapshots_by_domain", self.snapshots_by_domain == other.snapshots_by_domain),
             ("by_label", self.by_label == other.by_label),
             ("by_group", self.by_group == other.by_group),
@@ -335,6 +338,14 @@ impl World {
     /// The snapshots on a node.
     pub fn snapshots_on(&self, node: &NodeId) -> impl Iterator<Item = &Versioned<SnapshotRecord>> {
         self.snapshots_by_node.of(node).filter_map(|id| self.snapshots.get(id))
+    }
+
+    /// The snapshots on a node that have a transfer or a relocation.
+    pub fn outgoing_snapshots(
+        &self,
+        node: &NodeId,
+    ) -> impl Iterator<Item = &Versioned<SnapshotRecord>> {
+        self.outgoing_snapshots.of(node).filter_map(|id| self.snapshots.get(id))
     }
 
     /// A domain's snapshots, on whatever node.

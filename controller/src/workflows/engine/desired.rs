@@ -72,7 +72,7 @@ pub fn desired(world: &World, node: &NodeId) -> Desired {
         level.routes.extend(part.routes);
         level.replicas.extend(part.replica);
     }
-    let rest = non_domain_state(world, node);
+    let rest = with_snapshots(world, node, non_domain_state(world, node));
     level.volumes.extend(rest.volumes);
     let DesiredPart { snapshots, garbage, jobs, kernel, .. } = rest;
     Desired { snapshots, garbage, jobs, kernel, ..level }
@@ -95,6 +95,9 @@ pub struct DesiredTracker {
     digests: RandomState,
     /// The digest of the desired state other than domains.
     rest: Option<u64>,
+    /// The digest of the node's snapshots. Each domain with backups keeps one, so they are derived
+    /// again only after a change.
+    snapshots: u64,
     /// The store revision at the last call.
     seen: u64,
 }
@@ -117,11 +120,15 @@ impl DesiredTracker {
     pub fn changes(&mut self, world: &World, node: &NodeId) -> Option<Vec<DesiredPart>> {
         let rest = non_domain_state(world, node);
         let (is_first, mut parts) = (self.rest.is_none(), Vec::new());
-        let digest = self.digests.hash_one(rest.encode_to_vec());
-        if self.rest.replace(digest) != Some(digest) {
-            parts.push(rest);
-        }
         let seen = std::mem::replace(&mut self.seen, world.revision);
+        if is_first || world.desired_revisions().snapshots(node) > seen {
+            let snapshots = with_snapshots(world, node, DesiredPart::default());
+            self.snapshots = self.digests.hash_one(snapshots.encode_to_vec());
+        }
+        let digest = self.digests.hash_one((rest.encode_to_vec(), self.snapshots));
+        if self.rest.replace(digest) != Some(digest) {
+            parts.push(with_snapshots(world, node, rest));
+        }
         let changed = world.desired_revisions().since(node, seen).filter(|_| !is_first);
         if let Some(changed) = changed {
             for id in changed {
@@ -215,7 +222,15 @@ fn basis(world: &World, row: &Versioned<DomainRecord>) -> Option<Basis> {
     Some(basis)
 }
 
-/// The desired state other than domains: detached volumes, snapshots, garbage, jobs and the kernel.
+/// Adds the snapshots that are on the node.
+fn with_snapshots(world: &World, node: &NodeId, mut rest: DesiredPart) -> DesiredPart {
+    let own = world.snapshots_on(node).map(|row| snapshot(&row.value));
+    rest.snapshots = own.chain(rest.snapshots).collect();
+    rest
+}
+
+/// The desired state other than domains and their snapshots: detached volumes, incoming snapshots,
+/// garbage, jobs and the kernel.
 fn non_domain_state(world: &World, node: &NodeId) -> DesiredPart {
     // A dead node that reconnects removes nothing until an administrator readmits it.
     let takes_part = !is_dead(world, node);
@@ -228,7 +243,6 @@ fn non_domain_state(world: &World, node: &NodeId) -> DesiredPart {
             shared_uid: row.value.shared_uid.clone(),
             replica_domain_uid: row.value.replica_domain_uid.clone(),
         });
-    let snapshots = world.snapshots_on(node).map(|row| snapshot(&row.value));
     DesiredPart {
         key: String::new(),
         domains: Vec::new(),
@@ -237,7 +251,7 @@ fn non_domain_state(world: &World, node: &NodeId) -> DesiredPart {
             .map(|volume| owned(world, node, &volume.value))
             .chain(transfer::source_volumes(world, node))
             .collect(),
-        snapshots: snapshots.chain(relocate::wanted(world, node)).collect(),
+        snapshots: relocate::wanted(world, node),
         garbage: garbage.filter(|_| takes_part).collect(),
         jobs: [
             jobs::desired(world, node),

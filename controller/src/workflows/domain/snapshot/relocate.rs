@@ -255,7 +255,7 @@ pub(crate) fn wanted(world: &World, node: &NodeId) -> Vec<WantedSnapshot> {
 /// The volumes on this node whose snapshots other nodes may read.
 pub(crate) fn readers(world: &World, node: &NodeId) -> Vec<Reader> {
     let mut readers = Vec::new();
-    for snapshot in world.snapshots_on(node).map(|row| &row.value) {
+    for snapshot in world.outgoing_snapshots(node).map(|row| &row.value) {
         let Some(SnapshotRelocation { to, .. }) = &snapshot.relocation else { continue };
         let reader =
             |old: &SnapshotPart| Reader { volume_uid: old.volume_uid.clone(), node: to.clone() };

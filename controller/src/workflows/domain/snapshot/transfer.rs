@@ -44,7 +44,7 @@ fn wanted(world: &World, node: &str, part: &SnapshotPart, uid: &str) -> WantedVo
 /// The clones in the desired state of the snapshots' node.
 pub(crate) fn source_volumes(world: &World, node: &NodeId) -> Vec<WantedVolume> {
     let mut volumes = Vec::new();
-    for snapshot in world.snapshots_on(node).map(|row| &row.value) {
+    for snapshot in world.outgoing_snapshots(node).map(|row| &row.value) {
         volumes.extend(clones(snapshot).map(|(part, uid)| WantedVolume {
             create: !is_copying(snapshot),
             snapshot: Some(VolumeSource {
@@ -83,7 +83,7 @@ pub(crate) fn destination_volumes(world: &World, domain: &DomainRecord) -> Vec<W
 
 /// The clones on this node that other nodes may read.
 pub(crate) fn readers(world: &World, node: &NodeId) -> impl Iterator<Item = Reader> {
-    world.snapshots_on(node).flat_map(|row| &row.value.transfer).flat_map(|transfer| {
+    world.outgoing_snapshots(node).flat_map(|row| &row.value.transfer).flat_map(|transfer| {
         transfer
             .clones
             .values()
