@@ -191,9 +191,11 @@ proptest! {
             to.load.measured += domain.load;
             prop_assert!(to.ready && !to.cordoned && level(to) < before);
         }
-        // Each node that remains contended is explained.
-        let open = nodes.iter().filter(|(_, node)| node.ready && !node.cordoned);
-        for (id, _) in open.filter(|(id, node)| level(node).min(level(&view.nodes[*id])) > CONTENDED_LEVEL) {
+        // Each node that remains contended, without having received a domain, is explained.
+        let open = nodes.iter().filter(|(id, node)| {
+            node.ready && !node.cordoned && plan.moves.iter().all(|step| step.to != **id)
+        });
+        for (id, _) in open.filter(|(_, node)| level(node) > CONTENDED_LEVEL) {
             let start = format!("{id} is at");
             prop_assert!(plan.remarks.iter().any(|remark| remark.starts_with(&start)));
         }

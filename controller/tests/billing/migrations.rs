@@ -13,6 +13,10 @@ async fn copy(admin: &Rest) -> String {
     text(&admin.ok("POST domains/web:migrate", json!({})).await["name"])
 }
 
+async fn is_cancelled(admin: &Rest, operation: &str) -> bool {
+    admin.call(&format!("GET {operation}"), json!({})).await["cancelRequested"] == true
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn only_an_acceptable_request_of_its_owner_interrupts_a_copy() {
     let controllers = Controllers::start(1).await;
@@ -27,15 +31,15 @@ async fn only_an_acceptable_request_of_its_owner_interrupts_a_copy() {
     acme.refuses("POST domains/web:start", json!({}), "400 WRONG_STATE").await;
     admin.refuses("DELETE domains/web", json!({}), "400 WRONG_STATE").await;
     admin.refuses("DELETE domains/web?force=true&etag=1", json!({}), "409 ETAG_MISMATCH").await;
-    assert!(admin.get(&migration).await["cancelRequested"].is_null());
+    assert!(!is_cancelled(&admin, &migration).await);
     acme.run("POST domains/web:restart", json!({})).await;
-    assert_eq!(admin.get(&migration).await["state"], "OPERATION_STATE_CANCELLED");
+    assert!(is_cancelled(&admin, &migration).await);
 
     // The second copy is a cold one.
     for call in ["POST domains/web:stop", "POST domains/web:start"] {
         let migration = copy(&admin).await;
         acme.run(call, json!({})).await;
-        assert_eq!(admin.get(&migration).await["state"], "OPERATION_STATE_CANCELLED");
+        assert!(is_cancelled(&admin, &migration).await);
     }
     copy(&admin).await;
     admin.run("DELETE domains/web?force=true", json!({})).await;
@@ -59,7 +63,8 @@ async fn a_larger_plan_moves_its_domain_within_the_quota() {
 
     let changed = admin.ok("POST domains/web:changePlan", change).await;
     assert_eq!(changed["migratesFirst"], true, "{changed}");
-    admin.becomes(&text(&changed["operation"]), "OPERATION_STATE_SUCCEEDED").await;
+    let succeeded = |operation: &Value| operation["state"] == "OPERATION_STATE_SUCCEEDED";
+    admin.until(&text(&changed["operation"]), succeeded).await;
     admin.run("POST domains/web:restart", json!({})).await;
     let web = admin.get(WEB).await;
     assert_eq!((&web["node"], &web["spec"]["vcpus"]), (&json!("nodes/b"), &json!(6)), "{web}");

@@ -85,6 +85,7 @@ fn every_other_task_is_supervised() {
             continue;
         }
         let text = String::from_utf8_lossy(&fs::read(&path).unwrap()).into_owned();
+        let text = text.replace("pub(super) mod tests {", "mod tests {");
         let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
         let name = path.strip_prefix(root).unwrap().to_str().unwrap();
         if SPAWNS.iter().any(|call| code.contains(call)) && !listed.contains(name) {

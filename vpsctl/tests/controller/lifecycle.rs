@@ -164,7 +164,11 @@ fn unconfirmed_deletions_print_a_warning() {
         let ended = cluster.line(delete);
         ended.says(0, &format!("warning: {lost} (--yes hides this warning)"));
         assert!(ended.stdout.contains("is deleted"), "{ended:#?}");
-        cluster.ok(create);
+        // An image can be imported again only once its nodes have removed it.
+        let deadline = std::time::Instant::now() + crate::WAIT_MAX;
+        while cluster.line(create).code != 0 {
+            assert!(std::time::Instant::now() < deadline, "{create} keeps failing");
+        }
         let quiet = cluster.line(&format!("{delete} --yes"));
         assert!(quiet.code == 0 && !quiet.stderr.contains("warning"), "{quiet:#?}");
     }
