@@ -198,7 +198,7 @@ impl<'a> Source<'a> {
         for (index, unit) in self.units.iter().enumerate() {
             let relief = node.load.share(resource, load_of(&unit.0).low(resource));
             let is_idle = relief <= (mean / 2.0).min(excess / 4.0);
-            match obstacle(unit, node, options).or(is_idle.then_some(Obstacle::TooIdle)) {
+            match obstacle(unit, node, options).or_else(|| is_idle.then_some(Obstacle::TooIdle)) {
                 Some(obstacle) => obstacles.entry(obstacle).or_default().push(unit),
                 None => {
                     let cost = bytes_to_copy(unit) as f64 + MOVE_COST_BYTES;

@@ -40,7 +40,6 @@ pub fn cancel_operation(
 }
 
 /// Adds the cancellation of the operation's migrations, as far as they can still be cancelled.
-#[must_use]
 pub fn cancel_migrations(cx: &Context<'_>, txn: Txn, parent: &OperationRecord) -> Txn {
     let children = cx.world.operations.values().filter(|row| row.value.parent == parent.id);
     let cancelled = children.filter_map(|row| cancel_operation(cx, row).ok());

@@ -116,7 +116,8 @@ pub(crate) fn has_next_size(domain: &DomainRecord) -> bool {
 
 /// Whether the pending size cannot be applied to the guest as it runs.
 pub(crate) fn needs_restart(domain: &DomainRecord) -> bool {
-    !is_at_rest(domain) && !(hot_add::is_supported(domain) && hot_add::plan(domain).is_ok())
+    let can_hot_add = hot_add::is_supported(domain) && hot_add::plan(domain).is_ok();
+    !is_at_rest(domain) && !can_hot_add
 }
 
 /// Formats the domain's current vCPUs and memory.

@@ -168,9 +168,15 @@ impl Calls {
         let begun = Instant::now();
         let made = self.call(|channel| {
             let request = request.clone();
-            async move { DomainServiceClient::new(channel).create_domain(request).await }
+            async move {
+                match DomainServiceClient::new(channel).create_domain(request).await {
+                    // An earlier attempt has committed, although its leader was replaced.
+                    Err(status) if status.code() == Code::AlreadyExists => Ok(()),
+                    result => result.map(drop),
+                }
+            }
         });
-        made.await?;
+        Box::pin(made).await?;
         Ok(begun.elapsed())
     }
 
