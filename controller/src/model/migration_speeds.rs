@@ -91,11 +91,12 @@ impl MigrationSpeeds {
         known.map_or(LINK_BYTES_PER_SECOND, |(speed, _)| *speed)
     }
 
-    /// The ratio of the migrations' actual duration to the estimate from the link speed.
+    /// The ratio of the unlimited migrations' actual duration to the estimate from the link speed.
     pub(super) fn slowdown(&self) -> f64 {
-        let took_ms: u64 = self.samples.values().map(|sample| sample.took_ms).sum();
+        let samples = || self.samples.values().filter(|sample| sample.copy.is_some());
+        let took_ms: u64 = samples().map(|sample| sample.took_ms).sum();
         let estimate = |sample: &Sample| live_move_time(sample.bytes, self.link_of(&sample.source));
-        let needs: Duration = self.samples.values().map(estimate).sum();
+        let needs: Duration = samples().map(estimate).sum();
         if needs.is_zero() { 0.0 } else { took_ms as f64 / 1000.0 / needs.as_secs_f64() }
     }
 

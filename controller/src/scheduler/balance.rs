@@ -119,7 +119,7 @@ pub fn plan_balance(
         let Some(mut source) = sources.pop() else { break };
         if plan.moves.len() >= options.moves_max {
             let state = state(source.id, &projected.nodes[source.id]);
-            plan.remarks.push(format!("{state} after these migrations, and needs more"));
+            plan.remarks.push(format!("{state} after these migrations, which is still contended"));
             continue;
         }
         match source.best_move(&projected, options) {
@@ -207,8 +207,8 @@ impl<'a> Source<'a> {
             }
         }
         candidates.sort_by(|a, b| b.0.total_cmp(&a.0));
-        // Only these can be destinations, and in a busy cluster they are few.
-        let calm = open_nodes(projected).map(|(_, node)| &node.load);
+        // In a busy cluster these are few. A cordon is among the reasons that `place` gives.
+        let calm = projected.nodes.values().filter(|node| node.ready).map(|node| &node.load);
         let calm: Vec<_> = calm.filter(|load| ceiling.admits(load, Default::default())).collect();
         let placement = |unit: &Unit<'_>| PlaceOptions {
             strategy: Some(Strategy::Idlest),
@@ -347,7 +347,7 @@ fn general_remarks(view: &ClusterView) -> Vec<String> {
     let busiest = open_nodes(view).min_by(|(_, a), (_, b)| level(b).total_cmp(&level(a)));
     let calm = busiest.filter(|(_, node)| level(node) <= CONTENDED_LEVEL).map(|(id, node)| {
         let (limit, state) = (percent(CONTENDED_LEVEL), state(id, node));
-        format!("no node is above {limit} of its CPU or uplink. The busiest: {state}")
+        format!("no schedulable node is above {limit} of its CPU or uplink. The busiest: {state}")
     });
     let stalled = open_nodes(view).filter_map(|(id, node)| {
         let resource = node.load.stalls_on?;
@@ -356,7 +356,11 @@ fn general_remarks(view: &ClusterView) -> Vec<String> {
              which of its own cause the pressure"
         ))
     });
-    calm.into_iter().chain(stalled.take(SOURCES_MAX)).collect()
+    let closed = view.nodes.iter().filter(|(_, node)| {
+        node.ready && (node.cordoned || node.draining) && level(node) > CONTENDED_LEVEL
+    });
+    let closed = closed.map(|(id, node)| format!("{}, but it is cordoned", state(id, node)));
+    calm.into_iter().chain(closed.chain(stalled).take(SOURCES_MAX)).collect()
 }
 
 /// The nodes that take part. An operator is working on the others.

@@ -142,7 +142,10 @@ pub fn plan_drain(view: &ClusterView, node: &NodeId, options: &DrainOptions) -> 
     let movable = moves.iter().filter(|m| m.to.is_some()).count();
     let parallel = parallel.min(u32::try_from(movable).unwrap_or(u32::MAX)).max(1);
     let total: Duration = moves.iter().filter(|m| m.to.is_some()).map(|m| m.expected_time).sum();
-    DrainProposal { moves, parallel, expected_time: total / parallel }
+    // A large domain gets the whole link once the others have finished.
+    let expected_time = total / parallel;
+    moves.iter_mut().for_each(|line| line.expected_time = line.expected_time.min(expected_time));
+    DrainProposal { moves, parallel, expected_time }
 }
 
 fn network_of(domain: &DomainView) -> Option<&str> {

@@ -426,6 +426,8 @@ fn a_balance_moves_what_is_cheap_to_move_or_explains_why_not() {
         "host1 is at 120 % of its CPU, but no migration would help. vm000, vm001: migrated recently"
     );
     let mut full = view;
+    full.nodes.get_mut(&node_id(2)).unwrap().cordoned = true;
+    assert!(remark(&full, BalanceOptions::default()).ends_with("(host2: cordoned)"));
     full.nodes.insert(node_id(2), with_pool(node(8, 8192), 85));
     assert!(remark(&full, BalanceOptions::default()).contains("would overfill pool ssd"));
     full.nodes.get_mut(&node_id(2)).unwrap().load.measured = cores(1.5);

@@ -51,7 +51,7 @@ impl Hosts {
     pub(crate) fn add(&self, id: &str, address: String) {
         let mut spec = NodeSpec::new(id, 2, 2 << 30);
         (spec.supports_hot_add, spec.supports_hot_plug) = (self.has_hot_plug, self.has_hot_plug);
-        spec.reports_uptime = false;
+        (spec.reports_uptime, spec.reports_clock) = (false, false);
         let (hello, has_firmware) = (&mut spec.hello, self.has_firmware);
         (hello.cluster_id, hello.address) = (CLUSTER.into(), address);
         (hello.machine_version, hello.takes_changes) = (self.machine_version, false);

@@ -131,6 +131,7 @@ impl Session {
     pub fn report(&mut self, with_usage: bool) -> Report {
         let mut fleet = self.fleet.lock();
         let (index, wall_seconds) = (fleet.indexes[&self.node], fleet.wall_seconds());
+        let wall_seconds = if fleet.node(&self.node).spec.reports_clock { wall_seconds } else { 0 };
         let node = &mut fleet.nodes[index];
         let is_complete = !self.takes_changes || self.sent == 0;
         let mut report = node.report_changes(is_complete, with_usage);

@@ -27,6 +27,8 @@ pub struct NodeSpec {
     pub supports_hot_plug: bool,
     /// Whether it reports guests' uptime, which makes any two views of a running domain differ.
     pub reports_uptime: bool,
+    /// Whether its sessions report the time. A test with an accelerated controller turns that off.
+    pub reports_clock: bool,
     /// The agent's first message, with its capacity, address and features. The node fills in the
     /// boot id and what it knows of the cluster.
     pub hello: Hello,
@@ -69,6 +71,7 @@ impl NodeSpec {
             supports_hot_add: true,
             supports_hot_plug: true,
             reports_uptime: true,
+            reports_clock: true,
             hello,
         }
     }

@@ -1,4 +1,4 @@
-//! Calls that interrupt their domain's migration instead of failing with BUSY.
+//! Calls that interrupt their domain's migration instead of being refused.
 
 use std::time::Duration;
 

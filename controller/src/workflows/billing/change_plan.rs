@@ -59,8 +59,14 @@ pub fn change_plan(
     check_nat(&spec, &old, plan)?;
     let resize = resize(&spec, &old, change, (had, add_ons))?;
     let accepted = match resize_domain(cx, id, &resize) {
-        Err(refusal @ Refusal::NoRoomThere { .. }) => {
-            let operation = move_to_grow::begin(cx, row, &resize)?.ok_or(refusal)?;
+        Err(Refusal::NoRoomThere { name, node, reason }) => {
+            let Some(operation) = move_to_grow::begin(cx, row, &resize)? else {
+                let reason = format!(
+                    "{reason}, and it cannot move now: no other node fits the new size, or its drain \
+                     policy or state forbids a migration"
+                );
+                return Err(Refusal::NoRoomThere { name, node, reason });
+            };
             // Only the disk's limits change now.
             let disks = resize.disks.iter().map(|disk| DiskResize { size_bytes: 0, ..*disk });
             let now =

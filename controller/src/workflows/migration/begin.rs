@@ -232,6 +232,9 @@ impl<'a> MigrationBatch<'a> {
         let (target, world) = (Target { takes_groups: true, ..target }, self.cx.world);
         let others = self.unit(row).into_iter().skip(1).filter_map(|(id, _)| world.domains.get(id));
         let others: Vec<_> = others.collect();
+        if self.reason.is_empty() && !others.is_empty() {
+            self.reason = "the other domains of its affinity groups move too".into();
+        }
         let operation = self.add(row, &target, limits, None, parent)?;
         self.pool_change = PoolChange::default();
         self.reason = format!("moves together with {}", row.value.name());

@@ -161,11 +161,7 @@ fn complete(update: &mut DomainUpdate<'_>, m: &Migration) {
 
 /// Aborts the migration, leaving the domain on the source. `why` is `None` for a cancellation.
 fn abort(update: &mut DomainUpdate<'_>, m: &Migration, why: Option<OperationError>) {
-    update.domain.migration = None;
-    update.discard_volumes(&m.to);
-    let what = why.as_ref().map_or("cancelled", |why| why.message.as_str());
-    let message =
-        format!("not migrated to nodes/{}; the domain stays on nodes/{}: {what}", m.to, m.from);
+    let message = super::stay(update, m, why.as_ref());
     if why.is_some() {
         update.event(EventSeverity::Warning, Reason::MigrationFailed, message);
         update.end(OperationState::Failed, why);

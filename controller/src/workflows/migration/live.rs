@@ -383,11 +383,7 @@ fn over(
     cancelled: bool,
 ) {
     store_report(update, m);
-    update.domain.migration = None;
-    update.discard_volumes(&m.to);
-    let what = why.as_ref().map_or("cancelled", |why| why.message.as_str());
-    let message =
-        format!("not migrated to nodes/{}; the domain stays on nodes/{}: {what}", m.to, m.from);
+    let message = super::stay(update, m, why.as_ref());
     if cancelled {
         update.event(EventSeverity::Info, Reason::MigrationCancelled, message);
         update

@@ -32,6 +32,8 @@ pub use live::{
 };
 pub use pool_change::PoolChange;
 
+use drover_proto::v1::OperationError;
+
 use super::domain::changes::DomainUpdate;
 use super::domain::{replica, snapshot};
 use crate::model::{DomainRecord, Migration, MigrationStage};
@@ -56,6 +58,28 @@ fn arrive(update: &mut DomainUpdate<'_>, migration: &Migration) {
     forget_home(&mut update.domain);
     pool_change::commit(update, migration);
     snapshot::follow_domain(update, &migration.from, &migration.to);
+}
+
+/// Completes the rows of a domain whose migration has ended with the source as its owner, and returns
+/// the event's message.
+fn stay(
+    update: &mut DomainUpdate<'_>,
+    migration: &Migration,
+    why: Option<&OperationError>,
+) -> String {
+    let Migration { from, to, .. } = migration;
+    update.domain.migration = None;
+    update.domain.placement = None;
+    update.discard_volumes(to);
+    let what = why.map_or("cancelled", |why| why.message.as_str());
+    let mut message =
+        format!("not migrated to nodes/{to}; the domain stays on nodes/{from}: {what}");
+    let rules = update.cx.world.rules_of(&update.domain);
+    if let Some(group) = rules.iter().flat_map(|rules| rules.affinity_groups()).next() {
+        message +=
+            &format!("; it may be apart from its affinity group {group} until it is migrated");
+    }
+    message
 }
 
 /// Ends a domain's absence for maintenance once it is back.

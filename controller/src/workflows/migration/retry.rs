@@ -50,6 +50,11 @@ pub(crate) fn follow(cx: &Context<'_>, row: &mut MoveRecord, may_repeat: bool) {
     if child.is_some_and(|child| child.state() == OperationState::Cancelled) {
         row.retry_clock_ms = cx.clock_ms() + INTERRUPTED_WAIT_MS;
         row.failed_nodes.clear();
+        line.error = format!(
+            "attempt {} of {ATTEMPTS_MAX} was cancelled, or interrupted by a stop, start, restart or \
+             suspension",
+            row.attempts
+        );
     } else if child.is_some_and(did_not_converge) {
         again &= !std::mem::replace(&mut row.did_not_converge, true);
         if !again {

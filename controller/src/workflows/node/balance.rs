@@ -98,7 +98,7 @@ pub(super) fn begin(
     operation.status_message = summary(&operation.moves);
     let mut cluster = note(stored.map(|row| row.value.clone()).unwrap_or_default());
     cluster.balance_operation.clone_from(&operation.id);
-    let message = format!("{} domains to move", operation.moves.len());
+    let message = format!("domains to move: {}", operation.moves.len());
     let event = cx.event(EventSeverity::Info, CLUSTER_KEY.into(), Reason::BalanceStarted, message);
     let txn = Txn::new().term_is(cx.term).put(&cluster).put(&operation).put(&event);
     let txn = match stored {

@@ -315,6 +315,7 @@ impl<'a> MovesPass<'a> {
             let open = matches!(line.state(), MoveState::Planned | MoveState::Blocked);
             if open && at.as_ref() != Some(&line.from_node) {
                 line.set_state(MoveState::Skipped);
+                line.error.clear();
                 line.reason = match at {
                     Some(at) => format!("the domain is now on {at}"),
                     None => "the domain was deleted".into(),

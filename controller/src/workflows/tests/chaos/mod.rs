@@ -559,7 +559,8 @@ impl Chaos {
         })?;
         // A reinstall discards saved memory on a dead host.
         let is_left = memory.as_ref().is_some_and(|row| row.value.state() == VolumeState::Failed);
-        if verb > 4 || verb == 1 && is_left {
+        // So does any request that stops a guest whose save was cancelled too late.
+        if verb > 4 || verb == 1 && is_left || begun.awaits_stop {
             self.unwanted.extend(memory.map(|row| row.value.uid));
         }
         Ok(format!("{} {domain}", begun.kind().as_str_name()))
