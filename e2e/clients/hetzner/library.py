@@ -249,21 +249,21 @@ def test_another_tenants_ids_are_not_found() -> None:
     expect([owner.get(f"{path}/{number}") for path, number in foreign.items()], before)
 
 
-def test_a_change_waits_for_a_migration() -> None:
+def test_a_reset_interrupts_a_migration_and_other_changes_wait() -> None:
     customer = Customer()
     server = f"servers/{customer.create('servers', name='web', **ORDER)}"
     Path("hold").touch()
     volume = f"volumes/{customer.create('volumes', name='data', size=1, server='web')}"
     domain, before = customer.domain("web"), customer.get(server)
     admin(f"POST {domain['name']}:migrate")
+    expect(customer.call(f"POST {server}/actions/reset")["action"]["status"], "success")
+    expect(customer.domain("web")["node"], domain["node"])
+    admin(f"POST {domain['name']}:migrate")
     with ThreadPoolExecutor() as pool:
-        changes = [
-            pool.submit(customer.call, f"POST {it}") for it in [f"{volume}/actions/detach", f"{server}/actions/reset"]
-        ]
-        ended, during = wait(changes, timeout=1).done, customer.get(server)
+        detach = pool.submit(customer.call, f"POST {volume}/actions/detach")
+        ended, during = wait([detach], timeout=1).done, customer.get(server)
         Path("hold").unlink()
-    expect([change.result()["action"]["status"] for change in changes], ["success"] * 2)
-    expect((ended, during), (set(), before))
+    expect((detach.result()["action"]["status"], ended, during), ("success", set(), before))
     assert customer.domain("web")["node"] != domain["node"]
 
 
