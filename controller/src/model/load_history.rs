@@ -14,7 +14,7 @@ const NOW_SECONDS: f64 = 20.0;
 const USUAL_SECONDS: f64 = 900.0;
 /// While a node's cores are less busy than this, vCPUs wait for other reasons than a lack of cores, such
 /// as their NUMA node, and a migration would not help.
-const WAIT_COUNTS_ABOVE: f64 = 0.75;
+const WAIT_COUNTS_ABOVE: f64 = 0.5;
 /// A node whose tasks usually stall for this share of the time is avoided, in percent.
 const MEMORY_PRESSURE_PERCENT: f64 = 10.0;
 const IO_PRESSURE_PERCENT: f64 = 50.0;
@@ -88,10 +88,13 @@ impl LoadHistory {
         let passed_ms = if before_ms == 0 { 0 } else { now_ms.saturating_sub(before_ms) };
         let seconds = passed_ms as f64 / 1000.0;
         let (cores, used) = (f64::from(usage.cpu_cores), f64::from(usage.cpu_millicores) / 1000.0);
-        let counts_wait = used >= cores * WAIT_COUNTS_ABOVE;
-        let (mut sum, mut by_host) = (MeasuredLoad::default(), used);
+        let by_domains = domains.values().filter_map(|reported| reported.usage);
+        let by_domains: f64 =
+            by_domains.map(|usage| f64::from(usage.cpu_millicores) / 1000.0).sum();
+        // The node's figure is sampled at timer ticks, and misses guests that run between them.
+        let counts_wait = used.max(by_domains) >= cores * WAIT_COUNTS_ABOVE;
+        let mut sum = MeasuredLoad::default();
         for ((_, average), reported) in self.domains.iter_mut().zip(domains.values()) {
-            by_host -= reported.usage.map_or(0.0, |usage| f64::from(usage.cpu_millicores) / 1000.0);
             // A VMM that receives a guest, or has handed it over, does not show the guest's load.
             let runs = reported.state() == ObservedState::Running;
             let Some(usage) = reported.usage.as_ref().filter(|_| runs) else {
@@ -105,7 +108,7 @@ impl LoadHistory {
             sum += average.load;
         }
         // The domains' figures lag behind the node's, so a sample can be negative, but no sum is.
-        self.host.take([by_host, 0.0], seconds);
+        self.host.take([used - by_domains, 0.0], seconds);
         let mut host = MeasuredLoad::default();
         host += self.host.load;
         sum += host;
@@ -162,8 +165,7 @@ mod tests {
     fn report(seen: &mut NodeObservation, second: u64, state: ObservedState, usage: DomainUsage) {
         let contention =
             Some(Contention { uplink_bytes_per_second: Some(1000), ..Default::default() });
-        let cpu_millicores = usage.cpu_millicores;
-        let node = NodeUsage { cpu_cores: 2, cpu_millicores, contention, ..Default::default() };
+        let node = NodeUsage { cpu_cores: 2, contention, ..Default::default() };
         let (uid, state, usage) = ("a".into(), state.into(), Some(usage));
         let domains = vec![ObservedDomain { uid, state, usage, ..Default::default() }];
         seen.take(Report { domains, usage: Some(node), ..Report::default() }, 1, second * 1000);
@@ -186,7 +188,7 @@ mod tests {
 
     #[test]
     fn waiting_is_demand_only_while_the_cores_are_busy() {
-        for (usage, level) in [(cpu(2000, 1000), 1.5), (cpu(1000, 1000), 0.5)] {
+        for (usage, level) in [(cpu(2000, 1000), 1.5), (cpu(500, 1000), 0.25)] {
             let mut seen = NodeObservation::default();
             report(&mut seen, 1, ObservedState::Running, usage);
             assert_eq!(seen.load.node(8).busiest(), (Bottleneck::Cpu, level));
