@@ -29,7 +29,7 @@ pub(crate) struct LoadHistory {
     taken_ms: u64,
     /// Sorted by domain uid; `None` while the guest does not run here.
     domains: Vec<(String, Option<Average>)>,
-    /// What the host uses besides its domains.
+    /// The host's own load, without its domains.
     host: Average,
     /// The stalls for memory and for I/O, in percent.
     pressure: Average,

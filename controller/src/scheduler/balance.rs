@@ -252,7 +252,7 @@ impl<'a> Source<'a> {
     }
 }
 
-/// What keeps a unit on its node, whatever the destination.
+/// The obstacle that keeps a unit on its node, whatever the destination.
 fn obstacle(unit: &Unit<'_>, node: &NodeView, options: &BalanceOptions) -> Option<Obstacle> {
     let domains = || unit.0.iter().map(|(_, domain)| domain);
     let copy_time = live_move_time(bytes_to_copy(unit), node.link_bytes_per_second);

@@ -73,7 +73,7 @@ pub struct PlaceOptions {
     pub with_image: BTreeSet<String>,
     /// Nodes that are chosen only if no other fits, because a migration to them has failed.
     pub avoided: BTreeSet<NodeId>,
-    /// Rejects nodes that are not better off than this after the move.
+    /// For an optional move, the highest load that the destination may reach.
     pub ceiling: Option<Ceiling>,
     /// For a migration, the current location of the disks.
     pub origin: Option<Origin>,

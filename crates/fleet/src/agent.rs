@@ -34,7 +34,7 @@ pub struct AgentOptions {
     pub phase: f64,
 }
 
-/// What an agent has achieved.
+/// The progress of an agent's sessions.
 #[derive(Clone, Debug, Default)]
 pub struct AgentStatus {
     /// The number of sessions opened.

@@ -23,7 +23,7 @@ pub enum MigrationFault {
     },
 }
 
-/// What happens to all transfers of one kind.
+/// The outcome of all transfers of one kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Outcome {
     /// They take the time that their bytes need.

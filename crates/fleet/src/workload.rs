@@ -42,7 +42,7 @@ impl Default for Load {
     }
 }
 
-/// What a guest demands. The default is an idle guest that has touched all its memory.
+/// A guest's demand for resources. The default is an idle guest that has touched all its memory.
 #[derive(Clone, Default)]
 pub struct Workload {
     /// CPU demand, in thousandths of a core. The domain's vCPUs and CPU cap limit it.

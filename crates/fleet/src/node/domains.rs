@@ -25,7 +25,7 @@ pub enum VmmState {
     HandedOver,
 }
 
-/// What happens in the next step of a save.
+/// The outcome of a save's next step.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum SaveOutcome {
     /// A save that begins fails.

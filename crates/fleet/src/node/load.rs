@@ -26,7 +26,7 @@ pub(super) struct GuestLoad {
     used_millicores: u64,
     tx_bytes: u64,
     rx_bytes: u64,
-    /// What has not been booked yet.
+    /// The usage that has not been booked yet.
     consumed: Consumed,
 }
 
@@ -156,7 +156,7 @@ impl Node {
         }
     }
 
-    /// What its VMMs have consumed since the last call, counted in the hour of the last sample.
+    /// The usage of its VMMs since the last call, counted in the hour of the last sample.
     pub fn take_usage(&mut self) -> Vec<UsageEntry> {
         let hour = (self.load.measured_ms / 3_600_000).cast_signed();
         let used = self.vmms.iter_mut().filter(|(_, vmm)| vmm.load.consumed.running_ms > 0);
