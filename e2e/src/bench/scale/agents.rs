@@ -41,6 +41,8 @@ impl Agents {
             // The benchmarks use only bridged networks.
             (spec.hello.network_version, spec.hello.tunnel) = (0, None);
             fleet.lock().add_node(spec);
+            // Backups are added offline. Their snapshots would otherwise be reported as lost.
+            fleet.lock().node_mut(&id).assumes_data = true;
             // All nodes share the first one's port, which saves a thousand file descriptors.
             if number == 0 {
                 let served = drover_fleet::serve(&fleet, &id);

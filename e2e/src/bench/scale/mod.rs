@@ -42,6 +42,9 @@ const CREATES: Duration = Duration::from_secs(5);
 const STEADY_RATE: u32 = 500;
 const STEADY_CALLERS: usize = 256;
 const STEADY_TIME: Duration = Duration::from_secs(10);
+/// The comparison with backups takes the median round. The rate nearly saturates two cores, so a
+/// single stall decides a round's latency.
+const STEADY_ROUNDS: usize = 3;
 /// The leader's metrics are scraped at this interval during that measurement, from its beginning.
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(5);
 /// A controller closes the connection of a scrape after this time.
@@ -244,17 +247,28 @@ async fn with_backups(
         let begun = Instant::now();
         calls.write_once(SETTLE_TIMEOUT).await?;
         let start = begun.elapsed().as_secs_f64();
-        let lost = calls.lost_nodes(nodes, SETTLE_TIMEOUT).await?;
+        let (lost, busy_until) =
+            tokio::try_join!(calls.lost_nodes(nodes, SETTLE_TIMEOUT), wait_idle(group))?;
+        let idle = (busy_until - begun).as_secs_f64();
         let leader = group.wait_leader(SETTLE_TIMEOUT).await?;
         let mib = group.memory_mib(leader)?;
         println!(
-            "\n{} domains, {count} backups added: restarted in {start:.1} s, {lost} nodes lost, \
-             leader {mib} MiB",
+            "\n{} domains, {count} backups added: restarted in {start:.1} s, idle after {idle:.0} s, \
+             {lost} nodes lost, leader {mib} MiB",
             calls.made()
         );
-        figures[key] = json!({ "leader_mib": mib, "start_s": rounded(start), "nodes_lost": lost });
+        figures[key] = json!({
+            "leader_mib": mib, "start_s": rounded(start), "idle_s": rounded(idle), "nodes_lost": lost,
+        });
         figures["domains"] = calls.made().into();
-        figures[key]["steady"] = steady(group, calls).await?;
+        let mut rounds = Vec::new();
+        for _ in 0..STEADY_ROUNDS {
+            rounds.push(steady(group, calls).await?);
+            wait_idle(group).await?;
+        }
+        let p50 = |round: &Value| round["p50_ms"].as_f64().unwrap_or(f64::NAN);
+        rounds.sort_by(|a, b| p50(a).total_cmp(&p50(b)));
+        figures[key]["steady"] = rounds.swap_remove(STEADY_ROUNDS / 2);
     }
     let ratio = |path: &str| {
         let of = |key: &str| figures[key].pointer(path).and_then(Value::as_f64).unwrap_or(f64::NAN);
@@ -266,6 +280,22 @@ async fn with_backups(
     figures["create_latency_ratio"] = rounded(latency).into();
     figures["steady"] = figures["with"]["steady"].clone();
     Ok(figures)
+}
+
+/// Waits until the leader has worked off its backlog, such as the agents' new sessions, and returns
+/// when that was.
+async fn wait_idle(group: &Group) -> Result<Instant> {
+    const SAMPLE: Duration = Duration::from_secs(3);
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
+    while Instant::now() < deadline {
+        let leader = group.wait_leader(SETTLE_TIMEOUT).await?;
+        let (begun, cpu) = (Instant::now(), group.cpu(leader)?);
+        tokio::time::sleep(SAMPLE).await;
+        if group.cpu(leader)?.saturating_sub(cpu) < SAMPLE / 2 {
+            return Ok(begun);
+        }
+    }
+    Err(Error::Timeout { what: "an idle leader".into(), seconds: SETTLE_TIMEOUT.as_secs() })
 }
 
 /// A quantile (0 to 1) of the durations, in milliseconds.
