@@ -50,6 +50,10 @@ async function anOperatorDrainsAHostByKeyboard() {
   await signIn("wrong");
   await user.sees("This token is unknown, expired or revoked.");
   await signIn(vpsctl("token", "create", "alice", "--role", "operator").secret);
+  await user.sees("CPU wait");
+  await user.visit("capacity/drains");
+  await user.sees(/\d+ % load/);
+  await shoot("drainable");
   await enter(link("host1"));
   await enter(user.button("Drain…"));
   await user.sees("Estimated duration:");

@@ -14,6 +14,7 @@ mod cloud_init;
 mod density;
 mod directory_backups;
 mod disks;
+mod drains;
 mod failover;
 mod faults;
 mod faulty_disk;
@@ -74,6 +75,7 @@ fn main() -> std::process::ExitCode {
         bad_input::SCENARIOS,
         faults::SCENARIOS,
         hosts::SCENARIOS,
+        drains::SCENARIOS,
         hardware::SCENARIOS,
         handoff::SCENARIOS,
         density::SCENARIOS,
