@@ -43,6 +43,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "drover/v1/volume_write.proto",
         "drover/v1/webhook.proto",
         "drover/agent/v1/agent.proto",
+        "drover/agent/v1/base.proto",
         "drover/agent/v1/check.proto",
         "drover/agent/v1/enrolment.proto",
         "drover/agent/v1/history.proto",
@@ -75,6 +76,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // Large and rarely set. Controllers keep 100,000 of these messages in memory.
         .boxed(".drover.agent.v1.ObservedDomain.assignment")
         .boxed(".drover.agent.v1.ObservedDomain.migration")
+        .boxed(".drover.agent.v1.ObservedVolume.copy")
         .boxed(".drover.agent.v1.RecoveryMetadata.rescue")
         .boxed(".drover.store.v1.OperationRecord.after_stop")
         .boxed(".drover.store.v1.OperationRecord.undo")

@@ -6,7 +6,7 @@ use drover_types::{
 };
 
 use crate::store::v1::{
-    BackupContent, BackupJob, BackupRecord, BackupSeriesRecord, ConsoleRecord, DomainRecord,
+    BackupContent, BackupJob, BackupRecord, BackupSeriesRecord, Base, ConsoleRecord, DomainRecord,
     FloatingAddressRecord, Forwarder, GarbageRecord, ImageRecord, Migration, NetworkRecord,
     NodeRecord, OperationRecord, Replica, RequestRecord, SnapshotPart, SnapshotRecord, TokenRecord,
     VolumeRecord, WebhookRecord,
@@ -59,7 +59,8 @@ macro_rules! references {
 
 references! {
     node_id = node: NodeId,
-        in BackupJob, DomainRecord, Forwarder, GarbageRecord, Replica, SnapshotRecord, VolumeRecord;
+        in BackupJob, Base, DomainRecord, Forwarder, GarbageRecord, Replica, SnapshotRecord,
+            VolumeRecord;
     domain_id = domain: DomainId,
         in BackupContent, BackupSeriesRecord, ConsoleRecord, SnapshotRecord, VolumeRecord;
     operation_id = operation: OperationId, in BackupRecord, DomainRecord, RequestRecord;

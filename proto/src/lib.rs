@@ -72,7 +72,7 @@ pub const LAST_RUN_KEY: &str = "drover-last-run-bin";
 pub const USAGE_ENTRIES_MAX: usize = 256;
 
 /// `Hello.features` of this release's agent.
-pub const AGENT_FEATURES: [&str; 3] = ["replicas", "nat", "cpu-credits"];
+pub const AGENT_FEATURES: [&str; 4] = ["replicas", "nat", "cpu-credits", "bases"];
 
 /// The encoded `FileDescriptorSet` of all packages, for the reflection service.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/drover.fds"));

@@ -61,6 +61,7 @@ const UNSUPERVISED: [(&str, &[&str]); 4] = [
             "node-agent/src/storage/take_snapshot.rs",
         ],
     ),
+    ("It is joined at once, while the agent exits", &["node-agent/src/net/dhcp/socket.rs"]),
     (
         "It handles one batch of callers' data, and the next batch gets a new task",
         &["controller/src/api/pipeline/audit.rs", "controller/src/api/background/webhooks.rs"],
