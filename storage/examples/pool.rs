@@ -29,7 +29,8 @@ use drover_storage::image::{ImageLimits, ImageWriter, ImportFormat, ImportOption
 use drover_storage::pool::{
     self, Contents, FillThresholds, ImageInfo, SnapshotBase, SnapshotId, VolumeId,
 };
-use drover_storage::{Pool, PoolError, PoolSpec, SnapshotWriter};
+use drover_storage::reader::Chunk;
+use drover_storage::{Pool, PoolError, PoolSpec, VolumeUpdater, delta};
 use uuid::Uuid;
 
 type Done<T = ()> = Result<T, Box<dyn std::error::Error>>;
@@ -310,13 +311,13 @@ fn ranges(pool: &Arc<dyn Pool>) -> Done {
     let bases = [SnapshotBase::Volume(volume), SnapshotBase::Snapshot(other, copies[0])];
     for ((base, id), bytes) in bases.into_iter().zip(copies).zip([&old_bytes, &new_bytes]) {
         step("copy a snapshot", || {
-            let mut writer = SnapshotWriter::new(pool, base, other, id, bytes.len() as u64)?;
-            for (index, block) in bytes.chunks(MIB as usize).enumerate() {
-                if block.iter().any(|byte| *byte != 0) {
-                    writer.write(index as u64 * MIB, block)?;
-                }
-            }
-            assert_eq!(writer.finish()?.bytes, bytes.len() as u64);
+            let copy = pool.draft_snapshot_copy(base, other, id, bytes.len() as u64)?;
+            let chunks = bytes.chunks(MIB as usize).zip((0..).step_by(MIB as usize));
+            let chunks = chunks.map(|(bytes, offset)| Ok(Chunk { offset, bytes: bytes.to_vec() }));
+            let hasher = drover_copy::digest::BlockHasher::new(&[1; 32]);
+            let fill = |target: &_| delta::replace::<PoolError>(target, &hasher, chunks);
+            let draft = VolumeUpdater::of_snapshot(pool, copy, fill)?;
+            assert_eq!(draft.publish()?.bytes, bytes.len() as u64);
             Ok(())
         })?;
         assert!(content(pool, other, id)? == *bytes, "copy {id}");

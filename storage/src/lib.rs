@@ -11,12 +11,13 @@
 //! chunks from another node ─────────────▲                  │
 //!                                                          │ clone_image
 //!                                                          ▼
-//! chunks from another node ── VolumeWriter ───────────▶ volume ◀── opened by a VMM
+//! a backup ────────────────── VolumeWriter ───────────▶ volume ◀── opened by a VMM
 //!                                                        │  ▲
 //!                                         draft_snapshot ▼  │ clone_snapshot
 //!                                                       snapshot
 //!
 //! image, volume or snapshot ── DiskReader ──▶ chunks to other nodes and to backups
+//! chunks ── delta::patches ──▶ VolumeUpdater ──▶ a volume or snapshot on another node
 //! ```
 //!
 //! Start with [`pool`] for the contract of a pool and [`image`] for image ids and imports. The
@@ -28,6 +29,7 @@
 
 pub mod block_digests;
 mod command;
+pub mod delta;
 mod dir;
 mod direct_io;
 mod error;
@@ -39,7 +41,6 @@ pub mod pool;
 pub mod rbd;
 pub mod reader;
 pub mod record;
-mod snapshot_writer;
 mod sparse;
 mod volume_copy;
 mod volume_updater;
@@ -50,7 +51,6 @@ pub use error::PoolError;
 pub use lvm::filter::lvm_ignores;
 pub use pool::{Pool, PoolSpec};
 pub use record::{Error, RECORD_BYTES_MAX, Record, create_dir, read, remove, sync_dir, write};
-pub use snapshot_writer::SnapshotWriter;
 pub use volume_copy::VolumeCopy;
 pub use volume_updater::VolumeUpdater;
 pub use volume_writer::VolumeWriter;

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -10,7 +11,7 @@ use parking_lot::Mutex;
 pub use crate::direct_io::AlignedBuffer;
 use crate::direct_io::{DirectIo, is_aligned};
 use crate::image::{CHUNK_BYTES, Digester};
-use crate::pool::ImageId;
+use crate::pool::{ImageId, Pool, VolumeId};
 use crate::{PoolError, Result, sparse};
 
 /// An image, volume or snapshot opened for reading. A shared lock prevents deletion and use by a
@@ -21,6 +22,8 @@ pub struct DiskReader {
     path: PathBuf,
     bytes: u64,
     direct_io: Mutex<DirectIo>,
+    /// The ascending ranges that may hold data, for a device that cannot report its holes.
+    allocated: Option<Vec<Range<u64>>>,
     /// Keeps the device mapped. Dropped after the file is closed.
     _mapping: Option<Box<dyn fmt::Debug + Send + Sync>>,
 }
@@ -49,7 +52,25 @@ impl DiskReader {
     /// Reads the first `bytes` of `file`, which is open and locked.
     pub(crate) fn new(file: File, path: PathBuf, bytes: u64) -> Self {
         let direct_io = Mutex::new(DirectIo::new(&file));
-        Self { file, path, bytes, direct_io, _mapping: None }
+        Self { file, path, bytes, direct_io, allocated: None, _mapping: None }
+    }
+
+    /// Opens a volume without a lock, while a guest may write it. The result is no consistent copy.
+    ///
+    /// # Errors
+    /// [`PoolError::NotFound`] without the volume.
+    pub fn while_in_use(pool: &dyn Pool, id: VolumeId) -> Result<Self> {
+        let path = pool.activate(id)?;
+        let file = File::open(&path).map_err(PoolError::io("open", &path))?;
+        let bytes = rustix::fs::seek(&file, rustix::fs::SeekFrom::End(0));
+        let bytes = bytes.map_err(|error| PoolError::io("measure", &path)(error.into()))?;
+        Ok(Self::new(file, path, bytes))
+    }
+
+    /// Makes it skip all but these ascending ranges, if they are known.
+    #[must_use]
+    pub fn with_allocation(self, allocated: Option<Vec<Range<u64>>>) -> Self {
+        Self { allocated, ..self }
     }
 
     /// Keeps `mapping` until the reader is dropped.
@@ -112,18 +133,33 @@ impl DiskReader {
     /// Skips a hole at `from`, the offset of a chunk, and reads one chunk. Callers that must report
     /// progress use this instead of [`chunks`](Self::chunks), which may read zeros for minutes.
     pub fn step(&self, from: u64) -> Result<ReadStep> {
-        let data = sparse::next_data(&self.file, from, self.bytes)
+        let start = sparse::data_start(&self.file, self.allocated.as_deref(), from, self.bytes)
             .map_err(PoolError::io("seek to data", &self.path))?;
-        let Some(data) = data else {
+        if start >= self.bytes {
             return Ok(ReadStep::End);
-        };
-        let offset = data.start - data.start % CHUNK_BYTES;
+        }
+        let offset = start - start % CHUNK_BYTES;
         let length = CHUNK_BYTES.min(self.bytes - offset) as usize;
         self.read(offset, length, |bytes| {
             if sparse::is_zero(bytes) {
                 return ReadStep::Zeros(offset + CHUNK_BYTES);
             }
             ReadStep::Data(Chunk { offset, bytes: bytes.to_vec() })
+        })
+    }
+
+    /// All [steps](Self::step) as chunks, which are empty where only zeros were read.
+    pub fn steps(&self) -> impl Iterator<Item = Result<Chunk>> {
+        let mut next = 0;
+        std::iter::from_fn(move || {
+            let chunk = match self.step(next) {
+                Ok(ReadStep::Data(chunk)) => chunk,
+                Ok(ReadStep::Zeros(end)) => Chunk { offset: end - CHUNK_BYTES, bytes: Vec::new() },
+                Ok(ReadStep::End) => return None,
+                Err(error) => return Some(Err(error)),
+            };
+            next = chunk.offset + CHUNK_BYTES;
+            Some(Ok(chunk))
         })
     }
 

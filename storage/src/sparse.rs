@@ -63,6 +63,30 @@ pub(crate) fn next_data(file: &File, offset: u64, end: u64) -> io::Result<Option
     Ok(Some(start..stop.min(end)))
 }
 
+/// The first offset from `offset` on that may hold data, or `end`. `allocated` has the ascending
+/// ranges with data, if a pool has reported them.
+pub(crate) fn data_start(
+    file: &File,
+    allocated: Option<&[Range<u64>]>,
+    offset: u64,
+    end: u64,
+) -> io::Result<u64> {
+    let start = match allocated {
+        _ if offset >= end => end,
+        Some(ranges) => {
+            let next = ranges.get(ranges.partition_point(|range| range.end <= offset));
+            next.map_or(end, |range| range.start)
+        }
+        None => match rustix::fs::seek(file, SeekFrom::Data(offset)) {
+            Ok(start) => start,
+            Err(Errno::NXIO) => end,
+            Err(Errno::INVAL) => offset,
+            Err(error) => return Err(error.into()),
+        },
+    };
+    Ok(start.max(offset).min(end))
+}
+
 /// All ranges before `end` that may hold data.
 pub(crate) fn data_ranges(file: &File, end: u64) -> io::Result<Vec<Range<u64>>> {
     let mut ranges: Vec<Range<u64>> = Vec::new();

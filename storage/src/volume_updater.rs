@@ -1,4 +1,4 @@
-//! Reads and changes an existing volume in place, for the import of a guest from another platform.
+//! Reads and changes a volume or a draft in place, for copies from other nodes and other platforms.
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
@@ -14,7 +14,7 @@ use crate::block_digests::{BLOCK_BYTES, RANGE_BYTES};
 use crate::direct_io::AlignedBuffer;
 use crate::free_space::FreeSpace;
 use crate::lock::{LockKind, open_locked};
-use crate::pool::{Pool, VolumeId};
+use crate::pool::{Pool, SnapshotCopy, SnapshotDraft, VolumeDraft, VolumeId};
 use crate::{PoolError, Result, sparse};
 
 /// A volume that is open for reading and writing. An exclusive lock prevents its deletion and its
@@ -40,15 +40,50 @@ impl VolumeUpdater {
     /// use; [`PoolError::NoRoom`] for a full pool.
     pub fn open(pool: &Arc<dyn Pool>, id: VolumeId) -> Result<Self> {
         let (path, what) = (pool.activate_exclusive(id)?, format!("volume {id}"));
-        let Some(mut file) = open_locked(&path, true, LockKind::Exclusive, &what)? else {
+        let Some(file) = open_locked(&path, true, LockKind::Exclusive, &what)? else {
             return Err(PoolError::NotFound { what, pool: pool.spec().to_string() });
         };
+        // Without the list, unallocated ranges are read, which only takes longer.
+        Self::new(pool, file, path, pool.allocated_ranges(id).unwrap_or_default())
+    }
+
+    /// Opens a blank draft. Drop the updater before the draft.
+    ///
+    /// # Errors
+    /// [`PoolError::NoRoom`] for a full pool.
+    pub fn of_draft(pool: &Arc<dyn Pool>, draft: &dyn VolumeDraft) -> Result<Self> {
+        let file = draft.file().try_clone().map_err(PoolError::io("open", draft.path()))?;
+        Self::new(pool, file, draft.path().to_owned(), Some(Vec::new()))
+    }
+
+    /// Lets `fill` change the clone from which a snapshot is made, and returns it ready to be
+    /// published. The clone may be longer than the snapshot. Its tail must be cleared too, because a
+    /// thin volume keeps it when it shrinks, and shows it again when it grows.
+    ///
+    /// # Errors
+    /// Those of `fill`; [`PoolError::NoRoom`] for a full pool.
+    pub fn of_snapshot<E: From<PoolError>>(
+        pool: &Arc<dyn Pool>,
+        copy: SnapshotCopy,
+        fill: impl FnOnce(&Self) -> std::result::Result<(), E>,
+    ) -> std::result::Result<Box<dyn SnapshotDraft>, E> {
+        let SnapshotCopy { draft, file, path, inherited } = copy;
+        let updater = Self::new(pool, file, path, Some(inherited))?;
+        fill(&updater)?;
+        updater.sync()?;
+        Ok(draft)
+    }
+
+    fn new(
+        pool: &Arc<dyn Pool>,
+        mut file: File,
+        path: PathBuf,
+        allocated: Option<Vec<Range<u64>>>,
+    ) -> Result<Self> {
         let bytes = file.seek(SeekFrom::End(0)).map_err(PoolError::io("measure", &path))?;
         if bytes.is_multiple_of(BLOCK_BYTES as u64) {
             try_direct_io(&file).map_err(PoolError::io("configure", &path))?;
         }
-        // Without the list, unallocated ranges are read, which only takes longer.
-        let allocated = pool.allocated_ranges(id).unwrap_or_default();
         let free_space = Mutex::new(FreeSpace::of(pool)?);
         Ok(Self { file, path, bytes, allocated, pool: Arc::clone(pool), free_space })
     }
@@ -79,19 +114,8 @@ impl VolumeUpdater {
     /// The first offset from `offset` on that may hold data, or the volume's size. It may overlook
     /// this updater's own writes.
     pub fn next_data(&self, offset: u64) -> u64 {
-        let start = match &self.allocated {
-            Some(ranges) => {
-                let next = ranges.get(ranges.partition_point(|range| range.end <= offset));
-                next.map_or(self.bytes, |range| range.start)
-            }
-            None => match rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Data(offset)) {
-                Ok(start) => start,
-                Err(rustix::io::Errno::NXIO) => self.bytes,
-                // Block devices do not report holes.
-                Err(_) => offset,
-            },
-        };
-        start.max(offset).min(self.bytes)
+        let start = sparse::data_start(&self.file, self.allocated.as_deref(), offset, self.bytes);
+        start.unwrap_or(offset)
     }
 
     /// Fills `buffer`, which must be the beginning of an [`AlignedBuffer`].

@@ -1,4 +1,4 @@
-//! Writes a volume that is copied from another node. The volume becomes visible once complete.
+//! Writes a volume that is restored from a backup. The volume becomes visible once complete.
 
 use std::sync::Arc;
 

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! volumes/<volume>              opened by VMMs
+//! volumes/<volume>.base         a base for migrations
 //! snapshots/<volume>@<snapshot>
 //! images/<image>                read-only
 //! new/<random>                  drafts; removed by clean_up unless they are locked
@@ -315,6 +316,20 @@ impl Pool for DirPool {
         self.remove(&self.volume_path(id), &format!("volume {id}"))
     }
 
+    fn rename_volume(&self, from: VolumeId, to: VolumeId) -> Result<VolumeInfo> {
+        let (old, new) = (self.volume_path(from), self.volume_path(to));
+        let what = format!("volume {from}");
+        let _lock = open_locked(&old, self.locks_writing(), LockKind::Exclusive, &what)?
+            .ok_or_else(|| self.not_found(what))?;
+        if self.volume(to)?.is_some() {
+            return Err(PoolError::io("create", &new)(io::ErrorKind::AlreadyExists.into()));
+        }
+        // Two links would let a crash leave a base that is also the volume.
+        fs::rename(&old, &new).map_err(PoolError::io("rename", &old))?;
+        sync_parent(&new)?;
+        self.require_volume(to)
+    }
+
     fn activate(&self, id: VolumeId) -> Result<PathBuf> {
         Ok(self.require_volume(id)?.path)
     }
@@ -442,9 +457,9 @@ impl Pool for DirPool {
         let mut unrecognized =
             |dir: &str, name: &str| all.unrecognized.push(format!("{dir}/{name}"));
         for name in file_names(&self.root.join("volumes"))? {
-            match name.parse() {
-                Ok(id) => all.volumes.extend(self.volume(id)?),
-                Err(_) => unrecognized("volumes", &name),
+            match VolumeId::from_stored(&name) {
+                Some(id) => all.volumes.extend(self.volume(id)?),
+                None => unrecognized("volumes", &name),
             }
         }
         for name in file_names(&self.root.join("snapshots"))? {

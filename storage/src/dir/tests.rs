@@ -100,15 +100,17 @@ fn a_received_snapshot_contains_only_the_stream() {
     let (_dir, pool) = pool();
     poke(&pool.create_volume(volume_id(1), 8 * MIB).unwrap().path, 5 * MIB, 9);
     let (base, absent) = (SnapshotBase::Volume(volume_id(1)), volume_id(2));
-    let start = |base| crate::SnapshotWriter::new(&pool, base, absent, snapshot_id(1), 12 * MIB);
+    let start = |base| pool.draft_snapshot_copy(base, absent, snapshot_id(1), 12 * MIB);
     assert!(matches!(start(SnapshotBase::Volume(absent)), Err(PoolError::NotFound { .. })));
     drop(start(base).unwrap());
     assert!(pool.list().unwrap().leftovers.is_empty());
 
-    let mut writer = start(base).unwrap();
-    writer.write(9 * MIB, b"data").unwrap();
-    assert!(matches!(writer.write(MIB, b"late"), Err(PoolError::Invalid(_))));
-    assert_eq!(writer.finish().unwrap().bytes, 12 * MIB);
+    let chunk = crate::reader::Chunk { offset: 9 * MIB, bytes: b"data".to_vec() };
+    let hasher = drover_copy::digest::BlockHasher::new(&[1; 32]);
+    let draft = crate::VolumeUpdater::of_snapshot(&pool, start(base).unwrap(), |target| {
+        crate::delta::replace::<PoolError>(target, &hasher, [Ok(chunk)].into_iter())
+    });
+    assert_eq!(draft.unwrap().publish().unwrap().bytes, 12 * MIB);
 
     let mut expected = vec![0; 12 * MIB as usize];
     expected[9 * MIB as usize..][..4].copy_from_slice(b"data");
@@ -121,6 +123,20 @@ fn a_received_snapshot_contains_only_the_stream() {
     assert!(matches!(reader.read_at(1, &mut found), Err(PoolError::Invalid(_))));
     let ranges = pool.snapshot_ranges(absent, snapshot_id(1)).unwrap().unwrap();
     assert!(matches!(&ranges[..], [only] if only.start == 9 * MIB), "{ranges:?}");
+}
+
+#[test]
+fn a_base_is_listed_but_has_no_name_that_a_request_can_use() {
+    let ((_dir, pool), id) = (pool(), volume_id(1));
+    poke(&pool.create_volume(id, 8 * MIB).unwrap().path, MIB, 9);
+    let reader = pool.open_volume(id).unwrap();
+    assert!(matches!(pool.rename_volume(id, id.base()), Err(PoolError::Busy { .. })));
+    drop(reader);
+    let base = pool.rename_volume(id, id.base()).unwrap();
+    assert_eq!(pool.list().unwrap().volumes, [base]);
+    assert!(id.base().to_string().parse::<crate::pool::VolumeId>().is_err());
+    assert!(matches!(pool.activate(id), Err(PoolError::NotFound { .. })));
+    assert_eq!(peek(&pool.rename_volume(id.base(), id).unwrap().path, MIB), 9);
 }
 
 #[test]
@@ -472,7 +488,7 @@ fn observe(pool: &dyn Pool) -> Model {
         (0..size).for_each(|grain| bytes[grain as usize] = peek(path, grain * GRAIN_BYTES));
         (size, bytes)
     };
-    let number = |id: VolumeId| Uuid::from(id).as_u128();
+    let number = |id: VolumeId| id.to_string().parse::<Uuid>().unwrap().as_u128();
     let PoolSpec::Dir { path: root } = pool.spec() else { panic!("a directory") };
     let all = pool.list().unwrap();
     assert!(all.leftovers.is_empty() && all.unrecognized.is_empty(), "{all:?}");

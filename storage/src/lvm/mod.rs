@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! drover_volume_<volume>        opened by VMMs as /dev/VG/drover_volume_…
+//! drover_volume_<volume>.base   a base for migrations
 //! drover_snapshot_<snapshot>    tagged drover.volume=<volume>
 //! drover_image_<image>          read-only; tagged drover.bytes=<size>
 //! drover_new_<random>           drafts           ┐ removed by clean_up, unless this
@@ -505,6 +506,13 @@ impl Pool for LvmPool {
 
     fn delete_volume(&self, id: VolumeId) -> Result<()> {
         self.0.delete_named(&self.0.report()?, &names::volume(id), &format!("volume {id}"))
+    }
+
+    fn rename_volume(&self, from: VolumeId, to: VolumeId) -> Result<VolumeInfo> {
+        let path = self.activate(from)?;
+        let _lock = open_locked(&path, false, LockKind::Exclusive, &format!("volume {from}"))?;
+        self.0.rename(&names::volume(from), &names::volume(to))?;
+        self.0.require_volume(to)
     }
 
     fn activate(&self, id: VolumeId) -> Result<PathBuf> {

@@ -81,7 +81,7 @@ pub(super) fn kind(lv: &Lv, thin_pool: &str) -> Kind {
 fn by_name(lv: &Lv) -> Option<Kind> {
     let name = lv.name.as_str();
     if let Some(id) = name.strip_prefix(VOLUME) {
-        Some(Kind::Volume(id.parse().ok()?))
+        VolumeId::from_stored(id).map(Kind::Volume)
     } else if let Some(id) = name.strip_prefix(SNAPSHOT) {
         let volume = lv.tag(TAG_VOLUME)?.parse().ok()?;
         Some(Kind::Snapshot { volume, id: id.parse().ok()? })

@@ -9,51 +9,101 @@ use uuid::Uuid;
 
 use crate::PoolError;
 
-macro_rules! uuid_id {
-    ($(#[$doc:meta])* $name:ident, $field:literal) => {
-        $(#[$doc])*
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-        pub struct $name(Uuid);
+const BASE_SUFFIX: &str = ".base";
 
-        impl From<Uuid> for $name {
-            fn from(uuid: Uuid) -> Self {
-                Self(uuid)
-            }
-        }
-
-        impl From<$name> for Uuid {
-            fn from(id: $name) -> Self {
-                id.0
-            }
-        }
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                self.0.as_hyphenated().fmt(f)
-            }
-        }
-
-        impl FromStr for $name {
-            type Err = PoolError;
-
-            /// Accepts only the canonical form, because ids are used in file and LV names.
-            fn from_str(text: &str) -> Result<Self, PoolError> {
-                match Uuid::try_parse(text) {
-                    Ok(uuid) if uuid.as_hyphenated().to_string() == text => Ok(Self(uuid)),
-                    _ => Err(PoolError::invalid($field, text, "a UUID in lower case, hyphenated")),
-                }
-            }
-        }
-    };
+/// Accepts only the canonical form, because ids are used in file and LV names.
+fn parse_uuid(field: &'static str, text: &str) -> Result<Uuid, PoolError> {
+    match Uuid::try_parse(text) {
+        Ok(uuid) if uuid.as_hyphenated().to_string() == text => Ok(uuid),
+        _ => Err(PoolError::invalid(field, text, "a UUID in lower case, hyphenated")),
+    }
 }
 
-uuid_id! {
-    /// A volume.
-    VolumeId, "volume"
+/// A volume, or its *base*: an outdated or incomplete copy, from which a migration starts.
+///
+/// Pools store a base like a volume, as `<uuid>.base`. [`FromStr`] rejects that form, so no message
+/// can make an agent attach or serve one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct VolumeId {
+    uuid: Uuid,
+    is_base: bool,
 }
-uuid_id! {
-    /// A snapshot; unique in its pool.
-    SnapshotId, "snapshot"
+
+impl VolumeId {
+    /// The id of this volume's base.
+    #[must_use]
+    pub fn base(self) -> Self {
+        Self { is_base: true, ..self }
+    }
+
+    /// The id of the volume to which this base belongs.
+    #[must_use]
+    pub fn volume(self) -> Self {
+        Self { is_base: false, ..self }
+    }
+
+    /// Whether it is a base.
+    pub fn is_base(self) -> bool {
+        self.is_base
+    }
+
+    /// Parses the name of a volume or a base in a pool.
+    pub(crate) fn from_stored(name: &str) -> Option<Self> {
+        match name.strip_suffix(BASE_SUFFIX) {
+            Some(volume) => volume.parse().ok().map(Self::base),
+            None => name.parse().ok(),
+        }
+    }
+}
+
+impl From<Uuid> for VolumeId {
+    fn from(uuid: Uuid) -> Self {
+        Self { uuid, is_base: false }
+    }
+}
+
+impl fmt::Display for VolumeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", self.uuid.as_hyphenated(), if self.is_base { BASE_SUFFIX } else { "" })
+    }
+}
+
+impl FromStr for VolumeId {
+    type Err = PoolError;
+
+    fn from_str(text: &str) -> Result<Self, PoolError> {
+        parse_uuid("volume", text).map(Self::from)
+    }
+}
+
+/// A snapshot; unique in its pool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct SnapshotId(Uuid);
+
+impl From<Uuid> for SnapshotId {
+    fn from(uuid: Uuid) -> Self {
+        Self(uuid)
+    }
+}
+
+impl From<SnapshotId> for Uuid {
+    fn from(id: SnapshotId) -> Self {
+        id.0
+    }
+}
+
+impl fmt::Display for SnapshotId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.as_hyphenated().fmt(f)
+    }
+}
+
+impl FromStr for SnapshotId {
+    type Err = PoolError;
+
+    fn from_str(text: &str) -> Result<Self, PoolError> {
+        parse_uuid("snapshot", text).map(Self)
+    }
 }
 
 /// An image, by the digest of its content.

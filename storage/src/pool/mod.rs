@@ -9,6 +9,7 @@
 //! - A volume, a snapshot and an image do not depend on one another once they are made, although
 //!   they may share blocks. Content is never replaced in place: another volume is made of the
 //!   snapshot or image, and the old volume is deleted.
+//! - A [base](VolumeId) may hold anything. It becomes a volume only by [`Pool::rename_volume`].
 
 mod ids;
 mod spec;
@@ -112,8 +113,8 @@ pub trait Pool: Send + Sync + fmt::Debug {
         bytes: u64,
     ) -> Result<VolumeInfo>;
 
-    /// Creates an unnamed volume that reads as zeros. Use [`VolumeWriter`](crate::VolumeWriter) to
-    /// fill it.
+    /// Creates an unnamed volume that reads as zeros. Fill it with a
+    /// [`VolumeWriter`](crate::VolumeWriter) or a [`VolumeUpdater`](crate::VolumeUpdater).
     fn draft_volume(&self, bytes: u64) -> Result<Box<dyn VolumeDraft>>;
 
     /// Describes a volume; `None` when it does not exist.
@@ -131,6 +132,14 @@ pub trait Pool: Send + Sync + fmt::Debug {
     /// # Errors
     /// [`PoolError::Busy`] when it is in use or being read.
     fn delete_volume(&self, id: VolumeId) -> Result<()>;
+
+    /// Turns a volume into its base, or a base into its volume. `to` must not exist.
+    ///
+    /// # Errors
+    /// [`PoolError::Busy`] when it is in use; [`PoolError::Invalid`] in a Ceph pool.
+    fn rename_volume(&self, from: VolumeId, _to: VolumeId) -> Result<VolumeInfo> {
+        Err(PoolError::invalid("volume", from, "one in a pool that has bases"))
+    }
 
     /// Makes a volume's file or device node ready to be opened, and returns its path. To be called
     /// before each use: volumes are inactive after a node's restart. Another node may have
@@ -246,7 +255,7 @@ pub trait Pool: Send + Sync + fmt::Debug {
     }
 
     /// Creates a writable clone of `base` that will become a snapshot of `bytes`. Use
-    /// [`SnapshotWriter`](crate::SnapshotWriter) to fill it. A pool that cannot share blocks starts
+    /// [`VolumeUpdater::of_snapshot`](crate::VolumeUpdater::of_snapshot) to fill it. A pool that cannot share blocks starts
     /// blank instead.
     fn draft_snapshot_copy(
         &self,
@@ -352,7 +361,7 @@ impl SnapshotSource {
     }
 }
 
-/// The content with which a [`SnapshotWriter`](crate::SnapshotWriter) starts.
+/// The content with which the copy of a snapshot starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SnapshotBase {
     /// Zeros.
@@ -402,7 +411,7 @@ pub struct ImageInfo {
 /// The contents of a pool. Each list is sorted by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Contents {
-    /// Volumes.
+    /// Volumes and their bases.
     pub volumes: Vec<VolumeInfo>,
     /// Snapshots.
     pub snapshots: Vec<SnapshotInfo>,

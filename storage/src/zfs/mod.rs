@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! drover_volume_<volume>               opened by VMMs as /dev/zvol/POOL/DATASET/drover_volume_…
+//! drover_volume_<volume>.base          an earlier copy, from which a migration starts
 //! drover_snapshot_<volume>_<snapshot>  a read-only clone
 //! drover_image_<image>                 read-only; has the property drover:bytes
 //! drover_new_<random>                  a draft
@@ -251,6 +252,13 @@ impl Pool for ZfsPool {
 
     fn delete_volume(&self, id: VolumeId) -> Result<()> {
         self.remove(&names::volume(id), &format!("volume {id}"))
+    }
+
+    fn rename_volume(&self, from: VolumeId, to: VolumeId) -> Result<VolumeInfo> {
+        self.deactivate(from)?;
+        self.rename(&names::volume(from), &names::volume(to))?;
+        self.settle(&names::volume(to))?;
+        Ok(self.volume_info(to, &self.require_volume(to)?))
     }
 
     fn activate(&self, id: VolumeId) -> Result<PathBuf> {

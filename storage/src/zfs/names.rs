@@ -68,7 +68,7 @@ pub(super) fn kind(name: &str) -> Kind {
 
 fn zvol_kind(name: &str) -> Option<Kind> {
     if let Some(id) = name.strip_prefix(VOLUME) {
-        Some(Kind::Volume(id.parse().ok()?))
+        VolumeId::from_stored(id).map(Kind::Volume)
     } else if let Some(ids) = name.strip_prefix(SNAPSHOT) {
         let (volume, id) = ids.split_once('_')?;
         Some(Kind::Snapshot(volume.parse().ok()?, id.parse().ok()?))

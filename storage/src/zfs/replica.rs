@@ -16,7 +16,7 @@ use super::{ZfsPool, names};
 use crate::pool::VolumeId;
 use crate::{PoolError, Result};
 
-/// Set on a volume that was created from a replica.
+/// Set on a volume that was created from a replica. The agent of 0.4.0 reads it, after a rollback.
 const FROM_REPLICA: &str = "drover:from_replica";
 
 /// One instant of all volumes of a domain. Newer rounds compare as greater.
@@ -193,12 +193,6 @@ impl ZfsPool {
     pub fn volume_from_replica(&self, id: VolumeId, guid: u64) -> Result<()> {
         self.move_to_clone(guid, &names::volume(id), &format!("{FROM_REPLICA}=on"))?;
         self.settle(&names::volume(id))
-    }
-
-    /// Whether [`volume_from_replica`](Self::volume_from_replica) created this volume.
-    pub fn is_from_replica(&self, id: VolumeId) -> Result<bool> {
-        let zvol = self.full(&names::volume(id));
-        Ok(self.zfs(&["get", "-H", "-ovalue", FROM_REPLICA, &zvol])?.trim() == "on")
     }
 
     /// Moves the replication snapshots of these domains off a volume that is about to be deleted.
