@@ -12,11 +12,12 @@ use drover_proto::vmm::v1::vmm_service_server::VmmService;
 use drover_proto::vmm::v1::{
     AttachDiskRequest, CancelMigrationRequest, CopyDisksRequest, DetachDiskRequest,
     DiskCopyProgress, FinishDiskCopyRequest, GetStatusRequest, GrowDiskRequest, GrowDiskResponse,
-    GuestAgentCallRequest, GuestAgentCallResponse, HandOffRequest, PauseRequest,
-    PowerButtonRequest, PrepareIncomingRequest, PrepareIncomingResponse, QuitRequest, QuitResponse,
-    RemoveInterfaceRequest, ResetRequest, ResumeRequest, SaveRequest, SetAllocationRequest,
-    SetCpuCapRequest, SetCpuCreditsRequest, SetDiskLimitsRequest, SetGenerationRequest,
-    SetOnRebootRequest, StartMigrationRequest, TakeOverRequest, VmmState, VmmStatus,
+    GuestAgentCallRequest, GuestAgentCallResponse, HandOffRequest, PaceMigrationRequest,
+    PaceMigrationResponse, PauseRequest, PowerButtonRequest, PrepareIncomingRequest,
+    PrepareIncomingResponse, QuitRequest, QuitResponse, RemoveInterfaceRequest, ResetRequest,
+    ResumeRequest, SaveRequest, SetAllocationRequest, SetCpuCapRequest, SetCpuCreditsRequest,
+    SetDiskLimitsRequest, SetGenerationRequest, SetOnRebootRequest, StartMigrationRequest,
+    TakeOverRequest, VmmState, VmmStatus,
 };
 use drover_vmm_api::config::OnReboot;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -324,6 +325,19 @@ impl VmmService for Server {
         request: tonic::Request<SetAllocationRequest>,
     ) -> Result<Response<VmmStatus>, Status> {
         self.ask(Request::SetAllocation(request.into_inner())).await
+    }
+
+    async fn pace_migration(
+        &self,
+        request: tonic::Request<PaceMigrationRequest>,
+    ) -> Result<Response<PaceMigrationResponse>, Status> {
+        match self.vmm.request(Request::PaceMigration(request.into_inner())).await? {
+            Reply::Paced { bytes, is_urgent } => Ok(Response::new(PaceMigrationResponse {
+                transferred_bytes: bytes,
+                needs_whole_budget: is_urgent,
+            })),
+            other => Err(Status::internal(format!("unexpected reply {other:?}"))),
+        }
     }
 
     async fn cancel_migration(

@@ -13,8 +13,8 @@ use common::disk::{self, DISK_BYTES, content, file};
 use common::{FakeVm, RunningVms, Workload};
 use drover_hv::migratable::{MigratableDisk, MigratableVm, Shape};
 use drover_hv::migration::{
-    DestinationConfig, DestinationControl, DestinationOutcome, Handover, Incoming, MigrationError,
-    SourceConfig, SourceControl, SourceOutcome, policy, source,
+    DestinationConfig, DestinationControl, DestinationOutcome, Extensions, Handover, Incoming,
+    MigrationError, SourceConfig, SourceControl, SourceOutcome, policy, source,
 };
 use drover_hv::virtio::blk::{Volume, VolumeError};
 use drover_proto::agent::v1::ObservedMigration;
@@ -67,6 +67,15 @@ impl Nodes {
     }
 
     fn destination(&self, disks: Vec<MigratableDisk>) -> Destination {
+        self.destination_with(disks, Extensions::ALL, Vec::new())
+    }
+
+    fn destination_with(
+        &self,
+        disks: Vec<MigratableDisk>,
+        extensions: Extensions,
+        based_disks: Vec<String>,
+    ) -> Destination {
         let incoming = Incoming::bind("127.0.0.1:0").unwrap();
         let address = incoming.address().to_owned();
         let control = DestinationControl::new(EPOCH).unwrap();
@@ -75,7 +84,14 @@ impl Nodes {
         let thread = std::thread::spawn(move || {
             let (migration_id, token) = ("m".into(), "secret".into());
             let (shape, connections) = (vm.shape(), CONNECTIONS);
-            let config = DestinationConfig { migration_id, token, shape, connections };
+            let config = DestinationConfig {
+                migration_id,
+                token,
+                shape,
+                connections,
+                extensions,
+                based_disks,
+            };
             let outcome = incoming.run(&mut vm, &config, &its_control, &mut |_| {});
             (vm, outcome)
         });
@@ -90,6 +106,9 @@ impl Nodes {
             to_epoch: EPOCH,
             limits: policy::limits(None, shape.memory_bytes, shape.disk_bytes()).unwrap(),
             connections: CONNECTIONS,
+            // The guests' data is so regular that no limit would hold it back.
+            extensions: Extensions { compress: false, ..Extensions::ALL },
+            uses_sendfile: true,
             state_dir: self.dir.path().join("state"),
             shape,
         }
@@ -175,6 +194,87 @@ fn copied_disks_match_the_paused_source() {
         assert!(vm.disks_at_pause == moved.disks_at_pause, "a block was lost");
         assert!(vm.memory_at_pause == moved.memory_at_pause, "a page was lost");
         assert!(vm.disks_at_pause[0].len() as u64 == DISK_BYTES);
+    }
+}
+
+/// Whatever the base holds, and whichever side is of an older release, the copy is exact.
+#[test]
+fn a_base_saves_the_equal_blocks_and_causes_no_wrong_byte() {
+    use rand::{RngExt, SeedableRng};
+    let old = Extensions::default();
+    for seed in 0..12 {
+        let (nodes, mut random) = (Nodes::new(), rand::rngs::SmallRng::seed_from_u64(seed));
+        let (offered, accepted) = [(old, Extensions::ALL), (Extensions::ALL, old)]
+            .get(seed as usize)
+            .copied()
+            .unwrap_or((Extensions::ALL, Extensions::ALL));
+        let mut data = vec![0; DISK_BYTES as usize];
+        random.fill(&mut data[..DISK_BYTES as usize * 3 / 4]);
+        let mut base = data.clone();
+        for _ in 0..40 {
+            let (at, length) =
+                (random.random_range(0..data.len() - 9000), random.random_range(1..9000));
+            match random.random_range(0..4) {
+                0 => base[at] ^= 1,
+                1 => base[at..at + length].fill(0),
+                2 => data[at..at + length].fill(0),
+                _ => random.fill(&mut base[at..at + length]),
+            }
+        }
+        let (here, there) = (nodes.path("here", "root"), nodes.path("there", "root"));
+        std::fs::write(&here, &data).unwrap();
+        std::fs::write(&there, &base).unwrap();
+        // The last seeds have a partial copy, and a source with a hole where the base has data.
+        for path in
+            [&there, &here].into_iter().skip((seed % 2) as usize).take(usize::from(seed >= 8))
+        {
+            let file = std::fs::OpenOptions::new().write(true).open(path).unwrap();
+            file.set_len(DISK_BYTES / 3).and_then(|()| file.set_len(DISK_BYTES)).unwrap();
+        }
+        let is_written = seed % 3 == 0;
+        let mut vm = nodes.source(vec![disk::disk(&here, !is_written, false, false)]);
+        let disks = vec![disk::disk(&there, !is_written, false, true)];
+        let destination = nodes.destination_with(disks, accepted, vec!["root".into()]);
+        let config =
+            SourceConfig { extensions: offered, ..nodes.config(&destination.address, vm.shape()) };
+        let (outcome, report) = send(&mut vm, &config);
+        assert!(matches!(outcome, SourceOutcome::Succeeded), "{seed}: {outcome:?}");
+        let moved = destination.thread.join().unwrap().0;
+        assert!(vm.disks_at_pause == moved.disks_at_pause, "{seed}: a byte is wrong");
+        assert_eq!(report.disk_reused_bytes > DISK_BYTES / 8, seed >= 2, "{seed}: {report:?}");
+        if (2..8).contains(&seed) && !is_written {
+            let differ =
+                data.chunks(4096).zip(base.chunks(4096)).filter(|(one, other)| one != other);
+            assert!(report.disk_bytes_sent <= differ.count() as u64 * 4096, "{seed}: {report:?}");
+        }
+    }
+}
+
+/// The destination's share of its link slows the source, which then compresses.
+#[test]
+fn a_slow_migration_is_compressed_if_both_sides_agree() {
+    for compress in [true, false] {
+        let nodes = Nodes::new();
+        let (here, there) = (nodes.path("here", "root"), nodes.path("there", "root"));
+        std::fs::write(&here, b"all work".repeat(DISK_BYTES as usize / 8)).unwrap();
+        file(&there, 0);
+        let mut vm = nodes.source(vec![disk::disk(&here, true, false, false)]);
+        let disks = vec![disk::disk(&there, true, false, true)];
+        let destination =
+            nodes.destination_with(disks, Extensions { compress, ..Extensions::ALL }, Vec::new());
+        let share = drover_copy::budget::Share { bytes_per_second: 8 << 20, is_partial: false };
+        destination.control.pacing.set_share(share);
+        let config = nodes.config(&destination.address, vm.shape());
+        let (outcome, report) =
+            send(&mut vm, &SourceConfig { connections: 1, extensions: Extensions::ALL, ..config });
+        assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
+        let moved = destination.thread.join().unwrap().0;
+        assert!(
+            vm.disks_at_pause == moved.disks_at_pause
+                && vm.memory_at_pause == moved.memory_at_pause
+        );
+        assert_eq!(report.compression_saved_bytes > DISK_BYTES / 8, compress, "{report:?}");
+        assert!(compress || report.total_us > 500_000, "the rate was exceeded: {report:?}");
     }
 }
 

@@ -15,8 +15,8 @@ use common::proxy::{FaultKind, LinkFault, Proxy, cut_first_connection, with_faul
 use common::{FakeVm, RunningVms, Workload, shape};
 use drover_hv::migratable::{MigratableVm, RestorePurpose};
 use drover_hv::migration::{
-    ControlError, DestinationConfig, DestinationControl, DestinationOutcome, Handover, Incoming,
-    MigrationError, MigrationLimits, SourceConfig, SourceControl, SourceOutcome, policy,
+    ControlError, DestinationConfig, DestinationControl, DestinationOutcome, Extensions, Handover,
+    Incoming, MigrationError, MigrationLimits, SourceConfig, SourceControl, SourceOutcome, policy,
     remove_handover, source,
 };
 use drover_proto::agent::v1::{MigrationProgress, ObservedMigration};
@@ -62,7 +62,14 @@ fn destination_with(
     let its_control = control.clone();
     let thread = std::thread::spawn(move || {
         let (migration_id, token) = ("m".into(), "secret".into());
-        let config = DestinationConfig { migration_id, token, shape: shape(), connections };
+        let config = DestinationConfig {
+            migration_id,
+            token,
+            shape: shape(),
+            connections,
+            extensions: Extensions::ALL,
+            based_disks: Vec::new(),
+        };
         let mut seen = Vec::new();
         let mut observer = |observed: &ObservedMigration| seen.push(observed.progress());
         let outcome = incoming.run(&mut vm, &config, &its_control, &mut observer);
@@ -79,6 +86,9 @@ fn config(address: &str, dir: &TempDir) -> SourceConfig {
         to_epoch: EPOCH,
         limits: limits(),
         connections: CONNECTIONS,
+        // The guests' data is so regular that no limit would hold it back.
+        extensions: Extensions { compress: false, ..Extensions::ALL },
+        uses_sendfile: true,
         state_dir: dir.path().into(),
         shape: shape(),
     }
@@ -492,10 +502,10 @@ fn invalid_joins_are_rejected() {
     let (migration_id, token) = ("m".to_owned(), "secret".to_owned());
     let (to_epoch, shape) = (EPOCH, shape());
     let hello = Hello { migration_id, token, to_epoch, shape }.encode();
-    first.0.write_all(&wire::greeting(MessageKind::Hello, hello.len(), 3)).unwrap();
+    first.0.write_all(&wire::header_with(MessageKind::Hello, hello.len(), 3)).unwrap();
     first.0.write_all(&hello).unwrap();
     let (header, _) = first.read();
-    assert_eq!((header[4], wire::connections(&header)), (MessageKind::Welcome as u8, 3));
+    assert_eq!((header[4], wire::argument(&header)), (MessageKind::Welcome as u8, 3));
 
     let silent = Peer::connect(&there.address);
     let join = |id: &str, token: &str, index| {
@@ -552,7 +562,7 @@ fn connections_that_are_still_silent_are_kept_and_delay_no_other() {
     let (migration_id, token) = ("m".to_owned(), "secret".to_owned());
     let join = Join { migration_id: migration_id.clone(), token: token.clone(), index: 1 };
     let hello = Hello { migration_id, token, to_epoch: EPOCH, shape: shape() }.encode();
-    first.0.write_all(&wire::greeting(MessageKind::Hello, hello.len(), 2)).unwrap();
+    first.0.write_all(&wire::header_with(MessageKind::Hello, hello.len(), 2)).unwrap();
     first.0.write_all(&hello).unwrap();
     assert_eq!(first.read().0[4], MessageKind::Welcome as u8);
     second.send(MessageKind::Join, &join.encode());

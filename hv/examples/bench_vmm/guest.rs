@@ -1,8 +1,9 @@
-//! A machine whose guest is a thread that writes memory or a disk at a steady rate.
+//! A machine whose guest is a pair of threads that write memory and a disk at steady rates.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use drover_hv::memory::{DirtyLog, DirtyPages, DirtyTracker, GuestMemory, PAGE_BYTES};
@@ -65,6 +66,8 @@ pub(crate) struct ThreadVm {
     logged: LoggedWords,
     /// The guest holds the lock during each write.
     is_paused: Arc<Mutex<bool>>,
+    /// The percentage by which its writes are slowed.
+    throttle: Arc<AtomicU32>,
 }
 
 impl ThreadVm {
@@ -72,38 +75,47 @@ impl ThreadVm {
         let logged = LoggedWords::default();
         let log = Log { memory: memory.clone(), words: logged.clone(), last_read: BTreeMap::new() };
         let tracker = DirtyTracker::new(memory.clone(), Box::new(log));
-        Self { memory, disks, tracker, logged, is_paused: Arc::default() }
+        Self { memory, disks, tracker, logged, is_paused: Arc::default(), throttle: Arc::default() }
     }
 
-    /// Starts the guest. It writes random pages of its disk or, without one, random chunks of the
-    /// first `span` bytes of memory.
-    pub(crate) fn start(&self, span: u64, writes_per_second: u32) {
-        let (memory, disk) = (self.memory.clone(), self.disks.first().cloned());
-        let (logged, is_paused) = (self.logged.clone(), self.is_paused.clone());
+    /// Lets the guest write random chunks of the first `span` bytes of memory.
+    pub(crate) fn write_memory(&self, span: u64, per_second: u32) {
+        let (memory, logged) = (self.memory.clone(), self.logged.clone());
+        self.repeat(per_second, move |random, value| {
+            let chunk = random.random_range(0..span / CHUNK_BYTES);
+            let slice =
+                memory.get_slice(GuestAddress(chunk * CHUNK_BYTES), CHUNK_BYTES as usize).unwrap();
+            // SAFETY: the slice is mapped guest memory, to which no reference exists.
+            unsafe { slice.ptr_guard_mut().as_ptr().write_bytes(value, slice.len()) };
+            logged.lock().insert(chunk, u64::MAX);
+        });
+    }
+
+    /// Lets the guest write random pages of its disk, unless the device would hold them back.
+    pub(crate) fn write_disk(&self, per_second: u32) {
+        let volume = self.disks[0].volume.clone();
+        self.repeat(per_second, move |random, value| {
+            if !volume.tracker().is_at_limit(Instant::now()) {
+                let at = random.random_range(0..volume.bytes() / PAGE_BYTES) * PAGE_BYTES;
+                volume.write_at(&[value; PAGE_BYTES as usize], at).unwrap();
+                volume.tracker().mark(at, PAGE_BYTES);
+            }
+        });
+    }
+
+    /// Calls `write` at a steady rate, less the throttle, until the guest is paused.
+    fn repeat(&self, per_second: u32, write: impl Fn(&mut SmallRng, u8) + Send + 'static) {
+        let (is_paused, throttle) = (self.is_paused.clone(), self.throttle.clone());
         std::thread::spawn(move || {
-            let (mut random, began) = (SmallRng::seed_from_u64(1), Instant::now());
-            for count in 0.. {
-                std::thread::sleep(
-                    (Duration::from_secs(count) / writes_per_second)
-                        .saturating_sub(began.elapsed()),
-                );
-                let (is_paused, value) = (is_paused.lock(), count as u8 | 1);
+            let (mut random, mut due) = (SmallRng::seed_from_u64(1), Instant::now());
+            for count in (0_u64..).take_while(|_| per_second > 0) {
+                std::thread::sleep(due.saturating_duration_since(Instant::now()));
+                let is_paused = is_paused.lock();
                 if *is_paused {
                     return;
                 }
-                if let Some(MigratableDisk { volume, .. }) = &disk {
-                    let at = random.random_range(0..volume.bytes() / PAGE_BYTES) * PAGE_BYTES;
-                    volume.write_at(&[value; PAGE_BYTES as usize], at).unwrap();
-                    volume.tracker().mark(at, PAGE_BYTES);
-                } else {
-                    let chunk = random.random_range(0..span / CHUNK_BYTES);
-                    let slice = memory
-                        .get_slice(GuestAddress(chunk * CHUNK_BYTES), CHUNK_BYTES as usize)
-                        .unwrap();
-                    // SAFETY: the slice is mapped guest memory, to which no reference exists.
-                    unsafe { slice.ptr_guard_mut().as_ptr().write_bytes(value, slice.len()) };
-                    logged.lock().insert(chunk, u64::MAX);
-                }
+                write(&mut random, count as u8 | 1);
+                due += Duration::from_secs(100) / per_second / (100 - throttle.load(Relaxed));
             }
         });
     }
@@ -123,7 +135,9 @@ impl MigratableVm for ThreadVm {
     fn resume(&mut self) -> Result<(), MigratableError> {
         Ok(())
     }
-    fn slow_down(&mut self, _: u32) {}
+    fn slow_down(&mut self, percent: u32) {
+        self.throttle.store(percent, Relaxed);
+    }
     fn save_state(&mut self) -> Result<MachineState, MigratableError> {
         Ok(MachineState { sections: vec![state::section(kind::VM, 0, 1, |out| out.u64(0))] })
     }

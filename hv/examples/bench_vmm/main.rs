@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed measurement ends with a panic")]
 
+mod budget;
 mod disk;
 mod driver;
 mod guest;
@@ -47,4 +48,15 @@ fn timed<T>(work: impl FnOnce() -> T) -> (T, f64, f64) {
     let cpu = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap();
     let (used, began) = (cpu(), Instant::now());
     (work(), began.elapsed().as_secs_f64(), (cpu() - used).as_secs_f64())
+}
+
+/// The times that this process's threads have slept so far, and the peak of its own memory in MiB.
+fn wake_ups_and_memory() -> (u64, u64) {
+    // SAFETY: zeros are valid for the structure, which the call fills.
+    let usage = unsafe {
+        let mut usage = std::mem::zeroed::<libc::rusage>();
+        libc::getrusage(libc::RUSAGE_SELF, &raw mut usage);
+        usage
+    };
+    (usage.ru_nvcsw as u64, usage.ru_maxrss as u64 >> 10)
 }

@@ -1,7 +1,10 @@
-//! A migration between two processes over loopback, and a plain copy of the same memory.
+//! A migration between two processes over loopback or a link between two network namespaces,
+//! and a plain copy of the same memory.
 
+use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
 use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -9,10 +12,11 @@ use std::sync::Arc;
 use drover_hv::memory::{self, GuestMemory, LOW_RAM_END};
 use drover_hv::migratable::{MigratableDisk, MigratableVm, Shape};
 use drover_hv::migration::{
-    DestinationConfig, DestinationControl, DestinationOutcome, Incoming, SourceConfig,
+    DestinationConfig, DestinationControl, DestinationOutcome, Extensions, Incoming, SourceConfig,
     SourceControl, SourceOutcome, policy, remove_handover, source,
 };
 use drover_hv::virtio::blk::Volume;
+use drover_proto::v1::MigrationPhase;
 use drover_vmm_api::sockets::connections;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -20,7 +24,7 @@ use serde_json::{Value, json};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 
 use crate::guest::ThreadVm;
-use crate::timed;
+use crate::{budget, timed, wake_ups_and_memory};
 
 /// One huge page.
 const BLOCK_BYTES: usize = 2 << 20;
@@ -32,10 +36,33 @@ pub(crate) struct Options {
     memory_mib: u64,
     /// The part of the memory that has random data.
     data_mib: u64,
-    writes_per_second: u32,
-    /// Also copy the file `source` in that directory to `destination`.
+    /// The guest's writes of 256 KiB of memory each second.
+    memory_writes: u32,
+    /// Also copy the file `source` in that directory to `destination`, under this many writes of
+    /// 4 KiB each second.
     #[arg(long)]
-    disk: bool,
+    disk: Option<u32>,
+    /// The file `destination` is a base, and not blank.
+    #[arg(long)]
+    based: bool,
+    /// Take the data from the file `memory` in that directory.
+    #[arg(long)]
+    memory_file: bool,
+    /// The part of the memory that the guest writes [default: that with data].
+    #[arg(long)]
+    written_mib: Option<u64>,
+    /// Run the second process in this network namespace, where it has this address.
+    #[arg(long, num_args = 2, value_names = ["NAMESPACE", "ADDRESS"])]
+    peer: Vec<String>,
+    #[arg(long, default_value_t = connections())]
+    connections: u16,
+    #[arg(long)]
+    no_compression: bool,
+    #[arg(long)]
+    no_sendfile: bool,
+    /// Kill the second process when this many MiB are sent.
+    #[arg(long)]
+    break_at_mib: Option<u64>,
     /// Be the second process.
     #[arg(long)]
     pub(crate) receive: bool,
@@ -43,9 +70,14 @@ pub(crate) struct Options {
 
 impl Options {
     fn machine(&self, disk: &str) -> (ThreadVm, Shape) {
-        let disks = Vec::from_iter(self.disk.then(|| {
+        let disks = Vec::from_iter(self.disk.map(|_| {
             let volume = Arc::new(Volume::open(&self.dir.join(disk), false).unwrap().uncached());
-            MigratableDisk { volume, serial: "root".into(), shared: false, zeroed: self.receive }
+            MigratableDisk {
+                volume,
+                serial: "root".into(),
+                shared: false,
+                zeroed: self.receive && !self.based,
+            }
         }));
         let shape = Shape {
             uid: "bench".into(),
@@ -69,8 +101,12 @@ impl Options {
 
     fn fill(&self, memory: &GuestMemory) {
         let (mut random, mut block) = (SmallRng::seed_from_u64(0), vec![0u8; BLOCK_BYTES]);
+        let mut file = self.memory_file.then(|| File::open(self.dir.join("memory")).unwrap());
         for at in self.blocks(memory) {
-            random.fill(&mut block[..]);
+            match &mut file {
+                Some(file) => file.read_exact(&mut block).unwrap(),
+                None => random.fill(&mut block[..]),
+            }
             memory.write_slice(&block, at).unwrap();
         }
     }
@@ -88,10 +124,20 @@ impl Options {
             memory.read_slice(&mut block, at).unwrap();
             sum.update(&block);
         }
-        if self.disk {
-            let mut file = std::fs::File::open(self.dir.join(disk)).unwrap();
-            while let count @ 1.. = file.read(&mut block).unwrap() {
-                sum.update(&block[..count]);
+        if self.disk.is_some() {
+            let (file, mut at) = (File::open(self.dir.join(disk)).unwrap(), 0);
+            while let Ok(start) = rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(at)) {
+                let end = rustix::fs::seek(&file, rustix::fs::SeekFrom::Hole(start)).unwrap();
+                let count = file
+                    .read_at(&mut block[..BLOCK_BYTES.min((end - start) as usize)], start)
+                    .unwrap();
+                // Zeros count as holes.
+                let pages = block[..count].chunks(4096).zip((start..).step_by(4096));
+                for (page, offset) in pages.filter(|(page, _)| *page != [0; 4096]) {
+                    sum.update(&offset.to_le_bytes());
+                    sum.update(page);
+                }
+                at = start + count as u64;
             }
         }
         sum.finalize()
@@ -101,26 +147,38 @@ impl Options {
 /// Prints its address first, and reads its memory only when standard input has ended.
 pub(crate) fn receive(options: &Options) -> Value {
     let (mut vm, shape) = options.machine("destination");
-    let incoming = Incoming::bind("127.0.0.1:0").unwrap();
+    let address = options.peer.get(1).map_or("127.0.0.1", String::as_str);
+    let incoming = Incoming::bind(&format!("{address}:0")).unwrap();
     let config = DestinationConfig {
         migration_id: "m".into(),
         token: "t".into(),
         shape,
-        connections: connections(),
+        connections: options.connections,
+        extensions: Extensions::ALL,
+        based_disks: Vec::from_iter(options.based.then(|| "root".into())),
     };
     let control = DestinationControl::new(1).unwrap();
+    if !options.peer.is_empty() {
+        budget::follow(control.pacing.clone(), "rx");
+    }
     println!("{}", incoming.address());
     let (outcome, _, cpu) = timed(|| incoming.run(&mut vm, &config, &control, &mut |_| {}));
     assert!(matches!(outcome, DestinationOutcome::Running), "{outcome:?}");
+    let (wake_ups, peak_mib) = wake_ups_and_memory();
     std::io::read_to_string(std::io::stdin()).unwrap();
-    json!({ "cpu_seconds": cpu, "checksum": options.checksum(vm.memory(), "destination") })
+    let checksum = options.checksum(vm.memory(), "destination");
+    json!({ "cpu_seconds": cpu, "wake_ups": wake_ups, "peak_mib": peak_mib, "checksum": checksum })
 }
 
 pub(crate) fn send(options: &Options) -> Value {
     let (mut vm, shape) = options.machine("source");
     options.fill(vm.memory());
-    let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(std::env::args_os().skip(1)).arg("--receive");
+    let mut command = Command::new(if options.peer.is_empty() { "env" } else { "ip" });
+    command.args(options.peer.iter().take(1).flat_map(|name| ["netns", "exec", name]));
+    command
+        .arg(std::env::current_exe().unwrap())
+        .args(std::env::args_os().skip(1))
+        .arg("--receive");
     let mut receiver = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(receiver.stdout.take().unwrap()).lines().map(Result::unwrap);
     let config = SourceConfig {
@@ -128,24 +186,41 @@ pub(crate) fn send(options: &Options) -> Value {
         token: "t".into(),
         address: lines.next().unwrap(),
         to_epoch: 1,
-        limits: policy::limits(
-            None,
-            shape.memory_bytes,
-            shape.disks.iter().map(|it| it.bytes).sum(),
-        )
-        .unwrap(),
-        connections: connections(),
+        limits: policy::limits(None, shape.memory_bytes, shape.disk_bytes()).unwrap(),
+        connections: options.connections,
+        extensions: Extensions { compress: !options.no_compression, ..Extensions::ALL },
+        uses_sendfile: !options.no_sendfile,
         state_dir: options.dir.clone(),
         shape,
     };
     options.warm_free_pages();
-    vm.start((options.data_mib << 20).min(LOW_RAM_END), options.writes_per_second);
-    let mut report = None;
+    let written_bytes = options.written_mib.unwrap_or(options.data_mib) << 20;
+    vm.write_memory(written_bytes.min(LOW_RAM_END), options.memory_writes);
+    options.disk.inspect(|writes| vm.write_disk(*writes));
+    let (control, slept) = (SourceControl::new(), wake_ups_and_memory().0);
+    if !options.peer.is_empty() {
+        budget::follow(control.pacing.clone(), "tx");
+    }
+    // The last report, and the first after the disk's passes.
+    let (mut report, mut after_disk) = (None, None);
     let (outcome, seconds, cpu) = timed(|| {
-        source::run(&mut vm, &config, Vec::new(), &SourceControl::new(), &mut |seen| {
-            report.clone_from(&seen.report)
+        source::run(&mut vm, &config, Vec::new(), &control, &mut |seen| {
+            let Some(seen) = &seen.report else { return };
+            if seen.phase() == MigrationPhase::Copying && seen.disk_rounds > 0 {
+                after_disk.get_or_insert_with(|| seen.clone());
+            }
+            if options.break_at_mib.is_some_and(|mib| seen.bytes_sent >> 20 >= mib) {
+                receiver.kill().unwrap();
+            }
+            report = Some(seen.clone());
         })
     });
+    let (wake_ups, peak_mib) = wake_ups_and_memory();
+    if options.break_at_mib.is_some() {
+        assert!(matches!(outcome, SourceOutcome::Failed(_)), "{outcome:?}");
+        receiver.wait().unwrap();
+        return json!({});
+    }
     assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
     drop(receiver.stdin.take());
     let (checksum, report) = (options.checksum(vm.memory(), "source"), report.unwrap());
@@ -153,10 +228,20 @@ pub(crate) fn send(options: &Options) -> Value {
     assert_eq!(received["checksum"], checksum, "the memories or the disks differ");
     receiver.wait().unwrap();
     remove_handover(&options.dir).unwrap();
-    json!({
-        "seconds": seconds, "cpu_seconds": cpu + received["cpu_seconds"].as_f64().unwrap(),
+    let theirs = |name: &str| received[name].as_f64().unwrap();
+    let mut figures = json!({
+        "seconds": seconds, "cpu_seconds": cpu + theirs("cpu_seconds"),
         "downtime_ms": report.pause_us as f64 / 1e3, "sent_mib": report.bytes_sent >> 20,
-    })
+        "wake_ups": (wake_ups - slept) as f64 + theirs("wake_ups"),
+    });
+    if let Some(disk) = after_disk.filter(|_| options.disk.is_some()) {
+        figures["disk_seconds"] = json!(disk.total_us as f64 / 1e6);
+        figures["disk_sent_mib"] = json!(disk.bytes_sent as f64 / f64::from(1 << 20));
+        figures["throttled_seconds"] =
+            json!(report.throttled_us.max(report.writes_paced_us) as f64 / 1e6);
+        figures["peak_mib"] = json!(theirs("peak_mib").max(peak_mib as f64));
+    }
+    figures
 }
 
 /// Uses as many connections as a migration, and memory of the same kind.
@@ -165,6 +250,7 @@ pub(crate) fn plain_copy(options: &Options) -> Value {
     options.fill(from);
     options.warm_free_pages();
     let (blocks, listener) = (options.blocks(from), TcpListener::bind("127.0.0.1:0").unwrap());
+    let slept = wake_ups_and_memory().0;
     let ((), seconds, cpu) = timed(|| {
         std::thread::scope(|scope| {
             for part in blocks.chunks(blocks.len().div_ceil(connections().into())) {
@@ -188,5 +274,5 @@ pub(crate) fn plain_copy(options: &Options) -> Value {
             }
         });
     });
-    json!({ "seconds": seconds, "cpu_seconds": cpu })
+    json!({ "seconds": seconds, "cpu_seconds": cpu, "wake_ups": wake_ups_and_memory().0 - slept })
 }

@@ -239,7 +239,7 @@ fn a_closed_stream_releases_the_guest_and_its_volumes() {
     copy.finish();
     wait_until(|| Arc::strong_count(&disk.attached.volume) == 1);
     assert_eq!(outcome(&copy).stage(), DiskCopyStage::Interrupted);
-    assert_eq!(disk.volume().tracker().backlog(), BLOCK_BYTES);
+    assert_eq!(disk.volume().tracker().backlog(), 4096);
 }
 
 #[test]

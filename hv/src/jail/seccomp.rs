@@ -150,6 +150,7 @@ const PROCESS: &[c_long] = &[
     libc::SYS_getpriority,
     libc::SYS_io_uring_register,
     libc::SYS_io_uring_setup,
+    libc::SYS_ioprio_set,
     libc::SYS_listen,
     libc::SYS_lseek,
     libc::SYS_memfd_create,

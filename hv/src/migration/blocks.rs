@@ -4,6 +4,8 @@
 use std::io;
 use std::ops::Range;
 
+use drover_copy::digest;
+
 use super::parallel;
 use super::wire::{EXTENTS_MAX, Extent};
 use crate::virtio::blk::tracker::{BLOCK_BYTES, BlockSet};
@@ -37,6 +39,8 @@ pub(crate) struct BlockBatch {
     pub(crate) read_bytes: u64,
     /// Total size of the holes included in the message.
     hole_bytes: u64,
+    /// It is from a first pass, and the destination may have data in its range.
+    pub(crate) may_have_base: bool,
 }
 
 impl BlockBatch {
@@ -92,9 +96,44 @@ impl BlockBatch {
     }
 
     fn is_full(&self) -> bool {
-        self.extents.len() + EXTENTS_PER_READ > EXTENTS_MAX
+        // A comparison may split extents.
+        let margin = if self.may_have_base { 2 * EXTENTS_PER_READ } else { EXTENTS_PER_READ };
+        self.extents.len() + margin > EXTENTS_MAX
             || self.read_bytes >= BATCH_READ_BYTES_MAX
             || self.hole_bytes >= HOLE_BYTES_MAX
+    }
+
+    /// Each extent with its range in the buffer, which is empty if the extent is zero. Extents that
+    /// were read one after the other are adjacent in the buffer.
+    pub(crate) fn located(&self) -> impl Iterator<Item = (Extent, Range<usize>)> {
+        let (mut ranges, mut rest) = (self.data.iter().cloned(), 0..0);
+        self.extents.iter().map(move |extent| {
+            let length = if extent.zero { 0 } else { extent.bytes as usize };
+            if rest.len() < length {
+                rest = ranges.next().unwrap_or_default();
+            }
+            rest.start += length;
+            (*extent, rest.start - length..rest.start)
+        })
+    }
+
+    /// The batch without the blocks that are `equal`, which has an entry for each block of data.
+    pub(crate) fn without(&self, equal: &[bool]) -> Self {
+        let (mut rest, mut equal) = (Self::default(), equal.iter());
+        for (extent, data) in self.located() {
+            if extent.zero {
+                rest.push(extent);
+            }
+            for start in data.clone().step_by(digest::BLOCK_BYTES) {
+                if equal.next() != Some(&true) {
+                    let block = start..data.end.min(start + digest::BLOCK_BYTES);
+                    let offset = extent.offset + (start - data.start) as u64;
+                    rest.push(Extent { offset, bytes: block.len() as u64, ..extent });
+                    rest.push_data(block);
+                }
+            }
+        }
+        rest
     }
 
     /// The number of disk bytes that the message covers.
@@ -106,8 +145,8 @@ impl BlockBatch {
 /// The blocks that a round sends.
 #[derive(Debug)]
 enum PassScope {
-    /// All of the disk. `zeroed`: the destination reads as zeros, so that zeros are left out.
-    All { zeroed: bool },
+    /// All of the disk. Zeros are left out up to `blank_until`, where the destination has them too.
+    All { blank_until: u64 },
     /// These blocks, which were written since the last pass.
     Blocks { blocks: BlockSet, left: u64 },
 }
@@ -121,6 +160,9 @@ pub(crate) struct DiskPass<'a> {
     at: u64,
     /// End of the allocated range that contains `at`, if known.
     data_end: u64,
+    /// The tracker's marks are cleared up to here, so the pass must read that far.
+    unmarked_end: u64,
+    clears_marks: bool,
     /// The allocated ranges of a thin volume, which cannot report its holes itself.
     allocation: Option<Vec<Range<u64>>>,
     /// Direct I/O for the first pass.
@@ -138,7 +180,14 @@ enum DiskRange {
 impl<'a> DiskPass<'a> {
     /// The first pass, over all allocated blocks.
     pub(crate) fn all(volume: &'a Volume, disk: u32, zeroed: bool) -> Self {
-        Self { opens_direct_io: true, ..Self::new(volume, disk, PassScope::All { zeroed }) }
+        let blank_until = if zeroed { u64::MAX } else { 0 };
+        Self { opens_direct_io: true, ..Self::new(volume, disk, PassScope::All { blank_until }) }
+    }
+
+    /// Makes a first pass clear the marks of the writes that it reads. A disk copy must not, because it
+    /// recognises a write after its pause by the mark.
+    pub(crate) fn clearing_marks(self) -> Self {
+        Self { clears_marks: true, ..self }
     }
 
     /// A later pass, over these blocks.
@@ -154,6 +203,8 @@ impl<'a> DiskPass<'a> {
             scope,
             at: 0,
             data_end: 0,
+            unmarked_end: 0,
+            clears_marks: false,
             allocation,
             direct_io,
             opens_direct_io: false,
@@ -162,7 +213,19 @@ impl<'a> DiskPass<'a> {
 
     /// Makes the rest of a first pass treat all but these ascending ranges as holes.
     pub(crate) fn set_allocation(&mut self, ranges: Vec<Range<u64>>) {
-        (self.allocation, self.data_end) = (Some(ranges), 0);
+        (self.allocation, self.data_end) = (Some(ranges), self.unmarked_end);
+    }
+
+    /// Tells a first pass that the destination reads as zeros from its position up to `offset`.
+    pub(crate) fn set_blank_until(&mut self, offset: u64) {
+        if let PassScope::All { blank_until } = &mut self.scope {
+            *blank_until = (*blank_until).max(offset / BLOCK_BYTES * BLOCK_BYTES);
+        }
+    }
+
+    /// The offset that the pass has reached.
+    pub(crate) fn position(&self) -> u64 {
+        self.at
     }
 
     /// The next range that may hold data, as `(start, end)`.
@@ -185,8 +248,13 @@ impl<'a> DiskPass<'a> {
         }
     }
 
-    /// The next range of the first pass, of at most `read_max` bytes if it has to be read.
-    fn next_range(&mut self, read_max: u64) -> io::Result<Option<DiskRange>> {
+    /// The next range of the first pass that ends by `limit`. Data has at most `read_max` bytes, and a
+    /// hole `hole_max`.
+    fn next_range(
+        &mut self,
+        limit: u64,
+        [read_max, hole_max]: [u64; 2],
+    ) -> io::Result<Option<DiskRange>> {
         let end = self.volume.bytes();
         // Look up each allocated range only once, because a filesystem may scan all of it
         // to find its end. Parts discarded in the meantime read as zeros.
@@ -199,13 +267,13 @@ impl<'a> DiskPass<'a> {
             start
         };
         let (piece, at) = match hole_end {
-            _ if self.at >= end => return Ok(None),
+            _ if self.at >= end.min(limit) => return Ok(None),
             start if start == self.at => {
-                let stop = self.data_end.min(start + read_max);
+                let stop = self.data_end.min(start + read_max).min(limit);
                 (DiskRange::Data(start, stop - start), stop)
             }
             start => {
-                let stop = start.min(self.at + HOLE_BYTES_MAX);
+                let stop = start.min(self.at.saturating_add(hole_max)).min(limit);
                 // The rest of the hole is looked up again.
                 self.data_end = stop;
                 (DiskRange::Hole(self.at, stop - self.at), stop)
@@ -221,8 +289,15 @@ impl<'a> DiskPass<'a> {
         if std::mem::take(&mut self.opens_direct_io) {
             self.direct_io = DirectIo::open(self.volume, false, READ_AHEAD_BYTES);
         }
+        if offset + buffer.len() as u64 > self.unmarked_end {
+            // The read below sees all earlier writes, which then need not be sent again.
+            self.unmarked_end = self.data_end.min(offset + READ_AHEAD_BYTES as u64);
+            if self.clears_marks {
+                self.volume.tracker().unmark(offset..self.unmarked_end);
+            }
+        }
         if let Some(direct_io) = &mut self.direct_io
-            && let Some(read) = direct_io.read_ahead(offset, buffer.len(), self.data_end)?
+            && let Some(read) = direct_io.read_ahead(offset, buffer.len(), self.unmarked_end)?
         {
             let is_data = !is_zero(read);
             if is_data {
@@ -237,7 +312,7 @@ impl<'a> DiskPass<'a> {
     /// The next message, whose data are in the buffer; `None` at the end of the pass.
     pub(crate) fn next(&mut self, buffer: &mut [u8]) -> io::Result<Option<BlockBatch>> {
         let (blocks, left) = match &mut self.scope {
-            &mut PassScope::All { zeroed } => return self.next_allocated(buffer, zeroed),
+            &mut PassScope::All { blank_until } => return self.next_allocated(buffer, blank_until),
             PassScope::Blocks { blocks, left } => (blocks, left),
         };
         let (end, mut used) = (self.volume.bytes(), 0);
@@ -269,15 +344,20 @@ impl<'a> DiskPass<'a> {
     fn next_allocated(
         &mut self,
         buffer: &mut [u8],
-        skip_zeros: bool,
+        blank_until: u64,
     ) -> io::Result<Option<BlockBatch>> {
-        let (mut batch, mut used, mut seen) = (BlockBatch::default(), 0, false);
+        let skip_zeros = self.at < blank_until;
+        let (limit, hole_max) =
+            if skip_zeros { (blank_until, u64::MAX) } else { (u64::MAX, HOLE_BYTES_MAX) };
+        let mut batch = BlockBatch { may_have_base: !skip_zeros, ..BlockBatch::default() };
+        let (mut used, mut seen) = (0, false);
         while !batch.is_full() {
             let free_bytes = (buffer.len() - used) as u64;
             if free_bytes < BLOCK_BYTES {
                 break;
             }
-            let Some(piece) = self.next_range(free_bytes.min(READ_BYTES))? else { break };
+            let lengths = [free_bytes.min(READ_BYTES), hole_max];
+            let Some(piece) = self.next_range(limit, lengths)? else { break };
             seen = true;
             let (offset, bytes) = match piece {
                 DiskRange::Data(offset, bytes) => (offset, bytes),

@@ -11,6 +11,8 @@ use drover_proto::vmm::v1::ReplicaProgress;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use vmm_sys_util::eventfd::EventFd;
 
+use super::Pacing;
+
 /// Why a control request is invalid in the migration's current state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ControlError {
@@ -36,6 +38,8 @@ pub enum ControlError {
 #[derive(Debug, Clone, Default)]
 pub struct SourceControl {
     state: Arc<SourceControlState>,
+    /// The migration's share of the bandwidth.
+    pub pacing: Pacing,
 }
 
 #[derive(Debug, Default)]
@@ -145,6 +149,8 @@ impl SourceControl {
 #[derive(Debug, Clone)]
 pub struct DestinationControl {
     state: Arc<DestinationControlState>,
+    /// The migration's share of the bandwidth, which the source is asked to keep to.
+    pub pacing: Pacing,
 }
 
 #[derive(Debug)]
@@ -159,6 +165,8 @@ struct DestinationFlags {
     ready: bool,
     take_over: bool,
     ended: bool,
+    /// Allocated ranges that the migration has not taken yet, by the disk's serial number.
+    allocations: BTreeMap<String, Vec<Range<u64>>>,
 }
 
 impl DestinationControl {
@@ -169,7 +177,8 @@ impl DestinationControl {
     pub fn new(epoch: u64) -> io::Result<Self> {
         let flags = Mutex::new(DestinationFlags { epoch, ..Default::default() });
         let wake = EventFd::new(libc::EFD_NONBLOCK | libc::EFD_CLOEXEC)?;
-        Ok(Self { state: Arc::new(DestinationControlState { flags, wake }) })
+        let state = Arc::new(DestinationControlState { flags, wake });
+        Ok(Self { state, pacing: Pacing::default() })
     }
 
     fn flags(&self) -> MutexGuard<'_, DestinationFlags> {
@@ -192,6 +201,15 @@ impl DestinationControl {
         flags.take_over = true;
         self.wake();
         Ok(())
+    }
+
+    /// Tells that a disk's base has no data outside these ascending ranges.
+    pub fn set_allocation(&self, serial: String, ranges: Vec<Range<u64>>) {
+        self.flags().allocations.insert(serial, ranges);
+    }
+
+    pub(super) fn take_allocation(&self, serial: &str) -> Option<Vec<Range<u64>>> {
+        self.flags().allocations.remove(serial)
     }
 
     /// Cancels the migration, unless the guest runs here already.

@@ -3,7 +3,9 @@
 //!
 //! Pages and blocks arrive on all connections; `receivers` has the threads of the additional ones.
 //! Every connection stores its data through the `inbox`, and `disks` writes the guest's disks.
+//! `compare` finds the blocks that they have already.
 
+mod compare;
 mod disks;
 #[cfg(test)]
 mod fuzz;
@@ -23,15 +25,16 @@ use drover_vmm_api::sockets::CONNECT_TIMEOUT;
 use super::destination_machine::{
     DestinationAction, DestinationEvent, DestinationMachine, DestinationState,
 };
-use super::encryption;
 use super::link::{IncomingMessage, Link, decode_reason, protocol_error, wait_for};
 use super::low_priority::LowPriorityGuard;
-use super::wire::{self, CONNECTIONS_MAX, Hello, MessageKind, TransferTotals};
+use super::wire::{self, CONNECTIONS_MAX, Extensions, Hello, MessageKind, TransferTotals};
 use super::{DestinationControl, IDLE_TIMEOUT, LISTEN_TIMEOUT, MigrationError, Observer, pages};
+use super::{comparison, encryption};
 use crate::migratable::{MigratableVm, RestorePurpose, Shape};
 use crate::state;
+use compare::BaseReader;
 use disks::DestinationDisks;
-use inbox::Inbox;
+use inbox::{Buffers, Inbox};
 use receivers::Receivers;
 
 /// Maximum number of rejected connections from other peers before the migration fails.
@@ -51,6 +54,10 @@ pub struct DestinationConfig {
     /// Maximum number of connections. The source may offer fewer. See
     /// [`drover_vmm_api::sockets::connections`].
     pub connections: u16,
+    /// The optional messages that it accepts.
+    pub extensions: Extensions,
+    /// The serial numbers of the disks whose content is a base for the copy.
+    pub based_disks: Vec<String>,
 }
 
 /// The outcome of a migration on the destination.
@@ -115,14 +122,17 @@ impl Incoming {
             link: None,
             receivers: None,
             inbox: None,
-            buffer: Vec::new(),
+            extensions: Extensions::default(),
+            announced_rate: 0,
             image: Vec::new(),
             paused_at: None,
             times: PauseTimes::default(),
             priority: LowPriorityGuard::inactive(),
             error: None,
         };
-        session.run()
+        let outcome = session.run();
+        control.pacing.forget_sockets();
+        outcome
     }
 }
 
@@ -141,8 +151,10 @@ struct DestinationSession<'a, 'o> {
     /// The additional connections. Like `inbox`, set when WELCOME is sent.
     receivers: Option<Receivers>,
     inbox: Option<Arc<Inbox>>,
-    /// For blocks that arrive on the first connection.
-    buffer: Vec<u8>,
+    /// Those that both sides have.
+    extensions: Extensions,
+    /// The value in the last RATE.
+    announced_rate: u64,
     image: Vec<u8>,
     /// When PAUSED arrived.
     paused_at: Option<Instant>,
@@ -333,7 +345,7 @@ impl DestinationSession<'_, '_> {
         }
         // Memory must be zero, as zero pages are not sent. Does nothing in a new machine.
         pages::clear(self.vm.memory()).map_err(MigrationError::link("clearing memory"))?;
-        let zeroed = match DestinationDisks::prepare(self.vm.disks()) {
+        let zeroed = match DestinationDisks::prepare(self.vm.disks(), &self.config.based_disks) {
             Ok((disks, zeroed)) => {
                 self.inbox = Some(Arc::new(Inbox::new(self.vm.memory().clone(), disks)?));
                 zeroed
@@ -341,13 +353,10 @@ impl DestinationSession<'_, '_> {
             Err(error) => return self.refuse(error.to_string()),
         };
         let DestinationConfig { migration_id, token, .. } = self.config;
-        let allowed = message.connections.min(self.config.connections).clamp(1, CONNECTIONS_MAX);
+        let allowed = message.argument.min(self.config.connections).clamp(1, CONNECTIONS_MAX);
         self.receivers = Some(Receivers::new(migration_id, token, allowed));
-        self.link()?.send_greeting(
-            MessageKind::Welcome,
-            &wire::encode_welcome(&zeroed),
-            allowed,
-        )?;
+        self.control.pacing.add_socket(self.link()?.handle()?);
+        self.link()?.send_with(MessageKind::Welcome, &wire::encode_welcome(&zeroed), allowed)?;
         Ok(DestinationEvent::Accepted)
     }
 
@@ -377,6 +386,10 @@ impl DestinationSession<'_, '_> {
                 Ok(stream) => {
                     // Valid connections count too, so that the total is bounded.
                     self.rejected += 1;
+                    stream
+                        .try_clone()
+                        .into_iter()
+                        .for_each(|it| self.control.pacing.add_socket(it));
                     self.receivers()?.add(stream, &inbox)?;
                     continue;
                 }
@@ -419,17 +432,23 @@ impl DestinationSession<'_, '_> {
     fn receive(&mut self) -> Result<DestinationEvent, MigrationError> {
         let inbox = Arc::clone(self.inbox()?);
         let (mut synced_round, mut synced) = (0, Instant::now());
+        let (mut buffers, mut base) = (Buffers::default(), BaseReader::default());
         loop {
             if self.control.is_ended() {
                 return Ok(self.cancelled());
             }
             let message = self.next_message(&inbox)?;
             self.priority.end_in_time();
+            self.follow_agent(&inbox)?;
             match message.kind {
-                MessageKind::Pages | MessageKind::Disk => {
-                    let mut buffer = std::mem::take(&mut self.buffer);
-                    inbox.receive_data(self.link()?, &message, &mut buffer)?;
-                    self.buffer = buffer;
+                kind if kind.has_data() => {
+                    inbox.receive_data(self.link()?, &message, &mut buffers)?
+                }
+                MessageKind::Compare => {
+                    let request =
+                        comparison::Request::decode(&message.payload).map_err(protocol_error)?;
+                    let reply = base.compare(&inbox.disks, &request)?;
+                    self.link()?.send(MessageKind::Compared, &reply.encode())?;
                 }
                 MessageKind::Round => {
                     let (round, sent) =
@@ -445,7 +464,13 @@ impl DestinationSession<'_, '_> {
                         inbox.disks.sync()?;
                         (synced_round, synced) = (round, Instant::now());
                     }
-                    self.link()?.send(MessageKind::RoundAck, &wire::encode_round(round, sent))?;
+                    let accepted = self.config.extensions.common(message.argument);
+                    if message.argument != 0 {
+                        self.extensions = accepted;
+                    }
+                    let ack = wire::encode_round(round, sent);
+                    self.link()?.send_with(MessageKind::RoundAck, &ack, accepted.bits())?;
+                    self.follow_agent(&inbox)?;
                 }
                 MessageKind::Rehearsal => {
                     let state = state::decode(&message.payload)?;
@@ -474,6 +499,21 @@ impl DestinationSession<'_, '_> {
                 }
             }
         }
+    }
+
+    /// Applies the allocations that the agent has sent, and passes its rate on to the source.
+    fn follow_agent(&mut self, inbox: &Inbox) -> Result<(), MigrationError> {
+        for (index, disk) in self.vm.disks().iter().enumerate() {
+            if let Some(ranges) = self.control.take_allocation(&disk.serial) {
+                inbox.disks.set_inherited(index, ranges);
+            }
+        }
+        let rate = self.control.pacing.share().bytes_per_second;
+        if self.extensions.rate && self.paused_at.is_none() && rate != self.announced_rate {
+            self.announced_rate = rate;
+            self.link()?.send(MessageKind::Rate, &rate.to_le_bytes())?;
+        }
+        Ok(())
     }
 
     /// Receives the next message on the first connection. Fails as soon as an additional connection

@@ -22,7 +22,7 @@ const KEEPALIVE: Duration = Duration::from_secs(5);
 /// How long a peer that has not authenticated itself may pause within its first message.
 const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of messages that are searched for the peer's ABORT after an error.
-const ABORT_SEARCH_MAX: u32 = 8;
+const ABORT_SEARCH_MAX: u32 = 64;
 
 /// A connection to the peer.
 pub(super) struct Link {
@@ -30,18 +30,34 @@ pub(super) struct Link {
     /// When something was last sent.
     last_sent: Instant,
     pub(super) is_encrypted: bool,
+    /// Long runs of pages are sent without a copy.
+    pub(super) uses_sendfile: bool,
 }
 
-/// A received message. The payload of PAGES and DISK was not read yet.
+/// A received message. A payload with guest data was not read yet.
 #[derive(Debug)]
 pub(super) struct IncomingMessage {
     pub(super) kind: MessageKind,
-    /// Empty for PAGES and DISK.
+    /// Empty for PAGES, DISK and COMPRESSED.
     pub(super) payload: Vec<u8>,
     /// The payload's length.
     pub(super) length: usize,
-    /// The number of connections in HELLO and WELCOME.
-    pub(super) connections: u16,
+    /// See [`wire::header_with`].
+    pub(super) argument: u16,
+}
+
+impl IncomingMessage {
+    /// Fails for another kind, with the peer's reason if it gave one.
+    pub(super) fn require(self, wanted: MessageKind) -> Result<Self, MigrationError> {
+        match self.kind {
+            kind if kind == wanted => Ok(self),
+            MessageKind::Refuse => Err(MigrationError::Refused(decode_reason(&self.payload)?)),
+            MessageKind::Abort => Err(MigrationError::Aborted(decode_reason(&self.payload)?)),
+            kind => {
+                Err(MigrationError::Protocol(format!("received {kind:?} instead of {wanted:?}")))
+            }
+        }
+    }
 }
 
 impl Link {
@@ -81,7 +97,7 @@ impl Link {
             Ok(())
         };
         configure().map_err(MigrationError::link("setting up the connection"))?;
-        Ok(Self { stream, last_sent: Instant::now(), is_encrypted: false })
+        Ok(Self { stream, last_sent: Instant::now(), is_encrypted: false, uses_sendfile: false })
     }
 
     /// Clones the socket, so that another thread can shut the connection down.
@@ -113,6 +129,11 @@ impl Link {
         }
     }
 
+    /// Whether the peer has sent something, or the connection has failed.
+    pub(super) fn is_readable(&self) -> bool {
+        wait_for(&[self.stream.as_fd()], Some(Duration::ZERO)).is_ok_and(|readable| readable[0])
+    }
+
     pub(super) fn stream(&self) -> &TcpStream {
         &self.stream
     }
@@ -127,14 +148,14 @@ impl Link {
         self.send_framed(wire::header(kind, payload.len()), payload)
     }
 
-    /// Sends HELLO or WELCOME, whose header has a number of connections.
-    pub(super) fn send_greeting(
+    /// Sends a message whose header has an argument.
+    pub(super) fn send_with(
         &mut self,
         kind: MessageKind,
         payload: &[u8],
-        connections: u16,
+        argument: u16,
     ) -> Result<(), MigrationError> {
-        self.send_framed(wire::greeting(kind, payload.len(), connections), payload)
+        self.send_framed(wire::header_with(kind, payload.len(), argument), payload)
     }
 
     fn send_framed(
@@ -227,13 +248,13 @@ impl Link {
         if !wanted(kind) {
             return Err(MigrationError::Protocol(format!("unexpected {kind:?}")));
         }
-        let connections = wire::connections(&header);
+        let argument = wire::argument(&header);
         let mut payload = Vec::new();
-        if !matches!(kind, MessageKind::Pages | MessageKind::Disk) {
+        if !kind.has_data() {
             payload.resize(length, 0);
             self.receive_exact(&mut payload)?;
         }
-        Ok(IncomingMessage { kind, payload, length, connections })
+        Ok(IncomingMessage { kind, payload, length, argument })
     }
 
     /// Receives a new peer's SEAL, HELLO or JOIN. Any other kind than `wanted` is rejected before
@@ -262,15 +283,7 @@ impl Link {
         wanted: MessageKind,
         timeout: Duration,
     ) -> Result<IncomingMessage, MigrationError> {
-        let message = self.receive(timeout)?;
-        match message.kind {
-            kind if kind == wanted => Ok(message),
-            MessageKind::Refuse => Err(MigrationError::Refused(decode_reason(&message.payload)?)),
-            MessageKind::Abort => Err(MigrationError::Aborted(decode_reason(&message.payload)?)),
-            kind => {
-                Err(MigrationError::Protocol(format!("received {kind:?} instead of {wanted:?}")))
-            }
-        }
+        self.receive(timeout)?.require(wanted)
     }
 
     /// After an error: the reason that the peer sent in ABORT, which explains more than a broken
@@ -283,9 +296,7 @@ impl Link {
                 MessageKind::Abort => {
                     return decode_reason(&message.payload).ok().map(MigrationError::Aborted);
                 }
-                MessageKind::Pages | MessageKind::Disk => {
-                    self.receive_exact(&mut vec![0; message.length]).ok()?
-                }
+                kind if kind.has_data() => self.receive_exact(&mut vec![0; message.length]).ok()?,
                 _ => {}
             }
         }

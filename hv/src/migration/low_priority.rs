@@ -8,6 +8,7 @@
 
 use std::time::{Duration, Instant};
 
+use drover_copy::LowIoPriority;
 use rustix::process::{getpriority_process, setpriority_process};
 use rustix::thread::gettid;
 
@@ -22,12 +23,14 @@ pub(super) struct LowPriorityGuard {
     /// The former nice value; `None` when it was not changed.
     before: Option<i32>,
     until: Instant,
+    /// Has no time limit, because it slows a copy only beside busy guests and never stops it.
+    io: Option<LowIoPriority>,
 }
 
 impl LowPriorityGuard {
     /// Leaves the priority as it is.
     pub(super) fn inactive() -> Self {
-        Self { before: None, until: Instant::now() }
+        Self { before: None, until: Instant::now(), io: None }
     }
 
     /// Lowers the priority, if the thread may raise it again (`CAP_SYS_NICE` or `RLIMIT_NICE`).
@@ -41,18 +44,23 @@ impl LowPriorityGuard {
             .and_then(|()| setpriority_process(thread, before))
             .is_ok();
         let lowered = may_return && setpriority_process(thread, before + NICE).is_ok();
-        Self { before: lowered.then_some(before), until }
+        Self { before: lowered.then_some(before), until, io: Some(LowIoPriority::begin()) }
     }
 
     /// Restores the priority once the time limit has passed. Call it periodically.
     pub(super) fn end_in_time(&mut self) {
         if self.before.is_some() && Instant::now() >= self.until {
-            self.end();
+            self.restore_nice();
         }
     }
 
     /// Restores the priority.
     pub(super) fn end(&mut self) {
+        self.io = None;
+        self.restore_nice();
+    }
+
+    fn restore_nice(&mut self) {
         if let Some(before) = self.before.take()
             && let Err(error) = setpriority_process(Some(gettid()), before)
         {

@@ -6,6 +6,8 @@
 //!   (each connection first) SEAL ◄───────────►  SEAL: start kTLS, if the token requires it
 //!   connect ─────────────── HELLO ───────────►  check token, shape, CPU: WELCOME or REFUSE
 //!   further connections ─── JOIN ────────────►  check token: JOINED or REFUSE
+//!   offer extensions ─────── ROUND ──────────►  accept some: ROUND_ACK
+//!   digests of a disk ────── COMPARE ────────►  read the base, if there is one: COMPARED
 //!   passes over the disks ── DISK … ROUND ───►  write, sync: ROUND_ACK
 //!   first pass over memory ─ PAGES … ROUND ──►  write into memory: ROUND_ACK
 //!   state of the running guest ─ REHEARSAL ──►  restore it as a rehearsal: REHEARSED
@@ -50,7 +52,7 @@
 //! priority (`low_priority`). This is time-limited, or a guest could never leave a host without
 //! spare CPU time. Disk I/O bypasses the page cache, to avoid evicting other guests' data. After
 //! the migration the guest's vCPUs get a higher priority for one second, because its caches are
-//! cold.
+//! cold. The source sends no faster than both nodes' agents allow ([`Pacing`]).
 //!
 //! # Structure
 //!
@@ -61,10 +63,12 @@
 //! machines against each other, with crashes and broken connections at every step.
 //! `make bench-native` measures the throughput.
 //!
-//! Each attempt starts with a full copy, except of disks that the agents update from a replica. It
-//! switches the logs of written pages and blocks off when it ends.
+//! Each attempt reads all disks, except those that the agents update from a replica, and sends the
+//! blocks that the destination's volumes lack. It switches the logs of written pages and blocks off
+//! when it ends.
 
 pub(crate) mod blocks;
+mod comparison;
 mod control;
 pub mod destination;
 pub mod destination_machine;
@@ -74,6 +78,7 @@ mod handover;
 mod keepalive;
 mod link;
 mod low_priority;
+mod pacing;
 pub(crate) mod pages;
 mod parallel;
 pub mod policy;
@@ -88,7 +93,9 @@ pub use control::{ControlError, DestinationControl, SourceControl};
 pub use destination::{DestinationConfig, DestinationOutcome, Incoming};
 pub use drover_types::MigrationLimits;
 pub use handover::{Handover, remove_handover};
+pub use pacing::Pacing;
 pub use source::{SourceConfig, SourceOutcome};
+pub use wire::Extensions;
 
 use crate::migratable::MigratableError;
 use crate::state::StateError;

@@ -11,7 +11,8 @@
 //! count towards the same target and limits.
 //!
 //! A guest that dirties memory faster than it is sent would never converge. If rounds stop
-//! shrinking, its vCPUs are throttled in steps until they shrink again: see [`slow_down`].
+//! shrinking even with the node's whole bandwidth and paced disk writes, its vCPUs are throttled in
+//! steps until they shrink again: see [`slow_down`].
 //!
 //! Throttling keeps one busy database from blocking a drain, and harms a guest less than a long
 //! pause.

@@ -3,28 +3,33 @@
 //!
 //! The main migration thread (the *mover*) reads the data and sends part of it on the first
 //! connection. `senders` has the threads of the additional connections, and `disks` tracks the
-//! blocks that remain to be sent.
+//! blocks that remain to be sent. `compare` and `compression` reduce the data, and `rate` paces it.
 
+mod compare;
+mod compression;
 mod disks;
+mod rate;
 mod senders;
 
 use std::collections::VecDeque;
 use std::net::TcpStream;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use drover_proto::agent::v1::{MigrationProgress, MigrationRole, ObservedMigration};
 use drover_proto::v1::{MigrationPhase, MigrationReport};
 use drover_vmm_api::sockets::CONNECT_TIMEOUT;
 
-use super::blocks::DiskPass;
+use super::blocks::{BlockBatch, DiskPass};
 use super::handover::{Handover, PreparedHandover, remove_handover};
-use super::link::{Link, protocol_error};
+use super::link::{IncomingMessage, Link, protocol_error};
 use super::low_priority::LowPriorityGuard;
 use super::pages::{self, Batches};
 use super::policy::{self, CopyProgress, Decision, DiskDecision, StopReason};
 use super::source_machine::{SourceAction, SourceEvent, SourceMachine, SourceState};
-use super::wire::{self, CONNECTIONS_MAX, Hello, Join, MessageKind, TransferTotals};
+use super::wire::{self, CONNECTIONS_MAX, Extensions, Hello, Join, MessageKind, TransferTotals};
 use super::{
     IDLE_TIMEOUT, MigrationError, MigrationLimits, Observer, READY_TIMEOUT, RUNNING_TIMEOUT,
     SourceControl,
@@ -33,7 +38,10 @@ use super::{encryption, keepalive};
 use crate::memory::{DirtyPages, PAGE_BYTES};
 use crate::migratable::{MigratableVm, Shape};
 use crate::state;
+use compare::Comparisons;
+use compression::{Compression, LinkCompressor};
 use disks::SourceDisks;
+use rate::{Brakes, RateState};
 use senders::{BufferPool, DataMessage, Senders};
 
 /// Interval between reports in which only the counters change.
@@ -70,6 +78,10 @@ pub struct SourceConfig {
     /// Maximum number of connections. The destination may accept fewer. See
     /// [`drover_vmm_api::sockets::connections`].
     pub connections: u16,
+    /// The optional messages that it offers.
+    pub extensions: Extensions,
+    /// Whether long runs of pages may be sent without a copy. Encryption rules that out anyway.
+    pub uses_sendfile: bool,
     /// The directory for `handover.json`.
     pub state_dir: PathBuf,
     /// The shape of the machine.
@@ -103,7 +115,7 @@ pub fn run(
     control: &SourceControl,
     observer: Observer<'_>,
 ) -> SourceOutcome {
-    let disks = SourceDisks::new(vm);
+    let (disks, compression) = (SourceDisks::new(vm), Arc::default());
     let mut session = SourceSession {
         vm,
         disks,
@@ -113,6 +125,11 @@ pub fn run(
         observer,
         link: None,
         connections: 1,
+        extensions: Extensions::default(),
+        comparisons: None,
+        compressor: LinkCompressor::new(&compression),
+        compression,
+        rate: RateState::new(),
         senders: None,
         held: None,
         buffers: BufferPool::default(),
@@ -130,12 +147,14 @@ pub fn run(
         dirty: None,
         logging: false,
         pause: None,
-        throttle: 0,
+        brakes: Brakes::default(),
         priority: LowPriorityGuard::inactive(),
         error: None,
         broken: false,
     };
-    session.run()
+    let outcome = session.run();
+    control.pacing.forget_sockets();
+    outcome
 }
 
 struct SourceSession<'a, 'o> {
@@ -150,6 +169,14 @@ struct SourceSession<'a, 'o> {
     link: Option<Link>,
     /// How many connections the destination accepts.
     connections: u16,
+    /// Those that both sides have.
+    extensions: Extensions,
+    /// Set if the destination answers COMPARE.
+    comparisons: Option<Comparisons>,
+    compression: Arc<Compression>,
+    /// For the first connection.
+    compressor: LinkCompressor,
+    rate: RateState,
     /// The additional connections, if any.
     senders: Option<Senders>,
     /// A message that was not passed to a sender yet. The last one of a pass is sent by the mover.
@@ -168,8 +195,7 @@ struct SourceSession<'a, 'o> {
     /// Dirty page logging is enabled.
     logging: bool,
     pause: Option<Pause>,
-    /// Current vCPU throttle, in percent.
-    throttle: u32,
+    brakes: Brakes,
     priority: LowPriorityGuard,
     error: Option<MigrationError>,
     /// The guest could not be resumed.
@@ -184,6 +210,8 @@ struct CopyTotals {
     /// Passes over memory.
     memory_passes: u32,
     sent: TransferTotals,
+    /// The length of the messages before compression, by which rates and limits are measured.
+    bytes: u64,
     remaining_before: Option<u64>,
     /// Bytes per second, measured over the last round.
     rate: u64,
@@ -213,18 +241,6 @@ impl Pause {
         let now = Instant::now();
         let lap = now - std::mem::replace(&mut self.lap, now);
         lap.as_micros() as u64
-    }
-}
-
-/// Keeps a pass within the bandwidth limit, over all connections.
-struct Pacer {
-    began: Instant,
-    sent: u64,
-}
-
-impl Pacer {
-    fn begin() -> Self {
-        Self { began: Instant::now(), sent: 0 }
     }
 }
 
@@ -266,14 +282,15 @@ impl SourceSession<'_, '_> {
                     shape: self.config.shape.clone(),
                 };
                 let offered = self.config.connections.clamp(1, CONNECTIONS_MAX);
-                self.link()?.send_greeting(MessageKind::Hello, &hello.encode(), offered)?;
+                self.link()?.send_with(MessageKind::Hello, &hello.encode(), offered)?;
                 let welcome = self.link()?.expect_message(MessageKind::Welcome, IDLE_TIMEOUT)?;
                 self.disks.set_zeroed(&welcome.payload).map_err(protocol_error)?;
-                self.connections = welcome.connections.min(offered);
+                self.connections = welcome.argument.clamp(1, offered);
                 SourceEvent::Welcomed
             }
             SourceAction::Join => {
                 self.join()?;
+                self.negotiate()?;
                 self.priority = LowPriorityGuard::begin();
                 SourceEvent::Joined
             }
@@ -361,18 +378,17 @@ impl SourceSession<'_, '_> {
     fn send_last(&mut self) -> Result<SourceEvent, MigrationError> {
         let none = DirtyPages::none(self.vm.memory());
         let last = std::mem::replace(&mut self.pause()?.last, none);
-        let before = self.report.bytes_sent;
-        let mut pacer = Pacer::begin();
-        self.send_disks(&mut pacer, SourceState::Sending)?;
-        self.send_pages(&last, false, &mut pacer)?;
+        let before = self.totals.bytes;
+        self.send_disks(SourceState::Sending)?;
+        self.send_pages(&last, false)?;
         self.flush()?;
-        self.pause()?.last_bytes = self.report.bytes_sent - before;
+        self.pause()?.last_bytes = self.totals.bytes - before;
         self.report.rounds = self.totals.memory_passes + 1;
         self.report.pause_memory_us = self.pause()?.lap_us();
         let mut payload = self.totals.sent.encode().to_vec();
         payload.append(&mut self.pause()?.image);
         self.link()?.send(MessageKind::State, &payload)?;
-        self.report.bytes_sent += payload.len() as u64;
+        self.totals.bytes += payload.len() as u64;
         Ok(SourceEvent::LastSent)
     }
 
@@ -486,9 +502,9 @@ impl SourceSession<'_, '_> {
         }
         self.await_replica()?;
         let began = Instant::now();
-        let before = self.report.bytes_sent;
-        self.send_disks(&mut Pacer::begin(), SourceState::CopyingDisks)?;
-        self.end_pass(began, before)?;
+        self.begin_round();
+        self.send_disks(SourceState::CopyingDisks)?;
+        self.end_pass(began)?;
         let remaining = self.disks.collect_written();
         let remaining_before = self.disks.remaining_before.replace(remaining);
         let progress = self.progress(remaining, remaining_before);
@@ -508,13 +524,13 @@ impl SourceSession<'_, '_> {
         if self.disks.replicated(&self.control.take_replicated_disks()).next().is_none() {
             return Ok(());
         }
-        let (before, mut updated) = (self.report.bytes_sent, Instant::now());
+        let (before, mut updated) = (self.totals.bytes, Instant::now());
         while updated.elapsed() < REPLICA_TIMEOUT {
             self.check_limits()?;
             if let Some(progress) = self.control.take_replica_progress() {
                 updated = Instant::now();
                 self.report.disk_bytes_sent = progress.sent_bytes;
-                self.report.bytes_sent = before.saturating_add(progress.sent_bytes);
+                self.totals.bytes = before.saturating_add(progress.sent_bytes);
                 self.report(SourceState::CopyingDisks, true);
                 if progress.finished {
                     self.disks
@@ -547,20 +563,19 @@ impl SourceSession<'_, '_> {
             }
         };
         let began = Instant::now();
-        let sent_before = self.report.bytes_sent;
-        let mut pacer = Pacer::begin();
-        self.send_disks(&mut pacer, SourceState::Copying)?;
+        self.begin_round();
+        self.send_disks(SourceState::Copying)?;
         self.report.remaining_bytes = pages.bytes();
         for part in pages.parts(CLEARED_BYTES) {
             if first {
                 pages::read_ahead(self.vm.memory(), &part);
             }
             self.vm.clear_dirty(&part)?;
-            self.send_pages(&part, first, &mut pacer)?;
+            self.send_pages(&part, first)?;
         }
         self.totals.memory_passes += 1;
         self.report.rounds = self.totals.memory_passes;
-        self.end_pass(began, sent_before)?;
+        self.end_pass(began)?;
         if began.elapsed() <= SHORT_ROUND {
             self.vm.prepare_pause();
         }
@@ -591,8 +606,7 @@ impl SourceSession<'_, '_> {
         tracing::debug!(?progress, "finished a memory pre-copy round");
         match policy::decide(&progress, &self.config.limits) {
             Decision::Copy => {
-                let percent = policy::slow_down(self.throttle, &progress, &self.config.limits);
-                self.throttle(percent);
+                self.apply_brakes(&progress, disk_bytes);
                 Ok(SourceEvent::RoundDone)
             }
             Decision::SwitchOver(reason) => {
@@ -603,24 +617,12 @@ impl SourceSession<'_, '_> {
         }
     }
 
-    /// Throttles the guest's vCPUs by `percent`.
-    fn throttle(&mut self, percent: u32) {
-        if std::mem::replace(&mut self.throttle, percent) != percent {
-            tracing::info!(
-                percent,
-                "throttling the guest's vCPUs: it dirties memory faster than it can be sent"
-            );
-            self.vm.slow_down(percent);
-            self.report.throttle_percent = self.report.throttle_percent.max(percent);
-        }
-    }
-
     fn progress(&self, remaining: u64, remaining_before: Option<u64>) -> CopyProgress {
         CopyProgress {
-            rounds: self.totals.passes,
+            rounds: self.totals.passes - self.rate.waiting_rounds,
             remaining,
             remaining_before,
-            sent: self.report.bytes_sent,
+            sent: self.totals.bytes,
             elapsed: self.started.elapsed(),
             rate: self.totals.rate,
             log_time: self.totals.log_time.unwrap_or_default(),
@@ -654,13 +656,13 @@ impl SourceSession<'_, '_> {
         let Some(state) = self.vm.rehearsal_state()? else { return Ok(()) };
         let image = state::encode(&state)?;
         self.link()?.send(MessageKind::Rehearsal, &image)?;
-        self.report.bytes_sent += image.len() as u64;
+        self.totals.bytes += image.len() as u64;
         self.receive(MessageKind::Rehearsed, IDLE_TIMEOUT)?;
         Ok(())
     }
 
     /// Sends the blocks of the next pass over the disks. `state` is for the report.
-    fn send_disks(&mut self, pacer: &mut Pacer, state: SourceState) -> Result<(), MigrationError> {
+    fn send_disks(&mut self, state: SourceState) -> Result<(), MigrationError> {
         if !self.disks.has_local() {
             return Ok(());
         }
@@ -671,10 +673,9 @@ impl SourceSession<'_, '_> {
             .filter(|disk| !(first && disk.is_copied))
             .map(|disk| match blocks.next() {
                 Some(blocks) => DiskPass::blocks(&disk.volume, disk.number, blocks),
-                None => DiskPass::all(&disk.volume, disk.number, disk.zeroed),
+                None => DiskPass::all(&disk.volume, disk.number, disk.zeroed).clearing_marks(),
             })
             .collect();
-        let mut buffer = self.buffers.take();
         let mut left: u64 = passes.iter().map(DiskPass::left).sum();
         if left > 0 || first {
             self.report.disk_rounds += 1;
@@ -686,42 +687,43 @@ impl SourceSession<'_, '_> {
                 if let Some(ranges) = self.control.take_allocation(&self.vm.disks()[disk].serial) {
                     pass.set_allocation(ranges);
                 }
-                let before = pass.left();
+                let (before, mut buffer) = (pass.left(), self.buffers.take());
                 let next = pass.next(&mut buffer);
                 let Some(batch) = next.map_err(MigrationError::disk(disk, "reading the volume"))?
                 else {
+                    self.buffers.put(Some(buffer));
                     break;
                 };
                 left = left.saturating_sub(before.saturating_sub(pass.left()));
                 self.report.disk_remaining_bytes = left;
                 self.report.disk_zero_bytes += batch.zero_bytes;
-                if !batch.extents.is_empty() {
-                    let disk_bytes = batch.disk_bytes();
-                    self.report.disk_bytes_sent += batch.data_bytes as u64;
-                    let message = DataMessage::blocks(batch, buffer);
-                    pacer.sent += message.bytes();
-                    self.send_data(message)?;
-                    self.count_disk_bytes(disk_bytes)?;
-                    buffer = self.buffers.take();
-                }
+                self.compare_or_send(&pass, batch, buffer)?;
+                self.send_compared(&mut pass, compare::WINDOW_MAX)?;
                 if self.pause.is_none() {
                     self.report.remaining_bytes = left;
-                    self.pace(pacer)?;
                     self.report(state, false);
                 }
             }
+            self.send_compared(&mut pass, 0)?;
         }
-        self.buffers.put(Some(buffer));
         Ok(())
     }
 
+    /// Sends a batch that was read into this buffer.
+    fn send_blocks(&mut self, batch: BlockBatch, buffer: Vec<u8>) -> Result<(), MigrationError> {
+        if batch.extents.is_empty() {
+            self.buffers.put(Some(buffer));
+        } else {
+            let disk_bytes = batch.disk_bytes();
+            self.report.disk_bytes_sent += batch.data_bytes as u64;
+            self.send_data(DataMessage::blocks(batch, buffer))?;
+            self.count_disk_bytes(disk_bytes)?;
+        }
+        if self.pause.is_none() { self.pace() } else { Ok(()) }
+    }
+
     /// Sends these pages. `first`: none was sent before, so that zero pages are left out.
-    fn send_pages(
-        &mut self,
-        pages: &DirtyPages,
-        first: bool,
-        pacer: &mut Pacer,
-    ) -> Result<(), MigrationError> {
+    fn send_pages(&mut self, pages: &DirtyPages, first: bool) -> Result<(), MigrationError> {
         let mut remaining =
             if self.pause.is_some() { pages.bytes() } else { self.report.remaining_bytes };
         let memory = self.vm.memory().clone();
@@ -735,14 +737,12 @@ impl SourceSession<'_, '_> {
                 self.report.pages_sent += batch.data_bytes as u64 / PAGE_BYTES;
                 let pages = batch.runs.iter().map(|run| u64::from(run.pages)).sum();
                 self.totals.sent.add(TransferTotals { pages, disk_bytes: 0 });
-                let message = DataMessage::pages(batch);
-                pacer.sent += message.bytes();
-                self.send_data(message)?;
+                self.send_data(DataMessage::pages(batch))?;
             }
             remaining = remaining.saturating_sub(handled);
             self.report.remaining_bytes = remaining;
             if self.pause.is_none() {
-                self.pace(pacer)?;
+                self.pace()?;
                 self.report(SourceState::Copying, false);
             }
         }
@@ -765,11 +765,11 @@ impl SourceSession<'_, '_> {
     /// Ends a round: waits until the destination has received it and synced its disks, then
     /// measures the rate. The next round must not start earlier, because its data could overtake
     /// older data on another connection.
-    fn end_pass(&mut self, began: Instant, before: u64) -> Result<(), MigrationError> {
+    fn end_pass(&mut self, began: Instant) -> Result<(), MigrationError> {
         self.totals.passes += 1;
         self.request_round_ack()?;
         self.await_round_ack(IDLE_TIMEOUT)?;
-        let sent = self.report.bytes_sent - before;
+        let sent = self.totals.bytes - self.rate.round_start;
         self.totals.rate = policy::rate_after(self.totals.rate, sent, began.elapsed());
         self.report.rate_bytes_per_second = self.totals.rate;
         Ok(())
@@ -788,7 +788,10 @@ impl SourceSession<'_, '_> {
             }
         };
         self.control.add_socket(link.handle()?);
+        self.control.pacing.add_socket(link.handle()?);
+        super::pacing::avoid_bbr(link.stream());
         encryption::as_source(&mut link, &self.config.token)?;
+        link.uses_sendfile = self.config.uses_sendfile && !link.is_encrypted;
         Ok(link)
     }
 
@@ -797,7 +800,7 @@ impl SourceSession<'_, '_> {
         if self.connections <= 1 {
             return Ok(());
         }
-        let mut senders = Senders::new(self.vm.memory().clone())?;
+        let mut senders = Senders::new(self.vm.memory().clone(), Arc::clone(&self.compression))?;
         for index in 1..self.connections {
             let mut link = self.connect()?;
             let join = Join {
@@ -813,19 +816,69 @@ impl SourceSession<'_, '_> {
         Ok(())
     }
 
+    /// Agrees on the optional messages, with a ROUND that older destinations simply acknowledge.
+    fn negotiate(&mut self) -> Result<(), MigrationError> {
+        let offered = self.config.extensions;
+        if offered == Extensions::default() {
+            return Ok(());
+        }
+        let round = wire::encode_round(0, TransferTotals::default());
+        self.link()?.send_with(MessageKind::Round, &round, offered.bits())?;
+        let ack = self.next_message(IDLE_TIMEOUT)?.require(MessageKind::RoundAck)?;
+        self.extensions = offered.common(ack.argument);
+        self.compression.is_accepted.store(self.extensions.compress, Relaxed);
+        self.comparisons = self.extensions.compare.then(Comparisons::new).transpose()?;
+        Ok(())
+    }
+
     /// Waits for a message on the first connection. Fails as soon as an additional connection
     /// fails.
-    fn receive(&mut self, kind: MessageKind, time: Duration) -> Result<Vec<u8>, MigrationError> {
+    fn next_message(&mut self, time: Duration) -> Result<IncomingMessage, MigrationError> {
         let began = Instant::now();
         if let (Some(link), Some(senders)) = (&self.link, &self.senders) {
             link.wait_readable(senders.failure(), time)?;
         }
-        self.link()?.expect(kind, time.saturating_sub(began.elapsed()).max(PACE_MAX))
+        self.link()?.receive(time.saturating_sub(began.elapsed()).max(PACE_MAX))
+    }
+
+    /// Handles the next message and returns its kind. It must be `expected`, or one of those that may
+    /// arrive at any time.
+    fn receive_notice(
+        &mut self,
+        expected: MessageKind,
+        time: Duration,
+    ) -> Result<MessageKind, MigrationError> {
+        let message = self.next_message(time)?;
+        let invalid = |what: &str| MigrationError::Protocol(what.into());
+        let kind = message.kind;
+        match (kind, &mut self.comparisons) {
+            (MessageKind::Compared, Some(comparisons)) => {
+                comparisons.add_reply(&message.payload)?
+            }
+            (MessageKind::Rate, _) => {
+                let bytes = message.payload.try_into().map_err(|_| invalid("RATE is too short"))?;
+                self.rate.destination = u64::from_le_bytes(bytes);
+            }
+            (MessageKind::RoundAck, _) => {
+                if self.pending_round.take() != Some(message.payload) {
+                    return Err(invalid("ROUND_ACK does not repeat the values of ROUND"));
+                }
+            }
+            _ => drop(message.require(expected)?),
+        }
+        Ok(kind)
+    }
+
+    /// Waits at most `time` for a message of this kind.
+    fn receive(&mut self, kind: MessageKind, time: Duration) -> Result<(), MigrationError> {
+        let began = Instant::now();
+        while self.receive_notice(kind, time.saturating_sub(began.elapsed()))? != kind {}
+        Ok(())
     }
 
     /// Sends a message with data on whichever connection is free first.
     fn send_data(&mut self, message: DataMessage) -> Result<(), MigrationError> {
-        self.report.bytes_sent += message.bytes();
+        self.totals.bytes += message.bytes();
         let Some(senders) = &self.senders else { return self.send_here(message) };
         // One message is held back, so that the mover sends the last one of a pass itself: no
         // thread has to be woken for it.
@@ -846,30 +899,9 @@ impl SourceSession<'_, '_> {
 
     fn send_here(&mut self, message: DataMessage) -> Result<(), MigrationError> {
         let memory = self.vm.memory().clone();
-        message.send(self.link()?, &memory)?;
+        message.send(self.link.as_mut().ok_or(NOT_CONNECTED)?, &memory, &mut self.compressor)?;
         self.buffers.put(message.into_buffer());
         Ok(())
-    }
-
-    /// Waits as long as the bandwidth limit demands.
-    fn pace(&mut self, pacer: &Pacer) -> Result<(), MigrationError> {
-        let rate = self.config.limits.bandwidth_max;
-        self.priority.end_in_time();
-        loop {
-            keepalive::send_if_idle(self.link()?)?;
-            if rate == 0 {
-                return Ok(());
-            }
-            let due = Duration::from_secs_f64(pacer.sent as f64 / rate as f64);
-            let early = due.saturating_sub(pacer.began.elapsed());
-            if self.control.is_cancelled() {
-                return Err(MigrationError::Cancelled);
-            }
-            if early.is_zero() {
-                return Ok(());
-            }
-            self.control.wait(early.min(PACE_MAX));
-        }
     }
 
     /// Runs a step that sends nothing and may take longer than [`IDLE_TIMEOUT`].
@@ -902,12 +934,10 @@ impl SourceSession<'_, '_> {
 
     /// Waits for the acknowledgement of the last ROUND, if it is outstanding.
     fn await_round_ack(&mut self, time: Duration) -> Result<(), MigrationError> {
-        let Some(round) = self.pending_round.take() else { return Ok(()) };
-        if self.receive(MessageKind::RoundAck, time)? != round {
-            let what = "ROUND_ACK does not repeat the values of ROUND";
-            return Err(MigrationError::Protocol(what.into()));
+        match self.pending_round {
+            Some(_) => self.receive(MessageKind::RoundAck, time),
+            None => Ok(()),
         }
-        Ok(())
     }
 }
 
@@ -915,7 +945,6 @@ impl SourceSession<'_, '_> {
 impl SourceSession<'_, '_> {
     /// Reports progress to the observer. Rate-limited unless `now` is set.
     fn report(&mut self, state: SourceState, now: bool) {
-        let report = &mut self.report;
         if !now && self.reported.is_some_and(|last| last.elapsed() < REPORT_INTERVAL) {
             return;
         }
@@ -932,6 +961,10 @@ impl SourceSession<'_, '_> {
         if paused.contains(&state) {
             return;
         }
+        self.count_braking();
+        self.report.bytes_sent = self.wire_bytes();
+        let report = &mut self.report;
+        report.compression_saved_bytes = self.totals.bytes - report.bytes_sent;
         report.total_us = self.started.elapsed().as_micros() as u64;
         report.pause_us = report.pause_stop_us
             + report.pause_memory_us

@@ -77,10 +77,47 @@ pub enum MessageKind {
     Joined = 17,
     /// Either side: the handshake that starts an encrypted connection.
     Seal = 18,
+    /// Source: the digests of disk blocks that it has read but not sent.
+    Compare = 19,
+    /// Destination: which of those blocks it has already.
+    Compared = 20,
+    /// Source: a PAGES or DISK message, compressed.
+    Compressed = 21,
+    /// Destination: the most bytes per second that its node can take.
+    Rate = 22,
+}
+
+/// The optional messages. The source offers them in the header of a first ROUND, and the
+/// destination accepts some in the header of ROUND_ACK. Older VMMs ignore that field and leave it 0.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Extensions {
+    /// COMPARE and COMPARED.
+    pub compare: bool,
+    /// COMPRESSED.
+    pub compress: bool,
+    /// RATE.
+    pub rate: bool,
+}
+
+impl Extensions {
+    /// All that this release has.
+    pub const ALL: Self = Self { compare: true, compress: true, rate: true };
+
+    /// The header's field.
+    pub fn bits(self) -> u16 {
+        u16::from(self.compare) | u16::from(self.compress) << 1 | u16::from(self.rate) << 2
+    }
+
+    /// Those that the peer's header has too.
+    #[must_use]
+    pub fn common(self, bits: u16) -> Self {
+        let bits = self.bits() & bits;
+        Self { compare: bits & 1 != 0, compress: bits & 2 != 0, rate: bits & 4 != 0 }
+    }
 }
 
 impl MessageKind {
-    const ALL: [Self; 18] = [
+    const ALL: [Self; 22] = [
         Self::Hello,
         Self::Welcome,
         Self::Refuse,
@@ -99,10 +136,23 @@ impl MessageKind {
         Self::Join,
         Self::Joined,
         Self::Seal,
+        Self::Compare,
+        Self::Compared,
+        Self::Compressed,
+        Self::Rate,
     ];
 
-    fn length_max(self) -> usize {
+    /// Whether the payload is guest data, which the receiver reads into its final place.
+    pub(super) fn has_data(self) -> bool {
+        matches!(self, Self::Pages | Self::Disk | Self::Compressed)
+    }
+
+    pub(super) fn length_max(self) -> usize {
         match self {
+            Self::Compare => super::comparison::REQUEST_BYTES_MAX,
+            Self::Compared => super::comparison::REPLY_BYTES_MAX,
+            Self::Compressed => 2 + Self::Disk.length_max(),
+            Self::Rate => 8,
             Self::Hello => HELLO_BYTES_MAX,
             Self::Refuse | Self::Abort => 4 + REASON_BYTES_MAX,
             Self::Pages => 4 + RUNS_MAX * RUN_BYTES + DATA_BYTES_MAX,
@@ -231,18 +281,18 @@ pub fn header(kind: MessageKind, length: usize) -> [u8; HEADER_BYTES] {
     header
 }
 
-/// The header of HELLO with the number of connections that the source offers, or of WELCOME with
-/// the number that the destination accepts. Older VMMs leave the field 0 and ignore it.
-pub fn greeting(kind: MessageKind, length: usize, connections: u16) -> [u8; HEADER_BYTES] {
-    debug_assert!(matches!(kind, MessageKind::Hello | MessageKind::Welcome));
+/// A header with an argument. In HELLO it is the number of connections that the source offers, in
+/// WELCOME the number that the destination accepts, and in ROUND and ROUND_ACK the [`Extensions`].
+/// Older VMMs leave the field 0 and ignore it.
+pub fn header_with(kind: MessageKind, length: usize, argument: u16) -> [u8; HEADER_BYTES] {
     let mut header = header(kind, length);
-    header[6..8].copy_from_slice(&connections.to_le_bytes());
+    header[6..8].copy_from_slice(&argument.to_le_bytes());
     header
 }
 
-/// The number of connections in the header of HELLO or WELCOME: 1 to [`CONNECTIONS_MAX`].
-pub fn connections(header: &[u8; HEADER_BYTES]) -> u16 {
-    u16::from_le_bytes([header[6], header[7]]).clamp(1, CONNECTIONS_MAX)
+/// The argument in a header.
+pub fn argument(header: &[u8; HEADER_BYTES]) -> u16 {
+    u16::from_le_bytes([header[6], header[7]])
 }
 
 /// Reads a header; returns the message's kind and the length of its payload, which is within the
@@ -259,7 +309,7 @@ pub fn parse_header(header: [u8; HEADER_BYTES]) -> Result<(MessageKind, usize), 
     }
     let number = fields.u16("message kind")?;
     let kind = MessageKind::ALL.into_iter().find(|kind| *kind as u16 == number);
-    let kind = kind.ok_or_else(|| StateError::value("message kind", number, "1 to 18"))?;
+    let kind = kind.ok_or_else(|| StateError::value("message kind", number, "1 to 22"))?;
     fields.u16("reserved")?;
     let value = fields.u32("message length")? as usize;
     let limit = kind.length_max();
@@ -353,6 +403,18 @@ pub fn decode_extents(
     count: usize,
     data_bytes: usize,
 ) -> Result<Vec<Extent>, StateError> {
+    let (extents, sent) = decode_extent_table(table, count)?;
+    if sent != data_bytes as u64 {
+        return Err(StateError::value("disk data", data_bytes, format!("{sent} bytes")));
+    }
+    Ok(extents)
+}
+
+/// Reads a table of `count` extents, and also returns the length of those that are not zero.
+pub(super) fn decode_extent_table(
+    table: &[u8],
+    count: usize,
+) -> Result<(Vec<Extent>, u64), StateError> {
     if count > EXTENTS_MAX {
         return Err(StateError::TooLarge { field: "extents", value: count, limit: EXTENTS_MAX });
     }
@@ -377,10 +439,7 @@ pub fn decode_extents(
         extents.push(extent);
     }
     fields.finish("extents")?;
-    if sent != data_bytes as u64 {
-        return Err(StateError::value("disk data", data_bytes, format!("{sent} bytes")));
-    }
-    Ok(extents)
+    Ok((extents, sent))
 }
 
 /// The payload of WELCOME: for each disk, whether the destination's volume reads as zeros, so that
@@ -587,10 +646,11 @@ pub(super) mod tests {
         let join = Join { migration_id: "m".into(), token: "t".into(), index: 3 };
         assert_eq!(Join::decode(&join.encode()), Ok(join));
         assert_eq!(parse_header(header(MessageKind::Round, 20)), Ok((MessageKind::Round, 20)));
-        assert_eq!(parse_header(greeting(MessageKind::Hello, 9, 4)), Ok((MessageKind::Hello, 9)));
-        assert_eq!(connections(&greeting(MessageKind::Welcome, 3, 4)), 4);
-        assert_eq!(connections(&header(MessageKind::Welcome, 3)), 1, "an older side knows of one");
-        assert_eq!(connections(&greeting(MessageKind::Hello, 3, u16::MAX)), CONNECTIONS_MAX);
+        let hello = header_with(MessageKind::Hello, 9, 4);
+        assert_eq!((parse_header(hello), argument(&hello)), (Ok((MessageKind::Hello, 9)), 4));
+        assert_eq!(argument(&header(MessageKind::Welcome, 3)), 0, "as from an older VMM");
+        assert_eq!(Extensions::ALL.common(0), Extensions::default());
+        assert_eq!(Extensions::ALL.common(u16::MAX), Extensions::ALL);
         let sent = TransferTotals { pages: 9, disk_bytes: 1 << 40 };
         assert_eq!(decode_round(&encode_round(3, sent)), Ok((3, sent)));
         assert_eq!(decode_welcome(&encode_welcome(&[true, false]), 2), Ok(vec![true, false]));

@@ -4,18 +4,20 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
+use drover_copy::budget::Share;
 use drover_proto::agent::v1::{MigrationProgress, MigrationRole, ObservedMigration};
 use drover_proto::vmm::v1::{
-    CancelMigrationRequest, PrepareIncomingRequest, SetAllocationRequest, StartMigrationRequest,
+    CancelMigrationRequest, PaceMigrationRequest, PrepareIncomingRequest, SetAllocationRequest,
+    StartMigrationRequest,
 };
 use drover_vmm_api::sockets::connections;
 
-use super::VmmError;
 use super::supervisor::{Supervisor, SupervisorEvent, VmPhase};
+use super::{Reply, VmmError};
 use crate::machine::Machine;
 use crate::migratable::MigratableVm;
 use crate::migration::{
-    DestinationConfig, DestinationControl, DestinationOutcome, Incoming, SourceConfig,
+    DestinationConfig, DestinationControl, DestinationOutcome, Extensions, Incoming, SourceConfig,
     SourceControl, SourceOutcome, policy, source,
 };
 use crate::saved::SaveOutcome;
@@ -92,6 +94,8 @@ impl Supervisor {
                         Ok(made @ 1..) => made,
                         _ => connections(),
                     },
+                    extensions: Extensions { compress: request.compress, ..Extensions::ALL },
+                    uses_sendfile: true,
                     state_dir,
                     shape,
                 };
@@ -122,16 +126,29 @@ impl Supervisor {
         if !request.ranges.iter().flat_map(|range| [range.start, range.end]).is_sorted() {
             return Err(FieldError::new("ranges", "unordered", "ascending ranges").into());
         }
-        if let VmPhase::Sending(task) = &self.phase
-            && task.id == request.migration_id
-        {
-            let ranges = request.ranges.iter().map(|range| range.start..range.end);
-            match request.replica {
+        let ranges = request.ranges.iter().map(|range| range.start..range.end).collect();
+        match &self.phase {
+            VmPhase::Sending(task) if task.id == request.migration_id => match request.replica {
                 Some(progress) => task.control.set_replica_progress(progress),
-                None => task.control.set_allocation(request.serial, ranges.collect()),
+                None => task.control.set_allocation(request.serial, ranges),
+            },
+            VmPhase::Receiving(task) if task.id == request.migration_id => {
+                task.control.set_allocation(request.serial, ranges);
             }
+            _ => {}
         }
         Ok(())
+    }
+
+    pub(super) fn pace_migration(&self, request: &PaceMigrationRequest) -> Result<Reply, VmmError> {
+        let pacing = match &self.phase {
+            VmPhase::Sending(task) if task.id == request.migration_id => &task.control.pacing,
+            VmPhase::Receiving(task) if task.id == request.migration_id => &task.control.pacing,
+            _ => return Err(self.refuse("pace this migration")),
+        };
+        let (bytes_per_second, is_partial) = (request.bytes_per_second, request.shares_budget);
+        pacing.set_share(Share { bytes_per_second, is_partial });
+        Ok(Reply::Paced { bytes: pacing.transferred_bytes(), is_urgent: pacing.is_urgent() })
     }
 
     pub(super) fn prepare_incoming(
@@ -174,6 +191,8 @@ impl Supervisor {
             token: request.token,
             shape: machine.shape(),
             connections: connections(),
+            extensions: Extensions { compress: request.compress, ..Extensions::ALL },
+            based_disks: request.based_disks,
         };
         let worker = {
             let control = control.clone();
@@ -204,6 +223,11 @@ impl Supervisor {
             VmPhase::Sending(task) if task.id == request.migration_id => {
                 Ok(task.control.cancel()?)
             }
+            VmPhase::Saving(task) if request.migration_id.is_empty() => match task.control.cancel()
+            {
+                true => Ok(()),
+                false => Err(self.refuse("cancel a save that is complete")),
+            },
             VmPhase::Receiving(task) if task.id == request.migration_id => {
                 task.control.end();
                 Ok(())

@@ -38,8 +38,9 @@ use std::time::Duration;
 
 use drover_proto::vmm::v1::{
     AttachDiskRequest, CancelMigrationRequest, DetachDiskRequest, GrowDiskRequest, HandOffRequest,
-    PrepareIncomingRequest, SaveRequest, SetAllocationRequest, SetCpuCreditsRequest,
-    SetDiskLimitsRequest, SetGenerationRequest, StartMigrationRequest, TakeOverRequest,
+    PaceMigrationRequest, PrepareIncomingRequest, SaveRequest, SetAllocationRequest,
+    SetCpuCreditsRequest, SetDiskLimitsRequest, SetGenerationRequest, StartMigrationRequest,
+    TakeOverRequest,
 };
 use drover_vmm_api::config::{DomainConfig, OnReboot};
 use drover_vmm_api::exit::ExitRecord;
@@ -119,8 +120,10 @@ pub enum Request {
     StartMigration(StartMigrationRequest),
     /// Cancel a migration.
     CancelMigration(CancelMigrationRequest),
-    /// Lets an outgoing migration skip a volume's unallocated space.
+    /// Lets a migration skip a volume's unallocated space.
     SetAllocation(SetAllocationRequest),
+    /// Sets a migration's share of the bandwidth.
+    PaceMigration(PaceMigrationRequest),
     /// The controller has decided that this VMM runs the guest.
     TakeOver(TakeOverRequest),
 }
@@ -132,6 +135,13 @@ pub enum Reply {
     Done,
     /// To `PrepareIncoming`: the address on which the VMM listens.
     Listening(String),
+    /// To `PaceMigration`.
+    Paced {
+        /// The bytes that the migration has transferred.
+        bytes: u64,
+        /// It needs the node's whole budget.
+        is_urgent: bool,
+    },
     /// Reply to `GrowDisk`: the volume's old and new size.
     Grown {
         /// The old size in bytes.

@@ -369,6 +369,7 @@ impl Supervisor {
             Request::StartMigration(request) => self.start_migration(request)?,
             Request::CancelMigration(request) => self.cancel_migration(&request)?,
             Request::SetAllocation(request) => self.set_allocation(request)?,
+            Request::PaceMigration(request) => return Ok(self.pace_migration(&request)?),
             Request::CopyDisks(copy) => self.copy_disks(copy)?,
             Request::FinishDiskCopy(id) => self.finish_disk_copy(&id)?,
             Request::TakeOver(request) => self.take_over(request.epoch)?,

@@ -70,6 +70,7 @@ impl VmmView {
             can_hand_off: true,
             can_copy_disks: true,
             supports_replicas: true,
+            supports_pacing: true,
             removed_interfaces: Some(0),
             cpu_cap_percent: config.cpu_cap_percent,
             interface_count: config.interfaces.len() as u32,

@@ -2,6 +2,7 @@
 //! before READY.
 
 use std::io;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -33,12 +34,14 @@ pub(super) struct DestinationDisks {
 }
 
 /// A disk that is being received.
-struct ReceivedDisk {
-    volume: Volume,
+pub(super) struct ReceivedDisk {
+    pub(super) volume: Volume,
     /// Free descriptors for direct I/O, at most one for each connection.
     direct_io: Mutex<Vec<DirectIo>>,
-    /// For a volume that read as zeros: the blocks written since. The others need not be zeroed.
-    written: Option<Mutex<BlockSet>>,
+    /// The ascending ranges in which the volume may have had data at first, if they are known.
+    inherited: RwLock<Option<Vec<Range<u64>>>>,
+    /// The blocks written since. All others read as zeros.
+    written: Mutex<BlockSet>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -46,12 +49,23 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl ReceivedDisk {
+    /// The first range at or after `offset` in which the volume may have had data at first.
+    pub(super) fn next_inherited(&self, offset: u64) -> Option<Range<u64>> {
+        match &*self.inherited.read() {
+            Some(ranges) => ranges.get(ranges.partition_point(|it| it.end <= offset)).cloned(),
+            None => {
+                let found = self.volume.next_data(offset).unwrap_or(Some((offset, u64::MAX)));
+                found.map(|(start, end)| start..end)
+            }
+        }
+    }
+
     /// Returns the number of bytes that may be in the page cache.
     fn write(&self, bytes: &[u8], offset: u64) -> io::Result<u64> {
         let length = bytes.len() as u64;
-        if let Some(written) = &self.written {
-            lock(written).insert(offset, length);
-        }
+        // Whole blocks need no masks.
+        let start = offset / BLOCK_BYTES * BLOCK_BYTES;
+        lock(&self.written).insert(start, (offset + length).next_multiple_of(BLOCK_BYTES) - start);
         if bytes.len() >= DIRECT_IO_BYTES_MIN && self.write_direct(bytes, offset)? {
             return Ok(0);
         }
@@ -78,9 +92,16 @@ impl ReceivedDisk {
     /// Zeroes a range. No other thread writes it concurrently, because a round sends each block
     /// only once.
     fn clear(&self, offset: u64, bytes: u64) -> io::Result<()> {
-        let Some(written) = &self.written else { return self.volume.clear(offset, bytes) };
+        let Some(inherited) = &*self.inherited.read() else {
+            return self.volume.clear(offset, bytes);
+        };
         let (mut at, end) = (offset / BLOCK_BYTES * BLOCK_BYTES, offset + bytes);
-        let next = |at| lock(written).next_run(at).filter(|(start, _)| *start < end);
+        let first = inherited.partition_point(|range| range.end <= offset);
+        for range in inherited[first..].iter().take_while(|range| range.start < end) {
+            let start = range.start.max(offset);
+            self.volume.clear(start, range.end.min(end) - start)?;
+        }
+        let next = |at| lock(&self.written).next_run(at).filter(|(start, _)| *start < end);
         while let Some((start, stop)) = next(at) {
             let (start, stop) = (start.max(offset), stop.min(end));
             self.volume.clear(start, stop - start)?;
@@ -91,8 +112,12 @@ impl ReceivedDisk {
 }
 
 impl DestinationDisks {
-    /// Prepares the disks to be filled; returns which of them read as zeros.
-    pub(super) fn prepare(disks: &[MigratableDisk]) -> Result<(Self, Vec<bool>), MigrationError> {
+    /// Prepares the disks to be filled; returns which of them read as zeros. Those whose serial
+    /// numbers are in `based` keep their content.
+    pub(super) fn prepare(
+        disks: &[MigratableDisk],
+        based: &[String],
+    ) -> Result<(Self, Vec<bool>), MigrationError> {
         let (mut targets, mut zeroed) = (Vec::new(), Vec::new());
         for (index, disk) in disks.iter().enumerate() {
             if disk.shared {
@@ -102,15 +127,28 @@ impl DestinationDisks {
             }
             let target = disk.volume.writable_handle();
             let target = target.map_err(|source| MigrationError::Volume { disk: index, source })?;
-            let is_zero = disk.zeroed || target.make_empty();
+            let is_zero = disk.zeroed || (!based.contains(&disk.serial) && target.make_empty());
             zeroed.push(is_zero);
-            let written = is_zero.then(|| Mutex::new(BlockSet::none(target.bytes())));
+            let inherited = RwLock::new(is_zero.then(Vec::new));
+            let written = Mutex::new(BlockSet::none(target.bytes()));
             let direct_io = Mutex::default();
-            targets.push(Some(ReceivedDisk { volume: target, direct_io, written }));
+            targets.push(Some(ReceivedDisk { volume: target, direct_io, inherited, written }));
         }
         let targets = RwLock::new(targets);
         // 1, so that the first sync also makes the emptied files durable.
         Ok((Self { targets, unsynced: AtomicU64::new(1), ..Self::default() }, zeroed))
+    }
+
+    /// Records the ranges in which a disk's base has data.
+    pub(super) fn set_inherited(&self, disk: usize, ranges: Vec<Range<u64>>) {
+        if let Some(Some(target)) = self.targets.read().get(disk) {
+            target.inherited.write().get_or_insert(ranges);
+        }
+    }
+
+    /// Calls `look` with a disk; `None` if it is not being copied.
+    pub(super) fn with<T>(&self, disk: u32, look: impl FnOnce(&ReceivedDisk) -> T) -> Option<T> {
+        self.targets.read().get(disk as usize)?.as_ref().map(look)
     }
 
     /// Writes the extents of a message. `data` is the concatenated content of the non-zero extents.

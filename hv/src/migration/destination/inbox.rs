@@ -4,6 +4,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use drover_copy::compression::decompress;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::super::failure_signal::FailureSignal;
@@ -25,6 +26,71 @@ pub(super) struct Inbox {
     /// The first pass over memory is in progress: pages have to be allocated, and the threads have
     /// a low priority.
     first_pass: AtomicBool,
+}
+
+/// The buffers of one connection. Each grows to the longest message, which the protocol bounds.
+#[derive(Default)]
+pub(super) struct Buffers {
+    received: Vec<u8>,
+    decompressed: Vec<u8>,
+}
+
+/// The unread part of a PAGES or DISK message.
+enum Payload<'a> {
+    Socket(&'a mut Link, &'a mut Vec<u8>),
+    Memory(&'a [u8]),
+}
+
+impl Payload<'_> {
+    /// The next `length` bytes.
+    fn take(&mut self, length: usize) -> Result<&[u8], MigrationError> {
+        match self {
+            Self::Socket(link, buffer) => {
+                if buffer.len() < length {
+                    buffer.resize(length, 0);
+                }
+                link.receive_exact(&mut buffer[..length])?;
+                Ok(&buffer[..length])
+            }
+            Self::Memory(rest) => rest
+                .split_off(..length)
+                .ok_or_else(|| MigrationError::Protocol("a compressed message ends early".into())),
+        }
+    }
+
+    /// Fills these buffers, from a socket without a copy.
+    ///
+    /// # Safety
+    /// They must be writable memory during the call, to which nothing holds a reference.
+    unsafe fn fill(&mut self, buffers: &mut [libc::iovec]) -> Result<(), MigrationError> {
+        if let Self::Socket(link, _) = self {
+            // SAFETY: the caller guarantees it.
+            return unsafe { link.receive_buffers(buffers) };
+        }
+        for buffer in buffers {
+            let part = self.take(buffer.iov_len)?;
+            // SAFETY: the caller guarantees that the buffer is writable, and it is as long as `part`.
+            unsafe {
+                buffer.iov_base.cast::<u8>().copy_from_nonoverlapping(part.as_ptr(), part.len())
+            };
+        }
+        Ok(())
+    }
+}
+
+/// The kind and the payload of the message in the payload of COMPRESSED.
+fn unpack<'a>(
+    packed: &[u8],
+    buffer: &'a mut Vec<u8>,
+) -> Result<(MessageKind, &'a [u8]), MigrationError> {
+    let invalid = |why: &str| MigrationError::Protocol(format!("a compressed message: {why}"));
+    let (kind, frame) = packed.split_first_chunk().ok_or_else(|| invalid("it is empty"))?;
+    let mut kinds = [MessageKind::Pages, MessageKind::Disk].into_iter();
+    let kind = kinds.find(|known| *known as u16 == u16::from_le_bytes(*kind));
+    let kind = kind.ok_or_else(|| invalid("it is neither PAGES nor DISK"))?;
+    buffer.resize(kind.length_max(), 0);
+    let length = decompress(frame, buffer).map_err(|error| invalid(&error.to_string()))?;
+    Ok((kind, &buffer[..length]))
 }
 
 impl Inbox {
@@ -63,17 +129,25 @@ impl Inbox {
         self.more.notify_all();
     }
 
-    /// Receives the payload of a PAGES or DISK message. The data is counted only after the write
+    /// Receives the payload of a message with guest data. The data is counted only after the write
     /// and any due sync have succeeded.
     pub(super) fn receive_data(
         &self,
         link: &mut Link,
         message: &IncomingMessage,
-        buffer: &mut Vec<u8>,
+        buffers: &mut Buffers,
     ) -> Result<(), MigrationError> {
-        let data = match message.kind {
-            MessageKind::Pages => self.receive_pages(link, message.length)?,
-            MessageKind::Disk => self.receive_blocks(link, message.length, buffer)?,
+        let Buffers { received, decompressed } = buffers;
+        let (mut kind, mut length) = (message.kind, message.length);
+        let mut payload = Payload::Socket(link, received);
+        if kind == MessageKind::Compressed {
+            let content;
+            (kind, content) = unpack(payload.take(length)?, decompressed)?;
+            (length, payload) = (content.len(), Payload::Memory(content));
+        }
+        let data = match kind {
+            MessageKind::Pages => self.receive_pages(&mut payload, length)?,
+            MessageKind::Disk => self.receive_blocks(&mut payload, length)?,
             kind => {
                 return Err(MigrationError::Protocol(format!(
                     "unexpected {kind:?} during pre-copy"
@@ -117,13 +191,13 @@ impl Inbox {
         }
     }
 
-    /// Reads the pages from the socket into guest memory, without a copy.
+    /// Reads the pages into guest memory.
     fn receive_pages(
         &self,
-        link: &mut Link,
+        payload: &mut Payload<'_>,
         length: usize,
     ) -> Result<TransferTotals, MigrationError> {
-        let (table, count, data_bytes) = receive_table(link, length, RUN_BYTES)?;
+        let (table, count, data_bytes) = receive_table(payload, length, RUN_BYTES)?;
         let runs = wire::decode_runs(&table, count, data_bytes).map_err(protocol_error)?;
         let mut buffers = Vec::with_capacity(runs.len());
         let mut pages = 0;
@@ -146,25 +220,19 @@ impl Inbox {
             pages::populate(&buffers);
         }
         // SAFETY: the buffers are mapped guest memory, to which nothing holds a reference.
-        unsafe { link.receive_buffers(&mut buffers) }?;
+        unsafe { payload.fill(&mut buffers) }?;
         Ok(TransferTotals { pages, disk_bytes: 0 })
     }
 
-    /// Reads the blocks from the socket into a buffer and writes them to the disks.
+    /// Writes the blocks to the disks.
     fn receive_blocks(
         &self,
-        link: &mut Link,
+        payload: &mut Payload<'_>,
         length: usize,
-        buffer: &mut Vec<u8>,
     ) -> Result<TransferTotals, MigrationError> {
-        let (table, count, data_bytes) = receive_table(link, length, EXTENT_BYTES)?;
+        let (table, count, data_bytes) = receive_table(payload, length, EXTENT_BYTES)?;
         let extents = wire::decode_extents(&table, count, data_bytes).map_err(protocol_error)?;
-        // Grows to the longest message, whose length the protocol bounds.
-        if buffer.len() < data_bytes {
-            buffer.resize(data_bytes, 0);
-        }
-        link.receive_exact(&mut buffer[..data_bytes])?;
-        self.disks.write(&extents, &buffer[..data_bytes])?;
+        self.disks.write(&extents, payload.take(data_bytes)?)?;
         let disk_bytes = extents.iter().map(|extent| extent.bytes).sum();
         Ok(TransferTotals { pages: 0, disk_bytes })
     }
@@ -173,12 +241,12 @@ impl Inbox {
 /// Receives the table at the start of a `length`-byte payload. Returns the table, its entry count
 /// and the length of the data that follows.
 fn receive_table(
-    link: &mut Link,
+    payload: &mut Payload<'_>,
     length: usize,
     entry_bytes: usize,
 ) -> Result<(Vec<u8>, usize, usize), MigrationError> {
     let mut count = [0; 4];
-    link.receive_exact(&mut count)?;
+    count.copy_from_slice(payload.take(4)?);
     let count = u32::from_le_bytes(count) as usize;
     let table_bytes = count.saturating_mul(entry_bytes);
     let Some(data_bytes) = length.checked_sub(4).and_then(|rest| rest.checked_sub(table_bytes))
@@ -186,7 +254,5 @@ fn receive_table(
         let what = format!("a table of {count} entries in a message of {length} bytes");
         return Err(MigrationError::Protocol(what));
     };
-    let mut table = vec![0; table_bytes];
-    link.receive_exact(&mut table)?;
-    Ok((table, count, data_bytes))
+    Ok((payload.take(table_bytes)?.to_vec(), count, data_bytes))
 }

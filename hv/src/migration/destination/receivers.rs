@@ -14,7 +14,7 @@ use super::super::link::{Link, protocol_error, wait_for};
 use super::super::low_priority::LowPriorityGuard;
 use super::super::wire::{self, Join, MessageKind};
 use super::super::{IDLE_TIMEOUT, MigrationError};
-use super::inbox::Inbox;
+use super::inbox::{Buffers, Inbox};
 
 const STACK_BYTES: usize = 128 << 10;
 
@@ -134,7 +134,7 @@ fn receive(mut link: Link, check: &JoinCheck, inbox: &Inbox) {
 fn receive_all(link: &mut Link, inbox: &Inbox) -> Result<std::convert::Infallible, MigrationError> {
     link.send(MessageKind::Joined, &[])?;
     let mut priority = LowPriorityGuard::begin();
-    let mut buffer = Vec::new();
+    let mut buffers = Buffers::default();
     loop {
         // No timeout, because the source may use only the other connections. The main migration
         // thread shuts this one down when the migration ends, and keepalive detects a lost source.
@@ -149,6 +149,6 @@ fn receive_all(link: &mut Link, inbox: &Inbox) -> Result<std::convert::Infallibl
             let why = wire::decode_reason(&message.payload).map_err(protocol_error)?;
             return Err(MigrationError::Aborted(why));
         }
-        inbox.receive_data(link, &message, &mut buffer)?;
+        inbox.receive_data(link, &message, &mut buffers)?;
     }
 }

@@ -93,6 +93,14 @@ impl SourceDisks {
         dirty.iter().map(BlockSet::bytes).sum()
     }
 
+    /// Holds back the guest's writes once it has written `bytes` in this round.
+    pub(super) fn limit_backlog(&self, bytes: u64) {
+        let trackers = || self.local.iter().map(|disk| disk.volume.tracker());
+        let left = bytes.saturating_sub(trackers().map(|tracker| tracker.backlog()).sum());
+        let now = std::time::Instant::now();
+        trackers().for_each(|tracker| tracker.limit_backlog(tracker.backlog() + left, now));
+    }
+
     /// Stops recording written blocks.
     pub(super) fn stop_tracking(&self) {
         for disk in &self.local {

@@ -14,12 +14,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use vm_memory::{Bytes, GuestAddress};
 
 use super::super::failure_signal::FailureSignal;
 use super::super::link::{Link, iovec};
 use super::super::low_priority::LowPriorityGuard;
 use super::super::wire::{self, DATA_BYTES_MAX, HEADER_BYTES, MessageKind, PageRun};
 use super::super::{MigrationError, blocks, pages};
+use super::compression::{Compression, LinkCompressor};
 use crate::memory::{GuestMemory, backing_file};
 
 /// Maximum number of messages in the queue for each thread, so that the threads are busy while the
@@ -69,13 +71,43 @@ impl DataMessage {
         (HEADER_BYTES + self.length()) as u64
     }
 
-    pub(super) fn send(&self, link: &mut Link, memory: &GuestMemory) -> Result<(), MigrationError> {
+    /// Sends the message, compressed if that is worthwhile.
+    pub(super) fn send(
+        &self,
+        link: &mut Link,
+        memory: &GuestMemory,
+        compressor: &mut LinkCompressor,
+    ) -> Result<(), MigrationError> {
+        let write = |payload: &mut Vec<u8>| self.copy_payload(memory, payload);
+        match compressor.compress(link, (self.kind, self.length()), write) {
+            Some(packed) => link.send(MessageKind::Compressed, packed),
+            None => self.send_plain(link, memory),
+        }
+    }
+
+    fn copy_payload(&self, memory: &GuestMemory, payload: &mut Vec<u8>) {
+        payload.extend(&self.table);
+        match &self.data {
+            MessageData::Pages(runs) => {
+                for run in runs.iter().filter(|run| !run.zero) {
+                    let start = GuestAddress(run.start);
+                    let copied = memory.write_all_volatile_to(start, payload, run.bytes() as usize);
+                    assert!(copied.is_ok(), "a dirty page outside of memory");
+                }
+            }
+            MessageData::Blocks(bytes, ranges) => {
+                ranges.iter().for_each(|range| payload.extend(&bytes[range.clone()]));
+            }
+        }
+    }
+
+    fn send_plain(&self, link: &mut Link, memory: &GuestMemory) -> Result<(), MigrationError> {
         let header = wire::header(self.kind, self.length());
         let mut buffers = vec![iovec(&header), iovec(&self.table)];
         match &self.data {
             MessageData::Pages(runs) => {
                 for run in runs.iter().filter(|run| !run.zero) {
-                    if !link.is_encrypted
+                    if link.uses_sendfile
                         && run.bytes() >= ZERO_COPY_BYTES_MIN
                         && let Some(range) = pages::file_range(memory, run)
                     {
@@ -136,6 +168,7 @@ struct SendQueue {
     more: Condvar,
     failure: FailureSignal,
     memory: GuestMemory,
+    compression: Arc<Compression>,
     /// The first pass over memory has ended, and with it the threads' low priority.
     first_pass_over: AtomicBool,
 }
@@ -162,12 +195,13 @@ impl SendQueue {
 
     fn send_messages(&self, mut link: Link) {
         let mut priority = LowPriorityGuard::begin();
+        let mut compressor = LinkCompressor::new(&self.compression);
         while let Some(message) = self.next() {
             if self.first_pass_over.load(Ordering::Relaxed) {
                 priority.end();
             }
             priority.end_in_time();
-            let sent = message.send(&mut link, &self.memory);
+            let sent = message.send(&mut link, &self.memory, &mut compressor);
             self.state().buffers.extend(message.into_buffer());
             if let Err(error) = sent {
                 return self.failure.fail(error);
@@ -183,12 +217,16 @@ pub(super) struct Senders {
 }
 
 impl Senders {
-    pub(super) fn new(memory: GuestMemory) -> Result<Self, MigrationError> {
+    pub(super) fn new(
+        memory: GuestMemory,
+        compression: Arc<Compression>,
+    ) -> Result<Self, MigrationError> {
         let queue = SendQueue {
             state: Mutex::default(),
             more: Condvar::new(),
             failure: FailureSignal::new()?,
             memory,
+            compression,
             first_pass_over: AtomicBool::new(false),
         };
         Ok(Self { queue: Arc::new(queue), threads: Vec::new() })

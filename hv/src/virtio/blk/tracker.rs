@@ -14,7 +14,7 @@
 //! marked again.
 //!
 //! The tracker also counts the *backlog*: the bytes that must be read to copy the marked blocks. A
-//! disk copy limits it, and the device then holds back the guest's writes.
+//! disk copy or a migration limits it, and the device then holds back the guest's writes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -28,10 +28,13 @@ use crate::bitmap::{self, WORD_BITS};
 
 /// The unit of tracking, bytes.
 pub const BLOCK_BYTES: u64 = 64 << 10;
-/// The unit in which a set remembers the written part of a block.
+/// The unit in which a set remembers the written parts of a block.
 const PART_BYTES: u64 = 4096;
-/// The most blocks whose part a set remembers, in about 10 MiB. Further ones count as a whole.
-const PARTS_MAX: usize = 1 << 18;
+/// The mask of a block all of whose parts are written.
+const WHOLE: u16 = u16::MAX;
+/// The most words whose blocks have masks: 512 GiB of a volume in 20 MiB. Further blocks count as a
+/// whole.
+const MASKED_WORDS_MAX: usize = 1 << 17;
 /// A limit lapses unless it is renewed within this time, so that a stalled copy blocks no guest.
 const LIMIT_LIFETIME: Duration = Duration::from_secs(5);
 
@@ -39,61 +42,83 @@ const LIMIT_LIFETIME: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BlockSet {
     words: Vec<u64>,
-    /// The added range of the blocks that were not added as a whole, by their number.
-    parts: BTreeMap<u64, Range<u64>>,
+    /// The added parts of each block, by the index of its word. Without an entry, blocks are whole.
+    masks: BTreeMap<u64, Box<[u16; WORD_BITS as usize]>>,
 }
 
 impl BlockSet {
     /// The empty set, for a volume of this length.
     pub fn none(volume_bytes: u64) -> Self {
         let words = volume_bytes.div_ceil(BLOCK_BYTES).div_ceil(WORD_BITS);
-        Self { words: vec![0; words as usize], parts: BTreeMap::new() }
+        Self { words: vec![0; words as usize], masks: BTreeMap::new() }
     }
 
-    /// Adds the blocks that a range touches. The set grows when the volume has grown.
-    pub fn insert(&mut self, offset: u64, bytes: u64) {
-        self.insert_counting(offset, bytes);
-    }
-
-    /// Like [`insert`](Self::insert). Returns the length of the blocks that were not in the set.
-    fn insert_counting(&mut self, offset: u64, bytes: u64) -> u64 {
+    /// Adds the parts that a range touches, and returns the length of the new ones. The set grows
+    /// when the volume has grown.
+    pub fn insert(&mut self, offset: u64, bytes: u64) -> u64 {
         if bytes == 0 {
             return 0;
         }
-        let mut added = 0;
-        let (first, last) = (offset / BLOCK_BYTES, (offset + bytes - 1) / BLOCK_BYTES);
-        let words = (last / WORD_BITS + 1) as usize;
+        const PARTS: u64 = BLOCK_BYTES / PART_BYTES;
+        let (mut at, end) = (offset / PART_BYTES, (offset + bytes).div_ceil(PART_BYTES));
+        let words = end.div_ceil(PARTS * WORD_BITS) as usize;
         if self.words.len() < words {
             self.words.resize(words, 0);
         }
-        let range = offset / PART_BYTES * PART_BYTES..(offset + bytes).next_multiple_of(PART_BYTES);
-        self.add_part(first, &range);
-        if last > first {
-            self.parts.extract_if(first + 1..last, |_, _| true).for_each(drop);
-            self.add_part(last, &range);
+        let mut added = 0;
+        while at < end {
+            let block = at / PARTS;
+            let (index, next) = (block / WORD_BITS, end.min((block + 1) * PARTS));
+            // A discard may cover terabytes.
+            if at.is_multiple_of(PARTS * WORD_BITS) && end - at >= PARTS * WORD_BITS {
+                added += WORD_BITS * BLOCK_BYTES - self.word_bytes(index);
+                self.masks.remove(&index);
+                self.words[index as usize] = u64::MAX;
+                at += PARTS * WORD_BITS;
+                continue;
+            }
+            added += self.add_parts(block, WHOLE >> (PARTS - (next - at)) << (at % PARTS));
+            at = next;
         }
-        for word in first / WORD_BITS..=last / WORD_BITS {
-            let from = first.max(word * WORD_BITS) - word * WORD_BITS;
-            let to = last.min(word * WORD_BITS + WORD_BITS - 1) - word * WORD_BITS;
-            let bits = u64::MAX >> (WORD_BITS - 1 - to) & u64::MAX << from;
-            added += u64::from((bits & !self.words[word as usize]).count_ones());
-            self.words[word as usize] |= bits;
-        }
-        added * BLOCK_BYTES
+        added
     }
 
-    /// Widens a block's part to cover `range`. Must be called before the block's bit is set.
-    fn add_part(&mut self, block: u64, range: &Range<u64>) {
-        let whole = block * BLOCK_BYTES..(block + 1) * BLOCK_BYTES;
-        let known = match self.parts.remove(&block) {
-            None if self.contains(block) => return,
-            known => known.unwrap_or_else(|| range.clone()),
-        };
-        let part =
-            known.start.min(range.start).max(whole.start)..known.end.max(range.end).min(whole.end);
-        if part != whole && self.parts.len() < PARTS_MAX {
-            self.parts.insert(block, part);
+    /// Adds parts of a block, and returns the length of the new ones.
+    fn add_parts(&mut self, block: u64, parts: u16) -> u64 {
+        let (index, before) = (block / WORD_BITS, self.mask(block));
+        let word = self.words[index as usize];
+        if before | parts != WHOLE && self.masks.len() < MASKED_WORDS_MAX {
+            let whole = |bit: usize| if word >> bit & 1 == 1 { WHOLE } else { 0 };
+            self.masks.entry(index).or_insert_with(|| Box::new(std::array::from_fn(whole)));
         }
+        if let Some(masks) = self.masks.get_mut(&index) {
+            masks[(block % WORD_BITS) as usize] |= parts;
+        }
+        self.words[index as usize] |= 1 << (block % WORD_BITS);
+        u64::from((self.mask(block) & !before).count_ones()) * PART_BYTES
+    }
+
+    /// The added parts of a block.
+    fn mask(&self, block: u64) -> u16 {
+        let (index, bit) = (block / WORD_BITS, block % WORD_BITS);
+        match self.words.get(index as usize).is_some_and(|word| word >> bit & 1 == 1) {
+            true => self.masks.get(&index).map_or(WHOLE, |masks| masks[bit as usize]),
+            false => 0,
+        }
+    }
+
+    /// Removes the blocks that lie entirely within a range, and returns the length of their parts.
+    fn remove(&mut self, range: Range<u64>) -> u64 {
+        let mut removed = 0;
+        for block in range.start.div_ceil(BLOCK_BYTES)..range.end / BLOCK_BYTES {
+            let (index, bit, parts) = (block / WORD_BITS, block % WORD_BITS, self.mask(block));
+            if parts != 0 {
+                removed += u64::from(parts.count_ones()) * PART_BYTES;
+                self.words[index as usize] &= !(1 << bit);
+                self.masks.entry(index).and_modify(|masks| masks[bit as usize] = 0);
+            }
+        }
+        removed
     }
 
     /// Adds the blocks of another set.
@@ -101,37 +126,45 @@ impl BlockSet {
         if self.words.len() < other.words.len() {
             self.words.resize(other.words.len(), 0);
         }
-        self.parts.retain(|block, _| !other.contains(*block) || other.parts.contains_key(block));
-        other.parts.iter().for_each(|(block, part)| self.add_part(*block, part));
-        bitmap::non_zero(&other.words).for_each(|(index, word)| self.words[index as usize] |= word);
+        for (index, word) in bitmap::non_zero(&other.words) {
+            if self.masks.contains_key(&index) || other.masks.contains_key(&index) {
+                for block in bitmap::set_bits(index, word) {
+                    self.add_parts(block, other.mask(block));
+                }
+            } else {
+                self.words[index as usize] |= word;
+            }
+        }
     }
 
-    fn contains(&self, block: u64) -> bool {
-        let word = self.words.get((block / WORD_BITS) as usize);
-        word.is_some_and(|word| word >> (block % WORD_BITS) & 1 == 1)
+    fn word_bytes(&self, index: u64) -> u64 {
+        match self.masks.get(&index) {
+            Some(masks) => masks.iter().map(|it| u64::from(it.count_ones()) * PART_BYTES).sum(),
+            None => u64::from(self.words[index as usize].count_ones()) * BLOCK_BYTES,
+        }
     }
 
     /// The length of all [`ranges`](Self::ranges) together.
     pub fn bytes(&self) -> u64 {
-        let blocks: u64 =
-            bitmap::non_zero(&self.words).map(|it| u64::from(it.1.count_ones())).sum();
-        let parts: u64 = self.parts.values().map(|part| part.end - part.start).sum();
-        (blocks - self.parts.len() as u64) * BLOCK_BYTES + parts
+        bitmap::non_zero(&self.words).map(|(index, _)| self.word_bytes(index)).sum()
     }
 
-    /// The added part of each block that begins at or after `offset`. The last may reach beyond
-    /// the volume's end.
+    /// The runs of added parts that begin at or after `offset`, each within one block. The last may
+    /// reach beyond the volume's end.
     pub fn ranges(&self, offset: u64) -> impl Iterator<Item = Range<u64>> {
-        let first = offset.div_ceil(BLOCK_BYTES);
-        let skipped = first / WORD_BITS;
+        let skipped = offset / BLOCK_BYTES / WORD_BITS;
         let words = bitmap::non_zero(self.words.get(skipped as usize..).unwrap_or_default());
         let blocks = words.flat_map(move |(index, word)| bitmap::set_bits(skipped + index, word));
-        blocks.filter(move |block| *block >= first).map(|block| {
-            self.parts
-                .get(&block)
-                .cloned()
-                .unwrap_or(block * BLOCK_BYTES..(block + 1) * BLOCK_BYTES)
-        })
+        let runs = blocks.flat_map(|block| {
+            let (mask, mut part) = ([u64::from(self.mask(block))], 0);
+            let at = move |part: u64| block * BLOCK_BYTES + part * PART_BYTES;
+            std::iter::from_fn(move || {
+                let (first, end) = bitmap::next_run(&mask, part)?;
+                part = end;
+                Some(at(first)..at(end))
+            })
+        });
+        runs.filter(move |run| run.start >= offset)
     }
 
     /// Whether the set is empty.
@@ -203,6 +236,13 @@ impl WriteTracker {
         blocks
     }
 
+    /// Clears the marks of writes within a range that is about to be read.
+    pub(crate) fn unmark(&self, range: Range<u64>) {
+        if let Some(written) = &mut *self.written() {
+            written.backlog -= written.blocks.remove(range);
+        }
+    }
+
     /// The bytes that must be read to copy the marked blocks. It is 0 only if none is marked.
     pub(crate) fn backlog(&self) -> u64 {
         self.written().as_ref().map_or(0, |written| written.backlog)
@@ -216,7 +256,7 @@ impl WriteTracker {
     }
 
     /// Whether the guest's next write must wait.
-    pub(crate) fn is_at_limit(&self, now: Instant) -> bool {
+    pub fn is_at_limit(&self, now: Instant) -> bool {
         self.is_on()
             && self.written().as_ref().is_some_and(|written| {
                 written.limit.is_some_and(|(bytes, until)| written.backlog >= bytes && now < until)
@@ -239,8 +279,8 @@ impl WriteTracker {
             let Some(written) = &mut *self.written() else { return };
             written.backlog += match span.unmap {
                 // Of a hole, only the blocks at its two ends can hold data.
-                true => written.holes.insert_counting(span.offset, span.bytes).min(2 * BLOCK_BYTES),
-                false => written.blocks.insert_counting(span.offset, span.bytes),
+                true => written.holes.insert(span.offset, span.bytes).min(2 * BLOCK_BYTES),
+                false => written.blocks.insert(span.offset, span.bytes),
             };
         }
     }
@@ -264,36 +304,38 @@ mod tests {
     }
 
     proptest! {
-        /// For each touched block, the set has the range from its first to its last touched page.
         #[test]
         fn set_contains_exactly_the_touched_parts(
-            spans in prop::collection::vec((0u64..16 * BLOCK_BYTES, 0u64..5 * BLOCK_BYTES, 0..8), 0..20),
+            spans in prop::collection::vec((0u64..16 * BLOCK_BYTES, 0u64..160 * BLOCK_BYTES, 0..14), 0..20),
+            removed in (0u64..90, 0u64..20),
         ) {
             let mut sets = [BlockSet::none(60 * BLOCK_BYTES + 512), BlockSet::default()];
-            let mut model = BTreeMap::<u64, Range<u64>>::new();
+            let (mut model, mut added) = (std::collections::BTreeSet::new(), [0; 2]);
             for (index, (offset, bytes, shift)) in spans.into_iter().enumerate() {
                 let (offset, bytes) = (56 * BLOCK_BYTES + offset, bytes >> shift);
-                sets[index % 2].insert(offset, bytes);
+                added[index % 2] += sets[index % 2].insert(offset, bytes);
                 let touched = offset..offset + bytes;
-                for at in touched.clone().step_by(512).chain(touched.last()) {
-                    let page = at / PART_BYTES * PART_BYTES;
-                    let part = model.entry(at / BLOCK_BYTES).or_insert(page..page);
-                    *part = part.start.min(page)..part.end.max(page + PART_BYTES);
-                }
+                model.extend(touched.clone().step_by(4096).chain(touched.last()).map(|at| at / PART_BYTES));
             }
+            prop_assert_eq!(added, [sets[0].bytes(), sets[1].bytes()]);
             let [mut set, other] = sets;
             set.merge(&other);
-            prop_assert_eq!(set.bytes(), model.values().map(|it| it.end - it.start).sum::<u64>());
+            let removed = removed.0 * BLOCK_BYTES..(removed.0 + removed.1) * BLOCK_BYTES;
+            set.remove(removed.start.saturating_sub(512)..removed.end + 512);
+            model.retain(|part| !removed.contains(&(part * PART_BYTES)));
+            prop_assert_eq!(set.bytes(), model.len() as u64 * PART_BYTES);
             prop_assert_eq!(set.is_empty(), model.is_empty());
-            prop_assert!(blocks(&set).iter().eq(model.keys()));
-            prop_assert!(set.ranges(0).eq(model.into_values()));
+            let parts = set.ranges(0).flat_map(|run| run.start / PART_BYTES..run.end / PART_BYTES);
+            prop_assert!(parts.eq(model));
         }
     }
 
     #[test]
-    fn blocks_beyond_the_limit_of_parts_count_as_a_whole() {
-        let (mut set, count) = (BlockSet::default(), PARTS_MAX as u64);
-        (0..count + 2).for_each(|block| set.insert(block * BLOCK_BYTES, 512));
+    fn blocks_beyond_the_limit_of_masks_count_as_a_whole() {
+        let (mut set, count) = (BlockSet::default(), MASKED_WORDS_MAX as u64);
+        for word in 0..count + 2 {
+            set.insert(word * WORD_BITS * BLOCK_BYTES, 512);
+        }
         assert_eq!(set.bytes(), count * PART_BYTES + 2 * BLOCK_BYTES);
     }
 
@@ -408,18 +450,20 @@ mod tests {
     }
 
     #[test]
-    fn the_backlog_counts_new_blocks_and_its_limit_lapses() {
+    fn the_backlog_counts_new_parts_and_its_limit_lapses() {
         let (tracker, now) = (WriteTracker::default(), Instant::now());
         tracker.start(1 << 40);
         tracker.limit_backlog(2 * BLOCK_BYTES, now);
         tracker.mark(0, 512);
         tracker.mark(512, 512);
-        assert_eq!((tracker.backlog(), tracker.is_at_limit(now)), (BLOCK_BYTES, false));
+        assert_eq!((tracker.backlog(), tracker.is_at_limit(now)), (PART_BYTES, false));
         tracker.mark_hole(1 << 30, 1 << 30);
-        assert_eq!((tracker.backlog(), tracker.is_at_limit(now)), (3 * BLOCK_BYTES, true));
-        assert!(!tracker.is_at_limit(now + LIMIT_LIFETIME));
+        assert_eq!(tracker.backlog(), PART_BYTES + 2 * BLOCK_BYTES);
+        assert!(tracker.is_at_limit(now) && !tracker.is_at_limit(now + LIMIT_LIFETIME));
         tracker.mark(3 << 29, 512);
-        assert_eq!(tracker.backlog(), 4 * BLOCK_BYTES);
+        tracker.mark(1 << 20, 512);
+        tracker.unmark(1 << 20..2 << 20);
+        assert_eq!(tracker.backlog(), 2 * PART_BYTES + 2 * BLOCK_BYTES);
         assert_eq!(tracker.take(1 << 40).bytes(), (1 << 30) + PART_BYTES);
         assert!(!tracker.is_at_limit(now));
     }

@@ -29,7 +29,7 @@ fn a_write_waits_while_the_backlog_is_at_its_limit() {
         let volume = open(&file, false);
         let mut bench = Bench::with_volume(file, Arc::clone(&volume), which);
         volume.tracker().start(volume.bytes());
-        volume.tracker().mark(0, 1);
+        volume.tracker().mark(0, BLOCK_BYTES);
         let distant = std::time::Instant::now() + Duration::from_secs(3600);
         volume.tracker().limit_backlog(BLOCK_BYTES, distant);
         bench.put(0, 0, TestRequest { kind: OUT, output: &[9; 512], ..TestRequest::default() });

@@ -58,6 +58,11 @@ impl Volume {
         self.sectors() * SECTOR_BYTES
     }
 
+    /// Whether it is a block device, which cannot report its holes.
+    pub(crate) fn is_device(&self) -> bool {
+        self.kind == VolumeKind::Device
+    }
+
     /// Whether it is open, and so locked.
     pub fn is_open(&self) -> bool {
         rustix::fs::fcntl_getfl(&self.file).is_ok_and(|flags| !flags.contains(OFlags::PATH))
