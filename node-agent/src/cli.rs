@@ -74,6 +74,15 @@ pub struct Options {
     #[arg(long, env = "DROVER_MIGRATION_ENCRYPTION", value_name = "on|off", default_value = "on",
           action = ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     pub migration_encryption: bool,
+    /// Compress migrations and disk copies with zstd while the link is the limit, if both nodes allow
+    /// it. It takes up to one core for each connection
+    #[arg(long, env = "DROVER_MIGRATION_COMPRESSION", value_name = "on|off", default_value = "on",
+          action = ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    pub migration_compression: bool,
+    /// When many guests boot while the host's CPUs or disks are busy, the time between two boots. An
+    /// idle host boots ten a second; 0s boots all at once
+    #[arg(long, env = "DROVER_BOOT_INTERVAL", value_name = "DURATION", default_value = "2s", value_parser = boot_interval)]
+    pub boot_interval: std::time::Duration,
     /// Never run two guests on the SMT threads of one core at the same time, if the kernel supports
     /// core scheduling. `off` gives more throughput, but allows side channels between guests
     #[arg(long, env = "DROVER_CORE_SCHEDULING", value_name = "on|off", default_value = "on",
@@ -201,6 +210,13 @@ pub struct Addresses {
     pub migration_listen: String,
     /// The node's end of the tunnels between nodes.
     pub tunnel: IpAddr,
+}
+
+fn boot_interval(text: &str) -> Result<std::time::Duration, &'static str> {
+    humantime::parse_duration(text)
+        .ok()
+        .filter(|time| time.as_secs_f64() <= 60.0)
+        .ok_or("expected 0s to 60s")
 }
 
 impl Options {

@@ -67,6 +67,8 @@ pub struct DomainAssignment {
     pub direct_command_line: Option<String>,
     /// If not 0, the guest runs only while it has a lease.
     pub lease_generation: u64,
+    /// Guests with a higher priority boot first.
+    pub priority: u32,
     /// The operation in progress on the domain.
     pub cause: Cause,
 }
@@ -325,6 +327,7 @@ fn parse(assignment: pb::Assignment) -> Result<DomainAssignment, String> {
     let memory = memory.map(|memory| parse_disk("memory", memory)).transpose()?;
     let seed_slot = parse_slot("seed_slot", seed_slot)?;
     Ok(DomainAssignment {
+        priority: spec.failover.as_ref().map_or(0, |policy| policy.priority),
         name,
         tenant: assignment.recovery.map(|stored| stored.tenant).unwrap_or_default(),
         epoch,

@@ -37,6 +37,7 @@
 //! [`metrics`] and [`checks`] serve operators, and [`shutdown`] handles domains when the node shuts
 //! down.
 
+pub mod bandwidth;
 pub mod checks;
 pub mod cli;
 pub mod cluster;

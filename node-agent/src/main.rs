@@ -13,7 +13,7 @@ use drover_agent::cluster::certificates::{Certificates, TokenSource};
 use drover_agent::console::Console;
 use drover_agent::domain::guest::Guests;
 use drover_agent::domain::quiesce::Quiescer;
-use drover_agent::domain::{DataPath, NodeContext, STARTS_AT_ONCE_MAX};
+use drover_agent::domain::{DataPath, NodeContext, StartQueue, cgroup};
 use drover_agent::error::Error;
 use drover_agent::history::{Histories, HistoryServer};
 use drover_agent::host::numa::NumaPlacer;
@@ -41,7 +41,7 @@ use drover_telemetry::tasks;
 use drover_types::NodeId;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tonic::transport::Server;
 
 fn main() -> ExitCode {
@@ -80,6 +80,7 @@ fn run_to_end(
         }
     };
     let result = runtime.block_on(tasks::supervise(Box::pin(work)));
+    net::close_dhcp_sockets();
     // Do not wait for threads that are blocked, for example on a hung disk.
     runtime.shutdown_background();
     match result {
@@ -101,6 +102,7 @@ fn run_to_end(
 async fn run(options: Options) -> Result<(), Error> {
     startup::finished("program", startup::process_age());
     options.check()?;
+    cgroup::prepare();
     let addresses = options.addresses()?;
     let home = StateDir::open(&options.state_dir, &options.node, &options.cluster_id)?;
     let listen = addresses.listen;
@@ -178,6 +180,8 @@ async fn run(options: Options) -> Result<(), Error> {
         changed.clone(),
         certificates.dialer.clone(),
     )?;
+    let migration = addresses.migration_listen.parse::<std::net::SocketAddr>().ok();
+    pools.bandwidth.configure(migration.map(|it| it.ip()), options.migration_compression);
     let replicas = ReplicaServer::server(&pools, certificates.grants.clone());
     let volumes = Volumes::new(pools.clone(), options.node.clone());
     let images = Images::new(pools.clone(), options.node.clone(), options.state_dir.clone())
@@ -210,7 +214,7 @@ async fn run(options: Options) -> Result<(), Error> {
         migration_encryption: options.migration_encryption,
         core_scheduling: options.core_scheduling,
         boot_id,
-        starts: Semaphore::new(STARTS_AT_ONCE_MAX),
+        starts: StartQueue::new(options.boot_interval),
         clock: tokio::time::Instant::now(),
         changed,
     });

@@ -503,10 +503,12 @@ impl Node {
         }
         // Before the volumes: it decides whether a deleted one becomes a replica.
         self.context.storage.replicas.desire(&desired);
-        let Desired { domains, volumes, garbage, snapshots, jobs, routes, kernel, .. } = desired;
+        self.context.storage.bandwidth.set_limit(desired.copy_bandwidth_max);
+        let Desired { domains, volumes, garbage, snapshots, jobs, routes, kernel, bases, .. } =
+            desired;
         self.jobs.desire(jobs);
         // Update storage first: the domain tasks look up their disks among these volumes.
-        let desired = DesiredStorage { volumes, garbage, snapshots, used, kernel };
+        let desired = DesiredStorage { volumes, garbage, snapshots, used, kernel, bases };
         self.context.storage.desire(desired).await.map_err(|_| StateRejection::Ending)?;
         self.find_unassigned(&domains);
         self.assignments.keep(&domains, &self.unassigned);

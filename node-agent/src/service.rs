@@ -3,8 +3,8 @@
 use drover_identity::Peer;
 use drover_proto::agent::v1::agent_service_server::{AgentService, AgentServiceServer};
 use drover_proto::agent::v1::{
-    CallGuestRequest, CallGuestResponse, ReadImageRequest, ReadVolumeRequest, VolumeSource,
-    WriteVolumeRequest,
+    CallGuestRequest, CallGuestResponse, PullVolumeRequest, ReadImageRequest, ReadVolumeRequest,
+    VolumeSource, WriteVolumeRequest,
 };
 use drover_proto::v1::{ConsoleInput, ImportImageRequest, ScreenInput};
 use tonic::{Request, Response, Status, Streaming};
@@ -13,7 +13,8 @@ use crate::cluster::grants::Grants;
 use crate::console::{Console, ConsoleResponses, ScreenResponses};
 use crate::domain::guest::Guests;
 use crate::storage::{
-    ImageResponses, Images, ImportResponses, VolumeResponses, Volumes, WriteResponses,
+    ImageResponses, Images, ImportResponses, PullResponses, VolumeResponses, Volumes,
+    WriteResponses,
 };
 
 /// The node's consoles, guests, volumes and images.
@@ -99,6 +100,16 @@ impl AgentService for Service {
         let peer = request.extensions().get::<Peer>().cloned();
         let input = request.into_inner();
         self.volumes.read(input, peer, &self.grants).await.map(Response::new)
+    }
+
+    type PullVolumeStream = PullResponses;
+
+    async fn pull_volume(
+        &self,
+        request: Request<Streaming<PullVolumeRequest>>,
+    ) -> Result<Response<PullResponses>, Status> {
+        let peer = request.extensions().get::<Peer>().cloned();
+        self.volumes.pull(request.into_inner(), peer, &self.grants).await.map(Response::new)
     }
 
     async fn call_guest(

@@ -79,6 +79,7 @@ fn assigned(epoch: u64, role: Role) -> DesiredDomain {
     let spec = DomainSpec::default();
     let name = "domains/web".into();
     DesiredDomain::Assigned(Box::new(DomainAssignment {
+        priority: 0,
         name,
         epoch,
         spec,

@@ -1,4 +1,5 @@
 //! Informs a migrating VMM of its thin volumes' allocated ranges, so that it does not read the rest.
+//! On the destination, they are those of a base.
 //!
 //! The migration does not wait for this, and reads everything if it fails.
 

@@ -31,8 +31,10 @@ const MEMORY_HEADROOM_BYTES: u64 = 1 << 30;
 /// A VMM has one thread per vCPU and device, and up to 18 per disk queue, mostly io_uring workers.
 const THREADS_MAX: u64 = 2048;
 
-/// `cpu.weight` per vCPU. Equals the kernel's default, which the agent runs with. The maximum
-/// weight is 10,000.
+/// The agent's `cpu.weight`: more than a core beside 1,000 busy vCPUs on 64 cores. It renews leases,
+/// and runs `nft` and `lvm`.
+const AGENT_WEIGHT: u32 = 2000;
+/// `cpu.weight` per vCPU, which is the kernel's default. The maximum weight is 10,000.
 const VCPU_WEIGHT: u32 = 100;
 const WEIGHT_MAX: u32 = 10_000;
 /// Weight multiplier during an incoming migration: the guest is paused until the last pages are
@@ -58,6 +60,11 @@ impl Domain {
             tracing::debug!(uid = self.uid, %error, "cannot set the VMM's CPU weight");
         }
     }
+}
+
+/// Gives the agent its CPU weight. It needs that most at its start, when it takes over all domains.
+pub fn prepare() {
+    prepared_unit();
 }
 
 /// For `vpsctl doctor`: whether VMMs get cgroups.
@@ -136,7 +143,10 @@ fn delegated() -> io::Result<PathBuf> {
     fs::write(unit.join("cgroup.subtree_control"), "+memory +pids")?;
     if let Err(error) = fs::write(unit.join("cgroup.subtree_control"), "+cpu") {
         tracing::warn!(%error, "cannot enable CPU weights for VMMs: the agent's unit needs Delegate=cpu memory pids");
-    } else if let Ok(earlier) = fs::read_to_string(unit.join(EARLIER).join("cgroup.procs")) {
+        return Ok(unit);
+    }
+    fs::write(unit.join(AGENT).join("cpu.weight"), AGENT_WEIGHT.to_string())?;
+    if let Ok(earlier) = fs::read_to_string(unit.join(EARLIER).join("cgroup.procs")) {
         // These VMMs share one cgroup, so weight it by their number.
         let weight = (earlier.lines().count() as u32 * VCPU_WEIGHT).clamp(VCPU_WEIGHT, WEIGHT_MAX);
         fs::write(unit.join(EARLIER).join("cpu.weight"), weight.to_string())?;

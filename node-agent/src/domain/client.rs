@@ -218,6 +218,13 @@ impl VmmClient {
         call("CancelMigration", self.inner.cancel_migration(request)).await
     }
 
+    pub(crate) async fn pace_migration(
+        &mut self,
+        request: pb::PaceMigrationRequest,
+    ) -> Result<pb::PaceMigrationResponse, Error> {
+        call("PaceMigration", self.inner.pace_migration(request)).await
+    }
+
     pub(crate) async fn set_allocation(
         &mut self,
         request: pb::SetAllocationRequest,

@@ -124,8 +124,8 @@ pub(crate) struct VolumePaths {
     pub(crate) shared_pools: BTreeSet<String>,
     /// Pools whose volumes must bypass the page cache.
     pub(crate) direct_pools: BTreeSet<String>,
-    /// The volumes of an incoming migration that were created from a replica.
-    pub(crate) from_replica: BTreeSet<String>,
+    /// The volumes that are known to have been created blank.
+    pub(crate) blank: BTreeSet<String>,
 }
 
 /// The name of a paravirtual guest's kernel in its domain's directory.
@@ -177,9 +177,7 @@ pub(crate) fn domain_config(
         slot: disk.slot,
         xen_device: disk.xen_device.clone(),
         shared: is_shared(disk),
-        // A destination volume was created for this migration, so it is zeroed. A shared volume
-        // or one from a replica already holds data.
-        zeroed: is_incoming && !is_shared(disk) && !opened.from_replica.contains(&disk.volume),
+        zeroed: is_incoming && !is_shared(disk) && opened.blank.contains(&disk.volume),
         direct: opened.direct_pools.contains(&disk.pool),
         limits: DiskLimits {
             iops: disk.limits.requests_per_second,

@@ -3,15 +3,17 @@
 
 use std::time::Duration;
 
-use drover_proto::agent::v1::CatchUpRequest;
+use drover_proto::agent::v1::{CatchUpRequest, MigrationProgress, MigrationRole};
 use drover_proto::vmm::v1::{PrepareIncomingRequest, StartMigrationRequest, VmmState, VmmStatus};
 
 use super::Domain;
 use super::client::is_refusal;
+use crate::bandwidth::Direction;
 use crate::desired::{Disk, Outgoing, Role};
 use crate::error::Error;
 use crate::net;
 use crate::state::records::OutgoingRecord;
+use crate::storage::VolumeOrigin;
 
 /// STP blocks a new port for 30 s by default. The controller waits 60 s for a destination.
 const STP_WAIT: Duration = Duration::from_secs(45);
@@ -40,7 +42,15 @@ impl Domain {
         }
         let mut client = self.client()?;
         self.pass_listener(&migration_id).await?;
+        let view = self.storage.view();
+        let origin = |disk: &Disk| view.origins.get(&disk.volume).copied();
+        let based = assigned.disks.iter().filter(|disk| origin(disk) != Some(VolumeOrigin::Blank));
+        // The allocation of any other volume may change: a replica's is updated meanwhile.
+        let others = assigned.disks.iter().filter(|disk| origin(disk) != Some(VolumeOrigin::Base));
+        let others = Vec::from_iter(others.map(|disk| disk.volume.clone()));
         let request = PrepareIncomingRequest {
+            based_disks: based.map(|disk| disk.serial.clone()).collect(),
+            compress: self.storage.bandwidth.compresses(),
             migration_id: migration_id.clone(),
             token,
             listen_address: self.context.migration_listen.clone(),
@@ -54,6 +64,7 @@ impl Domain {
                     address,
                     "VMM is listening for the incoming migration"
                 );
+                self.allocation_sender(&migration_id)(&others);
                 self.history.prepared = Some(migration_id);
                 self.refresh(&mut client).await
             }
@@ -67,7 +78,13 @@ impl Domain {
 
     /// Source: starts the outgoing migration.
     pub(super) async fn start_migration(&mut self) -> Result<(), Error> {
-        let Some(outgoing) = self.outgoing() else { return Ok(()) };
+        let Some(mut outgoing) = self.outgoing() else { return Ok(()) };
+        let limit = self.storage.bandwidth.limit();
+        if limit > 0 && !self.vmm.status().is_some_and(|status| status.supports_pacing) {
+            // An older VMM can only keep to a fixed limit.
+            let own = &mut outgoing.limits.get_or_insert_default().bandwidth_max;
+            *own = if *own == 0 { limit } else { limit.min(*own) };
+        }
         // A guest that is paused or frozen for a disk read must not migrate.
         let _lock = self.context.quiescer.try_lock(&self.uid)?;
         let mut client = self.client()?;
@@ -84,6 +101,7 @@ impl Domain {
         let request = StartMigrationRequest {
             replicated_disks: replicated_disks.map(|disk| disk.serial.clone()).collect(),
             shared_disks: sharing.collect(),
+            compress: self.storage.bandwidth.compresses(),
             migration_id: outgoing.migration_id,
             address: outgoing.address,
             token: outgoing.token,
@@ -117,6 +135,25 @@ impl Domain {
         self.save(record).await?;
         self.record_status().await;
         Ok(())
+    }
+
+    /// Keeps the VMM's migration in the node's bandwidth budget for as long as it copies.
+    pub(super) fn share_bandwidth(&mut self) {
+        let status = self.vmm.status().filter(|status| status.supports_pacing);
+        let copying = status.and_then(|status| status.migration.as_ref());
+        let copying =
+            copying.filter(|migration| migration.progress() == MigrationProgress::Copying);
+        self.paced = match (copying, self.client()) {
+            (Some(it), _) if self.paced.as_ref().is_some_and(|own| own.is_migration(&it.id)) => {
+                return;
+            }
+            (Some(it), Ok(client)) => {
+                let is_source = it.role() == MigrationRole::Source;
+                let direction = if is_source { Direction::Send } else { Direction::Receive };
+                Some(self.storage.bandwidth.join(direction, Some((client, it.id.clone()))))
+            }
+            _ => None,
+        };
     }
 
     /// Whether the destination uses the same volume, so that the migration does not copy it.

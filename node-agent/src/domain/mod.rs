@@ -14,7 +14,7 @@
 mod act;
 mod allocation;
 mod catch_up;
-pub(crate) mod cgroup;
+pub mod cgroup;
 pub(crate) mod client;
 mod cpu_credits;
 mod data_path;
@@ -33,6 +33,7 @@ pub mod quiesce;
 mod save;
 mod seeding;
 mod start;
+mod start_queue;
 mod stop;
 mod test_guest;
 mod trace;
@@ -45,11 +46,12 @@ use std::time::Duration;
 
 use drover_proto::agent::v1::{ObservedDomain, ObservedState, ObservedVolume};
 use drover_proto::vmm::v1::{VmmState, VmmStatus};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::Instrument;
 
+pub use self::start_queue::StartQueue;
 use crate::decide::{
     Action, ClockOffset, Disks, Facts, LiveDisk, VmmHistory, adjust_hardware, decide, is_settled,
 };
@@ -72,8 +74,6 @@ use save::Saving;
 pub(crate) use trace::log_span;
 use vmm::VmmLink;
 
-/// Maximum number of concurrent VMM starts.
-pub const STARTS_AT_ONCE_MAX: usize = 4;
 /// Reconciliation interval in the absence of events.
 const TICK: Duration = Duration::from_secs(5);
 /// Status polling interval. A VMM pushes state changes, but not uptime and traffic counters.
@@ -125,8 +125,8 @@ pub struct NodeContext {
     pub upgrades: VmmUpgrades,
     /// The host's boot id.
     pub boot_id: String,
-    /// Bounds how many VMMs start at once.
-    pub starts: Semaphore,
+    /// Orders and paces the starts of VMMs.
+    pub starts: StartQueue,
     /// The origin of the agent's monotonic timestamps.
     pub clock: Instant,
     /// Incremented when a change should be reported.
@@ -190,6 +190,8 @@ pub(crate) struct Domain {
     log_due: Instant,
     status_due: Instant,
     traced: Option<trace::TracedMigration>,
+    /// The migration that takes part in the node's bandwidth budget.
+    paced: Option<Arc<crate::bandwidth::PacedCopy>>,
 }
 
 impl Domain {
@@ -205,6 +207,7 @@ impl Domain {
             storage: context.storage.clone(),
             upgrade_requests: context.upgrades.register(&uid, view.subscribe()),
             numa: None,
+            paced: None,
             context,
             uid,
             files,
@@ -248,6 +251,7 @@ impl Domain {
             self.note_exit();
             self.track_transfer();
             self.track_clock();
+            self.share_bandwidth();
             let action = self.next_action();
             if action == Action::Nothing {
                 self.forget_disk_error();
@@ -340,7 +344,7 @@ impl Domain {
                 Action::Refuse("the node is shutting down".into())
             }
             // The guest is already shutting down.
-            Action::StartMigration
+            Action::StartMigration | Action::Save
                 if shutdown::is_under_way(&self.context.dirs)
                     && self.files.host_shutdown.exists() =>
             {

@@ -171,6 +171,7 @@ mod tests {
         let spec = DomainSpec { cloud_init, interfaces, ..DomainSpec::default() };
         let name = "domains/web".into();
         DomainAssignment {
+            priority: 0,
             lease_generation: 0,
             name,
             epoch,

@@ -15,6 +15,7 @@ use crate::desired::{Disk, DomainAssignment, Role, disk_name};
 use crate::error::{Error, blocking};
 use crate::net;
 use crate::state::records::{DomainRecord, End, EndReason, Run};
+use crate::storage::VolumeOrigin;
 
 /// Maximum time for which an unresponsive new VMM holds its slot in the start queue.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -35,10 +36,21 @@ impl Domain {
         };
         let mut record = self.record_for(&assigned);
         record.crash_restarts = self.crash_restarts_after(&assigned);
+        if incoming.is_none() {
+            // Someone waits for a domain with an operation, and its deadline is running.
+            let priority =
+                if assigned.cause.operation.is_empty() { assigned.priority } else { u32::MAX };
+            let mut changes = self.desired_source.clone();
+            tokio::select! {
+                biased;
+                () = self.context.starts.boot(priority) => {}
+                _ = changes.changed() => return Ok(()),
+            }
+        }
         // Open the disks before taking a start slot, so that a hung pool blocks no other domain.
         let opened = match self.open_disks(&assigned, true).await {
             Ok(opened) => opened,
-            // The previous node has not unmapped a disk yet, or Ceph does not respond.
+            // The previous node has not unmapped a disk yet, or the pool does not respond.
             Err(error @ Error::Busy(_)) if incoming.is_none() => {
                 return self.await_disks().await.and(Err(error));
             }
@@ -47,9 +59,7 @@ impl Domain {
             }
         };
         let context = self.context.clone();
-        let Ok(_permit) = context.starts.acquire().await else {
-            return Err(Error::Ended("start queue"));
-        };
+        let _permit = context.starts.launch().await;
         // Keep the guest from writing to disks that are being read.
         let _lock = context.quiescer.try_lock(&self.uid)?;
         if self.desired_source.has_changed().unwrap_or(true) {
@@ -119,43 +129,51 @@ impl Domain {
         assigned: &DomainAssignment,
         is_new: bool,
     ) -> Result<VolumePaths, Error> {
-        let (storage, uid) = (self.storage.clone(), self.uid.clone());
+        let (storage, disks) = (&self.storage, &assigned.disks);
         let is_incoming = matches!(assigned.role, Role::Incoming { .. });
-        let disks = assigned.disks.clone();
-        let assigned_pools: Vec<String> = disks.iter().map(|disk| disk.pool.clone()).collect();
-        let rescue = assigned.rescue;
-        let memory = restores(self.record.as_ref(), assigned).cloned();
         let kernel = self.paravirtual_kernel(assigned, is_new).await?;
-        blocking(move || {
-            let activate = |name: &str, disk: &Disk| {
-                // The source of a migration still uses the volumes that are not copied.
-                let is_exclusive = is_new && (!is_incoming || disk.copied);
-                storage.activate(&uid, disk, is_exclusive).map_err(|error| match error {
-                    Error::Busy(_) => Error::Busy(format!("{name}: {error}")),
-                    _ => Error::Domain(format!("{name}: {error}")),
-                })
-            };
-            let mut from_replica = std::collections::BTreeSet::new();
-            for disk in disks.iter().filter(|_| is_incoming) {
-                if storage.replicas.is_from_replica(&disk.pool, &disk.volume)? {
-                    from_replica.insert(disk.volume.clone());
-                }
+        // The source of a migration still uses the volumes that are not copied.
+        let is_exclusive = |disk: &Disk| is_new && (!is_incoming || disk.copied);
+        let mut paths = Vec::new();
+        for (index, disk) in disks.iter().enumerate() {
+            paths.push(
+                self.activate(&disk_name(index, assigned.rescue), disk, is_exclusive(disk)).await?,
+            );
+        }
+        let memory = match restores(self.record.as_ref(), assigned) {
+            Some(memory) => {
+                Some(self.activate("the saved memory", memory, is_exclusive(memory)).await?)
             }
-            let disks = disks
-                .iter()
-                .enumerate()
-                .map(|(index, disk)| activate(&disk_name(index, rescue), disk));
-            let pools = assigned_pools.into_iter().filter(|pool| storage.is_shared(pool));
-            Ok(VolumePaths {
-                kernel,
-                from_replica,
-                direct_pools: pools.clone().filter(|pool| storage.needs_direct_io(pool)).collect(),
-                shared_pools: pools.collect(),
-                disks: disks.collect::<Result<_, _>>()?,
-                memory: memory.map(|memory| activate("the saved memory", &memory)).transpose()?,
-            })
+            None => None,
+        };
+        let origins = &storage.view().origins;
+        let uids = disks.iter().map(|disk| disk.volume.clone());
+        let pools =
+            disks.iter().map(|disk| disk.pool.clone()).filter(|pool| storage.is_shared(pool));
+        Ok(VolumePaths {
+            kernel,
+            blank: uids.filter(|uid| origins.get(uid) == Some(&VolumeOrigin::Blank)).collect(),
+            direct_pools: pools.clone().filter(|pool| storage.needs_direct_io(pool)).collect(),
+            shared_pools: pools.collect(),
+            disks: paths,
+            memory,
         })
-        .await
+    }
+
+    async fn activate(
+        &self,
+        name: &str,
+        disk: &Disk,
+        is_exclusive: bool,
+    ) -> Result<PathBuf, Error> {
+        let _permit = self.context.starts.activate(&disk.pool).await;
+        let (storage, uid, disk) = (self.storage.clone(), self.uid.clone(), disk.clone());
+        blocking(move || storage.activate(&uid, &disk, is_exclusive)).await.map_err(|error| {
+            match error {
+                Error::Busy(_) => Error::Busy(format!("{name}: {error}")),
+                _ => Error::Domain(format!("{name}: {error}")),
+            }
+        })
     }
 
     /// The kernel file of a paravirtual guest. A guest that migrates here needs it for its next reboot.

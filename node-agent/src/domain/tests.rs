@@ -4,6 +4,7 @@
 
 mod booting;
 mod disks;
+mod full_host;
 mod guests;
 mod leases;
 mod quiescing;
@@ -109,7 +110,7 @@ impl Host {
             migration_encryption: true,
             core_scheduling: true,
             boot_id: self.boot_id.clone(),
-            starts: Semaphore::new(2),
+            starts: StartQueue::new(Duration::ZERO),
             clock: Instant::now(),
             changed,
         };
@@ -212,8 +213,13 @@ impl Drop for Host {
     fn drop(&mut self) {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let _guard = runtime.enter();
-        if let Ok(Some(process)) = crate::host::process::Process::find(&self.files().lock) {
-            let _ = process.kill();
+        for uid in self.dirs().domains().unwrap_or_default() {
+            let lock = self.dirs().domain(&uid).lock;
+            if matches!(crate::host::process::try_lock(&lock), Ok(None))
+                && let Ok(Some(process)) = crate::host::process::Process::find(&lock)
+            {
+                let _ = process.kill();
+            }
         }
     }
 }

@@ -243,7 +243,8 @@ impl Domain {
     pub(super) async fn find_vmm(&mut self) {
         if self.vmm.process.is_none() {
             let files = self.files.clone();
-            match blocking(move || find_process(&files)).await {
+            let pid = self.record.as_ref().and_then(|record| record.run.as_ref()?.pid);
+            match blocking(move || find_process(&files, pid)).await {
                 Ok(ProcessLookup::NoProcess) => {
                     if !self.vmm.is_gone() {
                         self.vmm = VmmLink::gone();
@@ -380,7 +381,8 @@ enum ProcessLookup {
     Unknown,
 }
 
-fn find_process(files: &DomainFiles) -> Result<ProcessLookup, Error> {
+/// Tries the recorded pid first: a search of all processes for each domain takes quadratic time.
+fn find_process(files: &DomainFiles, recorded: Option<u32>) -> Result<ProcessLookup, Error> {
     if !files.lock.exists() {
         return Ok(ProcessLookup::NoProcess);
     }
@@ -389,7 +391,8 @@ fn find_process(files: &DomainFiles) -> Result<ProcessLookup, Error> {
     if !current {
         return Ok(ProcessLookup::NoProcess);
     }
-    match Process::find(&files.lock) {
+    let recorded = recorded.and_then(|pid| Process::follow(pid, &files.lock).ok()?);
+    match recorded.map_or_else(|| Process::find(&files.lock), |process| Ok(Some(process))) {
         Ok(Some(process)) => Ok(ProcessLookup::Process(process)),
         Ok(None) => Ok(ProcessLookup::Unknown),
         Err(source) => Err(Error::Process { action: "find it", source }),

@@ -85,7 +85,7 @@ pub(super) fn interfaces_with(address: IpAddr) -> io::Result<Vec<String>> {
     Ok(all.filter(|(_, own)| *own == address).map(|(name, _)| name).collect())
 }
 
-fn named_addresses() -> io::Result<Vec<(String, IpAddr)>> {
+pub(super) fn named_addresses() -> io::Result<Vec<(String, IpAddr)>> {
     let mut list = std::ptr::null_mut();
     // SAFETY: getifaddrs stores a valid list in the pointer, or fails.
     check(unsafe { libc::getifaddrs(&raw mut list) })?;

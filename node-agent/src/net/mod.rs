@@ -29,6 +29,7 @@ use drover_proto::v1::NetworkInterface;
 use drover_types::{INTERFACES_MAX, MacAddress, ManagedBridge, Vlan};
 
 use crate::error::Error;
+pub use dhcp::close_all as close_dhcp_sockets;
 pub use monitor::TapMonitor;
 use vlan::Membership;
 

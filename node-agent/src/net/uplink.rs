@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
+use std::net::IpAddr;
 use std::path::Path;
 
 use super::uid_part;
@@ -33,6 +34,27 @@ pub(crate) fn ports(configured: &[String], bridge: &str) -> BTreeMap<String, Por
         configured => configured,
     };
     uplinks.iter().flat_map(|name| ports_below(Path::new("/sys/class/net"), name)).collect()
+}
+
+/// The ports that carry an address's traffic. For an address on the loopback device, as with BGP, they
+/// are those of the default route. Blocks.
+pub(crate) fn ports_of(address: IpAddr) -> Vec<String> {
+    let all = super::ioctl::named_addresses().unwrap_or_default().into_iter();
+    let holder = all.filter(|(_, own)| *own == address && !address.is_loopback()).map(|it| it.0);
+    let below = |name: String| match ports(std::slice::from_ref(&name), "") {
+        found if !found.is_empty() => found.into_keys().collect(),
+        _ if name == "lo" => ports(&[], "").into_keys().collect(),
+        // A virtual interface, such as a veth, counts for itself.
+        _ => vec![name],
+    };
+    holder.take(1).flat_map(below).collect()
+}
+
+/// The payload that these ports have received and sent. Blocks.
+pub(crate) fn counters(ports: &[String]) -> Option<[u64; 2]> {
+    let read = drover_copy::budget::interface_payload;
+    let each = ports.iter().filter_map(|port| Some([read(port, "rx")?, read(port, "tx")?]));
+    each.reduce(|sum, bytes| [sum[0] + bytes[0], sum[1] + bytes[1]])
 }
 
 /// The interface of the default route with the lowest metric.

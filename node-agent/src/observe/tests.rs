@@ -46,6 +46,7 @@ fn assigned(role: Role) -> DesiredDomain {
     let spec = DomainSpec::default();
     let (name, disks) = ("domains/web".into(), Vec::new());
     DesiredDomain::Assigned(Box::new(DomainAssignment {
+        priority: 0,
         lease_generation: 0,
         name,
         epoch: 6,

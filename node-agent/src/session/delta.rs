@@ -31,6 +31,8 @@ impl DesiredState {
             desired.kernel = desired.kernel.take().or_else(|| part.kernel.clone());
             desired.jobs.extend(part.jobs.iter().cloned());
             desired.replicas.extend(part.replicas.iter().cloned());
+            desired.bases.extend(part.bases.iter().cloned());
+            desired.copy_bandwidth_max = desired.copy_bandwidth_max.max(part.copy_bandwidth_max);
             desired.routes.extend(part.routes.iter().cloned());
         }
         desired

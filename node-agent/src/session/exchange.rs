@@ -206,6 +206,7 @@ fn full_report(seen: NodeReport, desired_sequence: u64) -> Report {
         bridge_mtus: seen.bridge_mtus,
         jobs: seen.jobs,
         replicas: seen.replicas,
+        bases: seen.storage.bases.clone(),
         quiet_domains: seen.quiet_domains,
         nat_limited_domains: seen.nat_limited_domains,
         routing_error: seen.routing_error,

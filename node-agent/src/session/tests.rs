@@ -16,7 +16,7 @@ use drover_proto::agent::v1::{
 };
 use drover_proto::v1::{DomainSpec, PowerState};
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response};
 
@@ -182,7 +182,7 @@ async fn starting_node(dir: &Path, pools: &[PoolFlag]) -> NodeHandle {
         migration_encryption: true,
         core_scheduling: true,
         boot_id: crate::host::process::boot_id().unwrap(),
-        starts: Semaphore::new(1),
+        starts: crate::domain::StartQueue::new(std::time::Duration::ZERO),
         clock: Instant::now(),
         changed,
     };

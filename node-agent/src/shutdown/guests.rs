@@ -6,6 +6,7 @@ use drover_proto::agent::v1::MigrationProgress;
 use drover_proto::vmm::v1::VmmState;
 use drover_vmm_api::config::DomainConfig;
 use drover_vmm_api::lease::{Deadline, Lease};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::Instrument;
@@ -14,7 +15,8 @@ use super::POLL;
 use crate::domain::client::{VmmClient, connect};
 use crate::domain::guest_agent::GuestAgent;
 use crate::domain::log_span;
-use crate::error::Error;
+use crate::error::{Error, blocking};
+use crate::host::process::try_lock;
 use crate::state::records::{AgentDirs, DomainFiles, DomainRecord};
 
 /// The power button is pressed repeatedly, because a guest that is still booting ignores it.
@@ -24,6 +26,9 @@ const PRESS_INTERVAL: Duration = Duration::from_secs(15);
 const LEASE_WAIT_MAX: Duration = Duration::from_secs(60);
 
 pub(super) async fn shut_down(dirs: &AgentDirs, deadline: Instant) -> Result<(), Error> {
+    // The unit raises the limit too, but the command may be run by hand.
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let mut all = JoinSet::new();
     for uid in dirs.domains()? {
         let files = dirs.domain(&uid);
@@ -36,20 +41,44 @@ pub(super) async fn shut_down(dirs: &AgentDirs, deadline: Instant) -> Result<(),
 }
 
 async fn shut_down_guest(files: DomainFiles, deadline: Instant) {
-    let Ok(mut vmm) = connect(&files.socket).await else { return };
-    if let Err(error) = drover_storage::write(&files.host_shutdown, 1, &[]) {
-        tracing::warn!(%error, "cannot record the shutdown; the domain will not restart after the reboot");
-    }
     let is_windows = DomainConfig::load(&files.config).is_ok_and(|config| config.hyper_v);
     let why = tokio::select! {
         biased;
-        () = press_until_off(&mut vmm, is_windows) => return tracing::info!("guest stopped"),
+        () = power_off(&files, is_windows) => return,
         () = sleep_until(deadline) => "the guest did not shut down in time",
         () = lease_is_lost(&files) => "the guest is paused because its lease has expired",
     };
     tracing::warn!("{why}; forcing power-off");
     // The VMM may exit before responding. If it hangs, systemd kills it.
-    let _ = vmm.quit().await;
+    if let Ok(mut vmm) = connect(&files.socket).await {
+        let _ = vmm.quit().await;
+    }
+}
+
+/// Returns when no guest runs. Errors may be temporary, such as a lack of file descriptors, so it
+/// tries again for as long as a VMM holds the domain's lock.
+async fn power_off(files: &DomainFiles, is_windows: bool) {
+    let mut is_recorded = false;
+    while files.lock.exists() && !matches!(try_lock(&files.lock), Ok(Some(_))) {
+        if !is_recorded {
+            let marker = files.host_shutdown.clone();
+            match blocking(move || Ok(drover_storage::write(&marker, 1, &[])?)).await {
+                Ok(()) => is_recorded = true,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot record the shutdown; the domain may not restart after the reboot")
+                }
+            }
+        }
+        if let Ok(mut vmm) = connect(&files.socket).await
+            && press_until_off(&mut vmm, is_windows).await.is_ok()
+        {
+            return;
+        }
+        sleep(POLL).await;
+    }
+    if is_recorded {
+        tracing::info!("guest stopped");
+    }
 }
 
 /// Returns when the lease has been expired for [`LEASE_WAIT_MAX`].
@@ -61,12 +90,13 @@ async fn lease_is_lost(files: &DomainFiles) {
     }
 }
 
-async fn press_until_off(vmm: &mut VmmClient, is_windows: bool) {
+/// Succeeds if the VMM has no guest of its own, and fails when the connection does.
+async fn press_until_off(vmm: &mut VmmClient, is_windows: bool) -> Result<(), Error> {
     let mut press_due = Instant::now();
     loop {
         match vmm.status().await {
             Ok(status) if matches!(status.state(), VmmState::Incoming | VmmState::HandedOver) => {
-                return;
+                return Ok(());
             }
             Ok(status) => {
                 // Cancel a migration first, or the guest would shut down on the destination. Failed
@@ -75,6 +105,9 @@ async fn press_until_off(vmm: &mut VmmClient, is_windows: bool) {
                     status.migration.filter(|seen| seen.progress() == MigrationProgress::Copying)
                 {
                     let _ = vmm.cancel_migration(leaving.id).await;
+                } else if status.state == VmmState::Paused as i32 {
+                    // A guest that is being saved cannot shut down. An older VMM continues its save.
+                    let _ = vmm.cancel_migration(String::new()).await;
                 } else if status.state == VmmState::Running as i32 && Instant::now() >= press_due {
                     if is_windows {
                         GuestAgent::new(vmm.clone()).shut_down().await;
@@ -85,7 +118,7 @@ async fn press_until_off(vmm: &mut VmmClient, is_windows: bool) {
                 }
             }
             Err(Error::VmmTimeout { .. }) => {}
-            Err(_) => return,
+            Err(error) => return Err(error),
         }
         sleep(POLL).await;
     }

@@ -135,6 +135,9 @@ pub async fn run(options: Options) -> Result<(), Error> {
     };
     if let Err(reason) = outcome {
         tracing::warn!(reason, "shutting down the remaining guests");
+        // The leader must begin no further saves. The domains' tasks refuse them too.
+        let notice = SetShutdownRequest { policy: ShutdownPolicy::Stop.into(), ..notice };
+        let _ = drover_storage::write(&dirs.run.join(NOTICE), 1, &notice.encode_to_vec());
     }
     guests::shut_down(&dirs, began + options.time).await?;
     volumes::unmap(&dirs).await

@@ -12,13 +12,16 @@
 //! - `validate`: the checks of the desired state that need no pool contents
 //! - `task`: executes the plan on blocking threads
 //! - `fetch_image`, `copy_volume`, `restore_volume`, `take_snapshot`: jobs of several pool calls
+//! - `bases`: creates volumes from the earlier copies that migrations start from
 //! - `replica`: replicas between ZFS pools, which have a task of their own
 //! - `mappings`: unmaps the RBD volumes that no VMM needs
-//! - `images`, `import`, `download`, `read_volume`, `write_volume`: calls from controllers and other agents
+//! - `images`, `import`, `download`, `read_volume`, `pull_volume`, `write_volume`: calls from
+//!   controllers and other agents
 //!
 //! The task never blocks. Each call of a pool runs on a thread of its own, and their number is
 //! bounded for each pool, so that a pool that hangs delays no other.
 
+mod bases;
 mod copy_volume;
 mod create_image;
 mod download;
@@ -30,6 +33,7 @@ mod import;
 mod import_stream;
 mod mappings;
 mod plan;
+mod pull_volume;
 mod read_volume;
 mod replica;
 mod restore_volume;
@@ -46,13 +50,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use drover_proto::agent::v1::{ObservedImage, ObservedPool, ObservedSnapshot, ObservedVolume};
+use drover_proto::agent::v1::{
+    CopyCounters, ObservedBase, ObservedImage, ObservedPool, ObservedSnapshot, ObservedVolume,
+};
 use drover_proto::v1::VolumeState;
 use drover_storage::pool::PoolUsage;
 use drover_storage::pool::{ImageInfo, Pool};
 use drover_storage::{PoolError, PoolSpec};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
+use crate::bandwidth::Bandwidth;
 use crate::decide::Disks;
 use crate::desired::Disk;
 use crate::error::Error;
@@ -60,6 +67,7 @@ pub use flag::PoolFlag;
 pub use images::{ImageResponses, Images, ImportResponses};
 use mappings::VolumeClaims;
 pub use plan::{DesiredStorage, VolumeUser};
+pub use pull_volume::PullResponses;
 pub use read_volume::{VolumeResponses, Volumes};
 pub use replica::ReplicaServer;
 use replica::Replicas;
@@ -126,6 +134,19 @@ pub struct View {
     pub usage: BTreeMap<String, PoolUsage>,
     /// The uids of the volumes that are to be deleted, which an open one cannot be.
     pub deleting: BTreeSet<String>,
+    /// Every base that exists, or whose update is wanted.
+    pub bases: Vec<ObservedBase>,
+    /// The first content of the volumes that this process has just created, by uid.
+    pub origins: BTreeMap<String, VolumeOrigin>,
+}
+
+/// What a new volume holds before a live migration fills it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VolumeOrigin {
+    /// Zeros.
+    Blank,
+    /// The content of its base or of an image.
+    Base,
 }
 
 /// A handle to the storage task and the node's pools.
@@ -138,6 +159,8 @@ pub struct StorageHandle {
     /// The image that paravirtual guests boot.
     kernel_digest: Arc<parking_lot::Mutex<Option<String>>>,
     pub(crate) replicas: Arc<Replicas>,
+    /// The budget of all copies between nodes.
+    pub bandwidth: Arc<Bandwidth>,
     /// The volumes that must stay mapped.
     pub(crate) claims: Arc<VolumeClaims>,
     /// The other nodes' addresses, which downloads with `public_url_only` must not reach.
@@ -198,6 +221,7 @@ impl StorageHandle {
             Err(error) if found.is_rbd() && !matches!(error, PoolError::NotFound { .. }) => {
                 Err(Error::Busy(error.to_string()))
             }
+            Err(error @ PoolError::Timeout { .. }) => Err(Error::Busy(error.to_string())),
             path => Ok(path?),
         }
     }
@@ -290,6 +314,8 @@ fn disks_in(view: &View, disks: &[Disk], name: impl Fn(usize) -> String) -> Disk
 struct TransferProgress {
     done: AtomicU64,
     total: AtomicU64,
+    /// The statistics of a copy from another agent.
+    counters: parking_lot::Mutex<CopyCounters>,
     /// Notified when the transfer should be cancelled.
     cancelled: Notify,
 }
@@ -306,6 +332,10 @@ impl TransferProgress {
 
     fn total(&self) -> u64 {
         self.total.load(Ordering::Relaxed)
+    }
+
+    fn counters(&self) -> CopyCounters {
+        CopyCounters { done_bytes: self.done(), ..*self.counters.lock() }
     }
 
     /// Appends the percentage to `what` if the size is known, as in "copying the image, 40 %".

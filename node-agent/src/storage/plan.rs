@@ -12,6 +12,7 @@
 //! - All parts of a snapshot are taken together, and only when none of them exists. After a failure
 //!   a snapshot is not tried again.
 //! - A part with `copy_from` is copied instead of taken, by itself and one at a time.
+//! - Bases have their rules in `bases`.
 //! - A copy that is no longer needed is cancelled immediately, because it locks its source.
 //! - Every existing object is reported, because the controller treats unreported ones as deleted.
 //!   Objects in an unreadable pool are reported as FAILED.
@@ -28,8 +29,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use drover_proto::agent::v1::{
-    Garbage, KernelImage, ObservedImage, ObservedSnapshot, ObservedVolume, ReplicaSource,
-    VolumeSource, WantedSnapshot, WantedVolume,
+    CopyCounters, Garbage, KernelImage, ObservedBase, ObservedImage, ObservedSnapshot,
+    ObservedVolume, ReplicaSource, VolumeSource, WantedBase, WantedSnapshot, WantedVolume,
 };
 use drover_proto::v1::VolumeState;
 use drover_storage::pool::{
@@ -38,6 +39,7 @@ use drover_storage::pool::{
 
 use super::{TransferProgress, validate};
 use crate::jobs::BackupAddress;
+pub(super) use bases::EndedUpdate;
 pub(super) use pool_status::PoolStatus;
 
 /// This many consecutive failures are reported as FAILED. Retries continue until the controller
@@ -62,6 +64,8 @@ pub struct DesiredStorage {
     pub used: BTreeMap<String, VolumeUser>,
     /// An image that should exist in any pool.
     pub kernel: Option<KernelImage>,
+    /// The bases that may exist.
+    pub bases: Vec<WantedBase>,
 }
 
 /// The owner of a volume, for logging.
@@ -96,6 +100,7 @@ impl DesiredStorage {
         let mut garbage = self.garbage.iter();
         self.about(name).next().is_some()
             || self.wants_part(name)
+            || self.updates().any(|(id, ..)| id.to_string() == name)
             || self.kernel.as_ref().is_some_and(|kernel| kernel.digest == name)
             || garbage.any(|garbage| {
                 [&garbage.volume_uid, &garbage.image_digest, &garbage.snapshot_uid]
@@ -132,6 +137,21 @@ impl DesiredStorage {
 pub(super) struct StorageObject {
     pub(super) pool: String,
     pub(super) id: ObjectId,
+}
+
+impl StorageObject {
+    pub(super) fn is_base(&self) -> bool {
+        matches!(self.id, ObjectId::Volume(id) if id.is_base())
+    }
+
+    /// Whether jobs on the two objects must not overlap. One on a volume may use its base.
+    fn excludes(&self, other: &Self) -> bool {
+        self.pool == other.pool
+            && match (self.id, other.id) {
+                (ObjectId::Volume(own), ObjectId::Volume(other)) => own.volume() == other.volume(),
+                (own, other) => own == other,
+            }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -179,8 +199,12 @@ pub(super) enum StorageWork {
     Clone { image: ImageId, bytes: u64 },
     /// Create a volume with the content of a snapshot of `volume`.
     CloneSnapshot { volume: VolumeId, snapshot: SnapshotId, bytes: u64 },
-    /// Copy a volume from the agent at this address.
-    Copy { address: String, source: VolumeSource, bytes: u64 },
+    /// Create the volume of a live migration from its base, or else from `image`, or else blank.
+    Receive { image: Option<ImageId>, bytes: u64 },
+    /// Copy a volume from the agent at this address, starting from its base or else from `image`.
+    Copy { address: String, source: VolumeSource, bytes: u64, image: Option<ImageId> },
+    /// Turn a volume into its base instead of deleting it.
+    KeepAsBase,
     /// Copy a snapshot part of `volume` from the agent at this address.
     CopySnapshot {
         address: String,
@@ -285,6 +309,10 @@ pub(super) struct Facts<'a> {
     /// Parts that were taken while the guest's filesystems were frozen, or while the domain did not
     /// run.
     pub(super) quiesced: &'a BTreeSet<SnapshotId>,
+    /// The last update of each base, if it has ended.
+    pub(super) ended_updates: &'a BTreeMap<VolumeId, EndedUpdate>,
+    /// The statistics of the copies that have completed a volume.
+    pub(super) copied: &'a BTreeMap<VolumeId, CopyCounters>,
     pub(super) now_ms: u64,
 }
 
@@ -303,6 +331,8 @@ pub(super) struct Plan {
     pub(super) images: Vec<ObservedImage>,
     /// Every part of a snapshot that exists or is wanted.
     pub(super) snapshots: Vec<ObservedSnapshot>,
+    /// Every base that exists, or whose update is wanted.
+    pub(super) bases: Vec<ObservedBase>,
     /// When to plan again, if nothing changes before.
     pub(super) wake_ms: Option<u64>,
 }
@@ -315,7 +345,9 @@ pub(super) fn plan(facts: Facts<'_>) -> Plan {
         planner.wanted_snapshots(wanted);
         planner.garbage(wanted, &fetches);
         planner.unwanted_copies(wanted);
+        planner.bases(wanted);
     }
+    planner.report_bases();
     planner.report_unlisted();
     planner.plan
 }
@@ -348,7 +380,8 @@ impl Planner<'_> {
             };
             let info = volume.uid.parse().ok().and_then(|id| self.info(&volume.pool, id));
             let observed = observed(&volume.uid, &volume.pool, info, state, reason);
-            self.plan.volumes.push(observed);
+            let copy = volume.uid.parse().ok().and_then(|id| self.counters(&volume.pool, id));
+            self.plan.volumes.push(ObservedVolume { copy: copy.map(Box::new), ..observed });
         }
         for (object, (sources, bytes)) in &fetches {
             self.begin(object, StorageWork::Fetch { sources: sources.clone(), bytes: *bytes });
@@ -450,6 +483,7 @@ impl Planner<'_> {
             self.begin(&object, StorageWork::Restore { backup, disk, bytes: wanted.size_bytes });
             return self.unless_failed(&object, "the restore is queued".into());
         }
+        let image = wanted.similar_image.as_ref().and_then(|digest| digest.parse().ok());
         if !wanted.copy_from.is_empty() {
             let (address, bytes) = (wanted.copy_from.clone(), wanted.size_bytes);
             let otherwise = format!("copy from {address} is queued");
@@ -457,8 +491,12 @@ impl Planner<'_> {
             let same =
                 || VolumeSource { volume_uid: wanted.uid.clone(), ..VolumeSource::default() };
             let source = wanted.copy_source.clone().unwrap_or_else(same);
-            self.begin(&object, StorageWork::Copy { address, source, bytes });
+            self.begin(&object, StorageWork::Copy { address, source, bytes, image });
             return self.unless_failed(&object, otherwise);
+        }
+        if wanted.similar_image.is_some() && pool.shared_uid.is_empty() {
+            self.begin(&object, StorageWork::Receive { image, bytes: wanted.size_bytes });
+            return self.unless_failed(&object, String::new());
         }
         if wanted.image_digest.is_empty() {
             self.begin(&object, StorageWork::Create { bytes: wanted.size_bytes });
@@ -570,7 +608,11 @@ impl Planner<'_> {
                     self.plan.volumes.push(report);
                     self.reported.insert(object);
                 } else if inventory.is_some_and(|inventory| inventory.volumes.contains_key(&id)) {
-                    self.begin(&object, StorageWork::Delete);
+                    let keeps = !seen.is_filling && wanted.allows_base(&object.pool, id);
+                    self.begin(
+                        &object,
+                        if keeps { StorageWork::KeepAsBase } else { StorageWork::Delete },
+                    );
                 } else if self.facts.running.contains_key(&object) || seen.is_stale {
                     // The volume may still appear, and will be deleted then.
                     let reason = "cancelling".to_owned();
@@ -618,6 +660,7 @@ impl Planner<'_> {
             let name = object.id.name();
             let mut volumes = wanted.about(&name).filter(|it| it.pool == object.pool && it.create);
             let is_wanted = match &running.work {
+                _ if object.is_base() => true,
                 StorageWork::Copy { address, .. } | StorageWork::FromReplica { address, .. } => {
                     volumes.any(|it| it.copy_from == *address)
                 }
@@ -642,7 +685,10 @@ impl Planner<'_> {
             self.unmentioned_snapshots(pool, seen);
             for (id, info) in seen.inventory.iter().flat_map(|inventory| &inventory.volumes) {
                 let object = StorageObject { pool: pool.clone(), id: ObjectId::Volume(*id) };
-                if self.reported.contains(&object) || self.is_others(seen, &id.to_string()) {
+                if id.is_base()
+                    || self.reported.contains(&object)
+                    || self.is_others(seen, &id.to_string())
+                {
                     continue;
                 }
                 let reason =
@@ -680,9 +726,8 @@ impl Planner<'_> {
 
     /// Schedules work on an object, unless it already has a job or is in backoff after a failure.
     fn begin(&mut self, object: &StorageObject, work: StorageWork) {
-        if self.facts.running.contains_key(object)
-            || self.plan.begin.iter().any(|(t, _)| t == object)
-        {
+        let mut busy = self.facts.running.keys().chain(self.plan.begin.iter().map(|(it, _)| it));
+        if busy.any(|other| other.excludes(object)) {
             return;
         }
         match self.facts.failures.get(object) {
@@ -711,9 +756,11 @@ fn observed(
         state_reason: crate::observe::shorten(reason),
         size_bytes: info.map_or(0, |info| info.bytes),
         allocated_bytes: info.and_then(|info| info.allocated_bytes).unwrap_or_default(),
+        copy: None,
     }
 }
 
+mod bases;
 mod pool_status;
 mod snapshot_copies;
 mod snapshots;

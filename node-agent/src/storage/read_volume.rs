@@ -1,4 +1,4 @@
-//! AgentService.ReadVolume: streams a volume or snapshot to another agent or to a backup. A lock
+//! AgentService.ReadVolume: streams a volume or snapshot to a controller or an older agent. A lock
 //! prevents deletion and use by a VMM during the transfer.
 
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use crate::error::{Error, blocking};
 /// disks.
 const READERS_MAX: usize = 4;
 /// Timeout for the first message.
-const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for receiving the digests of known blocks.
 const KNOWN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Idle timeout of a caller.
@@ -51,17 +51,26 @@ pub type VolumeResponses = ReceiverStream<Result<ReadSnapshotResponse, Status>>;
 /// The volumes and snapshots in this node's pools, for AgentService.
 #[derive(Debug, Clone)]
 pub struct Volumes {
-    storage: StorageHandle,
+    pub(super) storage: StorageHandle,
     node: String,
-    readers: Arc<Semaphore>,
+    /// By [`ReadMode`], so that hours of background copies delay no migration.
+    readers: [Arc<Semaphore>; 2],
     pub(crate) writes: VolumeWrites,
+}
+
+/// Whether a reader excludes the volume's VMM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadMode {
+    Locked,
+    WhileInUse,
 }
 
 impl Volumes {
     /// Creates the service for the pools of `node`.
     pub fn new(storage: StorageHandle, node: String) -> Self {
         let writes = VolumeWrites::new(storage.clone(), node.clone());
-        Self { storage, node, readers: Arc::new(Semaphore::new(READERS_MAX)), writes }
+        let readers = [(); 2].map(|()| Arc::new(Semaphore::new(READERS_MAX)));
+        Self { storage, node, readers, writes }
     }
 
     /// Implements AgentService.ReadVolume.
@@ -79,17 +88,11 @@ impl Volumes {
             _ => return Err(Status::invalid_argument("volume: required in the first message")),
         };
         grants.check(peer.as_ref(), &source).await?;
-        let permit = Arc::clone(&self.readers).try_acquire_owned().map_err(|_| {
-            Status::resource_exhausted(format!(
-                "node {} has reached its limit of {READERS_MAX} concurrent volume transfers; try \
-                 again when one has finished",
-                self.node
-            ))
-        })?;
+        let permit = self.admit(ReadMode::Locked)?;
         let is_node = matches!(peer.as_ref().and_then(Peer::machine), Some(Machine::Node { .. }));
         let is_snapshot_copy = is_node && !source.snapshot_uid.is_empty();
         let idle_timeout = if is_snapshot_copy { SNAPSHOT_COPY_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
-        let opened = self.open(source).await?;
+        let opened = self.open(source, ReadMode::Locked).await?;
         let (answers, stream) = mpsc::channel(BLOCKS_MAX);
         tokio::spawn(async move {
             let _until_it_ends: OwnedSemaphorePermit = permit;
@@ -112,9 +115,24 @@ impl Volumes {
         Ok(ReceiverStream::new(stream))
     }
 
+    /// Admits one more reader.
+    pub(super) fn admit(&self, mode: ReadMode) -> Result<OwnedSemaphorePermit, Status> {
+        Arc::clone(&self.readers[mode as usize]).try_acquire_owned().map_err(|_| {
+            Status::resource_exhausted(format!(
+                "node {} has reached its limit of {READERS_MAX} concurrent volume transfers; try \
+                 again when one has finished",
+                self.node
+            ))
+        })
+    }
+
     /// Opens the volume or snapshot, in the pool that the request names or in the first one that
     /// has it.
-    async fn open(&self, source: VolumeSource) -> Result<DiskReader, Status> {
+    pub(super) async fn open(
+        &self,
+        source: VolumeSource,
+        mode: ReadMode,
+    ) -> Result<DiskReader, Status> {
         let invalid = |err: PoolError| status(&err.into());
         let volume: VolumeId = source.volume_uid.parse().map_err(invalid)?;
         let snapshot = match source.snapshot_uid.as_str() {
@@ -141,7 +159,7 @@ impl Volumes {
         let search = move || {
             let mut closed = None;
             for pool in &pools {
-                let opened = pool.pool().map(|pool| open(pool.as_ref(), volume, snapshot));
+                let opened = pool.pool().map(|pool| open(pool.as_ref(), volume, snapshot, mode));
                 match opened {
                     Err(error) => closed = Some(error),
                     Ok(Err(PoolError::NotFound { .. })) => {}
@@ -163,11 +181,19 @@ fn open(
     pool: &dyn Pool,
     volume: VolumeId,
     snapshot: Option<SnapshotId>,
+    mode: ReadMode,
 ) -> Result<DiskReader, PoolError> {
-    match snapshot {
-        None => pool.open_volume(volume),
-        Some(snapshot) => pool.open_snapshot(volume, snapshot),
-    }
+    let disk = match (snapshot, mode) {
+        (None, ReadMode::Locked) => pool.open_volume(volume),
+        (None, ReadMode::WhileInUse) => DiskReader::while_in_use(pool, volume),
+        (Some(snapshot), _) => pool.open_snapshot(volume, snapshot),
+    }?;
+    let allocated = match snapshot {
+        None => pool.allocated_ranges(volume),
+        Some(snapshot) => pool.snapshot_ranges(volume, snapshot),
+    };
+    // Without the list, unallocated ranges are read, which only takes longer.
+    Ok(disk.with_allocation(allocated.unwrap_or_default()))
 }
 
 /// The digest of each block that the caller has already; zeros where it has none.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use drover_backup::ErrorKind;
 use drover_identity::Dialer;
-use drover_proto::agent::v1::{ObservedPool, VolumeSource};
+use drover_proto::agent::v1::{CopyCounters, ObservedBase, ObservedPool, VolumeSource};
 use drover_proto::v1::{PoolKind, PoolState};
 use drover_storage::pool::{
     Contents, FillLevel, FillThresholds, ImageInfo, PoolSpec, PoolUsage, SnapshotId, SnapshotInfo,
@@ -24,16 +24,17 @@ use tokio::time::Instant;
 use super::copy_volume::{RemoteDisk, copy_snapshot, copy_volume};
 use super::fetch_image::fetch_image;
 use super::plan::{
-    DesiredStorage, Facts, ObjectId, PlannedSnapshot, PoolStatus, RunningWork, StorageObject,
-    StorageWork, WorkFailure, plan,
+    DesiredStorage, EndedUpdate, Facts, ObjectId, PlannedSnapshot, PoolStatus, RunningWork,
+    StorageObject, StorageWork, TRIES_MAX, WorkFailure, plan,
 };
 use super::restore_volume::restore_volume;
 use super::shared_pool_record::SharedPoolRecord;
 use super::take_snapshot::{SnapshotError, TakenSnapshot};
 use super::{
-    Command, NodePool, NodePools, PoolFlag, Replicas, StorageHandle, TransferProgress, View, by_id,
-    local_first,
+    Command, NodePool, NodePools, PoolFlag, Replicas, StorageHandle, TransferProgress, View,
+    VolumeOrigin, bases, by_id, local_first,
 };
+use crate::bandwidth::Bandwidth;
 use crate::domain::quiesce::Quiescer;
 use crate::error::{Error, blocking};
 use scan::PoolScan;
@@ -95,7 +96,10 @@ pub fn start_with(
     }
     let (scanned_sink, scanned) = watch::channel(pools.is_empty());
     let replicas = Replicas::start(&pools, dialer.clone(), changed.clone());
+    let bandwidth = Arc::new(Bandwidth::default());
+    drover_telemetry::tasks::spawn("bandwidth", Arc::clone(&bandwidth).run());
     let handle = StorageHandle {
+        bandwidth: Arc::clone(&bandwidth),
         replicas: Arc::clone(&replicas),
         kernel_digest: Arc::default(),
         scanned,
@@ -124,6 +128,10 @@ pub fn start_with(
         quiescer,
         dialer,
         replicas,
+        bandwidth,
+        ended_updates: BTreeMap::new(),
+        copied: BTreeMap::new(),
+        origins: BTreeMap::new(),
         jobs: JoinSet::new(),
         clock: Instant::now(),
         view: view_sink,
@@ -179,6 +187,10 @@ enum JobEnd {
 /// The state of an object after a successful job.
 enum JobOutcome {
     Volume(VolumeInfo),
+    /// A volume that reads as zeros.
+    Blank(VolumeInfo),
+    /// A volume that may have been its base before, or the reverse.
+    Renamed(VolumeInfo),
     Image(ImageInfo),
     Snapshot(SnapshotInfo),
     Deleted,
@@ -202,6 +214,11 @@ struct StorageTask {
     /// Connects to other nodes to copy images and volumes.
     dialer: Dialer,
     replicas: Arc<Replicas>,
+    bandwidth: Arc<Bandwidth>,
+    ended_updates: BTreeMap<VolumeId, EndedUpdate>,
+    /// The statistics of finished copies. Like `origins`, kept while their volume is being created.
+    copied: BTreeMap<VolumeId, CopyCounters>,
+    origins: BTreeMap<String, VolumeOrigin>,
     jobs: JoinSet<JobEnd>,
     /// The task's start time, which is the origin of retry timestamps.
     clock: Instant,
@@ -261,6 +278,12 @@ impl StorageTask {
             }
         }
         self.failed_snapshots.retain(|id, _| wanted.wants_part(&id.to_string()));
+        let created = wanted.volumes.iter().filter(|volume| volume.create);
+        let created = BTreeSet::from_iter(created.map(|volume| &volume.uid));
+        let is_updated = |id: &VolumeId| wanted.updates().any(|(base, ..)| base == *id);
+        self.origins.retain(|uid, _| created.contains(uid));
+        self.copied.retain(|id, _| created.contains(&id.to_string()) || is_updated(id));
+        self.ended_updates.retain(|id, _| is_updated(id));
     }
 
     /// Begins all work that is due, and publishes the view. Returns when to call this again.
@@ -277,6 +300,8 @@ impl StorageTask {
             failures: &self.failures,
             failed_snapshots: &self.failed_snapshots,
             quiesced: &self.quiesced,
+            ended_updates: &self.ended_updates,
+            copied: &self.copied,
             now_ms: self.now_ms(),
         });
         for (object, work) in plan.begin {
@@ -304,7 +329,8 @@ impl StorageTask {
             .filter_map(|(id, scan)| Some((id.clone(), scan.usage.clone()?)))
             .collect();
         let deleting = self.wanted.as_ref().map(DesiredStorage::deleting).unwrap_or_default();
-        self.publish(View { pools, volumes, images, snapshots, usage, deleting });
+        let (bases, origins) = (plan.bases, self.origins.clone());
+        self.publish(View { pools, volumes, images, snapshots, usage, deleting, bases, origins });
         wake
     }
 
@@ -317,6 +343,8 @@ impl StorageTask {
                 && before.images == view.images
                 && before.snapshots == view.snapshots
                 && before.deleting == view.deleting
+                && before.bases == view.bases
+                && before.origins == view.origins
             {
                 return false;
             }
@@ -356,6 +384,21 @@ impl StorageTask {
             self.pools.values().filter(|other| other.id != pool.id && is_usable(&other.id));
         let others = local_first(others);
         let (dialer, replicas) = (self.dialer.clone(), Arc::clone(&self.replicas));
+        let name = object.id.name();
+        let mut wanted = self.wanted.iter().flat_map(|wanted| &wanted.volumes);
+        let bandwidth_max = wanted.find(|it| it.uid == name).map_or(0, |it| it.bandwidth_max);
+        let remote = {
+            let (dialer, progress) = (dialer.clone(), Arc::clone(&progress));
+            let bandwidth = Arc::clone(&self.bandwidth);
+            move |address, source| RemoteDisk {
+                address,
+                source,
+                dialer,
+                progress,
+                bandwidth,
+                bandwidth_max,
+            }
+        };
         self.jobs.spawn(async move {
             let result = match (work, object.id) {
                 (StorageWork::Fetch { sources, bytes }, ObjectId::Image(image)) => {
@@ -363,31 +406,40 @@ impl StorageTask {
                         .await
                         .map(JobOutcome::Image)
                 }
-                (StorageWork::Copy { address, source, bytes }, ObjectId::Volume(volume)) => {
-                    let from = RemoteDisk { address, source, dialer, progress };
-                    copy_volume(from, pool, volume, bytes).await.map(JobOutcome::Volume)
+                (StorageWork::Copy { address, source, bytes, image }, ObjectId::Volume(id)) => {
+                    let outcome =
+                        if id.is_base() { JobOutcome::Volume } else { JobOutcome::Renamed };
+                    copy_volume(remote(address, source), pool, (id, bytes), image)
+                        .await
+                        .map(outcome)
                 }
                 (
                     StorageWork::CopySnapshot { address, source, volume, base, bytes },
                     ObjectId::Snapshot(id),
-                ) => {
-                    let from = RemoteDisk { address, source, dialer, progress };
-                    copy_snapshot(from, pool, base, (volume, id), bytes)
-                        .await
-                        .map(JobOutcome::Snapshot)
-                }
+                ) => copy_snapshot(remote(address, source), pool, base, (volume, id), bytes)
+                    .await
+                    .map(JobOutcome::Snapshot),
                 (StorageWork::Restore { backup, disk, bytes }, ObjectId::Volume(volume)) => {
                     restore_volume(&pool, volume, bytes, (&backup, &disk), &progress)
                         .await
                         .map(JobOutcome::Volume)
                 }
                 (StorageWork::FromReplica { source, address, bytes }, ObjectId::Volume(id)) => {
-                    let same = VolumeSource { volume_uid: id.to_string(), ..Default::default() };
-                    let from = RemoteDisk { address, source: same, dialer, progress };
-                    replicas
-                        .create_volume(pool, (id, bytes), &source, from)
-                        .await
-                        .map(JobOutcome::Volume)
+                    let from = (&source, !address.is_empty());
+                    match replicas.create_volume(&pool.id, (id, bytes), from, &progress).await {
+                        Ok(None) if address.is_empty() => {
+                            let blank = StorageWork::Create { bytes };
+                            blocking(move || call(&pool, ObjectId::Volume(id), blank)).await
+                        }
+                        Ok(None) => {
+                            let same = VolumeSource { volume_uid: name, ..VolumeSource::default() };
+                            let copied =
+                                copy_volume(remote(address, same), pool, (id, bytes), None);
+                            copied.await.map(JobOutcome::Renamed)
+                        }
+                        Ok(Some(volume)) => Ok(JobOutcome::Volume(volume)),
+                        Err(error) => Err(error),
+                    }
                 }
                 (work @ StorageWork::Delete, id @ ObjectId::Volume(volume)) => {
                     blocking(move || {
@@ -417,7 +469,9 @@ impl StorageTask {
         match ended {
             JobEnd::Work { object, result } => {
                 let _log = self.log_span(&object).entered();
-                let work = self.running.remove(&object).map(|running| running.work);
+                let running = self.running.remove(&object);
+                let counters = running.as_ref().map(|running| running.progress.counters());
+                let work = running.map(|running| running.work);
                 match result {
                     Ok(outcome) => {
                         tracing::info!(
@@ -427,6 +481,9 @@ impl StorageTask {
                             "storage work finished"
                         );
                         self.failures.remove(&object);
+                        if let (ObjectId::Volume(id), Some(work)) = (object.id, &work) {
+                            self.record_origin(id, work, &outcome, counters.unwrap_or_default());
+                        }
                         self.record_outcome(&object, outcome);
                     }
                     Err(error) => self.record_failure(object, work, &error),
@@ -443,6 +500,37 @@ impl StorageTask {
         if !*self.scanned.borrow() && self.scans.values().all(is_known) {
             self.pass();
             self.scanned.send_replace(true);
+        }
+    }
+
+    /// Remembers how a volume or a base got its content.
+    fn record_origin(
+        &mut self,
+        id: VolumeId,
+        work: &StorageWork,
+        outcome: &JobOutcome,
+        counters: CopyCounters,
+    ) {
+        match (work, outcome) {
+            (_, JobOutcome::Blank(_)) => {
+                self.origins.insert(id.to_string(), VolumeOrigin::Blank);
+            }
+            (StorageWork::Receive { .. }, _) => {
+                self.origins.insert(id.to_string(), VolumeOrigin::Base);
+            }
+            (StorageWork::Copy { .. }, _) => {
+                self.copied.insert(id, counters);
+                self.end_update(id, String::new());
+            }
+            _ => {}
+        }
+    }
+
+    /// Records the end of a base's update, if one is wanted.
+    fn end_update(&mut self, base: VolumeId, error: String) {
+        let mut updates = self.wanted.iter().flat_map(DesiredStorage::updates);
+        if let Some((.., update)) = updates.find(|(id, ..)| *id == base) {
+            self.ended_updates.insert(base, EndedUpdate { id: update.id.clone(), error });
         }
     }
 
@@ -475,18 +563,38 @@ impl StorageTask {
             _ => WorkFailure::again(before, reason, self.now_ms()),
         };
         self.scan_soon(&object.pool);
-        self.failures.insert(object, failure);
+        match (object.id, work) {
+            (ObjectId::Volume(id), Some(StorageWork::Copy { .. }))
+                if id.is_base() && failure.count >= TRIES_MAX =>
+            {
+                self.failures.remove(&object);
+                self.end_update(id, failure.reason);
+            }
+            _ => drop(self.failures.insert(object, failure)),
+        }
     }
 
     /// Applies a job's result to the pool's inventory, without waiting for the next scan.
     fn record_outcome(&mut self, object: &StorageObject, outcome: JobOutcome) {
+        let former = match &outcome {
+            JobOutcome::Renamed(info) if info.id.is_base() => Some([info.id.volume(), info.id]),
+            JobOutcome::Renamed(info) => Some([info.id.base(), info.id]),
+            _ => None,
+        };
         if let Some(scan) = self.scans.get_mut(&object.pool) {
-            scan.changed_meanwhile.insert(object.clone());
+            let ids = former.into_iter().flatten().map(ObjectId::Volume).chain([object.id]);
+            scan.changed_meanwhile.extend(ids.map(|id| StorageObject { id, ..object.clone() }));
         }
-        let status = self.statuses.get_mut(&object.pool);
-        let Some(inventory) = status.and_then(|status| status.inventory.as_mut()) else { return };
+        let Some(status) = self.statuses.get_mut(&object.pool) else { return };
+        let is_eviction = object.is_base() && matches!(outcome, JobOutcome::Deleted);
+        let needs_scan = is_eviction && std::mem::take(&mut status.is_filling);
+        if let Some(scan) = self.scans.get_mut(&object.pool).filter(|_| needs_scan) {
+            scan.due = Instant::now();
+        }
+        let Some(inventory) = &mut status.inventory else { return };
         match (outcome, object.id) {
-            (JobOutcome::Volume(info), _) => {
+            (JobOutcome::Volume(info) | JobOutcome::Blank(info) | JobOutcome::Renamed(info), _) => {
+                former.inspect(|[id, _]| drop(inventory.volumes.remove(id)));
                 inventory.volumes.insert(info.id, info);
             }
             (JobOutcome::Image(info), _) => {
@@ -577,7 +685,20 @@ fn call(pool: &NodePool, id: ObjectId, work: StorageWork) -> Result<JobOutcome, 
     let pool = pool.pool()?;
     Ok(match (work, id) {
         (StorageWork::Create { bytes }, ObjectId::Volume(id)) => {
-            JobOutcome::Volume(pool.create_volume(id, bytes)?)
+            // A volume that an earlier attempt has made from a base is returned as it is.
+            let is_new = pool.volume(id)?.is_none();
+            let info = pool.create_volume(id, bytes)?;
+            if is_new { JobOutcome::Blank(info) } else { JobOutcome::Volume(info) }
+        }
+        (StorageWork::Receive { image, bytes }, ObjectId::Volume(id)) => match pool.volume(id)? {
+            Some(info) => JobOutcome::Volume(info),
+            None => match bases::promote(&**pool, id, image, bytes)? {
+                Some(info) => JobOutcome::Renamed(info),
+                None => JobOutcome::Blank(pool.create_volume(id, bytes)?),
+            },
+        },
+        (StorageWork::KeepAsBase, ObjectId::Volume(id)) => {
+            JobOutcome::Renamed(bases::keep(&**pool, id)?)
         }
         (StorageWork::Clone { image, bytes }, ObjectId::Volume(id)) => {
             JobOutcome::Volume(pool.clone_image(id, image, bytes)?)
@@ -644,7 +765,12 @@ fn differs(a: &View, b: &View) -> bool {
         let snapshots = view.snapshots.iter();
         snapshots.map(|s| (s.uid.clone(), s.state, s.state_reason.clone(), s.quiesced)).collect()
     };
+    let bases = |view: &View| -> Vec<_> {
+        let state = |it: &ObservedBase| (it.volume_uid.clone(), it.ended_update.clone());
+        view.bases.iter().map(state).collect()
+    };
     a.images != b.images
+        || bases(a) != bases(b)
         || pools(a) != pools(b)
         || volumes(a) != volumes(b)
         || snapshots(a) != snapshots(b)

@@ -1,6 +1,7 @@
 //! The storage task with real directory pools, and images and volumes that are copied between the
 //! agents of two nodes over loopback.
 
+mod bases;
 mod images;
 mod snapshots;
 mod transfers;

@@ -103,7 +103,7 @@ impl ContentionSampler {
 }
 
 /// The `some avg10` of a PSI file. `None` if the kernel lacks PSI or was booted without it.
-fn pressure(file: &Path) -> Option<f32> {
+pub(crate) fn pressure(file: &Path) -> Option<f32> {
     let text = fs::read_to_string(file).ok()?;
     text.strip_prefix("some avg10=")?.split(' ').next()?.parse().ok()
 }

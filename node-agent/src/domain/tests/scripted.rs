@@ -61,7 +61,7 @@ fn vmm() {
     let lease = std::env::var_os(lease::VARIABLE).filter(|_| !is_old);
     let _mapped = lease.map(|path| Lease::open(path.as_ref()).unwrap());
     let incoming = arguments.contains(&"--incoming");
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(serve(config, value("--socket"), value("--state-dir"), incoming));
 }
 
@@ -290,6 +290,9 @@ impl VmmService for Vmm {
         self.change(|status| status.set_state(VmmState::Paused));
         if self.how == "save-slowly" {
             while !self.dir.join("saved").exists() {
+                if self.status.borrow().state() == VmmState::Running {
+                    return Err(Status::cancelled("the save was cancelled"));
+                }
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         }
@@ -506,6 +509,13 @@ impl VmmService for Vmm {
         }
     }
 
+    async fn pace_migration(
+        &self,
+        _: Request<drover_proto::vmm::v1::PaceMigrationRequest>,
+    ) -> Answer<drover_proto::vmm::v1::PaceMigrationResponse> {
+        Err(Status::unimplemented("its status does not offer pacing"))
+    }
+
     async fn set_allocation(
         &self,
         _: Request<drover_proto::vmm::v1::SetAllocationRequest>,
@@ -518,6 +528,9 @@ impl VmmService for Vmm {
         request: Request<CancelMigrationRequest>,
     ) -> Answer<VmmStatus> {
         let id = request.into_inner().migration_id;
+        if id.is_empty() {
+            return Ok(self.change(|status| status.set_state(VmmState::Running)));
+        }
         Ok(self.set_migration(id, MigrationRole::Source, MigrationProgress::Failed))
     }
 

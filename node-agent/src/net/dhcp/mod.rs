@@ -31,6 +31,7 @@ use tracing::Instrument;
 
 use self::settings::Settings;
 use self::socket::TapSocket;
+pub use self::socket::close_all;
 use super::{read_attribute, tap_name};
 use crate::domain::DomainView;
 

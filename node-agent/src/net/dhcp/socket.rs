@@ -1,12 +1,15 @@
 //! A packet socket on a tap. It receives the guest's requests before the bridge and its filters do,
 //! and sends straight to the guest.
 
+use std::collections::BTreeSet;
+use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 
 use libc::{
     BPF_ABS, BPF_B, BPF_H, BPF_IND, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_LDX, BPF_MSH, BPF_RET,
 };
+use parking_lot::Mutex;
 use rustix::net::sockopt::set_socket_recv_buffer_size;
 use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, socket_with};
 use tokio::io::Interest;
@@ -52,7 +55,36 @@ const FILTER: [libc::sock_filter; 17] = [
     step(BPF_RET | BPF_K, 0),
 ];
 
+/// The descriptors of all open sockets.
+static OPEN: Mutex<BTreeSet<RawFd>> = Mutex::new(BTreeSet::new());
+const CLOSING_THREADS: usize = 64;
+
+/// Closes all sockets in parallel, just before the agent exits. Each close waits about 13 ms for an RCU
+/// grace period, and an exiting process would wait for them in turn.
+pub fn close_all() {
+    let (open, Ok(null)) = (OPEN.lock(), File::open("/dev/null")) else { return };
+    let all = Vec::from_iter(open.iter().copied());
+    std::thread::scope(|scope| {
+        for part in all.chunks(all.len().div_ceil(CLOSING_THREADS).max(1)) {
+            // SAFETY: the lock keeps the descriptors open, and dup3 leaves them valid for their owners.
+            let close = || {
+                part.iter().for_each(|fd| unsafe {
+                    libc::dup3(null.as_raw_fd(), *fd, libc::O_CLOEXEC);
+                })
+            };
+            // Without a thread, the exit closes them.
+            let _ = std::thread::Builder::new().spawn_scoped(scope, close);
+        }
+    });
+}
+
 pub(super) struct TapSocket(AsyncFd<OwnedFd>);
+
+impl Drop for TapSocket {
+    fn drop(&mut self) {
+        OPEN.lock().remove(&self.0.as_raw_fd());
+    }
+}
 
 impl TapSocket {
     pub(super) fn open(tap: &str) -> io::Result<Self> {
@@ -66,7 +98,9 @@ impl TapSocket {
         set_option(&socket, libc::SOL_PACKET, PACKET_IGNORE_OUTGOING, &1_i32)?;
         packet::bind(&socket, tap, libc::ETH_P_ALL as u16)?;
         // SAFETY: the `AsyncFd` owns the descriptor, which stays open until it is dropped.
-        Ok(Self(unsafe { AsyncFd::register(socket) }.map_err(|error| error.into_parts().1)?))
+        let socket = unsafe { AsyncFd::register(socket) }.map_err(|error| error.into_parts().1)?;
+        OPEN.lock().insert(socket.as_raw_fd());
+        Ok(Self(socket))
     }
 
     /// Fails when the tap goes down or is deleted. Cancel safe.

@@ -127,6 +127,8 @@ impl World {
             failures: &self.failures,
             failed_snapshots: &self.failed_snapshots,
             quiesced: &self.quiesced,
+            ended_updates: &BTreeMap::new(),
+            copied: &BTreeMap::new(),
             now_ms: NOW,
         })
     }
@@ -156,7 +158,7 @@ fn before_the_controllers_first_message_nothing_is_done_and_everything_reported(
 /// The work for `copied(1)`.
 fn copy_work() -> StorageWork {
     let source = VolumeSource { volume_uid: uid(1), ..VolumeSource::default() };
-    StorageWork::Copy { address: "10.0.0.1:7401".into(), source, bytes: MIB }
+    StorageWork::Copy { address: "10.0.0.1:7401".into(), source, bytes: MIB, image: None }
 }
 
 #[test]

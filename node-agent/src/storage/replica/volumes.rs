@@ -3,9 +3,8 @@
 //! In a live migration, the destination creates its volumes from the replica. Once the source's VMM
 //! tracks writes, the destination pulls one more round into those volumes, and the VMM sends only
 //! the blocks that it has tracked. ZFS verifies that the round fits the volume. If it does not, the
-//! VMM copies the whole disk.
+//! VMM compares the whole disk.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use drover_proto::agent::v1::replica_service_client::ReplicaServiceClient;
@@ -14,38 +13,30 @@ use drover_storage::PoolError;
 use drover_storage::pool::{Pool, VolumeId, VolumeInfo};
 use uuid::Uuid;
 
-use super::super::NodePool;
-use super::super::copy_volume::{RemoteDisk, connect, copy_volume};
+use super::super::TransferProgress;
+use super::super::copy_volume::connect;
 use super::pull::{Pull, PullMode, parse_volumes};
 use super::{Replicas, plan};
-use crate::error::{Error, blocking};
+use crate::error::Error;
 
 impl Replicas {
-    /// Creates a volume from a replica. `from` has an address only in a cold migration.
+    /// Creates a volume from a replica. Returns `None` if a migration must do without the replica.
     pub(in crate::storage) async fn create_volume(
         &self,
-        pool: Arc<NodePool>,
+        pool: &str,
         (id, bytes): (VolumeId, u64),
-        source: &ReplicaSource,
-        from: RemoteDisk,
-    ) -> Result<VolumeInfo, Error> {
-        let is_cold = !from.address.is_empty();
-        let mut cloning = Box::pin(self.clone_replica(&pool.id, (id, bytes), source, is_cold));
-        let cloned = loop {
+        (source, is_cold): (&ReplicaSource, bool),
+        progress: &TransferProgress,
+    ) -> Result<Option<VolumeInfo>, Error> {
+        let mut cloning = Box::pin(self.clone_replica(pool, (id, bytes), source, is_cold));
+        loop {
             match tokio::time::timeout(super::TICK, &mut cloning).await {
-                Ok(cloned) => break cloned?,
-                Err(_) => from.progress.set(self.copied_bytes(&pool.id, &source.domain_uid), bytes),
+                Ok(cloned) => return cloned,
+                Err(_) => progress.set(self.copied_bytes(pool, &source.domain_uid), bytes),
             }
-        };
-        drop(cloning);
-        match cloned {
-            Some(volume) => Ok(volume),
-            None if is_cold => copy_volume(from, pool, id, bytes).await,
-            None => blocking(move || Ok(pool.pool()?.create_volume(id, bytes)?)).await,
         }
     }
 
-    /// Returns `None` if a migration must do without the replica.
     async fn clone_replica(
         &self,
         pool: &str,
@@ -104,12 +95,6 @@ impl Replicas {
             }
             _ => Ok(()),
         }
-    }
-
-    /// Whether a volume was created from a replica, and therefore was never blank. Blocks.
-    pub(crate) fn is_from_replica(&self, pool: &str, volume: &str) -> Result<bool, Error> {
-        let Ok(pool) = self.pool(pool) else { return Ok(false) };
-        pool.with_zfs(|zfs| zfs.is_from_replica(volume.parse()?))
     }
 
     /// The replication of a domain that this node owns.

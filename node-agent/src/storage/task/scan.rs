@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_storage::pool::{Contents, PoolUsage, SnapshotInfo, VolumeInfo};
+use drover_storage::pool::{
+    Contents, FillLevel, FillThresholds, PoolUsage, SnapshotInfo, VolumeInfo,
+};
 use tokio::time::Instant;
 
 use super::super::NodePool;
@@ -119,6 +121,7 @@ impl StorageTask {
         };
         scan.failed = 0;
         scan.due = Instant::now() + SCAN_INTERVAL;
+        status.is_filling = usage.level(FillThresholds::default()) != FillLevel::Fine;
         scan.usage = Some(usage);
         status.fault = None;
         if let Some(opened) = self.pools.get(pool) {

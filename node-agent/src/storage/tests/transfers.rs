@@ -17,7 +17,7 @@ use super::read_volume::{KnownDigests, send_disk};
 use super::*;
 
 /// A node whose volume 1 begins with [`content`].
-async fn source() -> Node {
+pub(super) async fn source() -> Node {
     let node = node().await;
     node.want(vec![blank(1)], vec![]).await;
     node.until_ready(1).await;
@@ -28,11 +28,11 @@ async fn source() -> Node {
     node
 }
 
-fn copied(from: impl ToString) -> WantedVolume {
+pub(super) fn copied(from: impl ToString) -> WantedVolume {
     WantedVolume { copy_from: from.to_string(), ..blank(1) }
 }
 
-fn lock(node: &Node, n: u8) -> Option<std::fs::File> {
+pub(super) fn lock(node: &Node, n: u8) -> Option<std::fs::File> {
     let path = node.path(n);
     let file = std::fs::File::options().write(true).open(path).unwrap();
     let locked = rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive);
@@ -67,7 +67,7 @@ fn reason(view: &View) -> &str {
 }
 
 impl Node {
-    async fn until_reason(&self, words: &str) {
+    pub(super) async fn until_reason(&self, words: &str) {
         self.until(words, |view| reason(view).contains(words)).await;
     }
 
@@ -272,13 +272,14 @@ async fn proxy(to: SocketAddr, cuts: usize, bytes: usize, hangs: bool) -> Socket
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_copy_is_restarted() {
     let source = source().await;
-    for bytes in [1000, 100_000, 2 * MIB + 100, 3 * MIB + 100] {
+    for bytes in [1000, 100_000, MIB + 3000] {
         let node = node().await;
         let address = proxy(source.address, 1, bytes, false).await;
         node.want(vec![copied(address)], vec![]).await;
         let tried = format!("retrying after: {address}: ");
         node.until_reason(&tried).await;
-        assert_eq!(node.pool().list().unwrap().volumes, [], "after {bytes} bytes");
+        let volumes = node.pool().list().unwrap().volumes;
+        assert!(volumes.iter().all(|volume| volume.id.is_base()), "after {bytes} bytes");
         node.until_ready(1).await;
         assert!(node.has_the_content(), "after {bytes} bytes");
         node.until_no_leftovers().await;
@@ -307,29 +308,24 @@ async fn a_copy_that_is_not_wanted_any_more_unlocks_its_source() {
     }
 }
 
-/// When either agent dies in the middle of a copy, its draft is removed after the next start, and
-/// the volume is copied again.
+/// When either agent dies in the middle of a copy, the copy continues from its base.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_restarts_after_either_agent_crashes() {
     let (source, node) = (source().await, node().await);
-    let address = proxy(source.address, usize::MAX, 2 * MIB, true).await;
+    let address = proxy(source.address, usize::MAX, MIB + 3000, true).await;
     node.want(vec![copied(address)], vec![]).await;
     node.until_reason("copying from ").await;
     let deadline = Instant::now() + LONG;
-    while node.leftovers().is_empty() {
+    let bases = || node.pool().list().unwrap().volumes;
+    while bases().iter().all(|base| base.allocated_bytes < Some(MIB as u64)) {
         assert!(Instant::now() < deadline, "{:?}", node.handle.view());
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    // Simulate a crash: leave an unlocked draft.
-    let half = node.dir.path().join("pool").join(&node.leftovers()[0]);
-    std::fs::copy(&half, half.with_file_name(uuid::Uuid::new_v4().to_string())).unwrap();
     let dir = temporary_dir();
     std::fs::rename(node.dir.path().join("pool"), dir.path().join("pool")).unwrap();
     drop(node);
 
     let node = node_in(dir).await;
-    node.until_no_leftovers().await;
-    assert_eq!(node.pool().list().unwrap().volumes, []);
     let address = source.address;
     let pool = temporary_dir();
     std::fs::rename(source.dir.path().join("pool"), pool.path().join("pool")).unwrap();
@@ -340,6 +336,7 @@ async fn a_copy_restarts_after_either_agent_crashes() {
     node.want(vec![copied(source.address)], vec![]).await;
     node.until_ready(1).await;
     assert!(node.has_the_content());
+    assert_eq!(node.handle.view().volumes[0].copy.as_ref().unwrap().reused_bytes, MIB as u64);
 }
 
 /// An agent that sends these answers.
@@ -373,6 +370,14 @@ impl AgentService for Scripted {
     type ImportImageStream = Answers<ImportImageResponse>;
     type ReadImageStream = Answers<drover_proto::agent::v1::ReadImageResponse>;
     type ReadVolumeStream = Answers<ReadSnapshotResponse>;
+    type PullVolumeStream = Answers<drover_proto::agent::v1::PullVolumeResponse>;
+
+    async fn pull_volume(
+        &self,
+        _: Request<Streaming<drover_proto::agent::v1::PullVolumeRequest>>,
+    ) -> Result<Response<Self::PullVolumeStream>, Status> {
+        Err(Status::unimplemented(""))
+    }
 
     async fn read_volume(
         &self,
@@ -453,7 +458,7 @@ async fn wrong_data_from_another_agent_is_refused_and_nothing_is_left() {
         ("zeros behind it", vec![first(), zeros(8 * MIB + 1)], "has no digest"),
         ("between", vec![first(), Ok(good(512))], "512 is misaligned or outside the disk"),
         ("beyond", vec![first(), Ok(good(8 * MIB))], "is misaligned or outside the disk"),
-        ("backwards", vec![first(), Ok(good(MIB)), Ok(good(0))], "content between 2097152"),
+        ("backwards", vec![first(), Ok(good(MIB)), Ok(good(0))], "is out of order"),
         ("too large", vec![size(1 << 60)], "bytes: 1152921504606846976"),
         ("an error", vec![first(), Ok(good(0)), Err(Status::internal("disk"))], "disk"),
         ("a full house", vec![first(), busy()], "others first"),
@@ -462,7 +467,8 @@ async fn wrong_data_from_another_agent_is_refused_and_nothing_is_left() {
         node.want(vec![copied(scripted(answers).await)], vec![]).await;
         node.until_reason(words).await;
         node.until_no_leftovers().await;
-        assert_eq!(node.pool().list().unwrap().volumes, [], "{what}");
+        node.want(vec![], vec![garbage(1)]).await;
+        node.until(what, |view| view.volumes.is_empty() && view.bases.is_empty()).await;
     }
     // A volume that has grown at its source is copied in full. Offset-only messages write nothing.
     let node = node().await;
