@@ -22,6 +22,7 @@ pub(crate) enum AgentFeature {
     Replicas,
     Nat,
     CpuCredits,
+    Bases,
 }
 
 impl AgentFeature {
@@ -32,6 +33,7 @@ impl AgentFeature {
             Self::Replicas => has("replicas"),
             Self::Nat => has("nat"),
             Self::CpuCredits => has("cpu-credits"),
+            Self::Bases => has("bases"),
             Self::Backups
             | Self::AutomaticRestart
             | Self::PoolChange
@@ -65,6 +67,7 @@ impl AgentFeature {
             Self::Replicas => "replicas",
             Self::Nat => "NAT networks",
             Self::CpuCredits => "CPU credits",
+            Self::Bases => "copies in advance and bandwidth limits",
         };
         format!("does not support {name}: upgrade its agent")
     }

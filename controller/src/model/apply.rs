@@ -342,7 +342,8 @@ impl World {
 
     /// The nodes whose desired state has a part for the domain.
     fn nodes_with_part(&self, domain: &DomainRecord) -> impl Iterator<Item = NodeId> {
-        self.desiring_nodes(domain).into_iter().chain(replica_nodes(domain))
+        let bases = domain.bases.iter().map(|base| base.node_id());
+        self.desiring_nodes(domain).into_iter().chain(replica_nodes(domain)).chain(bases)
     }
 
     /// The nodes that have a fence job for one of these domains.
@@ -572,7 +573,8 @@ impl World {
                     || is_dead(now) != is_dead(stored)
             })
         });
-        if stored.is_none() || record.is_none() || !same_cpu {
+        let [had, has] = [stored, record.as_ref()].map(|row| row.map(|row| row.copy_bandwidth_max));
+        if stored.is_none() || record.is_none() || !same_cpu || had != has {
             dirty.nodes.insert(id.clone());
         }
         match record.as_ref().is_some_and(is_awaited) {
@@ -770,6 +772,7 @@ impl World {
             self.failing_over.insert_mut(id.clone());
         }
         self.replicas.put(&row.value);
+        self.bases.put(&row.value);
         self.addresses.put_domain(&row.value);
         self.domains.insert_mut(id, row);
     }
@@ -795,6 +798,7 @@ impl World {
         if let Some(stored) = stored.filter(|_| !is_state) {
             self.failing_over.remove_mut(id);
             self.replicas.remove(id, &stored.value);
+            self.bases.remove(id, &stored.value);
             self.addresses.remove_domain(&stored.value);
             for node in nodes_of(&stored.value) {
                 self.by_node.remove(&node, id);
@@ -920,6 +924,7 @@ fn has_same_load(before: &DomainRecord, now: &DomainRecord) -> bool {
         && before.rescue_image == now.rescue_image
         && ends(before) == ends(now)
         && before.replication == now.replication
+        && before.bases == now.bases
         && before.spec == now.spec
         && records::needs(before) == records::needs(now)
 }

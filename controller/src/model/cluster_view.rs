@@ -71,8 +71,9 @@ impl World {
         domains: impl Iterator<Item = &'a Versioned<DomainRecord>>,
     ) {
         (view.slower, view.strategy) = (self.speeds.slowdown(), self.strategy());
+        view.sent_share = self.speeds.sent_share();
         for (id, node) in &mut view.nodes {
-            node.link_bytes_per_second = self.speeds.link_of(id);
+            node.link_bytes_per_second = self.copy_bandwidth(id);
         }
         let (blocked, crowded) = (self.blocked_by_garbage(), super::CrowdedBridges::of(self));
         // Cache the results: most domains share a few CPU models and machine types.
@@ -137,6 +138,7 @@ impl World {
                 needs: needs(domain),
                 disks: self.pool_needs(domain),
                 data: self.data_of(domain, observed),
+                bases: self.bases_of(domain, observed),
                 mobility,
                 excluded,
                 origin: self.origin(domain),
@@ -196,14 +198,42 @@ impl World {
             capacity: Resources { vcpus: capacity.vcpus, memory_bytes: capacity.memory_bytes },
             reserved,
             pools: seen.map(|seen| self.pools(id, seen)).unwrap_or_default(),
-            link_bytes_per_second: self.speeds.link_of(id),
+            link_bytes_per_second: self.copy_bandwidth(id),
             migrations: load.map_or(0, |load| load.migrations),
             labels: Arc::new(node.labels.clone()),
         };
+        // Bases give way to other data.
+        for domain in self.bases_on(id).map(|(_, row)| &row.value) {
+            let base = super::bases::base_on(domain, id.as_str()).into_iter();
+            for (volume, bytes) in base.flat_map(|base| self.base_data(observed, domain, base)) {
+                if let Some(pool) = view.pools.get_mut(&volume.pool) {
+                    pool.used_bytes = pool.used_bytes.saturating_sub(bytes);
+                }
+            }
+        }
         if view.migrations > 0 {
             self.add_migrations(&mut view, id, observed);
         }
         view
+    }
+
+    /// The bytes per second of the node's migrations: as observed, and within its limit.
+    fn copy_bandwidth(&self, id: &NodeId) -> u64 {
+        let limit = self.nodes.get(id).map(|row| row.value.copy_bandwidth_max);
+        self.speeds.link_of(id).min(limit.filter(|limit| *limit != 0).unwrap_or(u64::MAX))
+    }
+
+    /// The nodes that have bases of the domain's disks, with their data, the largest first.
+    fn bases_of(&self, domain: &DomainRecord, observed: &Observed) -> Vec<(NodeId, u64)> {
+        let bases = domain.bases.iter().map(|base| {
+            let data = self.base_data(observed, domain, base);
+            let usable =
+                data.map(|(volume, bytes)| bytes.min(observed.data_bytes(&domain.node, volume)));
+            (base.node_id(), usable.sum())
+        });
+        let mut bases = Vec::from_iter(bases.filter(|(_, bytes)| *bytes > 1));
+        bases.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
+        bases
     }
 
     /// Counts the load and the remaining data of the migrations in progress on their destination.

@@ -19,7 +19,7 @@ const SENT_BYTES_MIN: u64 = 1 << 30;
 #[derive(Clone, Debug)]
 struct Sample {
     source: NodeId,
-    /// The memory size plus the disk bytes transferred.
+    /// The memory size plus the data on the disks.
     bytes: u64,
     /// From the request to completion.
     took_ms: u64,
@@ -50,10 +50,17 @@ impl MigrationSpeeds {
         if record.state() != OperationState::Succeeded || report.pages_sent == 0 {
             return;
         }
+        // A migration that starts from a base shows the speed of the disks, not that of the link.
+        if report.disk_reused_bytes > report.disk_bytes_sent.saturating_mul(2) {
+            return;
+        }
         let is_unlimited = record.limits.is_none_or(|limits| limits.bandwidth_max == 0);
         let sample = Sample {
             source: NodeId::trusted(NodeId::bare(&report.from_node)),
-            bytes: report.memory_bytes.saturating_add(report.disk_bytes_sent),
+            bytes: match report.data_bytes {
+                0 => report.memory_bytes.saturating_add(report.disk_bytes_sent),
+                bytes => bytes,
+            },
             took_ms: u64::try_from(end - start).unwrap_or(0),
             copy: is_unlimited.then(|| (report.bytes_sent, (report.total_us / 1000).cast_signed())),
         };
@@ -98,6 +105,15 @@ impl MigrationSpeeds {
         let estimate = |sample: &Sample| live_move_time(sample.bytes, self.link_of(&sample.source));
         let needs: Duration = samples().map(estimate).sum();
         if needs.is_zero() { 0.0 } else { took_ms as f64 / 1000.0 / needs.as_secs_f64() }
+    }
+
+    /// The bytes sent for each byte of memory and disk data, once enough were copied. Zero pages,
+    /// images and compression lower it, and guests' writes raise it.
+    pub(super) fn sent_share(&self) -> Option<f64> {
+        let copies = self.samples.values().filter_map(|one| Some((one.copy?.0, one.bytes)));
+        let (sent, data) =
+            copies.fold((0.0, 0.0), |sum, one| (sum.0 + one.0 as f64, sum.1 + one.1 as f64));
+        (sent >= SENT_BYTES_MIN as f64 && data > 0.0).then(|| sent / data)
     }
 
     pub(super) fn last_end_ms(&self) -> Option<i64> {

@@ -8,13 +8,14 @@ use std::mem;
 use std::sync::Arc;
 
 use drover_proto::agent::v1::{
-    ObservedDomain, ObservedImage, ObservedJob, ObservedPool, ObservedSnapshot, ObservedVolume,
-    Report,
+    ObservedBase, ObservedDomain, ObservedImage, ObservedJob, ObservedPool, ObservedSnapshot,
+    ObservedVolume, Report,
 };
 use drover_proto::v1::{DomainSpec, NodeUsage, PoolState};
 use drover_types::NodeId;
 use rpds::RedBlackTreeMapSync;
 
+use super::bases::have_updates_changed;
 use super::load_history::LoadHistory;
 use super::progress::Transfers;
 use super::replicas::ReportedReplicas;
@@ -67,6 +68,8 @@ pub struct NodeObservation {
     pub jobs: Vec<ObservedJob>,
     /// The replicas that it holds or should hold.
     pub(crate) replicas: ReportedReplicas,
+    /// Its bases, sorted by volume uid.
+    pub(crate) bases: Arc<[ObservedBase]>,
     /// The averages of its load.
     pub(crate) load: Arc<LoadHistory>,
     /// The uids of the domains that it reports as unassigned.
@@ -80,7 +83,7 @@ impl NodeObservation {
     ///
     /// A full report mostly repeats the previous one, so unchanged entries are compared but not
     /// copied.
-    pub fn take(&mut self, report: Report, acked_revision: u64, now_ms: u64) -> ReportChanges {
+    pub fn take(&mut self, mut report: Report, acked_revision: u64, now_ms: u64) -> ReportChanges {
         let (session_changed, knew) = (self.session_state(), self.acked_revision);
         self.last_seen_ms = now_ms;
         self.reported = true;
@@ -98,7 +101,11 @@ impl NodeObservation {
         let has_loads = gone.is_none() || !report.domains.is_empty();
         let replicas = ReportedReplicas::new(report.replicas, report.wall_seconds);
         let replicas_before = mem::replace(&mut self.replicas, replicas);
+        report.bases.sort_by(|a, b| a.volume_uid.cmp(&b.volume_uid));
+        let bases_before = mem::replace(&mut self.bases, report.bases.into());
+        self.transfers.take_bases(&self.bases, now_ms);
         let changes = ReportChanges {
+            base_updates: have_updates_changed(&bases_before, &self.bases),
             replicas: self.replicas.changes(&replicas_before),
             session_changed: self.session_state() != session_changed,
             acked_since: self.acked_since(knew),
@@ -138,6 +145,7 @@ impl NodeObservation {
             volumes: changed(&before.volumes, &self.volumes),
             snapshots: changed(&before.snapshots, &self.snapshots),
             replicas: self.replicas.changes(&before.replicas),
+            base_updates: have_updates_changed(&before.bases, &self.bases),
             images: self.images != before.images,
             pools: self.pools != before.pools,
         }
@@ -178,6 +186,7 @@ impl NodeObservation {
         self.snapshots.clear();
         self.jobs.clear();
         self.replicas = ReportedReplicas::default();
+        self.bases = Arc::default();
         self.quiet_domains.clear();
         self.nat_limited_domains.clear();
         self.routing_error.clear();
@@ -201,6 +210,8 @@ pub struct ReportChanges {
     pub snapshots: BTreeSet<String>,
     /// The uids of the domains whose replicas have changed.
     pub replicas: BTreeSet<String>,
+    /// An update of one of the node's bases has ended.
+    pub base_updates: bool,
     /// The node's images have changed.
     pub images: bool,
     /// The node's pools have changed.
@@ -241,6 +252,7 @@ fn replace_domain(current: &mut ObservedDomain, reported: ObservedDomain) -> boo
 
 fn replace_volume(current: &mut ObservedVolume, reported: ObservedVolume) -> bool {
     current.allocated_bytes = reported.allocated_bytes;
+    current.copy.clone_from(&reported.copy);
     replace_any(current, reported)
 }
 

@@ -4,8 +4,11 @@
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use drover_proto::agent::v1::{ObservedDomain, ObservedSnapshot, ObservedVolume};
+use drover_proto::agent::v1::{ObservedBase, ObservedDomain, ObservedSnapshot, ObservedVolume};
 use drover_proto::v1::{SnapshotState, VolumeState};
+
+/// The key under which a node's updates of bases count as one transfer. It runs one at a time.
+pub(crate) const BASE_UPDATES: &str = "bases";
 
 /// The volumes and snapshot parts being filled, and the domains being migrated, by uid.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -42,15 +45,23 @@ impl Transfers {
         self.take(uid, filling.map(|part| part.copied_bytes), now_ms);
     }
 
-    /// Takes the new report of a domain. Skipping zeros is progress too.
+    /// Takes the new report of a domain. Skipping zeros and equal blocks is progress too.
     pub(super) fn take_domain(&mut self, uid: &str, domain: Option<&ObservedDomain>, now_ms: u64) {
         let report = domain.and_then(|domain| domain.migration.as_ref()?.report.as_ref());
         let position = report.map(|report| {
-            [report.bytes_sent, report.zero_pages, report.disk_bytes_sent, report.disk_zero_bytes]
+            let disks = [report.disk_bytes_sent, report.disk_zero_bytes, report.disk_reused_bytes];
+            [report.bytes_sent, report.zero_pages]
                 .into_iter()
+                .chain(disks)
                 .fold(0, u64::wrapping_add)
         });
         self.take(uid, position, now_ms);
+    }
+
+    /// Takes the new report of all bases.
+    pub(super) fn take_bases(&mut self, bases: &[ObservedBase], now_ms: u64) {
+        let done = bases.iter().filter_map(|base| Some(base.copy?.done_bytes));
+        self.take(BASE_UPDATES, done.reduce(u64::wrapping_add), now_ms);
     }
 
     fn take(&mut self, uid: &str, position: Option<u64>, now_ms: u64) {

@@ -129,12 +129,13 @@ pub fn is_active(record: &OperationRecord) -> bool {
     matches!(record.state(), OperationState::Pending | OperationState::Running)
 }
 
-/// Whether the operation moves several domains, each with a migration of its own.
+/// Whether the operation has a plan of moves: it migrates several domains, or copies their disks.
 #[must_use]
 pub fn moves_many(record: &OperationRecord) -> bool {
     match record.kind() {
         OperationKind::DrainNode
         | OperationKind::BalanceCluster
+        | OperationKind::PrepareMaintenance
         | OperationKind::EndMaintenance => true,
         OperationKind::CreateDomain
         | OperationKind::StartDomain

@@ -105,6 +105,7 @@ pub struct World {
     pub(super) unsettled: RedBlackTreeSetSync<DomainId>,
     pub(super) loads: Loads,
     pub(super) replicas: super::replicas::ReplicaIndex,
+    pub(super) bases: super::bases::BaseIndex,
     pub(super) routing: RoutingIndex,
     pub(super) speeds: MigrationSpeeds,
     /// The CPU baseline of each machine version and vendor.
@@ -163,6 +164,7 @@ impl World {
             ("creating", self.creating == other.creating),
             ("unsettled", self.unsettled == other.unsettled),
             ("replicas", self.replicas == other.replicas),
+            ("bases", self.bases == other.bases),
             ("loads", self.loads == other.loads),
             ("routing", self.routing == other.routing),
             ("baselines", self.baselines == other.baselines),

@@ -16,8 +16,8 @@ use super::drain::{listed, live_move_time};
 use super::load::{Bottleneck, CONTENDED_LEVEL, MeasuredLoad, RELIEVED_LEVEL, percent};
 use super::place::{Ceiling, PlaceOptions, Strategy, choose, place};
 use super::unit::{Member, Unit, units};
-use super::view::{ClusterView, Mobility, NodeView, snapshots_follow};
-use drover_types::{DomainId, NodeId, format_size};
+use super::view::{ClusterView, NodeView, snapshots_follow};
+use drover_types::{CopySize, DomainId, NodeId, format_size};
 
 /// The number of contended nodes that one plan considers.
 pub const SOURCES_MAX: usize = 16;
@@ -65,6 +65,8 @@ pub struct BalanceMove {
     pub reason: String,
     /// The domain's memory size.
     pub memory_bytes: u64,
+    /// What the migration copies.
+    pub size: CopySize,
     /// The estimated duration.
     pub expected_time: Duration,
 }
@@ -314,22 +316,21 @@ pub(super) fn moves_of(
 ) -> Vec<BalanceMove> {
     let target = &view.nodes[to];
     let line = |&(id, domain): &Member<'_>| {
-        let memory_bytes =
-            if domain.mobility == Mobility::Live { domain.needs.memory_bytes } else { 0 };
-        let bytes = memory_bytes + domain.data_to_copy(to, target);
+        let size = view.copy_size(domain, to);
         BalanceMove {
             domain: id.clone(),
             from: from.clone(),
             to: to.clone(),
             reason: format!(
                 "{effect}; copies {}{}{}{}",
-                format_size(bytes >> 20 << 20),
+                format_size(size.bytes() >> 20 << 20),
                 domain.disks_words(target),
                 snapshots_follow(domain.snapshots_to_copy(target)),
                 unit.companions_of(id)
             ),
             memory_bytes: domain.needs.memory_bytes,
-            expected_time: live_move_time(bytes, view.nodes[from].link_bytes_per_second),
+            size,
+            expected_time: size.time(view.nodes[from].link_bytes_per_second, view.sent_share),
         }
     };
     unit.0.iter().map(line).collect()

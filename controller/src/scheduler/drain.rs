@@ -14,7 +14,7 @@ use super::unit::{Member, Unit, member_options};
 use super::view::{
     ClusterView, DomainView, LOCATION_LABEL, Mobility, NodeView, Resources, snapshots_follow, vcpus,
 };
-use drover_types::{DomainId, NodeId, format_size};
+use drover_types::{CopySize, DomainId, NodeId, format_size};
 
 /// The minimum bandwidth per concurrent migration. With 100 ms of downtime it allows 5 MiB in the
 /// last round; a guest that dirties memory faster does not converge.
@@ -26,12 +26,6 @@ const VCPUS_PER_MOVE: u32 = 4;
 /// Maximum number of concurrent migrations at any link speed, since each also uses CPU on both
 /// nodes.
 pub const PARALLEL_MOVES_MAX: u32 = 16;
-
-/// The fixed cost of a migration: preparation, switchover and cleanup.
-const MOVE_OVERHEAD: Duration = Duration::from_secs(1);
-
-/// The estimated share of memory and disks that pre-copy sends again, in percent.
-const RESENT_PERCENT: u64 = 20;
 
 /// The maximum number of nodes named in a blocked move's reason, which is stored for each domain.
 const NODES_NAMED_MAX: usize = 5;
@@ -60,8 +54,8 @@ pub struct ProposedMove {
     pub reason: String,
     /// The domain's memory size.
     pub memory_bytes: u64,
-    /// The memory and disk data that the migration copies.
-    pub bytes: u64,
+    /// What the migration copies.
+    pub size: CopySize,
     /// The destination's expected load after this move, as a level.
     pub destination_level: f64,
     /// Estimated from the memory size, the used disk space and the migration's share of the
@@ -90,16 +84,14 @@ pub struct DrainProposal {
 
 /// The number of concurrent migrations that a node's link and CPUs support.
 ///
-/// Each migration gets about [`RATE_FLOOR_BYTES_PER_SECOND`], or `bandwidth_max` if that is
-/// lower. A migration also uses up to one core, so at most one runs per `VCPUS_PER_MOVE` of capacity.
-/// The result is between 1 and [`PARALLEL_MOVES_MAX`]: 2 at 1 Gbit/s, and 16 at 10 Gbit/s (24 by
-/// bandwidth). The same limit applies to destinations.
+/// Each migration gets about [`RATE_FLOOR_BYTES_PER_SECOND`]. A lower cap on each does not raise the
+/// number, because an operator sets it to spare the link. A migration also uses up to one core, so
+/// at most one runs per `VCPUS_PER_MOVE` of capacity. The result is between 1 and
+/// [`PARALLEL_MOVES_MAX`]: 2 at 1 Gbit/s, and 16 at 10 Gbit/s (24 by bandwidth). The same limit applies
+/// to destinations.
 #[must_use]
-pub fn parallel_moves(node: &NodeView, bandwidth_max: u64) -> u32 {
-    let share = match bandwidth_max {
-        0 => RATE_FLOOR_BYTES_PER_SECOND,
-        cap => cap.min(RATE_FLOOR_BYTES_PER_SECOND),
-    };
+pub fn parallel_moves(node: &NodeView) -> u32 {
+    let share = RATE_FLOOR_BYTES_PER_SECOND;
     // Rounded, because an observed speed is somewhat below that of the link.
     let fits = u32::try_from(node.link_bytes_per_second.saturating_add(share / 2) / share)
         .unwrap_or(u32::MAX);
@@ -110,7 +102,7 @@ pub fn parallel_moves(node: &NodeView, bandwidth_max: u64) -> u32 {
 #[must_use]
 pub fn plan_drain(view: &ClusterView, node: &NodeId, options: &DrainOptions) -> DrainProposal {
     let link = view.nodes.get(node).map_or(0, |n| n.link_bytes_per_second);
-    let parallel = view.nodes.get(node).map_or(1, |n| parallel_moves(n, options.bandwidth_max));
+    let parallel = view.nodes.get(node).map_or(1, parallel_moves);
     let mut domains: Vec<_> = view.on(node).collect();
     domains.sort_by(|(a_id, a), (b_id, b)| {
         let largest = |d: &DomainView| (d.needs.memory_bytes, d.needs.vcpus);
@@ -179,10 +171,10 @@ impl<'a> Planner<'a> {
     /// Adds this drain's failures and preferences.
     fn adjust(&self, options: PlaceOptions, unit: &Unit<'_>, preferred: &[NodeId]) -> PlaceOptions {
         let failed = unit.0.iter().filter_map(|(id, _)| self.options.failed.get(*id));
-        let replica = unit.0.first().and_then(|(_, domain)| domain.origin.replica_node());
+        let with_data = unit.0.iter().take(1).flat_map(|(_, domain)| domain.nodes_with_data());
         PlaceOptions {
             avoided: failed.flatten().cloned().collect(),
-            preferred: replica.into_iter().chain(preferred).cloned().collect(),
+            preferred: with_data.chain(preferred).cloned().collect(),
             is_terse: true,
             ..options
         }
@@ -196,7 +188,7 @@ impl<'a> Planner<'a> {
             unreachable: matches!(mobility, Mobility::Unreachable(_)),
             reason,
             memory_bytes: domain.needs.memory_bytes,
-            bytes: 0,
+            size: CopySize::default(),
             destination_level: 0.0,
             expected_time: Duration::ZERO,
         };
@@ -248,22 +240,22 @@ impl<'a> Planner<'a> {
         let has_replica = domain.origin.replica_node() == Some(to);
         let how = match self.view.strategy {
             _ if has_replica => "has its replica",
+            _ if domain.nodes_with_data().any(|node| node == to) => "has a base of its disks",
             _ if preferred.contains(to) => "kept together with its network",
             _ if target.load.strain_with(domain.load) > 0.0 => "least busy",
             Strategy::BestFit => "best fit",
             Strategy::Spread | Strategy::Idlest => "least allocated",
         };
-        let mut bytes = domain.data_to_copy(to, target);
+        let size = self.projected.copy_size(domain, to);
+        let time = size.time(self.rate, self.view.sent_share);
         let (what, expected_time) = match domain.mobility {
             Mobility::Live => {
-                bytes = bytes.saturating_add(domain.needs.memory_bytes);
                 let from = self.view.nodes.get(self.from);
                 let link = from.map_or(self.rate, |node| node.link_bytes_per_second);
-                let alone = live_move_time(bytes, link).mul_f64(self.view.slower);
-                ("", live_move_time(bytes, self.rate).max(alone))
+                ("", time.max(live_move_time(size.bytes(), link).mul_f64(self.view.slower)))
             }
-            _ if bytes > 0 => ("; cold migration, disks are copied", copy_time(bytes, self.rate)),
-            _ if has_replica => ("; cold migration", MOVE_OVERHEAD),
+            _ if size.bytes() > 0 => ("; cold migration, disks are copied", time),
+            _ if has_replica => ("; cold migration", CopySize::OVERHEAD),
             _ => ("; cold migration, no data to copy", Duration::ZERO),
         };
         let violated = match decision.violated.as_slice() {
@@ -278,7 +270,7 @@ impl<'a> Planner<'a> {
             snapshots_follow(domain.snapshots_to_copy(target))
         );
         let (to, destination_level) = (Some(to.clone()), decision.level);
-        ProposedMove { to, reason, bytes, destination_level, expected_time, ..line }
+        ProposedMove { to, reason, size, destination_level, expected_time, ..line }
     }
 
     /// Why no node fits, and what to do.
@@ -350,11 +342,7 @@ fn bandwidth_per_move(link: u64, parallel: u32, bandwidth_max: u64) -> u64 {
     if bandwidth_max == 0 { share } else { share.min(bandwidth_max) }
 }
 
-/// The estimated duration of a live migration of `bytes` of memory and disks.
+/// The duration of a live migration of `bytes` of memory and disks, without a base or a history.
 pub(crate) fn live_move_time(bytes: u64, rate: u64) -> Duration {
-    copy_time(bytes.saturating_mul(100 + RESENT_PERCENT) / 100, rate)
-}
-
-fn copy_time(bytes: u64, rate: u64) -> Duration {
-    MOVE_OVERHEAD + Duration::from_millis(bytes.saturating_mul(1000) / rate.max(1))
+    CopySize { memory_bytes: bytes.max(1), ..CopySize::default() }.time(rate, None)
 }

@@ -54,6 +54,7 @@ fn domain(on: usize, vcpus: u32, mib: u64) -> DomainView {
         mobility: Mobility::Live,
         excluded: BTreeMap::new(),
         origin: Origin { live: true, ..Origin::default() },
+        bases: Vec::new(),
         snapshots: 0,
         snapshots_shared: 0,
         load: MeasuredLoad::default(),
@@ -297,14 +298,13 @@ fn estimate_includes_local_disks() {
 #[test]
 fn parallelism_follows_the_link_and_the_processors() {
     let with = |vcpus, link_bytes_per_second| NodeView { link_bytes_per_second, ..node(vcpus, 1) };
-    assert_eq!(parallel_moves(&with(256, 0), 0), 1);
-    assert_eq!(parallel_moves(&with(256, 12_500_000), 0), 1);
-    assert_eq!(parallel_moves(&with(256, LINK_BYTES_PER_SECOND), 0), 2);
-    assert_eq!(parallel_moves(&with(256, LINK_BYTES_PER_SECOND), 12_500_000), 10);
-    assert_eq!(parallel_moves(&with(256, 1_250_000_000), 0), PARALLEL_MOVES_MAX);
+    assert_eq!(parallel_moves(&with(256, 0)), 1);
+    assert_eq!(parallel_moves(&with(256, 12_500_000)), 1);
+    assert_eq!(parallel_moves(&with(256, LINK_BYTES_PER_SECOND)), 2);
+    assert_eq!(parallel_moves(&with(256, 1_250_000_000)), PARALLEL_MOVES_MAX);
     // A single-core node supports only one migration at a time.
-    assert_eq!(parallel_moves(&with(4, 1_250_000_000), 0), 1);
-    assert_eq!(parallel_moves(&with(0, 1_250_000_000), 0), 1);
+    assert_eq!(parallel_moves(&with(4, 1_250_000_000)), 1);
+    assert_eq!(parallel_moves(&with(0, 1_250_000_000)), 1);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::load::{MeasuredLoad, NodeLoad};
 use super::place::{PlaceOptions, Strategy};
 use super::rules::{Group, Rules};
-use drover_types::{DomainId, NodeId};
+use drover_types::{CopySize, DomainId, NodeId};
 
 /// The link bandwidth until one has been observed: 1 Gbit/s.
 pub const LINK_BYTES_PER_SECOND: u64 = 125_000_000;
@@ -249,6 +249,8 @@ pub struct DomainView {
     pub disks: PoolNeeds,
     /// The data in each pool: the disks' used space if known, otherwise their sizes.
     pub data: PoolNeeds,
+    /// The nodes that have bases of its disks, with the data in them, the largest first.
+    pub bases: Vec<(NodeId, u64)>,
     /// Whether it can be moved.
     pub mobility: Mobility,
     /// Nodes that cannot accept it regardless of capacity, with the reasons.
@@ -278,6 +280,8 @@ pub struct ClusterView {
     pub groups: BTreeMap<String, Group>,
     /// The ratio of recent migrations' duration to the estimate for an idle link; 0 without any.
     pub slower: f64,
+    /// The bytes that recent migrations have sent for each byte of memory and disk data.
+    pub sent_share: Option<f64>,
     /// The provider's choice between packing and spreading.
     pub strategy: Strategy,
 }
@@ -317,6 +321,15 @@ impl ClusterView {
                 None => {}
             }
         }
+    }
+
+    /// The work of moving the domain to that node.
+    #[must_use]
+    pub fn copy_size(&self, domain: &DomainView, to: &NodeId) -> CopySize {
+        let disk_bytes = self.nodes.get(to).map_or(0, |node| domain.data_to_copy(to, node));
+        let memory_bytes =
+            if domain.mobility == Mobility::Live { domain.needs.memory_bytes } else { 0 };
+        CopySize { memory_bytes, disk_bytes, base_bytes: domain.base_bytes(to).min(disk_bytes) }
     }
 
     /// The domains that a node owns, by id.
@@ -363,11 +376,24 @@ impl DomainView {
         .sum()
     }
 
-    /// The nodes that it prefers because of its replica or network, best first.
+    /// The data in that node's bases of its disks.
+    #[must_use]
+    pub fn base_bytes(&self, node: &NodeId) -> u64 {
+        self.bases.iter().find(|(id, _)| id == node).map_or(0, |(_, bytes)| *bytes)
+    }
+
+    /// The nodes that have a replica or most of its data, best first.
+    pub fn nodes_with_data(&self) -> impl Iterator<Item = &NodeId> {
+        let half = self.data.values().sum::<u64>() / 2;
+        let bases = self.bases.iter().filter(move |(_, bytes)| *bytes >= half);
+        self.origin.replica_node().into_iter().chain(bases.map(|(id, _)| id))
+    }
+
+    /// The nodes that it prefers because of its data or network, best first.
     #[must_use]
     pub fn preferred(&self) -> Vec<NodeId> {
         let subnets = self.subnets.iter().flat_map(|subnets| &subnets.nodes);
-        self.origin.replica_node().into_iter().chain(subnets).cloned().collect()
+        self.nodes_with_data().chain(subnets).cloned().collect()
     }
 
     /// How many snapshots must be copied after a move to that node.

@@ -53,13 +53,15 @@ pub enum ClusterVersion {
     Paravirtual,
     /// 20: spreading as the placement strategy, and plan changes that migrate their domain.
     Placement,
+    /// 21: prepared maintenance, and nodes' bandwidth limits.
+    Maintenance,
     /// A number above [`Self::LATEST`], from a newer member or backup. Build it with `from`.
     Newer(u32),
 }
 
 impl ClusterVersion {
     /// The newest version that this controller supports.
-    pub const LATEST: Self = Self::Placement;
+    pub const LATEST: Self = Self::Maintenance;
 
     /// The number that is stored and sent to other members.
     #[must_use]
@@ -86,6 +88,7 @@ impl ClusterVersion {
             Self::SmallClusters => 18,
             Self::Paravirtual => 19,
             Self::Placement => 20,
+            Self::Maintenance => 21,
             Self::Newer(number) => number,
         }
     }
@@ -115,6 +118,7 @@ impl From<u32> for ClusterVersion {
             18 => Self::SmallClusters,
             19 => Self::Paravirtual,
             20 => Self::Placement,
+            21 => Self::Maintenance,
             _ => Self::Newer(number),
         }
     }

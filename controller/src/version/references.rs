@@ -46,6 +46,7 @@ const WITHOUT_IDENTITY: &[(&str, &[&str])] = &[
     (
         "Deleting the object removes, revokes or changes the reference.",
         &[
+            "Base: tenant",
             "ConsoleRecord: tenant",
             "ImageRecord: owner",
             "Network: tenant",
@@ -133,6 +134,7 @@ const OTHER: &[&str] = &[
     "BackupTarget: name directory master_public_key cluster_state_error write_refusal",
     "BackupTargetRecord: id",
     "BalancePolicy: quiet_hours",
+    "Base: node operation",
     "BookingRecord: id journal",
     "Boot: kernel initramfs command_line",
     "Branding: display_name logo color support_url",

@@ -337,6 +337,10 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
             "PlacementStrategy: PLACEMENT_STRATEGY_SPREAD",
         ],
     ),
+    (
+        ClusterVersion::Maintenance,
+        &["NodeRecord: copy_bandwidth_max", "OperationKind: OPERATION_KIND_PREPARE_MAINTENANCE"],
+    ),
 ];
 
 /// Fields that are stored without a version gate, and why.
@@ -443,7 +447,9 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
     (
         "Informational: dropping them loses only a trace or a detail of a report.",
         &[
-            "MigrationReport: throttle_percent",
+            "MigrationReport: throttle_percent disk_reused_bytes compression_saved_bytes",
+            "MigrationReport: throttled_us writes_paced_us data_bytes",
+            "PlannedMove: copied_bytes saved_bytes",
             "OperationRecord: trace_parent",
             "Placement: reason",
         ],
@@ -493,6 +499,16 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
     (
         "Written after any failed migration of a drain. If dropped, it is retried at once.",
         &["MoveRecord: retry_clock_ms did_not_converge"],
+    ),
+    (
+        "Written by ordinary migrations. If dropped, nodes delete their bases, and copy everything.",
+        &[
+            "Base: node origin expire_clock_ms operation tenant",
+            "BaseOrigin: BASE_ORIGIN_UNSPECIFIED BASE_ORIGIN_LEFT_BEHIND BASE_ORIGIN_PARTIAL",
+            "BaseOrigin: BASE_ORIGIN_PREPARED",
+            "DomainRecord: bases",
+            "Migration: uses_bases",
+        ],
     ),
     (
         "Written at every detach. If dropped, the volume belongs to the provider, as in 0.2.0.",

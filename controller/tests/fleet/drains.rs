@@ -16,17 +16,17 @@ use drover_types::{DomainId, NodeId};
 use crate::virtual_cluster::{GB, GIGABIT, START_MS, VirtualCluster, host, vps};
 use crate::{cluster, drain, fill, guest};
 
-fn migrate(cluster: &mut VirtualCluster, id: &str, to: &str) -> Result<String, Refusal> {
+pub(crate) fn migrate(cluster: &mut VirtualCluster, id: &str, to: &str) -> Result<String, Refusal> {
     let (id, to) = (DomainId::trusted(id), NodeId::trusted(to));
     cluster.begin(|cx| migrate_domain(cx, &id, Some(&to), &MigrationLimits::default()))
 }
 
-fn migrate_back(cluster: &mut VirtualCluster, node: &str) -> Result<String, Refusal> {
+pub(crate) fn migrate_back(cluster: &mut VirtualCluster, node: &str) -> Result<String, Refusal> {
     let (node, limits) = (NodeId::trusted(node), MigrationLimits::default());
     cluster.begin(|cx| end_maintenance(cx, &node, &limits, "", false))
 }
 
-fn domains_on(cluster: &VirtualCluster, node: &str) -> usize {
+pub(crate) fn domains_on(cluster: &VirtualCluster, node: &str) -> usize {
     cluster.world.owned(&NodeId::trusted(node)).count()
 }
 

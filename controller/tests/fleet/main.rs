@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod balancing;
+mod bases;
 mod drains;
 mod interruptions;
 mod plan_changes;

@@ -86,6 +86,7 @@ impl AgentService for Receiver {
     type ImportImageStream = Answers<ImportImageResponse>;
     type ReadImageStream = Answers<ReadImageResponse>;
     type ReadVolumeStream = Answers<ReadSnapshotResponse>;
+    type PullVolumeStream = Answers<drover_proto::agent::v1::PullVolumeResponse>;
 
     async fn attach_console(
         &self,
@@ -109,6 +110,13 @@ impl AgentService for Receiver {
         _: Request<ReadImageRequest>,
     ) -> Result<Response<Self::ReadImageStream>, Status> {
         Err(Status::unimplemented("nothing is kept here"))
+    }
+
+    async fn pull_volume(
+        &self,
+        _: Request<Streaming<drover_proto::agent::v1::PullVolumeRequest>>,
+    ) -> Result<Response<Self::PullVolumeStream>, Status> {
+        Err(Status::unimplemented(""))
     }
 
     async fn read_volume(

@@ -43,6 +43,7 @@ pub(super) struct Run {
     pub(super) last_answer: Value,
     pub(super) reached: Milestones,
     pub(super) steps: usize,
+    bases: super::invariants::bases::SeenBases,
     pub(super) log: Vec<String>,
 }
 
@@ -83,6 +84,7 @@ impl Run {
             last_answer: Value::Null,
             reached: Milestones::new(),
             steps: 0,
+            bases: Default::default(),
             log: Vec::new(),
         };
         run.cluster.settle(&run.target).await;
@@ -244,6 +246,7 @@ impl Run {
         }
         let floating = listing(cluster, M::ListFloatingAddresses).await;
         replicas::check(cluster, model, &domains).await;
+        self.bases.check(cluster, model);
         isolation::check_guests(cluster, model, &floating);
         ports::check(cluster, model).await;
         isolation::check_lists(cluster, model, self.steps).await;

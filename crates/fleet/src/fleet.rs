@@ -186,6 +186,7 @@ impl Fleet {
 
     pub(crate) fn measure(&mut self, index: usize) {
         self.nodes[index].measure(&self.workloads, self.now_ms);
+        self.nodes[index].evict_bases();
     }
 
     /// Lets a node reconcile what has changed.

@@ -21,6 +21,10 @@ pub struct NodeSpec {
     /// The link's speed in each direction. Between unlimited links (`None`), migrations and copies
     /// complete at once, unless they have a bandwidth limit.
     pub link_bytes_per_second: Option<u64>,
+    /// The speed at which a copy compares a disk with its base, if the link is limited too.
+    pub compared_bytes_per_second: u64,
+    /// The size of its live migrations after compression, in percent.
+    pub compressed_percent: u64,
     /// Whether its VMMs add vCPUs, memory and interfaces to a running guest.
     pub supports_hot_add: bool,
     /// Whether its VMMs attach and detach the disks of a running guest.
@@ -68,6 +72,8 @@ impl NodeSpec {
             memory_bytes,
             pools: Vec::new(),
             link_bytes_per_second: None,
+            compared_bytes_per_second: 1_200_000_000,
+            compressed_percent: 100,
             supports_hot_add: true,
             supports_hot_plug: true,
             reports_uptime: true,

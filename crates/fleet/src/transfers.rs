@@ -1,14 +1,15 @@
 //! Live migrations and copies between nodes, in the time that their bytes need.
 //!
-//! Each direction of a link is divided equally among the transfers that use it. A transfer runs at
-//! the lowest of its two shares and its own bandwidth limit. Guests' traffic does not slow it down.
+//! Each direction of a link, or of a node's bandwidth limit, is divided equally among the transfers
+//! that use it. A transfer runs at the lowest of its two shares, its own bandwidth limit and the speed
+//! of its comparison with a base. Guests' traffic does not slow it down.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::agent::v1::{MigrationProgress, Outgoing};
 use drover_proto::v1::MigrationLimits;
 
-use crate::node::{Node, Progress, Source, Volume};
+use crate::node::{Node, Progress, Source, Volume, bases};
 use crate::{Fleet, MigrationFault, Outcome};
 
 /// The default of `MigrationLimits.downtime`.
@@ -23,10 +24,16 @@ struct Flow {
     to: usize,
     /// The uid of the domain, volume or snapshot part.
     uid: String,
-    /// The data of a copy; `None` for a live migration.
-    data: Option<Volume>,
+    payload: Payload,
     remaining_bytes: u64,
     bandwidth_max: Option<u64>,
+}
+
+enum Payload {
+    Guest,
+    /// The data of a volume, snapshot part or image.
+    Copy(Volume),
+    Base(Volume),
 }
 
 impl Fleet {
@@ -43,6 +50,7 @@ impl Fleet {
                 self.replicate(index);
                 self.collect_migrations(index, &mut flows);
                 self.collect_copies(index, &mut flows);
+                self.collect_base_update(index, &mut flows);
             }
             let rates = self.rates(&flows);
             let needed_us = |(flow, rate): (&Flow, &Option<u64>)| {
@@ -76,12 +84,18 @@ impl Fleet {
             *receiving.entry(flow.to).or_insert(0) += 1;
         }
         let share = |node: usize, users: &BTreeMap<usize, u64>| {
-            self.nodes[node].spec.link_bytes_per_second.map(|link| link / users[&node])
+            let limit = self.nodes[node].desired.copy_bandwidth_max();
+            let link = limit.into_iter().chain(self.nodes[node].spec.link_bytes_per_second).min();
+            link.map(|link| link / users[&node])
         };
         let rate = |flow: &Flow| {
-            let limits =
-                [share(flow.from, &sending), share(flow.to, &receiving), flow.bandwidth_max];
-            limits.into_iter().flatten().min().map(|rate| rate.max(1))
+            let percent = match flow.payload {
+                Payload::Guest => self.nodes[flow.from].spec.compressed_percent,
+                _ => 100,
+            };
+            let shares = [share(flow.from, &sending), share(flow.to, &receiving)];
+            let shares = shares.into_iter().flatten().map(|share| share * 100 / percent);
+            shares.chain(flow.bandwidth_max).min().map(|rate| rate.max(1))
         };
         flows.iter().map(rate).collect()
     }
@@ -91,9 +105,40 @@ impl Fleet {
             self.nodes[flow.from].load.transfer_tx_bytes += bytes;
             self.nodes[flow.to].load.transfer_rx_bytes += bytes;
         }
-        match &flow.data {
-            None => self.send_guest(flow, bytes, elapsed_us),
-            Some(data) => self.send_data(flow, data, bytes),
+        match &flow.payload {
+            Payload::Guest => self.send_guest(flow, bytes, elapsed_us),
+            Payload::Copy(data) => self.send_data(flow, data, bytes),
+            Payload::Base(data) => {
+                self.migrated_bytes += bytes;
+                if self.nodes[flow.to].fill_base(&flow.uid, data, bytes) {
+                    self.change(flow.to);
+                }
+            }
+        }
+    }
+
+    /// The rate at which this node's comparisons find changed bytes; `None` if it takes no time.
+    fn changed_rate(&self, node: usize) -> Option<u64> {
+        let spec = &self.nodes[node].spec;
+        spec.link_bytes_per_second.map(|_| bases::changed_rate(spec.compared_bytes_per_second))
+    }
+
+    fn collect_base_update(&mut self, to: usize, flows: &mut Vec<Flow>) {
+        let Some((base, update)) = self.nodes[to].open_update() else { return };
+        let (uid, update) = (base.volume_uid.clone(), update.clone());
+        let source =
+            self.peer(to, &update.address).filter(|_| self.faults.migrations != Outcome::Fails);
+        let source = source.and_then(|from| Some((from, self.nodes[from].volume(&uid)?)));
+        let data_bytes = source.as_ref().map_or(0, |(_, data)| data.allocated_bytes);
+        let (progress, reused_bytes) = self.nodes[to].continue_update(&uid, &update.id, data_bytes);
+        let Some((from, data)) = source else {
+            return self.change(to).end_update(&uid, CONNECTION_RESET.into());
+        };
+        if self.faults.migrations == Outcome::Proceeds {
+            let is_comparing = progress.done_bytes < bases::changed_bytes(reused_bytes);
+            let bandwidth_max = self.changed_rate(from).filter(|_| is_comparing);
+            let (payload, remaining_bytes) = (Payload::Base(data), progress.remaining_bytes());
+            flows.push(Flow { from, to, uid, payload, remaining_bytes, bandwidth_max });
         }
     }
 
@@ -140,8 +185,19 @@ impl Fleet {
                 _ => continue,
             };
             let limit = outgoing.limits.map(|limits| limits.bandwidth_max);
-            let bandwidth_max = limit.filter(|limit| *limit != 0);
-            flows.push(Flow { from, to, uid, data: None, remaining_bytes, bandwidth_max });
+            let to_find = Some(self.nodes[from].bytes_to_find(&uid)).filter(|bytes| *bytes > 0);
+            let found_rate = to_find.and(self.changed_rate(from));
+            let bandwidth_max =
+                limit.filter(|limit| *limit != 0).into_iter().chain(found_rate).min();
+            let remaining_bytes = found_rate.and(to_find).unwrap_or(u64::MAX).min(remaining_bytes);
+            flows.push(Flow {
+                from,
+                to,
+                uid,
+                payload: Payload::Guest,
+                remaining_bytes,
+                bandwidth_max,
+            });
         }
     }
 
@@ -164,6 +220,10 @@ impl Fleet {
 
     fn send_guest(&mut self, flow: &Flow, bytes: u64, elapsed_us: u64) {
         self.migrated_bytes += bytes;
+        // The end of a comparison changes the rates.
+        if (1..=bytes).contains(&self.nodes[flow.from].bytes_to_find(&flow.uid)) {
+            self.stale.insert(flow.from);
+        }
         let Some([source, destination]) = self.pair(flow) else { return };
         let uid = &flow.uid;
         let Some(progress) = source.copy_guest(destination, uid, bytes, elapsed_us) else { return };
@@ -234,8 +294,15 @@ impl Fleet {
                 Ok(Some((Some(from), data))) => {
                     copies_snapshot |= is_snapshot;
                     let remaining_bytes = self.continue_copy(from, to, &uid, &source, &data);
-                    let data = Some(data);
-                    flows.push(Flow { from, to, uid, data, remaining_bytes, bandwidth_max: None });
+                    let payload = Payload::Copy(data);
+                    flows.push(Flow {
+                        from,
+                        to,
+                        uid,
+                        payload,
+                        remaining_bytes,
+                        bandwidth_max: None,
+                    });
                 }
                 Ok(None) => self.nodes[to].set_copy_error(&uid, None, 0),
                 Err(error) => self.nodes[to].set_copy_error(&uid, Some(error), 0),
@@ -291,7 +358,9 @@ impl Fleet {
         };
         let fault = domain.and_then(|domain| self.faults.draw(&domain.name, &mut self.dice));
         let fault = fault.filter(|fault| !matches!(fault, MigrationFault::NoConvergence { .. }));
-        let progress = Progress::new(data.allocated_bytes, fault);
+        let reused_bytes =
+            bases::reused_bytes(self.nodes[to].base_bytes(uid), data.allocated_bytes);
+        let progress = Progress::new(data.allocated_bytes - reused_bytes, fault);
         if let Some(missing) = self.nodes[to].missing.get_mut(uid) {
             (missing.progress, missing.error) = (Some(progress), None);
         }

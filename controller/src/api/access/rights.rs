@@ -139,15 +139,20 @@ pub(in crate::api) fn declaration(method: Method) -> Declaration {
         M::SetPolicy => change(OPERATOR).without_request_id(),
         M::BalanceCluster => change(OPERATOR),
 
-        M::GetNode | M::ListNodes | M::PlanDrain | M::ListDrainEstimates | M::ListPools => {
-            read(STAFF)
-        }
-        M::CordonNode | M::UncordonNode | M::UpdateNode | M::DeleteNode => {
+        M::GetNode
+        | M::ListNodes
+        | M::ListBases
+        | M::PlanDrain
+        | M::ListDrainEstimates
+        | M::ListPools => read(STAFF),
+        M::CordonNode | M::UncordonNode | M::UpdateNode | M::SetNodeBandwidth | M::DeleteNode => {
             change(OPERATOR).without_request_id()
         }
-        M::DrainNode | M::StartMaintenance | M::EndMaintenance | M::MigrateDomain => {
-            change(OPERATOR)
-        }
+        M::DrainNode
+        | M::PrepareMaintenance
+        | M::StartMaintenance
+        | M::EndMaintenance
+        | M::MigrateDomain => change(OPERATOR),
 
         M::GetDomain | M::ListDomains => read(ALL_ROLES).on_followers(),
         M::GetGuest => read(ALL_ROLES),

@@ -3,11 +3,12 @@
 use drover_proto::Method;
 use drover_proto::v1::node_service_server::NodeService;
 use drover_proto::v1::{
-    CordonNodeRequest, DeclareNodeDeadRequest, DeleteNodeRequest, DeleteNodeResponse,
-    DrainNodeRequest, DrainPlan, EndMaintenanceRequest, GetNodeRequest, ListDrainEstimatesRequest,
-    ListDrainEstimatesResponse, ListNodesRequest, ListNodesResponse, Node, Operation,
-    PlanDrainRequest, ReadmitNodeRequest, RebuildNodeRequest, RebuildNodeResponse,
-    ResolveOrphanRequest, UncordonNodeRequest, UpdateNodeRequest,
+    Base, CordonNodeRequest, DeclareNodeDeadRequest, DeleteNodeRequest, DeleteNodeResponse,
+    DrainNodeRequest, DrainPlan, EndMaintenanceRequest, GetNodeRequest, ListBasesRequest,
+    ListBasesResponse, ListDrainEstimatesRequest, ListDrainEstimatesResponse, ListNodesRequest,
+    ListNodesResponse, MigrationLimits, Node, Operation, PlanDrainRequest,
+    PrepareMaintenanceRequest, ReadmitNodeRequest, RebuildNodeRequest, RebuildNodeResponse,
+    ResolveOrphanRequest, SetNodeBandwidthRequest, UncordonNodeRequest, UpdateNodeRequest,
 };
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -18,11 +19,12 @@ use crate::api::pipeline::requests::Call;
 use crate::api::pipeline::service::{CALL_WAIT, Service};
 use crate::api::{page, validate};
 use crate::model::NodeRecord;
+use crate::model::bases::base_on;
 use crate::session::ClusterSnapshot;
 use crate::store::{TXN_BYTES_ENOUGH, Txn};
 use crate::workflows::node::failover::rebuild;
 use crate::workflows::node::{dead, drain, orphans, registry};
-use crate::workflows::{Context, Refusal, duration};
+use crate::workflows::{Context, Refusal, duration, timestamp};
 use drover_types::NodeId;
 
 /// Maximum length of the name of a rolling maintenance run.
@@ -72,7 +74,9 @@ impl NodeService for Service {
         request: Request<PlanDrainRequest>,
     ) -> Result<Response<DrainPlan>, Status> {
         let id = validate::node("name", &request.get_ref().name)?;
-        let limits = validate::limits(None)?;
+        let bandwidth_max = request.get_ref().bandwidth_max;
+        let limits =
+            validate::limits(Some(&MigrationLimits { bandwidth_max, ..Default::default() }))?;
         let plan = self.dry_run(|cx| drain::propose_drain(cx, &id, &limits)).await?;
         let moves = plan.moves.iter().map(|line| drain::planned_move(line, &id)).collect();
         Ok(Response::new(DrainPlan {
@@ -108,6 +112,59 @@ impl NodeService for Service {
         request: Request<DrainNodeRequest>,
     ) -> Result<Response<Operation>, Status> {
         Ok(Response::new(self.drain(Method::DrainNode, request.into_inner(), false).await?))
+    }
+
+    async fn prepare_maintenance(
+        &self,
+        request: Request<PrepareMaintenanceRequest>,
+    ) -> Result<Response<Operation>, Status> {
+        let (call, request) = Call::split(request)?;
+        let id = validate::node("name", &request.name)?;
+        Ok(Response::new(self.begin(&call, |cx| drain::prepare::begin(cx, &id)).await?))
+    }
+
+    async fn list_bases(
+        &self,
+        request: Request<ListBasesRequest>,
+    ) -> Result<Response<ListBasesResponse>, Status> {
+        let request = request.into_inner();
+        let id = validate::node("name", &request.name)?;
+        let (size, filter) = (page::size(request.page_size), format!("{}/bases", id.name()));
+        let after = page::after(&request.page_token, &filter)?;
+        let bases = self.dry_run(|cx| {
+            cx.world.nodes.get(&id).ok_or_else(|| Refusal::NotFound { name: id.name() })?;
+            let listed = cx.world.bases_on(&id).filter_map(|(_, row)| {
+                let base = base_on(&row.value, id.as_str()).filter(|_| row.value.name() > after)?;
+                let data = cx.world.base_data(cx.observed, &row.value, base);
+                Some(Base {
+                    domain: row.value.name(),
+                    origin: base.origin,
+                    allocated_bytes: data.map(|(_, bytes)| bytes).reduce(u64::saturating_add)?,
+                    expire_time: Some(timestamp(
+                        cx.now.wall_ms + base.expire_clock_ms - cx.clock_ms(),
+                    )),
+                })
+            });
+            Ok(listed.take(size + 1).collect())
+        });
+        let (bases, next_page_token) =
+            page::cut(bases.await?, size, &filter, |base| base.domain.clone());
+        Ok(Response::new(ListBasesResponse { bases, next_page_token }))
+    }
+
+    async fn set_node_bandwidth(
+        &self,
+        request: Request<SetNodeBandwidthRequest>,
+    ) -> Result<Response<Node>, Status> {
+        let SetNodeBandwidthRequest { name, copy_bandwidth_max } = request.into_inner();
+        let id = validate::node("name", &name)?;
+        if (1..1 << 20).contains(&copy_bandwidth_max) {
+            let expected = "at least 1 MiB per second, or 0 for no limit";
+            return Err(
+                invalid("copy_bandwidth_max", &copy_bandwidth_max.to_string(), expected).into()
+            );
+        }
+        self.change(&id, |cx| registry::set_bandwidth(cx, &id, copy_bandwidth_max)).await
     }
 
     async fn start_maintenance(

@@ -19,6 +19,7 @@ mod interrupting;
 mod leader_channel;
 pub(super) mod precheck;
 pub(super) mod present;
+mod progress;
 pub(super) mod requests;
 pub(super) mod service;
 mod stream;

@@ -2,27 +2,23 @@
 
 use drover_proto::raft::v1::ReportedUsage;
 use drover_proto::v1::{
-    ClusterPolicy, Domain, DomainState, DomainUsage, Medium, Member, MigrationPhase,
-    MigrationReport, MoveState, Node, NodeCapacity, NodeState, Operation, OperationKind,
-    OperationState, PlannedMove,
+    ClusterPolicy, Domain, DomainState, DomainUsage, Medium, Member, Node, NodeCapacity, NodeState,
+    Operation, OperationKind, PlannedMove,
 };
 
 use super::disk_space;
+use super::progress::{live_move, live_report, progress, time_left, volumes_of};
 use crate::api::access::{redact, tenancy};
 use crate::model::{
-    BackupRecord, DomainRecord, MigrationStage, MoveRecord, NodeRecord, Observed, OperationRecord,
+    BackupRecord, DomainRecord, MigrationStage, NodeRecord, Observed, OperationRecord,
     VolumeRecord, World,
 };
 use crate::store::{MemberStatus, Versioned, View};
 use crate::workflows::domain::media;
 use crate::workflows::domain::replica::health::stored_status;
-use crate::workflows::migration::{cold, figures, merge_report};
+use crate::workflows::migration::cold;
 use crate::workflows::{etag, is_cancellable, routing};
-use drover_types::{DomainId, MachineVersion, OperationId, VolumeId};
-
-/// The share of a migration's progress bar for the first pre-copy round, which takes most of the
-/// time.
-const COPIED_PERCENT: u64 = 90;
+use drover_types::{DomainId, MachineVersion};
 
 pub(in crate::api) fn member(status: &MemberStatus, world: &World) -> Member {
     let disk = status.disk.unwrap_or_default();
@@ -91,6 +87,7 @@ pub(in crate::api) fn node(
         maintenance_run: record.maintenance_run.clone(),
         boot_id: record.boot_id.clone(),
         uplinks: record.uplinks.clone(),
+        copy_bandwidth_max: record.copy_bandwidth_max,
         encrypts_migrations: seen.is_some_and(|seen| seen.seals_migrations),
     }
 }
@@ -180,6 +177,7 @@ pub(in crate::api) fn operation(
     let migration = live_report(record, view, observed);
     let moves: Vec<PlannedMove> =
         record.moves.iter().filter_map(|row| live_move(row, view, observed)).collect();
+    let time_left = time_left(record, migration.as_ref(), &moves);
     redact::operation(Operation {
         name: resource_name("operations", &record.id),
         kind: record.kind,
@@ -198,6 +196,7 @@ pub(in crate::api) fn operation(
         parent: resource_name("operations", &record.parent),
         migration,
         moves,
+        time_left,
         etag: etag(row.mod_revision),
         command: record.action.as_ref().map(|action| action.command.clone()).unwrap_or_default(),
         resumed_count: record.resumed_count,
@@ -238,94 +237,9 @@ fn status(record: &OperationRecord, view: &View, observed: &Observed) -> String 
         .as_ref()
         .filter(|m| m.id == record.id && m.stage() == MigrationStage::ColdCopying);
     let Some(migration) = copied else { return stored };
-    let volumes: Vec<VolumeRecord> = domain
-        .spec
-        .iter()
-        .flat_map(|spec| &spec.disks)
-        .filter_map(|disk| VolumeId::in_name(&disk.volume))
-        .filter_map(|id| view.get::<VolumeRecord>(id).map(|row| row.value))
-        .collect();
-    match cold::progress(observed, migration, volumes.iter()) {
+    match cold::progress(observed, migration, volumes_of(&domain, view).iter()) {
         Some(text) => format!("{stored}; {text}"),
         None => stored,
-    }
-}
-
-fn live_report(
-    record: &OperationRecord,
-    view: &View,
-    observed: &Observed,
-) -> Option<MigrationReport> {
-    let stored = record.migration.clone();
-    if record.kind() != OperationKind::MigrateDomain || !is_running(record) {
-        return stored;
-    }
-    let domain = DomainId::from_name(&record.target)
-        .ok()
-        .and_then(|id| view.get::<DomainRecord>(id.as_str()));
-    let Some(domain) = domain else { return stored };
-    let Some(migration) = domain.value.migration.filter(|m| m.id == record.id) else {
-        return stored;
-    };
-    let reported = figures(observed, &migration, &domain.value.uid);
-    Some(merge_report(stored.unwrap_or_default(), reported, &migration))
-}
-
-fn live_move(row: &MoveRecord, view: &View, observed: &Observed) -> Option<PlannedMove> {
-    let mut line = row.r#move.clone()?;
-    if line.state() == MoveState::Moving
-        && let Ok(id) = OperationId::from_name(&line.operation)
-        && let Some(child) = view.get::<OperationRecord>(id.as_str())
-    {
-        let report = live_report(&child.value, view, observed);
-        line.progress_percent = progress(&child.value, report.as_ref(), &[]);
-        if let Some(report) = report {
-            line.pause_us = report.pause_us;
-            line.total_us = report.total_us;
-        }
-    }
-    Some(line)
-}
-
-fn progress(
-    record: &OperationRecord,
-    migration: Option<&MigrationReport>,
-    moves: &[PlannedMove],
-) -> u32 {
-    let percent = match record.state() {
-        OperationState::Succeeded => 100,
-        _ if !moves.is_empty() => {
-            let done = |line: &PlannedMove| match line.state() {
-                MoveState::Moved | MoveState::Skipped => 100,
-                _ => u64::from(line.progress_percent),
-            };
-            moves.iter().map(done).sum::<u64>() / moves.len() as u64
-        }
-        _ => migration.map_or(0, copied),
-    };
-    u32::try_from(percent.min(100)).unwrap_or(100)
-}
-
-fn copied(report: &MigrationReport) -> u64 {
-    match report.phase() {
-        MigrationPhase::Unspecified | MigrationPhase::Preparing => 0,
-        MigrationPhase::HandedOver => 95,
-        MigrationPhase::Done => 100,
-        MigrationPhase::CopyingDisks => {
-            let left = report.disk_remaining_bytes.min(report.disk_bytes_total);
-            let done = report.disk_bytes_total - left;
-            done.saturating_mul(COPIED_PERCENT) / report.disk_bytes_total.max(1)
-        }
-        MigrationPhase::Copying | MigrationPhase::Aborting => {
-            if report.memory_bytes == 0 {
-                return 0;
-            }
-            if report.rounds > 1 {
-                return COPIED_PERCENT;
-            }
-            let left = report.remaining_bytes.min(report.memory_bytes);
-            (report.memory_bytes - left).saturating_mul(COPIED_PERCENT) / report.memory_bytes
-        }
     }
 }
 

@@ -122,6 +122,7 @@ fn cancel_blocker(
         | OperationKind::DetachVolume
         | OperationKind::DrainNode
         | OperationKind::BalanceCluster
+        | OperationKind::PrepareMaintenance
         | OperationKind::EndMaintenance
         | OperationKind::Unspecified => return None,
     })

@@ -8,7 +8,7 @@ use drover_types::NodeId;
 
 use super::context::Context;
 use super::operation::{FILL_WAIT_MS, is_overdue, set_deadline};
-use crate::model::{DomainRecord, OperationRecord, on_node};
+use crate::model::{BASE_UPDATES, DomainRecord, OperationRecord, on_node};
 
 /// How long a live migration may send nothing. Its first step can sync a large cache.
 const MIGRATION_STALL_MS: i64 = 10 * 60_000;
@@ -57,6 +57,11 @@ pub(crate) fn follow_volume(
     uid: &str,
 ) {
     follow(cx, operation, (node, uid), FILL_WAIT_MS);
+}
+
+/// Follows the bases that a node updates.
+pub(crate) fn follow_bases(cx: &Context<'_>, operation: &mut OperationRecord, node: &str) {
+    follow(cx, operation, (node, BASE_UPDATES), FILL_WAIT_MS);
 }
 
 /// Lets a drain or a balance outlast one of its migrations.

@@ -223,7 +223,7 @@ impl WorkQueue {
         self.drains = true;
         self.nodes.insert(id.clone());
         self.domains.extend(now.concerning(id).map(|row| row.value.id()));
-        self.domains.extend(now.replicas_on(id).map(|(id, _)| id.clone()));
+        self.domains.extend(now.replicas_on(id).chain(now.bases_on(id)).map(|(id, _)| id.clone()));
         now.owned(id).for_each(|row| self.add_snapshots_of(now, &row.value.id));
         self.volumes.extend(now.left_on(id).map(|row| row.value.id.clone()));
         self.snapshots.extend(now.snapshots_on(id).map(|row| row.value.id.clone()));
@@ -243,7 +243,7 @@ impl WorkQueue {
         }
         let drains =
             |row: &Versioned<NodeRecord>| row.value.drain_state() != DrainState::Unspecified;
-        self.drains |= world.nodes.get(node).is_some_and(drains);
+        self.drains |= changes.base_updates || world.nodes.get(node).is_some_and(drains);
         if changes.session_changed || changes.acked_since.is_some() {
             let since = changes.acked_since.filter(|_| !changes.session_changed);
             self.add_session_change(world, observed, node, since);

@@ -6,7 +6,7 @@ use std::hash::{BuildHasher, RandomState};
 use drover_proto::agent::v1::assignment::Role;
 use drover_proto::agent::v1::{
     AssignedDisk, Assignment, Desired, DesiredPart, Garbage, Incoming, Outgoing, Owner, Route,
-    VolumeSource, WantedReplica, WantedSnapshot, WantedSnapshotPart, WantedVolume,
+    VolumeSource, WantedBase, WantedReplica, WantedSnapshot, WantedSnapshotPart, WantedVolume,
 };
 use drover_proto::v1::{
     Boot, Disk, DomainSpec, DomainState, FirewallAction, FirewallDirection, FirewallRule,
@@ -15,6 +15,7 @@ use drover_proto::v1::{
 use drover_types::{DomainId, NodeId};
 use prost::Message as _;
 
+use crate::model::bases::base_on;
 use crate::model::replicas::has_replica_on;
 use crate::model::{
     AgentFeature, DomainRecord, Migration, MigrationStage, SnapshotPart, SnapshotRecord,
@@ -28,6 +29,7 @@ use crate::workflows::billing::traffic::lower_limit;
 use crate::workflows::domain::resize::has_next_size;
 use crate::workflows::domain::snapshot::{relocate, transfer};
 use crate::workflows::domain::{replica, rescue_seed};
+use crate::workflows::migration::bases;
 use crate::workflows::node::failover::blocklist;
 use crate::workflows::node::recovery::metadata;
 use crate::workflows::routing::subnets;
@@ -39,6 +41,7 @@ struct Part {
     volumes: Vec<WantedVolume>,
     routes: Vec<Route>,
     replica: Option<WantedReplica>,
+    bases: Vec<WantedBase>,
 }
 
 impl Part {
@@ -57,6 +60,7 @@ impl Part {
         bytes.extend(
             self.replica.iter().flat_map(|replica| replica.encode_length_delimited_to_vec()),
         );
+        bytes.extend(self.bases.iter().flat_map(|base| base.encode_length_delimited_to_vec()));
         bytes
     }
 }
@@ -71,20 +75,31 @@ pub fn desired(world: &World, node: &NodeId) -> Desired {
         level.volumes.extend(part.volumes);
         level.routes.extend(part.routes);
         level.replicas.extend(part.replica);
+        level.bases.extend(part.bases);
     }
     let rest = with_snapshots(world, node, non_domain_state(world, node));
     level.volumes.extend(rest.volumes);
-    let DesiredPart { snapshots, garbage, jobs, kernel, .. } = rest;
-    Desired { snapshots, garbage, jobs, kernel, ..level }
+    let DesiredPart { snapshots, garbage, jobs, kernel, copy_bandwidth_max, .. } = rest;
+    Desired { snapshots, garbage, jobs, kernel, copy_bandwidth_max, ..level }
 }
 
-/// The domains that the node runs or forwards to, and then those of which it only holds a replica.
+/// The domains that the node runs or forwards to, and then those of which it only holds a copy.
 fn domains_with_part<'a>(
     world: &'a World,
     node: &'a NodeId,
 ) -> impl Iterator<Item = (&'a DomainId, &'a Versioned<DomainRecord>)> {
-    let others = world.replicas_on(node).filter(|(id, _)| world.desired_domain(node, id).is_none());
-    world.desired_domains(node).chain(others)
+    let based = world.bases_on(node).filter(|(_, row)| {
+        !has_replica_on(&row.value, node.as_str()) && has_copy_on(&row.value, node)
+    });
+    let others = world.replicas_on(node).chain(based);
+    world
+        .desired_domains(node)
+        .chain(others.filter(|(id, _)| world.desired_domain(node, id).is_none()))
+}
+
+/// Whether the node holds a replica or bases of the domain's disks.
+fn has_copy_on(domain: &DomainRecord, node: &NodeId) -> bool {
+    has_replica_on(domain, node.as_str()) || base_on(domain, node.as_str()).is_some()
 }
 
 /// Tracks the desired state last sent to a node, so that only changed domains are derived again. It
@@ -132,10 +147,8 @@ impl DesiredTracker {
         let changed = world.desired_revisions().since(node, seen).filter(|_| !is_first);
         if let Some(changed) = changed {
             for id in changed {
-                let replicated = || {
-                    world.domains.get(id).filter(|row| has_replica_on(&row.value, node.as_str()))
-                };
-                match world.desired_domain(node, id).or_else(replicated) {
+                let copied = || world.domains.get(id).filter(|row| has_copy_on(&row.value, node));
+                match world.desired_domain(node, id).or_else(copied) {
                     Some(row) => parts.extend(self.derive(world, node, id, row)),
                     None if self.parts.remove(id).is_some() => parts.push(empty_part(id)),
                     None => {}
@@ -191,6 +204,7 @@ impl DesiredTracker {
             volumes,
             routes,
             replicas,
+            bases: part.bases,
             ..DesiredPart::default()
         })
     }
@@ -261,6 +275,8 @@ fn non_domain_state(world: &World, node: &NodeId) -> DesiredPart {
         .concat(),
         routes: Vec::new(),
         replicas: Vec::new(),
+        bases: Vec::new(),
+        copy_bandwidth_max: world.nodes.get(node).map_or(0, |row| row.value.copy_bandwidth_max),
         kernel: world
             .nodes
             .get(node)
@@ -279,12 +295,14 @@ fn part(world: &World, node: &NodeId, domain: &DomainRecord) -> Part {
         return Part::default();
     }
     let replica = replica::desired::wanted(world, node, domain);
-    if has_replica_on(domain, node.as_str()) && world.desired_domain(node, &domain.id()).is_none() {
-        return Part { replica, ..Part::default() };
+    let bases = bases::wanted(world, node, domain);
+    if has_copy_on(domain, node) && world.desired_domain(node, &domain.id()).is_none() {
+        return Part { replica, bases, ..Part::default() };
     }
     Part {
         routes: world.routes(node, domain),
         replica,
+        bases,
         ..assignment_and_volumes(world, node, domain)
     }
 }
@@ -316,6 +334,10 @@ fn assignment_and_volumes(world: &World, node: &NodeId, domain: &DomainRecord) -
                     copy_from: source.clone(),
                     copy_source,
                     replica: replica::desired::migration_source(world, domain, volume),
+                    similar_image: similar_image(world, node, domain, volume),
+                    bandwidth_max: migration
+                        .and_then(|m| m.limits)
+                        .map_or(0, |limits| limits.bandwidth_max),
                     ..here
                 },
             }
@@ -477,7 +499,7 @@ fn owned(world: &World, node: &NodeId, volume: &VolumeRecord) -> WantedVolume {
     }
 }
 
-/// The desired volume on a live migration's destination: either a blank volume to copy into, or a
+/// The desired volume on a live migration's destination: either a new volume to copy into, or a
 /// shared volume that is opened after the source closes it.
 fn arriving(
     world: &World,
@@ -488,7 +510,21 @@ fn arriving(
     let stage = domain.migration.as_ref().map(|m| m.stage());
     let create = stage == Some(MigrationStage::Preparing) && !stays(domain, volume);
     let replica = replica::desired::migration_source(world, domain, volume);
-    WantedVolume { create, replica, ..wanted(world, node, volume) }
+    let similar_image = similar_image(world, node, domain, volume);
+    WantedVolume { create, replica, similar_image, ..wanted(world, node, volume) }
+}
+
+/// Set if a migration's destination may create the volume from a base or an image.
+fn similar_image(
+    world: &World,
+    node: &NodeId,
+    domain: &DomainRecord,
+    volume: &VolumeRecord,
+) -> Option<String> {
+    let migration = domain.migration.as_deref().filter(|m| m.uses_bases);
+    let pool = &on_node(Some(migration?), volume, node.as_str()).pool;
+    let is_local = world.shared_uid(node.as_str(), pool).is_empty();
+    (is_local && domain.replication.is_none()).then(|| bases::similar_image(volume))
 }
 
 /// Whether a migration leaves the volume in its place, in a pool that both nodes share.

@@ -54,6 +54,7 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
         queue.domains.extend(cx.world.with_forwarders().cloned());
         queue.domains.extend(cx.world.sales.due(cx.clock_ms()).cloned());
         queue.domains.extend(cx.world.lacking_replica_node().cloned());
+        queue.domains.extend(cx.world.with_expired_base(cx.clock_ms()).cloned());
         for (node, _) in cx.world.nodes.iter().filter(|(_, row)| {
             row.value.state() == NodeState::Lost || replica::place::is_vacated(&row.value)
         }) {
@@ -173,6 +174,7 @@ fn domain(
     contract::step(&mut update);
     test_guest::step(&mut update);
     replica::step(&mut update, placer);
+    migration::bases::step(&mut update);
     lease::step(&mut update);
     network_changes::step(&mut update);
     routing::forwarders::step(&mut update);
@@ -254,6 +256,7 @@ fn step_operation(update: &mut DomainUpdate<'_>, removed: bool) {
         // These hold no domain: see `drain::step`, `volumes::steps` and `backup::jobs`.
         OperationKind::DrainNode
         | OperationKind::BalanceCluster
+        | OperationKind::PrepareMaintenance
         | OperationKind::EndMaintenance
         | OperationKind::VerifyBackup
         | OperationKind::UpdateResource

@@ -11,7 +11,7 @@ use prost::Message;
 
 use super::PoolChange;
 use crate::model::{
-    DomainRecord, EventRecord, GarbageRecord, Migration, MigrationStage, NodeRecord,
+    AgentFeature, DomainRecord, EventRecord, GarbageRecord, Migration, MigrationStage, NodeRecord,
     OperationRecord, is_at_rest, needs,
 };
 use crate::scheduler::{
@@ -302,6 +302,7 @@ impl<'a> MigrationBatch<'a> {
         let decision = self.place(row, needs, &options)?;
         let node = known_node(&cx, &decision.node)?;
         let to = decision.node.clone();
+        let data_bytes = seen.map_or(0, |seen| self.view.copy_size(seen, &to).disk_bytes);
         self.view.allocate(&to, needs, &options);
         let mut copied = options.disks.clone();
         if let Some(target) = self.view.nodes.get_mut(&to) {
@@ -335,6 +336,7 @@ impl<'a> MigrationBatch<'a> {
         operation.migration = Some(MigrationReport {
             from_node: row.value.node_id().name(),
             to_node: to.name(),
+            data_bytes: memory_bytes.saturating_add(data_bytes),
             ..MigrationReport::default()
         });
         let mut domain = row.value.clone();
@@ -474,6 +476,7 @@ fn new_migration(
         stage_clock_ms: cx.clock_ms(),
         limits: Some(limits),
         shared_volumes: shared_volumes(cx, &row.value, to),
+        uses_bases: cx.world.supports(to.as_str(), AgentFeature::Bases),
         ..Migration::default()
     }
 }

@@ -4,13 +4,13 @@
 //!            source                    controller                      destination
 //!               │        begin: reserve `to`: COLD_COPYING                  │
 //!    owner(e),  │                         ── volumes: create, copy_from ──► │
-//!    stopped    │ ◄═══════════════════ AgentService.ReadVolume ════════════ │
+//!    stopped    │ ◄═══════════════════ AgentService.PullVolume ════════════ │
 //!               │                         ◄── all volumes READY ─────────── │
 //!               │     owner = to, epoch = to_epoch, source's copies garbage │
 //! ```
 //!
-//! One transaction changes the owner. Until then the source owns the domain, and a failure removes
-//! only the destination's copies. The operation holds the domain so that it cannot be started. The
+//! One transaction changes the owner. Until then the source owns the domain, and a failure only turns
+//! the destination's copies into bases. The operation holds the domain so that it cannot be started. The
 //! domain keeps its state: STOPPED, FAILED or SAVED.
 //!
 //! Volumes in a pool that both nodes share are not copied. The destination confirms that it can
@@ -21,7 +21,7 @@
 //! pool is nearly full, it is cancelled, or the deadline passes.
 
 use drover_proto::v1::{
-    EventSeverity, MigrationPhase, OperationError, OperationState, VolumeState,
+    EventSeverity, MigrationPhase, MigrationReport, OperationError, OperationState, VolumeState,
 };
 use drover_types::Reason;
 
@@ -143,6 +143,24 @@ pub fn progress<'a>(
     (!text.is_empty()).then_some(text)
 }
 
+/// Adds the destination's counters to a report. They change too often to be stored before the end.
+pub fn add_counters<'a>(
+    report: &mut MigrationReport,
+    observed: &Observed,
+    m: &Migration,
+    volumes: impl Iterator<Item = &'a VolumeRecord>,
+) {
+    let copy = super::bases::total(volumes.filter_map(|volume| {
+        observed.volume(&m.to, &on_node(Some(m), volume, &m.to).uid)?.copy.as_deref().copied()
+    }));
+    report.bytes_sent = copy.sent_bytes;
+    report.disk_bytes_sent = copy.sent_bytes.saturating_add(copy.compression_saved_bytes);
+    report.disk_reused_bytes = copy.reused_bytes;
+    report.compression_saved_bytes = copy.compression_saved_bytes;
+    let left = report.disk_bytes_total.saturating_sub(copy.done_bytes);
+    report.disk_remaining_bytes = report.disk_remaining_bytes.min(left);
+}
+
 /// Makes the destination the owner once it has all volumes.
 fn complete(update: &mut DomainUpdate<'_>, m: &Migration) {
     ownership::hand_over(&mut update.domain, &m.to, m.to_epoch);
@@ -153,6 +171,8 @@ fn complete(update: &mut DomainUpdate<'_>, m: &Migration) {
     let message = format!("cold migration from nodes/{} to nodes/{}", m.from, m.to);
     update.event(EventSeverity::Info, Reason::DomainMigrated, message);
     if let Some(report) = update.operation.as_mut().and_then(|op| op.migration.as_mut()) {
+        let volumes = update.cx.world.volumes_of(&update.row.value).map(|row| &row.value);
+        add_counters(report, update.cx.observed, m, volumes);
         report.set_phase(MigrationPhase::Done);
         report.disk_remaining_bytes = 0;
     }

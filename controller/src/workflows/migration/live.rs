@@ -61,7 +61,7 @@ use drover_proto::v1::{
 };
 use drover_types::{NodeId, Reason};
 
-use crate::model::{DomainReport, Migration, MigrationStage};
+use crate::model::{AgentFeature, DomainReport, Migration, MigrationStage};
 use crate::workflows::base::operation::error;
 use crate::workflows::base::ownership;
 use crate::workflows::base::time::timestamp;
@@ -141,6 +141,11 @@ fn preparing(
     destination: &DestinationReport,
 ) {
     let Migration { from, to, .. } = &m;
+    // An older agent would take a volume that was made from a base for a blank one.
+    if m.uses_bases && !update.cx.world.supports(to, AgentFeature::Bases) {
+        let message = format!("the agent of nodes/{to} was downgraded during the migration");
+        return over(update, &m, Some(error(Reason::DestinationFailed, message)), false);
+    }
     if let DestinationReport::Listens(address) = destination {
         m.address.clone_from(address);
         return enter(update, m, MigrationStage::Copying);
@@ -511,7 +516,8 @@ pub fn merge_report(
         MigrationStage::ColdCopying => MigrationPhase::CopyingDisks,
         MigrationStage::Settling => MigrationPhase::Done,
     };
-    let mut report = reported.unwrap_or(stored);
+    let mut report =
+        MigrationReport { data_bytes: stored.data_bytes, ..reported.unwrap_or(stored) };
     report.from_node = m.source_id().name();
     report.to_node = m.destination_id().name();
     report.set_phase(phase);

@@ -3,6 +3,7 @@
 //! - `begin`: accepts one or many migrations, and reserves capacity on the destination
 //! - `live`: the protocol for a running domain; the ownership rules are in `base/ownership.rs`
 //! - [`cold`]: copies the volumes of a domain that is not running
+//! - `bases`: earlier copies on other nodes, which save most of a copy
 //! - `pool_change`: moves disks into another pool on the way
 //! - `pool_guard`: ends a copy before it fills its pool
 //! - [`interrupt`]: cancels a copy for a request that cannot wait for it
@@ -17,6 +18,7 @@
 //! If the destination still has copies from an earlier migration, the new one starts in the stage
 //! CLEARING and waits for their removal.
 
+pub(crate) mod bases;
 mod begin;
 pub mod cold;
 pub mod interrupt;
@@ -32,7 +34,7 @@ pub use live::{
 };
 pub use pool_change::PoolChange;
 
-use drover_proto::v1::OperationError;
+use drover_proto::v1::{BaseOrigin, OperationError};
 
 use super::domain::changes::DomainUpdate;
 use super::domain::{replica, snapshot};
@@ -55,6 +57,10 @@ fn arrive(update: &mut DomainUpdate<'_>, migration: &Migration) {
     if migration.new_uids.is_empty() && update.domain.left_on.is_empty() {
         replica::reverse(&mut update.domain, &migration.from, true);
     }
+    update.domain.bases.retain(|base| base.node != migration.to);
+    if update.domain.home == migration.from && update.domain.left_on.is_empty() {
+        bases::keep(update, migration, &migration.from, BaseOrigin::LeftBehind);
+    }
     forget_home(&mut update.domain);
     pool_change::commit(update, migration);
     snapshot::follow_domain(update, &migration.from, &migration.to);
@@ -71,6 +77,7 @@ fn stay(
     update.domain.migration = None;
     update.domain.placement = None;
     update.discard_volumes(to);
+    bases::keep(update, migration, to, BaseOrigin::Partial);
     let what = why.map_or("cancelled", |why| why.message.as_str());
     let mut message =
         format!("not migrated to nodes/{to}; the domain stays on nodes/{from}: {what}");

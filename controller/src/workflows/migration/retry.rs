@@ -38,6 +38,9 @@ pub(crate) fn follow(cx: &Context<'_>, row: &mut MoveRecord, may_repeat: bool) {
         line.progress_percent = 100;
         if let Some(report) = &child.migration {
             (line.pause_us, line.total_us) = (report.pause_us, report.total_us);
+            line.copied_bytes = report.bytes_sent;
+            line.saved_bytes =
+                report.disk_reused_bytes.saturating_add(report.compression_saved_bytes);
         }
         return;
     }

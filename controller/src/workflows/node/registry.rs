@@ -15,7 +15,7 @@ use drover_types::{NodeId, Reason};
 
 use super::policy;
 use crate::model::{
-    EventRecord, NodeRecord, SnapshotRecord, VolumeRecord, is_paravirtual, node_cpu,
+    AgentFeature, EventRecord, NodeRecord, SnapshotRecord, VolumeRecord, is_paravirtual, node_cpu,
 };
 use crate::scheduler::listed;
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
@@ -287,6 +287,32 @@ pub fn set_labels(
     if node == row.value {
         return Ok(Txn::new());
     }
+    Ok(Txn::new().term_is(cx.term).unchanged(row).put(&node))
+}
+
+/// Limits the bandwidth that the node's migrations and disk copies share; 0 removes the limit.
+///
+/// # Errors
+/// The node does not exist, or its agent is too old.
+pub fn set_bandwidth(
+    cx: &Context<'_>,
+    id: &NodeId,
+    copy_bandwidth_max: u64,
+) -> Result<Txn, Refusal> {
+    let row = known_node(cx, id)?;
+    if row.value.copy_bandwidth_max == copy_bandwidth_max {
+        return Ok(Txn::new());
+    }
+    if let Some(why) =
+        AgentFeature::Bases.missing_on(&row.value).filter(|_| copy_bandwidth_max != 0)
+    {
+        return Err(Refusal::precondition(
+            id.name(),
+            Reason::AgentTooOld,
+            format!("{} {why}", id.name()),
+        ));
+    }
+    let node = NodeRecord { copy_bandwidth_max, ..row.value.clone() };
     Ok(Txn::new().term_is(cx.term).unchanged(row).put(&node))
 }
 

@@ -10,12 +10,16 @@ use drover_proto::v1::{DomainState, EventSeverity, MigrationLimits, PoolState, P
 use drover_types::{DomainId, NodeId, Reason};
 
 use super::drain;
-use crate::model::{DomainRecord, NodeRecord};
+use crate::model::{DomainRecord, NodeRecord, has_memory, needs};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::known_node;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::domain::{save, start};
+
+/// Saves share the disk, and a guest is paused during its save. So do resumes, whose timeouts begin
+/// with their operations.
+const SAVES_AT_ONCE: usize = 4;
 
 /// The next action of a shutdown or return.
 #[derive(Debug)]
@@ -85,8 +89,15 @@ impl Host<'_> {
 
     fn save(&self, done: &Shutdown) -> Next {
         let domains = || self.cx.world.owned(self.id).map(|row| &row.value);
-        let mut untried = domains().filter(|domain| !done.saved.contains(&domain.id));
+        if domains().filter(|domain| is_being_saved(domain)).count() >= SAVES_AT_ONCE {
+            return Next::Wait;
+        }
+        // The smallest first, so that as many as possible are saved if time runs out.
+        let mut untried =
+            Vec::from_iter(domains().filter(|domain| !done.saved.contains(&domain.id)));
+        untried.sort_by_key(|domain| needs(domain).memory_bytes);
         match untried
+            .into_iter()
             .find_map(|domain| Some((domain, save::save_domain(self.cx, &domain.id()).ok()?)))
         {
             Some((domain, accepted)) => self.commit(accepted.txn, |node| {
@@ -116,6 +127,12 @@ impl Host<'_> {
         }
         if let Some(last) = done.saved.last() {
             let id = DomainId::trusted(last);
+            let resumes = |row: &&Versioned<DomainRecord>| {
+                has_memory(&row.value) && !row.value.operation.is_empty()
+            };
+            if self.cx.world.owned(self.id).filter(resumes).count() >= SAVES_AT_ONCE {
+                return Next::Wait;
+            }
             let txn = match self.cx.world.domains.get(&id).map(|row| &row.value) {
                 Some(domain) if is_being_saved(domain) => return Next::Wait,
                 // A domain that was suspended meanwhile cannot start, and stays saved.

@@ -3,6 +3,7 @@
 
 pub(super) mod accounts;
 pub(super) mod backups;
+pub(super) mod bases;
 pub(super) mod content;
 pub(super) mod isolation;
 pub(super) mod ports;
@@ -25,6 +26,7 @@ pub(super) enum Invariant {
     Isolation,
     Backups,
     Replicas,
+    Bases,
     Accounts,
     Keys,
     Settings,
@@ -37,6 +39,9 @@ impl fmt::Display for Invariant {
             Self::Isolation => "no tenant receives another's data, keys, addresses or exceptions",
             Self::Backups => "every protected domain has its backups, or a reported reason",
             Self::Replicas => "exactly the domains with a replica policy have a current replica",
+            Self::Bases => {
+                "a base belongs to a current disk, and to the tenant that it was made for"
+            }
             Self::Accounts => "allocation, quota, usage, contracts and statements agree",
             Self::Settings => "metadata, shared firewalls and placement groups apply as requested",
             Self::Keys => "a node receives the backup keys of only its own domains",

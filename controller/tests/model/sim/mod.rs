@@ -39,6 +39,8 @@ pub(super) struct Node {
     pub(super) volumes: BTreeMap<String, Volume>,
     /// By the domain's uid.
     pub(super) replicas: BTreeMap<String, Replica>,
+    /// The uids of the volumes of which it has bases.
+    pub(super) bases: Vec<String>,
     desired: DesiredState,
     /// The uids of all domains that it has ever been assigned.
     hosted: BTreeSet<String>,
@@ -237,7 +239,7 @@ impl Node {
         let assigned = node.report().domains.into_iter().filter(|domain| !domain.unassigned);
         self.guests = assigned.filter_map(|domain| guest(&domain.uid)).collect();
         (self.volumes, self.replicas) = (node.volumes(), node.replicas.clone());
-        self.desired = node.desired.clone();
+        (self.bases, self.desired) = (node.bases(), node.desired.clone());
         self.hosted.extend(self.guests.keys().cloned());
     }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::agent::v1::{
-    Assignment, Desired, DesiredPart, Garbage, Job, KernelImage, Route, WantedReplica,
+    Assignment, Desired, DesiredPart, Garbage, Job, KernelImage, Route, WantedBase, WantedReplica,
     WantedSnapshot, WantedVolume,
 };
 
@@ -48,6 +48,8 @@ impl DesiredState {
                 routes,
                 kernel,
                 replicas,
+                bases: desired.bases,
+                copy_bandwidth_max: desired.copy_bandwidth_max,
             });
         }
         self.sequence = desired.sequence;
@@ -115,6 +117,16 @@ impl DesiredState {
     /// The replicas to serve or to hold.
     pub fn replicas(&self) -> impl Iterator<Item = &WantedReplica> {
         self.rest.values().flat_map(|part| &part.replicas)
+    }
+
+    /// The bases that it may keep.
+    pub fn bases(&self) -> impl Iterator<Item = &WantedBase> {
+        self.rest.values().flat_map(|part| &part.bases)
+    }
+
+    /// The bytes per second that its copies share; `None` without a limit.
+    pub fn copy_bandwidth_max(&self) -> Option<u64> {
+        self.rest.get("").map(|part| part.copy_bandwidth_max).filter(|limit| *limit != 0)
     }
 
     /// The kernel of paravirtual guests.

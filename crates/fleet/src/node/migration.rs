@@ -6,7 +6,7 @@ use std::sync::Arc;
 use drover_proto::agent::v1::{AssignedDisk, MigrationProgress, MigrationRole, Outgoing};
 use drover_proto::v1::MigrationReport;
 
-use super::{Node, Vmm, VmmState};
+use super::{Node, Vmm, VmmState, bases};
 use crate::MigrationFault;
 
 const PAGE_BYTES: u64 = 4096;
@@ -56,13 +56,19 @@ impl Progress {
 #[derive(Clone, Debug)]
 struct LiveCopy {
     progress: Progress,
-    /// The uid of each copied volume on the destination, and the bytes of its data.
-    disks: Vec<(String, u64)>,
+    /// The uid of each copied volume on the destination, the bytes to send, and those in its base.
+    disks: Vec<(String, u64, u64)>,
     /// The virtual size of those volumes.
     disk_bytes_total: u64,
     memory_bytes: u64,
     resident_bytes: u64,
     stop_reason: &'static str,
+}
+
+impl LiveCopy {
+    fn reused_bytes(&self) -> u64 {
+        self.disks.iter().map(|(.., reused)| reused).sum()
+    }
 }
 
 impl Migration {
@@ -74,7 +80,7 @@ impl Migration {
         Self { id: id.into(), role, progress, to_epoch, error: String::new(), copy: None }
     }
 
-    pub(super) fn report(&self) -> Option<MigrationReport> {
+    pub(super) fn report(&self, compressed_percent: u64) -> Option<MigrationReport> {
         let copy = self.copy.as_ref()?;
         let Progress { total_bytes, done_bytes, elapsed_us, .. } = copy.progress;
         let data_bytes = total_bytes - copy.resident_bytes;
@@ -85,6 +91,7 @@ impl Migration {
         let is_handed_over =
             matches!(self.progress, MigrationProgress::HandedOver | MigrationProgress::Succeeded);
         let pause_us = if is_handed_over { PAUSE_US } else { 0 };
+        let bytes_sent = scale(done_bytes, compressed_percent, 100);
         Some(MigrationReport {
             rounds: match copy.stop_reason {
                 "ROUNDS" => 30,
@@ -92,7 +99,9 @@ impl Migration {
                 _ => u32::from(disk_bytes_sent == data_bytes),
             },
             memory_bytes: copy.memory_bytes,
-            bytes_sent: done_bytes,
+            bytes_sent,
+            compression_saved_bytes: done_bytes - bytes_sent,
+            disk_reused_bytes: scale(copy.reused_bytes(), disk_bytes_sent, data_bytes),
             zero_pages: memory_scanned.saturating_sub(memory_sent) / PAGE_BYTES,
             pages_sent: memory_sent.div_ceil(PAGE_BYTES),
             rate_bytes_per_second: if elapsed_us == 0 {
@@ -153,6 +162,14 @@ impl Node {
         Some(self.vmms.get(uid)?.migration.as_ref()?.copy.as_ref()?.progress)
     }
 
+    /// The changed bytes that the migration has yet to find by comparing disks with their bases.
+    pub(crate) fn bytes_to_find(&self, uid: &str) -> u64 {
+        let copy = self.vmms.get(uid).and_then(|vmm| vmm.migration.as_ref()?.copy.as_ref());
+        copy.map_or(0, |copy| {
+            bases::changed_bytes(copy.reused_bytes()).saturating_sub(copy.progress.done_bytes)
+        })
+    }
+
     /// The uids here and on the destination of the volumes that both nodes do not share.
     fn copied_disks(&self, destination: &Self, uid: &str) -> Vec<(String, String)> {
         let (Some(from), Some(to)) = (self.vmms.get(uid), destination.vmms.get(uid)) else {
@@ -178,13 +195,15 @@ impl Node {
         for (from, to) in self.copied_disks(destination, uid) {
             let volume = self.volume(&from).unwrap_or_default();
             disk_bytes_total += volume.size_bytes;
-            disks.push((to, volume.allocated_bytes));
+            let base_bytes = destination.volume(&to).map_or(0, |copy| copy.base_bytes);
+            let reused = bases::reused_bytes(base_bytes, volume.allocated_bytes);
+            disks.push((to, volume.allocated_bytes - reused, reused));
         }
         let spec = self.desired.domains.get(uid).and_then(|one| one.spec.as_ref());
         let memory_bytes = spec.map_or(0, |spec| spec.memory_bytes);
         let resident_bytes =
             self.vmms.get(uid).map_or(0, |vmm| vmm.load.resident_bytes).max(PAGE_BYTES);
-        let data_bytes: u64 = disks.iter().map(|(_, bytes)| bytes).sum();
+        let data_bytes: u64 = disks.iter().map(|(_, bytes, _)| bytes).sum();
         let progress = Progress::new(data_bytes + resident_bytes, fault);
         if let Some(migration) = self.migration(uid) {
             migration.copy = Some(LiveCopy {
@@ -212,9 +231,10 @@ impl Node {
         copy.progress.done_bytes += bytes;
         copy.progress.elapsed_us += elapsed_us;
         let mut left = copy.progress.done_bytes;
-        for (volume, data_bytes) in &copy.disks {
-            destination
-                .update_volume(volume, |volume| volume.allocated_bytes = left.min(*data_bytes));
+        for (volume, data_bytes, reused) in &copy.disks {
+            destination.update_volume(volume, |volume| {
+                volume.allocated_bytes = reused + left.min(*data_bytes)
+            });
             left = left.saturating_sub(*data_bytes);
         }
         Some(copy.progress)
@@ -271,7 +291,8 @@ impl Node {
         for (from, to) in self.copied_disks(destination, uid) {
             let Some(data) = self.volume(&from) else { continue };
             destination.update_volume(&to, |volume| {
-                *volume = super::Volume { size_bytes: volume.size_bytes, ..data.clone() };
+                *volume =
+                    super::Volume { size_bytes: volume.size_bytes, base_bytes: 0, ..data.clone() };
             });
         }
         let (Some(vmm), Some(record)) = (self.vmms.get_mut(uid), self.records.get_mut(uid)) else {

@@ -11,6 +11,7 @@
 //! A [`crate::Fleet`] moves data between nodes and runs each until it is idle. A test that needs
 //! every interleaving calls [`Node::work`] and the steps of a migration itself.
 
+pub(crate) mod bases;
 mod desired;
 mod domains;
 mod load;
@@ -80,6 +81,8 @@ pub struct Node {
     pub(crate) load: load::NodeLoad,
     /// Desired volumes and snapshot parts that do not exist.
     pub(crate) missing: BTreeMap<String, storage::Missing>,
+    /// By the uid of the base's volume.
+    base_updates: BTreeMap<String, bases::Update>,
     /// The names and uids of the domains whose guests have begun to run, until the fleet takes them.
     pub(crate) started: Vec<(String, String)>,
     /// The highest Raft term seen.
@@ -128,6 +131,7 @@ impl Node {
             now_ms: 0,
             load: load::NodeLoad::default(),
             missing: BTreeMap::new(),
+            base_updates: BTreeMap::new(),
             started: Vec::new(),
             term: 0,
             invalid: BTreeMap::new(),
@@ -231,6 +235,7 @@ impl Node {
             }
         }
         self.remove_replicas(&desired);
+        self.work_on_bases(&desired);
         (self.desired, self.unreconciled) = (desired, Some(BTreeSet::new()));
     }
 
@@ -251,6 +256,7 @@ impl Node {
         self.missing.values().any(|missing| missing.source.is_some())
             || self.vmms.values().any(Vmm::is_sending)
             || self.desired.replicas().any(|wanted| !wanted.is_source)
+            || self.open_update().is_some()
             || self.deletes_shared_data()
     }
 
@@ -280,6 +286,7 @@ impl Node {
             self.keep_assignment(assignment);
         }
         self.missing.clear();
+        self.base_updates.clear();
         self.job_results.clear();
         (self.has_desired, self.has_inspected) = (false, false);
     }

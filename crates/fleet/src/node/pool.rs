@@ -28,6 +28,8 @@ pub struct Volume {
     pub writes: u64,
     /// The saved guest in a memory volume.
     pub(super) saved: Option<SavedGuest>,
+    /// The data that it had from its base when a migration began to fill it.
+    pub(super) base_bytes: u64,
     /// The volume of a snapshot part.
     pub(super) volume_uid: String,
 }
@@ -77,6 +79,7 @@ impl Volumes {
 pub(super) struct Contents {
     pub(super) volumes: Volumes,
     pub(super) snapshots: Volumes,
+    pub(super) bases: Volumes,
     /// By digest.
     pub(super) images: BTreeMap<String, Volume>,
     /// Memory volumes that were removed after their guests resumed.
@@ -113,7 +116,7 @@ impl Node {
         }
     }
 
-    fn find<T>(&self, get: impl Fn(&Contents) -> Option<T>) -> Option<T> {
+    pub(super) fn find<T>(&self, get: impl Fn(&Contents) -> Option<T>) -> Option<T> {
         self.pools.values().find_map(|pool| get(&pool.contents.lock()))
     }
 
@@ -170,7 +173,9 @@ impl Node {
         let copies = self.missing.values().filter(|missing| missing.pool == id);
         let copied: u64 = copies.filter_map(|copy| Some(copy.progress?.done_bytes)).sum();
         let contents = pool.contents.lock();
-        let stored = contents.volumes.allocated_bytes + contents.snapshots.allocated_bytes;
+        let stored = contents.volumes.allocated_bytes
+            + contents.snapshots.allocated_bytes
+            + contents.bases.allocated_bytes;
         (pool.spec.other_bytes + stored + copied).min(pool.spec.size_bytes)
     }
 
@@ -186,6 +191,10 @@ impl Node {
             degraded: None,
         };
         usage.level(FillThresholds::default())
+    }
+
+    pub(super) fn is_filling(&self, pool: &str) -> bool {
+        self.pools.get(pool).is_some_and(|pool| self.fill_level(pool) != FillLevel::Fine)
     }
 
     /// Whether the agent stops its copies into this pool.

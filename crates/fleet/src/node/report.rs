@@ -53,6 +53,7 @@ impl Node {
             wants_lease: self.desired.domains.values().any(|one| one.lease_generation != 0),
             quiet_domains: idle.map(|route| route.domain_uid.clone()).collect(),
             replicas: self.report_replicas(),
+            bases: self.report_bases(),
             ..Report::default()
         };
         self.report_contents(only, &mut report);
@@ -94,6 +95,7 @@ impl Node {
                 state_reason: String::new(),
                 size_bytes: volume.size_bytes,
                 allocated_bytes: volume.allocated_bytes,
+                copy: None,
             }));
             let parts = select(&contents.snapshots.by_uid, only);
             report.snapshots.extend(parts.map(|(uid, part)| ObservedSnapshot {
@@ -162,7 +164,7 @@ impl Node {
         domain.usage = vmm.is_alive().then(|| vmm.load.report(self.spec.reports_uptime));
         domain.migration = vmm.migration.as_ref().map(|one| {
             let mut observed = migration(&one.id, one.role, one.progress, &one.error);
-            observed.report = one.report();
+            observed.report = one.report(self.spec.compressed_percent);
             if vmm.state == VmmState::Incoming {
                 observed.listen_address = format!("{}:7402", self.spec.id);
             }

@@ -134,6 +134,11 @@ impl Node {
             let source = wanted.copy_source.clone().unwrap_or_else(same);
             return Ok(Origin::Copy(Source::Peer { address: wanted.copy_from.clone(), source }));
         }
+        if let Some(base) =
+            wanted.similar_image.as_ref().and(contents.bases.by_uid.get(&wanted.uid))
+        {
+            return Ok(Origin::Local(Volume { base_bytes: base.allocated_bytes, ..base.clone() }));
+        }
         if wanted.image_digest.is_empty() {
             return Ok(Origin::Local(Volume::filled(BLANK, 0)));
         }
@@ -202,6 +207,7 @@ impl Node {
         if let Some(Source::Image { digest, .. }) = missing.source {
             contents.images.insert(digest, data.clone());
         }
+        contents.bases.remove(uid);
         let size_bytes = missing.size_bytes;
         let allocated_bytes = data.allocated_bytes.min(size_bytes);
         match missing.part_of {
@@ -290,7 +296,13 @@ impl Node {
         }
         self.mark_changed(volume_uid);
         let mut contents = contents.lock();
-        match contents.volumes.remove(volume_uid).and_then(|volume| volume.saved) {
+        let removed = contents.volumes.remove(volume_uid);
+        if let Some(volume) =
+            removed.as_ref().filter(|_| desired.bases().any(|one| one.volume_uid == *volume_uid))
+        {
+            contents.bases.insert(volume_uid, volume.clone());
+        }
+        match removed.and_then(|volume| volume.saved) {
             Some(saved) if saved.is_used => drop(contents.used_saves.insert(volume_uid.clone())),
             Some(_) => self.discarded_saves.push(volume_uid.clone()),
             None => {}

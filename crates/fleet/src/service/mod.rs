@@ -91,6 +91,7 @@ impl AgentService for Service {
     type ImportImageStream = Answers<ImportImageResponse>;
     type ReadImageStream = Answers<ReadImageResponse>;
     type ReadVolumeStream = Answers<ReadSnapshotResponse>;
+    type PullVolumeStream = Answers<drover_proto::agent::v1::PullVolumeResponse>;
     type WriteVolumeStream = Answers<WriteVolumeResponse>;
 
     async fn import_image(
@@ -124,6 +125,13 @@ impl AgentService for Service {
         let source = request.into_inner();
         let created = self.add_image(&source.snapshot_uid, &self.read(&source)?);
         Ok(Response::new(stream::iter([Ok(created)]).boxed()))
+    }
+
+    async fn pull_volume(
+        &self,
+        _: Request<Streaming<drover_proto::agent::v1::PullVolumeRequest>>,
+    ) -> Answer<Self::PullVolumeStream> {
+        self.simulated("it stores no data")
     }
 
     async fn read_volume(

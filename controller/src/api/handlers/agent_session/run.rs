@@ -444,7 +444,7 @@ impl Session {
     }
 }
 
-/// The nodes that may read this node's volumes, for snapshots, replicas and moves.
+/// The nodes that may read this node's volumes, for snapshots, replicas, bases and moves.
 fn readers(world: &World, node: &NodeId) -> Vec<Reader> {
     let mut readers = relocate::readers(world, node);
     readers.extend(transfer::readers(world, node));
@@ -453,6 +453,12 @@ fn readers(world: &World, node: &NodeId) -> Vec<Reader> {
         readers.push(Reader { volume_uid: source.uid.clone(), node: copy.node.clone() });
     }
     for domain in world.concerning(node) {
+        for base in domain.value.bases.iter().filter(|base| !base.operation.is_empty()) {
+            let volumes = world.based_disks(&domain.value, &base.node);
+            readers.extend(
+                volumes.map(|one| Reader { volume_uid: one.uid.clone(), node: base.node.clone() }),
+            );
+        }
         let Some(migration) = domain.value.migration.as_deref() else { continue };
         if migration.stage() == MigrationStage::ColdCopying && migration.from == node.as_str() {
             let volumes = world.volumes_of(&domain.value);

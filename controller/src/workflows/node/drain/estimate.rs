@@ -23,7 +23,7 @@ pub fn estimate_drain(cx: &Context<'_>, node: &NodeId) -> Result<DrainEstimate, 
         domain_count: count(plan.moves.len()),
         blocked_count: count(blocked().count()),
         obstacle: obstacle.unwrap_or_default(),
-        copied_bytes: plan.moves.iter().map(|line| line.bytes).sum(),
+        copied_bytes: plan.moves.iter().map(|line| line.size.bytes()).sum(),
         expected_time: Some(duration(ms(plan.expected_time))),
         destination_load_percent: (level * 100.0).round() as u32,
     })

@@ -5,7 +5,9 @@ use drover_types::NodeId;
 use prost::Message;
 
 use crate::model::{DomainRecord, MoveRecord, OperationRecord, needs};
-use crate::scheduler::{BalanceMove, BalanceProposal, DrainProposal, ProposedMove};
+use crate::scheduler::{
+    BalanceMove, BalanceProposal, ClusterView, DrainProposal, ProposedMove, parallel_moves,
+};
 use crate::store::TXN_BYTES_ENOUGH;
 use crate::workflows::base::refusal::cut;
 use crate::workflows::base::time::{duration, ms};
@@ -34,6 +36,7 @@ pub(super) fn differ_in_details_only(stored: &[MoveRecord], new: &[MoveRecord]) 
         if let Some(line) = row.r#move.as_mut().filter(|_| is_open) {
             line.to_node = if line.to_node.is_empty() { String::new() } else { "some".into() };
             (line.reason, line.expected_time) = (String::new(), None);
+            (line.copied_bytes, line.saved_bytes) = (0, 0);
         }
         row
     };
@@ -60,13 +63,22 @@ pub fn planned_move(line: &ProposedMove, from: &NodeId) -> PlannedMove {
         state: state.into(),
         memory_bytes: line.memory_bytes,
         expected_time: Some(duration(ms(line.expected_time))),
+        copied_bytes: line.size.bytes(),
+        saved_bytes: line.size.saved_bytes(),
         ..PlannedMove::default()
     }
 }
 
 /// The move that migrates a domain back after maintenance.
-pub(super) fn return_move(domain: &DomainRecord, to: &NodeId) -> MoveRecord {
+pub(super) fn return_move(view: &ClusterView, domain: &DomainRecord, to: &NodeId) -> MoveRecord {
+    let size = view.domains.get(&domain.id()).map(|seen| view.copy_size(seen, to));
+    let size = size.unwrap_or_default();
+    let rate =
+        view.nodes.get(to).map(|to| to.link_bytes_per_second / u64::from(parallel_moves(to)));
     let line = PlannedMove {
+        expected_time: rate.map(|rate| duration(ms(size.time(rate, view.sent_share)))),
+        copied_bytes: size.bytes(),
+        saved_bytes: size.saved_bytes(),
         domain: domain.name(),
         from_node: domain.node_id().name(),
         to_node: to.name(),
@@ -94,6 +106,8 @@ pub fn balance_move(line: &BalanceMove) -> PlannedMove {
         state: MoveState::Planned.into(),
         memory_bytes: line.memory_bytes,
         expected_time: Some(duration(ms(line.expected_time))),
+        copied_bytes: line.size.bytes(),
+        saved_bytes: line.size.saved_bytes(),
         ..PlannedMove::default()
     }
 }

@@ -14,6 +14,7 @@
 
 mod estimate;
 mod lines;
+pub mod prepare;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -188,7 +189,9 @@ pub fn end_maintenance(
     operation.limits = Some(*limits);
     // Place the largest first, so that the domains fit as before.
     away.sort_by_key(|domain| Reverse((needs(domain).memory_bytes, &domain.id)));
-    operation.moves = away.into_iter().map(|domain| return_move(domain, id)).collect();
+    let view =
+        cx.cluster_view_with(away.iter().filter_map(|domain| cx.world.domains.get(&domain.id())));
+    operation.moves = away.into_iter().map(|domain| return_move(&view, domain, id)).collect();
     operation.status_message = summary(&operation.moves);
     fits(&mut operation);
     if operation.moves.is_empty() {
@@ -206,6 +209,9 @@ pub fn end_maintenance(
 
 /// One pass over a drain or a balance; None when there is nothing to write.
 pub(crate) fn step<'a>(cx: &Context<'a>, row: &'a Versioned<OperationRecord>) -> Option<MovesStep> {
+    if row.value.kind() == OperationKind::PrepareMaintenance {
+        return prepare::step(cx, row);
+    }
     let mut run = MovesPass::new(cx, row);
     run.follow_progress();
     run.follow_moves();
@@ -351,6 +357,8 @@ impl<'a> MovesPass<'a> {
                 stored.to_node = line.to.as_ref().map(NodeId::name).unwrap_or_default();
                 stored.reason = line.reason;
                 stored.expected_time = Some(duration(ms(line.expected_time)));
+                (stored.copied_bytes, stored.saved_bytes) =
+                    (line.size.bytes(), line.size.saved_bytes());
                 stored.set_state(state);
             }
         }
@@ -421,7 +429,6 @@ impl<'a> MovesPass<'a> {
         if retry::backs_off(&self.cx, row, to) {
             return false;
         }
-        let bandwidth = self.operation.limits.map_or(0, |limits| limits.bandwidth_max);
         let domain = self.view().domains.get(id);
         let copies = domain.is_some_and(|domain| !domain.disks.is_empty());
         match domain.map(|domain| domain.mobility.clone()) {
@@ -435,7 +442,7 @@ impl<'a> MovesPass<'a> {
         }
         let has_free_slot = |node: &NodeId, more: u32| {
             self.view().nodes.get(node).is_some_and(|view| {
-                let slots = if needs_whole_link { 1 } else { parallel_moves(view, bandwidth) };
+                let slots = if needs_whole_link { 1 } else { parallel_moves(view) };
                 view.migrations + more < slots
             })
         };

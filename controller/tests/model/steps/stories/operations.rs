@@ -23,7 +23,9 @@ pub(super) const STORIES: &[Story] = &[
             |c| named("operator", M::DrainNode, c.focus.node),
             |c| named("operator", M::UncordonNode, c.focus.node),
             |c| c.migrate(),
+            |c| named("operator", M::PrepareMaintenance, c.focus.node),
             |c| named("operator", M::StartMaintenance, c.focus.node),
+            |c| named("operator", M::ListBases, c.focus.node),
             |c| named("operator", M::GetNode, c.focus.node),
             |c| named("operator", M::EndMaintenance, c.focus.node),
             |_| call("operator", M::PlanBalance, json!({})),
@@ -38,6 +40,11 @@ pub(super) const STORIES: &[Story] = &[
                 let node = json!({"name": c.focus.node, "labels": {"rack": c.pick(&["1", "2"])}});
                 call("operator", M::UpdateNode, json!({"node": node}))
             },
+            |c| {
+                let request = json!({"name": c.focus.node, "copyBandwidthMax": c.pick(&["0", "1000000000000"])});
+                call("operator", M::SetNodeBandwidth, request)
+            },
+            |c| named("operator", M::PrepareMaintenance, c.focus.node),
             |c| {
                 let policy = json!({"backups": {"jobsPerNode": c.pick(&[1, 8])}});
                 call("operator", M::SetPolicy, json!({"policy": policy}))
