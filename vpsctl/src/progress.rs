@@ -8,12 +8,13 @@ use std::{
 };
 
 use drover_proto::v1::{
-    MigrationPhase, MigrationReport, MoveState, Operation, OperationState, PlannedMove,
+    MigrationPhase, MigrationReport, MoveState, Operation, OperationKind, OperationState,
+    PlannedMove,
 };
 use drover_types::format_size;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
-use crate::out::human::{enum_name, operation_title, short, short_or_dash, time_us};
+use crate::out::human::{enum_name, operation_title, short, short_or_dash, time_of, time_us};
 
 /// The minimum time between two lines about the same phase, when stderr is not a terminal.
 pub(crate) const LINE_INTERVAL: Duration = Duration::from_secs(30);
@@ -69,7 +70,14 @@ fn current_step(operation: &Operation) -> String {
     if text.is_empty() {
         text = enum_name(operation.state().as_str_name(), "OPERATION_STATE_");
     }
-    text
+    text + &time_left(operation)
+}
+
+fn time_left(operation: &Operation) -> String {
+    operation
+        .time_left
+        .map(|left| format!(", about {} left", time_of(Some(&left))))
+        .unwrap_or_default()
 }
 
 fn migration_numbers(report: &MigrationReport) -> String {
@@ -91,10 +99,17 @@ fn migration_numbers(report: &MigrationReport) -> String {
 }
 
 /// `moved host1 -> host2 in 3.2 s, downtime 45.1 ms`.
-fn move_text(planned: &PlannedMove) -> String {
+fn move_text(kind: OperationKind, planned: &PlannedMove) -> String {
     let (from, to) = (short_or_dash(&planned.from_node), short_or_dash(&planned.to_node));
     let why = if planned.error.is_empty() { &planned.reason } else { &planned.error };
+    let is_copy = kind == OperationKind::PrepareMaintenance;
     match planned.state() {
+        MoveState::Planned if is_copy => format!("waiting to copy its disks to {to}"),
+        MoveState::Moving if is_copy => format!("copying its disks to {to}"),
+        MoveState::Moved if is_copy => {
+            format!("copied its disks to {to}, sent {}", format_size(planned.copied_bytes))
+        }
+        MoveState::Failed if is_copy => format!("failed to copy its disks to {to}: {why}"),
         MoveState::Planned | MoveState::Unspecified => format!("waiting to move {from} -> {to}"),
         MoveState::Moving => format!("moving {from} -> {to}"),
         // An offline migration has no timings.
@@ -136,7 +151,7 @@ impl Lines {
     fn changes(&mut self, operation: &Operation, now: Instant) -> Vec<String> {
         let mut lines = Vec::new();
         for planned in &operation.moves {
-            let text = move_text(planned);
+            let text = move_text(operation.kind(), planned);
             if self.moves.get(&planned.domain) != Some(&text) {
                 lines.push(format!("{}: {text}", short(&planned.domain)));
                 self.moves.insert(planned.domain.clone(), text);
@@ -158,7 +173,7 @@ impl Lines {
             // Two different percentages on one line would be confusing.
             let percent = match message.contains('%') {
                 true => String::new(),
-                false => format!(" ({}%)", operation.progress_percent),
+                false => format!(" ({}%{})", operation.progress_percent, time_left(operation)),
             };
             lines.push(format!("{}: {message}{percent}", operation_title(operation)));
             self.last = Some((phase, now));
@@ -209,7 +224,9 @@ impl Bars {
                 _ => u64::from(planned.progress_percent),
             };
             bar.set_position(percent);
-            bar.set_message(crate::out::escape::escape(&move_text(planned)).into_owned());
+            bar.set_message(
+                crate::out::escape::escape(&move_text(operation.kind(), planned)).into_owned(),
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
 // Operations, with migrations and their pauses, and events.
 
 import { capital, duration, number, short, size, word } from "../format.js";
-import { Moves } from "../moves.js";
+import { Moves, traffic } from "../moves.js";
 import { Ago, api, Banner, Button, Card, Details, html, Loaded, may, Meter, Name, PageHeader } from "../ui/kit.js";
 import { Status, Table, useApi, usePaged } from "../ui/kit.js";
 
@@ -76,13 +76,21 @@ function Operation({ operation }) {
     Started: html`<${Ago} at=${operation.createTime} />`,
     Duration: took(operation),
     Route: route(operation),
+    "Time left": operation.timeLeft && `About ${duration(Math.max(1, parseFloat(operation.timeLeft)))}`,
     Downtime: pause(operation),
-    Transferred: migration?.bytesSent && size(migration.bytesSent),
+    Throttled: migration?.throttledUs && duration(migration.throttledUs / 1e6),
+    Transferred: traffic(
+      migration
+        ? [{ copiedBytes: migration.bytesSent, savedBytes: number(migration.diskReusedBytes) + number(migration.compressionSavedBytes) }]
+        : moves?.filter((move) => move.state === "MOVE_STATE_MOVED"),
+    ),
     "Pre-copy rounds": migration?.rounds,
     "Part of": operation.parent && html`<a href="#/${operation.parent}">a drain, balance or plan change</a>`,
   };
   const cancel = Button({ label: "Cancel", run: () => api("CancelOperation", { name: operation.name }) });
+  const copies = operation.kind === "OPERATION_KIND_PREPARE_MAINTENANCE";
   const cancelAll =
+    !copies &&
     operation.moves?.some((move) => move.state === "MOVE_STATE_MOVING") &&
     Button({
       label: "Cancel with its migrations",
@@ -100,7 +108,7 @@ function Operation({ operation }) {
     ${isDrained && html`<div role="status">${Banner({ tone: "good", children: drained })}</div>`}
     <div class="card">
       ${Meter({ label, used: percent, total: 100, text: `${percent} %`, progress: true })}
-      <${Moves} moves=${moves} />
+      <${Moves} moves=${moves} copies=${copies} />
     </div>
     ${Card({ children: Details({ Target: html`<${Name} of=${target} />`, ...facts }) })}`;
 }

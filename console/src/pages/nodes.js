@@ -1,7 +1,7 @@
 // A node's state and load, and the plan of its drain.
 
 import { duration, number, plural, short, size, word } from "../format.js";
-import { Moves } from "../moves.js";
+import { Moves, traffic } from "../moves.js";
 import { Banner, html, Loaded, Meter, useApi } from "../ui/kit.js";
 
 export function stateOf(node) {
@@ -40,6 +40,7 @@ export function DrainPlan({ node }) {
           ${stay > 0 && Banner({ tone: "warn", children: `${plural(stay, "domain")} cannot be migrated, so the node will not be empty.` })}
           <p class="muted">
             ${moves.length > stay ? `Estimated duration: ${duration(Math.max(1, parseFloat(expectedTime)))}.` : "No domains will be migrated."}
+            ${traffic(moves) && ` To send: ${traffic(moves)}.`}
           </p>`;
       }}
     <//>`;

@@ -3,7 +3,9 @@
 
 import { DrainPlan, stateOf } from "../pages/nodes.js";
 import { api, Checkbox, Code, confirmLoss, html, may, navigate, notify, openForm, pairLines } from "../ui/kit.js";
-import { readPairs, short, TextArea, time } from "../ui/kit.js";
+import { NumberField, readPairs, short, TextArea, time } from "../ui/kit.js";
+
+const MIB = 2 ** 20;
 
 /** @param {Api.Operation | undefined} operation */
 const show = (operation) => navigate(operation?.name ?? "operations");
@@ -43,6 +45,31 @@ function drain(node) {
     confirm: "Start drain",
     body: html`<${DrainPlan} node=${node} />`,
     run: () => api("DrainNode", { name: node.name }).then(show),
+  });
+}
+
+/** @param {Api.Node} node */
+function prepareMaintenance({ name }) {
+  openForm({
+    title: `Prepare maintenance of ${short(name)}`,
+    confirm: "Copy disks",
+    body: html`<p>
+      The disks of its domains are copied to their planned destinations in the background, and the domains stay where
+      they are. A drain within the next 7 days then sends only memory and recent changes.
+    </p>`,
+    run: () => api("PrepareMaintenance", { name }).then(show),
+  });
+}
+
+/** @param {Api.Node} node */
+function limitBandwidth({ name, copyBandwidthMax }) {
+  const hint = "In MiB per second, for all of the node's migrations and disk copies. Leave it empty to use what is idle.";
+  const value = copyBandwidthMax ? String(Math.round(Number(copyBandwidthMax) / MIB)) : "";
+  openForm({
+    title: `Migration bandwidth of ${short(name)}`,
+    confirm: "Save limit",
+    body: NumberField({ label: "Limit", name: "limit", min: 1, value, optional: true, hint }),
+    run: (form) => api("SetNodeBandwidth", { name, copyBandwidthMax: String(Number(form.text("limit")) * MIB) }),
   });
 }
 
@@ -110,8 +137,10 @@ export function actionsOf(node) {
     cordoned && !inMaintenance && { label: "Return to service", run: () => api("UncordonNode", { name }) },
     canDrain && { label: "Drain…", run: () => drain(node) },
     canDrain && !inMaintenance && { label: "Start maintenance", run: () => startMaintenance(node) },
+    canDrain && !inMaintenance && { label: "Prepare maintenance", run: () => prepareMaintenance(node) },
     !cordoned && { label: "Cordon", run: () => api("CordonNode", { name }) },
     { label: "Edit labels", run: () => editLabels(node) },
+    { label: "Limit migration bandwidth", run: () => limitBandwidth(node) },
     !node.domainCount && { label: "Remove", danger: true, run: () => remove(node) },
   ].filter((item) => !!item);
 }

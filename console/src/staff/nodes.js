@@ -154,6 +154,8 @@ export function NodePage({ id, tab, query }) {
   const name = `nodes/${id}`;
   const held = useApi("GetNode", { name });
   const pools = useApi("ListPools", { node: name }, 15_000).data?.pools;
+  const bases = useApi("ListBases", { name, pageSize: 1000 }, 15_000).data?.bases ?? [];
+  const baseBytes = bases.reduce((sum, base) => sum + number(base.allocatedBytes), 0);
   const current = TABS.find((each) => each.id === tab)?.id ?? "domains";
   const [first, ...others] = held.data ? actionsOf(held.data) : [];
   /** @param {Api.Node} node */
@@ -164,6 +166,8 @@ export function NodePage({ id, tab, query }) {
       Agent: node.agentVersion,
       Kernel: node.kernelVersion,
       Virtualization: node.cpuModel?.paravirtual ? "Paravirtual (experimental)" : "Hardware",
+      "Migration bandwidth": node.copyBandwidthMax && `At most ${size(node.copyBandwidthMax)}/s`,
+      "Bases for migrations": bases.length ? `${size(baseBytes)} of ${plural(bases.length, "domain")}` : undefined,
       Labels: pairLines(node.labels).join(", "),
     });
     return html`${node.stateReason && Banner({ tone: "warn", children: capital(node.stateReason) })}

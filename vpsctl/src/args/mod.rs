@@ -350,7 +350,8 @@ pub(crate) struct Limits {
     /// Maximum pre-copy time; enforced like --rounds-max [default: as long as the copy makes progress]
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     pub(crate) time_max: Option<Duration>,
-    /// Bandwidth limit in bytes per second, such as 100MiB [default: no limit]
+    /// Bandwidth limit of each migration in bytes per second, such as 100MiB [default: a share of
+    /// the node's; see `node set --copy-bandwidth`]
     #[arg(long, value_name = "SIZE", value_parser = parse::bytes)]
     pub(crate) bandwidth_max: Option<u64>,
     /// Disable auto-converge: do not throttle a guest that writes faster than its data can be sent,

@@ -62,8 +62,16 @@ Examples:
     Verify(VerifyNodeArgs),
     /// Remove an empty node from the cluster
     Delete(NodeName),
-    /// Change a node's labels, which placement rules and rolling maintenance select on
-    #[command(after_help = "Example:\n  vpsctl node set host1 --label rack=a --label class=nvme")]
+    /// List the bases on a node: copies of other nodes' disks, which shorten migrations to it
+    ///
+    /// A base cannot be booted. It is deleted when it expires, when its pool is 80 % full, or with
+    /// the deletion, reinstallation or transfer of its domain.
+    Bases(NodeName),
+    /// Change a node's labels, which placement rules and rolling maintenance select on, or its
+    /// bandwidth for migrations
+    #[command(
+        after_help = "Examples:\n  vpsctl node set host1 --label rack=a --label class=nvme\n  vpsctl node set host1 --copy-bandwidth 50MiB"
+    )]
     Set(SetNodeArgs),
     /// Drain a node for maintenance, and migrate its domains back afterwards
     #[command(subcommand)]
@@ -159,15 +167,43 @@ pub(crate) struct SetNodeArgs {
     #[command(flatten)]
     pub(crate) name: NodeName,
     /// Add or change a label, KEY=VALUE; may be repeated
-    #[arg(long, value_name = "KEY=VALUE", value_parser = parse::label, required_unless_present = "unset_label")]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse::label, required_unless_present_any = ["unset_label", "copy_bandwidth"])]
     pub(crate) label: Vec<(String, String)>,
     /// Remove a label; may be repeated
     #[arg(long, value_name = "KEY")]
     pub(crate) unset_label: Vec<String>,
+    /// Bytes per second that the node's migrations and disk copies share, such as 50MiB; or auto, to
+    /// use what other traffic leaves idle. It also applies to running copies
+    #[arg(long, value_name = "SIZE|auto", value_parser = copy_bandwidth)]
+    pub(crate) copy_bandwidth: Option<u64>,
+}
+
+fn copy_bandwidth(text: &str) -> Result<u64, String> {
+    match parse::bytes(text) {
+        _ if text.eq_ignore_ascii_case("auto") => Ok(0),
+        Ok(bytes) if bytes >= 1 << 20 => Ok(bytes),
+        _ => Err("expected bytes per second, at least 1MiB, or auto".into()),
+    }
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MaintenanceCommand {
+    /// Copy a node's disks to their planned destinations in advance, while its domains keep running
+    ///
+    /// A drain within the next 7 days then sends only memory and the blocks that have changed. The
+    /// copies yield to guests' traffic, and block no action on a domain. Repeat it to bring them up
+    /// to date. Exits with status 7 if a disk was not copied.
+    #[command(after_help = "\
+Examples:
+  vpsctl node maintenance prepare host1 --detach    the day before
+  vpsctl node maintenance start host1 --dry-run     show the saving and the time
+  vpsctl node maintenance start host1")]
+    Prepare {
+        #[command(flatten)]
+        name: NodeName,
+        #[command(flatten)]
+        detach: Detach,
+    },
     /// Drain a node and record which domains to migrate back
     Start(DrainArgs),
     /// Uncordon a node and migrate its domains back
@@ -196,7 +232,7 @@ pub(crate) struct DrainArgs {
     #[command(flatten)]
     pub(crate) name: NodeName,
     /// Print the migration plan without running it
-    #[arg(long, conflicts_with_all = ["detach", "deadline", "Limits"])]
+    #[arg(long, conflicts_with_all = ["detach", "deadline", "downtime", "rounds_max", "bytes_max", "time_max", "no_throttle"])]
     pub(crate) dry_run: bool,
     /// Stop the drain after this long, leaving the remaining domains on the node [default: at least
     /// 1h, and as long as a migration makes progress]

@@ -4,9 +4,10 @@ use std::time::SystemTime;
 
 use drover_proto::v1::{
     CordonNodeRequest, DeclareNodeDeadRequest, DeleteNodeRequest, DrainNodeRequest,
-    EndMaintenanceRequest, GetNodeRequest, ListDrainEstimatesRequest, ListNodesRequest, Node,
-    Operation, OperationState, PlanDrainRequest, ReadmitNodeRequest, RebuildNodeRequest,
-    RebuiltDomain, ResolveOrphanRequest, UncordonNodeRequest, UpdateNodeRequest,
+    EndMaintenanceRequest, GetNodeRequest, ListBasesRequest, ListDrainEstimatesRequest,
+    ListNodesRequest, Node, Operation, OperationState, PlanDrainRequest, PrepareMaintenanceRequest,
+    ReadmitNodeRequest, RebuildNodeRequest, RebuiltDomain, ResolveOrphanRequest,
+    SetNodeBandwidthRequest, UncordonNodeRequest, UpdateNodeRequest,
     node_service_client::NodeServiceClient,
 };
 
@@ -41,6 +42,11 @@ pub(super) async fn run(context: &Context, command: NodeCommand) -> Result<(), E
             let node = call!(context, NodeServiceClient::get_node, request)?;
             context.answer(|| json::object(&node), || pages::node(&node, SystemTime::now()))
         }
+        NodeCommand::Bases(name) => {
+            let request = ListBasesRequest { name: name.node, ..Default::default() };
+            let bases = all_pages!(context, NodeServiceClient::list_bases, request, bases);
+            context.answer(|| json::array(&bases), || pages::bases(&bases, SystemTime::now()))
+        }
         NodeCommand::Cordon(name) => {
             let request = CordonNodeRequest { name: name.node };
             let node = call!(context, NodeServiceClient::cordon_node, request)?;
@@ -63,6 +69,12 @@ pub(super) async fn run(context: &Context, command: NodeCommand) -> Result<(), E
         }
         NodeCommand::Verify(args) => Box::pin(super::verify::run(context, args)).await,
         NodeCommand::Set(args) => set(context, args).await,
+        NodeCommand::Maintenance(MaintenanceCommand::Prepare { name, detach }) => {
+            let request = PrepareMaintenanceRequest { name: name.node, request_id: request_id() };
+            let operation = call!(context, NodeServiceClient::prepare_maintenance, request)?;
+            let ended = wait::accepted(&context.cluster, operation, &detach, context.json).await?;
+            ended.map_or(Ok(()), |operation| moves_ended(context, operation))
+        }
         NodeCommand::Maintenance(MaintenanceCommand::Start(args)) if args.dry_run => {
             plan(context, args).await
         }
@@ -119,6 +131,13 @@ async fn resolve_orphan(context: &Context, command: OrphanCommand) -> Result<(),
 }
 
 async fn set(context: &Context, args: SetNodeArgs) -> Result<(), Error> {
+    if let Some(copy_bandwidth_max) = args.copy_bandwidth {
+        let request = SetNodeBandwidthRequest { name: args.name.node.clone(), copy_bandwidth_max };
+        let node = call!(context, NodeServiceClient::set_node_bandwidth, request)?;
+        if args.label.is_empty() && args.unset_label.is_empty() {
+            return changed(context, &node, "is updated");
+        }
+    }
     let request = GetNodeRequest { name: args.name.node };
     let mut node = call!(context, NodeServiceClient::get_node, request)?;
     node.labels.retain(|key, _| !args.unset_label.contains(key));
@@ -203,7 +222,8 @@ fn changed(context: &Context, node: &Node, what: &str) -> Result<(), Error> {
 }
 
 async fn plan(context: &Context, args: DrainArgs) -> Result<(), Error> {
-    let request = PlanDrainRequest { name: args.name.node };
+    let bandwidth_max = args.limits.bandwidth_max.unwrap_or_default();
+    let request = PlanDrainRequest { name: args.name.node, bandwidth_max };
     let plan = call!(context, NodeServiceClient::plan_drain, request)?;
     context.answer(|| json::object(&plan), || pages::drain_plan(&plan))?;
     match pages::blocked(&plan.moves) {
@@ -246,7 +266,7 @@ pub(super) fn moves_ended(context: &Context, operation: Operation) -> Result<(),
     let page = || {
         let mut text = String::new();
         if !operation.moves.is_empty() {
-            text.push_str(&pages::moves_done(&operation.moves));
+            text.push_str(&pages::moves_done(&operation));
         }
         if succeeded {
             text.push_str(&pages::done(&operation, SystemTime::now()));

@@ -117,6 +117,7 @@ pub(crate) fn operation_title(operation: &Operation) -> String {
         OperationKind::CreateVolume => format!("create volume {target}"),
         OperationKind::AttachVolume => format!("attach a volume to domain {target}"),
         OperationKind::DetachVolume => format!("detach a volume from domain {target}"),
+        OperationKind::PrepareMaintenance => format!("prepare maintenance of node {target}"),
         OperationKind::EndMaintenance => format!("end maintenance of node {target}"),
         OperationKind::CreateBackup => format!("back up domain {target}"),
         OperationKind::RestoreBackup => format!("restore backup to {target}"),

@@ -46,6 +46,7 @@ view!(
     CreateTokenResponse,
     CreateWebhookResponse,
     Delivery,
+    Base,
     Diagnosis,
     Domain,
     DomainSpec,

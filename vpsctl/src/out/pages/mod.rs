@@ -44,7 +44,7 @@ pub(crate) use self::{
     firewall::{firewall, provider_rules},
     floating::{floating_address, floating_addresses, floating_holder},
     location::{locations, stock},
-    moves::{balance_plan, blocked, drain_estimates, drain_plan, left, moves_done},
+    moves::{balance_plan, bases, blocked, drain_estimates, drain_plan, left, moves_done},
     network::{address_holders, network, networks},
     node::{node, nodes},
     operation::{done, has_report, migration, operation, operations},

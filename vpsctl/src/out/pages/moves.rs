@@ -1,12 +1,15 @@
 //! Text output for the plans and results of drains and load balancing.
 
 use std::fmt::Write;
+use std::time::SystemTime;
 
-use drover_proto::v1::{BalancePlan, DrainEstimate, DrainPlan, MoveState, PlannedMove};
+use drover_proto::v1::{
+    BalancePlan, Base, DrainEstimate, DrainPlan, MoveState, Operation, OperationKind, PlannedMove,
+};
 use drover_types::format_size;
 
 use crate::out::{
-    human::{enum_name, plural, short, short_or_dash, time_of, time_us},
+    human::{enum_name, plural, short, short_or_dash, time, time_of, time_us},
     table::Table,
 };
 
@@ -26,9 +29,48 @@ pub(crate) fn drain_plan(plan: &DrainPlan) -> String {
         let expected = time_of(plan.expected_time.as_ref());
         let _ = write!(text, "; about {expected}, {} at a time", plan.parallel_moves.max(1));
     }
-    text.push_str(".\n\n");
+    text.push_str(".\n");
+    text.push_str(&totals("To send", &plan.moves));
+    text.push('\n');
     text.push_str(&moves_planned(&plan.moves));
     text
+}
+
+/// The bytes and the saving of all moves, as a line; empty if the controller reports none.
+fn totals<'a>(label: &str, moves: impl IntoIterator<Item = &'a PlannedMove>) -> String {
+    let add =
+        |sum: (u64, u64), line: &PlannedMove| (sum.0 + line.copied_bytes, sum.1 + line.saved_bytes);
+    match moves.into_iter().fold((0, 0), add) {
+        (0, 0) => String::new(),
+        (copied, 0) => format!("{label}: {}.\n", format_size(copied)),
+        (copied, saved) => {
+            let percent = (saved as f64 * 100.0 / (copied + saved) as f64).floor();
+            format!(
+                "{label}: {}; saved: {} ({percent} %).\n",
+                format_size(copied),
+                format_size(saved)
+            )
+        }
+    }
+}
+
+fn size_or_dash(bytes: u64) -> String {
+    if bytes == 0 { "-".to_owned() } else { format_size(bytes) }
+}
+
+/// The bases on a node.
+pub(crate) fn bases(bases: &[Base], now: SystemTime) -> String {
+    let mut table = Table::new(&["DOMAIN", "ORIGIN", "SIZE", "EXPIRES IN"]);
+    for base in bases {
+        let end = base.expire_time.and_then(|time| SystemTime::try_from(time).ok());
+        table.row(vec![
+            short(&base.domain).to_owned(),
+            enum_name(base.origin().as_str_name(), "BASE_ORIGIN_"),
+            format_size(base.allocated_bytes),
+            time(end.and_then(|end| end.duration_since(now).ok()).unwrap_or_default()),
+        ]);
+    }
+    table.render()
 }
 
 /// The number of domains in a plan that cannot be migrated.
@@ -58,22 +100,32 @@ fn moves_planned(moves: &[PlannedMove]) -> String {
 }
 
 /// The result of each migration.
-pub(crate) fn moves_done(moves: &[PlannedMove]) -> String {
-    let mut table = Table::new(&["DOMAIN", "FROM", "TO", "STATE", "TOTAL", "DOWNTIME", "REASON"]);
+pub(crate) fn moves_done(operation: &Operation) -> String {
+    let mut table = Table::new(&[
+        "DOMAIN", "FROM", "TO", "STATE", "TOTAL", "DOWNTIME", "SENT", "SAVED", "REASON",
+    ]);
     let measured = |us| if us == 0 { "-".to_owned() } else { time_us(us) };
-    for done in moves {
+    let is_done = |line: &&PlannedMove| line.state() == MoveState::Moved;
+    for done in &operation.moves {
         let why = if done.error.is_empty() { &done.reason } else { &done.error };
+        let ended = Some(done).filter(is_done);
         table.row(vec![
             short(&done.domain).to_owned(),
             short_or_dash(&done.from_node),
             short_or_dash(&done.to_node),
-            enum_name(done.state().as_str_name(), "MOVE_STATE_"),
+            match (operation.kind(), done.state()) {
+                (OperationKind::PrepareMaintenance, MoveState::Moving) => "copying".to_owned(),
+                (OperationKind::PrepareMaintenance, MoveState::Moved) => "copied".to_owned(),
+                (_, state) => enum_name(state.as_str_name(), "MOVE_STATE_"),
+            },
             measured(done.total_us),
             measured(done.pause_us),
+            size_or_dash(ended.map_or(0, |line| line.copied_bytes)),
+            size_or_dash(ended.map_or(0, |line| line.saved_bytes)),
             why.clone(),
         ]);
     }
-    table.render()
+    table.render() + &totals("Sent", operation.moves.iter().filter(is_done))
 }
 
 /// The moves that the balancer proposes.
@@ -140,6 +192,7 @@ mod tests {
         let mut web = planned("web1", MoveState::Planned);
         web.to_node = "nodes/host2".to_owned();
         web.reason = "best fit".to_owned();
+        (web.copied_bytes, web.saved_bytes) = (1 << 30, 9 << 30);
         web.expected_time = Some(prost_types::Duration { seconds: 4, nanos: 200_000_000 });
         let mut db = planned("db1", MoveState::Blocked);
         db.reason = "its drain policy is stay".to_owned();
@@ -151,6 +204,7 @@ mod tests {
         };
         let expected = "\
 Drain of host1: 1 domain can move, 1 cannot; about 5.0 s, 2 at a time.
+To send: 1 GiB; saved: 9 GiB (90 %).
 
 DOMAIN   MEMORY    FROM    TO            TIME    REASON
 web1     256 MiB   host1   host2         4.2 s   best fit

@@ -95,6 +95,9 @@ pub(crate) fn node(node: &Node, now: SystemTime) -> String {
     if node.machine_version != 0 {
         page.line("machines", &format!("up to version {}", node.machine_version));
     }
+    if node.copy_bandwidth_max != 0 {
+        page.line("copies", &format!("at most {}/s", format_size(node.copy_bandwidth_max)));
+    }
     for (key, value) in &node.labels {
         page.line("label", &format!("{key}={value}"));
     }

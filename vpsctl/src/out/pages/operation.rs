@@ -9,7 +9,7 @@ use super::{Page, moves::moves_done};
 use crate::out::{
     human::{
         age, count, elapsed, enum_name, operation_title, or_dash, plural, short, short_or_dash,
-        time, time_us,
+        time, time_of, time_us,
     },
     table::Table,
 };
@@ -55,6 +55,9 @@ pub(crate) fn operation(operation: &Operation, now: SystemTime) -> String {
     let state = enum_name(operation.state().as_str_name(), "OPERATION_STATE_");
     page.line("state", &format!("{state}, {}%", operation.progress_percent));
     page.line("message", &operation_message(operation));
+    if let Some(left) = &operation.time_left {
+        page.line("time left", &format!("about {}", time_of(Some(left))));
+    }
     if operation.finish_time.is_none() {
         // Older controllers do not report whether an operation is cancellable.
         page.line(
@@ -79,7 +82,7 @@ pub(crate) fn operation(operation: &Operation, now: SystemTime) -> String {
     }
     if !operation.moves.is_empty() {
         page.text.push('\n');
-        page.text.push_str(&moves_done(&operation.moves));
+        page.text.push_str(&moves_done(operation));
     }
     page.text
 }
@@ -89,7 +92,7 @@ pub(crate) fn has_report(operation: &Operation) -> bool {
     operation.migration.as_ref().is_some_and(|report| match operation.state() {
         OperationState::Succeeded => report.memory_bytes > 0,
         OperationState::Cancelled => false,
-        _ => report.bytes_sent > 0,
+        _ => report.bytes_sent > 0 && report.memory_bytes > 0,
     })
 }
 
@@ -121,6 +124,14 @@ pub(crate) fn migration(domain: &str, report: &MigrationReport) -> String {
     );
     page.line("rate", &rate);
     page.line("disks", &disks_text(report));
+    page.line("saved", &saving_text(report));
+    if report.throttled_us > 0 {
+        let percent = report.throttle_percent;
+        page.line("throttled", &format!("{}, by up to {percent} %", time_us(report.throttled_us)));
+    }
+    if report.writes_paced_us > 0 {
+        page.line("disk writes", &format!("paced for {}", time_us(report.writes_paced_us)));
+    }
     page.line("downtime", &time_us(report.pause_us));
     for (part, us) in [
         ("stop the vCPUs and devices", report.pause_stop_us),
@@ -131,6 +142,16 @@ pub(crate) fn migration(domain: &str, report: &MigrationReport) -> String {
         page.line("", &format!("{:>9}  {part}", time_us(us)));
     }
     page.text
+}
+
+/// `9 GiB already on the destination, 1 GiB by compression`; empty if nothing was saved.
+fn saving_text(report: &MigrationReport) -> String {
+    let parts = [
+        (report.disk_reused_bytes, "already on the destination"),
+        (report.compression_saved_bytes, "by compression"),
+    ];
+    let parts = parts.into_iter().filter(|(bytes, _)| *bytes > 0);
+    Vec::from_iter(parts.map(|(bytes, how)| format!("{} {how}", format_size(bytes)))).join(", ")
 }
 
 /// `3.2 GiB of 10 GiB in 4 rounds, 7 GiB of zeros skipped`; empty if no disk was copied.
@@ -160,8 +181,13 @@ pub(crate) fn done(operation: &Operation, now: SystemTime) -> String {
             match report.disk_bytes_total {
                 0 => format!("{target} was migrated offline to {to}"),
                 bytes => format!(
-                    "{target} was migrated offline to {to}, with {} of disks",
-                    format_size(bytes)
+                    "{target} was migrated offline to {to}, with {} of disks{}",
+                    format_size(bytes),
+                    match saving_text(&report).as_str() {
+                        "" => String::new(),
+                        saving =>
+                            format!("; sent {}, saved {saving}", format_size(report.bytes_sent)),
+                    }
                 ),
             }
         }
