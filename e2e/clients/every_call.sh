@@ -150,7 +150,10 @@ api GET "$drain"
 rejected FAILED_PRECONDITION POST "$drain:cancel"
 api GET 'operations?target=nodes/host3'
 api POST nodes/host3:uncordon
+api POST nodes/host3:setBandwidth '{"copyBandwidthMax": 0}'
+api POST nodes/host3:prepareMaintenance | finished
 api POST nodes/host3:startMaintenance | finished
+api GET nodes/host3/bases
 api POST nodes/host3:endMaintenance | finished
 rejected FAILED_PRECONDITION POST nodes/host3:declareDead '{"isOff": true}'
 rejected FAILED_PRECONDITION POST nodes/host3:rebuild '{"validateOnly": true}'

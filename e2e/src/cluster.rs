@@ -280,10 +280,11 @@ impl Cluster {
             None => format!("DROVER_CONTROLLERS={}\n", servers()),
         };
         let encryption = if self.encrypts { "on" } else { "off" };
+        // An emulated CPU compresses more slowly than the link sends.
         let settings = format!(
             "DROVER_NODE={host}\nDROVER_CLUSTER_ID={CLUSTER_ID}\n{settings}{controllers}\
              DROVER_MIGRATION_ADDRESS={}\nDROVER_VCPU_OVERCOMMIT={overcommit}\n\
-             DROVER_MIGRATION_ENCRYPTION={encryption}\n\
+             DROVER_MIGRATION_ENCRYPTION={encryption}\nDROVER_MIGRATION_COMPRESSION=off\n\
              DROVER_POOLS={}=lvm:drover/thin\n",
             ssh.address,
             crate::vps::POOL

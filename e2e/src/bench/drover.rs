@@ -291,6 +291,7 @@ async fn migrate(
         token: token.clone(),
         listen_address: "127.0.0.1:0".to_owned(),
         epoch,
+        ..PrepareIncomingRequest::default()
     };
     let answer = within("PrepareIncoming", CALL_TIMEOUT, to.client.prepare_incoming(prepare));
     let address = answer.await?.map_err(refused)?.into_inner().listen_address;

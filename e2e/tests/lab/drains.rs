@@ -23,7 +23,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 /// Waits until the domain's memory is being copied.
-fn wait_copying(world: &World, name: &str) -> Result<String> {
+pub(crate) fn wait_copying(world: &World, name: &str) -> Result<String> {
     let vpsctl = world.vpsctl();
     world.wait_domain(name, "migrates", |domain| domain.state.as_deref() == Some("migrating"))?;
     let domain = vpsctl.json(&["domain", "show", name])?;

@@ -31,6 +31,7 @@ mod leases;
 mod libvirt;
 mod lifecycle;
 mod machine;
+mod maintenance;
 mod marked_disk;
 mod moves;
 mod nat;
@@ -76,6 +77,7 @@ fn main() -> std::process::ExitCode {
         faults::SCENARIOS,
         hosts::SCENARIOS,
         drains::SCENARIOS,
+        maintenance::SCENARIOS,
         hardware::SCENARIOS,
         handoff::SCENARIOS,
         density::SCENARIOS,

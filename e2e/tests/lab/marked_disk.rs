@@ -7,7 +7,7 @@ use drover_e2e::{Error, Lab, Result, paths, tools};
 use crate::ensure;
 use crate::world::{TIMEOUT, World};
 
-const IMAGE: &str = "random";
+pub(crate) const IMAGE: &str = "random";
 /// The amount of data on each disk.
 pub(crate) const IMAGE_BYTES: u64 = 16 << 20;
 /// The mark is a sector in the middle of the image's data.
@@ -39,6 +39,14 @@ fn image() -> Vec<u8> {
     bytes
 }
 
+pub(crate) fn import_image(world: &World, host: &str) -> Result<()> {
+    let file = paths::disk_dir(world.lab().name()).join("random.raw");
+    std::fs::write(&file, image()).map_err(Error::io("cannot write", &file))?;
+    let file = file.to_string_lossy();
+    let import = ["image", "import", IMAGE, "--file", &file, "--format", "raw", "--node", host];
+    world.vpsctl().run(&import).map(drop)
+}
+
 pub(crate) fn delete_image(world: &World) -> Result<()> {
     if world.vpsctl().call(&["image", "show", IMAGE])?.code == 0 {
         world.vpsctl().run(&["image", "delete", IMAGE, "--yes"])?;
@@ -51,11 +59,7 @@ impl MarkedDisk {
     pub(crate) fn boot(world: &World, pools: &[&str], host: &str) -> Result<Self> {
         let (lab, vpsctl) = (world.lab().clone(), world.vpsctl());
         lab.hosts()?.iter().try_for_each(|host| tools::install(&lab.ssh(host)?))?;
-        let file = paths::disk_dir(lab.name()).join("random.raw");
-        std::fs::write(&file, image()).map_err(Error::io("cannot write", &file))?;
-        let file = file.to_string_lossy();
-        vpsctl
-            .run(&["image", "import", IMAGE, "--file", &file, "--format", "raw", "--node", host])?;
+        import_image(world, host)?;
         let disks: Vec<_> = pools
             .iter()
             .map(|pool| format!("--disk=image={IMAGE},size=64MiB,pool={pool}"))

@@ -209,7 +209,7 @@ impl World {
         Ok(answer)
     }
 
-    /// The volumes on a host, as LVM reports them.
+    /// The volumes on a host, as LVM reports them, without bases.
     pub(crate) fn volumes_on(&self, host: &str) -> Result<Vec<String>> {
         self.volumes_in(host, "drover")
     }
@@ -217,7 +217,11 @@ impl World {
     /// As [`volumes_on`](Self::volumes_on), of another volume group.
     pub(crate) fn volumes_in(&self, host: &str, group: &str) -> Result<Vec<String>> {
         let list = self.lab().ssh(host)?.run(&list_volumes(group))?;
-        Ok(list.split_whitespace().map(str::to_owned).collect())
+        Ok(list
+            .split_whitespace()
+            .filter(|name| !name.ends_with(".base"))
+            .map(str::to_owned)
+            .collect())
     }
 
     /// Powers a host on and waits until its node is ready.

@@ -5,7 +5,10 @@
 //! the contenders, and reports the ratios.
 
 mod disk;
+mod gigabit;
+mod link;
 mod migration;
+mod mixed_disk;
 mod network;
 mod qemu;
 
@@ -37,10 +40,18 @@ pub(super) struct NativeArgs {
 enum Part {
     /// Migrate 4 GiB of memory, against QEMU and a plain TCP copy.
     Memory,
-    /// Migrate 400 MiB of data in a small and in the largest guest.
+    /// Migrate 400 MiB of data in a small and in the largest guest, and on the largest disk.
     Sparse,
     /// Migrate a 4 GiB disk, against QEMU's mirror and a local copy.
     Mirror,
+    /// Migrate a guest with a mixed disk over 1 Gbit/s and back, against QEMU.
+    Moves,
+    /// Break such a migration at 80 %, and repeat it.
+    Broken,
+    /// Run a customer's TCP stream beside a migration.
+    Share,
+    /// Migrate a guest that writes like a database, against QEMU's auto-converge.
+    Database,
     /// Send requests to a virtio disk, against fio.
     Disk,
     /// Read a virtio disk beside four slow flushes.
@@ -84,6 +95,10 @@ pub(super) fn measure(args: &NativeArgs, [warm_up, runs]: [u32; 2]) -> Result<()
             Part::Memory => migration::memory(&mut bench)?,
             Part::Sparse => migration::sparse(&mut bench)?,
             Part::Mirror => migration::mirror(&mut bench)?,
+            Part::Moves => gigabit::moves(&mut bench)?,
+            Part::Broken => gigabit::broken(&mut bench)?,
+            Part::Share => gigabit::share(&mut bench)?,
+            Part::Database => gigabit::database(&mut bench)?,
             Part::Disk => disk::throughput(&mut bench)?,
             Part::Flushes => disk::flushes(&mut bench)?,
             Part::Routed => network::routed(&mut bench)?,
@@ -133,11 +148,16 @@ impl Bench {
 
     /// Takes a sample with one of the example programs.
     fn sample(&self, example: &str, arguments: &str) -> Result<Sample> {
+        self.sample_in("env", example, arguments)
+    }
+
+    /// Like [`sample`](Self::sample), under a command such as `ip netns exec NAME`.
+    fn sample_in(&self, wrapper: &str, example: &str, arguments: &str) -> Result<Sample> {
         let program = paths::program("examples").join(example);
         let program = program
             .canonicalize()
             .map_err(Error::io("`make bench-native` has not built", &program))?;
-        let output = self.run(program, arguments)?;
+        let output = self.run("env", &format!("{wrapper} {} {arguments}", program.display()))?;
         serde_json::from_str(&output).map_err(|error| Error::other(format!("{output}: {error}")))
     }
 

@@ -292,7 +292,7 @@ impl Calls {
     }
 
     pub(super) async fn plan_drain(&self, count: usize) -> Result<Vec<Duration>> {
-        let request = PlanDrainRequest { name: "nodes/host0000".into() };
+        let request = PlanDrainRequest { name: "nodes/host0000".into(), bandwidth_max: 0 };
         self.times(count, |channel| {
             let request = request.clone();
             async move { NodeServiceClient::new(channel).plan_drain(request).await }
