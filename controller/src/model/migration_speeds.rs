@@ -19,12 +19,13 @@ const SENT_BYTES_MIN: u64 = 1 << 30;
 #[derive(Clone, Debug)]
 struct Sample {
     source: NodeId,
-    /// The memory size plus the data on the disks.
+    /// The memory size plus the data on the disks, without a base that had most of it.
     bytes: u64,
+    sent_bytes: u64,
     /// From the request to completion.
     took_ms: u64,
-    /// The bytes sent, and the duration of the copy in ms; `None` under a bandwidth limit.
-    copy: Option<(u64, i64)>,
+    /// The duration of the copy; `None` if a bandwidth limit or a comparison has set its speed.
+    copy_ms: Option<i64>,
 }
 
 /// Cheap to clone.
@@ -50,19 +51,17 @@ impl MigrationSpeeds {
         if record.state() != OperationState::Succeeded || report.pages_sent == 0 {
             return;
         }
-        // A migration that starts from a base shows the speed of the disks, not that of the link.
-        if report.disk_reused_bytes > report.disk_bytes_sent.saturating_mul(2) {
-            return;
-        }
+        let is_based = report.disk_reused_bytes > report.disk_bytes_sent.saturating_mul(2);
         let is_unlimited = record.limits.is_none_or(|limits| limits.bandwidth_max == 0);
         let sample = Sample {
             source: NodeId::trusted(NodeId::bare(&report.from_node)),
             bytes: match report.data_bytes {
-                0 => report.memory_bytes.saturating_add(report.disk_bytes_sent),
-                bytes => bytes,
+                bytes if bytes > 0 && !is_based => bytes,
+                _ => report.memory_bytes.saturating_add(report.disk_bytes_sent),
             },
+            sent_bytes: report.bytes_sent,
             took_ms: u64::try_from(end - start).unwrap_or(0),
-            copy: is_unlimited.then(|| (report.bytes_sent, (report.total_us / 1000).cast_signed())),
+            copy_ms: (is_unlimited && !is_based).then(|| (report.total_us / 1000).cast_signed()),
         };
         let samples = Arc::make_mut(&mut self.samples);
         samples.insert((end, record.id.clone()), sample);
@@ -77,9 +76,9 @@ impl MigrationSpeeds {
     fn measure_links(&mut self) {
         let mut totals: BTreeMap<&NodeId, (u64, u64, i64)> = BTreeMap::new();
         for (&(end, _), sample) in self.samples.iter().rev() {
-            let Some((bytes, copy_ms)) = sample.copy else { continue };
+            let Some(copy_ms) = sample.copy_ms else { continue };
             let (sent, busy_ms, counted_from) = totals.entry(&sample.source).or_insert((0, 0, end));
-            *sent = sent.saturating_add(bytes);
+            *sent = sent.saturating_add(sample.sent_bytes);
             *busy_ms += u64::try_from(end.min(*counted_from) - (end - copy_ms)).unwrap_or(0);
             *counted_from = (end - copy_ms).min(*counted_from);
         }
@@ -100,7 +99,7 @@ impl MigrationSpeeds {
 
     /// The ratio of the unlimited migrations' actual duration to the estimate from the link speed.
     pub(super) fn slowdown(&self) -> f64 {
-        let samples = || self.samples.values().filter(|sample| sample.copy.is_some());
+        let samples = || self.samples.values().filter(|sample| sample.copy_ms.is_some());
         let took_ms: u64 = samples().map(|sample| sample.took_ms).sum();
         let estimate = |sample: &Sample| live_move_time(sample.bytes, self.link_of(&sample.source));
         let needs: Duration = samples().map(estimate).sum();
@@ -110,7 +109,7 @@ impl MigrationSpeeds {
     /// The bytes sent for each byte of memory and disk data, once enough were copied. Zero pages,
     /// images and compression lower it, and guests' writes raise it.
     pub(super) fn sent_share(&self) -> Option<f64> {
-        let copies = self.samples.values().filter_map(|one| Some((one.copy?.0, one.bytes)));
+        let copies = self.samples.values().map(|one| (one.sent_bytes, one.bytes));
         let (sent, data) =
             copies.fold((0.0, 0.0), |sum, one| (sum.0 + one.0 as f64, sum.1 + one.1 as f64));
         (sent >= SENT_BYTES_MIN as f64 && data > 0.0).then(|| sent / data)

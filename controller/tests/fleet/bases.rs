@@ -52,13 +52,19 @@ fn a_prepared_host_is_drained_and_refilled_in_an_hour_each() {
     println!("the drain took {took:?}, sent {sent} GB; estimated: {estimate:?}");
     assert!(took < Duration::from_hours(1), "{took:?}");
     assert_eq!((sent, estimate.copied_bytes / GB), (304, 304), "memory and 3 % of the disks");
-    let ratio = took.as_secs_f64() / estimate.expected_time.unwrap().seconds as f64;
-    assert!((0.75..1.25).contains(&ratio), "{ratio}");
+    // The first estimate cannot know how well memory compresses.
+    let ratio = estimate.expected_time.unwrap().seconds as f64 / took.as_secs_f64();
+    assert!((1.0..1.5).contains(&ratio), "{ratio}");
     assert_eq!(cluster.fleet.node("a").bases().len(), 100);
 
     let (took, sent) = measure(&mut cluster, |cluster| migrate_back(cluster, "a").unwrap());
     assert!(took < Duration::from_hours(1) && sent == 304, "{took:?}, {sent}");
     assert_eq!((domains_on(&cluster, "a"), bases(&cluster)), (100, 0));
+
+    measure(&mut cluster, |cluster| begin_preparing(cluster, "a"));
+    let estimate = estimate_drain(&cluster.context(), &NodeId::trusted("a")).unwrap();
+    let ratio = estimate.expected_time.unwrap().seconds as f64 / took.as_secs_f64();
+    assert!((0.75..1.25).contains(&ratio), "{ratio}");
 }
 
 #[test]

@@ -36,7 +36,7 @@ const FULL_SHARE: f64 = 0.97;
 const GAP_PAUSE: Duration = Duration::from_millis(1400);
 const GAP_SHARES: [f64; 2] = [0.5, 0.85];
 /// The part of the link that the copies always get, so that a drain of a busy node ends.
-const SHARE_MIN: f64 = 0.12;
+const SHARE_MIN: f64 = 0.1;
 /// The same in bytes per second, for a link that has never been busy.
 const TOTAL_MIN: f64 = (4 << 20) as f64;
 /// The part of the link for a guest that would otherwise be throttled.
@@ -45,7 +45,7 @@ const URGENT_SHARE: f64 = 0.5;
 const TRICKLE: u64 = 512 << 10;
 /// Limited copies cannot reveal a higher capacity, so the limit is lifted for an interval now and
 /// then. The pause doubles while that finds nothing.
-const PROBE_PAUSE_MIN: Duration = Duration::from_secs(4);
+const PROBE_PAUSE_MIN: Duration = Duration::from_secs(8);
 const PROBE_PAUSE_MAX: Duration = Duration::from_secs(16);
 
 /// The payload that a network interface has counted in one direction, `rx` or `tx`. Packets are of
