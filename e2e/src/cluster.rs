@@ -311,11 +311,11 @@ impl Cluster {
         )))
     }
 
-    /// Enables or disables migration encryption on a host, and waits until the API reports it.
+    /// Switches migration encryption and compression on a host, and waits until the API reports it.
     pub fn encrypt_migrations(&self, host: &str, on: bool) -> Result<()> {
         let word = if on { "on" } else { "off" };
         let change = format!(
-            "sed -i s/^DROVER_MIGRATION_ENCRYPTION=.*/DROVER_MIGRATION_ENCRYPTION={word}/ \
+            "sed -i -E 's/^(DROVER_MIGRATION_(ENCRYPTION|COMPRESSION))=.*/\\1={word}/' \
              /etc/drover/agent.env && systemctl restart drover-agent"
         );
         self.lab.ssh(host)?.run(&change)?;

@@ -46,6 +46,7 @@ const TABLE: &[(&str, Callers)] = &[
     ("drover.agent.v1.UpgradeService", Callers::Controllers),
     ("drover.agent.v1.EnrolmentService", Callers::Joining),
     ("drover.agent.v1.JoinService", Callers::Joining),
+    ("drover.agent.v1.AgentService/PullVolume", Callers::Machines),
     ("drover.agent.v1.AgentService/ReadImage", Callers::Machines),
     ("drover.agent.v1.AgentService/ReadVolume", Callers::Machines),
     ("drover.agent.v1.AgentService", Callers::Controllers),

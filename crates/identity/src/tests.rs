@@ -137,6 +137,7 @@ fn machines_may_call_only_the_methods_of_their_role() {
     assert_eq!(
         may(&node, &policy),
         BTreeSet::from([
+            "agent.v1.AgentService/PullVolume",
             "agent.v1.AgentService/ReadImage",
             "agent.v1.AgentService/ReadVolume",
             "agent.v1.EnrolmentService/Enrol",

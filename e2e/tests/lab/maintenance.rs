@@ -124,22 +124,15 @@ fn clones_and_their_snapshots_stay_thin(world: &mut World) -> Result<()> {
     vpsctl.run(&["node", "cordon", "host3"])?;
     import_image(world, "host1")?;
     let disk = format!("--disk=image={IMAGE},size=64MiB");
+    // A host has four vCPUs, so each domain gets two clones.
     let create = |name: &str, host| {
-        vpsctl.start(&[
-            "domain",
-            "create",
-            name,
-            "--memory=128MiB",
-            &disk,
-            "--stopped",
-            "--node",
-            host,
-        ])
+        let options = ["--memory=128MiB", &disk, &disk, "--stopped", "--node", host];
+        vpsctl.start(&[&["domain", "create", name][..], &options].concat())
     };
     // This copies the image to host2.
     world.succeeds(&create("first", "host2")?)?;
     run(world, &["domain", "delete", "first", "--force"])?;
-    let names = Vec::from_iter((1..=8).map(|n| format!("clone{n}")));
+    let names = Vec::from_iter((1..=4).map(|n| format!("web{n}")));
     let for_all = |start: &dyn Fn(&str) -> Result<String>| {
         let operations: Result<Vec<_>> = names.iter().map(|name| start(name)).collect();
         operations?.iter().try_for_each(|operation| world.succeeds(operation).map(drop))

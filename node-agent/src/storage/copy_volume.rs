@@ -177,7 +177,7 @@ impl Transfer {
         let _ = requests.try_send(PullVolumeRequest { message: Some(start) });
         let pulled = from.answer(async {
             match client.pull_volume(ReceiverStream::new(stream)).await {
-                Err(status) if status.code() == Code::Unimplemented => Ok(None),
+                Err(status) if !while_in_use && is_unknown_method(&status) => Ok(None),
                 response => response.map(|response| Some(response.into_inner())),
             }
         });
@@ -232,6 +232,11 @@ impl Transfer {
         }
         Ok(target.sync()?)
     }
+}
+
+/// An older agent in a secured cluster denies nodes the methods that it does not know.
+fn is_unknown_method(status: &Status) -> bool {
+    matches!(status.code(), Code::Unimplemented | Code::PermissionDenied)
 }
 
 /// Sends the digests of the target, ahead of the patches that change it.

@@ -321,8 +321,15 @@ async fn a_copy_restarts_after_either_agent_crashes() {
         assert!(Instant::now() < deadline, "{:?}", node.handle.view());
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let dir = temporary_dir();
-    std::fs::rename(node.dir.path().join("pool"), dir.path().join("pool")).unwrap();
+    // A copy of the pool, because the writer's thread outlives this crash and keeps its lock.
+    let (dir, mut copy) = (temporary_dir(), std::process::Command::new("cp"));
+    assert!(
+        copy.arg("-a")
+            .args([&node.dir.path().join("pool"), dir.path()])
+            .status()
+            .unwrap()
+            .success()
+    );
     drop(node);
 
     let node = node_in(dir).await;
@@ -376,7 +383,7 @@ impl AgentService for Scripted {
         &self,
         _: Request<Streaming<drover_proto::agent::v1::PullVolumeRequest>>,
     ) -> Result<Response<Self::PullVolumeStream>, Status> {
-        Err(Status::unimplemented(""))
+        Err(Status::permission_denied("node b may not call this method"))
     }
 
     async fn read_volume(
