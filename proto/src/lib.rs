@@ -72,7 +72,12 @@ pub const LAST_RUN_KEY: &str = "drover-last-run-bin";
 pub const USAGE_ENTRIES_MAX: usize = 256;
 
 /// `Hello.features` of this release's agent.
-pub const AGENT_FEATURES: [&str; 4] = ["replicas", "nat", "cpu-credits", "bases"];
+pub const AGENT_FEATURES: [&str; 5] = ["replicas", "nat", "cpu-credits", "bases", "image-copies"];
+
+/// The metadata key in which an agent names a leader's address that it cannot connect to.
+pub const UNREACHABLE_LEADER_METADATA: &str = "drover-unreachable-leader";
+/// The metadata key for the name of that agent's node.
+pub const NODE_METADATA: &str = "drover-node";
 
 /// The encoded `FileDescriptorSet` of all packages, for the reflection service.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/drover.fds"));

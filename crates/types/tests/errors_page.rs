@@ -432,6 +432,14 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "",
         ),
         R::NodeJoined => ("The node used a join token and received a certificate.", ""),
+        R::NodeImpaired => (
+            "The node is connected, but has a fault, and gets no new domains.",
+            "Remove the cause that the message names; see [outages](outages.md).",
+        ),
+        R::StoreRolledBack => (
+            "A node has seen a newer state than the controllers have.",
+            "See [a rolled-back controller](repairs.md#a-rolled-back-controller).",
+        ),
         R::NodeLost => (
             "The node is unreachable.",
             "Check the host, its network and `drover-agent`; see [recovery](recovery.md).",
