@@ -137,9 +137,10 @@ pub trait Engine: Send + Sync + 'static {
 pub struct EngineError(pub String);
 
 /// The next step for a member whose data directory cannot be used any more.
-pub(crate) const REPLACE_MEMBER: &str = "Move the data directory aside and keep it, run `vpsctl cluster member \
-    replace ID` with this controller's --id, and start it with --join and the other members in --member. If \
-    the others have no quorum, see `drover-controller backup --help`";
+pub(crate) const REPLACE_MEMBER: &str = "Move the data directory aside and keep it. If other controllers \
+    have a quorum, run `vpsctl cluster member replace ID` with this controller's --id, and start it with --join \
+    and the other members in --member. Otherwise restore a cluster backup (`drover-controller restore --help`); \
+    `drover-controller backup --allow-data-loss` may make one from this directory";
 
 /// The next step after a storage error. RocksDB reports the operating system's error only as text.
 pub(super) fn remedy(cause: &impl ToString) -> String {

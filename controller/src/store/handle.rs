@@ -1,11 +1,12 @@
 //! The handle to the replicated store: commit, read and watch.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
-use super::{ChangeStream, Compacted, Engine, State, Txn, View};
+use super::{ChangeStream, Compacted, Engine, Pulse, State, Txn, View};
 
 /// A controller's number, 1 or more.
 pub type MemberId = u64;
@@ -195,6 +196,8 @@ pub enum Request {
     },
     /// Transfer leadership to the most up-to-date member.
     TransferLeadership,
+    /// Ask the leader to transfer leadership to this member.
+    RequestLeadership,
 }
 
 /// The channels between the Raft thread and the handles on its store.
@@ -208,6 +211,8 @@ pub struct RaftChannels {
     pub leadership: watch::Receiver<Leadership>,
     /// The status of the Raft group.
     pub status: watch::Receiver<Status>,
+    /// The progress of the Raft thread.
+    pub pulse: Pulse,
     /// To the Raft thread.
     pub requests: mpsc::Sender<Request>,
 }
@@ -341,5 +346,16 @@ impl Store {
     pub async fn transfer_leadership(&self) {
         // If the store is closed, there is no leadership to transfer.
         let _ = self.channels.requests.send(Request::TransferLeadership).await;
+    }
+
+    /// Asks the leader to transfer leadership to this member, unless this member is overloaded.
+    pub(crate) fn request_leadership(&self) {
+        let _ = self.channels.requests.try_send(Request::RequestLeadership);
+    }
+
+    /// For how long the Raft thread has been blocked, if that is unusually long.
+    #[must_use]
+    pub fn stall(&self) -> Option<Duration> {
+        self.channels.pulse.stall()
     }
 }

@@ -17,8 +17,10 @@
 
 mod backup_head;
 mod engine;
+mod files;
 mod handle;
 mod packed;
+mod pulse;
 mod rocks;
 mod state;
 mod table;
@@ -35,6 +37,7 @@ pub use handle::{
     ReadError, Request, Revision, Role, Status, Store, TXN_BYTES_ENOUGH, TXN_BYTES_MAX,
 };
 pub(crate) use packed::{BackupSummary, KeyedRow, PackedRows};
+pub use pulse::Pulse;
 pub use rocks::{OpenError, RocksEngine};
 pub use state::{Outcome, Row, RowFilter, State, StateLoader, View};
 pub(crate) use state::{RowKey, data_key, parse_data_key};

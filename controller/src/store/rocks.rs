@@ -1,14 +1,20 @@
 //! The RocksDB storage engine: one database, with a column family per [`Family`].
+//!
+//! An existing database is first opened read-only and checked, so that a damaged one keeps all its
+//! files.
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use rocksdb::{
     ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode, Direction,
     IteratorMode, Options, WriteBatch, WriteOptions,
 };
 
-use super::engine::{Batch, Engine, EngineError, Family, KeyValue, Op, remedy};
+use super::engine::{Batch, Engine, EngineError, Family, KeyValue, Op, REPLACE_MEMBER, remedy};
+use super::files::{DatabaseFiles, SyncMark};
 
 /// Memtable size per column family. Records are small, so this is below RocksDB's default of 64
 /// MiB.
@@ -32,19 +38,43 @@ const WAL_BYTES_MAX: u64 = 128 << 20;
 /// RocksDB's text log.
 const INFO_LOG_BYTES_MAX: usize = 8 << 20;
 const INFO_LOG_FILES_MAX: usize = 4;
+/// Tolerates only a shortened last record. The default mode silently stops replay at the first
+/// corrupt record, which would lose acknowledged Raft entries.
+const STRICT: DBRecoveryMode = DBRecoveryMode::TolerateCorruptedTailRecords;
 
 /// The RocksDB database in a data directory, locked by this process.
 pub struct RocksEngine {
     db: DB,
-    synced: WriteOptions,
-    unsynced: WriteOptions,
+    /// `None` if the database is read-only.
+    mark: Option<SyncMark>,
+    /// The sequence number of the last synced write. It is marked with the next one, and at the end.
+    synced: AtomicU64,
     /// Held for as long as the database is open.
-    _lock: DirectoryLock,
+    _lock: Arc<DirectoryLock>,
+}
+
+impl Drop for RocksEngine {
+    fn drop(&mut self) {
+        self.mark_synced();
+    }
 }
 
 /// A locked file. Closing it does not release the lock while a child process, which another thread
 /// is just starting, has a copy of the descriptor.
 struct DirectoryLock(File);
+
+impl DirectoryLock {
+    fn acquire(data_dir: &Path) -> Result<Arc<Self>, OpenError> {
+        let path = data_dir.join("lock");
+        // A read-only filesystem must allow a backup.
+        let file = File::open(&path).or_else(|_| File::create(&path)).map_err(io(&path))?;
+        file.try_lock().map_err(|e| match e {
+            TryLockError::WouldBlock => OpenError::Locked(data_dir.to_owned()),
+            TryLockError::Error(source) => OpenError::Io { path, source },
+        })?;
+        Ok(Arc::new(Self(file)))
+    }
+}
 
 impl Drop for DirectoryLock {
     fn drop(&mut self) {
@@ -68,6 +98,25 @@ pub enum OpenError {
         /// The cause.
         source: std::io::Error,
     },
+    /// The file that names the manifest is lost.
+    #[error(
+        "--data-dir: {0}/CURRENT is missing or damaged. No data is lost: run `echo {manifest} > \
+         {0}/CURRENT`, and try again",
+        path.display()
+    )]
+    Current {
+        /// The database's directory.
+        path: PathBuf,
+        /// The name of the newest manifest.
+        manifest: String,
+    },
+    /// A file is missing, shortened or outdated.
+    #[error(
+        "--data-dir {}: the database has lost acknowledged writes, because one of its files is \
+         missing, shortened or outdated. {REPLACE_MEMBER}",
+        .0.display()
+    )]
+    LostWrites(PathBuf),
     /// RocksDB cannot open the database.
     #[error(
         "--data-dir {}: cannot open the database: {source}. {}",
@@ -82,52 +131,98 @@ pub enum OpenError {
     },
 }
 
+fn io(path: &Path) -> impl FnOnce(std::io::Error) -> OpenError + use<> {
+    let path = path.to_owned();
+    move |source| OpenError::Io { path, source }
+}
+
 impl RocksEngine {
     /// Opens the database in `data_dir`, creating both if necessary.
     ///
     /// # Errors
     /// See [`OpenError`].
     pub fn open(data_dir: &Path) -> Result<Self, OpenError> {
-        Self::open_with(data_dir, |path, families| {
-            DB::open_cf_descriptors(&database_options(), path, families)
-        })
+        Self::open_checked(data_dir, |_| Ok(())).map(|(engine, _)| engine)
     }
 
-    /// Opens the database of a stopped controller without changing its files.
-    pub(crate) fn open_read_only(data_dir: &Path) -> Result<Self, OpenError> {
-        let path = data_dir.join("db");
-        std::fs::metadata(&path).map_err(|source| OpenError::Io { path, source })?;
-        Self::open_with(data_dir, |path, families| {
-            DB::open_cf_descriptors_read_only(&database_options(), path, families, false)
-        })
-    }
-
-    fn open_with(
+    /// Like [`open`](Self::open), but changes no file unless `check` accepts the existing content.
+    /// Also returns the result of `check`, which is not called for a new database.
+    pub(crate) fn open_checked<T, E: From<OpenError>>(
         data_dir: &Path,
-        open: impl FnOnce(&Path, Vec<ColumnFamilyDescriptor>) -> Result<DB, rocksdb::Error>,
-    ) -> Result<Self, OpenError> {
-        let io = |path: &Path| {
-            let path = path.to_owned();
-            move |source| OpenError::Io { path, source }
-        };
+        check: impl FnOnce(&dyn Engine) -> Result<T, E>,
+    ) -> Result<(Self, Option<T>), E> {
         std::fs::create_dir_all(data_dir).map_err(io(data_dir))?;
-        let lock_path = data_dir.join("lock");
-        let lock = File::create(&lock_path).map_err(io(&lock_path))?;
-        lock.try_lock().map_err(|e| match e {
-            TryLockError::WouldBlock => OpenError::Locked(data_dir.to_owned()),
-            TryLockError::Error(source) => OpenError::Io { path: lock_path, source },
-        })?;
-        let lock = DirectoryLock(lock);
+        let (lock, path) = (DirectoryLock::acquire(data_dir)?, data_dir.join("db"));
+        let files = DatabaseFiles::list(&path).map_err(io(&path))?;
+        let (mut checked, mut mode) = (None, STRICT);
+        if !files.are_blank() || SyncMark::read(data_dir) > 0 {
+            let existing;
+            (existing, mode) = Self::inspect(data_dir, &files, lock.clone())?;
+            if existing.db.latest_sequence_number() > 0 {
+                checked = Some(check(&existing)?);
+            }
+        }
+        let db = DB::open_cf_descriptors(&database_options(mode), &path, families())
+            .map_err(|source| OpenError::Database { path, source })?;
+        // Opening has flushed the log.
+        let synced = db.latest_sequence_number().into();
+        let mark = Some(SyncMark::open(data_dir).map_err(io(data_dir))?);
+        Ok((Self { db, mark, synced, _lock: lock }, checked))
+    }
+
+    /// Opens the database of a stopped controller without changing its files. With `allows_loss`, it
+    /// ends before the first damage in its log.
+    pub(crate) fn open_read_only(data_dir: &Path, allows_loss: bool) -> Result<Self, OpenError> {
         let path = data_dir.join("db");
-        let families = Family::ALL
-            .map(|family| ColumnFamilyDescriptor::new(family.name(), family_options(family)));
+        std::fs::metadata(&path).map_err(io(&path))?;
+        let lock = DirectoryLock::acquire(data_dir)?;
+        let files = DatabaseFiles::list(&path).map_err(io(&path))?;
+        match Self::inspect(data_dir, &files, lock.clone()) {
+            Err(OpenError::LostWrites(_) | OpenError::Database { .. }) if allows_loss => {
+                Self::read_only(&path, DBRecoveryMode::PointInTime, lock)
+            }
+            opened => Ok(opened?.0),
+        }
+    }
+
+    /// Opens a complete database read-only. Also returns the mode that recovers its log.
+    fn inspect(
+        data_dir: &Path,
+        files: &DatabaseFiles,
+        lock: Arc<DirectoryLock>,
+    ) -> Result<(Self, DBRecoveryMode), OpenError> {
+        let (path, lost) = (data_dir.join("db"), || OpenError::LostWrites(data_dir.to_owned()));
+        let manifest = files.newest_manifest.clone().ok_or_else(lost)?;
+        if !files.has_current {
+            return Err(OpenError::Current { path, manifest });
+        }
+        let (engine, mode) = match Self::read_only(&path, STRICT, lock.clone()) {
+            Err(_) if files.has_torn_log().map_err(io(&path))? => {
+                let mode = DBRecoveryMode::PointInTime;
+                (Self::read_only(&path, mode, lock)?, mode)
+            }
+            opened => (opened?, STRICT),
+        };
+        let least = SyncMark::read(data_dir).max(files.has_tables.into());
+        match files.has_log && engine.db.latest_sequence_number() >= least {
+            true => Ok((engine, mode)),
+            false => Err(lost()),
+        }
+    }
+
+    fn read_only(
+        path: &Path,
+        mode: DBRecoveryMode,
+        lock: Arc<DirectoryLock>,
+    ) -> Result<Self, OpenError> {
         let db =
-            open(&path, families.into()).map_err(|source| OpenError::Database { path, source })?;
-        let mut synced = WriteOptions::default();
-        synced.set_sync(true);
-        let mut unsynced = WriteOptions::default();
-        unsynced.set_sync(false);
-        Ok(Self { db, synced, unsynced, _lock: lock })
+            DB::open_cf_descriptors_read_only(&database_options(mode), path, families(), false)
+                .map_err(|source| OpenError::Database { path: path.to_owned(), source })?;
+        Ok(Self { db, mark: None, synced: 0.into(), _lock: lock })
+    }
+
+    fn mark_synced(&self) {
+        self.mark.iter().for_each(|mark| mark.set(self.synced.load(Ordering::Relaxed)));
     }
 
     fn family(&self, family: Family) -> Result<&ColumnFamily, EngineError> {
@@ -137,14 +232,15 @@ impl RocksEngine {
     }
 }
 
-fn database_options() -> Options {
+fn families() -> [ColumnFamilyDescriptor; 4] {
+    Family::ALL.map(|family| ColumnFamilyDescriptor::new(family.name(), family_options(family)))
+}
+
+fn database_options(recovery: DBRecoveryMode) -> Options {
     let mut options = Options::default();
     options.create_if_missing(true);
     options.create_missing_column_families(true);
-    // The default mode silently stops replay at the first corrupt record, which would lose
-    // acknowledged Raft entries. This mode tolerates only the torn tail that a crash leaves, and
-    // otherwise fails to open.
-    options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
+    options.set_wal_recovery_mode(recovery);
     // Batches span column families, so all of them must be flushed at the same point.
     options.set_atomic_flush(true);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
@@ -197,8 +293,14 @@ impl Engine for RocksEngine {
                 }
             }
         }
-        let options = if sync { &self.synced } else { &self.unsynced };
-        self.db.write_opt(out, options).map_err(failed)
+        let mut options = WriteOptions::default();
+        options.set_sync(sync);
+        self.db.write_opt(out, &options).map_err(failed)?;
+        if sync {
+            self.mark_synced();
+            self.synced.store(self.db.latest_sequence_number(), Ordering::Relaxed);
+        }
+        Ok(())
     }
 }
 
