@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use drover_identity::Dialer;
@@ -13,14 +13,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 
-use super::core::{Core, Fatal, Input, Limits, Options, Output, Waiter};
+use super::core::{Core, Fatal, Input, Limits, Options, Output, Stored, Waiter};
 use super::disk::Disk;
 use super::identity::{Claim, GROUP_KEY, Identity, IdentityError};
 use super::peers::{PeerRejection, Peers};
 use super::service::{self, RaftServer};
 use super::transport::Transport;
 use crate::store::{
-    CommitError, Engine, Leadership, MemberId, OpenError, RaftChannels, ReadError, Request,
+    CommitError, Engine, Leadership, MemberId, OpenError, Pulse, RaftChannels, ReadError, Request,
     Revision, RocksEngine, State, Status, Store, View,
 };
 use crate::version::ClusterVersion;
@@ -140,11 +140,16 @@ pub fn start(options: StartOptions) -> Result<RunningMember, StartError> {
 /// # Errors
 /// See [`StartError`].
 pub fn start_with(options: StartOptions, dialer: Dialer) -> Result<RunningMember, StartError> {
-    let engine: Arc<dyn Engine> = Arc::new(RocksEngine::open(&options.data_dir)?);
     let storage_id = uuid::Uuid::new_v4().to_string();
+    let (engine, stored) = RocksEngine::open_checked(&options.data_dir, |existing| {
+        Identity::establish(existing, &options.claim, &storage_id)?;
+        Ok::<_, StartError>(Stored::load(existing)?)
+    })?;
+    let engine: Arc<dyn Engine> = Arc::new(engine);
     let identity = Identity::establish(engine.as_ref(), &options.claim, &storage_id)?;
     let members = options.claim.members.clone();
-    let core = Core::open(
+    let core = Core::start(
+        stored.map_or_else(|| Stored::load(engine.as_ref()), Ok)?,
         engine.clone(),
         Options {
             identity: identity.clone(),
@@ -171,7 +176,9 @@ pub fn start_with(options: StartOptions, dialer: Dialer) -> Result<RunningMember
     let (refuse, refusals) = mpsc::channel(1);
 
     let peers = Arc::new(Peers::new(identity.clone(), members, state_out.clone(), refuse));
+    let pulse = Pulse::default();
     let store = Store::new(RaftChannels {
+        pulse: pulse.clone(),
         engine,
         state: state_out,
         leadership: leadership_out,
@@ -180,6 +187,10 @@ pub fn start_with(options: StartOptions, dialer: Dialer) -> Result<RunningMember
     });
     let mut transport = Transport::new(&peers, &inbox, dialer);
     transport.follow(&core.status(|_| false).members);
+    let leadership = Arc::new(leadership);
+    let watchdog =
+        resign_when_stalled(Arc::downgrade(&leadership), status.subscribe(), pulse.clone());
+    drover_telemetry::tasks::spawn("Raft watchdog", watchdog);
     let sink = OutputSink {
         transport,
         unreachable: Vec::new(),
@@ -188,7 +199,7 @@ pub fn start_with(options: StartOptions, dialer: Dialer) -> Result<RunningMember
         leadership,
         status,
     };
-    let node = Node { core, sink, inbound, requested, stopping, disk: disk.clone() };
+    let node = Node { core, sink, inbound, requested, stopping, disk: disk.clone(), pulse };
     let (end, ended) = oneshot::channel();
     let (running, exit) = std::sync::mpsc::sync_channel(0);
     std::thread::Builder::new()
@@ -219,6 +230,24 @@ pub fn start_with(options: StartOptions, dialer: Dialer) -> Result<RunningMember
         registrar,
         _thread: ThreadExit(exit),
     })
+}
+
+/// Withdraws the published leadership while the Raft thread is blocked. The other members have elected
+/// a new leader by then, and agents must not keep their sessions here until their leases expire.
+async fn resign_when_stalled(
+    leadership: Weak<watch::Sender<Leadership>>,
+    status: watch::Receiver<Status>,
+    pulse: Pulse,
+) {
+    while let Some(leadership) = leadership.upgrade() {
+        let has_others = status.borrow().members.len() > 1;
+        if has_others && pulse.stall().is_some() && leadership.borrow().is_leader {
+            tracing::error!("the Raft thread is blocked, probably by the disk: no longer leading");
+            leadership.send_modify(|old| *old = Leadership { term: old.term, ..<_>::default() });
+        }
+        drop(leadership);
+        tokio::time::sleep(5 * TICK).await;
+    }
 }
 
 impl RunningMember {
@@ -258,7 +287,7 @@ impl RunningMember {
     /// The thread had failed.
     pub async fn stop(mut self) -> Result<(), Failure> {
         let mut leadership = self.store.leadership();
-        if leadership.borrow().is_leader {
+        if leadership.borrow().is_leader && self.store.status().members.len() > 1 {
             self.store.transfer_leadership().await;
             let gone = leadership.wait_for(|now| !now.is_leader && now.leader.is_some());
             if timeout(TRANSFER_TIME, gone).await.is_err() {
@@ -287,6 +316,7 @@ struct Node {
     requested: mpsc::Receiver<Request>,
     stopping: watch::Receiver<bool>,
     disk: Arc<Disk>,
+    pulse: Pulse,
 }
 
 impl Node {
@@ -337,6 +367,11 @@ impl Node {
                 announce = Some(Instant::now() + ANNOUNCE_TIME);
             }
             if ticked {
+                self.pulse.beat();
+                // After a stall, this member may still lead.
+                if *self.sink.leadership.borrow() != *self.core.leadership() {
+                    self.sink.leadership.send_replace(self.core.leadership().clone());
+                }
                 self.publish_status();
             }
         }
@@ -400,6 +435,7 @@ impl From<Request> for Input<CommitReply, ReadReply> {
                 Input::ChangeMembers { change, waiter: reply }
             }
             Request::TransferLeadership => Input::TransferLeadership,
+            Request::RequestLeadership => Input::RequestLeadership,
         }
     }
 }
@@ -410,7 +446,7 @@ struct OutputSink {
     unreachable: Vec<MemberId>,
     undelivered_snapshots: Vec<MemberId>,
     state: watch::Sender<State>,
-    leadership: watch::Sender<Leadership>,
+    leadership: Arc<watch::Sender<Leadership>>,
     status: watch::Sender<Status>,
 }
 

@@ -105,6 +105,8 @@ pub enum Input<C, R> {
     },
     /// Transfer leadership to another voter.
     TransferLeadership,
+    /// Ask the leader to transfer leadership to this member.
+    RequestLeadership,
 }
 
 /// An action or result produced by the core.

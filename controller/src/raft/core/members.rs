@@ -102,12 +102,12 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
     }
 
     /// Whether a member sent a message within the last two election timeouts.
-    fn is_responsive(&self, id: MemberId) -> bool {
+    pub(super) fn is_responsive(&self, id: MemberId) -> bool {
         self.responded_after(id, self.ticks.saturating_sub(2 * ELECTION_TICKS as u64))
     }
 
     /// Whether a member sent a message after `tick`.
-    fn responded_after(&self, id: MemberId, tick: u64) -> bool {
+    pub(super) fn responded_after(&self, id: MemberId, tick: u64) -> bool {
         id == self.options.identity.member
             || self.last_contact.get(&id).is_some_and(|at| *at > tick)
     }
@@ -210,6 +210,19 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         let index = self.raw.raft.raft_log.last_index();
         assert_eq!(index, before + 1, "one change is one entry");
         Some(index)
+    }
+
+    /// A member can be elected before it applies its own removal. raft-rs would let it lead, and drop
+    /// all its proposals.
+    pub(super) fn step_down_if_removed(&mut self) {
+        let ConfState { voters, voters_outgoing, .. } = &self.conf_state;
+        let (me, raft) = (self.options.identity.member, &mut self.raw.raft);
+        if raft.state == StateRole::Leader
+            && !voters.iter().chain(voters_outgoing).any(|id| *id == me)
+        {
+            tracing::info!("this member was removed: stepping down");
+            raft.become_follower(raft.term, raft::INVALID_ID);
+        }
     }
 
     /// Promotes a learner that has nearly caught up.

@@ -8,6 +8,7 @@ mod divergence;
 mod interface;
 mod members;
 mod offline;
+mod retention;
 #[cfg(test)]
 mod tests;
 
@@ -31,16 +32,19 @@ use super::logger::logger;
 use super::reads::Reads;
 use crate::store::{
     Batch, CommitError, Engine, Family, Leadership, MemberId, Outcome, ReadError, Revision, Row,
-    RowKey, State, StateLoader, Txn, data_key, parse_data_key,
+    RowKey, State, Txn, data_key,
 };
 pub use interface::{Fatal, Input, Limits, Options, Output, Waiter};
 pub use members::MEMBERS_MAX;
+pub(super) use offline::Stored;
 pub use offline::read_offline;
 
 /// Ticks between a leader's heartbeats.
 const HEARTBEAT_TICKS: usize = 1;
 /// Minimum election timeout in ticks. `randomize_election_timeout` adds up to half as much again.
 const ELECTION_TICKS: usize = 10;
+/// Covers two attempts at a leadership transfer, each of which ends after an election timeout.
+const TRANSFER_TICKS: u64 = 15;
 /// Entry bytes per message. The default, 0, sends entries one at a time.
 const MESSAGE_BYTES_MAX: u64 = 512 << 10;
 /// Maximum number of unacknowledged messages per peer.
@@ -51,8 +55,6 @@ const UNCOMMITTED_BYTES_MAX: u64 = 16 << 20;
 const APPLY_BYTES_MAX: u64 = 4 << 20;
 /// Ticks for which an unused snapshot stays cached.
 const SNAPSHOT_KEEP_TICKS: u64 = 600;
-/// Rows read at a time when a member starts.
-const LOAD_ROWS: usize = 1024;
 
 /// One member of the group.
 pub struct Core<C, R> {
@@ -81,6 +83,10 @@ pub struct Core<C, R> {
     asked: Option<members::PendingChange<C>>,
     /// A checkpoint from the leader, compared once this member has applied the same index.
     checkpoint: Option<divergence::Checkpoint>,
+    /// The tick until which a requested leadership transfer is retried.
+    transfer_until: u64,
+    /// The index of the snapshot of each follower that is still catching up from one.
+    catching_up: BTreeMap<MemberId, u64>,
 }
 
 impl<C: Waiter, R: Waiter> Core<C, R> {
@@ -89,12 +95,15 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
     /// # Errors
     /// The disk failed or its data is inconsistent.
     pub fn open(engine: Arc<dyn Engine>, options: Options) -> Result<Self, Fatal> {
-        divergence::check_quarantine(engine.as_ref())?;
-        let applied = load_applied(engine.as_ref())?;
-        let conf_state = ConfState::decode(applied.conf_state.as_ref())
-            .map_err(|e| Fatal::Damaged(format!("invalid Raft configuration: {e}")))?;
-        let state = load_state(engine.as_ref(), &applied)?;
-        let log = Log::open(engine.as_ref(), conf_state.clone())?;
+        Self::start(Stored::load(engine.as_ref())?, engine, options)
+    }
+
+    /// Like [`open`](Self::open), with the content that was read from this engine's disk.
+    pub(super) fn start(
+        Stored { applied, conf_state, state, log }: Stored,
+        engine: Arc<dyn Engine>,
+        options: Options,
+    ) -> Result<Self, Fatal> {
         let config = Config {
             id: options.identity.member,
             election_tick: ELECTION_TICKS,
@@ -135,6 +144,8 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
             last_contact: BTreeMap::new(),
             asked: None,
             checkpoint: None,
+            transfer_until: 0,
+            catching_up: BTreeMap::new(),
             engine,
             options,
         };
@@ -176,7 +187,12 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
                     out(Output::Committed { waiter, result: Err(error) });
                 }
             }
-            Input::TransferLeadership => self.transfer_leadership(),
+            Input::TransferLeadership => {
+                self.transfer_until = self.ticks + TRANSFER_TICKS;
+                self.transfer_leadership();
+            }
+            // A follower forwards this to its leader.
+            Input::RequestLeadership => self.raw.transfer_leader(self.options.identity.member),
         }
         self.randomize_election_timeout();
         Ok(())
@@ -241,6 +257,8 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
             self.raw.store().drop_snapshot();
         }
         self.promote();
+        self.step_down_if_removed();
+        self.transfer_leadership();
     }
 
     fn message(&mut self, message: Message) -> Result<(), Fatal> {
@@ -319,18 +337,22 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         CommitError::NotLeader { leader_address }
     }
 
+    /// Begins the requested transfer, unless one is in progress or no voter responds.
     fn transfer_leadership(&mut self) {
         let raft = &self.raw.raft;
-        if raft.state != StateRole::Leader || raft.lead_transferee.is_some() {
+        if raft.state != StateRole::Leader {
+            self.transfer_until = 0;
+        }
+        if self.ticks >= self.transfer_until || raft.lead_transferee.is_some() {
             return;
         }
         let me = self.options.identity.member;
-        let furthest = raft
-            .prs()
-            .iter()
-            .filter(|(id, p)| **id != me && p.recent_active && self.conf_state.voters.contains(id))
-            .max_by_key(|(id, p)| (p.matched, **id))
-            .map(|(id, _)| *id);
+        let voters = self.conf_state.voters.iter().copied();
+        // `Progress::recent_active` would not do: each quorum check clears it.
+        let furthest = voters.filter(|id| *id != me && self.is_responsive(*id)).max_by_key(|id| {
+            let is_prompt = self.responded_after(*id, self.ticks.saturating_sub(3));
+            (is_prompt, raft.prs().get(*id).map(|progress| progress.matched))
+        });
         if let Some(id) = furthest {
             self.raw.transfer_leader(id);
         }
@@ -437,22 +459,6 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         out(Output::Publish(self.state.clone()));
         for (waiter, result) in results.ended {
             out(Output::Committed { waiter, result });
-        }
-    }
-
-    /// Keeps the log within its limits. `applied` is what Raft knows to be applied.
-    fn compact(&mut self, applied: u64, batch: &mut Batch) {
-        let limits = self.options.limits;
-        let log = self.raw.mut_store();
-        let mut upto = 0;
-        if log.len() as u64 > limits.log_entries_max {
-            upto = applied.saturating_sub(limits.log_entries_keep);
-        }
-        if log.bytes() > limits.log_bytes_max {
-            upto = upto.max(log.index_above(limits.log_bytes_max / 2).min(applied));
-        }
-        if upto > log.last() - log.len() as u64 {
-            log.compact(upto, batch);
         }
     }
 
@@ -667,39 +673,4 @@ fn change(key: &RowKey, row: Option<&Row>) -> pb::Change {
 
 fn codec(error: prost_raft::DecodeError) -> Fatal {
     Fatal::Damaged(format!("invalid configuration change: {error}"))
-}
-
-fn load_applied(engine: &dyn Engine) -> Result<pb::Applied, Fatal> {
-    let bytes = engine
-        .get(Family::State, KEY_APPLIED)?
-        .ok_or_else(|| Fatal::Damaged("the applied index is missing".to_owned()))?;
-    pb::Applied::decode(Bytes::from(bytes))
-        .map_err(|e| Fatal::Damaged(format!("invalid applied index record: {e}")))
-}
-
-fn load_state(engine: &dyn Engine, applied: &pb::Applied) -> Result<State, Fatal> {
-    let mut loader = StateLoader::default();
-    let mut from = Vec::new();
-    loop {
-        let read = engine.scan(Family::Data, &from, LOAD_ROWS)?;
-        let full = read.len() == LOAD_ROWS;
-        for (bytes, value) in read {
-            let key = parse_data_key(&bytes)
-                .ok_or_else(|| Fatal::Damaged("invalid row key".to_owned()))?;
-            let row = pb::Row::decode(Bytes::from(value))
-                .map_err(|e| Fatal::Damaged(format!("row {}: {e}", key.1)))?;
-            loader.add(key, row.into());
-            // The next key in byte order.
-            from = bytes;
-            from.push(0);
-        }
-        if !full {
-            break;
-        }
-    }
-    let state = loader.finish(applied.revision);
-    if state.content_hash() != applied.content_hash {
-        return Err(Fatal::Damaged(format!("checksum mismatch at log index {}", applied.index)));
-    }
-    Ok(state)
 }

@@ -26,6 +26,7 @@ impl World {
                 self.network.change(self.settings.members, &mut self.rng);
                 self.trace(|| "the network changes".into());
             }
+            _ if self.now.is_multiple_of(2) => self.input(id, Input::RequestLeadership)?,
             _ => self.input(id, Input::TransferLeadership)?,
         }
         let next = self.now + self.rng.random_range(200..2_500);
