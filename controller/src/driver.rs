@@ -15,6 +15,7 @@ use super::workflows::engine::reconcile::reconcile;
 use crate::monitoring;
 use crate::session::{Hub, run_blocking};
 use crate::store::{CommitError, Leadership, Store, WatchError};
+use crate::workflows::node::recovery::prepare;
 use crate::workflows::{Context, RandomIds, Settings, Step};
 
 /// Deadlines and leases are checked this often.
@@ -89,8 +90,8 @@ impl Leader<'_> {
         &mut self,
         leadership: &mut watch::Receiver<Leadership>,
     ) -> Result<(), WatchError> {
-        let leader_since_ms = self.hub.now().mono_ms;
-        self.hub.start_leading(self.term);
+        let mut leader_since_ms = self.hub.now().mono_ms;
+        self.hub.start_leading(self.term, self.store.view().revision());
         let (mut changes, mut applied) = (self.hub.agenda(), self.store.applied());
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -104,6 +105,16 @@ impl Leader<'_> {
             applied.borrow_and_update();
             let (picture, queue) = self.hub.turn(self.store)?;
             self.hub.see_clock(picture.world.clock_ms);
+            if prepare::is_pending(&picture.world) {
+                // Reports have the domains' specifications only in new sessions.
+                self.hub.end_sessions();
+                let now = self.hub.now();
+                leader_since_ms = now.mono_ms;
+                let txn = run_blocking(|| prepare::next(&picture.view, self.term, now.wall_ms));
+                self.commit(vec![Step { subject: "rollback".into(), txn }]).await;
+                sleep(PASS_INTERVAL_MIN).await;
+                continue;
+            }
             let cx = Context {
                 world: &picture.world,
                 observed: &picture.observed,

@@ -47,6 +47,8 @@ pub struct Mtls {
     pub dialer: Dialer,
     /// This controller's certificate and key.
     pub credentials: CredentialsWatch,
+    /// The PEM chain that the web port serves, if the operator has supplied it.
+    pub(crate) web_certificate: Arc<parking_lot::Mutex<Option<String>>>,
     authority: Option<watch::Receiver<Arc<Authority>>>,
     /// `--require-tls`
     closed: bool,
@@ -78,13 +80,18 @@ impl Mtls {
         let links = Links::default();
         links.set_policy(Policy { closed, ..Policy::default() });
         let dialer = Dialer::new(credentials.clone(), links.clone());
-        Self { links, dialer, credentials, authority, closed }
+        Self { links, dialer, credentials, web_certificate: Arc::default(), authority, closed }
     }
 
     /// The CA that signs certificates; `None` without `--tls-dir`.
     #[must_use]
     pub fn authority(&self) -> Option<Arc<Authority>> {
         self.authority.as_ref().map(|newest| newest.borrow().clone())
+    }
+
+    /// Time until the certificate in `--web-tls-dir` expires.
+    pub(crate) fn web_expires_in(&self) -> Option<Duration> {
+        drover_identity::expires_in(self.web_certificate.lock().as_deref()?)
     }
 
     /// Applies the stored policy to this member's connections until the store closes.

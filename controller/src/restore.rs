@@ -2,7 +2,7 @@
 //!
 //! The group starts with one member. Operations that were running at the time of the backup are
 //! marked as failed, and changes wait until every node has reported (see `recovery` in
-//! [`workflows`](crate::workflows)). It changes no backup target until it takes over ([`takeover`]).
+//! [`workflows`](crate::workflows)). It changes no backup target until it takes over.
 
 mod checklist;
 
@@ -13,25 +13,13 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Parser;
 use drover_proto::raft::v1::{ClusterIdentityRecord, GroupRecord, MemberRecord};
-use drover_proto::store::v1::EnrolmentRecord;
-use drover_proto::v1::{
-    BackupState, DomainState, DrainState, EventSeverity, NodeState, OperationState, SnapshotState,
-};
-use drover_types::Reason;
 
 use crate::config::ConfigError;
-use crate::model::{
-    BackupRecord, BackupTargetRecord, CLUSTER_KEY, ClusterRecord, ConsoleRecord, DomainRecord,
-    EventRecord, GarbageRecord, NodeRecord, OperationRecord, SnapshotRecord, TokenRecord,
-    VolumeRecord, is_active,
-};
+use crate::model::{CLUSTER_KEY, ClusterRecord, DomainRecord, NodeRecord};
 use crate::raft::{BACKUP_MAGIC, IdentityError, RestoredGroup, SnapshotError, SnapshotReader};
 use crate::store::{MemberId, OpenError, Record, RocksEngine, State, Txn, View};
 use crate::version::ClusterVersion;
-use crate::workflows::backup::takeover;
-use crate::workflows::node::recovery::metadata::hold_deletion;
-use crate::workflows::timestamp;
-use crate::workflows::tokens::is_session;
+use crate::workflows::node::recovery::prepare::{self, Cause};
 
 const READ_BYTES: usize = 256 << 10;
 
@@ -216,123 +204,14 @@ pub(crate) fn isolate(mut state: State) -> State {
     state
 }
 
-/// Makes the cluster wait for a takeover.
-fn await_takeover(view: &View, now_ms: i64) -> Txn {
-    let mut txn = Txn::new();
-    for mut row in view.all::<BackupTargetRecord>() {
-        row.value.target.get_or_insert_default().writer = None;
-        row.value.cluster_state_clock_ms = 0;
-        txn = txn.put(&row.value);
-    }
-    let current = view.get::<ClusterRecord>(CLUSTER_KEY).map(|row| row.value).unwrap_or_default();
-    txn.put(&ClusterRecord {
-        balance_operation: String::new(),
-        restored: true,
-        awaits_takeover: true,
-        rehearsal: false,
-        ..current
-    })
-    .put(&EventRecord {
-        id: format!("{now_ms:013}-{}", uuid::Uuid::new_v4()),
-        time: Some(timestamp(now_ms)),
-        severity: EventSeverity::Warning.into(),
-        subject: CLUSTER_KEY.into(),
-        reason: Reason::AwaitsTakeover.into(),
-        message: format!("{}: see vpsctl cluster take-over --help", takeover::WAITING),
-        ..EventRecord::default()
-    })
-}
-
-/// Fails unfinished operations and marks every node as awaited.
+/// Prepares the rows for recovery, as the state of a new Raft group.
 pub(crate) fn prepare(mut state: State) -> State {
     let view = View::from(state.clone());
     let now_ms = i64::try_from(wall_ms()).unwrap_or(i64::MAX);
-    let now = Some(timestamp(now_ms));
-    let mut txn = await_takeover(&view, now_ms);
+    let changes = prepare::changes(&view, Cause::Restore, now_ms);
+    let mut txn = changes.into_iter().fold(Txn::new(), Txn::and);
     for row in view.all::<MemberRecord>() {
         txn = txn.delete::<MemberRecord>(row.value.key());
-    }
-    // A volume that was marked for deletion at backup time may be in use on that node again.
-    for row in view.all::<GarbageRecord>() {
-        txn = txn.delete::<GarbageRecord>(row.value.id);
-    }
-    // Single-use secrets may have been used since.
-    for row in view.all::<ConsoleRecord>() {
-        txn = txn.delete::<ConsoleRecord>(row.value.id);
-    }
-    // Sessions may have been ended since.
-    for row in view.all::<TokenRecord>().filter(|row| is_session(&row.value)) {
-        txn = txn.delete::<TokenRecord>(row.value.hash);
-    }
-    for row in view.all::<EnrolmentRecord>().filter(|row| row.value.used_by.is_empty()) {
-        txn = txn.delete::<EnrolmentRecord>(row.value.key());
-    }
-    for row in view.all::<SnapshotRecord>() {
-        let mut snapshot = SnapshotRecord { transfer: None, relocation: None, ..row.value.clone() };
-        // Left CREATING, it would be removed as abandoned. It becomes READY when its node reports
-        // it.
-        if snapshot.state() == SnapshotState::Creating {
-            snapshot.set_state(SnapshotState::Failed);
-            snapshot.state_reason = "it was incomplete when the cluster was backed up".into();
-        }
-        if snapshot != row.value {
-            txn = txn.put(&snapshot);
-        }
-    }
-    // A restore may have made this volume a domain's disk since.
-    for row in
-        view.all::<VolumeRecord>().filter(|row| row.value.temporary && row.value.domain.is_empty())
-    {
-        txn = txn.delete::<VolumeRecord>(row.value.id);
-    }
-    for row in view.backups().after(None).map(|(_, row)| row.read::<BackupRecord>()) {
-        if row.value.state() == BackupState::Creating {
-            // As FAILED it would be deleted from its target, although it may have been completed.
-            txn = txn.delete::<BackupRecord>(row.value.id);
-        } else if row.value.job.is_some() {
-            txn = txn.put(&BackupRecord { job: None, operation: String::new(), ..row.value });
-        }
-    }
-    for row in view.all::<OperationRecord>().filter(|row| is_active(&row.value)) {
-        let mut operation = row.value;
-        let message = "interrupted: the cluster was restored from a backup";
-        operation.set_state(OperationState::Failed);
-        operation.error = Some(drover_proto::v1::OperationError {
-            reason: Reason::Restored.into(),
-            message: message.into(),
-        });
-        message.clone_into(&mut operation.status_message);
-        (operation.finish_time, operation.update_time) = (now, now);
-        txn = txn.put(&operation);
-    }
-    for row in view.all::<DomainRecord>() {
-        let mut domain = row.value.clone();
-        domain.operation.clear();
-        domain.migration = None;
-        // The domain may have restarted, or opted out, since.
-        (domain.failover, domain.rebuild, domain.lease_confirmed) = (None, false, false);
-        hold_deletion(&mut domain);
-        if domain.state() == DomainState::Deleting {
-            domain.set_state(DomainState::Lost);
-        }
-        if domain != row.value {
-            txn = txn.put(&domain);
-        }
-    }
-    for row in view.all::<NodeRecord>() {
-        let mut node = row.value;
-        // Nothing waits for a dead node, but it may have been readmitted since.
-        node.awaited = true;
-        node.fence = None;
-        if node.state() != NodeState::Dead {
-            node.set_state(NodeState::Lost);
-            node.state_reason = "the agent has not connected since the cluster was restored".into();
-        }
-        if node.drain_state() == DrainState::Draining {
-            node.set_drain_state(DrainState::Incomplete);
-        }
-        node.drain_operation.clear();
-        txn = txn.put(&node);
     }
     let group = GroupRecord {
         version: ClusterVersion::LATEST.number(),

@@ -2,8 +2,10 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod damaged_store;
 mod group;
 mod incidents;
+mod sick_machines;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

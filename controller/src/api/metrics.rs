@@ -57,6 +57,29 @@ pub async fn read(service: Service) -> Scrape {
             &[],
             authority.expires_in().as_secs_f64(),
         );
+        scrape.add(
+            "drover_root_certificate_validity_seconds",
+            "Time until the first root certificate in --tls-dir expires",
+            &[],
+            authority.root_expires_in().as_secs_f64(),
+        );
+    }
+    if let Some(left) = service.mtls.web_expires_in() {
+        scrape.add(
+            "drover_web_certificate_validity_seconds",
+            "Time until the certificate in --web-tls-dir expires",
+            &[],
+            left.as_secs_f64(),
+        );
+    }
+    if leads {
+        let expiring = crate::workflows::tokens::expiring(&service.store.view(), service.hub.now());
+        scrape.add(
+            "drover_tokens_expiring",
+            "Tokens of staff and billing systems that are in use and expire within 14 days",
+            &[],
+            expiring.len() as f64,
+        );
     }
     if leads && let Ok(cluster) = service.hub.cluster_snapshot(&service.store) {
         for member in &status.members {
@@ -107,6 +130,12 @@ fn nodes(scrape: &mut Scrape, world: &World) {
             "1 if the node is cordoned and accepts no new domains",
             &[own],
             node.cordoned,
+        );
+        scrape.add(
+            "drover_node_impaired",
+            "1 if the node is connected, but has a fault and accepts no new domains",
+            &[own],
+            !node.fault.is_empty(),
         );
         scrape.add(
             "drover_node_domains",

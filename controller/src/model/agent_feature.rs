@@ -23,6 +23,7 @@ pub(crate) enum AgentFeature {
     Nat,
     CpuCredits,
     Bases,
+    ImageCopies,
 }
 
 impl AgentFeature {
@@ -34,6 +35,7 @@ impl AgentFeature {
             Self::Nat => has("nat"),
             Self::CpuCredits => has("cpu-credits"),
             Self::Bases => has("bases"),
+            Self::ImageCopies => has("image-copies"),
             Self::Backups
             | Self::AutomaticRestart
             | Self::PoolChange
@@ -68,6 +70,7 @@ impl AgentFeature {
             Self::Nat => "NAT networks",
             Self::CpuCredits => "CPU credits",
             Self::Bases => "copies in advance and bandwidth limits",
+            Self::ImageCopies => "spare copies of images",
         };
         format!("does not support {name}: upgrade its agent")
     }

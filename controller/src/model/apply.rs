@@ -623,7 +623,7 @@ impl World {
         }
     }
 
-    /// The nodes that are creating volumes from the image, and so depend on its sources.
+    /// The nodes that are copying the image or creating volumes from it, and so depend on its sources.
     fn nodes_using_image(&self, id: &str, image: Option<&ImageRecord>) -> BTreeSet<NodeId> {
         let stored = self.images.get(id).map(|row| &row.value);
         let digests: Vec<&String> =
@@ -635,7 +635,8 @@ impl World {
             let its = domain.map(|row| nodes_of(&row.value)).unwrap_or_default();
             its.into_iter().chain([row.value.node_id()])
         });
-        nodes.filter(|node| !node.as_str().is_empty()).collect()
+        let copying = stored.into_iter().chain(image).map(|row| NodeId::trusted(&row.copy_to));
+        nodes.chain(copying).filter(|node| !node.as_str().is_empty()).collect()
     }
 
     fn load_delta(&self, changes: &[RowChange]) -> LoadDelta {

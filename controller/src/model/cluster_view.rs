@@ -194,6 +194,7 @@ impl World {
             load: seen.map(|seen| seen.load.node(capacity.vcpus)).unwrap_or_default(),
             ready: node.state() == NodeState::Ready,
             cordoned: node.cordoned,
+            impaired: !node.fault.is_empty(),
             draining: node.drain_state() != DrainState::Unspecified,
             capacity: Resources { vcpus: capacity.vcpus, memory_bytes: capacity.memory_bytes },
             reserved,

@@ -38,6 +38,7 @@ mod routes;
 mod routing_index;
 mod runs;
 mod sales;
+mod session_attempts;
 mod tunnels;
 mod world;
 

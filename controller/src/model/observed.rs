@@ -20,6 +20,7 @@ use super::load_history::LoadHistory;
 use super::progress::Transfers;
 use super::replicas::ReportedReplicas;
 use super::report_entries::{Keyed, ReportEntries};
+use super::session_attempts::SessionAttempts;
 use super::{DesiredRevisions, DomainRecord, GarbageRecord, VolumeRecord};
 use crate::scheduler::MeasuredLoad;
 
@@ -76,6 +77,9 @@ pub struct NodeObservation {
     pub(crate) unassigned_uids: BTreeSet<String>,
     /// The progress of its volume copies and migrations.
     pub(crate) transfers: Transfers,
+    /// Why the agent asks for no new domains.
+    pub fault: String,
+    pub(crate) attempts: SessionAttempts,
 }
 
 impl NodeObservation {
@@ -97,6 +101,10 @@ impl NodeObservation {
         self.quiet_domains = report.quiet_domains.into_iter().collect();
         self.nat_limited_domains = report.nat_limited_domains.into_iter().collect();
         self.routing_error = report.routing_error;
+        self.fault = report.fault;
+        if acked_revision > 0 {
+            self.attempts.note_acknowledgement();
+        }
         let gone = report.only_changes.then_some(report.gone.as_slice());
         let has_loads = gone.is_none() || !report.domains.is_empty();
         let replicas = ReportedReplicas::new(report.replicas, report.wall_seconds);
@@ -190,6 +198,7 @@ impl NodeObservation {
         self.quiet_domains.clear();
         self.nat_limited_domains.clear();
         self.routing_error.clear();
+        self.fault.clear();
         self.load = Arc::default();
         self.transfers = Transfers::default();
     }
@@ -341,9 +350,17 @@ impl Observed {
 
     /// The data that a copy of this node's volume writes: its used space if known, otherwise its size.
     pub(crate) fn data_bytes(&self, node: &str, volume: &VolumeRecord) -> u64 {
-        let used = self.volume(node, &volume.uid).map(|reported| reported.allocated_bytes);
-        used.filter(|bytes| *bytes > 0)
-            .map_or(volume.size_bytes, |used| used.min(volume.size_bytes))
+        let Some(reported) = self.volume(node, &volume.uid) else { return volume.size_bytes };
+        // 0 also stands for a volume that has not been measured. It cannot hold more than its pool.
+        let pool =
+            self.nodes.get(&NodeId::trusted(node)).and_then(|seen| seen.pools.get(&reported.pool));
+        match (reported.allocated_bytes, pool.filter(|pool| pool.size_bytes > 0)) {
+            (0, Some(pool)) if pool.used_bytes > 0 || volume.size_bytes > pool.size_bytes => {
+                pool.used_bytes.min(volume.size_bytes)
+            }
+            (0, _) => volume.size_bytes,
+            (bytes, _) => bytes.min(volume.size_bytes),
+        }
     }
 
     /// A domain's load, as last reported by its node.

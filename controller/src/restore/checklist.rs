@@ -4,12 +4,14 @@ use crate::model::{
     CLOCK_KEY, ClockRecord, DomainRecord, SECURITY_KEY, SecurityRecord, TokenRecord,
 };
 use crate::store::View;
+use crate::workflows::Now;
 use crate::workflows::tokens::{Validity, validity};
 
 pub(super) fn checklist(view: &View) -> String {
     let clock_ms = view.get::<ClockRecord>(CLOCK_KEY).map_or(0, |row| row.value.clock_ms);
+    let now = Now { clock_ms, wall_ms: super::wall_ms().cast_signed(), mono_ms: 0 };
     let valid =
-        view.all::<TokenRecord>().filter(|row| validity(&row.value, clock_ms) == Validity::Valid);
+        view.all::<TokenRecord>().filter(|row| validity(&row.value, now) == Validity::Valid);
     let tokens = valid.map(|row| row.value.name()).collect();
     let (mut suspended, mut isolated, mut terminated) = (Vec::new(), Vec::new(), Vec::new());
     for row in view.all::<DomainRecord>() {

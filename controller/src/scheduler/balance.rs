@@ -366,7 +366,9 @@ fn general_remarks(view: &ClusterView) -> Vec<String> {
 
 /// The nodes that take part. An operator is working on the others.
 fn open_nodes(view: &ClusterView) -> impl Iterator<Item = (&NodeId, &NodeView)> {
-    view.nodes.iter().filter(|(_, node)| node.ready && !node.cordoned && !node.draining)
+    view.nodes
+        .iter()
+        .filter(|(_, node)| node.ready && !(node.cordoned || node.draining || node.impaired))
 }
 
 fn deviation(view: &ClusterView) -> f64 {

@@ -307,6 +307,7 @@ pub(super) fn fits(
     let disks = options.disks_on(id);
     is_candidate(id, options)
         && node.ready
+        && !node.impaired
         && (options.ignores_cordon || !(node.draining || node.cordoned))
         && node.free().holds(needs)
         && is_below_ceiling(view, id, node, options)
@@ -332,6 +333,9 @@ fn unfit(
     }
     if !node.ready {
         return Some("unreachable".into());
+    }
+    if node.impaired {
+        return Some("impaired (see vpsctl doctor)".into());
     }
     if node.draining && !options.ignores_cordon {
         return Some("draining or drained".into());

@@ -35,6 +35,7 @@ fn node(vcpus: u32, mib: u64) -> NodeView {
         pools: BTreeMap::new(),
         ready: true,
         cordoned: false,
+        impaired: false,
         draining: false,
         capacity: Resources { vcpus, memory_bytes: mib * MIB },
         reserved: Resources::default(),

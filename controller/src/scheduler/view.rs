@@ -139,6 +139,8 @@ pub struct NodeView {
     pub ready: bool,
     /// The node accepts no new domains.
     pub cordoned: bool,
+    /// The node has a fault, and could not start a domain.
+    pub impaired: bool,
     /// The node is draining or drained.
     pub draining: bool,
     /// The allocatable resources.

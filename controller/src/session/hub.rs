@@ -12,14 +12,15 @@ use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use drover_proto::agent::v1::Report;
+use drover_proto::agent::v1::{Report, SeenState};
 use drover_types::{NodeId, OperationId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::foreign::ForeignNodes;
 use super::keyed_notify::{KeyedNotify, Listener};
+use super::recent_nodes::RecentNodes;
+use super::term_start::TermStart;
 use crate::model::{
     DirtyNodes, NodeObservation, NodeRecord, Observed, OperationRecord, OvercommittedMemory,
     ReportChanges, World,
@@ -66,7 +67,11 @@ struct Inner {
     observed: Observed,
     sessions: BTreeMap<NodeId, Session>,
     last_session: u64,
-    foreign: ForeignNodes,
+    /// Nodes of another cluster. Agents retry much more often than every five minutes.
+    foreign: RecentNodes<20, 300_000>,
+    /// Nodes that reach this member, but not the leader. An agent tries all members in 30 s.
+    cut_off: RecentNodes<10_000, 30_000>,
+    term_start: TermStart,
     /// The end of the last slot reserved for a session's initial state exchange.
     turns_end: Instant,
     rows: Option<(World, ChangeStream)>,
@@ -110,7 +115,9 @@ impl Hub {
             observed: Observed::default(),
             sessions: BTreeMap::new(),
             last_session: 0,
-            foreign: ForeignNodes::default(),
+            foreign: RecentNodes::default(),
+            cut_off: RecentNodes::default(),
+            term_start: TermStart::default(),
             turns_end: Instant::now(),
             rows: None,
             work_queue: WorkQueue::everything(),
@@ -151,13 +158,36 @@ impl Hub {
     /// Records whether a connecting node belongs to another cluster.
     pub(crate) fn record_foreign(&self, node: &NodeId, is_foreign: bool) {
         let now_ms = self.now().mono_ms;
-        self.lock().foreign.record(node, is_foreign, now_ms);
+        self.lock().foreign.set(node, is_foreign, now_ms);
     }
 
     /// The names of nodes that were recently refused because they belong to another cluster.
     pub(crate) fn foreign_nodes(&self) -> Vec<String> {
         let now_ms = self.now().mono_ms;
-        self.lock().foreign.names(now_ms)
+        self.lock().foreign.list(now_ms).iter().map(NodeId::name).collect()
+    }
+
+    /// Records that a node cannot connect to the leader.
+    pub(crate) fn record_cut_off(&self, node: &NodeId) {
+        let now_ms = self.now().mono_ms;
+        self.lock().cut_off.set(node, true, now_ms);
+    }
+
+    /// The nodes that have recently reported that to this member.
+    pub(crate) fn cut_off_nodes(&self) -> Vec<NodeId> {
+        let now_ms = self.now().mono_ms;
+        self.lock().cut_off.list(now_ms)
+    }
+
+    /// Records that a second machine at this address was refused as the node.
+    pub(crate) fn record_duplicate(&self, node: &NodeId, address: &str) {
+        let now_ms = self.now().mono_ms;
+        self.lock().observed.node_mut(node).attempts.note_duplicate(address, now_ms);
+    }
+
+    /// Whether the store lacks a state that the node has seen; `None` if `term` has not begun here.
+    pub(crate) fn is_behind(&self, term: u64, node: &NodeId, seen: &SeenState) -> Option<bool> {
+        self.lock().term_start.is_behind(term, node, seen)
     }
 
     /// A snapshot of the agents' latest reports.
@@ -296,15 +326,24 @@ impl Hub {
         self.desired.listen(node.clone())
     }
 
-    /// Marks this member as the leader and queues a full reconcile.
-    pub fn start_leading(&self, term: u64) {
-        self.lock().work_queue = WorkQueue::everything();
+    /// Marks this member as the leader from this revision on, and queues a full reconcile.
+    pub fn start_leading(&self, term: u64, revision: u64) {
+        let mut inner = self.lock();
+        inner.term_start.begin(term, revision);
+        inner.cut_off = RecentNodes::default();
+        inner.work_queue = WorkQueue::everything();
+        drop(inner);
         self.lead.send_replace(Some(term));
     }
 
     /// This member no longer leads: sessions end, and the reports are dropped.
     pub fn stop_leading(&self) {
         self.lead.send_replace(None);
+        self.end_sessions();
+    }
+
+    /// Ends all sessions and drops their reports.
+    pub(crate) fn end_sessions(&self) {
         self.host_addresses.send_replace(Arc::default());
         let mut inner = self.lock();
         inner.observed = Observed::default();
@@ -366,7 +405,9 @@ impl Hub {
         let session = Session { id, boot_id: boot_id.to_owned(), _alive: alive };
         let older = inner.sessions.insert(node.clone(), session);
         let rebooted = older.is_none_or(|older| older.boot_id != boot_id);
+        inner.term_start.served.insert(node.clone());
         self.observe(inner, node, |observation| {
+            observation.attempts.note_session(rebooted || observation.acked_revision > 0, now_ms);
             observation.connected = true;
             observation.reported = false;
             observation.acked_revision = 0;

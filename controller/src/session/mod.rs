@@ -1,9 +1,10 @@
 //! The state that agents' sessions, the reconcile loop and the API share: the [`Hub`]. The sessions
 //! themselves are served by `api/handlers/agent_session`.
 
-mod foreign;
 mod hub;
 mod keyed_notify;
+mod recent_nodes;
+mod term_start;
 
 pub use hub::{ClusterSnapshot, Hub};
 pub(crate) use hub::{HostAddresses, OpenSession};

@@ -55,13 +55,15 @@ pub enum ClusterVersion {
     Placement,
     /// 21: prepared maintenance, and nodes' bandwidth limits.
     Maintenance,
+    /// 22: clearing a TPM in a restart, and rebuilds from a replica that predates a transfer.
+    TpmReset,
     /// A number above [`Self::LATEST`], from a newer member or backup. Build it with `from`.
     Newer(u32),
 }
 
 impl ClusterVersion {
     /// The newest version that this controller supports.
-    pub const LATEST: Self = Self::Maintenance;
+    pub const LATEST: Self = Self::TpmReset;
 
     /// The number that is stored and sent to other members.
     #[must_use]
@@ -89,6 +91,7 @@ impl ClusterVersion {
             Self::Paravirtual => 19,
             Self::Placement => 20,
             Self::Maintenance => 21,
+            Self::TpmReset => 22,
             Self::Newer(number) => number,
         }
     }
@@ -119,6 +122,7 @@ impl From<u32> for ClusterVersion {
             19 => Self::Paravirtual,
             20 => Self::Placement,
             21 => Self::Maintenance,
+            22 => Self::TpmReset,
             _ => Self::Newer(number),
         }
     }

@@ -341,11 +341,29 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
         ClusterVersion::Maintenance,
         &["NodeRecord: copy_bandwidth_max", "OperationKind: OPERATION_KIND_PREPARE_MAINTENANCE"],
     ),
+    (ClusterVersion::TpmReset, &["PendingSystem: clear_tpm", "Replication: accepted_transfer_ms"]),
 ];
 
 /// Fields that are stored without a version gate, and why.
 #[cfg(test)]
 pub(super) const EXEMPT: &[(&str, &[&str])] = &[
+    (
+        "Derived from the agents' messages, so the next newer leader writes them again.",
+        &["ClusterRecord: rolled_back", "ImageRecord: copy_to", "NodeRecord: fault"],
+    ),
+    (
+        "Every new token has it, so a gate would prevent every rollback. If dropped, only the audit \
+         log names the creator.",
+        &["TokenRecord: creator"],
+    ),
+    (
+        "If dropped, the next reinstall of a transferred domain clears its TPM once more.",
+        &["DomainRecord: tpm_cleared_clock_ms"],
+    ),
+    (
+        "If dropped, a domain with backups under two master keys gets one more full backup.",
+        &["BackupSeriesRecord: keys"],
+    ),
     (
         "These implement the version check itself.",
         &["GroupRecord: version", "MemberRecord: address version removed"],

@@ -108,6 +108,13 @@ pub(super) fn message(
     let text = drover_types::decode_text(body)
         .ok_or_else(|| invalid("body", "binary data", "JSON in UTF-8"))?;
     let mut fields: Map<String, Value> = match text.trim() {
+        // A missing or empty file must not clear a setting.
+        "" if route.has_body
+            && uri.query().is_none()
+            && route.descriptor.name().starts_with("Set") =>
+        {
+            return Err(invalid("body", "", "a JSON object; send {} to clear the setting"));
+        }
         // PHP encodes an empty map as `[]`.
         "" | "[]" => Map::new(),
         text => serde_json::from_str(text).map_err(|error| {

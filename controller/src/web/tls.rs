@@ -15,8 +15,6 @@ use crate::mtls::Mtls;
 
 /// Reload interval, so that renewing the certificate needs no restart.
 const FILES_INTERVAL: Duration = Duration::from_secs(60);
-/// Certificates from the cluster CA are valid for a week.
-const AUTHORITY_INTERVAL: Duration = Duration::from_secs(3 * 24 * 3600);
 
 /// Loads the certificate and renews it in the background. Returns `None` if TLS is disabled.
 ///
@@ -29,11 +27,15 @@ pub fn keep(
 ) -> Result<Option<watch::Receiver<TlsAcceptor>>, String> {
     let (Some(source), mtls) = (config.tls.clone(), mtls.clone()) else { return Ok(None) };
     let (renewed, newest) = watch::channel(acceptor(&source, &mtls)?);
-    let interval =
-        if matches!(source, WebTls::Files(_)) { FILES_INTERVAL } else { AUTHORITY_INTERVAL };
+    let mut own = mtls.credentials.clone();
     drover_telemetry::tasks::spawn("HTTPS certificate", async move {
         loop {
-            tokio::time::sleep(interval).await;
+            match &source {
+                WebTls::Files(_) => tokio::time::sleep(FILES_INTERVAL).await,
+                // The controller's own certificate has the same lifetime, CA and clock.
+                WebTls::Authority(_) if own.changed().await.is_err() => return,
+                WebTls::Authority(_) => {}
+            }
             match acceptor(&source, &mtls) {
                 Ok(acceptor) => drop(renewed.send_replace(acceptor)),
                 Err(error) => {
@@ -56,6 +58,7 @@ fn acceptor(source: &WebTls, mtls: &Mtls) -> Result<TlsAcceptor, String> {
             authority.certify_web(names).map_err(|error| format!("--web-name: {error}"))?
         }
     };
+    let supplied = matches!(source, WebTls::Files(_)).then(|| chain.clone());
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain.as_bytes()).collect();
     let chain = chain.map_err(|error| {
         format!("--web-tls-dir: tls.crt is not a valid PEM certificate: {error}")
@@ -72,6 +75,7 @@ fn acceptor(source: &WebTls, mtls: &Mtls) -> Result<TlsAcceptor, String> {
             })?;
     // Prefer HTTP/1.1, whose idle connections time out. gRPC clients offer only HTTP/2.
     config.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
+    *mtls.web_certificate.lock() = supplied;
     Ok(Arc::new(config).into())
 }
 

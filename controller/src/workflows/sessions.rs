@@ -86,7 +86,7 @@ pub fn start(
     let mut txn = Txn::new().term_is(cx.term).unchanged(&row).absent::<TokenRecord>(&new.hash);
 
     // Ended sessions come first, and then the oldest.
-    let is_valid = |token: &TokenRecord| validity(token, cx.clock_ms()) == Validity::Valid;
+    let is_valid = |token: &TokenRecord| validity(token, cx.now) == Validity::Valid;
     let mut all: Vec<_> = sessions(view).collect();
     all.sort_by_key(|row| (is_valid(&row.value), row.create_revision));
     let own: Vec<_> = all.iter().filter(|row| row.value.person == new.person).collect();
@@ -104,6 +104,7 @@ pub fn start(
     }
 
     let token = NewToken {
+        creator: String::new(),
         may_order: false,
         id: new.id.clone(),
         hash: new.hash.clone(),

@@ -58,8 +58,7 @@ pub fn create(
         txn = txn.delete::<TokenRecord>(hash);
     }
     if stored.len() >= TOKENS_MAX {
-        let ended =
-            stored.iter().position(|token| validity(token, cx.clock_ms()) != Validity::Valid);
+        let ended = stored.iter().position(|token| validity(token, cx.now) != Validity::Valid);
         let ended = ended.ok_or_else(|| Refusal::Quota {
             subject: tenant.name(),
             message: format!("an account can have {TOKENS_MAX} API tokens: revoke one first"),

@@ -10,6 +10,7 @@
 use drover_proto::v1::Role;
 use drover_types::{Reason, TenantId, TokenId};
 
+use super::Now;
 use super::base::context::Context;
 use super::base::refusal::Refusal;
 use super::base::time::timestamp;
@@ -40,6 +41,8 @@ pub struct NewToken {
     pub calls_per_second: u32,
     /// A tenant can order with it.
     pub may_order: bool,
+    /// The person or token that creates it.
+    pub creator: String,
 }
 
 impl NewToken {
@@ -57,6 +60,7 @@ impl NewToken {
             expire_clock_ms: lifetime_ms.map_or(0, |ms| cx.clock_ms().saturating_add(ms).max(1)),
             calls_per_second: self.calls_per_second,
             may_order: self.may_order,
+            creator: self.creator.clone(),
             ..TokenRecord::default()
         }
     }
@@ -73,12 +77,14 @@ pub enum Validity {
     Expired,
 }
 
-/// Whether the token is accepted at this time of the cluster's clock.
+/// Whether the token is accepted now. Either clock ends it: the cluster clock stands still while all
+/// controllers are down, and the wall clock can be set back.
 #[must_use]
-pub fn validity(token: &TokenRecord, clock_ms: i64) -> Validity {
+pub fn validity(token: &TokenRecord, now: Now) -> Validity {
+    let is_past = token.expire_time.is_some_and(|time| time.seconds < now.wall_ms / 1000);
     match token {
         token if token.revoke_time.is_some() => Validity::Revoked,
-        token if token.expire_clock_ms != 0 && token.expire_clock_ms <= clock_ms => {
+        token if is_past || token.expire_clock_ms != 0 && token.expire_clock_ms <= now.clock_ms => {
             Validity::Expired
         }
         _ => Validity::Valid,
@@ -87,7 +93,8 @@ pub fn validity(token: &TokenRecord, clock_ms: i64) -> Validity {
 
 /// The cluster time at which the token expired or was revoked, if it is invalid.
 fn ended_clock_ms(token: &TokenRecord, clock_ms: i64) -> Option<i64> {
-    match validity(token, clock_ms) {
+    // A wrong wall clock must not delete a token.
+    match validity(token, Now { clock_ms, wall_ms: 0, mono_ms: 0 }) {
         Validity::Valid => None,
         Validity::Revoked => Some(token.revoke_clock_ms),
         Validity::Expired => Some(token.expire_clock_ms),
@@ -99,6 +106,23 @@ fn ended_clock_ms(token: &TokenRecord, clock_ms: i64) -> Option<i64> {
 pub fn is_obsolete(token: &TokenRecord, clock_ms: i64) -> bool {
     let kept_ms = if is_session(token) { SESSION_KEPT_MS } else { KEPT_MS };
     ended_clock_ms(token, clock_ms).is_some_and(|ended| clock_ms - ended > kept_ms)
+}
+
+/// The valid tokens of staff and billing systems that were used in the last 14 days, and expire in the
+/// next 14. A token that was issued for less than four weeks is meant to expire.
+pub(crate) fn expiring(view: &View, now: Now) -> Vec<TokenRecord> {
+    const WARN_SECONDS: i64 = 14 * 86_400;
+    let is_expiring = |token: &TokenRecord| {
+        let [created, used, ends] = [token.create_time, token.last_use_time, token.expire_time];
+        let (Some(created), Some(used), Some(ends)) = (created, used, ends) else { return false };
+        let is_near = |seconds: i64| (seconds - now.wall_ms / 1000).abs() < WARN_SECONDS;
+        ends.seconds - created.seconds >= 2 * WARN_SECONDS
+            && is_near(used.seconds)
+            && is_near(ends.seconds)
+    };
+    let tokens = view.all::<TokenRecord>().map(|row| row.value);
+    let valid = tokens.filter(|token| validity(token, now) == Validity::Valid);
+    valid.filter(|token| token.role() != Role::Tenant && is_expiring(token)).collect()
 }
 
 /// Whether the token is the session of a person who signed in through OpenID Connect.
@@ -121,7 +145,7 @@ pub(super) fn replaced(
     id: &TokenId,
 ) -> Result<Option<String>, Refusal> {
     match find(view, id) {
-        Some(stored) if validity(&stored.value, cx.clock_ms()) == Validity::Valid => {
+        Some(stored) if validity(&stored.value, cx.now) == Validity::Valid => {
             Err(Refusal::AlreadyExists { name: id.name() })
         }
         stored => Ok(stored.map(|row| row.value.hash)),
@@ -198,17 +222,29 @@ pub(super) fn revoke_all(
 mod tests {
     use super::*;
 
+    fn at(clock_ms: i64) -> Now {
+        Now { clock_ms, wall_ms: 0, mono_ms: 0 }
+    }
+
+    #[test]
+    fn a_token_expires_while_the_cluster_is_down() {
+        let expire_time = Some(timestamp(5000));
+        let token = TokenRecord { expire_clock_ms: 100, expire_time, ..TokenRecord::default() };
+        assert_eq!(validity(&token, Now { wall_ms: 4000, ..at(1) }), Validity::Valid);
+        assert_eq!(validity(&token, Now { wall_ms: 6000, ..at(1) }), Validity::Expired);
+    }
+
     #[test]
     fn revoked_and_expired_tokens_are_invalid() {
         let mut token = TokenRecord::default();
-        assert_eq!(validity(&token, i64::MAX), Validity::Valid);
+        assert_eq!(validity(&token, at(i64::MAX)), Validity::Valid);
         token.expire_clock_ms = 100;
-        assert_eq!(validity(&token, 99), Validity::Valid);
-        assert_eq!(validity(&token, 100), Validity::Expired);
+        assert_eq!(validity(&token, at(99)), Validity::Valid);
+        assert_eq!(validity(&token, at(100)), Validity::Expired);
         assert_eq!(ended_clock_ms(&token, 5_000), Some(100));
         token.revoke_time = Some(timestamp(1));
         token.revoke_clock_ms = 7;
-        assert_eq!(validity(&token, 7), Validity::Revoked);
+        assert_eq!(validity(&token, at(7)), Validity::Revoked);
         assert_eq!(ended_clock_ms(&token, 7), Some(7));
     }
 

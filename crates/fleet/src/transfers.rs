@@ -186,7 +186,7 @@ impl Fleet {
             };
             let limit = outgoing.limits.map(|limits| limits.bandwidth_max);
             let to_find = Some(self.nodes[from].bytes_to_find(&uid)).filter(|bytes| *bytes > 0);
-            let found_rate = to_find.and(self.changed_rate(from));
+            let found_rate = to_find.and_then(|_| self.changed_rate(from));
             let bandwidth_max =
                 limit.filter(|limit| *limit != 0).into_iter().chain(found_rate).min();
             let remaining_bytes = found_rate.and(to_find).unwrap_or(u64::MAX).min(remaining_bytes);

@@ -170,6 +170,12 @@ impl Authority {
         Duration::from_secs(self.times.not_after).saturating_sub(now())
     }
 
+    /// Time until the first of the trusted roots expires.
+    #[must_use]
+    pub fn root_expires_in(&self) -> Duration {
+        expires_in(&self.roots_pem).unwrap_or_default()
+    }
+
     /// Issues credentials for this process. The new key exists only in memory.
     ///
     /// # Errors
@@ -242,7 +248,7 @@ impl Authority {
     }
 
     /// Maintains a controller's credentials. They are issued from the CA files in `dir`, and
-    /// reissued when the files change or half of their lifetime has passed.
+    /// reissued when the files change, half of their lifetime has passed, or the clock is set back.
     ///
     /// # Errors
     /// The files are unusable at startup. Later failures are logged, and the previous CA stays in
@@ -255,7 +261,6 @@ impl Authority {
         let first = Self::of(dir, &files)?;
         let credentials = first.own_credentials(identity).map_err(|e| Error::file(dir, e))?;
         first.warn_of_expiry(dir);
-        let mut renews_at = Instant::now() + credentials.renews_in();
         let (authorities, authority) = watch::channel(Arc::new(first));
         let (made, newest) = watch::channel(Some(Arc::new(credentials)));
         let (dir, identity) = (dir.to_owned(), identity.clone());
@@ -263,7 +268,7 @@ impl Authority {
             let mut last_error = None;
             while !made.is_closed() {
                 sleep_until(Instant::now() + POLL_INTERVAL).await;
-                let is_due = Instant::now() >= renews_at;
+                let is_due = made.borrow().as_ref().is_none_or(|own| own.is_outdated());
                 let renewed = Files::read(&dir).and_then(|read| {
                     if read == files && !is_due {
                         return Ok(None);
@@ -280,7 +285,6 @@ impl Authority {
                             tracing::info!(dir = %dir.display(), "reloaded the CA files");
                         }
                         authority.warn_of_expiry(&dir);
-                        renews_at = Instant::now() + credentials.renews_in().max(POLL_INTERVAL);
                         (files, last_error) = (read, None);
                         authorities.send_replace(Arc::new(authority));
                         made.send_replace(Some(Arc::new(credentials)));
@@ -316,4 +320,12 @@ impl Authority {
 /// Fails if the random number generator is unavailable.
 pub fn new_key_pem() -> Result<String, Error> {
     Ok(new_key()?.serialize_pem())
+}
+
+/// Time until the first of these PEM certificates expires; `None` if there is no valid one.
+#[must_use]
+pub fn expires_in(pem: &str) -> Option<Duration> {
+    let all = certificates(pem).ok()?;
+    let first = all.iter().filter_map(|one| Some(certificate::times(one).ok()?.not_after)).min()?;
+    Some(Duration::from_secs(first).saturating_sub(now()))
 }

@@ -166,6 +166,11 @@ impl Credentials {
         Duration::from_secs(not_before + not_after.saturating_sub(not_before) / 2)
             .saturating_sub(now())
     }
+
+    /// Whether renewal is due, or the certificate was issued by a clock that has since been set back.
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.renews_in().is_zero() || now().as_secs() < self.times.not_before
+    }
 }
 
 fn server_config(key: Arc<SingleCertAndKey>) -> Result<Arc<ServerConfig>, Error> {

@@ -47,7 +47,9 @@ mod tests;
 
 pub use accept::incoming;
 pub use access::Gate;
-pub use authority::{Authority, LEAF_LIFE, create_intermediate, create_root, new_key_pem};
+pub use authority::{
+    Authority, LEAF_LIFE, create_intermediate, create_root, expires_in, new_key_pem,
+};
 pub use certificate::{Problem, SigningRequest, Verified, fingerprint};
 pub use connection::{Connection, Peer, PeerIdentity};
 pub use credentials::{Credentials, CredentialsWatch, Trust};

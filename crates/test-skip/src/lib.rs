@@ -5,6 +5,8 @@
 //! early return as a pass. Such a test therefore records its skip in the file `$DROVER_SKIP_LOG`.
 //! `scripts/test` counts it as skipped, and fails for a skip that it does not expect.
 
+pub mod damage;
+
 use std::fs::File;
 use std::io::Write;
 

@@ -12,14 +12,15 @@ use super::refusals;
 use super::rights::declaration;
 use crate::model::{ConsoleRecord, TokenRecord};
 use crate::store::View;
+use crate::workflows::Now;
 use crate::workflows::tenant_tokens::descends_from_link;
 use crate::workflows::tokens::{Validity, validity};
 
-pub(in crate::api) fn is_valid(view: &View, link: &ConsoleRecord, clock_ms: i64) -> bool {
+pub(in crate::api) fn is_valid(view: &View, link: &ConsoleRecord, now: Now) -> bool {
     let maker = view.get::<TokenRecord>(&link.made_by);
     let may = link.made_by.is_empty()
-        || maker.is_some_and(|row| validity(&row.value, clock_ms) == Validity::Valid);
-    may && clock_ms < link.expire_clock_ms
+        || maker.is_some_and(|row| validity(&row.value, now) == Validity::Valid);
+    may && now.clock_ms < link.expire_clock_ms
 }
 
 /// The link's domain as `domains/{id}`; empty for a link to a whole tenant.

@@ -15,7 +15,9 @@ use drover_types::{HostPort, MachineVersion, NodeId, format_size};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request, Response, Status};
 
-use super::{network_health, routing_health};
+use super::{network_health, object_health, routing_health};
+use crate::api::errors::Fault;
+use crate::api::pipeline::member_checks::check_clock;
 use crate::api::pipeline::present;
 use crate::api::pipeline::service::Service;
 use crate::api::validate;
@@ -35,11 +37,8 @@ const PROGRESS_TICKS: u32 = 30;
 const PEERS: usize = 3;
 /// Unknown volumes and snapshots that are listed for one node.
 const UNKNOWN_MAX: usize = 100;
-const AUTHORITY_DAYS_MIN: u64 = 30;
-/// Clock skew thresholds in seconds. At the warning level, logs and traces appear out of order; at
-/// the error level, usage is billed to the wrong hour.
-const SKEW_WARNING: f64 = 2.0;
-const SKEW_ERROR: f64 = 60.0;
+/// Nodes that are checked while the cluster has no leader.
+const NODES_WITHOUT_LEADER_MAX: usize = 64;
 
 #[tonic::async_trait]
 impl DoctorService for Service {
@@ -47,7 +46,12 @@ impl DoctorService for Service {
         &self,
         request: Request<ListFindingsRequest>,
     ) -> Result<Response<ListFindingsResponse>, Status> {
-        let (cluster, node) = (self.cluster_snapshot().await?, request.into_inner().node);
+        let node = request.into_inner().node;
+        if !self.leads() && node.is_empty() {
+            let findings = self.check_without_leader().await?;
+            return Ok(Response::new(ListFindingsResponse { findings }));
+        }
+        let cluster = self.cluster_snapshot().await?;
         let world = cluster.world.clone();
         let (subject, mut findings) = if node.is_empty() {
             (
@@ -59,6 +63,8 @@ impl DoctorService for Service {
                     network_health::cluster_findings(&cluster),
                     routing_health::cluster_findings(&world),
                     crate::workflows::billing::location::findings(&world),
+                    run_blocking(|| object_health::cluster_findings(&cluster, self.hub.now())),
+                    self.member_findings().await,
                     self.check_progress().await,
                 ]
                 .concat(),
@@ -76,6 +82,7 @@ impl DoctorService for Service {
                     check_memory(&cluster, &row.value).into_iter().collect(),
                     world.paravirtual_kernel_finding(&row.value).into_iter().collect(),
                     check_orphans(&cluster, &id),
+                    object_health::node_findings(&cluster, &row.value),
                 ]
                 .concat(),
             )
@@ -106,6 +113,46 @@ impl DoctorService for Service {
 }
 
 impl Service {
+    /// Checks the members and the hosts that this controller can reach, from its own rows.
+    async fn check_without_leader(&self) -> Result<Vec<Finding>, Status> {
+        let world = self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?.world;
+        let members = self.store.status().members;
+        let away =
+            members.iter().filter(|member| !member.reachable).map(|member| member.address.as_str());
+        let message = format!(
+            "the cluster has no leader; controller {} cannot reach: {}",
+            self.member,
+            Vec::from_iter(away).join(", ")
+        );
+        let advice = "guests keep running, except those with automatic restart. Start enough controllers for a \
+                      quorum; if they are permanently lost, see drover-controller restore --help. After a reboot, \
+                      see drover-agent start-local --help";
+        let cluster = [Finding::new("members", message).fail(advice)]
+            .into_iter()
+            .chain(self.member_findings().await);
+        let host = async |node: &NodeRecord| {
+            let checks = self.ask_agent(&node.id, BTreeMap::new()).await.unwrap_or_else(|status| {
+                vec![
+                    Finding::new("agent", status.message())
+                        .fail("check systemctl status drover-agent on the node"),
+                ]
+            });
+            Vec::from_iter(
+                checks.into_iter().map(|check| Finding { subject: node.id().name(), ..check }),
+            )
+        };
+        let nodes = world
+            .nodes
+            .values()
+            .map(|row| &row.value)
+            .filter(|node| node.state() != NodeState::Dead);
+        let hosts: Vec<_> = nodes.take(NODES_WITHOUT_LEADER_MAX).map(host).collect();
+        let cluster = Vec::from_iter(
+            cluster.map(|finding| Finding { subject: CLUSTER_KEY.into(), ..finding }),
+        );
+        Ok([cluster, futures::future::join_all(hosts).await.concat()].concat())
+    }
+
     fn check_cluster(&self, world: &World) -> Vec<Finding> {
         let members: Vec<_> = self
             .store
@@ -145,20 +192,6 @@ impl Service {
             let advice = "if this controller started on an empty data directory, stop it and see \
                           drover-controller restore --help, or vpsctl cluster member replace --help";
             findings.push(Finding::new("agent", message).fail(advice));
-        }
-        if let Some(authority) = self.mtls.authority() {
-            let (days, advice) = (
-                authority.expires_in().as_secs() / 86_400,
-                "run vpsctl cluster init --renew, and copy the new files to each controller",
-            );
-            findings.push(
-                Finding::new(
-                    "certificate",
-                    format!("the controllers' CA certificate is valid for {days} more days"),
-                )
-                .warn_if(days < AUTHORITY_DAYS_MIN, advice)
-                .fail_if(days < 2, advice),
-            );
         }
         findings
     }
@@ -237,15 +270,7 @@ impl Service {
         let before = now();
         let probed = timeout_at(deadline, agent.probe(ProbeRequest::default())).await;
         let there = probed.map_err(silent)??.get_ref().wall_us as f64 / 1e6;
-        // The agent read its clock between `before` and now.
-        let skew = (before - there).max(there - now()).max(0.0);
-        let advice = "run an NTP client on all hosts and controllers: timedatectl set-ntp true";
-        let clock = Finding::new(
-            "clock",
-            format!("the node's clock differs from the leader's by {skew:.1} s"),
-        )
-        .warn_if(skew > SKEW_WARNING, advice)
-        .fail_if(skew > SKEW_ERROR, advice);
+        let clock = check_clock("the node's", [before, there, now()]);
         let checks = match timeout_at(deadline, agent.check_host(CheckHostRequest { peers })).await
         {
             Ok(answer) => answer?.into_inner().findings,

@@ -130,8 +130,8 @@ impl DomainActionService for Service {
         let (call, request) = Call::split(request)?;
         let id = validate::domain("name", &request.name)?;
         let system = Some(validate::system(request.system)?);
-        let pending =
-            drover_proto::store::v1::PendingSystem { system, boot_from_cd: request.boot_from_cd };
+        let SetSystemRequest { boot_from_cd, clear_tpm, .. } = request;
+        let pending = drover_proto::store::v1::PendingSystem { system, boot_from_cd, clear_tpm };
         let set = |cx: &Context<'_>| {
             let plan = cx.world.domains.get(&id).map(|row| cx.world.sales.plan_of(&row.value));
             let is_allowed =

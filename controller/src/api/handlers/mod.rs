@@ -30,6 +30,7 @@ mod members;
 pub(super) mod network_health;
 mod networks;
 mod nodes;
+mod object_health;
 mod operations;
 pub(crate) mod password_hash;
 mod plans;

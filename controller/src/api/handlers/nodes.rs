@@ -225,13 +225,15 @@ impl NodeService for Service {
         &self,
         request: Request<RebuildNodeRequest>,
     ) -> Result<Response<RebuildNodeResponse>, Status> {
-        let RebuildNodeRequest { name, validate_only } = request.into_inner();
+        let RebuildNodeRequest { name, validate_only, allow_before_transfer } =
+            request.into_inner();
         let id = validate::node("name", &name)?;
-        let (_, domains) = self.dry_run(|cx| rebuild::rebuild_node(cx, &id)).await?;
+        let (_, domains) =
+            self.dry_run(|cx| rebuild::rebuild_node_with(cx, &id, allow_before_transfer)).await?;
         let (deadline, mut is_done) = (Instant::now() + CALL_WAIT, validate_only);
         while !is_done {
             let marked = self.decide(deadline, |cx, _| {
-                let (txn, _) = rebuild::rebuild_node(cx, &id)?;
+                let (txn, _) = rebuild::rebuild_node_with(cx, &id, allow_before_transfer)?;
                 let is_last = txn.bytes() < TXN_BYTES_ENOUGH;
                 Ok((txn, is_last))
             });

@@ -266,7 +266,14 @@ mod tests {
         let (_status, status) = watch::channel(crate::store::Status::default());
         let (requests, _requests) = mpsc::channel(1);
         let engine = Arc::new(RocksEngine::open(dir.path()).unwrap());
-        let store = Store::new(RaftChannels { engine, state, leadership, status, requests });
+        let store = Store::new(RaftChannels {
+            engine,
+            state,
+            leadership,
+            status,
+            pulse: <_>::default(),
+            requests,
+        });
         let options =
             ServiceOptions { cluster_id: "test".into(), member: 1, settings: Settings::default() };
         let hub = Hub::new();
@@ -280,7 +287,7 @@ mod tests {
 
         // This controller begins to lead a little later, and then stops.
         let lead = async {
-            hub.start_leading(1);
+            hub.start_leading(1, 0);
             let update = stream.recv().await.unwrap().unwrap();
             assert_eq!(update.state(), OperationState::Running);
             hub.stop_leading();

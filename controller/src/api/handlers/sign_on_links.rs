@@ -83,7 +83,7 @@ impl Service {
         let redeemed = self.decide(Instant::now() + CALL_WAIT, |cx, view| {
             let row = view
                 .get::<ConsoleRecord>(&key)
-                .filter(|row| !row.value.is_redeemed && is_valid(view, &row.value, cx.clock_ms()));
+                .filter(|row| !row.value.is_redeemed && is_valid(view, &row.value, cx.now));
             let Some(row) = row else { return Ok((Txn::new(), None)) };
             let token = format!("{TOKEN_PREFIX}{}", cx.ids.token());
             let record = ConsoleRecord {

@@ -220,13 +220,20 @@ fn check(request: &CreateTokenRequest, hash: String) -> Result<NewToken, Refusal
     if may_order && role != Role::Tenant {
         return Err(invalid("token.may_order", "true", "false unless the role is tenant"));
     }
-    Ok(NewToken { id, hash, role, tenant, lifetime_ms, calls_per_second, may_order })
+    let creator = match current().map(|caller| caller.identity.clone()) {
+        Some(Identity::Token(token)) if tokens::is_session(&token) => token.person,
+        Some(Identity::Token(token)) => token.name(),
+        Some(Identity::Configured) => "--admin-token-file".to_owned(),
+        _ => String::new(),
+    };
+    Ok(NewToken { id, hash, role, tenant, lifetime_ms, calls_per_second, may_order, creator })
 }
 
 impl Service {
     fn present_token(&self, record: &TokenRecord) -> Token {
-        let clock_ms = self.hub.now().clock_ms;
+        let is_staff = current().is_none_or(|caller| caller.identity.role() != Some(Role::Tenant));
         Token {
+            creator: if is_staff { record.creator.clone() } else { String::new() },
             name: record.name(),
             role: record.role,
             tenant: record.tenant.clone(),
@@ -235,7 +242,7 @@ impl Service {
             revoke_time: record.revoke_time,
             last_use_time: record.last_use_time,
             calls_per_second: record.calls_per_second,
-            valid: validity(record, clock_ms) == Validity::Valid,
+            valid: validity(record, self.hub.now()) == Validity::Valid,
             person: record.person.clone(),
             may_order: record.may_order,
         }

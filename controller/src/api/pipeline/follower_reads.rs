@@ -15,7 +15,8 @@ use drover_proto::Method;
 use drover_proto::raft::v1::read_service_client::ReadServiceClient;
 use drover_proto::raft::v1::read_service_server::ReadService;
 use drover_proto::raft::v1::{
-    DomainOnNode, GetDomainUsagesRequest, GetDomainUsagesResponse, ReportedUsage,
+    CheckMemberRequest, CheckMemberResponse, DomainOnNode, GetDomainUsagesRequest,
+    GetDomainUsagesResponse, ReportedUsage,
 };
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
@@ -208,5 +209,13 @@ impl ReadService for Service {
         }
         let usages = self.reported_usages(&request.get_ref().domains);
         Ok(Response::new(GetDomainUsagesResponse { usages }))
+    }
+
+    async fn check_member(
+        &self,
+        _request: Request<CheckMemberRequest>,
+    ) -> Result<Response<CheckMemberResponse>, Status> {
+        let (findings, wall_ms) = (self.own_findings(), self.hub.now().wall_ms);
+        Ok(Response::new(CheckMemberResponse { findings, wall_ms }))
     }
 }

@@ -30,6 +30,8 @@ use crate::api::errors::code_name;
 
 /// Calls that are not forwarded: every controller answers for itself.
 const LOCAL: [&str; 1] = ["/drover.v1.ClusterService/GetStatus"];
+/// Calls that diagnose a lost quorum, so any controller answers them if it finds no leader.
+const WITHOUT_LEADER: [Method; 2] = [Method::ListFindings, Method::GetMachineReport];
 
 /// Decides which controller serves a call.
 pub(in crate::api) struct Forwarder {
@@ -93,6 +95,11 @@ where
                     Ok(None) => inner.call(request).await?,
                     // Boxed, because this future is large and most calls do not need it.
                     Ok(Some(channel)) => Box::pin(leader.send(channel, request)).await,
+                    Err(_)
+                        if !forwarded && method.is_some_and(|it| WITHOUT_LEADER.contains(&it)) =>
+                    {
+                        inner.call(request).await?
+                    }
                     Err(status) => status.into_http(),
                 },
             };

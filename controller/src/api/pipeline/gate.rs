@@ -34,6 +34,7 @@ use crate::model::{
     CLOCK_KEY, ClockRecord, ConsoleRecord, SECURITY_KEY, SecurityRecord, TokenRecord,
 };
 use crate::store::View;
+use crate::workflows::Now;
 use crate::workflows::tokens::{Validity, validity};
 
 /// Interval for revalidating the token of a running call, which must end within a second of the
@@ -65,27 +66,28 @@ impl Service {
         let Some(row) = view.get::<TokenRecord>(hash) else {
             let link = view.get::<ConsoleRecord>(hash).filter(|row| row.value.is_redeemed);
             let link = link.ok_or_else(refusals::unknown)?.value;
-            let is_valid = sign_on::is_valid(&view, &link, self.hub.now().clock_ms);
+            let is_valid = sign_on::is_valid(&view, &link, self.hub.now());
             return if is_valid {
                 Ok(Identity::Console(link))
             } else {
                 Err(refusals::link_ended())
             };
         };
-        match validity(&row.value, self.clock_ms(&view, &row.value)) {
+        match validity(&row.value, self.now_for(&view, &row.value)) {
             Validity::Valid => Ok(Identity::Token(row.value)),
             Validity::Revoked => Err(refusals::revoked(&row.value)),
             Validity::Expired => Err(refusals::expired(&row.value)),
         }
     }
 
-    /// Returns the cluster clock, or 0 if the token never expires.
-    fn clock_ms(&self, view: &View, token: &TokenRecord) -> i64 {
+    /// Reads the clocks only if the token can expire.
+    fn now_for(&self, view: &View, token: &TokenRecord) -> Now {
         if token.expire_clock_ms == 0 {
-            return 0;
+            return Now { clock_ms: 0, wall_ms: 0, mono_ms: 0 };
         }
         let stored = view.get::<ClockRecord>(CLOCK_KEY).map_or(0, |row| row.value.clock_ms);
-        self.hub.now().clock_ms.max(stored)
+        let now = self.hub.now();
+        Now { clock_ms: now.clock_ms.max(stored), ..now }
     }
 
     /// Authenticates the caller and authorises the call.

@@ -17,6 +17,7 @@ mod group_commit;
 mod history;
 mod interrupting;
 mod leader_channel;
+pub(super) mod member_checks;
 pub(super) mod precheck;
 pub(super) mod present;
 mod progress;

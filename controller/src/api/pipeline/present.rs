@@ -61,6 +61,7 @@ pub(in crate::api) fn node(
         state: record.state,
         state_reason: record.state_reason.clone(),
         cordoned: record.cordoned,
+        fault: record.fault.clone(),
         drain_state: record.drain_state,
         address: record.address.clone(),
         capacity: record.capacity,

@@ -111,7 +111,8 @@ impl Service {
     /// The rows, if this member may act on them.
     pub(in crate::api) fn snapshot_to_act_on(&self) -> Option<ClusterSnapshot> {
         let cluster = self.leads().then(|| self.hub.cluster_snapshot(&self.store).ok())??;
-        let is_recovering = cluster.world.awaited().next().is_some();
+        let is_recovering = cluster.world.awaited().next().is_some()
+            || crate::workflows::node::recovery::prepare::is_pending(&cluster.world);
         (!is_recovering).then_some(cluster)
     }
 

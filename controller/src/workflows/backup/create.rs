@@ -91,7 +91,7 @@ pub fn create_backup(
         by_tenant: requester == Requester::Tenant,
         ..describe(cx.world, domain, &volumes, &snapshot)
     };
-    let series = series::of(cx, &content);
+    let series = series::for_target(cx, &content, &target.value.id, &earlier);
     let kind = OperationKind::CreateBackup;
     let mut operation = new_operation(cx, kind, id.name(), snapshot::TAKE_WAIT_MS);
     operation.backup.clone_from(&backup_id);

@@ -257,7 +257,7 @@ pub fn recreate(
         }
     };
     let AcceptedOperation { txn, operation } =
-        create_domain_from(cx, &new, stored.firmware(), fill)?;
+        create_domain_from(cx, &new, Some(stored.firmware()), fill)?;
     let txn = txn.amend(|domain: &mut DomainRecord| {
         // A local backup has only the specification, so the rest stays as for any new domain.
         if !is_local {

@@ -1,9 +1,10 @@
 //! A domain's series row, which holds its key and serializes all uses of its backups.
 
+use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
-use crate::model::{BackupContent, BackupSeriesRecord};
-use crate::store::Txn;
+use crate::model::{BackupContent, BackupRecord, BackupSeriesRecord};
+use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
 use crate::workflows::domain::changes::DomainUpdate;
 
@@ -14,11 +15,36 @@ pub(super) fn of(cx: &Context<'_>, content: &BackupContent) -> BackupSeriesRecor
         None => BackupSeriesRecord {
             id: content.domain_uid.clone(),
             domain: content.domain.clone(),
-            // A token has 244 random bits.
-            key: Sha256::digest(cx.ids.token()).to_vec().into(),
+            key: new_key(cx),
             ..BackupSeriesRecord::default()
         },
     }
+}
+
+fn new_key(cx: &Context<'_>) -> Bytes {
+    // A token has 244 random bits.
+    Sha256::digest(cx.ids.token()).to_vec().into()
+}
+
+/// Like [`of`], with the key for a new backup in this target. Each master key gets a domain key of its
+/// own, so that a replaced master key opens no later backup.
+pub(super) fn for_target(
+    cx: &Context<'_>,
+    content: &BackupContent,
+    target: &str,
+    earlier: &[Versioned<BackupRecord>],
+) -> BackupSeriesRecord {
+    let targets = &cx.world.backups.targets;
+    let master = |id: &str| Some(&targets.get(id)?.value.target.as_ref()?.master_public_key);
+    let (mut series, own) = (of(cx, content), master(target).cloned().unwrap_or_default());
+    // Releases up to 0.4.0 used one key in all targets.
+    let mut users = earlier.iter().filter(|row| row.value.key == series.key).peekable();
+    let is_own = users.peek().is_some() && users.all(|row| master(&row.value.target) == Some(&own));
+    let kept = series.keys.get(&own).or_else(|| is_own.then_some(&series.key));
+    series.key = kept.cloned().unwrap_or_else(|| new_key(cx));
+    series.keys.retain(|key, _| targets.keys().any(|id| master(id) == Some(key)));
+    series.keys.insert(own, series.key.clone());
+    series
 }
 
 /// Writes the series, so that only one of two concurrent decisions about its backups commits.

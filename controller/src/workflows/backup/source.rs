@@ -105,7 +105,9 @@ pub(crate) fn required_node<'a>(cx: &Context<'_>, domain: &'a DomainRecord) -> O
     };
     let complete = replicas_of(domain).filter(|one| one.complete && one.node != domain.node);
     let awaited = || complete.map(|one| one.node.as_str()).find(may_report);
-    replica(cx, domain).map(|round| round.node).or_else(awaited)
+    let earlier =
+        || replica::before_transfer(cx, domain).filter(|_| backup_obstacle(cx, domain).is_some());
+    replica(cx, domain).map(|round| round.node).or_else(awaited).or_else(earlier)
 }
 
 /// Why the domain's local disks could not be rebuilt automatically now.

@@ -62,15 +62,15 @@ pub struct NewDomain {
 /// # Errors
 /// The name is taken, no node has capacity, or the requested node does not exist.
 pub fn create_domain(cx: &Context<'_>, new: &NewDomain) -> Result<AcceptedOperation, Refusal> {
-    create_domain_from(cx, new, Firmware::Unspecified, |_| {})
+    create_domain_from(cx, new, None, |_| {})
 }
 
-/// Like [`create_domain`]. `fill` may give the new volumes another source, whose system has
-/// booted through the `detected` firmware.
+/// Like [`create_domain`]. `fill` may give the new volumes another source. For a system from a backup,
+/// `restored` is the firmware through which it has booted.
 pub(crate) fn create_domain_from(
     cx: &Context<'_>,
     new: &NewDomain,
-    detected: Firmware,
+    restored: Option<Firmware>,
     fill: impl FnOnce(&mut [VolumeRecord]),
 ) -> Result<AcceptedOperation, Refusal> {
     if let Some(row) = cx.world.domains.get(&new.id) {
@@ -86,7 +86,7 @@ pub(crate) fn create_domain_from(
         known_node(cx, only)?;
     }
     let in_location = admit_location(cx, Txn::new(), &new.spec.location)?;
-    let mut spec = new.spec.clone();
+    let (mut spec, detected) = (new.spec.clone(), restored.unwrap_or_default());
     uefi::add_to(&mut spec);
     spec.disks.iter_mut().for_each(|disk| disk.read_only |= disk.cdrom);
     if boots_cd_first(&spec) {
@@ -96,7 +96,7 @@ pub(crate) fn create_domain_from(
     let mut volumes = new_volumes(cx, &new.id, &spec)?;
     volumes.iter_mut().for_each(|volume| volume.blank &= !is_imported);
     fill(&mut volumes);
-    super::set_system::admit_tpm(cx, &mut spec, "domain.spec.tpm")?;
+    super::set_system::admit_tpm(cx, &mut spec, "domain.spec.tpm", restored.is_some())?;
     let needs = Resources { vcpus: spec.vcpus, memory_bytes: spec.memory_bytes };
     let mut view = cx.cluster_view();
     if let Some(rules) = spec.placement.as_ref() {

@@ -75,6 +75,7 @@ classify! {
     DomainRecord {
         Nested: spec contract;
         Content: instance_id firmware firmware_reason has_booted_directly clock_offset_seconds;
+        Content: tpm_cleared_clock_ms;
         Seed: password_hashes;
         Owner: floating_addresses boot_from_cd metadata;
         Contract: next_vcpus next_memory_bytes;
@@ -89,12 +90,12 @@ classify! {
     }
     DomainSpec {
         Nested: boot firewall;
-        Content: guest_system;
+        Content: guest_system tpm;
         Seed: cloud_init;
         Owner: port_forwards;
         // The disks and interfaces themselves are listed below, and are paired by their callers.
         Contract: vcpus memory_bytes cpu_cap_percent disks interfaces platform clock_zone labels;
-        Contract: on_reboot on_crash backup failover provider_rules tpm disabled_hyper_v_hints;
+        Contract: on_reboot on_crash backup failover provider_rules disabled_hyper_v_hints;
         Contract: replica root_login cpu_credits paravirtual;
         Identity: tpm_id;
         Placement: placement location drain_policy;

@@ -38,5 +38,6 @@ pub(super) mod system;
 pub(super) mod test_guest;
 pub(crate) mod transfer;
 mod uefi;
+mod undo;
 pub mod update;
 pub(super) mod volume_move;

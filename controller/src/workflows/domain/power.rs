@@ -4,7 +4,9 @@
 //! predate the last start, so it applies only under the current epoch, which every start renews.
 
 use drover_proto::agent::v1::{ObservedDomain, ObservedState};
-use drover_proto::v1::{DomainState, EventSeverity, ExitReason, PowerState, RestartPolicy};
+use drover_proto::v1::{
+    DomainState, EventSeverity, ExitReason, OperationKind, PowerState, RestartPolicy,
+};
 use drover_types::Reason;
 use drover_types::StablePhrase::NetworkDown;
 
@@ -141,6 +143,13 @@ fn present(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
         ObservedState::Stopped | ObservedState::Failed if wanted == PowerState::Stopped => {}
         ObservedState::Stopped | ObservedState::Failed
             if update.domain.state() == DomainState::Saved => {}
+        ObservedState::Failed if about_this_start && waits_for_host(update, domain) => {
+            if update.domain.state_reason != domain.state_reason {
+                let message = format!("{}; the node keeps trying", domain.state_reason);
+                update.event(EventSeverity::Error, Reason::DomainStartFailed, message);
+            }
+            update.set_state(DomainState::Starting, domain.state_reason.clone());
+        }
         ObservedState::Stopped | ObservedState::Failed if about_this_start => {
             handle_unrequested_exit(update, domain);
         }
@@ -155,6 +164,19 @@ fn present(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
         }
         _ => {}
     }
+}
+
+/// Whether the domain should start once a fault of its host has ended. A caller that waits for the
+/// start gets the failure instead, and the domain then stays stopped.
+fn waits_for_host(update: &DomainUpdate<'_>, domain: &ObservedDomain) -> bool {
+    let is_awaited = update.operation.as_ref().is_some_and(|operation| {
+        use OperationKind::{CreateDomain, RescueDomain, StartDomain};
+        operation.awaits_start
+            || [CreateDomain, StartDomain, RescueDomain].contains(&operation.kind())
+    });
+    domain.is_temporary_failure
+        && update.domain.desired_power() == PowerState::Running
+        && !is_awaited
 }
 
 /// Stores the offset of the guest's hardware clock. The agent limits how often it changes.

@@ -1,8 +1,8 @@
 //! Reinstalls a disk of a stopped domain from an image. `restart` stops a running one first.
 //!
-//! The transaction that accepts the operation already replaces the content (`storage/content.rs`)
-//! and turns the old volume into garbage. The operation only waits for the node to create the new
-//! one.
+//! The transaction that accepts the operation already names the new content (`storage/content.rs`).
+//! An intact old volume stays until the node has created the new one, and returns if that fails
+//! (`undo.rs`).
 
 use drover_proto::store::v1::PendingReinstall;
 use drover_proto::v1::{
@@ -13,15 +13,17 @@ use drover_types::{DomainId, ImageId, Reason};
 use super::changes::DomainUpdate;
 use super::create::warn_of_user_data;
 use super::restart::{self, Change, Prepared, Restart};
-use super::{password, rescue, system};
+use super::{password, rescue, system, uefi, undo};
 use crate::model::{DomainRecord, ImageRecord, VolumeRecord, is_rescued};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{check_not_importing, known_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{AcceptedOperation, FILL_WAIT_MS, error, new_operation};
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::storage::content::{MIB, NewContent, replace_content, resting, volume_at};
-use crate::workflows::storage::{install, stranded};
+use crate::workflows::storage::content::{
+    MIB, NewContent, refill, replace_content, resting, volume_at,
+};
+use crate::workflows::storage::{image_copies, install, stranded};
 
 /// The parameters of a reinstall.
 #[derive(Clone, Debug, Default)]
@@ -142,6 +144,7 @@ fn prepare(
             ),
         });
     }
+    image_copies::check_reachable(cx.world, image)?;
     let source = if keep_image { NewContent::Carrier(image) } else { NewContent::Image(image) };
     if let Some(disk) = disks.and_then(|disks| disks.get_mut(disk as usize))
         && !keep_image
@@ -179,13 +182,23 @@ fn prepare(
     if let Some(hash) = &reinstall.root_password_hash {
         password::add_to_seed(cx, &mut domain, password::ROOT, hash)?;
     }
-    let (mut txn, new) = replace_content(cx, txn, &mut domain, volume, source);
+    let is_inherited = is_new_system && before.transfer_clock_ms > before.tpm_cleared_clock_ms;
+    let tpm = uefi::tpm_volume(cx, before)
+        .filter(|row| is_inherited && row.value.state() == VolumeState::Ready);
+    let undo = undo::prepare(before, [volume].into_iter().chain(tpm).map(|row| &row.value));
+    let replace = if undo.is_some() { refill } else { replace_content };
+    let (mut txn, new) = replace(cx, txn, &mut domain, volume, source);
+    if let Some(tpm) = tpm {
+        (txn, _) = replace(cx, txn, &mut domain, tpm, NewContent::Blank);
+        domain.tpm_cleared_clock_ms = before.transfer_clock_ms;
+    }
     if let Some(restored) = &reinstall.system {
         txn = restore_system(cx, txn, &mut domain, &new, restored)?;
     }
     let mut operation = new_operation(cx, OperationKind::ReinstallDomain, id.name(), FILL_WAIT_MS);
     let message = format!("installing images/{} on volumes/{}", image.id, new.id);
     operation.status_message.clone_from(&message);
+    operation.undo = undo;
     let event = cx.event(EventSeverity::Info, id.name(), Reason::DiskReinstalled, message);
     let txn = warn_of_user_data(cx, id, reinstall.cloud_init.as_ref(), txn);
     Ok(Prepared::new(txn.put(&event), domain, operation))
@@ -268,6 +281,10 @@ fn source<'a>(
 pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     let node = update.domain.node.clone();
     let (world, row) = (update.cx.world, update.row);
+    let stored = update.operation.as_ref().and_then(|operation| operation.undo.clone());
+    if stored.is_some_and(|stored| undo::settle(update, &stored) == Some(undo::Outcome::Undone)) {
+        return;
+    }
     let mut rest =
         world.volumes_of(&row.value).filter(|volume| volume.value.state() == VolumeState::Creating);
     let Some(volume) = rest.next() else {
@@ -276,7 +293,8 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     let name = volume.value.name();
     let reported = update.cx.observed.volume(&node, &volume.value.uid);
     let reason = reported.map_or("", |reported| reported.state_reason.as_str());
-    if reported.is_some_and(|reported| reported.state() == VolumeState::Failed) {
+    let can_undo = update.operation.as_ref().is_some_and(|operation| operation.undo.is_some());
+    if !can_undo && reported.is_some_and(|reported| reported.state() == VolumeState::Failed) {
         let message = format!("nodes/{node}: {name}: {reason} (the agent keeps retrying)");
         return update.end(OperationState::Failed, Some(error(Reason::VolumeFailed, message)));
     }

@@ -6,10 +6,12 @@ use drover_types::{DomainId, NodeId};
 
 use super::restart::{self, Change, Prepared, Restart};
 use super::start::{self, StartOptions};
+use super::uefi;
 use crate::model::{DomainRecord, World};
 use crate::workflows::base::checks::require_hardware;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
+use crate::workflows::storage::content::{NewContent, replace_content};
 use crate::workflows::storage::install;
 
 /// Stops the domain if it runs, changes the validated settings, and starts it.
@@ -33,11 +35,14 @@ pub(super) fn prepare(
     let mut domain = before.clone();
     let fields = ["system.guest_system", "system.firmware", "system.tpm"];
     apply(cx, &mut domain, pending.system.unwrap_or_default(), fields)?;
-    start::prepare(
-        cx,
-        &domain,
-        StartOptions { discard_saved: false, from_cd: pending.boot_from_cd },
-    )
+    let options = StartOptions { discard_saved: false, from_cd: pending.boot_from_cd };
+    let mut prepared = start::prepare(cx, &domain, options)?;
+    if let Some(volume) = uefi::tpm_volume(cx, before).filter(|_| pending.clear_tpm) {
+        (prepared.txn, _) =
+            replace_content(cx, prepared.txn, &mut prepared.domain, volume, NewContent::Blank);
+        prepared.domain.tpm_cleared_clock_ms = before.transfer_clock_ms;
+    }
+    Ok(prepared)
 }
 
 /// The settings in a specification.
@@ -80,7 +85,7 @@ pub(super) fn apply(
     spec.boot = Some(Boot { firmware: system.firmware, ..boot });
     (spec.guest_system, spec.tpm) = (system.guest_system, system.tpm);
     if !before.tpm {
-        admit_tpm(cx, spec, fields[2])?;
+        admit_tpm(cx, spec, fields[2], false)?;
     }
     if system.firmware != before.firmware {
         forget_detected_firmware(domain);
@@ -94,15 +99,17 @@ pub(super) fn forget_detected_firmware(domain: &mut DomainRecord) {
     domain.firmware_reason.clear();
 }
 
-/// Checks a TPM that is being switched on, and gives it an identity if it has none.
+/// Checks a TPM that is being switched on, and gives it an identity if it has none. A TPM outlasts a
+/// change of the firmware, so a restored domain may have one without UEFI.
 pub(super) fn admit_tpm(
     cx: &Context<'_>,
     spec: &mut DomainSpec,
     field: &str,
+    is_restored: bool,
 ) -> Result<(), Refusal> {
     let expected = if !spec.tpm {
         return Ok(());
-    } else if settings(spec).firmware() != Firmware::Uefi {
+    } else if settings(spec).firmware() != Firmware::Uefi && !is_restored {
         "false, because a TPM needs UEFI: also set the firmware to UEFI"
     } else if !cx.world.machine_version().has_pc_timers() {
         "false, because a TPM needs machine version 5: upgrade the nodes, and run vpsctl cluster \

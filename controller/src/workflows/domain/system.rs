@@ -29,15 +29,30 @@ pub(crate) fn restore(domain: &mut DomainRecord, saved: &DomainRecord) {
     if domain.instance_id != saved.instance_id {
         domain.copy_classes(saved, &[Class::Seed]);
     }
+    let had_tpm = domain.spec.as_ref().is_some_and(|spec| spec.tpm);
     domain.copy_classes(saved, &[Class::Content]);
+    if let Some(spec) = &mut domain.spec {
+        // Snapshots of 0.4.0 do not record the TPM, and an unused one does no harm under UEFI.
+        let is_uefi = spec.boot.as_ref().is_some_and(|boot| boot.firmware() == Firmware::Uefi);
+        spec.tpm |= had_tpm && is_uefi;
+        // The system is another domain's, whose TPM is not inherited.
+        if spec.tpm && spec.tpm_id.is_empty() {
+            spec.tpm_id.clone_from(&domain.uid);
+        }
+    }
 }
 
 /// Resets the settings of the previous system for a new one. The instance id changes only with the
-/// seed.
+/// seed, and the TPM stays.
 pub(super) fn reset(domain: &mut DomainRecord, guest_system: GuestSystem, firmware: Firmware) {
     let boot = Some(Boot { firmware: firmware.into(), ..Boot::default() });
-    let spec = Some(DomainSpec { guest_system: guest_system.into(), boot, ..<_>::default() });
-    let new = DomainRecord { instance_id: domain.instance_id.clone(), spec, ..<_>::default() };
+    let tpm = domain.spec.as_ref().is_some_and(|spec| spec.tpm);
+    let new = DomainRecord {
+        instance_id: domain.instance_id.clone(),
+        tpm_cleared_clock_ms: domain.tpm_cleared_clock_ms,
+        spec: Some(DomainSpec { guest_system: guest_system.into(), boot, tpm, ..<_>::default() }),
+        ..<_>::default()
+    };
     domain.copy_classes(&new, &[Class::Content]);
 }
 

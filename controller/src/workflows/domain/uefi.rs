@@ -10,8 +10,9 @@ use drover_types::Reason;
 
 use super::changes::DomainUpdate;
 use super::hotplug;
-use crate::model::{DomainRecord, is_rescued};
-use crate::store::Txn;
+use crate::model::{DomainRecord, VolumeRecord, is_rescued};
+use crate::store::{Txn, Versioned};
+use crate::workflows::base::context::Context;
 use crate::workflows::storage::content::{MIB, NewContent, new_volume};
 
 /// Adds the variables disk to a new UEFI domain, unless it already has one.
@@ -30,6 +31,16 @@ pub(super) fn disks_of_guest(disks: &[Disk]) -> usize {
 
 fn has_variables(spec: &DomainSpec) -> bool {
     spec.disks.iter().any(|disk| disk.uefi_variables)
+}
+
+/// The variables volume of a domain that has ever had a TPM, whose state it also holds.
+pub(super) fn tpm_volume<'a>(
+    cx: &Context<'a>,
+    domain: &DomainRecord,
+) -> Option<&'a Versioned<VolumeRecord>> {
+    let spec = domain.spec.as_ref().filter(|spec| !spec.tpm_id.is_empty())?;
+    let disk = spec.disks.iter().find(|disk| disk.uefi_variables)?;
+    cx.world.volumes.get(drover_types::VolumeId::in_name(&disk.volume)?)
 }
 
 /// Adds the variables volume to a running domain that booted through UEFI and has none.
@@ -56,7 +67,7 @@ fn new_variables_disk(update: &DomainUpdate<'_>, domain: &DomainRecord) -> Optio
     let new = new_volume(cx, Txn::new(), domain, &id, (pool, MIB), NewContent::Blank);
     let (_, mut volume) = new.ok()?;
     volume.slot = hotplug::free_slot(cx, domain);
-    let txn = Txn::new().absent::<crate::model::VolumeRecord>(id.as_str()).put(&volume);
+    let txn = Txn::new().absent::<VolumeRecord>(id.as_str()).put(&volume);
     let disk = Disk {
         volume: id.name(),
         pool: pool.clone(),

@@ -33,6 +33,7 @@ use crate::workflows::migration::bases;
 use crate::workflows::node::failover::blocklist;
 use crate::workflows::node::recovery::metadata;
 use crate::workflows::routing::subnets;
+use crate::workflows::storage::image_copies;
 
 /// The desired state of one domain on a node.
 #[derive(Default)]
@@ -79,8 +80,8 @@ pub fn desired(world: &World, node: &NodeId) -> Desired {
     }
     let rest = with_snapshots(world, node, non_domain_state(world, node));
     level.volumes.extend(rest.volumes);
-    let DesiredPart { snapshots, garbage, jobs, kernel, copy_bandwidth_max, .. } = rest;
-    Desired { snapshots, garbage, jobs, kernel, copy_bandwidth_max, ..level }
+    let DesiredPart { snapshots, garbage, jobs, kernel, images, copy_bandwidth_max, .. } = rest;
+    Desired { snapshots, garbage, jobs, kernel, images, copy_bandwidth_max, ..level }
 }
 
 /// The domains that the node runs or forwards to, and then those of which it only holds a copy.
@@ -276,6 +277,7 @@ fn non_domain_state(world: &World, node: &NodeId) -> DesiredPart {
         routes: Vec::new(),
         replicas: Vec::new(),
         bases: Vec::new(),
+        images: image_copies::wanted(world, node),
         copy_bandwidth_max: world.nodes.get(node).map_or(0, |row| row.value.copy_bandwidth_max),
         kernel: world
             .nodes

@@ -21,8 +21,8 @@ use crate::workflows::domain::{
     snapshot, start, stop, test_guest,
 };
 use crate::workflows::node::failover::{fence, lease, rebuild, restart};
-use crate::workflows::node::{balance, dead, drain, memory_pressure, recovery, registry};
-use crate::workflows::storage::{garbage, image, pool, volume_state, volumes};
+use crate::workflows::node::{balance, dead, drain, health, memory_pressure, recovery, registry};
+use crate::workflows::storage::{garbage, image_copies, pool, volume_state, volumes};
 use crate::workflows::{backup, migration, network, routing};
 
 /// The maximum number of operations that a new leader resumes in one transaction.
@@ -56,7 +56,9 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
         queue.domains.extend(cx.world.lacking_replica_node().cloned());
         queue.domains.extend(cx.world.with_expired_base(cx.clock_ms()).cloned());
         for (node, _) in cx.world.nodes.iter().filter(|(_, row)| {
-            row.value.state() == NodeState::Lost || replica::place::is_vacated(&row.value)
+            row.value.state() == NodeState::Lost
+                || !row.value.troubled_pools.is_empty()
+                || replica::place::is_vacated(&row.value)
         }) {
             queue.domains.extend(cx.world.replicas_on(node).map(|(id, _)| id.clone()));
         }
@@ -67,6 +69,7 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
         registry::step(cx, id, row)
             .or_else(|| fence::step(cx, id, row))
             .or_else(|| pool::step(cx, id, row))
+            .or_else(|| health::step(cx, id, row))
     };
     let nodes: Vec<Step> = queue.rows(&queue.nodes, &cx.world.nodes).filter_map(node).collect();
     if !nodes.is_empty() {
@@ -98,7 +101,7 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
     steps.extend(network::floating::steps(cx, |id| busy.contains(id) || rest.domains.contains(id)));
     steps.extend(volume_state::steps(cx, &queue, &busy));
     steps.extend(garbage::steps(cx, &queue, &mut rest));
-    steps.extend(image::steps(cx, &queue));
+    steps.extend(image_copies::steps(cx, &queue));
     steps.extend(snapshot::steps(cx, &queue, &busy, |row| {
         backup::jobs::needs_snapshot(cx.world, row)
     }));

@@ -74,11 +74,16 @@ pub(crate) fn update(
     Ok((txn, UpdatePortForwardsResponse { added }))
 }
 
-/// The requested port if it is free, or without a request the lowest after that of SSH.
+/// The requested port if it is free. Without a request, the guest's own port if the range has it, or
+/// else the lowest after that of SSH.
 fn free_port(range: &NatRange, existing: &[PortForward], new: &PortForward) -> Option<u32> {
     let is_free = |port: &u32| existing.iter().all(|own| key(own) != (*port, new.udp));
     match new.public_port {
-        0 => nat::ports(range).skip(1).find(is_free),
+        0 => {
+            let others = nat::ports(range).skip(1);
+            let same = others.clone().filter(|port| *port == new.guest_port);
+            same.chain(others).find(is_free)
+        }
         port => Some(port).filter(|port| nat::ports(range).contains(port) && is_free(port)),
     }
 }

@@ -11,6 +11,7 @@ pub(crate) mod cluster_identity;
 pub mod dead;
 pub mod drain;
 pub mod failover;
+pub(crate) mod health;
 pub(crate) mod memory_pressure;
 pub(crate) mod orphans;
 pub mod policy;

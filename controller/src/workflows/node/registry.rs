@@ -13,9 +13,10 @@ use drover_proto::agent::v1::Hello;
 use drover_proto::v1::{DomainState, DrainState, EventSeverity, NodeState, PowerState};
 use drover_types::{NodeId, Reason};
 
-use super::policy;
+use super::{health, policy};
 use crate::model::{
-    AgentFeature, EventRecord, NodeRecord, SnapshotRecord, VolumeRecord, is_paravirtual, node_cpu,
+    AgentFeature, EventRecord, ImageRecord, NodeRecord, SnapshotRecord, VolumeRecord,
+    is_paravirtual, node_cpu,
 };
 use crate::scheduler::listed;
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
@@ -25,6 +26,7 @@ use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::domain::power::starts;
 use crate::workflows::routing::Forwarding;
+use crate::workflows::storage::image_copies;
 
 /// The maximum number of domains named in an error.
 const NAMED_MAX: usize = 20;
@@ -32,21 +34,24 @@ const NAMED_MAX: usize = 20;
 /// Marks the node READY when its agent reports, and LOST when its lease expires.
 pub(crate) fn step(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) -> Option<Step> {
     let observation = cx.observed.nodes.get(id);
-    let last_contact_ms =
-        observation.map_or(0, |o| o.last_seen_ms.max(o.heartbeat_ms)).max(cx.leader_since_ms);
+    let last_contact_ms = observation.map_or(0, |o| health::contact_ms(o)).max(cx.leader_since_ms);
     let silent_ms = cx.now.mono_ms.saturating_sub(last_contact_ms);
     let reports = observation.is_some_and(|o| o.connected && o.reported);
     let is_silent = silent_ms > cx.settings.lease_ms;
+    let is_rejecting = health::rejects_states(cx, &row.value);
     let is_lost = match row.value.state() {
-        NodeState::Ready if is_silent => true,
-        NodeState::Lost if reports && !is_silent => false,
+        NodeState::Ready if is_silent || is_rejecting => true,
+        NodeState::Lost if reports && !is_silent && !is_rejecting => false,
         // The common case, several times a second per node, so return before cloning the row.
         _ => return None,
     };
     let mut node = row.value.clone();
     let event = match is_lost {
         true => {
-            let message = format!("no heartbeat from its agent for {} s", silent_ms / 1000);
+            let message = match is_silent {
+                true => format!("no heartbeat from its agent for {} s", silent_ms / 1000),
+                false => "its agent connects, but accepts no desired state: see its log".to_owned(),
+            };
             node.set_state(NodeState::Lost);
             node.state_reason.clone_from(&message);
             cx.event(EventSeverity::Error, id.name(), Reason::NodeLost, message)
@@ -96,6 +101,9 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
     let now = Some(timestamp(cx.now.wall_ms));
     let stored = row.map(|row| row.value.clone()).unwrap_or_default();
     let is_dead = stored.state() == NodeState::Dead;
+    // A dead node stays dead until an administrator readmits it.
+    let keeps_state =
+        is_dead || stored.boot_id == hello.boot_id && health::rejects_states(cx, &stored);
     let is_restored = cx.world.cluster.as_ref().is_some_and(|row| row.value.restored);
     if (stored.awaited || row.is_none() && is_restored) && !hello.can_recover {
         return Err(Refusal::precondition(
@@ -137,9 +145,8 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
         boot_id: hello.boot_id.clone(),
         agent_version: hello.agent_version.clone(),
         kernel_version: hello.kernel_version.clone(),
-        // A dead node stays dead until an administrator readmits it.
-        state: if is_dead { stored.state } else { NodeState::Ready.into() },
-        state_reason: if is_dead { stored.state_reason.clone() } else { String::new() },
+        state: if keeps_state { stored.state } else { NodeState::Ready.into() },
+        state_reason: if keeps_state { stored.state_reason.clone() } else { String::new() },
         // The node may have domains that are not in the backup.
         awaited: stored.awaited || row.is_none() && is_restored,
         ..stored.clone()
@@ -160,7 +167,7 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
         }
         Some(row) => {
             txn = txn.unchanged(row);
-            if stored.state() == NodeState::Lost {
+            if stored.state() == NodeState::Lost && !keeps_state {
                 node.state_time = now;
                 let message = "the node is reachable again".into();
                 txn =
@@ -358,6 +365,18 @@ pub fn delete_node(cx: &Context<'_>, id: &NodeId, etag: &str) -> Result<Txn, Ref
         let message = format!("{} still has {left}: delete them first", id.name());
         return Err(refuse(Reason::NodeNotEmpty, message));
     }
+    let images = image_copies::only_on(cx, id).map(ImageRecord::name);
+    let images = listed(images, NAMED_MAX, ", ");
+    if !images.is_empty() && !is_dead {
+        let message = format!(
+            "{} has the only copy of {images}: drain the node while its agent runs, delete the \
+             images, or declare the node dead",
+            id.name()
+        );
+        return Err(refuse(Reason::NodeNotEmpty, message));
+    }
+    let left = [left, images].into_iter().filter(|part| !part.is_empty());
+    let left = Vec::from_iter(left).join(", ");
     let forwarding = Forwarding::of(cx.world, cx.observed, id);
     if !forwarding.is_empty() && !is_dead {
         let waits = forwarding.waits.iter().map(|wait| format!("waiting {wait}"));

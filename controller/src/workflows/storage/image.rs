@@ -1,4 +1,4 @@
-//! Images: their rows, who may use them, and the nodes that have copies.
+//! Images: their rows, and who may use them.
 //!
 //! A row lists the nodes that reported a copy last. When an image is deleted, each of them has to
 //! remove its copy; a node that is away does so when it is back.
@@ -12,12 +12,11 @@ use super::image_versions;
 use crate::model::{Amounts, GarbageRecord, ImageRecord, ImageVersion, TenantRecord, garbage};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{check_etag, known_tenant};
-use crate::workflows::base::context::{Context, Step};
+use crate::workflows::base::context::Context;
 use crate::workflows::base::quota;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::base::version_gate::require_row_versions;
-use crate::workflows::base::work_queue::WorkQueue;
 
 /// A change of who may use an image. `None` keeps the current value.
 #[derive(Clone, Debug, Default)]
@@ -292,8 +291,13 @@ pub fn delete(cx: &Context<'_>, id: &ImageId, given: &str) -> Result<Txn, Refusa
         return Ok(txn);
     }
     // The row covers unreachable nodes, and the reports cover newer copies.
-    let mut holders: BTreeSet<NodeId> =
-        row.value.nodes.iter().map(|node| NodeId::trusted(node)).collect();
+    let mut holders: BTreeSet<NodeId> = row
+        .value
+        .nodes
+        .iter()
+        .chain([&row.value.copy_to])
+        .map(|node| NodeId::trusted(node))
+        .collect();
     let holds = cx
         .observed
         .nodes
@@ -302,42 +306,4 @@ pub fn delete(cx: &Context<'_>, id: &ImageId, given: &str) -> Result<Txn, Refusa
     holders.extend(holds.map(|(node, _)| node.clone()));
     let known = holders.iter().filter(|node| cx.world.nodes.contains_key(node));
     Ok(known.fold(txn, |txn, node| txn.put(&garbage(node.as_str(), ("", ""), "", digest))))
-}
-
-/// Updates each image's list of nodes from the reported copies.
-pub(crate) fn steps(cx: &Context<'_>, queue: &WorkQueue) -> Vec<Step> {
-    let images = cx.world.images.iter();
-    let all = |id: &String| queue.all || queue.images.contains(id);
-    let images = images.filter(|(id, _)| all(id) || !queue.image_nodes.is_empty());
-    let only = |id: &String| (!all(id)).then_some(&queue.image_nodes);
-    images.filter_map(|(id, row)| list_copies(cx, row, only(id))).collect()
-}
-
-/// Updates an image's list of nodes from the reports of the nodes in `only`, or of all nodes. Nodes
-/// that have not reported to this leader are left unchanged.
-fn list_copies(
-    cx: &Context<'_>,
-    row: &Versioned<ImageRecord>,
-    only: Option<&BTreeSet<NodeId>>,
-) -> Option<Step> {
-    let mut image = row.value.clone();
-    image.nodes.retain(|node| cx.world.nodes.contains_key(&NodeId::trusted(node)));
-    let all = only.is_none().then(|| cx.observed.nodes.iter()).into_iter().flatten();
-    let some = only.into_iter().flatten().filter_map(|id| cx.observed.nodes.get_key_value(id));
-    for (id, seen) in all.chain(some).filter(|(_, seen)| seen.reported) {
-        let has = seen.images.iter().any(|stored| stored.digest == image.digest);
-        let is_listed = image.nodes.iter().any(|node| node == id.as_str());
-        match (has, is_listed) {
-            (true, false) if cx.world.nodes.contains_key(id) => {
-                image.nodes.push(id.as_str().to_owned());
-            }
-            (false, true) => image.nodes.retain(|node| node != id.as_str()),
-            _ => {}
-        }
-    }
-    image.nodes.sort();
-    (image != row.value).then(|| Step {
-        subject: image.name(),
-        txn: Txn::new().term_is(cx.term).unchanged(row).put(&image),
-    })
 }

@@ -12,6 +12,7 @@ pub mod catalog;
 pub(super) mod content;
 pub(super) mod garbage;
 pub mod image;
+pub(crate) mod image_copies;
 pub mod image_versions;
 pub mod install;
 pub(super) mod pool;

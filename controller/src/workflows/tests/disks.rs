@@ -30,7 +30,12 @@ pub(super) fn sim() -> SimCluster {
     for name in ["a", "b"] {
         sim.pools.insert(name.into(), vec![pool(PoolState::Ready)]);
     }
-    let image = ObservedImage { digest: DIGEST.into(), size_bytes: 1024 * MIB, pool: "ssd".into() };
+    let image = ObservedImage {
+        digest: DIGEST.into(),
+        size_bytes: 1024 * MIB,
+        pool: "ssd".into(),
+        damaged: false,
+    };
     sim.images.insert("a".into(), vec![image]);
     let record = ImageRecord {
         id: "debian".into(),

@@ -33,7 +33,12 @@ fn an_image_returns_only_after_every_node_of_its_pool_has_dropped_the_removal() 
     let new = NewImage::new(ImageId::trusted("os"));
     register(&mut sim, &new, "a").unwrap();
     for node in ["a", "b"] {
-        let copy = ObservedImage { digest: DIGEST.into(), pool: "ssd".into(), size_bytes: MIB };
+        let copy = ObservedImage {
+            digest: DIGEST.into(),
+            pool: "ssd".into(),
+            size_bytes: MIB,
+            damaged: false,
+        };
         sim.images.insert(node.into(), vec![copy]);
         report(&mut sim, node);
     }

@@ -188,6 +188,6 @@ fn a_system_that_needs_firmware_is_not_restored() {
     assert_refused(in_place, "is paravirtual");
     let mut new = new_domain("copy", Some("a"));
     new.spec.paravirtual = true;
-    let copy = sim.with(|cx| create_domain_from(cx, &new, Firmware::Bios, |_| {}).map(split));
+    let copy = sim.with(|cx| create_domain_from(cx, &new, Some(Firmware::Bios), |_| {}).map(split));
     assert_refused(copy, "is paravirtual");
 }

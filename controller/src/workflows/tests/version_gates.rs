@@ -155,6 +155,7 @@ fn billing_data_is_gated() {
     new.external_id = "42".into();
     assert_gate(cluster(), Billing, |cx, _| admission::admit(cx, create_domain(cx, &new)?.txn));
     let token = NewToken {
+        creator: String::new(),
         may_order: false,
         id: TokenId::trusted("ci"),
         hash: "hash".into(),

@@ -49,6 +49,7 @@ impl DesiredState {
                 kernel,
                 replicas,
                 bases: desired.bases,
+                images: desired.images,
                 copy_bandwidth_max: desired.copy_bandwidth_max,
             });
         }
@@ -127,6 +128,11 @@ impl DesiredState {
     /// The bytes per second that its copies share; `None` without a limit.
     pub fn copy_bandwidth_max(&self) -> Option<u64> {
         self.rest.get("").map(|part| part.copy_bandwidth_max).filter(|limit| *limit != 0)
+    }
+
+    /// The images of which it keeps a spare copy.
+    pub fn images(&self) -> impl Iterator<Item = &KernelImage> {
+        self.rest.get("").into_iter().flat_map(|part| &part.images)
     }
 
     /// The kernel of paravirtual guests.

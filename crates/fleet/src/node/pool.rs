@@ -213,6 +213,7 @@ impl Node {
             _ => format!("{used_bytes} of {} bytes used", spec.size_bytes),
         };
         ObservedPool {
+            encrypted: false,
             id: spec.id.clone(),
             kind: spec.kind.into(),
             state: state.into(),

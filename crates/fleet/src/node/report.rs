@@ -57,7 +57,8 @@ impl Node {
             ..Report::default()
         };
         self.report_contents(only, &mut report);
-        self.missing.iter().for_each(|(uid, missing)| report_missing(uid, missing, &mut report));
+        let missing = self.missing.iter().filter(|(uid, missing)| !missing.is_spare_image(uid));
+        missing.for_each(|(uid, missing)| report_missing(uid, missing, &mut report));
         report
     }
 
@@ -111,6 +112,7 @@ impl Node {
                 digest: digest.clone(),
                 pool: id.clone(),
                 size_bytes: image.size_bytes,
+                damaged: false,
             }));
         }
     }

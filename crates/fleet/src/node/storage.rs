@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 
 use drover_agent::storage::validate;
 use drover_proto::agent::v1::{
-    BackupLocation, Garbage, ReplicaSource, VolumeSource, WantedSnapshotPart, WantedVolume,
+    BackupLocation, Garbage, KernelImage, ReplicaSource, VolumeSource, WantedSnapshotPart,
+    WantedVolume,
 };
 use drover_storage::pool::{ImageId, SnapshotId, VolumeId};
 
@@ -58,6 +59,13 @@ pub(crate) struct Missing {
     size_bytes: u64,
 }
 
+impl Missing {
+    /// Whether the entry with this key stands for an image that no volume needs.
+    pub(crate) fn is_spare_image(&self, key: &str) -> bool {
+        matches!(&self.source, Some(Source::Image { digest, .. }) if digest == key)
+    }
+}
+
 /// How a missing object comes to exist.
 enum Origin {
     Local(Volume),
@@ -73,7 +81,11 @@ impl Node {
     ) {
         let wants_part =
             |uid: &str| desired.snapshots().flat_map(|one| &one.parts).any(|part| part.uid == uid);
-        self.missing.retain(|uid, _| desired.volumes.contains_key(uid) || wants_part(uid));
+        let wants_image = |digest: &str| desired.images().any(|image| image.digest == digest);
+        self.missing.retain(|uid, _| {
+            desired.volumes.contains_key(uid) || wants_part(uid) || wants_image(uid)
+        });
+        desired.images().for_each(|image| self.work_on_image(image));
         select(&desired.volumes, only).for_each(|(_, wanted)| self.work_on_volume(wanted));
         for snapshot in desired.snapshots() {
             snapshot
@@ -84,6 +96,19 @@ impl Node {
         for garbage in desired.garbage().filter(|garbage| !wants_part(&garbage.snapshot_uid)) {
             self.delete(desired, garbage);
         }
+    }
+
+    fn work_on_image(&mut self, KernelImage { digest, size_bytes, sources }: &KernelImage) {
+        let Some(pool) = self.pools.keys().next().filter(|_| self.image(digest).is_none()) else {
+            return;
+        };
+        let missing = Missing { pool: pool.clone(), ..Missing::default() };
+        let source = Source::Image {
+            digest: digest.clone(),
+            size_bytes: *size_bytes,
+            addresses: sources.clone(),
+        };
+        self.create(digest, missing, Ok(Origin::Copy(source)));
     }
 
     fn work_on_volume(&mut self, wanted: &WantedVolume) {
@@ -135,7 +160,7 @@ impl Node {
             return Ok(Origin::Copy(Source::Peer { address: wanted.copy_from.clone(), source }));
         }
         if let Some(base) =
-            wanted.similar_image.as_ref().and(contents.bases.by_uid.get(&wanted.uid))
+            wanted.similar_image.as_ref().and_then(|_| contents.bases.by_uid.get(&wanted.uid))
         {
             return Ok(Origin::Local(Volume { base_bytes: base.allocated_bytes, ..base.clone() }));
         }
@@ -204,8 +229,11 @@ impl Node {
         self.mark_changed(uid);
         let Some(pool) = self.pools.get(&missing.pool) else { return };
         let mut contents = pool.contents.lock();
-        if let Some(Source::Image { digest, .. }) = missing.source {
-            contents.images.insert(digest, data.clone());
+        if let Some(Source::Image { digest, .. }) = &missing.source {
+            contents.images.insert(digest.clone(), data.clone());
+        }
+        if missing.is_spare_image(uid) {
+            return;
         }
         contents.bases.remove(uid);
         let size_bytes = missing.size_bytes;

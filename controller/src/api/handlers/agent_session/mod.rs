@@ -5,13 +5,17 @@
 //! leader change, the next session resynchronises both sides.
 //!
 //! - [`Sessions`]: the gRPC service
+//! - `register`: admits an agent
 //! - `run`: the lifecycle of one session
+//! - `cut_off`: moves the leadership to a member that the nodes can reach
 //! - `leases`: confirms requests for the leases of guests with automatic restart
 //! - `usage`: usage batches from agents
 //! - `shutdown`: notifications that a node is shutting down
 
+mod cut_off;
 mod hello;
 mod leases;
+mod register;
 mod run;
 mod shutdown;
 mod tunnels;

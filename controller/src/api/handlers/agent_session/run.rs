@@ -7,20 +7,20 @@ use std::time::Duration;
 use drover_identity::{CredentialsWatch, Peer, PeerIdentity, Policy};
 use drover_proto::agent::v1::session_service_server::SessionService;
 use drover_proto::agent::v1::{
-    AgentMessage, ControllerMessage, Controllers, Desired, Hello, Hosts, Lease, Reader, Readers,
-    Release, Report, Welcome, agent_message, controller_message,
+    AgentMessage, ControllerMessage, Controllers, Desired, Hosts, Lease, Reader, Readers, Release,
+    Report, Welcome, agent_message, controller_message,
 };
-use drover_proto::raft::v1::ClusterIdentityRecord;
 use drover_types::{HostPort, NodeId};
 use futures::Stream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
-use tracing::{Instrument, info, info_span, warn};
+use tracing::{Instrument, info, info_span};
 
 use super::hello;
 use super::leases::LeaseRequests;
+use super::register::Registration;
 use super::tunnels::SentTunnels;
 use crate::api::errors::{Fault, not_leading};
 use crate::api::pipeline::service::Service;
@@ -30,11 +30,12 @@ use crate::store::{Leadership, Revision};
 use crate::workflows::domain::snapshot::{relocate, transfer};
 use crate::workflows::engine::desired::DesiredTracker;
 use crate::workflows::node::failover::lease;
-use crate::workflows::node::{cluster_identity, orphans, registry};
+use crate::workflows::node::orphans;
+use crate::workflows::node::recovery::prepare;
 use crate::workflows::{Refusal, duration};
 
 /// Timeout for receiving Hello, and again for processing it.
-const HELLO_WAIT: Duration = Duration::from_secs(10);
+pub(super) const HELLO_WAIT: Duration = Duration::from_secs(10);
 /// Timeout for sending a message to an agent.
 const SEND_WAIT: Duration = Duration::from_secs(10);
 /// Maximum number of queued messages per agent.
@@ -76,29 +77,6 @@ impl Sessions {
     pub(in crate::api) fn new(service: Service) -> Self {
         Self { service }
     }
-
-    /// Registers the node, if it belongs to this cluster.
-    async fn register(
-        &self,
-        node: &NodeId,
-        hello: &Hello,
-        has_certificate: bool,
-    ) -> Result<ClusterIdentityRecord, Status> {
-        let deadline = Instant::now() + HELLO_WAIT;
-        self.service
-            .decide_always(deadline, |cx, view| {
-                let admitted = cluster_identity::admit(cx, view, node, hello, has_certificate);
-                self.service.hub.record_foreign(node, admitted.is_err());
-                let (txn, identity) = admitted?;
-                let txn = txn.and(registry::register(cx, node, hello)?.unwrap_or_default());
-                self.service.hub.renew_lease(node);
-                Ok::<_, Fault>((txn, identity))
-            })
-            .await
-            .map(|(_, identity)| identity)
-            .inspect_err(|error| warn!(%node, %error, "cannot register an agent"))
-            .map_err(Status::from)
-    }
 }
 
 #[tonic::async_trait]
@@ -109,14 +87,15 @@ impl SessionService for Sessions {
         &self,
         request: Request<Streaming<AgentMessage>>,
     ) -> Result<Response<Messages>, Status> {
+        let (metadata, extensions, mut inbound) = request.into_parts();
+        let peer = extensions.get::<Peer>().cloned();
+        self.note_complaint(&metadata, peer.as_ref()).await;
         let leadership = self.service.store.leadership().borrow().clone();
         if !leadership.is_leader {
             return Err(not_leading(leadership.leader_address.as_deref()));
         }
-        let peer = request.extensions().get::<Peer>().cloned();
         let uses_tls = peer.as_ref().is_some_and(|peer| peer.identity != PeerIdentity::Plain);
         let has_certificate = peer.as_ref().is_some_and(|peer| peer.machine().is_some());
-        let mut inbound = request.into_inner();
         let first = timeout(HELLO_WAIT, inbound.message())
             .await
             .map_err(|_| Status::deadline_exceeded("no Hello received within 10 s"))??;
@@ -128,7 +107,8 @@ impl SessionService for Sessions {
         if let Some(peer) = peer {
             hello::check_peer(&node, &hello.node_uid, &peer, &self.service.store.view())?;
         }
-        let identity = self.register(&node, &hello, has_certificate).await?;
+        let Registration { identity, group, rolled_back } =
+            self.register(&node, &hello, has_certificate).await?;
 
         let desired = self.service.hub.desired(&node);
         let open = self.service.hub.open(&node, &hello.boot_id);
@@ -146,6 +126,8 @@ impl SessionService for Sessions {
             takes_heartbeats: true,
             cluster_uid: identity.uid,
             replaces_uid: identity.after_restore,
+            group,
+            rolled_back,
         };
         let session = Session {
             service: self.service.clone(),
@@ -401,7 +383,11 @@ impl Session {
     fn cluster_snapshot(&mut self) -> Result<ClusterSnapshot, Status> {
         self.check_leadership()?;
         let Service { hub, store, .. } = &self.service;
-        Ok(hub.cluster_snapshot(store).map_err(Fault::from)?)
+        let cluster = hub.cluster_snapshot(store).map_err(Fault::from)?;
+        match prepare::is_pending(&cluster.world) {
+            true => Err(Status::unavailable("the controllers' data was rolled back")),
+            false => Ok(cluster),
+        }
     }
 
     /// Sends the node's desired state if it has changed.
@@ -426,7 +412,8 @@ impl Session {
         }
         match self.states.next(&cluster.world, &self.node) {
             Some(desired) => {
-                let desired = Desired { term: self.term, ..desired };
+                let desired =
+                    Desired { term: self.term, revision: cluster.world.revision, ..desired };
                 self.send(controller_message::Message::Desired(desired)).await?;
             }
             None => self.open.knows_until(self.states.acked_revision()),

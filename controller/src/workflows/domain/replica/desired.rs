@@ -34,6 +34,7 @@ pub(crate) fn wanted(world: &World, node: &NodeId, domain: &DomainRecord) -> Opt
     (!volume_uids.is_empty()).then(|| WantedReplica {
         domain_uid: domain.uid.clone(),
         epoch,
+        owner_generation: domain.transfer_clock_ms,
         is_source,
         peer_address: peer.map(|row| row.value.address.clone()).unwrap_or_default(),
         pool: stored.pool.clone(),

@@ -48,6 +48,9 @@ fn error(cx: &Context<'_>, domain: &DomainRecord) -> Option<String> {
     if let Some(lost) = [&domain.node, node].into_iter().find(|node| cx.is_lost(node)) {
         return Some(format!("nodes/{lost} is unreachable"));
     }
+    if super::has_failed_pool(cx, domain, node) {
+        return Some(format!("pool {} on nodes/{node} has failed", stored.pool));
+    }
     match cx.observed.replica(node, domain).map(|(reported, _)| reported.error.as_str()) {
         None => Some(format!("nodes/{node} has not reported the replica")),
         Some("") if has_all_disks(cx, domain) => None,

@@ -18,7 +18,7 @@ pub(crate) mod health;
 pub(crate) mod place;
 
 use drover_proto::store::v1::Replication;
-use drover_proto::v1::{DomainState, EventSeverity, ReplicaPolicy, VolumeState};
+use drover_proto::v1::{DomainState, EventSeverity, PoolState, ReplicaPolicy, VolumeState};
 use drover_types::{NodeId, Reason};
 
 use super::changes::DomainUpdate;
@@ -66,9 +66,11 @@ impl<'a> Round<'a> {
         let has = |disk: &VolumeRecord| reported.volume_uids.contains(&disk.uid);
         let disks = || cx.world.replicated_disks(domain);
         let began_clock_ms = cx.clock_ms() - silence_ms(cx, node)? - i64::from(age_seconds) * 1000;
-        let is_owners = domain.transfer_clock_ms == 0
+        let accepted_ms =
+            domain.replication.as_ref().map_or(0, |stored| stored.accepted_transfer_ms);
+        let is_owners = domain.transfer_clock_ms <= accepted_ms
             || began_clock_ms > domain.transfer_clock_ms + AGE_ERROR_MS;
-        (disks().any(has) && is_owners).then(|| Self {
+        (disks().any(has) && is_owners && !has_failed_pool(cx, domain, node)).then(|| Self {
             node,
             age_seconds,
             is_whole: disks().all(has),
@@ -79,6 +81,25 @@ impl<'a> Round<'a> {
     pub(crate) fn wall_ms(self, cx: &Context<'_>) -> i64 {
         cx.now.wall_ms - i64::from(self.age_seconds) * 1000
     }
+}
+
+/// The node of a replica that only staff may use, because it predates the domain's transfer.
+pub(crate) fn before_transfer<'a>(cx: &Context<'_>, domain: &'a DomainRecord) -> Option<&'a str> {
+    let untransferred = DomainRecord { transfer_clock_ms: 0, ..domain.clone() };
+    let mut nodes = replicas_of(domain).map(|replica| replica.node.as_str());
+    nodes.find(|node| {
+        domain.transfer_clock_ms != 0
+            && !cx.is_lost(node)
+            && Round::on(cx, &untransferred, node).is_some()
+    })
+}
+
+/// Whether the node reports that it cannot use the pool of the domain's replica.
+fn has_failed_pool(cx: &Context<'_>, domain: &DomainRecord, node: &str) -> bool {
+    let (seen, stored) =
+        (cx.observed.nodes.get(&NodeId::trusted(node)), domain.replication.as_ref());
+    let pool = seen.zip(stored).and_then(|(seen, stored)| seen.pools.get(&stored.pool));
+    pool.is_some_and(|pool| pool.state() == PoolState::Failed)
 }
 
 /// The time since the node's last report to this leader.
@@ -183,7 +204,7 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>, placer: &mut ReplicaPlacer) {
 fn follow_reports(cx: &Context<'_>, domain: &DomainRecord, stored: &Replication) -> Replication {
     let (mut next, mut is_ready) = (stored.clone(), false);
     for replica in next.target.iter_mut().chain(&mut next.previous) {
-        if cx.is_lost(&replica.node) {
+        if cx.is_lost(&replica.node) || has_failed_pool(cx, domain, &replica.node) {
             continue;
         }
         if cx.observed.replica(&replica.node, domain).is_none() {

@@ -62,6 +62,7 @@ impl ReplicaPlacer {
             id.as_str() != domain.node
                 && node.ready
                 && !node.cordoned
+                && !node.impaired
                 && node.replicates(pool)
                 && location.is_none_or(|id| node.location() == Some(id))
                 && shortage(node, Resources::default(), &disks, None).is_none()

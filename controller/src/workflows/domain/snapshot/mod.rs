@@ -14,7 +14,6 @@
 
 pub(crate) mod relocate;
 pub(crate) mod transfer;
-mod undo;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,6 +27,7 @@ use drover_types::{DomainId, MigrationLimits, NodeId, Reason, SnapshotId};
 use super::changes::DomainUpdate;
 use super::restart::{self, Change, Prepared};
 use super::system;
+use super::undo;
 use crate::model::{
     DomainRecord, ImageRecord, SnapshotPart, SnapshotRecord, VolumeRecord, is_at_rest,
     is_same_volume, serial_of, unready,
@@ -553,7 +553,10 @@ pub(crate) fn step_restore(update: &mut DomainUpdate<'_>) {
         }
     }
     if let Some(stored) = update.operation.as_ref().and_then(|operation| operation.undo.clone()) {
-        return undo::step(update, &stored);
+        if undo::settle(update, &stored) == Some(undo::Outcome::Replaced) {
+            restart::finish(update);
+        }
+        return;
     }
     let node = &update.row.value.node;
     let open = own_disks(&cx, &update.row.value)

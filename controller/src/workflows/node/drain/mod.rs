@@ -47,6 +47,7 @@ use crate::workflows::domain::replica::health::DrainedReplicas;
 use crate::workflows::domain::snapshot::relocate;
 use crate::workflows::migration::{MigrationBatch, MoveCause, Target, retry};
 use crate::workflows::routing::{self, Forwarding};
+use crate::workflows::storage::image_copies;
 use lines::{differ_in_details_only, domain_of, fits, is, planned, return_move, rows};
 
 pub use estimate::estimate_drain;
@@ -491,6 +492,10 @@ impl<'a> MovesPass<'a> {
         }
         let (replicas, has_snapshots) = (DrainedReplicas::on(&self.cx, node), !leaving.is_empty());
         leaving.extend(replicas.leaving);
+        let has_replicas = !has_snapshots && !leaving.is_empty();
+        let images =
+            image_copies::only_on(&self.cx, node).filter(|image| !image.copy_to.is_empty());
+        leaving.extend(images.map(|image| format!("the only copy of {}", image.name())));
         let is_empty = is_free && !on_its_way && leaving.is_empty();
         let forwarding = if is_empty {
             Forwarding::of(world, self.cx.observed, node)
@@ -523,7 +528,8 @@ impl<'a> MovesPass<'a> {
                 }
                 match has_snapshots {
                     true => "for snapshots to follow their domains, and for backups to finish",
-                    false => "for replicas to be copied to other nodes",
+                    false if has_replicas => "for replicas to be copied to other nodes",
+                    false => "for images to be copied to other nodes",
                 }
             } else if !forwards.is_empty() {
                 &forwards

@@ -38,6 +38,15 @@ pub(crate) fn is_automatic(cx: &Context<'_>, domain: &DomainRecord) -> bool {
 /// # Errors
 /// The node does not exist, or was not declared dead.
 pub fn rebuild_node(cx: &Context<'_>, id: &NodeId) -> Result<(Txn, Vec<RebuiltDomain>), Refusal> {
+    rebuild_node_with(cx, id, false)
+}
+
+/// Like [`rebuild_node`]. With `allows_earlier`, a replica may predate its domain's transfer.
+pub(crate) fn rebuild_node_with(
+    cx: &Context<'_>,
+    id: &NodeId,
+    allows_earlier: bool,
+) -> Result<(Txn, Vec<RebuiltDomain>), Refusal> {
     if known_node(cx, id)?.value.state() != NodeState::Dead {
         let message = format!(
             "{} was not declared dead, so its guests may still run: if it is powered off, run vpsctl \
@@ -62,6 +71,15 @@ pub fn rebuild_node(cx: &Context<'_>, id: &NodeId) -> Result<(Txn, Vec<RebuiltDo
         if disks.is_empty() {
             continue;
         }
+        let mut domain = domain.clone();
+        if allows_earlier && source::replica(cx, &domain).is_none() {
+            let transfer_ms = domain.transfer_clock_ms;
+            domain
+                .replication
+                .iter_mut()
+                .for_each(|stored| stored.accepted_transfer_ms = transfer_ms);
+        }
+        let domain = &domain;
         let round = source::replica(cx, domain)
             .filter(|round| [id.as_str(), round.node].contains(&domain.node.as_str()));
         let backup = source::newest(cx, domain, &disks).ok().filter(|_| round.is_none());

@@ -1,4 +1,4 @@
-//! Recovery after a cluster restore: updates the rows from the agents' reports.
+//! Recovery after a cluster restore or a rollback of the store: updates the rows from the agents' reports.
 //!
 //! Since the backup, domains may have been migrated, created or deleted, and their epochs may have
 //! grown. Sending the backup's desired state could stop running guests. Each node therefore starts
@@ -21,6 +21,7 @@
 mod adopt;
 mod conflicts;
 pub(crate) mod metadata;
+pub(crate) mod prepare;
 mod reports;
 
 use std::collections::BTreeMap;

@@ -225,6 +225,20 @@ pub(super) const STORIES: &[Story] = &[
         ],
     ),
     (
+        "a VPS with a TPM is reinstalled without UEFI, deleted and recreated",
+        &[
+            |c| c.order("small"),
+            |c| {
+                let system = json!({"firmware": "FIRMWARE_UEFI", "tpm": true});
+                c.by("admin", M::SetSystem, json!({"system": system}))
+            },
+            |c| c.reinstall("images/linux"),
+            |c| c.back_up("billing"),
+            |c| c.delete(),
+            |c| c.restore("billing", json!({"newDomain": {}})),
+        ],
+    ),
+    (
         "a VPS is rescued, saved and restarted",
         &[
             |c| c.order("small"),

@@ -1,11 +1,11 @@
-//! Makes the restore of a snapshot on the domain's own node all or nothing.
+//! Makes a reinstall, or the restore of a snapshot on the domain's own node, all or nothing.
 //!
 //! The rows name the new volumes from the start, but the old ones become garbage only when all new
 //! ones are complete. Until then the operation holds the old rows, and a failure writes them back.
-//! An older leader simply completes the restore, which a second set of volume rows would not allow.
+//! An older leader simply completes the change, which a second set of volume rows would not allow.
 
 use drover_proto::store::v1::RestoreUndo;
-use drover_proto::v1::{EventSeverity, OperationError, OperationState, VolumeState};
+use drover_proto::v1::{EventSeverity, OperationError, OperationKind, OperationState, VolumeState};
 use drover_types::Reason;
 
 use crate::model::{DomainRecord, VolumeRecord, has_memory};
@@ -31,8 +31,17 @@ pub(super) fn prepare<'a>(
         .then(|| Box::new(RestoreUndo { volumes, system: Some(system::settings(domain)) }))
 }
 
+/// The end of a replacement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// The caller finishes the operation.
+    Replaced,
+    /// The operation has failed.
+    Undone,
+}
+
 /// Discards the old volumes once the new ones are complete, and the new ones after a failure.
-pub(super) fn step(update: &mut DomainUpdate<'_>, undo: &RestoreUndo) {
+pub(super) fn settle(update: &mut DomainUpdate<'_>, undo: &RestoreUndo) -> Option<Outcome> {
     let (cx, node) = (update.cx, update.domain.node.clone());
     let rows = undo.volumes.iter().filter_map(|old| Some((old, cx.world.volumes.get(&old.id)?)));
     let rows: Vec<Replaced<'_>> = rows.filter(|(old, new)| old.uid != new.value.uid).collect();
@@ -40,7 +49,7 @@ pub(super) fn step(update: &mut DomainUpdate<'_>, undo: &RestoreUndo) {
         || rows.iter().map(|(_, new)| &new.value).filter(|new| new.state() != VolumeState::Ready);
     let failure = open().find_map(|volume| failure(update, volume));
     if failure.is_none() && open().next().is_some() {
-        return;
+        return None;
     }
     // It holds user data, which the operation's history must not.
     update.operation.iter_mut().for_each(|operation| operation.undo = None);
@@ -48,15 +57,26 @@ pub(super) fn step(update: &mut DomainUpdate<'_>, undo: &RestoreUndo) {
         for (old, _) in &rows {
             update.write(|txn| discard_data(&cx, txn, &node, old));
         }
-        return restart::finish(update);
+        return Some(Outcome::Replaced);
     };
     rows.iter().for_each(|replaced| put_back(update, *replaced));
-    undo.system.iter().for_each(|saved| system::restore(&mut update.domain, saved));
+    for saved in undo.system.iter() {
+        system::restore(&mut update.domain, saved);
+        update.domain.password_hashes.clone_from(&saved.password_hashes);
+    }
     why.message.push_str("; the domain's disks are unchanged");
-    update.event(EventSeverity::Error, Reason::RestoreFailed, why.message.clone());
+    update.event(EventSeverity::Error, failure_reason(update), why.message.clone());
     match restart::is_restart(update) {
         true => restart::fail(update, why),
         false => update.end(OperationState::Failed, Some(why)),
+    }
+    Some(Outcome::Undone)
+}
+
+fn failure_reason(update: &DomainUpdate<'_>) -> Reason {
+    match update.operation.as_ref().map(|operation| operation.kind()) {
+        Some(OperationKind::ReinstallDomain) => Reason::VolumeFailed,
+        _ => Reason::RestoreFailed,
     }
 }
 
@@ -66,13 +86,13 @@ fn failure(update: &DomainUpdate<'_>, volume: &VolumeRecord) -> Option<Operation
     let reported = cx.observed.volume(node, &volume.uid).filter(|reported| {
         reported.state() == VolumeState::Failed && cx.observed.knows(node, update.row.mod_revision)
     });
-    let failed = |why| error(Reason::RestoreFailed, format!("nodes/{node}: volumes/{id}: {why}"));
+    let failed = |why| error(failure_reason(update), format!("nodes/{node}: volumes/{id}: {why}"));
     Some(match reported {
         Some(reported) => failed(&reported.state_reason),
         None if volume.state() == VolumeState::Failed => failed(&volume.state_reason),
         None if cx.is_lost(node) => error(Reason::NodeLost, format!("nodes/{node} is unreachable")),
         None if update.is_overdue(0) => {
-            let message = format!("nodes/{node} did not restore volumes/{id} in time");
+            let message = format!("nodes/{node} did not fill volumes/{id} in time");
             error(Reason::DeadlineExceeded, message)
         }
         None => return None,
