@@ -24,7 +24,8 @@ const MEMORY_OVERCOMMIT_MAX: f64 = 4.0;
 #[derive(Debug, Clone, Parser)]
 #[command(name = "drover-agent", version = drover_telemetry::VERSION, about, max_term_width = 100)]
 #[command(
-    after_help = "See `drover-agent shutdown --help` for how domains are handled when the node shuts down."
+    after_help = "See `drover-agent shutdown --help` for how domains are handled when the node shuts down, and \
+`drover-agent start-local --help` for starting them without a quorum."
 )]
 pub struct Options {
     /// Name of this node in the cluster: 1 to 63 characters from a-z, 0-9 and '-'

@@ -68,6 +68,9 @@ pub enum Error {
     /// The resource is busy; retry later.
     #[error("{0}")]
     Busy(String),
+    /// The host lacks something that may appear later, such as a bridge.
+    #[error("{0}")]
+    Unavailable(String),
     /// A pool is out of space.
     #[error("{0}")]
     NoRoom(String),
@@ -150,6 +153,22 @@ pub enum Error {
 }
 
 impl Error {
+    /// Whether a record's file was read, and fails its checksum.
+    pub(crate) fn is_damaged_record(&self) -> bool {
+        matches!(self, Self::Storage(drover_storage::Error::Corrupt { .. }))
+    }
+
+    /// Whether the cause is on the host, so that the same step can succeed later.
+    pub(crate) fn is_temporary(&self) -> bool {
+        use drover_storage::{Error::Io, PoolError};
+        match self {
+            Self::Busy(_) | Self::Unavailable(_) | Self::NoRoom(_) | Self::Net { .. } => true,
+            Self::Io { .. } | Self::Storage(Io { .. }) => true,
+            Self::InPool(error) => !matches!(error, PoolError::NotFound { .. }),
+            _ => false,
+        }
+    }
+
     pub(crate) fn io(action: &'static str, path: &Path, source: io::Error) -> Self {
         Self::Io { action, path: path.to_owned(), source }
     }

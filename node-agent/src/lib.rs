@@ -50,6 +50,7 @@ pub mod history;
 pub mod host;
 mod jobs;
 pub mod lease;
+pub mod local_start;
 pub mod meter;
 pub mod metrics;
 pub mod net;

@@ -30,7 +30,7 @@ use drover_agent::state::identity::StateDir;
 use drover_agent::state::records::AgentDirs;
 use drover_agent::storage::{self, Images, ReplicaServer, Volumes};
 use drover_agent::upgrades::VmmUpgrades;
-use drover_agent::{metrics, net, node, session, shutdown, startup, usage};
+use drover_agent::{local_start, metrics, net, node, session, shutdown, startup, usage};
 use drover_identity::Gate;
 use drover_proto::agent::v1::check_service_server::CheckServiceServer;
 use drover_proto::agent::v1::history_service_server::HistoryServiceServer;
@@ -48,6 +48,12 @@ fn main() -> ExitCode {
     use_one_heap();
     if std::env::args_os().nth(1).is_some_and(|word| word == "shutdown") {
         return run_to_end(None, shutdown::run(drover_flags::parse(std::env::args_os().skip(1))));
+    }
+    if std::env::args_os().nth(1).is_some_and(|word| word == "start-local") {
+        return run_to_end(
+            None,
+            local_start::run(drover_flags::parse(std::env::args_os().skip(1))),
+        );
     }
     let options: Options = drover_flags::parse(std::env::args_os());
     run_to_end(options.otlp_endpoint.clone(), run(options))

@@ -12,6 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use drover_proto::agent::v1::assignment::Role;
 use drover_proto::agent::v1::{
     Assignment, Desired, ObservedDomain, ObservedJob, ObservedReplica, Overlays, Peers, Welcome,
 };
@@ -35,7 +36,7 @@ use crate::net::dhcp::DhcpServers;
 use crate::net::firewall::{DomainFirewall, DropCounters, Firewalls};
 use crate::net::floating::FloatingAnnouncer;
 use crate::net::flush_guard::{FlushGuard, watch_deletions};
-use crate::net::routing::{self, Router};
+use crate::net::routing::{self, BootCounter, Router};
 use crate::observe::{note_newer_sizes, shorten};
 use crate::shutdown::ShutdownRelay;
 use crate::state::assignment_cache::AssignmentCache;
@@ -45,7 +46,7 @@ use crate::storage::{DesiredStorage, View as StorageView, VolumeUser};
 use crate::usage::Sampler;
 use crate::usage::contention::{self, ContentionSampler};
 use crate::usage::cpu_wait::cpu_limit;
-use crate::{net, startup};
+use crate::{local_start, net, startup};
 
 /// Timeout for the initial observation of all domains; the first report does not wait for hung
 /// ones.
@@ -237,6 +238,8 @@ struct Node {
     listed: Option<BTreeSet<String>>,
     /// Domains that the controller has neither listed nor released. They are left untouched (I4).
     unassigned: BTreeSet<String>,
+    /// A controller has sent a desired state to this process.
+    has_desired: bool,
 }
 
 /// Creates the bridge, and starts the node task and a task for each domain that has files here. Only
@@ -313,6 +316,7 @@ pub(crate) async fn start_with(
         held_back: BTreeMap::new(),
         listed: None,
         unassigned: BTreeSet::new(),
+        has_desired: false,
     };
     tasks::spawn("node", async move {
         node.inspect(uids).await;
@@ -375,7 +379,10 @@ impl Node {
             self.membership.set_has_domains(!self.domains.is_empty());
             tokio::select! {
                 _ = firewall_tick.tick() => self.refresh_firewalls().await,
-                _ = routing_tick.tick() => self.refresh_routing().await,
+                _ = routing_tick.tick() => {
+                    self.refresh_routing().await;
+                    self.start_locally().await;
+                }
                 _ = contention_tick.tick() => self.sample_contention().await,
                 () = table_deleted.notified() => {
                     self.flush_guard.iter_mut().for_each(FlushGuard::invalidate);
@@ -494,6 +501,7 @@ impl Node {
     }
 
     async fn desire(&mut self, desired: Desired) -> Result<(), StateRejection> {
+        self.has_desired = true;
         let mut used = BTreeMap::new();
         for domain in &desired.domains {
             let user =
@@ -504,11 +512,21 @@ impl Node {
         // Before the volumes: it decides whether a deleted one becomes a replica.
         self.context.storage.replicas.desire(&desired);
         self.context.storage.bandwidth.set_limit(desired.copy_bandwidth_max);
-        let Desired { domains, volumes, garbage, snapshots, jobs, routes, kernel, bases, .. } =
-            desired;
+        let Desired {
+            domains,
+            volumes,
+            garbage,
+            snapshots,
+            jobs,
+            routes,
+            kernel,
+            images,
+            bases,
+            ..
+        } = desired;
         self.jobs.desire(jobs);
         // Update storage first: the domain tasks look up their disks among these volumes.
-        let desired = DesiredStorage { volumes, garbage, snapshots, used, kernel, bases };
+        let desired = DesiredStorage { volumes, garbage, snapshots, used, kernel, images, bases };
         self.context.storage.desire(desired).await.map_err(|_| StateRejection::Ending)?;
         self.find_unassigned(&domains);
         self.assignments.keep(&domains, &self.unassigned);
@@ -516,6 +534,14 @@ impl Node {
         if let Some(router) = &mut self.router {
             router.set_routes(routes, &self.unassigned).await;
             router.note_interfaces(&domains);
+            // Before the guest boots, so that it loses no connection of its own.
+            let generation = |domain: &Assignment| match &domain.role {
+                Some(Role::Owner(owner)) => Some((domain.uid.clone(), owner.start_generation)),
+                _ => None,
+            };
+            router
+                .note_boots(BootCounter::Starts, domains.iter().filter_map(generation).collect())
+                .await;
             self.floating.update(&domains, &self.context.bridge);
         }
         let mut assigned: BTreeMap<String, DesiredDomain> = BTreeMap::new();
@@ -597,10 +623,35 @@ impl Node {
         }
     }
 
+    /// Executes a request of `drover-agent start-local`.
+    async fn start_locally(&mut self) {
+        let Some(uids) = local_start::take_request(&self.context.dirs, self.has_desired) else {
+            return;
+        };
+        let cached = uids.iter().filter_map(|uid| self.assignments.of(uid));
+        let allowed = cached.filter(|cached| local_start::obstacle(cached).is_none());
+        let mut assigned: BTreeMap<_, _> =
+            allowed.map(|it| (it.uid.clone(), parse(it.clone()))).collect();
+        tracing::warn!(domains = assigned.len(), "starting domains without a controller");
+        // The others keep their firewall rules.
+        self.unassigned =
+            self.domains.keys().filter(|uid| !assigned.contains_key(*uid)).cloned().collect();
+        self.set_firewalls(&mut assigned).await;
+        self.unassigned.clear();
+        for (uid, desired) in assigned {
+            self.domains.get(&uid).into_iter().for_each(|task| set_desired(task, desired.clone()));
+        }
+    }
+
     async fn refresh_routing(&mut self) {
-        if let Some(router) = &mut self.router
-            && router.tick().await
-        {
+        let Some(router) = &mut self.router else { return };
+        let reboots = |(uid, task): (&String, &DomainTask)| {
+            Some((uid.clone(), task.view.borrow().observed.as_ref()?.reboot_count.into()))
+        };
+        router
+            .note_boots(BootCounter::Reboots, self.domains.iter().filter_map(reboots).collect())
+            .await;
+        if router.tick().await {
             self.context.changed.send_modify(|count| *count += 1);
         }
     }

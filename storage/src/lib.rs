@@ -47,6 +47,7 @@ mod volume_updater;
 mod volume_writer;
 pub mod zfs;
 
+pub use dir::image_file;
 pub use error::PoolError;
 pub use lvm::filter::lvm_ignores;
 pub use pool::{Pool, PoolSpec};

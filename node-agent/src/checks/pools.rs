@@ -46,8 +46,12 @@ pub(super) fn check(flags: &[PoolFlag], view: &View) -> Vec<Finding> {
     if flags.iter().any(|flag| matches!(flag.spec, PoolSpec::Lvm { .. })) {
         findings.push(archive());
     }
+    let dataset = |flag: &PoolFlag| match &flag.spec {
+        PoolSpec::Zfs { dataset } => Some(dataset.clone()),
+        _ => None,
+    };
     if flags.iter().any(PoolFlag::is_zfs) {
-        findings.extend(super::zfs::check());
+        findings.extend(super::zfs::check(&Vec::from_iter(flags.iter().filter_map(dataset))));
     }
     if flags.iter().any(|flag| !matches!(flag.spec, PoolSpec::Dir { .. } | PoolSpec::Shared { .. }))
     {

@@ -5,10 +5,11 @@ use std::path::Path;
 
 use drover_proto::v1::Finding;
 use drover_storage::zfs::arc;
+use drover_storage::zfs::health::{self, ZfsHealth};
 use drover_types::format_size;
 
 /// Blocks.
-pub(super) fn check() -> Vec<Finding> {
+pub(super) fn check(datasets: &[String]) -> Vec<Finding> {
     let limit = format_size(arc::limit_bytes());
     let cache = format!("ZFS's cache may use {limit}, which is not allocated to domains");
     let mut findings = vec![Finding::new("zfs-arc", cache)];
@@ -29,7 +30,39 @@ pub(super) fn check() -> Vec<Finding> {
         );
         Finding::new("zfs-module", message).warn_if(true, &advice)
     }));
+    findings.extend(health::version_without_flush().map(|version| {
+        let message =
+            format!("OpenZFS {version} ignores flushes, so a power failure loses guests' data");
+        Finding::new("zfs-module", message)
+            .fail("install OpenZFS 2.2.8, 2.3.2 or later, and reboot")
+    }));
+    // The pool's own check reports one that cannot be read.
+    findings.extend(
+        datasets.iter().filter_map(|dataset| health::read(dataset).ok()).flat_map(check_health),
+    );
     findings
+}
+
+fn check_health(ZfsHealth { zpool, errors, scan, foreign_snapshots }: ZfsHealth) -> [Finding; 2] {
+    let (data, scan) = (
+        errors.as_deref().unwrap_or("no data errors"),
+        scan.as_deref().unwrap_or("never scrubbed"),
+    );
+    let repair = format!(
+        "`zpool status -v {zpool}` names the damaged disks and replicas: restore or replace them, then run: zpool \
+         scrub {zpool}"
+    );
+    let snapshots = format!(
+        "other programs have taken {foreign_snapshots} snapshots of Drover's zvols in {zpool}"
+    );
+    [
+        Finding::new("zfs-errors", format!("zpool {zpool}: {data}; {scan}"))
+            .fail_if(errors.is_some(), &repair),
+        Finding::new("zfs-snapshots", snapshots).warn_if(
+            foreign_snapshots > 0,
+            "exclude the pool's dataset from their schedules, and destroy them",
+        ),
+    ]
 }
 
 /// DKMS builds no module for a kernel that is installed without its headers.

@@ -113,7 +113,9 @@ pub enum Disks {
     Ready,
     /// The disks are being prepared; holds a progress message.
     Waiting(String),
-    /// A disk cannot be opened; holds the reason. The failure may be temporary.
+    /// A disk's pool cannot be used at present; holds the reason.
+    Unavailable(String),
+    /// A disk cannot be opened; holds the reason.
     Failed(String),
 }
 

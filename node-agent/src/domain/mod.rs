@@ -183,6 +183,8 @@ pub(crate) struct Domain {
     history: VmmHistory,
     /// The last action's error and its number of consecutive occurrences.
     failure: Option<(String, u32)>,
+    /// `failure` is that of a start, and its cause is on the host.
+    is_start_blocked: bool,
     refused: Option<String>,
     /// When the current VMM first responded. Used to reset the crash count.
     live_since: Option<Instant>,
@@ -231,6 +233,7 @@ impl Domain {
             log_due: Instant::now() + TICK,
             status_due: Instant::now() + STATUS_INTERVAL,
             failure: None,
+            is_start_blocked: false,
             refused: None,
             live_since: None,
             traced: None,
@@ -242,7 +245,8 @@ impl Domain {
         self.load().await;
         let mut in_a_row = 0;
         loop {
-            self.desired = self.desired_source.borrow_and_update().clone();
+            let desired = self.desired_source.borrow_and_update().clone();
+            let before = std::mem::replace(&mut self.desired, desired);
             self.refresh_disk_state();
             let log = self.log_span();
             self.follow_lease().instrument(log.clone()).await;
@@ -253,11 +257,15 @@ impl Domain {
             self.track_clock();
             self.share_bandwidth();
             let action = self.next_action();
+            // The report of a new start must not repeat the failure of the one before.
+            if self.is_start_blocked && self.desired != before {
+                (self.failure, self.is_start_blocked) = (None, false);
+            }
             if action == Action::Nothing {
                 self.forget_disk_error();
                 // The controller may have withdrawn the hardware that could not be added.
-                if std::mem::take(&mut self.history.grow_again_ms) != 0 {
-                    self.failure = None;
+                if std::mem::take(&mut self.history.grow_again_ms) != 0 || self.is_start_blocked {
+                    (self.failure, self.is_start_blocked) = (None, false);
                 }
             }
             self.refused = match &action {
@@ -279,15 +287,19 @@ impl Domain {
                 action => {
                     in_a_row += 1;
                     self.publish();
-                    let removes = action == Action::Remove;
+                    let (removes, starts) = (action == Action::Remove, action == Action::Start);
                     let span = self.action_span(&action, &log);
                     match self.act(action).instrument(span).instrument(log.clone()).await {
                         Ok(()) if removes => return self.uid,
                         Ok(()) => {
-                            self.failure = None;
+                            (self.failure, self.is_start_blocked) = (None, false);
                             continue;
                         }
-                        Err(error) => wake = Some(log.in_scope(|| self.note_failure(&error))),
+                        Err(error) => {
+                            self.is_start_blocked =
+                                starts && matches!(error, Error::Unavailable(_));
+                            wake = Some(log.in_scope(|| self.note_failure(&error)));
+                        }
                     }
                 }
             }
@@ -500,6 +512,12 @@ impl Domain {
         let failure = self.failure.as_ref().map(|(text, _)| text.as_str());
         let mut observed =
             observe(self.facts(), self.vmm.status(), failure, self.refused.as_deref());
+        if let Some(observed) =
+            observed.as_mut().filter(|_| self.is_start_blocked && self.vmm.is_gone())
+        {
+            observed.set_state(ObservedState::Failed);
+            observed.is_temporary_failure = true;
+        }
         if let Some((damage, handover)) = &self.record_damage {
             observed = Some(self.observe_damaged(damage, handover.as_ref()));
         }
@@ -545,6 +563,12 @@ impl Domain {
         ObservedDomain {
             uid: self.uid.clone(),
             name: self.desired.assigned().map(|a| a.name.clone()).unwrap_or_default(),
+            // The controller ignores a failure under an earlier epoch.
+            epoch: self
+                .desired
+                .assigned()
+                .filter(|_| state == ObservedState::Failed)
+                .map_or(0, |a| a.epoch),
             state: state.into(),
             state_reason: shorten(damage.to_owned()),
             migration: migration.map(Box::new),

@@ -23,8 +23,7 @@ const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 const FIRST_ANSWER_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Domain {
-    /// Starts the VMM. A failure is recorded like a VMM exit, so that it is reported to the
-    /// controller and not retried forever.
+    /// Starts the VMM. A permanent failure is recorded like a VMM exit, so that it is not retried.
     pub(super) async fn start(&mut self) -> Result<(), Error> {
         let mut assigned = self.assigned()?;
         // After a crash or reboot, the controller may not have stored the latest offset yet.
@@ -171,6 +170,7 @@ impl Domain {
         blocking(move || storage.activate(&uid, &disk, is_exclusive)).await.map_err(|error| {
             match error {
                 Error::Busy(_) => Error::Busy(format!("{name}: {error}")),
+                _ if error.is_temporary() => Error::Unavailable(format!("{name}: {error}")),
                 _ => Error::Domain(format!("{name}: {error}")),
             }
         })
@@ -246,6 +246,9 @@ impl Domain {
         error: &Error,
     ) -> Result<(), Error> {
         let detail = self.without_paths(error.to_string()).await;
+        if error.is_temporary() && incoming.is_none() {
+            return self.await_disks().await.and(Err(Error::Unavailable(detail)));
+        }
         tracing::warn!(uid = self.uid, error = detail, "cannot start the domain's VMM");
         // Any earlier handover is obsolete: the record's epoch is higher than its target epoch.
         record.end = Some(End {

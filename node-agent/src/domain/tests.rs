@@ -3,6 +3,7 @@
 //! domain's lock as its standard input.
 
 mod booting;
+mod damage;
 mod disks;
 mod full_host;
 mod guests;

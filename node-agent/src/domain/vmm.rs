@@ -217,9 +217,13 @@ impl Domain {
         };
         match blocking(load).await {
             Ok((Ok(record), _)) => self.record = record,
+            // Without a handover, the VMM's status and the controller's assignment replace the record.
+            Ok((Err(error), None)) if error.is_damaged_record() => {
+                tracing::error!(uid = self.uid, %error, "rebuilding the domain's record; check the system disk");
+            }
             Ok((Err(error), handover)) => {
                 tracing::error!(uid = self.uid, %error, "the domain's record cannot be used");
-                let text = format!("{error}; delete the domain to clear it");
+                let text = format!("{error}; remove this file, and restart drover-agent");
                 self.record_damage = Some((text, handover));
             }
             Err(error) => self.record_damage = Some((error.to_string(), None)),

@@ -122,7 +122,7 @@ pub fn ensure_taps(
                 .map_err(fail("create the bridge", bridge))?;
         }
         if !is_bridge(bridge) {
-            return Err(Error::Domain(format!(
+            return Err(Error::Unavailable(format!(
                 "interfaces[{index}].bridge: {bridge}: no such bridge on node {node}"
             )));
         }
@@ -130,7 +130,7 @@ pub fn ensure_taps(
             Error::Domain(why.at(format!("interfaces[{index}].vlan")).to_string())
         })?;
         if vlan.is_some() && !filters_vlans(bridge) {
-            return Err(Error::Domain(format!(
+            return Err(Error::Unavailable(format!(
                 "interfaces[{index}].vlan: bridge {bridge} on node {node} does not filter VLANs"
             )));
         }

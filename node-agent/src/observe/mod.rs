@@ -53,6 +53,10 @@ pub fn observe(
         firmware_reason: status.map(|s| shorten(s.firmware_reason.clone())).unwrap_or_default(),
         ..ObservedDomain::default()
     };
+    let disks = facts.desired.assigned().map(|assigned| facts.to_start(assigned));
+    observed.is_temporary_failure = state == ObservedState::Failed
+        && record.end.is_none()
+        && matches!(disks, Some(Disks::Unavailable(_)));
     if let Some(status) = status.filter(|status| status.can_hand_off) {
         observed.vcpus = status.vcpus;
         observed.memory_bytes = status.memory_bytes;
@@ -132,7 +136,7 @@ fn save_error(facts: Facts<'_>, record: &DomainRecord) -> Option<String> {
         return Some(error.to_owned());
     }
     match facts.memory {
-        Disks::Failed(reason) => Some(reason.clone()),
+        Disks::Failed(reason) | Disks::Unavailable(reason) => Some(reason.clone()),
         _ if assigned.memory.is_none() => Some("no memory volume was assigned".into()),
         _ => None,
     }
@@ -184,12 +188,14 @@ fn state(
                 match facts.desired.assigned().map_or(facts.disks, |a| facts.to_start(a)) {
                     Disks::Ready => (ObservedState::Starting, String::new()),
                     Disks::Waiting(reason) => (ObservedState::Starting, reason.clone()),
-                    Disks::Failed(reason) => (ObservedState::Failed, reason.clone()),
+                    Disks::Failed(reason) | Disks::Unavailable(reason) => {
+                        (ObservedState::Failed, reason.clone())
+                    }
                 }
             }
             None if is_incoming(facts) => match facts.disks {
                 Disks::Ready => (ObservedState::Incoming, String::new()),
-                Disks::Waiting(reason) | Disks::Failed(reason) => {
+                Disks::Waiting(reason) | Disks::Failed(reason) | Disks::Unavailable(reason) => {
                     (ObservedState::Incoming, reason.clone())
                 }
             },
@@ -268,7 +274,7 @@ fn migration(
             {
                 return Some(failed(id, MigrationRole::Destination, error.clone()));
             }
-            if let Disks::Failed(reason) = facts.disks
+            if let Disks::Failed(reason) | Disks::Unavailable(reason) = facts.disks
                 && record.run.is_none()
                 && record.end.is_none()
             {

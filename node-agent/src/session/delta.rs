@@ -29,6 +29,7 @@ impl DesiredState {
             desired.garbage.extend(part.garbage.iter().cloned());
             desired.snapshots.extend(part.snapshots.iter().cloned());
             desired.kernel = desired.kernel.take().or_else(|| part.kernel.clone());
+            desired.images.extend(part.images.iter().cloned());
             desired.jobs.extend(part.jobs.iter().cloned());
             desired.replicas.extend(part.replicas.iter().cloned());
             desired.bases.extend(part.bases.iter().cloned());

@@ -138,6 +138,7 @@ impl Exchange<'_> {
             changed.mark_unchanged();
             let seen = self.node.report(self.welcome.recover).await;
             let mut report = full_report(seen.map_err(|why| why.to_string())?, desired_sequence);
+            report.fault = self.node.membership.fault();
             if self.welcome.takes_changes {
                 let with_stats = stats_due <= Instant::now();
                 if with_stats {

@@ -7,16 +7,17 @@
 //!
 //! The agent may call any controller. A follower returns UNAVAILABLE with the leader's address in
 //! `drover-leader`, which is tried next. Failed rounds are retried with exponential backoff and
-//! jitter, so that a thousand agents do not reconnect at once.
+//! jitter, so that a thousand agents do not reconnect at once. An agent that cannot connect to the
+//! leader tells the next controller, which takes the lead if most agents do.
 
 use std::time::Duration;
 
 use drover_identity::{ExpectedPeer, TlsMode, with_causes};
-use drover_proto::MESSAGE_BYTES_MAX;
 use drover_proto::agent::v1::session_service_client::SessionServiceClient;
 use drover_proto::agent::v1::{
     AgentMessage, ControllerMessage, Hello, Welcome, agent_message, controller_message,
 };
+use drover_proto::{MESSAGE_BYTES_MAX, NODE_METADATA, UNREACHABLE_LEADER_METADATA};
 use drover_telemetry::tasks;
 use drover_types::Reason;
 use tokio::runtime::{Builder, Handle};
@@ -60,6 +61,8 @@ const STALL_MAX: Duration = Duration::from_secs(600);
 enum SessionEnd {
     /// The controller is a follower; holds the leader's address.
     Redirect(String),
+    /// No connection could be made, for this reason.
+    Unreachable(String),
     /// The session did not begin, for this reason.
     NotBegun(String),
     /// The session has ended, for this reason.
@@ -104,12 +107,18 @@ async fn reconnect(
 ) -> Error {
     certificates.first_attempt().await;
     let mut next = 0;
-    let mut hint: Option<String> = None;
+    let (mut hint, mut referrer): (Option<String>, Option<String>) = (None, None);
     let mut redirects = 0;
     let mut failures = 0_u32;
     let mut last_error = String::new();
+    // The leader that could not be reached last, and the controller whose session has just ended.
+    let (mut unreachable, mut ended): (Option<String>, Option<String>) = (None, None);
     loop {
         let controllers = certificates.controllers.addresses();
+        // A controller that is frozen would take a third of a lease to time out.
+        if ended.take().as_ref() == Some(&controllers[next % controllers.len()]) {
+            next += 1;
+        }
         let address = match hint.take() {
             Some(leader) => leader,
             None => {
@@ -120,7 +129,8 @@ async fn reconnect(
             }
         };
         let begun = Instant::now();
-        let reason = match run_session(&address, hello, node, certificates, agent).await {
+        let target = Target { address: &address, unreachable_leader: unreachable.take() };
+        let reason = match run_session(target, hello, node, certificates, agent).await {
             SessionEnd::Fatal(error)
                 if certificates
                     .controllers
@@ -133,7 +143,7 @@ async fn reconnect(
             SessionEnd::Redirect(leader) if redirects < REDIRECTS_MAX => {
                 tracing::debug!(controller = address, leader, "redirected to the leader");
                 redirects += 1;
-                hint = Some(leader);
+                (hint, referrer) = (Some(leader), Some(address));
                 continue;
             }
             SessionEnd::Redirect(leader) => {
@@ -147,9 +157,18 @@ async fn reconnect(
                 );
                 failures = 0;
                 last_error.clear();
+                ended = Some(address);
                 continue;
             }
-            SessionEnd::NotBegun(reason) | SessionEnd::Lost(reason) => reason,
+            SessionEnd::Unreachable(reason) if redirects > 0 => {
+                // Only the controller that has named this leader is known to be reachable.
+                unreachable = Some(address.clone());
+                hint = referrer.take().filter(|_| redirects == 1);
+                reason
+            }
+            SessionEnd::Unreachable(reason)
+            | SessionEnd::NotBegun(reason)
+            | SessionEnd::Lost(reason) => reason,
         };
         failures += 1;
         if last_error != reason {
@@ -171,18 +190,25 @@ fn pause(rounds: u32) -> Duration {
     full / 2 + (full / 2).mul_f64(f64::from(share) / f64::from(u32::MAX))
 }
 
+/// The controller to call.
+struct Target<'a> {
+    address: &'a str,
+    /// The leader to complain about.
+    unreachable_leader: Option<String>,
+}
+
 async fn run_session(
-    address: &str,
+    target: Target<'_>,
     hello: &Hello,
     node: &NodeHandle,
     certificates: &Certificates,
     agent: &Handle,
 ) -> SessionEnd {
     let (hello, began) = (&node.membership.introduce(hello), Instant::now());
-    let (outbox, messages) = mpsc::channel(OUTBOX_MAX);
+    let ((outbox, messages), address) = (mpsc::channel(OUTBOX_MAX), target.address);
     let (inbox, welcome, channel) = match timeout(
         CONNECT_TIMEOUT + WELCOME_TIMEOUT,
-        open(address, hello, &outbox, messages, certificates),
+        open(target, hello, &outbox, messages, certificates),
     )
     .await
     {
@@ -218,7 +244,7 @@ async fn call_leader(node: NodeHandle, name: String, leader: Channel) {
 }
 
 async fn open(
-    address: &str,
+    Target { address, unreachable_leader }: Target<'_>,
     hello: &Hello,
     outbox: &mpsc::Sender<AgentMessage>,
     messages: mpsc::Receiver<AgentMessage>,
@@ -234,13 +260,20 @@ async fn open(
     let dialer = &certificates.dialer;
     let tls_mode = if dialer.has_credentials() { TlsMode::Tls } else { TlsMode::Plain };
     let connected = dialer.connect(&endpoint, ExpectedPeer::AnyController, tls_mode).await;
-    let channel = connected.map_err(|err| SessionEnd::NotBegun(with_causes(&err)))?;
+    let channel = connected.map_err(|err| SessionEnd::Unreachable(with_causes(&err)))?;
     let mut client =
         SessionServiceClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     // The controller answers only after Hello.
     let first = AgentMessage { message: Some(agent_message::Message::Hello(hello.clone())) };
     let _ = outbox.try_send(first);
-    let answer = client.open_session(ReceiverStream::new(messages)).await;
+    let mut request = tonic::Request::new(ReceiverStream::new(messages));
+    if let Some((leader, node)) =
+        unreachable_leader.and_then(|it| it.parse().ok().zip(hello.node.parse().ok()))
+    {
+        request.metadata_mut().insert(UNREACHABLE_LEADER_METADATA, leader);
+        request.metadata_mut().insert(NODE_METADATA, node);
+    }
+    let answer = client.open_session(request).await;
     if answer.as_ref().is_err_and(|status| status.code() == Code::Unauthenticated) {
         certificates.was_refused();
     }

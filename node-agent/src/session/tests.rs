@@ -347,7 +347,8 @@ fn welcome(cluster_uid: &str) -> Welcome {
 #[tokio::test]
 async fn only_the_pinned_cluster_or_a_restored_one_is_obeyed() {
     let dir = tempfile::tempdir().unwrap();
-    StateDir::open(&dir.path().join("state"), "host1", "c1").unwrap().pin_cluster("first").unwrap();
+    let pinned = crate::state::identity::ClusterMemory { uid: "first".into(), ..<_>::default() };
+    StateDir::open(&dir.path().join("state"), "host1", "c1").unwrap().save(pinned).unwrap();
     let node = a_node(&dir).await;
     let other = node.welcome(Welcome { term: 99, ..welcome("empty") }).await;
     assert!(matches!(other, Err(StateRejection::Cluster { .. })), "{other:?}");

@@ -1,7 +1,7 @@
 //! An on-disk cache of each domain's latest assignment.
 //!
 //! Reconciliation does not depend on it. Controllers that were restored from an older backup use it
-//! to recover the specifications of the node's domains.
+//! to recover the specifications of the node's domains, and so does `drover-agent start-local`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
@@ -33,16 +34,28 @@ pub struct Identity {
 pub struct StateDir {
     /// The node's identity.
     pub identity: Identity,
-    term_path: PathBuf,
-    term: u64,
-    cluster_path: PathBuf,
-    cluster_uid: String,
+    path: PathBuf,
+    /// As on the disk.
+    pub(crate) cluster: ClusterMemory,
     _lock: File,
 }
 
-#[derive(Debug, Default, Serialize, Deserialize)]
-struct Term {
-    term: u64,
+/// What the node remembers of its cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct ClusterMemory {
+    /// The pinned cluster identity; empty until a controller has sent one.
+    pub(crate) uid: String,
+    pub(crate) seen: Seen,
+}
+
+/// The newest desired state that the node has received. Older controllers send only the term.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Seen {
+    pub(crate) term: u64,
+    #[serde(default)]
+    pub(crate) revision: u64,
+    #[serde(default)]
+    pub(crate) group: String,
 }
 
 impl StateDir {
@@ -57,7 +70,14 @@ impl StateDir {
             .map_err(|err| Error::io("lock", &lock_path, err))?
             .ok_or_else(|| Error::InUse(state_dir.to_owned()))?;
         let path = StateEntry::Node.path(state_dir);
-        let identity = match load_json::<Identity>(&path, IDENTITY_VERSION)? {
+        let loaded = load_json::<Identity>(&path, IDENTITY_VERSION).map_err(|error| match error {
+            _ if error.is_damaged_record() => Error::Domain(format!(
+                "{error}. To keep the node's domains, remove this file, and join again with the token \
+                 from `vpsctl node token {node} --replace`"
+            )),
+            _ => error,
+        });
+        let identity = match loaded? {
             Some(found) => found,
             None => {
                 let made = Identity {
@@ -78,37 +98,36 @@ impl StateDir {
                 given_cluster: cluster_id.to_owned(),
             });
         }
-        let term_path = StateEntry::Term.path(state_dir);
-        let term = load_json::<Term>(&term_path, TERM_VERSION)?.unwrap_or_default().term;
-        let cluster_path = StateEntry::Cluster.path(state_dir);
-        let cluster_uid = load_json(&cluster_path, CLUSTER_VERSION)?.unwrap_or_default();
-        Ok(Self { identity, term_path, term, cluster_path, cluster_uid, _lock: lock })
+        let cluster = ClusterMemory {
+            uid: load_relearned(&StateEntry::Cluster.path(state_dir), CLUSTER_VERSION)?,
+            seen: load_relearned(&StateEntry::Term.path(state_dir), TERM_VERSION)?,
+        };
+        Ok(Self { identity, path: state_dir.to_owned(), cluster, _lock: lock })
     }
 
-    /// The pinned cluster identity; empty until a controller has sent one.
-    pub(crate) fn cluster_uid(&self) -> &str {
-        &self.cluster_uid
-    }
-
-    /// Pins a cluster identity, durably.
-    pub(crate) fn pin_cluster(&mut self, uid: &str) -> Result<(), Error> {
-        save_json(&self.cluster_path, CLUSTER_VERSION, &uid)?;
-        uid.clone_into(&mut self.cluster_uid);
-        Ok(())
-    }
-
-    /// The greatest term seen.
-    pub fn term(&self) -> u64 {
-        self.term
-    }
-
-    /// Persists `term` if it is higher than the current one.
-    pub fn raise_term(&mut self, term: u64) -> Result<(), Error> {
-        if term > self.term {
-            save_json(&self.term_path, TERM_VERSION, &Term { term })?;
-            self.term = term;
+    /// Stores this durably. The term is always written, which shows that the disk works.
+    pub(crate) fn save(&mut self, cluster: ClusterMemory) -> Result<(), Error> {
+        if cluster.uid != self.cluster.uid {
+            save_json(&StateEntry::Cluster.path(&self.path), CLUSTER_VERSION, &cluster.uid)?;
         }
+        save_json(&StateEntry::Term.path(&self.path), TERM_VERSION, &cluster.seen)?;
+        self.cluster = cluster;
         Ok(())
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+/// Reads a record that the controllers send again, so that damage need not stop the agent.
+fn load_relearned<T: DeserializeOwned + Default>(path: &Path, version: u32) -> Result<T, Error> {
+    match load_json(path, version) {
+        Err(error) if error.is_damaged_record() => {
+            tracing::error!(%error, "ignoring a damaged file; check the node's system disk");
+            Ok(T::default())
+        }
+        loaded => Ok(loaded?.unwrap_or_default()),
     }
 }
 
@@ -123,13 +142,13 @@ mod tests {
         let mut home = StateDir::open(&state, "host1", "c1").unwrap();
         let uid = home.identity.uid.clone();
         assert!(crate::desired::is_uid(&uid));
-        home.raise_term(7).unwrap();
-        home.raise_term(3).unwrap();
+        let seen = Seen { term: 7, ..Seen::default() };
+        home.save(ClusterMemory { seen, ..ClusterMemory::default() }).unwrap();
         let err = StateDir::open(&state, "host1", "c1").unwrap_err();
         assert!(matches!(err, Error::InUse(_)), "{err}");
         drop(home);
         let home = StateDir::open(&state, "host1", "c1").unwrap();
-        assert_eq!((home.identity.uid.as_str(), home.term()), (uid.as_str(), 7));
+        assert_eq!((home.identity.uid.as_str(), home.cluster.seen.term), (uid.as_str(), 7));
     }
 
     #[test]

@@ -3,4 +3,5 @@
 pub mod assignment_cache;
 pub mod identity;
 pub mod records;
+pub(crate) mod reserve;
 pub(crate) mod state_entry;

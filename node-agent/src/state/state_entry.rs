@@ -28,11 +28,15 @@ entries! {
     Domains = "domains",
     /// The domains' graphs.
     History = "history",
+    /// The identities of directory pools.
+    LocalPools = "local-pools",
     /// The node's identity.
     Node = "node",
+    /// Space that is released when the disk is full.
+    Reserve = "reserve",
     /// The identities of shared pools.
     SharedPools = "shared-pools",
-    /// The highest Raft term seen.
+    /// The newest Raft term and revision seen.
     Term = "term",
     /// Each domain's last assignment.
     Assignments = "told",

@@ -46,8 +46,8 @@ pub(super) async fn fetch_image(
     for other in others {
         let (pool, other, progress) = (Arc::clone(pool), Arc::clone(other), Arc::clone(progress));
         let copied = blocking(move || {
-            match other.pool().map(|other| other.open_image(image)) {
-                Ok(Ok(open)) => Ok(Some(copy(&pool, &open, image, &progress)?)),
+            match other.verify_image(image).and_then(|()| Ok(other.pool()?.open_image(image)?)) {
+                Ok(open) => Ok(Some(copy(&pool, &open, image, &progress)?)),
                 // That pool lacks the image or is unusable: try the next source.
                 _ => Ok(None),
             }
@@ -91,13 +91,13 @@ enum Claim {
 }
 
 /// Claims the image, so that only one node copies it into a shared pool while the others wait.
-fn claim(pool: &NodePool, image: ImageId) -> Result<Claim, Error> {
-    let pool = pool.pool()?;
+fn claim(own: &NodePool, image: ImageId) -> Result<Claim, Error> {
+    let pool = own.pool()?;
     let claim = match pool.claim_image(image) {
         Err(claimed @ PoolError::Claimed { .. }) => return Err(Error::Busy(claimed.to_string())),
         other => other?,
     };
-    Ok(match pool.image(image)? {
+    Ok(match pool.image(image)?.filter(|_| !own.damaged_images().contains(&image)) {
         Some(info) => Claim::Exists(info),
         None => Claim::Copy(claim),
     })
@@ -116,7 +116,15 @@ fn copy(
         writer.write(chunk.offset, &chunk.bytes)?;
         progress.set(chunk.offset, from.bytes());
     }
-    Ok(writer.finish(Some(image))?)
+    publish(pool, writer, image)
+}
+
+/// Verifies the image, and gives it its name.
+fn publish(pool: &NodePool, writer: ImageWriter, image: ImageId) -> Result<ImageInfo, Error> {
+    pool.remove_if_damaged(image)?;
+    let info = writer.finish(Some(image))?;
+    pool.trust_image(image);
+    Ok(info)
 }
 
 enum Piece {
@@ -202,7 +210,7 @@ fn write(
                 writer.write(offset, &bytes)?;
                 progress.set(offset, size);
             }
-            Some(Piece::End) => return Ok(writer.finish(Some(image))?),
+            Some(Piece::End) => return publish(pool, writer, image),
             None => return Err(PoolError::Cancelled.into()),
         }
     }

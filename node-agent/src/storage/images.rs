@@ -169,10 +169,17 @@ impl Images {
         let (answers, stream) = mpsc::channel(ANSWERS_MAX);
         let progress = Arc::new(TransferProgress::default());
         let work = work(ImportJob { answers: answers.clone(), progress: Arc::clone(&progress) });
-        let commands = self.storage.commands.clone();
+        let (commands, own) = (self.storage.commands.clone(), self.storage.pool(&pool).cloned());
+        let known = self.storage.view();
         tokio::spawn(async move {
             let last = match work.await {
                 Ok(imported) => {
+                    // The import keeps an existing copy, which may be damaged.
+                    let id = imported.info.id;
+                    let own = own.filter(|_| {
+                        !known.images.iter().any(|image| image.digest == id.to_string())
+                    });
+                    let _ = blocking(move || Ok(own.map(|own| own.trust_image(id)))).await;
                     tracing::info!(image, digest = %imported.info.id, pool, "image import finished");
                     let last = last_answer(&imported, progress.done());
                     // Notify the storage task, so that the next report includes the image.
@@ -218,7 +225,7 @@ impl Images {
         };
         let pools = super::local_first(self.storage.pools.iter());
         let image = blocking(move || {
-            for pool in &pools {
+            for pool in pools.iter().filter(|pool| !pool.damaged_images().contains(&id)) {
                 // A pool that could not be opened yet is skipped.
                 let Ok(pool) = pool.pool() else { continue };
                 match pool.open_image(id) {

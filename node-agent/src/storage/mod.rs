@@ -12,6 +12,7 @@
 //! - `validate`: the checks of the desired state that need no pool contents
 //! - `task`: executes the plan on blocking threads
 //! - `fetch_image`, `copy_volume`, `restore_volume`, `take_snapshot`: jobs of several pool calls
+//! - `verify_image`, `pool_record`: detect damaged images, and pools that are not mounted
 //! - `bases`: creates volumes from the earlier copies that migrations start from
 //! - `replica`: replicas between ZFS pools, which have a task of their own
 //! - `mappings`: unmaps the RBD volumes that no VMM needs
@@ -33,14 +34,15 @@ mod import;
 mod import_stream;
 mod mappings;
 mod plan;
+mod pool_record;
 mod pull_volume;
 mod read_volume;
 mod replica;
 mod restore_volume;
-mod shared_pool_record;
 mod take_snapshot;
 mod task;
 pub mod validate;
+mod verify_image;
 mod write_volume;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,7 +55,7 @@ use std::time::Duration;
 use drover_proto::agent::v1::{
     CopyCounters, ObservedBase, ObservedImage, ObservedPool, ObservedSnapshot, ObservedVolume,
 };
-use drover_proto::v1::VolumeState;
+use drover_proto::v1::{PoolState, VolumeState};
 use drover_storage::pool::PoolUsage;
 use drover_storage::pool::{ImageInfo, Pool};
 use drover_storage::{PoolError, PoolSpec};
@@ -67,11 +69,11 @@ pub use flag::PoolFlag;
 pub use images::{ImageResponses, Images, ImportResponses};
 use mappings::VolumeClaims;
 pub use plan::{DesiredStorage, VolumeUser};
+use pool_record::PoolRecord;
 pub use pull_volume::PullResponses;
 pub use read_volume::{VolumeResponses, Volumes};
 pub use replica::ReplicaServer;
 use replica::Replicas;
-use shared_pool_record::SharedPoolRecord;
 pub use task::{start, start_with};
 pub use write_volume::WriteResponses;
 
@@ -88,8 +90,9 @@ struct NodePool {
     opened: OnceLock<Arc<dyn Pool>>,
     /// This node's name.
     node: String,
-    /// The recorded identity of the shared pool behind this id.
-    shared_record: SharedPoolRecord,
+    /// The recorded identity of the shared pool or the directory behind this id.
+    record: PoolRecord,
+    images: verify_image::ImageVerdicts,
 }
 
 impl NodePool {
@@ -105,7 +108,7 @@ impl NodePool {
     /// The identity of a pool that several nodes share; empty for the node's own pool, and for a
     /// shared one that was never opened.
     fn shared_uid(&self) -> &str {
-        if self.is_shared() { self.shared_record.uid() } else { "" }
+        if self.is_shared() { self.record.uid() } else { "" }
     }
 
     fn pool(&self) -> Result<&Arc<dyn Pool>, Error> {
@@ -297,7 +300,12 @@ fn disks_in(view: &View, disks: &[Disk], name: impl Fn(usize) -> String) -> Disk
         match state {
             VolumeState::Ready => {}
             VolumeState::Failed => {
-                return Disks::Failed(format!("{}: {reason}", name(index)));
+                let pool = view.pools.iter().find(|pool| pool.id == disk.pool);
+                let reason = format!("{}: {reason}", name(index));
+                return match pool.is_some_and(|pool| pool.state() == PoolState::Failed) {
+                    true => Disks::Unavailable(reason),
+                    false => Disks::Failed(reason),
+                };
             }
             VolumeState::Creating | VolumeState::Unspecified if waits.is_some() => {}
             VolumeState::Creating | VolumeState::Unspecified => {

@@ -62,8 +62,10 @@ pub struct DesiredStorage {
     pub snapshots: Vec<WantedSnapshot>,
     /// The volumes of domains assigned to this node, by volume uid.
     pub used: BTreeMap<String, VolumeUser>,
-    /// An image that should exist in any pool.
+    /// The kernel of paravirtual guests, which should exist in any pool.
     pub kernel: Option<KernelImage>,
+    /// Other images that should exist in any pool.
+    pub images: Vec<KernelImage>,
     /// The bases that may exist.
     pub bases: Vec<WantedBase>,
 }
@@ -101,7 +103,7 @@ impl DesiredStorage {
         self.about(name).next().is_some()
             || self.wants_part(name)
             || self.updates().any(|(id, ..)| id.to_string() == name)
-            || self.kernel.as_ref().is_some_and(|kernel| kernel.digest == name)
+            || self.kernel.iter().chain(&self.images).any(|image| image.digest == name)
             || garbage.any(|garbage| {
                 [&garbage.volume_uid, &garbage.image_digest, &garbage.snapshot_uid]
                     .into_iter()
@@ -365,8 +367,8 @@ struct Planner<'a> {
 impl Planner<'_> {
     fn wanted_volumes(&mut self, wanted: &DesiredStorage) -> Fetches {
         let mut fetches = Fetches::new();
-        fetches.extend(wanted.kernel.as_ref().and_then(|kernel| {
-            Some((self.missing_copy(kernel)?, (kernel.sources.clone(), kernel.size_bytes)))
+        fetches.extend(wanted.kernel.iter().chain(&wanted.images).filter_map(|image| {
+            Some((self.missing_copy(image)?, (image.sources.clone(), image.size_bytes)))
         }));
         for volume in &wanted.volumes {
             let (state, reason) = match volume.uid.parse::<VolumeId>() {
@@ -389,17 +391,17 @@ impl Planner<'_> {
         fetches
     }
 
-    /// The copy of the guests' kernel to make, if no usable pool has one. Local pools come first.
-    fn missing_copy(&self, kernel: &KernelImage) -> Option<StorageObject> {
-        let image = kernel.digest.parse().ok()?;
+    /// The copy of an image to make, if no usable pool has one. Local pools with space come first.
+    fn missing_copy(&self, wanted: &KernelImage) -> Option<StorageObject> {
+        let image = wanted.digest.parse().ok()?;
         let usable = self
             .facts
             .pools
             .iter()
             .filter(|(_, pool)| pool.fault.is_none() && pool.inventory.is_some());
-        let mut inventories = usable.clone().flat_map(|(_, pool)| &pool.inventory);
-        let exists = inventories.any(|inventory| inventory.images.contains_key(&image));
-        let (pool, _) = usable.min_by_key(|(_, pool)| !pool.shared_uid.is_empty())?;
+        let exists = usable.clone().any(|(_, pool)| pool.has_image(image));
+        let (pool, _) =
+            usable.min_by_key(|(_, pool)| (pool.is_filling, !pool.shared_uid.is_empty()))?;
         (!exists).then(|| StorageObject { pool: pool.clone(), id: ObjectId::Image(image) })
     }
 
@@ -506,7 +508,7 @@ impl Planner<'_> {
             Ok(image) => image,
             Err(err) => return failed(err.to_string()),
         };
-        if inventory.images.contains_key(&image) {
+        if pool.has_image(image) {
             self.begin(&object, StorageWork::Clone { image, bytes: wanted.size_bytes });
             return self.unless_failed(&object, String::new());
         }
@@ -634,14 +636,18 @@ impl Planner<'_> {
     fn garbage_image(&mut self, wanted: &DesiredStorage, fetches: &Fetches, object: StorageObject) {
         let ObjectId::Image(id) = object.id else { return };
         let Some(seen) = self.facts.pools.get(&object.pool) else { return };
-        let Some(inventory) =
-            seen.inventory.as_ref().filter(|_| seen.fault.is_none() && seen.unsure().is_none())
+        let is_arriving = self.facts.running.contains_key(&object) && !seen.has_image(id);
+        let Some(inventory) = seen
+            .inventory
+            .as_ref()
+            .filter(|_| seen.fault.is_none() && seen.unsure().is_none() && !is_arriving)
         else {
             // It may exist, and must not be missing from the report.
             self.plan.images.push(ObservedImage {
                 digest: id.to_string(),
                 pool: object.pool,
                 size_bytes: 0,
+                damaged: false,
             });
             return;
         };
@@ -710,6 +716,7 @@ impl Planner<'_> {
                     digest: id.to_string(),
                     pool: pool.clone(),
                     size_bytes: info.bytes,
+                    damaged: seen.damaged_images.contains(id),
                 });
             }
         }

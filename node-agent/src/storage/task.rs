@@ -27,8 +27,8 @@ use super::plan::{
     DesiredStorage, EndedUpdate, Facts, ObjectId, PlannedSnapshot, PoolStatus, RunningWork,
     StorageObject, StorageWork, TRIES_MAX, WorkFailure, plan,
 };
+use super::pool_record::PoolRecord;
 use super::restore_volume::restore_volume;
-use super::shared_pool_record::SharedPoolRecord;
 use super::take_snapshot::{SnapshotError, TakenSnapshot};
 use super::{
     Command, NodePool, NodePools, PoolFlag, Replicas, StorageHandle, TransferProgress, View,
@@ -93,6 +93,12 @@ pub fn start_with(
     for pool in pools.iter().filter(|pool| pool.is_rbd()) {
         let sweep = super::mappings::sweep(Arc::clone(pool), Arc::clone(&claims));
         drover_telemetry::tasks::spawn("RBD mappings", sweep);
+    }
+    for pool in pools.iter().filter(|pool| !pool.is_shared()) {
+        drover_telemetry::tasks::spawn(
+            "image scrub",
+            super::verify_image::scrub(Arc::downgrade(pool)),
+        );
     }
     let (scanned_sink, scanned) = watch::channel(pools.is_empty());
     let replicas = Replicas::start(&pools, dialer.clone(), changed.clone());
@@ -170,8 +176,8 @@ fn pools(flags: &[PoolFlag], node: &str, state_dir: &Path) -> Result<Vec<Arc<Nod
         }
         let (overcommit, spec) = (flag.overcommit, flag.spec.clone());
         let (opened, node) = (OnceLock::new(), node.to_owned());
-        let shared_record = SharedPoolRecord::read(state_dir, &id)?;
-        pools.push(Arc::new(NodePool { id, overcommit, spec, opened, node, shared_record }));
+        let (record, images) = (PoolRecord::read(state_dir, &id, &spec)?, <_>::default());
+        pools.push(Arc::new(NodePool { id, overcommit, spec, opened, node, record, images }));
     }
     Ok(pools)
 }
@@ -292,6 +298,9 @@ impl StorageTask {
         let mut wake = self.scan_due(now);
         if let Some(due) = self.clean_up_due(now) {
             wake = wake.min(due);
+        }
+        for (status, pool) in self.statuses.values_mut().zip(self.pools.values()) {
+            status.damaged_images = pool.damaged_images();
         }
         let plan = plan(Facts {
             wanted: self.wanted.as_ref(),
@@ -653,6 +662,9 @@ impl StorageTask {
             used_bytes: usage.map_or(0, |usage| usage.used_bytes),
             sector_bytes: usage.and_then(|usage| usage.sector_bytes).unwrap_or(0),
             can_fence: pool.is_some_and(|pool| pool.is_rbd()),
+            encrypted: pool
+                .and_then(|pool| pool.opened.get()?.as_zfs())
+                .is_some_and(|zfs| zfs.is_encrypted()),
             overcommit: pool.map_or(1.0, |pool| pool.overcommit),
             shared_uid: pool.map_or_else(String::new, |pool| pool.shared_uid().to_owned()),
         }
@@ -681,8 +693,8 @@ pub(super) fn state_of(usage: Option<&PoolUsage>, fault: Option<String>) -> (Poo
 }
 
 /// Runs a job that consists of a single pool call. Blocks.
-fn call(pool: &NodePool, id: ObjectId, work: StorageWork) -> Result<JobOutcome, Error> {
-    let pool = pool.pool()?;
+fn call(own: &NodePool, id: ObjectId, work: StorageWork) -> Result<JobOutcome, Error> {
+    let pool = own.pool()?;
     Ok(match (work, id) {
         (StorageWork::Create { bytes }, ObjectId::Volume(id)) => {
             // A volume that an earlier attempt has made from a base is returned as it is.
@@ -701,6 +713,7 @@ fn call(pool: &NodePool, id: ObjectId, work: StorageWork) -> Result<JobOutcome, 
             JobOutcome::Renamed(bases::keep(&**pool, id)?)
         }
         (StorageWork::Clone { image, bytes }, ObjectId::Volume(id)) => {
+            own.verify_image(image)?;
             JobOutcome::Volume(pool.clone_image(id, image, bytes)?)
         }
         (StorageWork::CloneSnapshot { volume, snapshot, bytes }, ObjectId::Volume(id)) => {
@@ -715,6 +728,7 @@ fn call(pool: &NodePool, id: ObjectId, work: StorageWork) -> Result<JobOutcome, 
         }
         (StorageWork::Delete, ObjectId::Image(id)) => {
             pool.delete_image(id)?;
+            own.forget_image(id);
             JobOutcome::Deleted
         }
         // plan() produces no other combination.

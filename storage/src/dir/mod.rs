@@ -49,6 +49,11 @@ const FILES_MAX: usize = 1 << 20;
 /// Maximum attempts to create a draft: [`Pool::clean_up`] may remove one before it is locked.
 const DRAFT_TRIES_MAX: usize = 3;
 
+/// The file of an image in the directory pool at `root`.
+pub fn image_file(root: &Path, id: ImageId) -> PathBuf {
+    root.join("images").join(id.to_string())
+}
+
 /// A pool in a directory. See [`Pool`] for what it does.
 #[derive(Debug)]
 pub(crate) struct DirPool {
@@ -136,7 +141,7 @@ impl DirPool {
     }
 
     fn image_path(&self, id: ImageId) -> PathBuf {
-        self.root.join("images").join(id.to_string())
+        image_file(&self.root, id)
     }
 
     fn not_found(&self, what: String) -> PoolError {

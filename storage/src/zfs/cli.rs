@@ -10,7 +10,7 @@ use crate::{PoolError, Result};
 pub(super) const COMMAND_TIME_MAX: Duration = Duration::from_secs(120);
 /// An image's exact size, since its zvol is rounded up.
 pub(super) const IMAGE_BYTES: &str = "drover:bytes";
-const FIELDS: &str = "name,volsize,referenced,used,available,origin,drover:bytes";
+const FIELDS: &str = "name,volsize,referenced,used,available,origin,drover:bytes,keystatus";
 
 /// A dataset or a ZFS snapshot. Sizes that do not apply to its type are 0.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,6 +25,8 @@ pub(super) struct Dataset {
     /// The ZFS snapshot of which this is a clone, if that is in the pool's dataset.
     pub(super) origin: Option<String>,
     pub(super) image_bytes: Option<u64>,
+    /// Whether its key is loaded; `None` without encryption.
+    pub(super) has_key: Option<bool>,
 }
 
 impl ZfsPool {
@@ -105,7 +107,7 @@ pub(super) fn parse(root: &str, listing: &str) -> Result<Vec<Dataset>> {
     let number = |text: &str| if text == "-" { Some(0) } else { text.parse().ok() };
     let child = |name: &str| Some(name.strip_prefix(root)?.strip_prefix('/')?.to_owned());
     let row = |line: &str| {
-        let [name, bytes, referenced, used, available, origin, image_bytes] =
+        let [name, bytes, referenced, used, available, origin, image_bytes, key] =
             line.split('\t').collect::<Vec<_>>().try_into().ok()?;
         Some(Dataset {
             name: name.strip_prefix(root)?.trim_start_matches('/').to_owned(),
@@ -115,6 +117,7 @@ pub(super) fn parse(root: &str, listing: &str) -> Result<Vec<Dataset>> {
             available_bytes: number(available)?,
             origin: child(origin),
             image_bytes: image_bytes.parse().ok(),
+            has_key: ["available", "unavailable"].contains(&key).then_some(key == "available"),
         })
     };
     let invalid =

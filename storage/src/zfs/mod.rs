@@ -19,6 +19,7 @@ mod cli;
 mod delete;
 mod device;
 mod draft;
+pub mod health;
 mod names;
 mod ranges;
 pub mod replica;
@@ -46,9 +47,10 @@ use crate::reader::DiskReader;
 use crate::{PoolError, Result, sparse};
 
 /// Installs ZFS from Debian's `contrib` component.
-pub const INSTALL_COMMAND: &str =
-    "apt-get install linux-headers-$(uname -r) zfs-dkms zfsutils-linux && modprobe zfs";
+pub const INSTALL_COMMAND: &str = "apt-get install linux-headers-amd64 linux-headers-$(uname -r) zfs-dkms zfsutils-linux && modprobe zfs";
 
+/// Read by zfs-auto-snapshot and similar tools.
+const AUTO_SNAPSHOT: &str = "com.sun:auto-snapshot";
 /// The `volblocksize` of new zvols. `docs/zfs.md` has the measurements.
 const BLOCK_BYTES: u64 = 16 << 10;
 const GRAIN_BYTES: u64 = 1 << 20;
@@ -63,6 +65,8 @@ pub struct ZfsPool {
     /// The names of the drafts that this process is working on.
     drafts: Arc<Mutex<BTreeSet<String>>>,
     tree: Arc<Mutex<()>>,
+    /// As of the last scan.
+    is_encrypted: Arc<AtomicBool>,
 }
 
 impl ZfsPool {
@@ -86,22 +90,43 @@ impl ZfsPool {
                 "the dataset ignores flushes, so a power failure would lose guests' data; run: zfs \
                  set sync=standard {dataset}"
             ),
-            [.., "dev"] => return arc::apply_limit().map(|()| pool),
+            [.., "dev"] => return pool.prepare(),
             // The change would also remove the partitions of other programs' zvols.
             _ if !pool.list()?.unrecognized.is_empty() => format!(
                 "the dataset contains other datasets; create an empty one, such as {dataset}/drover"
             ),
             _ => {
                 pool.zfs(&["set", "volmode=dev", "snapdev=hidden", dataset])?;
-                return arc::apply_limit().map(|()| pool);
+                return pool.prepare();
             }
         };
         Err(pool.unusable(problem))
     }
 
+    /// Foreign snapshots keep a volume from being deleted, so the usual snapshot tools are told to skip
+    /// a dataset that holds nothing else.
+    fn prepare(self) -> Result<Self> {
+        let value = self.zfs(&["list", "-H", "-o", AUTO_SNAPSHOT, &self.dataset])?;
+        if value.trim() != "false" && self.list()?.unrecognized.is_empty() {
+            self.zfs(&["set", &format!("{AUTO_SNAPSHOT}=false"), &self.dataset])?;
+        }
+        arc::apply_limit().map(|()| self)
+    }
+
+    /// Whether the dataset has ZFS's native encryption.
+    pub fn is_encrypted(&self) -> bool {
+        self.is_encrypted.load(Ordering::Relaxed)
+    }
+
     fn new(dataset: &str) -> Self {
         let spec = PoolSpec::Zfs { dataset: dataset.into() };
-        Self { spec, dataset: dataset.into(), drafts: Arc::default(), tree: Arc::default() }
+        Self {
+            spec,
+            dataset: dataset.into(),
+            drafts: Arc::default(),
+            tree: Arc::default(),
+            is_encrypted: Arc::default(),
+        }
     }
 
     fn unusable(&self, reason: String) -> PoolError {
@@ -165,6 +190,12 @@ impl ZfsPool {
 
     fn usage_of(&self, root: Option<&Dataset>) -> Result<PoolUsage> {
         let root = root.ok_or_else(|| self.unusable("the dataset no longer exists".into()))?;
+        self.is_encrypted.store(root.has_key.is_some(), Ordering::Relaxed);
+        // ZFS lists the zvols of a locked dataset, but creates no devices for them.
+        if root.has_key == Some(false) {
+            let command = format!("zfs load-key -r {}", self.zpool());
+            return Err(self.unusable(format!("the dataset's key is not loaded; run: {command}")));
+        }
         let degraded = self.state().filter(|state| state == "DEGRADED");
         Ok(PoolUsage {
             bytes: root.used_bytes + root.available_bytes,

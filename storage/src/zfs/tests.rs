@@ -9,7 +9,7 @@ use super::*;
 fn datasets(rows: &[(&str, &str)]) -> Vec<Dataset> {
     let row = |(name, origin): &(&str, &str)| {
         let origin = if origin.is_empty() { "-".into() } else { format!("tank/a/{origin}") };
-        format!("tank/a/{name}\t1048576\t57344\t0\t-\t{origin}\t-\n")
+        format!("tank/a/{name}\t1048576\t57344\t0\t-\t{origin}\t-\t-\n")
     };
     cli::parse("tank/a", &rows.iter().map(row).collect::<String>()).unwrap()
 }

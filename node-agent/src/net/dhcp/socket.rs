@@ -66,11 +66,12 @@ pub fn close_all() {
     let all = Vec::from_iter(open.iter().copied());
     std::thread::scope(|scope| {
         for part in all.chunks(all.len().div_ceil(CLOSING_THREADS).max(1)) {
-            // SAFETY: the lock keeps the descriptors open, and dup3 leaves them valid for their owners.
-            let close = || {
-                part.iter().for_each(|fd| unsafe {
-                    libc::dup3(null.as_raw_fd(), *fd, libc::O_CLOEXEC);
-                })
+            let null = &null;
+            let close = move || {
+                for fd in part {
+                    // SAFETY: the lock keeps the descriptors open, and dup3 leaves them valid for their owners.
+                    unsafe { libc::dup3(null.as_raw_fd(), *fd, libc::O_CLOEXEC) };
+                }
             };
             // Without a thread, the exit closes them.
             let _ = std::thread::Builder::new().spawn_scoped(scope, close);

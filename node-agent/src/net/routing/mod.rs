@@ -51,6 +51,7 @@ use ipnet::IpNet;
 use prost::Message;
 use tokio::sync::watch;
 
+pub(crate) use self::nat::BootCounter;
 use self::nat::Nat;
 pub use self::nat::NatExports;
 use self::pass::Pass;
@@ -196,6 +197,11 @@ impl Router {
         if routes != self.desired.routes {
             self.desire(DesiredRouting { routes, ..(*self.desired).clone() }).await;
         }
+    }
+
+    /// Removes the NAT connections of the domains whose counter has risen. The keys are uids.
+    pub(crate) async fn note_boots(&mut self, counter: BootCounter, counts: BTreeMap<String, u64>) {
+        self.nat.note_boots(counter, counts).await;
     }
 
     /// Notes the MTU that these domains' private networks need between nodes.
@@ -355,7 +361,7 @@ impl Router {
         let pass = pass.map_err(|error| error.to_string())?;
         self.status.send_modify(|status| status.underlay_mtu = pass.underlay_mtu);
         // NAT needs the routed bridge. No packet of a shared address passes without it.
-        let translated = self.nat.apply(&self.desired).await;
+        let translated = self.nat.apply(&self.desired, self.config.tunnel_mtu()).await;
         self.announcements.retain(|entry, _| !pass.removed_proxies.contains(entry));
         for (uplink, address) in pass.added_proxies {
             announce(&uplink, address);
@@ -384,6 +390,11 @@ impl Router {
 impl RoutingConfig {
     fn ip_header_bytes(&self) -> u32 {
         if self.tunnel_address.is_ipv4() { 20 } else { IPV6_BYTES }
+    }
+
+    /// The largest IP packet that passes between nodes without fragments.
+    fn tunnel_mtu(&self) -> u32 {
+        self.underlay_mtu().saturating_sub(VXLAN_BYTES + self.ip_header_bytes())
     }
 
     /// The MTU of the interface with the tunnel address, or of the uplinks if that is a loopback.

@@ -1,5 +1,9 @@
 //! The state of one pool, as a plan needs it.
 
+use std::collections::BTreeSet;
+
+use drover_storage::pool::ImageId;
+
 use super::{Inventory, validate};
 
 /// A pool, as the last scan found it.
@@ -16,9 +20,17 @@ pub(in crate::storage) struct PoolStatus {
     pub(in crate::storage) is_stale: bool,
     /// The pool is above its usage threshold, and no base was deleted since that was measured.
     pub(in crate::storage) is_filling: bool,
+    /// The images that do not match their digests.
+    pub(in crate::storage) damaged_images: BTreeSet<ImageId>,
 }
 
 impl PoolStatus {
+    /// Whether the pool has a copy of the image that is not known to be damaged.
+    pub(super) fn has_image(&self, id: ImageId) -> bool {
+        self.inventory.as_ref().is_some_and(|inventory| inventory.images.contains_key(&id))
+            && !self.damaged_images.contains(&id)
+    }
+
     /// The reason why the inventory may be incomplete, if any.
     pub(super) fn unsure(&self) -> Option<&'static str> {
         match &self.inventory {

@@ -348,7 +348,11 @@ impl DomainActivity {
 }
 
 impl LastJob {
-    fn is_due(&self, work: &ReplicaWork) -> bool {
-        self.repeat.as_ref().is_none_or(|(last, due)| last != work || Instant::now() >= *due)
+    fn is_due(&mut self, work: &ReplicaWork) -> bool {
+        let Some((last, due)) = &mut self.repeat else { return true };
+        if work.is_for_new_owner(last) {
+            (*last, *due) = (work.clone(), Instant::now() + plan::NEW_OWNER_DELAY);
+        }
+        last != work || Instant::now() >= *due
     }
 }

@@ -15,6 +15,8 @@ use uuid::Uuid;
 /// The backoff after failures. A transfer starts again from its beginning, so it is costly.
 const RETRY_MIN: Duration = Duration::from_secs(2);
 const RETRY_MAX: Duration = Duration::from_secs(60);
+/// The controller knows a round's age only to two seconds, and must see that it follows the transfer.
+pub(super) const NEW_OWNER_DELAY: Duration = Duration::from_secs(3);
 
 /// The part of the desired state that concerns replicas, by domain uid.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -105,6 +107,11 @@ impl DesiredReplicas {
 }
 
 impl ReplicaWork {
+    /// Whether the domain was transferred since the `last` work.
+    pub(super) fn is_for_new_owner(&self, last: &Self) -> bool {
+        matches!((self, last), (Self::Pull(new), Self::Pull(old)) if new.owner_generation != old.owner_generation)
+    }
+
     /// The time until the same work is due again, after an attempt that took `duration`.
     pub(super) fn pause(&self, failures: u32, duration: Duration) -> Duration {
         match (self, failures) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_storage::pool::{
-    Contents, FillLevel, FillThresholds, PoolUsage, SnapshotInfo, VolumeInfo,
+    Contents, FillLevel, FillThresholds, PoolSpec, PoolUsage, SnapshotInfo, VolumeInfo,
 };
 use tokio::time::Instant;
 
@@ -218,15 +218,22 @@ fn merge(
 
 /// Lists what a pool holds. A pool that could not be opened before is opened first. Blocks.
 fn open_and_scan(pool: &NodePool) -> Result<(Contents, PoolUsage), Error> {
+    let check_mounted = || match &pool.spec {
+        PoolSpec::Dir { path } => pool.record.verify_directory(path),
+        _ => Ok(()),
+    };
     if pool.opened.get().is_none() {
+        check_mounted()?;
         let opened = drover_storage::pool::open(&pool.spec, &pool.node)?;
         if let Some(uid) = opened.shared_uid() {
-            pool.shared_record.verify(&pool.id, uid)?;
+            pool.record.verify(&pool.id, uid)?;
         }
         // Scans of a pool are serialised, so it cannot have been opened concurrently.
         let _ = pool.opened.set(opened);
     }
-    Ok(pool.pool()?.scan()?)
+    let scanned = pool.pool()?.scan();
+    check_mounted()?;
+    Ok(scanned?)
 }
 
 /// Removes the drafts that a crash or a failure has left in a pool. Blocks.

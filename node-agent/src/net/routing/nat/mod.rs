@@ -41,6 +41,15 @@ const RETENTION: Duration = Duration::from_secs(60);
 /// More than one, because a tap may be closed for a moment while its VMM is replaced.
 const STOPPED_CHECKS: u32 = 3;
 
+/// A count that rises when a guest boots.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum BootCounter {
+    /// The controller's start generation.
+    Starts,
+    /// The guest's reboots in its VMM.
+    Reboots,
+}
+
 /// Reconciles the node's NAT tables, which exist only while a route needs them.
 #[derive(Debug)]
 pub(super) struct Nat {
@@ -50,6 +59,8 @@ pub(super) struct Nat {
     interfaces: BTreeMap<String, Interface>,
     /// The desired state is still that of the previous agent process.
     is_resuming: bool,
+    /// The last value of each [`BootCounter`], by domain uid.
+    boots: [BTreeMap<String, u64>; 2],
     pub(super) exports: NatExports,
     pub(super) dialer: Dialer,
 }
@@ -59,6 +70,7 @@ pub(super) struct Nat {
 struct Installed {
     /// The index of the routed bridge, to which the steering chain is bound.
     bridge: u32,
+    tunnel_mtu: u32,
     /// The script that has filled the maps that all interfaces share.
     elements: String,
     /// The interfaces that have chains and maps, with their settings if those are known.
@@ -80,19 +92,24 @@ impl Nat {
             installed: None,
             interfaces: BTreeMap::new(),
             is_resuming: true,
+            boots: Default::default(),
             exports: NatExports::default(),
             dialer: Dialer::plain(),
         }
     }
 
     /// Starts no process if nothing has changed. An invalid mapping does not hold up the others.
-    pub(super) async fn apply(&mut self, desired: &DesiredRouting) -> Result<(), String> {
+    pub(super) async fn apply(
+        &mut self,
+        desired: &DesiredRouting,
+        tunnel_mtu: u32,
+    ) -> Result<(), String> {
         let (mappings, error) = Mapping::all(desired);
         let local = mappings.iter().filter(|mapping| mapping.is_local());
         let local: BTreeMap<_, _> = local.map(|mapping| (mapping.name(), mapping)).collect();
         self.note_interfaces(&local);
         if !mappings.is_empty() || !self.interfaces.is_empty() {
-            let installed = self.install(&mappings, &local).await;
+            let installed = self.install(&mappings, &local, tunnel_mtu).await;
             installed.map_err(|why| format!("cannot set up NAT: {why}"))?;
         } else if self.installed.is_some() {
             nft(&(removal("bridge") + &removal("netdev"))).await?;
@@ -119,11 +136,14 @@ impl Nat {
         &mut self,
         mappings: &[Mapping],
         local: &BTreeMap<String, &Mapping>,
+        tunnel_mtu: u32,
     ) -> Result<(), String> {
         let bridge = index_of(&ManagedBridge::Routed.to_string()).map_err(|why| why.to_string())?;
         let (before, mut script) = match self.installed.take() {
-            Some(installed) if installed.bridge == bridge => (installed, String::new()),
-            _ => (Installed::read().await?, rules::table() + &steering::table()),
+            Some(installed) if (installed.bridge, installed.tunnel_mtu) == (bridge, tunnel_mtu) => {
+                (installed, String::new())
+            }
+            _ => (Installed::read().await?, rules::table(tunnel_mtu) + &steering::table()),
         };
         for (name, mapping) in local {
             script += &self.changes(name, mapping, &before);
@@ -146,7 +166,7 @@ impl Nat {
             interfaces.insert(name.clone(), Some(mapping.clone()));
             self.interfaces.entry(name.clone()).or_default().follow(mapping, &self.dialer);
         }
-        self.installed = Some(Installed { bridge, elements, interfaces });
+        self.installed = Some(Installed { bridge, tunnel_mtu, elements, interfaces });
         Ok(())
     }
 
@@ -198,11 +218,28 @@ impl Nat {
                 script += &rules::set_connections(name, &[]);
             }
         }
-        if !script.is_empty()
-            && let Err(why) = nft(&script).await
-        {
-            tracing::warn!(why, "cannot remove the NAT connections of a stopped guest");
-        }
+        forget_connections(&script).await;
+    }
+
+    /// A guest that boots has no connections, even if its tap never lost its carrier.
+    pub(super) async fn note_boots(&mut self, counter: BootCounter, counts: BTreeMap<String, u64>) {
+        let before = std::mem::replace(&mut self.boots[counter as usize], counts);
+        let now = &self.boots[counter as usize];
+        let has_booted =
+            |uid: &String| before.get(uid).zip(now.get(uid)).is_some_and(|(old, new)| new > old);
+        let interfaces = self.installed.iter().flat_map(|installed| &installed.interfaces);
+        let booted = interfaces
+            .filter(|(_, mapping)| mapping.as_ref().is_some_and(|it| has_booted(&it.domain_uid)));
+        let script: String = booted.map(|(name, _)| rules::set_connections(name, &[])).collect();
+        forget_connections(&script).await;
+    }
+}
+
+async fn forget_connections(script: &str) {
+    if !script.is_empty()
+        && let Err(why) = nft(script).await
+    {
+        tracing::warn!(why, "cannot remove the NAT connections of a guest that has stopped");
     }
 }
 

@@ -8,6 +8,9 @@
 //!
 //! An outgoing connection is an element of `out-NAME`, which gives its public port, and one of
 //! `in-NAME`, which gives the guest's. Only the guest's packets create them and keep them alive.
+//!
+//! `closing-NAME` remembers the guest's FIN, and `fin-NAME` the peer's. A connection with both, or with a
+//! reset, is in `closed-NAME`, and gives up its port when no free one is found.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -24,14 +27,25 @@ use crate::net::routing::links::GATEWAY_MAC;
 pub(super) const ESTABLISHED_SECONDS: u32 = 3 * 3600;
 /// For a TCP connection that opens or closes: as long as Linux's TIME-WAIT.
 const TRANSITORY_SECONDS: u32 = 60;
+/// After the guest's FIN, while the peer may still send (RFC 5382).
+const HALF_CLOSED_SECONDS: u32 = 240;
 /// As in the firewall.
 const UDP_SECONDS: u32 = 180;
-/// For DNS and ping. Each lookup takes another port towards the same server.
-const QUERY_SECONDS: u32 = 10;
+/// Each lookup takes another port towards the same server.
+const DNS_SECONDS: u32 = 10;
+/// RFC 5508.
+const PING_SECONDS: u32 = 60;
+/// A connection that is refused again within this time gets an ICMP error (RFC 6888). The first packet
+/// is only dropped, because its retransmission may find a port.
+const REFUSED_SECONDS: u32 = 3;
+/// The IPv4 and TCP headers.
+const HEADER_BYTES: u32 = 40;
 /// The kernel ends a hold this long after the first dropped packet, in case the agent has died (I4).
 pub(super) const HOLD_SECONDS: u64 = 20;
 /// With three quarters of the ports taken, one search in a hundred fails.
 const RANDOM_ATTEMPTS: usize = 15;
+/// A range of up to this many ports is searched completely.
+const SEARCHED_PORTS_MAX: usize = 32;
 /// Only the first fragment has a port, so a flood of the others could not be traced to a guest.
 const FRAGMENT_RATE: &str = "limit rate over 2000/second burst 2000 packets";
 
@@ -107,7 +121,7 @@ const IN: Direction = Direction {
 };
 
 /// Creates or updates the parts that all interfaces share, and keeps the others.
-pub(super) fn table() -> String {
+pub(super) fn table(tunnel_mtu: u32) -> String {
     let taps = "type ifname; size 65535; flags dynamic,timeout";
     // Prerouting is after the firewall and before the return paths; postrouting is the reverse.
     let mut text = format!(
@@ -132,7 +146,7 @@ pub(super) fn table() -> String {
     );
     text += &chain("hold", &hold);
     for direction in [OUT, IN] {
-        text.extend([direction.read(), direction.write(), direction.write_error()]);
+        text.extend([direction.read(), direction.write(tunnel_mtu), direction.write_error()]);
     }
     text
 }
@@ -171,13 +185,18 @@ impl Direction {
 
     /// Setting a named field updates the checksum, and setting a raw one does not. In UDP, 0 means none.
     /// A named port can be set only from another, so the new one passes through the remote port's field.
-    fn write(&self) -> String {
+    ///
+    /// Containers in a guest ignore its MTU, so the MSS is lowered to fit the tunnel. That also applies on
+    /// the ingress, because the guest may migrate.
+    fn write(&self, tunnel_mtu: u32) -> String {
+        let mss = tunnel_mtu.saturating_sub(HEADER_BYTES).max(536);
         let Self { name, own_port: (port, raw_port), other_port: (other, raw_other), .. } = self;
         let ((_, new), accept) = (self.translation(), self.accept());
         let (stage, restore) = (copy(raw_other, new), copy(raw_other, self.remote_port));
         let set_raw = copy(raw_port, new);
         let rules = format!(
-            "ip protocol tcp {stage} tcp {port} set tcp {other} {restore} {accept}
+            "tcp flags & syn == syn tcp option maxseg size > {mss} tcp option maxseg size set {mss}
+             ip protocol tcp {stage} tcp {port} set tcp {other} {restore} {accept}
              udp checksum 0 {set_raw} {accept}
              ip protocol udp {stage} udp {port} set udp {other} {restore} {accept}
              icmp id set {new} {accept}
@@ -287,52 +306,103 @@ pub(super) fn update(mapping: &Mapping) -> String {
     let (outgoing, incoming): (Vec<_>, Vec<_>) = forwards.unzip();
     let numbered = ports.iter().enumerate().map(|(index, port)| format!("{index} : {port}"));
     [
+        auxiliary_sets(&name, mapping.max_connections),
+        // A socket's port may have got a forward.
+        fill("map bridge", &format!("sockets-{name}"), []),
         fill("map bridge", &format!("forwards-out-{name}"), outgoing),
         fill("map bridge", &format!("forwards-in-{name}"), incoming),
         fill("map bridge", &format!("ports-{name}"), numbered),
-        timeout_chains(&name),
-        from_guest(mapping, &name, ports.len()),
+        timeout_chains(mapping, &name),
+        from_guest(mapping, &name, &ports),
         to_guest(mapping, &name),
     ]
     .concat()
 }
 
-/// The last packet of a TCP connection looks like any other, so `closing-NAME` remembers the FIN.
-fn timeout_chains(name: &str) -> String {
-    let key = OUT.key(OUT.guest_port);
-    let [established, transitory, udp, query] =
-        [ESTABLISHED_SECONDS, TRANSITORY_SECONDS, UDP_SECONDS, QUERY_SECONDS]
-            .map(|seconds| OUT.keep(name, seconds));
+/// Creates the sets that an interface from 0.4.0 lacks. They are not migrated.
+fn auxiliary_sets(name: &str, size: u32) -> String {
+    let (port, key) = (OUT.guest_port, OUT.key(OUT.guest_port));
+    let bounded = format!("size {size}; flags dynamic,timeout; timeout {TRANSITORY_SECONDS}s");
+    format!(
+        "table bridge {TABLE} {{
+  set fin-{name} {{ typeof {key}; {bounded}; }}
+  set closed-{name} {{ typeof {key}; {bounded}; }}
+  map sockets-{name} {{ typeof {port} : {port}; {bounded}; }}
+}}
+"
+    )
+}
+
+/// The rules for a packet that gets no connection. An ICMP error goes to the restored addresses.
+fn refusal(mapping: &Mapping, name: &str) -> String {
+    let (key, private, gateway) = (OUT.key(OUT.guest_port), mapping.private, OUT.gateway);
+    format!(
+        "{key} != @closing-{name} update @closing-{name} {{ {key} timeout {REFUSED_SECONDS}s }} goto refuse
+         limit rate 100/second ip saddr set {private} {gateway} set {} reject with icmp type host-unreachable
+         goto refuse",
+        number(GATEWAY_MAC)
+    )
+}
+
+/// `open-NAME` creates a connection, after removing a closed one from its port. `renew-NAME` follows an
+/// existing one: the last packet of a TCP connection looks like any other.
+fn timeout_chains(mapping: &Mapping, name: &str) -> String {
+    let Direction { guest_port, public_port, header_ports, .. } = OUT;
+    let [key, public] = [guest_port, public_port].map(|port| OUT.key(port));
+    let [established, half_closed, transitory, udp, dns, ping] = [
+        ESTABLISHED_SECONDS,
+        HALF_CLOSED_SECONDS,
+        TRANSITORY_SECONDS,
+        UDP_SECONDS,
+        DNS_SECONDS,
+        PING_SECONDS,
+    ]
+    .map(|seconds| OUT.keep(name, seconds));
+    // An earlier connection or refusal may have left the key in `closing-NAME`.
+    let first = transitory.replace("goto", &format!("delete @closing-{name} {{ {key} }} goto"));
     let open = format!(
-        "ip protocol tcp {transitory}
+        "tcp flags & syn == syn {public} @closed-{name} {guest_port} set {public} map @in-{name} \
+           delete @out-{name} {{ {key} : {public_port} }} delete @closing-{name} {{ {key} }} \
+           delete @in-{name} {{ {public} : {guest_port} }}
+         tcp flags & syn == syn {header_ports} set @th,0,32 \
+           delete @fin-{name} {{ {public} }} delete @closed-{name} {{ {public} }}
+         tcp flags & syn == syn {first}
+         ip protocol tcp {transitory}
+         udp dport != 53 update @sockets-{name} {{ {guest_port} timeout {UDP_SECONDS}s : {public_port} }}
          udp dport != 53 {udp}
-         {query}
-         goto refuse"
+         udp dport 53 {dns}
+         ip protocol icmp {ping}
+         {}",
+        refusal(mapping, name)
     );
     let renew = format!(
         "tcp flags & (fin|syn|rst) == 0 {key} != @closing-{name} {established}
-         tcp flags & syn == 0 update @closing-{name} {{ {key} }}
-         tcp flags & syn == syn delete @closing-{name} {{ {key} }}
+         tcp flags & (syn|rst) == 0 {public} != @fin-{name} {public} != @closed-{name} \
+           update @closing-{name} {{ {key} timeout {HALF_CLOSED_SECONDS}s }} {half_closed}
+         tcp flags & syn == 0 update @closing-{name} {{ {key} }} update @closed-{name} {{ {public} }}
          goto open-{name}"
     );
     chain(&format!("open-{name}"), &open) + &chain(&format!("renew-{name}"), &renew)
 }
 
-/// The first choice of a port depends only on the guest's port. A socket then normally has one public
-/// port for all its peers, as STUN needs, and gets it again if the maps are lost.
-fn from_guest(mapping: &Mapping, name: &str, port_count: usize) -> String {
+/// A UDP socket keeps its public port for all its peers if it can, as STUN needs. The next choice depends
+/// only on the guest's port, so a connection normally gets its port again if the maps are lost.
+fn from_guest(mapping: &Mapping, name: &str, ports: &[u32]) -> String {
     let Direction { gateway, guest_port, public_port, remote_address, .. } = OUT;
-    let [connection, forward] = OUT.lookups(name, PROTOCOL, remote_address);
-    let attempt = |index: String| {
-        let key = OUT.key(public_port);
-        format!(
-            "{public_port} set {index} map @ports-{name} {key} != @in-{name} goto open-{name}\n"
-        )
-    };
+    let ([connection, forward], key) =
+        (OUT.lookups(name, PROTOCOL, remote_address), OUT.key(public_port));
     // The kernel rejects a smaller modulus.
-    let count = port_count.max(2);
-    let first = attempt(format!("jhash {guest_port} mod {count} seed 1"));
-    let others = attempt(format!("numgen random mod {count}")).repeat(RANDOM_ATTEMPTS);
+    let count = ports.len().max(2);
+    let mut candidates = vec![format!("jhash {guest_port} mod {count} seed 1 map @ports-{name}")];
+    match ports.len() <= SEARCHED_PORTS_MAX {
+        true => candidates.extend(ports.iter().map(u32::to_string)),
+        false => candidates
+            .extend(vec![format!("numgen random mod {count} map @ports-{name}"); RANDOM_ATTEMPTS]),
+    }
+    let search = |condition: String| {
+        let rule = |port| format!("{public_port} set {port} {key} {condition} goto open-{name}\n");
+        candidates.iter().map(rule).collect::<String>()
+    };
     let rules = format!(
         "{gateway} != {} drop
          {LATER_FRAGMENT} ip protocol != tcp ip protocol != udp ip protocol != icmp drop
@@ -341,19 +411,26 @@ fn from_guest(mapping: &Mapping, name: &str, port_count: usize) -> String {
          {forward} goto write-out
          {connection} goto renew-{name}
          jump hold
-         {first}{others}goto refuse",
+         ip protocol udp {public_port} set {guest_port} map @sockets-{name} {key} != @in-{name} goto open-{name}
+         {}{}{}",
         number(GATEWAY_MAC),
         OUT.prologue(name, "ip saddr", mapping.public),
+        search(format!("!= @in-{name}")),
+        search(format!("@closed-{name} tcp flags & syn == syn")),
+        refusal(mapping, name),
     );
     chain(&format!("from-{name}"), &rules)
 }
 
-/// A guest does not answer a reset, so the reset itself shortens the timeout.
+/// A guest does not answer a reset, so the reset itself closes the connection.
 fn to_guest(mapping: &Mapping, name: &str) -> String {
     let [connection, forward] = IN.lookups(name, PROTOCOL, IN.remote_address);
+    let public = IN.key(IN.public_port);
     let rules = format!(
         "{}
+         tcp flags & rst == rst {connection} update @closed-{name} {{ {public} }}
          tcp flags & rst == rst {connection} {}
+         tcp flags & fin == fin {connection} update @fin-{name} {{ {public} }}
          {connection} goto write-in
          {forward} goto write-in
          drop",
@@ -375,12 +452,12 @@ pub(super) fn dispatch(local: &BTreeMap<String, &Mapping>) -> String {
 
 /// Removes what [`create`] and [`update`] have added.
 pub(super) fn remove(name: &str) -> String {
-    let mut text = String::new();
+    let mut text = auxiliary_sets(name, 1);
     for (command, objects) in [
         ("flush chain", "from to renew open"),
         ("delete chain", "from to renew open"),
-        ("delete map", "out in forwards-out forwards-in ports"),
-        ("delete set", "closing"),
+        ("delete map", "out in forwards-out forwards-in ports sockets"),
+        ("delete set", "closing fin closed"),
     ] {
         for object in objects.split(' ') {
             let _ = writeln!(text, "{command} bridge {TABLE} {object}-{name}");

@@ -20,8 +20,9 @@ const DESTINATION: &str = "@ll,0,48";
 const READ_PORT: &str = "@ll,0,32 set @th,0,32";
 const PORT: &str = "@ll,16,16";
 const DATAGRAM: &str = "ip saddr . ip daddr . ip protocol . ip id";
-/// One guest's share of the map `fragments` is about a hundredth.
-const FRAGMENTED_RATE: &str = "limit rate over 1000/second burst 1000 packets";
+/// Full-sized datagrams at 1.2 Gbit/s. The fragments of one arrive together, so the map `fragments`
+/// forgets them quickly, and one guest's share of it stays below a tenth.
+const FRAGMENTED_RATE: &str = "limit rate over 100000/second burst 2000 packets";
 
 /// Replaces the table with one that knows no guest.
 ///
@@ -37,7 +38,7 @@ pub(super) fn table() -> String {
             r#"table netdev {TABLE} {{
   map ranges {{ typeof ip daddr . {PORT} : {DESTINATION}; flags interval; }}
   map ingresses {{ typeof ip daddr : {DESTINATION}; }}
-  map fragments {{ typeof {DATAGRAM} : {DESTINATION}; size 400000; flags dynamic,timeout; timeout 2s; }}
+  map fragments {{ typeof {DATAGRAM} : {DESTINATION}; size 400000; flags dynamic,timeout; timeout 250ms; gc-interval 100ms; }}
   set fragmented {{ typeof {DESTINATION}; size 65535; flags dynamic,timeout; timeout 1m; }}
   chain steered {{
     ip frag-off & 0x2000 == 0 accept
