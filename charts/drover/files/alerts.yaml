@@ -65,6 +65,27 @@ groups:
         annotations:
           summary: "The controllers' CA certificate expires within 30 days."
           runbook: alerts.md#droverauthorityexpires
+      - alert: DroverRootExpires
+        expr: drover_root_certificate_validity_seconds < 90 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster's root certificate expires within 90 days."
+          runbook: alerts.md#droverrootexpires
+      - alert: DroverWebCertificateExpires
+        expr: drover_web_certificate_validity_seconds < 14 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The HTTPS certificate of the web port expires within 14 days."
+          runbook: alerts.md#droverwebcertificateexpires
+      - alert: DroverTokenExpires
+        expr: drover_tokens_expiring > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A token that is in use expires within 14 days."
+          runbook: alerts.md#drovertokenexpires
       - alert: DroverNodeCertificateExpires
         expr: drover_node_certificate_validity_seconds < 2 * 86400
         for: 10m
@@ -79,6 +100,13 @@ groups:
         annotations:
           summary: "Node {{ $labels.drover_node_name }} has domains and is unreachable."
           runbook: alerts.md#drovernodelost
+      - alert: DroverNodeImpaired
+        expr: drover_node_impaired == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Node {{ $labels.drover_node_name }} is connected, but accepts no new domains."
+          runbook: alerts.md#drovernodeimpaired
       - alert: DroverDomainsFailed
         expr: max by (job) (drover_cluster_domains{drover_domain_state="failed"}) > 0
         for: 10m

@@ -7,7 +7,7 @@ import { Banner, html, Loaded, Meter, useApi } from "../ui/kit.js";
 export function stateOf(node) {
   if (word(node.state) !== "ready") return word(node.state);
   if (node.inMaintenance && word(node.drainState) !== "draining") return "in maintenance";
-  return word(node.drainState) || (node.cordoned ? "cordoned" : "ready");
+  return word(node.drainState) || (node.cordoned ? "cordoned" : node.fault ? "impaired" : "ready");
 }
 
 export function NodeLoad({ node, pools = [] }) {

@@ -16,7 +16,7 @@ import { percentOf, Share } from "./parts/share.js";
 
 /** @typedef {import("../ui/kit.js").PageProps} PageProps */
 
-const STATES = ["ready", "cordoned", "draining", "drained", "incomplete", "in maintenance", "lost", "dead"];
+const STATES = ["ready", "impaired", "cordoned", "draining", "drained", "incomplete", "in maintenance", "lost", "dead"];
 
 /** @type {Record<string, (node: Api.Node) => string | number | undefined>} */
 const KEYS = {

@@ -17,7 +17,7 @@ import { messageOf } from "./wording.js";
 /** @type {[Tone, RegExp][]} */
 const TONES = [
   ["good", /^(running|ready|succeeded|active|assigned|ok)$/],
-  ["warn", /^(suspended|isolated|cordoned|drained|incomplete|in maintenance|warning|rescue)$/],
+  ["warn", /^(suspended|isolated|cordoned|impaired|drained|incomplete|in maintenance|warning|rescue)$/],
   ["bad", /^(failed|lost|dead|terminated|error|damaged|unreachable)$/],
   ["busy", /ing$|^in progress$/],
 ];

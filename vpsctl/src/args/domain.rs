@@ -177,6 +177,9 @@ Examples:
         name: DomainName,
         #[command(flatten)]
         system: SystemArgs,
+        /// Erase the TPM and the UEFI variables. BitLocker then asks for its recovery key
+        #[arg(long)]
+        clear_tpm: bool,
         /// Boot from the CD drives, this time only
         #[arg(long)]
         from_cd: bool,

@@ -103,6 +103,9 @@ Examples:
     Rebuild {
         #[command(flatten)]
         name: NodeName,
+        /// Also use replicas from before a transfer, which may hold data that was deleted since
+        #[arg(long)]
+        allow_before_transfer: bool,
         /// List the domains and their backups without changing anything
         #[arg(long)]
         dry_run: bool,

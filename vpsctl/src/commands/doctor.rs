@@ -17,7 +17,7 @@ const NODES_AT_ONCE: usize = 16;
 
 pub(super) async fn run(context: &Context, only: Option<String>, all: bool) -> Result<(), Error> {
     let findings = match check(context, only).await {
-        Err(error @ Error::Unavailable { .. }) => vec![without_leader(context).await.ok_or(error)?],
+        Err(error @ Error::Unavailable { .. }) => without_leader(context).await.ok_or(error)?,
         checked => checked?,
     };
     context.answer(|| json::array(&findings), || pages::findings(&findings, all))?;
@@ -46,11 +46,16 @@ pub(super) async fn check(context: &Context, only: Option<String>) -> Result<Vec
         .await
 }
 
-/// The finding for a lost quorum; `None` if there is a leader or no controller responds.
-async fn without_leader(context: &Context) -> Option<Finding> {
+/// The findings after a lost quorum; `None` if there is a leader or no controller responds.
+pub(super) async fn without_leader(context: &Context) -> Option<Vec<Finding>> {
     let status = call!(context, ClusterServiceClient::get_status, GetStatusRequest {})
         .ok()
         .filter(|status| status.leader_id == 0)?;
+    let request = ListFindingsRequest::default();
+    if let Ok(answer) = call!(context, DoctorServiceClient::list_findings, request) {
+        return Some(answer.findings);
+    }
+    // Controllers before 0.5.0 check nothing without a leader.
     let away: Vec<_> = status
         .members
         .into_iter()
@@ -64,5 +69,8 @@ async fn without_leader(context: &Context) -> Option<Finding> {
     );
     let advice = "guests keep running. Start enough controllers for a quorum; if they are permanently lost, \
      see drover-controller restore --help";
-    Some(Finding { subject: "cluster".into(), ..Finding::new("members", message).fail(advice) })
+    Some(vec![Finding {
+        subject: "cluster".into(),
+        ..Finding::new("members", message).fail(advice)
+    }])
 }

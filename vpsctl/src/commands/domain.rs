@@ -114,8 +114,8 @@ pub(super) async fn run(context: &Context, command: DomainCommand) -> Result<(),
         DomainCommand::RemoveInterface { name, interface, detach } => {
             hardware::remove_interface(context, name.domain, &interface, &detach).await
         }
-        DomainCommand::SetSystem { name, system, from_cd, detach } => {
-            hardware::set_system(context, name.domain, &system, from_cd, &detach).await
+        DomainCommand::SetSystem { name, system, from_cd, clear_tpm, detach } => {
+            hardware::set_system(context, name.domain, &system, (from_cd, clear_tpm), &detach).await
         }
         DomainCommand::Reinstall(args) => lifecycle::reinstall(context, args).await,
         DomainCommand::Rescue(args) => lifecycle::rescue(context, args).await,

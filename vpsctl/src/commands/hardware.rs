@@ -70,13 +70,13 @@ pub(super) async fn set_system(
     context: &Context,
     name: String,
     args: &SystemArgs,
-    boot_from_cd: bool,
+    (boot_from_cd, clear_tpm): (bool, bool),
     detach: &Detach,
 ) -> Result<(), Error> {
     let domain = domain::get(context, &name).await?;
     let spec = domain.spec.unwrap_or_default();
     let system = match args {
-        SystemArgs { guest: None, firmware: None, tpm: None } => {
+        SystemArgs { guest: None, firmware: None, tpm: None } if !clear_tpm => {
             domain.suggested_system.ok_or_else(|| {
                 let id = short(&name);
                 Error::Usage(format!(
@@ -93,8 +93,13 @@ pub(super) async fn set_system(
             tpm: args.tpm.unwrap_or(spec.tpm),
         },
     };
-    let request =
-        SetSystemRequest { name, request_id: request_id(), system: Some(system), boot_from_cd };
+    let request = SetSystemRequest {
+        name,
+        request_id: request_id(),
+        system: Some(system),
+        boot_from_cd,
+        clear_tpm,
+    };
     let operation = call!(context, DomainActionServiceClient::set_system, request)?;
     follow(context, operation, detach).await
 }

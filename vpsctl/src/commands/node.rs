@@ -104,8 +104,8 @@ pub(super) async fn run(context: &Context, command: NodeCommand) -> Result<(), E
         NodeCommand::Orphan(command) => resolve_orphan(context, command).await,
         NodeCommand::Revoke(name) => identity::revoke(context, name.node).await,
         NodeCommand::DeclareDead(args) => declare_dead(context, args).await,
-        NodeCommand::Rebuild { name, dry_run, yes } => {
-            rebuild(context, &name.node, dry_run, yes).await
+        NodeCommand::Rebuild { name, allow_before_transfer, dry_run, yes } => {
+            rebuild(context, &name.node, allow_before_transfer, dry_run, yes).await
         }
         NodeCommand::Readmit(name) => {
             let request = ReadmitNodeRequest { name: name.node };
@@ -177,9 +177,16 @@ async fn declare_dead(context: &Context, args: DeclareDeadArgs) -> Result<(), Er
 }
 
 /// Lists the domains with their backups and, after confirmation, starts rebuilding them.
-async fn rebuild(context: &Context, name: &str, dry_run: bool, yes: Yes) -> Result<(), Error> {
+async fn rebuild(
+    context: &Context,
+    name: &str,
+    allow_before_transfer: bool,
+    dry_run: bool,
+    yes: Yes,
+) -> Result<(), Error> {
     let send = async |validate_only| {
-        let request = RebuildNodeRequest { name: name.to_owned(), validate_only };
+        let request =
+            RebuildNodeRequest { name: name.to_owned(), validate_only, allow_before_transfer };
         call!(context, NodeServiceClient::rebuild_node, request).map(|answer| answer.domains)
     };
     let mut domains = send(true).await?;

@@ -1,6 +1,12 @@
 //! `vpsctl support-bundle`.
 
-use std::{collections::BTreeMap, fs::File, io, path::Path, time::UNIX_EPOCH};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    io,
+    path::Path,
+    time::UNIX_EPOCH,
+};
 
 use drover_proto::v1::{
     GetMachineReportRequest, GetPolicyRequest, GetStatusRequest, ListEventsRequest,
@@ -57,6 +63,12 @@ pub(super) async fn run(context: &Context, path: &Path) -> Result<(), Error> {
     }
     if let Err(error) = Box::pin(add_cluster(context, &mut bundle)).await {
         bundle.missing.push(format!("the cluster's state: {error}"));
+        if let Some(findings) = doctor::without_leader(context).await {
+            bundle.add("doctor.txt", Ok(pages::findings(&findings, true)));
+            let nodes = findings.iter().map(|found| found.subject.clone());
+            let nodes = BTreeSet::from_iter(nodes.filter(|name| name.starts_with("nodes/")));
+            add_nodes(context, &mut bundle, Vec::from_iter(nodes)).await;
+        }
     }
 
     let missing = std::mem::take(&mut bundle.missing);
@@ -76,12 +88,7 @@ async fn add_cluster(context: &Context, bundle: &mut Bundle) -> Result<(), Error
     let nodes =
         all_pages!(context, NodeServiceClient::list_nodes, ListNodesRequest::default(), nodes);
     bundle.add("nodes.json", json::array(&nodes));
-    let reports = stream::iter(&nodes).map(|node| Box::pin(report(context, &node.name)));
-    for (node, result) in
-        nodes.iter().zip(reports.buffered(NODES_AT_ONCE).collect::<Vec<_>>().await)
-    {
-        bundle.add_machine(&node.name, result);
-    }
+    add_nodes(context, bundle, nodes.into_iter().map(|node| node.name).collect()).await;
     let findings = doctor::check(context, None).await;
     bundle.add("doctor.txt", findings.map(|findings| pages::findings(&findings, true)));
     let policy = call!(context, ClusterServiceClient::get_policy, GetPolicyRequest {})?;
@@ -92,6 +99,15 @@ async fn add_cluster(context: &Context, bundle: &mut Bundle) -> Result<(), Error
     let pools = call!(context, PoolServiceClient::list_pools, ListPoolsRequest::default())?.pools;
     bundle.add("pools.json", json::array(&pools));
     Ok(())
+}
+
+async fn add_nodes(context: &Context, bundle: &mut Bundle, names: Vec<String>) {
+    let reports = stream::iter(&names).map(|name| Box::pin(report(context, name)));
+    for (name, result) in
+        names.iter().zip(reports.buffered(NODES_AT_ONCE).collect::<Vec<_>>().await)
+    {
+        bundle.add_machine(name, result);
+    }
 }
 
 async fn report(context: &Context, node: &str) -> Result<MachineReport, Error> {
@@ -129,6 +145,7 @@ impl Bundle {
     fn write(&self, file: File) -> io::Result<()> {
         let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
         for (name, text) in &self.files {
+            let text = hide_url_secrets(text);
             let mut header = tar::Header::new_gnu();
             header.set_size(text.len() as u64);
             header.set_mode(0o600);
@@ -136,5 +153,39 @@ impl Bundle {
             archive.append_data(&mut header, format!("drover-support/{name}"), text.as_bytes())?;
         }
         archive.into_inner()?.finish().map(drop)
+    }
+}
+
+/// Removes the query and the user of each URL. Errors quote the URLs of images and webhooks.
+fn hide_url_secrets(text: &str) -> String {
+    let mut parts = text.split("://");
+    let mut hidden = parts.next().unwrap_or_default().to_owned();
+    let mut is_in_query = false;
+    for part in parts {
+        let end = part.find(|c: char| c.is_whitespace() || c == '"').unwrap_or(part.len());
+        let (url, rest) = part.split_at(end);
+        // A query can hold another URL.
+        if !is_in_query {
+            let (address, query) =
+                url.split_once('?').map_or((url, ""), |(address, _)| (address, "?…"));
+            let host_end = address.find('/').unwrap_or(address.len());
+            let start = address[..host_end].rfind('@').map_or(0, |at| at + 1);
+            hidden.extend(["://", &address[start..], query]);
+        }
+        is_in_query = rest.is_empty() && (is_in_query || url.contains('?'));
+        hidden += rest;
+    }
+    hidden
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_lose_their_queries_and_users() {
+        let text =
+            "a https://u:p@x.example/i.img?private_token=s&next=http://y/?k=s 404\n\"http://z/@a\"";
+        assert_eq!(hide_url_secrets(text), "a https://x.example/i.img?… 404\n\"http://z/@a\"");
     }
 }

@@ -294,7 +294,7 @@ impl NodeService for Scripted {
         &self,
         request: Request<RebuildNodeRequest>,
     ) -> Answer<RebuildNodeResponse> {
-        let RebuildNodeRequest { name, validate_only } = request.into_inner();
+        let RebuildNodeRequest { name, validate_only, .. } = request.into_inner();
         if !validate_only {
             self.did(format!("rebuild {name}"));
         }

@@ -58,6 +58,7 @@ pub(crate) fn tokens(tokens: &[Token], now: SystemTime) -> String {
         ];
         table.row(cells[..columns].to_vec());
     }
+    table.optional_column("CREATED BY", tokens.iter().map(|it| short(&it.creator).to_owned()));
     table.optional_column("MAY ORDER", tokens.iter().map(|it| yes_or_empty(it.may_order)));
     table.render()
 }

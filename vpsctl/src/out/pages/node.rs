@@ -45,6 +45,9 @@ fn allocation(node: &Node) -> (NodeCapacity, NodeCapacity) {
 /// The node's state with any qualifiers, such as `ready, draining`.
 fn node_state(node: &Node) -> String {
     let mut states = vec![enum_name(node.state().as_str_name(), "NODE_STATE_")];
+    if !node.fault.is_empty() {
+        states.push("impaired".to_owned());
+    }
     match node.drain_state() {
         DrainState::Unspecified if node.cordoned => states.push("cordoned".to_owned()),
         DrainState::Unspecified => {}
