@@ -154,7 +154,8 @@ impl Cluster {
         Secrets::of(self.lab.name())
     }
 
-    fn data_dir(&self, id: u64) -> PathBuf {
+    /// A controller's data directory.
+    pub fn data_dir(&self, id: u64) -> PathBuf {
         paths::disk_dir(self.lab.name()).join(format!("controller{id}"))
     }
 

@@ -47,6 +47,7 @@ mod s3_backups;
 mod scenario;
 mod screen;
 mod shared_pool;
+mod sick_machines;
 mod storage_crash;
 mod storage_faults;
 mod thin_migration;
@@ -71,6 +72,7 @@ fn main() -> std::process::ExitCode {
         zfs::SCENARIOS,
         failover::SCENARIOS,
         leases::SCENARIOS,
+        sick_machines::SCENARIOS,
         s3_backups::SCENARIOS,
         directory_backups::SCENARIOS,
         bad_input::SCENARIOS,

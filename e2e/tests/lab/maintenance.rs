@@ -105,8 +105,10 @@ fn a_node_is_prepared_drained_rebooted_and_refilled(world: &mut World) -> Result
     large.mark("vda", "while it was away")?;
     let (checksum, before) = (large.shell(CHECKSUM)?, received_bytes(world, "host1")?);
     let refill = run(world, &["node", "maintenance", "end", "host1"])?;
-    let memory = total(world, &refill, "pages_sent")? * 4096;
-    let rest = (received_bytes(world, "host1")? - before).saturating_sub(memory);
+    let memory = total(world, &refill, "bytes_sent")? - total(world, &refill, "disk_bytes_sent")?;
+    let received = received_bytes(world, "host1")? - before;
+    ensure!(received > memory, "the counter shows {received} bytes: {refill:#}");
+    let rest = received - memory;
     println!(
         "  the disks took {prepared} bytes at first, and {rest} with all headers on their return"
     );
@@ -138,8 +140,14 @@ fn clones_and_their_snapshots_stay_thin(world: &mut World) -> Result<()> {
         operations?.iter().try_for_each(|operation| world.succeeds(operation).map(drop))
     };
     for_all(&|name| create(name, "host1"))?;
+    wait_for("the clones", TIMEOUT, || {
+        let volumes = vpsctl.json(&["volume", "list"])?;
+        Ok(list(&volumes).all(|volume| volume["state"] == "ready").then_some(()))
+    })?;
     for snapshot in ["one", "two", "three"] {
-        for_all(&|name| vpsctl.start(&["snapshot", "create", name, snapshot]))?;
+        for_all(&|name| {
+            vpsctl.start(&["snapshot", "create", name, &format!("{name}-{snapshot}")])
+        })?;
     }
     let used = |host| {
         number(world, host, "dmsetup status drover-thin-tpool | cut -d' ' -f6 | cut -d/ -f1")

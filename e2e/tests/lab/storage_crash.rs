@@ -38,7 +38,14 @@ fn guest(name: &str, number: u8) -> Guest {
 
 fn a_host_dies_during_copies(world: &mut World) -> Result<()> {
     let vpsctl = world.vpsctl();
+    // The host must not get the image's spare copy.
+    vpsctl.run(&["node", "cordon", HOST])?;
     import_noise(world)?;
+    wait_for("a second copy of the image", TIMEOUT, || {
+        let image = vpsctl.json(&["image", "show", IMAGE])?;
+        Ok((list(&image["nodes"]).count() == 2).then_some(()))
+    })?;
+    vpsctl.run(&["node", "uncordon", HOST])?;
     // One domain migrates away from the host, one migrates to it, and one stays on it.
     let (leaves, comes, runs) = (guest("web1", 11), guest("web2", 12), guest("web3", 13));
     for (guest, host) in [(&leaves, HOST), (&comes, "host2"), (&runs, HOST)] {
@@ -85,10 +92,13 @@ fn a_host_dies_during_copies(world: &mut World) -> Result<()> {
     for line in lines {
         operations.push(vpsctl.start(line)?);
     }
-    wait_for("drafts of an image and of two volumes", TIMEOUT, || {
+    wait_for("a draft of an image, and partial copies of two volumes", TIMEOUT, || {
         let drafts = |host: &str| -> Result<usize> {
             let volumes = world.volumes_on(host)?;
-            Ok(volumes.iter().filter(|name| name.starts_with("drover_new_")).count())
+            Ok(volumes
+                .iter()
+                .filter(|name| name.starts_with("drover_new_") || is_base(name))
+                .count())
         };
         Ok((drafts(HOST)? >= 2 && drafts("host2")? >= 1).then_some(()))
     })?;
@@ -131,6 +141,10 @@ fn a_host_dies_during_copies(world: &mut World) -> Result<()> {
     vpsctl.run(&["image", "delete", IMAGE]).map(drop)
 }
 
+fn is_base(name: &str) -> bool {
+    name.split_once('.').is_some_and(|(_, suffix)| suffix == "base")
+}
+
 /// Imports an incompressible image.
 fn import_noise(world: &World) -> Result<()> {
     let file = paths::disk_dir(world.lab().name()).join("noise.raw");
@@ -162,7 +176,9 @@ fn check_no_partial_data(world: &World) -> Result<()> {
             let name =
                 |row: &Value| format!("drover_volume_{}", row["uid"].as_str().unwrap_or("?"));
             let wanted: BTreeSet<String> = volumes.iter().map(name).collect();
-            let there = world.volumes_on(&host)?;
+            let mut there = world.volumes_on(&host)?;
+            // A partial copy stays until its domain is deleted, which the reset checks.
+            there.retain(|name| !is_base(name));
             let (parts, rest): (BTreeSet<&String>, BTreeSet<&String>) =
                 there.iter().partition(|name| name.starts_with("drover_snapshot_"));
             let ready = snapshots.iter().filter(|row| row["state"] == "ready").count();
