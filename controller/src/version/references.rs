@@ -130,7 +130,7 @@ const OTHER: &[&str] = &[
     "BackupJob: id node",
     "BackupPolicy: target window",
     "BackupRecord: id target state_reason operation base",
-    "BackupSeriesRecord: id kept_until_clock_ms",
+    "BackupSeriesRecord: id keys kept_until_clock_ms",
     "BackupTarget: name directory master_public_key cluster_state_error write_refusal",
     "BackupTargetRecord: id",
     "BalancePolicy: quiet_hours",

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use clap::Parser;
+use drover_controller::model::EventRecord;
 use drover_controller::offline_backup::{BackupArgs, backup};
 use drover_controller::raft::start_alone;
 use drover_controller::restore::{RestoreArgs, restore};
@@ -10,11 +11,15 @@ use drover_test_skip::damage::{Files, read_all, variants, write_all};
 
 use super::*;
 
+fn event(id: String) -> Txn {
+    Txn::new().put(&EventRecord { id, ..EventRecord::default() })
+}
+
 /// The keys are long, so that the log has several pages.
 async fn write_rows(dir: &Path, rows: std::ops::Range<usize>) -> Files {
     let (running, mut earlier) = (start_alone(dir.into()).await.unwrap(), Files::new());
     for row in rows.clone() {
-        running.store.commit(put(&format!("{row:0>200}"), 1), deadline()).await.unwrap();
+        running.store.commit(event(format!("{row:0>200}")), deadline()).await.unwrap();
         if row == rows.start {
             earlier = read_all(dir).unwrap();
         }
@@ -26,7 +31,7 @@ async fn write_rows(dir: &Path, rows: std::ops::Range<usize>) -> Files {
 /// The number of rows, or the error.
 async fn open(dir: &Path) -> Result<usize, String> {
     let running = start_alone(dir.into()).await.map_err(|error| error.to_string())?;
-    let count = running.store.view().count::<Row>();
+    let count = running.store.view().count::<EventRecord>();
     running.stop().await.unwrap();
     Ok(count)
 }
@@ -85,12 +90,12 @@ async fn a_damaged_store_is_complete_or_refused_and_unchanged() {
 async fn a_torn_last_record_is_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let running = start_alone(dir.path().into()).await.unwrap();
-    running.store.commit(put("kept", 1), deadline()).await.unwrap();
+    running.store.commit(event("kept".into()), deadline()).await.unwrap();
     let mark = std::fs::read(dir.path().join("synced")).unwrap();
     let is_log = |name: &Path| name.extension().is_some_and(|it| it == "log");
     let (log, before) =
         read_all(dir.path()).unwrap().into_iter().find(|(name, _)| is_log(name)).unwrap();
-    running.store.commit(put(&"x".repeat(9000), 1), deadline()).await.unwrap();
+    running.store.commit(event("x".repeat(9000)), deadline()).await.unwrap();
     running.stop().await.unwrap();
 
     let mut files = read_all(dir.path()).unwrap();

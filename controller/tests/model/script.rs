@@ -67,6 +67,7 @@ pub(super) async fn play(seed: u64) -> (BTreeSet<M>, Milestones) {
         script.single_step(None).await;
     }
     let run = &mut script.run;
+    super::invariants::backups::check_recreation(&run.cluster).await;
     run.stop().await;
     println!("seed {seed}: {} steps in {:.0?}", run.steps, began.elapsed());
     (run.site.accepted.take(), std::mem::take(&mut run.reached))

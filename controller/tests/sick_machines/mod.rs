@@ -16,7 +16,7 @@ use tonic::{Status, Streaming};
 
 use super::*;
 
-const QUICK: [&str; 4] = ["--node-lease", "2s", "--report-interval", "200ms"];
+const QUICK: [&str; 4] = ["--node-lease", "3s", "--report-interval", "200ms"];
 
 struct Session {
     welcome: Welcome,

@@ -136,7 +136,7 @@ fn with_write_ahead_log(dir: &Path) -> PathBuf {
     logs.max_by_key(|path| path.metadata().unwrap().len()).unwrap()
 }
 
-/// A torn tail of the write-ahead log is tolerated, and earlier records survive.
+/// A torn tail of the write-ahead log is tolerated unless it was synced, and earlier records survive.
 #[test]
 fn torn_log_tail_is_tolerated() {
     let dir = tempfile::tempdir().unwrap();
@@ -144,6 +144,8 @@ fn torn_log_tail_is_tolerated() {
     let length = log.metadata().unwrap().len();
     assert!(length > 100_000, "{length}");
     fs::File::options().write(true).open(log).unwrap().set_len(length - 500).unwrap();
+    assert!(RocksEngine::open(dir.path()).is_err(), "the last write was acknowledged");
+    fs::remove_file(dir.path().join("synced")).unwrap();
     let rocks = RocksEngine::open(dir.path()).unwrap();
     assert_eq!(all(&rocks, Family::Log).len(), 99);
 }

@@ -452,3 +452,11 @@ fn invalid_ca_files_are_rejected() {
     let error = Authority::load(dir).unwrap_err().to_string();
     assert!(error.contains("tls.key: No such file"), "{error}");
 }
+
+#[test]
+fn credentials_from_a_wrong_clock_are_outdated_once_it_is_corrected() {
+    let (ca, identity) = (Site::new("lab"), Identity::node("lab", "a", "uid"));
+    let (now, hour) = (crate::credentials::now(), Duration::from_secs(3600));
+    let made = [now, now + 2 * hour, now - 40 * 24 * hour].map(|time| ca.made_at(&identity, time));
+    assert_eq!(made.map(|credentials| credentials.is_outdated()), [false, true, true]);
+}

@@ -652,7 +652,7 @@ fn a_destination_waits_and_takes_over() {
 
 /// A corrupt record is rebuilt from a running VMM. Without a VMM, the domain is never started.
 #[test]
-fn a_damaged_record_starts_nothing() {
+fn a_damaged_record_is_written_again() {
     let host = Host::new();
     let agent = host.agent();
     agent.wish(&host, vec![host.run(3)]);
@@ -668,10 +668,7 @@ fn a_damaged_record_starts_nothing() {
     std::fs::write(host.files().record, "drover-record 1 length=9").unwrap();
     let agent = host.agent();
     agent.wish(&host, vec![host.run(9)]);
-    let domain = agent.until_state(ObservedState::Failed);
-    assert!(domain.state_reason.contains("damaged"), "{}", domain.state_reason);
-    agent.wish(&host, vec![]);
-    agent.until_nothing();
+    assert_eq!(agent.until_state(ObservedState::Running).epoch, 9);
 }
 
 /// Finds the VMM and sends it SIGKILL.

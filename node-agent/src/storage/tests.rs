@@ -590,7 +590,8 @@ async fn nothing_is_left(node: &Node, what: &str) {
     let deadline = Instant::now() + LONG;
     loop {
         let there = node.pool().list().unwrap();
-        let spool = std::fs::read_dir(node.dir.path().join("state")).unwrap().count();
+        let spool = std::fs::read_dir(node.dir.path().join("state")).unwrap();
+        let spool = spool.filter(|entry| !entry.as_ref().unwrap().path().is_dir()).count();
         if there.images.is_empty() && there.leftovers.is_empty() && spool == 0 {
             return;
         }

@@ -358,3 +358,26 @@ fn a_target_is_deleted_only_when_nothing_uses_it() {
     assert_eq!(cluster.sim.world().backups, Default::default());
     assert!(cluster.seen.iter().all(|job| !matches!(job.work, Some(Work::DeleteBackup(_)))));
 }
+
+#[test]
+fn a_target_with_another_master_key_gets_another_domain_key() {
+    let mut cluster = cluster(0);
+    let given = drover_proto::v1::BackupTarget {
+        directory: "/new".into(),
+        master_public_key: "another".into(),
+        ..Default::default()
+    };
+    cluster
+        .sim
+        .with(|cx| Ok((target::create(cx, &BackupTargetId::trusted("new"), &given)?, ())))
+        .unwrap();
+    let keys = ["s3", "new", "new", "s3"].map(|target| {
+        let mut domain = cluster.sim.domain("web");
+        domain.spec.as_mut().unwrap().backup.as_mut().unwrap().target =
+            format!("backupTargets/{target}");
+        assert!(cluster.sim.commit(&Txn::new().put(&domain)));
+        assert_eq!(cluster.back_up("web").state(), OperationState::Succeeded);
+        last_upload(&cluster).location.unwrap().key
+    });
+    assert!(keys[0] != keys[1] && keys[1] == keys[2] && keys[0] == keys[3]);
+}

@@ -456,3 +456,9 @@ fn a_domain_that_is_removed_late_has_its_event() {
     assert_eq!(sim.domain_count(), 0);
     assert_eq!(sim.events().iter().filter(|event| *event == "DOMAIN_DELETED").count(), 1);
 }
+
+pub(super) fn add_image_copy(sim: &mut SimCluster, node: &str) {
+    let mut image = sim.view().get::<ImageRecord>("debian").unwrap().value;
+    image.nodes.push(node.into());
+    assert!(sim.commit(&Txn::new().put(&image)));
+}

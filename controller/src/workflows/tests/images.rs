@@ -1,18 +1,19 @@
-//! Images that are imported again after their deletion, and the rows of the catalogue.
+//! Images that are imported again after their deletion, their copies, and the rows of the catalogue.
 
-use drover_proto::agent::v1::ObservedImage;
-use drover_proto::v1::{CatalogSource, Image, ImageKind};
+use drover_proto::agent::v1::{ObservedImage, ObservedPool};
+use drover_proto::v1::{CatalogSource, Image, ImageKind, OperationState, PoolState};
 use drover_types::{CatalogEntryId, ImageId, NodeId};
 
 use super::disks::{self, garbage};
-use super::harness::{MIB, SimCluster};
+use super::harness::{MIB, SimCluster, hello, limits, split};
 use super::shared_pools;
 use super::version_gates::assert_gate;
 use crate::model::ImageRecord;
 use crate::version::ClusterVersion;
 use crate::workflows::Refusal;
+use crate::workflows::node::{drain::begin_drain, registry};
 use crate::workflows::storage::image::{self, ImageAccess, NewImage};
-use crate::workflows::storage::{catalog, image_versions};
+use crate::workflows::storage::{catalog, image_copies, image_versions};
 
 const DIGEST: &str = "d2";
 
@@ -129,4 +130,50 @@ fn retired_versions_are_pruned_separately() {
             image_versions::of(&world, "shop").map(image_versions::number).collect();
         assert_eq!(left, expected);
     }
+}
+
+#[test]
+fn an_image_keeps_two_copies_and_its_last_one_holds_its_node() {
+    let mut sim = SimCluster::new();
+    for node in ["a", "b", "c"] {
+        let state = PoolState::Ready.into();
+        let pool =
+            ObservedPool { id: "ssd".into(), state, size_bytes: 100 * MIB, ..<_>::default() };
+        sim.pools.insert(node.into(), vec![pool]);
+        let (id, mut hello) = (NodeId::trusted(node), hello(node, "boot-1"));
+        hello.features.push("image-copies".into());
+        sim.hello(node, "boot-1");
+        sim.with(|cx| Ok((registry::register(cx, &id, &hello)?.unwrap_or_default(), ()))).unwrap();
+    }
+    let report = |sim: &mut SimCluster, node: &str, damaged| {
+        let copy =
+            ObservedImage { digest: DIGEST.into(), pool: "ssd".into(), size_bytes: MIB, damaged };
+        sim.images.insert(node.into(), vec![copy]);
+        sim.report(node, vec![]);
+        sim.pass_time(1000);
+        sim.settle();
+    };
+    let copiers = |sim: &SimCluster| {
+        let copies =
+            |node: &&str| !image_copies::wanted(&sim.world(), &NodeId::trusted(node)).is_empty();
+        Vec::from_iter(["a", "b", "c"].into_iter().filter(copies))
+    };
+    register(&mut sim, &NewImage::new(ImageId::trusted("os")), "a").unwrap();
+    report(&mut sim, "a", false);
+    assert_eq!(copiers(&sim), ["c"]);
+
+    let a = NodeId::trusted("a");
+    let drain = sim.with(|cx| begin_drain(cx, &a, &limits(), None, false).map(split)).unwrap();
+    sim.settle();
+    assert!(sim.operation(&drain.id).status_message.contains("images to be copied"));
+    report(&mut sim, "c", false);
+    assert_eq!(sim.operation(&drain.id).state(), OperationState::Succeeded);
+    assert_eq!(copiers(&sim), ["b"], "a drained node's copy does not count");
+
+    report(&mut sim, "c", true);
+    sim.observe("a", |seen| seen.connected = false);
+    sim.pass_time(60_000);
+    sim.settle();
+    let refusal = sim.with(|cx| Ok((registry::delete_node(cx, &a, "")?, ()))).unwrap_err();
+    assert!(refusal.to_string().contains("only copy of images/os"), "{refusal}");
 }

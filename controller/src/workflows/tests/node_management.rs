@@ -118,6 +118,7 @@ fn a_disk_that_is_replaced_or_detached_returns_with_its_node() {
         sim.settle();
         let (vm, disk) = (DomainId::trusted("vm"), VolumeId::trusted("vm-0"));
         if is_replaced {
+            disks::add_image_copy(&mut sim, "b");
             sim.with(|cx| reinstall_domain(cx, &vm, &Reinstall::default()).map(split)).unwrap();
             says(&mut sim, "b", VolumeState::Ready);
         } else {

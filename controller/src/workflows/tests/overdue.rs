@@ -301,12 +301,12 @@ const SELF_REPORTING: &[(&str, &str)] = &[
     ),
     (
         "They set a state with a reason, or write an event of their own.",
-        "dead fence floating hot_add image memory_pressure pool power recovery registry \
+        "dead fence floating health hot_add memory_pressure pool power recovery registry \
          volume_state",
     ),
     (
         "`doctor` has findings of its own for them.",
-        "api/background/backup_writers.rs forwarders lease subnets",
+        "api/background/backup_writers.rs forwarders image_copies lease subnets",
     ),
     (
         "Nothing can refuse them, or nothing is due.",

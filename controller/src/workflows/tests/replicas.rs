@@ -21,7 +21,7 @@ use crate::workflows::duration;
 use crate::workflows::node::dead;
 use crate::workflows::node::drain::begin_drain;
 use crate::workflows::node::failover::health::FailoverHealth;
-use crate::workflows::node::failover::rebuild::rebuild_node;
+use crate::workflows::node::failover::rebuild::{rebuild_node, rebuild_node_with};
 use crate::workflows::overdue::OverdueMonitor;
 
 const MINUTE_MS: u64 = 60_000;
@@ -475,4 +475,29 @@ fn a_policy_without_zfs_is_reported() {
     watch(&mut cluster.sim, monitor, "replicas");
     cluster.wait(3 * MINUTE_MS);
     assert!(watch(&mut cluster.sim, monitor, "replicas").contains("a: has no ZFS pool ssd"));
+}
+
+#[test]
+fn staff_can_rebuild_from_a_replica_that_predates_a_transfer() {
+    let mut cluster = protected(&["a", "b"]);
+    cluster.lose("a");
+    let now = cluster.sim.now.clock_ms;
+    change(&mut cluster, |domain| domain.transfer_clock_ms = now);
+    assert_eq!(cluster.sim.level("b").replicas[0].owner_generation, now);
+    declare_dead(&mut cluster);
+    assert_eq!(rebuild(&mut cluster), "");
+    cluster.sim.with(|cx| rebuild_node_with(cx, &NodeId::trusted("a"), true)).unwrap();
+    cluster.work();
+    assert_at(&cluster, "b", DomainState::Running);
+}
+
+#[test]
+fn a_replica_is_not_ready_while_its_pool_has_failed() {
+    let mut cluster = protected(&["a", "b"]);
+    for state in [PoolState::Failed, PoolState::Ready] {
+        cluster.sim.pools.get_mut("b").unwrap()[1].set_state(state);
+        cluster.wait(1000);
+        let readiness = [status(&cluster).ready, cluster.sim.domain("web").lease_confirmed];
+        assert_eq!(readiness, [state == PoolState::Ready; 2]);
+    }
 }

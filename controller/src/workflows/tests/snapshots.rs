@@ -381,6 +381,7 @@ fn local_snapshots_stay_behind_while_the_new_agent_cannot_copy_them() {
     assert!(sim.level("a").snapshots.is_empty());
     // Deleting the node drops its garbage rows.
     sim.observe(node.as_str(), |seen| seen.connected = false);
+    super::disks::add_image_copy(&mut sim, "b");
     forget(&mut sim).unwrap();
     sim.settle();
     assert!(garbage(&sim).iter().all(|id| !id.starts_with("a/")));

@@ -151,3 +151,15 @@ fn is_overkept(model: &Model, backup: &Backup) -> bool {
         && vps.keep_last.is_some_and(|keep_last| others as u64 > keep_last)
         && vps.retention_change.is_none_or(|time| is_over(time + POLICY_GRACE))
 }
+
+/// A backup's settings are never what prevents its restore as a new domain. This begins the restores, so
+/// it is the last step of a run.
+pub(in crate::model) async fn check_recreation(cluster: &Cluster) {
+    for (index, (name, row)) in listing(cluster, Method::ListBackups).await.iter().enumerate() {
+        let copy = json!({"name": format!("domains/recreated-{index}"), "newIdentity": true});
+        let request = json!({"name": name, "newDomain": copy});
+        let error = &cluster.call("admin", Method::RestoreBackup, &request).await["error"];
+        let is_invalid = error["status"] == "INVALID_ARGUMENT";
+        ensure!(Backups, !is_invalid, "{name} cannot be recreated: {error}\n{row}");
+    }
+}

@@ -93,6 +93,7 @@ pub(super) struct End {
     /// The migration whose destination it was.
     pub(super) incoming: Option<String>,
     pub(super) has_run: bool,
+    pub(super) is_temporary: bool,
     pub(super) detail: String,
 }
 
@@ -116,6 +117,7 @@ impl Record {
     fn needs_start(&self, epoch: u64, generation: u64) -> bool {
         let again = self.end.as_ref().is_none_or(|end| {
             epoch > end.epoch
+                || end.is_temporary
                 || generation > self.start_generation
                 || matches!(end.reason, ExitReason::Unspecified | ExitReason::Saved)
         });
@@ -180,7 +182,9 @@ impl Node {
         if record.forbids(epoch) || runs && !record.needs_start(epoch, start_generation) {
             return;
         }
-        let error = runs.then(|| self.start_error(desired, assignment)).flatten();
+        let is_temporary = !self.fault.is_empty();
+        let fault = is_temporary.then(|| self.fault.clone());
+        let error = fault.or_else(|| self.start_error(desired, assignment)).filter(|_| runs);
         if runs && error.is_none() {
             if self.has_volumes(assignment) {
                 let mut vmm = self.new_vmm(assignment, VmmState::Running, start_generation);
@@ -194,7 +198,13 @@ impl Node {
         (record.epoch, record.start_generation) = (epoch, start_generation);
         if let Some(detail) = error {
             record.handover = None;
-            record.end = Some(End { reason: ExitReason::Error, epoch, detail, ..End::default() });
+            record.end = Some(End {
+                reason: ExitReason::Error,
+                epoch,
+                detail,
+                is_temporary,
+                ..End::default()
+            });
         }
     }
 
@@ -373,7 +383,14 @@ impl Node {
         let (epoch, has_run) = (vmm.epoch, vmm.is_alive());
         let incoming = vmm.migration.filter(|one| one.role == MigrationRole::Destination);
         let incoming = incoming.map(|one| one.id);
-        record.end = Some(End { reason, epoch, incoming, has_run, detail: String::new() });
+        record.end = Some(End {
+            is_temporary: false,
+            reason,
+            epoch,
+            incoming,
+            has_run,
+            detail: String::new(),
+        });
     }
 
     /// Ends a VMM with an error.

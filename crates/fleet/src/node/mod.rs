@@ -48,6 +48,8 @@ pub struct Node {
     pub is_on: bool,
     /// Whether other nodes cannot reach it.
     pub is_cut_off: bool,
+    /// Why it cannot start guests for now, such as a full system disk; empty while it is healthy.
+    pub fault: String,
     /// The last desired state. An agent that restarts loses it.
     pub desired: DesiredState,
     /// The agent's persistent records of domains.
@@ -116,6 +118,7 @@ impl Node {
             boot: 1,
             is_on: true,
             is_cut_off: false,
+            fault: String::new(),
             desired: DesiredState::default(),
             records: BTreeMap::new(),
             vmms: BTreeMap::new(),

@@ -54,6 +54,7 @@ impl Node {
             quiet_domains: idle.map(|route| route.domain_uid.clone()).collect(),
             replicas: self.report_replicas(),
             bases: self.report_bases(),
+            fault: self.fault.clone(),
             ..Report::default()
         };
         self.report_contents(only, &mut report);
@@ -213,6 +214,7 @@ fn report_end(record: &Record, assignment: Option<&Assignment>, domain: &mut Obs
         domain.set_state(ObservedState::Failed);
     }
     domain.set_exit_reason(end.reason);
+    domain.is_temporary_failure = end.is_temporary;
     domain.state_reason.clone_from(&end.detail);
     if let Some(id) = &end.incoming {
         let progress =

@@ -101,3 +101,25 @@ async fn a_snapshot_part_becomes_an_image() {
     let imported = node.import(requests(ImportImageSpec::default(), &disk)).await.unwrap();
     assert_eq!(Some(image), imported.image);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_image_is_never_cloned_and_another_node_replaces_it() {
+    let (a, b) = (node().await, node().await);
+    let digest = a.import_content().await;
+    b.import_content().await;
+    let file = drover_storage::image_file(&a.dir.path().join("pool"), digest.parse().unwrap());
+    let mut damaged = content();
+    damaged[7] ^= 1;
+    std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
+    std::fs::write(&file, &damaged).unwrap();
+
+    a.want(vec![of_image(1, &digest, &[])], vec![]).await;
+    let view = a.until("damaged", |view| view.images.iter().any(|image| image.damaged)).await;
+    assert!(view.volumes.iter().all(|volume| volume.state() != VolumeState::Ready));
+    assert!(std::fs::read(&file).unwrap() == damaged, "the only copy stays");
+
+    a.want(vec![of_image(1, &digest, &[&b])], vec![]).await;
+    a.until_ready(1).await;
+    assert!(a.data(1).starts_with(&content()));
+    a.until("intact", |view| matches!(&view.images[..], [image] if !image.damaged)).await;
+}

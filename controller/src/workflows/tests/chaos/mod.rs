@@ -1,7 +1,7 @@
 //! Random fault injection against the real workflows, with three simulated nodes.
 //!
-//! A seed determines all faults: lost messages, host crashes, leader changes and interrupted
-//! migration switchovers. After each step:
+//! A seed determines all faults: lost messages, host crashes, stopped agents, full system disks, cloned
+//! nodes, leader changes and interrupted migration switchovers. After each step:
 //!
 //! - No domain runs twice (I1).
 //! - A running guest sees every disk write acknowledged since its last snapshot restore.
@@ -53,6 +53,7 @@ use crate::workflows::domain::stop::stop_domain;
 use crate::workflows::engine::batch::into_batches;
 use crate::workflows::engine::reconcile::reconcile;
 use crate::workflows::migration::migrate_domain;
+use crate::workflows::node::health::may_be_duplicate;
 use crate::workflows::node::{dead, drain, registry};
 use crate::workflows::storage::volumes::{NewVolume, create_volume, delete_volume};
 
@@ -87,6 +88,8 @@ struct Chaos {
     sessions: Vec<Option<u64>>,
     /// The time until which each host is partitioned from the controller.
     cut_until: [u64; 3],
+    /// The time until which each agent is stopped, while its connection stays open.
+    hung_until: [u64; 3],
     /// The time until which the hosts are partitioned from each other.
     wire_until: u64,
     dice: Dice,
@@ -153,6 +156,7 @@ impl Chaos {
             hosts,
             sessions: vec![None; 3],
             cut_until: [0; 3],
+            hung_until: [0; 3],
             wire_until: 0,
             dice: Dice(seed),
             members: [Member::default(); 3],
@@ -176,6 +180,10 @@ impl Chaos {
         self.hosts[host].is_on && self.sim.now.mono_ms >= self.cut_until[host]
     }
 
+    fn is_hung(&self, host: usize) -> bool {
+        self.sim.now.mono_ms < self.hung_until[host]
+    }
+
     fn step(&mut self) {
         let ms = if self.faults { 50 + self.dice.below(800) } else { 1000 } as u64;
         self.sim.pass_time(ms);
@@ -193,7 +201,7 @@ impl Chaos {
         self.update_locks();
         self.copy();
         for host in 0..3 {
-            if self.hosts[host].is_on && !self.dice.once_in(4) {
+            if self.hosts[host].is_on && !self.is_hung(host) && !self.dice.once_in(4) {
                 self.hosts[host].save_outcome = match self.dice.below(4) {
                     0 => SaveOutcome::Fails,
                     1 => SaveOutcome::Continues,
@@ -309,6 +317,9 @@ impl Chaos {
             }
             return;
         }
+        if self.is_hung(host) {
+            return;
+        }
         if self.sessions[host].is_none() {
             if self.faults && self.dice.once_in(3) {
                 return;
@@ -343,6 +354,7 @@ impl Chaos {
             self.sim.volumes.insert(name.into(), report.volumes);
             self.sim.snapshots.insert(name.into(), report.snapshots);
             self.sim.report_knowing(name, acked_revision, report.domains);
+            self.sim.observe(name, |seen| seen.fault = report.fault);
         }
     }
 
@@ -419,8 +431,31 @@ impl Chaos {
                 }
             }
             19 => self.readmit(host),
+            20..=24 => self.sicken(host),
             59 => self.meet_empty_controller(host),
             _ => {}
+        }
+    }
+
+    /// Causes a fault that leaves the host's connection open, or ends one.
+    fn sicken(&mut self, host: usize) {
+        let name = NODES[host];
+        match self.dice.below(10) {
+            0 => {
+                self.note(format!("agent {name} is stopped"));
+                self.hung_until[host] = self.sim.now.mono_ms + 1000 * self.dice.below(30) as u64;
+            }
+            1 => {
+                self.note(format!("the system disk of {name} is full"));
+                self.hosts[host].fault = "the system disk is full".into();
+            }
+            2 if self.sessions[host].is_some() => {
+                let (world, copy) = (self.sim.world(), hello(name, "a clone's boot"));
+                if !may_be_duplicate(&self.sim.context(&world), &NodeId::trusted(name), &copy) {
+                    self.fail(&format!("a clone of {name} is admitted"));
+                }
+            }
+            _ => self.hosts[host].fault.clear(),
         }
     }
 
@@ -685,8 +720,8 @@ impl Chaos {
     /// Stops injecting faults and waits for the cluster to converge.
     fn heal(&mut self) {
         self.faults = false;
-        self.cut_until = [0; 3];
-        self.wire_until = 0;
+        (self.cut_until, self.hung_until, self.wire_until) = ([0; 3], [0; 3], 0);
+        self.hosts.iter_mut().for_each(|host| host.fault.clear());
         for host in 0..3 {
             if !self.hosts[host].is_on {
                 self.hosts[host].power_on();
@@ -706,6 +741,9 @@ impl Chaos {
         }
         if let Some(row) = self.sim.world().operations.values().next() {
             self.fail(&format!("an operation hangs: {:?}", row.value));
+        }
+        if let Some(row) = self.sim.world().nodes.values().find(|row| !row.value.fault.is_empty()) {
+            self.fail(&format!("a fault has outlived its cause: {:?}", row.value));
         }
         for (host, node) in self.hosts.iter().zip(NODES) {
             let (volumes, snapshots) = (host.volumes(), host.snapshots());

@@ -186,7 +186,7 @@ fn a_reinstalled_disk_is_the_same_disk_with_other_content() {
     let begun = reinstall(&mut sim, 0, None).unwrap();
     let after = volume(&sim, "vm-0").unwrap();
     assert_ne!(after.uid, before.uid);
-    assert_eq!(garbage(&sim), [before.uid]);
+    assert!(garbage(&sim).is_empty(), "the old content stays until the new one exists");
     assert_ne!(sim.domain("vm").generation_id, domain.generation_id);
     let wanted = &sim.level("a").volumes[0];
     assert!(wanted.create && wanted.image_digest == "digest-of-debian", "{wanted:?}");
@@ -208,7 +208,13 @@ fn a_reinstalled_disk_is_the_same_disk_with_other_content() {
     volumes(&mut sim, VolumeState::Failed);
     says(&mut sim, S::Stopped, ExitReason::Shutdown);
     assert_eq!(outcome(&sim, &begun), (OperationState::Failed, "VOLUME_FAILED".into()));
-    assert!(sim.level("a").volumes[0].create, "the agent keeps retrying");
+    let kept = volume(&sim, "vm-0").unwrap();
+    assert_eq!(
+        (kept.state(), &kept.uid, kept.image.as_str()),
+        (VolumeState::Ready, &after.uid, "debian")
+    );
+    assert_eq!(sim.domain("vm").spec.unwrap().disks[0].image, "images/debian");
+    assert!(!garbage(&sim).contains(&kept.uid));
 }
 
 /// A backup arrives as a temporary image. The disk still refers to its original image, and can be
@@ -388,7 +394,7 @@ fn a_reinstall_and_a_resize_end_at_their_deadlines() {
     let begun = reinstall(&mut sim, 0, None).unwrap();
     sim.pass_time(60 * 60_000 + 1);
     sim.settle();
-    assert_eq!(outcome(&sim, &begun), (OperationState::Failed, "DEADLINE_EXCEEDED".into()));
+    assert_eq!(outcome(&sim, &begun), (OperationState::Failed, "NODE_LOST".into()));
     assert!(sim.domain("vm").operation.is_empty());
 }
 

@@ -5,7 +5,7 @@ use drover_proto::v1::{DomainSpec, GuestSystem, NatSettings, PortForward};
 use super::*;
 use crate::model::{DomainRecord, nat};
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::network::Addressing;
+use crate::workflows::network::{Addressing, port_forwards};
 
 const MOVABLE: [Upstream; 3] = [Upstream::Failover, Upstream::Bgp, Upstream::OnLink];
 
@@ -205,4 +205,15 @@ fn doctor_names_a_guest_at_its_connection_limit() {
     assert!(findings(&site, "b").contains("outgoing connections of domains/q"));
     site.wait(1);
     assert_eq!(findings(&site, "b"), "");
+}
+
+#[test]
+fn a_port_of_the_range_is_forwarded_under_its_own_number() {
+    let mut site = shared(Upstream::OnLink);
+    let add =
+        [11_500, 80].map(|guest_port| PortForward { guest_port, ..Default::default() }).into();
+    let request = drover_proto::v1::UpdatePortForwardsRequest { add, ..Default::default() };
+    let id = drover_types::DomainId::trusted("q");
+    let added = site.sim.with(|cx| port_forwards::update(cx, &id, &request)).unwrap().added;
+    assert_eq!([added[0].public_port, added[1].public_port], [11_500, 11_001]);
 }

@@ -3,6 +3,7 @@
 mod media;
 mod rescue;
 mod restarts;
+mod tpm;
 
 use drover_proto::agent::v1::{Assignment, ObservedState};
 use drover_proto::v1::{

@@ -203,3 +203,34 @@ fn a_snapshot_restore_keeps_the_power_state_also_from_another_node() {
         assert_ne!(cluster.volume("vm-0").uid, uid);
     }
 }
+
+#[test]
+fn a_reinstall_from_an_unreachable_image_is_refused() {
+    let mut cluster = cluster();
+    cluster.lose("b");
+    let (id, digest, nodes) = ("far".into(), "f".repeat(64), vec!["b".into()]);
+    let far = ImageRecord { id, digest, nodes, size_bytes: MIB, ..ImageRecord::default() };
+    assert!(cluster.sim.commit(&Txn::new().put(&far)));
+    let before = cluster.vm();
+    assert_eq!(reinstall(&mut cluster, "far"), Err(Reason::NodeLost));
+    assert_eq!(cluster.vm(), before);
+}
+
+#[test]
+fn a_guest_starts_without_a_command_when_its_hosts_fault_has_ended() {
+    let mut cluster = cluster();
+    let host = cluster.fleet.node_mut("a");
+    host.power_off();
+    host.power_on();
+    host.fault = "pool ssd is missing".into();
+    cluster.sim.hello("a", "boot-2");
+    cluster.wait(3_600_000);
+    let vm = cluster.vm();
+    assert_eq!(
+        (vm.state(), vm.state_reason.as_str()),
+        (DomainState::Starting, "pool ssd is missing")
+    );
+    cluster.fleet.node_mut("a").fault.clear();
+    cluster.wait(1000);
+    assert_eq!(cluster.vm().state(), DomainState::Running);
+}

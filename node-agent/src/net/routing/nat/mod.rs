@@ -112,7 +112,7 @@ impl Nat {
             let installed = self.install(&mappings, &local, tunnel_mtu).await;
             installed.map_err(|why| format!("cannot set up NAT: {why}"))?;
         } else if self.installed.is_some() {
-            nft(&(removal("bridge") + &removal("netdev"))).await?;
+            nft(&["bridge", "netdev", "ip"].map(removal).concat()).await?;
             self.installed = None;
         }
         self.is_resuming = false;

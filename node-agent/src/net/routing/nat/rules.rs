@@ -19,7 +19,7 @@ use std::net::Ipv4Addr;
 use drover_proto::agent::v1::{NatConnection, NatForward};
 
 use super::mapping::Mapping;
-use super::steering::number;
+use super::steering::{REFUSED_MARK, number};
 use super::{TABLE, fill};
 use crate::net::routing::links::GATEWAY_MAC;
 
@@ -46,7 +46,8 @@ pub(super) const HOLD_SECONDS: u64 = 20;
 const RANDOM_ATTEMPTS: usize = 15;
 /// A range of up to this many ports is searched completely.
 const SEARCHED_PORTS_MAX: usize = 32;
-/// Only the first fragment has a port, so a flood of the others could not be traced to a guest.
+/// Only the first fragment has a port, so a flood of the others could not be traced to a guest. The one
+/// that follows a first fragment is exempt, so that a full-sized datagram passes at any rate.
 const FRAGMENT_RATE: &str = "limit rate over 2000/second burst 2000 packets";
 
 pub(super) const LATER_FRAGMENT: &str = "ip frag-off & 0x1fff != 0";
@@ -131,6 +132,7 @@ pub(super) fn table(tunnel_mtu: u32) -> String {
   set limited {{ {taps}; timeout 5m; }}
   set held {{ {taps}; timeout 7d; }}
   set unseen {{ {taps}; timeout 7d; }}
+  set fragmenting {{ {taps}; timeout 1s; gc-interval 100ms; }}
   chain prerouting {{ type filter hook prerouting priority -295; policy accept; }}
   chain postrouting {{ type filter hook postrouting priority -10; policy accept; }}
 }}
@@ -202,7 +204,11 @@ impl Direction {
              icmp id set {new} {accept}
              drop"
         );
-        chain(&format!("write-{name}"), &rules)
+        let first = match *name == OUT.name {
+            true => "ip frag-off & 0x2000 != 0 update @fragmenting { iifname }\n",
+            false => "",
+        };
+        chain(&format!("write-{name}"), &(first.to_owned() + &rules))
     }
 
     /// Translates the packet that an ICMP error quotes.
@@ -333,14 +339,16 @@ fn auxiliary_sets(name: &str, size: u32) -> String {
     )
 }
 
-/// The rules for a packet that gets no connection. An ICMP error goes to the restored addresses.
+/// The rules for a packet that gets no connection. The routed bridge answers a marked one with an
+/// ICMP error, because not every kernel can reject in the bridge family.
 fn refusal(mapping: &Mapping, name: &str) -> String {
-    let (key, private, gateway) = (OUT.key(OUT.guest_port), mapping.private, OUT.gateway);
+    let (key, private) = (OUT.key(OUT.guest_port), mapping.private);
     format!(
         "{key} != @closing-{name} update @closing-{name} {{ {key} timeout {REFUSED_SECONDS}s }} goto refuse
-         limit rate 100/second ip saddr set {private} {gateway} set {} reject with icmp type host-unreachable
+         limit rate 100/second ip saddr set {private} meta mark set meta mark or {REFUSED_MARK} \
+           update @limited {{ iifname }} {}
          goto refuse",
-        number(GATEWAY_MAC)
+        OUT.accept()
     )
 }
 
@@ -406,7 +414,8 @@ fn from_guest(mapping: &Mapping, name: &str, ports: &[u32]) -> String {
     let rules = format!(
         "{gateway} != {} drop
          {LATER_FRAGMENT} ip protocol != tcp ip protocol != udp ip protocol != icmp drop
-         {LATER_FRAGMENT} {FRAGMENT_RATE} drop
+         {LATER_FRAGMENT} iifname != @fragmenting {FRAGMENT_RATE} drop
+         {LATER_FRAGMENT} delete @fragmenting {{ iifname }}
          {}
          {forward} goto write-out
          {connection} goto renew-{name}

@@ -13,6 +13,8 @@ use crate::net::routing::plan::{Mac, node_mac};
 
 /// The neighbour entry of every shared address. No port has it, so without the table nothing arrives.
 pub(in crate::net::routing) const UNSTEERED_MAC: Mac = [0x02, 0x64, 0x76, 0, 0, 2];
+/// Marks a guest's packet for which there is no port.
+pub(super) const REFUSED_MARK: &str = "0x04000000";
 /// `ether daddr` would also test the input interface, which the node's own packets lack.
 const DESTINATION: &str = "@ll,0,48";
 /// Copies the destination port into the address that is about to be replaced. In its own place it has
@@ -28,14 +30,21 @@ const FRAGMENTED_RATE: &str = "limit rate over 100000/second burst 2000 packets"
 ///
 /// Only a datagram's first fragment has the port, so its guest is remembered for the others. A port
 /// that this node does not know is left to the ingress node, which knows all.
+///
+/// Fragments may arrive in any order (RFC 4787). The unused `ct` rule makes the kernel reassemble them
+/// before routing, and fragment the datagram again in order.
 pub(super) fn table() -> String {
     let (bridge, unsteered) = (ManagedBridge::Routed, number(UNSTEERED_MAC));
     let by = |port| format!("{DESTINATION} set ip daddr . {port} map @ranges goto steered");
     let [port, id, quoted_port, quoted_id] =
         [PORT, "@th,32,16", QUOTED_SOURCE_PORT, QUOTED_ID].map(by);
     removal("netdev")
+        + &removal("ip")
         + &format!(
-            r#"table netdev {TABLE} {{
+            r#"table ip {TABLE} {{
+  chain reassembly {{ ct state invalid; }}
+}}
+table netdev {TABLE} {{
   map ranges {{ typeof ip daddr . {PORT} : {DESTINATION}; flags interval; }}
   map ingresses {{ typeof ip daddr : {DESTINATION}; }}
   map fragments {{ typeof {DATAGRAM} : {DESTINATION}; size 400000; flags dynamic,timeout; timeout 250ms; gc-interval 100ms; }}
@@ -53,6 +62,10 @@ pub(super) fn table() -> String {
   chain fragment {{
     {DESTINATION} set {DATAGRAM} map @fragments accept
     goto unknown
+  }}
+  chain ingress {{
+    type filter hook ingress device "{bridge}" priority 0; policy accept;
+    meta mark and {REFUSED_MARK} != 0 meta protocol ip reject with icmp type host-unreachable
   }}
   chain egress {{
     type filter hook egress device "{bridge}" priority 0; policy accept;

@@ -503,3 +503,90 @@ fn a_ranges_new_holder_inherits_no_connection() {
     assert!(!node.sh("nft list tables").contains("drover_nat"));
     site.check_no_leak();
 }
+
+#[test]
+#[ignore = "needs root, for network namespaces"]
+fn only_open_connections_take_ports_and_a_boot_ends_them() {
+    let site = Site::with_nat(1);
+    let (node, guest) = (&site.nodes[0], site.nat_guest(1, 0));
+    node.route(vec![guest.shared(Local, "", "")]);
+    let server = site.upstream.listen(CLIENT, 80);
+    let began = Instant::now();
+    for first_to_close in [0, 1].into_iter().flat_map(|end| [end; 100]) {
+        let mut ends = Vec::from(guest.dial(&server).0);
+        drop(ends.remove(first_to_close));
+        assert_eq!(ends[0].read(&mut [0]).unwrap(), 0);
+    }
+    println!("200 connections took {:?}", began.elapsed());
+
+    // A half-closed connection keeps its port, and still receives.
+    let open = Vec::from_iter((0..18).map(|_| guest.dial(&server)));
+    let [client, peer] = &open[0].0;
+    client.shutdown(std::net::Shutdown::Write).unwrap();
+    assert!(node.sh(&guest.list_connections()).lines().any(|time| time.starts_with("3m5")));
+    let to = server.local_addr().unwrap();
+    let refused = guest.namespace.run(move |_, _| TcpStream::connect_timeout(&to, 2 * ARRIVAL));
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::HostUnreachable);
+    (&*peer).write_all(b"late").unwrap();
+    (&*client).read_exact(&mut [0; 4]).unwrap();
+    open[1..].iter().for_each(Connection::check);
+
+    for (starts, connections) in [(1, 18), (1, 18), (2, 0)] {
+        let counts = [(guest.uid(), starts)].into();
+        node.router(async move |router| router.note_boots(BootCounter::Starts, counts).await);
+        assert_eq!(node.sh(&guest.list_connections()).lines().count(), connections);
+    }
+    site.check_no_leak();
+}
+
+#[test]
+#[ignore = "needs root, for network namespaces"]
+fn full_sized_packets_pass_the_tunnel() {
+    let site = Site::with_nat(2);
+    let guest = site.nat_guest(1, 1);
+    site.nodes[0].route(vec![guest.shared(Remote, "1", "")]);
+    site.nodes[1].route(vec![guest.shared(Local, "", "0")]);
+    // Like a container, the guest has an MTU of 1500, and the server gets no ICMP errors.
+    let deaf = "nft 'table ip deaf { chain c { type filter hook input priority 0; ip protocol icmp drop; }; }'";
+    site.upstream.sh(deaf);
+    guest.dial(&site.upstream.listen(CLIENT, 80)).check();
+    site.upstream.sh("nft delete table ip deaf");
+
+    guest.namespace.sh("ip link set eth0 mtu 1450");
+    let (client, service) = (site.upstream.socket(CLIENT), guest.udp(53));
+    let remote = ask(&client, guest.port(1), &service);
+    for (from, to, socket) in [(&client, guest.port(1), &service), (&service, remote, &client)] {
+        for count in 0..10_000 {
+            from.send_to(&[7; 1452], to).unwrap();
+            assert!(receive(socket, ARRIVAL).is_some(), "datagram {count} to {to} is lost");
+        }
+    }
+
+    // The second fragment overtakes the first.
+    let mut packet = Vec::new();
+    let builder = PacketBuilder::ipv4(CLIENT_OCTETS, PUBLIC.octets(), 9);
+    builder.udp(9, guest.port(1).port()).write(&mut packet, &[7; 24]).unwrap();
+    for (flags, part) in [([0, 2], 36..52), ([0x20, 0], 20..36)] {
+        let fragment = [&packet[..4], &[1, 1], &flags, &packet[8..20], &packet[part]].concat();
+        site.upstream.raw(ipproto::RAW).send_to(&fragment, (PUBLIC, 0)).unwrap();
+    }
+    assert_eq!(receive(&service, ARRIVAL).unwrap().0, [7; 24]);
+}
+
+#[test]
+#[ignore = "needs root, for network namespaces"]
+fn a_udp_socket_has_one_public_port_for_all_peers() {
+    let site = Site::with_nat(1);
+    let guest = site.nat_guest(1, 0);
+    site.nodes[0].route(vec![guest.shared(Local, "", "")]);
+    let peers = [site.upstream.socket(CLIENT), site.upstream.socket(CLIENT)];
+    let sockets = Vec::from_iter((5000..5015).map(|port| guest.udp(port)));
+    let source = |socket: &UdpSocket, peer: &UdpSocket| {
+        socket.send_to(b"x", peer.local_addr().unwrap()).unwrap();
+        receive(peer, ARRIVAL).unwrap().1
+    };
+    let first = Vec::from_iter(sockets.iter().map(|socket| source(socket, &peers[0])));
+    for (socket, expected) in sockets.iter().zip(first).rev() {
+        assert_eq!(source(socket, &peers[1]), expected);
+    }
+}
