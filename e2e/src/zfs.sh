@@ -10,16 +10,18 @@ if [ ! -d /sys/module/zfs ]; then
     cat >/etc/systemd/system/lab-zfs.service <<'UNIT'
 [Unit]
 After=drover-lab-host.service
-Before=drover-agent.service
+Before=zfs-import-cache.service
+DefaultDependencies=no
 [Service]
 Type=oneshot
-ExecStart=modprobe zfs
 ExecStart=-lvchange --activate y drover/zfs0 drover/zfs1
-ExecStart=-zpool import -f -a -d /dev/drover/zfs0 -d /dev/drover/zfs1
 [Install]
 WantedBy=multi-user.target
 UNIT
-    systemctl enable --quiet --no-reload lab-zfs.service
+    # As the package's installation does.
+    zgenhostid -f
+    systemctl enable --quiet --no-reload lab-zfs.service zfs-load-module.service zfs-import-cache.service \
+        zfs-import.target zfs-mount.service zfs.target
 fi
 for disk in zfs0 zfs1; do
     [ -e /dev/drover/$disk ] || lvcreate --quiet --thin --virtualsize 4g --name $disk drover/thin

@@ -16,6 +16,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(every_pool_operation_works).long(),
     scenario!(a_clone_is_resized_and_migrates_with_its_snapshot).long(),
     scenario!(a_degraded_or_full_pool_is_reported_and_recovers).long(),
+    scenario!(a_locked_or_damaged_dataset_is_reported).long(),
     scenario!(a_running_disk_moves_from_and_to_lvm_and_ceph).long(),
     scenario!(a_xen_vps_is_rescued_and_backed_up).long(),
 ];
@@ -172,6 +173,54 @@ fn a_degraded_or_full_pool_is_reported_and_recovers(world: &mut World) -> Result
             wait_disk(world, &guest, "more writes", |now| now.flushed > before.flushed + 16)?;
         println!("  {} of the guest's requests failed meanwhile", after.failed);
         lost_nothing(&after)
+    })
+}
+
+fn a_locked_or_damaged_dataset_is_reported(world: &mut World) -> Result<()> {
+    let lab = world.lab().clone();
+    zfs::create(&lab, &["host1"])?;
+    lab.ssh("host1")?.run(&format!(
+        "set -e; head -c 32 /dev/urandom > /root/key; zfs destroy {DATASET}; \
+         zfs create -o encryption=on -o keyformat=raw -o keylocation=file:///root/key {DATASET}"
+    ))?;
+    with_pool(world, &["host1"], |world| {
+        let guest = MarkedDisk::boot(world, &[POOL], "host1")?;
+        guest.mark("vda", "first")?;
+        println!("  a power failure");
+        lab.ssh("host1")?.run("sync")?;
+        lab.kill("host1")?;
+        world.revive("host1")?;
+        let mut pool = String::new();
+        wait_for("the locked pool", TIMEOUT, || {
+            pool = pools::wait(&world.cluster, "host1", POOL, "failed")?.to_string();
+            Ok(pool.contains("zfs load-key -r tank").then_some(()))
+        })
+        .map_err(|error| Error::other(format!("{error}: {pool}")))?;
+        expect_verdict(world, "domains/web1 cannot start", "fail")?;
+        let ssh = lab.ssh("host1")?;
+        ssh.run("zfs load-key -r tank")?;
+        world.wait_domain("web1", "running", |domain| domain.is_running())?;
+        guest.expect("vda", "first")?;
+
+        println!("  another program's snapshot");
+        let wanted = ssh.run(&format!("zfs get -H -o value com.sun:auto-snapshot {DATASET}"))?;
+        ensure!(wanted.trim() == "false", "{wanted}");
+        expect_verdict(world, "zfs-snapshots", "ok")?;
+        ssh.run(&format!("zfs snapshot -r {DATASET}@hourly"))?;
+        expect_verdict(world, "zfs-snapshots", "warning")?;
+        ssh.run(&format!("zfs destroy -r {DATASET}@hourly"))?;
+
+        println!("  a block is damaged on both disks");
+        expect_verdict(world, "zfs-errors", "ok")?;
+        // A block's address counts from the end of the labels, at 4 MiB.
+        ssh.run(&format!(
+            "set -e; zfs create -o mountpoint=/victim tank/victim; head -c 65536 /dev/urandom > /victim/a; \
+             zpool sync; at=$(zdb -ddddd tank/victim $(stat -c %i /victim/a) | sed -n 's/.* L0 0:\\([0-9a-f]*\\):.*/\\1/p'); \
+             for disk in {}; do dd if=/dev/zero of=$disk bs=4096 count=1 seek=$((0x$at / 4096 + 1024)) oflag=direct; done; \
+             zpool scrub -w tank",
+            DISKS.join(" ")
+        ))?;
+        expect_verdict(world, "zfs-errors", "fail")
     })
 }
 

@@ -145,6 +145,7 @@ impl WorkQueue {
                 }
             } else if change.is::<ImageRecord>() {
                 self.images.insert(key.to_owned());
+                self.drains = true;
             } else if change.is::<NodeRecord>() {
                 let id = NodeId::trusted(key);
                 self.add_node(now, &id, before.nodes.get(&id), now.nodes.get(&id));

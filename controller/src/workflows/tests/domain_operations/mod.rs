@@ -199,7 +199,7 @@ fn a_reinstalled_disk_is_the_same_disk_with_other_content() {
     volumes(&mut sim, VolumeState::Ready);
     says(&mut sim, S::Stopped, ExitReason::Shutdown);
     assert_eq!(outcome(&sim, &begun), DONE);
-    assert!(garbage(&sim).is_empty());
+    assert_eq!(garbage(&sim), [before.uid]);
     assert_eq!(sim.domain("vm").state(), DomainState::Stopped);
     assert!(!sim.level("a").volumes[0].create);
 

@@ -47,7 +47,7 @@ pub(super) fn table() -> String {
 table netdev {TABLE} {{
   map ranges {{ typeof ip daddr . {PORT} : {DESTINATION}; flags interval; }}
   map ingresses {{ typeof ip daddr : {DESTINATION}; }}
-  map fragments {{ typeof {DATAGRAM} : {DESTINATION}; size 400000; flags dynamic,timeout; timeout 250ms; gc-interval 100ms; }}
+  map fragments {{ typeof {DATAGRAM} : {DESTINATION}; size 1300000; flags dynamic,timeout; timeout 250ms; }}
   set fragmented {{ typeof {DESTINATION}; size 65535; flags dynamic,timeout; timeout 1m; }}
   chain steered {{
     ip frag-off & 0x2000 == 0 accept
