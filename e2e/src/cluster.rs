@@ -207,6 +207,12 @@ impl Cluster {
         }
     }
 
+    /// Sends a signal to a controller.
+    pub fn signal_controller(&mut self, id: u64, signal: rustix::process::Signal) -> Result<()> {
+        let is_sent = self.slot(id)?.as_ref().is_some_and(|process| process.signal(signal));
+        is_sent.then_some(()).ok_or_else(|| Error::other(format!("controller {id} does not run")))
+    }
+
     /// Kills a controller and deletes its data.
     pub fn lose_controller(&mut self, id: u64) -> Result<()> {
         self.kill_controller(id)?;

@@ -71,6 +71,8 @@ struct Inner {
     foreign: RecentNodes<20, 300_000>,
     /// Nodes that reach this member, but not the leader. An agent tries all members in 30 s.
     cut_off: RecentNodes<10_000, 30_000>,
+    /// The earliest time at which a minority of the nodes can make this member take the lead.
+    takeover_ms: u64,
     term_start: TermStart,
     /// The end of the last slot reserved for a session's initial state exchange.
     turns_end: Instant,
@@ -117,6 +119,7 @@ impl Hub {
             last_session: 0,
             foreign: RecentNodes::default(),
             cut_off: RecentNodes::default(),
+            takeover_ms: 0,
             term_start: TermStart::default(),
             turns_end: Instant::now(),
             rows: None,
@@ -177,6 +180,16 @@ impl Hub {
     pub(crate) fn cut_off_nodes(&self) -> Vec<NodeId> {
         let now_ms = self.now().mono_ms;
         self.lock().cut_off.list(now_ms)
+    }
+
+    /// Returns true at most once an hour.
+    pub(crate) fn allow_minority_takeover(&self) -> bool {
+        let (now_ms, mut inner) = (self.now().mono_ms, self.lock());
+        let is_allowed = now_ms >= inner.takeover_ms;
+        if is_allowed {
+            inner.takeover_ms = now_ms + 3_600_000;
+        }
+        is_allowed
     }
 
     /// Records that a second machine at this address was refused as the node.

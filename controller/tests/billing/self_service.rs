@@ -145,6 +145,8 @@ async fn a_tenant_changes_its_rules_and_host_name_but_not_the_providers_settings
     assert_eq!(seen["firewall"], merged(limits.clone(), own.clone()));
     assert_eq!((&seen["backup"], &seen["providerRules"]), (&json!({"keepDaily": 7}), &Value::Null));
     assert_eq!(seen["interfaces"][0]["prefixLength"], 24);
+    let empty = acme.lines(SET, "\n".into()).await.remove(0);
+    assert!(refusal(&empty).starts_with("400 INVALID_FIELD body"), "{empty}");
     assert_eq!(acme.ok(SET, json!({})).await["spec"]["firewall"], limits);
     assert_eq!(admin.get("domains/acme").await["spec"]["providerRules"], spec["providerRules"]);
     acme.refuses(SET, json!({"rules": [rule("0-")]}), "400 INVALID_FIELD rules[0].ports[0]").await;

@@ -196,7 +196,7 @@ async fn a_node_is_judged_by_its_progress() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_takes_over_when_most_nodes_cannot_reach_the_leader() {
+async fn a_follower_takes_over_when_nodes_cannot_reach_the_leader() {
     let mut processes = Processes::new(3);
     (1..=3).for_each(|id| processes.start(id));
     for node in ["n-1", "n-2", "n-3"] {
@@ -212,15 +212,23 @@ async fn a_follower_takes_over_when_most_nodes_cannot_reach_the_leader() {
         }
     })
     .await;
-    assert!(Session::complain(&processes, follower, hello("n-1"), address).await.is_err());
-    assert!(doctor(&processes, leader, "").await.contains("but not the leader: nodes/n-1"));
-    assert_eq!(processes.leader().await, leader);
-    within(async {
-        while Session::complain(&processes, follower, hello("n-2"), address).await.is_err() {
+    let take_over = async |id: usize, node: &str, accused: &str| {
+        while Session::complain(&processes, id, hello(node), accused).await.is_err() {
             sleep(TRY_INTERVAL).await;
+        }
+    };
+    within(take_over(follower, "n-1", address)).await;
+    within(take_over(leader, "n-2", processes.address(follower))).await;
+
+    // The follower's next takeover needs a majority.
+    within(async {
+        while !doctor(&processes, leader, "").await.contains("but not the leader: nodes/n-1") {
+            assert!(Session::complain(&processes, follower, hello("n-1"), address).await.is_err());
         }
     })
     .await;
+    assert_eq!(processes.leader().await, leader);
+    within(take_over(follower, "n-3", address)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

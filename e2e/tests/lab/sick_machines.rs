@@ -9,6 +9,7 @@ use drover_e2e::client::Watch;
 use drover_e2e::cluster::{controller_address, list};
 use drover_e2e::guests::Guest;
 use drover_e2e::process::{run, wait_for};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::ensure;
@@ -69,7 +70,7 @@ fn no_lease_expires_with_a_sick_leader(world: &mut World) -> Result<()> {
     world.cluster.wait_report("host1")?;
     let (vpsctl, watch) = (world.vpsctl(), leased_guest(world, "host1")?);
     let lost_nodes = || {
-        let events = vpsctl.json(&["event", "list"])?;
+        let events = vpsctl.json(&["events"])?;
         Ok::<_, drover_e2e::Error>(
             list(&events).filter(|event| event["reason"] == "NODE_LOST").count(),
         )
@@ -84,10 +85,17 @@ fn no_lease_expires_with_a_sick_leader(world: &mut World) -> Result<()> {
     std::thread::sleep(HUNG_FOR);
     world.refuses(&["doctor"], 7, &[])?;
     disk.shell("fsfreeze -u $0")?;
-    wait_for("the old leader", TIMEOUT, || {
+    let all_reachable = || {
         let status = vpsctl.json(&["cluster", "status"])?;
         Ok(list(&status["members"]).all(|member| member["reachable"] == true).then_some(()))
-    })?;
+    };
+    wait_for("the old leader", TIMEOUT, all_reachable)?;
+
+    let leader = world.cluster.wait_leader(TIMEOUT)?;
+    world.cluster.signal_controller(leader, Signal::STOP)?;
+    std::thread::sleep(OBSERVATION);
+    world.cluster.signal_controller(leader, Signal::CONT)?;
+    wait_for("the stopped leader", TIMEOUT, all_reachable)?;
 
     let address = controller_address(world.cluster.wait_leader(TIMEOUT)?);
     let (ip, _) = address.split_once(':').unwrap_or_default();
@@ -102,7 +110,7 @@ fn no_lease_expires_with_a_sick_leader(world: &mut World) -> Result<()> {
     on_all("nft delete table ip lab")?;
 
     world.unnoticed(watch)?;
-    ensure!(lost_nodes()? == before, "a node was lost: {}", vpsctl.run(&["event", "list"])?);
+    ensure!(lost_nodes()? == before, "a node was lost: {}", vpsctl.run(&["events"])?);
     for (id, disk) in (1..).zip(disks) {
         world.cluster.kill_controller(id)?;
         drop(disk);
@@ -131,9 +139,9 @@ fn a_full_or_read_only_system_disk_is_reported(world: &mut World) -> Result<()> 
     for (begin, end, words) in [
         ("cat /dev/zero > /var/lib/drover/filler || true", "rm /var/lib/drover/filler", "full"),
         (
-            "nsenter -mt $(systemctl show -P MainPID drover-agent) sh -c \
+            "nsenter -m -t $(systemctl show -P MainPID drover-agent) sh -c \
              'touch /var/lib/drover/term.new; mount --bind -o ro /var/lib/drover/term /var/lib/drover/term'",
-            "nsenter -mt $(systemctl show -P MainPID drover-agent) umount /var/lib/drover/term",
+            "nsenter -m -t $(systemctl show -P MainPID drover-agent) umount /var/lib/drover/term",
             "cannot be written",
         ),
     ] {
@@ -181,7 +189,7 @@ fn all_guests_return_after_a_power_failure(world: &mut World) -> Result<()> {
         let reason = domain["state_reason"].as_str().unwrap_or_default();
         Ok((domain["state"] == "starting" && reason.contains("pool")).then_some(()))
     })?;
-    let doctor = world.refuses(&["doctor", "host2"], 7, &[])?;
+    let doctor = world.refuses(&["doctor", "--node", "host2"], 7, &[])?;
     ensure!(doctor.out.contains("domains/web2 cannot start"), "{}", doctor.out);
     lab.ssh("host2")?.run("sed -i '$d' /etc/lvm/lvm.conf")?;
     for (guest, _) in &guests {

@@ -8,7 +8,7 @@
 //! The agent may call any controller. A follower returns UNAVAILABLE with the leader's address in
 //! `drover-leader`, which is tried next. Failed rounds are retried with exponential backoff and
 //! jitter, so that a thousand agents do not reconnect at once. An agent that cannot connect to the
-//! leader tells the next controller, which takes the lead if most agents do.
+//! leader tells the next controller, which may then take the lead.
 
 use std::time::Duration;
 

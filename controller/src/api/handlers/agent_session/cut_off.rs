@@ -1,6 +1,7 @@
-//! A follower takes the lead if most nodes can reach it, but not the leader.
+//! A follower takes the lead if nodes can reach it, but not the leader.
 //!
-//! The leader cannot decide this: nodes that are switched off look the same to it.
+//! The leader cannot decide this: nodes that are switched off look the same to it. A minority of the
+//! nodes causes one takeover an hour, because the others may be unable to reach the follower.
 
 use std::time::Duration;
 
@@ -33,11 +34,9 @@ impl Sessions {
         };
         let ready =
             cluster.world.nodes.iter().filter(|(_, row)| row.value.state() == NodeState::Ready);
-        if cut_off.len() > ready.filter(|(id, _)| cut_off.binary_search(id).is_err()).count() {
-            tracing::warn!(
-                nodes = cut_off.len(),
-                "most nodes cannot reach the leader: taking over"
-            );
+        let others = ready.filter(|(id, _)| cut_off.binary_search(id).is_err()).count();
+        if cut_off.len() > others || hub.allow_minority_takeover() {
+            tracing::warn!(nodes = cut_off.len(), "nodes cannot reach the leader: taking over");
             store.request_leadership();
             let _ = timeout(TRANSFER_WAIT, leadership.wait_for(|now| now.is_leader)).await;
         }
