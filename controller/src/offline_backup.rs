@@ -54,7 +54,7 @@ pub enum BackupError {
 
 /// The remedy of a controller that does not start names this command.
 fn with_own_remedy(error: &impl ToString) -> String {
-    let remedy = "If --allow-data-loss does not help, use another member's directory, or restore \
+    let remedy = "Try --allow-data-loss. If that fails too, use another member's directory, or restore \
                   the latest regular backup (`drover-controller restore --help`)";
     error.to_string().replace(REPLACE_MEMBER, remedy)
 }

@@ -408,6 +408,14 @@ impl Hub {
         tokio::task::yield_now().await;
     }
 
+    /// Drops the reports of a node that has rebooted, which would otherwise confirm its domains' restarts.
+    pub(crate) fn forget_boot(&self, node: &NodeId) {
+        self.observe(self.lock(), node, |observation| {
+            observation.reported = false;
+            observation.forget();
+        });
+    }
+
     /// Opens a session. An older one of the same node ends.
     pub(crate) fn open(self: &Arc<Self>, node: &NodeId, boot_id: &str) -> OpenSession {
         let now_ms = self.now().mono_ms;

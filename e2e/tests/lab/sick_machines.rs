@@ -69,12 +69,7 @@ fn no_lease_expires_with_a_sick_leader(world: &mut World) -> Result<()> {
     }
     world.cluster.wait_report("host1")?;
     let (vpsctl, watch) = (world.vpsctl(), leased_guest(world, "host1")?);
-    let lost_nodes = || {
-        let events = vpsctl.json(&["events"])?;
-        Ok::<_, drover_e2e::Error>(
-            list(&events).filter(|event| event["reason"] == "NODE_LOST").count(),
-        )
-    };
+    let lost_nodes = || vpsctl.run(&["events"]).map(|events| events.matches("NODE_LOST").count());
     let before = lost_nodes()?;
 
     let leader = world.cluster.wait_leader(TIMEOUT)?;
@@ -83,7 +78,7 @@ fn no_lease_expires_with_a_sick_leader(world: &mut World) -> Result<()> {
     // This write blocks the leader, and its outcome is unknown.
     let _ = vpsctl.run(&["node", "cordon", "host3"]);
     std::thread::sleep(HUNG_FOR);
-    world.refuses(&["doctor"], 7, &[])?;
+    world.refuses(&["doctor"], 1, &[])?;
     disk.shell("fsfreeze -u $0")?;
     let all_reachable = || {
         let status = vpsctl.json(&["cluster", "status"])?;
@@ -189,8 +184,10 @@ fn all_guests_return_after_a_power_failure(world: &mut World) -> Result<()> {
         let reason = domain["state_reason"].as_str().unwrap_or_default();
         Ok((domain["state"] == "starting" && reason.contains("pool")).then_some(()))
     })?;
-    let doctor = world.refuses(&["doctor", "--node", "host2"], 7, &[])?;
+    let doctor = world.refuses(&["doctor", "--node", "host2"], 1, &[])?;
     ensure!(doctor.out.contains("domains/web2 cannot start"), "{}", doctor.out);
+    let events = world.vpsctl().run_line("events --subject domains/web2")?;
+    ensure!(events.matches("DOMAIN_STARTED").count() == 1, "it has not started again: {events}");
     lab.ssh("host2")?.run("sed -i '$d' /etc/lvm/lvm.conf")?;
     for (guest, _) in &guests {
         world.wait_domain(&guest.name, "running", |domain| domain.is_running())?;

@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::ensure;
 use crate::faulty_disk::wait_disk;
 use crate::scenario::{Scenario, scenario};
-use crate::world::{TIMEOUT, World};
+use crate::world::{TIMEOUT, World, list_volumes};
 
 pub(crate) const SCENARIOS: &[Scenario] =
     &[scenario!(a_host_dies_during_copies).long().exact_timers()];
@@ -94,11 +94,8 @@ fn a_host_dies_during_copies(world: &mut World) -> Result<()> {
     }
     wait_for("a draft of an image, and partial copies of two volumes", TIMEOUT, || {
         let drafts = |host: &str| -> Result<usize> {
-            let volumes = world.volumes_on(host)?;
-            Ok(volumes
-                .iter()
-                .filter(|name| name.starts_with("drover_new_") || is_base(name))
-                .count())
+            let volumes = world.lab().ssh(host)?.run(&list_volumes("drover"))?;
+            Ok(volumes.matches("drover_new_").count() + volumes.matches(".base").count())
         };
         Ok((drafts(HOST)? >= 2 && drafts("host2")? >= 1).then_some(()))
     })?;
@@ -141,10 +138,6 @@ fn a_host_dies_during_copies(world: &mut World) -> Result<()> {
     vpsctl.run(&["image", "delete", IMAGE]).map(drop)
 }
 
-fn is_base(name: &str) -> bool {
-    name.split_once('.').is_some_and(|(_, suffix)| suffix == "base")
-}
-
 /// Imports an incompressible image.
 fn import_noise(world: &World) -> Result<()> {
     let file = paths::disk_dir(world.lab().name()).join("noise.raw");
@@ -176,9 +169,7 @@ fn check_no_partial_data(world: &World) -> Result<()> {
             let name =
                 |row: &Value| format!("drover_volume_{}", row["uid"].as_str().unwrap_or("?"));
             let wanted: BTreeSet<String> = volumes.iter().map(name).collect();
-            let mut there = world.volumes_on(&host)?;
-            // A partial copy stays until its domain is deleted, which the reset checks.
-            there.retain(|name| !is_base(name));
+            let there = world.volumes_on(&host)?;
             let (parts, rest): (BTreeSet<&String>, BTreeSet<&String>) =
                 there.iter().partition(|name| name.starts_with("drover_snapshot_"));
             let ready = snapshots.iter().filter(|row| row["state"] == "ready").count();

@@ -57,7 +57,7 @@ pub(crate) fn slow_bandwidth() -> String {
 }
 
 /// A command that lists the domains' volumes in a volume group.
-fn list_volumes(group: &str) -> String {
+pub(crate) fn list_volumes(group: &str) -> String {
     format!(
         "lvs --noheadings -o lv_name {group} | tr -d ' ' | \
          grep -vE '^(drover_image_.*|thin|zfs[01])$' || true"

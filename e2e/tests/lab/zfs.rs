@@ -196,7 +196,9 @@ fn a_locked_or_damaged_dataset_is_reported(world: &mut World) -> Result<()> {
             Ok(pool.contains("zfs load-key -r tank").then_some(()))
         })
         .map_err(|error| Error::other(format!("{error}: {pool}")))?;
-        expect_verdict(world, "domains/web1 cannot start", "fail")?;
+        wait_for("the waiting domain in doctor", TIMEOUT, || {
+            Ok(expect_verdict(world, "domains/web1 cannot start", "error").ok())
+        })?;
         let ssh = lab.ssh("host1")?;
         ssh.run("zfs load-key -r tank")?;
         world.wait_domain("web1", "running", |domain| domain.is_running())?;
@@ -220,7 +222,7 @@ fn a_locked_or_damaged_dataset_is_reported(world: &mut World) -> Result<()> {
              zpool scrub -w tank",
             DISKS.join(" ")
         ))?;
-        expect_verdict(world, "zfs-errors", "fail")
+        expect_verdict(world, "zfs-errors", "error")
     })
 }
 

@@ -16,6 +16,8 @@ use crate::workflows::base::work_queue::WorkQueue;
 const COPIES: usize = 2;
 /// A spare copy must leave a fifth of its pool free.
 const POOL_PERCENT_MAX: u64 = 80;
+/// After an import, the image has no node until the next report.
+const REPORT_SECONDS: i64 = 5;
 /// An agent tries no more sources than these.
 const SOURCES_MAX: usize = 4;
 
@@ -133,6 +135,20 @@ pub(crate) fn only_on<'a>(
 ) -> impl Iterator<Item = &'a ImageRecord> {
     let images = cx.world.images.values().map(|row| &row.value);
     images.filter(move |image| image.nodes == [node.as_str()])
+}
+
+/// The images for which a drain of the node waits: its own that are being copied, and those that it may be
+/// about to report.
+pub(crate) fn awaited<'a>(
+    cx: &Context<'a>,
+    node: &'a NodeId,
+) -> impl Iterator<Item = &'a ImageRecord> {
+    let now = cx.now.wall_ms / 1000;
+    let unreported = cx.world.images.values().map(|row| &row.value).filter(move |image| {
+        let age = image.create_time.map(|time| now - time.seconds);
+        image.nodes.is_empty() && age.is_some_and(|age| (0..REPORT_SECONDS).contains(&age))
+    });
+    only_on(cx, node).filter(|image| !image.copy_to.is_empty()).chain(unreported)
 }
 
 /// Refuses an image that is known to be only on unreachable nodes.

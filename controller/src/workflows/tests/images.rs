@@ -159,12 +159,12 @@ fn an_image_keeps_two_copies_and_its_last_one_holds_its_node() {
         Vec::from_iter(["a", "b", "c"].into_iter().filter(copies))
     };
     register(&mut sim, &NewImage::new(ImageId::trusted("os")), "a").unwrap();
-    report(&mut sim, "a", false);
-    assert_eq!(copiers(&sim), ["c"]);
-
     let a = NodeId::trusted("a");
     let drain = sim.with(|cx| begin_drain(cx, &a, &limits(), None, false).map(split)).unwrap();
+    sim.report("a", vec![]);
     sim.settle();
+    report(&mut sim, "a", false);
+    assert_eq!(copiers(&sim), ["c"]);
     assert!(sim.operation(&drain.id).status_message.contains("images to be copied"));
     report(&mut sim, "c", false);
     assert_eq!(sim.operation(&drain.id).state(), OperationState::Succeeded);

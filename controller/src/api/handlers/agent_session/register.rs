@@ -50,6 +50,9 @@ impl Sessions {
                 Err((txn, why)) => return Ok((txn, Err(why))),
             };
             let txn = txn.and(registry::register(cx, node, hello)?.unwrap_or_default());
+            if cx.world.nodes.get(node).is_some_and(|row| row.value.boot_id != hello.boot_id) {
+                hub.forget_boot(node);
+            }
             hub.renew_lease(node);
             let group = group(cx.world).to_owned();
             Ok::<_, Fault>((txn, Ok(Registration { identity, group, rolled_back })))

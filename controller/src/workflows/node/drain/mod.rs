@@ -493,8 +493,7 @@ impl<'a> MovesPass<'a> {
         let (replicas, has_snapshots) = (DrainedReplicas::on(&self.cx, node), !leaving.is_empty());
         leaving.extend(replicas.leaving);
         let has_replicas = !has_snapshots && !leaving.is_empty();
-        let images =
-            image_copies::only_on(&self.cx, node).filter(|image| !image.copy_to.is_empty());
+        let images = image_copies::awaited(&self.cx, node);
         leaving.extend(images.map(|image| format!("the only copy of {}", image.name())));
         let is_empty = is_free && !on_its_way && leaving.is_empty();
         let forwarding = if is_empty {
@@ -514,6 +513,12 @@ impl<'a> MovesPass<'a> {
                     "; replicas that stay on it: {}; their domains are unprotected while it is down",
                     replicas.staying
                 );
+            }
+            let images = image_copies::only_on(&self.cx, node).map(|image| image.name());
+            let images = listed(images, LEFT_NAMED_MAX, ", ");
+            if !images.is_empty() {
+                self.operation.status_message +=
+                    &format!("; no other node can take its only copy of {images}");
             }
             return;
         }
