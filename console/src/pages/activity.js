@@ -81,7 +81,12 @@ function Operation({ operation }) {
     Throttled: migration?.throttledUs && duration(migration.throttledUs / 1e6),
     Transferred: traffic(
       migration
-        ? [{ copiedBytes: migration.bytesSent, savedBytes: number(migration.diskReusedBytes) + number(migration.compressionSavedBytes) }]
+        ? [
+            {
+              copiedBytes: migration.bytesSent,
+              savedBytes: number(migration.diskReusedBytes) + number(migration.compressionSavedBytes),
+            },
+          ]
         : moves?.filter((move) => move.state === "MOVE_STATE_MOVED"),
     ),
     "Pre-copy rounds": migration?.rounds,

@@ -63,7 +63,8 @@ function prepareMaintenance({ name }) {
 
 /** @param {Api.Node} node */
 function limitBandwidth({ name, copyBandwidthMax }) {
-  const hint = "In MiB per second, for all of the node's migrations and disk copies. Leave it empty to use what is idle.";
+  const hint =
+    "In MiB per second, for all of the node's migrations and disk copies. Leave it empty to use what is idle.";
   const value = copyBandwidthMax ? String(Math.round(Number(copyBandwidthMax) / MIB)) : "";
   openForm({
     title: `Migration bandwidth of ${short(name)}`,
