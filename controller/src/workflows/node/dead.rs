@@ -225,7 +225,7 @@ fn return_domains(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) ->
         txn = txn.unchanged(stored);
         domain.left_on.retain(|node| node != id.as_str());
         if goes_home {
-            domain.left_on.clear();
+            let others = std::mem::take(&mut domain.left_on);
             (domain.was_running, domain.rebuild) = (false, false);
             ownership::assign(&mut domain, id);
             let is_saved = has_memory(&domain);
@@ -237,6 +237,11 @@ fn return_domains(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) ->
                 record.set_state(VolumeState::Ready);
                 record.state_reason.clear();
                 txn = txn.unchanged(volume).put(&record);
+                // Their copies could not be recognised after a reinstall.
+                let is_local = |node: &&String| cx.world.shared_uid(node, &record.pool).is_empty();
+                for node in others.iter().filter(is_local).filter(|node| cx.is_dead(node)) {
+                    txn = txn.put(&gone_volume(cx, node, &record));
+                }
             }
             let message = domain.state_reason.clone();
             let event =

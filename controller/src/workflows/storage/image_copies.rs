@@ -140,7 +140,7 @@ pub(crate) fn only_on<'a>(
 /// The images for which a drain of the node waits: its own that are being copied, and those that it may be
 /// about to report.
 pub(crate) fn awaited<'a>(
-    cx: &Context<'a>,
+    cx: &'a Context<'a>,
     node: &'a NodeId,
 ) -> impl Iterator<Item = &'a ImageRecord> {
     let now = cx.now.wall_ms / 1000;
@@ -148,7 +148,7 @@ pub(crate) fn awaited<'a>(
         let age = image.create_time.map(|time| now - time.seconds);
         image.nodes.is_empty() && age.is_some_and(|age| (0..REPORT_SECONDS).contains(&age))
     });
-    only_on(cx, node).filter(|image| !image.copy_to.is_empty()).chain(unreported)
+    only_on(cx, node).filter(|image| !copy_target(cx, image).is_empty()).chain(unreported)
 }
 
 /// Refuses an image that is known to be only on unreachable nodes.
