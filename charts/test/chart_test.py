@@ -326,6 +326,10 @@ class Alerts(unittest.TestCase):
         "DroverWebhookFailing": ("drover_cluster_failing_webhooks", "0", "1"),
         "DroverAuthorityExpires": ("drover_authority_certificate_validity_seconds", "1e7", "1e6"),
         "DroverNodeCertificateExpires": ("drover_node_certificate_validity_seconds", "3e5", "1e5"),
+        "DroverRootExpires": ("drover_root_certificate_validity_seconds", "1e7", "1e6"),
+        "DroverWebCertificateExpires": ("drover_web_certificate_validity_seconds", "1e7", "1e6"),
+        "DroverTokenExpires": ("drover_tokens_expiring", "0", "1"),
+        "DroverNodeImpaired": ("drover_node_impaired", "0", "1"),
         "DroverNodeLost": ('drover_node_status{drover_node_state="lost"}', "0", "1"),
         "DroverDomainsFailed": ('drover_cluster_domains{drover_domain_state="failed"}', "0", "1"),
         "DroverMigrationsFail": (
