@@ -145,6 +145,7 @@ impl Nat {
             }
             _ => (Installed::read().await?, rules::table(tunnel_mtu) + &steering::table()),
         };
+        let has_new_tables = !script.is_empty();
         for (name, mapping) in local {
             script += &self.changes(name, mapping, &before);
         }
@@ -165,6 +166,13 @@ impl Nat {
         for (name, &mapping) in local {
             interfaces.insert(name.clone(), Some(mapping.clone()));
             self.interfaces.entry(name.clone()).or_default().follow(mapping, &self.dialer);
+        }
+        let [in_bridge, in_netdev] = rules::icmp_errors();
+        if has_new_tables
+            && nft(&in_bridge).await.is_err()
+            && let Err(why) = nft(&in_netdev).await
+        {
+            tracing::warn!(why, "NAT cannot send ICMP errors when a guest has no free port");
         }
         self.installed = Some(Installed { bridge, tunnel_mtu, elements, interfaces });
         Ok(())

@@ -17,9 +17,10 @@ use std::fmt::Write;
 use std::net::Ipv4Addr;
 
 use drover_proto::agent::v1::{NatConnection, NatForward};
+use drover_types::ManagedBridge;
 
 use super::mapping::Mapping;
-use super::steering::{REFUSED_MARK, number};
+use super::steering::number;
 use super::{TABLE, fill};
 use crate::net::routing::links::GATEWAY_MAC;
 
@@ -38,6 +39,8 @@ const PING_SECONDS: u32 = 60;
 /// A connection that is refused again within this time gets an ICMP error (RFC 6888). The first packet
 /// is only dropped, because its retransmission may find a port.
 const REFUSED_SECONDS: u32 = 3;
+/// Marks a packet for which the routed bridge sends that error.
+const REFUSED_MARK: &str = "0x04000000";
 /// The IPv4 and TCP headers.
 const HEADER_BYTES: u32 = 40;
 /// The kernel ends a hold this long after the first dropped packet, in case the agent has died (I4).
@@ -140,6 +143,7 @@ pub(super) fn table(tunnel_mtu: u32) -> String {
     );
     text += &chain("prerouting", "iifname . ip saddr vmap @senders");
     text += &chain("postrouting", "oifname . ip daddr vmap @receivers");
+    text += &chain("unreachable", "");
     text += &chain("refuse", "update @limited { iifname }\ncounter drop");
     let hold = format!(
         "iifname != @held return
@@ -339,17 +343,36 @@ fn auxiliary_sets(name: &str, size: u32) -> String {
     )
 }
 
-/// The rules for a packet that gets no connection. The routed bridge answers a marked one with an
-/// ICMP error, because not every kernel can reject in the bridge family.
+/// The rules for a packet that gets no connection. An ICMP error goes to the restored addresses.
 fn refusal(mapping: &Mapping, name: &str) -> String {
-    let (key, private) = (OUT.key(OUT.guest_port), mapping.private);
+    let (key, private, gateway) = (OUT.key(OUT.guest_port), mapping.private, OUT.gateway);
     format!(
         "{key} != @closing-{name} update @closing-{name} {{ {key} timeout {REFUSED_SECONDS}s }} goto refuse
-         limit rate 100/second ip saddr set {private} meta mark set meta mark or {REFUSED_MARK} \
-           update @limited {{ iifname }} {}
+         limit rate 100/second ip saddr set {private} {gateway} set {} update @limited {{ iifname }} jump unreachable
          goto refuse",
-        OUT.accept()
+        number(GATEWAY_MAC)
     )
+}
+
+/// Alternative scripts that make the chain `unreachable` send an ICMP error. Some kernels can reject only in
+/// the bridge family, and others only in the netdev family. Without either, the packet is dropped.
+pub(super) fn icmp_errors() -> [String; 2] {
+    const REJECT: &str = "reject with icmp type host-unreachable";
+    let at_bridge = format!(
+        "table netdev {TABLE} {{
+  chain ingress {{
+    type filter hook ingress device \"{}\" priority 0; policy accept;
+    meta mark and {REFUSED_MARK} != 0 meta protocol ip {REJECT}
+  }}
+}}
+",
+        ManagedBridge::Routed
+    );
+    let pass_on = format!("meta mark set meta mark or {REFUSED_MARK} accept");
+    [
+        chain("unreachable", &format!("ether type ip {REJECT}")),
+        at_bridge + &chain("unreachable", &pass_on),
+    ]
 }
 
 /// `open-NAME` creates a connection, after removing a closed one from its port. `renew-NAME` follows an

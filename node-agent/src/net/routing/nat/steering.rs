@@ -13,8 +13,6 @@ use crate::net::routing::plan::{Mac, node_mac};
 
 /// The neighbour entry of every shared address. No port has it, so without the table nothing arrives.
 pub(in crate::net::routing) const UNSTEERED_MAC: Mac = [0x02, 0x64, 0x76, 0, 0, 2];
-/// Marks a guest's packet for which there is no port.
-pub(super) const REFUSED_MARK: &str = "0x04000000";
 /// `ether daddr` would also test the input interface, which the node's own packets lack.
 const DESTINATION: &str = "@ll,0,48";
 /// Copies the destination port into the address that is about to be replaced. In its own place it has
@@ -62,10 +60,6 @@ table netdev {TABLE} {{
   chain fragment {{
     {DESTINATION} set {DATAGRAM} map @fragments accept
     goto unknown
-  }}
-  chain ingress {{
-    type filter hook ingress device "{bridge}" priority 0; policy accept;
-    meta mark and {REFUSED_MARK} != 0 meta protocol ip reject with icmp type host-unreachable
   }}
   chain egress {{
     type filter hook egress device "{bridge}" priority 0; policy accept;
