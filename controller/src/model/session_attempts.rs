@@ -1,4 +1,4 @@
-//! What a node's attempts to open sessions reveal: an agent that accepts no desired state, or a second
+//! Tracks a node's attempts to open sessions, to detect an agent that accepts no desired state, or a second
 //! machine with the node's identity.
 
 /// Agents retry at least every five seconds.

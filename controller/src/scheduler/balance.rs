@@ -65,7 +65,7 @@ pub struct BalanceMove {
     pub reason: String,
     /// The domain's memory size.
     pub memory_bytes: u64,
-    /// What the migration copies.
+    /// The amount of data that the migration copies.
     pub size: CopySize,
     /// The estimated duration.
     pub expected_time: Duration,

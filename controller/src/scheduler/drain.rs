@@ -54,7 +54,7 @@ pub struct ProposedMove {
     pub reason: String,
     /// The domain's memory size.
     pub memory_bytes: u64,
-    /// What the migration copies.
+    /// The amount of data that the migration copies.
     pub size: CopySize,
     /// The destination's expected load after this move, as a level.
     pub destination_level: f64,

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use drover_proto::agent::v1::SeenState;
 use drover_types::NodeId;
 
-/// What this process knows about the last term that it has led.
+/// The start of the last term that this process has led, for detecting a rollback.
 #[derive(Default)]
 pub(super) struct TermStart {
     term: u64,

@@ -41,7 +41,7 @@ const SHARE_MIN: f64 = 0.1;
 const TOTAL_MIN: f64 = (4 << 20) as f64;
 /// The part of the link for a guest that would otherwise be throttled.
 const URGENT_SHARE: f64 = 0.5;
-/// What the other copies keep meanwhile, and what an idle copy may add, in bytes per second.
+/// The rate that the other copies keep meanwhile, and that an idle copy may add, in bytes per second.
 const TRICKLE: u64 = 512 << 10;
 /// Limited copies cannot reveal a higher capacity, so the limit is lifted for an interval now and
 /// then. The pause doubles while that finds nothing.
@@ -60,7 +60,7 @@ pub fn interface_payload(interface: &str, direction: &str) -> Option<u64> {
     Some(read("bytes")?.saturating_sub(packets * HEADER_BYTES))
 }
 
-/// What a copy did in the last interval.
+/// A copy's measurements from the last interval.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Usage {
     /// The bytes that it transferred.
@@ -71,7 +71,7 @@ pub struct Usage {
     pub is_urgent: bool,
 }
 
-/// What a copy may do in the next interval.
+/// A copy's limits for the next interval.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Share {
     /// 0 for no limit.

@@ -1,4 +1,4 @@
-//! What live migrations in the VMM and disk copies in the agent have in common: they send only the
+//! Code shared by live migrations in the VMM and disk copies in the agent. Both send only the
 //! blocks that the destination lacks, compress them while the link is the limit, and share the
 //! node's bandwidth with each other and with the guests.
 

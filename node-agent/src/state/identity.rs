@@ -40,7 +40,7 @@ pub struct StateDir {
     _lock: File,
 }
 
-/// What the node remembers of its cluster.
+/// The cluster's pinned identity, and the newest controller state that the node has seen.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ClusterMemory {
     /// The pinned cluster identity; empty until a controller has sent one.

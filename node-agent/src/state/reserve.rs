@@ -10,7 +10,7 @@ use super::state_entry::StateEntry;
 /// A block for each record of 1,000 domains.
 const RESERVE_BYTES: u64 = 4 << 20;
 
-/// What to do with the reserve, if anything. The gap between the limits prevents flapping.
+/// Whether to hold the reserve; `None` leaves it as it is. The gap between the limits prevents flapping.
 fn should_hold(free_bytes: u64) -> Option<bool> {
     (!(RESERVE_BYTES / 4..3 * RESERVE_BYTES).contains(&free_bytes))
         .then_some(free_bytes > RESERVE_BYTES)

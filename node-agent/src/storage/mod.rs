@@ -143,7 +143,7 @@ pub struct View {
     pub origins: BTreeMap<String, VolumeOrigin>,
 }
 
-/// What a new volume holds before a live migration fills it.
+/// A new volume's initial content, before a live migration fills it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VolumeOrigin {
     /// Zeros.
