@@ -23,6 +23,11 @@ clusterId: ""
 # Enable this for a restore, and leave it enabled.
 join: false
 
+# The chart refuses an upgrade that would remove or replace these settings, because that usually means
+# that values were left out: addresses, adminToken, clusterId, expose, fullnameOverride, join, tls and
+# web.secretName. To make such a change on purpose, list the setting here for that one upgrade.
+allowChanges: []
+
 # gRPC port for API clients, agents and the other controllers.
 port: 7400
 # Listen address inside the pod: 0.0.0.0, or [::] for IPv6.
@@ -73,12 +78,35 @@ web:
   enabled: true
   port: 7443
   serviceType: ClusterIP
+  serviceAnnotations: {}
   # A Secret with a tls.crt and tls.key that browsers trust. By default, the cluster's CA issues a
   # certificate for the Service name, localhost and the entries in `names`.
   secretName: ""
   names: []
   # Also serve the Hetzner-compatible API at /hetzner/v1, for tenants that can order.
   hetznerApi: false
+  # An Ingress for NAME-web. That Service serves HTTPS unless the release has no TLS, and each Ingress
+  # controller has its own annotations for such a backend: see docs/chart.md.
+  ingress:
+    enabled: false
+    # Empty selects the default IngressClass.
+    className: ""
+    # Public host names; at least one.
+    hosts: []
+    # A Secret with the certificate for those names. Empty selects the Ingress controller's default one.
+    secretName: ""
+    annotations: {}
+  # A Gateway API HTTPRoute for NAME-web, with a BackendTLSPolicy (Gateway API 1.4) if it serves HTTPS.
+  route:
+    enabled: false
+    # The Gateway's HTTPS listener, such as [{name: public, namespace: gateways, sectionName: https}].
+    parentRefs: []
+    # Public host names; at least one. With web.secretName, that certificate must be valid for the first.
+    hosts: []
+    # A ConfigMap with the ca.crt that the Gateway verifies the controllers with. With web.secretName,
+    # empty selects the Gateway's system trust store.
+    caConfigMap: ""
+    annotations: {}
 
 metrics:
   enabled: true
@@ -112,6 +140,10 @@ historyMax: 2000000
 # OTLP trace collector, http[s]://HOST:PORT. Empty disables tracing.
 otlpEndpoint: ""
 
+# Additional environment variables for the controllers, such as OTEL_SERVICE_NAME. Each has a name, and a
+# value or valueFrom. Variables for settings that have a value in this file are rejected.
+extraEnv: []
+
 log:
   # A log level, or a filter such as "info,drover_controller=debug" (DROVER_LOG).
   filter: info
@@ -128,6 +160,8 @@ persistence:
 service:
   type: ClusterIP
   annotations: {}
+  # Annotations for the headless Service NAME-members.
+  headlessAnnotations: {}
 
 podDisruptionBudget:
   # Evict one controller at a time, to preserve the quorum.
@@ -135,6 +169,9 @@ podDisruptionBudget:
 
 # Run the controllers on different Kubernetes nodes: soft (preferred), hard (required) or none.
 antiAffinity: soft
+# Spread the controllers, for example over zones. labelSelector defaults to the controllers of this release.
+#   - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: DoNotSchedule}
+topologySpreadConstraints: []
 
 # The limit is enough for 100,000 domains with a full history; docs/capacity.md has the figures.
 resources:

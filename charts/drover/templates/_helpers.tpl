@@ -43,8 +43,8 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{/* Not empty if the chart or cert-manager generates the CA: at installation, and in upgrades of such a release.
 Upgrading a release that has no TLS does not enable it. */}}
 {{- define "drover.generates" -}}
-{{- if .Values.tls.certManager -}}yes
-{{- else if and .Values.tls.generate (not .Values.tls.secretName) -}}
+{{- if (.Values.tls).certManager -}}yes
+{{- else if and (.Values.tls).generate (not (.Values.tls).secretName) -}}
 {{- $name := printf "%s-authority" (include "drover.fullname" .) -}}
 {{- if or .Release.IsInstall (lookup "v1" "Secret" .Release.Namespace $name) -}}yes{{- end -}}
 {{- end -}}
@@ -53,12 +53,12 @@ Upgrading a release that has no TLS does not enable it. */}}
 {{/* The Secret with the CA files; empty without TLS. */}}
 {{- define "drover.authority" -}}
 {{- if include "drover.generates" . -}}{{ include "drover.fullname" . }}-authority
-{{- else -}}{{ .Values.tls.secretName }}{{- end -}}
+{{- else -}}{{ (.Values.tls).secretName | default "" }}{{- end -}}
 {{- end -}}
 
 {{/* The Secret with the administrator's token; empty without one. */}}
 {{- define "drover.admin" -}}
-{{- if .Values.adminToken.secretName -}}{{ .Values.adminToken.secretName }}
+{{- if (.Values.adminToken).secretName -}}{{ (.Values.adminToken).secretName }}
 {{- else if include "drover.generates" . -}}{{ include "drover.fullname" . }}-admin{{- end -}}
 {{- end -}}
 
@@ -127,7 +127,7 @@ resources:
 {{- fail (printf "addresses: %s: with expose=hostNetwork the port must equal .Values.port (%d)" . (int $.Values.port)) -}}
 {{- end -}}
 {{- end -}}
-{{- if and .Values.tls.certManager .Values.tls.secretName -}}
+{{- if and (.Values.tls).certManager (.Values.tls).secretName -}}
 {{- fail "tls: set certManager or secretName, not both" -}}
 {{- end -}}
 {{- if and (.Values.metrics).serviceMonitor (not .Values.metrics.enabled) -}}
@@ -136,13 +136,88 @@ resources:
 {{- if and (.Values.web).hetznerApi (not .Values.web.enabled) -}}
 {{- fail "web.hetznerApi: needs web.enabled" -}}
 {{- end -}}
-{{- range $name := list "web" "metrics" -}}
-{{- $its := index $.Values $name | default dict -}}
-{{- if and $its.enabled (has (int $its.port) (list (int $.Values.port) (int $.Values.healthPort))) -}}
-{{- fail (printf "%s.port: %d is already used as port or healthPort; choose another" $name (int $its.port)) -}}
+{{- range $name := list "ingress" "route" -}}
+{{- if and (index ($.Values.web | default dict) $name | default dict).enabled (not $.Values.web.enabled) -}}
+{{- fail (printf "web.%s: needs web.enabled" $name) -}}
 {{- end -}}
 {{- end -}}
+{{- include "drover.checkPorts" . -}}
+{{- include "drover.checkEnv" . -}}
 {{- if and $given (ne $given (int .Values.members)) -}}
 {{- fail (printf "addresses: %d given; expected none, or one for each of the %d members" $given (int .Values.members)) -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Each listener of a controller needs its own port, and so does each NodePort Service. */}}
+{{- define "drover.checkPorts" -}}
+{{- $listeners := list (list "port" .Values.port) -}}
+{{- if include "drover.authority" . -}}
+{{- $listeners = append $listeners (list "healthPort" .Values.healthPort) -}}
+{{- end -}}
+{{- range $name := list "metrics" "web" -}}
+{{- $section := index $.Values $name | default dict -}}
+{{- if $section.enabled -}}
+{{- $listeners = append $listeners (list (print $name ".port") $section.port) -}}
+{{- end -}}
+{{- end -}}
+{{- $used := dict -}}
+{{- range $listeners -}}
+{{- $name := first . -}}
+{{- $port := last . | required (printf "%s: is not set; set it to a free port" $name) | int | toString -}}
+{{- with get $used $port -}}
+{{- fail (printf "%s: %s is already used as %s; choose another port" $name $port .) -}}
+{{- end -}}
+{{- $_ := set $used $port $name -}}
+{{- end -}}
+{{- if eq (toString .Values.expose) "NodePort" -}}
+{{- $nodePorts := dict -}}
+{{- range $address := .Values.addresses -}}
+{{- $port := splitList ":" $address | last -}}
+{{- with get $nodePorts $port -}}
+{{- fail (printf "addresses: %s and %s have the same port; with expose=NodePort, give each controller its own" . $address) -}}
+{{- end -}}
+{{- $_ := set $nodePorts $port $address -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* A variable for a setting that the chart manages would either be ignored, because a flag overrides it,
+or disagree with the chart's probes, Services and volumes. */}}
+{{- define "drover.checkEnv" -}}
+{{- $managed := dict
+  "DROVER_ADMIN_TOKEN_FILE" "adminToken.secretName"
+  "DROVER_ADVERTISE" "addresses"
+  "DROVER_CLUSTER_ID" "clusterId"
+  "DROVER_DATA_DIR" "persistence"
+  "DROVER_HEALTH_LISTEN" "healthPort"
+  "DROVER_HETZNER_API" "web.hetznerApi"
+  "DROVER_HISTORY_MAX" "historyMax"
+  "DROVER_ID" "members"
+  "DROVER_JOIN" "join"
+  "DROVER_LISTEN" "port"
+  "DROVER_LOG" "log.filter"
+  "DROVER_LOG_FORMAT" "log.format"
+  "DROVER_MEMBERS" "addresses"
+  "DROVER_METRICS_LISTEN" "metrics.port"
+  "DROVER_NODE_LEASE" "nodeLease"
+  "DROVER_REPORT_INTERVAL" "reportInterval"
+  "DROVER_REQUIRE_TLS" "tls.required"
+  "DROVER_TLS_DIR" "tls.secretName"
+  "DROVER_WEB_LISTEN" "web.port"
+  "DROVER_WEB_NAMES" "web.names"
+  "DROVER_WEB_TLS_DIR" "web.secretName"
+-}}
+{{- $seen := list -}}
+{{- range $variable := .Values.extraEnv -}}
+{{- with get $managed $variable.name -}}
+{{- fail (printf "extraEnv: %s is managed by the chart; remove it, and use the value %s" $variable.name .) -}}
+{{- end -}}
+{{- if and $.Values.otlpEndpoint (eq $variable.name "OTEL_EXPORTER_OTLP_ENDPOINT") -}}
+{{- fail "extraEnv: otlpEndpoint overrides OTEL_EXPORTER_OTLP_ENDPOINT; remove one of them" -}}
+{{- end -}}
+{{- if has $variable.name $seen -}}
+{{- fail (printf "extraEnv: %s is listed twice; remove one entry" $variable.name) -}}
+{{- end -}}
+{{- $seen = append $seen $variable.name -}}
 {{- end -}}
 {{- end -}}

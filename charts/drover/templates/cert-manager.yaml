@@ -1,4 +1,4 @@
-{{- if .Values.tls.certManager }}
+{{- if (.Values.tls).certManager }}
 {{- $full := include "drover.fullname" . }}
 {{- $held := lookup "v1" "Secret" .Release.Namespace (printf "%s-authority" $full) }}
 {{- if and $held (not (dig "metadata" "annotations" "cert-manager.io/certificate-name" "" $held)) }}

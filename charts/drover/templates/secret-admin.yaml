@@ -1,4 +1,4 @@
-{{- if and (include "drover.generates" .) (not .Values.adminToken.secretName) -}}
+{{- if and (include "drover.generates" .) (not (.Values.adminToken).secretName) -}}
 {{- $full := include "drover.fullname" . -}}
 {{- $held := lookup "v1" "Secret" .Release.Namespace (printf "%s-admin" $full) -}}
 apiVersion: v1

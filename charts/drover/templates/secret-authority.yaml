@@ -1,4 +1,4 @@
-{{- if and (include "drover.generates" .) (not .Values.tls.certManager) -}}
+{{- if and (include "drover.generates" .) (not (.Values.tls).certManager) -}}
 {{- $full := include "drover.fullname" . -}}
 {{- $held := lookup "v1" "Secret" .Release.Namespace (printf "%s-authority" $full) -}}
 apiVersion: v1

@@ -6,6 +6,9 @@ metadata:
   name: {{ include "drover.fullname" . }}-members
   namespace: {{ .Release.Namespace }}
   labels: {{- include "drover.labels" . | nindent 4 }}
+  {{- with .Values.service.headlessAnnotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true

@@ -1,4 +1,5 @@
 {{- include "drover.check" . -}}
+{{- include "drover.checkUpgrade" . -}}
 {{- $full := include "drover.fullname" . -}}
 {{- $authority := include "drover.authority" . -}}
 {{- $admin := include "drover.admin" . -}}
@@ -59,6 +60,15 @@ spec:
                   matchLabels: {{- include "drover.selector" . | nindent 20 }}
           {{- end }}
       {{- end }}
+      {{- with .Values.topologySpreadConstraints }}
+      topologySpreadConstraints:
+        {{- $selector := dict "matchLabels" (include "drover.selector" $ | fromYaml) }}
+        {{- range . }}
+        {{- $constraint := deepCopy . }}
+        {{- $_ := set $constraint "labelSelector" (.labelSelector | default $selector) }}
+        - {{- toYaml $constraint | nindent 10 }}
+        {{- end }}
+      {{- end }}
       containers:
         - name: controller
           {{- include "drover.container" . | nindent 10 }}
@@ -82,7 +92,7 @@ spec:
             {{- if $authority }}
             - --tls-dir=/etc/drover/tls
             - --health-listen={{ .Values.listenAddress }}:{{ .Values.healthPort }}
-            {{- if .Values.tls.required }}
+            {{- if (.Values.tls).required }}
             - --require-tls
             {{- end }}
             {{- end }}
@@ -121,6 +131,9 @@ spec:
             - name: DROVER_WEB_NAMES
               value: {{ concat (list "localhost" (printf "%s-web.%s.svc" $full .Release.Namespace)) ($web.names | default list) | join "," | quote }}
             {{- end }}
+            {{- end }}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
             {{- end }}
           ports:
             - name: grpc
