@@ -18,10 +18,12 @@ import tempfile
 import time
 import unittest
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 
 import grpc
-import helm_python as helm
+import helm
 import kubernetes_validate
+import yaml
 from cloudcoil.models.cert_manager.v1 import Certificate, Issuer
 from cloudcoil.models.prometheus_operator.v1 import PrometheusRule, ServiceMonitor
 from pod import STOP_SECONDS_MAX, Pod, address, make_network
@@ -34,17 +36,16 @@ START_SECONDS_MAX = 120
 
 def render(values=None, name="drover"):
     """The chart's objects by (kind, name); the notes under ("Notes", "")."""
-    with helm.Chart.load(CHART) as chart:
-        files = chart.render(values=values, name=name, namespace=NAMESPACE)
-    objects = {}
-    for path, text in files.items():
-        if path.endswith("NOTES.txt"):
-            objects["Notes", ""] = text
-            continue
-        for document in filter(str.strip, re.split(r"^---$", text, flags=re.M)):
-            it = helm.values_from_yaml(document)
-            objects[it["kind"], it["metadata"]["name"]] = it
-    return objects
+    release = json.loads(helm.run("install", name, CHART, "-n", NAMESPACE, "--dry-run=client", "-o", "json", values=values))
+    return parse(release["manifest"]) | {("Notes", ""): release["info"]["notes"]}
+
+
+def parse(manifest):
+    return {(it["kind"], it["metadata"]["name"]): it for it in yaml.load_all(manifest, yaml.CSafeLoader) if it}
+
+
+def lint(values=None):
+    return helm.run("lint", CHART, "--strict", "-n", NAMESPACE, "--kube-version=v1.32.0", values=values)
 
 
 def write_secret(objects, name, folder):
@@ -59,18 +60,20 @@ def controller(objects, name="drover"):
     return objects["StatefulSet", name]["spec"]["template"]["spec"]["containers"][0]
 
 
+def secrets_of(objects):
+    """The names of the Secrets that the controllers mount, by volume."""
+    volumes = objects["StatefulSet", "drover"]["spec"]["template"]["spec"].get("volumes", [])
+    return {volume["name"]: volume["secret"]["secretName"] for volume in volumes}
+
+
 class Lint(unittest.TestCase):
     def test_strict_lint_is_clean(self):
-        report = helm.lint(CHART, strict=True, namespace=NAMESPACE, kube_version="v1.32.0")
-        bad = [m for m in report["messages"] if m["severity"] >= 2]
-        self.assertEqual((bad, report["errors"]), ([], []))
-        self.assertEqual(report["total_charts_linted"], 1)
+        self.assertIn("1 chart(s) linted, 0 chart(s) failed", lint())
 
     def test_versions_match_the_workspace(self):
         manifest = (CHART.parent.parent / "Cargo.toml").read_text()
         version = re.search(r'^version = "([^"]+)"', manifest, re.M).group(1)
-        with helm.Chart.load(CHART) as chart:
-            self.assertEqual(chart.metadata["appVersion"], version)
+        self.assertEqual(yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"], version)
 
 
 class Render(unittest.TestCase):
@@ -213,6 +216,51 @@ class Render(unittest.TestCase):
         self.assertIn('set "addresses"', notes)
         self.assertNotIn("{{", notes)
 
+    def test_notes_say_how_to_add_a_missing_admin_token(self):
+        notes = render({"tls": {"secretName": "my-ca"}})["Notes", ""]
+        self.assertIn("create secret generic drover-admin-token --from-file=token=", notes)
+        values = yaml.safe_load(re.search(r"adminToken: .*", notes)[0])
+        objects = render({"tls": {"secretName": "my-ca"}} | values)
+        self.assertEqual(secrets_of(objects)["admin-token"], "drover-admin-token")
+        self.assertNotIn("WARNING", objects["Notes", ""])
+
+    def test_services_have_their_own_annotations(self):
+        objects = render({"service": {"annotations": {"a": "1"}, "headlessAnnotations": {"b": "2"}}, "web": {"serviceAnnotations": {"c": "3"}}})
+        found = [objects["Service", name]["metadata"]["annotations"] for name in ("drover", "drover-members", "drover-web")]
+        self.assertEqual(found, [{"a": "1"}, {"b": "2"}, {"c": "3"}])
+
+    def test_spreading_selects_the_controllers_by_default(self):
+        own = ZONES | {"topologyKey": "rack", "labelSelector": {"matchLabels": {"team": "infra"}}}
+        spec = render({"topologySpreadConstraints": [ZONES, own]})["StatefulSet", "drover"]["spec"]
+        self.assertEqual(spec["template"]["spec"]["topologySpreadConstraints"], [ZONES | {"labelSelector": spec["selector"]}, own])
+
+    def test_extra_variables_follow_those_of_the_chart(self):
+        self.assertEqual(controller(render({"extraEnv": VARIABLES}))["env"], controller(render())["env"] + VARIABLES)
+
+    def test_the_ingress_sends_each_host_to_the_web_port(self):
+        objects = render({"web": {"ingress": INGRESS}})
+        ingress = objects["Ingress", "drover-web"]
+        self.assertEqual(ingress["metadata"]["annotations"], INGRESS["annotations"])
+        self.assertEqual(ingress["spec"]["ingressClassName"], "public")
+        self.assertEqual(ingress["spec"]["tls"], [{"hosts": HOSTS, "secretName": "panel"}])
+        backend = {"service": {"name": "drover-web", "port": {"name": objects["Service", "drover-web"]["spec"]["ports"][0]["name"]}}}
+        paths = [{"path": "/", "pathType": "Prefix", "backend": backend}]
+        self.assertEqual(ingress["spec"]["rules"], [{"host": host, "http": {"paths": paths}} for host in HOSTS])
+        self.assertIn("drover-web serves HTTPS", objects["Notes", ""])
+
+    def test_the_gateway_verifies_the_certificate_that_the_web_port_has(self):
+        objects = render({"web": {"port": 8443, "route": ROUTE | {"caConfigMap": "ca"}}})
+        route = objects["HTTPRoute", "drover-web"]["spec"]
+        self.assertEqual((route["parentRefs"], route["hostnames"]), (ROUTE["parentRefs"], HOSTS))
+        self.assertEqual(route["rules"][0]["backendRefs"], [{"name": "drover-web", "port": 8443}])
+        validation = objects["BackendTLSPolicy", "drover-web"]["spec"]["validation"]
+        (names,) = [it["value"] for it in controller(objects)["env"] if it["name"] == "DROVER_WEB_NAMES"]
+        self.assertIn(validation["hostname"], names.split(","))
+        self.assertEqual(validation["caCertificateRefs"], [{"group": "", "kind": "ConfigMap", "name": "ca"}])
+        public = render({"web": {"secretName": "public", "route": ROUTE}})["BackendTLSPolicy", "drover-web"]
+        self.assertEqual(public["spec"]["validation"], {"hostname": HOSTS[0], "wellKnownCACertificates": "System"})
+        self.assertNotIn(("BackendTLSPolicy", "drover-web"), render(OPEN | {"web": {"route": ROUTE}}))
+
 
 class Schema(unittest.TestCase):
     """Wrong values are refused by name, before anything is rendered."""
@@ -223,8 +271,7 @@ class Schema(unittest.TestCase):
         self.assertIn(word, str(raised.exception))
 
     def test_defaults_pass(self):
-        with helm.Chart.load(CHART) as chart:
-            chart.validate_schema()
+        render()
 
     def test_refusals(self):
         cases = [
@@ -252,19 +299,66 @@ class Schema(unittest.TestCase):
             ({"image": {"pullPolicy": "Sometimes"}}, "pullPolicy"),
             ({"resources": {"requests": {"memory": "much"}}}, "memory"),
             ({"terminationGracePeriodSeconds": 0}, "terminationGracePeriodSeconds"),
+            ({"expose": "NodePort", "addresses": ["a:30401", "b:30402", "c:30401"]}, "a:30401 and c:30401 have the same port"),
+            ({"web": {"enabled": False, "ingress": INGRESS}}, "web.ingress: needs web.enabled"),
+            ({"web": {"enabled": False, "route": ROUTE}}, "web.route: needs web.enabled"),
+            ({"web": {"ingress": {"enabled": True}}}, "web.ingress.hosts: is empty"),
+            ({"web": {"ingress": INGRESS | {"hosts": ["https://panel.example.com"]}}}, "does not match pattern"),
+            ({"web": {"route": ROUTE | {"hosts": []}}}, "web.route.hosts: is empty"),
+            ({"web": {"route": ROUTE | {"parentRefs": []}}}, "web.route.parentRefs: is empty"),
+            ({"web": {"route": ROUTE}}, "web.route.caConfigMap: the Gateway must trust"),
+            ({"web": {"secretName": "public", "route": ROUTE | {"hosts": HOSTS[::-1]}}}, "without a wildcard"),
+            ({"topologySpreadConstraints": [{"topologyKey": "zone"}]}, "maxSkew"),
+            ({"extraEnv": [{"name": "A"}]}, "valueFrom"),
+            ({"extraEnv": [{"name": "A", "value": 1}]}, "string"),
+            ({"extraEnv": VARIABLES * 2}, "OTEL_SERVICE_NAME is listed twice"),
+            ({"extraEnv": VARIABLES, "otlpEndpoint": "http://collector:4317"}, "otlpEndpoint overrides"),
+            ({"allowChanges": ["everything"]}, "adminToken"),
         ]
         for values, word in cases:
             with self.subTest(values=values):
                 self.refused(values, word)
+
+    def test_no_two_listeners_share_a_port(self):
+        for pair in itertools.combinations(("port", "healthPort", "metrics.port", "web.port"), 2):
+            values = {}
+            for name in pair:
+                values |= {name.split(".")[0]: {"port": 9000}} if "." in name else {name: 9000}
+            with self.subTest(pair=pair):
+                self.refused(values, f"{pair[1]}: 9000 is already used as {pair[0]};")
+        # A disabled listener leaves its port free.
+        render({"web": {"port": 7490}, "metrics": {"enabled": False}})
+        render(OPEN | {"port": 7480})
+
+    def test_extra_variables_cannot_replace_a_setting_of_the_chart(self):
+        container = controller(render({"join": True, "web": {"hetznerApi": True}}))
+        flags = [argument.split("=")[0].removeprefix("--").replace("member", "members") for argument in container["args"]]
+        names = {it["name"] for it in container["env"]} | {f"DROVER_{flag.upper().replace('-', '_')}" for flag in flags}
+        for name in sorted(names | {"DROVER_ADVERTISE", "DROVER_WEB_TLS_DIR"}):
+            with self.subTest(name=name):
+                self.refused({"extraEnv": [{"name": name, "value": "1"}]}, f"{name} is managed by the chart")
 
     def test_addresses_are_one_for_each_member(self):
         self.refused({"addresses": ["ctl1:7400", "ctl2:7400"]}, "addresses: 2 given")
 
 
 OUTSIDE = {"addresses": [f"192.0.2.{n}:{30400 + n}" for n in (1, 2, 3)]}
+OPEN = {"tls": {"generate": False}}
+OWN_CA = {"tls": {"secretName": "my-ca"}, "adminToken": {"secretName": "my-admin"}}
+HOSTS = ["panel.example.com", "*.example.net"]
+INGRESS = {"enabled": True, "className": "public", "hosts": HOSTS, "secretName": "panel", "annotations": {"a": "b"}}
+ROUTE = {"enabled": True, "parentRefs": [{"name": "public", "namespace": "gateways"}], "hosts": HOSTS}
+ZONES = {"topologyKey": "topology.kubernetes.io/zone", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}
+VARIABLES = [
+    {"name": "OTEL_SERVICE_NAME", "value": "hosting"},
+    {"name": "OTEL_EXPORTER_OTLP_ENDPOINT", "value": "http://collector:4318"},
+    {"name": "OTEL_EXPORTER_OTLP_HEADERS", "valueFrom": {"secretKeyRef": {"name": "collector", "key": "headers"}}},
+]
 EVERYTHING = {
+    "topologySpreadConstraints": [ZONES],
+    "extraEnv": VARIABLES,
     "backup": {"claimName": "backups", "restore": "cluster.bak"},
-    "web": {"secretName": "public"},
+    "web": {"secretName": "public", "ingress": INGRESS, "serviceAnnotations": {"a": "b"}},
     "metrics": {"serviceMonitor": True, "prometheusRule": True, "dashboard": True, "labels": {"release": "watch"}},
 }
 CUSTOM_RESOURCES = {model.__name__: model for model in (Certificate, Issuer, PrometheusRule, ServiceMonitor)}
@@ -278,11 +372,13 @@ class Matrix(unittest.TestCase):
         # The last is what an upgrade with --reuse-values has.
         extras = [{}, EVERYTHING, {"web": None, "metrics": None, "backup": None}]
         seen = []
-        for exposure, tls, extra in itertools.product(exposures, authorities, extras):
-            values = exposure | {"tls": tls} | extra
+        matrix = [exposure | {"tls": tls} | extra for exposure, tls, extra in itertools.product(exposures, authorities, extras)]
+        with ThreadPoolExecutor(2) as pool:
+            runs = [(values, pool.submit(lint, values), pool.submit(render, values)) for values in matrix]
+        for values, linted, rendered in runs:
             with self.subTest(values=values):
-                self.assertEqual(helm.lint(CHART, values=values, strict=True, kube_version="v1.32.0")["errors"], [])
-                for (kind, _), manifest in render(values).items():
+                linted.result()
+                for (kind, _), manifest in rendered.result().items():
                     if kind == "Notes" or manifest in seen:
                         continue
                     seen.append(manifest)
@@ -291,7 +387,7 @@ class Matrix(unittest.TestCase):
                     else:
                         for version in ("1.28", "1.37"):
                             kubernetes_validate.validate(manifest, version, strict=True)
-        self.assertLessEqual({"CronJob", "ConfigMap", "StatefulSet", *CUSTOM_RESOURCES}, {manifest["kind"] for manifest in seen})
+        self.assertLessEqual({"CronJob", "ConfigMap", "Ingress", "StatefulSet", *CUSTOM_RESOURCES}, {manifest["kind"] for manifest in seen})
 
     def test_each_member_has_a_service_at_its_address(self):
         def second(how):
@@ -301,6 +397,113 @@ class Matrix(unittest.TestCase):
         self.assertEqual(second("LoadBalancer")["metadata"]["annotations"], {"ip": "192.0.2.2"})
         self.assertEqual(second("NodePort")["spec"]["ports"][0]["nodePort"], 30402)
         self.assertEqual(second("externalIP")["spec"]["selector"], {"statefulset.kubernetes.io/pod-name": "drover-2"})
+
+
+def secret(name, *roots, annotations=None):
+    bundle = "".join(f"-----BEGIN CERTIFICATE-----\n{root}\n-----END CERTIFICATE-----\n" for root in roots)
+    metadata = {"name": name, "annotations": annotations or {}}
+    return {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": {"ca.crt": base64.b64encode(bundle.encode()).decode()}}
+
+
+class Upgrade(unittest.TestCase):
+    """Helm upgrades a release whose objects are in a simulated Kubernetes."""
+
+    TEMPLATE = ("template", "drover", CHART, "-n", NAMESPACE, "--is-upgrade")
+    MY_CA = secret("my-ca", "AAAA")
+
+    def installed(self, values, *secrets):
+        return [it for (kind, _), it in render(values).items() if kind != "Notes"] + list(secrets)
+
+    def upgrade(self, objects, values):
+        """Without objects, Helm has no access to Kubernetes."""
+        if objects is None:
+            return parse(helm.run(*self.TEMPLATE, values=values))
+        with helm.kubernetes(objects, NAMESPACE) as config:
+            return parse(helm.run(*self.TEMPLATE, "--dry-run=server", "--disable-openapi-validation", values=values, kubeconfig=config))
+
+    def refused(self, objects, values, message):
+        with self.assertRaisesRegex(helm.HelmError, message):
+            self.upgrade(objects, values)
+
+    def test_an_own_ca_and_token_cannot_be_left_out(self):
+        release = self.installed(OWN_CA, self.MY_CA)
+        self.assertEqual(secrets_of(self.upgrade(release, OWN_CA)), {"tls": "my-ca", "admin-token": "my-admin"})
+        for values in ({}, OPEN):
+            self.refused(release, values, "tls: TLS and authentication would be removed. Set tls.secretName=my-ca")
+        self.refused(release, {"tls": OWN_CA["tls"]}, "adminToken: .* Set adminToken.secretName=my-admin")
+        self.refused(release, {"allowChanges": ["tls"]}, "adminToken: ")
+        self.assertEqual(secrets_of(self.upgrade(release, {"allowChanges": ["tls", "adminToken"]})), {})
+
+    def test_a_generated_ca_and_token_are_kept(self):
+        release = self.installed({})
+        upgraded = self.upgrade(release, {})
+        generated = [it for it in release if it["kind"] == "Secret"]
+        self.assertEqual([upgraded["Secret", it["metadata"]["name"]] for it in generated], generated)
+        self.refused(release, OPEN, "TLS and authentication would be removed. Set tls.generate=true")
+        self.refused([it for it in release if it not in generated], {}, "Restore the missing Secret drover-authority")
+
+    def test_an_own_token_is_replaced_only_by_a_named_one(self):
+        release = self.installed({"adminToken": {"secretName": "my-admin"}})
+        self.refused(release, {}, "Set adminToken.secretName=my-admin")
+        self.assertEqual(secrets_of(self.upgrade(release, {"adminToken": {"secretName": "new"}}))["admin-token"], "new")
+
+    def test_another_ca_needs_the_trusted_root(self):
+        release = self.installed(OWN_CA, self.MY_CA, secret("drover-authority", "BBBB"), secret("both", "BBBB", "AAAA"))
+        for tls in ({}, {"secretName": "drover-authority"}, {"secretName": "missing"}):
+            self.refused(release, OWN_CA | {"tls": tls}, "the CA would change from the Secret my-ca")
+        self.refused(self.installed(OWN_CA, self.MY_CA), OWN_CA | {"tls": {"certManager": True}}, "the CA would change")
+        self.assertEqual(secrets_of(self.upgrade(release, OWN_CA | {"tls": {"secretName": "both"}}))["tls"], "both")
+
+    def test_cert_manager_cannot_be_left_out(self):
+        values = {"tls": {"certManager": True}}
+        annotations = {"cert-manager.io/certificate-name": "drover-authority", "cert-manager.io/issuer-name": "drover-root"}
+        release = self.installed(values, secret("drover-authority", "AAAA", annotations=annotations))
+        self.assertIn(("Certificate", "drover-authority"), self.upgrade(release, values))
+        self.refused(release, {}, "stop renewing the CA. Set tls.certManager=true")
+
+    def test_other_settings_cannot_be_left_out(self):
+        cases = [
+            ({"clusterId": "main"}, {}, "clusterId: would change from main to drover. Set clusterId=main"),
+            (OUTSIDE, {}, "addresses: would change from 192.0.2.1:30401,"),
+            ({"members": 5}, {}, "addresses: .* Set addresses, members and port"),
+            ({"join": True}, {}, "join: .* Set join=true"),
+            ({"expose": "LoadBalancer"}, OUTSIDE, "expose: .* Set expose=LoadBalancer"),
+            ({"expose": "hostNetwork"}, {"members": 1, "addresses": ["ctl1:7400"]}, "expose: .* Set expose=hostNetwork"),
+            ({"web": {"secretName": "public"}}, {}, "web.secretName: .* Set web.secretName=public"),
+            ({"fullnameOverride": "vps"}, {}, "fullnameOverride: the StatefulSet vps would be replaced by drover"),
+        ]
+        for forgotten, kept, message in cases:
+            with self.subTest(forgotten=forgotten):
+                release = self.installed(forgotten | kept)
+                self.upgrade(release, forgotten | kept)
+                self.refused(release, kept, message)
+
+    def test_a_release_without_tls_stays_open_or_gets_a_ca(self):
+        release = self.installed(OPEN)
+        for values in (OPEN, {}):
+            self.assertEqual(secrets_of(self.upgrade(release, values)), {})
+        self.assertEqual(secrets_of(self.upgrade(release, OWN_CA))["tls"], "my-ca")
+
+    def test_values_that_older_releases_lack_may_be_absent(self):
+        """--reuse-values replaces the chart's defaults with the old chart's. A null removes a default likewise."""
+        since_0_4 = {
+            "allowChanges": None,
+            "extraEnv": None,
+            "topologySpreadConstraints": None,
+            "service": {"headlessAnnotations": None},
+            "web": dict.fromkeys(("serviceAnnotations", "ingress", "route")),
+        }
+        absent = ("join", "expose", "exposeAnnotations", "tls", "adminToken", "healthPort", "web", "metrics", "backup", "historyMax")
+        since_0_1 = since_0_4 | dict.fromkeys(absent)
+        self.assertIn("tls", secrets_of(self.upgrade(self.installed({}), since_0_4)))
+        release = self.installed(OPEN)
+        self.assertEqual(secrets_of(self.upgrade(release, since_0_1)), {})
+        self.refused(release, since_0_1 | OWN_CA, "healthPort: is not set")
+
+    def test_without_access_to_kubernetes_tls_must_be_explicit(self):
+        self.refused(None, {}, "would render it without TLS. Set tls.secretName")
+        self.assertEqual(secrets_of(self.upgrade(None, OPEN)), {})
+        self.assertEqual(secrets_of(self.upgrade(None, OWN_CA))["tls"], "my-ca")
 
 
 class Alerts(unittest.TestCase):
