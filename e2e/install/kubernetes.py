@@ -1,14 +1,18 @@
 """The chart on a real Kubernetes, and three hosts from their package. While a page of each VPS is fetched every second,
-a host is drained, its leader killed, and everything upgraded and rolled back."""
+a host is drained, its leader killed, and everything upgraded and rolled back. Before that, controllers with the
+operator's own CA are installed, upgraded and removed."""
 
 import collections
 import json
 import subprocess
+import threading
 import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import manual_tasks
 from desk import DISK, HOSTS, TIME_SCALE, create_small_guest, each, manual, page, run_steps, say, sh, succeeds, take, troubles, vpsctl, wait
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from watchers import Client, Collector, Prometheus
 
 HERE = Path(__file__).parent
@@ -28,11 +32,93 @@ def start_kubernetes():
     wait("Kubernetes", lambda: process.poll() is not None or " Ready" in sh("test -e .kube/config && kubectl get nodes", check=False))
     assert process.poll() is None, "Kubernetes has ended: its logs are in .kube"
     anywhere = {"required": {"nodeSelectorTerms": [{"matchExpressions": [{"key": "kubernetes.io/os", "operator": "Exists"}]}]}}
-    for number in range(8):
+    for number in range(11):
         (path := Path(f"volume{number}").absolute()).mkdir()
         apply("PersistentVolume", path.name, STORAGE | {"capacity": {"storage": "4Gi"}, "local": {"path": str(path)}, "nodeAffinity": anywhere})
     say("Kubernetes runs")
     return process
+
+
+class HttpCollector(BaseHTTPRequestHandler):
+    """Receives OTLP over HTTP, and keeps the service name and the name of each span."""
+
+    # Not 4318, so that only OTEL_EXPORTER_OTLP_PROTOCOL can select HTTP.
+    ADDRESS = ("10.77.0.1", 4319)
+    spans = []
+
+    def do_POST(self):
+        request = ExportTraceServiceRequest.FromString(self.rfile.read(int(self.headers["Content-Length"])))
+        for part in request.resource_spans:
+            resource = {it.key: it.value.string_value for it in part.resource.attributes}
+            self.spans.extend((resource["service.name"], span.name) for scope in part.scope_spans for span in scope.spans)
+        self.send_response(200)
+        self.send_header("Content-Type", "application/x-protobuf")
+        self.send_header("Content-Length", "0")
+        self.end_headers()
+
+    def log_message(self, *_):
+        pass
+
+
+def failure(command):
+    """The exit status and the output of a command that must fail."""
+    output, _, status = sh(f"set +x; {command} 2>&1 || echo status=$?").rpartition("status=")
+    assert status.isdigit(), f"{command} has succeeded: {status}"
+    return int(status), output
+
+
+def each_controller_requires_tls_and_a_token():
+    for port in (30401, 30402, 30403):
+        # This context has no saved login.
+        client = f"vpsctl --context none --server 10.77.0.1:{port} --timeout {round(30 * TIME_SCALE)}s"
+        token = "DROVER_TOKEN_FILE=ca/controller/admin-token"
+        assert "own-ca" in sh(f"{token} {client} --ca ca/ca.crt tenant list -o name")
+        status, output = failure(f"{token} {client} tenant list")
+        assert status == 9 and "requires TLS" in output, output
+        status, output = failure(f"{client} --ca ca/ca.crt tenant list")
+        assert status == 9 and "token" in output, output
+
+
+def an_upgrade_without_its_values_is_refused():
+    def release():
+        return sh("helm -n drover history drover -o json; kubectl -n drover get statefulset/drover -o jsonpath='{.metadata.generation} {.spec}'")
+
+    before = release()
+    # Without any values, Helm would reuse those of the release.
+    for values, settings in (("-f first-values.yaml", ["tls", "adminToken"]), (f"--set image.repository={IMAGE}", ["tls", "clusterId", "addresses", "expose"])):
+        _, output = failure(f"helm -n drover upgrade drover drover-*.tgz {values}")
+        assert "Set tls.secretName=my-ca" in output and all(f"- {setting}: " in output for setting in settings), output
+    assert release() == before
+
+
+def a_cluster_with_its_own_ca_stays_secured():
+    collector = ThreadingHTTPServer(HttpCollector.ADDRESS, HttpCollector)
+    threading.Thread(target=collector.serve_forever, daemon=True).start()
+    manual("chart.md#Install", blocks=[1, 2], IMAGE=IMAGE)
+    sh("cp values.yaml first-values.yaml")
+    manual("chart.md#Your own CA", blocks=[1])
+    manual("chart.md#Traces", COLLECTOR="http://%s:%d" % HttpCollector.ADDRESS)
+    manual("chart.md#Install", blocks=[3])
+    manual("chart.md#Your own CA", blocks=[2])
+    vpsctl("tenant create own-ca")
+    each_controller_requires_tls_and_a_token()
+
+    version = take("next")
+    an_upgrade_without_its_values_is_refused()
+    manual("chart.md#Upgrade")
+    assert images() == [f"{IMAGE}:{version}"] * 3
+    each_controller_requires_tls_and_a_token()
+
+    vpsctl("tenant create upgraded")
+    wait("a trace over HTTP", lambda: any(name.endswith("CreateTenant") for _, name in HttpCollector.spans), patience=30)
+    services = {service for service, _ in HttpCollector.spans}
+    assert services == {"hosting-controller"}, services
+
+    # The next installation uses the same names and ports.
+    sh("helm -n drover uninstall drover --wait --cascade foreground; kubectl delete namespace drover; rm -r values.yaml .config/drover")
+    collector.shutdown()
+    take("first")
+    say("a cluster with its own CA stays secured")
 
 
 def add_host(host):
@@ -143,6 +229,7 @@ def other_exposures_work():
 def the_chart_runs_a_cluster():
     collector = Collector()
     kubernetes = start_kubernetes()
+    a_cluster_with_its_own_ca_stays_secured()
     install()
     prometheus = Prometheus(Path("drover/files"))
     visitors = {address: Client(lambda _, at=address: page(at), 1) for address in create_websites()}
