@@ -108,10 +108,7 @@ fn run(cli: Cli) -> Result<(), Error> {
 
 /// Enables logs and traces only if the environment requests them, to keep stderr readable.
 fn telemetry() -> Result<Option<drover_telemetry::Guard>, Error> {
-    let wanted = [drover_telemetry::ENV_LOG, drover_telemetry::ENV_OTLP_ENDPOINT]
-        .iter()
-        .any(|name| std::env::var_os(name).is_some_and(|v| !v.is_empty()));
-    if !wanted {
+    if !drover_telemetry::is_requested() {
         return Ok(None);
     }
     drover_telemetry::init("vpsctl", None).map(Some).map_err(|e| Error::Local(e.to_string()))

@@ -4,10 +4,12 @@
 //! Each client has its own policy for timeouts, redirects and permitted addresses.
 
 use std::io;
+use std::sync::Arc;
 
 use hyper_rustls::ConfigBuilderExt;
-use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 pub use rustls::{ClientConfig, RootCertStore};
 use rustls::{ConfigBuilder, WantsVerifier};
 
@@ -32,13 +34,30 @@ pub fn trusting_system() -> io::Result<ClientConfig> {
     Ok(builder().with_native_roots()?.with_no_client_auth())
 }
 
+/// Presents this PEM certificate chain to servers that ask for one.
+///
+/// # Errors
+/// The chain or the key is malformed, or they do not belong together.
+pub fn identify(config: &mut ClientConfig, chain: &str, key: &str) -> io::Result<()> {
+    let chain: Result<_, _> = CertificateDer::pem_slice_iter(pem_bytes(chain)).collect();
+    let key = PrivateKeyDer::from_pem_slice(pem_bytes(key)).map_err(io::Error::other)?;
+    let key =
+        CertifiedKey::from_der(chain.map_err(io::Error::other)?, key, config.crypto_provider());
+    config.client_auth_cert_resolver =
+        Arc::new(SingleCertAndKey::from(key.map_err(io::Error::other)?));
+    Ok(())
+}
+
+/// Some editors put a byte-order mark in front.
+fn pem_bytes(text: &str) -> &[u8] {
+    text.trim_start_matches('\u{feff}').as_bytes()
+}
+
 /// The certificates in a PEM text; `None` if it has none, or a malformed one.
 #[must_use]
 pub fn parse_roots(pem: &str) -> Option<RootCertStore> {
     let mut roots = RootCertStore::empty();
-    // Some editors put a byte-order mark in front.
-    for certificate in CertificateDer::pem_slice_iter(pem.trim_start_matches('\u{feff}').as_bytes())
-    {
+    for certificate in CertificateDer::pem_slice_iter(pem_bytes(pem)) {
         roots.add(certificate.ok()?).ok()?;
     }
     (!roots.is_empty()).then_some(roots)

@@ -11,17 +11,18 @@
 //!
 //! After that, `tracing` has two outputs. Log lines go to stderr: `DROVER_LOG` filters them (`info`
 //! by default, e.g. `info,drover_controller=debug`), `DROVER_LOG_FORMAT` is `compact` (the default)
-//! or `json`. Spans go to an OTLP collector when an endpoint is given or
-//! `OTEL_EXPORTER_OTLP_ENDPOINT` is set; otherwise OpenTelemetry is disabled.
+//! or `json`. Spans go to an OTLP collector when a flag or OpenTelemetry's variables name
+//! one; otherwise OpenTelemetry is disabled.
 //!
 //! A trace crosses processes in the W3C `traceparent` header: [`TraceClient`] writes the current
 //! span into a call's metadata, [`TraceServer`] opens a span for each call received, as a child of
 //! the caller's. Where work outlives a call, the header's value is kept with it ([`trace_parent`],
 //! [`PastSpan`]).
 //!
-//! Start reading at [`init`]; `otlp` has the exporter, `transport` its connection, `propagation`
-//! the header.
+//! Start reading at [`init`]; `otlp` has the exporter, `transport` its connection, `environment`
+//! its variables, `propagation` the header.
 
+mod environment;
 pub mod metrics;
 mod otlp;
 mod past;
@@ -51,8 +52,6 @@ pub const LOG_ONLY: &str = "drover_log_only";
 pub const ENV_LOG: &str = "DROVER_LOG";
 /// `compact` or `json`.
 pub const ENV_LOG_FORMAT: &str = "DROVER_LOG_FORMAT";
-/// OpenTelemetry's standard variable for the collector's address.
-pub const ENV_OTLP_ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 
 const LOG_FILTER_DEFAULT: &str = "info";
 
@@ -104,7 +103,8 @@ pub enum Error {
     AlreadyInitialised,
 }
 
-/// Shuts down telemetry on drop, flushing pending spans for at most 6 s.
+/// Shuts down telemetry on drop, flushing pending spans for at most 6 s, or twice the
+/// exporter's timeout if that is set.
 #[must_use = "dropping the guard ends the export of traces"]
 #[derive(Debug)]
 pub struct Guard {
@@ -119,7 +119,7 @@ impl Guard {
     /// The exporter cannot be started.
     pub fn with_past_spans(mut self, service: &'static str) -> Result<Self, Error> {
         if let Some(own) = &self.exporter {
-            let exporter = otlp::Exporter::start(service, &own.endpoint)?;
+            let exporter = otlp::Exporter::start(service, &own.collector)?;
             past::TRACER.get_or_init(|| exporter.tracer.clone());
             self.past = Some(exporter);
         }
@@ -140,8 +140,15 @@ impl Drop for Guard {
     }
 }
 
-/// Starts logs, and traces when there is an endpoint: `otlp_endpoint` first, then
-/// `OTEL_EXPORTER_OTLP_ENDPOINT`; an empty one counts as none. `service` becomes `service.name`.
+/// Whether the environment asks for logs or traces, for a program that has neither by default.
+#[must_use]
+pub fn is_requested() -> bool {
+    std::env::var_os(ENV_LOG).is_some_and(|value| !value.is_empty())
+        || environment::collector(None).is_some()
+}
+
+/// Starts logs, and traces when there is an endpoint: `otlp_endpoint` first, then OpenTelemetry's
+/// variables; an empty one counts as none. `service` is the default of `service.name`.
 ///
 /// Works inside and outside a tokio runtime, of any flavour. An endpoint that does not respond is
 /// not an error: spans are dropped, and this is logged. An unusable value of the variable is only a
@@ -152,13 +159,13 @@ impl Drop for Guard {
 pub fn init(service: &'static str, otlp_endpoint: Option<&str>) -> Result<Guard, Error> {
     let filter = log_filter()?;
     let json = log_json()?;
-    let inherited = std::env::var(ENV_OTLP_ENDPOINT).ok();
-    let endpoint = otlp_endpoint.into_iter().chain(inherited.as_deref()).find(|e| !e.is_empty());
-    let (exporter, ignored) =
-        match endpoint.map(|e| otlp::Exporter::start(service, e.trim())).transpose() {
-            Err(error) if endpoint == inherited.as_deref() => (None, Some(error)),
-            started => (started?, None),
-        };
+    let collector = environment::collector(otlp_endpoint);
+    let variable = collector.as_ref().and_then(|collector| collector.variable);
+    let started = collector.map(|collector| otlp::Exporter::start(service, &collector));
+    let (exporter, ignored) = match (started.transpose(), variable) {
+        (Err(error), Some(variable)) => (None, Some((variable, error))),
+        (started, _) => (started?, None),
+    };
     let traces = exporter.as_ref().map(|e| e.layer());
     tracing_subscriber::registry()
         .with(log_layer(json).with_filter(filter))
@@ -166,8 +173,8 @@ pub fn init(service: &'static str, otlp_endpoint: Option<&str>) -> Result<Guard,
         .with(traces)
         .try_init()
         .map_err(|_| Error::AlreadyInitialised)?;
-    if let Some(error) = ignored {
-        tracing::warn!(%error, "{ENV_OTLP_ENDPOINT} is ignored: no traces are exported");
+    if let Some((variable, error)) = ignored {
+        tracing::warn!(%error, "{variable} is ignored: no traces are exported");
     }
     if exporter.is_some() {
         propagation::install();

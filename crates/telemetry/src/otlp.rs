@@ -3,17 +3,17 @@
 
 use std::time::Duration;
 
-use opentelemetry::{KeyValue, trace::TracerProvider};
-use opentelemetry_sdk::{
-    Resource,
-    trace::{SdkTracer, SdkTracerProvider},
-};
+use opentelemetry::trace::TracerProvider;
+use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
 use tracing::{Subscriber, level_filters::LevelFilter};
 use tracing_subscriber::{Layer, filter::Targets, registry::LookupSpan};
 
 use crate::Error;
+use crate::environment::{self, Collector};
+use crate::transport::Transport;
 
-/// Time allowed to flush pending spans at exit.
+/// Time allowed to flush pending spans at exit, unless a timeout is set. The default timeout of
+/// 10 s would delay each `vpsctl` command while a collector hangs.
 const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(3);
 /// The exporter's own transport is not traced, because each export would create more spans.
 const UNTRACED: [&str; 5] = ["h2", "hyper", "hyper_util", "tonic", "tower"];
@@ -22,32 +22,29 @@ const UNTRACED: [&str; 5] = ["h2", "hyper", "hyper_util", "tonic", "tower"];
 pub(crate) struct Exporter {
     provider: SdkTracerProvider,
     pub(crate) tracer: SdkTracer,
-    pub(crate) endpoint: String,
+    pub(crate) collector: Collector,
     runtime: tokio::runtime::Runtime,
 }
 
 impl Exporter {
-    pub(crate) fn start(service: &'static str, endpoint: &str) -> Result<Self, Error> {
-        let uri = check(endpoint)?;
+    pub(crate) fn start(service: &'static str, collector: &Collector) -> Result<Self, Error> {
+        let uri = check(&collector.url)?;
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("otlp-export")
             .enable_all()
             .build()?;
         let entered = runtime.enter();
-        let provider = crate::transport::provider(&uri)
-            .map_err(|e| Error::Exporter { value: endpoint.to_owned(), reason: e.to_string() })?;
-        let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        let resource = Resource::builder()
-            .with_service_name(service)
-            .with_attribute(KeyValue::new("service.version", crate::VERSION))
-            .with_attribute(KeyValue::new("host.name", host.trim().to_owned()))
-            .with_attribute(KeyValue::new("process.pid", i64::from(std::process::id())))
+        let transport = Transport::new(&uri, collector.has_path)
+            .map_err(|e| Error::Exporter { value: collector.url.clone(), reason: e.to_string() })?;
+        let provider = SdkTracerProvider::builder()
+            .with_batch_exporter(transport)
+            .with_id_generator(crate::past::Ids)
+            .with_resource(environment::resource(service))
             .build();
-        let provider = provider.with_id_generator(crate::past::Ids).with_resource(resource).build();
         let tracer = provider.tracer(service);
         drop(entered);
-        Ok(Self { provider, tracer, runtime, endpoint: endpoint.to_owned() })
+        Ok(Self { provider, tracer, runtime, collector: collector.clone() })
     }
 
     pub(crate) fn layer<S>(&self) -> impl Layer<S> + use<S>
@@ -64,8 +61,11 @@ impl Exporter {
 
     /// Flushes pending spans. Spans that are not sent by the deadline are dropped.
     pub(crate) fn shutdown(self) {
-        if let Err(error) = self.provider.shutdown_with_timeout(SHUTDOWN_TIME_MAX) {
+        let time_max = environment::timeout().unwrap_or(SHUTDOWN_TIME_MAX);
+        if let Err(error) = self.provider.shutdown_with_timeout(time_max) {
             tracing::warn!(%error, "cannot export the remaining traces at shutdown");
+            // An export is still in progress, and its timers would panic without their runtime.
+            return std::mem::forget(self.runtime);
         }
         // Not dropped: a runtime may not be dropped inside another one.
         self.runtime.shutdown_background();

@@ -3,17 +3,20 @@
 use std::{
     collections::HashMap,
     pin::Pin,
+    sync::atomic::{AtomicBool, Ordering},
     task::{Context, Poll},
 };
 
+use http_body_util::BodyExt;
 use opentelemetry::{
     global,
-    propagation::{Extractor, Injector},
+    propagation::{Extractor, Injector, TextMapPropagator},
     trace::TraceContextExt,
 };
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use tonic::{
-    Request, Status,
+    Code, Request, Status,
+    body::Body,
     metadata::{MetadataKey, MetadataMap},
     service::Interceptor,
 };
@@ -23,8 +26,13 @@ use tracing_opentelemetry::OpenTelemetrySpanExt;
 
 const HEADER: &str = "traceparent";
 
+static IS_EXPORTED: AtomicBool = AtomicBool::new(false);
+
 pub(crate) fn install() {
-    global::set_text_map_propagator(TraceContextPropagator::new());
+    IS_EXPORTED.store(true, Ordering::Relaxed);
+    if !crate::environment::lists("OTEL_PROPAGATORS", "none") {
+        global::set_text_map_propagator(TraceContextPropagator::new());
+    }
 }
 
 /// Writes the current span into a call's metadata, so that the server's spans join the caller's
@@ -49,15 +57,14 @@ pub fn set_parent(span: &Span, trace_parent: &str) {
 
 pub(crate) fn header_of(context: &opentelemetry::Context) -> Option<String> {
     let mut headers = HashMap::<String, String>::new();
-    global::get_text_map_propagator(|p| p.inject_context(context, &mut headers));
+    TraceContextPropagator::new().inject_context(context, &mut headers);
     headers.remove(HEADER)
 }
 
 pub(crate) fn context_of(trace_parent: &str) -> Option<opentelemetry::Context> {
     let headers = HashMap::from([(HEADER.to_owned(), trace_parent.to_owned())]);
-    let context = global::get_text_map_propagator(|p| {
-        p.extract_with_context(&opentelemetry::Context::new(), &headers)
-    });
+    let context = TraceContextPropagator::new()
+        .extract_with_context(&opentelemetry::Context::new(), &headers);
     let is_valid = context.span().span_context().is_valid();
     is_valid.then_some(context)
 }
@@ -77,7 +84,7 @@ impl Interceptor for TraceClient {
 /// A server layer that runs each call in a span named after its method, as a child of the caller's
 /// span if there is one: `Server::builder().layer(TraceServer)`.
 ///
-/// The span ends with the response headers, so it covers only the opening of a stream.
+/// The span lasts until the call has its status, which for a stream is at its end.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TraceServer;
 
@@ -95,9 +102,9 @@ pub struct TraceService<S> {
     inner: S,
 }
 
-impl<S, B, R> Service<http::Request<B>> for TraceService<S>
+impl<S, B> Service<http::Request<B>> for TraceService<S>
 where
-    S: Service<http::Request<B>, Response = http::Response<R>>,
+    S: Service<http::Request<B>, Response = http::Response<Body>>,
     S::Future: Send + 'static,
     S::Error: 'static,
 {
@@ -114,11 +121,17 @@ where
         let future = span.in_scope(|| self.inner.call(request));
         let recorded = span.clone();
         let answer = async move {
-            let answer = future.await;
-            if let Ok(response) = &answer {
-                record_status(&recorded, response.headers());
+            let response = future.await?;
+            if !IS_EXPORTED.load(Ordering::Relaxed) || record_status(&recorded, response.headers())
+            {
+                return Ok(response);
             }
-            answer
+            Ok(response.map(|body| {
+                Body::new(body.map_frame(move |frame| {
+                    frame.trailers_ref().map(|trailers| record_status(&recorded, trailers));
+                    frame
+                }))
+            }))
         };
         Box::pin(answer.instrument(span))
     }
@@ -130,6 +143,7 @@ fn call_span<B>(request: &http::Request<B>) -> Span {
         "rpc",
         otel.name = method,
         otel.kind = "server",
+        otel.status_code = Empty,
         rpc.system = "grpc",
         rpc.grpc.status_code = Empty
     );
@@ -141,10 +155,20 @@ fn call_span<B>(request: &http::Request<B>) -> Span {
     span
 }
 
-/// Records the status from the response headers if the call failed immediately, otherwise 0.
-fn record_status(span: &Span, head: &http::HeaderMap) {
-    let status = head.get("grpc-status").and_then(|s| s.to_str().ok()?.parse::<i64>().ok());
-    span.record("rpc.grpc.status_code", status.unwrap_or(0));
+/// Records the status, and returns whether these headers or trailers have one. By OpenTelemetry's
+/// conventions for gRPC, a server's span fails only with the codes that are the server's fault.
+fn record_status(span: &Span, headers: &http::HeaderMap) -> bool {
+    use Code::{DataLoss, DeadlineExceeded, Internal, Unavailable, Unimplemented, Unknown};
+    let Some(code) = headers.get(Status::GRPC_STATUS) else { return false };
+    let code = Code::from_bytes(code.as_bytes());
+    span.record("rpc.grpc.status_code", code as i64);
+    if matches!(
+        code,
+        Unknown | DeadlineExceeded | Unimplemented | Internal | Unavailable | DataLoss
+    ) {
+        span.record("otel.status_code", "ERROR");
+    }
+    true
 }
 
 struct Metadata<'a>(&'a mut MetadataMap);

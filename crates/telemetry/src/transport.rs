@@ -1,58 +1,74 @@
-//! The connection to an OTLP collector: gRPC or HTTP, with or without TLS.
+//! The connection to an OTLP collector: gRPC or HTTP, with or without TLS. The library's exporters
+//! handle headers, compression and retries.
 
+use std::fs::read_to_string;
 use std::time::Duration;
 
 use drover_https::RootCertStore;
-use http::{HeaderMap, HeaderName, Request, Uri, header::CONTENT_TYPE};
-use http_body_util::Full;
-use hyper::body::Bytes;
+use http::Uri;
 use hyper_rustls::HttpsConnector;
-use hyper_util::{
-    client::legacy::{Client, connect::HttpConnector},
-    rt::TokioExecutor,
-};
-use opentelemetry_otlp::{WithExportConfig, WithTonicConfig};
-use opentelemetry_proto::{
-    tonic::collector::trace::v1::ExportTraceServiceRequest,
-    transform::{
-        common::tonic::ResourceAttributesWithSchema,
-        trace::tonic::group_spans_by_resource_and_scope,
-    },
+use hyper_util::client::legacy::connect::HttpConnector;
+use opentelemetry_http::hyper::HyperClient;
+use opentelemetry_otlp::{
+    OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Protocol, WithExportConfig, WithHttpConfig, WithTonicConfig,
 };
 use opentelemetry_sdk::{
     Resource,
     error::{OTelSdkError, OTelSdkResult},
-    trace::{SdkTracerProvider, SpanData, SpanExporter, TracerProviderBuilder},
+    trace::{SpanData, SpanExporter},
 };
-use percent_encoding::percent_decode_str;
-use prost::Message;
 use tokio::{runtime::Handle, time::timeout};
 use tonic::transport::Endpoint;
 use tower::BoxError;
 
-/// Timeout of one export.
-const EXPORT_TIME_MAX: Duration = Duration::from_secs(2);
+use crate::environment::{self, setting};
+
 const GRPC_PORT: u16 = 4317;
 const HTTP_PORT: u16 = 4318;
 
-/// A tracer provider that exports to `endpoint`, on the current runtime.
-pub(crate) fn provider(endpoint: &Uri) -> Result<TracerProviderBuilder, BoxError> {
-    let provider = SdkTracerProvider::builder();
-    if uses_http(endpoint, setting("PROTOCOL").as_deref()) {
-        return Ok(provider.with_batch_exporter(HttpExporter::new(endpoint)?));
-    }
-    let channel = Endpoint::from(endpoint.clone())
-        .connect_timeout(EXPORT_TIME_MAX)
-        .timeout(EXPORT_TIME_MAX)
-        .connect_with_connector_lazy(connector(endpoint, "h2")?);
-    let exporter = opentelemetry_otlp::SpanExporter::builder().with_tonic().with_channel(channel);
-    Ok(provider.with_batch_exporter(exporter.with_timeout(EXPORT_TIME_MAX).build()?))
+/// Runs the library's exporter in a runtime, which the batch processor's thread lacks.
+#[derive(Debug)]
+pub(crate) struct Transport {
+    exporter: opentelemetry_otlp::SpanExporter,
+    runtime: Handle,
+    time_max: Duration,
 }
 
-/// One of OpenTelemetry's exporter variables; the one for traces overrides the general one.
-fn setting(name: &str) -> Option<String> {
-    let read = |signal| std::env::var(format!("OTEL_EXPORTER_OTLP_{signal}{name}")).ok();
-    ["TRACES_", ""].into_iter().filter_map(read).find(|value| !value.is_empty())
+impl Transport {
+    /// Exports to `endpoint`, on the current runtime. Unless it `has_path`, HTTP adds `/v1/traces`.
+    pub(crate) fn new(endpoint: &Uri, has_path: bool) -> Result<Self, BoxError> {
+        let time_max = environment::timeout().unwrap_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT);
+        let builder = opentelemetry_otlp::SpanExporter::builder();
+        let exporter = if uses_http(endpoint, setting("PROTOCOL").as_deref()) {
+            let mut url = endpoint.to_string();
+            if !has_path {
+                url = url.trim_end_matches('/').trim_end_matches("/v1/traces").to_owned()
+                    + "/v1/traces";
+            }
+            let client = HyperClient::new(connector(endpoint, "http/1.1")?, time_max, None);
+            let builder = builder.with_http().with_protocol(Protocol::HttpBinary);
+            builder.with_http_client(client).with_endpoint(url).with_timeout(time_max).build()?
+        } else {
+            let channel = Endpoint::from(endpoint.clone())
+                .connect_timeout(time_max)
+                .timeout(time_max)
+                .connect_with_connector_lazy(connector(endpoint, "h2")?);
+            let builder = builder.with_tonic().with_protocol(Protocol::Grpc);
+            builder.with_channel(channel).with_timeout(time_max).build()?
+        };
+        Ok(Self { exporter, runtime: Handle::current(), time_max })
+    }
+}
+
+impl SpanExporter for Transport {
+    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+        let export = async { timeout(self.time_max, self.exporter.export(batch)).await };
+        self.runtime.block_on(export).map_err(|_| OTelSdkError::Timeout(self.time_max))?
+    }
+
+    fn set_resource(&mut self, resource: &Resource) {
+        self.exporter.set_resource(resource);
+    }
 }
 
 /// The gRPC port overrides the protocol variable, which may be set for other programs. gRPC URLs
@@ -74,6 +90,15 @@ fn connector(endpoint: &Uri, alpn: &str) -> Result<HttpsConnector<HttpConnector>
         ),
         _ => drover_https::trusting(RootCertStore::empty()),
     };
+    match (setting("CLIENT_CERTIFICATE"), setting("CLIENT_KEY")) {
+        (None, None) => {}
+        (Some(chain), Some(key)) => read_to_string(&chain)
+            .and_then(|chain| drover_https::identify(&mut tls, &chain, &read_to_string(&key)?))
+            .map_err(|e| {
+                format!("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE: {chain} with {key}: {e}")
+            })?,
+        _ => return Err("set both OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE and …_CLIENT_KEY".into()),
+    }
     tls.alpn_protocols = vec![alpn.into()];
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
@@ -82,63 +107,8 @@ fn connector(endpoint: &Uri, alpn: &str) -> Result<HttpsConnector<HttpConnector>
 }
 
 fn read_roots(file: &str) -> Result<RootCertStore, BoxError> {
-    let roots = drover_https::parse_roots(&std::fs::read_to_string(file)?);
+    let roots = drover_https::parse_roots(&read_to_string(file)?);
     Ok(roots.ok_or("it contains no PEM certificate")?)
-}
-
-/// OTLP/HTTP with binary protobuf. The library's hyper client needs a runtime on the batch thread,
-/// which has none.
-#[derive(Debug)]
-struct HttpExporter {
-    client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
-    url: Uri,
-    headers: HeaderMap,
-    resource: ResourceAttributesWithSchema,
-    runtime: Handle,
-}
-
-impl HttpExporter {
-    fn new(endpoint: &Uri) -> Result<Self, BoxError> {
-        let mut headers = HeaderMap::new();
-        let listed = setting("HEADERS").unwrap_or_default();
-        for (name, value) in listed.split(',').filter_map(|pair| pair.split_once('=')) {
-            let value = percent_decode_str(value.trim()).decode_utf8()?;
-            headers.insert(name.trim().parse::<HeaderName>()?, value.parse()?);
-        }
-        headers.insert(CONTENT_TYPE, "application/x-protobuf".parse()?);
-        let base = endpoint.to_string();
-        let base = base.trim_end_matches('/').trim_end_matches("/v1/traces");
-        Ok(Self {
-            client: Client::builder(TokioExecutor::new()).build(connector(endpoint, "http/1.1")?),
-            url: format!("{base}/v1/traces").parse()?,
-            headers,
-            resource: ResourceAttributesWithSchema::default(),
-            runtime: Handle::current(),
-        })
-    }
-
-    async fn post(&self, body: Vec<u8>) -> Result<(), BoxError> {
-        let mut request = Request::post(&self.url).body(Full::from(body))?;
-        request.headers_mut().clone_from(&self.headers);
-        let response = self.client.request(request);
-        let response = self.runtime.spawn(async { timeout(EXPORT_TIME_MAX, response).await });
-        match response.await???.status() {
-            status if status.is_success() => Ok(()),
-            status => Err(format!("HTTP {status}").into()),
-        }
-    }
-}
-
-impl SpanExporter for HttpExporter {
-    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        let resource_spans = group_spans_by_resource_and_scope(batch, &self.resource);
-        let posted = self.post(ExportTraceServiceRequest { resource_spans }.encode_to_vec()).await;
-        posted.map_err(|error| OTelSdkError::InternalFailure(format!("{}: {error:?}", self.url)))
-    }
-
-    fn set_resource(&mut self, resource: &Resource) {
-        self.resource = resource.into();
-    }
 }
 
 #[cfg(test)]

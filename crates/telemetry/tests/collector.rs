@@ -8,10 +8,11 @@ use std::{net::SocketAddr, time::Duration};
 use opentelemetry_proto::tonic::{
     collector::trace::v1::{
         ExportTraceServiceRequest, ExportTraceServiceResponse,
+        trace_service_client::TraceServiceClient,
         trace_service_server::{TraceService, TraceServiceServer},
     },
     common::v1::any_value::Value,
-    trace::v1::Span,
+    trace::v1::{Span, status::StatusCode},
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -71,12 +72,16 @@ async fn a_call_is_one_trace_at_the_collector() {
     let server = traced_server().await;
     let channel = tonic::transport::Endpoint::from_shared(format!("http://{server}")).unwrap();
     let channel = channel.connect().await.unwrap();
-    let mut client = HealthClient::with_interceptor(channel, drover_telemetry::TraceClient);
+    let mut client = HealthClient::with_interceptor(channel.clone(), drover_telemetry::TraceClient);
     let ask = |service: &str| HealthCheckRequest { service: service.to_owned() };
     async {
         client.check(ask("")).await.unwrap();
         let status = client.check(ask("nobody")).await.unwrap_err();
         assert_eq!(status.code(), tonic::Code::NotFound);
+        let export = ExportTraceServiceRequest::default();
+        let mut other =
+            TraceServiceClient::with_interceptor(channel, drover_telemetry::TraceClient);
+        assert_eq!(other.export(export).await.unwrap_err().code(), tonic::Code::Unimplemented);
     }
     .instrument(tracing::info_span!("drain", node = "host1"))
     .await;
@@ -84,7 +89,7 @@ async fn a_call_is_one_trace_at_the_collector() {
     // Dropping the guard flushes pending spans without waiting for the 5 s batch interval.
     tokio::task::spawn_blocking(move || drop(guard)).await.unwrap();
     let mut spans = Vec::new();
-    while spans.len() < 3 {
+    while spans.len() < 4 {
         let batch = tokio::time::timeout(WAIT_MAX, exported.recv()).await.unwrap().unwrap();
         for resource in batch.resource_spans {
             let attributes = &resource.resource.as_ref().unwrap().attributes;
@@ -98,8 +103,11 @@ async fn a_call_is_one_trace_at_the_collector() {
     let drain = spans.iter().find(|s| s.name == "drain").unwrap();
     assert_eq!(attribute(drain, "node"), Some(&Value::StringValue("host1".to_owned())));
     let calls: Vec<_> = spans.iter().filter(|s| s.name == "grpc.health.v1.Health/Check").collect();
-    assert_eq!(spans.len(), 3, "nothing else is traced: {spans:?}");
+    assert_eq!(spans.len(), 4, "nothing else is traced: {spans:?}");
     assert_eq!(calls.len(), 2);
+    let failed = spans.iter().filter(|s| s.status.iter().any(|s| s.code() == StatusCode::Error));
+    let failed: Vec<_> = failed.map(|s| s.name.rsplit('/').next().unwrap()).collect();
+    assert_eq!(failed, ["Export"], "NOT_FOUND is the client's fault");
     let mut codes = Vec::new();
     for call in calls {
         assert_eq!(call.trace_id, drain.trace_id);

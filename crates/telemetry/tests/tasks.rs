@@ -61,6 +61,7 @@ const UNSUPERVISED: [(&str, &[&str]); 5] = [
             "node-agent/src/storage/take_snapshot.rs",
         ],
     ),
+    ("It is part of one call's connection", &["crates/identity/src/scoped.rs"]),
     ("It is joined at once, while the agent exits", &["node-agent/src/net/dhcp/socket.rs"]),
     (
         "It handles one batch of callers' data, and the next batch gets a new task",
