@@ -118,6 +118,8 @@ bench-api: setup ## Compare REST with gRPC and the Hetzner-compatible API at 100
 	@e2e/clients/setup
 	@$(BUILD_BENCH)
 	$(BENCH) bench api $(if $(RUNS),--runs $(RUNS))
+	DROVER_BENCH_CONTROLLER=$(abspath $(RELEASE))/drover-controller cargo test --workspace --test api -- \
+		--ignored --nocapture --test-threads 1 benchmark_a_write every_read_of_a_full_tenant
 
 bench-backup: setup ## Compare backup and restore with restic on one S3 server (RUNS=5, RESTIC=another binary)
 	@$(BUILD_BENCH) --example bench_client

@@ -114,6 +114,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 fn methods(descriptors: &FileDescriptorSet) -> Result<String, std::fmt::Error> {
     let (mut variants, mut all) = (String::new(), String::new());
     let (mut paths, mut found, mut streams) = (String::new(), String::new(), String::new());
+    let mut uploads = String::new();
     for file in descriptors.file.iter().filter(|file| file.package() == "drover.v1") {
         for service in &file.service {
             for method in &service.method {
@@ -126,10 +127,13 @@ fn methods(descriptors: &FileDescriptorSet) -> Result<String, std::fmt::Error> {
                 if method.server_streaming() {
                     write!(streams, "| Method::{name} ")?;
                 }
+                if method.client_streaming() {
+                    write!(uploads, "| Method::{name} ")?;
+                }
             }
         }
     }
-    let streams = streams.trim_start_matches("| ");
+    let [streams, uploads] = [&streams, &uploads].map(|all| all.trim_start_matches("| "));
     Ok(format!(
         "/// A method of the public API.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -147,6 +151,8 @@ fn methods(descriptors: &FileDescriptorSet) -> Result<String, std::fmt::Error> {
             }}
             /// Whether the response is a stream.
             pub fn is_streamed(self) -> bool {{ matches!(self, {streams}) }}
+            /// Whether the request is a stream too.
+            pub fn has_streamed_request(self) -> bool {{ matches!(self, {uploads}) }}
         }}"
     ))
 }

@@ -13,11 +13,11 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "api",
-        "routes metrics background handlers pipeline oidc access validate transcode page http_client errors",
+        "routes standard metrics background handlers pipeline oidc access validate transcode page http_client errors",
     ),
     (
         "api/pipeline",
-        "forward precheck gate interrupting requests history decisions follower_reads member_checks leader_channel audit stream present progress disk_space agents service group_commit",
+        "forward precheck delivery gate interrupting requests history decisions follower_reads member_checks leader_channel audit stream present progress disk_space agents service group_commit",
     ),
     (
         "workflows",

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use drover_controller::api::{self, ANONYMOUS_BYTES_MAX, Service, ServiceOptions, metrics};
+use drover_controller::api::{self, Service, ServiceOptions, metrics};
 use drover_controller::config::{Args, Config};
 use drover_controller::monitoring::readiness;
 use drover_controller::mtls::Mtls;
@@ -124,8 +124,11 @@ enum Error {
     WebTls(String),
     #[error("the gRPC server failed: {0}")]
     Serve(#[from] tonic::transport::Error),
-    #[error("cannot start the gRPC reflection service: {0}")]
-    Reflection(#[from] tonic_reflection::server::Error),
+    #[error(
+        "this cluster requires TLS, but --tls-dir is not set: restore that setting (with Helm, the \
+         release's values)"
+    )]
+    NoTls,
     #[error(transparent)]
     Failed(#[from] Failure),
     #[error("the reconcile loop failed: {0}")]
@@ -183,28 +186,30 @@ async fn run(config: Config) -> Result<(), Error> {
         "drover-controller started"
     );
 
-    let (health, health_service) = tonic_health::server::health_reporter();
-    let health_service = health_service.max_decoding_message_size(ANONYMOUS_BYTES_MAX);
+    let tls_is_missing = mtls.clone().until_tls_is_missing(running.store.clone());
+    let mut tls_is_missing = std::pin::pin!(tls_is_missing);
+    if futures::poll!(&mut tls_is_missing).is_ready() {
+        running.abandon().await;
+        return Err(Error::NoTls);
+    }
+
+    let (service, mut workflows) = serve(&config, &running, &mtls);
+    let health = service.health.clone();
     // "live" is the liveness probe and "" the readiness probe.
     health.set_service_status("live", ServingStatus::Serving).await;
     health.set_service_status("", ServingStatus::NotServing).await;
     let readiness =
         tasks::spawn("readiness", readiness::report(health.clone(), running.store.clone()));
-    let reflection = tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(drover_proto::FILE_DESCRIPTOR_SET)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-        .build_v1()?
-        .max_decoding_message_size(ANONYMOUS_BYTES_MAX);
     if let Some(listener) = health_listener {
         // This port has no TLS, so it serves only health checks.
         let admission = Admission::default();
-        let server = Server::builder().layer(admission.clone()).add_service(health_service.clone());
+        let server =
+            Server::builder().layer(admission.clone()).add_service(api::standard::health(&service));
         tasks::spawn(
             "health checks",
             server.serve_with_incoming(admission.limit_tcp(TcpIncoming::from(listener))),
         );
     }
-    let (service, mut workflows) = serve(&config, &running, &mtls);
     let routes = api::routes(&service);
     if let Some(listener) = metrics_listener {
         tasks::spawn(
@@ -215,10 +220,7 @@ async fn run(config: Config) -> Result<(), Error> {
     if let Some((listener, tls, options)) = web_port {
         tasks::spawn("web server", web::serve(listener, tls, routes.clone(), options));
     }
-    let routes = routes
-        .add_service(running.server.clone())
-        .add_service(health_service)
-        .add_service(reflection);
+    let routes = routes.add_service(running.server.clone());
     let (shutdown, shut_down) = oneshot::channel::<()>();
     let incoming =
         drover_identity::incoming(listener, mtls.credentials.clone(), mtls.links.clone());
@@ -231,6 +233,9 @@ async fn run(config: Config) -> Result<(), Error> {
             .layer(admission)
             .layer(Gate::new(mtls.links.clone()))
             .max_concurrent_streams(drover_proto::CALLS_AT_ONCE_MAX)
+            // A follower passes on its clients' cancellations. With the default of 20, one client
+            // could have the shared connection closed.
+            .http2_max_pending_accept_reset_streams(Some(drover_proto::CALLS_AT_ONCE_MAX as usize))
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIME))
             .add_routes(routes)
@@ -245,6 +250,10 @@ async fn run(config: Config) -> Result<(), Error> {
         failure = running.failed() => {
             running.abandon().await;
             return Err(failure.into());
+        }
+        () = &mut tls_is_missing => {
+            running.abandon().await;
+            return Err(Error::NoTls);
         }
         ended = &mut workflows => {
             // A clean exit means that the store has failed. Exit in either case, or this member

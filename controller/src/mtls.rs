@@ -119,6 +119,23 @@ impl Mtls {
         }
     }
 
+    /// Resolves if the cluster requires TLS and this controller has no certificate. Its web port
+    /// would accept tokens in plaintext.
+    pub async fn until_tls_is_missing(self, store: Store) {
+        let mut applied = store.applied();
+        while self.authority.is_none() {
+            let row =
+                View::from(applied.borrow_and_update().clone()).get::<SecurityRecord>(SECURITY_KEY);
+            if row.is_some_and(|row| row.value.closed) {
+                return;
+            }
+            if applied.changed().await.is_err() {
+                break;
+            }
+        }
+        std::future::pending().await
+    }
+
     /// The trusted roots and the policy to send to agents; `None` without a CA.
     #[must_use]
     pub fn trust(&self) -> Option<Trust> {

@@ -256,8 +256,11 @@ async fn tls_is_enabled_on_a_running_cluster() {
     .await;
     processes.trust = with_tls;
     assert_eq!(count_nodes(&processes, 3).await, 4);
-    // A restarted member still requires TLS.
+    // A restarted member still requires TLS, and does not run without it.
     processes.kill(1);
+    processes.start(1);
+    let (code, error) = processes.has_ended(1).await;
+    assert!(code == Some(1) && error.contains("requires TLS, but --tls-dir is not set"), "{error}");
     processes.start_with(1, &flags);
     processes.leader().await;
     assert_eq!(count_nodes(&processes, 1).await, 4);

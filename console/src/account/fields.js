@@ -2,7 +2,7 @@
 // Fields that several of a customer's forms have. The API's prefix of names is added here, and never shown.
 
 import { serverName } from "../server/model.js";
-import { api, ID_RULES, ownPrefix, Select, TextField } from "../ui/kit.js";
+import { ID_RULES, listAll, ownPrefix, Select, TextField } from "../ui/kit.js";
 
 /** @param {string} [value] */
 export const NameField = (value) =>
@@ -23,7 +23,7 @@ export const NameField = (value) =>
 export const ownName = (collection, form) => `${collection}/${ownPrefix()}${form.text("id")}`;
 
 /** The customer's servers, for a dialog. */
-export const listServers = async () => (await api("ListDomains", { pageSize: 1000 })).domains ?? [];
+export const listServers = () => listAll("ListDomains", "domains", {});
 
 /**
  * @param {import("./resources.js").Named[]} servers

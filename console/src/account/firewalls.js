@@ -3,7 +3,7 @@
 
 import { ServerLink } from "../server/model.js";
 import { api, Button, Card, component, confirmLoss, describeRule, html, may, Menu, notify } from "../ui/kit.js";
-import { canOrder, openForm, PageHeader, readRules, RuleEditor, Table, TextArea, useApi } from "../ui/kit.js";
+import { canOrder, openForm, PageHeader, readRules, RuleEditor, Table, TextArea, useAllResources } from "../ui/kit.js";
 import { displayName, DisplayNameField, listResources, metadataItems, NameCell } from "./resources.js";
 import { ResourceChoices, SLOW_MS, useNamed, useResources } from "./resources.js";
 
@@ -50,7 +50,7 @@ export function Firewalls() {
 /** The shared firewalls of one server. A caller who cannot list them sees only their ids. */
 export const AppliedFirewalls = component((/** @type {{ names: string[], tenant?: string }} */ { names, tenant }) => {
   const request = may("ListResources") ? { collection: "sharedFirewalls", tenant: `tenants/${tenant}` } : null;
-  const list = useApi("ListResources", request, SLOW_MS);
+  const list = useAllResources(request, SLOW_MS);
   return Card({
     title: "Shared firewalls",
     text: `These apply after the server's own rules, and take precedence over “When no rule matches”. ${EFFECT}`,

@@ -2,24 +2,23 @@
 // The resources of a customer who can order, and the names, labels and protections that they have in common.
 
 import { api, canOrder, Checkbox, html, notify, openForm, ownId, pairLines, readPairs } from "../ui/kit.js";
-import { Status, TextArea, TextField, useApi } from "../ui/kit.js";
+import { allResources, Status, TextArea, TextField, useAllResources } from "../ui/kit.js";
 
 /** @typedef {"domains" | "volumes" | "networks" | "floatingAddresses" | "sharedFirewalls" | "plans"} Collection */
 /** @typedef {{ name?: string, metadata?: Api.ResourceMetadata }} Named A resource or a domain. */
 
 /** The interval for lists that seldom change. Every change by the user reloads them anyway. */
 export const SLOW_MS = 30_000;
-const LIST_MAX = 1000;
 
 /** @param {Collection} collection */
-export const listResources = (collection) => api("ListResources", { collection, pageSize: LIST_MAX });
+export const listResources = (collection) => allResources({ collection });
 
 /**
  * Reads nothing unless the caller is a customer who can order.
  * @param {Collection} collection
  */
 export const useResources = (collection, everyMs = SLOW_MS) =>
-  useApi("ListResources", canOrder() ? { collection, pageSize: LIST_MAX } : null, everyMs);
+  useAllResources(canOrder() ? { collection } : null, everyMs);
 
 /**
  * A function that adds the metadata to a resource name, once that is known.

@@ -180,21 +180,55 @@ export const useApi = (method, request, everyMs = REFRESH_MS) =>
  * @param {M} method
  * @param {F} field The response's field with the items.
  * @param {Input<M> | null} request
+ * @returns {Promise<NonNullable<Output<M>[F]>>}
+ */
+export async function listAll(method, field, request) {
+  const items = [];
+  let page = {};
+  for (let count = 0; count < PAGES_MAX && items.length < LIST_MAX; count++) {
+    const response = await call("GET", encode(method, { ...request, ...page }).path, undefined);
+    items.push(...(response[field] ?? []));
+    if (!response.nextPageToken) break;
+    page = { pageToken: response.nextPageToken, pageSize: LIST_MAX };
+  }
+  return /** @type {NonNullable<Output<M>[F]>} */ (items);
+}
+
+/**
+ * Like `listAll`, repeated at an interval and after each change.
+ * @template {Call} M
+ * @template {keyof Output<M>} F
+ * @param {M} method
+ * @param {F} field
+ * @param {Input<M> | null} request
  * @returns {Query<NonNullable<Output<M>[F]>>}
  */
-export function useAll(method, field, request, everyMs = REFRESH_MS) {
-  return useData(request && encode(method, request).path, everyMs, async () => {
-    const items = [];
-    let page = {};
-    for (let count = 0; count < PAGES_MAX && items.length < LIST_MAX; count++) {
-      const response = await call("GET", encode(method, { ...request, ...page }).path, undefined);
-      items.push(...(response[field] ?? []));
-      if (!response.nextPageToken) break;
-      page = { pageToken: response.nextPageToken, pageSize: LIST_MAX };
-    }
-    return items;
-  });
+export const useAll = (method, field, request, everyMs = REFRESH_MS) =>
+  useData(request && encode(method, request).path, everyMs, () => listAll(method, field, request));
+
+/**
+ * The pages of ListResources as one, with up to 1,000 resources.
+ * @param {Input<"ListResources"> | null} request
+ */
+export async function allResources(request) {
+  /** @param {number} skip */
+  const page = (skip) => api("ListResources", { ...request, skip, pageSize: LIST_MAX, allowShortPage: true });
+  const { resources = [], related = [], ...rest } = await page(0);
+  while (resources.length < Math.min(rest.totalSize ?? 0, LIST_MAX)) {
+    const next = await page(resources.length);
+    if (!next.resources) break;
+    resources.push(...next.resources);
+    related.push(...(next.related ?? []).filter(({ name }) => !related.some((known) => known.name === name)));
+  }
+  return /** @type {Output<"ListResources">} */ ({ ...rest, resources, related });
 }
+
+/**
+ * @param {Input<"ListResources"> | null} request
+ * @returns {Query<Output<"ListResources">>}
+ */
+export const useAllResources = (request, everyMs = REFRESH_MS) =>
+  useData(request && encode("ListResources", request).path, everyMs, () => allResources(request));
 
 /**
  * One page of a list. A changed request returns to the first page.

@@ -17,6 +17,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use drover_types::{OperationId, Reason};
+use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -137,9 +138,7 @@ impl From<Fault> for Status {
             Fault::AwaitsNodes => (Reason::AwaitsNodes, None),
             Fault::Stopping => (Reason::Stopping, None),
         };
-        let mut details = ErrorDetails::new();
-        details.set_retry_info(Some(RETRY_AFTER));
-        let mut status = with(Code::Unavailable, message, reason, details);
+        let mut status = unavailable(reason, message);
         if let Some(value) = leader.and_then(|leader| MetadataValue::try_from(leader).ok()) {
             status.metadata_mut().insert(LEADER_METADATA, value);
         }
@@ -264,6 +263,31 @@ pub(crate) fn with(
     Status::with_error_details(code, message, details)
 }
 
+/// UNAVAILABLE, with a reason and a retry hint.
+pub(crate) fn unavailable(reason: Reason, message: String) -> Status {
+    with(Code::Unavailable, message, reason, ErrorDetails::with_retry_info(Some(RETRY_AFTER)))
+}
+
+/// Adds the reason or the retry hint that an UNAVAILABLE in these headers or trailers lacks. Agents
+/// and earlier releases send neither.
+pub(crate) fn complete_unavailable(headers: &mut HeaderMap) {
+    let code = headers.get(Status::GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()));
+    if code != Some(Code::Unavailable) {
+        return;
+    }
+    let Some(status) = Status::from_header_map(headers) else { return };
+    let mut details = status.get_error_details();
+    if details.error_info().is_none_or(|info| info.reason.is_empty()) {
+        details.set_error_info(Reason::TemporarilyUnavailable, ERROR_DOMAIN, HashMap::new());
+    }
+    if details.retry_info().is_none() {
+        details.set_retry_info(Some(RETRY_AFTER));
+    }
+    // Cannot fail: the message has come from a header.
+    let _ =
+        Status::with_error_details(status.code(), status.message(), details).add_header(headers);
+}
+
 /// OUT_OF_RANGE for a watch from a revision that does not exist yet.
 #[must_use]
 pub fn ahead(from: u64, revision: u64) -> Status {
@@ -360,6 +384,23 @@ mod tests {
             let status = Status::from(refusal);
             let bytes = header_bytes(&status);
             assert!(bytes < HEADERS_BYTES_MAX, "{bytes} bytes: {status}");
+        }
+    }
+
+    #[test]
+    fn every_unavailable_gets_a_reason_and_a_retry_hint() {
+        let explained = with(Code::Unavailable, "no".into(), Reason::NodeLost, ErrorDetails::new());
+        for (status, reason) in [
+            (Status::unavailable("no"), Some("TEMPORARILY_UNAVAILABLE")),
+            (explained, Some("NODE_LOST")),
+            (Status::internal("no"), None),
+        ] {
+            let mut headers = status.into_http::<()>().into_parts().0.headers;
+            complete_unavailable(&mut headers);
+            let status = Status::from_header_map(&headers).unwrap();
+            assert_eq!(status.message(), "no");
+            assert_eq!(status.get_details_error_info().map(|info| info.reason).as_deref(), reason);
+            assert_eq!(status.get_details_retry_info().is_some(), reason.is_some());
         }
     }
 

@@ -4,7 +4,7 @@
 //!
 //! | module | subject |
 //! | --- | --- |
-//! | `routes`, [`metrics`] | the gRPC services, and `/metrics` |
+//! | `routes`, [`standard`], [`metrics`] | the gRPC services, health checks and reflection, and `/metrics` |
 //! | `background` | the leader's loops: backups, billing, webhooks, the catalogue |
 //! | `handlers` | one module for each service |
 //! | `pipeline` | forwarding, admission, idempotency and commits |
@@ -24,11 +24,11 @@ mod oidc;
 mod page;
 mod pipeline;
 mod routes;
+pub mod standard;
 pub mod transcode;
 pub(crate) mod validate;
 
 pub(crate) use handlers::images::import::Upload;
-pub use pipeline::precheck::ANONYMOUS_BYTES_MAX;
 pub(crate) use pipeline::precheck::Transcoder;
 pub use pipeline::service::{HISTORY_MAX, SecretFiles, Service, ServiceOptions};
 pub use routes::routes;

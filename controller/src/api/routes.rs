@@ -44,6 +44,7 @@ use drover_proto::v1::usage_service_server::UsageServiceServer;
 use drover_proto::v1::volume_service_server::VolumeServiceServer;
 use drover_proto::v1::webhook_service_server::WebhookServiceServer;
 use tonic::body::Body;
+use tonic::codec::CompressionEncoding::Gzip;
 use tonic::codegen::http::{Request, Response};
 use tonic::server::NamedService;
 use tower::ServiceExt;
@@ -76,7 +77,10 @@ pub fn routes(service: &Service) -> tonic::service::Routes {
     };
     macro_rules! public {
         ($($server:ident),+) => {
-            $(add_public($server::<Service>::NAME, PublicServer::new($server::new(service.clone())));)+
+            $(
+                let server = $server::new(service.clone()).accept_compressed(Gzip).send_compressed(Gzip);
+                add_public($server::<Service>::NAME, PublicServer::new(server));
+            )+
         };
     }
     public!(
@@ -113,7 +117,7 @@ pub fn routes(service: &Service) -> tonic::service::Routes {
         AccountServiceServer,
         StatementServiceServer
     );
-    tonic::service::Routes::from(router)
+    super::standard::add(router.into(), service)
         .add_service(ShutdownServiceServer::new(Sessions::new(service.clone())))
         .add_service(MeterServiceServer::new(Sessions::new(service.clone())))
         .add_service(forwarder.wrap(enrolment.max_decoding_message_size(ANONYMOUS_BYTES_MAX)))

@@ -12,6 +12,8 @@ use super::{Engine, EngineError, Family, Record, State};
 
 /// Revisions read from disk at a time.
 const READ_REVISIONS: usize = 256;
+/// Fewer are read if they have this size, because each stalled watch keeps them.
+const READ_BYTES_ENOUGH: usize = 1 << 20;
 
 /// The changes of one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -129,6 +131,7 @@ impl ChangeStream {
     fn fill(&mut self, revision: u64) -> Result<(), WatchError> {
         // Point lookups find recent entries in memory, whereas a scan would seek in every file.
         // Stop at the published revision, so that every reported change is visible in a view.
+        let mut bytes = 0;
         for next in (self.position.saturating_add(1)..=revision).take(READ_REVISIONS) {
             let key = next.to_be_bytes();
             let Some(value) = self.engine.get(Family::Events, &key)? else {
@@ -137,8 +140,12 @@ impl ChangeStream {
                     kept.first().map_or(Ok(revision + 1), |(key, _)| parse_revision(key))?;
                 return Err(Compacted { oldest }.into());
             };
+            bytes += value.len();
             self.read.push_back(parse(&key, value)?);
             self.position = next;
+            if bytes >= READ_BYTES_ENOUGH {
+                break;
+            }
         }
         Ok(())
     }

@@ -2,7 +2,8 @@
 //! clients can verify.
 //!
 //! Each request becomes an in-process gRPC call, so it passes the same forwarding, authorisation,
-//! rate limits and audit. Except for signing in, a token is required here even if the cluster allows
+//! rate limits and audit. Except for signing in, health checks and reflection, a
+//! token is required here even if the cluster allows
 //! anonymous calls, because any web page could make a browser call this port.
 //!
 //! - `routes`: maps paths to methods, using the `google.api.http` options
@@ -38,12 +39,12 @@ use drover_proto::Method;
 use drover_telemetry::{TraceServer, TraceService};
 use drover_types::Reason;
 use futures::TryFutureExt;
-use hyper::HeaderMap;
 use hyper::header::{
     AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, HeaderValue, TE, X_CONTENT_TYPE_OPTIONS,
 };
 use hyper::http::Extensions;
 use hyper::service::service_fn;
+use hyper::{HeaderMap, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -57,14 +58,21 @@ use tonic_types::ErrorDetails;
 use tower::{Layer, ServiceExt};
 
 use crate::api::access::rights::precedes_sign_in;
-use crate::api::errors::with;
+use crate::api::errors::{excerpt, with};
+use crate::api::standard;
 
-/// An HTTP/1 connection's buffer, which must hold a request's head.
+/// The buffer of an HTTP/2 stream or an HTTP/1 connection, which must hold a request's head.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 /// Timeout for a TLS handshake, request headers, and a WebSocket's token.
 const READ_WAIT: Duration = Duration::from_secs(20);
 /// Backoff after `accept` runs out of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// HTTP/2's windows for requests. A reverse proxy has many clients on one connection, and a stalled
+/// upload must leave most of that connection's window to the others.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+const CONNECTION_WINDOW_BYTES: u32 = drover_proto::CALLS_AT_ONCE_MAX * STREAM_WINDOW_BYTES;
+const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
 
 /// The optional parts of the web port.
 #[derive(Clone, Copy, Debug)]
@@ -142,6 +150,9 @@ async fn connection(
         .http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(READ_WAIT)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_send_buf_size(BUFFER_BYTES_MAX)
         .max_concurrent_streams(drover_proto::CALLS_AT_ONCE_MAX);
     let mut serving =
         std::pin::pin!(server.serve_connection_with_upgrades(TokioIo::new(stream), service));
@@ -158,8 +169,18 @@ async fn connection(
 }
 
 async fn answer(gateway: Gateway, request: Request) -> Result<Response, Infallible> {
-    if let Some(method) = Method::from_path(request.uri().path()) {
+    let (path, kind) = (request.uri().path(), request.headers().get(CONTENT_TYPE));
+    let method = Method::from_path(path);
+    if method.is_some() || standard::has_path(path) {
         return grpc(gateway, method, request).await;
+    }
+    if request.version() == Version::HTTP_2
+        && kind.is_some_and(|kind| kind == "application/grpc")
+        && !path.starts_with("/v1/")
+    {
+        let message = format!("unknown method {}", excerpt(path));
+        return Ok(with(Code::Unimplemented, message, Reason::NoSuchMethod, ErrorDetails::new())
+            .into_http());
     }
     let mut response = match request.uri().path() {
         "/v1/openapi.json" => json::response(openapi::DOCUMENT.as_str()),
@@ -179,15 +200,19 @@ async fn answer(gateway: Gateway, request: Request) -> Result<Response, Infallib
     Ok(response)
 }
 
+/// `method` is `None` for the standard services.
 async fn grpc(
     gateway: Gateway,
-    method: Method,
+    method: Option<Method>,
     mut request: Request,
 ) -> Result<Response, Infallible> {
-    *request.headers_mut() = match forwarded_headers(method, request.headers()) {
-        Ok(headers) => headers,
-        Err(status) => return Ok(status.into_http()),
+    let given = std::mem::take(request.headers_mut());
+    *request.headers_mut() = match method.map(|method| forwarded_headers(method, &given)) {
+        Some(Err(status)) => return Ok(status.into_http()),
+        Some(Ok(headers)) => headers,
+        None => only(&given, &TRACE_HEADERS),
     };
+    request.headers_mut().extend(only(&given, &["grpc-encoding", "grpc-accept-encoding"]));
     request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
     gateway.annotate(request.extensions_mut());
@@ -207,7 +232,10 @@ fn forwarded_headers(method: Method, headers: &HeaderMap) -> Result<HeaderMap, S
             ErrorDetails::new(),
         ));
     }
-    let passed =
-        headers.iter().filter(|(name, _)| *name == AUTHORIZATION || *name == "traceparent");
-    Ok(passed.map(|(name, value)| (name.clone(), value.clone())).collect())
+    Ok(only(headers, &[AUTHORIZATION.as_str(), TRACE_HEADERS[0], TRACE_HEADERS[1]]))
+}
+
+fn only(headers: &HeaderMap, names: &[&str]) -> HeaderMap {
+    let passed = headers.iter().filter(|(name, _)| names.contains(&name.as_str()));
+    passed.map(|(name, value)| (name.clone(), value.clone())).collect()
 }

@@ -26,6 +26,8 @@ use tonic_types::ErrorDetails;
 use super::routes::{ROUTES, Route};
 use super::{Gateway, forwarded_headers, json};
 use crate::api::Transcoder;
+use crate::api::access::Share;
+use crate::api::access::rights::is_read;
 use crate::api::errors::{excerpt, invalid, with};
 use crate::api::transcode::to_json;
 use crate::workflows::{Refusal, cut};
@@ -80,8 +82,17 @@ async fn call(
     let (path, output) =
         (PathAndQuery::from_static(route.method.path()), route.descriptor.output());
     if !route.method.is_streamed() {
-        let answer = client.unary(call, path, PassthroughCodec).await?.into_inner();
-        return Ok(json::response(to_json(output.full_name(), &answer)?));
+        let (_, answer, extensions) =
+            client.unary(call, path, PassthroughCodec).await?.into_parts();
+        let text = to_json(output.full_name(), &answer)?;
+        let share = extensions
+            .get::<Share>()
+            .ok_or_else(|| Status::internal("the response has no share"))?;
+        let reservation = match is_read(route.method) {
+            true => share.reserve(text.len())?,
+            false => share.reserve_anyway(text.len()),
+        };
+        return Ok(json::response(reservation.attach(text.into())));
     }
     let lines = client.server_streaming(call, path, PassthroughCodec).await?.into_inner().map(
         move |message| {

@@ -4,6 +4,7 @@ mod abuse;
 mod accounts;
 mod backups;
 mod catalog;
+mod client_cost;
 mod clients;
 mod expiry;
 mod graphs;
@@ -26,6 +27,7 @@ mod recreate;
 mod rest;
 mod roles;
 mod self_service;
+mod standard_tools;
 mod transfers;
 mod webhooks;
 

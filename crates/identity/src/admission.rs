@@ -245,7 +245,8 @@ impl Ticket {
         self.admission.pools().entry(self).map(change)
     }
 
-    fn close(&self) {
+    /// Closes the connection, which frees the responses that wait in it.
+    pub fn close(&self) {
         let mut pools = self.admission.pools();
         if pools.entry(self).is_some() {
             pools.close(self.address);

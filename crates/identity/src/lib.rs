@@ -41,6 +41,7 @@ mod join;
 mod key;
 mod links;
 mod name;
+mod scoped;
 
 #[cfg(test)]
 mod tests;
@@ -58,3 +59,4 @@ pub use error::{Error, with_causes};
 pub use join::JoinToken;
 pub use links::{Link, Links, PlainCaller, Policy};
 pub use name::{Identity, Machine};
+pub use scoped::{ConnectionGuard, scoped};

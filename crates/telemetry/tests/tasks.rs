@@ -15,7 +15,7 @@ const SPAWNS: [&str; 5] =
     ["tokio::spawn(", "task::spawn(", "runtime.spawn(", "thread::spawn(", "thread::Builder"];
 
 /// The files that start unsupervised tasks, by the reason why a panic there must not end the daemon.
-const UNSUPERVISED: [(&str, &[&str]); 5] = [
+const UNSUPERVISED: [(&str, &[&str]); 6] = [
     (
         "It serves one call or connection, which then fails",
         &[

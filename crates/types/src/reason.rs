@@ -159,6 +159,7 @@ reasons! {
         TokenMalformed,
         TokenRevoked,
         TokenUnknown,
+        TemporarilyUnavailable,
         TooLarge,
         TooManyBackups,
         TooManyDisks,

@@ -724,6 +724,9 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "The cluster does not recognise the token.",
             "Check that it is complete and belongs to this cluster.",
         ),
+        R::TemporarilyUnavailable => {
+            ("A node or a guest could not serve the call, for example during a migration.", RETRY)
+        }
         R::TooLarge => {
             ("The change exceeds the transaction size limit.", "Make the request smaller.")
         }

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use drover_identity::ConnectionGuard;
 use drover_proto::LAST_RUN_KEY;
 use drover_proto::v1::{ConsoleInput, ConsoleOutput, ScreenInput, ScreenOutput};
 use drover_proto::vmm::v1::vmm_service_client::VmmServiceClient;
@@ -26,7 +27,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::desired::is_uid;
-use crate::domain::client::channel;
+use crate::domain::client::console_channel;
 use crate::state::records::{AgentDirs, DomainFiles};
 use last_run::LastRun;
 pub(crate) use last_run::record_tenant;
@@ -63,14 +64,14 @@ impl Console {
     }
 
     /// Implements AgentService.AttachConsole.
-    pub(crate) async fn attach(
+    pub async fn attach(
         &self,
         request: Request<impl Inputs<ConsoleInput>>,
     ) -> Result<ConsoleResponses, Status> {
         let call = self.accept(request, |first: &ConsoleInput| &first.name).await?;
-        if let Ok(vmm) = channel(&call.files.socket).await {
+        if let Ok((vmm, connection)) = console_channel(&call.files.socket).await {
             let attach = |input| async move { Vmm::new(vmm).attach_console(input).await };
-            return call.pass_through(attach).await;
+            return call.pass_through(connection, attach).await;
         }
         let (_, log) = self.last_run(&call.files, &call.uid, call.tenant, LastRun::log).await?;
         let (to_caller, output) = mpsc::channel(1);
@@ -87,14 +88,14 @@ impl Console {
     }
 
     /// Implements AgentService.AttachScreen.
-    pub(crate) async fn attach_screen(
+    pub async fn attach_screen(
         &self,
         request: Request<impl Inputs<ScreenInput>>,
     ) -> Result<ScreenResponses, Status> {
         let call = self.accept(request, |first: &ScreenInput| &first.name).await?;
-        if let Ok(vmm) = channel(&call.files.socket).await {
+        if let Ok((vmm, connection)) = console_channel(&call.files.socket).await {
             let attach = |input| async move { Vmm::new(vmm).attach_screen(input).await };
-            return call.pass_through(attach).await;
+            return call.pass_through(connection, attach).await;
         }
         let (run, screen) =
             self.last_run(&call.files, &call.uid, call.tenant, LastRun::screen).await?;
@@ -165,10 +166,7 @@ impl Console {
 }
 
 /// The request stream of a call.
-pub(crate) trait Inputs<I>:
-    Stream<Item = Result<I, Status>> + Unpin + Send + 'static
-{
-}
+pub trait Inputs<I>: Stream<Item = Result<I, Status>> + Unpin + Send + 'static {}
 impl<I, S: Stream<Item = Result<I, Status>> + Unpin + Send + 'static> Inputs<I> for S {}
 
 /// A call whose first message has arrived.
@@ -186,6 +184,7 @@ impl<I: Send + 'static, S: Inputs<I>> Call<I, S> {
     /// Calls the VMM with `attach`, and forwards both streams.
     async fn pass_through<O: Send + 'static, F>(
         self,
+        connection: ConnectionGuard,
         attach: impl FnOnce(ReceiverStream<I>) -> F + Send,
     ) -> Result<ReceiverStream<Result<O, Status>>, Status>
     where
@@ -213,7 +212,7 @@ impl<I: Send + 'static, S: Inputs<I>> Call<I, S> {
             let _ = output_ended.await;
         });
         tokio::spawn(async move {
-            let _until_it_ends = (reader, output_runs);
+            let _until_it_ends = (reader, output_runs, connection);
             loop {
                 let piece = tokio::select! {
                     piece = output.message() => piece,

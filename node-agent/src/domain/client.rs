@@ -4,6 +4,7 @@ use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use drover_identity::{ConnectionGuard, scoped};
 use drover_proto::v1::DiskLimits;
 use drover_proto::vmm::v1 as pb;
 use drover_proto::vmm::v1::vmm_service_client::VmmServiceClient;
@@ -33,25 +34,31 @@ pub(crate) struct VmmClient {
 
 /// Connects to a VMM's socket.
 pub(crate) async fn connect(socket: &Path) -> Result<VmmClient, Error> {
-    Ok(VmmClient { inner: VmmServiceClient::new(channel(socket).await?) })
+    Ok(VmmClient { inner: VmmServiceClient::new(channel(socket, endpoint()).await?) })
 }
 
 /// A channel to a VMM's socket.
-pub(crate) async fn channel(socket: &Path) -> Result<Channel, Error> {
+async fn channel(socket: &Path, endpoint: Endpoint) -> Result<Channel, Error> {
     let path: PathBuf = socket.to_owned();
     let connector = tower::service_fn(move |_: tonic::transport::Uri| {
         let path = path.clone();
         async move { UnixStream::connect(path).await.map(TokioIo::new) }
     });
-    // The host name is a placeholder; the connector uses the socket path.
-    Endpoint::from_static("http://vmm")
-        .connect_timeout(CONNECT_TIMEOUT)
-        .connect_with_connector(connector)
-        .await
-        .map_err(|err| Error::Process {
-            action: "connect to its socket",
-            source: std::io::Error::other(err),
-        })
+    endpoint.connect_with_connector(connector).await.map_err(|err| Error::Process {
+        action: "connect to its socket",
+        source: std::io::Error::other(err),
+    })
+}
+
+/// A connection for one console or screen. The guard closes it.
+pub(crate) async fn console_channel(socket: &Path) -> Result<(Channel, ConnectionGuard), Error> {
+    let (endpoint, guard) = scoped(endpoint());
+    Ok((channel(socket, endpoint).await?, guard))
+}
+
+/// The host name is a placeholder; the connector uses the socket path.
+fn endpoint() -> Endpoint {
+    Endpoint::from_static("http://vmm").connect_timeout(CONNECT_TIMEOUT)
 }
 
 impl VmmClient {

@@ -7,6 +7,7 @@
 //! - `privileged`: values that only administrators and operators may set
 //! - `redact`, `redact_errors`: the response fields and errors that each role receives
 //! - `stream_limits`: limits on a tenant's concurrent streams
+//! - `response_budget`: limits on the memory of unread responses
 //! - `caller`: the caller of the current request
 //! - `rate_limits`: call rates per token, and per address for the calls that need no token
 //! - `sign_on`: one-time links to the web UI
@@ -28,6 +29,7 @@ mod rate_limits;
 pub(super) mod redact;
 pub(super) mod redact_errors;
 pub(super) mod refusals;
+mod response_budget;
 pub mod rights;
 pub(super) mod sign_on;
 mod stream_limits;
@@ -39,4 +41,6 @@ pub(super) use self::admin::admin_token;
 pub use self::admin::take_admin_token;
 pub use self::bearer::{TOKEN_PREFIX, hash};
 pub(super) use self::rate_limits::{RateLimits, limited};
+pub(super) use self::response_budget::ResponseBudget;
+pub(crate) use self::response_budget::{Reservation, Share};
 pub(super) use self::stream_limits::{Permit, StreamLimits};

@@ -105,7 +105,10 @@ fn reworded(status: &Status) -> Status {
         (Code::DeadlineExceeded, _) => format!("{name} did not respond in time"),
         _ => "the request failed: ask the provider".to_owned(),
     };
-    let details = ErrorDetails::with_error_info(reason, ERROR_DOMAIN, HashMap::new());
+    let mut details = ErrorDetails::with_error_info(reason, ERROR_DOMAIN, HashMap::new());
+    if let Some(retry) = given.retry_info() {
+        details.set_retry_info(retry.retry_delay);
+    }
     Status::with_error_details(status.code(), message, details)
 }
 

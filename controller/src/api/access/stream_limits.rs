@@ -1,7 +1,8 @@
 //! Limits on tenants' concurrent streams per node and controller. The remaining capacity is
 //! reserved for staff and for copies between nodes.
 //!
-//! All streams pass through the leader, which counts them in memory.
+//! All streams pass through the leader, which counts them in memory. A follower also counts those
+//! that it forwards.
 //!
 //! Only the leader knows the caller, so agents enforce just their node's total.
 
@@ -16,7 +17,7 @@ use tonic_types::ErrorDetails;
 use super::caller::{Identity, current};
 use crate::api::errors::with;
 
-/// A follower forwards [`drover_proto::CALLS_AT_ONCE_MAX`] calls at once, for all callers together.
+/// Each stream has buffers, and through a follower a connection.
 const CALLS_OF_TENANT: Limit = Limit(256, "calls in progress per tenant");
 /// An agent serves 256 consoles and screens.
 const CONSOLES_OF_DOMAIN: Limit = Limit(8, "consoles and screens per domain");

@@ -23,7 +23,7 @@ pub(super) fn list(view: &View, request: &ListAuditRequest) -> Result<ListAuditR
     };
     let (size, since) = (page::size(request.page_size), request.since.as_ref().map(millis));
     let mut last = page::after(&request.page_token, &filter)?;
-    let mut response = ListAuditResponse::default();
+    let (mut response, mut space) = (ListAuditResponse::default(), page::Space::default());
     for (examined, row) in rows_after(view, last.clone(), newest_first).enumerate() {
         let entry = row.entry.unwrap_or_default();
         let is_old = entry.time.is_some_and(|time| Some(millis(&time)) < since);
@@ -31,7 +31,9 @@ pub(super) fn list(view: &View, request: &ListAuditRequest) -> Result<ListAuditR
             break;
         }
         let is_listed = !is_old && matches(&entry, term);
-        if examined == SCAN_MAX || (is_listed && response.entries.len() == size) {
+        if examined == SCAN_MAX
+            || is_listed && (response.entries.len() == size || !space.take(&entry))
+        {
             response.next_page_token = page::token(&filter, &last);
             break;
         }

@@ -7,12 +7,12 @@
 use std::pin::Pin;
 use std::time::Duration;
 
+use drover_identity::ConnectionGuard;
 use drover_proto::LAST_RUN_KEY;
 use drover_proto::agent::v1::agent_service_client::AgentServiceClient;
 use drover_proto::v1::{ConsoleInput, ConsoleOutput, DomainState, ScreenInput, ScreenOutput};
 use drover_types::Reason;
 use futures::stream::{self, Stream, StreamExt};
-use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Channel;
@@ -34,7 +34,7 @@ pub(super) type Outputs<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send
 /// An open console or screen. Dropping it ends the input to the guest.
 struct Session {
     _permit: Option<Permit>,
-    _input: oneshot::Sender<()>,
+    _connection: Option<ConnectionGuard>,
 }
 
 impl Session {
@@ -83,7 +83,7 @@ impl Service {
         let Target { uid, node, metadata } = target(&view, id.as_str(), &id.name())?;
 
         let permit = self.stream_limits.console(&node, &uid)?;
-        let channel = self.connect_agent(&node).await?;
+        let (channel, connection) = self.connect_console(&node).await?;
         self.audit_use(&id.name());
         caller::hold(&id, &uid);
         *name(&mut first) = uid;
@@ -92,10 +92,13 @@ impl Service {
             name(&mut message).clear();
             message
         });
-        let (open, closed) = oneshot::channel();
-        let inputs = stream::once(async { first }).chain(rest).take_until(closed);
+        let inputs = stream::once(async { first }).chain(rest);
         let inputs = Request::from_parts(metadata, Extensions::new(), inputs);
-        Ok((AgentServiceClient::new(channel), inputs, Session { _permit: permit, _input: open }))
+        Ok((
+            AgentServiceClient::new(channel),
+            inputs,
+            Session { _permit: permit, _connection: connection },
+        ))
     }
 }
 

@@ -32,21 +32,32 @@ impl Service {
     ) -> Result<ListDomainsResponse, Status> {
         let query = Query::parse(request)?;
         let world = self.cluster_snapshot().await?.world;
-        let found = match query.order {
-            None => query.next_page(&world),
+        let (query, Page { keys, scanned_to, total_size }) = match query.order {
+            None => {
+                let page = query.next_page(&world);
+                (query, page)
+            }
             Some(order) => {
                 let world = world.clone();
-                let scan = tokio::task::spawn_blocking(move || query.sorted_page(&world, order));
-                scan.await.map_err(|error| Status::internal(error.to_string()))??
+                let scan = move || query.sorted_page(&world, order).map(|page| (query, page));
+                let scan = tokio::task::spawn_blocking(scan).await;
+                scan.map_err(|error| Status::internal(error.to_string()))??
             }
         };
-        let rows: Vec<&Row> = found.ids.iter().filter_map(|id| world.domains.get(id)).collect();
-        let records: Vec<_> = rows.iter().map(|row| &row.value).collect();
-        let usages = self.usages(&records).await;
-        let domains = rows.into_iter().zip(usages);
-        let domains =
-            domains.map(|(row, usage)| present::domain_with_usage(row, &world, usage)).collect();
-        let Page { next_page_token, total_size, .. } = found;
+        let rows = keys.iter().filter_map(|(number, id)| Some((*number, world.domains.get(id)?)));
+        let rows: Vec<_> = rows.collect();
+        let usages = self.usages(&Vec::from_iter(rows.iter().map(|(_, row)| &row.value))).await;
+        let (domains, token) = page::fill(
+            rows.into_iter().zip(usages),
+            page::size(query.request.page_size),
+            &query.list,
+            |((number, row), _)| query.token_key(*number, &row.value.id),
+            |((_, row), usage)| present::domain_with_usage(row, &world, usage.clone()),
+        );
+        let next_page_token = match scanned_to {
+            Some(id) if token.is_empty() => page::token(&query.list, id.as_str()),
+            _ => token,
+        };
         Ok(ListDomainsResponse { domains, next_page_token, total_size })
     }
 }
@@ -65,9 +76,12 @@ struct Query {
     after: String,
 }
 
+/// The candidates for a page, and one more if another page follows.
 struct Page {
-    ids: Vec<DomainId>,
-    next_page_token: String,
+    /// Each with its number in the order.
+    keys: Vec<(u64, DomainId)>,
+    /// The end of a search that has reached its limit.
+    scanned_to: Option<DomainId>,
     total_size: u32,
 }
 
@@ -167,23 +181,23 @@ impl Query {
     fn next_page(&self, world: &World) -> Page {
         let size = page::size(self.request.page_size);
         let candidates = self.candidates(world, &self.after);
-        let (mut ids, mut stopped_at) = (Vec::new(), None);
+        let (mut keys, mut scanned_to) = (Vec::new(), None);
         for (scanned, (id, row)) in
             (1..).zip(candidates.filter(|(_, row)| self.is_in_scope(&row.value)))
         {
             if self.matches(&row.value) {
-                ids.push(id.clone());
+                keys.push((0, id.clone()));
             }
-            if ids.len() > size || scanned == SEARCHED_MAX {
-                stopped_at = Some(id).filter(|_| ids.len() <= size);
+            if keys.len() > size || scanned == SEARCHED_MAX {
+                scanned_to = Some(id.clone());
                 break;
             }
         }
-        let (ids, next_page_token) = match stopped_at {
-            Some(id) => (ids, page::token(&self.list, id.as_str())),
-            None => page::cut(ids, size, &self.list, |id| id.as_str().to_owned()),
-        };
-        Page { ids, next_page_token, total_size: 0 }
+        Page { keys, scanned_to, total_size: 0 }
+    }
+
+    fn token_key(&self, number: u64, id: &str) -> String {
+        if self.order.is_some() { format!("{number} {id}") } else { id.to_owned() }
     }
 
     fn sorted_page(&self, world: &World, order: Order) -> Result<Page, Refusal> {
@@ -204,10 +218,8 @@ impl Query {
             keys.truncate(size + 1);
         }
         keys.sort_unstable_by(|a, b| order.compare(a, b));
-        let (keys, next_page_token) =
-            page::cut(keys, size, &self.list, |(number, id)| format!("{number} {id}"));
-        let ids = keys.into_iter().map(|(_, id)| DomainId::trusted(id)).collect();
-        Ok(Page { ids, next_page_token, total_size })
+        let keys = keys.into_iter().map(|(number, id)| (number, DomainId::trusted(id))).collect();
+        Ok(Page { keys, scanned_to: None, total_size })
     }
 
     /// The sort key of the previous page's last domain.
@@ -341,8 +353,15 @@ mod tests {
                 let query = Query::parse(request.clone()).unwrap();
                 let page = query.sorted_page(&world, query.order.unwrap()).unwrap();
                 assert_eq!(page.total_size as usize, expected.len());
-                listed.extend(page.ids);
-                request.page_token = page.next_page_token;
+                let (ids, token) = page::fill(
+                    page.keys,
+                    page::size(request.page_size),
+                    &query.list,
+                    |(number, id)| query.token_key(*number, id.as_str()),
+                    |(_, id)| id.to_string(),
+                );
+                listed.extend(ids.iter().map(|id| DomainId::trusted(id)));
+                request.page_token = token;
                 if request.page_token.is_empty() {
                     break;
                 }

@@ -72,8 +72,8 @@ impl FloatingAddressService for Service {
         let size = page::size(request.page_size);
         let after = page::after(&request.page_token, COLLECTION)?;
         let rows = self.read().await?.list::<FloatingAddressRecord>("", &after, size + 1);
-        let (rows, next_page_token) = page::cut(rows, size, COLLECTION, |row| row.value.id.clone());
-        let floating_addresses = rows.iter().map(present).collect();
+        let (floating_addresses, next_page_token) =
+            page::fill(rows, size, COLLECTION, |row| row.value.id.clone(), present);
         Ok(Response::new(ListFloatingAddressesResponse { floating_addresses, next_page_token }))
     }
 

@@ -69,9 +69,13 @@ impl NetworkService for Service {
         let after = page::after(&request.page_token, "networks")?;
         let ClusterSnapshot { view, world, .. } = self.cluster_snapshot().await?;
         let rows = view.list::<NetworkRecord>("", &after, size + 1);
-        let (rows, next_page_token) = page::cut(rows, size, "networks", |row| row.value.id.clone());
-        let networks =
-            rows.iter().map(|row| redact::network(network::present(&world, row))).collect();
+        let (networks, next_page_token) = page::fill(
+            rows,
+            size,
+            "networks",
+            |row| row.value.id.clone(),
+            |row| redact::network(network::present(&world, row)),
+        );
         Ok(Response::new(ListNetworksResponse { networks, next_page_token }))
     }
 
@@ -120,7 +124,8 @@ impl NetworkService for Service {
         holders.retain(has_port);
         holders.retain(|holder| after.is_empty() || history::sort_key(holder) < after);
         let size = page::size(request.page_size);
-        let (holders, next_page_token) = page::cut(holders, size, &filter, history::sort_key);
+        let (holders, next_page_token) =
+            page::fill(holders, size, &filter, history::sort_key, Clone::clone);
         Ok(Response::new(ListAddressHoldersResponse { holders, next_page_token }))
     }
 

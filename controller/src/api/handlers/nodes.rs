@@ -48,8 +48,13 @@ impl NodeService for Service {
         let after = page::after(&request.page_token, "nodes")?;
         let ClusterSnapshot { view, world, observed } = self.cluster_snapshot().await?;
         let rows = view.list::<NodeRecord>("", &after, size + 1);
-        let (rows, next_page_token) = page::cut(rows, size, "nodes", |row| row.value.id.clone());
-        let nodes = rows.iter().map(|row| present::node(row, &world, &observed)).collect();
+        let (nodes, next_page_token) = page::fill(
+            rows,
+            size,
+            "nodes",
+            |row| row.value.id.clone(),
+            |row| present::node(row, &world, &observed),
+        );
         Ok(Response::new(ListNodesResponse { nodes, next_page_token }))
     }
 
@@ -97,11 +102,15 @@ impl NodeService for Service {
             let affordable = ESTIMATED_PAIRS_MAX / cx.world.nodes.size().max(1);
             let size = page::size(request.page_size).min(affordable.max(1));
             let nodes = cx.world.nodes.keys().filter(|id| id.as_str() > after.as_str());
-            let nodes = nodes.take(size + 1).collect();
-            let (nodes, next_page_token) =
-                page::cut(nodes, size, "drainEstimates", |id| id.as_str().to_owned());
-            let estimates = nodes.into_iter().map(|id| drain::estimate_drain(cx, id));
-            let estimates = estimates.collect::<Result<_, _>>()?;
+            let mut failure = None;
+            let estimate = |id: &&NodeId| {
+                drain::estimate_drain(cx, id)
+                    .map_err(|error| failure = Some(error))
+                    .unwrap_or_default()
+            };
+            let (estimates, next_page_token) =
+                page::fill(nodes, size, "drainEstimates", |id| id.as_str().to_owned(), estimate);
+            failure.map_or(Ok(()), Err)?;
             Ok(ListDrainEstimatesResponse { estimates, next_page_token })
         });
         Ok(Response::new(page.await?))
@@ -145,10 +154,10 @@ impl NodeService for Service {
                     )),
                 })
             });
-            Ok(listed.take(size + 1).collect())
+            Ok(Vec::from_iter(listed.take(size + 1)))
         });
         let (bases, next_page_token) =
-            page::cut(bases.await?, size, &filter, |base| base.domain.clone());
+            page::fill(bases.await?, size, &filter, |base| base.domain.clone(), Base::clone);
         Ok(Response::new(ListBasesResponse { bases, next_page_token }))
     }
 

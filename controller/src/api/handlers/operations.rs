@@ -77,8 +77,8 @@ impl OperationService for Service {
             true => row.value.id.clone(),
             false => format!("{:020}-{}", row.create_revision, row.value.id),
         };
-        let (rows, next_page_token) = page::cut(rows.collect(), size, &filter, key);
-        let operations = rows.iter().map(|row| present::operation(row, &view, &observed)).collect();
+        let (operations, next_page_token) =
+            page::fill(rows, size, &filter, key, |row| present::operation(row, &view, &observed));
         Ok(Response::new(ListOperationsResponse { operations, next_page_token }))
     }
 

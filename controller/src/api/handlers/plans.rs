@@ -42,12 +42,14 @@ impl PlanService for Service {
         let (size, after) =
             (page::size(request.page_size), page::after(&request.page_token, "plans")?);
         let world = self.cluster_snapshot().await?.world;
-        let rows =
-            world.sales.plans.range((Bound::Excluded(after), Bound::Unbounded)).take(size + 1);
-        let (rows, next_page_token) =
-            page::cut(rows.collect(), size, "plans", |(id, _)| (*id).clone());
-        let plans =
-            rows.iter().flat_map(|(id, _)| plan::get(&world, &PlanId::trusted(id), 0)).collect();
+        let rows = world.sales.plans.range((Bound::Excluded(after), Bound::Unbounded));
+        let (plans, next_page_token) = page::fill(
+            rows,
+            size,
+            "plans",
+            |(id, _)| (*id).clone(),
+            |(id, _)| plan::get(&world, &PlanId::trusted(id), 0).unwrap_or_default(),
+        );
         Ok(Response::new(ListPlansResponse { plans, next_page_token }))
     }
 

@@ -110,9 +110,13 @@ impl SnapshotService for Service {
         let rows = world.snapshots.range::<str, _>((Bound::Excluded(&*after), Bound::Unbounded));
         let rows =
             rows.map(|(_, row)| row).filter(|row| of_domain(row) && row.value.backup.is_empty());
-        let rows: Vec<_> = rows.take(size + 1).collect();
-        let (rows, next_page_token) = page::cut(rows, size, &filter, |row| row.value.id.clone());
-        let snapshots = rows.into_iter().map(|row| present(row, &observed)).collect();
+        let (snapshots, next_page_token) = page::fill(
+            rows,
+            size,
+            &filter,
+            |row| row.value.id.clone(),
+            |row| present(row, &observed),
+        );
         Ok(Response::new(ListSnapshotsResponse { snapshots, next_page_token }))
     }
 

@@ -17,9 +17,6 @@ use crate::session::run_blocking;
 use crate::workflows::Refusal;
 use crate::workflows::billing::charges::{self, KEPT_MONTHS, price_list, statement};
 
-/// A page ends once it has this many lines, to stay below the usual limit of a gRPC message.
-const PAGE_LINES_ENOUGH: usize = 10_000;
-
 #[tonic::async_trait]
 impl StatementService for Service {
     async fn get_price_list(
@@ -68,19 +65,13 @@ impl StatementService for Service {
         let (cx, view) = (self.context(&cluster), &cluster.view);
         let month = month(&request.month, charges::now_ms(&cx, view))?;
         let filter = format!("statements of {month}");
-        let mut last = page::after(&request.page_token, &filter)?;
-        let (mut response, mut lines) = (ListStatementsResponse::default(), 0);
-        for (index, account) in charges::accounts_after(view, &last).enumerate() {
-            if index == page::size(request.page_size) || lines >= PAGE_LINES_ENOUGH {
-                response.next_page_token = page::token(&filter, &last);
-                break;
-            }
-            let statement = run_blocking(|| statement::of(&cx, view, &account, month));
-            lines += statement.lines.len();
-            response.statements.extend(Some(statement).filter(|it| !it.lines.is_empty()));
-            last = account;
-        }
-        Ok(Response::new(response))
+        let accounts = charges::accounts_after(view, &page::after(&request.page_token, &filter)?);
+        let statement =
+            |account: &String| run_blocking(|| statement::of(&cx, view, account, month));
+        let (mut statements, next_page_token) =
+            page::fill(accounts, page::size(request.page_size), &filter, String::clone, statement);
+        statements.retain(|statement| !statement.lines.is_empty());
+        Ok(Response::new(ListStatementsResponse { statements, next_page_token }))
     }
 }
 

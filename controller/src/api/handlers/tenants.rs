@@ -62,9 +62,13 @@ impl TenantService for Service {
         let rows = world.sales.tenants.range((Bound::Excluded(after), Bound::Unbounded));
         let search = search.to_lowercase();
         let rows = rows.filter(|(_, row)| search.is_empty() || matches_search(&row.value, &search));
-        let (rows, next_page_token) =
-            page::cut(rows.take(size + 1).collect(), size, &list, |(id, _)| (*id).clone());
-        let tenants = rows.iter().map(|(_, row)| tenant::present(&world, &row.value)).collect();
+        let (tenants, next_page_token) = page::fill(
+            rows,
+            size,
+            &list,
+            |(id, _)| (*id).clone(),
+            |(_, row)| tenant::present(&world, &row.value),
+        );
         Ok(Response::new(ListTenantsResponse { tenants, next_page_token }))
     }
 

@@ -78,8 +78,8 @@ impl AccessService for Service {
         let mut rows: Vec<TokenRecord> = rows.into_iter().map(|row| row.value).collect();
         rows.retain(|row| row.id > after);
         rows.sort_by(|a, b| a.id.cmp(&b.id));
-        let (rows, next_page_token) = page::cut(rows, size, "tokens", |row| row.id.clone());
-        let tokens = rows.iter().map(|row| self.present_token(row)).collect();
+        let (tokens, next_page_token) =
+            page::fill(rows, size, "tokens", |row| row.id.clone(), |row| self.present_token(row));
         Ok(Response::new(ListTokensResponse { tokens, next_page_token }))
     }
 

@@ -106,9 +106,13 @@ impl UsageService for Service {
             .world
             .domains
             .range((Bound::Excluded(DomainId::trusted(&after)), Bound::Unbounded));
-        let (rows, next_page_token) =
-            page::cut(rows.take(size + 1).collect(), size, "month", |(id, _)| id.to_string());
-        let usage = rows.iter().map(|(_, row)| month(&cluster, &row.value, now)).collect();
+        let (usage, next_page_token) = page::fill(
+            rows,
+            size,
+            "month",
+            |(id, _)| id.to_string(),
+            |(_, row)| month(&cluster, &row.value, now),
+        );
         Ok(Response::new(ListMonthlyUsageResponse { usage, next_page_token }))
     }
 

@@ -118,8 +118,13 @@ impl VolumeService for Service {
                 rows
             }
         };
-        let (rows, next_page_token) = page::cut(rows, size, &filter, |row| row.value.id.clone());
-        let volumes = rows.into_iter().map(|row| present(row, &world, &observed)).collect();
+        let (volumes, next_page_token) = page::fill(
+            rows,
+            size,
+            &filter,
+            |row| row.value.id.clone(),
+            |row| present(row, &world, &observed),
+        );
         Ok(Response::new(ListVolumesResponse { volumes, next_page_token }))
     }
 

@@ -102,9 +102,13 @@ impl WebhookService for Service {
         let view = self.read().await?;
         let rows =
             view.list::<DeliveryRecord>(&webhook::known(&view, &id)?.value.uid, &after, size + 1);
-        let (rows, next_page_token) =
-            page::cut(rows, size, &request.name, |row| row.value.id.clone());
-        let deliveries = rows.into_iter().filter_map(|row| row.value.delivery).collect();
+        let (deliveries, next_page_token) = page::fill(
+            rows,
+            size,
+            &request.name,
+            |row| row.value.id.clone(),
+            |row| row.value.delivery.clone().unwrap_or_default(),
+        );
         Ok(Response::new(ListDeliveriesResponse { deliveries, next_page_token }))
     }
 

@@ -125,8 +125,9 @@ async fn fetch_usages(
         }
         let term = leader.term();
         let fetch = async {
-            let channel = leader.connect(false).await?.ok_or_else(|| Status::unavailable(""))?;
-            ReadServiceClient::new(channel)
+            let address = leader.find(false).await?.ok_or_else(|| Status::unavailable(""))?;
+            let channel = leader.shared(&address)?;
+            ReadServiceClient::new((*channel).clone())
                 .get_domain_usages(GetDomainUsagesRequest { domains })
                 .await
         };

@@ -26,6 +26,7 @@ use tower::Service;
 use super::follower_reads::FollowerReads;
 use super::leader_channel::{FORWARDED_BY, LeaderChannel};
 use super::service;
+use crate::api::access::bearer::Bearer;
 use crate::api::errors::code_name;
 
 /// Calls that are not forwarded: every controller answers for itself.
@@ -57,6 +58,30 @@ impl Forwarder {
 
     pub(in crate::api) fn wrap<S>(self: &Arc<Self>, inner: S) -> Forward<S> {
         Forward { inner, forwarder: Arc::clone(self) }
+    }
+
+    /// A stream costs a connection, so only an authorised caller gets one, within its limits.
+    async fn send(
+        &self,
+        address: &str,
+        method: Option<Method>,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Status> {
+        let Some(method) = method.filter(|method| method.is_streamed()) else {
+            return self.leader.send(address, request).await;
+        };
+        let (service, bearer) = (&self.service, Bearer::read(request.headers()));
+        if service.admit(method, &bearer).is_err() {
+            // The token may be newer than this member's rows.
+            service.confirm_rows().await?;
+        }
+        let Ok(identity) = service.admit(method, &bearer) else {
+            // The leader audits the refusal.
+            return self.leader.send(address, request.map(|_| Body::empty())).await;
+        };
+        service.rate_limits.take(&identity, method)?;
+        let permit = service.stream_limits.call(&identity)?;
+        self.leader.stream(address, method, request, permit).await
     }
 }
 
@@ -91,10 +116,13 @@ where
                 Some(method) if reads.accepts(service, method, request.headers()).await => {
                     reads.serve(move || inner.call(request)).await?
                 }
-                _ => match leader.connect(forwarded).await {
+                _ => match leader.find(forwarded).await {
                     Ok(None) => inner.call(request).await?,
                     // Boxed, because this future is large and most calls do not need it.
-                    Ok(Some(channel)) => Box::pin(leader.send(channel, request)).await,
+                    Ok(Some(address)) => {
+                        let sent = Box::pin(forwarder.send(&address, method, request)).await;
+                        sent.unwrap_or_else(Status::into_http)
+                    }
                     Err(_)
                         if !forwarded && method.is_some_and(|it| WITHOUT_LEADER.contains(&it)) =>
                     {

@@ -5,10 +5,12 @@
 //! 3. `gate` authorises it, and applies its declaration in `access/rights.rs`.
 //! 4. Its handler reads and changes rows through `decisions`, and `requests` makes that idempotent.
 //! 5. `group_commit` commits the change with its `audit` entry, and `present` builds the response.
+//! 6. `delivery` bounds the memory of responses that wait for their clients.
 
 pub(super) mod agents;
 mod audit;
 pub(super) mod decisions;
+mod delivery;
 pub(super) mod disk_space;
 pub(super) mod follower_reads;
 pub(super) mod forward;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::group_commit::GroupCommit;
 use crate::api::access::audit_buffer::Audit;
-use crate::api::access::{RateLimits, StreamLimits, admin_token};
+use crate::api::access::{RateLimits, ResponseBudget, StreamLimits, admin_token};
 use crate::api::errors::Fault;
 use crate::api::oidc::SignIns;
 use crate::mtls::Mtls;
@@ -14,6 +14,7 @@ use crate::session::{ClusterSnapshot, Hub};
 use crate::store::{MemberId, Store};
 use crate::workflows::{Context, RandomIds, Settings};
 use drover_types::NodeId;
+use tonic_health::server::HealthReporter;
 
 /// The deadline of a call.
 pub(in crate::api) const CALL_WAIT: Duration = Duration::from_secs(10);
@@ -49,11 +50,14 @@ pub struct Service {
     pub history_max: u32,
     /// The files that joining controllers receive; `None` without `--allow-controller-join`.
     pub secret_files: Option<SecretFiles>,
+    /// The status in gRPC health checks.
+    pub health: HealthReporter,
     pub(super) group_commit: Arc<GroupCommit>,
     /// SHA-256 of the token from `--admin-token-file`.
     pub(in crate::api) admin_token: Option<String>,
     pub(in crate::api) audit: Arc<Audit>,
     pub(in crate::api) rate_limits: Arc<RateLimits>,
+    pub(in crate::api) response_budget: ResponseBudget,
     pub(in crate::api) sign_ins: Arc<SignIns>,
     pub(in crate::api) stream_limits: StreamLimits,
 }
@@ -85,10 +89,12 @@ impl Service {
             mtls,
             history_max: HISTORY_MAX,
             secret_files: None,
+            health: HealthReporter::new(),
             group_commit,
             admin_token,
             audit,
             rate_limits: Arc::default(),
+            response_budget: ResponseBudget::default(),
             sign_ins: Arc::default(),
             stream_limits: StreamLimits::default(),
         }

@@ -1,13 +1,15 @@
 //! Actions, which are operations.
 
-use drover_proto::v1::{ListResourcesRequest, OperationState, Resource};
+use drover_proto::v1::{OperationState, Resource};
 
 use super::api::Api;
-use super::collections::{Collection, Paging};
+use super::collections::Collection;
 use super::error::Result;
 use super::input::{Key, Query, check};
 use super::json::{Json, time};
+use super::list::{Paging, Selection};
 use super::resource::{Page, ids, operation};
+use super::scan::Scan;
 
 pub(super) fn render(page: &Page) -> Vec<Json> {
     page.resources.iter().map(render_action).collect()
@@ -61,24 +63,23 @@ pub(super) async fn list(
 ) -> Result<Json> {
     let (paging, asked) = (Paging::read(&mut query)?, query.all("id"));
     check(asked.len() <= 50, "id", "expected at most 50")?;
-    let mut found = Vec::new();
-    if asked.is_empty() {
-        found = api.all("operations", ListResourcesRequest::default()).await?.resources;
-    }
-    for id in asked {
-        match api.find("actions", &Key::in_path(&id)).await {
+    let selection = Selection::read(Collection::at("actions")?, paging, query)?;
+    let mut found = Page::default();
+    for id in &asked {
+        match api.find("actions", &Key::in_path(id)).await {
             Err(error) if error.code == "not_found" => {}
-            action => found.push(action?),
+            Ok(action) if found.resources.contains(&action) => {}
+            action => found.resources.push(action?),
         }
     }
-    if let Some((collection, number)) = of {
-        let is_own = collection.unsupported.is_none();
-        found.retain(|resource| {
-            is_own
+    let scan = if asked.is_empty() { Scan::all(api, "operations") } else { Scan::of(api, found) };
+    let is_listed = |resource: &Resource| {
+        of.is_none_or(|(collection, number)| {
+            collection.unsupported.is_none()
                 && ids(resource, collection.source)
                     .iter()
                     .any(|id| number.is_none_or(|own| own == *id))
-        });
-    }
-    Collection::at("actions")?.select(found.iter().map(render_action).collect(), paging, query)
+        })
+    };
+    selection.respond(api, scan, &is_listed).await
 }

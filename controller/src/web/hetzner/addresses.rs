@@ -5,8 +5,8 @@ use std::time::Duration;
 use drover_proto::Method;
 use drover_proto::v1::{
     CreateFloatingAddressRequest, DeleteFloatingAddressRequest, FloatingAddress,
-    FloatingAddressState, GetFloatingAddressRequest, ListResourcesRequest, Resource,
-    ResourceMetadata, SetReverseDnsRequest, UpdateFloatingAddressRequest,
+    FloatingAddressState, GetFloatingAddressRequest, Resource, ResourceMetadata,
+    SetReverseDnsRequest, UpdateFloatingAddressRequest,
 };
 use drover_types::is_ipv6_text;
 
@@ -16,6 +16,7 @@ use super::error::{Error, Result};
 use super::input::{Body, Key, Labels, check};
 use super::json::{Json, time};
 use super::resource::{Page, domain, floating, ids, mask, metadata, new_name, non_empty, spec};
+use super::scan::Scan;
 use super::{actions, catalog};
 
 pub(super) const PRIMARY_IS_FIXED: &str = "a primary IP is created and deleted with its server: use a floating IP for an address that outlives it";
@@ -143,11 +144,15 @@ pub(super) async fn set_name(api: &Api, server: &Resource, given: ReverseName) -
 }
 
 pub(super) async fn set_primary_name(api: &Api, id: &str, given: ReverseName) -> Result<Json> {
-    let servers = api.all("domains", ListResourcesRequest::default()).await?.resources;
-    let server = servers
-        .iter()
-        .find(|resource| primary(resource).iter().flatten().any(|own| id.parse() == Ok(own.id)));
-    set_name(api, server.ok_or_else(|| Error::missing("primary_ip", &id))?, given).await
+    let has_it =
+        |server: &&Resource| primary(server).iter().flatten().any(|own| id.parse() == Ok(own.id));
+    let mut scan = Scan::all(api, "domains");
+    while let Some(page) = scan.next().await? {
+        if let Some(server) = page.resources.iter().find(has_it) {
+            return set_name(api, server, given).await;
+        }
+    }
+    Err(Error::missing("primary_ip", &id))
 }
 
 pub(super) fn render_floating(page: &Page) -> Vec<Json> {

@@ -3,6 +3,7 @@
 //! The clients know neither request ids nor migrations. So a call is repeated here while the leader
 //! changes, and a change waits while an operation holds its server.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -28,6 +29,7 @@ use super::input::{Key, check};
 use super::resource::{Page, operation};
 use crate::api::access::command::{ALLOWANCE_HEADERS, HEADER};
 use crate::api::access::rights::is_read;
+use crate::api::access::{Reservation, Share};
 use crate::web::rest::PassthroughCodec;
 use crate::web::{Gateway, forwarded_headers};
 
@@ -39,8 +41,6 @@ const BUSY_WAIT: Duration = Duration::from_secs(30 * 60);
 /// A change is refused at most this often for the same operation's sake, because each attempt counts
 /// against the tenant's rate limit.
 const BUSY_TRIES_MAX: u32 = 8;
-/// The most resources that one request sorts or filters.
-const RESOURCES_MAX: u32 = 10_000;
 
 pub(super) struct Api {
     gateway: Gateway,
@@ -48,6 +48,10 @@ pub(super) struct Api {
     /// The rate limit in the last change's response, or else in the last read's.
     allowance: Mutex<HeaderMap>,
     has_changed: AtomicBool,
+    /// The caller's share of the memory for responses, known from the first call on.
+    share: OnceLock<Share>,
+    /// The memory for the parts of the response that are ready, and its size.
+    reserved: Mutex<(Vec<Reservation>, usize)>,
 }
 
 /// An action's command and subject, and the server that must be idle for it.
@@ -75,7 +79,29 @@ impl Api {
             headers,
             allowance: Mutex::default(),
             has_changed: AtomicBool::default(),
+            share: OnceLock::new(),
+            reserved: Mutex::default(),
         })
+    }
+
+    /// Counts memory that the request keeps until its response has been sent.
+    pub(super) fn reserve(&self, bytes: usize) -> Result<()> {
+        let Some(share) = self.share.get() else { return Ok(()) };
+        let reservation = match self.has_changed.load(Ordering::Relaxed) {
+            true => share.reserve_anyway(bytes),
+            false => share.reserve(bytes)?,
+        };
+        let mut reserved = self.reserved.lock();
+        reserved.0.push(reservation);
+        reserved.1 += bytes;
+        Ok(())
+    }
+
+    /// The reservations for a response of this size, including those that were made for its parts.
+    pub(super) fn reserve_response(&self, bytes: usize) -> Result<Vec<Reservation>> {
+        let missing = bytes.saturating_sub(self.reserved.lock().1);
+        self.reserve(missing)?;
+        Ok(std::mem::take(&mut self.reserved.lock().0))
     }
 
     pub(super) fn into_allowance(self) -> HeaderMap {
@@ -107,7 +133,8 @@ impl Api {
                 metadata.as_ref().get(name).map(|value| allowance.insert(name, value.clone()));
             }
         }
-        let (mut stream, mut last) = (response?.into_inner(), Bytes::new());
+        let ((_, mut stream, extensions), mut last) = (response?.into_parts(), Bytes::new());
+        extensions.get::<Share>().map(|share| self.share.get_or_init(|| share.clone()));
         while let Some(message) = stream.message().await? {
             last = message;
         }
@@ -280,7 +307,11 @@ impl Api {
         collection: &str,
         filter: ListResourcesRequest,
     ) -> Result<Page> {
-        let request = ListResourcesRequest { collection: collection.to_owned(), ..filter };
+        let request = ListResourcesRequest {
+            collection: collection.to_owned(),
+            allow_short_page: true,
+            ..filter
+        };
         // This call has a type of its own, which keeps the futures of its many callers small.
         let answer =
             Box::pin(self.call(Method::ListResources, "", request.encode_to_vec().into())).await;
@@ -290,26 +321,6 @@ impl Api {
             }
             _ => status.into(),
         })?)
-    }
-
-    /// All pages as one.
-    pub(super) async fn all(&self, collection: &str, filter: ListResourcesRequest) -> Result<Page> {
-        let mut filter = ListResourcesRequest { page_size: 1000, ..filter };
-        let mut all = self.page(collection, filter.clone()).await?;
-        let message =
-            format!("at most {RESOURCES_MAX} resources can be sorted or filtered: select fewer");
-        check(all.total_size <= RESOURCES_MAX, "label_selector", &message)?;
-        while filter.skip + filter.page_size < all.total_size {
-            filter.skip += filter.page_size;
-            let next = self.page(collection, filter.clone()).await?;
-            all.resources.extend(next.resources);
-            all.related.extend(
-                next.related
-                    .into_iter()
-                    .filter(|resource| !resource.name.starts_with("locations/")),
-            );
-        }
-        Ok(all)
     }
 
     /// The id of the token's tenant.
@@ -339,7 +350,9 @@ impl Api {
         check(keys.len() <= 100, path, "expected at most 100 in one request")?;
         let mut all = Vec::new();
         for key in keys {
-            all.push(self.find(path, key).await?);
+            let found = self.find(path, key).await?;
+            self.reserve(found.encoded_len())?;
+            all.push(found);
         }
         Ok(all)
     }

@@ -12,6 +12,7 @@ use super::error::{Error, Result};
 use super::input::{Key, Query};
 use super::json::{EMPTY, Json, NULL};
 use super::resource::{GIB, Page, gigabytes, metadata, non_empty, plan, site};
+use super::scan::Scan;
 
 /// Private networks span all locations. Existing scripts use this name.
 pub(super) const NETWORK_ZONE: &str = "eu-central";
@@ -171,7 +172,7 @@ pub(super) fn render_types(page: &Page) -> Vec<Json> {
 
 pub(super) async fn pricing(api: &Api, query: Query) -> Result<Json> {
     query.finish()?;
-    let page = &api.all("plans", ListResourcesRequest::default()).await?;
+    let page = &Scan::all(api, "plans").merged().await?;
     let list = page.price_list.clone().unwrap_or_default();
     let addresses = |prices: [Option<&Price>; 2]| -> Vec<_> {
         let everywhere = |price| {

@@ -1,28 +1,21 @@
 //! The collections, and the requests that all of them have in common.
 
-use std::cmp::Ordering;
-
 use drover_proto::v1::{
     DeleteImageRequest, DeletePlacementGroupRequest, DeleteSharedFirewallRequest,
     DeleteSshKeyRequest, DeleteVolumeRequest, ListResourcesRequest, Resource, ResourceMetadata,
     SetMetadataRequest,
 };
-use serde_json::Value;
 
 use super::api::{Api, Command};
 use super::error::{Error, Result};
 use super::input::{Labels, Query, check};
 use super::json::Json;
 use super::resource::{Page, mask, metadata};
+use super::scan::Scan;
 use super::{
     actions, addresses, catalog, firewalls, images, networks, placement_groups, servers, ssh_keys,
     volumes,
 };
-
-const PER_PAGE_DEFAULT: u32 = 25;
-const PER_PAGE_MAX: u32 = 50;
-const SORT_KEYS: [&str; 8] =
-    ["id", "name", "created", "command", "status", "progress", "started", "finished"];
 
 #[derive(Clone, Copy)]
 pub(super) struct Collection {
@@ -32,16 +25,16 @@ pub(super) struct Collection {
     pub source: &'static str,
     pub contains: fn(&Resource) -> bool,
     render: fn(&Page) -> Vec<Json>,
-    mapping: Mapping,
+    pub mapping: Mapping,
     /// The query parameters that are compared with the member of the same name.
-    filters: &'static [&'static str],
+    pub filters: &'static [&'static str],
     /// Why it cannot be changed.
     pub unsupported: Option<&'static str>,
 }
 
 /// How much of a request ListResources can answer by itself.
 #[derive(Clone, Copy, PartialEq)]
-enum Mapping {
+pub(super) enum Mapping {
     /// One item for each resource, with its id, name and labels.
     Same,
     /// Some of the resources, with their ids and labels.
@@ -166,102 +159,72 @@ impl Collection {
         ALL.iter().find(|collection| name.split('/').next() == Some(collection.source))
     }
 
-    fn items(&self, mut page: Page) -> Vec<Json> {
-        if self.mapping == Mapping::Subset {
-            page.resources.retain(self.contains);
+    pub(super) fn items(&self, page: &Page) -> Vec<Json> {
+        if self.mapping != Mapping::Subset {
+            return (self.render)(page);
         }
-        (self.render)(&page)
+        let resources = page.resources.iter().filter(|one| (self.contains)(one)).cloned().collect();
+        (self.render)(&Page { resources, ..Page::default() })
+    }
+
+    /// The resources that the items are made from. Locations and data centres are made from all
+    /// of theirs at once.
+    pub(super) async fn scan<'a>(
+        &self,
+        api: &'a Api,
+        filter: ListResourcesRequest,
+    ) -> Result<Scan<'a>> {
+        let scan = Scan::new(api, self.source, filter);
+        Ok(if self.is_catalog() { Scan::of(api, scan.merged().await?) } else { scan })
+    }
+
+    fn is_catalog(&self) -> bool {
+        self.mapping == Mapping::Derived && self.source != "domains"
+    }
+
+    /// Renders the items with these ids, in this order. One that has been deleted is left out.
+    pub(super) async fn render_ids(
+        &self,
+        api: &Api,
+        mut scan: Scan<'_>,
+        ids: &[u64],
+    ) -> Result<Vec<Json>> {
+        let mut items = vec![None; ids.len()];
+        let position = |id: u64| ids.iter().position(|wanted| *wanted == id);
+        scan.rewind();
+        while items.iter().any(Option::is_none)
+            && let Some(page) = scan.next().await?
+        {
+            let rendered: Vec<_> = if self.mapping == Mapping::Derived {
+                let all = self.items(page).into_iter();
+                all.filter_map(|item| Some((position(item.value()["id"].as_u64()?)?, item)))
+                    .collect()
+            } else {
+                page.resources.retain(|one| (self.contains)(one) && position(one.number).is_some());
+                let positions = page.resources.iter().filter_map(|one| position(one.number));
+                positions.zip(self.items(page)).collect()
+            };
+            api.reserve(rendered.iter().map(|(_, item)| item.bytes()).sum())?;
+            rendered.into_iter().for_each(|(at, item)| items[at] = Some(item));
+        }
+        Ok(items.into_iter().flatten().collect())
     }
 
     pub(super) async fn get(&self, api: &Api, id: &str, query: Query) -> Result<Json> {
         query.finish()?;
         let number = id.parse().ok().filter(|number| *number != 0).unwrap_or(u64::MAX);
-        let found = if self.mapping == Mapping::Derived {
-            let all = self.items(api.all(self.source, ListResourcesRequest::default()).await?);
-            all.into_iter().find(|item| item.value()["id"] == number)
+        let mut found = if self.mapping == Mapping::Derived {
+            let scan = self.scan(api, ListResourcesRequest::default()).await?;
+            self.render_ids(api, scan, &[number]).await?
         } else {
-            self.items(
-                api.page(self.source, ListResourcesRequest { number, ..Default::default() })
-                    .await?,
-            )
-            .pop()
+            let filter = ListResourcesRequest { number, ..Default::default() };
+            self.items(&api.page(self.source, filter).await?)
         };
-        Ok(Json::with(self.singular, &found.ok_or_else(|| Error::missing(self.singular, &id))?))
+        Ok(self.response(found.pop().ok_or_else(|| Error::missing(self.singular, &id))?))
     }
 
-    pub(super) async fn list(&self, api: &Api, mut query: Query) -> Result<Json> {
-        let paging = Paging::read(&mut query)?;
-        let mut filter = ListResourcesRequest {
-            label_selector: query.one("label_selector")?,
-            ..Default::default()
-        };
-        let mut is_selected = true;
-        match self.mapping {
-            Mapping::Same => filter.display_name = query.one("name")?,
-            // No image is deprecated, and each ISO has an architecture.
-            Mapping::Subset => drop(
-                ["include_deprecated", "include_architecture_wildcard"].map(|name| query.all(name)),
-            ),
-            Mapping::Derived => {
-                let selector = std::mem::take(&mut filter.label_selector)
-                    .parse::<drover_types::LabelSelector>();
-                let selector = selector.map_err(|why| {
-                    Error::invalid("label_selector", &format!("expected {}", why.accepted))
-                })?;
-                is_selected = selector.matches(&Labels::new());
-            }
-        }
-        if self.mapping == Mapping::Same && query.is_empty() {
-            (filter.skip, filter.page_size) = (paging.skipped(), paging.per_page);
-            let page = api.page(self.source, filter).await?;
-            return Ok(paging.response(self.path, page.total_size as usize, &self.items(page)));
-        }
-        let mut items = self.items(api.all(self.source, filter).await?);
-        items.retain(|_| is_selected);
-        let first = items.first().map(|first| first.value()["id"].clone());
-        let response = self.select(items, paging, query)?;
-        Ok(if self.path == "datacenters" {
-            response.and("recommendation", &first)
-        } else {
-            response
-        })
-    }
-
-    /// Filters, sorts and pages rendered items.
-    pub(super) fn select(
-        &self,
-        items: Vec<Json>,
-        paging: Paging,
-        mut query: Query,
-    ) -> Result<Json> {
-        let mut items: Vec<_> = items.into_iter().map(|item| (item.value(), item)).collect();
-        for name in self.filters.iter().chain(&["name"]) {
-            let accepted = query.all(name);
-            items.retain(|(value, _)| {
-                accepted.is_empty() || accepted.iter().any(|text| value[name] == *text)
-            });
-        }
-        let orders = query.all("sort");
-        check(orders.len() <= SORT_KEYS.len(), "sort", "expected each key at most once")?;
-        for order in orders.iter().rev() {
-            let (key, direction) = order.split_once(':').unwrap_or((order, "asc"));
-            let message =
-                format!("expected one of {}, optionally with :asc or :desc", SORT_KEYS.join(", "));
-            check(
-                SORT_KEYS.contains(&key) && ["asc", "desc"].contains(&direction),
-                "sort",
-                &message,
-            )?;
-            items.sort_by(|(a, _), (b, _)| match direction {
-                "asc" => compare(&a[key], &b[key]),
-                _ => compare(&b[key], &a[key]),
-            });
-        }
-        query.finish()?;
-        let total = items.len();
-        let shown =
-            items.into_iter().skip(paging.skipped() as usize).take(paging.per_page as usize);
-        Ok(paging.response(self.path, total, &shown.map(|(_, item)| item).collect()))
+    fn response(&self, item: Json) -> Json {
+        Json::Members(vec![(self.singular.to_owned(), item)])
     }
 
     pub(super) async fn update(
@@ -339,7 +302,7 @@ pub(super) async fn show(api: &Api, name: &str) -> Result<Json> {
             &format!("the {} has failed or was deleted", collection.singular),
         )
     };
-    Ok(Json::with(collection.singular, &collection.items(page.await?).pop().ok_or_else(gone)?))
+    Ok(collection.response(collection.items(&page.await?).pop().ok_or_else(gone)?))
 }
 
 pub(super) async fn protect(api: &Api, resource: &Resource, given: Protection) -> Result<Json> {
@@ -364,39 +327,5 @@ pub(super) fn set_metadata<'a>(
         metadata: Some(metadata),
         update_mask: mask(paths),
         ..Default::default()
-    }
-}
-
-fn compare(a: &Value, b: &Value) -> Ordering {
-    (a.as_u64(), a.as_str()).cmp(&(b.as_u64(), b.as_str()))
-}
-
-#[derive(Clone, Copy)]
-pub(super) struct Paging {
-    page: u32,
-    per_page: u32,
-}
-
-impl Paging {
-    pub(super) fn read(query: &mut Query) -> Result<Self> {
-        let per_page = query.number("per_page", PER_PAGE_DEFAULT)?.min(PER_PAGE_MAX);
-        Ok(Self { page: query.number("page", 1)?, per_page })
-    }
-
-    fn skipped(self) -> u32 {
-        (self.page - 1).saturating_mul(self.per_page)
-    }
-
-    fn response(self, key: &str, total: usize, items: &Vec<Json>) -> Json {
-        let (page, last) = (self.page as usize, total.div_ceil(self.per_page as usize).max(1));
-        let pagination = object! {
-            page: page,
-            per_page: self.per_page,
-            previous_page: (page > 1).then(|| page - 1),
-            next_page: (page < last).then(|| page + 1),
-            last_page: last,
-            total_entries: total,
-        };
-        Json::with(key, items).and("meta", &object! {pagination: pagination})
     }
 }

@@ -79,7 +79,7 @@ impl Error {
             _ => StatusCode::UNPROCESSABLE_ENTITY,
         };
         let error = object! {code: self.code, message: self.message, details: self.details};
-        let mut response = object! {error: error}.response(code);
+        let mut response = object! {error: error}.response(code, Vec::new());
         response
             .headers_mut()
             .extend(self.retry_seconds.map(|seconds| (RETRY_AFTER, seconds.into())));

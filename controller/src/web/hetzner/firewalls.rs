@@ -2,9 +2,11 @@
 
 use drover_proto::v1::{
     CreateSharedFirewallRequest, FirewallDirection, FirewallProtocol, FirewallRule,
-    FirewallTargets, Resource, ResourceReference, SharedRule, UpdateSharedFirewallRequest,
+    FirewallTargets, Resource, ResourceReference, SelectorMatches, SharedRule,
+    UpdateSharedFirewallRequest,
 };
-use drover_types::{LabelSelector, is_ipv6_text};
+use drover_types::is_ipv6_text;
+use prost::Message;
 
 use super::actions;
 use super::api::{Api, Command};
@@ -33,34 +35,48 @@ input! {
 }
 
 pub(super) fn render(page: &Page) -> Vec<Json> {
-    let server = |id: u64| object! {r#type: "server", server: object! {id: id}};
-    let selected = |text: &String| {
-        let selector: LabelSelector = text.parse().unwrap_or_default();
-        let servers = page.related.iter().filter(|resource| resource.name.starts_with("domains/"));
-        let servers = servers.filter(|resource| selector.matches(&metadata(resource).labels));
-        object! {
-            r#type: "label_selector",
-            label_selector: object! {selector: text},
-            applied_to_resources: Vec::from_iter(servers.map(|resource| server(resource.number))),
-        }
-    };
     let render_firewall = |resource: &Resource| {
-        let servers = firewall(resource).domains.iter().map(|domain| server(domain.number));
+        let (shared, metadata) = (firewall(resource), metadata(resource));
+        let servers = shared
+            .domains
+            .iter()
+            .map(|domain| SelectorMatches { domains: vec![domain.number], ..Default::default() });
+        let targets = servers
+            .map(|one| one.encode_to_vec())
+            .chain(resource.selector_matches.iter().map(Message::encode_to_vec));
+        let rules = shared.rules.iter().map(Message::encode_to_vec).collect();
         object! {
             id: resource.number,
-            name: metadata(resource).display_name,
+            name: metadata.display_name,
             created: time(resource.create_time),
-            labels: metadata(resource).labels,
-            rules: Vec::from_iter(firewall(resource).rules.iter().flat_map(render_rule)),
-            applied_to: Vec::from_iter(servers.chain(firewall(resource).label_selectors.iter().map(selected))),
+            labels: metadata.labels,
         }
+        .and_json("rules", Json::Expanded(rules, render_rule))
+        .and_json("applied_to", Json::Expanded(targets.collect(), render_target))
     };
     page.resources.iter().map(render_firewall).collect()
 }
 
+/// A target without a selector is one server.
+fn render_target(encoded: &[u8]) -> Vec<Json> {
+    let target = SelectorMatches::decode(encoded).unwrap_or_default();
+    let servers =
+        target.domains.iter().map(|id| object! {r#type: "server", server: object! {id: id}});
+    let servers = Vec::from_iter(servers);
+    if target.label_selector.is_empty() {
+        return servers;
+    }
+    vec![object! {
+        r#type: "label_selector",
+        label_selector: object! {selector: target.label_selector},
+        applied_to_resources: servers,
+    }]
+}
+
 /// A rule of Drover's own API can have several ports or all protocols, and then becomes several.
-fn render_rule(shared: &SharedRule) -> Vec<Json> {
-    let rule = shared.rule.clone().unwrap_or_default();
+fn render_rule(encoded: &[u8]) -> Vec<Json> {
+    let shared = SharedRule::decode(encoded).unwrap_or_default();
+    let rule = shared.rule.unwrap_or_default();
     let with_length = |remote: &String| match (remote.contains('/'), is_ipv6_text(remote)) {
         (true, _) => remote.clone(),
         (false, is_ipv6) => format!("{remote}/{}", if is_ipv6 { 128 } else { 32 }),
@@ -80,7 +96,8 @@ fn render_rule(shared: &SharedRule) -> Vec<Json> {
         FirewallProtocol::Other => &[&rule.ip_protocol],
         FirewallProtocol::Unspecified => &["tcp", "udp", "icmp", "esp", "gre"],
     };
-    let mut all = Vec::new();
+    let (mut all, [sources, destinations]) =
+        (Vec::new(), [sources, destinations].map(|list| Json::of(&list)));
     for protocol in protocols {
         let any =
             rule.ports.is_empty().then_some(matches!(*protocol, "tcp" | "udp").then_some("any"));

@@ -5,7 +5,8 @@
 //! numbers are the ids, and actions are operations.
 //!
 //! - `api`: the calls, with their retries and waits
-//! - `collections`: what all resources have in common: get, list, rename, label and protect
+//! - `collections`: what all resources have in common: get, rename, label and protect
+//! - `list`, `scan`: filtering, sorting and paging, in bounded memory
 //! - `input`, `json`, `error`: requests and responses
 //! - the other modules: one kind of resource each
 
@@ -22,10 +23,12 @@ mod collections;
 mod error;
 mod firewalls;
 mod images;
+mod list;
 mod metrics;
 mod networks;
 mod placement_groups;
 mod resource;
+mod scan;
 mod server_actions;
 mod server_order;
 mod servers;
@@ -68,7 +71,10 @@ async fn respond(gateway: Gateway, request: Request) -> Response {
     let success =
         if request.method() == Method::POST { StatusCode::CREATED } else { StatusCode::OK };
     let mut response = match route(&api, request).await {
-        Ok(Some(body)) => body.response(success),
+        Ok(Some(body)) => match api.reserve_response(body.bytes()) {
+            Ok(reservations) => body.response(success, reservations),
+            Err(error) => error.response(),
+        },
         Ok(None) => axum::response::IntoResponse::into_response(StatusCode::NO_CONTENT),
         Err(error) => error.response(),
     };
@@ -102,7 +108,7 @@ async fn route(api: &Api, request: Request) -> Result<Option<Json>> {
 async fn read(api: &Api, collection: &Collection, path: &[&str], query: Query) -> Result<Json> {
     match (collection.path, path) {
         ("actions", []) => actions::list(api, None, query).await,
-        (_, []) => collection.list(api, query).await,
+        (_, []) => list::list(api, collection, query).await,
         (_, ["actions"]) => actions::list(api, Some((collection, None)), query).await,
         (_, [subject, "actions", id]) => {
             collection.get(api, subject, Query::new(None)).await?;

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use drover_proto::v1::{
-    CreateNetworkRequest, DeleteNetworkRequest, ListResourcesRequest, Network, NetworkMode,
-    Resource, UpdateNetworkRequest,
+    CreateNetworkRequest, DeleteNetworkRequest, Network, NetworkMode, Resource,
+    UpdateNetworkRequest,
 };
 use drover_types::{AddressRange, InterfaceAddress, Subnet};
 
@@ -17,6 +17,7 @@ use super::error::{Error, Result};
 use super::input::{Body, Key, Labels, check};
 use super::json::{EMPTY, Json, NULL, time};
 use super::resource::{Page, ids, mask, metadata, named, network, new_name, spec};
+use super::scan::Scan;
 use super::server_actions::Attachment;
 use super::{actions, server_actions};
 
@@ -144,11 +145,15 @@ pub(super) async fn choose_address(
     if let Some(ip) = &given.ip {
         return Ok(ip.clone());
     }
-    let servers = api.all("domains", ListResourcesRequest::default()).await?.resources;
-    let nics = servers.iter().flat_map(|server| &spec(server).interfaces);
-    let used = nics.filter(|nic| nic.network == resource.name).flat_map(|nic| &nic.addresses);
-    let used: BTreeSet<_> =
-        used.chain(&given.alias_ips).chain(&network(resource).reserved).collect();
+    let mut used: BTreeSet<_> =
+        given.alias_ips.iter().chain(&network(resource).reserved).cloned().collect();
+    let mut scan = Scan::all(api, "domains");
+    while let Some(page) = scan.next().await? {
+        let nics = page.resources.iter().flat_map(|server| &spec(server).interfaces);
+        used.extend(
+            nics.filter(|nic| nic.network == resource.name).flat_map(|nic| nic.addresses.clone()),
+        );
+    }
     let ends = allowed.iter().map(|subnet| subnet.addresses().into_inner());
     let all =
         ends.flat_map(|(first, last)| first + 1..last).filter_map(InterfaceAddress::from_number);

@@ -50,15 +50,21 @@ impl<'a> Account<'a> {
         filter: ListResourcesRequest,
     ) -> Result<Vec<Resource>, Error> {
         let (tenant, collection) = (self.tenant.to_owned(), kind.collection().to_owned());
-        let mut request =
-            ListResourcesRequest { tenant, collection, page_size: PAGE_SIZE, ..filter };
+        let mut request = ListResourcesRequest {
+            tenant,
+            collection,
+            page_size: PAGE_SIZE,
+            allow_short_page: true,
+            ..filter
+        };
         let mut all = Vec::new();
         loop {
             let page = call!(self.context, AccountServiceClient::list_resources, request.clone())
                 .map_err(explain_tenant)?;
+            let count = page.resources.len() as u32;
             all.extend(page.resources);
-            request.skip += PAGE_SIZE;
-            if request.skip >= page.total_size {
+            request.skip += count;
+            if count == 0 || request.skip >= page.total_size {
                 return Ok(all);
             }
         }

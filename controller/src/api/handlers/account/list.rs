@@ -5,17 +5,22 @@ use std::collections::BTreeSet;
 use drover_proto::v1::resource::Detail;
 use drover_proto::v1::{ListResourcesRequest, ListResourcesResponse, Resource};
 use drover_types::LabelSelector;
+use prost::Message;
 
 use super::operations;
 use super::resource::Account;
 use crate::api::access::{ordering, redact};
 use crate::api::errors::{Fault, invalid};
+use crate::api::page::Space;
 use crate::api::pipeline::service::Service;
 use crate::api::{page, validate};
 use crate::model::{ResourceKind, ResourceRow};
 use crate::workflows::billing::charges::price_list;
 use crate::workflows::storage::{image, image_versions};
 use crate::workflows::{known_tenant, millis};
+
+/// The limit for a page that must not be short. It holds a tenant's largest firewalls.
+const WHOLE_PAGE_BYTES_MAX: usize = 8 << 20;
 
 impl Service {
     pub(super) async fn resource_list(
@@ -35,16 +40,14 @@ impl Service {
         known_tenant(&cluster.world, &tenant)?;
         let account = Account { cluster: &cluster, tenant: tenant.as_str() };
         let (skip, size) = (request.skip as usize, page::size(request.page_size));
-        let (total, resources): (_, Vec<_>) = if kind == ResourceKind::Operation {
+        // Clients of 0.4.0 add `page_size` to `skip`, so they would miss the rest of a short page.
+        let may_be_short = request.allow_short_page || request.page_size == 0;
+        let space = if may_be_short { Space::default() } else { Space::of(WHOLE_PAGE_BYTES_MAX) };
+        let mut page = Page::new(&account, space);
+        let (total, is_whole) = if kind == ResourceKind::Operation {
             let rows = operations::select(&account, request);
-            (
-                rows.len(),
-                rows.iter()
-                    .skip(skip)
-                    .take(size)
-                    .map(|row| operations::present(&account, row))
-                    .collect(),
-            )
+            let mut shown = rows.iter().skip(skip).take(size);
+            (rows.len(), shown.all(|row| page.add(operations::present(&account, row))))
         } else {
             let mut rows = candidates(&account, kind, request);
             rows.retain(|row| {
@@ -57,12 +60,20 @@ impl Service {
             rows.sort_by_key(|row| row.create_time().as_ref().map(millis));
             (
                 rows.len(),
-                rows.iter().skip(skip).take(size).map(|row| account.present(row)).collect(),
+                rows.iter().skip(skip).take(size).all(|row| page.add(account.present(row))),
             )
         };
+        if !is_whole && !may_be_short {
+            let expected = format!(
+                "at most {} for these resources, or allow_short_page",
+                page.resources.len()
+            );
+            return Err(invalid("page_size", &request.page_size.to_string(), &expected).into());
+        }
+        page.add_selected_domains();
         Ok(ListResourcesResponse {
-            related: related(&account, &resources),
-            resources,
+            related: page.related,
+            resources: page.resources,
             total_size: total.try_into().unwrap_or(u32::MAX),
             price_list: Some(redact::price_list(price_list::get(&cluster.world))),
             tenant: tenant.name(),
@@ -109,30 +120,57 @@ fn candidates<'a>(
     }
 }
 
-fn related(account: &Account<'_>, resources: &[Resource]) -> Vec<Resource> {
-    use ResourceKind as K;
-    let world = &account.cluster.world;
-    let domains = resources.iter().filter(|resource| resource.name.starts_with("domains/"));
-    let shared = referenced(domains)
-        .into_iter()
-        .filter(|name| matches!(K::of(name), Some(K::Plan | K::Image | K::PlacementGroup)));
-    let locations = world.sales.locations.values().map(ResourceRow::Location);
-    let whole = locations
-        .chain(shared.filter_map(|name| world.named(name)))
-        .map(|row| account.present(&row));
-    let selecting = resources.iter().filter(|it| matches!(&it.detail, Some(Detail::SharedFirewall(own)) if !own.label_selectors.is_empty()));
-    let selected =
-        referenced(selecting).into_iter().filter_map(|name| world.named(name)).map(|row| {
-            Resource {
-                name: row.name(),
-                number: row.number(),
-                metadata: Some(row.metadata().clone()),
-                ..Resource::default()
-            }
-        });
-    whole.chain(selected).collect()
+/// The resources of a page, and those related to them.
+struct Page<'a> {
+    account: &'a Account<'a>,
+    space: Space,
+    resources: Vec<Resource>,
+    related: Vec<Resource>,
+    related_names: BTreeSet<String>,
 }
 
-fn referenced<'a>(resources: impl Iterator<Item = &'a Resource>) -> BTreeSet<&'a str> {
-    resources.flat_map(|it| &it.references).map(|it| it.name.as_str()).collect()
+impl<'a> Page<'a> {
+    fn new(account: &'a Account<'a>, space: Space) -> Self {
+        let locations = account.cluster.world.sales.locations.values().map(ResourceRow::Location);
+        let related = locations.map(|row| account.present(&row)).collect();
+        Self { account, space, resources: Vec::new(), related, related_names: BTreeSet::new() }
+    }
+
+    /// Adds a resource if it fits, with a domain's plan, images and placement group.
+    fn add(&mut self, resource: Resource) -> bool {
+        use ResourceKind as K;
+        let is_domain = matches!(resource.detail, Some(Detail::Domain(_)));
+        let names = resource.references.iter().map(|it| it.name.as_str()).filter(|name| {
+            is_domain
+                && matches!(K::of(name), Some(K::Plan | K::Image | K::PlacementGroup))
+                && !self.related_names.contains(*name)
+        });
+        let rows = BTreeSet::from_iter(names)
+            .into_iter()
+            .filter_map(|name| self.account.cluster.world.named(name));
+        let related: Vec<_> = rows.map(|row| self.account.present(&row)).collect();
+        if !self.space.take_bytes(related.iter().chain([&resource]).map(Message::encoded_len).sum())
+        {
+            return false;
+        }
+        self.related_names.extend(related.iter().map(|it| it.name.clone()));
+        self.related.extend(related);
+        self.resources.push(resource);
+        true
+    }
+
+    /// Fills the rest of the page with the labels of the domains of firewalls that have selectors.
+    fn add_selected_domains(&mut self) {
+        let selecting = self.resources.iter().filter(|it| !it.selector_matches.is_empty());
+        let names: BTreeSet<_> =
+            selecting.flat_map(|it| &it.references).map(|it| &it.name).collect();
+        let rows = names.into_iter().filter_map(|name| self.account.cluster.world.named(name));
+        let domains = rows.map(|row| Resource {
+            name: row.name(),
+            number: row.number(),
+            metadata: Some(row.metadata().clone()),
+            ..Resource::default()
+        });
+        self.related.extend(domains.take_while(|domain| self.space.take(domain)));
+    }
 }

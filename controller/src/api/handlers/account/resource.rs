@@ -1,8 +1,8 @@
 //! Builds the `Resource` messages of ListResources.
 
 use drover_proto::v1::resource::Detail;
-use drover_proto::v1::{Resource, ResourceMetadata};
-use drover_types::{LocationId, ManagedBridge};
+use drover_proto::v1::{Resource, ResourceMetadata, SelectorMatches};
+use drover_types::{LabelSelector, LocationId, ManagedBridge};
 
 use crate::api::access::redact;
 use crate::api::handlers::{images, volumes};
@@ -32,6 +32,7 @@ impl<'a> Account<'a> {
                 .map(|id| ["locations/", id].concat())
                 .unwrap_or_default(),
             references: references.iter().map(ResourceRow::reference).collect(),
+            selector_matches: selector_matches(row, &references),
             detail: self.detail(row),
         }
     }
@@ -142,4 +143,18 @@ impl<'a> Account<'a> {
         all.extend(world.group_of(domain).map(ResourceRow::PlacementGroup));
         all
     }
+}
+
+/// `domains` are those to which the row applies, if it is a shared firewall.
+fn selector_matches(row: &ResourceRow<'_>, domains: &[ResourceRow<'_>]) -> Vec<SelectorMatches> {
+    let ResourceRow::SharedFirewall(row) = row else { return Vec::new() };
+    let matches = |text: &String| {
+        let selector: LabelSelector = text.parse().unwrap_or_default();
+        let matching = domains.iter().filter(|domain| selector.matches(&domain.metadata().labels));
+        SelectorMatches {
+            label_selector: text.clone(),
+            domains: matching.map(ResourceRow::number).collect(),
+        }
+    };
+    shared_firewall(&row.value).label_selectors.iter().map(matches).collect()
 }

@@ -129,15 +129,14 @@ impl BackupService for Service {
         let after = parse_key(&page::after(&request.page_token, &filter)?);
         let cluster = self.cluster_snapshot().await?;
         let cx = self.context(&cluster);
-        let rows: Vec<_> = listed(cx.world, domain.as_ref(), &after).take(size + 1).collect();
-        let (rows, next_page_token) = page::cut(rows, size, &filter, |row| {
+        let key = |row: &_| {
             let (domain, time_ms, id) = backup_key(row);
             format!("{domain} {time_ms} {id}")
-        });
-        Ok(Response::new(ListBackupsResponse {
-            backups: rows.iter().map(|row| present(&cx, row)).collect(),
-            next_page_token,
-        }))
+        };
+        let rows = listed(cx.world, domain.as_ref(), &after);
+        let (backups, next_page_token) =
+            page::fill(rows, size, &filter, |row| key(row), |row| present(&cx, row));
+        Ok(Response::new(ListBackupsResponse { backups, next_page_token }))
     }
 
     async fn restore_backup(

@@ -107,8 +107,8 @@ impl ImageService for Service {
         let after = page::after(&request.page_token, "images")?;
         let view = self.read().await?;
         let rows = view.list::<ImageRecord>("", &after, size + 1);
-        let (rows, next_page_token) = page::cut(rows, size, "images", |row| row.value.id.clone());
-        let images = rows.iter().map(|row| present(&view, row)).collect();
+        let (images, next_page_token) =
+            page::fill(rows, size, "images", |row| row.value.id.clone(), |row| present(&view, row));
         Ok(Response::new(ListImagesResponse { images, next_page_token }))
     }
 
