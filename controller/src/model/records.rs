@@ -156,6 +156,7 @@ pub fn moves_many(record: &OperationRecord) -> bool {
         | OperationKind::RestoreBackup
         | OperationKind::VerifyBackup
         | OperationKind::UpdateResource
+        | OperationKind::CaptureImage
         | OperationKind::Unspecified => false,
     }
 }

@@ -57,13 +57,16 @@ pub enum ClusterVersion {
     Maintenance,
     /// 22: clearing a TPM in a restart, and rebuilds from a replica that predates a transfer.
     TpmReset,
+    /// 23: primary addresses, routes, optional backups, captured images, credits, hourly traffic
+    /// allowances and the metadata service.
+    Cloud,
     /// A number above [`Self::LATEST`], from a newer member or backup. Build it with `from`.
     Newer(u32),
 }
 
 impl ClusterVersion {
     /// The newest version that this controller supports.
-    pub const LATEST: Self = Self::TpmReset;
+    pub const LATEST: Self = Self::Cloud;
 
     /// The number that is stored and sent to other members.
     #[must_use]
@@ -92,6 +95,7 @@ impl ClusterVersion {
             Self::Placement => 20,
             Self::Maintenance => 21,
             Self::TpmReset => 22,
+            Self::Cloud => 23,
             Self::Newer(number) => number,
         }
     }
@@ -123,6 +127,7 @@ impl From<u32> for ClusterVersion {
             20 => Self::Placement,
             21 => Self::Maintenance,
             22 => Self::TpmReset,
+            23 => Self::Cloud,
             _ => Self::Newer(number),
         }
     }

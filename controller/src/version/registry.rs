@@ -342,11 +342,52 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
         &["NodeRecord: copy_bandwidth_max", "OperationKind: OPERATION_KIND_PREPARE_MAINTENANCE"],
     ),
     (ClusterVersion::TpmReset, &["PendingSystem: clear_tpm", "Replication: accepted_transfer_ms"]),
+    (
+        ClusterVersion::Cloud,
+        &[
+            "Account: credits",
+            "ChargeItem: CHARGE_ITEM_SCHEDULED_BACKUPS CHARGE_ITEM_CREDIT",
+            "ChargeTerms: hourly_allowance",
+            "Contract: scheduled_backups",
+            "Credit: month time_ms amount reason",
+            "FloatingAddress: primary delete_with_domain",
+            "FloatingAddressRecord: number",
+            "ImageOrigin: domain display_name",
+            "ImageRecord: operation origin allocated_bytes",
+            "MetadataService: enabled address",
+            "Network: routes",
+            "NetworkInterface: routes",
+            "OperationKind: OPERATION_KIND_CAPTURE_IMAGE",
+            "OperationRecord: attachments",
+            "PendingAttachment: volume volume_uid domain domain_uid",
+            "Plan: backup_price",
+            "PriceList: hourly_traffic_allowance",
+            "Route: destination gateway",
+            "Settings: metadata_service",
+            "SnapshotRecord: capture",
+        ],
+    ),
 ];
 
 /// Fields that are stored without a version gate, and why.
 #[cfg(test)]
 pub(super) const EXEMPT: &[(&str, &[&str])] = &[
+    (
+        "Every charge has them, so a gate would prevent every rollback. If dropped, statements have the \
+         same amounts without dates, and show late usage in its own month.",
+        &[
+            "Account: currency spending_limit reported_percent reported_month",
+            "Charge: dates recent",
+            "ChargeClock: offset_ms open_month gaps behind_clock_ms",
+            "ChargeRecord: location settled_until settled account",
+            "ClockGap: start_ms end_ms clock_ms",
+            "LedgerRecord: charge_clock",
+            "SettledMonth: lines external_id currency spending_limit",
+            "StatementLine: resource display_name item plan quantity hours price amount",
+            "StatementLine: sold_by_provider start_time end_time location corrected_month reason",
+            "TimeSpan: start_ms end_ms",
+        ],
+    ),
     (
         "Derived from the agents' messages, so the next newer leader writes them again.",
         &["ClusterRecord: rolled_back", "ImageRecord: copy_to", "NodeRecord: fault"],

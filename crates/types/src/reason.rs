@@ -276,6 +276,8 @@ reasons! {
         SubnetsMoved,
         TenantChanged,
         TlsRequired,
+        SpendingLimitNear,
+        SpendingLimitReached,
         TrafficThreshold,
         UefiVariablesKept,
         UserDataInvalid,

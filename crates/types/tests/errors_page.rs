@@ -724,6 +724,14 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "The cluster does not recognise the token.",
             "Check that it is complete and belongs to this cluster.",
         ),
+        R::SpendingLimitNear => (
+            "A tenant's forecast for the month has reached 80 % of its spending limit.",
+            "Tell the customer, or raise the limit.",
+        ),
+        R::SpendingLimitReached => (
+            "A tenant's forecast for the month has reached its spending limit, so it cannot order more.",
+            "Raise the limit, or have the customer delete resources.",
+        ),
         R::TemporarilyUnavailable => {
             ("A node or a guest could not serve the call, for example during a migration.", RETRY)
         }

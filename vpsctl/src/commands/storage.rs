@@ -167,6 +167,7 @@ async fn create(context: &Context, args: CreateVolumeArgs) -> Result<(), Error> 
         ..Volume::default()
     };
     let mut request = CreateVolumeRequest {
+        attach: false,
         volume: Some(volume),
         node: args.node.unwrap_or_default(),
         request_id: request_id(),

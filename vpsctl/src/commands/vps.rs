@@ -80,6 +80,7 @@ pub(super) async fn run(context: &Context, command: VpsCommand) -> Result<(), Er
                     domain::get(context, &name.domain).await?.contract.and_then(|own| own.add_ons);
             }
             let request = ChangePlanRequest {
+                start: false,
                 name: name.domain,
                 request_id,
                 plan,

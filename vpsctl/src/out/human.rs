@@ -123,6 +123,7 @@ pub(crate) fn operation_title(operation: &Operation) -> String {
         OperationKind::RestoreBackup => format!("restore backup to {target}"),
         OperationKind::VerifyBackup => format!("verify backup {}", short(&operation.backup)),
         OperationKind::BalanceCluster => "balance cluster".to_owned(),
+        OperationKind::CaptureImage => format!("capture an image of {target}"),
         OperationKind::UpdateResource => format!("update {target}"),
     }
 }

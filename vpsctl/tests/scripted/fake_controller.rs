@@ -257,6 +257,13 @@ impl OperationService for Scripted {
 
 #[tonic::async_trait]
 impl BackupService for Scripted {
+    async fn set_scheduled_backups(
+        &self,
+        _: Request<drover_proto::v1::SetScheduledBackupsRequest>,
+    ) -> Result<Response<drover_proto::v1::Domain>, tonic::Status> {
+        Err(tonic::Status::unimplemented("not scripted"))
+    }
+
     async fn list_backup_targets(
         &self,
         _: Request<ListBackupTargetsRequest>,

@@ -191,6 +191,13 @@ impl VolumeService for Scripted {
 
 #[tonic::async_trait]
 impl ImageService for Scripted {
+    async fn capture_image(
+        &self,
+        _: Request<drover_proto::v1::CaptureImageRequest>,
+    ) -> Result<Response<drover_proto::v1::Operation>, tonic::Status> {
+        Err(tonic::Status::unimplemented("not scripted"))
+    }
+
     type ImportImageStream = Flow<ImportImageResponse>;
     type DownloadImageStream = Flow<ImportImageResponse>;
     type CreateImageStream = Flow<ImportImageResponse>;

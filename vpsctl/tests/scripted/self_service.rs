@@ -35,6 +35,13 @@ impl AccessService for Scripted {
 
 #[tonic::async_trait]
 impl DomainActionService for Scripted {
+    async fn set_alias_addresses(
+        &self,
+        _: Request<drover_proto::v1::SetAliasAddressesRequest>,
+    ) -> Result<Response<drover_proto::v1::Domain>, tonic::Status> {
+        Err(tonic::Status::unimplemented("not scripted"))
+    }
+
     async fn restart_domain(&self, request: Request<RestartDomainRequest>) -> Answer<Operation> {
         let RestartDomainRequest { force, boot_from_cd, .. } = request.into_inner();
         self.did(format!("restart force={force} cd={boot_from_cd}"));

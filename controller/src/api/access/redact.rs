@@ -76,7 +76,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
         disks: allow!(Disk: volume, size_bytes, image, read_only, limits, uefi_variables, cdrom, cd_drive, xen_device),
         interfaces: allow!(NetworkInterface:
             mac, mtu, addresses, network, prefix_length, gateway, name_servers, ipv6_prefix_length, ipv6_gateway,
-            ipv6_prefixes, nat,
+            ipv6_prefixes, nat, routes,
             from_other_networks: allow!(Address: address, network, prefix_length, gateway),
         ),
         cloud_init: allow!(CloudInit: host_name, ssh_authorized_keys, user_data),
@@ -103,7 +103,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
 pub(in crate::api) fn contract(contract: Contract) -> Contract {
     let filter = allow!(Contract:
         plan, plan_version, terminate_time, delete_time, bits_per_second, traffic_percent, reverse_dns,
-        add_ons, ordered_by_tenant,
+        add_ons, ordered_by_tenant, scheduled_backups,
         suspension: allow!(Suspension: reason, time, for_traffic, cause),
         other_suspensions: allow!(Suspension: reason, time, for_traffic, cause),
         isolation: allow!(Isolation: reason, time),
@@ -135,6 +135,7 @@ pub(in crate::api) fn plan(plan: Plan) -> Plan {
     let filter = allow!(Plan:
         name, version, display_name, vcpus, memory_bytes, disk_bytes, bits_per_second, traffic_bytes, incoming_is_free,
         snapshots, backups, locations, cpu_cap_percent, cpu_credits, orderable, price, nat_ports, paravirtual,
+        backup_price,
     );
     for_tenants(plan, filter)
 }
@@ -142,6 +143,7 @@ pub(in crate::api) fn plan(plan: Plan) -> Plan {
 pub(in crate::api) fn price_list(prices: PriceList) -> PriceList {
     let filter = allow!(PriceList:
         currency, volume, ipv4_address, ipv6_address, snapshot, backup, memory, traffic_per_gib,
+        hourly_traffic_allowance,
     );
     for_tenants(prices, filter)
 }
@@ -169,6 +171,7 @@ pub(in crate::api) fn image(mut image: Image) -> Image {
     }
     let filter = allow!(Image:
         name, digest, size_bytes, create_time, visibility, owner, kind, hidden, retired, stable_name,
+        creating, origin, allocated_bytes,
         details: allow!(ImageDetails: title, os_family, default_user, disk_bytes_min, firmware),
     );
     for_tenants(image, filter)
@@ -178,7 +181,7 @@ pub(in crate::api) fn network(network: Network) -> Network {
     let filter = allow!(Network:
         name, mode, tenant, encrypted, allow_any_source, subnet, gateway, first_address, last_address, ipv6_subnet,
         ipv6_gateway, ipv6_first_address, ipv6_last_address, name_servers, mtu, ranges, reserved, blocked, dhcp,
-        addresses_used, addresses_total, create_time, update_time, external_id,
+        addresses_used, addresses_total, create_time, update_time, external_id, routes,
     );
     for_tenants(network, filter)
 }
@@ -193,6 +196,7 @@ pub(in crate::api) fn floating_address(mut floating: FloatingAddress) -> Floatin
     }
     let filter = allow!(FloatingAddress:
         name, network, address, ipv6, tenant, domain, reverse_dns, state, state_reason, create_time,
+        primary, delete_with_domain,
     );
     for_tenants(floating, filter)
 }

@@ -193,7 +193,9 @@ pub(in crate::api) fn declaration(method: Method) -> Declaration {
         M::VerifyBackup => change(OPERATOR),
 
         M::GetImage | M::ListImages => read(ALL_ROLES),
-        M::ImportImage | M::DownloadImage | M::CreateImage => create(IMAGES).account_wide(),
+        M::ImportImage | M::DownloadImage | M::CreateImage | M::CaptureImage => {
+            create(IMAGES).account_wide()
+        }
         M::UpdateImage | M::DeleteImage => change(IMAGES).account_wide(),
         M::ListCatalog => read(STAFF),
         M::PullImage => create(OPERATOR).without_request_id(),
@@ -253,7 +255,9 @@ pub(in crate::api) fn declaration(method: Method) -> Declaration {
         }
         M::GetPriceList | M::GetStatement => read(ALL_BUT_TENANTS).for_ordering(),
         M::ListStatements => read(ALL_BUT_TENANTS),
-        M::SetPriceList => change(BILLING),
+        M::SetPriceList | M::AddCredit => change(BILLING),
+        M::SetScheduledBackups => change(BILLING).for_ordering(),
+        M::SetAliasAddresses => change(OWNER).account_wide(),
 
         M::GetBranding | M::GetSignInOptions => read(Right::Everyone),
         M::BeginSignIn | M::FinishSignIn => change(Right::Everyone).without_request_id(),

@@ -27,6 +27,13 @@ use crate::workflows::{AcceptedOperation, Context, Refusal, settings};
 
 #[tonic::async_trait]
 impl DomainActionService for Service {
+    async fn set_alias_addresses(
+        &self,
+        _: Request<drover_proto::v1::SetAliasAddressesRequest>,
+    ) -> Result<Response<drover_proto::v1::Domain>, Status> {
+        Err(Status::unimplemented("TODO"))
+    }
+
     async fn restart_domain(
         &self,
         request: Request<RestartDomainRequest>,

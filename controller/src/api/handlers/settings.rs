@@ -78,6 +78,7 @@ fn present(view: &View) -> Settings {
     let Settings { branding, rescue_image, .. } = settings::get(view);
     let id = ImageId::in_name(&rescue_image);
     Settings {
+        metadata_service: None,
         branding: Some(branding.unwrap_or_default()),
         rescue_available: id.and_then(|id| settings::installable_image(view, id)).is_some(),
         rescue_image: if tenancy::is_tenant() { String::new() } else { rescue_image },

@@ -19,6 +19,13 @@ use crate::workflows::billing::charges::{self, KEPT_MONTHS, price_list, statemen
 
 #[tonic::async_trait]
 impl StatementService for Service {
+    async fn add_credit(
+        &self,
+        _: Request<drover_proto::v1::AddCreditRequest>,
+    ) -> Result<Response<drover_proto::v1::StatementLine>, Status> {
+        Err(Status::unimplemented("TODO"))
+    }
+
     async fn get_price_list(
         &self,
         _: Request<GetPriceListRequest>,

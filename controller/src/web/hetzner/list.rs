@@ -176,7 +176,7 @@ fn outline(resource: &Resource) -> Resource {
         location: resource.location.clone(),
         references: if is_firewall { Vec::new() } else { resource.references.clone() },
         detail: if is_firewall { None } else { resource.detail.clone() },
-        selector_matches: Vec::new(),
+        ..Resource::default()
     }
 }
 

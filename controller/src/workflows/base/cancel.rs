@@ -123,6 +123,7 @@ fn cancel_blocker(
         | OperationKind::DrainNode
         | OperationKind::BalanceCluster
         | OperationKind::PrepareMaintenance
+        | OperationKind::CaptureImage
         | OperationKind::EndMaintenance
         | OperationKind::Unspecified => return None,
     })

@@ -109,7 +109,7 @@ classify! {
         Contract: source_check bits_per_second packets_per_second;
     }
     Contract {
-        Owner: reverse_dns ordered_by_tenant;
+        Owner: reverse_dns ordered_by_tenant scheduled_backups;
         // The disks hold whatever a domain was isolated for, so a copy is isolated too.
         Contract: plan plan_version add_ons traffic_reset_day isolation;
         State: suspension other_suspensions terminate_time delete_time;
@@ -125,7 +125,7 @@ classify! {
         Contract: network bridge vlan slot slot_gap;
         Identity: mac addresses;
         State: prefix_length gateway name_servers ipv6_prefix_length ipv6_gateway ipv6_prefixes mtu;
-        State: from_other_networks nat;
+        State: from_other_networks nat routes;
     }
 }
 

@@ -626,6 +626,7 @@ fn assign(domain: &DomainRecord, epoch: u64, role: Role, outgoing: Option<Outgoi
         direct_command_line = (has_drives && own.firmware == 0).then_some(own.command_line);
     }
     Assignment {
+        guest_metadata: None,
         uid: domain.uid.clone(),
         name: domain.name(),
         epoch,

@@ -263,6 +263,7 @@ fn step_operation(update: &mut DomainUpdate<'_>, removed: bool) {
         | OperationKind::EndMaintenance
         | OperationKind::VerifyBackup
         | OperationKind::UpdateResource
+        | OperationKind::CaptureImage
         | OperationKind::CreateVolume => {}
         // Without a restart, this ends in the transaction that accepts it.
         OperationKind::EndRescue => {}

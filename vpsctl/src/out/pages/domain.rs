@@ -383,6 +383,7 @@ mod tests {
         let lan = NetworkInterface {
             slot: 0,
             slot_gap: 0,
+            routes: Vec::new(),
             nat: None,
             mtu: 0,
             vlan: 0,

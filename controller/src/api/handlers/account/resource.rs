@@ -34,6 +34,7 @@ impl<'a> Account<'a> {
             references: references.iter().map(ResourceRow::reference).collect(),
             selector_matches: selector_matches(row, &references),
             detail: self.detail(row),
+            ..Resource::default()
         }
     }
 

@@ -43,6 +43,13 @@ const KEEP_MANUAL_DEFAULT: u32 = 3;
 
 #[tonic::async_trait]
 impl BackupService for Service {
+    async fn set_scheduled_backups(
+        &self,
+        _: Request<drover_proto::v1::SetScheduledBackupsRequest>,
+    ) -> Result<Response<drover_proto::v1::Domain>, Status> {
+        Err(Status::unimplemented("TODO"))
+    }
+
     async fn create_backup_target(
         &self,
         request: Request<CreateBackupTargetRequest>,

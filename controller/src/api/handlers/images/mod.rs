@@ -51,6 +51,13 @@ const PATHS: [&str; 10] = [
 
 #[tonic::async_trait]
 impl ImageService for Service {
+    async fn capture_image(
+        &self,
+        _: Request<drover_proto::v1::CaptureImageRequest>,
+    ) -> Result<Response<drover_proto::v1::Operation>, Status> {
+        Err(Status::unimplemented("TODO"))
+    }
+
     type ImportImageStream = Progress;
     type DownloadImageStream = Progress;
     type CreateImageStream = Progress;
@@ -223,6 +230,9 @@ pub(super) fn present(view: &View, row: &Versioned<ImageRecord>) -> Image {
     let entry = record.version.as_ref().map_or("", |version| &version.entry);
     let stable = if image_versions::is_superseded(view, record) { "" } else { entry };
     redact::image(Image {
+        creating: !record.operation.is_empty(),
+        origin: record.origin.clone(),
+        allocated_bytes: record.allocated_bytes,
         visibility: image::visibility(record).into(),
         owner: name("tenants", &record.owner),
         name: name("images", &record.id),

@@ -177,6 +177,7 @@ pub(super) fn add_traffic(
             .map(|it| it.external_id.clone())
             .unwrap_or_default(),
         charges: row.iter().flat_map(|row| row.value.charges.clone()).collect(),
+        ..ChargeRecord::default()
     };
     let terms = ChargeTerms {
         item: ChargeItem::Traffic.into(),

@@ -49,6 +49,7 @@ pub(crate) fn of(cx: &Context<'_>, view: &View, account: &str, month: Month) -> 
         price: line.terms.price.clone(),
         amount: line.amount.to_string(),
         sold_by_provider: line.terms.sold_by_provider,
+        ..StatementLine::default()
     };
     Statement {
         tenant: TenantId::name_of(id),
