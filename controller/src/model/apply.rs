@@ -370,6 +370,16 @@ impl World {
                         desired_changes.domains.entry(DomainId::trusted(id)).or_default();
                     }
                 }
+                // Nodes store it for a recovery.
+                RowChange::FloatingAddress(id, now) => {
+                    let stored = self.floating_addresses.get(id).map(|row| &row.value);
+                    let both = stored.into_iter().chain(now.as_deref());
+                    for floating in both.flat_map(|record| &record.floating_address) {
+                        if let Ok(id) = DomainId::from_name(&floating.domain) {
+                            desired_changes.domains.entry(id).or_default();
+                        }
+                    }
+                }
                 RowChange::SharedFirewall(id, _) => {
                     for id in self.domain_ids_of(super::tenant_in_id(id)) {
                         desired_changes.domains.entry(id.clone()).or_default();

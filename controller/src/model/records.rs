@@ -28,6 +28,9 @@ use crate::store::{Record, Table, Versioned, View};
 
 /// The label that names a domain's tenant.
 pub const TENANT_LABEL: &str = "tenant";
+/// The state reason of a domain that recovery has not found.
+pub const MISSING_AFTER_RESTORE: &str = "no node has reported this domain since the cluster was \
+    restored. If it was deleted after the backup, delete it again";
 /// The key of the only [`ClusterRecord`].
 pub const CLUSTER_KEY: &str = "cluster";
 /// The key of the only [`ClockRecord`].

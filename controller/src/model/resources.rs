@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use drover_proto::v1::{ResourceMetadata, ResourceReference};
-use drover_types::{DomainId, SshKeyId, TenantId};
+use drover_types::{DomainId, LocationId, SshKeyId, TenantId};
 use prost_types::Timestamp;
 
 use super::accounts::{rows_of, tenant_in_id, volume_tenant};
@@ -212,6 +212,19 @@ impl World {
             K::Plan => self.sales.plans.get(id).map(R::Plan),
             K::Location => self.sales.locations.get(id).map(R::Location),
             K::SshKey | K::Operation => None,
+        }
+    }
+
+    /// The id of the resource's location.
+    pub(crate) fn location<'a>(&'a self, row: &ResourceRow<'a>) -> Option<&'a str> {
+        let of = |holder: Option<ResourceRow<'a>>| self.location(&holder?);
+        match row {
+            ResourceRow::Domain(row) => self.location_of(&row.value),
+            ResourceRow::Volume(row) => of(self.resource(ResourceKind::Domain, &row.value.domain))
+                .or_else(|| self.sales.location_of(&self.nodes.get(&row.value.node_id())?.value)),
+            ResourceRow::FloatingAddress(row) => LocationId::in_name(&row.value.location)
+                .or_else(|| of(self.named(&row.value.floating_address.as_ref()?.domain))),
+            _ => None,
         }
     }
 

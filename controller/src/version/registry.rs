@@ -378,8 +378,8 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
         &[
             "Account: currency spending_limit reported_percent reported_month",
             "Charge: dates recent",
-            "ChargeClock: offset_ms open_month gaps behind_clock_ms",
-            "ChargeRecord: location settled_until settled account",
+            "ChargeClock: offset_ms open_month gaps behind_clock_ms restored_ms",
+            "ChargeRecord: location settled_until settled account clock_offset_ms",
             "ClockGap: start_ms end_ms clock_ms",
             "LedgerRecord: charge_clock",
             "SettledMonth: lines external_id currency spending_limit",

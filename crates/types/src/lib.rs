@@ -92,7 +92,7 @@ pub use mac::MacAddress;
 pub use machine_version::MachineVersion;
 pub use managed_bridge::{ManagedBridge, PRIVATE_VNIS, ROUTED_GATEWAY, ROUTED_IPV6_GATEWAY};
 pub use migration::{MigrationLimits, MigrationRequest, SEALED_TOKEN};
-pub use money::Money;
+pub use money::{Money, is_free_by_accident};
 pub use month::Month;
 pub use mtu::Mtu;
 pub use reason::Reason;

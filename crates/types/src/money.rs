@@ -25,11 +25,25 @@ impl Money {
         Self(self.0.saturating_mul(numerator).saturating_add(denominator / 2) / denominator)
     }
 
+    /// The amount of this many millionths.
+    #[must_use]
+    pub fn from_millionths(millionths: u128) -> Self {
+        Self(millionths)
+    }
+
     /// The difference, or 0 if `other` is greater.
     #[must_use]
     pub fn saturating_sub(self, other: Self) -> Self {
         Self(self.0.saturating_sub(other.0))
     }
+}
+
+/// Whether one amount of a price is 0 and the other is not. Such a price is free, because both apply.
+#[must_use]
+pub fn is_free_by_accident(hourly: &str, monthly: &str) -> bool {
+    let [hourly, monthly] =
+        [hourly, monthly].map(|text| text.parse().ok().map(|it: Money| it.0 == 0));
+    hourly.zip(monthly).is_some_and(|(hourly, monthly)| hourly != monthly)
 }
 
 impl Sum for Money {

@@ -28,6 +28,16 @@ const BURST: Duration = Duration::from_secs(2);
 /// a minute.
 const TENANT_CHANGE_INTERVAL: Duration = Duration::from_secs(60);
 const TENANT_CHANGE_BURST: Duration = Duration::from_secs(300 * 60);
+/// A tenant can always stop its charges. Each of these succeeds once for a change that was counted.
+const UNLIMITED_CHANGES: [Method; 7] = [
+    Method::DeleteDomain,
+    Method::DeleteVolume,
+    Method::DeleteFloatingAddress,
+    Method::DeleteImage,
+    Method::DeleteSnapshot,
+    Method::DeleteBackup,
+    Method::SignOut,
+];
 
 /// The burst of [`RateLimits::take_by_address`].
 const ADDRESS_BURST: Duration = Duration::from_secs(30);
@@ -102,7 +112,7 @@ impl RateLimits {
             && identity.role() == Some(Role::Tenant)
             && !is_read(method)
             && !method.is_streamed()
-            && method != Method::SignOut
+            && !UNLIMITED_CHANGES.contains(&method)
         {
             let counted =
                 self.count((customer, true), TENANT_CHANGE_INTERVAL, TENANT_CHANGE_BURST, now);

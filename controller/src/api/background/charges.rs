@@ -11,7 +11,7 @@ use crate::model::World;
 use crate::session::{ClusterSnapshot, run_blocking};
 use crate::store::{TXN_BYTES_ENOUGH, Txn};
 use crate::version::ClusterVersion;
-use crate::workflows::billing::charges;
+use crate::workflows::billing::charges::{self, Clock};
 
 const TICK: Duration = Duration::from_millis(250);
 /// The most accounts in one transaction.
@@ -28,16 +28,24 @@ impl Service {
                 previous = None;
                 continue;
             };
-            // Each new month removes an old one from all accounts.
-            let month = Month::at(self.hub.now().wall_ms);
-            let before = previous.take().filter(|(_, then)| *then == month);
+            let clock = Clock::read(&self.context(&cluster), &cluster.view);
+            let store_clock = || self.commit_alone(|cx, view| clock.store(cx, view));
+            if !clock.is_confirmed || !clock.corrects_rows() && store_clock().await {
+                continue;
+            }
+            // A new month is settled in all accounts.
+            let is_same = |month: Month| month == clock.open_month && !clock.corrects_rows();
+            let before = previous.take().filter(|(_, month)| is_same(*month));
             let changed = before
                 .and_then(|(world, _)| run_blocking(|| self.changed_accounts(&world, &cluster)));
             due.extend(
                 changed.unwrap_or_else(|| charges::all_accounts(&cluster.world, &cluster.view)),
             );
             due = self.sync_accounts(&cluster, due).await;
-            previous = Some((cluster.world, month));
+            if due.is_empty() && clock.corrects_rows() {
+                store_clock().await;
+            }
+            previous = Some((cluster.world, clock.open_month));
         }
     }
 
@@ -45,10 +53,9 @@ impl Service {
     fn changed_accounts(&self, before: &World, now: &ClusterSnapshot) -> Option<BTreeSet<String>> {
         let (mut stream, mut accounts) = (self.store.watch(before.revision).ok()?, BTreeSet::new());
         while let Some(set) = stream.ready(now.world.revision).ok()? {
-            let changes = set.changes.iter();
-            accounts.extend(
-                changes.flat_map(|change| charges::changed_accounts([before, &now.world], change)),
-            );
+            for change in &set.changes {
+                accounts.extend(charges::changed_accounts([before, &now.world], change)?);
+            }
         }
         (before.prices() == now.world.prices()).then_some(accounts)
     }

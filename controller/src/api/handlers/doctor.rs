@@ -25,6 +25,7 @@ use crate::model::{CLUSTER_KEY, NodeRecord, OvercommittedMemory, World};
 use crate::raft::TICK;
 use crate::session::{ClusterSnapshot, run_blocking};
 use crate::store::{MemberStatus, Role, Status as RaftStatus};
+use crate::workflows::billing::charges::audit;
 use crate::workflows::node::orphans;
 use crate::workflows::storage::unknown_data;
 use crate::workflows::{Refusal, overdue};
@@ -64,6 +65,7 @@ impl DoctorService for Service {
                     routing_health::cluster_findings(&world),
                     crate::workflows::billing::location::findings(&world),
                     run_blocking(|| object_health::cluster_findings(&cluster, self.hub.now())),
+                    run_blocking(|| audit::findings(&self.context(&cluster), &cluster.view)),
                     self.member_findings().await,
                     self.check_progress().await,
                 ]

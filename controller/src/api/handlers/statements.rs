@@ -2,8 +2,8 @@
 
 use drover_proto::v1::statement_service_server::StatementService;
 use drover_proto::v1::{
-    GetPriceListRequest, GetStatementRequest, ListStatementsRequest, ListStatementsResponse,
-    PriceList, SetPriceListRequest, Statement,
+    AddCreditRequest, GetPriceListRequest, GetStatementRequest, ListStatementsRequest,
+    ListStatementsResponse, PriceList, SetPriceListRequest, Statement, StatementLine,
 };
 use drover_types::Month;
 use tonic::{Request, Response, Status};
@@ -14,16 +14,21 @@ use crate::api::pipeline::requests::Call;
 use crate::api::pipeline::service::Service;
 use crate::api::{page, validate};
 use crate::session::run_blocking;
-use crate::workflows::Refusal;
-use crate::workflows::billing::charges::{self, KEPT_MONTHS, price_list, statement};
+use crate::store::View;
+use crate::workflows::billing::charges::{self, Clock, KEPT_MONTHS, price_list, statement};
+use crate::workflows::{Context, Refusal};
 
 #[tonic::async_trait]
 impl StatementService for Service {
     async fn add_credit(
         &self,
-        _: Request<drover_proto::v1::AddCreditRequest>,
-    ) -> Result<Response<drover_proto::v1::StatementLine>, Status> {
-        Err(Status::unimplemented("TODO"))
+        request: Request<AddCreditRequest>,
+    ) -> Result<Response<StatementLine>, Status> {
+        let (call, request) = Call::split(request)?;
+        let (tenant, credit) =
+            (validate::tenant_id("tenant", &request.tenant)?, validate::credit(&request)?);
+        let add = |cx: &Context<'_>, view: &View| charges::add_credit(cx, view, &tenant, credit);
+        Ok(Response::new(self.answer_once(&call, add).await?))
     }
 
     async fn get_price_list(
@@ -57,7 +62,7 @@ impl StatementService for Service {
         let tenant = ordering::account("tenant", &request.tenant)?;
         let cluster = self.cluster_snapshot().await?;
         let (cx, view) = (self.context(&cluster), &cluster.view);
-        let month = month(&request.month, charges::now_ms(&cx, view))?;
+        let month = month(&request.month, Clock::read(&cx, view).now_ms)?;
         let account = charges::account_key(cx.world, tenant.as_str());
         let account = account.ok_or_else(|| Refusal::NotFound { name: tenant.name() })?;
         Ok(Response::new(run_blocking(|| statement::of(&cx, view, &account, month))))
@@ -70,7 +75,7 @@ impl StatementService for Service {
         let request = request.into_inner();
         let cluster = self.cluster_snapshot().await?;
         let (cx, view) = (self.context(&cluster), &cluster.view);
-        let month = month(&request.month, charges::now_ms(&cx, view))?;
+        let month = month(&request.month, Clock::read(&cx, view).now_ms)?;
         let filter = format!("statements of {month}");
         let accounts = charges::accounts_after(view, &page::after(&request.page_token, &filter)?);
         let statement =

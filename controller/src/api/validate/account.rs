@@ -1,8 +1,8 @@
 //! Validates prices, and the requests of tenants that order for themselves.
 
 use drover_proto::v1::{
-    FirewallAction, FirewallTargets, OrderDomainRequest, Price, PriceList, ResourceMetadata,
-    SharedRule,
+    AddCreditRequest, FirewallAction, FirewallTargets, OrderDomainRequest, Price, PriceList,
+    ResourceMetadata, SharedRule,
 };
 use drover_types::{FIREWALL_RULES_MAX, INTERFACES_MAX, LabelSelector, Money, PoolId, check_line};
 
@@ -67,6 +67,19 @@ pub(in crate::api) fn price_list(given: &mut PriceList) -> Result<(), Refusal> {
         price(&format!("price_list.{name}"), one.as_mut())?;
     }
     amount("price_list.traffic_per_gib", &mut given.traffic_per_gib)
+}
+
+/// The amount and the reason.
+pub(in crate::api) fn credit(given: &AddCreditRequest) -> Result<(Money, &str), Refusal> {
+    let amount = given.amount.parse::<Money>().map_err(at("amount"))?;
+    if amount == Money::default() {
+        return Err(invalid("amount", &given.amount, "an amount above zero"));
+    }
+    check_line(&given.reason).map_err(at("reason"))?;
+    match given.reason.trim() {
+        "" => Err(invalid("reason", &given.reason, "a reason that is not blank")),
+        reason => Ok((amount, reason)),
+    }
 }
 
 /// Checks the references of an order to the tenant's other resources.

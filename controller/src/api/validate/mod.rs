@@ -39,7 +39,7 @@ use super::errors::invalid;
 use crate::workflows::{Refusal, duration as proto_duration};
 
 pub(crate) use account::metadata;
-pub(super) use account::{firewall_targets, order, price_list, shared_rules};
+pub(super) use account::{credit, firewall_targets, order, price_list, shared_rules};
 pub(super) use backup::{backup, backup_content, backup_target, backup_target_id, local_backup};
 pub(super) use billing::{
     add_ons, choices, location, location_id, maybe_location, plan, plan_id, tenant, tenant_id,

@@ -34,7 +34,7 @@ const LEDGER_KEY: &str = "ledger";
 /// The length of an hour.
 pub(crate) const HOUR_MS: i64 = 3_600_000;
 /// The delay before an hour is closed. Agents send batches at least every five minutes.
-const CLOSE_DELAY_MS: i64 = 6 * 60_000;
+pub(super) const CLOSE_DELAY_MS: i64 = 6 * 60_000;
 /// Retention limits for pages, which every controller keeps in memory.
 const KEPT_HOURS: i64 = 100 * 24;
 const KEPT_BYTES: u64 = 256 << 20;
@@ -87,7 +87,8 @@ pub fn add(cx: &Context<'_>, view: &View, entries: &[UsageEntry]) -> Result<Txn,
         pending_backups::settle(view, &mut meter, cx.now);
         let domain = existing_domain(cx.world, &meter.id);
         let mut update = domain.map(|row| PeriodUpdate::new(cx.world, view, &row.value, &meter));
-        let had = domain.map(|row| periods::of_meter(&meter, &row.value, cx.now));
+        let deleted = view.get::<DeletedDomainRecord>(&meter.id).and_then(|row| row.value.last);
+        let mut counted = Vec::new();
         for entry in entries {
             // A node's clock may be ahead.
             let (hour, consumed) =
@@ -95,22 +96,18 @@ pub fn add(cx: &Context<'_>, view: &View, entries: &[UsageEntry]) -> Result<Txn,
             advance_month(&mut meter, hour);
             let previous_owner = transfer::owner_in(&meter, hour);
             credit(&mut meter, previous_owner, hour, consumed);
-            if let Some(update) = &mut update {
-                update.add(hour, consumed);
-            }
+            counted.extend(match &mut update {
+                Some(update) => update.add(hour, consumed),
+                None => deleted.as_ref().filter(|_| previous_owner.is_none()).and_then(|last| {
+                    periods::add_after_deletion(cx.world, &mut meter, last, (hour, consumed))
+                }),
+            });
         }
         if let Some((update, domain)) = update.zip(domain) {
             txn = update.finish(txn, &mut meter);
-            let total = periods::of_meter(&meter, &domain.value, cx.now);
-            txn = super::charges::add_traffic(
-                cx,
-                view,
-                txn,
-                domain,
-                [had.unwrap_or_default(), total],
-            );
-            totals.push((domain, total));
+            totals.push((domain, periods::of_meter(&meter, &domain.value, cx.now)));
         }
+        txn = super::charges::traffic::add(cx, view, txn, &meter.id, &counted);
         txn = replace(txn, row.as_ref(), &meter);
     }
     if txn.bytes() > TXN_BYTES_ENOUGH {
@@ -149,7 +146,7 @@ pub(super) fn credit(
 /// Whether [`close`] may have something to do.
 #[must_use]
 pub fn is_due(view: &View, now: Now) -> bool {
-    match view.get::<LedgerRecord>(LEDGER_KEY) {
+    match row(view) {
         Some(row) => now.wall_ms >= (row.value.hour + 1) * HOUR_MS + CLOSE_DELAY_MS,
         None => {
             view.count::<DomainRecord>()
@@ -162,7 +159,7 @@ pub fn is_due(view: &View, now: Now) -> bool {
 
 /// Closes the next page of the first hour that is open, if that hour is over.
 pub fn close(cx: &Context<'_>, view: &View) -> Txn {
-    let row = view.get::<LedgerRecord>(LEDGER_KEY);
+    let row = row(view);
     let mut ledger = state(view, cx.now);
     ledger_time::stamp(cx, &mut ledger);
     let hour = ledger.hour;
@@ -224,9 +221,15 @@ pub fn close(cx: &Context<'_>, view: &View) -> Txn {
 /// The ledger's progress in closing hours.
 #[must_use]
 pub fn state(view: &View, now: Now) -> LedgerRecord {
-    let new =
-        || LedgerRecord { id: LEDGER_KEY.into(), hour: hour_of(now), ..LedgerRecord::default() };
-    view.get::<LedgerRecord>(LEDGER_KEY).map_or_else(new, |row| row.value)
+    row(view).map_or_else(|| new(now.wall_ms), |row| row.value)
+}
+
+pub(super) fn row(view: &View) -> Option<Versioned<LedgerRecord>> {
+    view.get(LEDGER_KEY)
+}
+
+pub(super) fn new(wall_ms: i64) -> LedgerRecord {
+    LedgerRecord { id: LEDGER_KEY.into(), hour: wall_ms / HOUR_MS, ..LedgerRecord::default() }
 }
 
 /// The domains' records in a page.
@@ -356,7 +359,7 @@ pub fn hour_of(now: Now) -> i64 {
 }
 
 /// The record that remains after the domain is deleted.
-pub(super) fn deleted(cx: &Context<'_>, domain: &DomainRecord) -> DeletedDomainRecord {
+pub(crate) fn deleted(cx: &Context<'_>, domain: &DomainRecord) -> DeletedDomainRecord {
     let mut record = describe(cx.world, domain, hour_of(cx.now));
     // A domain whose creation failed was never provisioned.
     let operation = cx.world.operation(&domain.operation_id());
@@ -514,7 +517,7 @@ pub(crate) fn key(id: &str, uid: &str) -> String {
     format!("{id} {uid}")
 }
 
-fn split(key: &str) -> (&str, &str) {
+pub(super) fn split(key: &str) -> (&str, &str) {
     key.split_once(' ').unwrap_or_default()
 }
 

@@ -10,7 +10,8 @@
 
 use std::ops::Range;
 
-use drover_proto::v1::{Consumed, Plan, TrafficPeriod};
+use drover_proto::v1::{Consumed, Contract, Plan, Provisioned, TrafficPeriod, UsageRecord};
+use drover_types::TenantId;
 use jiff::civil::Date;
 use jiff::tz::Offset;
 
@@ -81,6 +82,57 @@ pub(super) fn around(
     known.unwrap_or_else(|| hours(&following(ended, reset_day, hour)))
 }
 
+/// Traffic that was added to a period, with the terms of that period.
+pub(super) struct CountedTraffic {
+    pub tenant: String,
+    pub hour: i64,
+    /// The bytes that count.
+    pub bytes: u64,
+    /// The period's total, which includes them.
+    pub period_bytes: u64,
+    /// 0 if it is unlimited.
+    pub limit_bytes: u64,
+}
+
+impl CountedTraffic {
+    fn new(period: TrafficCount, hour: i64, added: Consumed) -> Self {
+        let [bytes, period_bytes] =
+            [added, consumed(&period)].map(|all| traffic::sum(period.incoming_is_free, all));
+        Self { tenant: period.tenant, hour, bytes, period_bytes, limit_bytes: period.limit_bytes }
+    }
+}
+
+/// Counts usage in the last period of a deleted domain, which `last` describes. The meter's month
+/// includes it already.
+pub(super) fn add_after_deletion(
+    world: &World,
+    meter: &mut MeterRecord,
+    last: &UsageRecord,
+    (hour, consumed): (i64, Consumed),
+) -> Option<CountedTraffic> {
+    let Provisioned { plan, plan_version, .. } = last.provisioned.clone()?;
+    let plan = world.sales.plan_in(&Contract { plan, plan_version, ..Contract::default() })?;
+    let has_hour = |count: &TrafficCount| (count.start_hour..count.end_hour).contains(&hour);
+    let count = match meter.period.as_mut() {
+        Some(count) => has_hour(count).then(|| increase(count, consumed)),
+        None => calendar_month(meter).filter(has_hour),
+    };
+    let count = TrafficCount {
+        limit_bytes: plan.traffic_bytes,
+        incoming_is_free: plan.incoming_is_free,
+        tenant: TenantId::bare(&last.tenant).to_owned(),
+        ..count.unwrap_or_else(|| increase(&mut TrafficCount::default(), consumed))
+    };
+    Some(CountedTraffic::new(count, hour, consumed))
+}
+
+/// Returns the new count.
+fn increase(count: &mut TrafficCount, consumed: Consumed) -> TrafficCount {
+    count.net_in_bytes = count.net_in_bytes.saturating_add(consumed.net_in_bytes);
+    count.net_out_bytes = count.net_out_bytes.saturating_add(consumed.net_out_bytes);
+    count.clone()
+}
+
 /// Changes to the periods of one domain.
 pub(super) struct PeriodUpdate<'a> {
     view: &'a View,
@@ -129,16 +181,13 @@ impl<'a> PeriodUpdate<'a> {
     }
 
     /// Adds usage to the period that contains its hour.
-    pub(super) fn add(&mut self, hour: i64, consumed: Consumed) {
+    pub(super) fn add(&mut self, hour: i64, consumed: Consumed) -> Option<CountedTraffic> {
         self.advance(hour);
         let count = match self.newest.as_mut().filter(|count| count.start_hour <= hour) {
-            Some(count) => Some(count),
-            None => self.past_at(hour),
+            Some(count) => with_terms(increase(count, consumed), self.plan, self.domain),
+            None => increase(self.past_at(hour)?, consumed),
         };
-        if let Some(count) = count {
-            count.net_in_bytes = count.net_in_bytes.saturating_add(consumed.net_in_bytes);
-            count.net_out_bytes = count.net_out_bytes.saturating_add(consumed.net_out_bytes);
-        }
+        Some(CountedTraffic::new(count, hour, consumed))
     }
 
     /// Sets the meter's period, and writes the past ones if they have changed. The caller writes

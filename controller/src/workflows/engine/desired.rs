@@ -31,7 +31,7 @@ use crate::workflows::domain::snapshot::{relocate, transfer};
 use crate::workflows::domain::{replica, rescue_seed};
 use crate::workflows::migration::bases;
 use crate::workflows::node::failover::blocklist;
-use crate::workflows::node::recovery::metadata;
+use crate::workflows::node::recovery::{metadata, resources};
 use crate::workflows::routing::subnets;
 use crate::workflows::storage::image_copies;
 
@@ -230,8 +230,11 @@ fn basis(world: &World, row: &Versioned<DomainRecord>) -> Option<Basis> {
         basis.newest = basis.newest.max(volume.mod_revision);
         basis.rows += 1;
     }
-    for firewall in world.firewalls_of(&row.value) {
-        basis.newest = basis.newest.max(firewall.mod_revision);
+    let firewalls = world.firewalls_of(&row.value).into_iter().map(|row| row.mod_revision);
+    for revision in
+        firewalls.chain(world.floating_addresses_of(&row.value).map(|it| it.mod_revision))
+    {
+        basis.newest = basis.newest.max(revision);
         basis.rows += 1;
     }
     Some(basis)
@@ -357,6 +360,7 @@ fn assignment_and_volumes(world: &World, node: &NodeId, domain: &DomainRecord) -
     for (_, row) in world.disks_of(domain).filter(|(_, row)| row.value.owner.is_some()) {
         assignment.recovery.get_or_insert_default().tenant_volumes.push(row.value.uid.clone());
     }
+    assignment.recovery.get_or_insert_default().resources = resources::of(world, domain);
     for removed in domain.removed_interfaces.iter().rev() {
         if !assignment.interfaces.is_empty() {
             let index = assignment.interfaces.len().min(removed.index as usize);

@@ -65,7 +65,7 @@ fn unrecorded_charges(cx: &Context<'_>, view: &View) -> Delays {
     }
     let is_behind = |id: &&String| {
         let account = charges::account_key(cx.world, id);
-        account.is_some_and(|key| !charges::sync(cx, view, Default::default(), &key).is_empty())
+        account.is_some_and(|key| charges::is_behind(cx, view, &key))
     };
     let delay = || Delay::waiting("its charges differ from its resources", 10 * MINUTE_MS);
     cx.world

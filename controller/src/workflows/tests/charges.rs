@@ -1,15 +1,17 @@
 //! The amounts of statements over weeks and months.
 
 use drover_proto::agent::v1::UsageEntry;
-use drover_proto::v1::{Consumed, Contract, DomainSpec, Plan, Price, PriceList, Statement, Tenant};
+use drover_proto::v1::{
+    ChargeItem, Consumed, Contract, DomainSpec, Plan, Price, PriceList, Statement, Tenant,
+};
 use drover_types::{Money, Month, PlanId, TenantId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::harness::SimCluster;
-use crate::model::{ChargeRecord, DomainRecord};
+use crate::model::{ChargeRecord, DomainRecord, LedgerRecord};
 use crate::store::{Txn, View};
-use crate::workflows::billing::charges::{self, price_list, statement};
+use crate::workflows::billing::charges::{self, Clock, audit, price_list, statement};
 use crate::workflows::billing::ledger::{self, HOUR_MS};
 use crate::workflows::billing::{plan, tenant};
 use crate::workflows::{Context, Refusal};
@@ -19,13 +21,31 @@ const JANUARY: Month = Month(2027 * 12);
 const FEBRUARY: Month = Month(JANUARY.0 + 1);
 const GIB: u64 = 1 << 30;
 
-struct Shop(SimCluster);
+/// A cluster, and how far its node's clock is ahead of the leader's.
+struct Shop(SimCluster, i64);
+
+/// Does what the leader's loop does.
+pub(super) fn record(sim: &mut SimCluster) {
+    for _ in 0..4 {
+        let (world, view) = (sim.world(), sim.view());
+        let cx = sim.context(&world);
+        let accounts = charges::all_accounts(&world, &view).into_iter();
+        let synced = accounts.fold(Txn::new(), |txn, key| charges::sync(&cx, &view, txn, &key));
+        let txn = synced.and(Clock::read(&cx, &view).store(&cx, &view));
+        if txn.is_empty() {
+            return;
+        }
+        assert!(sim.commit(&txn));
+    }
+    panic!("the charges do not settle");
+}
 
 impl Shop {
     fn new(spending_limit: &str) -> Self {
         let mut sim = SimCluster::with_nodes(&["a"]);
         sim.raise_version();
         sim.now.wall_ms = JANUARY.span_ms().start;
+        assert!(sim.commit(&Txn::new().put(&ledger::state(&sim.view(), sim.now))));
         let acme = Tenant {
             name: "tenants/acme".into(),
             spending_limit: spending_limit.into(),
@@ -42,12 +62,14 @@ impl Shop {
             let given = Plan {
                 name: format!("plans/{id}"),
                 price,
-                traffic_bytes: 10 * GIB,
+                traffic_bytes: if id == "large" { 744 } else { 10 } * GIB,
                 ..Plan::default()
             };
             sim.with(|cx| plan::create(cx, &PlanId::trusted(id), &given)).unwrap();
         }
-        Self(sim)
+        let mut shop = Self(sim, 0);
+        shop.wait_minutes(0);
+        shop
     }
 
     fn read<T>(&self, read: impl FnOnce(&Context<'_>, &View, &str) -> T) -> T {
@@ -63,12 +85,41 @@ impl Shop {
     fn change(&mut self, txn: &Txn) -> Result<(), Refusal> {
         self.read(|cx, view, _| statement::check_limit(cx, view, "acme", txn))?;
         assert!(self.0.commit(txn));
-        let synced = self.read(|cx, view, account| charges::sync(cx, view, Txn::new(), account));
-        assert!(self.0.commit(&synced));
-        assert!(
-            self.read(|cx, view, account| charges::sync(cx, view, Txn::new(), account)).is_empty()
-        );
+        record(&mut self.0);
         Ok(())
+    }
+
+    fn set_prices(&mut self, is_hourly: bool) {
+        let prices = PriceList {
+            traffic_per_gib: "0.10".into(),
+            hourly_traffic_allowance: Some(is_hourly),
+            ..PriceList::default()
+        };
+        self.change(&self.read(|cx, view, _| price_list::set(cx, view, &prices, "").unwrap()))
+            .unwrap();
+    }
+
+    fn send(&mut self, id: &str, hours_ago: i64, bytes: u64) {
+        let entry = UsageEntry {
+            domain: format!("domains/{id}"),
+            domain_uid: id.into(),
+            hour: self.0.now.wall_ms / HOUR_MS - hours_ago,
+            consumed: Some(Consumed { net_out_bytes: bytes, ..Consumed::default() }),
+        };
+        assert!(self.0.commit(&self.read(|cx, view, _| ledger::add(cx, view, &[entry]).unwrap())));
+        record(&mut self.0);
+    }
+
+    /// Steps the leader's clock, and the node's with it or not.
+    fn step_clock(&mut self, hours: i64, is_shared: bool) {
+        self.0.now.wall_ms += hours * HOUR_MS;
+        self.1 -= if is_shared { 0 } else { hours * HOUR_MS };
+        self.wait_minutes(0);
+    }
+
+    fn findings(&self) -> String {
+        let all = self.read(|cx, view, _| audit::findings(cx, view));
+        all.into_iter().map(|finding| finding.message).collect()
     }
 
     fn set(&mut self, id: &str, plan: &str) -> Result<(), Refusal> {
@@ -93,11 +144,16 @@ impl Shop {
     }
 
     fn delete(&mut self, id: &str) {
-        self.change(&Txn::new().delete::<DomainRecord>(id)).unwrap();
+        let row = self.0.domain(id);
+        let kept = self.read(|cx, _, _| ledger::deleted(cx, &row));
+        self.change(&Txn::new().delete::<DomainRecord>(id).put(&kept)).unwrap();
     }
 
     fn wait_minutes(&mut self, minutes: i64) {
-        self.0.now.wall_ms += minutes * 60_000;
+        self.0.pass_time(minutes.unsigned_abs() * 60_000);
+        let seconds = (self.0.now.wall_ms + self.1) / 1000;
+        self.0.observe("a", |seen| (seen.reported, seen.wall_seconds) = (true, seconds));
+        record(&mut self.0);
     }
 
     fn statement(&self, month: Month) -> Statement {
@@ -127,8 +183,7 @@ fn started_hours_are_charged_up_to_the_cap_of_each_month() {
     shop.wait_minutes(600);
     assert_eq!(shop.statement(FEBRUARY).total, "0.03");
 
-    shop.0.now.wall_ms = Month(FEBRUARY.0 + 7).span_ms().start;
-    shop.change(&Txn::new()).unwrap();
+    shop.wait_minutes(7 * 744 * 60);
     assert_eq!(shop.0.view().count::<ChargeRecord>(), 0);
 }
 
@@ -169,23 +224,165 @@ fn the_limit_counts_what_was_spent_and_the_next_month() {
 #[test]
 fn only_traffic_beyond_the_allowance_is_charged() {
     let mut shop = Shop::new("");
-    let prices = PriceList { traffic_per_gib: "0.10".into(), ..PriceList::default() };
-    shop.change(&shop.read(|cx, view, _| price_list::set(cx, view, &prices, "").unwrap())).unwrap();
+    shop.set_prices(false);
     shop.set("web", "small").unwrap();
     for (bytes, total) in [(9 * GIB, "0.01"), (3 * GIB, "0.21"), (GIB / 2, "0.26")] {
-        let entry = UsageEntry {
-            domain: "domains/web".into(),
-            domain_uid: "web".into(),
-            hour: shop.0.now.wall_ms / HOUR_MS,
-            consumed: Some(Consumed { net_out_bytes: bytes, ..Consumed::default() }),
-        };
-        shop.change(&shop.read(|cx, view, _| ledger::add(cx, view, &[entry]).unwrap())).unwrap();
+        shop.send("web", 0, bytes);
         assert_eq!(shop.statement(JANUARY).total, total);
+    }
+    shop.delete("web");
+    shop.send("web", 0, GIB);
+    assert_eq!(shop.statement(JANUARY).total, "0.36", "its last usage follows the deletion");
+}
+
+#[test]
+fn an_hour_on_a_large_plan_earns_an_hour_of_its_allowance() {
+    for (is_hourly, charged) in [(true, "89.013441"), (false, "")] {
+        let mut shop = Shop::new("");
+        shop.set_prices(is_hourly);
+        shop.set("web", "large").unwrap();
+        shop.send("web", 0, 100 * GIB);
+        shop.wait_minutes(60);
+        shop.set("web", "small").unwrap();
+        let unrecorded =
+            "charges differ from usage: domains/web (90 GiB above its allowance is not charged)";
+        assert_eq!(shop.findings(), if is_hourly { "" } else { unrecorded });
+        shop.wait_minutes(744 * 60);
+        // 743 hours of 10 GiB and one of 744 GiB.
+        let lines = shop.statement(JANUARY).lines.into_iter();
+        let traffic = lines.filter(|line| line.item() == ChargeItem::Traffic);
+        assert_eq!(traffic.map(|line| line.quantity).collect::<String>(), charged);
     }
 }
 
 #[test]
-fn random_lifetimes_add_up_over_months() {
+fn late_traffic_is_a_dated_line_in_the_next_statement() {
+    for is_hourly in [false, true] {
+        let mut shop = Shop::new("");
+        shop.set_prices(is_hourly);
+        shop.set("web", "small").unwrap();
+        shop.wait_minutes(750 * 60);
+        let january = shop.statement(JANUARY);
+        shop.send("web", 10, 15 * GIB);
+        shop.send("web", 9, 2 * GIB);
+        shop.wait_minutes(672 * 60);
+        let february = shop.statement(FEBRUARY);
+        shop.send("web", 672 + 10, GIB);
+        assert_eq!([JANUARY, FEBRUARY].map(|month| shop.statement(month)), [january, february]);
+        for (month, quantity, amount) in [(1, "7", "0.70"), (2, "1", "0.10")] {
+            let late = shop.statement(Month(JANUARY.0 + month)).lines.pop().unwrap();
+            assert_eq!(
+                [late.corrected_month, late.quantity, late.amount],
+                ["2027-01", quantity, amount]
+            );
+            assert_eq!(late.start_time.unwrap().to_string(), "2027-01-31T20:00:00Z");
+        }
+    }
+}
+
+#[test]
+fn a_wrong_clock_leaves_no_trace_in_the_bill() {
+    for (hours, is_shared) in [(960, false), (960, true), (3, true), (-960, false), (-3, true)] {
+        let mut shop = Shop::new("");
+        shop.set("old", "open").unwrap();
+        shop.set("kept", "open").unwrap();
+        shop.wait_minutes(30);
+        shop.step_clock(hours, is_shared);
+        assert!(!shop.statement(JANUARY).complete);
+        shop.delete("old");
+        shop.set("new", "open").unwrap();
+        shop.wait_minutes(5 * 60);
+        shop.step_clock(-hours, is_shared);
+        shop.wait_minutes(95 * 60);
+        let statement = shop.statement(JANUARY);
+        let billed = Vec::from_iter(statement.lines.iter().map(|line| line.hours));
+        assert_eq!((billed, statement.complete), (vec![101, 100, 1], false), "{hours} {is_shared}");
+        assert_eq!(statement.lines[2].end_time.unwrap().to_string(), "2027-01-01T00:30:00Z");
+        shop.wait_minutes(744 * 60);
+        assert_eq!(shop.statement(FEBRUARY).lines.len(), 2, "nothing was charged in the future");
+    }
+}
+
+#[test]
+fn an_outage_is_charged_once_a_node_confirms_it() {
+    let mut shop = Shop::new("");
+    shop.set("web", "open").unwrap();
+    shop.0.leader_since_ms = shop.0.now.mono_ms;
+    shop.0.observe("a", |seen| seen.reported = false);
+    shop.0.now.wall_ms += 800 * HOUR_MS;
+    assert_eq!(shop.statement(JANUARY).total, "0.003");
+    shop.wait_minutes(61);
+    let january = shop.statement(JANUARY);
+    assert_eq!((january.lines[0].hours, january.complete), (744, false));
+    shop.wait_minutes(61);
+    assert!(shop.statement(JANUARY).complete);
+}
+
+#[test]
+fn the_rows_of_0_4_0_keep_their_complete_statements() {
+    let mut shop = Shop::new("");
+    shop.set("web", "small").unwrap();
+    shop.set("gone", "open").unwrap();
+    shop.wait_minutes(100 * 60);
+    shop.delete("gone");
+    shop.wait_minutes(700 * 60);
+    let mut txn = Txn::new()
+        .put(&LedgerRecord { charge_clock: None, ..ledger::state(&shop.0.view(), shop.0.now) });
+    for row in shop.0.view().all::<ChargeRecord>() {
+        let ChargeRecord { id, display_name, mut charges, .. } = row.value;
+        charges.iter_mut().for_each(|charge| charge.dates.clear());
+        txn = match charges.is_empty() {
+            true => txn.delete::<ChargeRecord>(id),
+            false => {
+                txn.put(&ChargeRecord { id, display_name, charges, ..ChargeRecord::default() })
+            }
+        };
+    }
+    assert!(shop.0.commit(&txn));
+    let before = shop.statement(JANUARY);
+    assert_eq!((before.total.as_str(), before.complete), ("5.30", true));
+    shop.delete("web");
+    assert_eq!((shop.statement(JANUARY), shop.statement(FEBRUARY).total), (before, "0.56".into()));
+}
+
+#[test]
+fn credits_are_negative_lines_and_bounded() {
+    let mut shop = Shop::new("");
+    shop.set("web", "small").unwrap();
+    for count in 1..=101 {
+        let (tenant, credit) = (TenantId::trusted("acme"), (Money::ONE, "outage"));
+        let added = shop.read(|cx, view, _| charges::add_credit(cx, view, &tenant, credit));
+        assert_eq!(added.is_ok_and(|(txn, _)| shop.0.commit(&txn)), count <= 100);
+    }
+    shop.wait_minutes(745 * 60);
+    assert_eq!([JANUARY, FEBRUARY].map(|month| shop.statement(month).total), ["-95.00", "0.01"]);
+}
+
+#[test]
+fn each_month_warns_once_before_and_once_at_the_limit() {
+    let mut shop = Shop::new("6");
+    shop.set_prices(false);
+    shop.set("web", "small").unwrap();
+    for _ in 0..3 {
+        shop.send("web", 0, 10 * GIB);
+    }
+    shop.wait_minutes(745 * 60);
+    let mut events = shop.0.events();
+    events.retain(|reason| reason.starts_with("SPENDING"));
+    assert_eq!(events, ["SPENDING_LIMIT_NEAR", "SPENDING_LIMIT_REACHED", "SPENDING_LIMIT_NEAR"]);
+}
+
+#[test]
+fn doctor_names_a_price_that_a_zero_makes_free() {
+    let mut shop = Shop::new("");
+    let price = Some(Price { hourly: "0.00".into(), monthly: "5.00".into() });
+    let given = Plan { name: "plans/gift".into(), price, ..Plan::default() };
+    shop.0.with(|cx| plan::create(cx, &PlanId::trusted("gift"), &given)).unwrap();
+    assert!(shop.findings().ends_with("is not zero: plans/gift"), "{}", shop.findings());
+}
+
+#[test]
+fn random_lifetimes_add_up_over_months_and_wrong_clocks() {
     for seed in 0..10 {
         let (mut shop, mut random) = (Shop::new(""), StdRng::seed_from_u64(seed));
         let (mut alive, mut hours) = (Vec::<String>::new(), 0);
@@ -197,7 +394,10 @@ fn random_lifetimes_add_up_over_months() {
                 shop.delete(&alive.swap_remove(random.random_range(0..alive.len())));
             }
             let passed = random.random_range(1..50);
+            let (error, is_shared) = (random.random_range(-2..3) * 500, random.random());
+            shop.step_clock(error, is_shared);
             shop.wait_minutes(passed * 60);
+            shop.step_clock(-error, is_shared);
             hours += passed as u128 * alive.len() as u128;
         }
         let totals = (0..3)

@@ -36,6 +36,7 @@ mod obedient;
 mod orders;
 mod overdue;
 mod paravirtual;
+mod recovered_orders;
 mod recovery;
 mod relocation;
 mod replicas;

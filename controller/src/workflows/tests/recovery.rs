@@ -37,7 +37,7 @@ fn report(sim: &SimCluster, node: &str) -> Vec<ObservedDomain> {
     reports.collect()
 }
 
-fn converge(sim: &mut SimCluster) {
+pub(super) fn converge(sim: &mut SimCluster) {
     for _ in 0..3 {
         for node in NODES {
             sim.report(node, report(sim, node));
@@ -46,7 +46,7 @@ fn converge(sim: &mut SimCluster) {
     }
 }
 
-fn restore(sim: &mut SimCluster, backup: State, has_old_agents: bool) {
+pub(super) fn restore(sim: &mut SimCluster, backup: State, has_old_agents: bool) {
     converge(sim);
     let mut reports = NODES.map(|node| report(sim, node));
     for assignment in reports.iter_mut().flatten().flat_map(|report| &mut report.assignment) {
@@ -74,7 +74,7 @@ fn order(sim: &mut SimCluster, id: &str, tenant: &str, address: &str) {
     converge(sim);
 }
 
-fn delete(sim: &mut SimCluster, id: &str) {
+pub(super) fn delete(sim: &mut SimCluster, id: &str) {
     sim.with(|cx| delete_domain(cx, &DomainId::trusted(id), "", true).map(split)).unwrap();
     converge(sim);
 }
@@ -226,11 +226,11 @@ fn a_node_that_joins_later_does_not_stop_the_guests_of_an_unreachable_one() {
 }
 
 #[test]
-fn shared_firewalls_stay_separate_unless_the_backup_lacks_them() {
+fn shared_firewalls_stay_separate_unless_no_one_has_stored_them() {
     use drover_proto::v1::{FirewallAction, SharedFirewall};
 
-    for (is_in_backup, own) in [(true, FirewallAction::Unspecified), (false, FirewallAction::Drop)]
-    {
+    for (is_in_backup, has_old_agents) in [(true, false), (false, false), (false, true)] {
+        let own = if has_old_agents { FirewallAction::Drop } else { FirewallAction::Unspecified };
         let mut sim = SimCluster::with_nodes(&NODES);
         order(&mut sim, "vm", "acme", "10.0.0.1");
         let earlier = State::from(sim.view());
@@ -243,7 +243,7 @@ fn shared_firewalls_stay_separate_unless_the_backup_lacks_them() {
         };
         assert!(sim.commit(&crate::store::Txn::new().put(&row)));
         let backup = if is_in_backup { sim.view().into() } else { earlier };
-        restore(&mut sim, backup, false);
+        restore(&mut sim, backup, has_old_agents);
         let specs = [sim.domain("vm").spec, sim.assignment("a", "vm").unwrap().spec];
         let actions = specs.map(|spec| spec.unwrap().firewall.unwrap_or_default().incoming());
         assert_eq!(actions, [own, FirewallAction::Drop]);

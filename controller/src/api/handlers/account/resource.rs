@@ -2,7 +2,7 @@
 
 use drover_proto::v1::resource::Detail;
 use drover_proto::v1::{Resource, ResourceMetadata, SelectorMatches};
-use drover_types::{LabelSelector, LocationId, ManagedBridge};
+use drover_types::{LabelSelector, ManagedBridge};
 
 use crate::api::access::redact;
 use crate::api::handlers::{images, volumes};
@@ -10,6 +10,7 @@ use crate::api::pipeline::present;
 use crate::model::{DomainRecord, ResourceKind, ResourceRow, shared_firewall};
 use crate::session::ClusterSnapshot;
 use crate::workflows::account::firewall;
+use crate::workflows::billing::charges;
 use crate::workflows::network::{self, floating};
 use crate::workflows::storage::{image, install};
 
@@ -28,12 +29,15 @@ impl<'a> Account<'a> {
             metadata: Some(ResourceMetadata { display_name, ..row.metadata().clone() }),
             create_time: row.create_time(),
             location: self
-                .location(row, references.first())
+                .cluster
+                .world
+                .location(row)
                 .map(|id| ["locations/", id].concat())
                 .unwrap_or_default(),
             references: references.iter().map(ResourceRow::reference).collect(),
             selector_matches: selector_matches(row, &references),
             detail: self.detail(row),
+            lost: charges::is_lost(self.cluster.world.whole(), row),
             ..Resource::default()
         }
     }
@@ -69,21 +73,6 @@ impl<'a> Account<'a> {
                 Detail::Site(redact::location(row.value.location.clone()?))
             }
         })
-    }
-
-    /// `holder` is the domain of a volume or a floating address.
-    fn location(&self, row: &ResourceRow<'a>, holder: Option<&ResourceRow<'a>>) -> Option<&'a str> {
-        let world = &self.cluster.world;
-        let of_holder = || self.location(holder?, None);
-        match row {
-            ResourceRow::Domain(row) => world.location_of(&row.value),
-            ResourceRow::Volume(row) => of_holder()
-                .or_else(|| world.sales.location_of(&world.nodes.get(&row.value.node_id())?.value)),
-            ResourceRow::FloatingAddress(row) => {
-                LocationId::in_name(&row.value.location).or_else(of_holder)
-            }
-            _ => None,
-        }
     }
 
     fn references(&self, row: &ResourceRow<'a>) -> Vec<ResourceRow<'a>> {

@@ -8,33 +8,43 @@
 //! does not change costs no writes. The leader reconciles the rows within a moment of each change,
 //! which leaves no way of creating or deleting something that billing does not know. A statement
 //! applies the outstanding changes in memory, and so is always current.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `terms`, `loss` | decide which prices apply now |
+//! | `clock`, `accrual`, `traffic` | count time and bytes |
+//! | `lines`, `settled`, `statement` | turn them into amounts, which stay once a month is complete |
+//! | `own_row` | credits, and warnings about the spending limit |
+//! | `audit` | compares charges with usage |
 
+mod accrual;
+pub(crate) mod audit;
+pub(crate) mod clock;
+mod lines;
+mod loss;
+mod own_row;
 pub(crate) mod price_list;
+mod settled;
 pub(crate) mod statement;
 mod terms;
+pub(super) mod traffic;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use drover_proto::store::v1::{Charge, ChargeTerms};
-use drover_proto::v1::{ChargeItem, Consumed, Price};
 use drover_types::Month;
 
-use self::terms::{Billable, row_key, tenant_with};
+pub(crate) use self::clock::Clock;
+pub(crate) use self::loss::is_lost;
+pub(crate) use self::own_row::add_credit;
+use self::terms::{Billable, tenant_with};
 pub(crate) use self::terms::{account_key, changed_accounts};
-use super::{ledger, ledger_time, traffic};
-use crate::model::{ChargeRecord, DomainRecord, ResourceRow, World};
+use super::ledger;
+use crate::model::{ChargeRecord, World};
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned, View};
 use crate::workflows::base::context::Context;
 
 /// The months before the current one whose statements are kept, about as long as usage is.
 pub(crate) const KEPT_MONTHS: i32 = 3;
-/// The leader's clock is trusted up to 100 days ahead, which must not delete a month that is unpaid.
-const STORED_MONTHS: i32 = KEPT_MONTHS + 3;
-
-/// The wall time by which charges accrue.
-pub(crate) fn now_ms(cx: &Context<'_>, view: &View) -> i64 {
-    ledger_time::trusted(cx, view).now.wall_ms
-}
 
 /// The keys of the accounts that have stored charges, in order.
 pub(crate) fn accounts_after<'a>(
@@ -58,31 +68,67 @@ pub(crate) fn all_accounts(world: &World, view: &View) -> BTreeSet<String> {
 
 /// Adds the writes that bring an account's rows up to date, until the transaction is full.
 pub(crate) fn sync(cx: &Context<'_>, view: &View, mut txn: Txn, account: &str) -> Txn {
-    for (row, record) in current(cx.world, view, account, now_ms(cx, view), false) {
+    let clock = Clock::read(cx, view);
+    let (rows, mut records) = current(cx.world, view, account, &clock, false);
+    let mut event = tenant_with(cx.world, account)
+        .and_then(|tenant| own_row::warning(cx, tenant, &mut records, Month::at(clock.now_ms)));
+    let is_used = records.iter().any(has_amounts);
+    for (row, record) in rows.into_iter().zip(records) {
+        let is_own = record.account.is_some();
+        let is_needed = has_amounts(&record) || is_own && is_used;
         txn = match row {
             _ if txn.bytes() > TXN_BYTES_ENOUGH => break,
-            Some(row) if record.charges.is_empty() => {
-                txn.unchanged(&row).delete::<ChargeRecord>(record.id)
-            }
+            Some(row) if !is_needed => txn.unchanged(&row).delete::<ChargeRecord>(record.id),
             Some(row) if row.value == record => txn,
-            None if record.charges.is_empty() => txn,
-            row => ledger::replace(txn, row.as_ref(), &record),
+            None if !is_needed => txn,
+            row => event
+                .take_if(|_| is_own)
+                .iter()
+                .fold(write(txn, row.as_ref(), record, &clock), Txn::put),
         };
     }
     txn
 }
 
-/// An account's stored rows, each with the value that it should have now. Resources that are still
-/// being created count only `with_pending`, so that a failed creation costs nothing.
+/// Whether an account's stored charges differ from its resources.
+pub(crate) fn is_behind(cx: &Context<'_>, view: &View, account: &str) -> bool {
+    let (rows, records) = current(cx.world, view, account, &Clock::read(cx, view), false);
+    rows.into_iter()
+        .zip(records)
+        .any(|(row, record)| row.map(|row| row.value.charges).unwrap_or_default() != record.charges)
+}
+
+fn has_amounts(record: &ChargeRecord) -> bool {
+    !record.charges.is_empty()
+        || record.settled.values().any(|month| !month.lines.is_empty())
+        || own_row::has_credits(record)
+}
+
+fn write(
+    txn: Txn,
+    row: Option<&Versioned<ChargeRecord>>,
+    record: ChargeRecord,
+    clock: &Clock,
+) -> Txn {
+    ledger::replace(txn, row, &ChargeRecord { clock_offset_ms: clock.offset_ms(), ..record })
+}
+
+/// An account's stored rows, and the value that each should have now. Resources that are still being
+/// created count only `with_pending`, so that a failed creation costs nothing.
 fn current(
     world: &World,
     view: &View,
     account: &str,
-    now_ms: i64,
+    clock: &Clock,
     with_pending: bool,
-) -> Vec<(Option<Versioned<ChargeRecord>>, ChargeRecord)> {
-    let mut all: BTreeMap<String, (Option<_>, Option<Billable>)> = BTreeMap::new();
+) -> (Vec<Option<Versioned<ChargeRecord>>>, Vec<ChargeRecord>) {
+    let own_key = own_row::key(account);
+    let mut all = BTreeMap::from([(own_key.clone(), (None, None::<Billable>))]);
+    let mut external_id = String::new();
     for row in view.list::<ChargeRecord>(account, "", usize::MAX) {
+        if external_id.is_empty() {
+            external_id.clone_from(&row.value.tenant_external_id);
+        }
         all.insert(row.value.id.clone(), (Some(row), None));
     }
     for billable in terms::of_account(world, view, account) {
@@ -91,102 +137,49 @@ fn current(
     }
     let tenant = tenant_with(world, account);
     let updated = all.into_iter().map(|(id, (row, billable))| {
-        let mut record =
-            ChargeRecord { id, ..row.clone().map(|row| row.value).unwrap_or_default() };
-        if let Some(tenant) = tenant {
-            record.tenant_external_id.clone_from(&tenant.external_id);
+        let mut record = settled::opened(id, row.as_ref(), clock);
+        if tenant.is_some() || row.is_none() {
+            record.tenant_external_id.clone_from(tenant.map_or(&external_id, |it| &it.external_id));
         }
         match billable {
             Some(billable) if billable.is_pending && !with_pending => {}
-            Some(billable) => {
-                record.display_name = billable.display_name;
-                apply(&mut record, billable.terms, now_ms);
-            }
-            None => apply(&mut record, Vec::new(), now_ms),
+            _ if record.id == own_key => own_row::update(world, tenant, &mut record),
+            billable => apply(&mut record, billable, clock),
         }
         (row, record)
     });
-    updated.collect()
+    updated.unzip()
 }
 
-/// Opens the charges with these terms, closes the others, and forgets old months.
-fn apply(record: &mut ChargeRecord, terms: Vec<ChargeTerms>, now_ms: i64) {
-    let month = Month::at(now_ms).0;
-    for charge in &mut record.charges {
-        if charge.since_ms != 0 && !terms.iter().any(|own| Some(own) == charge.terms.as_ref()) {
-            for number in month - STORED_MONTHS..=month {
-                charge.accrued.insert(number, accrued(charge, Month(number), now_ms));
-            }
-            charge.since_ms = 0;
+/// Opens the charges that apply to the resource, and closes the others.
+///
+/// After a restore, a resource that has gone ends with the restored state, which is the last that is
+/// known of it. One that is newer than that state begins with its creation.
+fn apply(record: &mut ChargeRecord, billable: Option<Billable>, clock: &Clock) {
+    let end_ms = clock.restored_ms.filter(|_| billable.is_none()).unwrap_or(clock.now_ms);
+    let Billable { display_name, location, terms, create_ms, .. } = billable.unwrap_or_default();
+    let is_new = record.charges.iter().flat_map(|it| &it.terms).all(accrual::counts_bytes);
+    let start_ms = match clock.restored_ms {
+        Some(restored_ms) if is_new && create_ms >= restored_ms => create_ms.min(clock.now_ms),
+        _ => clock.now_ms,
+    };
+    for (stored, known) in
+        [(&mut record.display_name, display_name), (&mut record.location, location)]
+    {
+        if !known.is_empty() {
+            *stored = known;
         }
-        charge.accrued.retain(|number, amount| *number >= month - STORED_MONTHS && *amount > 0);
+    }
+    for charge in &mut record.charges {
+        if !terms.iter().any(|own| Some(own) == charge.terms.as_ref()) {
+            accrual::close(charge, end_ms, clock);
+        }
     }
     for terms in terms {
-        let charge = charge_with(record, terms);
+        let charge = accrual::charge_with(record, terms);
         if charge.since_ms == 0 {
-            charge.since_ms = now_ms;
+            charge.since_ms = start_ms;
         }
     }
     record.charges.retain(|charge| charge.since_ms != 0 || !charge.accrued.is_empty());
-}
-
-fn charge_with(record: &mut ChargeRecord, terms: ChargeTerms) -> &mut Charge {
-    let terms = Some(terms);
-    let index =
-        record.charges.iter().position(|charge| charge.terms == terms).unwrap_or_else(|| {
-            record.charges.push(Charge { terms, ..Charge::default() });
-            record.charges.len() - 1
-        });
-    &mut record.charges[index]
-}
-
-/// The milliseconds, or bytes of traffic, that a charge has in a month up to this time.
-fn accrued(charge: &Charge, month: Month, until_ms: i64) -> u64 {
-    let span = month.span_ms();
-    // The first hour starts with the charge.
-    let open = until_ms.max(charge.since_ms + 1).min(span.end) - charge.since_ms.max(span.start);
-    let open = u64::try_from(open).ok().filter(|_| charge.since_ms != 0).unwrap_or_default();
-    charge.accrued.get(&month.0).map_or(open, |closed| closed.saturating_add(open))
-}
-
-/// Charges for the part of newly booked traffic that exceeds the allowance. `totals` are those of the
-/// domain's current traffic period, before and after the booking.
-pub(super) fn add_traffic(
-    cx: &Context<'_>,
-    view: &View,
-    txn: Txn,
-    domain: &Versioned<DomainRecord>,
-    totals: [Consumed; 2],
-) -> Txn {
-    let (price, plan) = (&cx.world.prices().traffic_per_gib, cx.world.sales.plan_of(&domain.value));
-    let Some(plan) = plan.filter(|plan| plan.traffic_bytes != 0 && !price.is_empty()) else {
-        return txn;
-    };
-    let [before, after] = totals.map(|total| traffic::counted(Some(plan), total));
-    let (excess, resource) =
-        (after.saturating_sub(before.max(plan.traffic_bytes)), ResourceRow::Domain(domain));
-    let Some(account) = account_key(cx.world, resource.tenant()).filter(|_| excess > 0) else {
-        return txn;
-    };
-    let id = row_key(&account, &resource.name(), resource.number());
-    let row = view.get::<ChargeRecord>(&id);
-    let mut record = ChargeRecord {
-        id,
-        display_name: resource.display_name().to_owned(),
-        tenant_external_id: tenant_with(cx.world, &account)
-            .map(|it| it.external_id.clone())
-            .unwrap_or_default(),
-        charges: row.iter().flat_map(|row| row.value.charges.clone()).collect(),
-        ..ChargeRecord::default()
-    };
-    let terms = ChargeTerms {
-        item: ChargeItem::Traffic.into(),
-        price: Some(Price { hourly: String::new(), monthly: price.clone() }),
-        sold_by_provider: !terms::is_ordered_by_tenant(&domain.value),
-        ..ChargeTerms::default()
-    };
-    let bytes =
-        charge_with(&mut record, terms).accrued.entry(Month::at(cx.now.wall_ms).0).or_default();
-    *bytes = bytes.saturating_add(excess);
-    ledger::replace(txn, row.as_ref(), &record)
 }

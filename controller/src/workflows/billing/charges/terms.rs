@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 
 use drover_proto::store::v1::ChargeTerms;
 use drover_proto::v1::{
-    BackupState, ChargeItem, DomainState, OperationKind, Price, SnapshotState, Tenant, VolumeState,
+    BackupState, ChargeItem, DomainState, NodeState, OperationKind, Price, SnapshotState, Tenant,
+    VolumeState,
 };
-use drover_types::{TenantId, is_ipv6_text};
+use drover_types::{LocationId, is_ipv6_text};
 
+use super::loss::is_lost;
 use crate::model::{
-    BackupRecord, DomainRecord, FloatingAddressRecord, ImageRecord, ResourceKind, ResourceRow,
-    SnapshotRecord, TenantRecord, VolumeRecord, World, content_of, number, provider_addresses,
-    tenant_in_id, tenant_of,
+    BackupRecord, ChargeRecord, DomainRecord, FloatingAddressRecord, ImageRecord, NodeRecord,
+    ResourceKind, ResourceRow, SnapshotRecord, TenantRecord, VolumeRecord, World, content_of,
+    number, provider_addresses, tenant_in_id, tenant_of,
 };
 use crate::store::{Change, View};
 use crate::workflows::base::time::millis;
@@ -20,12 +22,16 @@ use crate::workflows::base::time::millis;
 pub(super) const UNIT: u64 = 1 << 30;
 
 /// A resource that has a price.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, Default, PartialEq)]
 pub(super) struct Billable {
     /// The key of its row of charges.
     pub key: String,
     pub display_name: String,
+    /// `locations/{id}`, or empty.
+    pub location: String,
     pub terms: Vec<ChargeTerms>,
+    /// 0 for snapshots and backups, which no restore finds again.
+    pub create_ms: i64,
     /// It is still being created.
     pub is_pending: bool,
 }
@@ -53,29 +59,47 @@ pub(super) fn is_ordered_by_tenant(domain: &DomainRecord) -> bool {
 
 pub(super) fn of_account(world: &World, view: &View, account: &str) -> Vec<Billable> {
     use ResourceKind as K;
-    let Some(tenant) = tenant_with(world, account) else { return Vec::new() };
-    let id = TenantId::bare(&tenant.name);
+    let Some((id, _)) = tenant_with(world, account).and(account.split_once(' ')) else {
+        return Vec::new();
+    };
     let kinds = [K::Domain, K::Volume, K::FloatingAddress, K::Image].into_iter();
     let resources = kinds.flat_map(|kind| world.all_own(view, id, kind));
     resources.flat_map(|resource| of_resource(world, account, &resource)).collect()
 }
 
-/// The accounts whose charges differ between two worlds because of a changed row.
-pub(crate) fn changed_accounts(worlds: [&World; 2], change: &Change) -> BTreeSet<String> {
+/// The accounts that need a sync because of a row that differs between two worlds; `None` for all.
+pub(crate) fn changed_accounts(worlds: [&World; 2], change: &Change) -> Option<BTreeSet<String>> {
+    if change.is::<NodeRecord>() {
+        let is_alive = |state| !matches!(state, NodeState::Dead | NodeState::Unspecified);
+        let [was, is] = worlds.map(|world| world.node_state(&change.key));
+        return (is_alive(was) == is_alive(is) || was == NodeState::Unspecified)
+            .then(BTreeSet::new);
+    }
+    if change.is::<ChargeRecord>() {
+        // Traffic can reach the spending limit.
+        let account: String = change.key.split_inclusive(' ').take(2).collect();
+        let has_limit =
+            tenant_with(worlds[1], &account).is_some_and(|it| !it.spending_limit.is_empty());
+        return Some(has_limit.then_some(account).into_iter().collect());
+    }
     let [before, after] = worlds.map(|world| {
         if change.is::<TenantRecord>() {
-            let account = account_key(world, &change.key)?;
-            return Some((tenant_with(world, &account), Vec::new(), account));
+            let account = account_key(world, &change.key);
+            return Vec::from_iter(account.map(|key| (tenant_with(world, &key), Vec::new(), key)));
         }
-        let resource = billed_resource(world, change)?;
-        let account = account_key(world, resource.tenant())?;
-        let billables = of_resource(world, &account, &resource);
-        (!billables.is_empty()).then_some((None, billables, account))
+        // A domain is lost with its disks.
+        let volume = world.volumes.get(&change.key).filter(|_| change.is::<VolumeRecord>());
+        let holder = volume.and_then(|row| world.resource(ResourceKind::Domain, &row.value.domain));
+        let charged = |resource: ResourceRow<'_>| {
+            let account = account_key(world, resource.tenant())?;
+            let billables = of_resource(world, &account, &resource);
+            (!billables.is_empty()).then_some((None, billables, account))
+        };
+        billed_resource(world, change).into_iter().chain(holder).filter_map(charged).collect()
     });
-    match before == after {
-        true => BTreeSet::new(),
-        false => before.into_iter().chain(after).map(|(_, _, account)| account).collect(),
-    }
+    let is_changed = before != after;
+    let accounts = before.into_iter().chain(after).map(|(_, _, account)| account);
+    Some(accounts.filter(|_| is_changed).collect())
 }
 
 /// The resource under which a changed row is charged. Snapshots and backups count for their domain.
@@ -113,7 +137,7 @@ fn priced(item: ChargeItem, price: Option<&Price>, quantity: u64) -> Vec<ChargeT
 
 /// The resource, and with a domain also its snapshots and backups.
 fn of_resource(world: &World, account: &str, resource: &ResourceRow<'_>) -> Vec<Billable> {
-    let (prices, mut all) = (world.prices(), Vec::new());
+    let (prices, is_lost, mut all) = (world.prices(), is_lost(world, resource), Vec::new());
     let (terms, is_pending) = match resource {
         ResourceRow::Domain(row) => {
             let domain = &row.value;
@@ -121,7 +145,7 @@ fn of_resource(world: &World, account: &str, resource: &ResourceRow<'_>) -> Vec<
             if is_terminated || domain.state() == DomainState::Deleting {
                 return all;
             }
-            all = copies_of(world, account, domain, resource.display_name());
+            all = copies_of(world, account, domain, is_lost);
             let operation = world.operation(&domain.operation_id());
             (
                 of_domain(world, domain),
@@ -132,25 +156,31 @@ fn of_resource(world: &World, account: &str, resource: &ResourceRow<'_>) -> Vec<
             priced(ChargeItem::Volume, prices.volume.as_ref(), row.value.size_bytes),
             row.value.state() == VolumeState::Creating,
         ),
-        ResourceRow::FloatingAddress(row)
-            if row.value.floating_address.iter().any(|it| it.ipv6) =>
-        {
-            (priced(ChargeItem::Ipv6Address, prices.ipv6_address.as_ref(), UNIT), false)
-        }
-        ResourceRow::FloatingAddress(_) => {
-            (priced(ChargeItem::Ipv4Address, prices.ipv4_address.as_ref(), UNIT), false)
-        }
+        ResourceRow::FloatingAddress(row) => match &row.value.floating_address {
+            // It is the address that the domain's plan includes.
+            Some(it) if it.primary && !it.domain.is_empty() => return all,
+            Some(it) if it.ipv6 => {
+                (priced(ChargeItem::Ipv6Address, prices.ipv6_address.as_ref(), UNIT), false)
+            }
+            _ => (priced(ChargeItem::Ipv4Address, prices.ipv4_address.as_ref(), UNIT), false),
+        },
         ResourceRow::Image(row) => {
-            (priced(ChargeItem::Snapshot, prices.snapshot.as_ref(), row.value.size_bytes), false)
+            let ImageRecord { size_bytes, allocated_bytes, operation, .. } = &row.value;
+            let bytes = *if *allocated_bytes == 0 { size_bytes } else { allocated_bytes };
+            (priced(ChargeItem::Snapshot, prices.snapshot.as_ref(), bytes), !operation.is_empty())
         }
         _ => return all,
     };
-    if !terms.is_empty() {
+    if !terms.is_empty() && !is_lost {
         let key = row_key(account, &resource.name(), resource.number());
-        let display_name = resource.display_name().to_owned();
-        all.push(Billable { key, display_name, terms, is_pending });
+        let create_ms = resource.create_time().as_ref().map_or(0, millis);
+        all.push(Billable { key, terms, create_ms, is_pending, ..Billable::default() });
     }
     all.retain(|billable| !billable.terms.is_empty());
+    for billable in &mut all {
+        billable.display_name = resource.display_name().to_owned();
+        billable.location = world.location(resource).map(LocationId::name_of).unwrap_or_default();
+    }
     all
 }
 
@@ -168,25 +198,40 @@ fn of_domain(world: &World, domain: &DomainRecord) -> Vec<ChargeTerms> {
         prices.ipv4_address.as_ref(),
         more_ipv4.count() as u64 * UNIT,
     ));
+    // A policy that staff have given the domain replaces the plan's.
+    let has_backups = domain.contract.as_ref().is_some_and(|contract| contract.scheduled_backups)
+        && domain.spec.as_ref().is_none_or(|spec| spec.backup.is_none());
+    let backup_price = plan.and_then(|plan| plan.backup_price.as_ref()).filter(|_| has_backups);
+    all.extend(priced(ChargeItem::ScheduledBackups, backup_price, UNIT));
+    let earns_allowance = prices.hourly_traffic_allowance()
+        && !prices.traffic_per_gib.is_empty()
+        && is_ordered_by_tenant(domain);
+    all.extend(plan.filter(|plan| earns_allowance && plan.traffic_bytes != 0).map(|plan| {
+        ChargeTerms {
+            item: ChargeItem::Traffic.into(),
+            quantity: plan.traffic_bytes,
+            hourly_allowance: true,
+            ..ChargeTerms::default()
+        }
+    }));
     all.iter_mut().for_each(|terms| terms.sold_by_provider = !is_ordered_by_tenant(domain));
     all
 }
 
-/// The snapshots and backups that the domain's tenant has made.
-fn copies_of(
-    world: &World,
-    account: &str,
-    domain: &DomainRecord,
-    display_name: &str,
-) -> Vec<Billable> {
+/// The snapshots and backups that the domain's tenant has made. Snapshots are lost with their domain.
+fn copies_of(world: &World, account: &str, domain: &DomainRecord, is_lost: bool) -> Vec<Billable> {
     let (prices, mut all) = (world.prices(), Vec::new());
     let mut add = |name: String, uid: &str, terms, is_pending| {
         let key = row_key(account, &name, number(&name, uid.as_bytes()));
-        all.push(Billable { key, display_name: display_name.to_owned(), terms, is_pending });
+        all.push(Billable { key, terms, is_pending, ..Billable::default() });
     };
     for snapshot in world.visible_snapshots_of(domain).map(|row| &row.value) {
         let is_own = !snapshot.transferred && tenant_in_id(&snapshot.id) == tenant_of(domain);
-        if is_own && snapshot.state() != SnapshotState::Failed {
+        if is_own
+            && !is_lost
+            && snapshot.capture.is_empty()
+            && snapshot.state() != SnapshotState::Failed
+        {
             let bytes = snapshot.parts.iter().map(|part| part.size_bytes).sum();
             let terms = priced(ChargeItem::Snapshot, prices.snapshot.as_ref(), bytes);
             let is_pending = snapshot.state() == SnapshotState::Creating;

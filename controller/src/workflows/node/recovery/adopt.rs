@@ -7,10 +7,10 @@ use drover_proto::v1::{
 };
 use drover_types::{DomainId, ImageId, Reason, VolumeId};
 
-use super::metadata;
 use super::reports::{
     ReportedDomain, ReportedDomains, is_absent, is_unconfirmed, mark_absent, warning,
 };
+use super::{metadata, resources};
 use crate::model::{
     AgentFeature, Collection, DomainRecord, SnapshotRecord, VolumeRecord, is_rescued,
 };
@@ -61,8 +61,8 @@ pub(super) fn adopt(
             txn = write_volumes(cx, all, &domain, assignment);
             if let Some(stored) = &assignment.recovery {
                 metadata::separate_firewalls(cx.world, &mut domain, stored);
-                txn = txn.amend(|volume| metadata::restore_owner(cx.world, volume, stored));
             }
+            txn = txn.and(resources::restore(cx, all, &mut domain, assignment));
         }
         None if found.runs() => {
             domain.set_desired_power(PowerState::Running);
@@ -208,6 +208,9 @@ fn write_volumes(
         disks.filter_map(|(disk, assigned)| volume(cx, domain, disk, assigned)).collect();
     if let Some((disk, hash)) = volumes.first_mut().zip(rescue_seed::password_hash(assignment)) {
         disk.rescue_password_hash.clone_from(hash);
+    }
+    if let Some(stored) = &assignment.recovery {
+        volumes.iter_mut().for_each(|volume| metadata::restore_owner(cx.world, volume, stored));
     }
 
     let mut txn = Txn::new();

@@ -51,6 +51,12 @@ impl<'a> Claims<'a> {
             changes.extend(is_others.then(|| format!("{} is detached", disk.volume)));
             !is_others
         });
+        domain.floating_addresses.retain(|held| {
+            let mut own = self.cx.world.floating_addresses_of(&row.value);
+            let is_own = own.any(|floating| floating.value.id == held.id);
+            changes.extend((!is_own).then(|| format!("{} is unassigned", held.address)));
+            is_own
+        });
         if !self.domains.contains(domain.id.as_str()) {
             spec.interfaces.retain_mut(|nic| self.renumber(&row.value, nic, &mut changes));
             if self.external_ids.contains(&(tenant_of(&row.value), row.value.external_id.as_str()))
@@ -97,7 +103,7 @@ impl<'a> Claims<'a> {
         }
         let had_none = nic.addresses.is_empty();
         for address in std::mem::take(&mut nic.addresses) {
-            let is_claimed = holders(&self.cx, nic, &address)
+            let is_claimed = holders(&self.cx, nic, &address, true)
                 .iter()
                 .any(|id| self.domains.contains(id.as_str()));
             if !is_claimed {
@@ -136,7 +142,8 @@ pub(super) fn unresolved(cx: &Context<'_>, domain: &DomainRecord) -> Option<Even
     let mut addresses =
         interfaces(domain).flat_map(|nic| nic.addresses.iter().map(move |address| (nic, address)));
     addresses.find_map(|(nic, address)| {
-        let other = holders(cx, nic, address).into_iter().find(|id| id.as_str() != domain.id)?;
+        let other =
+            holders(cx, nic, address, false).into_iter().find(|id| id.as_str() != domain.id)?;
         let message = format!(
             "{} has {address} too: remove the address from one of them, or delete one",
             other.name()
@@ -149,13 +156,21 @@ fn interfaces(domain: &DomainRecord) -> impl Iterator<Item = &NetworkInterface> 
     domain.spec.iter().flat_map(|spec| &spec.interfaces)
 }
 
-fn holders(cx: &Context<'_>, nic: &NetworkInterface, address: &str) -> Vec<DomainId> {
+/// The domains that have the address in an interface, and `with_floating` as a floating address.
+fn holders(
+    cx: &Context<'_>,
+    nic: &NetworkInterface,
+    address: &str,
+    with_floating: bool,
+) -> Vec<DomainId> {
     let Ok(address) = address.parse() else { return Vec::new() };
-    cx.world
-        .addresses
-        .users(nic.into(), address)
-        .iter()
-        .filter_map(AddressUser::domain)
-        .cloned()
-        .collect()
+    let holder = |user: &AddressUser| match user {
+        AddressUser::Floating(id) => {
+            let floating =
+                cx.world.floating_addresses.get(id.as_str())?.value.floating_address.as_ref();
+            DomainId::from_name(&floating?.domain).ok().filter(|_| with_floating)
+        }
+        user => user.domain().cloned(),
+    };
+    cx.world.addresses.users(nic.into(), address).iter().filter_map(holder).collect()
 }

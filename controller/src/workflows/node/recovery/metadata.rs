@@ -23,13 +23,18 @@ pub(crate) fn of(domain: &DomainRecord) -> RecoveryMetadata {
         next_memory_bytes: domain.next_memory_bytes,
         rescue_image: domain.rescue_image.clone(),
         import_source: domain.import_source.clone(),
+        create_time: domain.create_time,
+        metadata: domain.metadata.as_deref().cloned(),
         ..RecoveryMetadata::default()
     }
 }
 
 /// Replaces the backup's values with the node's, except those that an old agent does not store.
 pub(super) fn apply(domain: &mut DomainRecord, stored: &RecoveryMetadata, is_old_agent: bool) {
-    if tenant_of(domain) != stored.tenant {
+    if stored.create_time.is_some() {
+        (domain.create_time, domain.metadata) =
+            (stored.create_time, stored.metadata.clone().map(Box::new));
+    } else if tenant_of(domain) != stored.tenant {
         domain.metadata = None;
     }
     let spec = domain.spec.get_or_insert_default();
@@ -98,6 +103,7 @@ pub(super) fn restore_owner(world: &World, volume: &mut VolumeRecord, stored: &R
             (volume.owner, volume.create_time) = (known.owner.clone(), known.create_time);
         }
     }
+    super::resources::restore_volume(volume, stored);
 }
 
 /// For a node whose agent is too old to store metadata: a domain that it was assigned to run is in

@@ -10,7 +10,8 @@
 //! The rows are then updated:
 //!
 //! - A domain belongs to the node that runs it, or ran it under the greatest epoch (`reports`).
-//! - Its specification, tenant and contract are taken from that node (`adopt`, `metadata`).
+//! - Its specification, tenant and contract are taken from that node (`adopt`, `metadata`), and so
+//!   are its floating addresses and shared firewalls (`resources`).
 //! - A domain that no node reports was deleted or has never run. It stays stopped until an operator
 //!   decides, and loses any addresses that other domains use (`conflicts`).
 //! - No guest is stopped and no data is deleted because of the backup. Pending deletions are put on
@@ -23,6 +24,7 @@ mod conflicts;
 pub(crate) mod metadata;
 pub(crate) mod prepare;
 mod reports;
+pub(crate) mod resources;
 
 use std::collections::BTreeMap;
 
@@ -31,10 +33,11 @@ use drover_proto::v1::{DomainState, EventSeverity, NodeState, PowerState};
 use drover_types::{DomainId, NodeId, Reason};
 
 use super::registry;
-use crate::model::{DomainRecord, NodeRecord, World, is_at_rest};
+use crate::model::{DomainRecord, MISSING_AFTER_RESTORE, NodeRecord, World, is_at_rest};
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
 use crate::version::ClusterVersion;
 use crate::workflows::base::context::{Context, Step};
+use crate::workflows::base::version_gate::require_row_versions;
 use reports::{
     ReportedDomain, ReportedDomains, found, is_absent, is_unconfirmed, mark_absent, warning,
 };
@@ -64,7 +67,10 @@ pub(crate) fn steps(cx: &Context<'_>) -> Option<Vec<Step>> {
     if !seen.is_empty() || waits || !awaited(cx.world).all(has_reported) {
         return Some(seen);
     }
-    Some(vec![Step { subject: "recovery".into(), txn: recover(cx).term_is(cx.term) }])
+    // The nodes' state may use features that the backup does not.
+    let txn = recover(cx).term_is(cx.term);
+    let txn = require_row_versions(cx, txn.clone()).unwrap_or(txn);
+    Some(vec![Step { subject: "recovery".into(), txn }])
 }
 
 /// Handles the first report of a node that is dead in the backup. A dead node must stop its guests.
@@ -148,10 +154,7 @@ fn mark_missing(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Txn {
         domain.set_desired_power(PowerState::Stopped);
         domain.set_state(DomainState::Stopped);
     }
-    domain.state_reason =
-        "no node has reported this domain since the cluster was restored. If it was deleted \
-         after the backup, delete it again"
-            .into();
+    domain.state_reason = MISSING_AFTER_RESTORE.into();
     if domain == row.value {
         return Txn::new();
     }

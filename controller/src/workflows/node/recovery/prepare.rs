@@ -18,6 +18,7 @@ use crate::workflows::backup::takeover;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::error;
 use crate::workflows::base::time::timestamp;
+use crate::workflows::billing::charges::clock;
 use crate::workflows::tokens::is_session;
 
 /// Why the rows are older than the nodes' state.
@@ -94,6 +95,7 @@ pub(crate) fn changes(view: &View, cause: Cause, now_ms: i64) -> Vec<Txn> {
         row.target.get_or_insert_default().writer = None;
         row.cluster_state_clock_ms = 0;
     }));
+    all.extend(Some(clock::note_restore(view, now_ms)).filter(|txn| !txn.is_empty()));
     all.push(await_takeover(view, now_ms));
     all
 }
