@@ -121,7 +121,14 @@ impl Cluster {
 
     /// Kills the controller, and starts it again.
     pub(super) async fn restart(&mut self) {
+        self.restart_after(0).await;
+    }
+
+    /// The cluster clock does not see these seconds.
+    pub(super) async fn restart_after(&mut self, seconds: u64) {
         self.stop().await;
+        self.site.now.update(|now| now + seconds);
+        self.clocks.lock().unwrap().now += seconds;
         self.controllers.restart(1);
         (self.rest, self.channel) = connect(&self.controllers).await;
         self.leader_since_ms = self.service().hub.now().mono_ms;
@@ -221,6 +228,21 @@ impl Cluster {
         if clock_ms != 0 {
             hub.see_clock(clock_ms.saturating_add_unsigned(passed * 1000));
         }
+    }
+
+    /// Waits for a later time.
+    pub(super) async fn pass_to(&mut self, time: u64, target: &Target) {
+        self.site.now.set(time);
+        self.settle(target).await;
+    }
+
+    /// Whether the leader has recorded any gap in its time, and has corrected the charges for a restore.
+    pub(super) fn has_stored_its_clock(&self) -> bool {
+        let Service { hub, store, .. } = self.service();
+        ledger::state(&store.view(), hub.now()).charge_clock.is_none_or(|clock| {
+            let counted = (hub.now().clock_ms + clock.offset_ms) / 1000;
+            clock.restored_ms == 0 && counted.abs_diff(self.site.now.get().cast_signed()) <= 300
+        })
     }
 
     /// Lets the leases of silent nodes and their fences expire, and a recovery begin.

@@ -21,6 +21,8 @@ const END: u64 = START + 26 * DAY;
 #[derive(Debug)]
 pub(super) enum Event {
     HoursPass(u64),
+    /// The controller is off for this many hours.
+    Outage(u64),
     /// A running VPS sends this many bytes.
     Traffic(String, u64),
     /// The node of this VPS loses power, unless the other one is off.
@@ -55,7 +57,10 @@ impl Run {
             Event::HoursPass(hours) if self.site.now.get() + hours * HOUR < END => {
                 self.site.now.update(|now| now + hours * HOUR);
             }
-            Event::HoursPass(_) => return false,
+            Event::Outage(hours) if self.site.now.get() + hours * HOUR < END => {
+                cluster.restart_after(hours * HOUR).await;
+            }
+            Event::HoursPass(_) | Event::Outage(_) => return false,
             Event::Traffic(name, bytes) => return self.send_traffic(name, bytes).await,
             Event::NodeFails(name) => {
                 self.cut_power(&name);
@@ -78,7 +83,8 @@ impl Run {
                 (model.is_clock_wrong, model.has_clock_jumped) = (days != 0, true);
             }
             Event::StateSaved => {
-                self.saved = Some((cluster.save_state().await, model.clone()));
+                self.saved =
+                    Some((cluster.save_state().await, model.clone(), self.charges.clone()));
                 return false;
             }
             Event::Rehearsal { is_declared } => Box::pin(self.rehearse(is_declared)).await,
@@ -123,7 +129,7 @@ impl Run {
     /// Follows the manual, but does not take over. Nothing that it does may reach the target.
     async fn rehearse(&mut self, is_declared: bool) {
         self.stop_bystander().await;
-        let ((state, _), files) = (self.saved.take().unwrap(), self.target.files());
+        let ((state, ..), files) = (self.saved.take().unwrap(), self.target.files());
         let mut copy =
             Cluster::restore(&self.site, &state, Node::pair(["c", "d"], false), is_declared).await;
         copy.outlast_leases(&self.target).await;
@@ -171,7 +177,8 @@ impl Run {
     /// Follows the manual up to the import of the backups.
     async fn restore_cluster(&mut self) {
         self.stop_bystander().await;
-        let (state, saved) = self.saved.take().unwrap();
+        let (state, saved, charges) = self.saved.take().unwrap();
+        self.charges.restored = Some(Box::new(charges));
         let absent = self.cluster.nodes.each_ref().map(|node| Node::absent(node.id));
         let mut nodes = std::mem::replace(&mut self.cluster.nodes, absent);
         nodes.iter_mut().for_each(Node::disconnect);

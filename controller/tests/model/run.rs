@@ -34,12 +34,12 @@ pub(super) struct Run {
     pub(super) bystander: Option<Cluster>,
     pub(super) target: Target,
     pub(super) model: Model,
-    /// The cluster's saved state, and the model at that time.
-    pub(super) saved: Option<(Vec<u8>, Model)>,
+    /// The cluster's saved state, and the model and the charges at that time.
+    pub(super) saved: Option<(Vec<u8>, Model, Charges)>,
     /// The index of the node that has failed last.
     pub(super) failed_node: usize,
     pub(super) books: Books,
-    charges: Charges,
+    pub(super) charges: Charges,
     pub(super) last_answer: Value,
     pub(super) reached: Milestones,
     pub(super) steps: usize,

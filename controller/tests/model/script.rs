@@ -68,6 +68,7 @@ pub(super) async fn play(seed: u64) -> (BTreeSet<M>, Milestones) {
     }
     let run = &mut script.run;
     super::invariants::backups::check_recreation(&run.cluster).await;
+    run.charges.check_month_end(&mut run.cluster, &run.model, &run.target).await;
     run.stop().await;
     println!("seed {seed}: {} steps in {:.0?}", run.steps, began.elapsed());
     (run.site.accepted.take(), std::mem::take(&mut run.reached))
@@ -145,6 +146,7 @@ impl Script {
                 | Event::ClusterRestored
                 | Event::ClusterRestoredWithoutNode(_)
                 | Event::ClockAhead(_)
+                | Event::Outage(_)
                 | Event::KeyRemoved(_),
             ) => false,
             Step::Event(_) => !is_restricted,

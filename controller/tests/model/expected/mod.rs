@@ -175,6 +175,16 @@ pub(super) struct Image {
     pub(super) system: System,
 }
 
+/// A VPS while one customer has it.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Sender {
+    pub(super) tenant: String,
+    pub(super) domain: String,
+    /// The customer's serial number, and the uid.
+    pub(super) identity: (u32, String),
+    pub(super) earns_allowance: bool,
+}
+
 /// Objects are keyed by their names in the API, and tenants by their ids.
 #[derive(Clone, Default)]
 pub(super) struct Model {
@@ -190,8 +200,10 @@ pub(super) struct Model {
     /// The caller of this step, if it has succeeded.
     pub(super) last_caller: String,
     pub(super) prices: Value,
-    /// The tenant, the VPS and the bytes of all traffic beyond an allowance.
-    pub(super) excess_traffic: Vec<(String, String, u64)>,
+    /// The bytes beyond a whole allowance, or all bytes of a VPS that earns its allowance.
+    pub(super) charged_traffic: BTreeMap<Sender, u64>,
+    /// Each with its tenant's name.
+    pub(super) credits: Vec<(String, String)>,
     metadata: BTreeMap<String, Value>,
     pub(super) firewalls: BTreeMap<String, ordering::SharedFirewall>,
     /// The serial number and the versions.
@@ -266,9 +278,15 @@ impl Model {
         let vps = self.vpses.get_mut(name).unwrap();
         vps.traffic_bytes += bytes;
         self.usage.entry(vps.owner.tenant.clone()).or_default()[0] += bytes;
-        if let excess @ 1.. = vps.traffic_bytes.saturating_sub(allowance).min(bytes) {
-            self.excess_traffic.push((vps.owner.tenant.clone(), name.to_owned(), excess));
-        }
+        let sender = Sender {
+            tenant: vps.owner.tenant.clone(),
+            domain: name.to_owned(),
+            identity: (vps.owner.serial, vps.uid.clone()),
+            earns_allowance: vps.is_ordered_by_tenant && allowance != u64::MAX,
+        };
+        let excess = vps.traffic_bytes.saturating_sub(allowance).min(bytes);
+        let charged = if sender.earns_allowance { bytes } else { excess };
+        *self.charged_traffic.entry(sender).or_default() += charged;
     }
 
     /// Applies what follows from the plans and policies in force.

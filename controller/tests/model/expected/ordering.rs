@@ -50,6 +50,7 @@ impl Model {
                 self.firewalls.remove(&name);
                 self.metadata.remove(&name);
             }
+            M::AddCredit => self.credits.push((text(&r["tenant"]), text(&r["amount"]))),
             M::SetPriceList => self.prices = r["priceList"].clone(),
             _ => {}
         }

@@ -7,7 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::Method as M;
-use drover_proto::v1::ChargeItem as Item;
+use drover_proto::agent::v1::UsageEntry;
+use drover_proto::v1::{ChargeItem as Item, Consumed};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -15,12 +16,17 @@ use super::Invariant::Accounts;
 use super::{Listing, ensure};
 use crate::billing::{items, text};
 use crate::model::cluster::{Cluster, POLL_INTERVAL};
-use crate::model::expected::{Customer, Model};
-use crate::model::{GIB, HOUR, number};
+use crate::model::expected::{Customer, Disk, Model};
+use crate::model::sim::Target;
+use crate::model::{GIB, HOUR, START, number};
 use crate::service::PATIENCE;
 
-/// A run stays within March.
+/// A run's steps stay within March.
+const MONTH: &str = "2027-03";
 const MONTH_HOURS: u64 = 31 * 24;
+const MONTH_END: u64 = START - START % HOUR + MONTH_HOURS * HOUR;
+/// A saved state may know only a time that is this much earlier.
+const STATE_AGE: u64 = 600;
 
 /// A tenant's id, a resource's name, and what is charged.
 type Subject = (String, String, Item);
@@ -39,7 +45,14 @@ struct Holding {
     is_sold: bool,
 }
 
+/// A resource's name and identity.
+type Resource = (String, (u32, String));
+
 impl Holding {
+    fn resource(&self) -> Resource {
+        (self.subject.1.clone(), self.identity.clone())
+    }
+
     fn cap(&self) -> u64 {
         per_gib(self.price[1], self.quantity)
     }
@@ -49,13 +62,17 @@ impl Holding {
     }
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(in crate::model) struct Charges {
     /// The time of the last check, and the holdings then.
     checked: u64,
     held: BTreeSet<Holding>,
     /// The least and the most seconds of each holding.
     seconds: BTreeMap<Holding, [u64; 2]>,
+    /// The earliest and the latest time of each resource's creation.
+    created: BTreeMap<Resource, [u64; 2]>,
+    /// The charges in the state that the cluster was restored from in this step.
+    pub(in crate::model) restored: Option<Box<Self>>,
 }
 
 impl Charges {
@@ -71,27 +88,99 @@ impl Charges {
         }
         await_stored(cluster, &held).await;
         self.check_limit(model, &held);
-        let passed = model.now - std::mem::replace(&mut self.checked, model.now);
+        for holding in &held {
+            self.created.entry(holding.resource()).or_insert([self.checked, model.now]);
+        }
+        match self.restored.take() {
+            Some(saved) => self.count_restore(*saved, &held, cluster, model.now),
+            None => self.count(&held, model.now),
+        }
+        (self.held, self.checked) = (held, model.now);
+        self.compare(model, &statements(cluster).await);
+    }
+
+    /// Lets the month end. Its statements must then be right, and must not change any more.
+    pub(in crate::model) async fn check_month_end(
+        &mut self,
+        cluster: &mut Cluster,
+        model: &Model,
+        target: &Target,
+    ) {
+        self.count(&self.held.clone(), MONTH_END);
+        let deadline = Instant::now() + PATIENCE;
+        cluster.pass_to(MONTH_END + HOUR, target).await;
+        let complete = loop {
+            match statements(cluster).await {
+                all if all.iter().all(|one| one["complete"] == true) => break all,
+                all => ensure!(Accounts, Instant::now() < deadline, "not complete: {all:?}"),
+            }
+            sleep(POLL_INTERVAL).await;
+        };
+        self.compare(model, &complete);
+        for (name, vps) in &model.vpses {
+            let consumed = Some(Consumed { net_out_bytes: GIB, ..Consumed::default() });
+            let (domain, domain_uid) = (name.clone(), vps.uid.clone());
+            let hour = (MONTH_END / HOUR - 1).cast_signed();
+            cluster
+                .book(&cluster.nodes[0], UsageEntry { domain, domain_uid, hour, consumed })
+                .await;
+            cluster.call("billing", M::DeleteDomain, &json!({"name": name, "force": true})).await;
+        }
+        for tenant in model.tenants.keys() {
+            let request = json!({"name": format!("tenants/{tenant}"), "externalId": tenant});
+            cluster.call("billing", M::SetExternalId, &request).await;
+        }
+        let later = statements(cluster).await;
+        ensure!(Accounts, later == complete, "{complete:?} has changed to {later:?}");
+    }
+
+    fn count(&mut self, held: &BTreeSet<Holding>, now: u64) {
+        let passed = now - self.checked;
         for holding in held.union(&self.held) {
             let [least, most] = self.seconds.entry(holding.clone()).or_default();
             *least += passed * u64::from(held.contains(holding) && self.held.contains(holding));
             *most += passed;
         }
-        self.held = held;
+    }
 
-        let billed = billed(cluster).await;
-        // A restore forgets the changes after its state, and a wrong clock misdates them.
-        if model.was_restored || model.has_clock_jumped {
-            return;
+    /// Replaces the time since a saved state by the rules of the manual.
+    fn count_restore(
+        &mut self,
+        saved: Self,
+        held: &BTreeSet<Holding>,
+        cluster: &Cluster,
+        now: u64,
+    ) {
+        self.seconds = saved.seconds;
+        let is_whole = cluster.nodes.iter().all(|node| !node.is_off);
+        for holding in held.union(&saved.held) {
+            let [least, most] = self.seconds.entry(holding.clone()).or_default();
+            let exists = held.iter().any(|other| other.resource() == holding.resource());
+            // Backups are not recovered from the nodes, but imported or verified afterwards.
+            let is_backup = holding.subject.2 == Item::Backup;
+            if saved.held.contains(holding) {
+                *most += (now - saved.checked) * u64::from(exists || is_backup || !is_whole);
+                *least = match exists && is_whole {
+                    true => *least + self.checked - saved.checked,
+                    false => least.saturating_sub(STATE_AGE),
+                };
+            } else if saved.created.contains_key(&holding.resource()) || is_backup {
+                *most += now - self.checked;
+            } else {
+                let [earliest, latest] = self.created[&holding.resource()];
+                (*least, *most) = (now - latest, now - earliest);
+            }
         }
+    }
+
+    fn compare(&self, model: &Model, statements: &[Value]) {
+        let billed = billed(statements);
         let [least, most] = [0, 1].map(|bound| self.expected(model, bound));
         for subject in billed.keys().chain(least.keys()) {
-            let (amount, bounds) = (billed.get(subject), least.get(subject)..=most.get(subject));
-            ensure!(
-                Accounts,
-                bounds.contains(&amount),
-                "{subject:?} costs {amount:?}, not {bounds:?}"
-            );
+            let [amount, least, most] =
+                [&billed, &least, &most].map(|all| all.get(subject).copied().unwrap_or_default());
+            let is_right = (least..=most).contains(&amount);
+            ensure!(Accounts, is_right, "{subject:?} costs {amount}, not {least} to {most}");
         }
     }
 
@@ -106,39 +195,63 @@ impl Charges {
         ensure!(Accounts, now <= before.max(money(limit)), "{tenant} spends {now}, above {limit}");
     }
 
-    fn expected(&self, model: &Model, bound: usize) -> BTreeMap<Subject, u64> {
+    fn expected(&self, model: &Model, bound: usize) -> BTreeMap<Subject, i64> {
+        let hours = |seconds: u64| seconds.div_ceil(HOUR).max(1);
         // After a change of price or size, the highest cap applies to the parts together.
         let mut resources = BTreeMap::<_, (u64, u64)>::new();
         for (holding, seconds) in &self.seconds {
             let (sum, cap) = resources.entry((&holding.subject, &holding.identity)).or_default();
-            *sum += holding.cost(seconds[bound].div_ceil(HOUR).max(1));
+            *sum += holding.cost(hours(seconds[bound]));
             *cap = holding.cap().max(*cap);
         }
         let mut amounts = BTreeMap::new();
+        let mut add =
+            |subject: Subject, amount: i64| *amounts.entry(subject).or_default() += amount;
         for ((subject, _), (sum, cap)) in resources {
-            *amounts.entry(subject.clone()).or_default() += sum.min(cap);
+            add(subject.clone(), sum.min(cap).cast_signed());
         }
         let price = money(&text(&model.prices["trafficPerGib"]));
-        for (tenant, name, bytes) in &model.excess_traffic {
-            let subject = (tenant.clone(), name.clone(), Item::Traffic);
-            *amounts.entry(subject).or_default() += per_gib(price, *bytes);
+        for (sent, bytes) in &model.charged_traffic {
+            let subject = (sent.tenant.clone(), sent.domain.clone(), Item::Traffic);
+            let allowances = self.seconds.iter().filter(|(holding, _)| {
+                sent.earns_allowance
+                    && holding.subject == subject
+                    && holding.identity == sent.identity
+            });
+            let earned = allowances.map(|(it, seconds)| it.quantity * hours(seconds[1 - bound]));
+            let excess = bytes.saturating_sub(earned.sum::<u64>() / MONTH_HOURS);
+            add(subject, per_gib(price, excess).cast_signed());
+        }
+        for (tenant, amount) in &model.credits {
+            let subject = (tenant.replace("tenants/", ""), tenant.clone(), Item::Credit);
+            add(subject, -money(amount).cast_signed());
         }
         amounts
     }
 }
 
+async fn statements(cluster: &Cluster) -> Vec<Value> {
+    let page = cluster.ok("billing", M::ListStatements, json!({"month": MONTH})).await;
+    items(&page["statements"]).to_vec()
+}
+
 /// The amounts in the statements, whose totals must be the sums of their lines.
-async fn billed(cluster: &Cluster) -> BTreeMap<Subject, u64> {
+fn billed(statements: &[Value]) -> BTreeMap<Subject, i64> {
+    let signed = |amount: &Value| match text(amount).strip_prefix('-') {
+        Some(negative) => -money(negative).cast_signed(),
+        None => money(&text(amount)).cast_signed(),
+    };
     let mut amounts = BTreeMap::new();
-    for statement in cluster.list("billing", M::ListStatements).await {
+    for statement in statements {
         let (tenant, mut sums) = (text(&statement["tenant"]).replace("tenants/", ""), [0, 0]);
         for line in items(&statement["lines"]) {
             let item = Item::from_str_name(&text(&line["item"])).unwrap();
-            let amount = money(&text(&line["amount"]));
+            let amount = signed(&line["amount"]);
             *amounts.entry((tenant.clone(), text(&line["resource"]), item)).or_default() += amount;
-            sums = [sums[0] + amount, sums[1] + amount * u64::from(line["soldByProvider"] != true)];
+            sums = [sums[0] + amount, sums[1] + amount * i64::from(line["soldByProvider"] != true)];
+            ensure!(Accounts, text(&line["startTime"]).starts_with(MONTH), "misdated: {line}");
         }
-        let totals = ["total", "orderedTotal"].map(|field| money(&text(&statement[field])));
+        let totals = ["total", "orderedTotal"].map(|field| signed(&statement[field]));
         ensure!(Accounts, totals == sums, "the lines do not add up: {statement}");
     }
     amounts
@@ -159,11 +272,12 @@ async fn await_stored(cluster: &Cluster, held: &BTreeSet<Holding>) {
             for charge in row.charges.into_iter().filter(|charge| charge.since_ms != 0) {
                 let terms = charge.terms.unwrap();
                 let subject = (key[0].to_owned(), key[2].to_owned(), terms.item());
-                let price = terms.price.map(|it| [money(&it.hourly), money(&it.monthly)]).unwrap();
+                let price =
+                    terms.price.map_or([0, 0], |it| [money(&it.hourly), money(&it.monthly)]);
                 open.insert((subject, terms.plan, terms.quantity, price, terms.sold_by_provider));
             }
         }
-        if open == expected {
+        if open == expected && cluster.has_stored_its_clock() {
             return;
         }
         let (extra, free) = (Vec::from_iter(&open - &expected), Vec::from_iter(&expected - &open));
@@ -190,8 +304,14 @@ async fn holdings(
         };
     let owns = |name: &str| model.owner_of(name) == Some(customer);
     let is_charged = |name: &str| owns(name) && model.vpses[name].deletion.is_none();
-    let (prices, mut all) = (&model.prices, Vec::new());
+    let (prices, mut all, mut lost) = (&model.prices, Vec::new(), BTreeSet::new());
     for (name, vps) in model.vpses.iter().filter(|(name, _)| is_charged(name)) {
+        for disk in &vps.disks {
+            lost.extend(is_lost(cluster, disk).await.then_some(name));
+        }
+        if lost.contains(name) {
+            continue;
+        }
         let (plan, is_sold) = (vps.product.plan.clone(), !vps.is_ordered_by_tenant);
         let price = &model.plan(vps)["price"];
         all.push(Holding { plan, is_sold, ..holding(name, &vps.uid, Item::Plan, price, GIB) });
@@ -200,12 +320,14 @@ async fn holdings(
         let more =
             holding(name, &vps.uid, Item::Ipv4Address, &prices["ipv4Address"], more as u64 * GIB);
         all.push(Holding { is_sold, ..more });
+        let allowance = model.plan(vps)["trafficBytes"].as_u64().filter(|_| !is_sold);
+        all.extend(
+            allowance.map(|bytes| holding(name, &vps.uid, Item::Traffic, &Value::Null, bytes)),
+        );
     }
     let disks = model.vpses.values().flat_map(|vps| &vps.disks).chain(model.detached.values());
     for disk in disks.filter(|disk| owns(&disk.volume)) {
-        // A volume that was left on a dead node is free.
-        let volume = || cluster.ok("admin", M::GetVolume, json!({"name": disk.volume}));
-        if disk.is_cut_off && volume().await["state"] == "VOLUME_STATE_FAILED" {
+        if is_lost(cluster, disk).await {
             continue;
         }
         all.push(holding(
@@ -247,15 +369,27 @@ async fn holdings(
         let listed = if has_any { cluster.list(&customer.tenant, list).await } else { Vec::new() };
         for copy in listed.iter().filter(|copy| item == Item::Snapshot || copy["byTenant"] == true)
         {
-            if text(&copy["state"]).ends_with("_READY") && is_charged(&text(&copy["domain"])) {
+            let domain = text(&copy["domain"]);
+            let is_lost = item == Item::Snapshot && lost.contains(&domain);
+            if text(&copy["state"]).ends_with("_READY") && is_charged(&domain) && !is_lost {
                 let bytes =
                     items(&copy["disks"]).iter().map(|disk| number(&disk["sizeBytes"])).sum();
                 all.push(holding(&text(&copy["name"]), &copy["uid"], item, &prices[price], bytes));
             }
         }
     }
-    all.retain(|one| one.quantity > 0 && one.price != [0, 0]);
+    all.retain(|one| one.quantity > 0 && (one.price != [0, 0] || one.subject.2 == Item::Traffic));
     all
+}
+
+/// Whether the disk is on a node that was declared dead, or was left there.
+async fn is_lost(cluster: &Cluster, disk: &Disk) -> bool {
+    let state = async |method, name| {
+        cluster.ok("admin", method, json!({"name": name})).await["state"].clone()
+    };
+    disk.is_cut_off
+        && (state(M::GetVolume, disk.volume.clone()).await == "VOLUME_STATE_FAILED"
+            || state(M::GetNode, format!("nodes/{}", disk.node)).await == "NODE_STATE_DEAD")
 }
 
 fn money(decimal: &str) -> u64 {

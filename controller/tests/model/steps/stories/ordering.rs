@@ -6,7 +6,9 @@ use serde_json::{Value, json};
 use super::Story;
 use crate::billing::merged;
 use crate::model::GIB;
-use crate::model::events::Event::{BystanderStops, ClusterRestored, NodeReturns, StateSaved};
+use crate::model::events::Event::{
+    BystanderStops, ClockAhead, ClusterRestored, NodeFails, NodeReturns, Outage, StateSaved,
+};
 use crate::model::steps::Interruption::{Cancellation, ControllerRestart};
 use crate::model::steps::calls::{call, hours, named};
 use crate::model::steps::{ALLOWANCE, Choice, Step, TENANTS, price_list};
@@ -63,6 +65,32 @@ pub(super) const STORIES: &[Story] = &[
             |c| c.cancel(),
             |c| c.by_orderer(M::GetPriceList, json!({})),
             |c| c.by_orderer(M::GetStatement, json!({"tenant": "tenants/acme"})),
+        ],
+    ),
+    (
+        "charges outlast an outage, a wrong clock and a dead node",
+        &[
+            |c| c.buy(c.focus.domain, json!({})),
+            |c| c.buy_volume(),
+            |c| c.plug(c.focus.domain),
+            |_| Step::Event(Outage(3)),
+            |_| Step::Event(ClockAhead(40)),
+            |c| c.buy(c.focus.second_domain, json!({})),
+            |c| c.cancel(),
+            |_| Step::Event(ClockAhead(0)),
+            |_| hours(2),
+            |c| c.plug(c.focus.second_domain),
+            |c| Step::Event(NodeFails(c.focus.second_domain.into())),
+            |c| c.on_failed_node(M::DeclareNodeDead),
+            |_| hours(3),
+            |_| {
+                let credit =
+                    json!({"tenant": "tenants/acme", "amount": "0.05", "reason": "Outage"});
+                call("billing", M::AddCredit, credit)
+            },
+            |_| Step::Event(NodeReturns),
+            |c| c.on_failed_node(M::ReadmitNode),
+            |_| hours(2),
         ],
     ),
     (
@@ -130,8 +158,10 @@ pub(super) const STORIES: &[Story] = &[
             |c| c.buy_volume(),
             |c| c.plug(c.focus.domain),
             |_| Step::Event(StateSaved),
+            |_| hours(2),
             |c| c.cancel(),
             |c| c.buy(c.focus.domain, json!({})),
+            |_| hours(3),
             |_| Step::Event(ClusterRestored),
             |_| call("admin", M::TakeOverCluster, json!({})),
             |_| Step::Event(BystanderStops),
