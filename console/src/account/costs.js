@@ -3,7 +3,7 @@
 
 import { useState } from "preact/hooks";
 import { Card, component, describePrice, Details, html, isCustomer, Loaded, me, Meter, money } from "../ui/kit.js";
-import { ownId, PageHeader, percentOf, Select, Table, useApi } from "../ui/kit.js";
+import { ownId, PageHeader, percentOf, Select, short, Table, useApi } from "../ui/kit.js";
 import { SLOW_MS } from "./resources.js";
 
 /** The current month and the three before it (price.proto). */
@@ -22,6 +22,7 @@ const ITEMS = {
   CHARGE_ITEM_BACKUP: ["Backup", "GiB"],
   CHARGE_ITEM_MEMORY: ["Extra memory", "GiB"],
   CHARGE_ITEM_TRAFFIC: ["Extra traffic", "GiB"],
+  CHARGE_ITEM_SCHEDULED_BACKUPS: ["Scheduled backups"],
 };
 
 export const ownTenant = () => `tenants/${me().token?.tenant}`;
@@ -86,6 +87,7 @@ function Statement(statement) {
       columns: [
         { title: "Name", cell: NameCell },
         { title: "Item", cell: (line) => ItemCell(line, currency) },
+        { title: "Dates (UTC)", cell: DatesCell },
         { title: "Hours", numeric: true, cell: ({ hours }) => hours },
         { title: "Amount", numeric: true, cell: ({ amount }) => money(amount, currency) },
       ],
@@ -95,15 +97,23 @@ function Statement(statement) {
 }
 
 /** @param {Api.StatementLine} line */
-const NameCell = ({ displayName, resource, soldByProvider }) =>
+const NameCell = ({ displayName, resource, soldByProvider, location }) =>
   html`<strong class="wrap">${displayName || ownId(resource)}</strong><small>${!isCustomer() && resource}</small>
-    <small>${soldByProvider && "Sold separately"}</small>`;
+    <small>${location && short(location)}</small><small>${soldByProvider && "Sold separately"}</small>`;
+
+/** @param {Api.StatementLine} line */
+function DatesCell({ startTime, endTime, correctedMonth }) {
+  const [start, end] = [startTime, endTime].map((time) => time?.slice(0, 16).replace("T", " "));
+  const correction = correctedMonth && `Corrects ${correctedMonth}`;
+  return html`${start}<small>${end !== start && `to ${end}`}</small><small>${correction}</small>`;
+}
 
 /**
  * @param {Api.StatementLine} line
  * @param {string} [currency]
  */
-function ItemCell({ item, plan, quantity, price }, currency) {
+function ItemCell({ item, plan, quantity, price, reason }, currency) {
+  if (item === "CHARGE_ITEM_CREDIT") return html`Credit<small class="wrap">${reason}</small>`;
   const [name, unit] = (item && ITEMS[item]) ?? ["Other"];
   const detail = plan ? ownId(plan) : `${quantity || 0} ${unit ?? ""}`;
   const rate = item === "CHARGE_ITEM_TRAFFIC" ? money(price?.monthly, currency) : describePrice(price, currency);

@@ -2,7 +2,7 @@
 // The price list, which has the prices of everything except plans.
 
 import { useState } from "preact/hooks";
-import { AmountField, api, Card, component, html, Loaded, may, notify, PageHeader } from "../ui/kit.js";
+import { AmountField, api, Card, Checkbox, component, html, Loaded, may, notify, PageHeader } from "../ui/kit.js";
 import { TextField, useApi } from "../ui/kit.js";
 import { Editor, Row } from "./parts/forms.js";
 import { SLOW_MS } from "./parts/pickers.js";
@@ -10,14 +10,15 @@ import { SLOW_MS } from "./parts/pickers.js";
 /** @typedef {import("../ui/kit.js").FormValues} FormValues */
 
 export const PRICE_RULES =
-  "Each started hour is charged, up to the monthly price. A monthly price alone is divided by the hours of the month.";
+  "Each started hour is charged, up to the monthly price. A monthly price alone is divided by the hours of the month. " +
+  "A zero in either field makes it free.";
 
 const ITEMS = /** @type {const} */ ([
   ["volume", "Volume", "For each GiB of a volume or a disk add-on."],
   ["ipv4Address", "IPv4 address", "Floating, or a domain's after its first."],
   ["ipv6Address", "IPv6 address", "For each floating address."],
   ["snapshot", "Snapshot", "For each GiB of a tenant's snapshots and images."],
-  ["backup", "Backup", "For each GiB of the disks. Scheduled backups are free."],
+  ["backup", "Backup", "For each GiB of the disks. Scheduled backups are priced in the plan."],
   ["memory", "Memory", "For each GiB of a memory add-on."],
 ]);
 
@@ -44,6 +45,8 @@ export function PricesPage() {
 const PriceListForm = component((/** @type {{ initial: Api.PriceList }} */ { initial }) => {
   // The etag must be that of the values in the form, not that of a later reload.
   const [held, setHeld] = useState(initial);
+  // It is on by default in the first price list.
+  const isHourly = held.hourlyTrafficAllowance ?? !held.currency;
   /** @param {FormValues} form */
   async function run(form) {
     const priceList = {
@@ -51,6 +54,7 @@ const PriceListForm = component((/** @type {{ initial: Api.PriceList }} */ { ini
       currency: form.text("currency"),
       trafficPerGib: form.text("traffic"),
       volumePool: form.text("pool"),
+      hourlyTrafficAllowance: form.checked("hourly") === isHourly ? undefined : !isHourly,
     };
     for (const [name] of ITEMS) priceList[name] = readPrice(form, name);
     setHeld(await api("SetPriceList", { priceList, etag: held.etag }));
@@ -79,7 +83,16 @@ const PriceListForm = component((/** @type {{ initial: Api.PriceList }} */ { ini
       placeholder: "The node's first",
     }),
   );
+  const allowance = Checkbox({
+    label: "Servers earn their traffic allowance by the hour",
+    name: "hourly",
+    checked: isHourly,
+    hint: "For servers that tenants order. Otherwise each has its plan's whole allowance, however short its life.",
+  });
   const items = ITEMS.map(([name, label, hint]) => PriceFields({ label, name, hint, price: held[name] }));
-  const children = [Card({ children: general }), Card({ title: "Resources", text: PRICE_RULES, children: items })];
+  const children = [
+    Card({ children: [general, allowance] }),
+    Card({ title: "Resources", text: PRICE_RULES, children: items }),
+  ];
   return Editor({ allowed: may("SetPriceList"), confirm: "Save prices", run, children });
 });

@@ -125,9 +125,30 @@ function TenantActions(tenant) {
     may("OrderDomain") && CreateLink("Order VPS", `order?tenant=${id}`),
     may("UpdateTenant") && Button({ label: "Edit", run: () => editTenant(tenant) }),
     may("CreateTenantLink") && Button({ label: "Sign-on link", run: link }),
-    Menu({ name: `Actions for ${id}`, items: [may("DeleteTenant") && { label: "Delete", danger: true, run: remove }] }),
+    Menu({
+      name: `Actions for ${id}`,
+      items: [
+        may("AddCredit") && { label: "Add a credit", run: () => addCredit(tenant.name) },
+        may("DeleteTenant") && { label: "Delete", danger: true, run: remove },
+      ],
+    }),
   ];
 }
+
+/** @param {string} [tenant] */
+const addCredit = (tenant) =>
+  openForm({
+    title: `Add a credit for ${short(tenant)}`,
+    confirm: "Add credit",
+    body: [
+      AmountField({ label: "Amount", name: "amount", placeholder: "", hint: "It cannot be removed again." }),
+      TextField({ label: "Reason", name: "reason", maxLength: 255, hint: "The customer sees it in the statement." }),
+    ],
+    async run(form) {
+      await api("AddCredit", { tenant, amount: form.text("amount"), reason: form.text("reason") });
+      notify("The credit was added to this month's statement.");
+    },
+  });
 
 /**
  * Opens the form for a tenant. One without a name is created.

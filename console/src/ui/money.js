@@ -26,7 +26,7 @@ function millionths(amount) {
 
 /** The whole percent of a limit that an amount takes up. */
 export const percentOf = (amount = "0", limit = "0") =>
-  millionths(limit) ? Number((100n * millionths(amount)) / millionths(limit)) : 100;
+  millionths(limit) ? Math.max(0, Number((100n * millionths(amount)) / millionths(limit))) : 100;
 
 /**
  * An amount that may be left empty. The placeholder is the meaning of an empty field.

@@ -31,10 +31,10 @@ pub(crate) struct SetPricesArgs {
     /// For each GiB of a tenant's volume or of a disk add-on
     #[arg(long = "volume", value_name = "PRICE", value_parser = price)]
     pub(crate) volume_price: Option<PriceChange>,
-    /// For each floating IPv4 address, and each IPv4 address of a domain after its first
+    /// For each floating or unassigned primary IPv4 address, and each IPv4 address of a domain after its first
     #[arg(long, value_name = "PRICE", value_parser = price)]
     pub(crate) ipv4: Option<PriceChange>,
-    /// For each floating IPv6 address
+    /// For each floating or unassigned primary IPv6 address
     #[arg(long, value_name = "PRICE", value_parser = price)]
     pub(crate) ipv6: Option<PriceChange>,
     /// For each GiB of a tenant's snapshot or image
@@ -49,6 +49,10 @@ pub(crate) struct SetPricesArgs {
     /// For each GiB above a plan's traffic allowance, or none
     #[arg(long, value_name = "AMOUNT", value_parser = amount)]
     pub(crate) traffic: Option<String>,
+    /// Let a VPS that its tenant has ordered earn its traffic allowance by the hour, instead of having
+    /// all of it at once [default in the first price list: true]
+    #[arg(long, value_name = "BOOL")]
+    pub(crate) hourly_allowance: Option<bool>,
     /// The storage pool for tenants' new volumes; none for each node's first pool
     #[arg(long, value_name = "POOL", value_parser = parse::or_none(parse::pool))]
     pub(crate) volume_pool: Option<String>,
@@ -67,6 +71,21 @@ pub(crate) enum StatementCommand {
     /// List one month's statements of all tenants that have charges, including deleted tenants
     #[command(after_help = "Example:\n  vpsctl statement list --month 2026-12 --csv > 2026-12.csv")]
     List(StatementArgs),
+    /// Add a line with a negative amount to a tenant's current statement; it cannot be removed
+    #[command(
+        after_help = "Example:\n  vpsctl statement credit acme 4.50 --reason \"Outage on 3 May\""
+    )]
+    Credit {
+        /// The tenant
+        #[arg(value_parser = parse::tenant)]
+        tenant: String,
+        /// The amount, without a sign or a currency
+        #[arg(value_parser = parse::billing::money)]
+        amount: String,
+        /// One line that the tenant sees
+        #[arg(long, value_name = "TEXT")]
+        reason: String,
+    },
 }
 
 #[derive(Args, Debug)]

@@ -70,6 +70,7 @@ pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), E
             return context.gone(&name.plan, &format!("{} is deleted", short(&name.plan)));
         }
     };
+    statement::warn_if_free("this plan", plan.price.as_ref());
     let currency = currency(context, std::slice::from_ref(&plan)).await;
     context.answer(|| json::object(&plan), || pages::plan(&plan, &currency))
 }

@@ -81,8 +81,10 @@ pub(crate) fn statements(all: &[Statement]) -> String {
     blank.map(|(name, _)| name).join(",") + "\r\n" + &rows
 }
 
-fn charge_cells(statement: &Statement, line: &StatementLine) -> [(&'static str, String); 16] {
+fn charge_cells(statement: &Statement, line: &StatementLine) -> [(&'static str, String); 21] {
     let price = line.price.clone().unwrap_or_default();
+    let time =
+        |time: Option<prost_types::Timestamp>| time.map(|it| it.to_string()).unwrap_or_default();
     [
         ("month", statement.month.clone()),
         ("complete", statement.complete.to_string()),
@@ -100,6 +102,11 @@ fn charge_cells(statement: &Statement, line: &StatementLine) -> [(&'static str, 
         ("amount", line.amount.clone()),
         ("currency", statement.currency.clone()),
         ("sold_by_provider", line.sold_by_provider.to_string()),
+        ("start_time", time(line.start_time)),
+        ("end_time", time(line.end_time)),
+        ("location", text(&line.location)),
+        ("corrected_month", line.corrected_month.clone()),
+        ("reason", text(&line.reason)),
     ]
 }
 

@@ -81,6 +81,7 @@ view!(
     Snapshot,
     SshKey,
     Statement,
+    StatementLine,
     Stock,
     Tenant,
     TenantUsageRecord,

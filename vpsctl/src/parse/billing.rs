@@ -63,7 +63,12 @@ pub(crate) fn threshold(text: &str) -> Result<TrafficThreshold, String> {
 
 /// A decimal amount, or an empty string for `none`.
 pub(crate) fn amount(text: &str) -> Result<String, String> {
-    or_none(|text| text.parse::<Money>().map(|it| it.to_string()).map_err(|e| accepted(&e)))(text)
+    or_none(money)(text)
+}
+
+/// A decimal amount.
+pub(crate) fn money(text: &str) -> Result<String, String> {
+    text.parse::<Money>().map(|it| it.to_string()).map_err(|e| accepted(&e))
 }
 
 /// A month, such as `2026-12`.

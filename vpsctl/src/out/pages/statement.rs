@@ -4,7 +4,7 @@ use drover_proto::v1::{ChargeItem, Price, PriceList, Statement};
 
 use super::Page;
 use crate::out::{
-    human::{enum_name, or_dash, short},
+    human::{enum_name, or_dash, short, short_or_dash},
     table::Table,
 };
 
@@ -25,6 +25,7 @@ pub(crate) fn price_list(list: &PriceList) -> String {
     let mut page = Page::default();
     page.line("currency", if list.currency.is_empty() { "not set" } else { &list.currency });
     page.line("volume pool", &list.volume_pool);
+    page.line("allowance", if list.hourly_traffic_allowance() { "by the hour" } else { "whole" });
     format!("{}\n{}", page.text, table.render())
 }
 
@@ -67,6 +68,10 @@ pub(crate) fn statement(statement: &Statement) -> String {
         "HOURS",
         "AMOUNT",
         "ORDERED BY",
+        "LOCATION",
+        "FROM (UTC)",
+        "TO",
+        "NOTE",
     ]);
     for line in &statement.lines {
         table.row(vec![
@@ -80,6 +85,13 @@ pub(crate) fn statement(statement: &Statement) -> String {
             line.hours.to_string(),
             line.amount.clone(),
             if line.sold_by_provider { "provider" } else { "tenant" }.to_owned(),
+            short_or_dash(&line.location),
+            minute(line.start_time),
+            minute(line.end_time),
+            match line.corrected_month.as_str() {
+                "" => or_dash(&line.reason),
+                month => format!("corrects {month}"),
+            },
         ]);
     }
     if statement.lines.is_empty() {
@@ -87,6 +99,11 @@ pub(crate) fn statement(statement: &Statement) -> String {
     } else {
         format!("{}\n{}", page.text, table.render())
     }
+}
+
+/// Such as `2026-12-31T23:59`.
+fn minute(time: Option<prost_types::Timestamp>) -> String {
+    time.map_or_else(|| "-".to_owned(), |time| format!("{:.16}", time.to_string()))
 }
 
 /// Such as `0.01 EUR/hour, at most 5.00 EUR/month`; empty if it is free.
