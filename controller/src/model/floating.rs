@@ -33,14 +33,21 @@ impl World {
         self.floating.by_tenant.of(tenant).count()
     }
 
+    /// The floating addresses of `tenants/{id}`.
+    pub fn floating_addresses_owned_by<'a>(
+        &'a self,
+        tenant: &'a str,
+    ) -> impl Iterator<Item = &'a FloatingAddressRecord> {
+        let ids = self.floating.by_tenant.of(tenant);
+        ids.filter_map(|id| self.floating_addresses.get(id)).map(|row| &row.value)
+    }
+
     /// The floating addresses of `tenants/{id}` that no domain's row lists.
     pub fn unassigned_floating_addresses<'a>(
         &'a self,
         tenant: &'a str,
     ) -> impl Iterator<Item = &'a FloatingAddress> {
-        let rows =
-            self.floating.by_tenant.of(tenant).filter_map(|id| self.floating_addresses.get(id));
-        rows.map(|row| &row.value)
+        self.floating_addresses_owned_by(tenant)
             .filter(|record| record.domain_uid.is_empty() || !record.withdrawing_nodes.is_empty())
             .filter_map(|record| record.floating_address.as_ref())
     }
@@ -64,7 +71,9 @@ impl World {
             self.floating.moving.insert_mut(record.id.clone());
         }
         self.addresses.put_floating(record);
-        self.sales.count_floating_address(record, true);
+        if !is_part_of_domain(record) {
+            self.sales.count_floating_address(record, true);
+        }
         self.floating_addresses.insert_mut(record.id.clone(), row);
     }
 
@@ -80,9 +89,20 @@ impl World {
         }
         self.floating.moving.remove_mut(id);
         self.addresses.remove_floating(&row.value);
-        self.sales.count_floating_address(&row.value, false);
+        if !is_part_of_domain(&row.value) {
+            self.sales.count_floating_address(&row.value, false);
+        }
         Some(row)
     }
+}
+
+pub(crate) fn is_primary(record: &FloatingAddressRecord) -> bool {
+    record.floating_address.as_ref().is_some_and(|floating| floating.primary)
+}
+
+/// Whether it is an assigned primary address, which counts as one of its domain's own.
+pub(crate) fn is_part_of_domain(record: &FloatingAddressRecord) -> bool {
+    is_primary(record) && !record.domain_uid.is_empty()
 }
 
 fn tenant_of(record: &FloatingAddressRecord) -> Option<&String> {

@@ -122,8 +122,10 @@ impl ResourceRow<'_> {
     }
 
     pub(crate) fn number(&self) -> u64 {
-        if let Self::Domain(row) = self {
-            return domain_number(&row.value);
+        match self {
+            Self::Domain(row) => return domain_number(&row.value),
+            Self::FloatingAddress(row) if row.value.number != 0 => return row.value.number,
+            _ => {}
         }
         let created_ms = self.create_time().map_or(0, super::backups::unix_ms);
         number(self.key().1, &created_ms.to_be_bytes())

@@ -11,7 +11,8 @@ use drover_types::{FloatingAddressId, NetworkId, Subnet, TenantId};
 use super::tenancy::{SEPARATOR, whole_tenant};
 use crate::api::errors::invalid;
 use crate::api::validate::{self, private_mtu};
-use crate::model::{DomainRecord, World};
+use crate::model::{DomainRecord, World, is_part_of_domain};
+use crate::workflows::network::floating::primary;
 use crate::workflows::{Refusal, check_in_service};
 
 /// The floating addresses up to which a tenant allocates those that no quota limits. Without a limit,
@@ -154,11 +155,10 @@ pub(in crate::api) fn check_removal(
     Err(Refusal::Forbidden { field: "mac".into(), message })
 }
 
-/// Checks a request for a new floating address, and sets its tenant. A request for a particular
-/// address would reveal its holder, or take a reserved one.
+/// Checks a request for a new floating address, and sets its tenant.
 pub(in crate::api) fn claim_floating(given: &mut FloatingAddress) -> Result<(), Refusal> {
     let Some(own) = owner()? else { return Ok(()) };
-    forbid("floating_address.address", !given.address.is_empty())?;
+    forbid("floating_address.address", !given.address.is_empty() && !given.primary)?;
     claim("floating_address", &given.name, &mut given.tenant, own)
 }
 
@@ -170,6 +170,9 @@ pub(in crate::api) fn check_allocation(
     is_orderable: bool,
 ) -> Result<(), Refusal> {
     let Some(id) = whole_tenant()? else { return Ok(()) };
+    // A request for another address than the domain's would reveal its holder, or take a reserved one.
+    let is_chosen = !given.address.is_empty() && primary::kept_from(world, given).is_none();
+    forbid("floating_address.address", is_chosen)?;
     let is_inside = |domain: &&DomainRecord| {
         let mut nics = domain.spec.iter().flat_map(|spec| &spec.interfaces);
         domain.state() != DomainState::Deleting
@@ -189,9 +192,9 @@ pub(in crate::api) fn check_allocation(
         .tenants
         .get(&id)
         .and_then(|row| row.value.tenant.as_ref()?.quota?.ipv4_addresses);
-    if (given.ipv6 || quota.is_none())
-        && world.floating_address_count(&given.tenant) >= FLOATING_MAX
-    {
+    let counted =
+        world.floating_addresses_owned_by(&given.tenant).filter(|it| !is_part_of_domain(it));
+    if (given.ipv6 || quota.is_none()) && counted.count() >= FLOATING_MAX {
         let message = format!(
             "{} has {FLOATING_MAX} or more floating addresses: ask the provider for another",
             given.tenant

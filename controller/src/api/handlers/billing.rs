@@ -292,7 +292,12 @@ impl Service {
         let choices = Choices {
             without_ipv4: order.without_ipv4,
             without_ipv6: order.without_ipv6,
-            ..validate::choices(&order.location, &order.network, order.add_ons)?
+            primary_addresses: order.primary_addresses.clone(),
+            ..validate::choices(
+                &tenant_order::location(cx, view, order),
+                &order.network,
+                order.add_ons,
+            )?
         };
         let resolved = Order::new(cx.world, &plan, choices)?;
         let mut labels = order.labels.clone();

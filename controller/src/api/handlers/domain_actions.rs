@@ -3,10 +3,10 @@
 use drover_proto::v1::domain_action_service_server::DomainActionService;
 use drover_proto::v1::{
     Domain, EjectMediumRequest, EnterRescueRequest, EnterRescueResponse, InsertMediumRequest,
-    Operation, RestartDomainRequest, SetFirewallRequest, SetHostNameRequest, SetHostNameResponse,
-    SetSystemRequest,
+    Operation, RestartDomainRequest, SetAliasAddressesRequest, SetFirewallRequest,
+    SetHostNameRequest, SetHostNameResponse, SetSystemRequest,
 };
-use drover_types::{CD_DRIVES, GRACE_DEFAULT, GRACE_MAX, HostName};
+use drover_types::{CD_DRIVES, DomainId, GRACE_DEFAULT, GRACE_MAX, HostName};
 use tonic::{Request, Response, Status};
 
 use super::password_hash;
@@ -18,6 +18,7 @@ use crate::api::pipeline::service::Service;
 use crate::api::validate;
 use crate::model::DomainRecord;
 use crate::store::View;
+use crate::workflows::billing::address;
 use crate::workflows::domain::firewall::set_firewall;
 use crate::workflows::domain::host_name::set_host_name;
 use crate::workflows::domain::rescue::{self, RescueImage};
@@ -27,13 +28,6 @@ use crate::workflows::{AcceptedOperation, Context, Refusal, settings};
 
 #[tonic::async_trait]
 impl DomainActionService for Service {
-    async fn set_alias_addresses(
-        &self,
-        _: Request<drover_proto::v1::SetAliasAddressesRequest>,
-    ) -> Result<Response<drover_proto::v1::Domain>, Status> {
-        Err(Status::unimplemented("TODO"))
-    }
-
     async fn restart_domain(
         &self,
         request: Request<RestartDomainRequest>,
@@ -113,10 +107,19 @@ impl DomainActionService for Service {
         let id = validate::domain("name", &request.name)?;
         let firewall = validate::owners_firewall(&request)?;
         self.once(&call, |cx| set_firewall(cx, &id, &firewall, &request.etag)).await?;
-        let row = self.view().get::<DomainRecord>(id.as_str());
-        let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
-        let cluster = self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?;
-        Ok(Response::new(present::domain(&row, &cluster.world, &cluster.observed)))
+        Ok(Response::new(self.changed_domain(&id)?))
+    }
+
+    async fn set_alias_addresses(
+        &self,
+        request: Request<SetAliasAddressesRequest>,
+    ) -> Result<Response<Domain>, Status> {
+        let (call, request) = Call::split(request)?;
+        let id = validate::domain("name", &request.name)?;
+        let network = validate::network_id("network", &request.network)?;
+        let addresses = validate::alias_addresses(&request.addresses)?;
+        self.once(&call, |cx| address::set_aliases(cx, &id, &network, &addresses)).await?;
+        Ok(Response::new(self.changed_domain(&id)?))
     }
 
     async fn set_host_name(
@@ -164,5 +167,15 @@ fn drive(given: u32) -> Result<u32, Refusal> {
     match given <= u32::from(CD_DRIVES) {
         true => Ok(given.max(1)),
         false => Err(invalid("drive", &given.to_string(), &format!("1 to {CD_DRIVES}"))),
+    }
+}
+
+impl Service {
+    /// The domain after a change that this controller has committed.
+    fn changed_domain(&self, id: &DomainId) -> Result<Domain, Fault> {
+        let row = self.view().get::<DomainRecord>(id.as_str());
+        let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
+        let cluster = self.hub.cluster_snapshot(&self.store)?;
+        Ok(present::domain(&row, &cluster.world, &cluster.observed))
     }
 }

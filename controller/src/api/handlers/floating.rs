@@ -6,7 +6,7 @@ use drover_proto::v1::{
     FloatingAddress, GetFloatingAddressRequest, ListFloatingAddressesRequest,
     ListFloatingAddressesResponse, UpdateFloatingAddressRequest,
 };
-use drover_types::FloatingAddressId;
+use drover_types::{DomainId, FloatingAddressId, LocationId, TenantId};
 use tonic::{Request, Response, Status};
 
 use crate::api::access::ordering;
@@ -15,7 +15,7 @@ use crate::api::errors::Fault;
 use crate::api::pipeline::requests::Call;
 use crate::api::pipeline::service::Service;
 use crate::api::{page, validate};
-use crate::model::FloatingAddressRecord;
+use crate::model::{FloatingAddressRecord, World};
 use crate::store::Versioned;
 use crate::workflows::Refusal;
 use crate::workflows::account::{location_or_default, metadata, order};
@@ -38,18 +38,46 @@ impl FloatingAddressService for Service {
         ordering::check_field(&self.view(), "metadata", described.is_some())?;
         ordering::check_field(&self.view(), "location", !request.location.is_empty())?;
         validate::maybe_location("location", &request.location)?;
-        let mut location = request.location;
-        let is_orderable = given.network.is_empty() && ordering::may_order(&self.view());
-        if is_orderable {
+        ordering::check_field(&self.view(), "floating_address.primary", given.primary)?;
+        let (mut location, mut is_orderable) = (request.location, false);
+        if given.network.is_empty() {
             let world = self.cluster_snapshot().await?.world;
-            location = location_or_default(&world, &location)?;
-            given.network = order::default_network(&world, &location).cloned().unwrap_or_default();
+            let domain =
+                DomainId::from_name(&given.domain).ok().and_then(|id| world.domains.get(&id));
+            let domain = domain.map(|row| &row.value);
+            let mut network = match floating::primary::kept_from(&world, &given) {
+                Some((domain, address)) => floating::primary::network_of(domain, address),
+                None => domain.and_then(|domain| order::network_for(&world, domain, given.ipv6)),
+            };
+            is_orderable = network.is_none() && ordering::may_order(&self.view());
+            if let Some(id) = domain.and_then(|domain| world.location_of(domain)) {
+                location = LocationId::name_of(id);
+            }
+            if is_orderable || !location.is_empty() {
+                location = location_or_default(&world, &location)?;
+            }
+            if is_orderable {
+                network = order::floating_network(
+                    &world,
+                    TenantId::bare(&given.tenant),
+                    &location,
+                    given.ipv6,
+                );
+            }
+            given.network = network.cloned().unwrap_or_default();
         }
         let given = validate::floating_address(given)?;
         self.answer_once(&call, |cx, view| {
             tenant_networks::check_allocation(cx.world, &given, is_orderable)?;
-            let txn = floating::create(cx, &id, &given)?
-                .amend(|row: &mut FloatingAddressRecord| row.location.clone_from(&location));
+            if given.primary {
+                check_ordered(cx.world, &given.domain)?;
+            }
+            let txn =
+                floating::create(cx, &id, &given)?.amend(|row: &mut FloatingAddressRecord| {
+                    if row.location.is_empty() {
+                        row.location.clone_from(&location);
+                    }
+                });
             Ok((metadata::attach(cx, view, txn, (&given.tenant, &id.name()), described)?, ()))
         })
         .await?;
@@ -88,6 +116,14 @@ impl FloatingAddressService for Service {
             validate::floating_change(&given, &request.update_mask.unwrap_or_default().paths)?;
         self.once(&call, |cx| {
             tenant_networks::check_floating(cx.world, &id)?;
+            let stored = cx.world.floating_addresses.get(id.as_str());
+            let primary =
+                stored.and_then(|row| row.value.floating_address.as_ref()).filter(|it| it.primary);
+            if let Some((primary, next)) = primary.zip(change.domain.as_ref()) {
+                ordering::check_field(&self.view(), "floating_address.domain", true)?;
+                check_ordered(cx.world, &primary.domain)?;
+                check_ordered(cx.world, next)?;
+            }
             floating::update(cx, &id, &request.etag, &change)
         })
         .await?;
@@ -114,6 +150,11 @@ impl Service {
         let row = self.read().await?.get(id.as_str());
         Ok(present(&row.ok_or_else(|| Refusal::NotFound { name: id.name() })?))
     }
+}
+
+/// The addresses of a domain that the billing system sold stay under its control.
+fn check_ordered(world: &World, domain: &str) -> Result<(), Refusal> {
+    DomainId::from_name(domain).map_or(Ok(()), |id| ordering::check_ordered(world, &id))
 }
 
 fn present(row: &Versioned<FloatingAddressRecord>) -> FloatingAddress {

@@ -80,6 +80,33 @@ pub(in crate::api) fn order(given: &OrderDomainRequest) -> Result<(), Refusal> {
             return Err(invalid("private_networks", name, "each network once"));
         }
     }
+    at_most("primary_addresses", given.primary_addresses.len(), 2)?;
+    for name in &given.primary_addresses {
+        super::floating_address_id("primary_addresses", name)?;
+    }
+    at_most("volumes", given.volumes.len(), drover_types::DISKS_MAX - 1)?;
+    for (index, name) in given.volumes.iter().enumerate() {
+        drover_types::VolumeId::from_name(name).map_err(at("volumes"))?;
+        if given.volumes[..index].contains(name) {
+            return Err(invalid("volumes", name, "each volume once"));
+        }
+    }
+    if given.without_ipv4 && given.without_ipv6 {
+        const WHY: &str = "because the domain has no public address";
+        if given.private_networks.is_empty() {
+            return Err(invalid("private_networks", "", &format!("at least one, {WHY}")));
+        }
+        if !given.network.is_empty() {
+            return Err(invalid("network", &given.network, &format!("none, {WHY}")));
+        }
+        if let count @ 1.. = given.add_ons.unwrap_or_default().ipv4_addresses {
+            return Err(invalid(
+                "add_ons.ipv4_addresses",
+                &count.to_string(),
+                &format!("0, {WHY}"),
+            ));
+        }
+    }
     Ok(())
 }
 

@@ -37,17 +37,19 @@ pub(in crate::api) fn floating_change(
     given: &FloatingAddress,
     paths: &[String],
 ) -> Result<Change, Refusal> {
-    if paths.is_empty() || paths.iter().any(|path| path != "domain" && path != "reverse_dns") {
+    const PATHS: [&str; 3] = ["domain", "reverse_dns", "delete_with_domain"];
+    if paths.is_empty() || paths.iter().any(|path| !PATHS.contains(&path.as_str())) {
         return Err(invalid(
             "update_mask",
             &excerpt(&paths.join(",")),
-            "domain, reverse_dns, or both",
+            &format!("one or more of {}", PATHS.join(", ")),
         ));
     }
     let has = |field: &str| paths.iter().any(|path| path == field);
     Ok(Change {
         domain: has("domain").then(|| domain(given)).transpose()?,
         reverse_dns: has("reverse_dns").then(|| reverse_dns(given)).transpose()?,
+        delete_with_domain: has("delete_with_domain").then_some(given.delete_with_domain),
     })
 }
 

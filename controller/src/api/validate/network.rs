@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use drover_proto::v1::{Network, NetworkInterface};
+use drover_proto::v1::{Network, NetworkInterface, Route};
 use drover_types::{
-    AddressPool, AddressRange, BridgeName, INTERFACES_MAX, InterfaceAddress, MacAddress,
-    ManagedBridge, Mtu, ROUTED_GATEWAY, ROUTED_IPV6_GATEWAY, Vlan, is_ipv6_text,
+    ADDRESSES_MAX, AddressPool, AddressRange, BridgeName, INTERFACES_MAX, InterfaceAddress,
+    MacAddress, ManagedBridge, Mtu, ROUTED_GATEWAY, ROUTED_IPV6_GATEWAY, Vlan, is_ipv6_text,
 };
 
 use super::super::errors::{excerpt, invalid};
@@ -24,6 +24,7 @@ const NAME_SERVERS_MAX: usize = 4;
 /// Each allocation rewrites the network's row, so its lists must stay small.
 const RANGES_MAX: usize = 64;
 const EXCEPTIONS_MAX: usize = 256;
+const ROUTES_MAX: usize = 100;
 
 /// Validates a new domain's interfaces and assigns addresses, which the returned transaction
 /// guards.
@@ -124,6 +125,7 @@ pub(crate) fn network(given: Option<&Network>) -> Result<Network, Refusal> {
         reserved: ranges("network.reserved", &given.reserved, EXCEPTIONS_MAX, &pools)?,
         blocked: ranges("network.blocked", &given.blocked, EXCEPTIONS_MAX, &pools)?,
         macs: macs(&given.macs, &pools)?,
+        routes: routes(&given.routes, &pools)?,
         ..network
     };
     network_mode::check_routed_ipv6(&network)?;
@@ -164,7 +166,7 @@ pub(crate) fn network_update(
     replace! {
         subnet gateway first_address last_address ipv6_subnet ipv6_gateway ipv6_first_address
         ipv6_last_address name_servers mtu ranges reserved blocked macs node_labels dhcp provider_rules
-        allow_any_source; node allow_forwarding forward_seconds
+        allow_any_source routes; node allow_forwarding forward_seconds
     }
     nat::check_update(stored, &next)?;
     // An IPv6 value in an unprefixed field replaces its counterpart.
@@ -243,6 +245,82 @@ fn macs(
         Ok((address.to_string(), mac.parse::<MacAddress>().map_err(at(FIELD))?.to_string()))
     };
     given.iter().map(parse).collect()
+}
+
+/// The routes of a private network, in their canonical form.
+fn routes(given: &[Route], pools: &[NetworkPool]) -> Result<Vec<Route>, Refusal> {
+    at_most("network.routes", given.len(), ROUTES_MAX)?;
+    let mut routes: Vec<Route> = Vec::new();
+    for (index, route) in given.iter().enumerate() {
+        let refuse = |field: &str, value: &str, expected: &str| {
+            Err(invalid(&format!("network.routes[{index}].{field}"), &excerpt(value), expected))
+        };
+        let Some((first, length)) = route_destination(&route.destination) else {
+            let expected = "a unicast subnet without host bits, such as 10.100.0.0/16 or 0.0.0.0/0";
+            return refuse("destination", &route.destination, expected);
+        };
+        let gateway = route.gateway.parse::<InterfaceAddress>().ok();
+        let pool = pools
+            .iter()
+            .map(|pool| pool.pool)
+            .find(|pool| pool.subnet().is_ipv4() == first.is_ipv4());
+        let is_inside = |(gateway, pool): &(InterfaceAddress, AddressPool)| {
+            pool.assignable().contains(&gateway.number())
+        };
+        let Some((gateway, pool)) = gateway.zip(pool).filter(is_inside) else {
+            let expected = "a host address of the network, with the IP version of the destination";
+            return refuse("gateway", &route.gateway, expected);
+        };
+        let destination = format!("{first}/{length}");
+        // A route at least as specific as the subnet's own would make its gateway unreachable.
+        if length >= pool.subnet().prefix_length().into()
+            && first_address(gateway.ip(), length) == first
+        {
+            return refuse(
+                "destination",
+                &destination,
+                "a subnet that does not contain the gateway",
+            );
+        }
+        if routes.iter().any(|other| other.destination == destination) {
+            return refuse("destination", &destination, "each destination once");
+        }
+        routes.push(Route { destination, gateway: gateway.to_string() });
+    }
+    Ok(routes)
+}
+
+/// Unlike a network's subnet, a destination may have any prefix length.
+fn route_destination(text: &str) -> Option<(IpAddr, u32)> {
+    let (address, length) = text.trim().split_once('/')?;
+    let (address, length): (IpAddr, u32) = (address.parse().ok()?, length.parse().ok()?);
+    let is_valid = length <= if address.is_ipv4() { 32 } else { 128 }
+        && first_address(address, length) == address
+        && !address.is_loopback()
+        && !address.is_multicast();
+    is_valid.then_some((address, length))
+}
+
+/// The first address of the prefix with this length.
+fn first_address(address: IpAddr, length: u32) -> IpAddr {
+    match address {
+        IpAddr::V4(ip) => IpAddr::V4((ip.to_bits() & !u32::MAX.unbounded_shr(length)).into()),
+        IpAddr::V6(ip) => IpAddr::V6((ip.to_bits() & !u128::MAX.unbounded_shr(length)).into()),
+    }
+}
+
+/// The addresses of SetAliasAddresses.
+pub(in crate::api) fn alias_addresses(given: &[String]) -> Result<Vec<InterfaceAddress>, Refusal> {
+    at_most("addresses", given.len(), ADDRESSES_MAX - 1)?;
+    let mut addresses = Vec::new();
+    for text in given {
+        let address = text.parse().map_err(at("addresses"))?;
+        if addresses.contains(&address) {
+            return Err(invalid("addresses", &excerpt(text), "each address once"));
+        }
+        addresses.push(address);
+    }
+    Ok(addresses)
 }
 
 /// The name and value of a request field.

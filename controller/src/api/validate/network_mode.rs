@@ -41,6 +41,7 @@ pub(super) fn settings(mut network: Network) -> Result<Network, Refusal> {
         ("tenant", !network.tenant.is_empty(), Private),
         ("encrypted", network.encrypted, Private),
         ("allow_any_source", network.allow_any_source, Private),
+        ("routes", !network.routes.is_empty(), Private),
     ] {
         if is_set && mode != only {
             let [mode, only] =

@@ -2,7 +2,7 @@
 //!
 //! - [`metadata`]: display names, labels and protections
 //! - [`firewall`], [`placement_group`]: settings that several domains share
-//! - [`order`]: the tenant's additions to an order
+//! - [`order`], `order_volumes`: the tenant's additions to an order
 //! - [`volume`]: volumes that outlive their domains
 //! - [`action`]: the operations that a tenant can follow
 
@@ -10,6 +10,7 @@ pub(crate) mod action;
 pub(crate) mod firewall;
 pub(crate) mod metadata;
 pub(crate) mod order;
+mod order_volumes;
 pub(crate) mod placement_group;
 pub(crate) mod volume;
 

@@ -1,16 +1,18 @@
 //! Adds and removes a domain's IP addresses, and sets their reverse DNS names.
 
-use drover_proto::v1::{AddAddressRequest, Address, Contract, EventSeverity, NetworkInterface};
+use drover_proto::v1::{AddAddressRequest, Address, Contract, EventSeverity};
 use drover_types::{
-    ADDRESSES_MAX, DomainId, FieldError, InterfaceAddress, NetworkId, Reason, Rejection,
-    is_ipv6_text,
+    ADDRESSES_MAX, DomainId, FieldError, InterfaceAddress, ManagedBridge, NetworkId, Reason,
+    Rejection, is_ipv6_text,
 };
 
-use crate::model::{DomainRecord, EventRecord, World, ip_addresses, nat};
+use crate::model::{DomainRecord, EventRecord, ip_addresses, nat};
 use crate::store::Txn;
 use crate::workflows::base::checks::{known_domain, require_idle_domain};
 use crate::workflows::base::context::{Context, event_data};
 use crate::workflows::base::refusal::Refusal;
+pub(crate) use crate::workflows::network::interface::add_to_interface;
+use crate::workflows::network::interface::take_from_interface;
 use crate::workflows::network::{Addressing, prefixes};
 
 /// The reverse DNS names of one domain. An IPv6 prefix has too many addresses to be the limit.
@@ -57,27 +59,54 @@ pub fn add(
     ))
 }
 
-pub(super) fn added_event(cx: &Context<'_>, domain: &DomainRecord, address: &str) -> EventRecord {
-    event(cx, domain, Reason::AddressAdded, address, format!("added {address}"))
+/// Replaces a domain's addresses in a private network, except for the first of each IP version.
+///
+/// # Errors
+/// The domain is busy or has no interface in that network, or an address is unavailable.
+pub fn set_aliases(
+    cx: &Context<'_>,
+    id: &DomainId,
+    network: &NetworkId,
+    wanted: &[InterfaceAddress],
+) -> Result<Txn, Refusal> {
+    let row = require_idle_domain(cx, id)?;
+    let (mut domain, name) = (row.value.clone(), network.name());
+    let mut nics = domain.spec.iter_mut().flat_map(|spec| &mut spec.interfaces);
+    let nic = nics.find(|nic| nic.network == name && ManagedBridge::is_private(&nic.bridge));
+    let expected = "a PRIVATE network in which the domain has an interface";
+    let nic = nic.ok_or_else(|| FieldError::new("network", &name, expected))?;
+    let first = |ipv6| nic.addresses.iter().find(|own| is_ipv6_text(own) == ipv6);
+    let aliases = nic.addresses.iter().filter(|own| first(is_ipv6_text(own)) != Some(*own));
+    let aliases: Vec<InterfaceAddress> = aliases.flat_map(|own| own.parse()).collect();
+    let most = ADDRESSES_MAX - (nic.addresses.len() - aliases.len());
+    if wanted.len() > most {
+        return Err(FieldError::new("addresses", wanted.len(), format!("at most {most}")).into());
+    }
+    let (mut txn, mut addressing) = (Txn::new(), Addressing::new(cx));
+    for old in aliases.iter().filter(|old| !wanted.contains(old)).map(ToString::to_string) {
+        take_from_interface(cx.world, nic, &old);
+        txn =
+            txn.put(&event(cx, &row.value, Reason::AddressRemoved, &old, format!("removed {old}")));
+    }
+    for new in wanted.iter().filter(|new| !aliases.contains(new)) {
+        let added =
+            addressing.another(nic, network, Some(*new), false).map_err(|mut refusal| {
+                if let Refusal::Invalid { field, .. } = &mut refusal {
+                    "addresses".clone_into(field);
+                }
+                refusal
+            })?;
+        add_to_interface(cx.world, nic, &added);
+        txn = txn.put(&added_event(cx, &row.value, &added.address));
+    }
+    if domain == row.value {
+        return Ok(Txn::new());
+    }
+    Ok(Txn::new().term_is(cx.term).unchanged(row).put(&domain).and(txn).and(addressing.finish()))
 }
 
-/// Lists an allocated address in an interface.
-pub(crate) fn add_to_interface(world: &World, nic: &mut NetworkInterface, added: &Address) {
-    // The first address of an IP version determines the route.
-    match is_ipv6(&added.address) {
-        version if nic.addresses.iter().any(|address| is_ipv6(address) == version) => {}
-        true => {
-            (nic.ipv6_prefix_length, nic.ipv6_gateway) =
-                (added.prefix_length, added.gateway.clone())
-        }
-        false => (nic.prefix_length, nic.gateway) = (added.prefix_length, added.gateway.clone()),
-    }
-    nic.addresses.push(added.address.clone());
-    nic.addresses.sort_by_key(|address| is_ipv6(address));
-    if added.network != nic.network {
-        nic.from_other_networks.push(added.clone());
-    }
-    prefixes::update(world, nic);
+pub(super) fn added_event(cx: &Context<'_>, domain: &DomainRecord, address: &str) -> EventRecord {
+    event(cx, domain, Reason::AddressAdded, address, format!("added {address}"))
 }
 
 /// Removes an address from a domain, with its IPv6 prefix and their reverse DNS names.
@@ -106,9 +135,7 @@ pub(super) fn release(
         .flat_map(|spec| &mut spec.interfaces)
         .filter(|nic| nic.addresses.contains(address))
     {
-        nic.addresses.retain(|stored| stored != address);
-        nic.from_other_networks.retain(|other| other.address != *address);
-        prefixes::update(cx.world, nic);
+        take_from_interface(cx.world, nic, address);
         // Anti-spoofing does not check an interface without addresses.
         if nic.addresses.len() == nic.from_other_networks.len() {
             let message = format!(
@@ -116,13 +143,6 @@ pub(super) fn release(
                  one first"
             );
             return Err(Refusal::precondition(before.id().name(), Reason::LastAddress, message));
-        }
-        // The first remaining address of this IP version determines the route.
-        let first = nic.addresses.iter().find(|stored| is_ipv6(stored) == is_ipv6(address));
-        let other = nic.from_other_networks.iter().find(|other| Some(&other.address) == first);
-        if first.is_none() || other.is_some() {
-            let gateway = if is_ipv6(address) { &mut nic.ipv6_gateway } else { &mut nic.gateway };
-            *gateway = other.map(|other| other.gateway.clone()).unwrap_or_default();
         }
     }
     Ok(note_removal(cx, &before, domain, address))
@@ -253,8 +273,4 @@ fn is_in_prefix(domain: &DomainRecord, address: InterfaceAddress) -> bool {
 
 fn parse(text: &str) -> Result<InterfaceAddress, FieldError> {
     text.parse().map_err(|rejection: Rejection| rejection.at("address"))
-}
-
-fn is_ipv6(address: &str) -> bool {
-    is_ipv6_text(address)
 }

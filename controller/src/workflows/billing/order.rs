@@ -4,19 +4,26 @@
 //! staff can change them for one domain. Its provider rules and its backup and failover policies are
 //! read from the plan version that the contract names.
 
+use std::collections::BTreeSet;
+
 use drover_proto::v1::{AddOns, Contract, Disk, DomainSpec, Plan, RestartPolicy};
-use drover_types::{DiskBytes, FieldError, LocationId, MemoryBytes, PlanId, Rejection};
+use drover_types::{
+    DiskBytes, FieldError, FloatingAddressId, LocationId, MemoryBytes, PlanId, Rejection,
+};
 use jiff::tz::Offset;
 
 use super::plan;
 use super::supply::Supply;
-use crate::model::{NodeRecord, PlanRecord, World};
+use crate::model::{FloatingAddressRecord, NodeRecord, PlanRecord, World};
 use crate::scheduler::LOCATION_LABEL;
+use crate::store::Versioned;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::AcceptedOperation;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::domain::create::{NewDomain, create_domain};
-use crate::workflows::network::Addressing;
+use crate::workflows::network::{Addressing, floating};
+
+pub(crate) const PRIMARY_FIELD: &str = "primary_addresses";
 
 /// A customer's validated choices, in addition to the plan.
 #[derive(Clone, Debug, Default)]
@@ -31,6 +38,18 @@ pub struct Choices {
     pub without_ipv4: bool,
     /// The first interface gets no IPv6 address.
     pub without_ipv6: bool,
+    /// The tenant's own, as `floatingAddresses/{id}`.
+    pub primary_addresses: Vec<String>,
+}
+
+impl Choices {
+    pub(super) fn is_without(&self, ipv6: bool) -> bool {
+        if ipv6 { self.without_ipv6 } else { self.without_ipv4 }
+    }
+
+    fn has_public_interface(&self) -> bool {
+        !(self.without_ipv4 && self.without_ipv6)
+    }
 }
 
 /// A plan with the choices and their defaults applied.
@@ -63,6 +82,9 @@ impl<'a> Order<'a> {
             }
         }
         let sizes = sizes(plan, choices.add_ons)?;
+        if !choices.has_public_interface() {
+            return Ok(Self { plan, choices, sizes });
+        }
         // A location's network would give a NAT plan a dedicated address.
         let location = location.filter(|_| plan.nat_ports == 0);
         let defaults =
@@ -103,16 +125,45 @@ impl<'a> Order<'a> {
         mut new: NewDomain,
     ) -> Result<AcceptedOperation, Refusal> {
         let Choices { location, network, add_ons, .. } = &self.choices;
-        let nodes = nodes_in(cx.world, LocationId::in_name(location));
-        let supply = Supply::find(cx, network, self.plan.ipv6_prefix_length(), nodes)?;
-        let mut addressing = Addressing::new(cx);
-        let first = supply.interface(cx, &mut addressing, &self.choices)?;
+        let (primary, mut addressing) = (self.primary_addresses(cx.world)?, Addressing::new(cx));
+        let mut public = None;
+        if self.choices.has_public_interface() {
+            let nodes = nodes_in(cx.world, LocationId::in_name(location));
+            let supply = Supply::find(cx, network, self.plan.ipv6_prefix_length(), nodes)?;
+            public = Some(supply.interface(cx, &mut addressing, &self.choices, &primary)?);
+        }
         for nic in &mut new.spec.interfaces {
             addressing.interface("private_networks", nic)?;
         }
-        new.spec.interfaces.insert(0, first);
+        new.spec.interfaces.splice(..0, public);
         new.addresses = addressing.finish();
-        create_with_contract(cx, new, self.plan, *add_ons, 0)
+        let accepted = create_with_contract(cx, new, self.plan, *add_ons, 0)?;
+        let txn = floating::primary::give_to_new(cx, PRIMARY_FIELD, accepted.txn, &primary)?;
+        Ok(AcceptedOperation { txn, ..accepted })
+    }
+
+    fn primary_addresses<'w>(
+        &self,
+        world: &'w World,
+    ) -> Result<Vec<&'w Versioned<FloatingAddressRecord>>, Refusal> {
+        let (mut rows, mut versions) = (Vec::new(), BTreeSet::new());
+        for name in &self.choices.primary_addresses {
+            let row = world.floating_addresses.get(FloatingAddressId::bare(name));
+            let row = row.ok_or_else(|| Refusal::NotFound { name: name.clone() })?;
+            let expected = match row.value.floating_address.as_ref().filter(|it| it.primary) {
+                None => "a primary address: assign a floating one after the order",
+                Some(it) if !versions.insert(it.ipv6) => "at most one address of each IP version",
+                Some(it) if self.choices.is_without(it.ipv6) => {
+                    "an IP version that the order does not omit"
+                }
+                Some(_) => {
+                    rows.push(row);
+                    continue;
+                }
+            };
+            return Err(Rejection::new(name, expected).at(PRIMARY_FIELD).into());
+        }
+        Ok(rows)
     }
 }
 

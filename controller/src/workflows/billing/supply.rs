@@ -9,10 +9,12 @@ use drover_proto::v1::{Address, Network, NetworkInterface, NetworkMode, NodeStat
 use drover_types::{NetworkId, Rejection};
 
 use super::address::add_to_interface;
-use crate::model::{NetworkNeeds, NetworkPool, NodeRecord, network_pools};
+use super::order::PRIMARY_FIELD;
+use crate::model::{FloatingAddressRecord, NetworkNeeds, NetworkPool, NodeRecord, network_pools};
+use crate::store::Versioned;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::network::{Addressing, FreeAddresses};
+use crate::workflows::network::{Addressing, FreeAddresses, floating};
 
 /// The networks from which an interface gets its addresses.
 pub(super) struct Supply<'a> {
@@ -82,29 +84,37 @@ impl<'a> Supply<'a> {
         }
     }
 
-    /// Allocates a new interface with this many additional IPv4 addresses.
+    /// Allocates a new interface. Primary addresses take the place of new ones.
     pub(super) fn interface(
         &self,
         cx: &Context<'_>,
         addressing: &mut Addressing<'_>,
         choices: &super::order::Choices,
+        primary: &[&Versioned<FloatingAddressRecord>],
     ) -> Result<NetworkInterface, Refusal> {
         let network = self.network.name.clone();
         let mut nic = NetworkInterface { network, ..NetworkInterface::default() };
+        let allocates = |ipv6: bool| {
+            let mut given = primary.iter().flat_map(|row| &row.value.floating_address);
+            given.all(|given| given.ipv6 != ipv6) && !choices.is_without(ipv6)
+        };
         addressing.interface_from("domain.spec.interfaces[0]", &mut nic, |pool| {
-            self.uses(pool)
-                && !if pool.is_ipv4() { choices.without_ipv4 } else { choices.without_ipv6 }
+            self.uses(pool) && allocates(!pool.is_ipv4())
         })?;
+        for row in primary {
+            floating::primary::add(cx, addressing, PRIMARY_FIELD, &mut nic, &row.value)?;
+        }
         for _ in 0..choices.add_ons.ipv4_addresses {
             self.add_ipv4(cx, addressing, &mut nic)?;
         }
-        if !self.prefix_networks.is_empty() && !choices.without_ipv6 {
+        if !self.prefix_networks.is_empty() && allocates(true) {
             self.add_prefix(cx, addressing, &mut nic)?;
         }
         // Anti-spoofing does not restrict an interface without addresses.
         if nic.addresses.is_empty() {
             let field = if choices.without_ipv4 { "without_ipv4" } else { "without_ipv6" };
-            let expected = "the default, because the server would have no public address";
+            let expected = "false, because the network has no other IP version: for a server without a \
+                            public address, set both without_ipv4 and without_ipv6";
             return Err(drover_types::Rejection::new(true, expected).at(field).into());
         }
         Ok(nic)

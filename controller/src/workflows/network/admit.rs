@@ -13,7 +13,8 @@ use crate::workflows::base::refusal::Refusal;
 ///
 /// # Errors
 /// An agent is too old, a node is not in an added network, a private network belongs to
-/// another tenant, or the subnets of two interfaces would overlap.
+/// another tenant, the subnets of two interfaces would overlap, or a domain would lose or give away a
+/// primary address.
 pub fn admit(cx: &Context<'_>, mut txn: Txn) -> Result<Txn, Refusal> {
     for domain in txn.records::<DomainRecord>().collect::<Vec<_>>() {
         let before = cx.world.domains.get(&domain.id()).map(|row| &row.value);
@@ -23,6 +24,7 @@ pub fn admit(cx: &Context<'_>, mut txn: Txn) -> Result<Txn, Refusal> {
         let Some(before) = before else { continue };
         check_nodes(cx, before, &domain)?;
         txn = history::note_change(cx, txn, before, &domain);
+        txn = floating::primary::follow(cx, txn, before, &domain)?;
         if tenant_of(before) != tenant_of(&domain) {
             txn = floating::take_all(cx, txn, before).amend(|written: &mut DomainRecord| {
                 if written.id == domain.id {

@@ -21,12 +21,14 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use drover_proto::v1::{Address, CreateDomainRequest, DomainSpec, Network, NetworkInterface};
+use drover_proto::v1::{
+    Address, CreateDomainRequest, DomainSpec, FloatingAddress, Network, NetworkInterface,
+};
 use drover_types::{
     ADDRESSES_MAX, InterfaceAddress, MacAddress, ManagedBridge, NetworkId, Reason, Rejection,
 };
 
-use super::{node_addresses, prefixes, write_cluster};
+use super::{interface, node_addresses, prefixes, write_cluster};
 use crate::model::{AddressUser, NetworkPool, Segment, network_pools};
 use crate::store::Txn;
 use crate::workflows::base::context::Context;
@@ -156,6 +158,8 @@ impl<'a> Addressing<'a> {
         addresses.sort_by_key(|address| !address.is_ipv4());
         completed.addresses = addresses.iter().map(ToString::to_string).collect();
         prefixes::update(self.cx.world, &mut completed);
+        interface::drop_unused_gateways(&mut completed);
+        interface::copy_routes(self.cx.world, &mut completed);
         *nic = completed;
         Ok(())
     }
@@ -218,6 +222,31 @@ impl<'a> Addressing<'a> {
         self.check_unused(FIELD, network.into(), pool.host_bits, address)?;
         self.take(network.into(), address);
         Ok(address)
+    }
+
+    /// Checks that an interface can get a primary address, and returns that with its route.
+    pub(super) fn primary(
+        &mut self,
+        field: &str,
+        nic: &NetworkInterface,
+        primary: &FloatingAddress,
+    ) -> Result<Address, Refusal> {
+        let name = primary.network.clone();
+        let mut blank = NetworkInterface { network: name.clone(), ..NetworkInterface::default() };
+        let (network, pools) = self.complete(field, &mut blank)?;
+        let refuse = |expected: &str| Rejection::new(&primary.name, expected).at(field);
+        if !self.is_same_segment(network.into(), nic.into()) {
+            return Err(
+                refuse(&format!("an address on the bridge and VLAN of {}", nic.network)).into()
+            );
+        }
+        let address = primary.address.parse().map_err(|why: Rejection| why.at(field))?;
+        let pool = pool_for(&pools, Some(address), false).map_err(refuse)?;
+        self.follow_fixed_mac(field, network, address, &mut nic.mac.parse().ok())?;
+        self.check_only_user(field, nic.into(), pool.host_bits, address, &primary.name)?;
+        self.take(nic.into(), address);
+        let (prefix_length, gateway) = pool.route();
+        Ok(Address { address: address.to_string(), network: name, prefix_length, gateway })
     }
 
     /// The number of addresses or IPv6 prefixes of a pool that can be allocated automatically.
@@ -370,6 +399,18 @@ impl<'a> Addressing<'a> {
         host_bits: u32,
         address: InterfaceAddress,
     ) -> Result<(), Refusal> {
+        self.check_only_user(field, segment, host_bits, address, "")
+    }
+
+    /// Checks that nothing but the resource with the name `own` has the address.
+    fn check_only_user(
+        &self,
+        field: &str,
+        segment: Segment<'_>,
+        host_bits: u32,
+        address: InterfaceAddress,
+        own: &str,
+    ) -> Result<(), Refusal> {
         let world = self.cx.world;
         let blocks = |id: &&NetworkId| {
             let network = world.network(&id.name()).filter(|network| !network.blocked.is_empty());
@@ -381,7 +422,7 @@ impl<'a> Addressing<'a> {
         }
         let (users, number) =
             (world.addresses.users_around(segment, host_bits, address), address.number());
-        let user = match users.iter().find_map(AddressUser::owner) {
+        let user = match users.iter().filter_map(AddressUser::owner).find(|name| name != own) {
             Some(owner) => owner,
             None if self.is_orphan_address(segment, host_bits, number) => "an orphan".to_owned(),
             None if self.is_node_address(segment, host_bits, number) => "a node".to_owned(),

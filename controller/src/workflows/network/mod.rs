@@ -3,6 +3,7 @@
 //! - `allocate`: chooses and checks the addresses of interfaces
 //! - `admit`: the checks of every transaction that changes a domain's networking
 //! - [`floating`]: addresses that move between domains
+//! - `interface`: the gateways and routes that follow an interface's addresses
 //! - `overlap`: subnets that collide on one domain
 //! - `prefixes`: the IPv6 prefixes and NAT ranges of routed interfaces
 //! - `shared_addresses`, `port_forwards`: NAT networks, whose mapping is in `model/nat.rs`
@@ -14,6 +15,7 @@ mod admit;
 mod allocate;
 pub mod floating;
 pub mod history;
+pub(crate) mod interface;
 mod node_addresses;
 pub(crate) mod overlap;
 pub(crate) mod port_forwards;

@@ -1,9 +1,9 @@
-//! Copies a changed network's gateways, name servers and MTU into its domains' interfaces.
+//! Copies a changed network's gateways, name servers, routes and MTU into its domains' interfaces.
 
 use drover_proto::v1::{Network, NetworkInterface};
 use drover_types::is_ipv6_text;
 
-use super::prefixes;
+use super::{interface, prefixes};
 use crate::model::{DomainRecord, World, nat, network_pools};
 
 /// The MTU is part of a guest's device state, so it changes only if the guest `is_cold`.
@@ -23,6 +23,11 @@ pub(crate) fn interfaces(world: &World, domain: &mut DomainRecord, is_cold: bool
             if let Some(network) = changed(other.map_or(&nic.network, |other| &other.network)) {
                 route(nic, &address, network);
             }
+        }
+        interface::copy_routes(world, nic);
+        // Earlier releases stored such gateways, which kept the guest from starting.
+        if is_cold && !nic.network.is_empty() {
+            interface::drop_unused_gateways(nic);
         }
     }
     if let Some(spec) = &mut domain.spec {

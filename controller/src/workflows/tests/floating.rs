@@ -51,7 +51,7 @@ fn allocate(sim: &mut SimCluster, id: &str, given: &FloatingAddress) -> Result<(
 }
 
 fn assign(sim: &mut SimCluster, id: &str, domain: &str) -> Result<(), String> {
-    let change = Change { domain: Some(domain.into()), reverse_dns: None };
+    let change = Change { domain: Some(domain.into()), ..Change::default() };
     call(sim, |cx| floating::update(cx, &FloatingAddressId::trusted(id), "", &change))
 }
 

@@ -1,9 +1,11 @@
 //! Floating addresses: their creation, change and deletion. `moves` passes them between domains.
 //!
 //! A floating address has a row of its own, which keeps it allocated. That row names the domain that
-//! is to have the address, and the domain's row lists it from the moment that it does.
+//! is to have the address, and the domain's row lists it from the moment that it does. A
+//! `primary` one has the same row, but is an ordinary address of its domain.
 
 mod moves;
+pub(crate) mod primary;
 
 use drover_proto::v1::{EventSeverity, FloatingAddress, FloatingAddressState, NetworkMode};
 use drover_types::{DomainId, FloatingAddressId, Reason, Rejection};
@@ -12,7 +14,7 @@ pub(crate) use self::moves::steps;
 pub(crate) use self::moves::{is_foreign, take};
 pub(super) use self::moves::{take_all, target};
 use super::Addressing;
-use crate::model::{Amounts, EventRecord, FloatingAddressRecord};
+use crate::model::{Amounts, EventRecord, FloatingAddressRecord, is_primary};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{check_etag, etag};
 use crate::workflows::base::context::Context;
@@ -27,6 +29,8 @@ pub struct Change {
     pub domain: Option<String>,
     /// Empty to remove the name.
     pub reverse_dns: Option<String>,
+    /// Only for a primary address.
+    pub delete_with_domain: Option<bool>,
 }
 
 /// Allocates a floating address from a validated request.
@@ -49,10 +53,15 @@ pub fn create(
         return Err(rejection.at("floating_address.network").into());
     }
     let mut addressing = Addressing::new(cx);
-    let address = addressing.floating(network, given.address.parse().ok(), given.ipv6)?;
-    let amounts = if address.is_ipv4() { Amounts::IPV4_ADDRESS } else { Amounts::default() };
+    let kept = primary::kept_from(cx.world, given);
+    let address = match kept {
+        Some((_, address)) => address,
+        None => addressing.floating(network, given.address.parse().ok(), given.ipv6)?,
+    };
+    let is_counted = address.is_ipv4() && kept.is_none();
+    let amounts = if is_counted { Amounts::IPV4_ADDRESS } else { Amounts::default() };
     let guards = quota::claim(cx, addressing.finish(), &given.tenant, amounts)?;
-    let record = FloatingAddressRecord {
+    let mut record = FloatingAddressRecord {
         id: id.to_string(),
         floating_address: Some(FloatingAddress {
             name: id.name(),
@@ -60,6 +69,7 @@ pub fn create(
             address: address.to_string(),
             ipv6: !address.is_ipv4(),
             tenant: given.tenant.clone(),
+            primary: given.primary,
             create_time: Some(timestamp(cx.now.wall_ms)),
             ..FloatingAddress::default()
         }),
@@ -67,8 +77,14 @@ pub fn create(
         vlan: network.vlan,
         ..FloatingAddressRecord::default()
     };
-    let change =
-        Change { domain: Some(given.domain.clone()), reverse_dns: Some(given.reverse_dns.clone()) };
+    if let Some((domain, _)) = kept {
+        primary::keep(cx.world, &mut record, domain)?;
+    }
+    let change = Change {
+        domain: Some(given.domain.clone()),
+        reverse_dns: Some(given.reverse_dns.clone()).filter(|name| !name.is_empty()),
+        delete_with_domain: Some(given.delete_with_domain),
+    };
     let txn = write(cx, record, &change)?.absent::<FloatingAddressRecord>(id.as_str());
     Ok(txn.and(guards))
 }
@@ -103,8 +119,15 @@ fn write(
         floating.reverse_dns.clone_from(name);
         others = others.put(&reverse_dns_event(cx, floating, name));
     }
-    if let Some(name) = change.domain.as_ref().filter(|name| is_stale || **name != floating.domain)
-    {
+    floating.delete_with_domain = change.delete_with_domain.unwrap_or(floating.delete_with_domain);
+    if floating.delete_with_domain && !floating.primary {
+        let rejection = Rejection::new(true, "false, unless the address is primary");
+        return Err(rejection.at("floating_address.delete_with_domain").into());
+    }
+    let moves_to = change.domain.as_ref().filter(|name| is_stale || **name != floating.domain);
+    if is_primary(&record) {
+        others = others.and(primary::change(cx, &mut record, moves_to)?);
+    } else if let Some(name) = moves_to {
         others = moves::begin(cx, others, &mut record, DomainId::from_name(name).ok().as_ref())?;
     }
     Ok(Txn::new().term_is(cx.term).put(&record).and(others))

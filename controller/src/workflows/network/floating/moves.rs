@@ -5,12 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use drover_proto::v1::{DomainState, EventSeverity};
+use drover_proto::v1::{DomainState, EventSeverity, FloatingAddress};
 use drover_types::{DomainId, NodeId, Reason, Rejection};
 
-use super::event;
+use super::{event, primary};
 use crate::model::{
-    DomainRecord, EventRecord, FloatingAddressRecord, HeldFloatingAddress, World, tenant_name,
+    DomainRecord, EventRecord, FloatingAddressRecord, HeldFloatingAddress, World, is_primary,
+    provider_addresses, tenant_name,
 };
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{known_domain, wrong_state};
@@ -49,7 +50,8 @@ pub(super) fn begin(
     };
     let row = known_domain(cx, id)?;
     let holder = with_address(cx, record, &row.value)?;
-    if cx.world.floating_addresses_of(&row.value).count() >= PER_DOMAIN_MAX {
+    let others = cx.world.floating_addresses_of(&row.value);
+    if others.filter(|other| !is_primary(&other.value)).count() >= PER_DOMAIN_MAX {
         return Err(unfit(
             id,
             format!("a domain with fewer than {PER_DOMAIN_MAX} floating addresses"),
@@ -63,10 +65,13 @@ pub(super) fn begin(
     })
 }
 
-/// Unassigns the addresses of a domain that is deleted or leaves its tenant. The caller writes the
-/// domain's row.
+/// Unassigns the addresses of a domain that is deleted or leaves its tenant, and releases the primary
+/// ones that end with it. The caller writes the domain's row.
 pub(crate) fn take_all(cx: &Context<'_>, txn: Txn, domain: &DomainRecord) -> Txn {
     cx.world.floating_addresses_of(domain).fold(txn, |txn, row| {
+        if primary::ends_with(cx.world, &row.value, domain) {
+            return txn.unchanged(row).delete::<FloatingAddressRecord>(row.value.id.clone());
+        }
         let mut record = row.value.clone();
         take(cx, txn, &mut record, domain).unchanged(row).put(&record)
     })
@@ -79,8 +84,12 @@ pub(crate) fn is_foreign(
     record: &FloatingAddressRecord,
     domain: &DomainRecord,
 ) -> bool {
-    let tenant = record.floating_address.as_ref().map(|floating| &floating.tenant);
-    tenant != Some(&tenant_name(domain)) || is_claimed(world, record)
+    let Some(floating) = &record.floating_address else { return true };
+    floating.tenant != tenant_name(domain)
+        || match floating.primary {
+            true => provider_addresses(domain).all(|own| *own != floating.address),
+            false => is_claimed(world, record),
+        }
 }
 
 /// Whether an interface has the address as its own.
@@ -100,6 +109,9 @@ pub(crate) fn take(
     domain: &DomainRecord,
 ) -> Txn {
     direct(record, None);
+    if is_primary(record) {
+        return txn.put(&moved(cx, record));
+    }
     let Some(stored) =
         domain.floating_addresses.iter().find(|floating_address| floating_address.id == record.id)
     else {
@@ -172,18 +184,7 @@ fn with_address(
     domain: &DomainRecord,
 ) -> Result<DomainRecord, Refusal> {
     let (floating, id) = (record.floating_address.clone().unwrap_or_default(), domain.id());
-    if tenant_name(domain) != floating.tenant {
-        return Err(unfit(
-            &id,
-            match floating.tenant.as_str() {
-                "" => "a domain without a tenant, because the address has none".to_owned(),
-                tenant => format!("a domain of {tenant}, which owns the address"),
-            },
-        ));
-    }
-    if domain.state() == DomainState::Deleting {
-        return Err(wrong_state(&id, domain, ""));
-    }
+    check_holder(&floating, domain)?;
     if is_claimed(cx.world, record) {
         let message = format!(
             "{} went to a domain before a cluster restore: delete {}",
@@ -213,17 +214,38 @@ fn with_address(
     Ok(holder)
 }
 
-fn unfit(id: &DomainId, expected: String) -> Refusal {
+/// Only a domain of the address's owner can have it.
+pub(super) fn check_holder(
+    floating: &FloatingAddress,
+    domain: &DomainRecord,
+) -> Result<(), Refusal> {
+    let id = domain.id();
+    if tenant_name(domain) != floating.tenant {
+        return Err(unfit(
+            &id,
+            match floating.tenant.as_str() {
+                "" => "a domain without a tenant, because the address has none".to_owned(),
+                tenant => format!("a domain of {tenant}, which owns the address"),
+            },
+        ));
+    }
+    if domain.state() == DomainState::Deleting {
+        return Err(wrong_state(&id, domain, ""));
+    }
+    Ok(())
+}
+
+pub(super) fn unfit(id: &DomainId, expected: String) -> Refusal {
     Rejection::new(id.name(), expected).at("floating_address.domain").into()
 }
 
-fn direct(record: &mut FloatingAddressRecord, to: Option<&DomainRecord>) {
+pub(super) fn direct(record: &mut FloatingAddressRecord, to: Option<&DomainRecord>) {
     let (name, uid) = to.map(|domain| (domain.id().name(), domain.uid.clone())).unwrap_or_default();
     (record.floating_address.get_or_insert_default().domain, record.domain_uid) = (name, uid);
 }
 
 /// The event for an address that has left a domain, or has reached the one that `record` names.
-fn moved(cx: &Context<'_>, record: &FloatingAddressRecord) -> EventRecord {
+pub(super) fn moved(cx: &Context<'_>, record: &FloatingAddressRecord) -> EventRecord {
     let floating = record.floating_address.clone().unwrap_or_default();
     let message = match floating.domain.as_str() {
         "" => format!("no domain has {}", floating.address),
