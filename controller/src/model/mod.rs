@@ -50,6 +50,7 @@ pub(crate) use backups::BackupSummary;
 pub use backups::{BackupKey, Backups, backup_key, backup_ms, content_of, is_future, is_refused};
 pub(crate) use bridge_ports::CrowdedBridges;
 pub use desired_revisions::DesiredRevisions;
+pub(crate) use floating::{is_part_of_domain, is_primary};
 pub(crate) use hardware::{
     FIRST_HOT_PLUG_SLOT, HardwareNeeds, awaits_hot_add, boots_cd_first, bridge_mtu, node_cpu,
 };
@@ -64,7 +65,7 @@ pub(crate) use paravirtual::is_paravirtual;
 pub(crate) use progress::BASE_UPDATES;
 pub(crate) use records::machines;
 pub use records::*;
-pub(crate) use resources::{ResourceKind, ResourceRow, number};
+pub(crate) use resources::{ResourceKind, ResourceRow, domain_number, number};
 pub(crate) use routes::{has_routes, one_node_routing, receives_subnets, subnets, subnets_node};
 pub use sales::{Amounts, Collection, Sales, disk_bytes};
 pub use world::{Rows, World};

@@ -244,6 +244,10 @@ fn own_ipv4(nic: &NetworkInterface) -> Vec<String> {
     nic.addresses.iter().filter(is_own).cloned().collect()
 }
 
+fn is_private(nic: &NetworkInterface) -> bool {
+    drover_types::ManagedBridge::is_private(&nic.bridge)
+}
+
 /// Releases the newest addresses for a lower number of add-ons, as far as the domain has too many.
 fn release_addresses(
     cx: &Context<'_>,
@@ -251,7 +255,11 @@ fn release_addresses(
     (had, now): (u32, u32),
     released: &mut Vec<String>,
 ) -> Result<Txn, Refusal> {
-    let nic = domain.spec.as_ref().and_then(|spec| spec.interfaces.first());
+    let nic = domain
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.interfaces.first())
+        .filter(|nic| !is_private(nic));
     let surplus = nic.map(own_ipv4).unwrap_or_default().into_iter().skip(1 + now as usize);
     released.extend(surplus.rev().take(had.saturating_sub(now) as usize));
     let mut events = Txn::new();
@@ -273,17 +281,19 @@ fn add_addresses(
     let nic = domain.spec.as_mut().and_then(|spec| spec.interfaces.first_mut());
     let suffix = format!("/{prefix_length}");
     let mut prefixes = nic.iter().flat_map(|nic| &nic.ipv6_prefixes);
-    let needs_prefix = prefix_length != 0 && !prefixes.any(|prefix| prefix.ends_with(&suffix));
+    let needs_prefix = prefix_length != 0
+        && nic.as_deref().is_some_and(|nic| !is_private(nic))
+        && !prefixes.any(|prefix| prefix.ends_with(&suffix));
     let count = ipv4 as usize + usize::from(needs_prefix);
     if count == 0 {
         return Ok(Txn::new());
     }
     let has_room = |nic: &&mut NetworkInterface| {
-        !nic.network.is_empty() && nic.addresses.len() + count <= ADDRESSES_MAX
+        !nic.network.is_empty() && !is_private(nic) && nic.addresses.len() + count <= ADDRESSES_MAX
     };
     let Some(nic) = nic.filter(has_room) else {
         let expected = format!(
-            "a domain whose first interface belongs to a network, and has at most {ADDRESSES_MAX} \
+            "a domain whose first interface belongs to a public network, and has at most {ADDRESSES_MAX} \
              addresses with the {count} new ones"
         );
         return Err(FieldError::new("name", domain.name(), expected).into());

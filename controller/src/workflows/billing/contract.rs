@@ -19,6 +19,7 @@ use crate::workflows::base::time::timestamp;
 use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::domain::{power, stop};
 use crate::workflows::migration::interrupt::interrupt_now;
+use crate::workflows::network::floating::primary;
 use crate::workflows::storage::stranded::check_disks_available;
 
 /// How long the guest of a suspended or terminated domain may take to shut down.
@@ -156,6 +157,7 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     let (cx, row) = (update.cx, &update.row.value);
     if update.is_removed() {
         let names = row.contract.iter().flat_map(|contract| contract.reverse_dns.keys());
+        let names = names.filter(|address| !primary::outlives(cx.world, row, address));
         let events = names.map(|address| address::reverse_dns_event(&cx, row, address, ""));
         return update.write(|txn| {
             events.fold(txn.put(&ledger::deleted(&cx, row)), |txn, event| txn.put(&event))

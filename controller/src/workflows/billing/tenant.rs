@@ -153,7 +153,19 @@ pub(super) fn use_quota(
     // The tenant's own volumes are counted before they are attached.
     let disks = cx.world.disks_of(domain).map(|(_, row)| &row.value);
     let attached = disks.filter(|volume| volume.owner.is_some() && volume.domain.is_empty());
-    let counted = Amounts::disk(attached.map(|volume| volume.size_bytes).sum());
+    let mut counted = Amounts::disk(attached.map(|volume| volume.size_bytes).sum());
+    // So are its primary addresses.
+    for record in txn
+        .records::<crate::model::FloatingAddressRecord>()
+        .filter(|it| it.domain_uid == domain.uid)
+    {
+        let stored = cx.world.floating_addresses.get(&record.id).map(|row| &row.value);
+        let unassigned = stored.filter(|stored| stored.domain_uid.is_empty());
+        if unassigned.iter().flat_map(|it| &it.floating_address).any(|it| it.primary && !it.ipv6) {
+            counted =
+                Amounts(std::array::from_fn(|at| counted.0[at] + Amounts::IPV4_ADDRESS.0[at]));
+        }
+    }
     quota::check(
         cx.world,
         id,
