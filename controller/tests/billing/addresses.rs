@@ -291,6 +291,18 @@ async fn a_private_server_gets_routes_through_a_gateway_with_an_alias() {
     acme.until("domains/acme--db", |db| db["spec"]["interfaces"][0]["routes"] == json!([default]))
         .await;
 
+    let assignments = || cloud.hosts.lock().unwrap().assignments();
+    let has_route = |one: &drover_proto::agent::v1::Assignment| {
+        one.name == "domains/acme--db"
+            && one.spec.iter().any(|it| it.interfaces[0].routes.len() == 1)
+    };
+    within("the route on the node", async {
+        while !assignments().iter().any(has_route) {
+            sleep(Duration::from_millis(20)).await;
+        }
+    })
+    .await;
+
     let set = "POST domains/acme--gateway:setAliasAddresses";
     let aliases = |all: &[&str]| json!({"network": LAN, "addresses": all});
     for wrong in
@@ -326,6 +338,38 @@ async fn an_unassigned_floating_address_comes_from_the_network_of_the_tenants_se
     assert_eq!(cloud.acme.ok(CREATE, floating(IP)).await["network"], "networks/public");
     cloud.acme.ok(&patch(IP), change("domain", "domains/acme--web")).await;
     cloud.acme.refuses(&patch(IP), change("deleteWithDomain", true), "400 INVALID_FIELD").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interface_follows_its_remaining_primary_address_into_another_network() {
+    let cloud = Cloud::start().await;
+    let Cloud { admin, acme, .. } = &cloud;
+    let network = json!({
+        "name": "networks/prefixes", "mode": "NETWORK_MODE_ROUTED", "ipv6Subnet": "2001:db8:7::/48",
+        "routing": {"upstream": "UPSTREAM_BGP", "ipv6PrefixLength": 60},
+    });
+    admin.ok("POST networks", json!({"network": network})).await;
+    let sold = json!({"orderable": true, "network": "networks/public", "ipv6PrefixLength": 60});
+    admin.ok("PUT plans/small", plan(sold)).await;
+    assert_eq!(
+        acme.ok(CREATE, primary(SIX, json!({"ipv6": true}))).await["network"],
+        "networks/prefixes"
+    );
+    acme.ok(CREATE, primary(IP, json!({}))).await;
+    let web = cloud.order("web", json!({"primaryAddresses": [SIX, IP]})).await;
+    let before = &web["spec"]["interfaces"][0];
+    assert_eq!(items(&before["addresses"]).len(), 2);
+
+    succeed(acme, "POST domains/acme--web:stop", json!({})).await;
+    admin.ok("POST domains/acme--web:suspend", json!({"reason": "unpaid"})).await;
+    acme.refuses(&patch(IP), change("domain", ""), "400 SUSPENDED").await;
+    admin.ok(&patch(IP), change("domain", "")).await;
+    let after = &cloud.interfaces("web").await[0];
+    assert_eq!(
+        (&after["network"], &after["fromOtherNetworks"]),
+        (&json!("networks/prefixes"), &Value::Null)
+    );
+    assert_eq!((&after["mac"], &after["ipv6Prefixes"]), (&before["mac"], &before["ipv6Prefixes"]));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -63,6 +63,9 @@ impl FloatingAddressService for Service {
                     &location,
                     given.ipv6,
                 );
+                if given.primary && given.ipv6 {
+                    network = network.map(|name| order::with_plans_prefix(&world, name, &location));
+                }
             }
             given.network = network.cloned().unwrap_or_default();
         }

@@ -1,6 +1,6 @@
 //! Connects an ordered domain to the tenant's other resources, in the order's own transaction.
 
-use drover_proto::v1::{FirewallTargets, NetworkInterface, OrderDomainRequest};
+use drover_proto::v1::{FirewallTargets, Network, NetworkInterface, OrderDomainRequest, Plan};
 use drover_types::{LocationId, TenantId};
 
 use super::firewall::{self, FirewallChange};
@@ -127,6 +127,29 @@ pub(crate) fn floating_network<'a>(
     domains
         .find_map(|domain| network_for(world, domain, ipv6))
         .or_else(|| default_network(world, location))
+}
+
+/// The network on the same segment whose IPv6 prefixes have the length that the orderable plans in a
+/// location promise. A primary address takes the place of that prefix.
+pub(crate) fn with_plans_prefix<'a>(
+    world: &'a World,
+    name: &'a String,
+    location: &str,
+) -> &'a String {
+    let Some(own) = world.network(name) else { return name };
+    let plans = world.sales.plans.values().filter_map(|row| row.value.versions.last());
+    let plans = plans.filter(|plan| plan.orderable() && is_sold_in(plan, location));
+    let lengths: Vec<u32> = plans.map(Plan::ipv6_prefix_length).collect();
+    let is_sold = |network: &&Network| {
+        !network.ipv6_subnet.is_empty()
+            && network.routing.iter().any(|routing| lengths.contains(&routing.ipv6_prefix_length))
+    };
+    // A plan without a length sells the network's own.
+    if lengths.contains(&0) || is_sold(&own) {
+        return name;
+    }
+    let others = world.addresses.networks_on(own.into());
+    others.filter_map(|id| world.network(&id.name())).find(is_sold).map_or(name, |it| &it.name)
 }
 
 /// The network from which tenants' orders in a location get their addresses.
