@@ -192,6 +192,18 @@ pub(crate) struct AccountOrderArgs {
     /// Add an interface in this private network; may be repeated
     #[arg(long, value_name = "NAME", value_parser = parse::display_name)]
     pub(crate) private_network: Vec<String>,
+    /// Give it no public IPv4 address. With --without-ipv6 too, it needs --private-network
+    #[arg(long)]
+    pub(crate) without_ipv4: bool,
+    /// Give it no public IPv6 address
+    #[arg(long)]
+    pub(crate) without_ipv6: bool,
+    /// Use this unassigned primary address instead of a new one; once for each IP version
+    #[arg(long, value_name = "NAME", value_parser = parse::display_name)]
+    pub(crate) primary_address: Vec<String>,
+    /// Attach this detached volume of the tenant; may be repeated
+    #[arg(long = "volume", value_name = "NAME", value_parser = parse::display_name)]
+    pub(crate) volumes: Vec<String>,
     /// Apply this shared firewall; may be repeated
     #[arg(long, value_name = "NAME", value_parser = parse::display_name)]
     pub(crate) firewall: Vec<String>,

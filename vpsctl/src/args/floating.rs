@@ -6,12 +6,16 @@ use crate::parse;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum FloatingCommand {
-    /// Allocate a floating address from a bridged or routed network
+    /// Allocate a floating or primary address from a bridged or routed network
     #[command(after_help = "\
 Examples:
   vpsctl floating create www --network public --domain web1
   vpsctl floating create mail --network public --address 203.0.113.9 --tenant acme
-  vpsctl floating create www6 --network public --ipv6")]
+  vpsctl floating create www6 --network public --ipv6
+
+A primary address for an order, and keeping the address that a domain has:
+  vpsctl floating create gate --primary
+  vpsctl floating create gate --primary --domain bastion --address 203.0.113.5")]
     Create(CreateFloatingArgs),
     /// List floating addresses and the domains that have them
     List,
@@ -22,6 +26,9 @@ Examples:
     ///
     /// The domain gets the address once the previous holder has lost it. The command waits for that,
     /// for 2 minutes unless --timeout is given. The guest must configure the address itself.
+    ///
+    /// A primary address must be unassigned, and the domain stopped and without a public address of
+    /// that IP version.
     #[command(after_help = "\
 Example:
   vpsctl floating assign www web2
@@ -40,7 +47,7 @@ Then, in the guest:
     /// Take a floating address from its domain. Its owner keeps it
     ///
     /// The command waits until the domain has lost the address, for 2 minutes unless --timeout is
-    /// given.
+    /// given. For a primary address, the domain must be stopped.
     Unassign {
         #[command(flatten)]
         name: FloatingName,
@@ -58,6 +65,14 @@ Examples:
         /// The host name, or none to remove it
         #[arg(value_name = "NAME", value_parser = parse::or_none(parse::host_name))]
         host_name: String,
+    },
+    /// Change whether a primary address is released with its domain
+    Set {
+        #[command(flatten)]
+        name: FloatingName,
+        /// Release the address when its domain is deleted
+        #[arg(long, value_name = "BOOL", required = true, action = clap::ArgAction::Set)]
+        delete_with_domain: bool,
     },
     /// Release an unassigned floating address to its network
     Delete(FloatingName),
@@ -81,9 +96,19 @@ pub(crate) struct FloatingWait {
 pub(crate) struct CreateFloatingArgs {
     #[command(flatten)]
     pub(crate) name: FloatingName,
-    /// The network to allocate the address from
+    /// The network to allocate the address from [default: the domain's; for a tenant that can order,
+    /// that of its domains or orders]
     #[arg(long, value_name = "NETWORK", value_parser = parse::network)]
-    pub(crate) network: String,
+    pub(crate) network: Option<String>,
+    /// The location, for a tenant that can order
+    #[arg(long, value_parser = parse::location, conflicts_with_all = ["network", "domain"])]
+    pub(crate) location: Option<String>,
+    /// Make it the domain's own public address, which the guest configures as usual
+    #[arg(long)]
+    pub(crate) primary: bool,
+    /// Release the primary address when its domain is deleted
+    #[arg(long, requires = "primary")]
+    pub(crate) delete_with_domain: bool,
     /// The IP address [default: a free IPv4 address]
     #[arg(long, value_name = "ADDRESS", value_parser = parse::interface_address)]
     pub(crate) address: Option<String>,

@@ -1,7 +1,7 @@
 //! `vpsctl network`.
 
 use clap::{Args, Subcommand, ValueEnum, value_parser};
-use drover_proto::v1::{NetworkMode, Upstream};
+use drover_proto::v1::{NetworkMode, Route, Upstream};
 use drover_types::AddressRange;
 use prost_types::Timestamp;
 
@@ -50,11 +50,28 @@ Examples:
   vpsctl network set lan --add-range 10.0.0.200-10.0.0.250
   vpsctl network set lan --block 10.0.0.66 --dns 9.9.9.9,1.1.1.1
   vpsctl network set lan --mac 10.0.0.70=02:00:00:1a:2b:3c
+  vpsctl network set backend --route 0.0.0.0/0=10.0.0.1
   vpsctl network set public --node host2 --allow-forwarding true
 
 The value none removes a gateway, name servers, MTU, node labels or a fixed MAC address. The mode,
 upstream, bridge, VLAN and subnets cannot be changed, but a missing IPv4 or IPv6 subnet can be added.")]
     Set(Box<SetNetworkArgs>),
+    /// Replace a domain's alias addresses in a private network. It keeps its first address
+    #[command(after_help = "\
+Examples:
+  vpsctl network aliases backend db1 10.0.0.100 10.0.0.101
+  vpsctl network aliases backend db1 none")]
+    Aliases {
+        /// A private network
+        #[arg(value_parser = parse::network)]
+        network: String,
+        /// A domain with an interface in it
+        #[arg(value_parser = parse::domain)]
+        domain: String,
+        /// Free addresses of the network, or none to remove all aliases
+        #[arg(required = true, value_name = "ADDRESS", value_parser = parse::or_none(parse::interface_address))]
+        addresses: Vec<String>,
+    },
     /// List the domains that have or had an IP address
     #[command(after_help = "\
 Example:
@@ -147,6 +164,9 @@ pub(crate) struct ModeArgs {
     /// Turn anti-spoofing off, so that a guest can be a router for the others
     #[arg(long, help_heading = PRIVATE)]
     pub(crate) allow_any_source: bool,
+    /// Give the guests a route through one of them, such as 0.0.0.0/0=10.0.0.1; may be repeated
+    #[arg(long, help_heading = PRIVATE, value_name = "SUBNET=GATEWAY", value_parser = route)]
+    pub(crate) route: Vec<Route>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -221,6 +241,9 @@ pub(crate) struct SetNetworkArgs {
     /// Turn anti-spoofing off, so that a guest can be a router for the others
     #[arg(long, help_heading = PRIVATE, value_name = "BOOL")]
     pub(crate) allow_any_source: Option<bool>,
+    /// Add or replace a route through a guest, such as 0.0.0.0/0=10.0.0.1. The gateway none removes it
+    #[arg(long, help_heading = PRIVATE, value_name = "SUBNET=GATEWAY", value_parser = route)]
+    pub(crate) route: Vec<Route>,
     /// Share another public IPv4 address
     #[arg(long, help_heading = NAT, value_name = "ADDRESS", value_parser = parse::interface_address, value_delimiter = ',')]
     pub(crate) add_nat_address: Vec<String>,
@@ -282,4 +305,12 @@ pub(crate) struct NetworkSettings {
     /// private network]
     #[arg(long, value_name = "on|off")]
     pub(crate) dhcp: Option<Switch>,
+}
+
+/// `SUBNET=GATEWAY`. The gateway `none` becomes empty.
+fn route(text: &str) -> Result<Route, String> {
+    let parts = text.split_once('=').filter(|(destination, _)| destination.contains('/'));
+    let (destination, gateway) = parts.ok_or("use SUBNET=GATEWAY, such as 0.0.0.0/0=10.0.0.1")?;
+    let gateway = parse::or_none(parse::interface_address)(gateway)?;
+    Ok(Route { destination: destination.to_owned(), gateway })
 }

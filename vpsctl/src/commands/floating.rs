@@ -11,7 +11,7 @@ use prost_types::FieldMask;
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::{Context, all_pages, call, request_id};
+use super::{Context, all_pages, call, network, request_id};
 use crate::{
     args::{CreateFloatingArgs, FloatingCommand},
     error::Error,
@@ -44,6 +44,11 @@ pub(super) async fn run(
         FloatingCommand::ReverseDns { name, host_name: reverse_dns } => {
             let wanted = FloatingAddress { name: name.floating, reverse_dns, ..Default::default() };
             return show(context, &update(context, wanted, "reverse_dns").await?);
+        }
+        FloatingCommand::Set { name, delete_with_domain } => {
+            let wanted =
+                FloatingAddress { name: name.floating, delete_with_domain, ..Default::default() };
+            return show(context, &update(context, wanted, "delete_with_domain").await?);
         }
         FloatingCommand::Get(name) => return show(context, &get(context, &name.floating).await?),
         FloatingCommand::List => {
@@ -80,9 +85,12 @@ async fn get(context: &Context, name: &str) -> Result<FloatingAddress, Error> {
 }
 
 async fn create(context: &Context, args: CreateFloatingArgs) -> Result<FloatingAddress, Error> {
+    network::require_cloud(context, args.primary).await?;
     let address = FloatingAddress {
         name: args.name.floating,
-        network: args.network,
+        network: args.network.unwrap_or_default(),
+        primary: args.primary,
+        delete_with_domain: args.delete_with_domain,
         address: args.address.unwrap_or_default(),
         ipv6: args.ipv6,
         tenant: args.tenant.unwrap_or_default(),
@@ -91,6 +99,7 @@ async fn create(context: &Context, args: CreateFloatingArgs) -> Result<FloatingA
     };
     let request = CreateFloatingAddressRequest {
         floating_address: Some(address),
+        location: args.location.unwrap_or_default(),
         request_id: request_id(),
         ..Default::default()
     };

@@ -5,7 +5,8 @@ use std::time::SystemTime;
 use drover_proto::v1::{
     CreateNetworkRequest, DeleteNetworkRequest, GetNetworkRequest, ListAddressHoldersRequest,
     ListFloatingAddressesRequest, ListNetworksRequest, NatSettings, Network, NetworkMode, Routing,
-    UpdateNetworkRequest, UpdatePortForwardsRequest, Upstream,
+    SetAliasAddressesRequest, UpdateNetworkRequest, UpdatePortForwardsRequest, Upstream,
+    domain_action_service_client::DomainActionServiceClient,
     floating_address_service_client::FloatingAddressServiceClient,
     network_service_client::NetworkServiceClient,
 };
@@ -28,6 +29,7 @@ pub(super) async fn run(context: &Context, command: NetworkCommand) -> Result<()
         NetworkCommand::Create(args) => {
             let network = network_from_args(*args)?;
             match network.mode() {
+                _ if !network.routes.is_empty() => require_cloud(context, true).await?,
                 _ if network.nat.is_some() => require_nat(context).await?,
                 NetworkMode::Routed | NetworkMode::Private => require_modes(context).await?,
                 _ => require_support(context, has_newer_settings(&network)).await?,
@@ -45,6 +47,20 @@ pub(super) async fn run(context: &Context, command: NetworkCommand) -> Result<()
                 update(context, &args.name.network, |network| set(network, &args)).await?;
             context
                 .answer(|| json::object(&network), || pages::network(&network, SystemTime::now()))
+        }
+        NetworkCommand::Aliases { network, domain, mut addresses } => {
+            addresses.retain(|address| !address.is_empty());
+            let request = SetAliasAddressesRequest {
+                name: domain,
+                request_id: request_id(),
+                network: network.clone(),
+                addresses,
+            };
+            let domain = call!(context, DomainActionServiceClient::set_alias_addresses, request)?;
+            let nics = domain.spec.iter().flat_map(|spec| &spec.interfaces);
+            let own = nics.filter(|nic| nic.network == network).map(|nic| nic.addresses.join(" "));
+            let text = format!("{} has {}\n", short(&domain.name), own.collect::<String>());
+            context.answer(|| json::object(&domain), || text)
         }
         NetworkCommand::History { address, port, at } => {
             let request = ListAddressHoldersRequest {
@@ -131,6 +147,16 @@ async fn require_nat(context: &Context) -> Result<(), Error> {
     is_implemented(call!(context, NetworkServiceClient::update_port_forwards, request))
 }
 
+/// Fails if the controllers predate primary addresses, routes and volumes in an order, which they would
+/// ignore.
+pub(super) async fn require_cloud(context: &Context, is_used: bool) -> Result<(), Error> {
+    if !is_used {
+        return Ok(());
+    }
+    let request = SetAliasAddressesRequest::default();
+    is_implemented(call!(context, DomainActionServiceClient::set_alias_addresses, request))
+}
+
 pub(super) fn is_implemented<T>(probe: Result<T, Error>) -> Result<(), Error> {
     match probe {
         Err(Error::Refused(status)) if status.code() == Code::Unimplemented => Err(Error::Local(
@@ -199,6 +225,7 @@ fn apply_mode(network: &mut Network, args: ModeArgs) -> Result<(), Error> {
         ("--tenant", args.tenant.is_some(), Private),
         ("--encrypted", args.encrypted, Private),
         ("--allow-any-source", args.allow_any_source, Private),
+        ("--route", !args.route.is_empty(), Private),
     ] {
         if is_given && mode != needed {
             let needed = enum_name(needed.as_str_name(), "NETWORK_MODE_");
@@ -234,6 +261,7 @@ fn apply_mode(network: &mut Network, args: ModeArgs) -> Result<(), Error> {
             network.tenant = args.tenant.unwrap_or_default();
             network.encrypted = args.encrypted;
             network.allow_any_source = args.allow_any_source;
+            network.routes = args.route;
             // cloud-init does not configure an interface that is added to a running guest.
             network.dhcp = true;
         }
@@ -251,6 +279,7 @@ fn set_mode(network: &mut Network, args: &SetNetworkArgs) -> Result<Vec<&'static
         ("--allow-forwarding", args.allow_forwarding.is_some(), "routing.allow_forwarding", Routed),
         ("--forward-seconds", args.forward_seconds.is_some(), "routing.forward_seconds", Routed),
         ("--allow-any-source", args.allow_any_source.is_some(), "allow_any_source", Private),
+        ("--route", !args.route.is_empty(), "routes", Private),
     ] {
         if is_given && network.mode() != needed {
             let needed = enum_name(needed.as_str_name(), "NETWORK_MODE_");
@@ -264,6 +293,15 @@ fn set_mode(network: &mut Network, args: &SetNetworkArgs) -> Result<Vec<&'static
         }
         routing.allow_forwarding = args.allow_forwarding.unwrap_or(routing.allow_forwarding);
         routing.forward_seconds = args.forward_seconds.unwrap_or(routing.forward_seconds);
+    }
+    for route in &args.route {
+        let count = network.routes.len();
+        network.routes.retain(|stored| stored.destination != route.destination);
+        if !route.gateway.is_empty() {
+            network.routes.push(route.clone());
+        } else if network.routes.len() == count {
+            return Err(Error::Usage(format!("the network has no route to {}", route.destination)));
+        }
     }
     network.allow_any_source = args.allow_any_source.unwrap_or(network.allow_any_source);
     Ok(paths)

@@ -158,3 +158,27 @@ fn a_tenants_volume_outlives_its_server() {
     assert_eq!(acme("volume show data -o json").json()["domain"], "");
     prints(acme("volume delete data --yes"), "is deleted");
 }
+
+#[test]
+fn a_tenant_replaces_a_gateway_and_keeps_its_address() {
+    let (cluster, token) = shop();
+    let acme = shell(&cluster, &token);
+    acme(
+        "network create acme--back --mode private --subnet 10.9.0.0/24 --route 0.0.0.0/0=10.9.0.9",
+    )
+    .says(0, "");
+    prints(acme("floating create acme--gate --primary"), "(10.0.0.1) is unassigned");
+    let gateway = format!("{ORDER} gate --primary-address gate --private-network back");
+    acme(&gateway).says(0, "");
+    prints(acme("network aliases back gate 10.9.0.9"), "has 10.9.0.1 10.9.0.9\n");
+    prints(acme("network aliases back gate none"), "has 10.9.0.1\n");
+    acme(&format!("{ORDER} db --without-ipv4 --without-ipv6")).says(2, "private_networks");
+    acme("domain delete gate --force --yes").says(0, "");
+    acme(&gateway).says(0, "");
+    let kept = acme("floating set gate --delete-with-domain true -o json").json();
+    assert_eq!(json!([kept["state"], kept["delete_with_domain"]]), json!(["assigned", true]));
+
+    prints(acme("network set back --route 0.0.0.0/0=10.9.0.1"), "0.0.0.0/0 via 10.9.0.1\n");
+    acme("network set back --route 10.8.0.0/16=none").says(2, "no route");
+    assert_eq!(acme("network set back --route 0.0.0.0/0=none -o json").json()["routes"], json!([]));
+}

@@ -7,7 +7,7 @@ use drover_proto::v1::{
 use super::{Account, missing_tenant, named, require_support};
 use crate::{
     args::{AccountOrderArgs, ResourceKind},
-    commands::{Context, access::own_tenant},
+    commands::{Context, access::own_tenant, network::require_cloud},
     error::Error,
     out::human::short,
 };
@@ -30,7 +30,11 @@ pub(in crate::commands) async fn complete_domain(
         }
     }
     require_support(context, args != AccountOrderArgs::default()).await?;
+    require_cloud(context, !(args.primary_address.is_empty() && args.volumes.is_empty())).await?;
+    (order.without_ipv4, order.without_ipv6) = (args.without_ipv4, args.without_ipv6);
     let account = Account::new(context, Some(&order.tenant));
+    order.primary_addresses = account.names(ResourceKind::Floating, &args.primary_address).await?;
+    order.volumes = account.names(ResourceKind::Volume, &args.volumes).await?;
     for name in &args.stored_key {
         if let Some(Detail::SshKey(key)) = account.find(ResourceKind::SshKey, name).await?.detail {
             order.cloud_init.get_or_insert_default().ssh_authorized_keys.push(key.public_key);

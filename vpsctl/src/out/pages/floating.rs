@@ -15,6 +15,7 @@ pub(crate) fn floating_addresses(all: &[FloatingAddress], now: SystemTime) -> St
     let mut table = Table::new(&[
         "NAME",
         "ADDRESS",
+        "KIND",
         "STATE",
         "DOMAIN",
         "NETWORK",
@@ -27,6 +28,7 @@ pub(crate) fn floating_addresses(all: &[FloatingAddress], now: SystemTime) -> St
         table.row(vec![
             short(&address.name).to_owned(),
             address.address.clone(),
+            kind(address).to_owned(),
             state(address),
             short_or_dash(&address.domain),
             short_or_dash(&address.network),
@@ -44,6 +46,10 @@ pub(crate) fn floating_address(address: &FloatingAddress, now: SystemTime) -> St
     let mut page = Page::default();
     page.line("floating", short(&address.name));
     page.line("address", &address.address);
+    page.line("kind", kind(address));
+    if address.primary {
+        page.line("with domain", if address.delete_with_domain { "deleted" } else { "kept" });
+    }
     page.line("state", &with_reason(&state(address), &address.state_reason));
     page.line("domain", short(&address.domain));
     page.line("network", short(&address.network));
@@ -61,6 +67,10 @@ pub(crate) fn floating_holder(address: &FloatingAddress) -> String {
         (_, domain) => format!("{} to {domain}", state(address)),
     };
     format!("{} ({}) is {holder}\n", short(&address.name), address.address)
+}
+
+fn kind(address: &FloatingAddress) -> &'static str {
+    if address.primary { "primary" } else { "floating" }
 }
 
 fn state(address: &FloatingAddress) -> String {

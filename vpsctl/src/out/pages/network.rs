@@ -63,6 +63,9 @@ pub(crate) fn network(network: &Network, now: SystemTime) -> String {
     if network.mode() == NetworkMode::Private {
         page.line("encryption", if network.encrypted { "WireGuard" } else { "off" });
         page.line("anti-spoofing", if network.allow_any_source { "off" } else { "on" });
+        for route in &network.routes {
+            page.line("route", &format!("{} via {}", route.destination, route.gateway));
+        }
     }
     if let Some(nat) = &network.nat {
         page.line("nat", &nat.addresses.join(" "));
