@@ -1,11 +1,12 @@
 // @ts-check
-// A customer's floating addresses.
+// A customer's floating and primary addresses.
 
 import { isPrivate, ServerLink, serverName } from "../server/model.js";
 import { editReverseDns } from "../server/networking.js";
 import {
   api,
   Button,
+  canOrder,
   Code,
   confirmLoss,
   Copy,
@@ -21,19 +22,26 @@ import {
   word,
 } from "../ui/kit.js";
 import { listServers, NameField, ownName, ServerField } from "./fields.js";
-import { displayName, useNamed } from "./resources.js";
+import { displayName, listResources, locationsOf, useNamed } from "./resources.js";
 
 const VERSIONS = [
   { value: "4", label: "IPv4" },
   { value: "6", label: "IPv6" },
 ];
 
+/** @param {Api.FloatingAddress} floating */
+const kindOf = ({ primary, deleteWithDomain }) =>
+  primary ? ["Primary", deleteWithDomain && html`<small>Deleted with its server</small>`] : "Floating";
+
 export function FloatingAddresses() {
   const [named, server] = [useNamed("floatingAddresses"), useNamed("domains")];
   return html`${PageHeader({
     title: "Floating addresses",
     subtitle: "A floating address stays in your account, and can move from one server to another.",
-    actions: Button({ label: "Create floating address", icon: "plus", tone: "primary", run: create }),
+    actions: [
+      canOrder() && Button({ label: "Create primary address", icon: "plus", run: createPrimary }),
+      Button({ label: "Create floating address", icon: "plus", tone: "primary", run: create }),
+    ],
   })}
   ${Table({
     label: "Floating addresses",
@@ -42,6 +50,7 @@ export function FloatingAddresses() {
     columns: [
       { title: "Name", cell: (floating) => html`<strong>${displayName(named(floating.name))}</strong>` },
       { title: "Address", cell: (floating) => Copy(floating.address) },
+      { title: "Kind", cell: kindOf },
       { title: "Status", cell: ({ state }) => Status(word(state).replace("state ", "")) },
       { title: "Server", cell: ({ domain }) => domain && ServerLink(server(domain)) },
       { title: "Reverse DNS", cell: (floating) => floating.reverseDns },
@@ -94,12 +103,32 @@ async function create() {
   });
 }
 
+async function createPrimary() {
+  const options = locationsOf(await listResources("plans"));
+  openForm({
+    title: "Create a primary address",
+    confirm: "Create",
+    body: html`<p>A primary address is a server's own public address. Choose it when you create a server.</p>
+      ${NameField()}
+      <div class="fields">
+        ${Select({ label: "Type", name: "version", options: VERSIONS })}
+        ${options.length > 0 && Select({ label: "Location", name: "location", options })}
+      </div>`,
+    async run(form) {
+      const name = ownName("floatingAddresses", form);
+      const floatingAddress = { name, primary: true, ipv6: form.text("version") === "6" };
+      const { address } = await api("CreateFloatingAddress", { floatingAddress, location: form.text("location") });
+      notify(`${address} was created.`);
+    },
+  });
+}
+
 /**
  * @param {Api.FloatingAddress} floating
  * @param {string} title
  * @param {(name?: string) => Api.Domain} server
  */
-function Actions({ name, address, domain, reverseDns, state }, title, server) {
+function Actions({ name, address, domain, reverseDns, state, primary, deleteWithDomain }, title, server) {
   /** @param {string} domain */
   const moveTo = (domain) => api("UpdateFloatingAddress", { floatingAddress: { name, domain }, updateMask: "domain" });
   /** @param {string} reverseDns */
@@ -109,9 +138,20 @@ function Actions({ name, address, domain, reverseDns, state }, title, server) {
     openForm({
       title: `Assign ${address}`,
       confirm: "Assign",
-      body: ServerField(await listServers(), domain),
-      run: async (form) => Instructions(await moveTo(form.text("server")), server(form.text("server"))),
+      body: [
+        ServerField(await listServers(), domain),
+        primary && html`<p>The server must be stopped, and have no public address of this IP version.</p>`,
+      ],
+      async run(form) {
+        const moved = await moveTo(form.text("server"));
+        return primary ? notify(`${address} was assigned.`) : Instructions(moved, server(form.text("server")));
+      },
     });
+  async function toggleDeletion() {
+    const floatingAddress = { name, deleteWithDomain: !deleteWithDomain };
+    await api("UpdateFloatingAddress", { floatingAddress, updateMask: "deleteWithDomain" });
+    notify(`${address} will be ${deleteWithDomain ? "kept" : "deleted"} when its server is deleted.`);
+  }
   const unassign = () =>
     confirmLoss({
       title: `Unassign ${address}`,
@@ -129,7 +169,8 @@ function Actions({ name, address, domain, reverseDns, state }, title, server) {
   return Menu({
     name: `Actions for ${title}`,
     items: [
-      { label: domain ? "Move to another server" : "Assign to a server", run: assign },
+      !(primary && domain) && { label: domain ? "Move to another server" : "Assign to a server", run: assign },
+      primary && { label: deleteWithDomain ? "Keep after its server" : "Delete with its server", run: toggleDeletion },
       { label: "Edit reverse DNS", run: () => editReverseDns(address, reverseDns, saveName) },
       domain && { label: "Unassign", danger: true, run: unassign },
       { label: "Delete", danger: true, disabled: state !== "FLOATING_ADDRESS_STATE_UNASSIGNED", run: remove },

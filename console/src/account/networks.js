@@ -15,6 +15,7 @@ import {
   PageHeader,
   Select,
   Table,
+  TextArea,
   TextField,
   useAll,
 } from "../ui/kit.js";
@@ -34,6 +35,7 @@ export function Networks() {
       name: `Actions for ${displayName(network)}`,
       items: [
         { label: "Connect a server", run: () => connectServer(others, [network]) },
+        { label: "Edit routes", run: () => editRoutes(network) },
         { label: "Delete", danger: true, run: () => remove(network) },
       ],
     });
@@ -54,6 +56,10 @@ export function Networks() {
         cell: ({ subnet, ipv6Subnet }) =>
           html`<div class="mono">${subnet}</div>
             <div class="mono">${ipv6Subnet}</div>`,
+      },
+      {
+        title: "Routes",
+        cell: ({ routes }) => routes?.map((route) => html`<div class="mono">${routeLine(route)}</div>`),
       },
       { title: "Encrypted", cell: ({ encrypted }) => (encrypted ? "Yes" : "No") },
       {
@@ -88,6 +94,35 @@ function create() {
         network: { name: ownName("networks", form), mode: "NETWORK_MODE_PRIVATE", ...settings },
       });
       notify("The network was created.");
+    },
+  });
+}
+
+/** @param {Api.Route} route */
+const routeLine = ({ destination, gateway }) => `${destination} via ${gateway}`;
+
+/** @param {Api.Network} network */
+function editRoutes(network) {
+  const { name, etag, routes = [] } = network;
+  openForm({
+    title: `Routes of ${displayName(network)}`,
+    confirm: "Save",
+    body: TextArea({
+      label: "Routes",
+      name: "routes",
+      value: routes.map(routeLine).join("\n"),
+      optional: true,
+      placeholder: "0.0.0.0/0 via 10.0.0.1",
+      hint: "One per line: a subnet, the word via, and the private address of the server that forwards to it.",
+    }),
+    async run(form) {
+      const routes = form.lines("routes").map((line) => {
+        const [, destination, gateway] = /^(\S+)\s+via\s+(\S+)$/.exec(line) ?? [];
+        if (!gateway) throw new Error(`“${line}” is not of the form SUBNET via ADDRESS.`);
+        return { destination, gateway };
+      });
+      await api("UpdateNetwork", { network: { name, routes }, updateMask: "routes", etag });
+      notify("The routes were saved.");
     },
   });
 }

@@ -7,9 +7,10 @@ import { track } from "../server/activity.js";
 import { diskNeeded, titleOf, useImages } from "../server/model.js";
 import { api, Card, Choice, Choices, component, describePrice, Empty, Form, html, Loaded, money } from "../ui/kit.js";
 import { navigate, number, PageHeader, reasonOf, short, size, SupportLink, TextField, useApi } from "../ui/kit.js";
+import { Select, TextArea } from "../ui/kit.js";
 import { ownTenant, SpendingLimit } from "./costs.js";
 import { PlanChoice, planName, plansIn } from "./plans.js";
-import { locationsOf, ResourceChoices, SLOW_MS, useResources } from "./resources.js";
+import { displayName, locationsOf, ResourceChoices, SLOW_MS, useResources } from "./resources.js";
 import { KeyFields, readKeyFields } from "./ssh-keys.js";
 
 /** @typedef {import("../ui/kit.js").FormValues} FormValues */
@@ -20,22 +21,28 @@ import { KeyFields, readKeyFields } from "./ssh-keys.js";
  * @property {Api.SshKey[]} [keys]
  * @property {Api.Resource[]} [networks]
  * @property {Api.Resource[]} [firewalls]
+ * @property {Api.Resource[]} [addresses]
+ * @property {Api.Resource[]} [volumes]
  */
 
 /** The longest label of a host name. */
 const NAME_MAX = 63;
+const NO_ADDRESS = "none";
 const SOLD_OUT = "This plan is sold out here at the moment. Choose another plan or location, or try again later.";
 
 export function OrderPage() {
   const [plans, images, keys] = [useResources("plans"), useImages({}, "disk"), useApi("ListSshKeys", {}, SLOW_MS)];
   const [networks, firewalls] = [useResources("networks"), useResources("sharedFirewalls")];
-  const all = [plans, images, keys, networks, firewalls];
+  const [addresses, volumes] = [useResources("floatingAddresses"), useResources("volumes")];
+  const all = [plans, images, keys, networks, firewalls, addresses, volumes];
   const offer = {
     plans: plans.data ?? {},
     images: images.data ?? [],
     keys: keys.data?.sshKeys,
     networks: networks.data?.resources,
     firewalls: firewalls.data?.resources,
+    addresses: addresses.data?.resources,
+    volumes: volumes.data?.resources,
   };
   const from = { data: all.every(({ data }) => data) ? offer : null, error: all.find(({ error }) => error)?.error };
   const text = `No ${offer.images.length ? "plan" : "operating system"} is on offer at the moment.`;
@@ -109,7 +116,17 @@ const OrderForm = component((/** @type {Offer} */ offer) => {
       ),
     ),
   ];
-  const children = [Card({ children: server }), Access(offer), Networking(offer), plan && Price({ plan, prices })];
+  /** @param {Api.Resource[] | undefined} resources */
+  const unusedHere = (resources) =>
+    resources?.filter((one) => !one.references && (!one.location || one.location === location));
+  const here = { ...offer, addresses: unusedHere(offer.addresses), volumes: unusedHere(offer.volumes) };
+  const children = [
+    Card({ children: server }),
+    Access(offer),
+    Networking(here),
+    Setup(here),
+    plan && Price({ plan, prices }),
+  ];
   return Form({ confirm: "Create server", run, children });
 });
 
@@ -130,12 +147,47 @@ const Access = ({ keys }) =>
     ],
   });
 
+/**
+ * @param {"4" | "6"} version
+ * @param {Api.Resource[]} [addresses]
+ */
+function AddressField(version, addresses = []) {
+  const own = addresses.flatMap(({ floatingAddress: address, ...resource }) =>
+    address?.primary && Boolean(address.ipv6) === (version === "6")
+      ? { value: resource.name, label: `${address.address} (${displayName(resource)})` }
+      : [],
+  );
+  const options = [{ value: "", label: "From the plan" }, ...own, { value: NO_ADDRESS, label: "None" }];
+  return Select({ label: `Public IPv${version} address`, name: `ipv${version}`, options });
+}
+
 /** @param {Offer} offer */
-const Networking = ({ networks, firewalls }) =>
-  (networks || firewalls) &&
+const Setup = ({ volumes }) =>
+  Card({
+    title: "Setup",
+    children: [
+      ResourceChoices({
+        legend: "Volumes",
+        name: "volumes",
+        resources: volumes,
+        hint: "They are attached with their data.",
+      }),
+      TextArea({
+        label: "User data",
+        name: "userData",
+        optional: true,
+        placeholder: "#cloud-config",
+        hint: "A cloud-init configuration or a script, which runs at the first start.",
+      }),
+    ],
+  });
+
+/** @param {Offer} offer */
+const Networking = ({ networks, firewalls, addresses }) =>
   Card({
     title: "Networking",
     children: [
+      html`<div class="fields">${AddressField("4", addresses)}${AddressField("6", addresses)}</div>`,
       ResourceChoices({ legend: "Private networks", name: "networks", resources: networks, hint: "Up to three." }),
       ResourceChoices({
         legend: "Shared firewalls",
@@ -166,17 +218,27 @@ const Price = component((/** @type {{ plan: Api.Plan, prices: Api.PriceList }} *
 
 /** @param {FormValues} form */
 function readOrder(form) {
-  const [displayName, rootPassword] = [form.text("displayName"), form.exact("password")];
+  const [name, rootPassword] = [form.text("displayName"), form.exact("password")];
   const sshAuthorizedKeys = readKeyFields(form);
   if (!sshAuthorizedKeys.length && !rootPassword) {
     throw new Error("Give an SSH key or a root password, so that you can sign in to the server.");
   }
-  const labels = displayName.toLowerCase().split(".");
+  const addresses = [form.text("ipv4"), form.text("ipv6")];
+  const [withoutIpv4, withoutIpv6] = addresses.map((address) => address === NO_ADDRESS);
+  if (withoutIpv4 && withoutIpv6 && !form.all("networks").length) {
+    throw new Error("A server without a public address needs a private network.");
+  }
+  const userData = form.text("userData") && form.exact("userData").replaceAll("\r\n", "\n");
+  const labels = name.toLowerCase().split(".");
   const hostName = labels.flatMap((label) => label.match(/[a-z\d]+/g)?.join("-") ?? []).join(".");
   return {
-    metadata: { displayName },
-    cloudInit: { hostName, sshAuthorizedKeys },
+    metadata: { displayName: name },
+    cloudInit: { hostName, sshAuthorizedKeys, userData },
     rootPassword,
+    withoutIpv4,
+    withoutIpv6,
+    primaryAddresses: addresses.filter((address) => address && address !== NO_ADDRESS),
+    volumes: form.all("volumes"),
     privateNetworks: form.all("networks"),
     sharedFirewalls: form.all("firewalls"),
   };

@@ -79,7 +79,9 @@ function remove(domain) {
     title: `Delete ${title}`,
     confirm: "Delete server",
     loses: "The server is powered off. Its disk, snapshots and IP addresses will be lost.",
-    body: html`<p>Its volumes and floating addresses stay in your account, and any charges for them continue.</p>`,
+    body: html`<p>
+      Its volumes, floating addresses and kept primary addresses stay in your account, and are still charged.
+    </p>`,
     typed: title,
     async run() {
       track(await api("DeleteDomain", { name: domain.name, force: true }), `${title} was deleted.`);

@@ -1,11 +1,13 @@
 // @ts-check
 // A server's addresses, reverse DNS, private networks, host name and traffic periods.
 
+import { NameField, ownName } from "../account/fields.js";
 import { connectServer } from "../account/networks.js";
-import { displayName, useNamed } from "../account/resources.js";
+import { displayName, useNamed, useResources } from "../account/resources.js";
 import {
   api,
   Button,
+  canOrder,
   Card,
   Copy,
   Details,
@@ -17,6 +19,7 @@ import {
   ownId,
   size,
   Table,
+  TextArea,
   TextField,
   useAll,
   useApi,
@@ -41,10 +44,12 @@ const addressesOf = (nic) =>
 export function Networking({ domain }) {
   const named = useNamed("networks");
   const networks = useAll("ListNetworks", "networks", hasAccount() ? {} : null, 30_000).data;
+  const owned = useResources("floatingAddresses").data;
+  const kept = owned && (owned.resources ?? []).map(({ floatingAddress }) => floatingAddress?.address);
   const nics = domain.spec?.interfaces ?? [];
   const privateNics = nics.filter((nic) => isPrivate(domain, nic, networks));
   const publicNics = nics.filter((nic) => !privateNics.includes(nic));
-  return html`${Addresses(domain, publicNics)}${PortForwards(domain)}
+  return html`${Addresses(domain, publicNics, kept)}${PortForwards(domain)}
     <div class="cards">${HostName(domain)}${Floating(domain)}</div>
     ${(hasAccount() || privateNics.length > 0) && PrivateNetworks(domain, privateNics, networks ?? [], named)}
     ${may("ListTrafficPeriods") && html`<${TrafficPeriods} domain=${domain} />`}`;
@@ -75,10 +80,42 @@ export function editReverseDns(address, value, save) {
 
 /**
  * @param {Api.Domain} domain
- * @param {Api.NetworkInterface[]} nics
+ * @param {Api.Address} row
  */
-function Addresses(domain, nics) {
+function KeepButton(domain, { address }) {
+  const ask = () =>
+    openForm({
+      title: `Keep ${address}`,
+      confirm: "Keep address",
+      body: html`<p>
+          It becomes a primary address, which stays in your account when the server is deleted. While no server has it,
+          it is charged like a floating address.
+        </p>
+        ${NameField()}`,
+      async run(form) {
+        const name = ownName("floatingAddresses", form);
+        await api("CreateFloatingAddress", { floatingAddress: { name, primary: true, domain: domain.name, address } });
+        notify(`${address} is now a primary address.`);
+      },
+    });
+  return Button({ label: "Keep", name: `Keep ${address}`, run: ask });
+}
+
+/**
+ * @param {Api.Domain} domain
+ * @param {Api.NetworkInterface[]} nics
+ * @param {(string | undefined)[] | null} [kept] The account's floating and primary addresses, once they are known.
+ */
+function Addresses(domain, nics, kept) {
   const { name, contract } = domain;
+  const dedicated = nics.flatMap((nic) => nic.addresses ?? []).filter((own) => own !== domain.nat?.privateAddress);
+  /** @param {Api.Address} row */
+  const keep = (row) =>
+    canOrder() &&
+    contract?.orderedByTenant &&
+    kept?.includes(row.address) === false &&
+    dedicated.find((own) => own.includes(":") === row.address?.includes(":")) === row.address &&
+    KeepButton(domain, row);
   /** @param {Api.Address} row */
   const edit = ({ address = "" }) =>
     address !== domain.nat?.privateAddress &&
@@ -105,9 +142,14 @@ function Addresses(domain, nics) {
         title: "Reverse DNS",
         cell: (row) => contract?.reverseDns?.[row.address ?? ""] ?? html`<span class="muted">Not set</span>`,
       },
-      can(domain, "SetReverseDns") && { title: "Actions", actions: true, cell: edit },
+      can(domain, "SetReverseDns") && { title: "Actions", actions: true, cell: (row) => [keep(row), " ", edit(row)] },
     ],
-    empty: { title: "No address is assigned", text: "Contact support if this server needs one." },
+    empty: {
+      title: "No public address is assigned",
+      text: contract?.orderedByTenant
+        ? "To add one, stop the server and assign a primary address under Floating addresses."
+        : "Contact support if this server needs one.",
+    },
   });
   const details = Details({
     "IPv6 subnet": lines(nics.flatMap((nic) => nic.ipv6Prefixes ?? [])),
@@ -179,7 +221,11 @@ function PrivateNetworks(domain, nics, networks, named) {
         },
         { title: "MAC address", cell: (nic) => Copy(nic.mac) },
         { title: "MTU", numeric: true, cell: (nic) => nic.mtu },
-        { title: "Actions", actions: true, cell: (nic) => DisconnectButton(domain, nic, titleOf(nic)) },
+        {
+          title: "Actions",
+          actions: true,
+          cell: (nic) => [AliasButton(domain, nic, titleOf(nic)), " ", DisconnectButton(domain, nic, titleOf(nic))],
+        },
       ],
       empty: {
         title: "Not connected",
@@ -230,4 +276,31 @@ function DisconnectButton(domain, { mac }, network) {
     });
   const name = `Disconnect from ${network}`;
   return hasAccount() && can(domain, "RemoveInterface") && Button({ label: "Disconnect", name, run: ask });
+}
+
+/**
+ * @param {Api.Domain} domain
+ * @param {Api.NetworkInterface} nic
+ * @param {string} title
+ */
+function AliasButton(domain, { network, addresses = [] }, title) {
+  const aliases = addresses.filter((own) => addresses.find((one) => one.includes(":") === own.includes(":")) !== own);
+  const ask = () =>
+    openForm({
+      title: `Alias addresses in ${title}`,
+      confirm: "Save",
+      body: TextArea({
+        label: "Alias addresses",
+        name: "aliases",
+        value: aliases.join("\n"),
+        optional: true,
+        hint: "Free addresses of the network, one per line. Add them in the operating system too.",
+      }),
+      async run(form) {
+        await api("SetAliasAddresses", { name: domain.name, network, addresses: form.lines("aliases") });
+        notify("The alias addresses were saved.");
+      },
+    });
+  const name = `Edit aliases in ${title}`;
+  return hasAccount() && can(domain, "SetAliasAddresses") && Button({ label: "Edit aliases", name, run: ask });
 }
