@@ -91,6 +91,7 @@ api POST domains/web2:migrate | finished
 
 # Self-service
 api POST domains/web2:setHostName '{"hostName": "www"}'
+rejected INVALID_ARGUMENT POST domains/web2:setAliasAddresses '{"network": "networks/back"}'
 api POST domains/web2:setFirewall '{"incoming": "FIREWALL_ACTION_ACCEPT"}'
 rejected INVALID_ARGUMENT POST domains/web2:insertMedium '{"image": "images/debian13", "drive": 3}'
 api POST domains/web2:ejectMedium | finished
