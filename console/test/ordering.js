@@ -3,6 +3,7 @@
 // lab: controller/tests/billing/ordering_ui.rs runs it against simulated nodes with 2 GiB of memory each.
 
 import assert from "node:assert/strict";
+import { keepAddress } from "./addresses.js";
 import { sellNatPlan } from "./nat.js";
 import { pageFindings } from "./sweep.js";
 import { MARKUP, PHONE, runParts, User } from "./user.js";
@@ -253,6 +254,7 @@ async function everythingIsDeleted() {
   );
 }
 
+const anAddressIsKept = () => keepAddress({ customer, rest, stored, isSound });
 const aNatPlanIsSold = () => sellNatPlan({ admin, customer, rest, isSound });
 
 await runParts([
@@ -268,5 +270,6 @@ await runParts([
   bothSeeTheStatement,
   tokensMayOrder,
   everythingIsDeleted,
+  anAddressIsKept,
   aNatPlanIsSold,
 ]);
