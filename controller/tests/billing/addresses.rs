@@ -401,3 +401,39 @@ async fn an_order_checks_its_volumes_first_and_joins_them_on_their_node() {
     assert_eq!(web["spec"]["disks"][1]["volume"], data);
     acme.refuses(ORDER, server("other", json!({"volumes": [data]})), "400 VOLUME_IN_USE").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cancelled_order_returns_its_address_and_volume_in_their_location() {
+    let mut cloud = Cloud::start().await;
+    let (admin, acme, data) = (cloud.admin.clone(), cloud.acme.clone(), "volumes/acme--data");
+    for (node, id) in [("a", "ams"), ("b", "fra")] {
+        admin.ok("POST locations", json!({"location": {"name": format!("locations/{id}")}})).await;
+        admin
+            .ok(&format!("PATCH nodes/{node}"), json!({"node": {"labels": {"location": id}}}))
+            .await;
+    }
+    let in_fra = json!({"location": "locations/fra"});
+    let volume = json!({"volume": {"name": data, "sizeBytes": 1024 * MIB}});
+    succeed(&acme, "POST volumes", merged(volume, in_fra.clone())).await;
+    acme.ok(CREATE, merged(primary(IP, json!({"deleteWithDomain": true})), in_fra)).await;
+    for (field, name, expected) in
+        [("volumes", data, "volumes"), ("primaryAddresses", IP, "primary_addresses")]
+    {
+        let elsewhere = server("web", json!({"location": "locations/ams", field: [name]}));
+        acme.refuses(ORDER, elsewhere, &format!("400 INVALID_FIELD {expected}")).await;
+    }
+
+    // The order cannot finish while its node's agent is down.
+    cloud.agents.clear();
+    let both = json!({"volumes": [data], "primaryAddresses": [IP]});
+    let operation = text(&acme.ok(ORDER, server("web", both.clone())).await["name"]);
+    admin.ok(&format!("POST {operation}:cancel"), json!({})).await;
+    cloud.agents.push(agent::start("b", cloud.controllers.addresses(), &cloud.hosts));
+    admin.until("domains", |all| all["domains"].is_null()).await;
+    assert_eq!(acme.get(IP).await["state"], "FLOATING_ADDRESS_STATE_UNASSIGNED");
+    let web = cloud.order("web", both).await;
+    assert_eq!(
+        (&web["node"], &web["spec"]["disks"][1]["volume"]),
+        (&json!("nodes/b"), &json!(data))
+    );
+}

@@ -27,11 +27,6 @@ pub(super) fn check<'a>(
         let id = VolumeId::trusted(VolumeId::bare(name));
         let row = known_volume(cx, &id)?;
         check_unused(cx, &id, row)?;
-        let mut pending = cx.world.operations.values().flat_map(|row| &row.value.attachments);
-        if pending.any(|attachment| attachment.volume_uid == row.value.uid) {
-            let message = format!("{name} is being attached to another domain");
-            return Err(Refusal::for_everyone(id.name(), Reason::VolumeInUse, message));
-        }
         if row.value.owner.is_none() || row.value.state() != VolumeState::Ready {
             let message = format!("{name} is not a READY volume of the tenant");
             return Err(Refusal::for_everyone(id.name(), Reason::VolumeNotReady, message));
