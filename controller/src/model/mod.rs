@@ -50,6 +50,7 @@ pub(crate) use backups::BackupSummary;
 pub use backups::{BackupKey, Backups, backup_key, backup_ms, content_of, is_future, is_refused};
 pub(crate) use bridge_ports::CrowdedBridges;
 pub use desired_revisions::DesiredRevisions;
+pub(crate) use floating::{is_part_of_domain, is_primary};
 pub(crate) use hardware::{
     FIRST_HOT_PLUG_SLOT, HardwareNeeds, awaits_hot_add, boots_cd_first, bridge_mtu, node_cpu,
 };
