@@ -118,6 +118,10 @@ fn seed_interface(
     let gateways = [("gateway", &interface.gateway), ("ipv6_gateway", &interface.ipv6_gateway)];
     let gateways = gateways.into_iter().filter(|(_, gateway)| !gateway.is_empty());
     let gateways = gateways.map(|(name, gateway)| address(name, gateway));
+    let mut gateways = gateways.collect::<Result<Vec<_>, _>>()?;
+    // An interface with one IP version may have both gateways of a dual-stack network.
+    gateways
+        .retain(|gateway| addresses.iter().any(|own| own.addr().is_ipv4() == gateway.is_ipv4()));
     let name_servers = interface.name_servers.iter().map(|server| address("name_servers", server));
     Ok(Interface {
         slot: interface.slot,
@@ -127,7 +131,7 @@ fn seed_interface(
         mac,
         addressing: Addressing::Static {
             addresses,
-            gateways: gateways.collect::<Result<_, _>>()?,
+            gateways,
             name_servers: name_servers.collect::<Result<_, _>>()?,
             anti_spoofing,
         },
@@ -265,6 +269,32 @@ mod tests {
             assert!(text.contains(told), "{told}");
         }
         assert!(!text.contains("no key") && !text.contains('\u{feff}'));
+    }
+
+    fn seed_text(system: GuestSystem, assigned: &DomainAssignment) -> String {
+        let mut assigned = assigned.clone();
+        assigned.spec.set_guest_system(system);
+        String::from_utf8_lossy(&seed_bytes(UID, &assigned).unwrap().unwrap()).into_owned()
+    }
+
+    #[test]
+    fn an_interface_with_one_ip_version_gets_only_that_gateway() {
+        for (address, used, unused) in [
+            ("10.78.0.11", "10.78.0.254", "2001:db8::fe"),
+            ("2001:db8::7", "2001:db8::fe", "10.78.0.254"),
+        ] {
+            let nic = NetworkInterface {
+                addresses: vec![address.into()],
+                gateway: "10.78.0.254".into(),
+                ipv6_prefix_length: 64,
+                ipv6_gateway: "2001:db8::fe".into(),
+                ..interface()
+            };
+            for system in [GuestSystem::Unspecified, GuestSystem::Freebsd, GuestSystem::Windows] {
+                let text = seed_text(system, &assigned(3, owner(), vec![nic.clone()]));
+                assert!(text.contains(used) && !text.contains(unused), "{system:?}: {address}");
+            }
+        }
     }
 
     #[test]
