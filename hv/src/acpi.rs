@@ -345,10 +345,10 @@ fn dsdt(hardware: &Hardware) -> Sdt {
     }
     let is_declared =
         |slot: &u8| (hardware.named_slots | hardware.releasable_slots()) & 1 << slot != 0;
-    for slot in (0..*pci::HOT_PLUG_SLOTS.start()).filter(is_declared) {
+    for slot in (0..hardware.version.first_hot_plug_slot()).filter(is_declared) {
         table.append_slice(&fixed_slot(slot, hardware.named_slots & 1 << slot != 0));
     }
-    for part in hot_plug(hardware.releasable_slots()) {
+    for part in hot_plug(hardware.version, hardware.releasable_slots()) {
         table.append_slice(&part);
     }
     if let Some(vcpus_max) = hardware.vcpus_max {
@@ -436,7 +436,7 @@ fn fixed_slot(slot: u8, is_numbered: bool) -> Vec<u8> {
 /// The hot-plug slots, and the methods that use the registers of [`pci::HotPlug`]: `PLOK` reads the
 /// events and notifies the slots with `PTEL`, `_EJ0` ejects a slot's function. The slots with a bit in
 /// `releasable` are notified too.
-fn hot_plug(releasable: u32) -> [Vec<u8>; 2] {
+fn hot_plug(version: MachineVersion, releasable: u32) -> [Vec<u8>; 2] {
     /// Values of a notification (ACPI 6.5, 5.6.6): device check, eject request.
     const CHECK: u8 = 1;
     const EJECT: u8 = 3;
@@ -444,7 +444,7 @@ fn hot_plug(releasable: u32) -> [Vec<u8>; 2] {
     let name = |slot: u8| format!("S{slot:03}");
     let (lock, unlock) = (Acquire::new("PHLK".into(), NO_TIMEOUT), Release::new("PHLK".into()));
 
-    let slots: Vec<Vec<u8>> = pci::HOT_PLUG_SLOTS
+    let slots: Vec<Vec<u8>> = pci::hot_plug_slots(version)
         .map(|slot| {
             let (bit, path) = (1u32 << slot, Path::new("PEJT"));
             Device::new(
@@ -465,7 +465,7 @@ fn hot_plug(releasable: u32) -> [Vec<u8>; 2] {
         .collect();
     // Sends the notification in the second argument to the slots whose bits are set in the first.
     let notify: Vec<Vec<u8>> = (0..pci::SLOTS)
-        .filter(|slot| pci::HOT_PLUG_SLOTS.contains(slot) || releasable & 1 << slot != 0)
+        .filter(|slot| pci::hot_plug_slots(version).contains(slot) || releasable & 1 << slot != 0)
         .map(|slot| {
             let (bit, path) = (1u32 << slot, Path::new(&name(slot)));
             let is_set = And::new(&aml::ZERO, &Arg(0), &bit);
@@ -787,6 +787,20 @@ mod tests {
             assert!(source.contains(part), "{part}: {source}");
         }
         assert!(!source.contains("Name(_SUN,0x02)"), "the interface would be renamed");
+    }
+
+    #[test]
+    fn only_version_6_declares_the_slots_from_9_and_each_once() {
+        // The opcode of a device is followed by a length of one or two bytes, and then its name.
+        let count = |version: u32, name: &[u8]| {
+            let table = dsdt(&Hardware { version: version.into(), ..LATEST_PC });
+            let is_device = |bytes: &&[u8]| {
+                bytes[..2] == [0x5b, 0x82] && (&bytes[3..7] == name || &bytes[4..] == name)
+            };
+            table.as_slice().windows(8).filter(is_device).count()
+        };
+        let slots = |version| [b"S008", b"S009", b"S016"].map(|name| count(version, name));
+        assert_eq!([slots(5), slots(6)], [[0, 0, 1], [0, 1, 1]]);
     }
 
     /// Linux reserves 64 MiB for bounce buffers if there is an SRAT, and only CD drives need them.

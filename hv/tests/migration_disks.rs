@@ -179,6 +179,28 @@ fn disks_migrate_while_the_guest_writes() {
     assert!(report.disk_rounds >= 2 && report.bytes_sent > report.disk_bytes_sent, "{report:?}");
 }
 
+#[test]
+fn the_most_disks_of_a_machine_migrate() {
+    // One more for the UEFI variables.
+    const DISKS: usize = drover_types::BLOCK_DISKS_MAX + 1;
+    let nodes = Nodes::new();
+    let disks = |node: &str| {
+        let open = |number: usize| {
+            let path = nodes.path(node, &format!("{number:020}"));
+            file(&path, if node == "here" { number as u8 } else { 0xee });
+            disk::disk(&path, false, false, node != "here")
+        };
+        (0..DISKS).map(open).collect()
+    };
+    let mut vm = nodes.source(disks("here"));
+    let there = nodes.destination(disks("there"));
+    let (outcome, _) = nodes.send(&mut vm, &there.address);
+    assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
+    let (moved, _) = there.thread.join().unwrap();
+    assert_eq!(moved.disks_at_pause.len(), DISKS);
+    assert!(vm.disks_at_pause == moved.disks_at_pause, "a block was lost");
+}
+
 /// The copies match the source at the time of the pause. The test repeats because the copy races
 /// with the guest's writes.
 #[test]

@@ -15,7 +15,7 @@ use super::{DomainRecord, NodeObservation, NodeRecord, Observed, World, records}
 
 /// The sector size of ordinary disks, and of all disks from machine version 2.
 const SECTOR_BYTES: u32 = 512;
-/// The first PCI slot that supports hot-plug.
+/// The first PCI slot that supports hot-plug in every machine version.
 pub(crate) const FIRST_HOT_PLUG_SLOT: u32 = 16;
 
 /// The node's CPU as guests of this machine version see it; `None` if the node does not report it.
@@ -57,6 +57,12 @@ fn has_low_slot(spec: &DomainSpec) -> bool {
     spec.interfaces.iter().any(|nic| (1..FIRST_HOT_PLUG_SLOT).contains(&nic.slot))
 }
 
+/// Whether the guest has more disks than machine versions before 6 allow.
+fn has_many_disks(spec: &DomainSpec) -> bool {
+    spec.disks.iter().filter(|disk| !disk.uefi_variables).count()
+        > MachineVersion::FIRST.disks_max()
+}
+
 /// Whether the specification has settings that agents without machine version 5 would ignore.
 fn needs_version_5_agent(spec: &DomainSpec) -> bool {
     spec.tpm
@@ -86,6 +92,8 @@ pub(crate) struct HardwareNeeds<'a> {
     pc_devices: bool,
     /// See [`needs_version_5_agent`].
     version_5_agent: bool,
+    /// See [`has_many_disks`].
+    many_disks: bool,
     tpm: bool,
     cpu_credits: bool,
     /// Why a paravirtual node cannot run the domain.
@@ -130,6 +138,7 @@ impl<'a> HardwareNeeds<'a> {
             hot_add_agent: needs_hot_add_agent(spec),
             pc_devices: boots_cd_first(spec) || has_low_slot(spec),
             version_5_agent: needs_version_5_agent(spec),
+            many_disks: has_many_disks(spec),
             tpm: spec.tpm,
             cpu_credits: spec.cpu_credits.is_some(),
             freebsd: spec.guest_system() == GuestSystem::Freebsd,
@@ -183,6 +192,9 @@ impl<'a> HardwareNeeds<'a> {
         }
         if self.version_5_agent && !MachineVersion::from(node.machine_version).has_pc_timers() {
             return Some("does not support machine version 5: upgrade its agent or kernel".into());
+        }
+        if self.many_disks && !MachineVersion::from(node.machine_version).has_many_disks() {
+            return Some("does not support machine version 6: upgrade its agent or kernel".into());
         }
         if self.tpm && !node.capacity.is_some_and(|capacity| capacity.tpm) {
             return Some(
@@ -253,12 +265,22 @@ impl World {
             || self.sector_sizes(observed, domain).all(|(_, bytes)| bytes == Some(SECTOR_BYTES));
         let keeps_slots = wanted.has_pc_devices() || !domain.spec.iter().any(has_low_slot);
         let keeps_tpm = wanted.has_pc_timers() || !domain.spec.iter().any(|spec| spec.tpm);
-        let version = if keeps_sector_size && keeps_slots && keeps_tpm { wanted } else { current };
+        let keeps_disks = wanted.has_many_disks() || !self.needs_many_disks(domain);
+        let keeps_all = keeps_sector_size && keeps_slots && keeps_tpm && keeps_disks;
+        let version = if keeps_all { wanted } else { current };
         let version = version.min(node.machine_version.into());
         domain.machine_version = version.stored();
         domain.cpu = self.cpu_baseline(node, version);
         let name = version.has_cpu_name().then(|| self.cpu_name(node, domain.cpu.as_ref()));
         domain.cpu_name = name.unwrap_or_default().to_owned();
+    }
+
+    /// Whether the domain's disks, with its rescue disk, need machine version 6.
+    fn needs_many_disks(&self, domain: &DomainRecord) -> bool {
+        let seen =
+            self.disks_of(domain).filter(|(disk, _)| !disk.is_some_and(|it| it.uefi_variables));
+        seen.count() > MachineVersion::FIRST.disks_max()
+            || self.volumes_of(domain).any(|row| (1..FIRST_HOT_PLUG_SLOT).contains(&row.value.slot))
     }
 
     /// The name for a guest's CPU: the provider's, or else that of a node with the family and model

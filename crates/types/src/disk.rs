@@ -4,12 +4,11 @@ use std::ops::RangeInclusive;
 
 use crate::{MIB, Rejection};
 
-/// Maximum number of disks in a domain's spec.
-pub const DISKS_MAX: usize = BLOCK_DISKS_MAX - 1;
-/// Maximum number of disks in rescue mode, where the rescue disk takes one slot.
-pub const RESCUE_DISKS_MAX: usize = DISKS_MAX - 1;
-/// Maximum number of block devices in a VMM: the domain's disks and the seed.
-pub const BLOCK_DISKS_MAX: usize = 8;
+/// Maximum number of disks in a domain's spec: its own, 16 volumes and the media of its CD drives.
+/// Earlier [machine versions](crate::MachineVersion::disks_max) allow fewer.
+pub const DISKS_MAX: usize = 1 + 16 + CD_DRIVES as usize;
+/// Maximum number of block devices in a VMM: the domain's disks, the seed and the rescue disk.
+pub const BLOCK_DISKS_MAX: usize = DISKS_MAX + 2;
 /// Number of CD drives. Their media count as disks.
 pub const CD_DRIVES: u8 = 2;
 /// Longest serial number of a disk, bytes: VIRTIO_BLK_ID_BYTES.

@@ -60,8 +60,8 @@ pub use cpu_name::CpuName;
 pub use day_hours::DayHours;
 pub use digest::{Checksum, Sha256Sum, Sha512Sum, line_names_file};
 pub use disk::{
-    BLOCK_DISKS_MAX, ByteLimit, CD_DRIVES, DISKS_MAX, DiskBytes, RESCUE_DISKS_MAX, RequestLimit,
-    SERIAL_BYTES_MAX, Throttle, ThrottleRejection,
+    BLOCK_DISKS_MAX, ByteLimit, CD_DRIVES, DISKS_MAX, DiskBytes, RequestLimit, SERIAL_BYTES_MAX,
+    Throttle, ThrottleRejection,
 };
 pub use domain::{
     ADDRESSES_MAX, BridgeName, COMMAND_LINE_BYTES_MAX, CommandLine, GRACE_DEFAULT, GRACE_MAX,

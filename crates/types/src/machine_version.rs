@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use crate::Rejection;
+use crate::{BLOCK_DISKS_MAX, DISKS_MAX, Rejection};
 
 /// A machine version. A newer node may report one above [`Self::LATEST`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,7 +15,7 @@ impl MachineVersion {
     /// The hardware of Drover 0.1.0 and 0.2.0, which recorded no version.
     pub const FIRST: Self = Self(1);
     /// The newest version that this program supports.
-    pub const LATEST: Self = Self(5);
+    pub const LATEST: Self = Self(6);
 
     /// The newest version that a host with this kernel release can run. Before Linux 6.2, a tap
     /// rejects the frames of UDP segmentation offload.
@@ -166,6 +166,30 @@ impl MachineVersion {
     pub fn reports_disk_topology(self) -> bool {
         self.0 >= 5
     }
+
+    /// Whether a virtio machine has more than eight disks, and further hot-plug slots for them.
+    #[must_use]
+    pub fn has_many_disks(self) -> bool {
+        self.0 >= 6
+    }
+
+    /// The most disks in a domain's spec.
+    #[must_use]
+    pub fn disks_max(self) -> usize {
+        if self.has_many_disks() { DISKS_MAX } else { 7 }
+    }
+
+    /// The most block devices, including the seed and the rescue disk.
+    #[must_use]
+    pub fn block_disks_max(self) -> usize {
+        if self.has_many_disks() { BLOCK_DISKS_MAX } else { 8 }
+    }
+
+    /// The first PCI slot that supports hot-plug. All later ones do too.
+    #[must_use]
+    pub fn first_hot_plug_slot(self) -> u8 {
+        if self.has_many_disks() { 9 } else { 16 }
+    }
 }
 
 impl Default for MachineVersion {
@@ -196,7 +220,7 @@ mod tests {
             ["5.15.0-91-generic", "6.1.0-28-amd64", "6.2-rc1", "6.12.48+deb13\n", "7.0.0"];
         assert_eq!(
             kernels.map(|kernel| MachineVersion::latest_on(kernel).number()),
-            [2, 2, 5, 5, 5]
+            [2, 2, 6, 6, 6]
         );
     }
 }

@@ -22,7 +22,8 @@ mod disk;
 mod tests;
 
 pub use disk::{
-    DiskConfig, DiskLimits, DiskTopology, HOT_PLUG_SLOTS, validate_limits, xen_disk_in_slot,
+    DiskConfig, DiskLimits, DiskTopology, HOT_PLUG_SLOTS, hot_plug_slots, validate_limits,
+    xen_disk_in_slot,
 };
 pub use drover_types::MacAddress;
 
@@ -190,8 +191,9 @@ pub struct DomainConfig {
     /// At most [`INTERFACES_MAX`], in the order in which the guest finds them.
     #[serde(default)]
     pub interfaces: Vec<InterfaceConfig>,
-    /// At most [`drover_types::BLOCK_DISKS_MAX`], in the order in which the guest finds them: those
-    /// without a slot, then by slot (a file may have them in any order).
+    /// At most [`MachineVersion::block_disks_max`], in the order in which the guest finds them: those
+    /// without a slot, then by slot, then those that [appear late](DiskConfig::appears_late). A file
+    /// may have them in any order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<DiskConfig>,
     /// The guest has a port for QEMU's guest agent.
@@ -323,7 +325,7 @@ impl DomainConfig {
         let mut config: Self = serde_json::from_slice(&text)
             .map_err(|source| ConfigError::Parse { path: path.to_owned(), source })?;
         config.validate()?;
-        config.disks.sort_by_key(|disk| disk.slot);
+        config.disks.sort_by_key(DiskConfig::rank);
         Ok(config)
     }
 
@@ -387,10 +389,11 @@ impl DomainConfig {
                 ));
             }
         }
-        disk::validate(&self.disks)?;
+        // Xen's disk names follow from the slots of the first version.
+        disk::validate(&self.disks, if self.xen { MachineVersion::FIRST } else { self.machine() })?;
         self.validate_xen_names()?;
         self.restore.iter().try_for_each(|path| validate_path("restore", path))?;
-        self.idle_store.iter().try_for_each(|disk| disk.validate("idle_store"))?;
+        self.idle_store.iter().try_for_each(|disk| disk.validate("idle_store", self.machine()))?;
         self.generation().map(drop)
     }
 
@@ -555,9 +558,9 @@ impl DomainConfig {
         Ok(())
     }
 
-    /// Inserts a disk in slot order and returns its index.
+    /// Inserts a disk in the order in which the guest finds it, and returns its index.
     pub fn insert_disk(&mut self, disk: DiskConfig) -> usize {
-        let index = self.disks.partition_point(|other| other.slot <= disk.slot);
+        let index = self.disks.partition_point(|other| other.rank() <= disk.rank());
         self.disks.insert(index, disk);
         index
     }
@@ -586,7 +589,9 @@ impl DomainConfig {
                 validate_path("firmware.uefi.code", &uefi.code)?;
                 validate_path("firmware.uefi.variables", &uefi.variables)?;
                 let store = uefi.store.iter();
-                store.clone().try_for_each(|disk| disk.validate("firmware.uefi.store"))?;
+                store
+                    .clone()
+                    .try_for_each(|disk| disk.validate("firmware.uefi.store", self.machine()))?;
                 let disks: Vec<_> = self.disks.iter().chain(store).cloned().collect();
                 disk::validate_unique(&disks)?;
             }

@@ -220,13 +220,16 @@ impl Machine {
     /// Attaches a disk and notifies the guest.
     ///
     /// # Errors
-    /// When its volume cannot be opened; then nothing has changed.
+    /// When its volume cannot be opened or its slot is taken; then nothing has changed.
     ///
     /// # Panics
-    /// When the disk has no slot, or the slot is taken.
+    /// When the disk has no slot.
     pub fn attach_disk(&mut self, disk: DiskConfig) -> Result<(), MachineError> {
         let device = |source| MachineError::Device { device: "disk".into(), source };
         let Some(slot) = disk.slot else { panic!("a hot-plugged disk needs a slot") };
+        if self.devices.pci.is_taken(slot) {
+            return Err(FieldError::new("slot", slot, "a slot that no other device uses").into());
+        }
         let migratable = self.open_disk(&disk)?;
         if let Some(attachment) = insert_medium(self.devices.ide.as_ref(), &disk, &migratable)? {
             let index = self.config.insert_disk(disk);

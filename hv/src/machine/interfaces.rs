@@ -5,7 +5,7 @@
 //! keeps its shape, and the guest can migrate at any time.
 
 use super::Machine;
-use crate::pci::HOT_PLUG_SLOTS;
+use crate::pci::hot_plug_slots;
 use crate::virtio::net::Net;
 
 impl Machine {
@@ -20,7 +20,7 @@ impl Machine {
         let Some(function) = self.interfaces.get(index) else { return };
         function.with(Net::disconnect);
         let (hot_plug, slot) = (self.devices.pci.hot_plug(), function.slot());
-        if HOT_PLUG_SLOTS.contains(&slot) {
+        if hot_plug_slots(self.config.machine()).contains(&slot) {
             hot_plug.request_removal(slot);
         } else if self.config.machine().has_legacy_virtio() {
             hot_plug.request_release(slot);

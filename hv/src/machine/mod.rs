@@ -200,7 +200,8 @@ impl Machine {
         let hot_plug = HotPlug::new(
             interrupt(&vm, "the hot-plug registers", ports::HOT_PLUG_LINE)?,
             Box::new(move || on_eject()),
-        );
+        )
+        .for_machine(config.machine());
         let chipset = if rom.is_some() { Chipset::Pc } else { Chipset::HostBridge };
         let mut pci = PciBus::new(Arc::clone(&wiring), hot_plug, chipset);
         let PcDevices { ide, vga, usb } = match config.has_pc_devices() {
@@ -214,7 +215,8 @@ impl Machine {
             )?,
             false => PcDevices::default(),
         };
-        pci.reserve(config.interface_slots());
+        let disk_slots = config.disks.iter().filter_map(|disk| disk.slot);
+        pci.reserve(disk_slots.fold(config.interface_slots(), |bits, slot| bits | 1 << slot));
         let mut device_handles = Vec::new();
         let mut counters = Vec::new();
         let mut add = |device: Box<dyn VirtioDevice>, slot: Option<u8>, name: String| {
@@ -264,6 +266,9 @@ impl Machine {
             }
             let blk = disks::make(&at, &volume, disk, config, &memory)?;
             volumes.push(volume);
+            if let Some(slot) = disk.slot.filter(|_| disk.appears_late()) {
+                pci.hot_plug().insert_after_boot(slot);
+            }
             disks.push(match &xen {
                 None => disks::DiskAttachment::Pci(add(Box::new(blk), disk.slot, at)?),
                 Some(xen) => {

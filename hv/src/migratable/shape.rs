@@ -13,8 +13,8 @@ const WORDS_MAX: usize = 64;
 /// Maximum number of network interfaces in a shape.
 const INTERFACES_MAX: usize = 16;
 const UID_BYTES_MAX: usize = 64;
-/// Maximum number of disks in a shape.
-pub(crate) const DISKS_MAX: usize = 16;
+/// Maximum number of disks in a shape: the block devices and the volume of the UEFI variables.
+pub(crate) const DISKS_MAX: usize = drover_types::BLOCK_DISKS_MAX + 1;
 const SERIAL_BYTES_MAX: usize = 64;
 const CPU_MODEL_BYTES_MAX: usize = 2048;
 

@@ -120,6 +120,11 @@ impl PciBus {
         (self.slots() | self.reserved.load(Ordering::SeqCst)).trailing_ones() as u8
     }
 
+    /// Whether a slot has a function.
+    pub fn is_taken(&self, slot: u8) -> bool {
+        self.slots() & 1 << slot != 0
+    }
+
     /// Puts a function into a slot.
     ///
     /// # Panics
@@ -204,8 +209,8 @@ impl PciBus {
         let address = self.address.load(Ordering::SeqCst);
         let (bus, slot, function) =
             (address >> 16 & 0xff, address >> 11 & 0x1f, address >> 8 & 0x7);
-        let ejected = self.hot_plug.ejected() & 1 << slot != 0;
-        if address & ADDRESS_ENABLE == 0 || bus != 0 || ejected {
+        let is_hidden = self.hot_plug.hidden() & 1 << slot != 0;
+        if address & ADDRESS_ENABLE == 0 || bus != 0 || is_hidden {
             return None;
         }
         let register = (address & 0xfc) as usize;

@@ -24,7 +24,12 @@
 //! The interrupt is edge triggered, and an edge is lost while the guest has masked the line: before
 //! it has loaded its driver, or during a migration. So the VMM [raises it
 //! again](HotPlug::notify_again) until the guest has read [all events](HotPlug::unread_events).
+//!
+//! Machine version 6 has further slots below [`HOT_PLUG_SLOTS`]. A guest names its disks in the order
+//! in which it finds them, so a disk there would take the first disk's name. It is therefore inserted
+//! anew at every boot, and stays hidden until the guest has read that event.
 
+use drover_types::MachineVersion;
 use parking_lot::{Mutex, MutexGuard};
 use vmm_sys_util::eventfd::EventFd;
 
@@ -43,6 +48,8 @@ pub struct HotPlug {
     event: EventFd,
     /// Called when the guest has ejected a function.
     on_eject: Box<dyn Fn() + Send + Sync>,
+    /// The slots that support hot-plug, one bit each.
+    slots: u32,
     registers: Mutex<Registers>,
 }
 
@@ -69,7 +76,33 @@ impl HotPlug {
     /// `event` raises the interrupt line that the ACPI tables name. `on_eject` is called from a
     /// vCPU's thread when the guest has ejected a function.
     pub fn new(event: EventFd, on_eject: Box<dyn Fn() + Send + Sync>) -> Self {
-        Self { event, on_eject, registers: Mutex::default() }
+        Self { event, on_eject, slots: ALL, registers: Mutex::default() }
+    }
+
+    /// Gives it the slots of this machine version.
+    #[must_use]
+    pub fn for_machine(self, version: MachineVersion) -> Self {
+        Self { slots: u32::MAX << version.first_hot_plug_slot(), ..self }
+    }
+
+    fn bit(&self, slot: u8) -> u32 {
+        assert!(self.slots & 1 << slot != 0, "PCI slot {slot} has no hot-plug");
+        1 << slot
+    }
+
+    /// Hides the function in a slot below [`HOT_PLUG_SLOTS`] until the booting guest reads the events.
+    pub fn insert_after_boot(&self, slot: u8) {
+        self.registers().up |= self.bit(slot);
+    }
+
+    /// Slots whose function is hidden until the guest reads the events, one bit each.
+    pub fn awaiting_guest(&self) -> u32 {
+        self.registers().up & !ALL
+    }
+
+    /// Slots that look empty to the guest although they have a function, one bit each.
+    pub fn hidden(&self) -> u32 {
+        self.ejected() | self.awaiting_guest()
     }
 
     fn registers(&self) -> MutexGuard<'_, Registers> {
@@ -83,16 +116,16 @@ impl HotPlug {
 
     /// Tells the guest that a function was inserted into this slot.
     pub fn notify_inserted(&self, slot: u8) {
-        self.registers().up |= bit(slot);
+        self.registers().up |= self.bit(slot);
         self.raise();
     }
 
     /// Asks the guest to eject the function in this slot. Can be called again.
     pub fn request_removal(&self, slot: u8) {
         let mut registers = self.registers();
-        if registers.ejected & bit(slot) == 0 {
-            registers.asked |= bit(slot);
-            registers.down |= bit(slot);
+        if registers.ejected & self.bit(slot) == 0 {
+            registers.asked |= self.bit(slot);
+            registers.down |= self.bit(slot);
         }
         drop(registers);
         self.raise();
@@ -109,9 +142,9 @@ impl HotPlug {
     /// function.
     pub fn cancel_removal(&self, slot: u8) -> bool {
         let mut registers = self.registers();
-        registers.asked &= !bit(slot);
-        registers.down &= !bit(slot);
-        registers.ejected & bit(slot) == 0
+        registers.asked &= !self.bit(slot);
+        registers.down &= !self.bit(slot);
+        registers.ejected & self.bit(slot) == 0
     }
 
     /// Slots with events that the guest has not read, one bit each.
@@ -142,7 +175,7 @@ impl HotPlug {
         let mut registers = self.registers();
         let Registers { up, down, asked, ejected } = &mut *registers;
         for register in [up, down, asked, ejected] {
-            *register &= !bit(slot);
+            *register &= !self.bit(slot);
         }
     }
 
@@ -171,7 +204,7 @@ impl HotPlug {
     pub fn write(&self, offset: u16, data: &[u8]) {
         let (EJECT, Ok(value)) = (offset, <[u8; 4]>::try_from(data)) else { return };
         let mut registers = self.registers();
-        let value = u32::from_le_bytes(value) & ALL & !registers.ejected;
+        let value = u32::from_le_bytes(value) & self.slots & !registers.ejected;
         let ejected = value & registers.asked;
         registers.asked &= !ejected;
         registers.ejected |= ejected;
@@ -203,10 +236,10 @@ impl HotPlug {
         let mut restored = Registers::default();
         if let Some(fields) = fields {
             restored = Registers {
-                up: slots(fields, "pci slots up")?,
+                up: slots(fields, self.slots, "pci slots up")?,
                 down: fields.u32("pci slots down")?,
-                asked: slots(fields, "pci slots asked")?,
-                ejected: slots(fields, "pci slots ejected")?,
+                asked: slots(fields, self.slots, "pci slots asked")?,
+                ejected: slots(fields, self.slots, "pci slots ejected")?,
             };
         }
         *self.registers() = restored;
@@ -214,18 +247,13 @@ impl HotPlug {
     }
 }
 
-fn bit(slot: u8) -> u32 {
-    assert!(HOT_PLUG_SLOTS.contains(&slot), "PCI slot {slot} has no hot-plug");
-    1 << slot
-}
-
-/// The bits of all hot-plug slots.
+/// The bits of the hot-plug slots that every machine has.
 const ALL: u32 = u32::MAX << *HOT_PLUG_SLOTS.start();
 
-fn slots(fields: &mut Decoder<'_>, field: &'static str) -> Result<u32, StateError> {
+fn slots(fields: &mut Decoder<'_>, all: u32, field: &'static str) -> Result<u32, StateError> {
     let value = fields.u32(field)?;
-    if value & !ALL != 0 {
-        let accepted = format!("bits of {ALL:#x}");
+    if value & !all != 0 {
+        let accepted = format!("bits of {all:#x}");
         return Err(StateError::value(field, format!("{value:#x}"), accepted));
     }
     Ok(value)
@@ -255,6 +283,27 @@ mod tests {
         let mut data = [0xff; 4];
         device.read(offset, &mut data);
         u32::from_le_bytes(data)
+    }
+
+    #[test]
+    fn a_disk_in_a_low_slot_is_hidden_until_the_guest_reads_its_event() {
+        let new = || device().0.for_machine(MachineVersion::from(6));
+        let (source, destination) = (new(), new());
+        source.insert_after_boot(9);
+        source.notify_inserted(16);
+        assert_eq!(source.hidden(), 1 << 9);
+
+        let section = crate::state::section(crate::state::kind::PCI, 0, 1, |out| source.save(out));
+        let fields = || crate::state::fields(&section, 1).unwrap();
+        assert!(device().0.restore(Some(&mut fields())).is_err(), "earlier machines lack the slot");
+        destination.restore(Some(&mut fields())).unwrap();
+        assert_eq!(destination.hidden(), 1 << 9);
+        assert_eq!(read(&destination, UP), 1 << 9 | 1 << 16);
+        assert_eq!(destination.hidden(), 0);
+
+        destination.request_removal(9);
+        destination.write(EJECT, &(1_u32 << 9).to_le_bytes());
+        assert_eq!(destination.ejected(), 1 << 9);
     }
 
     /// As the ACPI methods use it: each event is read once, and an ejected function stays hidden

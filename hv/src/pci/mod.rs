@@ -26,7 +26,7 @@ mod wiring;
 pub use bus::{PciBus, PciFunction, PciRestoreError};
 pub use chipset::{Chipset, FunctionId, IDE, PlainFunction, SUBSYSTEM, USB, VGA};
 pub use config::{Bar, ClassCode, ConfigSpace, Identity, command};
-pub use drover_vmm_api::config::HOT_PLUG_SLOTS;
+pub use drover_vmm_api::config::{HOT_PLUG_SLOTS, hot_plug_slots};
 pub use hot_plug::{HotPlug, REGISTER_BYTES as HOT_PLUG_REGISTER_BYTES};
 pub use kvm::KvmWiring;
 pub use msix::{MSIX_CAPABILITY_BYTES, Msix};

@@ -15,7 +15,7 @@ use drover_proto::vmm::v1::{
     AttachDiskRequest, DetachDiskRequest, Disk, DiskStatus, GrowDiskRequest, SetDiskLimitsRequest,
     disk,
 };
-use drover_types::FieldError;
+use drover_types::{FieldError, MachineVersion};
 use drover_vmm_api::config::{
     DiskConfig, DiskLimits, DiskTopology, FirmwareConfig, validate_limits,
 };
@@ -23,7 +23,7 @@ use drover_vmm_api::config::{
 use super::supervisor::{Supervisor, VmPhase};
 use super::{Reply, VmmError};
 use crate::machine::MachineError;
-use crate::pci::HOT_PLUG_SLOTS;
+use crate::pci::hot_plug_slots;
 
 /// While the guest has not read a hot-plug event, it is notified again after this interval.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
@@ -65,7 +65,7 @@ impl Supervisor {
             path: PathBuf::from(request.path),
             read_only: request.read_only,
             serial: request.serial,
-            slot: Some(hot_plug_slot(request.slot)?),
+            slot: Some(hot_plug_slot(request.slot, self.options.config.machine())?),
             xen_device: request.xen_device,
             shared: request.shared,
             zeroed: false,
@@ -165,7 +165,9 @@ impl Supervisor {
     pub(super) fn next_notification_in(&self) -> Option<Duration> {
         let VmPhase::Active(machine) = &self.phase else { return None };
         let unread = machine.devices().has_unread_events() && !machine.is_paused();
-        (unread && self.notifications_left > 0).then_some(NOTIFY_INTERVAL)
+        // A guest can stay in its boot loader for any time, and must still get all its disks.
+        let lacks_disks = machine.devices().pci.hot_plug().awaiting_guest() != 0;
+        (unread && (self.notifications_left > 0 || lacks_disks)).then_some(NOTIFY_INTERVAL)
     }
 
     /// Notifies the guest again of unread hot-plug events.
@@ -222,10 +224,10 @@ fn is_detaching(disk: &DiskConfig, detaching: u32) -> bool {
     disk.slot.is_some_and(|slot| detaching & 1 << slot != 0)
 }
 
-fn hot_plug_slot(value: u32) -> Result<u8, FieldError> {
-    let slot = u8::try_from(value).ok().filter(|slot| HOT_PLUG_SLOTS.contains(slot));
+fn hot_plug_slot(value: u32, machine: MachineVersion) -> Result<u8, FieldError> {
+    let slot = u8::try_from(value).ok().filter(|slot| hot_plug_slots(machine).contains(slot));
     slot.ok_or_else(|| {
-        let (first, last) = (HOT_PLUG_SLOTS.start(), HOT_PLUG_SLOTS.end());
+        let (first, last) = hot_plug_slots(machine).into_inner();
         FieldError::new("slot", value, format!("{first} to {last}"))
     })
 }

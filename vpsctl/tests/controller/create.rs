@@ -156,7 +156,7 @@ fn invalid_arguments_make_no_api_call() {
     for (flags, expected) in [
         (&[][..], "<--disk <SETTINGS>|--cdrom <IMAGE>|--kernel <PATH>>"),
         (&["--disk=image=a,size=10X"], "size: accepted: a number with KiB, MiB"),
-        (&[boots; 8], "error: --disk: 8; accepted: at most 7"),
+        (&[boots; 20], "error: --disk: 20; accepted: at most 19"),
         (&[boots, "--net", "--net", "--net", "--net", "--net"], "accepted: at most 4"),
         (&["--disk=image=a,cache=none"], "unknown setting \"cache=none\"; accepted: image=, size="),
         (&[boots, "--initramfs=/i"], "--kernel <PATH>"),

@@ -3,7 +3,7 @@
 //! For a stopped domain this is one transaction. For a running one, `hotplug` waits for the guest.
 
 use drover_proto::v1::{Disk, DiskLimits, EventSeverity, OperationKind, VolumeState};
-use drover_types::{DISKS_MAX, DomainId, ImageId, RESCUE_DISKS_MAX, Reason, VolumeId, XenDisk};
+use drover_types::{DomainId, ImageId, Reason, VolumeId, XenDisk};
 
 use super::{cd_drives, hotplug, replica, uefi, volume_move};
 use crate::model::{DomainRecord, VolumeRecord, is_rescued};
@@ -117,13 +117,16 @@ fn check_owner(
 
 /// Refuses a domain that can have no further disk.
 pub(crate) fn check_disk_count(domain: &DomainRecord) -> Result<(), Refusal> {
-    let disks_max = if is_rescued(domain) { RESCUE_DISKS_MAX } else { DISKS_MAX };
+    let (disks_max, remedy) = hotplug::disks_max(domain, is_rescued(domain));
     let count = domain.spec.as_ref().map_or(0, |spec| uefi::disks_of_guest(&spec.disks));
     if count < disks_max {
         return Ok(());
     }
     let subject = domain.name();
-    let message = format!("{subject} already has the maximum of {count} disks: detach one first");
+    let remedy =
+        remedy.map(|text| format!("; {text}, from the domain's next start")).unwrap_or_default();
+    let message =
+        format!("{subject} already has the maximum of {count} disks: detach one first{remedy}");
     Err(Refusal::precondition(subject, Reason::TooManyDisks, message))
 }
 

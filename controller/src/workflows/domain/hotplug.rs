@@ -7,11 +7,12 @@
 
 use drover_proto::v1::{
     DomainSpec, DomainState, EventSeverity, OperationError, OperationKind, OperationState,
-    PowerState,
+    Platform, PowerState,
 };
-use drover_types::{DomainId, Reason};
+use drover_types::{DISKS_MAX, DomainId, MachineVersion, Reason, Rejection};
 
 use super::changes::DomainUpdate;
+use super::uefi::disks_of_guest;
 use crate::model::{DomainRecord, FIRST_HOT_PLUG_SLOT, VolumeRecord, is_at_rest, serial_of};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{require_idle_domain, wrong_state};
@@ -22,17 +23,76 @@ use crate::workflows::base::operation::{
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::storage::content::{discard, not_saved};
 
-/// PCI slots for disks. Built-in devices use lower slots, and the seed disk a higher one.
+/// PCI slots for disks. Built-in devices and [`low_slots`] come before them, and the seed disk after.
 pub(crate) const SLOTS: std::ops::RangeInclusive<u32> = FIRST_HOT_PLUG_SLOT..=30;
 /// The seed disk's slot.
 pub(super) const SEED_SLOT: u32 = 31;
 /// The hot-plug timeout, which allows for a busy guest or a brief agent outage.
 pub(crate) const PLUG_WAIT_MS: i64 = 60_000;
 
+/// The rescue disk, the entropy device, the guest agent's port and the balloon.
+const BUILT_IN_DEVICES: usize = 4;
+
+/// The machine version whose limits apply to the disks. Xen's disk names allow no further slots.
+fn disk_version(spec: &DomainSpec, machine: MachineVersion) -> MachineVersion {
+    if spec.platform() == Platform::Xen { MachineVersion::FIRST } else { machine }
+}
+
+/// The further slots of machine version 6, which are used only when all others are taken. They follow
+/// the devices without a slot of their own, which begin at slot 2 and skip those of other interfaces.
+fn low_slots(spec: &DomainSpec, machine: MachineVersion) -> std::ops::Range<u32> {
+    let unplaced = spec.interfaces.iter().filter(|nic| nic.slot == 0);
+    let devices = BUILT_IN_DEVICES + unplaced.map(|nic| 1 + nic.slot_gap as usize).sum::<usize>();
+    let mut free = (2..).filter(|slot| spec.interfaces.iter().all(|nic| nic.slot != *slot));
+    let first = u32::from(disk_version(spec, machine).first_hot_plug_slot());
+    free.nth(devices).unwrap_or(first).max(first)..FIRST_HOT_PLUG_SLOT
+}
+
+/// The specification with the interfaces that the guest's machine still has.
+fn running_spec(domain: &DomainRecord) -> DomainSpec {
+    let interfaces = crate::model::removed_interfaces::with_removed(domain);
+    let platform = domain.spec.as_ref().map_or(0, |spec| spec.platform);
+    DomainSpec { interfaces, platform, ..DomainSpec::default() }
+}
+
+/// The most disks that a guest can have, and the remedy if a newer machine version allows more. The
+/// UEFI variables need a slot too.
+fn limit(spec: &DomainSpec, machine: MachineVersion, is_rescued: bool) -> (usize, Option<String>) {
+    let version = disk_version(spec, machine);
+    let is_free = |slot: &u32| spec.interfaces.iter().all(|nic| nic.slot != *slot);
+    let slots = SLOTS.chain(low_slots(spec, machine)).filter(is_free).count();
+    let beside_seed = version.block_disks_max() - 1 - usize::from(is_rescued);
+    let is_old = !version.has_many_disks() && spec.platform() != Platform::Xen;
+    let remedy = is_old.then(|| format!("machine version 6 allows {DISKS_MAX}"));
+    (version.disks_max().min(beside_seed).min(slots - 1), remedy)
+}
+
+/// Like [`limit`], for a domain that exists.
+pub(crate) fn disks_max(domain: &DomainRecord, is_rescued: bool) -> (usize, Option<String>) {
+    limit(&running_spec(domain), domain.machine_version.into(), is_rescued)
+}
+
+/// Refuses a new domain whose disks are too many, together with `further` ones that it is to get.
+pub(crate) fn check_new_disks(
+    cx: &Context<'_>,
+    spec: &DomainSpec,
+    further: usize,
+) -> Result<(), Refusal> {
+    let (most, remedy) = limit(spec, cx.world.machine_version(), false);
+    let count = disks_of_guest(&spec.disks) + further;
+    if count <= most {
+        return Ok(());
+    }
+    let remedy = remedy.map(|text| format!(" ({text})")).unwrap_or_default();
+    Err(Rejection::new(count.to_string(), format!("at most {most}{remedy}"))
+        .at("domain.spec.disks")
+        .into())
+}
+
 /// The slot of a new domain's disk, which leaves out the slots of its interfaces.
 pub(super) fn slot_at(spec: &DomainSpec, index: usize) -> u32 {
     let is_free = |slot: &u32| spec.interfaces.iter().all(|nic| nic.slot != *slot);
-    SLOTS.filter(is_free).nth(index).unwrap_or(0)
+    SLOTS.chain(low_slots(spec, MachineVersion::LATEST)).filter(is_free).nth(index).unwrap_or(0)
 }
 
 /// Finds a free disk slot. Prefers one after all used slots, so that the guest enumerates the disk
@@ -40,7 +100,14 @@ pub(super) fn slot_at(spec: &DomainSpec, index: usize) -> u32 {
 pub(super) fn free_slot(cx: &Context<'_>, domain: &DomainRecord) -> u32 {
     let last = cx.world.volumes_of(domain).map(|row| row.value.slot).max().unwrap_or(0);
     let behind = SLOTS.filter(|slot| *slot > last);
-    behind.chain(SLOTS).find(|slot| !is_taken(cx, domain, *slot)).unwrap_or(0)
+    let slot = behind.chain(SLOTS).find(|slot| !is_taken(cx, domain, *slot));
+    slot.or_else(|| free_low_slot(cx, domain)).unwrap_or(0)
+}
+
+/// A free one of the [`low_slots`]. The highest is furthest from the built-in devices.
+fn free_low_slot(cx: &Context<'_>, domain: &DomainRecord) -> Option<u32> {
+    let slots = low_slots(&running_spec(domain), domain.machine_version.into());
+    slots.rev().find(|slot| !is_taken(cx, domain, *slot))
 }
 
 /// Whether a disk or an interface of the domain has this slot.

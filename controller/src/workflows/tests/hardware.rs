@@ -289,3 +289,85 @@ fn a_full_bridge_takes_no_further_domain() {
     new.spec.interfaces[0].bridge = "br1".into();
     sim.with(|cx| create_domain(cx, &new).map(split)).unwrap();
 }
+
+/// Like [`latest`], but the nodes `a` and `b` support machine version 6.
+fn with_version_6_nodes() -> SimCluster {
+    let mut sim = latest();
+    for node in ["a", "b"] {
+        let cpu_model = Some(cpu("intel", 48, 2_000_000));
+        let (id, hello) = (
+            NodeId::trusted(node),
+            Hello { machine_version: 6, cpu_model, ..hello(node, "boot-1") },
+        );
+        sim.with(|cx| Ok((registry::register(cx, &id, &hello)?.unwrap_or_default(), ()))).unwrap();
+    }
+    sim
+}
+
+#[test]
+fn a_new_domain_has_more_than_seven_disks_only_with_machine_version_6() {
+    let mut sim = with_version_6_nodes();
+    let create = |sim: &mut SimCluster, node, platform: drover_proto::v1::Platform| {
+        let mut new = new_domain("vm", Some(node));
+        new.spec.disks = vec![Disk { size_bytes: 1 << 30, ..Default::default() }; 17];
+        new.spec.set_platform(platform);
+        sim.with(|cx| create_domain(cx, &new).map(split)).map(drop).map_err(|why| why.to_string())
+    };
+    let refusal = create(&mut sim, "a", Default::default()).unwrap_err();
+    assert!(refusal.contains("at most 7 (machine version 6 allows 19)"), "{refusal}");
+    assert!(sim.world().version() < ClusterVersion::Cloud);
+    set_version(&mut sim, 6);
+    assert_eq!(sim.world().version(), ClusterVersion::Cloud);
+    let refusal = create(&mut sim, "a", drover_proto::v1::Platform::Xen).unwrap_err();
+    assert!(refusal.ends_with("at most 7"), "{refusal}");
+    let refusal = create(&mut sim, "c", Default::default()).unwrap_err();
+    assert!(refusal.contains("does not support machine version 6"), "{refusal}");
+    create(&mut sim, "a", Default::default()).unwrap();
+    let slots = sim.assignment("a", "vm").unwrap().disks.into_iter().map(|disk| disk.slot);
+    assert_eq!(Vec::from_iter(slots), Vec::from_iter((16..=30).chain([9, 10])));
+}
+
+#[test]
+fn a_domain_gets_19_disks_and_then_keeps_machine_version_6() {
+    use crate::workflows::domain::attach::{AttachOptions, attach_volume};
+    use crate::workflows::storage::volumes::{NewVolume, create_volume};
+
+    let mut sim = with_version_6_nodes();
+    create(&mut sim);
+    let attach = |sim: &mut SimCluster, number: u32| {
+        let new = NewVolume {
+            id: drover_types::VolumeId::trusted(&format!("data{number}")),
+            pool: String::new(),
+            size_bytes: 1 << 30,
+            image: String::new(),
+            node: Some(NodeId::trusted("a")),
+            domain: None,
+        };
+        if !sim.world().volumes.contains_key(new.id.as_str()) {
+            sim.with(|cx| create_volume(cx, &new).map(split)).unwrap();
+        }
+        report(sim, ObservedState::Stopped, ExitReason::Shutdown);
+        let (domain, how) = (DomainId::trusted("vm"), AttachOptions::default());
+        let attached = sim.with(|cx| Ok((attach_volume(cx, &new.id, &domain, &how, "")?, ())));
+        attached.map_err(|refusal| refusal.to_string())
+    };
+    (1..=6).for_each(|number| attach(&mut sim, number).unwrap());
+    set_version(&mut sim, 6);
+    let refusal = attach(&mut sim, 7).unwrap_err();
+    assert!(
+        refusal.ends_with("machine version 6 allows 19, from the domain's next start"),
+        "{refusal}"
+    );
+    start_after(&mut sim, ExitReason::Shutdown);
+    (7..=18).for_each(|number| attach(&mut sim, number).unwrap());
+    let refusal = attach(&mut sim, 19).unwrap_err();
+    assert!(refusal.ends_with("maximum of 19 disks: detach one first"), "{refusal}");
+
+    set_version(&mut sim, 5);
+    start_after(&mut sim, ExitReason::Shutdown);
+    assert_eq!(version_on(&sim, "a"), 6);
+    let slots = sim.assignment("a", "vm").unwrap().disks.into_iter().map(|disk| disk.slot);
+    assert_eq!(Vec::from_iter(slots), Vec::from_iter((16..=30).chain([15, 14, 13, 12])));
+    assert_refused(&mut sim, "c", "does not support machine version 6");
+    sim.migrate("vm", "b").unwrap();
+}

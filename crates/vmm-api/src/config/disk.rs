@@ -4,14 +4,20 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use drover_types::{
-    BLOCK_DISKS_MAX, ByteLimit, CD_DRIVES, FieldError, RequestLimit, SERIAL_BYTES_MAX, XenDisk,
+    ByteLimit, CD_DRIVES, FieldError, MachineVersion, RequestLimit, SERIAL_BYTES_MAX, XenDisk,
 };
 use serde::{Deserialize, Serialize};
 
 use super::validate_path;
 
-/// PCI slots that support hot-plug. Fixed devices use the slots below them.
+/// PCI slots that support hot-plug in every machine version. Fixed devices use the slots below them.
 pub const HOT_PLUG_SLOTS: RangeInclusive<u8> = 16..=31;
+
+/// All PCI slots that support hot-plug in this machine version.
+#[must_use]
+pub fn hot_plug_slots(machine: MachineVersion) -> RangeInclusive<u8> {
+    machine.first_hot_plug_slot()..=*HOT_PLUG_SLOTS.end()
+}
 
 /// One disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,7 +32,7 @@ pub struct DiskConfig {
     /// The serial number that the guest sees; empty for none.
     #[serde(default)]
     pub serial: String,
-    /// The PCI slot, one of [`HOT_PLUG_SLOTS`], which allows hot-unplug. If `None`, the disk takes
+    /// The PCI slot, one of [`hot_plug_slots`], which allows hot-unplug. If `None`, the disk takes
     /// the next fixed slot after the network interfaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slot: Option<u8>,
@@ -107,13 +113,13 @@ pub fn xen_disk_in_slot(slot: u8, disks_without_slot: usize) -> XenDisk {
 }
 
 /// Checks each disk, and that paths, serial numbers, slots and drives are unique.
-pub(super) fn validate(disks: &[DiskConfig]) -> Result<(), FieldError> {
-    if disks.len() > BLOCK_DISKS_MAX {
-        let accepted = format!("at most {BLOCK_DISKS_MAX}");
+pub(super) fn validate(disks: &[DiskConfig], machine: MachineVersion) -> Result<(), FieldError> {
+    if disks.len() > machine.block_disks_max() {
+        let accepted = format!("at most {}", machine.block_disks_max());
         return Err(FieldError::new("disks", disks.len(), accepted));
     }
     for (index, disk) in disks.iter().enumerate() {
-        disk.validate(&format!("disks[{index}]"))?;
+        disk.validate(&format!("disks[{index}]"), machine)?;
     }
     validate_unique(disks)
 }
@@ -158,7 +164,19 @@ pub fn validate_limits(at: &str, limits: &DiskLimits) -> Result<(), FieldError> 
 }
 
 impl DiskConfig {
-    pub(super) fn validate(&self, at: &str) -> Result<(), FieldError> {
+    /// Whether its slot is below [`HOT_PLUG_SLOTS`]. The guest finds such a disk by hot-plug at every
+    /// boot, so that it does not take the name of the first disk.
+    #[must_use]
+    pub fn appears_late(&self) -> bool {
+        self.slot.is_some_and(|slot| slot < *HOT_PLUG_SLOTS.start())
+    }
+
+    /// Sorts disks in the order in which the guest finds them.
+    pub(super) fn rank(&self) -> (bool, Option<u8>) {
+        (self.appears_late(), self.slot)
+    }
+
+    pub(super) fn validate(&self, at: &str, machine: MachineVersion) -> Result<(), FieldError> {
         validate_path(&format!("{at}.path"), &self.path)?;
         let fine = self.serial.len() <= SERIAL_BYTES_MAX
             && self.serial.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
@@ -169,8 +187,9 @@ impl DiskConfig {
                 format!("at most {SERIAL_BYTES_MAX} of a-z, A-Z, 0-9, '-', '_' and '.'"),
             ));
         }
-        if let Some(slot) = self.slot.filter(|slot| !HOT_PLUG_SLOTS.contains(slot)) {
-            let (first, last) = (HOT_PLUG_SLOTS.start(), HOT_PLUG_SLOTS.end());
+        let slots = hot_plug_slots(machine);
+        if let Some(slot) = self.slot.filter(|slot| !slots.contains(slot)) {
+            let (first, last) = slots.into_inner();
             return Err(FieldError::new(format!("{at}.slot"), slot, format!("{first} to {last}")));
         }
         if let Some(drive) = self.cd_drive

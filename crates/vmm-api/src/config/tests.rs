@@ -212,3 +212,31 @@ fn only_uefi_in_version_5_has_a_display_controller() {
         assert_eq!(config.has_vga_class(), is_vga, "{json}");
     }
 }
+
+#[test]
+fn only_machine_version_6_has_more_disks_and_finds_those_in_low_slots_last() {
+    let mut config = DomainConfig { machine_version: 6, hyper_v: false, ..good() };
+    let first = config.disks[0].clone();
+    let disk = |slot: u8| DiskConfig {
+        path: format!("/srv/{slot}").into(),
+        serial: slot.to_string(),
+        slot: Some(slot),
+        ..first.clone()
+    };
+    for slot in 12..=31 {
+        config.insert_disk(disk(slot));
+    }
+    config.validate().unwrap();
+    let slots = Vec::from_iter(config.disks.iter().map(|disk| disk.slot.unwrap_or(0)));
+    assert_eq!(slots, Vec::from_iter([0].into_iter().chain(16..=31).chain(12..=15)));
+
+    let refused = |config: DomainConfig| config.validate().unwrap_err().to_string();
+    let older = DomainConfig { machine_version: 5, ..config.clone() };
+    assert_eq!(refused(older.clone()), "disks: 21; accepted: at most 8");
+    let xen = DomainConfig { xen: true, ..config.clone() };
+    assert_eq!(refused(xen), "disks: 21; accepted: at most 8");
+    let low = DomainConfig { disks: vec![disk(15)], ..older };
+    assert_eq!(refused(low), "disks[0].slot: 15; accepted: 16 to 31");
+    config.insert_disk(disk(9));
+    assert_eq!(refused(config), "disks: 22; accepted: at most 21");
+}
