@@ -238,6 +238,9 @@ pub fn recreate(
         !is_transfer
             || install::origin(cx.world, id, digest).is_some_and(|it| is_offered(it, &tenant))
     };
+    // The new domain's machine may lack the low slots of machine version 6.
+    let low_slots = 1..crate::model::FIRST_HOT_PLUG_SLOT;
+    let keeps_slots = !content.disks.iter().any(|disk| low_slots.contains(&disk.slot));
     let fill = |volumes: &mut [VolumeRecord]| {
         for (volume, disk) in volumes.iter_mut().zip(&content.disks) {
             if !is_local {
@@ -248,7 +251,7 @@ pub fn recreate(
                     volume.serial.clone_from(&disk.serial);
                 }
             }
-            volume.slot = if disk.slot == 0 { volume.slot } else { disk.slot };
+            volume.slot = if disk.slot == 0 || !keeps_slots { volume.slot } else { disk.slot };
             let (image, digest) = create::origin(cx.world, backup, disk);
             digest.clone_into(&mut volume.origin_digest);
             if knows_image(disk) {

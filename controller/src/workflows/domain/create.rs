@@ -93,6 +93,7 @@ pub(crate) fn create_domain_from(
         cd_drives::check_bootable(&spec, cx.world.machine_version(), cd_drives::CD_FIRST)?;
     }
     let is_imported = !new.import_source.is_empty();
+    hotplug::check_new_disks(cx, &spec, 0)?;
     let mut volumes = new_volumes(cx, &new.id, &spec)?;
     volumes.iter_mut().for_each(|volume| volume.blank &= !is_imported);
     fill(&mut volumes);

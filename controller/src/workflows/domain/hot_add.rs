@@ -148,6 +148,8 @@ pub fn add_interface(
     }
     let mut domain = row.value.clone();
     let slot = INTERFACE_SLOTS.rev().find(|slot| !hotplug::is_taken(cx, &domain, *slot));
+    // Disks may have taken these slots.
+    let slot = slot.or_else(|| Some(hotplug::free_slot(cx, &domain)).filter(|slot| *slot != 0));
     let removed = domain.removed_interfaces.len();
     let interfaces = &mut domain.spec.get_or_insert_default().interfaces;
     let Some(slot) = slot.filter(|_| interfaces.len() + removed < INTERFACES_MAX) else {

@@ -10,7 +10,7 @@ use drover_proto::store::v1::PendingRescue;
 use drover_proto::v1::{
     EventSeverity, ImageKind, OperationError, OperationKind, OperationState, VolumeState,
 };
-use drover_types::{DomainId, ImageId, RESCUE_DISKS_MAX, Reason, Rejection};
+use drover_types::{DomainId, ImageId, Reason, Rejection};
 
 use super::changes::DomainUpdate;
 use super::power::starts;
@@ -173,9 +173,10 @@ fn check_rescuable(
     check_disks_available(cx, domain)?;
     let refuse = |reason, message| Refusal::precondition(id.name(), reason, message);
     let disks = domain.spec.as_ref().map_or(0, |spec| uefi::disks_of_guest(&spec.disks));
-    if disks > RESCUE_DISKS_MAX {
+    let (disks_max, _) = super::hotplug::disks_max(domain, true);
+    if disks > disks_max {
         let message = format!(
-            "{} has {disks} disks, but rescue mode allows at most {RESCUE_DISKS_MAX}: detach one \
+            "{} has {disks} disks, but rescue mode allows at most {disks_max}: detach one \
              first",
             id.name()
         );
