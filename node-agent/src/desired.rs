@@ -1,5 +1,6 @@
 //! The desired state of one domain on this node: a parsed and validated `Assignment`.
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use drover_proto::agent::v1 as pb;
@@ -69,6 +70,8 @@ pub struct DomainAssignment {
     pub lease_generation: u64,
     /// Guests with a higher priority boot first.
     pub priority: u32,
+    /// The address of the guest's metadata service, if it has one.
+    pub metadata_address: Option<Ipv4Addr>,
     /// The operation in progress on the domain.
     pub cause: Cause,
 }
@@ -261,6 +264,7 @@ impl DesiredDomain {
 }
 
 fn parse(assignment: pb::Assignment) -> Result<DomainAssignment, String> {
+    let metadata_address = crate::net::metadata::address(&assignment);
     let pb::Assignment { uid, name, epoch, spec, role, outgoing, disks, seed_slot, .. } =
         assignment;
     let (rescue, generation_id) = (assignment.rescue, assignment.generation_id);
@@ -350,6 +354,7 @@ fn parse(assignment: pb::Assignment) -> Result<DomainAssignment, String> {
         cpu_credits_full_seconds: assignment.cpu_credits_full_seconds,
         direct_command_line: assignment.direct_command_line,
         lease_generation: assignment.lease_generation,
+        metadata_address,
         cause: Cause { operation: assignment.operation, trace_parent: assignment.trace_parent },
     })
 }

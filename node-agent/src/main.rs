@@ -86,7 +86,7 @@ fn run_to_end(
         }
     };
     let result = runtime.block_on(tasks::supervise(Box::pin(work)));
-    net::close_dhcp_sockets();
+    net::close_tap_sockets();
     // Do not wait for threads that are blocked, for example on a hung disk.
     runtime.shutdown_background();
     match result {

@@ -36,6 +36,7 @@ use crate::net::dhcp::DhcpServers;
 use crate::net::firewall::{DomainFirewall, DropCounters, Firewalls};
 use crate::net::floating::FloatingAnnouncer;
 use crate::net::flush_guard::{FlushGuard, watch_deletions};
+use crate::net::metadata::MetadataServers;
 use crate::net::routing::{self, BootCounter, Router};
 use crate::observe::{note_newer_sizes, shorten};
 use crate::shutdown::ShutdownRelay;
@@ -231,6 +232,7 @@ struct Node {
     flush_guard: Option<FlushGuard>,
     floating: FloatingAnnouncer,
     dhcp: DhcpServers,
+    metadata: MetadataServers,
     /// Assignments that are withheld until their firewall rules are installed.
     held_back: BTreeMap<String, DesiredDomain>,
     /// The domains in this session's last `Desired`. `None` with an older controller, which sends
@@ -313,6 +315,7 @@ pub(crate) async fn start_with(
         flush_guard,
         floating: FloatingAnnouncer::default(),
         dhcp: DhcpServers::default(),
+        metadata: MetadataServers::default(),
         held_back: BTreeMap::new(),
         listed: None,
         unassigned: BTreeSet::new(),
@@ -435,10 +438,12 @@ impl Node {
     /// Uses the stored assignments, so that taps are repaired and served without a controller too.
     fn monitor_taps(&mut self) {
         self.dhcp.forget_ended();
+        self.metadata.forget_ended();
         for (uid, task) in &self.domains {
             if let Some(assignment) = self.assignments.of(uid) {
                 self.context.taps.watch(assignment, &self.context.bridge, &task.view);
                 self.dhcp.serve(assignment, &task.view);
+                self.metadata.serve(assignment, &task.view);
             }
         }
     }
@@ -592,9 +597,16 @@ impl Node {
                 .map(|current| current.interfaces.clone())
                 .unwrap_or_default();
             let interfaces = spec.interfaces.clone();
+            let metadata_address = desired.assigned()?.metadata_address;
             Some((
                 uid.clone(),
-                DomainFirewall { interfaces, firewall, assigned, is_isolated: false },
+                DomainFirewall {
+                    interfaces,
+                    firewall,
+                    assigned,
+                    metadata_address,
+                    is_isolated: false,
+                },
             ))
         });
         let guards: BTreeMap<String, DomainFirewall> = guards.collect();

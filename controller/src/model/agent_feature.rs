@@ -24,6 +24,8 @@ pub(crate) enum AgentFeature {
     CpuCredits,
     Bases,
     ImageCopies,
+    GuestRoutes,
+    Metadata,
 }
 
 impl AgentFeature {
@@ -36,6 +38,8 @@ impl AgentFeature {
             Self::CpuCredits => has("cpu-credits"),
             Self::Bases => has("bases"),
             Self::ImageCopies => has("image-copies"),
+            Self::GuestRoutes => has("guest-routes"),
+            Self::Metadata => has("metadata"),
             Self::Backups
             | Self::AutomaticRestart
             | Self::PoolChange
@@ -71,6 +75,8 @@ impl AgentFeature {
             Self::CpuCredits => "CPU credits",
             Self::Bases => "copies in advance and bandwidth limits",
             Self::ImageCopies => "spare copies of images",
+            Self::GuestRoutes => "routes in private networks",
+            Self::Metadata => "the metadata service",
         };
         format!("does not support {name}: upgrade its agent")
     }

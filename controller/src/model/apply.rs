@@ -10,6 +10,7 @@ use drover_proto::v1::NetworkMode;
 use drover_proto::v1::{CpuFeatures, DomainState, NodeState, VolumeState};
 use drover_types::{DomainId, MachineVersion, NodeId, OperationId};
 
+use super::guest_metadata::address_in;
 use super::loads::{Share, SharedVolume};
 use super::replicas::replica_nodes;
 use super::routes::{gateways, has_same_routes};
@@ -54,6 +55,8 @@ enum RowChange {
     Garbage(String, Option<GarbageRecord>),
     Network(String, Option<Box<NetworkRecord>>),
     Cluster(Option<ClusterRecord>),
+    /// The only setting that decisions need.
+    MetadataAddress(Option<String>),
     Member(MemberId, Option<MemberRecord>),
     Group(Option<GroupRecord>),
     Clock(Option<ClockRecord>),
@@ -97,6 +100,9 @@ impl RowChange {
                 Self::Network(key.clone(), change.record().map(Box::new))
             }
             table if table == Table::Cluster.number() => Self::Cluster(change.record()),
+            table if table == Table::Settings.number() => {
+                Self::MetadataAddress(change.record().as_ref().and_then(address_in))
+            }
             table if table == Table::Clock.number() => Self::Clock(change.record()),
             table if table == Table::Meta.number() => {
                 let id = key.strip_prefix("members/")?.parse().ok()?;
@@ -227,6 +233,8 @@ impl World {
         world.clock_ms =
             view.get::<ClockRecord>(super::CLOCK_KEY).map_or(0, |row| row.value.clock_ms);
         world.cluster = view.get(super::CLUSTER_KEY);
+        world.metadata_address =
+            view.all::<super::SettingsRecord>().find_map(|row| address_in(&row.value));
         world.members = view.all::<MemberRecord>().map(|row| (row.value.id, row)).collect();
         world.group = view.get(GROUP_KEY);
         view.all::<VolumeRecord>().for_each(|row| world.put_volume(row));
@@ -397,7 +405,12 @@ impl World {
             RowChange::Network(id, now) => {
                 let (stored, now) = (self.networks.get(id).map(|row| &row.value), now.as_deref());
                 let [had, has] = [stored, now].map(|row| row?.network.as_ref());
-                if has.or(had).is_some_and(|row| row.mode() == NetworkMode::Private) && had != has {
+                // The metadata service shows a private network's name.
+                let [was_named, is_named] =
+                    [stored, now].map(|row| Some(&row?.metadata.as_ref()?.display_name));
+                let has_changed = had != has || was_named != is_named;
+                if has.or(had).is_some_and(|row| row.mode() == NetworkMode::Private) && has_changed
+                {
                     self.routing.private_members.keys(id).collect()
                 } else if has_same_routes(stored, now) {
                     return;
@@ -442,7 +455,13 @@ impl World {
                 self.accounts.prices = versioned(record.map(|record| *record), created, revision);
             }
             RowChange::Plan(id, record) => replace(&mut self.sales.plans, id, record, revision),
+            RowChange::MetadataAddress(address) => {
+                dirty.all |= self.metadata_address != address;
+                self.metadata_address = address;
+            }
             RowChange::Location(id, record) => {
+                dirty.all |= self.metadata_address.is_some()
+                    && self.sales.locations.contains_key(&id) != record.is_some();
                 replace(&mut self.sales.locations, id, record, revision);
             }
             RowChange::Node(id, record) => {
@@ -570,6 +589,8 @@ impl World {
                     || now.supports_failover != stored.supports_failover
                     || now.features != stored.features
                     || now.awaited != stored.awaited
+                    || self.metadata_address.is_some()
+                        && self.sales.location_of(now) != self.sales.location_of(stored)
                     || is_dead(now) != is_dead(stored)
             })
         });

@@ -15,6 +15,7 @@ mod bridge_ports;
 mod cluster_view;
 mod desired_revisions;
 mod floating;
+mod guest_metadata;
 mod hardware;
 mod history;
 mod identity;

@@ -38,6 +38,8 @@ pub(crate) struct NetworkNeeds<'a> {
     has_floating_addresses: bool,
     is_isolated: bool,
     has_nat: bool,
+    has_routes: bool,
+    has_metadata: bool,
 }
 
 impl<'a> NetworkNeeds<'a> {
@@ -48,6 +50,8 @@ impl<'a> NetworkNeeds<'a> {
             || has_rules(plan.and_then(|plan| plan.provider_rules.as_ref()));
         let mut needs =
             Self { newer_agent, has_nat: super::nat::range_of(spec).is_some(), ..Self::default() };
+        needs.has_metadata =
+            world.metadata_address.is_some() && spec.labels.contains_key(super::TENANT_LABEL);
         for nic in &spec.interfaces {
             if let Some(network) = world.network(&nic.network) {
                 needs.add(network);
@@ -108,6 +112,7 @@ impl<'a> NetworkNeeds<'a> {
         self.newer_agent |=
             network.dhcp || network.vlan != 0 || has_rules(network.provider_rules.as_ref());
         self.has_nat |= network.nat.is_some();
+        self.has_routes |= !network.routes.is_empty();
         self.attachments.push(Attachment::of(network));
     }
 
@@ -126,6 +131,8 @@ impl<'a> NetworkNeeds<'a> {
         self.newer_agent &= !before.newer_agent;
         self.has_floating_addresses &= !before.has_floating_addresses;
         self.has_nat &= !before.has_nat;
+        self.has_metadata &= !before.has_metadata;
+        self.has_routes &= !before.has_routes;
         self.is_isolated &= !before.is_isolated;
         self
     }
@@ -145,6 +152,12 @@ impl<'a> NetworkNeeds<'a> {
         }
         if self.has_nat && !AgentFeature::Nat.is_on(node) {
             return Some(AgentFeature::Nat.missing());
+        }
+        if self.has_metadata && !AgentFeature::Metadata.is_on(node) {
+            return Some(AgentFeature::Metadata.missing());
+        }
+        if self.has_routes && !AgentFeature::GuestRoutes.is_on(node) {
+            return Some(AgentFeature::GuestRoutes.missing());
         }
         if self.newer_agent && !AgentFeature::NetworkSettings.is_on(node) {
             return Some(AgentFeature::NetworkSettings.missing());

@@ -112,6 +112,8 @@ pub struct World {
     pub(super) baselines: RedBlackTreeMapSync<(MachineVersion, String), Arc<CpuFeatures>>,
     /// Nodes that have yet to complete recovery after a restore.
     pub(super) awaited: RedBlackTreeSetSync<NodeId>,
+    /// The address of the metadata service, if it is enabled.
+    pub(super) metadata_address: Option<String>,
     /// The revisions at which desired states last changed.
     pub(super) desired_revisions: DesiredRevisions,
 }
@@ -166,6 +168,7 @@ impl World {
             ("replicas", self.replicas == other.replicas),
             ("bases", self.bases == other.bases),
             ("loads", self.loads == other.loads),
+            ("metadata_address", self.metadata_address == other.metadata_address),
             ("routing", self.routing == other.routing),
             ("baselines", self.baselines == other.baselines),
             ("awaited", self.awaited == other.awaited),

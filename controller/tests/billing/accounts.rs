@@ -216,6 +216,7 @@ async fn settings_are_validated_and_the_branding_is_public() {
     let branding = |field: &str, value: &str| json!({"settings": {"branding": {field: value}}, "updateMask": format!("branding.{field}")});
     let rescue =
         |image: &str| json!({"settings": {"rescueImage": image}, "updateMask": "rescueImage"});
+    let metadata = |address: &str| json!({"settings": {"metadataService": {"address": address}}, "updateMask": "metadataService"});
     for (request, field) in [
         (branding("color", "red"), "settings.branding.color"),
         (branding("displayName", &"é".repeat(65)), "settings.branding.display_name"),
@@ -223,6 +224,8 @@ async fn settings_are_validated_and_the_branding_is_public() {
         (branding("supportUrl", "javascript:void(0)"), "settings.branding.support_url"),
         (branding("size", "1"), "settings.branding"),
         (rescue("images/none"), "settings.rescue_image"),
+        (metadata("2001:db8::1"), "settings.metadata_service.address"),
+        (metadata("127.0.0.1"), "settings.metadata_service.address"),
         (json!({"settings": {}}), "update_mask"),
     ] {
         admin.refuses("PATCH settings", request, &format!("400 INVALID_FIELD {field}")).await;
@@ -240,4 +243,9 @@ async fn settings_are_validated_and_the_branding_is_public() {
     assert_eq!(acme.get("settings").await, json!({"branding": expected}));
     let changed = admin.ok("PATCH settings", branding("logo", "")).await;
     assert_eq!(changed, json!({"branding": {"color": "#0b6e4f"}, "rescueImage": "images/debian"}));
+
+    let changed = admin.ok("PATCH settings", metadata("198.51.100.254")).await;
+    assert_eq!(changed["metadataService"], json!({"address": "198.51.100.254"}));
+    assert_eq!(acme.get("settings").await, json!({"branding": {"color": "#0b6e4f"}}));
+    assert_eq!(admin.ok("PATCH settings", metadata("")).await["metadataService"], Value::Null);
 }

@@ -99,6 +99,7 @@ fn assigned(epoch: u64, role: Role) -> DesiredDomain {
         clock_offset_seconds: 0,
         cpu_credits_full_seconds: 0,
         direct_command_line: None,
+        metadata_address: None,
         lease_generation: 0,
         cause: Default::default(),
     }))

@@ -11,6 +11,7 @@ use drover_types::{DomainId, FieldError, HostName, Mtu, SshKey, UserData};
 
 use crate::desired::DomainAssignment;
 use crate::error::Error;
+use crate::net::guest_routes::{self, GuestRoute};
 use crate::seed::{Addressing, Interface, Seed};
 
 /// Builds the seed disk image; `None` if the domain does not use cloud-init.
@@ -26,12 +27,19 @@ pub(super) fn seed_bytes(uid: &str, assigned: &DomainAssignment) -> Result<Optio
     let by_xen = assigned.spec.platform() == Platform::Xen;
     let firewall = assigned.spec.firewall.as_ref();
     let anti_spoofing = firewall.is_some_and(|firewall| firewall.source_check() == SourceCheck::On);
+    let routes = guest_routes::of(&assigned.spec.interfaces, assigned.metadata_address);
     // An interface without a network is configured by the guest.
     let interfaces = interfaces.filter(|(_, interface)| !interface.network.is_empty());
     let interfaces: Result<Vec<Interface>, FieldError> = interfaces
         .map(|(index, interface)| {
             let is_managed = drover_types::ManagedBridge::from_name(&interface.bridge).is_some();
-            let seeded = seed_interface(index, by_xen, anti_spoofing || is_managed, interface)?;
+            let seeded = seed_interface(
+                index,
+                by_xen,
+                anti_spoofing || is_managed,
+                interface,
+                &routes[index],
+            )?;
             let gaps: u32 = assigned.spec.interfaces[..=index].iter().map(|it| it.slot_gap).sum();
             Ok(match (seeded.slot, gaps) {
                 (0, 1..) => Interface { slot: index as u32 + gaps + 1, ..seeded },
@@ -91,6 +99,7 @@ fn seed_interface(
     by_xen: bool,
     anti_spoofing: bool,
     interface: &NetworkInterface,
+    routes: &[GuestRoute],
 ) -> Result<Interface, FieldError> {
     let field = |name: &str| format!("interfaces[{place}].{name}");
     let address = |name: &str, text: &str| {
@@ -122,6 +131,7 @@ fn seed_interface(
     // An interface with one IP version may have both gateways of a dual-stack network.
     gateways
         .retain(|gateway| addresses.iter().any(|own| own.addr().is_ipv4() == gateway.is_ipv4()));
+    gateways.extend(routes.iter().filter(|route| route.is_default()).filter_map(|it| it.gateway));
     let name_servers = interface.name_servers.iter().map(|server| address("name_servers", server));
     Ok(Interface {
         slot: interface.slot,
@@ -129,6 +139,8 @@ fn seed_interface(
         by_xen,
         mtu: Mtu::optional(interface.mtu).map_err(|rejection| rejection.at(field("mtu")))?,
         mac,
+        is_private: drover_types::ManagedBridge::is_private(&interface.bridge),
+        routes: routes.to_vec(),
         addressing: Addressing::Static {
             addresses,
             gateways,
@@ -196,6 +208,7 @@ mod tests {
             clock_offset_seconds: 0,
             cpu_credits_full_seconds: 0,
             direct_command_line: None,
+            metadata_address: None,
             cause: Default::default(),
         }
     }
@@ -295,6 +308,50 @@ mod tests {
                 assert!(text.contains(used) && !text.contains(unused), "{system:?}: {address}");
             }
         }
+    }
+
+    #[test]
+    fn a_private_guest_gets_its_routes_aliases_and_name_servers() {
+        use base64::Engine;
+
+        let route = |to: &str| drover_proto::v1::Route {
+            destination: to.into(),
+            gateway: "10.78.0.3".into(),
+        };
+        let nic = NetworkInterface {
+            bridge: drover_types::ManagedBridge::Private(5).to_string(),
+            addresses: vec!["10.78.0.11".into(), "10.78.0.12".into()],
+            gateway: String::new(),
+            routes: vec![route("0.0.0.0/0"), route("10.100.0.0/16")],
+            ..interface()
+        };
+        let mut assigned = assigned(3, owner(), vec![nic]);
+        assigned.metadata_address = "192.0.2.254".parse().ok();
+        let linux = seed_text(GuestSystem::Unspecified, &assigned).replace([' ', '\n'], "");
+        for told in [
+            r#"{"to":"0.0.0.0/0","via":"10.78.0.3"}"#,
+            r#"{"to":"10.100.0.0/16","via":"10.78.0.3"}"#,
+            r#""to":"192.0.2.254/32","via":"0.0.0.0""#,
+            r#""nameservers":{"addresses":["10.78.0.2"]}"#,
+            "ipaddressadd10.78.0.12/24dev",
+            "iproutereplace0.0.0.0/0via10.78.0.3dev",
+            "iproutereplace192.0.2.254/32dev",
+        ] {
+            assert!(linux.contains(told), "{told}");
+        }
+        let freebsd = seed_text(GuestSystem::Freebsd, &assigned);
+        for told in
+            ["gateway4", "-net 10.100.0.0/16 10.78.0.3", "-net 192.0.2.254/32 -interface vtnet0"]
+        {
+            assert!(freebsd.contains(told), "{told}");
+        }
+        let windows = seed_text(GuestSystem::Windows, &assigned);
+        assert!(windows.contains(r#""gateway": "10.78.0.3""#));
+        let script = windows.split("base64\n\n").nth(1).unwrap().split("\n--").next().unwrap();
+        let script = base64::prelude::BASE64_STANDARD.decode(script.replace('\n', "")).unwrap();
+        let script = String::from_utf8(script).unwrap();
+        assert!(script.contains("'10.100.0.0/16' -NextHop '10.78.0.3'"), "{script}");
+        assert!(script.contains("-DestinationPrefix '192.0.2.254/32'\n"), "{script}");
     }
 
     #[test]

@@ -9,12 +9,15 @@ pub(crate) mod dhcp;
 pub mod firewall;
 pub(crate) mod floating;
 pub mod flush_guard;
+pub(crate) mod guest_routes;
 pub(crate) mod host_firewall;
 mod ioctl;
+pub(crate) mod metadata;
 mod monitor;
 mod netlink;
 mod packet;
 pub mod routing;
+mod tap_socket;
 mod tools;
 pub(crate) mod uplink;
 mod vlan;
@@ -29,8 +32,8 @@ use drover_proto::v1::NetworkInterface;
 use drover_types::{INTERFACES_MAX, MacAddress, ManagedBridge, Vlan};
 
 use crate::error::Error;
-pub use dhcp::close_all as close_dhcp_sockets;
 pub use monitor::TapMonitor;
+pub use tap_socket::close_all as close_tap_sockets;
 use vlan::Membership;
 
 /// Name prefix of the agent's taps.

@@ -120,8 +120,14 @@ pub(super) fn open_tap(name: &str) -> fs::File {
     }
     request.ifr_ifru.ifru_flags =
         (libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as libc::c_short;
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
     // SAFETY: TUNSETIFF reads and writes the ifreq behind the pointer.
-    let result = unsafe { libc::ioctl(tun.as_raw_fd(), libc::TUNSETIFF, &raw mut request) };
-    assert_eq!(result, 0, "{}", io::Error::last_os_error());
+    while unsafe { libc::ioctl(tun.as_raw_fd(), libc::TUNSETIFF, &raw mut request) } != 0 {
+        // A child that another test has forked holds the descriptor that created the tap until exec.
+        let error = io::Error::last_os_error();
+        let is_busy = error.raw_os_error() == Some(libc::EBUSY);
+        assert!(is_busy && std::time::Instant::now() < deadline, "{error}");
+        std::thread::sleep(std::time::Duration::from_millis(5));
+    }
     tun
 }

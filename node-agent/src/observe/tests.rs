@@ -67,6 +67,7 @@ fn assigned(role: Role) -> DesiredDomain {
         clock_offset_seconds: 0,
         cpu_credits_full_seconds: 0,
         direct_command_line: None,
+        metadata_address: None,
         cause: Default::default(),
     }))
 }

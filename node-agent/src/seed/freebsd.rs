@@ -195,7 +195,24 @@ fn add_network(config: &mut Config, interfaces: &[Interface]) {
             }
         }
     }
+    routes += &further_routes(interfaces);
     config.insert("network".into(), json!({ "version": 2, "ethernets": ethernets }));
     add_rc_lines(config, "routing", &routes);
     add_rc_lines(config, "network", &aliases);
+}
+
+/// The lines of `rc.conf` for the routes that are not default routes.
+fn further_routes(interfaces: &[Interface]) -> String {
+    let all =
+        interfaces.iter().flat_map(|nic| nic.further_routes().map(|route| (nic.place, route)));
+    let lines = all.enumerate().map(|(index, (place, route))| {
+        let ipv6 = if route.destination.addr().is_ipv4() { "" } else { "ipv6_" };
+        let via = route.gateway.map_or(format!("-interface vtnet{place}"), |it| it.to_string());
+        format!(
+            "{ipv6}static_routes=\"${ipv6}static_routes drover{index}\"\n\
+             {ipv6}route_drover{index}='-net {} {via}'\n",
+            route.destination
+        )
+    });
+    lines.collect()
 }

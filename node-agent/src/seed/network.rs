@@ -28,6 +28,7 @@ use ipnet::IpNet;
 use serde_json::{Map, Value, json};
 
 use super::at_most;
+use crate::net::guest_routes::GuestRoute;
 
 /// Maximum number of name servers per interface.
 pub(super) const NAME_SERVERS_MAX: usize = 8;
@@ -46,6 +47,11 @@ pub struct Interface {
     pub mac: MacAddress,
     /// The network's MTU, if it has one.
     pub mtu: Option<Mtu>,
+    /// Whether it is in a private network, whose tenant can change its addresses and routes.
+    pub is_private: bool,
+    /// The routes of its network, and the one to the metadata service. The gateway of a default
+    /// route is also among the interface's gateways.
+    pub routes: Vec<GuestRoute>,
     /// Its address configuration.
     pub addressing: Addressing,
 }
@@ -138,6 +144,11 @@ impl Interface {
         at_most(&format!("{field}.name_servers"), name_servers.len(), NAME_SERVERS_MAX, "")
     }
 
+    /// The routes that its gateways do not express.
+    pub(super) fn further_routes(&self) -> impl Iterator<Item = &GuestRoute> {
+        self.routes.iter().filter(|route| !route.is_default())
+    }
+
     /// The name that udev derives from the PCI slot. Xen interfaces keep their kernel names before
     /// udev 253; later systems match them by MAC address.
     fn name(&self) -> String {
@@ -168,7 +179,7 @@ pub(super) fn config(interfaces: &[Interface]) -> Value {
                 ethernet.insert("dhcp4".into(), false.into());
                 ethernet
                     .insert("addresses".into(), addresses.iter().map(IpNet::to_string).collect());
-                add_gateways(&mut ethernet, addresses, gateways);
+                add_routes(&mut ethernet, interface, addresses, gateways);
                 if !name_servers.is_empty() {
                     let servers: Vec<String> = name_servers.iter().map(IpAddr::to_string).collect();
                     ethernet.insert("nameservers".into(), json!({ "addresses": servers }));
@@ -185,8 +196,20 @@ pub(super) fn needs_gateway_key(gateway: IpAddr, addresses: &[IpNet]) -> bool {
     gateway.is_ipv6() || Route::to(gateway, addresses) == Route::Missing
 }
 
-fn add_gateways(ethernet: &mut Map<String, Value>, addresses: &[IpNet], gateways: &[IpAddr]) {
-    let mut routes = Vec::new();
+fn add_routes(
+    ethernet: &mut Map<String, Value>,
+    interface: &Interface,
+    addresses: &[IpNet],
+    gateways: &[IpAddr],
+) {
+    let further = interface.further_routes().map(|route| {
+        let to = route.destination.to_string();
+        match route.gateway {
+            Some(gateway) => json!({ "to": to, "via": gateway }),
+            None => json!({ "to": to, "via": Ipv4Addr::UNSPECIFIED, "scope": "link" }),
+        }
+    });
+    let mut routes: Vec<Value> = further.collect();
     for gateway in gateways {
         let text = gateway.to_string();
         let is_neighbour = Route::to(*gateway, addresses) != Route::Missing;

@@ -31,6 +31,8 @@ fn seed() -> Seed {
                 by_xen: false,
                 mtu: None,
                 mac: mac(2),
+                is_private: false,
+                routes: Vec::new(),
                 addressing: Addressing::Dhcp,
             },
         ],
@@ -68,7 +70,16 @@ fn interface(place: usize, addresses: &[(&str, u8)], gateways: &[&str]) -> Inter
         name_servers: vec![ip("192.0.2.53")],
         anti_spoofing: true,
     };
-    Interface { place, slot: 0, by_xen: false, mtu: None, mac: mac(place), addressing }
+    Interface {
+        place,
+        slot: 0,
+        by_xen: false,
+        mtu: None,
+        mac: mac(place),
+        is_private: false,
+        routes: Vec::new(),
+        addressing,
+    }
 }
 
 /// A file of the disk, read as any FAT driver would.

@@ -8,7 +8,7 @@
 use drover_types::{DefinedUsers, UserData};
 use serde_json::{Value, json};
 
-use super::network::needs_gateway_key;
+use super::network::{needs_gateway_key, split_addresses};
 use super::{Addressing, Seed};
 
 /// Maximum number of users that get the domain's SSH keys, so that the seed fits on its disk.
@@ -97,6 +97,7 @@ pub(super) fn render(seed: &Seed, keys: &[&str]) -> String {
         ("keys", "text/cloud-config", users.and_then(|users| user_keys(&users, keys))),
         ("name-servers", BOOTHOOK, name_servers(seed)),
         ("default-routes", BOOTHOOK, default_routes(seed)),
+        ("routes", BOOTHOOK, aliases_and_routes(seed)),
         ("hot-add", BOOTHOOK, seed.has_hot_add.then(|| script(ONLINE_ADDED_HARDWARE))),
         ("passwords", BOOTHOOK, passwords(seed, "set_password_once")),
         // At a first boot, user data creates users and sets passwords after the boothook.
@@ -135,6 +136,27 @@ fn default_routes(seed: &Seed) -> Option<String> {
         }
     }
     (!calls.is_empty()).then(|| script(&format!("{ADD_DEFAULT_ROUTE}{calls}")))
+}
+
+/// cloud-init applies `network-config` only at an instance's first boot, and these can change later.
+fn aliases_and_routes(seed: &Seed) -> Option<String> {
+    let mut body = String::new();
+    for interface in &seed.interfaces {
+        let Addressing::Static { addresses, .. } = &interface.addressing else { continue };
+        let aliases = split_addresses(addresses).1.into_iter().filter(|_| interface.is_private);
+        let routes = interface.routes.iter().map(|route| match route.gateway {
+            Some(gateway) => format!("route replace {} via {gateway}", route.destination),
+            None => format!("route replace {}", route.destination),
+        });
+        let commands = aliases.map(|alias| format!("address add {alias}")).chain(routes);
+        let commands: String =
+            commands.map(|words| format!("ip {words} dev \"$device\" 2>/dev/null\n")).collect();
+        if !commands.is_empty() {
+            let find = format!("grep -lx {} /sys/class/net/*/address", interface.mac);
+            body += &format!("device=$({find} | head -n 1 | cut -d/ -f5)\n{commands}");
+        }
+    }
+    (!body.is_empty()).then(|| script(&body))
 }
 
 /// On Alpine, cloud-init writes name servers only to `/etc/network/interfaces`, where nothing reads

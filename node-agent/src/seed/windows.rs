@@ -7,7 +7,7 @@
 //! - Each address replaces the earlier ones of its IP version.
 //! - A gateway outside the subnet makes Windows reject the address (cloudbase-init's issue 166).
 //!
-//! Further addresses and such gateways are therefore set by a PowerShell script. It becomes the
+//! Further addresses, routes and such gateways are therefore set by a PowerShell script. It becomes the
 //! first part of a MIME message in `user-data`, and the tenant's text the second.
 
 use base64::Engine;
@@ -68,8 +68,8 @@ fn link(interface: &Interface, commands: &mut Vec<String>) -> Value {
         subnet
     });
     link["subnets"] = subnets.collect();
+    let add = format!("New-NetRoute -InterfaceAlias {name} -DestinationPrefix");
     for gateway in gateways {
-        let add = format!("New-NetRoute -InterfaceAlias {name} -DestinationPrefix");
         let (host_bits, anywhere) =
             if gateway.is_ipv4() { (32, "0.0.0.0/0") } else { (128, "::/0") };
         let route = Route::to(*gateway, &primary);
@@ -80,6 +80,10 @@ fn link(interface: &Interface, commands: &mut Vec<String>) -> Value {
             commands.push(format!("{add} '{anywhere}' -NextHop '{gateway}'"));
         }
     }
+    commands.extend(interface.further_routes().map(|route| match route.gateway {
+        Some(gateway) => format!("{add} '{}' -NextHop '{gateway}'", route.destination),
+        None => format!("{add} '{}'", route.destination),
+    }));
     link
 }
 

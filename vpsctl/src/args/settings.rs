@@ -14,7 +14,8 @@ pub(crate) enum SettingsCommand {
     #[command(after_help = "\
 Examples:
   vpsctl settings set --display-name 'Example Cloud' --logo logo.svg --color '#0b6e4f'
-  vpsctl settings set --rescue-image debian-13 --logo none")]
+  vpsctl settings set --rescue-image debian-13 --logo none
+  vpsctl settings set --metadata-service true")]
     Set(SetSettingsArgs),
 }
 
@@ -36,6 +37,12 @@ pub(crate) struct SetSettingsArgs {
     /// The default image of rescue mode: a public Linux cloud image that runs cloud-init
     #[arg(long, value_name = "IMAGE", value_parser = parse::or_none(parse::image))]
     pub(crate) rescue_image: Option<String>,
+    /// Let tenants' guests read their own id, name, location and private networks over HTTP
+    #[arg(long, value_name = "true|false", hide_possible_values = true)]
+    pub(crate) metadata_service: Option<bool>,
+    /// The IPv4 address of the metadata service; by default the one that Hetzner's programs expect
+    #[arg(long, value_name = "ADDRESS", value_parser = parse::or_none(text))]
+    pub(crate) metadata_address: Option<String>,
 }
 
 /// The controller validates these values.

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use drover_proto::v1::{
-    Branding, GetSettingsRequest, Settings, UpdateSettingsRequest,
+    Branding, GetSettingsRequest, MetadataService, Settings, UpdateSettingsRequest,
     settings_service_client::SettingsServiceClient,
 };
 use drover_types::Logo;
@@ -40,8 +40,17 @@ fn update(args: SetSettingsArgs) -> Result<UpdateSettingsRequest, Error> {
         support_url: field("branding.support_url", args.support_url),
     };
     let rescue_image = field("rescue_image", args.rescue_image);
+    let address = field("metadata_service.address", args.metadata_address);
+    paths.extend(args.metadata_service.map(|_| "metadata_service.enabled".to_owned()));
+    let service = MetadataService { enabled: args.metadata_service == Some(true), address };
+    let metadata_service = Some(service).filter(|service| *service != MetadataService::default());
     Ok(UpdateSettingsRequest {
-        settings: Some(Settings { branding: Some(branding), rescue_image, ..Settings::default() }),
+        settings: Some(Settings {
+            branding: Some(branding),
+            rescue_image,
+            metadata_service,
+            ..Settings::default()
+        }),
         update_mask: Some(prost_types::FieldMask { paths }),
         request_id: request_id(),
     })

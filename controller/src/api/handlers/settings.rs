@@ -1,15 +1,17 @@
 //! Handlers of `drover.v1.SettingsService`.
 
+use std::net::Ipv4Addr;
+
 use drover_proto::v1::settings_service_server::SettingsService;
 use drover_proto::v1::{
-    Branding, GetBrandingRequest, GetSettingsRequest, ImageKind, ImageVisibility, Settings,
-    UpdateSettingsRequest,
+    Branding, GetBrandingRequest, GetSettingsRequest, ImageKind, ImageVisibility, MetadataService,
+    Settings, UpdateSettingsRequest,
 };
-use drover_types::ImageId;
+use drover_types::{ImageId, ROUTED_GATEWAY};
 use tonic::{Request, Response, Status};
 
 use crate::api::access::tenancy::{self, SEPARATOR};
-use crate::api::errors::invalid;
+use crate::api::errors::{excerpt, invalid};
 use crate::api::pipeline::requests::Call;
 use crate::api::pipeline::service::Service;
 use crate::api::validate;
@@ -20,13 +22,16 @@ use crate::workflows::{Refusal, settings};
 /// Calls per second and address. The logo makes a response much larger than its request.
 const BRANDING_RATE: u32 = 5;
 
-const PATHS: [&str; 6] = [
+const PATHS: [&str; 9] = [
     "rescue_image",
     "branding",
     "branding.display_name",
     "branding.logo",
     "branding.color",
     "branding.support_url",
+    "metadata_service",
+    "metadata_service.enabled",
+    "metadata_service.address",
 ];
 
 #[tonic::async_trait]
@@ -63,9 +68,13 @@ impl SettingsService for Service {
         let mut given = Settings::default();
         copy(&paths, &request.settings.unwrap_or_default(), &mut given);
         given.branding = Some(validate::branding(&given.branding.unwrap_or_default())?);
+        check_metadata_address(given.metadata_service.as_ref())?;
         // The response is not stored for retries, because it can contain the logo.
         self.answer_once(&call, |cx, view| {
             check_rescue_image(view, &given.rescue_image)?;
+            if let Some(service) = &given.metadata_service {
+                settings::check_metadata_service(cx, service)?;
+            }
             Ok((settings::update(cx, view, |stored| copy(&paths, &given, stored)), ()))
         })
         .await?;
@@ -75,13 +84,13 @@ impl SettingsService for Service {
 
 /// The settings as the caller may see them.
 fn present(view: &View) -> Settings {
-    let Settings { branding, rescue_image, .. } = settings::get(view);
+    let Settings { branding, rescue_image, metadata_service, .. } = settings::get(view);
     let id = ImageId::in_name(&rescue_image);
     Settings {
-        metadata_service: None,
         branding: Some(branding.unwrap_or_default()),
         rescue_available: id.and_then(|id| settings::installable_image(view, id)).is_some(),
         rescue_image: if tenancy::is_tenant() { String::new() } else { rescue_image },
+        metadata_service: metadata_service.filter(|_| !tenancy::is_tenant()),
     }
 }
 
@@ -91,6 +100,16 @@ fn copy(paths: &[String], from: &Settings, to: &mut Settings) {
     if is_named("rescue_image") {
         to.rescue_image.clone_from(&from.rescue_image);
     }
+    let given = from.metadata_service.clone().unwrap_or_default();
+    let mut service = to.metadata_service.take().unwrap_or_default();
+    if is_named("metadata_service") || is_named("metadata_service.enabled") {
+        service.enabled = given.enabled;
+    }
+    if is_named("metadata_service") || is_named("metadata_service.address") {
+        service.address = given.address;
+    }
+    // Even an empty message would need a newer cluster version.
+    to.metadata_service = Some(service).filter(|service| *service != MetadataService::default());
     let (from, to) =
         (from.branding.clone().unwrap_or_default(), to.branding.get_or_insert_default());
     for (path, from, to) in [
@@ -103,6 +122,23 @@ fn copy(paths: &[String], from: &Settings, to: &mut Settings) {
             *to = from;
         }
     }
+}
+
+fn check_metadata_address(service: Option<&MetadataService>) -> Result<(), Refusal> {
+    let Some(text) = service.map(|it| &it.address).filter(|text| !text.is_empty()) else {
+        return Ok(());
+    };
+    let is_usable = |address: Ipv4Addr| {
+        (1..224).contains(&address.octets()[0])
+            && !address.is_loopback()
+            && address != ROUTED_GATEWAY
+    };
+    if text.parse().is_ok_and(is_usable) {
+        return Ok(());
+    }
+    let expected =
+        format!("a unicast IPv4 address other than {ROUTED_GATEWAY}, or empty for the default");
+    Err(invalid(settings::METADATA_ADDRESS_FIELD, &excerpt(text), &expected))
 }
 
 fn check_rescue_image(view: &View, name: &str) -> Result<(), Refusal> {

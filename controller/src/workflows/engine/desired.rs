@@ -12,7 +12,7 @@ use drover_proto::v1::{
     Boot, Disk, DomainSpec, DomainState, FirewallAction, FirewallDirection, FirewallRule,
     NodeState, SnapshotState, VolumeState,
 };
-use drover_types::{DomainId, NodeId};
+use drover_types::{DomainId, ManagedBridge, NodeId};
 use prost::Message as _;
 
 use crate::model::bases::base_on;
@@ -220,7 +220,8 @@ fn empty_part(id: &DomainId) -> DesiredPart {
 fn basis(world: &World, row: &Versioned<DomainRecord>) -> Option<Basis> {
     let mut basis =
         Basis { newest: row.mod_revision.max(world.desired_revisions().all()), rows: 1 };
-    if has_routes(&row.value) {
+    let mut nics = row.value.spec.iter().flat_map(|spec| &spec.interfaces);
+    if has_routes(&row.value) || nics.any(|nic| ManagedBridge::is_private(&nic.bridge)) {
         basis.newest = basis.newest.max(world.desired_revisions().routes());
     }
     for volume in world.volumes_of(&row.value) {
@@ -361,6 +362,13 @@ fn assignment_and_volumes(world: &World, node: &NodeId, domain: &DomainRecord) -
         if !assignment.interfaces.is_empty() {
             let index = assignment.interfaces.len().min(removed.index as usize);
             assignment.interfaces.insert(index, Default::default());
+        }
+    }
+    assignment.guest_metadata = world.guest_metadata(domain);
+    for nic in assignment.spec.iter_mut().flat_map(|spec| &mut spec.interfaces) {
+        // A route through the interface itself lets it forward. The agent does not give it to the guest.
+        if let Some(network) = world.network(&nic.network) {
+            nic.routes.clone_from(&network.routes);
         }
     }
     if assignment.isolated {

@@ -4,9 +4,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use drover_proto::v1::NetworkInterface;
 use drover_types::MacAddress;
+use ipnet::{IpNet, Ipv4Net};
 
-/// The source of all answers. It is the same on every node, so that a migration changes nothing.
-pub(super) const SERVER_MAC: [u8; 6] = [0x02, 0x64, 0x72, 0x6f, 0x76, 0x72];
+use crate::net::guest_routes::GuestRoute;
+pub(super) use crate::net::tap_socket::SERVER_MAC;
+
+/// Each route takes up to 9 bytes, and an answer must fit into one frame of an encrypted network.
+const ROUTES_MAX: usize = 64;
 /// The link-local address that follows from [`SERVER_MAC`].
 pub(super) const SERVER_IPV6: Ipv6Addr =
     Ipv6Addr::new(0xfe80, 0, 0, 0, 0x64, 0x72ff, 0xfe6f, 0x7672);
@@ -25,6 +29,8 @@ pub(super) struct Settings {
     pub(super) ipv6: Vec<(Ipv6Addr, u8)>,
     pub(super) gateway: Option<Ipv4Addr>,
     pub(super) ipv6_gateway: Option<Ipv6Addr>,
+    /// Further IPv4 routes. The gateway of one on the link is 0.0.0.0.
+    pub(super) routes: Vec<(Ipv4Net, Ipv4Addr)>,
     pub(super) name_servers: Vec<Ipv4Addr>,
     pub(super) ipv6_name_servers: Vec<Ipv6Addr>,
     pub(super) mtu: Option<u16>,
@@ -56,10 +62,21 @@ impl Settings {
             ipv6,
             gateway: nic.gateway.parse().ok(),
             ipv6_gateway: nic.ipv6_gateway.parse().ok(),
+            routes: Vec::new(),
             name_servers: nic.name_servers.iter().flat_map(|text| text.parse()).collect(),
             ipv6_name_servers: nic.name_servers.iter().flat_map(|text| text.parse()).collect(),
             mtu: u16::try_from(nic.mtu).ok().filter(|mtu| *mtu != 0),
             host_name: host_name.to_owned(),
         })
+    }
+
+    /// Adds the routes that DHCPv4 can express.
+    pub(super) fn with_routes(self, routes: &[GuestRoute]) -> Self {
+        let ipv4 = routes.iter().filter_map(|route| match (route.destination, route.gateway) {
+            (IpNet::V4(to), Some(IpAddr::V4(gateway))) => Some((to, gateway)),
+            (IpNet::V4(to), None) => Some((to, Ipv4Addr::UNSPECIFIED)),
+            _ => None,
+        });
+        Self { routes: ipv4.take(ROUTES_MAX).collect(), ..self }
     }
 }

@@ -118,6 +118,41 @@ fn a_routed_address_is_offered_with_a_route_to_its_gateway() {
 }
 
 #[test]
+fn a_private_guest_is_offered_its_routes_and_the_metadata_service() {
+    let route =
+        |destination: String| drover_proto::v1::Route { destination, gateway: "10.9.0.2".into() };
+    let mut routes = Vec::from_iter((0..99).map(|last| route(format!("10.100.0.{last}/32"))));
+    routes.push(route("0.0.0.0/0".into()));
+    let addresses = vec!["10.9.0.7".into()];
+    let nic =
+        NetworkInterface { addresses, prefix_length: 24, gateway: String::new(), routes, ..nic() };
+    let routes = guest_routes::of(std::slice::from_ref(&nic), Some(Ipv4Addr::new(192, 0, 2, 254)));
+    let settings = Settings::of(&nic, "web1").unwrap().with_routes(&routes[0]);
+    let discover = message4(Kind4::Discover, NONE, &[]);
+    assert!(answer(&settings, &frame4(&discover)).unwrap().len() <= 1280);
+    let (offer, bastion) = (ask4(&settings, &discover).unwrap().0, Ipv4Addr::new(10, 9, 0, 2));
+    assert_eq!(offer.opts().get(Code4::Router), Some(&Option4::Router(vec![bastion])));
+    let Some(Option4::ClasslessStaticRoute(routes)) = offer.opts().get(Code4::ClasslessStaticRoute)
+    else {
+        panic!("{offer:?}")
+    };
+    let first = [("192.0.2.254/32", NONE), ("0.0.0.0/0", bastion), ("10.100.0.0/32", bastion)];
+    assert_eq!(routes[..3], first.map(|(to, via)| (to.parse().unwrap(), via)));
+    assert_eq!(routes.len(), 64);
+}
+
+#[test]
+fn a_guest_with_one_ip_version_gets_no_gateway_of_the_other() {
+    let only = |address: &str| {
+        Settings::of(&NetworkInterface { addresses: vec![address.into()], ..nic() }, "").unwrap()
+    };
+    let requests = [frame4(&message4(Kind4::Discover, NONE, &[])), solicitation()];
+    let answered = |settings| requests.each_ref().map(|frame| answer(&settings, frame).is_some());
+    assert_eq!(answered(only("203.0.113.8")), [true, false]);
+    assert_eq!(answered(only("2001:db8::5")), [false, true]);
+}
+
+#[test]
 fn only_the_assigned_address_is_acknowledged() {
     let other = Ipv4Addr::new(203, 0, 113, 9);
     for (client, options, expected) in [

@@ -8,6 +8,7 @@ use dhcproto::v4::{
 };
 use dhcproto::{Decodable, Encodable};
 use etherparse::PacketBuilder;
+use ipnet::Ipv4Net;
 
 use super::settings::{LEASE_SECONDS, REBIND_SECONDS, RENEW_SECONDS, SERVER_MAC, Settings};
 
@@ -122,14 +123,16 @@ fn neighbour(address: Ipv4Addr, mask: u32) -> Ipv4Addr {
 
 fn configuration(settings: &Settings, address: Ipv4Addr, mask: u32) -> Vec<DhcpOption> {
     let mut options = vec![DhcpOption::SubnetMask(mask.into())];
-    if let Some(gateway) = settings.gateway {
-        options.push(DhcpOption::Router(vec![gateway]));
+    let default = settings.routes.iter().find(|(to, _)| to.prefix_len() == 0);
+    let router = settings.gateway.or(default.map(|(_, gateway)| *gateway));
+    options.extend(router.map(|router| DhcpOption::Router(vec![router])));
+    let outside = settings.gateway.filter(|it| (it.to_bits() ^ address.to_bits()) & mask != 0);
+    if outside.is_some() || !settings.routes.is_empty() {
         // A client that supports classless routes ignores the router option (RFC 3442).
-        if (gateway.to_bits() ^ address.to_bits()) & mask != 0 {
-            let routes = [(format!("{gateway}/32"), NONE), ("0.0.0.0/0".to_owned(), gateway)];
-            let routes = routes.into_iter().filter_map(|(to, via)| Some((to.parse().ok()?, via)));
-            options.push(DhcpOption::ClasslessStaticRoute(routes.collect()));
-        }
+        let routes = (outside.map(|gateway| (gateway.into(), NONE)).into_iter())
+            .chain(settings.gateway.map(|gateway| (Ipv4Net::default(), gateway)))
+            .chain(settings.routes.iter().copied());
+        options.push(DhcpOption::ClasslessStaticRoute(routes.collect()));
     }
     if !settings.name_servers.is_empty() {
         options.push(DhcpOption::DomainNameServer(settings.name_servers.clone()));

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use drover_proto::agent::v1::AssignedInterface;
 use drover_proto::v1::{
@@ -41,6 +41,8 @@ pub struct DomainFirewall {
     pub firewall: Firewall,
     /// Further settings of the interfaces, in the same order. May be shorter.
     pub assigned: Vec<AssignedInterface>,
+    /// The address of the guest's metadata service. Frames for it go no further than the tap.
+    pub metadata_address: Option<Ipv4Addr>,
     /// No frame passes, and the other fields are ignored.
     pub is_isolated: bool,
 }
@@ -301,7 +303,12 @@ pub(super) fn add(uid: &str, guard: &DomainFirewall) -> String {
 fn elements(guard: &DomainFirewall, index: usize) -> shared::Elements {
     let unassigned = AssignedInterface::default();
     let assigned = guard.assigned.get(index).unwrap_or(&unassigned);
-    shared::Elements::of(&guard.interfaces[index], assigned, &guard.firewall)
+    shared::Elements::of(
+        &guard.interfaces[index],
+        assigned,
+        &guard.firewall,
+        guard.metadata_address,
+    )
 }
 
 /// Removes what [`add`] has added.

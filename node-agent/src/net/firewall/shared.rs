@@ -6,12 +6,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use drover_proto::agent::v1::AssignedInterface;
 use drover_proto::v1::{Firewall, NetworkInterface, SourceCheck};
 use drover_types::{MacAddress, ManagedBridge, is_ipv6_text};
-use ipnet::Ipv6Net;
+use ipnet::IpNet;
+
+use crate::net::guest_routes::forwarded_sources;
 
 /// Marks frames of domains on their way into the host's own network stack.
 pub(in crate::net) const MARK: &str = "0x20000000";
@@ -33,7 +35,7 @@ pub(super) const OVER: u32 = 3;
 
 /// The sets and chains, for the table's definition.
 ///
-/// - The agent reads DHCP requests from the tap, and no other server must answer them.
+/// - The agent reads DHCP and metadata requests from the tap, and no other server must answer them.
 /// - The node is not in a private network, whose addresses may equal those of nodes.
 /// - ARP probes and DHCP requests use 0.0.0.0.
 /// - Guests may use any link-local address except the gateway's.
@@ -42,8 +44,9 @@ pub(super) fn definitions() -> String {
     for (names, definition) in [
         ("guests limited dhcp4 dhcp6 checked clients addressed", "type ifname"),
         ("macs", "type ifname . ether_addr"),
-        ("addresses4", "type ifname . ipv4_addr"),
+        ("addresses4 metadata", "type ifname . ipv4_addr"),
         ("addresses6 gateways", "type ifname . ipv6_addr"),
+        ("prefixes4", "type ifname . ipv4_addr; flags interval"),
         ("prefixes", "type ifname . ipv6_addr; flags interval"),
         ("targets gateway-targets", "typeof iifname . @th,64,128"),
         ("drops", "type ifname . mark; counter"),
@@ -90,7 +93,7 @@ pub(super) fn definitions() -> String {
     icmpv6 type {{ nd-router-advert, nd-redirect }} goto foreign
     iifname != @addressed return
     arp saddr ip != 0.0.0.0 iifname . arp saddr ip != @addresses4 goto foreign
-    ip saddr != 0.0.0.0 iifname . ip saddr != @addresses4 goto foreign
+    ip saddr != 0.0.0.0 iifname . ip saddr != @addresses4 iifname . ip saddr != @prefixes4 goto foreign
     ip saddr 0.0.0.0 udp dport != 67 goto foreign
     ip saddr 0.0.0.0 meta l4proto != udp goto foreign
     ip6 saddr != :: ip6 saddr != fe80::/10 iifname . ip6 saddr != @addresses6 iifname . ip6 saddr != @prefixes goto foreign
@@ -100,6 +103,8 @@ pub(super) fn definitions() -> String {
   }}
   chain outgoing {{
     meta mark set meta mark or {MARK}
+    iifname . ip daddr @metadata drop
+    iifname . arp daddr ip @metadata drop
     udp sport 68 udp dport 67 iifname @dhcp4 iifname . ether saddr @macs drop
     udp sport 546 udp dport 547 iifname @dhcp6 iifname . ether saddr @macs drop
     ip daddr @hosts4 iifname != @private jump host
@@ -124,6 +129,7 @@ impl Elements {
         nic: &NetworkInterface,
         assigned: &AssignedInterface,
         firewall: &Firewall,
+        metadata_address: Option<Ipv4Addr>,
     ) -> Self {
         let mut all = Self::default();
         all.join("guests");
@@ -132,6 +138,7 @@ impl Elements {
         for address in nic.addresses.iter().filter(|_| assigned.dhcp) {
             all.join(if is_ipv6_text(address) { "dhcp6" } else { "dhcp4" });
         }
+        metadata_address.iter().for_each(|address| all.pair("metadata", address));
         all.add_limits(firewall);
         let managed = ManagedBridge::from_name(&nic.bridge);
         match managed {
@@ -168,7 +175,8 @@ impl Elements {
     }
 
     /// Anti-spoofing has three levels: a `checked` interface must use its MAC address, `clients`
-    /// cannot act as routers or DHCP servers, and an `addressed` one must use its IP addresses.
+    /// cannot act as routers or DHCP servers, and an `addressed` one must use its IP addresses, or
+    /// those for which it is the gateway.
     fn add_sources(&mut self, nic: &NetworkInterface, assigned: &AssignedInterface) {
         self.join("checked");
         if assigned.allow_any_source {
@@ -192,8 +200,11 @@ impl Elements {
             }
         }
         // The kernel rejects intervals that overlap.
-        let prefixes = nic.ipv6_prefixes.iter().filter_map(|prefix| prefix.parse().ok()).collect();
-        Ipv6Net::aggregate(&prefixes).iter().for_each(|prefix| self.pair("prefixes", prefix));
+        let routed = nic.ipv6_prefixes.iter().filter_map(|prefix| prefix.parse().ok());
+        let forwarded = forwarded_sources(nic);
+        for prefix in IpNet::aggregate(&routed.chain(forwarded).collect()) {
+            self.pair(if prefix.addr().is_ipv4() { "prefixes4" } else { "prefixes" }, prefix);
+        }
         if let Ok(gateway) = nic.ipv6_gateway.parse::<Ipv6Addr>() {
             self.pair("gateways", gateway);
             self.pair("gateway-targets", number(gateway));

@@ -253,6 +253,40 @@ fn spoofed_source_addresses_are_dropped() {
     });
 }
 
+#[test]
+#[ignore = "needs root, for network namespaces"]
+fn a_gateway_forwards_only_from_the_destinations_of_its_routes() {
+    in_own_network(|mut net| {
+        let member = |addresses: &[&str], routes: &[(&str, &str)]| {
+            let mut guard = guard("52:54:00:00:00:0a", addresses, Firewall::default());
+            let nic = &mut guard.interfaces[0];
+            (nic.bridge, nic.prefix_length) = (ManagedBridge::Private(5).to_string(), 24);
+            nic.routes.extend(routes.iter().map(|(to, via)| drover_proto::v1::Route {
+                destination: (*to).into(),
+                gateway: (*via).into(),
+            }));
+            guard
+        };
+        let sources = ["10.100.3.4", "203.0.113.9", "10.0.0.12", "10.0.0.200"];
+        let mut passing = |guard| {
+            net.apply(A, guard);
+            let claim = arp(MAC_A, MAC_A, Ipv4Addr::new(10, 100, 3, 4));
+            assert!(!net.passes(&claim), "ARP is only for its own addresses");
+            let from = |source: &str| ipv4(TO_B, (source.parse().unwrap(), IP_B), 17, &udp((1, 2)));
+            sources.map(|source| net.passes(&from(source)))
+        };
+        let routes = [("10.100.0.0/16", "10.0.0.10"), ("0.0.0.0/0", "10.0.0.12")];
+        assert_eq!(passing(member(&["10.0.0.10"], &[])), [false; 4]);
+        assert_eq!(passing(member(&["10.0.0.10"], &routes)), [true, false, false, false]);
+        // An alias address brings the default route with it.
+        let both = member(&["10.0.0.10", "10.0.0.12"], &routes);
+        assert_eq!(passing(both), [true, true, true, false]);
+        let inside = member(&["10.0.0.10"], &[("10.0.0.192/26", "10.0.0.10")]);
+        assert_eq!(passing(inside), [false, false, false, true]);
+        assert_eq!(passing(member(&["10.0.0.10"], &[])), [false; 4]);
+    });
+}
+
 fn rule(
     direction: FirewallDirection,
     action: FirewallAction,

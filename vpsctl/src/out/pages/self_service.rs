@@ -20,12 +20,20 @@ pub(crate) fn settings(settings: &Settings) -> String {
         (image, true) => image.to_owned(),
         (image, false) => format!("{image} (deleted or retired: choose another)"),
     };
+    let service = settings.metadata_service.clone().unwrap_or_default();
+    let metadata = match (service.enabled, service.address.as_str()) {
+        (false, "") => String::new(),
+        (false, address) => format!("off (address {address})"),
+        (true, "") => "on, at the default address".to_owned(),
+        (true, address) => format!("on, at {address}"),
+    };
     for (label, value) in [
         ("display name", branding.display_name.as_str()),
         ("logo", logo),
         ("colour", &branding.color),
         ("support URL", &branding.support_url),
         ("rescue image", &rescue_image),
+        ("metadata", &metadata),
     ] {
         page.line(label, if value.is_empty() { "none" } else { value });
     }

@@ -460,7 +460,7 @@ fn firewalls_apply_and_lost_tables_fail_closed() {
         interfaces: vec![NetworkInterface { mac: guest.mac().to_string(), ..nat_interface(1) }],
         firewall: Firewall { incoming: FirewallAction::Drop.into(), rules, ..Default::default() },
         assigned: vec![AssignedInterface { provider_rules, ..Default::default() }],
-        is_isolated: false,
+        ..Default::default()
     });
     guest.accept_from(&site.upstream).check();
     let source = ask(&own, remote, &client);

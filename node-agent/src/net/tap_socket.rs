@@ -2,58 +2,39 @@
 //! and sends straight to the guest.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::time::Duration;
 
-use libc::{
-    BPF_ABS, BPF_B, BPF_H, BPF_IND, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_LDX, BPF_MSH, BPF_RET,
-};
+use libc::{BPF_JEQ, BPF_JMP, BPF_K};
 use parking_lot::Mutex;
 use rustix::net::sockopt::set_socket_recv_buffer_size;
 use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, socket_with};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+use tokio::sync::watch;
 
-use super::FRAME_BYTES_MAX;
-use crate::net::packet::{self, check};
+use super::packet::{self, check};
+use super::read_attribute;
+use crate::domain::DomainView;
 
-/// Holds about ten requests. The kernel drops further ones.
-const QUEUE_BYTES: usize = 8 << 10;
+/// The source of the agent's own frames. It is the same on every node, so that a migration changes
+/// nothing.
+pub(super) const SERVER_MAC: [u8; 6] = [0x02, 0x64, 0x72, 0x6f, 0x76, 0x72];
+const REOPEN_INTERVAL: Duration = Duration::from_millis(500);
 /// <linux/if_packet.h>. Without it, the kernel would copy each frame for the guest to run the filter.
 const PACKET_IGNORE_OUTGOING: libc::c_int = 23;
 
-const fn step(code: u32, k: u32) -> libc::sock_filter {
+pub(super) const fn step(code: u32, k: u32) -> libc::sock_filter {
     libc::sock_filter { code: code as u16, jt: 0, jf: 0, k }
 }
 
 /// Skips `then` or `otherwise` instructions.
-const fn if_equal(k: u32, then: u8, otherwise: u8) -> libc::sock_filter {
+pub(super) const fn if_equal(k: u32, then: u8, otherwise: u8) -> libc::sock_filter {
     libc::sock_filter { jt: then, jf: otherwise, ..step(BPF_JMP | BPF_JEQ | BPF_K, k) }
 }
-
-/// Accepts UDP to the ports of DHCP servers, and router solicitations.
-const FILTER: [libc::sock_filter; 17] = [
-    step(BPF_LD | BPF_H | BPF_ABS, 12),
-    if_equal(0x0800, 0, 5),
-    // IPv4: the protocol, the header's length and the port.
-    step(BPF_LD | BPF_B | BPF_ABS, 23),
-    if_equal(17, 0, 12),
-    step(BPF_LDX | BPF_B | BPF_MSH, 14),
-    step(BPF_LD | BPF_H | BPF_IND, 16),
-    if_equal(67, 8, 9),
-    // IPv6: the next header, and the port or the ICMPv6 type.
-    if_equal(0x86dd, 0, 8),
-    step(BPF_LD | BPF_B | BPF_ABS, 20),
-    if_equal(17, 0, 2),
-    step(BPF_LD | BPF_H | BPF_ABS, 56),
-    if_equal(547, 3, 4),
-    if_equal(58, 0, 3),
-    step(BPF_LD | BPF_B | BPF_ABS, 54),
-    if_equal(133, 0, 1),
-    step(BPF_RET | BPF_K, FRAME_BYTES_MAX as u32),
-    step(BPF_RET | BPF_K, 0),
-];
 
 /// The descriptors of all open sockets.
 static OPEN: Mutex<BTreeSet<RawFd>> = Mutex::new(BTreeSet::new());
@@ -79,6 +60,28 @@ pub fn close_all() {
     });
 }
 
+/// Runs a service on a domain's tap whenever the domain has a VMM. A tap can be replaced or brought
+/// down at any time, which ends its socket.
+pub(super) async fn serve_tap<F: Future<Output = io::Result<Infallible>>>(
+    uid: &str,
+    tap: &str,
+    mut view: watch::Receiver<DomainView>,
+    answer_requests: impl Fn() -> F,
+) {
+    let mut last_failure = None;
+    while view.wait_for(|view| view.pid.is_some()).await.is_ok() {
+        if read_attribute(tap, "ifalias") == uid {
+            let Err(error) = answer_requests().await;
+            let is_expected =
+                matches!(error.raw_os_error(), Some(libc::ENETDOWN | libc::ENXIO | libc::ENODEV));
+            if !is_expected && last_failure.replace(error.kind()) != Some(error.kind()) {
+                tracing::warn!(uid, tap, %error, "cannot answer the guest's requests");
+            }
+        }
+        tokio::time::sleep(REOPEN_INTERVAL).await;
+    }
+}
+
 pub(super) struct TapSocket(AsyncFd<OwnedFd>);
 
 impl Drop for TapSocket {
@@ -88,12 +91,17 @@ impl Drop for TapSocket {
 }
 
 impl TapSocket {
-    pub(super) fn open(tap: &str) -> io::Result<Self> {
+    /// It receives the frames that `filter` accepts, and drops them while `queue_bytes` are waiting.
+    pub(super) fn open(
+        tap: &str,
+        filter: &[libc::sock_filter],
+        queue_bytes: usize,
+    ) -> io::Result<Self> {
         // It has no protocol, and so receives nothing, until it is bound.
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)?;
-        set_socket_recv_buffer_size(&socket, QUEUE_BYTES)?;
-        let mut filter = FILTER;
+        set_socket_recv_buffer_size(&socket, queue_bytes)?;
+        let mut filter = filter.to_vec();
         let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
         set_option(&socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)?;
         set_option(&socket, libc::SOL_PACKET, PACKET_IGNORE_OUTGOING, &1_i32)?;
