@@ -280,15 +280,18 @@ fn check_holders(world: &World, stored: &Network, network: &Network) -> Result<(
     Ok(())
 }
 
-/// An older agent would silently ignore DHCP and provider rules.
+/// An older agent would silently ignore DHCP, provider rules and routes.
 fn check_agents(cx: &Context<'_>, network: &Network) -> Result<(), Refusal> {
-    if !network.dhcp && network.provider_rules.is_none() {
+    let (feature, lack) = if !network.routes.is_empty() {
+        (AgentFeature::GuestRoutes, "does not support routes")
+    } else if network.dhcp || network.provider_rules.is_some() {
+        (AgentFeature::NetworkSettings, "supports neither DHCP nor provider rules")
+    } else {
         return Ok(());
-    }
+    };
     let is_old = |id: &&String| {
-        cx.node(id).is_some_and(|row| {
-            !AgentFeature::NetworkSettings.is_on(&row.value) && row.value.state() != NodeState::Dead
-        })
+        cx.node(id)
+            .is_some_and(|row| !feature.is_on(&row.value) && row.value.state() != NodeState::Dead)
     };
     let domains =
         cx.world.domains_in(network).into_iter().filter_map(|id| cx.world.domains.get(id));
@@ -298,10 +301,7 @@ fn check_agents(cx: &Context<'_>, network: &Network) -> Result<(), Refusal> {
     Err(Refusal::precondition(
         NodeId::name_of(node),
         Reason::AgentTooOld,
-        format!(
-            "nodes/{node} has domains in {}, but supports neither DHCP nor provider rules: upgrade its agent",
-            network.name
-        ),
+        format!("nodes/{node} has domains in {}, but {lack}: upgrade its agent", network.name),
     ))
 }
 
