@@ -4,6 +4,7 @@
 //! `make scenario NAME=WORD` runs those whose name contains the word.
 
 mod bad_input;
+mod bastion;
 mod bgp;
 mod billing;
 mod bridge;
@@ -112,6 +113,7 @@ fn main() -> std::process::ExitCode {
         // Last, because each of these uses up its lab.
         web_ui::SCENARIOS,
         hetzner::SCENARIOS,
+        bastion::SCENARIOS,
         private::SCENARIOS,
         nat::SCENARIOS,
         bgp::SCENARIOS,
