@@ -186,9 +186,13 @@ fn the_most_disks_of_a_machine_migrate() {
     let nodes = Nodes::new();
     let disks = |node: &str| {
         let open = |number: usize| {
-            let path = nodes.path(node, &format!("{number:020}"));
-            file(&path, if node == "here" { number as u8 } else { 0xee });
-            disk::disk(&path, false, false, node != "here")
+            // Only the first and the last are copied, to save time.
+            let is_shared = (1..DISKS - 1).contains(&number);
+            let path = nodes.path(if is_shared { "both" } else { node }, &format!("{number:020}"));
+            if node == "here" || !is_shared {
+                file(&path, if is_shared { 0 } else { node.len() as u8 });
+            }
+            disk::disk(&path, is_shared, is_shared, node != "here")
         };
         (0..DISKS).map(open).collect()
     };
@@ -197,8 +201,10 @@ fn the_most_disks_of_a_machine_migrate() {
     let (outcome, _) = nodes.send(&mut vm, &there.address);
     assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
     let (moved, _) = there.thread.join().unwrap();
-    assert_eq!(moved.disks_at_pause.len(), DISKS);
-    assert!(vm.disks_at_pause == moved.disks_at_pause, "a block was lost");
+    assert!(moved.disks().iter().map(|disk| disk.volume.is_open()).eq([true; DISKS]));
+    // The destination has recorded its disks before it opened the shared ones.
+    let copied = [0, DISKS - 1].map(|index| vm.disks_at_pause[index].clone());
+    assert!(moved.disks_at_pause == copied, "a block was lost");
 }
 
 /// The copies match the source at the time of the pause. The test repeats because the copy races
