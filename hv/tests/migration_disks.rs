@@ -179,6 +179,34 @@ fn disks_migrate_while_the_guest_writes() {
     assert!(report.disk_rounds >= 2 && report.bytes_sent > report.disk_bytes_sent, "{report:?}");
 }
 
+#[test]
+fn the_most_disks_of_a_machine_migrate() {
+    // One more for the UEFI variables.
+    const DISKS: usize = drover_types::BLOCK_DISKS_MAX + 1;
+    let nodes = Nodes::new();
+    let disks = |node: &str| {
+        let open = |number: usize| {
+            // Only the first and the last are copied, to save time.
+            let is_shared = (1..DISKS - 1).contains(&number);
+            let path = nodes.path(if is_shared { "both" } else { node }, &format!("{number:020}"));
+            if node == "here" || !is_shared {
+                file(&path, if is_shared { 0 } else { node.len() as u8 });
+            }
+            disk::disk(&path, is_shared, is_shared, node != "here")
+        };
+        (0..DISKS).map(open).collect()
+    };
+    let mut vm = nodes.source(disks("here"));
+    let there = nodes.destination(disks("there"));
+    let (outcome, _) = nodes.send(&mut vm, &there.address);
+    assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
+    let (moved, _) = there.thread.join().unwrap();
+    assert!(moved.disks().iter().map(|disk| disk.volume.is_open()).eq([true; DISKS]));
+    // The destination has recorded its disks before it opened the shared ones.
+    let copied = [0, DISKS - 1].map(|index| vm.disks_at_pause[index].clone());
+    assert!(moved.disks_at_pause == copied, "a block was lost");
+}
+
 /// The copies match the source at the time of the pause. The test repeats because the copy races
 /// with the guest's writes.
 #[test]
