@@ -44,6 +44,8 @@ pub struct Faults {
     pub migrations: Outcome,
     /// Copies of snapshots to another node or pool.
     pub snapshot_copies: Outcome,
+    /// Copies of snapshots into images.
+    pub image_copies: Outcome,
     /// Volumes that are filled from a backup.
     pub restores: Outcome,
     /// Volumes that are filled from a replica.

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use drover_proto::agent::v1::VolumeSource;
 use drover_storage::PoolError;
 use drover_storage::image::{CHUNK_BYTES, ImageLimits, ImageWriter, ImportedImage};
-use drover_storage::pool::{Pool, SnapshotId, VolumeId};
+use drover_storage::pool::{ImageInfo, Pool, SnapshotId, VolumeId};
 use drover_storage::reader::{DiskReader, ReadStep};
 
 use super::import::check_free_space;
@@ -48,7 +48,7 @@ impl SnapshotCopy {
         let limits = ImageLimits { bytes_max: u64::MAX, data_bytes_max: u64::MAX };
         let mut writer = ImageWriter::new(&self.pool, bytes, limits)?;
         let ranges = self.pool.snapshot_ranges(self.volume, self.snapshot)?;
-        let mut next = 0;
+        let (mut next, mut data_bytes) = (0, 0);
         for range in ranges.unwrap_or_else(|| std::iter::once(0..bytes).collect()) {
             next = next.max(range.start - range.start % CHUNK_BYTES);
             while next < range.end {
@@ -61,12 +61,15 @@ impl SnapshotCopy {
                     ReadStep::Zeros(end) => end,
                     ReadStep::Data(chunk) => {
                         writer.write(chunk.offset, &chunk.bytes)?;
+                        data_bytes += chunk.bytes.len() as u64;
                         chunk.offset + CHUNK_BYTES
                     }
                 };
             }
         }
         progress.set(bytes, bytes);
-        Ok(ImportedImage { info: writer.finish(None)?, is_iso: false, is_windows_iso: false })
+        // Quotas and charges use this size, so it must not depend on the kind of pool. 0 means unknown.
+        let info = ImageInfo { allocated_bytes: Some(data_bytes.max(1)), ..writer.finish(None)? };
+        Ok(ImportedImage { info, is_iso: false, is_windows_iso: false })
     }
 }

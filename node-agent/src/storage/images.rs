@@ -298,6 +298,7 @@ fn last_answer(imported: &ImportedImage, bytes: u64) -> ImportImageResponse {
     let image = Image {
         digest: imported.info.id.to_string(),
         size_bytes: imported.info.bytes,
+        allocated_bytes: imported.info.allocated_bytes.unwrap_or_default(),
         kind: kind.into(),
         details: imported.is_windows_iso.then(|| drover_proto::v1::ImageDetails {
             os_family: "windows".into(),

@@ -8,6 +8,7 @@ mod history;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
+use std::time::Duration;
 
 use drover_proto::agent::v1::agent_service_server::{AgentService, AgentServiceServer};
 use drover_proto::agent::v1::check_service_server::CheckServiceServer;
@@ -28,10 +29,13 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::node::Volume;
-use crate::{Dice, SharedFleet};
+use crate::{Dice, Outcome, SharedFleet};
 
 /// The size of every image that is imported from a URL. Nothing is downloaded.
 const DOWNLOAD_BYTES: u64 = 2 << 30;
+
+/// How often a copy that is held reports.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 type Answer<T> = Result<Response<T>, Status>;
 type Answers<T> = BoxStream<'static, Result<T, Status>>;
@@ -66,7 +70,8 @@ impl Service {
         let mut dice = Dice(hasher.finish());
         let digest = [(); 4].map(|()| format!("{:016x}", dice.roll())).concat();
         self.fleet.lock().node_mut(&self.node).add_image(&digest, data);
-        let image = Some(Image { digest, size_bytes: data.size_bytes, ..Image::default() });
+        let Volume { size_bytes, allocated_bytes, .. } = *data;
+        let image = Some(Image { digest, size_bytes, allocated_bytes, ..Image::default() });
         ImportImageResponse { image, ..ImportImageResponse::default() }
     }
 
@@ -122,9 +127,26 @@ impl AgentService for Service {
         &self,
         request: Request<VolumeSource>,
     ) -> Answer<Self::CreateImageStream> {
-        let source = request.into_inner();
-        let created = self.add_image(&source.snapshot_uid, &self.read(&source)?);
-        Ok(Response::new(stream::iter([Ok(created)]).boxed()))
+        let (service, source) = (self.clone(), request.into_inner());
+        let data = self.read(&source)?;
+        let progress = stream::unfold(false, move |has_ended| {
+            let outcome = service.fleet.lock().faults.image_copies;
+            let answer = (!has_ended).then(|| match outcome {
+                Outcome::Proceeds => Ok(service.add_image(&source.snapshot_uid, &data)),
+                Outcome::Fails => Err(Status::internal("cannot write the image")),
+                Outcome::Held | Outcome::Stalls => {
+                    Ok(ImportImageResponse { bytes_total: data.size_bytes, ..Default::default() })
+                }
+            });
+            async move {
+                let is_last = matches!(outcome, Outcome::Proceeds | Outcome::Fails);
+                if !is_last {
+                    tokio::time::sleep(PROGRESS_INTERVAL).await;
+                }
+                Some((answer?, is_last))
+            }
+        });
+        Ok(Response::new(progress.boxed()))
     }
 
     async fn pull_volume(

@@ -99,7 +99,12 @@ async fn a_snapshot_part_becomes_an_image() {
     };
     node.until("the image", |view| view.images.iter().any(|i| i.digest == image.digest)).await;
     let imported = node.import(requests(ImportImageSpec::default(), &disk)).await.unwrap();
-    assert_eq!(Some(image), imported.image);
+    let imported = imported.image.unwrap();
+    assert_eq!((&image.digest, image.size_bytes), (&imported.digest, imported.size_bytes));
+    let data = disk
+        .chunks(drover_storage::image::CHUNK_BYTES as usize)
+        .filter(|chunk| chunk.iter().any(|byte| *byte != 0));
+    assert_eq!(image.allocated_bytes, data.map(|chunk| chunk.len() as u64).sum::<u64>());
 }
 
 #[tokio::test(flavor = "multi_thread")]
