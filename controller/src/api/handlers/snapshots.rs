@@ -27,7 +27,7 @@ use crate::api::errors::invalid;
 use crate::api::pipeline::requests::Call;
 use crate::api::pipeline::service::{CALL_WAIT, Service};
 use crate::api::{page, validate};
-use crate::model::{Observed, SnapshotPart, SnapshotRecord};
+use crate::model::{Observed, SnapshotPart, SnapshotRecord, is_hidden};
 use crate::session::ClusterSnapshot;
 use crate::store::Versioned;
 use crate::workflows::domain::snapshot;
@@ -108,8 +108,7 @@ impl SnapshotService for Service {
         };
         let ClusterSnapshot { world, observed, .. } = self.cluster_snapshot().await?;
         let rows = world.snapshots.range::<str, _>((Bound::Excluded(&*after), Bound::Unbounded));
-        let rows =
-            rows.map(|(_, row)| row).filter(|row| of_domain(row) && row.value.backup.is_empty());
+        let rows = rows.map(|(_, row)| row).filter(|row| of_domain(row) && !is_hidden(&row.value));
         let (snapshots, next_page_token) = page::fill(
             rows,
             size,

@@ -12,8 +12,8 @@ use drover_proto::v1::{
 use tonic::{Request, Response, Status};
 
 use crate::api::access::privileged;
-use crate::api::access::{ordering, redact};
-use crate::api::errors::Fault;
+use crate::api::access::{ordering, redact, tenancy};
+use crate::api::errors::{Fault, invalid};
 use crate::api::pipeline::requests::Call;
 use crate::api::pipeline::service::Service;
 use crate::api::{page, validate};
@@ -146,6 +146,9 @@ impl VolumeService for Service {
             node: validate::maybe_node("node", &request.node)?,
             domain: validate::maybe_domain("domain", &request.domain)?,
         };
+        if request.attach && new.domain.is_none() {
+            return Err(invalid("domain", "", "the domain to attach the volume to").into());
+        }
         let operation = self
             .begin_with_view(&call, |cx, view| {
                 let mut begun = match &tenant {
@@ -154,6 +157,11 @@ impl VolumeService for Service {
                     }
                     None => volumes::create_volume(cx, &new)?,
                 };
+                if let Some(id) = new.domain.as_ref().filter(|_| request.attach) {
+                    let row = cx.world.domains.get(id);
+                    row.map_or(Ok(()), |row| tenancy::check_in_service(&row.value))?;
+                    begun = volume::with_attachment(cx, begun, id)?;
+                }
                 let owner = tenant.as_ref().map_or("", |id| id.as_str());
                 begun.txn = metadata::attach(
                     cx,

@@ -17,6 +17,10 @@ use super::super::errors::invalid;
 use super::at;
 use super::domain::policy;
 use crate::workflows::Refusal;
+use crate::workflows::account::firewall::REMOTES_MAX;
+
+/// The addresses of one rule. Those of all rules together are limited to [`REMOTES_MAX`].
+const RULE_REMOTES_MAX: usize = 100;
 
 /// The firewall of a new domain. Anti-spoofing is on by default.
 pub(super) fn new(given: Option<Firewall>) -> Result<Option<Firewall>, Refusal> {
@@ -64,8 +68,22 @@ pub(super) fn provider_rules(
 
 fn rules(field: &str, given: &mut [FirewallRule]) -> Result<(), Refusal> {
     at_most(field, given.len(), FIREWALL_RULES_MAX)?;
+    all_remotes(field, given.iter())?;
     let mut all = given.iter_mut().enumerate();
     all.try_for_each(|(index, given)| rule(&format!("{field}[{index}]"), given))
+}
+
+pub(super) fn all_remotes<'a>(
+    field: &str,
+    rules: impl Iterator<Item = &'a FirewallRule>,
+) -> Result<(), Refusal> {
+    match rules.map(|rule| rule.remotes.len()).sum() {
+        ..=REMOTES_MAX => Ok(()),
+        count => {
+            let expected = format!("at most {REMOTES_MAX} remotes in all rules together");
+            Err(invalid(field, &count.to_string(), &expected))
+        }
+    }
 }
 
 /// Sets `protocol` from `ip_protocol`, which remains only for protocols without an enum value.
@@ -110,15 +128,16 @@ pub(super) fn rule(field: &str, given: &mut FirewallRule) -> Result<(), Refusal>
             "no ports unless the protocol is TCP or UDP",
         ));
     }
-    canonical::<PortRange>(&format!("{field}.ports"), &mut given.ports)?;
-    canonical::<Remote>(&format!("{field}.remotes"), &mut given.remotes)
+    canonical::<PortRange>(&format!("{field}.ports"), &mut given.ports, FIREWALL_RULE_PARTS_MAX)?;
+    canonical::<Remote>(&format!("{field}.remotes"), &mut given.remotes, RULE_REMOTES_MAX)
 }
 
 fn canonical<T: FromStr<Err = Rejection> + Display>(
     field: &str,
     values: &mut [String],
+    max: usize,
 ) -> Result<(), Refusal> {
-    at_most(field, values.len(), FIREWALL_RULE_PARTS_MAX)?;
+    at_most(field, values.len(), max)?;
     for (index, value) in values.iter_mut().enumerate() {
         *value = value.parse::<T>().map_err(at(&format!("{field}[{index}]")))?.to_string();
     }

@@ -2,7 +2,8 @@
 //!
 //! A backup that ages out of its policy is deleted at once. One that is dropped because the policy
 //! has changed, or because the wall clock has jumped, first stays for a week. Both are detected
-//! by comparison with the series row, so they are noticed whatever has caused them.
+//! by comparison with the series row, so they are noticed whatever has caused them. Switching
+//! optional backups off is such a change, and drops all scheduled backups.
 
 use std::collections::BTreeSet;
 
@@ -30,14 +31,13 @@ const KEEP_DELETED_DEFAULT_MS: i64 = 30 * DAY_MS;
 pub fn announce(cx: &Context<'_>, txn: Txn) -> (Txn, u32) {
     let change = txn.records::<DomainRecord>().next().and_then(|domain| {
         let before = &cx.world.same_domain(&domain.id, &domain.uid)?.value;
-        let old = retention::rules(cx.world.backup_policy(before));
-        let policy = cx.world.backup_policy(&domain).cloned();
+        let old = rules_for(cx, before);
         let mut series = cx.world.backups.series.get(&domain.uid)?.value.clone();
         series.retention.get_or_insert_with(|| old.clone());
-        (old != retention::rules(policy.as_ref())).then_some((series, policy))
+        (old != rules_for(cx, &domain)).then_some((series, domain))
     });
-    let Some((mut series, policy)) = change else { return (txn, 0) };
-    let (txn, count) = change_rules(cx, txn, &mut series, policy.as_ref());
+    let Some((mut series, domain)) = change else { return (txn, 0) };
+    let (txn, count) = change_rules(cx, txn, &mut series, Some(&domain));
     (series::write(cx, txn, &series), count)
 }
 
@@ -64,8 +64,8 @@ pub(super) fn refresh(
     if *series.retention.get_or_insert_with(|| rules.clone()) == rules {
         return Txn::new();
     }
-    let policy = policy_of(cx, series);
-    change_rules(cx, Txn::new(), series, policy).0
+    let domain = domain_of(cx, series);
+    change_rules(cx, Txn::new(), series, domain).0
 }
 
 /// Stores new rules in the series. Returns the number of backups that are in a grace period for them.
@@ -73,10 +73,11 @@ fn change_rules(
     cx: &Context<'_>,
     txn: Txn,
     series: &mut BackupSeriesRecord,
-    policy: Option<&BackupPolicy>,
+    domain: Option<&DomainRecord>,
 ) -> (Txn, u32) {
-    let (rows, rules) =
-        (cx.world.backups.summaries(&series.domain, &series.id), retention::rules(policy));
+    let rows = cx.world.backups.summaries(&series.domain, &series.id);
+    let policy = domain.and_then(|domain| cx.world.backup_policy(domain));
+    let rules = domain.map(|domain| rules_for(cx, domain)).unwrap_or_default();
     let mut dropped = surplus(cx, &rules, &rows);
     let old = series.retention.replace(rules.clone()).unwrap_or_default();
     // Backups that the new rules still select may be displaced by the next ones, so all are held.
@@ -106,12 +107,19 @@ fn change_rules(
     (txn.put(&event), u32::try_from(count).unwrap_or(u32::MAX))
 }
 
-fn policy_of<'a>(cx: &Context<'a>, series: &BackupSeriesRecord) -> Option<&'a BackupPolicy> {
-    cx.world.backup_policy(&cx.world.same_domain(&series.domain, &series.id)?.value)
+fn domain_of<'a>(cx: &Context<'a>, series: &BackupSeriesRecord) -> Option<&'a DomainRecord> {
+    cx.world.same_domain(&series.domain, &series.id).map(|row| &row.value)
 }
 
 fn rules_of(cx: &Context<'_>, series: &BackupSeriesRecord) -> BackupPolicy {
-    retention::rules(policy_of(cx, series))
+    domain_of(cx, series).map(|domain| rules_for(cx, domain)).unwrap_or_default()
+}
+
+fn rules_for(cx: &Context<'_>, domain: &DomainRecord) -> BackupPolicy {
+    match cx.world.has_backups_off(domain) {
+        true => retention::keep_none(),
+        false => retention::rules(cx.world.backup_policy(domain)),
+    }
 }
 
 fn ready(rows: &[BackupSummary]) -> impl DoubleEndedIterator<Item = &BackupSummary> {
@@ -135,7 +143,8 @@ fn surplus<'a>(
     let scheduled: Vec<&'a BackupSummary> =
         ready(rows).filter(|row| row.scheduled && is_past(cx, row)).collect();
     let times: Vec<i64> = scheduled.iter().map(|row| row.time_ms).collect();
-    let kept = retention::kept(rules, &times);
+    let mut kept = retention::kept(rules, &times);
+    kept.retain(|_| *rules != retention::keep_none());
     let dropped = scheduled.into_iter().enumerate().filter(|(index, _)| !kept.contains(index));
     dropped.map(|(_, row)| row.id.as_str()).collect()
 }
@@ -164,7 +173,7 @@ pub fn expire_ms(cx: &Context<'_>, backup: &BackupRecord) -> Option<i64> {
 }
 
 /// The backups to delete, oldest first. The newest good one and the last verified one stay for as
-/// long as the domain exists. The series must have been refreshed.
+/// long as the domain exists, unless its backups are switched off. The series must have been refreshed.
 pub(super) fn expired<'a>(
     cx: &Context<'_>,
     series: &BackupSeriesRecord,
@@ -172,7 +181,8 @@ pub(super) fn expired<'a>(
 ) -> Vec<&'a BackupSummary> {
     let verified = ready(rows).rfind(|row| row.verify_ms.is_some() && is_past(cx, row));
     let last = rows.iter().rfind(|row| is_past(cx, row));
-    let dropped = surplus(cx, &rules_of(cx, series), rows);
+    let rules = rules_of(cx, series);
+    let (dropped, is_off) = (surplus(cx, &rules, rows), rules == retention::keep_none());
     let is_expired = |backup: &&BackupSummary| match backup.state {
         BackupState::Deleting => true,
         _ if series.deleted_clock_ms != 0 => {
@@ -183,11 +193,13 @@ pub(super) fn expired<'a>(
                 || cx.now.wall_ms - backup.time_ms > KEEP_FAILED_MS
         }
         _ if !backup.scheduled => false,
-        BackupState::Damaged => verified.is_some_and(|good| good.time_ms > backup.time_ms),
+        BackupState::Damaged => {
+            is_off || verified.is_some_and(|good| good.time_ms > backup.time_ms)
+        }
         _ => {
             dropped.contains(backup.id.as_str())
                 && !series.kept_until_clock_ms.contains_key(&backup.id)
-                && verified.is_none_or(|good| good.id != backup.id)
+                && (is_off || verified.is_none_or(|good| good.id != backup.id))
         }
     };
     rows.iter().filter(is_expired).collect()

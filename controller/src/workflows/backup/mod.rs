@@ -18,6 +18,7 @@
 //! - [`local`]: describes a backup from `vpsctl`'s own directories, for [`recreate`]
 //! - `jobs`: assigns the work to nodes, and follows their reports
 //! - [`schedule`]: what is due
+//! - [`optional`]: schedules that a tenant switches on and pays for
 //! - [`expiry`], `retention`: which backups are deleted, and when
 //! - `source`: the backup from which a lost node's domain is rebuilt
 //! - [`health`]: overdue and damaged backups
@@ -28,6 +29,7 @@ pub mod health;
 pub(crate) mod jobs;
 pub mod local;
 pub mod manage;
+pub mod optional;
 pub mod recreate;
 pub mod restore;
 mod retention;

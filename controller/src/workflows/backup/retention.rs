@@ -21,6 +21,11 @@ pub(super) fn rules(policy: Option<&BackupPolicy>) -> BackupPolicy {
     BackupPolicy { keep_last, keep_daily, keep_weekly, keep_monthly, ..BackupPolicy::default() }
 }
 
+/// The rules while optional backups are switched off: they keep none. [`rules`] never returns these.
+pub(super) fn keep_none() -> BackupPolicy {
+    BackupPolicy { keep_manual: Some(0), ..BackupPolicy::default() }
+}
+
 fn counts(rules: &BackupPolicy) -> [u32; 4] {
     [rules.keep_last, rules.keep_daily, rules.keep_weekly, rules.keep_monthly]
 }

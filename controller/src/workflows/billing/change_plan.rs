@@ -17,13 +17,17 @@ use drover_types::{
 use super::order::{self, nodes_in};
 use super::supply::Supply;
 use super::{address, move_to_grow, periods, plan, suspension, traffic};
-use crate::model::{AgentFeature, DomainRecord, OperationRecord, nat};
+use crate::model::{AgentFeature, DomainRecord, OperationRecord, is_at_rest, nat};
 use crate::store::{Txn, View};
-use crate::workflows::base::checks::{known_domain, require_hardware};
+use crate::version::ClusterVersion;
+use crate::workflows::base::checks::{check_in_service, known_domain, require_hardware};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::AcceptedOperation;
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::domain::resize::{Resize, has_next_size, needs_restart, resize_domain};
+use crate::workflows::base::version_gate::require_version;
+use crate::workflows::domain::resize::{
+    Resize, has_next_size, needs_restart, resize_domain, then_start,
+};
 use crate::workflows::network::Addressing;
 
 /// A validated request.
@@ -35,6 +39,8 @@ pub struct PlanChange<'a> {
     pub add_ons: Option<AddOns>,
     /// Keeps the size of the disk.
     pub keep_disk: bool,
+    /// Starts a stopped domain once it has the new size.
+    pub start: bool,
 }
 
 /// Switches a domain to the given plan version and add-ons.
@@ -58,7 +64,7 @@ pub fn change_plan(
     let spec = before.spec.clone().unwrap_or_default();
     check_nat(&spec, &old, plan)?;
     let resize = resize(&spec, &old, change, (had, add_ons))?;
-    let accepted = match resize_domain(cx, id, &resize) {
+    let mut accepted = match resize_domain(cx, id, &resize) {
         Err(Refusal::NoRoomThere { name, node, reason }) => {
             let Some(operation) = move_to_grow::begin(cx, row, &resize)? else {
                 let reason = format!(
@@ -76,6 +82,12 @@ pub fn change_plan(
         }
         result => result?,
     };
+    let starts = change.start && is_at_rest(before);
+    if starts {
+        accepted = then_start(accepted);
+        // An older leader would not start the domain.
+        accepted.txn = require_version(cx, ClusterVersion::Cloud, accepted.txn)?;
+    }
 
     let mut domain =
         accepted.txn.records::<DomainRecord>().next().unwrap_or_else(|| before.clone());
@@ -96,6 +108,7 @@ pub fn change_plan(
     let contract = domain.contract.get_or_insert_default();
     (contract.plan, contract.plan_version) = (plan.name.clone(), plan.version);
     contract.add_ons = order::stored(add_ons);
+    contract.scheduled_backups &= plan.backup_price.is_some();
     if plan.traffic_resets_on_order_day() != old.traffic_resets_on_order_day() {
         contract.traffic_reset_day = order::traffic_reset_day(plan, order_seconds);
     }
@@ -104,6 +117,10 @@ pub fn change_plan(
     let (existing, used) = (contract.clone(), periods::so_far(view, before, cx.now));
     txn = traffic::apply(cx, txn, id, contract, (&old, plan), used);
     report_thresholds(&existing, contract, plan, &mut answer);
+    if starts {
+        // The new plan may have ended a suspension for traffic.
+        check_in_service(&domain)?;
+    }
 
     let sizes = [
         ("vcpus", resize.vcpus != spec.vcpus),
@@ -319,6 +336,7 @@ fn changed_settings(old: &Plan, plan: &Plan) -> impl Iterator<Item = String> {
         packets_per_second,
         ipv6_prefix_length,
         backup,
+        backup_price,
         failover,
         replica,
         traffic_resets_on_order_day,

@@ -15,7 +15,7 @@ use drover_proto::v1::{
 use drover_types::{DomainId, NodeId, OperationId, Reason};
 
 use super::admission::admit;
-use crate::model::{DomainRecord, MoveRecord, OperationRecord, needs};
+use crate::model::{DomainRecord, MoveRecord, OperationRecord, is_at_rest, needs};
 use crate::scheduler::{PoolNeeds, Resources};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::busy;
@@ -25,7 +25,7 @@ use crate::workflows::base::operation::{
     end, error, is_overdue, new_operation, set_deadline, state_after,
 };
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::domain::resize::{Resize, resize_domain};
+use crate::workflows::domain::resize::{Resize, resize_domain, then_start};
 use crate::workflows::migration::{MigrationBatch, Target, retry};
 
 /// How long the operation waits for an idle domain, or for a node with capacity.
@@ -156,6 +156,8 @@ fn advance(
     let refusal =
         match resize_domain(cx, &id, &Resize { vcpus, memory_bytes, disks, in_background: true }) {
             Ok(resize) => {
+                let starts = operation.starts_domain && is_at_rest(&row.value);
+                let resize = if starts { then_start(resize) } else { resize };
                 // The resize continues under this operation's name.
                 let txn = resize.txn.without::<OperationRecord>(&resize.operation.id);
                 let txn = txn.amend(|domain: &mut DomainRecord| {

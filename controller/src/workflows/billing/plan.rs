@@ -124,11 +124,17 @@ fn add_version(
         paravirtual: kept(given, last, |plan| plan.paravirtual),
         orderable: kept(given, last, |plan| plan.orderable),
         price: kept(given, last, |plan| plan.price.clone()),
+        backup_price: kept(given, last, |plan| plan.backup_price.clone()),
         external_id: record.external_id.clone(),
         create_time: Some(timestamp(cx.now.wall_ms)),
         etag: etag(version.into()),
         ..given.clone()
     };
+    let has_schedule = plan.backup.iter().any(|it| !it.target.is_empty() && it.interval.is_some());
+    if plan.backup_price.is_some() && !has_schedule {
+        let expected = "an empty price, unless plan.backup has a target and an interval";
+        return Err(Rejection::new("set", expected).at("plan.backup_price").into());
+    }
     record.versions.push(plan.clone());
     let txn = txn.put(&record).term_is(cx.term);
     let mut txn = admit_backup_policy(cx, txn, plan.backup.as_ref())?;

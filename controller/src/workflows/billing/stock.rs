@@ -62,6 +62,18 @@ pub fn list(
     Ok(stock.collect())
 }
 
+/// For each plan's name, the locations in which an order would succeed now.
+///
+/// # Errors
+/// There are too many plans and locations.
+pub fn locations_by_plan(cx: &Context<'_>) -> Result<BTreeMap<String, Vec<String>>, Refusal> {
+    let mut plans = BTreeMap::<_, Vec<_>>::new();
+    for Stock { plan, location, available, .. } in list(cx, None, &Choices::default())? {
+        plans.entry(plan).or_default().extend((available > 0).then_some(location));
+    }
+    Ok(plans)
+}
+
 type Nodes<'a> = Vec<(&'a NodeId, &'a NodeRecord)>;
 
 /// The nodes of `only` or of every location, by its name. A cluster without locations has all under

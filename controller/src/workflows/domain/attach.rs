@@ -42,9 +42,20 @@ pub fn attach_volume(
 ) -> Result<Txn, Refusal> {
     let row = known_volume(cx, id)?;
     check_etag(&id.name(), etag, row.mod_revision)?;
-    let refuse = |reason, message| Err(Refusal::precondition(id.name(), reason, message));
     known_domain(cx, domain)?;
     check_unused(cx, id, row)?;
+    attach_unused(cx, row, domain, how)
+}
+
+/// Like [`attach_volume`], for a detached volume that no other operation uses.
+pub(crate) fn attach_unused(
+    cx: &Context<'_>,
+    row: &Versioned<VolumeRecord>,
+    domain: &DomainId,
+    how: &AttachOptions,
+) -> Result<Txn, Refusal> {
+    let id = row.value.id();
+    let refuse = |reason, message| Err(Refusal::precondition(id.name(), reason, message));
     if row.value.state() != VolumeState::Ready {
         let message = format!("{} has failed: {}", id.name(), row.value.state_reason);
         return refuse(Reason::VolumeNotReady, message);
@@ -97,7 +108,7 @@ pub fn attach_volume(
 }
 
 /// A tenant's volume stays with its tenant, and in its location.
-fn check_owner(
+pub(crate) fn check_owner(
     cx: &Context<'_>,
     volume: &VolumeRecord,
     domain: &DomainRecord,

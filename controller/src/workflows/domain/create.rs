@@ -5,16 +5,19 @@
 use std::collections::BTreeSet;
 
 use drover_proto::v1::{
-    CloudInit, Contract, Disk, DomainSpec, DomainState, EventSeverity, FailoverMode, Firmware,
-    OperationError, OperationKind, OperationState, PowerState, VolumeState,
+    CloudInit, Contract, Disk, DomainSpec, DomainState, EventSeverity, ExitReason, FailoverMode,
+    Firmware, OperationError, OperationKind, OperationState, PowerState, VolumeState,
 };
 use drover_types::{DomainId, NodeId, Reason, UserData};
 
 use super::changes::DomainUpdate;
 use super::progress::{report_progress, why_not_started};
-use super::{cd_drives, hotplug, replica, test_guest, uefi};
+use super::{attachments, cd_drives, hotplug, power, replica, test_guest, uefi};
 use crate::model::paravirtual::{self, is_paravirtual};
-use crate::model::{AgentFeature, DomainRecord, ImageRecord, VolumeRecord, boots_cd_first, serial};
+use crate::model::{
+    AgentFeature, DomainRecord, ImageRecord, OperationRecord, VolumeRecord, boots_cd_first,
+    is_active, is_out_of_service, serial,
+};
 use crate::scheduler::{
     Decision, NODES_NAMED_MAX, NodeView, PlaceOptions, PoolNeeds, Resources, Rules, place,
 };
@@ -22,7 +25,8 @@ use crate::store::Txn;
 use crate::workflows::base::checks::{busy, known_node};
 use crate::workflows::base::context::{Context, event_data};
 use crate::workflows::base::operation::{
-    AcceptedOperation, FILL_WAIT_MS, START_WAIT_MS, end, error, new_operation, state_after,
+    AcceptedOperation, FILL_WAIT_MS, START_WAIT_MS, continued, end, error, new_operation,
+    set_deadline, state_after,
 };
 use crate::workflows::base::ownership;
 use crate::workflows::base::placement::{NodeNeeds, admit_location, placement, reserve};
@@ -243,6 +247,29 @@ pub(crate) fn create_domain_from(
     Ok(AcceptedOperation { txn: reserve(txn, node), operation })
 }
 
+/// Makes the operation of an order last until the domain can be used: until its disks are ready, even
+/// if it stays stopped, and its volumes are attached. With volumes, the start waits for them.
+///
+/// CreateDomain does not wait for a stopped domain's disks, because its callers go on to fill them.
+pub(crate) fn for_order(
+    AcceptedOperation { txn, operation }: AcceptedOperation,
+) -> AcceptedOperation {
+    let written = txn.records::<OperationRecord>().find(|written| written.id == operation.id);
+    let operation = written.unwrap_or(operation);
+    if is_active(&operation) && operation.attachments.is_empty() {
+        return AcceptedOperation { txn, operation };
+    }
+    let mut starts_domain = false;
+    let txn = txn.amend(|domain: &mut DomainRecord| {
+        if domain.name() == operation.target {
+            starts_domain = domain.desired_power() == PowerState::Running;
+            domain.set_state(DomainState::Stopped);
+            domain.set_desired_power(PowerState::Stopped);
+        }
+    });
+    continued(AcceptedOperation { txn, operation }, |it| it.starts_domain = starts_domain)
+}
+
 /// Adds a warning event if the user data is invalid YAML. The request is not refused, because
 /// cloud-init's parser accepts some text that the YAML specification does not.
 pub(super) fn warn_of_user_data(
@@ -340,36 +367,74 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>, removed: bool) {
                 update.end(state, error);
             }
         }
-        // STOPPED: it has run and its guest has powered itself off, or it is restored but not started.
-        DomainState::Running | DomainState::Stopped if restoring(update).is_none() => {
-            update.end(OperationState::Succeeded, None);
+        // STOPPED: it has run and its guest has powered itself off, or it was not started.
+        DomainState::Running | DomainState::Stopped if unfilled(update).is_none() => {
+            if let Err(error) = complete(update) {
+                roll_back(update, error);
+            }
         }
-        _ => match why_not_restored(update).or_else(|| why_not_started(update)) {
-            Some(error) => {
-                let message = error.message.clone();
-                update.event(EventSeverity::Error, Reason::DomainCreateFailed, message.clone());
-                if let Some(operation) = &mut update.operation {
-                    operation.error = Some(error);
-                    operation.status_message = format!("rolling back: {message}");
-                }
-                update.set_state(DomainState::Deleting, message);
+        _ => match why_not_filled(update).or_else(|| why_not_started(update)) {
+            Some(error) => roll_back(update, error),
+            None if update.domain.state() == DomainState::Stopped => {
+                update.status(format!("creating its disks on nodes/{}", update.domain.node));
             }
             None => report_progress(update),
         },
     }
 }
 
-/// A volume of the new domain that is still being filled from a backup.
-fn restoring<'a>(update: &DomainUpdate<'a>) -> Option<&'a VolumeRecord> {
-    let mut volumes = update.cx.world.volumes_of(&update.row.value).map(|row| &row.value);
-    volumes.find(|volume| !volume.backup.is_empty() && volume.state() == VolumeState::Creating)
+/// Attaches the volumes of an order, makes the start that has waited for them, or ends the operation.
+fn complete(update: &mut DomainUpdate<'_>) -> Result<(), OperationError> {
+    let (cx, is_cancelled) = (update.cx, update.is_cancelled());
+    let Some(operation) = &mut update.operation else { return Ok(()) };
+    let has_more = !operation.attachments.is_empty() || operation.starts_domain;
+    // A move removes its copy when it is cancelled.
+    if is_cancelled && has_more && operation.staged.is_empty() {
+        return Err(error(Reason::Cancelled, "cancelled on request"));
+    }
+    if !operation.attachments.is_empty() {
+        return attachments::advance(update);
+    }
+    let starts = std::mem::take(&mut operation.starts_domain);
+    if starts && !is_out_of_service(&update.domain) {
+        set_deadline(&cx, operation, START_WAIT_MS);
+        power::starts(&cx, &mut update.domain);
+    } else {
+        // A domain that was suspended meanwhile starts when billing undoes that.
+        update.domain.resumes |= starts;
+        update.end(OperationState::Succeeded, None);
+    }
+    Ok(())
 }
 
-fn why_not_restored(update: &DomainUpdate<'_>) -> Option<OperationError> {
-    let node = &update.domain.node;
-    let reported = update.cx.observed.volume(node, &restoring(update)?.uid)?;
+fn roll_back(update: &mut DomainUpdate<'_>, error: OperationError) {
+    let message = error.message.clone();
+    update.event(EventSeverity::Error, Reason::DomainCreateFailed, message.clone());
+    if let Some(operation) = &mut update.operation {
+        operation.error = Some(error);
+        operation.status_message = format!("rolling back: {message}");
+    }
+    update.set_state(DomainState::Deleting, message);
+}
+
+/// A volume that the operation waits for: one that is filled from a backup, or any of a domain that
+/// has not been started.
+fn unfilled<'a>(update: &DomainUpdate<'a>) -> Option<&'a VolumeRecord> {
+    let is_unstarted = update.domain.state() == DomainState::Stopped
+        && update.domain.last_exit() == ExitReason::Unspecified;
+    let mut volumes = update.cx.world.volumes_of(&update.row.value).map(|row| &row.value);
+    volumes.find(|volume| {
+        (is_unstarted || !volume.backup.is_empty()) && volume.state() == VolumeState::Creating
+    })
+}
+
+fn why_not_filled(update: &DomainUpdate<'_>) -> Option<OperationError> {
+    let (node, volume) = (&update.domain.node, unfilled(update)?);
+    let reported = update.cx.observed.volume(node, &volume.uid)?;
+    let reason =
+        if volume.backup.is_empty() { Reason::VolumeFailed } else { Reason::RestoreFailed };
     let message = format!("nodes/{node}: {}", reported.state_reason);
-    (reported.state() == VolumeState::Failed).then(|| error(Reason::RestoreFailed, message))
+    (reported.state() == VolumeState::Failed).then(|| error(reason, message))
 }
 
 /// The nodes that have the first image among these volumes, and so need not fetch it.

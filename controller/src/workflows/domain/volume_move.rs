@@ -3,12 +3,12 @@
 //! The domain's node fills a temporary volume with a copy. One transaction then gives the copy's data
 //! to the original row and attaches it, so a failure leaves the volume where it was.
 
-use drover_proto::v1::{OperationKind, OperationState, VolumeState};
+use drover_proto::v1::{OperationError, OperationKind, VolumeState};
 
 use super::attach::{self, AttachOptions};
 use super::changes::DomainUpdate;
 use super::media::{await_copy, await_plug};
-use crate::model::{DomainRecord, VolumeRecord};
+use crate::model::{DomainRecord, OperationRecord, VolumeRecord};
 use crate::scheduler::{PoolNeeds, Resources};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
@@ -25,9 +25,32 @@ pub(super) fn begin(
     row: &Versioned<VolumeRecord>,
     owner: &Versioned<DomainRecord>,
 ) -> Result<Txn, Refusal> {
-    let (volume, domain, uid) = (&row.value, &owner.value, cx.ids.uuid());
-    let target = domain.id().name();
-    let mut operation = new_operation(cx, OperationKind::AttachVolume, target, FILL_WAIT_MS);
+    let domain = &owner.value;
+    let mut operation = new_operation(cx, OperationKind::AttachVolume, domain.name(), FILL_WAIT_MS);
+    let txn = reserve(cx, stage(cx, row, domain, &mut operation), &row.value, domain)?;
+    Ok(hold(cx, txn, owner, domain.clone(), operation).txn)
+}
+
+/// Reserves space for the volume on the domain's node, and on that of its replica.
+pub(super) fn reserve(
+    cx: &Context<'_>,
+    txn: Txn,
+    volume: &VolumeRecord,
+    domain: &DomainRecord,
+) -> Result<Txn, Refusal> {
+    let needs = PoolNeeds::from([(volume.pool.clone(), volume.size_bytes)]);
+    let txn = reserve_more(cx, txn, domain, Resources::default(), &needs)?;
+    super::replica::place::reserve_growth(cx, txn, domain, needs)
+}
+
+/// Begins the copy to the domain's node, as a part of this operation.
+pub(super) fn stage(
+    cx: &Context<'_>,
+    row: &Versioned<VolumeRecord>,
+    domain: &DomainRecord,
+    operation: &mut OperationRecord,
+) -> Txn {
+    let (volume, uid) = (&row.value, cx.ids.uuid());
     let copy = VolumeRecord {
         id: format!("copy-{uid}"),
         uid,
@@ -44,47 +67,52 @@ pub(super) fn begin(
     operation.staged.insert(copy.id.clone(), volume.id.clone());
     operation.status_message = format!("copying volumes/{} to nodes/{}", volume.id, domain.node);
     // Rewriting the original makes its node receive the permission for the reader.
-    let txn = Txn::new().unchanged(row).put(volume).put(&copy);
-    let needs = PoolNeeds::from([(copy.pool, copy.size_bytes)]);
-    let txn = reserve_more(cx, txn, domain, Resources::default(), &needs)?;
-    let txn = super::replica::place::reserve_growth(cx, txn, domain, needs)?;
-    Ok(hold(cx, txn, owner, domain.clone(), operation).txn)
+    Txn::new().unchanged(row).put(volume).put(&copy)
 }
 
 /// Advances the operation until the volume is one of the domain's disks.
 pub(crate) fn step(update: &mut DomainUpdate<'_>) {
+    if let Err(why) = advance_to_plug(update) {
+        update.end(state_after(&why), Some(why));
+    }
+}
+
+/// Like [`advance`]. The operation then waits for the guest.
+pub(super) fn advance_to_plug(update: &mut DomainUpdate<'_>) -> Result<(), OperationError> {
+    if let Some(volume) = advance(update).transpose()? {
+        await_plug(update, &volume);
+    }
+    Ok(())
+}
+
+/// Adds the volume to the domain's disks once it is copied, and returns its id. `None` while the
+/// outcome is open.
+pub(super) fn advance(update: &mut DomainUpdate<'_>) -> Option<Result<String, OperationError>> {
     let (cx, volumes) = (update.cx, &update.cx.world.volumes);
     let staged = update.operation.as_ref().and_then(|operation| operation.staged.keys().next());
     let Some(copy) = staged.and_then(|id| volumes.get(id)) else {
-        return update.end(OperationState::Failed, Some(resource_is_gone()));
+        return Some(Err(resource_is_gone()));
     };
     let outcome = match volumes.get(&copy.value.copy_of) {
-        None => Some(Err(resource_is_gone())),
+        None => Err(resource_is_gone()),
         Some(row) if cx.is_lost(&row.value.node) => {
-            Some(Err(error(Reason::NodeLost, format!("nodes/{} is unreachable", row.value.node))))
+            Err(error(Reason::NodeLost, format!("nodes/{} is unreachable", row.value.node)))
         }
-        Some(row) => await_copy(update, copy).map(|copied| copied.map(|()| row)),
+        Some(row) => await_copy(update, copy)?.map(|()| row),
     };
-    match outcome {
-        None => {}
-        Some(Err(why)) => {
+    let row = match outcome {
+        Ok(row) => row,
+        Err(why) => {
             update.write(|txn| content::discard_unfinished(&cx, txn, copy));
-            update.end(state_after(&why), Some(why));
+            return Some(Err(why));
         }
-        Some(Ok(row)) => {
-            let mut volume = VolumeRecord { uid: copy.value.uid.clone(), ..row.value.clone() };
-            attach::add_disk(&cx, &mut update.domain, &mut volume, &AttachOptions::default());
-            update.write(|txn| {
-                let txn = txn.unchanged(copy).delete::<VolumeRecord>(&copy.value.id);
-                content::discard_data(
-                    &cx,
-                    txn.unchanged(row).put(&volume),
-                    &row.value.node,
-                    &row.value,
-                )
-            });
-            update.operation.iter_mut().for_each(|operation| operation.staged.clear());
-            await_plug(update, &volume.id);
-        }
-    }
+    };
+    let mut volume = VolumeRecord { uid: copy.value.uid.clone(), ..row.value.clone() };
+    attach::add_disk(&cx, &mut update.domain, &mut volume, &AttachOptions::default());
+    update.write(|txn| {
+        let txn = txn.unchanged(copy).delete::<VolumeRecord>(&copy.value.id);
+        content::discard_data(&cx, txn.unchanged(row).put(&volume), &row.value.node, &row.value)
+    });
+    update.operation.iter_mut().for_each(|operation| operation.staged.clear());
+    Some(Ok(volume.id))
 }

@@ -66,9 +66,9 @@ impl ImageAccess {
             Some(None) => image.owner.clear(),
             None => {}
         }
-        // Other tenants must not read the owner's labels.
+        // Other tenants must not read the owner's labels, or the name of its domain.
         if image.owner != previous_owner || visibility(image) == ImageVisibility::Public {
-            image.metadata = None;
+            (image.metadata, image.origin) = (None, None);
         }
         image.details.take_if(|details| *details == ImageDetails::default());
         // An import must be refused before its upload.
@@ -146,6 +146,7 @@ pub(crate) fn disown(cx: &Context<'_>, txn: Txn, tenant: &TenantId) -> Txn {
         txn.unchanged(row).put(&ImageRecord {
             owner: String::new(),
             metadata: None,
+            origin: None,
             ..row.value.clone()
         })
     })
@@ -188,7 +189,11 @@ impl NewImage {
     }
 
     /// The row without its content, and the guards for writing it.
-    fn record(&self, cx: &Context<'_>, size_bytes: u64) -> Result<(Txn, ImageRecord), Refusal> {
+    pub(crate) fn record(
+        &self,
+        cx: &Context<'_>,
+        size_bytes: u64,
+    ) -> Result<(Txn, ImageRecord), Refusal> {
         let id = self.id.as_str();
         if cx.world.images.contains_key(id) || image_versions::of(cx.world, id).next().is_some() {
             return Err(Refusal::AlreadyExists { name: self.id.name() });
@@ -222,7 +227,21 @@ pub fn register(
     node: &NodeId,
     imported: &Image,
 ) -> Result<Txn, Refusal> {
-    let (mut txn, mut record) = new.record(cx, imported.size_bytes)?;
+    let (txn, mut record) = new.record(cx, imported.size_bytes)?;
+    add_content(cx, txn, &mut record, node, imported)
+}
+
+/// Writes an image's row with the content that `node` has stored.
+///
+/// # Errors
+/// A pending removal of identical content would also remove this image.
+pub(crate) fn add_content(
+    cx: &Context<'_>,
+    mut txn: Txn,
+    record: &mut ImageRecord,
+    node: &NodeId,
+    imported: &Image,
+) -> Result<Txn, Refusal> {
     let shared = cx.node(node.as_str()).into_iter().flat_map(|row| row.value.shared_pools.values());
     let mut removers: BTreeSet<&NodeId> = shared.flat_map(|uid| cx.world.sharers(uid)).collect();
     removers.insert(node);
@@ -234,7 +253,7 @@ pub fn register(
             Some(row) if cx.is_dead(remover.as_str()) => {
                 txn.unchanged(row).delete::<GarbageRecord>(key)
             }
-            Some(_) => return Err(being_removed(&new.id, remover)),
+            Some(_) => return Err(being_removed(&record.id(), remover)),
         };
     }
     record.digest.clone_from(&imported.digest);
@@ -252,8 +271,8 @@ pub fn register(
     }
     record.nodes = vec![node.as_str().to_owned()];
     let message = format!("on {}, {}", node.name(), imported.digest);
-    let event = cx.event(EventSeverity::Info, new.id.name(), Reason::ImageImported, message);
-    Ok(txn.put(&record).put(&event))
+    let event = cx.event(EventSeverity::Info, record.name(), Reason::ImageImported, message);
+    Ok(txn.put(&*record).put(&event))
 }
 
 fn being_removed(id: &ImageId, node: &NodeId) -> Refusal {
@@ -287,7 +306,8 @@ pub fn delete(cx: &Context<'_>, id: &ImageId, given: &str) -> Result<Txn, Refusa
     let txn = Txn::new().term_is(cx.term).unchanged(row).put(&event);
     let txn = txn.delete::<ImageRecord>(id.as_str());
     let digest = &row.value.digest;
-    if cx.world.images_with(digest).any(|other| *other != row.value.id) {
+    // A capture has no content yet, and ends when its image is gone.
+    if digest.is_empty() || cx.world.images_with(digest).any(|other| *other != row.value.id) {
         return Ok(txn);
     }
     // The row covers unreachable nodes, and the reports cover newer copies.

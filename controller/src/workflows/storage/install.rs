@@ -26,10 +26,14 @@ pub(crate) fn guest_system(details: &ImageDetails) -> GuestSystem {
 /// The image with this id or stable name, as the source of a new volume.
 ///
 /// # Errors
-/// The image does not exist or is retired.
+/// The image does not exist, is being captured or is retired.
 pub(crate) fn source<'a>(cx: &Context<'a>, id: &str) -> Result<&'a ImageRecord, Refusal> {
     let name = ImageId::name_of(id);
     match image_versions::resolve(cx.world, id) {
+        Some(image) if !image.operation.is_empty() => {
+            let message = format!("{name} is still being captured: wait until it is complete");
+            Err(Refusal::for_everyone(name, Reason::WrongState, message))
+        }
         Some(image) if !image.retired => Ok(image),
         None if image_versions::of(cx.world, id).next().is_none() => {
             Err(Refusal::NotFound { name })

@@ -32,6 +32,11 @@ pub(crate) fn steps(cx: &Context<'_>, queue: &WorkQueue, busy: &BTreeSet<&Domain
     steps
 }
 
+/// Whether [`steps`] is about to write the row of this detached volume.
+pub(crate) fn is_outdated(cx: &Context<'_>, row: &Versioned<VolumeRecord>) -> bool {
+    follow(cx, &row.value.node, "", row).is_some()
+}
+
 /// Whether [`steps`] is about to mark a newly created volume of the domain READY.
 pub(crate) fn has_new_volume(cx: &Context<'_>, domain: &DomainRecord) -> bool {
     followed(cx, domain)

@@ -4,7 +4,9 @@
 //! names its node, where it is part of the desired state and counts as allocated. It is only
 //! deleted on explicit request.
 
-use drover_proto::v1::{DomainState, EventSeverity, OperationKind, OperationState, VolumeState};
+use drover_proto::v1::{
+    DomainState, EventSeverity, OperationError, OperationKind, OperationState, VolumeState,
+};
 use drover_types::{DomainId, NodeId, Reason, Rejection, VolumeId};
 
 use super::content;
@@ -191,7 +193,7 @@ pub(crate) fn known_volume<'a>(
     row.ok_or_else(|| Refusal::NotFound { name: id.name() })
 }
 
-/// Checks that the volume is neither attached nor being created.
+/// Checks that the volume is neither attached nor used by an operation.
 pub(crate) fn check_unused(
     cx: &Context<'_>,
     id: &VolumeId,
@@ -208,6 +210,7 @@ pub(crate) fn check_unused(
     let mut makes = cx.world.operations.values().map(|row| &row.value);
     let makes_it = |op: &&OperationRecord| {
         op.kind() == OperationKind::CreateVolume && op.target == name
+            || op.attachments.iter().any(|pending| pending.volume == id.as_str())
             || op.staged.iter().any(|(new, old)| new == id.as_str() || old == id.as_str())
     };
     match makes.find(makes_it) {
@@ -241,6 +244,10 @@ fn step_create(cx: &Context<'_>, row: &Versioned<OperationRecord>) -> Option<Ste
         Some(Step { subject: operation.target.clone(), txn: Txn::put(txn, operation) })
     };
     if volume.value.state() != VolumeState::Creating {
+        // `account::volume` continues with the attachment.
+        if !operation.attachments.is_empty() {
+            return None;
+        }
         end(&mut operation, OperationState::Succeeded, None, cx.now);
         return put(txn, &operation);
     }
@@ -262,17 +269,29 @@ fn step_create(cx: &Context<'_>, row: &Versioned<OperationRecord>) -> Option<Ste
         _ if operation != row.value => return put(txn, &operation),
         _ => return None,
     };
-    let state = state_after(&why);
+    Some(fail_creation(cx, row, volume, why))
+}
+
+/// Ends the operation that creates a detached volume, and deletes the volume.
+pub(crate) fn fail_creation(
+    cx: &Context<'_>,
+    row: &Versioned<OperationRecord>,
+    volume: &Versioned<VolumeRecord>,
+    why: OperationError,
+) -> Step {
+    let (mut operation, subject, node) =
+        (row.value.clone(), volume.value.name(), &volume.value.node);
     let event = cx.event(
         EventSeverity::Warning,
-        operation.target.clone(),
+        subject.clone(),
         Reason::VolumeFailed,
         why.message.clone(),
     );
-    end(&mut operation, state, Some(why), cx.now);
+    end(&mut operation, state_after(&why), Some(why), cx.now);
+    let txn = Txn::new().term_is(cx.term).unchanged(row).put(&operation).put(&event);
     let txn = match cx.node(node) {
         Some(_) => content::discard(cx, txn, node, volume),
         None => txn.unchanged(volume).delete::<VolumeRecord>(volume.value.id.clone()),
     };
-    put(txn.put(&event), &operation)
+    Step { subject, txn }
 }

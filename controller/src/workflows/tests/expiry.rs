@@ -3,15 +3,18 @@
 use std::collections::BTreeSet;
 
 use drover_proto::agent::v1::job::Work;
-use drover_proto::v1::{BackupPolicy, DomainSpec};
-use drover_types::DomainId;
+use drover_proto::v1::{BackupPolicy, Contract, DomainSpec, Plan, Price};
+use drover_types::{DomainId, PlanId};
 
 use super::harness::split;
 use super::obedient::{Obedient, policy};
 use super::overdue::{DAY_MS, YEAR_MS, count, doctor};
 use crate::model::backup_ms;
+use crate::store::Txn;
 use crate::workflows::backup::expiry::{announce, expire_ms};
 use crate::workflows::backup::health::BackupHealth;
+use crate::workflows::backup::optional::switch;
+use crate::workflows::billing::plan;
 use crate::workflows::domain::delete::delete_domain;
 use crate::workflows::domain::update::{Fields, update_domain};
 
@@ -123,4 +126,35 @@ fn backups_that_the_new_schedule_will_displace_are_counted_and_stay_a_week() {
     assert!(ids(&cluster).is_superset(&before));
     (0..6).for_each(|_| cluster.wait(DAY_MS / 2));
     assert!((&ids(&cluster) & &before).len() <= 1, "the last verified backup may stay");
+}
+
+#[test]
+fn optional_backups_run_only_while_they_are_on_and_outlast_that_by_a_week() {
+    let mut cluster = Obedient::new(&["a"]);
+    cluster.sim.raise_version();
+    cluster.domain("web", "a", "ssd", |_| {});
+    let sold = Plan {
+        name: "plans/small".into(),
+        backup: policy(24).map(|policy| *policy),
+        backup_price: Some(Price { monthly: "1".into(), ..Price::default() }),
+        ..Plan::default()
+    };
+    cluster.sim.with(|cx| plan::create(cx, &PlanId::trusted("small"), &sold)).unwrap();
+    let mut web = cluster.sim.domain("web");
+    web.contract =
+        Some(Box::new(Contract { plan: sold.name, plan_version: 1, ..Contract::default() }));
+    assert!(cluster.sim.commit(&Txn::new().put(&web)));
+    let after = |cluster: &mut Obedient, enabled, days| {
+        cluster.sim.with(|cx| Ok((switch(cx, &web.id(), enabled)?, ()))).unwrap();
+        (0..days).for_each(|_| cluster.wait(DAY_MS));
+        ids(cluster)
+    };
+    assert_eq!(after(&mut cluster, false, 2).len(), 0);
+    let made = after(&mut cluster, true, 8);
+    assert_eq!(made.len(), 3);
+    assert_eq!(after(&mut cluster, false, 6), made);
+    assert_eq!(expiries(&cluster), [Some(1); 3]);
+    assert_eq!(count(&cluster.sim, "BACKUPS_EXPIRING"), 1);
+    assert_eq!(after(&mut cluster, false, 2).len(), 0);
+    assert!(!after(&mut cluster, true, 1).is_empty());
 }

@@ -1,15 +1,20 @@
-//! A tenant's volume that is attached to a domain on another node.
+//! A tenant's volume that is attached to a domain on another node, or by the operation that creates
+//! either of them.
 
-use drover_proto::v1::{OperationState, Tenant};
+use drover_proto::store::v1::PendingAttachment;
+use drover_proto::v1::{Disk, DomainState, OperationState, Tenant, VolumeState};
 use drover_types::{DomainId, NodeId, TenantId, VolumeId};
 
-use super::harness::split;
+use super::harness::{MIB, new_domain, split};
 use super::obedient::Obedient;
-use crate::model::VolumeRecord;
+use crate::model::{OperationRecord, VolumeRecord};
 use crate::workflows::Refusal;
 use crate::workflows::account::volume;
 use crate::workflows::billing::tenant;
 use crate::workflows::domain::attach::{AttachOptions, attach_volume};
+use crate::workflows::domain::create::{create_domain, for_order};
+use crate::workflows::domain::delete::delete_domain;
+use crate::workflows::domain::stop::stop_domain;
 use crate::workflows::storage::volumes::{NewVolume, delete_volume};
 
 /// Begins to copy `data` from node a to `vm` on node b. Returns its row before, and the operation.
@@ -63,4 +68,158 @@ fn an_interrupted_move_leaves_the_volume_where_it_was() {
         assert!(world.garbage.values().all(|row| row.value.volume_uid != before.uid));
         assert_eq!(cluster.volume("data"), before);
     }
+}
+
+/// Nodes a and b, and the tenant `acme`.
+fn cluster() -> Obedient {
+    let mut cluster = Obedient::new(&["a", "b"]);
+    cluster.sim.raise_version();
+    cluster
+        .sim
+        .with(|cx| tenant::create(cx, &TenantId::trusted("acme"), &Tenant::default()))
+        .unwrap();
+    cluster
+}
+
+/// Begins to create a volume, and with `attach` to attach it to `vm`. Returns the operation.
+fn create_volume(cluster: &mut Obedient, id: &str, node: &str, attach: bool) -> String {
+    let new = NewVolume {
+        id: VolumeId::trusted(id),
+        pool: "ssd".into(),
+        size_bytes: 1 << 30,
+        image: String::new(),
+        node: Some(NodeId::trusted(node)),
+        domain: None,
+    };
+    let view = cluster.sim.view();
+    let begun = cluster.sim.with(|cx| {
+        let begun = volume::create(cx, &view, &TenantId::trusted("acme"), new.clone(), "")?;
+        let vm = DomainId::trusted("vm");
+        Ok(split(if attach { volume::with_attachment(cx, begun, &vm)? } else { begun }))
+    });
+    begun.unwrap().id
+}
+
+/// Orders `vm` on node b, with the volumes `near` on b and `far` on a. Returns the operation.
+fn order(cluster: &mut Obedient, leave_stopped: bool) -> String {
+    let attachments = [("near", "b"), ("far", "a")].map(|(id, node)| {
+        create_volume(cluster, id, node, false);
+        cluster.work();
+        let volume_uid = cluster.volume(id).uid;
+        PendingAttachment { volume: id.into(), volume_uid, ..PendingAttachment::default() }
+    });
+    let mut new = new_domain("vm", Some("b"));
+    new.leave_stopped = leave_stopped;
+    new.spec.labels.insert("tenant".into(), "acme".into());
+    new.spec.disks = vec![Disk { pool: "ssd".into(), size_bytes: 8 * MIB, ..Disk::default() }];
+    let begun = cluster.sim.with(|cx| {
+        let mut begun = create_domain(cx, &new)?;
+        begun.txn =
+            begun.txn.amend(|it: &mut OperationRecord| it.attachments = attachments.to_vec());
+        Ok(split(for_order(begun)))
+    });
+    begun.unwrap().id
+}
+
+/// Also lets time pass, which the copy of a detached volume needs.
+fn settle(cluster: &mut Obedient) {
+    (0..4).for_each(|_| cluster.wait(100));
+}
+
+fn disks(cluster: &Obedient) -> Vec<String> {
+    let disks = cluster.sim.domain("vm").spec.unwrap().disks;
+    disks.into_iter().skip(1).map(|disk| disk.volume).collect()
+}
+
+#[test]
+fn an_order_attaches_its_volumes_before_the_first_start() {
+    for (leave_stopped, state) in [(false, DomainState::Running), (true, DomainState::Stopped)] {
+        let mut cluster = cluster();
+        let operation = order(&mut cluster, leave_stopped);
+        let deleted =
+            cluster.sim.with(|cx| Ok((delete_volume(cx, &VolumeId::trusted("far"), "")?, ())));
+        assert!(matches!(deleted, Err(Refusal::Busy { .. })), "{deleted:?}");
+        for _ in 0..50 {
+            cluster.sim.pass_time(100);
+            cluster.round();
+            let is_stopped = cluster.sim.domain("vm").state() == DomainState::Stopped;
+            assert!(is_stopped || disks(&cluster).len() == 2);
+        }
+        assert_eq!(cluster.sim.operation(&operation).state(), OperationState::Succeeded);
+        assert_eq!(disks(&cluster), ["volumes/near", "volumes/far"]);
+        assert_eq!(cluster.sim.domain("vm").state(), state);
+    }
+}
+
+#[test]
+fn a_failed_order_leaves_its_volumes_detached() {
+    for cancels in [false, true] {
+        let mut cluster = cluster();
+        let operation = order(&mut cluster, false);
+        let before = ["near", "far"].map(|id| cluster.volume(id));
+        for _ in 0..50 {
+            if cluster.sim.world().volume_copies().count() == 0 {
+                cluster.round();
+            }
+        }
+        assert_eq!(disks(&cluster), ["volumes/near"]);
+        cluster.fleet.faults.migrations = drover_fleet::Outcome::Held;
+        match cancels {
+            true => cluster.sim.cancel(&operation).unwrap(),
+            false => cluster.lose("a"),
+        }
+        settle(&mut cluster);
+        let expected = if cancels { OperationState::Cancelled } else { OperationState::Failed };
+        assert_eq!(cluster.sim.operation(&operation).state(), expected);
+        assert_eq!((cluster.sim.domain_count(), cluster.sim.world().volumes.size()), (0, 2));
+        for old in before {
+            let now = cluster.volume(&old.id);
+            assert_eq!((now.state(), now.domain.as_str()), (VolumeState::Ready, ""));
+            assert_eq!((now.uid, now.node), (old.uid, old.node));
+        }
+    }
+}
+
+#[test]
+fn new_volumes_are_attached_in_turn_from_any_node() {
+    for stops in [false, true] {
+        let mut cluster = cluster();
+        cluster.domain("vm", "b", "ssd", |spec| {
+            drop(spec.labels.insert("tenant".into(), "acme".into()))
+        });
+        if stops {
+            cluster.sim.with(|cx| stop_domain(cx, &DomainId::trusted("vm"), 0).map(split)).unwrap();
+        }
+        let operations = [("one", "b"), ("two", "b"), ("far", "a")]
+            .map(|(id, node)| create_volume(&mut cluster, id, node, true));
+        settle(&mut cluster);
+        for operation in operations {
+            let operation = cluster.sim.operation(&operation);
+            assert_eq!(operation.state(), OperationState::Succeeded, "{operation:?}");
+        }
+        assert_eq!(disks(&cluster), ["volumes/one", "volumes/two", "volumes/far"]);
+    }
+}
+
+#[test]
+fn a_new_volume_is_deleted_if_its_domain_was_replaced() {
+    let mut cluster = cluster();
+    let create = |cluster: &mut Obedient| {
+        cluster.domain("vm", "b", "ssd", |spec| {
+            drop(spec.labels.insert("tenant".into(), "acme".into()))
+        });
+    };
+    create(&mut cluster);
+    let operation = create_volume(&mut cluster, "data", "a", true);
+    cluster.up.remove("a");
+    cluster
+        .sim
+        .with(|cx| delete_domain(cx, &DomainId::trusted("vm"), "", true).map(split))
+        .unwrap();
+    cluster.work();
+    create(&mut cluster);
+    cluster.up.insert("a");
+    settle(&mut cluster);
+    assert_eq!(cluster.sim.operation(&operation).error.unwrap().reason, "NOT_FOUND");
+    assert!(disks(&cluster).is_empty() && !cluster.sim.world().volumes.contains_key("data"));
 }

@@ -6,6 +6,7 @@ use drover_proto::v1::resource::Detail;
 use drover_proto::v1::{ListResourcesRequest, ListResourcesResponse, Resource};
 use drover_types::LabelSelector;
 use prost::Message;
+use tonic::metadata::MetadataMap;
 
 use super::operations;
 use super::resource::Account;
@@ -26,6 +27,7 @@ impl Service {
     pub(super) async fn resource_list(
         &self,
         request: &ListResourcesRequest,
+        headers: &MetadataMap,
     ) -> Result<ListResourcesResponse, Fault> {
         let tenant = ordering::account("tenant", &request.tenant)?;
         let kind = ResourceKind::of(&request.collection).ok_or_else(|| {
@@ -35,10 +37,14 @@ impl Service {
         let selector: LabelSelector =
             request.label_selector.parse().map_err(validate::at("label_selector"))?;
         self.confirm_rows().await?;
+        if kind == ResourceKind::Plan {
+            self.refresh_stock(headers, &tenant).await;
+        }
+        let stock = self.stock.lock().locations.clone();
         // `Account` selects by tenant, which is cheaper than a filtered copy of the world.
         let cluster = self.hub.cluster_snapshot(&self.store)?;
         known_tenant(&cluster.world, &tenant)?;
-        let account = Account { cluster: &cluster, tenant: tenant.as_str() };
+        let account = Account { cluster: &cluster, tenant: tenant.as_str(), stock: &stock };
         let (skip, size) = (request.skip as usize, page::size(request.page_size));
         // Clients of 0.4.0 add `page_size` to `skip`, so they would miss the rest of a short page.
         let may_be_short = request.allow_short_page || request.page_size == 0;
@@ -50,11 +56,11 @@ impl Service {
             (rows.len(), shown.all(|row| page.add(operations::present(&account, row))))
         } else {
             let mut rows = candidates(&account, kind, request);
+            let display_name = stored_name(&rows, kind, &request.display_name);
             rows.retain(|row| {
                 (request.number == 0 || request.number == row.number())
                     && (request.name.is_empty() || request.name == row.name())
-                    && (request.display_name.is_empty()
-                        || request.display_name == row.display_name())
+                    && (display_name.is_empty() || display_name == row.display_name())
                     && selector.matches(&row.metadata().labels)
             });
             rows.sort_by_key(|row| row.create_time().as_ref().map(millis));
@@ -117,6 +123,15 @@ fn candidates<'a>(
             world.sales.locations.values().map(ResourceRow::Location).collect()
         }
         _ => world.all_own(view, tenant, kind),
+    }
+}
+
+/// Ids have no dots, so an image or plan `ubuntu-24-04` is also found as `ubuntu-24.04`.
+fn stored_name(rows: &[ResourceRow<'_>], kind: ResourceKind, given: &str) -> String {
+    let is_offered = matches!(kind, ResourceKind::Image | ResourceKind::Plan);
+    match is_offered && rows.iter().all(|row| row.display_name() != given) {
+        true => given.replace('.', "-"),
+        false => given.to_owned(),
     }
 }
 

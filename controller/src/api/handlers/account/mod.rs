@@ -3,6 +3,7 @@
 mod list;
 mod operations;
 mod resource;
+mod stock;
 
 use drover_proto::v1::account_service_server::AccountService;
 use drover_proto::v1::{
@@ -37,7 +38,7 @@ impl AccountService for Service {
         &self,
         request: Request<ListResourcesRequest>,
     ) -> Result<Response<ListResourcesResponse>, Status> {
-        Ok(Response::new(self.resource_list(request.get_ref()).await?))
+        Ok(Response::new(self.resource_list(request.get_ref(), request.metadata()).await?))
     }
 
     async fn set_metadata(

@@ -1,9 +1,10 @@
 //! Builds the `Resource` messages of ListResources.
 
 use drover_proto::v1::resource::Detail;
-use drover_proto::v1::{Resource, ResourceMetadata, SelectorMatches};
-use drover_types::{LabelSelector, LocationId, ManagedBridge};
+use drover_proto::v1::{Plan, Resource, ResourceMetadata, SelectorMatches};
+use drover_types::{LabelSelector, LocationId, ManagedBridge, PlanId};
 
+use super::stock;
 use crate::api::access::redact;
 use crate::api::handlers::{images, volumes};
 use crate::api::pipeline::present;
@@ -17,6 +18,7 @@ use crate::workflows::storage::{image, install};
 pub(super) struct Account<'a> {
     pub cluster: &'a ClusterSnapshot,
     pub tenant: &'a str,
+    pub stock: &'a stock::Locations,
 }
 
 impl<'a> Account<'a> {
@@ -34,8 +36,25 @@ impl<'a> Account<'a> {
             references: references.iter().map(ResourceRow::reference).collect(),
             selector_matches: selector_matches(row, &references),
             detail: self.detail(row),
-            ..Resource::default()
+            in_stock: self.in_stock(row).unwrap_or_default(),
+            contract_plan: self.contract_plan(row),
+            lost: false,
         }
+    }
+
+    fn in_stock(&self, row: &ResourceRow<'a>) -> Option<Vec<String>> {
+        let ResourceRow::Plan(row) = row else { return None };
+        Some(stock::of_plan(&self.cluster.world, self.stock, row.value.versions.last()?))
+    }
+
+    /// A domain's version of its plan, unless that is the newest.
+    fn contract_plan(&self, row: &ResourceRow<'a>) -> Option<Plan> {
+        let (ResourceRow::Domain(row), sales) = (row, &self.cluster.world.sales) else {
+            return None;
+        };
+        let own = sales.plan_of(&row.value)?;
+        let newest = sales.plans.get(PlanId::bare(&own.name))?.value.versions.last()?;
+        (own.version != newest.version).then(|| redact::plan(own.clone()))
     }
 
     fn detail(&self, row: &ResourceRow<'a>) -> Option<Detail> {

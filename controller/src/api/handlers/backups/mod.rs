@@ -13,18 +13,20 @@ use drover_proto::v1::backup_service_server::BackupService;
 use drover_proto::v1::{
     Backup, BackupDisk, BackupState, BackupTarget, CloudInit, CreateBackupRequest,
     CreateBackupTargetRequest, DeleteBackupRequest, DeleteBackupResponse,
-    DeleteBackupTargetRequest, DeleteBackupTargetResponse, EjectBackupRequest, EjectBackupResponse,
-    GetBackupRequest, ImportBackupRequest, ListBackupTargetsRequest, ListBackupTargetsResponse,
-    ListBackupsRequest, ListBackupsResponse, Operation, RecreateDomainRequest, RestoreAsDomain,
-    RestoreBackupRequest, TakeOverClusterRequest, TakeOverClusterResponse,
-    UpdateBackupTargetRequest, VerifyBackupRequest,
+    DeleteBackupTargetRequest, DeleteBackupTargetResponse, Domain, EjectBackupRequest,
+    EjectBackupResponse, GetBackupRequest, ImportBackupRequest, ListBackupTargetsRequest,
+    ListBackupTargetsResponse, ListBackupsRequest, ListBackupsResponse, Operation,
+    RecreateDomainRequest, RestoreAsDomain, RestoreBackupRequest, SetScheduledBackupsRequest,
+    TakeOverClusterRequest, TakeOverClusterResponse, UpdateBackupTargetRequest,
+    VerifyBackupRequest,
 };
 use drover_types::{BackupId, DomainId, TenantId, VolumeId};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use crate::api::access::{caller, privileged, redact, rights, tenancy};
+use crate::api::access::{caller, ordering, privileged, redact, rights, tenancy};
 use crate::api::errors::invalid;
+use crate::api::pipeline::present;
 use crate::api::pipeline::requests::Call;
 use crate::api::pipeline::service::{CALL_WAIT, Service};
 use crate::api::{page, validate};
@@ -34,7 +36,7 @@ use crate::model::{
 };
 use crate::store::{Versioned, View};
 use crate::workflows::backup::create::{self, Requester};
-use crate::workflows::backup::{expiry, local, manage, recreate, restore};
+use crate::workflows::backup::{expiry, local, manage, optional, recreate, restore};
 use crate::workflows::billing::{ledger, pending_backups};
 use crate::workflows::domain::create::NewDomain;
 use crate::workflows::{AcceptedOperation, Context, Refusal, timestamp};
@@ -45,9 +47,19 @@ const KEEP_MANUAL_DEFAULT: u32 = 3;
 impl BackupService for Service {
     async fn set_scheduled_backups(
         &self,
-        _: Request<drover_proto::v1::SetScheduledBackupsRequest>,
-    ) -> Result<Response<drover_proto::v1::Domain>, Status> {
-        Err(Status::unimplemented("TODO"))
+        request: Request<SetScheduledBackupsRequest>,
+    ) -> Result<Response<Domain>, Status> {
+        let (call, request) = Call::split(request)?;
+        let id = validate::domain("name", &request.name)?;
+        self.once(&call, |cx| {
+            ordering::check_ordered(cx.world, &id)?;
+            optional::switch(cx, &id, request.enabled)
+        })
+        .await?;
+        let cluster = self.cluster_snapshot().await?;
+        let row = cluster.world.domains.get(&id);
+        let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
+        Ok(Response::new(present::domain(row, &cluster.world, &cluster.observed)))
     }
 
     async fn create_backup_target(
@@ -311,7 +323,9 @@ fn forbid_tenants(field: &str, action: &str) -> Result<(), Refusal> {
 fn admit_for_tenant(cx: &Context<'_>, view: &View, domain: &DomainRecord) -> Result<(), Refusal> {
     let subject = domain.id().name();
     let Some(policy) = cx.world.backup_policy(domain) else {
-        let message = format!("backups are not enabled for {subject}: ask the provider");
+        let is_off = cx.world.has_backups_off(domain);
+        let advice = if is_off { "switch them on first" } else { "ask the provider" };
+        let message = format!("backups are not enabled for {subject}: {advice}");
         return Err(Refusal::Quota { subject, message });
     };
     let made = ledger::month_so_far(view, domain, cx.now).backups;

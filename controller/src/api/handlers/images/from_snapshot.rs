@@ -1,23 +1,27 @@
-//! Creates an image from a disk of a snapshot, on the snapshot's node and in its pool.
+//! Creates an image from a disk of a snapshot, on the snapshot's node and in its pool. A capture
+//! takes that snapshot itself.
 
 use drover_proto::agent::v1::agent_service_client::AgentServiceClient;
-use drover_proto::v1::{CreateImageRequest, ImageDetails, ImageVisibility};
+use drover_proto::v1::{
+    CaptureImageRequest, CreateImageRequest, ImageDetails, ImageVisibility, Operation,
+};
 use drover_types::{SnapshotId, TenantId};
 use tonic::Status;
 
 use super::import::{Import, Progress};
 use super::new_access;
-use crate::api::access::{caller, tenancy, tenant_images};
-use crate::api::errors::invalid;
+use crate::api::access::{caller, ordering, tenancy, tenant_images};
+use crate::api::errors::{Fault, invalid};
 use crate::api::handlers::snapshots::{self, SnapshotSource};
 use crate::api::pipeline::requests::Call;
 use crate::api::pipeline::service::Service;
 use crate::api::validate;
 use crate::model::{AgentFeature, DomainRecord, ImageRecord, tenant_of};
-use crate::workflows::domain::snapshot;
-use crate::workflows::storage::image::NewImage;
+use crate::workflows::account::metadata;
+use crate::workflows::domain::snapshot::{self, capture};
+use crate::workflows::storage::image::{ImageAccess, NewImage};
 use crate::workflows::storage::install;
-use crate::workflows::{Context, Refusal, known_tenant};
+use crate::workflows::{Context, Refusal, known_tenant, require_idle_domain};
 
 impl Service {
     pub(super) async fn copy_snapshot(
@@ -44,6 +48,49 @@ impl Service {
         let import = Import { call, new, node, quota_left: None, _permits, stop: None };
         Ok(self.follow_import(import, outputs))
     }
+
+    pub(super) async fn capture(
+        &self,
+        call: &Call,
+        request: &CaptureImageRequest,
+    ) -> Result<Operation, Fault> {
+        let mut new = NewImage::new(validate::image("name", &request.name)?);
+        let id = validate::domain("domain", &request.domain)?;
+        let described = request.metadata.as_ref();
+        ordering::check_field(&self.view(), "metadata", described.is_some())?;
+        validate::metadata(described)?;
+        tenant_images::restrict("", &mut new)?;
+        self.begin_with_view(call, |cx, view| {
+            self.check_image_name(&new.id)?;
+            let domain = &require_idle_domain(cx, &id)?.value;
+            let owner = owner_of(cx, domain);
+            let tenant = owner.as_ref().map(ToString::to_string).unwrap_or_default();
+            let disk = capture::first_disk(cx.world, domain);
+            let origin = disk.and_then(|disk| install::origin_of(cx.world, disk));
+            let new = NewImage {
+                access: ImageAccess {
+                    visibility: Some(ImageVisibility::Private),
+                    owner: Some(owner),
+                },
+                details: Some(or_inherited(
+                    ImageDetails::default(),
+                    system_details(domain, origin),
+                )),
+                ..new.clone()
+            };
+            let mut begun = capture::begin(cx, &new, &id)?;
+            begun.txn =
+                metadata::attach(cx, view, begun.txn, (&tenant, &new.id.name()), described)?;
+            Ok(begun)
+        })
+        .await
+    }
+}
+
+/// The domain's tenant, if that has a row.
+fn owner_of(cx: &Context<'_>, domain: &DomainRecord) -> Option<TenantId> {
+    let tenant = TenantId::trusted(tenant_of(domain));
+    known_tenant(cx.world, &tenant).is_ok().then_some(tenant)
 }
 
 /// Finds the disk, and fills in the defaults that come from its domain.
@@ -77,8 +124,7 @@ fn plan(
     if *new.access.visibility.get_or_insert(ImageVisibility::Private) == ImageVisibility::Private
         && matches!(new.access.owner, Some(None))
     {
-        let tenant = TenantId::trusted(tenant_of(domain));
-        new.access.owner = Some(known_tenant(cx.world, &tenant).is_ok().then_some(tenant));
+        new.access.owner = Some(owner_of(cx, domain));
     }
     if disk == 0 {
         let (then, image) = snapshot::system_of(cx, record, domain);

@@ -31,11 +31,11 @@ use crate::workflows::storage::image::{self, NewImage};
 use crate::workflows::{Context, Refusal};
 
 /// An import fails after this long without progress.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+pub(in crate::api) const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time limit of a tenant's import, which keeps other tenants from importing to its node.
 const TENANT_TIME_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 /// The longest wait for the agent's last response after an import was cancelled.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+pub(in crate::api) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// Capacity of the relay's message queue.
 const QUEUE: usize = 4;
 
@@ -276,7 +276,10 @@ impl Service {
 ///
 /// An upload whose input has ended fails or finishes by itself. Other imports end only when `outputs`
 /// is dropped, which leaves nothing behind while the agent is still reading its source.
-async fn drain(mut outputs: Streaming<ImportImageResponse>, is_upload: bool) -> Option<Image> {
+pub(in crate::api) async fn drain(
+    mut outputs: Streaming<ImportImageResponse>,
+    is_upload: bool,
+) -> Option<Image> {
     loop {
         let message = outputs.message().await.ok()??;
         let is_reading = message.bytes_done < message.bytes_total;

@@ -1,7 +1,7 @@
 //! Handlers of `drover.v1.ImageService`.
 //!
 //! - `import`: relays an import to one node's agent, and registers the image when it has finished
-//! - `from_snapshot`: copies a snapshot's disk in the same way
+//! - `from_snapshot`: copies a snapshot's disk in the same way, and begins captures
 
 mod from_snapshot;
 pub(in crate::api) mod import;
@@ -11,9 +11,9 @@ use std::time::Duration;
 use drover_proto::v1::image_service_server::ImageService;
 use drover_proto::v1::import_image_request::Message;
 use drover_proto::v1::{
-    CreateImageRequest, DeleteImageRequest, DeleteImageResponse, GetImageRequest, Image,
-    ImageVisibility, ImportImageRequest, ImportImageSpec, ListImagesRequest, ListImagesResponse,
-    UpdateImageRequest,
+    CaptureImageRequest, CreateImageRequest, DeleteImageRequest, DeleteImageResponse,
+    GetImageRequest, Image, ImageVisibility, ImportImageRequest, ImportImageSpec,
+    ListImagesRequest, ListImagesResponse, Operation, UpdateImageRequest,
 };
 use drover_types::{ImageId, TenantId};
 use futures::{StreamExt, stream};
@@ -51,13 +51,6 @@ const PATHS: [&str; 10] = [
 
 #[tonic::async_trait]
 impl ImageService for Service {
-    async fn capture_image(
-        &self,
-        _: Request<drover_proto::v1::CaptureImageRequest>,
-    ) -> Result<Response<drover_proto::v1::Operation>, Status> {
-        Err(Status::unimplemented("TODO"))
-    }
-
     type ImportImageStream = Progress;
     type DownloadImageStream = Progress;
     type CreateImageStream = Progress;
@@ -95,6 +88,14 @@ impl ImageService for Service {
         request: Request<CreateImageRequest>,
     ) -> Result<Response<Progress>, Status> {
         self.copy_snapshot(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn capture_image(
+        &self,
+        request: Request<CaptureImageRequest>,
+    ) -> Result<Response<Operation>, Status> {
+        let (call, request) = Call::split(request)?;
+        Ok(Response::new(self.capture(&call, &request).await?))
     }
 
     async fn get_image(

@@ -5,13 +5,14 @@
 //! garbage rows are kept for a minimum time, because the agent may finish a part late.
 //!
 //! Parts are independent of their volumes, which may be replaced, deleted or migrated. After a
-//! migration they follow their domain (`relocate`). A snapshot that was taken for a backup is hidden,
-//! and stays only while a backup needs it.
+//! migration they follow their domain (`relocate`). A snapshot that was taken for a backup or an image
+//! (`capture`) is hidden, and stays only while that needs it.
 //!
 //! A restore replaces the volumes with new ones created from the parts (`storage/content.rs`), and
 //! keeps the snapshot. A snapshot on another node is copied first (`transfer`); otherwise the old
 //! volumes stay until the new ones are complete (`undo`).
 
+pub(crate) mod capture;
 pub(crate) mod relocate;
 pub(crate) mod transfer;
 
@@ -29,7 +30,7 @@ use super::restart::{self, Change, Prepared};
 use super::system;
 use super::undo;
 use crate::model::{
-    DomainRecord, ImageRecord, SnapshotPart, SnapshotRecord, VolumeRecord, is_at_rest,
+    DomainRecord, ImageRecord, SnapshotPart, SnapshotRecord, VolumeRecord, is_at_rest, is_hidden,
     is_same_volume, serial_of, unready,
 };
 use crate::scheduler::listed;
@@ -599,11 +600,15 @@ pub(crate) fn steps(
     let step = |row: &Versioned<SnapshotRecord>| {
         let subject = row.value.name();
         let txn = Txn::new().term_is(cx.term);
-        if row.value.backup.is_empty() {
+        if !is_hidden(&row.value) {
             follow(cx, row)
                 .or_else(|| Some(Step { subject, txn: txn.and(relocate::step(cx, row)?) }))
         } else {
-            (!is_needed(&row.value)).then(|| Step { subject, txn: discard_snapshot(cx, txn, row) })
+            let stays = match row.value.capture.is_empty() {
+                true => is_needed(&row.value),
+                false => capture::is_needed(cx.world, &row.value),
+            };
+            (!stays).then(|| Step { subject, txn: discard_snapshot(cx, txn, row) })
         }
     };
     rows.filter(free).filter_map(step).collect()
