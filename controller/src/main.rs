@@ -315,6 +315,7 @@ fn serve(config: &Config, running: &RunningMember, mtls: &Mtls) -> (Service, Joi
     tasks::spawn("billing", service.clone().serve_billing());
     tasks::spawn("backup schedules", service.clone().serve_backups());
     tasks::spawn("catalogue", service.clone().serve_catalog());
+    tasks::spawn("image captures", service.clone().serve_captures());
     tasks::spawn("overdue work", service.clone().report_overdue_work());
     if config.require_tls {
         tasks::spawn("TLS requirement", service.clone().require_tls_from_start());

@@ -115,6 +115,8 @@ api POST images '{"name": "images/template", "snapshot": "snapshots/monday"}' | 
 api DELETE images/template
 api POST snapshots/monday:restore | finished
 api DELETE snapshots/monday
+api POST images/captured:capture '{"domain": "domains/web2"}' | finished
+api DELETE images/captured
 
 # Backups. The target is a directory that only the controllers see, so no node can write a backup.
 mkdir backups
@@ -132,6 +134,7 @@ rejected NOT_FOUND POST "$backup:verify"
 rejected NOT_FOUND POST "$backup:restore" '{"extraDisk": {}}'
 rejected NOT_FOUND DELETE "$backup"
 rejected NOT_FOUND POST domains/web9:ejectBackup
+rejected NOT_FOUND POST domains/web9:setScheduledBackups '{"enabled": true}'
 rejected INVALID_ARGUMENT POST backups:import '{"name": "'"$backup"'", "target": "backupTargets/coverage"}'
 rejected INVALID_ARGUMENT POST domains:recreate '{"domain": {"name": "domains/web9"}}'
 api DELETE backupTargets/coverage

@@ -216,7 +216,15 @@ impl World {
     pub fn backup_policy<'a>(&'a self, domain: &'a DomainRecord) -> Option<&'a BackupPolicy> {
         let own = domain.spec.as_ref().and_then(|spec| spec.backup.as_deref());
         let policy = own.or_else(|| self.nearest_plan(domain)?.backup.as_ref());
-        policy.filter(|policy| !policy.target.is_empty())
+        policy.filter(|policy| !policy.target.is_empty() && !self.has_backups_off(domain))
+    }
+
+    /// Whether the domain would get its backups from a plan that sells them, and they are switched off.
+    #[must_use]
+    pub fn has_backups_off(&self, domain: &DomainRecord) -> bool {
+        domain.spec.as_ref().is_none_or(|spec| spec.backup.is_none())
+            && domain.contract.as_ref().is_some_and(|contract| !contract.scheduled_backups)
+            && self.nearest_plan(domain).is_some_and(|plan| plan.backup_price.is_some())
     }
 
     /// The failover policy of the domain or else of its plan.

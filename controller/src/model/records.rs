@@ -123,6 +123,18 @@ impl From<&Versioned<EventRecord>> for Event {
     }
 }
 
+/// Whether the snapshot belongs to a backup or a capture. The API does not show it.
+#[must_use]
+pub fn is_hidden(record: &SnapshotRecord) -> bool {
+    !record.backup.is_empty() || !record.capture.is_empty()
+}
+
+/// The id of the snapshot of the capture with this operation id. No API call can name it.
+#[must_use]
+pub fn capture_snapshot_id(operation: &str) -> String {
+    format!("capture.{operation}")
+}
+
 /// Whether the operation has not ended.
 #[must_use]
 pub fn is_active(record: &OperationRecord) -> bool {

@@ -274,7 +274,9 @@ impl Sales {
 
     /// Adds an image to its owner's total, or subtracts it.
     pub(super) fn count_image(&mut self, image: &ImageRecord, is_added: bool) {
-        count(&mut self.used, &image.owner, Amounts::image(image.size_bytes), is_added);
+        let bytes =
+            if image.allocated_bytes == 0 { image.size_bytes } else { image.allocated_bytes };
+        count(&mut self.used, &image.owner, Amounts::image(bytes), is_added);
     }
 
     /// Adds a volume to a tenant's total, or subtracts it, if it is a copy of that tenant's ISO, or

@@ -358,12 +358,12 @@ impl World {
         self.snapshots_by_domain.of(&domain.uid).filter_map(|id| self.snapshots.get(id))
     }
 
-    /// A domain's snapshots, without those that were taken for a backup.
+    /// A domain's snapshots, without those that were taken for a backup or a capture.
     pub fn visible_snapshots_of<'a>(
         &'a self,
         domain: &'a DomainRecord,
     ) -> impl Iterator<Item = &'a Versioned<SnapshotRecord>> {
-        self.snapshots_of(domain).filter(|row| row.value.backup.is_empty())
+        self.snapshots_of(domain).filter(|row| !super::is_hidden(&row.value))
     }
 
     /// The snapshots that are to follow their domain.
@@ -405,7 +405,7 @@ impl World {
     #[must_use]
     pub fn snapshots_follow(&self, domain: &DomainRecord, from: &str, to: &str) -> String {
         let is_copied = |row: &&Versioned<SnapshotRecord>| {
-            row.value.backup.is_empty() && !self.snapshot_is_shared(&row.value, from, to)
+            !super::is_hidden(&row.value) && !self.snapshot_is_shared(&row.value, from, to)
         };
         snapshots_follow(self.snapshots_at(domain, from).filter(is_copied).count())
     }

@@ -19,7 +19,9 @@ pub fn get(view: &View) -> Settings {
 #[must_use]
 pub fn installable_image(view: &View, id: &str) -> Option<ImageRecord> {
     let image = view.get::<ImageRecord>(id).map(|row| row.value);
-    image.or_else(|| image_versions::current_in(view, id)).filter(|image| !image.retired)
+    image
+        .or_else(|| image_versions::current_in(view, id))
+        .filter(|image| !image.retired && image.operation.is_empty())
 }
 
 /// Changes the settings.

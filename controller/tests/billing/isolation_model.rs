@@ -77,6 +77,7 @@ const CALLS: &[(M, &str, &str)] = &[
     (M::ListTrafficPeriods, "GET $D/trafficPeriods", ""),
     (M::CreateConsoleLink, "POST $D:createConsoleLink", ""),
     (M::CreateSnapshot, "POST snapshots", r#"{"name": "snapshots/$N", "domain": "$D"}"#),
+    (M::CaptureImage, "POST images/$N:capture", r#"{"domain": "$D"}"#),
     (M::RestoreSnapshot, "POST snapshots/$N:restore", r#"{"allowRestart": true}"#),
     (M::CreateBackup, "POST backups", r#"{"domain": "$D"}"#),
     (M::ListBackups, "GET backups?domain=$D", ""),

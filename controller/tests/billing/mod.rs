@@ -28,6 +28,7 @@ mod rest;
 mod roles;
 mod self_service;
 mod standard_tools;
+mod storage_products;
 mod transfers;
 mod webhooks;
 

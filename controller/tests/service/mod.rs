@@ -134,6 +134,7 @@ impl Controllers {
             serving,
             tokio::spawn(web_port),
             tokio::spawn(service.clone().serve_catalog()),
+            tokio::spawn(service.clone().serve_captures()),
             tokio::spawn(service.clone().serve_billing()),
         ];
         if self.setup.serves_backups {

@@ -95,6 +95,11 @@ impl StreamLimits {
         customer().map(|_| self.take(vec![(IMPORTS_OF_NODE, node.to_owned())])).transpose()
     }
 
+    /// Counts the copy of a captured image as its node's import, whoever has requested it.
+    pub(in crate::api) fn capture(&self, node: &str) -> Result<Permit, Status> {
+        self.take(vec![(IMPORTS_OF_NODE, node.to_owned())])
+    }
+
     /// Counts a pull, by staff or by the schedule.
     pub(in crate::api) fn pull(&self, entry: &str) -> Result<Permit, Status> {
         self.take(vec![(PULLS_OF_ENTRY, entry.to_owned())])

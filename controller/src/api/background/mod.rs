@@ -4,6 +4,7 @@ mod backup_jobs;
 mod backup_writers;
 mod backups;
 mod billing;
+mod captures;
 mod catalog;
 mod charges;
 mod disk_space;

@@ -26,7 +26,7 @@ use crate::workflows::account::order::{self as tenant_order, TenantOrder};
 use crate::workflows::billing::change_plan::{PlanChange, change_plan};
 use crate::workflows::billing::order::{Choices, Order};
 use crate::workflows::billing::{address, contract, external_id, plan};
-use crate::workflows::domain::create::NewDomain;
+use crate::workflows::domain::create::{self, NewDomain};
 use crate::workflows::{AcceptedOperation, Context, Refusal, known_tenant};
 
 /// How long a termination can be undone.
@@ -54,7 +54,7 @@ impl BillingService for Service {
             is_by_tenant: tenancy::is_tenant(),
         };
         let order = |cx: &Context<'_>, view: &View| {
-            self.order(cx, view, &given).map_err(with_order_field_names)
+            self.order(cx, view, &given).map(create::for_order).map_err(with_order_field_names)
         };
         if !request.validate_only {
             return Ok(Response::new(self.begin_with_view(&call, order).await?));
@@ -120,8 +120,8 @@ impl BillingService for Service {
         let change = |cx: &Context<'_>, view: &_| {
             let plan = plan::get(cx.world, &plan_id, 0)?;
             ordering::check_plan_change(cx.world, &id, &plan, &request)?;
-            let ChangePlanRequest { add_ons, keep_disk, .. } = request;
-            let change = PlanChange { plan: &plan, add_ons, keep_disk };
+            let ChangePlanRequest { add_ons, keep_disk, start, .. } = request;
+            let change = PlanChange { plan: &plan, add_ons, keep_disk, start };
             let (txn, answer) = change_plan(cx, view, &id, change)?;
             let (txn, expiring_backups) = crate::workflows::backup::expiry::announce(cx, txn);
             let answer = ChangePlanResponse { expiring_backups, ..answer };

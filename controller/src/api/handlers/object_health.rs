@@ -36,7 +36,7 @@ pub(super) fn cluster_findings(cluster: &ClusterSnapshot, now: Now) -> Vec<Findi
 
 fn check_image(world: &World, image: &ImageRecord) -> Option<Finding> {
     let finding = |what: &str| Finding::new("images", format!("{} {what}", image.name()));
-    if !image_copies::is_reachable(world, image) {
+    if image.operation.is_empty() && !image_copies::is_reachable(world, image) {
         let advice = format!(
             "orders with it fail: repair its node or pool, or run vpsctl image delete {} and import it again",
             image.id

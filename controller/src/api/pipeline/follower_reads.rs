@@ -51,6 +51,7 @@ type UsageQuery = (Vec<DomainOnNode>, oneshot::Sender<Usages>);
 pub(in crate::api) struct FollowerReads {
     queries: mpsc::Sender<UsageQuery>,
     terms: Arc<Terms>,
+    leader: LeaderChannel,
 }
 
 /// Leaders of earlier releases provide no usage, so each leader is probed first.
@@ -67,9 +68,9 @@ impl FollowerReads {
         let terms = Arc::<Terms>::default();
         drover_telemetry::tasks::spawn(
             "follower reads",
-            fetch_usages(leader, waiting, Arc::clone(&terms)),
+            fetch_usages(leader.clone(), waiting, Arc::clone(&terms)),
         );
-        Self { queries, terms }
+        Self { queries, terms, leader }
     }
 
     /// Whether this follower may serve the call. If so, its rows are current, and the call has been
@@ -108,6 +109,12 @@ impl FollowerReads {
 /// Whether a follower serves the current call, and has already confirmed its rows.
 pub(in crate::api) fn is_current_call() -> bool {
     SERVED_BY.try_with(|_| ()).is_ok()
+}
+
+/// A connection to the leader, for the follower that serves the current call.
+pub(in crate::api) async fn leader_of_call() -> Option<Arc<tonic::transport::Channel>> {
+    let leader = SERVED_BY.try_with(|reads| reads.leader.clone()).ok()?;
+    leader.shared(&leader.find(false).await.ok()??).ok()
 }
 
 async fn fetch_usages(

@@ -1,8 +1,9 @@
 //! The state shared by all API handlers.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::group_commit::GroupCommit;
 use crate::api::access::audit_buffer::Audit;
@@ -14,6 +15,7 @@ use crate::session::{ClusterSnapshot, Hub};
 use crate::store::{MemberId, Store};
 use crate::workflows::{Context, RandomIds, Settings};
 use drover_types::NodeId;
+use parking_lot::Mutex;
 use tonic_health::server::HealthReporter;
 
 /// The deadline of a call.
@@ -29,6 +31,14 @@ pub struct SecretFiles {
     pub tls_dir: PathBuf,
     /// `--admin-token-file`.
     pub admin_token_file: PathBuf,
+}
+
+/// The stock that this member last computed or fetched: see `handlers/account/stock.rs`.
+#[derive(Default)]
+pub(in crate::api) struct KnownStock {
+    pub(in crate::api) refreshed: Option<Instant>,
+    /// The locations with stock, by the name of the plan.
+    pub(in crate::api) locations: Arc<BTreeMap<String, Vec<String>>>,
 }
 
 /// Shared by all calls; cheap to clone.
@@ -59,6 +69,7 @@ pub struct Service {
     pub(in crate::api) rate_limits: Arc<RateLimits>,
     pub(in crate::api) response_budget: ResponseBudget,
     pub(in crate::api) sign_ins: Arc<SignIns>,
+    pub(in crate::api) stock: Arc<Mutex<KnownStock>>,
     pub(in crate::api) stream_limits: StreamLimits,
 }
 
@@ -96,6 +107,7 @@ impl Service {
             rate_limits: Arc::default(),
             response_budget: ResponseBudget::default(),
             sign_ins: Arc::default(),
+            stock: Arc::default(),
             stream_limits: StreamLimits::default(),
         }
     }

@@ -86,6 +86,7 @@ pub(in crate::api) fn order(given: &OrderDomainRequest) -> Result<(), Refusal> {
 /// The rules in their canonical form.
 pub(in crate::api) fn shared_rules(mut given: Vec<SharedRule>) -> Result<Vec<SharedRule>, Refusal> {
     at_most("rules", given.len(), FIREWALL_RULES_MAX)?;
+    super::firewall::all_remotes("rules", given.iter().flat_map(|shared| &shared.rule))?;
     for (index, shared) in given.iter_mut().enumerate() {
         check_line(&shared.description).map_err(at(&format!("rules[{index}].description")))?;
         let (field, own) = (format!("rules[{index}].rule"), shared.rule.get_or_insert_default());

@@ -107,6 +107,7 @@ pub(in crate::api) fn plan(given: &mut Plan) -> Result<PlanId, Refusal> {
     let id = plan_id("plan.name", &given.name)?;
     check_line(&given.display_name).map_err(at("plan.display_name"))?;
     super::account::price("plan.price", given.price.as_mut())?;
+    super::account::price("plan.backup_price", given.backup_price.as_mut())?;
     Vcpus::try_from(given.vcpus).map_err(at("plan.vcpus"))?;
     MemoryBytes::try_from(given.memory_bytes).map_err(at("plan.memory_bytes"))?;
     DiskBytes::try_from(given.disk_bytes).map_err(at("plan.disk_bytes"))?;

@@ -20,6 +20,8 @@ use crate::workflows::base::time::timestamp;
 
 pub(crate) const SELECTORS_MAX: usize = 16;
 pub(crate) const DOMAINS_MAX: usize = 1000;
+/// The addresses in all rules of a firewall or domain, which keeps a row below about 100 KiB.
+pub(crate) const REMOTES_MAX: usize = 2048;
 
 /// A validated change.
 #[derive(Debug, Default)]
@@ -139,21 +141,28 @@ pub(crate) fn check_rule_counts(cx: &Context<'_>, txn: &Txn) -> Result<(), Refus
     }
 }
 
-fn rule_count(world: &World, domain: &DomainRecord) -> usize {
-    let own = domain.spec.iter().flat_map(|spec| &spec.firewall).map(|own| own.rules.len());
+/// The numbers of rules, and of their addresses.
+fn rule_counts(world: &World, domain: &DomainRecord) -> [usize; 2] {
+    let own = domain.spec.iter().flat_map(|spec| &spec.firewall).flat_map(|own| &own.rules);
     let shared = world.firewalls_of(domain).into_iter();
-    own.chain(shared.map(|row| shared_firewall(&row.value).rules.len())).sum()
+    let shared = shared.flat_map(|row| &shared_firewall(&row.value).rules).flat_map(|it| &it.rule);
+    own.chain(shared)
+        .fold([0, 0], |[rules, remotes], rule| [rules + 1, remotes + rule.remotes.len()])
 }
 
 fn check_rule_count([before, after]: [&World; 2], domain: &DomainRecord) -> Result<(), Refusal> {
-    let had = || before.domains.get(&domain.id()).map_or(0, |row| rule_count(before, &row.value));
-    let count = rule_count(after, domain);
-    if count <= FIREWALL_RULES_MAX || count <= had() {
-        return Ok(());
+    let had =
+        || before.domains.get(&domain.id()).map_or([0; 2], |row| rule_counts(before, &row.value));
+    let limits = [(FIREWALL_RULES_MAX, "rules"), (REMOTES_MAX, "addresses")];
+    for (at, (count, (max, what))) in rule_counts(after, domain).into_iter().zip(limits).enumerate()
+    {
+        if count > max && count > had()[at] {
+            let message = format!(
+                "{} would have {count} {what} in all its firewalls, and can have {max}",
+                domain.id().name()
+            );
+            return Err(Refusal::Quota { subject: TenantId::name_of(tenant_of(domain)), message });
+        }
     }
-    let message = format!(
-        "{} would have {count} rules in all its firewalls, and can have {FIREWALL_RULES_MAX}",
-        domain.id().name()
-    );
-    Err(Refusal::Quota { subject: TenantId::name_of(tenant_of(domain)), message })
+    Ok(())
 }

@@ -24,7 +24,9 @@ pub(crate) fn follow_domain(cx: &Context<'_>, operation: &mut OperationRecord, r
             &migration.to
         }
         (K::CreateDomain | K::StartDomain | K::RescueDomain | K::ReinstallDomain, _) => &row.node,
-        (K::CreateSnapshot | K::CreateBackup, _) => return follow_snapshot(cx, operation, row),
+        (K::CreateSnapshot | K::CreateBackup | K::CaptureImage, _) => {
+            return follow_snapshot(cx, operation, row);
+        }
         _ => return,
     };
     for volume in cx.world.volumes_of(row) {

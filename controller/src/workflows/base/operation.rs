@@ -91,6 +91,28 @@ pub(crate) fn hold(
     AcceptedOperation { txn, operation }
 }
 
+/// Lets an operation hold the domain that its transaction writes, even if its first part needed no wait
+/// and has ended it. `change` adds the further work.
+pub(crate) fn continued(
+    AcceptedOperation { txn, mut operation }: AcceptedOperation,
+    change: impl FnOnce(&mut OperationRecord),
+) -> AcceptedOperation {
+    operation.set_state(OperationState::Running);
+    (operation.finish_time, operation.finish_clock_ms) = (None, 0);
+    change(&mut operation);
+    let txn = txn.amend(|domain: &mut DomainRecord| {
+        if domain.name() == operation.target {
+            domain.operation.clone_from(&operation.id);
+        }
+    });
+    let txn = txn.amend(|written: &mut OperationRecord| {
+        if written.id == operation.id {
+            written.clone_from(&operation);
+        }
+    });
+    AcceptedOperation { txn, operation }
+}
+
 /// Ends an operation.
 pub(crate) fn end(
     operation: &mut OperationRecord,

@@ -104,6 +104,9 @@ impl WorkQueue {
                 self.domains.extend(DomainId::from_name(&operation.target));
                 self.drains |= moves_many(&operation) || !operation.parent.is_empty();
                 self.volume_creations |= operation.kind() == OperationKind::CreateVolume;
+                if operation.kind() == OperationKind::CaptureImage {
+                    self.snapshots.insert(crate::model::capture_snapshot_id(&operation.id));
+                }
             } else if change.is::<VolumeRecord>() {
                 for row in [before, now].into_iter().filter_map(|world| world.volumes.get(key)) {
                     self.add_volume(&row.value);

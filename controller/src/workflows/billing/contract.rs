@@ -202,8 +202,12 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
 /// begin one that takes hours.
 fn is_copying(operation: &OperationRecord) -> bool {
     match operation.kind() {
-        OperationKind::CreateSnapshot | OperationKind::CreateBackup => true,
-        OperationKind::RestoreBackup | OperationKind::AttachVolume => {
+        OperationKind::CreateSnapshot
+        | OperationKind::CreateBackup
+        | OperationKind::CaptureImage => true,
+        OperationKind::RestoreBackup
+        | OperationKind::AttachVolume
+        | OperationKind::CreateVolume => {
             !operation.staged.is_empty() && operation.volume.is_empty() && !operation.starts_domain
         }
         _ => false,

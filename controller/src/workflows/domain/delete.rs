@@ -26,6 +26,7 @@ pub fn delete_domain(
 ) -> Result<AcceptedOperation, Refusal> {
     let row = require_idle_domain(cx, id)?;
     check_etag(&id.name(), etag, row.mod_revision)?;
+    super::snapshot::capture::check_none(cx, &row.value)?;
     if !is_at_rest(&row.value) && row.value.state() != DomainState::Deleting && !force {
         let accepted = "stop it first, or delete it with force";
         return Err(wrong_state(id, &row.value, accepted));

@@ -8,6 +8,7 @@
 //! domain's first disk or its tenant changes.
 
 pub mod attach;
+pub(crate) mod attachments;
 mod cd_drives;
 pub(super) mod changes;
 pub(crate) mod cpu_credits;

@@ -18,13 +18,14 @@ use drover_types::{DomainId, Reason, format_size};
 
 use super::changes::DomainUpdate;
 use super::hot_add::{self, GROW_WAIT_MS};
-use crate::model::{DomainRecord, VolumeRecord, is_at_rest, needs, serial_of};
+use super::restart;
+use crate::model::{DomainRecord, OperationRecord, VolumeRecord, is_at_rest, needs, serial_of};
 use crate::scheduler::{PoolNeeds, Resources, vcpus};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{require_idle_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{
-    AcceptedOperation, end, error, hold, new_operation, shorten_deadline,
+    AcceptedOperation, continued, end, error, hold, new_operation, shorten_deadline,
 };
 use crate::workflows::base::placement::reserve_more;
 use crate::workflows::base::refusal::Refusal;
@@ -107,6 +108,20 @@ pub fn resize_domain(
     }
     operation.status_message = format!("waiting for nodes/{}", domain.node);
     Ok(hold(cx, txn, row, domain, operation))
+}
+
+/// Makes the resize of a stopped domain also start it.
+pub(crate) fn then_start(accepted: AcceptedOperation) -> AcceptedOperation {
+    let AcceptedOperation { txn, mut operation } = accepted;
+    operation.starts_domain = true;
+    match operation.pending_size {
+        // It does not hold the domain until that has moved.
+        Some(_) => {
+            let txn = txn.without::<OperationRecord>(&operation.id).put(&operation);
+            AcceptedOperation { txn, operation }
+        }
+        None => continued(AcceptedOperation { txn, operation }, |_| {}),
+    }
 }
 
 /// Whether a vCPU or memory change is pending.
@@ -326,8 +341,11 @@ fn await_filesystems(update: &mut DomainUpdate<'_>) {
     succeed(update, words.join("; "));
 }
 
-/// Ends the operation with a custom status message.
+/// Ends the operation with a custom status message, or continues it with the start.
 fn succeed(update: &mut DomainUpdate<'_>, message: String) {
+    if restart::is_restart(update) && is_at_rest(&update.domain) {
+        return restart::start_after(update, "the size has changed");
+    }
     if let Some(operation) = &mut update.operation {
         end(operation, OperationState::Succeeded, None, update.cx.now);
         if !message.is_empty() {

@@ -346,6 +346,11 @@ pub(super) fn finish(update: &mut DomainUpdate<'_>) {
     if !is_restart(update) {
         return update.end(OperationState::Succeeded, None);
     }
+    start_after(update, "the disks were replaced");
+}
+
+/// Continues an operation with the start. `done` describes its change in an error.
+pub(super) fn start_after(update: &mut DomainUpdate<'_>, done: &str) {
     match prepare_start(update).and_then(|start| check_other_disks(update).map(|()| start)) {
         Ok(mut prepared) => {
             prepared.operation.awaits_start = true;
@@ -353,7 +358,7 @@ pub(super) fn finish(update: &mut DomainUpdate<'_>) {
         }
         Err(refusal) => {
             let mut why = as_error(refusal);
-            why.message.insert_str(0, "the disks were replaced, but ");
+            why.message.insert_str(0, &format!("{done}, but "));
             update.end(OperationState::Failed, Some(why));
         }
     }
@@ -377,13 +382,14 @@ fn prepare_start(update: &mut DomainUpdate<'_>) -> Result<Prepared, Refusal> {
     prepare(&update.cx, &update.domain, None)
 }
 
-fn as_error(refusal: Refusal) -> OperationError {
+pub(crate) fn as_error(refusal: Refusal) -> OperationError {
     let reason = match refusal {
         Refusal::Precondition { reason, .. } => reason,
         Refusal::NotFound { .. } => Reason::NotFound,
         Refusal::AlreadyExists { .. } => Reason::AlreadyExists,
         Refusal::NoRoom { .. } | Refusal::NoRoomThere { .. } => Reason::NoRoom,
         Refusal::Invalid { .. } => Reason::InvalidField,
+        Refusal::Quota { .. } => Reason::QuotaExceeded,
         _ => Reason::Internal,
     };
     error(reason, refusal.to_string())

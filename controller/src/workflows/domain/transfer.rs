@@ -35,6 +35,7 @@ pub(super) fn prepare(
 ) -> Result<Txn, Refusal> {
     let id = domain.id();
     let before = &require_idle_domain(cx, &id)?.value;
+    super::snapshot::capture::check_none(cx, before)?;
     let mut txn = Txn::new();
     if is_rescued(before) {
         content::resting(cx, &id)?;

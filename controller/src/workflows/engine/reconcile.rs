@@ -23,7 +23,7 @@ use crate::workflows::domain::{
 use crate::workflows::node::failover::{fence, lease, rebuild, restart};
 use crate::workflows::node::{balance, dead, drain, health, memory_pressure, recovery, registry};
 use crate::workflows::storage::{garbage, image_copies, pool, volume_state, volumes};
-use crate::workflows::{backup, migration, network, routing};
+use crate::workflows::{account, backup, migration, network, routing};
 
 /// The maximum number of operations that a new leader resumes in one transaction.
 const TAKE_OVER_MAX: usize = 200;
@@ -81,6 +81,10 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
     if queue.time || queue.drains {
         rest.domains = drains(cx, &mut steps);
     }
+    // Like a migration, an attachment may reserve capacity, so only one of them begins in a pass.
+    if (queue.time || queue.volume_creations) && rest.domains.is_empty() {
+        rest.domains = account::volume::attach_steps(cx, &mut steps);
+    }
     // A domain's step may write rows of its volumes and snapshots, too.
     let (mut busy, mut placer) = (BTreeSet::new(), ReplicaPlacer::default());
     let mut deferred = Vec::new();
@@ -110,6 +114,7 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
     }
     if queue.time {
         steps.extend(backup::jobs::steps(cx, &busy));
+        steps.extend(snapshot::capture::steps(cx));
         steps.extend(routing::subnets::steps(cx));
         // A running balance's own step writes the same row.
         if steps.iter().all(|step| step.subject != CLUSTER_KEY) {
@@ -215,7 +220,9 @@ fn is_orphan(cx: &Context<'_>, operation: &OperationRecord) -> bool {
     if operation.kind() == OperationKind::CreateVolume {
         return volumes::made_by(cx, operation).is_none();
     }
-    if backup::jobs::will_end(cx.world, operation) {
+    if operation.kind() == OperationKind::CaptureImage
+        || backup::jobs::will_end(cx.world, operation)
+    {
         return false;
     }
     let domain =
@@ -243,6 +250,8 @@ fn step_operation(update: &mut DomainUpdate<'_>, removed: bool) {
         OperationKind::StopDomain => stop::step(update),
         OperationKind::DeleteDomain => delete::step(update, removed),
         OperationKind::CreateSnapshot => snapshot::step_create(update),
+        OperationKind::CaptureImage => snapshot::capture::step_snapshot(update),
+        OperationKind::CreateVolume => domain::attachments::step_new_volume(update),
         OperationKind::RestoreSnapshot => snapshot::step_restore(update),
         OperationKind::CreateBackup => backup::create::step(update),
         OperationKind::RestoreBackup => backup::restore::step(update),
@@ -256,15 +265,13 @@ fn step_operation(update: &mut DomainUpdate<'_>, removed: bool) {
         OperationKind::AttachVolume | OperationKind::DetachVolume => hotplug::step(update, kind),
         // `migration::step` ends this operation.
         OperationKind::MigrateDomain => {}
-        // These hold no domain: see `drain::step`, `volumes::steps` and `backup::jobs`.
+        // These hold no domain: see `drain::step` and `backup::jobs`.
         OperationKind::DrainNode
         | OperationKind::BalanceCluster
         | OperationKind::PrepareMaintenance
         | OperationKind::EndMaintenance
         | OperationKind::VerifyBackup
-        | OperationKind::UpdateResource
-        | OperationKind::CaptureImage
-        | OperationKind::CreateVolume => {}
+        | OperationKind::UpdateResource => {}
         // Without a restart, this ends in the transaction that accepts it.
         OperationKind::EndRescue => {}
         OperationKind::Unspecified => {}

@@ -114,7 +114,7 @@ fn change(
     cluster.work();
     let (view, mut answer) = (cluster.sim.view(), ChangePlanResponse::default());
     call(&mut cluster.sim, |cx| {
-        let change = PlanChange { plan, add_ons, keep_disk };
+        let change = PlanChange { plan, add_ons, keep_disk, start: false };
         let txn;
         (txn, answer) = change_plan(cx, &view, &DomainId::trusted("vps"), change)?;
         Ok(txn)
@@ -354,7 +354,7 @@ fn limits_and_add_ons_are_gated_and_plain_orders_are_not() {
     assert!(cluster.sim.world().version() < ClusterVersion::SelfService);
     let add_ons = Some(AddOns { ipv4_addresses: 1, ..AddOns::default() });
     assert_gate(cluster.sim, ClusterVersion::SelfService, |cx, view| {
-        let change = PlanChange { plan: &plan, add_ons, keep_disk: false };
+        let change = PlanChange { plan: &plan, add_ons, keep_disk: false, start: false };
         Ok(change_plan(cx, view, &DomainId::trusted("vps"), change)?.0)
     });
 }

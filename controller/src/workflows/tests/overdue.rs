@@ -297,7 +297,7 @@ const SELF_REPORTING: &[(&str, &str)] = &[
     (
         "They advance an operation, which has a deadline and an error.",
         "create delete drain hotplug media migration move_to_grow reinstall resize restore save \
-         snapshot start stop volume_move volumes",
+         snapshot start stop volume_move volumes capture api/background/captures.rs",
     ),
     (
         "They set a state with a reason, or write an event of their own.",

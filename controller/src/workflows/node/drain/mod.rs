@@ -604,6 +604,9 @@ impl<'a> MovesPass<'a> {
                 _ if !snapshot.backup.is_empty() => {
                     leaving.push(BackupId::name_of(&snapshot.backup))
                 }
+                _ if !snapshot.capture.is_empty() => {
+                    leaving.push(drover_types::OperationId::name_of(&snapshot.capture))
+                }
                 Some(stored) if !stored.error.is_empty() => {
                     stuck.push(format!("snapshots/{}: {}", snapshot.id, stored.error))
                 }
