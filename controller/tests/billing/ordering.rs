@@ -372,6 +372,7 @@ fn foreign_calls(own: &[String; 5], foreign: &[String; 5]) -> Vec<(M, String, Va
         (M::OrderDomain, ORDER.into(), order(json!({"sharedFirewalls": [firewall]}))),
         (M::OrderDomain, ORDER.into(), order(json!({"placementGroup": group}))),
         (M::ChangePlan, format!("POST {domain}:changePlan"), json!({"plan": "plans/big"})),
+        (M::SetScheduledBackups, format!("POST {domain}:setScheduledBackups"), json!({})),
         (M::DeleteDomain, format!("DELETE {domain}"), json!({})),
         (
             M::CreateVolume,

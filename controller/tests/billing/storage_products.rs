@@ -121,8 +121,7 @@ async fn a_capture_survives_its_leader_and_counts_only_its_data() {
         (format!("DELETE {WEB}"), json!({})),
         ("POST images/acme--again:capture".into(), json!({"domain": WEB})),
     ] {
-        let refused = refusal(&acme.call(&call, body).await);
-        assert!(refused.contains(&operation), "{call}: {refused}");
+        acme.refuses(&call, body, "409 OPERATION_RUNNING").await;
     }
 
     cloud.controllers.replace_leader().await;
