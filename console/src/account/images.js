@@ -2,7 +2,8 @@
 // A customer's own disk images and ISOs.
 
 import { useEffect, useState } from "preact/hooks";
-import { dateOf, titleOf } from "../server/model.js";
+import { track } from "../server/activity.js";
+import { dateOf, serverName, titleOf } from "../server/model.js";
 import {
   api,
   Button,
@@ -20,6 +21,7 @@ import {
   ownId,
   PageHeader,
   size,
+  Status,
   stream,
   Table,
   TextField,
@@ -46,10 +48,10 @@ export function Images() {
     from: useAll("ListImages", "images", {}),
     rows: (images) => images.filter((image) => image.owner),
     columns: [
-      { title: "Name", cell: (image) => html`<strong>${titleOf(image)}</strong>` },
+      { title: "Name", cell: NameCell },
       { title: "Type", cell: ({ kind }) => (kind === "IMAGE_KIND_ISO" ? "ISO" : "Disk image") },
       { title: "Added", cell: (image) => dateOf(image.createTime) },
-      { title: "Size", numeric: true, cell: (image) => size(image.sizeBytes) },
+      { title: "Size", numeric: true, cell: (image) => size(image.allocatedBytes ?? image.sizeBytes) },
       { title: "Actions", actions: true, cell: Actions },
     ],
     empty: {
@@ -60,6 +62,11 @@ export function Images() {
   })}
   ${tenant && Limits(tenant)}`;
 }
+
+/** @param {Api.Image} image */
+const NameCell = (image) =>
+  html`<strong>${titleOf(image)}</strong> ${image.creating && Status("creating")}
+    ${image.origin && html`<small>From ${image.origin.displayName}</small>`}`;
 
 /** @param {Api.Tenant} tenant */
 function Limits({ quota, used }) {
@@ -166,11 +173,25 @@ function upload() {
   });
 }
 
+const CONTENT = "The image contains everything on the first disk, including passwords and keys. Only you can use it.";
+
+/** @param {Api.Domain} domain */
+export function imageFromServer(domain) {
+  openForm({
+    title: `Create an image from ${serverName(domain)}`,
+    confirm: "Create image",
+    body: html`<p>${CONTENT} The server keeps running, and you can close this page.</p>
+      ${NameField()}`,
+    async run(form) {
+      const operation = await api("CaptureImage", { name: ownName("images", form), domain: domain.name });
+      track(operation, `${form.text("id")} is ready.`);
+    },
+  });
+}
+
 /** @param {Api.Snapshot} snapshot */
 export function imageFromSnapshot({ name: snapshot }) {
-  const body = html`<p>
-      The image contains everything on the first disk, including passwords and keys. Only you can use it.
-    </p>
+  const body = html`<p>${CONTENT}</p>
     ${NameField(ownId(snapshot))}`;
   openTransfer(
     { title: `Create an image from ${ownId(snapshot)}`, confirm: "Create image", body },

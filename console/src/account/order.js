@@ -8,7 +8,7 @@ import { diskNeeded, titleOf, useImages } from "../server/model.js";
 import { api, Card, Choice, Choices, component, describePrice, Empty, Form, html, Loaded, money } from "../ui/kit.js";
 import { navigate, number, PageHeader, reasonOf, short, size, SupportLink, TextField, useApi } from "../ui/kit.js";
 import { ownTenant, SpendingLimit } from "./costs.js";
-import { PlanChoice, planName, plansIn } from "./plans.js";
+import { isInStock, PlanChoice, planName, plansIn } from "./plans.js";
 import { locationsOf, ResourceChoices, SLOW_MS, useResources } from "./resources.js";
 import { KeyFields, readKeyFields } from "./ssh-keys.js";
 
@@ -57,7 +57,8 @@ const OrderForm = component((/** @type {Offer} */ offer) => {
   const location = (locations.find(({ value }) => value === chosen.location) ?? locations.at(0))?.value;
   const image = offer.images.find((image) => imageKey(image) === chosen.image) ?? offer.images[0];
   const plans = plansIn(offer.plans, location);
-  const fitting = plans.filter(({ diskBytes }) => number(diskBytes) >= diskNeeded(image));
+  const inStock = plans.filter((each) => isInStock(offer.plans, each, location));
+  const fitting = inStock.filter(({ diskBytes }) => number(diskBytes) >= diskNeeded(image));
   const plan = fitting.find(({ name }) => name === chosen.plan) ?? fitting.at(0);
   const current = { location, image: imageKey(image), plan: plan?.name };
   /**
@@ -103,7 +104,7 @@ const OrderForm = component((/** @type {Offer} */ offer) => {
       plans.map((each) =>
         PlanChoice(each, {
           currency: prices.currency,
-          obstacle: !fitting.includes(each) && tooSmall,
+          obstacle: inStock.includes(each) ? !fitting.includes(each) && tooSmall : "Sold out",
           ...radio("plan", each.name),
         }),
       ),

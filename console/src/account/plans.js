@@ -19,6 +19,13 @@ export const plansIn = ({ resources = [] }, location) =>
     .sort((a, b) => number(a.memoryBytes) - number(b.memoryBytes) || number(a.vcpus) - number(b.vcpus));
 
 /**
+ * @param {Api.ListResourcesResponse} list
+ * @param {Api.Plan} plan
+ */
+export const isInStock = ({ resources }, { name }, location = "") =>
+  Boolean(resources?.find((resource) => resource.name === name)?.inStock?.includes(location));
+
+/**
  * A plan with an `obstacle` cannot be chosen.
  * @param {Api.Plan} plan
  * @param {{ currency?: string, obstacle?: string | false, checked?: boolean, onChange?: () => void }} props

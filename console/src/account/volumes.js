@@ -5,8 +5,8 @@ import { useState } from "preact/hooks";
 import { requestId } from "../api.js";
 import { track } from "../server/activity.js";
 import { ServerLink } from "../server/model.js";
-import { api, Button, component, confirmLoss, Copy, describePrice, finished, GIB, html, Menu } from "../ui/kit.js";
-import { messageOf, notify, number, NumberField, openForm, ownPrefix, PageHeader, Select } from "../ui/kit.js";
+import { api, Button, component, confirmLoss, Copy, describePrice, GIB, html, Menu } from "../ui/kit.js";
+import { notify, number, NumberField, openForm, ownPrefix, PageHeader, Select } from "../ui/kit.js";
 import { Status, Table, word } from "../ui/kit.js";
 import { ServerField } from "./fields.js";
 import { displayName, DisplayNameField, listResources, locationsOf, metadataItems, NameCell } from "./resources.js";
@@ -93,11 +93,9 @@ async function create() {
     async run(form) {
       const [domain, metadata] = [form.text("server"), { displayName: form.text("displayName") }];
       const volume = { name, sizeBytes: readSize(form) };
-      const operation = await api("CreateVolume", { volume, domain, metadata, location: form.text("location") });
-      // The volume exists now, so a later failure must not lead back to this form.
-      await finished(operation)
-        .then(() => (domain ? attachTo({ name, metadata }, domain) : notify("The volume was created.")))
-        .catch((error) => notify(messageOf(error), "bad"));
+      const request = { volume, domain, metadata, location: form.text("location"), attach: Boolean(domain) };
+      const done = domain ? `${metadata.displayName} is attached.` : "The volume was created.";
+      track(await api("CreateVolume", request), done);
     },
   });
 }

@@ -40,6 +40,7 @@ const TASKS = {
   OPERATION_KIND_END_RESCUE: ["Leave rescue system", "Leaving the rescue system"],
   OPERATION_KIND_SAVE_DOMAIN: ["Hibernate", "Hibernating the server"],
   OPERATION_KIND_CREATE_SNAPSHOT: ["Take snapshot", "Taking a snapshot"],
+  OPERATION_KIND_CAPTURE_IMAGE: ["Create image", "Creating an image"],
   OPERATION_KIND_RESTORE_SNAPSHOT: ["Restore snapshot", "Restoring a snapshot"],
   OPERATION_KIND_ATTACH_VOLUME: ["Attach disk or ISO", "Attaching a disk or ISO"],
   OPERATION_KIND_DETACH_VOLUME: ["Eject disk or ISO", "Ejecting a disk or ISO"],

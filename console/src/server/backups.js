@@ -7,9 +7,11 @@ import {
   Card,
   Code,
   confirmLoss,
+  describePrice,
   duration,
   html,
   isCustomer,
+  may,
   Menu,
   MIB,
   notify,
@@ -21,14 +23,16 @@ import {
   SupportLink,
   Table,
   useAll,
+  useAllResources,
   word,
 } from "../ui/kit.js";
 import { track } from "./activity.js";
-import { can, isBackupDisk, minuteOf, restoreWarning, serverName } from "./model.js";
+import { can, isBackupDisk, minuteOf, restoreWarning, serverName, tenantOf } from "./model.js";
 
 /** @param {import("./model.js").TabProps} props */
 export function Backups({ domain }) {
   const from = useAll("ListBackups", "backups", { domain: domain.name });
+  const price = useBackupPrice(domain);
   // Customers get the policy in force. Staff get only the domain's own, not that of its plan.
   const isOffered = !isCustomer() || Boolean(domain.spec?.backup);
   const create = async () => track(await api("CreateBackup", { domain: domain.name }), "The backup is complete.");
@@ -52,14 +56,9 @@ export function Backups({ domain }) {
     ],
     empty: isOffered
       ? { icon: "archive", title: "No backups yet", text: "Create one before you make a risky change." }
-      : {
-          icon: "archive",
-          title: "Backups are not included in your plan",
-          text: "Support can add them.",
-          action: SupportLink(),
-        },
+      : NotOffered(price),
   });
-  return html`${domain.spec?.disks?.some(isBackupDisk) && Mounted(domain)}
+  return html`${domain.spec?.disks?.some(isBackupDisk) && Mounted(domain)} ${price && Optional(domain, price)}
   ${Card({
     title: "Backups",
     text: `Backups are stored apart from the server. ${schedule(domain.spec?.backup)}`,
@@ -69,6 +68,53 @@ export function Backups({ domain }) {
       Button({ label: "Create backup", icon: "plus", tone: "primary", run: create }),
     children: table,
   })}`;
+}
+
+/** @param {string} [price] */
+const NotOffered = (price) =>
+  price
+    ? { icon: /** @type {const} */ ("archive"), title: "Backups are switched off", text: "Switch them on above." }
+    : {
+        icon: /** @type {const} */ ("archive"),
+        title: "Backups are not included in your plan",
+        text: "Support can add them.",
+        action: SupportLink(),
+      };
+
+/**
+ * The price of the backups in the domain's version of its plan, if the caller can switch them.
+ * @param {Api.Domain} domain
+ */
+function useBackupPrice(domain) {
+  const { name, contract } = domain;
+  const maySwitch = may("SetScheduledBackups") && (isCustomer() ? contract?.orderedByTenant : contract?.plan);
+  const request = { collection: "domains", name, tenant: `tenants/${tenantOf(domain)}` };
+  const list = useAllResources(maySwitch && tenantOf(domain) ? request : null, 30_000).data;
+  const plan = list?.resources?.[0]?.contractPlan ?? list?.related?.find((each) => each.name === contract?.plan)?.plan;
+  return plan?.backupPrice && describePrice(plan.backupPrice, list?.priceList?.currency);
+}
+
+/**
+ * @param {Api.Domain} domain
+ * @param {string} price
+ */
+function Optional(domain, price) {
+  const isOn = Boolean(domain.contract?.scheduledBackups);
+  const label = `Switch backups ${isOn ? "off" : "on"}`;
+  async function run() {
+    await api("SetScheduledBackups", { name: domain.name, enabled: !isOn });
+    notify(`Automatic backups are ${isOn ? "off" : "on"}.`);
+  }
+  const loses = "The server's automatic backups will be deleted after 7 days, unless you switch them on again.";
+  const ask = () =>
+    isOn
+      ? confirmLoss({ title: label, confirm: "Switch off", loses, run })
+      : openForm({ title: label, confirm: "Switch on", body: html`<p>Price: ${price}.</p>`, run });
+  return Card({
+    title: `Automatic backups are ${isOn ? "on" : "off"}`,
+    text: `Price while they are on: ${price}.`,
+    actions: can(domain, "SetScheduledBackups") && Button({ label, run: ask }),
+  });
 }
 
 /** @param {Api.BackupPolicy} [policy] */

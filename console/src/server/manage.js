@@ -3,7 +3,8 @@
 
 import { PlanChoice, plansIn } from "../account/plans.js";
 import { listResources, metadataItems } from "../account/resources.js";
-import { api, canOrder, Choices, confirmLoss, html, Menu, navigate, number, openForm, plural } from "../ui/kit.js";
+import { api, canOrder, Checkbox, Choices, confirmLoss, html, Menu, navigate, number, openForm } from "../ui/kit.js";
+import { plural } from "../ui/kit.js";
 import { track } from "./activity.js";
 import { bitRate, dataDisks, isOutOfService, serverName } from "./model.js";
 
@@ -45,7 +46,7 @@ async function resize(domain) {
   const title = `Resize ${serverName(domain)}`;
   /** @param {import("../ui/kit.js").FormValues} form */
   async function run(form) {
-    const request = { name, plan: form.text("plan") };
+    const request = { name, plan: form.text("plan"), start: form.checked("start") };
     async function change() {
       const { operation, changedAtRestart } = await api("ChangePlan", request);
       track(
@@ -57,7 +58,10 @@ async function resize(domain) {
     return loses ? confirmLoss({ title, confirm: "Resize anyway", loses, run: change }) : change();
   }
   const text = "The new price applies at once. Disks cannot shrink, so you cannot return to a plan with a smaller one.";
-  openForm({ title, confirm: "Resize", wide: true, body: [Choices("Plan", choices), html`<p>${text}</p>`], run });
+  const isStopped = domain.state === "DOMAIN_STATE_STOPPED";
+  const start = isStopped && Checkbox({ label: "Start the server afterwards", name: "start" });
+  const body = [Choices("Plan", choices), html`<p>${text}</p>`, start];
+  openForm({ title, confirm: "Resize", wide: true, body, run });
 }
 
 /** @param {Api.ChangePlanResponse} preview */

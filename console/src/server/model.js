@@ -118,8 +118,8 @@ export const diskNeeded = ({ sizeBytes, details }) => Math.max(number(sizeBytes)
 export function useImages(domain, kind) {
   const { data, error } = useAll("ListImages", "images", {}, 30_000);
   /** @param {Api.Image} image */
-  const isOffered = ({ retired, hidden, owner, catalogEntry, stableName }) =>
-    !retired && (owner ? short(owner) === tenantOf(domain) : !hidden && !(catalogEntry && !stableName));
+  const isOffered = ({ retired, creating, hidden, owner, catalogEntry, stableName }) =>
+    !retired && !creating && (owner ? short(owner) === tenantOf(domain) : !hidden && !(catalogEntry && !stableName));
   const images = data?.filter((image) => isOffered(image) && (image.kind === "IMAGE_KIND_ISO") === (kind === "iso"));
   return { error, data: images?.sort((a, b) => titleOf(a).localeCompare(titleOf(b), "en", { numeric: true })) };
 }

@@ -1,7 +1,7 @@
 // @ts-check
 // A server's snapshots.
 
-import { imageFromSnapshot } from "../account/images.js";
+import { imageFromServer, imageFromSnapshot } from "../account/images.js";
 import { NameField, ownName } from "../account/fields.js";
 import {
   api,
@@ -27,10 +27,13 @@ import { can, minuteOf, restoreWarning, serverName } from "./model.js";
 /** @param {import("./model.js").TabProps} props */
 export function Snapshots({ domain }) {
   const take = Button({ label: "Take snapshot", icon: "plus", tone: "primary", run: () => takeSnapshot(domain) });
+  const capture = Button({ label: "Save as image", run: () => imageFromServer(domain) });
   return Card({
     title: "Snapshots",
     text: "A snapshot returns the disks to an earlier state. It is stored with the server, so it does not replace a backup.",
-    actions: can(domain, "CreateSnapshot") && domain.spec?.disks && take,
+    actions:
+      domain.spec?.disks &&
+      html`${hasAccount() && can(domain, "CaptureImage") && capture} ${can(domain, "CreateSnapshot") && take}`,
     children: Table({
       label: "Snapshots",
       from: useAll("ListSnapshots", "snapshots", { domain: domain.name }),

@@ -31,6 +31,7 @@ const requestOf = ({ name, contract }, form) => ({
   name,
   plan: form.text("plan"),
   keepDisk: form.checked("keepDisk"),
+  start: form.checked("start"),
   addOns: readAddOns(form) ?? (contract?.addOns && {}),
 });
 
@@ -91,6 +92,7 @@ const Fields = component((/** @type {{ domain: Api.Domain }} */ { domain }) => {
   return html`<div class="stack" ref=${box} onInput=${() => setEdits(edits + 1)}>
     ${PlanSelect({ label: "Plan", name: "plan", value: domain.contract?.plan, hint: "Its newest version applies." })}
     ${AddOnFields(domain.contract?.addOns)} ${Checkbox({ label: "Keep the current disk size", name: "keepDisk", hint })}
+    ${domain.state === "DOMAIN_STATE_STOPPED" && Checkbox({ label: "Start the domain afterwards", name: "start" })}
     <div class="stack outcome" role="status">${preview}</div>
   </div>`;
 });

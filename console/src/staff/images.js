@@ -47,7 +47,8 @@ const Title = (title, name) =>
     >${title && html`<small class="below">${short(name)}</small>`}`;
 
 /** @param {Api.Image} image */
-function State({ retired, hidden, visibility }) {
+function State({ creating, retired, hidden, visibility }) {
+  if (creating) return Status("creating");
   if (retired) return Status("retired", "warn");
   if (hidden) return Status("hidden");
   return visibility === "IMAGE_VISIBILITY_PRIVATE" ? Status("private") : Status("offered", "good");

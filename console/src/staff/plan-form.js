@@ -95,12 +95,18 @@ const Product = (plan, isNew) =>
   });
 
 /** @param {Api.Plan} plan */
-const Ordering = ({ price, orderable }) =>
+const Ordering = ({ price, backupPrice, orderable }) =>
   Card({
     title: "Price and ordering",
     text: PRICE_RULES,
     children: [
       PriceFields({ label: "Price", name: "price", price, hint: "In the currency of the Prices page." }),
+      PriceFields({
+        label: "Optional backups",
+        name: "backupPrice",
+        price: backupPrice,
+        hint: "With a price, the backup schedule runs only for domains whose tenant switches it on.",
+      }),
       Checkbox({
         label: "Tenants can order this plan",
         name: "orderable",
@@ -417,6 +423,7 @@ function readPlan(form, held) {
     locations: form.lines("locations").toSorted((a, b) => Number(b === first) - Number(a === first)),
     orderable: setting(form.checked("orderable"), held.orderable, false),
     price: setting(readPrice(form, "price"), held.price, {}),
+    backupPrice: setting(readPrice(form, "backupPrice"), held.backupPrice, {}),
     vcpus: form.number("vcpus"),
     memoryBytes: readSize(form, "memory"),
     diskBytes: readSize(form, "disk"),

@@ -32,7 +32,7 @@ export const optionOf = (resource) => ({ value: resource.name, label: titleOf(re
 export const isPublic = (network) => network.mode !== "NETWORK_MODE_PRIVATE";
 
 /** @param {Api.Image} image */
-export const isInstallable = (image) => !image.retired && image.kind !== "IMAGE_KIND_ISO";
+export const isInstallable = (image) => !image.retired && !image.creating && image.kind !== "IMAGE_KIND_ISO";
 
 /** @param {Api.Image} image */
 export const isForEveryone = (image) => isInstallable(image) && image.visibility !== "IMAGE_VISIBILITY_PRIVATE";
