@@ -40,6 +40,8 @@ mod ordering;
 mod self_service;
 #[path = "controller/storage.rs"]
 mod storage;
+#[path = "controller/storage_products.rs"]
+mod storage_products;
 #[path = "controller/usability.rs"]
 mod usability;
 

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use drover_types::{MemoryBytes, Vcpus};
 
 use super::{
-    Detach, Yes,
+    Detach, Switch, Yes,
     backup_target::{ImportBackupsArgs, KeyCommand, OfflineCommand, TargetCommand},
     domain::{DomainName, Interfaces, SeedArgs},
 };
@@ -62,6 +62,18 @@ Examples with a local directory:
   vpsctl backup restore /backup/web1 web1-20261123-020000 --name web2  create a copy
   vpsctl backup restore /backup/web1 web1-20261123-020000 web1 --disk 1")]
     Restore(Box<RestoreBackupArgs>),
+    /// Switch a domain's scheduled backups on or off, if its plan has a --backup-price
+    ///
+    /// They are charged while they are on. After they are switched off, the domain's scheduled
+    /// backups are deleted in 7 days.
+    #[command(after_help = "Example:\n  vpsctl backup schedule web1 on")]
+    Schedule {
+        #[command(flatten)]
+        name: DomainName,
+        /// Whether the plan's backups are made
+        #[arg(value_name = "on|off")]
+        switch: Switch,
+    },
     /// Detach and delete the disk that `backup restore --extra-disk` has attached
     #[command(
         after_help = "Unmount the disk in the guest first.\n\nExample:\n  vpsctl backup eject web1"

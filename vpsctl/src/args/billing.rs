@@ -183,6 +183,9 @@ pub(crate) struct PlanArgs {
     /// the monthly amount is a cap. An omitted amount is kept; none removes an amount or the price
     #[arg(long, value_parser = parse::billing::price)]
     pub(crate) price: Option<parse::billing::PriceChange>,
+    /// Make the backup policy optional, at this price in the form of --price; none includes it again
+    #[arg(long, value_name = "PRICE", value_parser = parse::billing::price)]
+    pub(crate) backup_price: Option<parse::billing::PriceChange>,
     /// Metadata for the billing system; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::label)]
     pub(crate) metadata: Vec<(String, String)>,
@@ -247,6 +250,9 @@ pub(crate) enum VpsCommand {
         /// Keep the current disk size; required if the plan's disk is smaller
         #[arg(long)]
         keep_disk: bool,
+        /// Start a stopped domain once it has the new size
+        #[arg(long)]
+        start: bool,
         /// Show the changes without applying them
         #[arg(long)]
         dry_run: bool,
@@ -316,10 +322,10 @@ pub(crate) struct OrderArgs {
     #[arg(long, value_parser = parse::tenant)]
     pub(crate) tenant: Option<String>,
     /// The plan that defines its resources
-    #[arg(long, value_parser = parse::plan)]
+    #[arg(long, value_parser = parse::billing::ordered_plan)]
     pub(crate) plan: String,
-    /// The image to install
-    #[arg(long, value_parser = parse::image)]
+    /// The image to install; ubuntu-24.04 stands for ubuntu-24-04
+    #[arg(long, value_parser = parse::billing::ordered_image)]
     pub(crate) image: String,
     /// The location [default: the plan's first]
     #[arg(long, value_parser = parse::location)]

@@ -116,6 +116,9 @@ pub(crate) struct CreateVolumeArgs {
     /// Create it on this domain's node
     #[arg(long = "for", value_name = "DOMAIN", value_parser = parse::domain)]
     pub(crate) for_domain: Option<String>,
+    /// Also attach it to that domain; if that fails, the volume is deleted again
+    #[arg(long, requires = "for_domain")]
+    pub(crate) attach: bool,
     /// The owner of a volume that outlives its domains [default: the token's tenant]
     #[arg(long, value_parser = parse::tenant)]
     pub(crate) tenant: Option<String>,
@@ -220,6 +223,20 @@ Examples:
     /// The image is private to the tenant of the snapshot's domain, unless you use --visibility or
     /// --owner. It contains everything on the disk, including keys and passwords.
     Create(Box<CreateImageArgs>),
+    /// Create an image from the first disk of a running or stopped domain
+    ///
+    /// The image is private to the domain's tenant. It contains everything on the disk, including
+    /// keys and passwords. The cluster finishes the copy even if this command is interrupted.
+    #[command(after_help = "Example:\n  vpsctl image capture web-template --domain web1")]
+    Capture {
+        #[command(flatten)]
+        name: ImageName,
+        /// The domain to copy
+        #[arg(long, value_parser = parse::domain)]
+        domain: String,
+        #[command(flatten)]
+        detach: Detach,
+    },
     /// List the images with the nodes that have a copy
     List,
     /// Show one image

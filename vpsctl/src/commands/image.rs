@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use drover_proto::v1::{
-    CreateImageRequest, DeleteImageRequest, GetImageRequest, Image, ImageVisibility,
-    ListImagesRequest, UpdateImageRequest, WhoAmIRequest,
+    CaptureImageRequest, CreateImageRequest, DeleteImageRequest, GetImageRequest, Image,
+    ImageVisibility, ListImagesRequest, UpdateImageRequest, WhoAmIRequest,
     access_service_client::AccessServiceClient, image_service_client::ImageServiceClient,
 };
 use tokio::time::timeout;
@@ -40,6 +40,12 @@ pub(super) async fn run(context: &Context, command: ImageCommand) -> Result<(), 
         ImageCommand::Pull(args) => catalog::pull(context, args).await,
         ImageCommand::Catalog { command } => catalog::run(context, command).await,
         ImageCommand::Create(args) => create(context, *args).await,
+        ImageCommand::Capture { name, domain, detach } => {
+            let (name, request_id) = (name.image, request_id());
+            let request = CaptureImageRequest { name, domain, request_id, metadata: None };
+            let operation = call!(context, ImageServiceClient::capture_image, request)?;
+            super::domain::follow(context, operation, &detach).await
+        }
         ImageCommand::List => {
             let request = ListImagesRequest::default();
             let images = all_pages!(context, ImageServiceClient::list_images, request, images);

@@ -76,7 +76,8 @@ pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), E
 
 /// The currency for text output; empty if it is not needed or cannot be read.
 async fn currency(context: &Context, plans: &[Plan]) -> String {
-    if context.json || plans.iter().all(|plan| plan.price.is_none()) {
+    if context.json || plans.iter().all(|plan| plan.price.is_none() && plan.backup_price.is_none())
+    {
         return String::new();
     }
     statement::price_list(context).await.unwrap_or_default().currency
@@ -87,6 +88,7 @@ async fn require_support(context: &Context, args: &PlanArgs) -> Result<(), Error
     target_backup::require_support(context, args.protection.given()).await?;
     network::require_support(context, args.block_mail.is_some()).await?;
     account::require_support(context, args.orderable.is_some() || args.price.is_some()).await?;
+    require_cloud(context, args.backup_price.as_ref().map(|_| "--backup-price")).await?;
     let flag = args.allow_system_change.map(|_| "--allow-system-change");
     let flag = flag.or_else(|| args.cpu_credits.map(|_| "--cpu-credits"));
     let flag = flag.or_else(|| args.paravirtual.map(|_| "--paravirtual"));
@@ -97,6 +99,16 @@ async fn require_support(context: &Context, args: &PlanArgs) -> Result<(), Error
         || args.packets.is_some()
         || args.traffic_resets_on_order_day.is_some();
     location::require_support(context, is_newer).await
+}
+
+/// Fails if the controllers predate cluster version 23, and would ignore the flag.
+pub(super) async fn require_cloud(context: &Context, flag: Option<&str>) -> Result<(), Error> {
+    let Some(flag) = flag else { return Ok(()) };
+    // The same tokens may make both calls.
+    match super::self_service::is_limited_to(context, "ChangePlan", "SetScheduledBackups").await? {
+        true => Err(Error::Local(format!("{flag}: upgrade the controllers first"))),
+        false => Ok(()),
+    }
 }
 
 /// Applies the flags to the plan.
@@ -114,6 +126,9 @@ fn apply_flags(mut plan: Plan, mut args: PlanArgs) -> Result<Plan, Error> {
     }
     if let Some(change) = args.price {
         change.apply(&mut plan.price);
+    }
+    if let Some(change) = args.backup_price {
+        change.apply(&mut plan.backup_price);
     }
     if let Some(blocks) = args.block_mail {
         set_mail_rule(&mut plan.provider_rules, FirewallAction::Drop, blocks);

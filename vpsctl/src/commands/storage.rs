@@ -167,7 +167,7 @@ async fn create(context: &Context, args: CreateVolumeArgs) -> Result<(), Error> 
         ..Volume::default()
     };
     let mut request = CreateVolumeRequest {
-        attach: false,
+        attach: args.attach,
         volume: Some(volume),
         node: args.node.unwrap_or_default(),
         request_id: request_id(),
@@ -175,13 +175,14 @@ async fn create(context: &Context, args: CreateVolumeArgs) -> Result<(), Error> 
         location: args.location.unwrap_or_default(),
         metadata: None,
     };
+    super::plan::require_cloud(context, args.attach.then_some("--attach")).await?;
     let has_tenant = account::order::complete_volume(context, &mut request).await?;
     let operation = call!(context, VolumeServiceClient::create_volume, request)
         .map_err(account::explain_tenant)?;
     let done = wait::accepted(&context.cluster, operation, &args.detach, context.json).await?;
     let Some(operation) = done else { return Ok(()) };
     ended(context, operation)?;
-    if context.json || has_tenant {
+    if context.json || has_tenant || args.attach {
         return Ok(());
     }
     // The volume exists. These lookups only provide a hint, so their errors are ignored.

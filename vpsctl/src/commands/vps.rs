@@ -72,7 +72,8 @@ pub(super) async fn run(context: &Context, command: VpsCommand) -> Result<(), Er
             }
             show(contract)
         }
-        VpsCommand::ChangePlan { name, plan, keep_disk, dry_run, add_ons } => {
+        VpsCommand::ChangePlan { name, plan, keep_disk, start, dry_run, add_ons } => {
+            super::plan::require_cloud(context, start.then_some("--start")).await?;
             let mut stored = None;
             if add_ons.is_given() {
                 location::require_support(context, true).await?;
@@ -80,7 +81,7 @@ pub(super) async fn run(context: &Context, command: VpsCommand) -> Result<(), Er
                     domain::get(context, &name.domain).await?.contract.and_then(|own| own.add_ons);
             }
             let request = ChangePlanRequest {
-                start: false,
+                start,
                 name: name.domain,
                 request_id,
                 plan,

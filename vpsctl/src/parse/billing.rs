@@ -71,6 +71,16 @@ pub(crate) fn month(text: &str) -> Result<String, String> {
     text.parse::<Month>().map(|month| month.to_string()).map_err(|e| accepted(&e))
 }
 
+/// The image of an order. Ids have no dots, so a dot stands for a dash.
+pub(crate) fn ordered_image(text: &str) -> Result<String, String> {
+    super::image(&text.replace('.', "-"))
+}
+
+/// Like [`ordered_image`], for the plan.
+pub(crate) fn ordered_plan(text: &str) -> Result<String, String> {
+    super::plan(&text.replace('.', "-"))
+}
+
 /// The amounts of a price that a flag replaces.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PriceChange {

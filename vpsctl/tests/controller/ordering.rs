@@ -5,7 +5,7 @@ use serde_json::json;
 use super::{Controller, access::user, common::Ended, fake_nodes::Cluster, self_service::KEY};
 
 /// Returns a function that runs a line with this token.
-fn shell<'a>(cluster: &'a Controller, token: &'a str) -> impl Fn(&str) -> Ended + 'a {
+pub(super) fn shell<'a>(cluster: &'a Controller, token: &'a str) -> impl Fn(&str) -> Ended + 'a {
     let environment = [("DROVER_SERVER", cluster.address.as_str()), ("DROVER_TOKEN", token.trim())];
     move |line| {
         user("/nonexistent".as_ref(), &environment, &line.split(' ').collect::<Vec<_>>(), "")
@@ -13,7 +13,7 @@ fn shell<'a>(cluster: &'a Controller, token: &'a str) -> impl Fn(&str) -> Ended 
 }
 
 #[track_caller]
-fn prints(ended: Ended, text: &str) {
+pub(super) fn prints(ended: Ended, text: &str) {
     assert!(ended.code == 0 && ended.stdout.contains(text), "{text}: {ended:#?}");
 }
 
@@ -53,7 +53,7 @@ fn a_change_of_prices_or_limits_keeps_the_other_settings() {
 const ORDER: &str = "vps order --plan small --image debian";
 
 /// A cluster with plans and prices, and the token of a tenant whose limit allows two servers.
-fn shop() -> (Cluster, String) {
+pub(super) fn shop() -> (Cluster, String) {
     let cluster = Cluster::start();
     for line in [
         "network create lan --subnet 10.0.0.0/24",

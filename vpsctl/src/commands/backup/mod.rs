@@ -23,7 +23,7 @@ use drover_types::format_size;
 
 use super::{Context, target_backup};
 use crate::{
-    args::{BackupCommand, BackupPlace},
+    args::{BackupCommand, BackupPlace, Switch},
     backup::{BLOCK_BYTES, BlockError, Digest, Directory, Manifest, ManifestDisk},
     error::Error,
     out::{
@@ -56,6 +56,9 @@ pub(super) async fn run(context: &Context, command: BackupCommand) -> Result<(),
                 Box::pin(restore::run(context, &directory, &name, *args)).await
             }
         },
+        BackupCommand::Schedule { name, switch } => {
+            target_backup::schedule(context, name.domain, matches!(switch, Switch::On)).await
+        }
         BackupCommand::Eject(name) => target_backup::eject(context, name.domain).await,
         BackupCommand::Delete { source, yes } => match source.place() {
             BackupPlace::Cluster(name) => target_backup::delete(context, &name, yes).await,

@@ -14,7 +14,7 @@ use std::time::SystemTime;
 use drover_proto::v1::{
     Backup, CreateBackupRequest, DeleteBackupRequest, Domain, EjectBackupRequest, GetBackupRequest,
     ListBackupTargetsRequest, ListBackupsRequest, RestoreAsDisk, RestoreAsDomain,
-    RestoreBackupRequest, UpdateDomainRequest, VerifyBackupRequest,
+    RestoreBackupRequest, SetScheduledBackupsRequest, UpdateDomainRequest, VerifyBackupRequest,
     backup_service_client::BackupServiceClient, domain_service_client::DomainServiceClient,
 };
 use tonic::Code;
@@ -229,6 +229,14 @@ fn restore_request(name: String, args: RestoreBackupArgs) -> Result<RestoreBacku
         extra_disk: mode.extra_disk.then(|| RestoreAsDisk { disk: disk.unwrap_or(0) }),
         request_id: request_id(),
     })
+}
+
+pub(super) async fn schedule(context: &Context, name: String, enabled: bool) -> Result<(), Error> {
+    let request = SetScheduledBackupsRequest { name, request_id: request_id(), enabled };
+    let domain = call!(context, BackupServiceClient::set_scheduled_backups, request)?;
+    let state = if enabled { "on" } else { "off" };
+    let text = || format!("scheduled backups of {} are {state}\n", short(&domain.name));
+    context.answer(|| json::object(&domain), text)
 }
 
 pub(super) async fn eject(context: &Context, domain: String) -> Result<(), Error> {

@@ -82,6 +82,7 @@ pub(crate) fn plan(plan: &Plan, currency: &str) -> String {
     );
     page.line("orderable", &yes_or_empty(plan.orderable()));
     page.line("price", &price(plan.price.as_ref(), currency));
+    page.line("backup price", &price(plan.backup_price.as_ref(), currency));
     page.line("pool", &plan.pool);
     page.line("network", short(&plan.network));
     if plan.nat_ports != 0 {
@@ -162,6 +163,7 @@ pub(crate) fn contract(contract: &Contract) -> String {
         page.line("plan", &format!("{}, version {}", short(&contract.plan), contract.plan_version));
     }
     page.line("ordered by", if contract.ordered_by_tenant { "the tenant" } else { "" });
+    page.line("paid backups", if contract.scheduled_backups { "on" } else { "" });
     let add_ons = contract.add_ons.unwrap_or_default();
     page.line("extra memory", &limit(add_ons.memory_bytes, format_size));
     page.line("extra disk", &limit(add_ons.disk_bytes, format_size));

@@ -204,6 +204,7 @@ pub(crate) fn done(operation: &Operation, now: SystemTime) -> String {
         OperationKind::RestoreSnapshot => {
             format!("restored the disks of {target} from the snapshot")
         }
+        OperationKind::CaptureImage => format!("captured an image of {target}"),
         OperationKind::CreateVolume => format!("{target} is created"),
         OperationKind::UpdateResource => format!("{target} is updated"),
         OperationKind::CreateBackup => format!("created backup {backup} of {target}"),

@@ -185,6 +185,7 @@ fn notes(image: &Image) -> String {
     let notes = [
         (!image.stable_name.is_empty(), stable.as_str()),
         (image.kind() == ImageKind::Iso, "ISO"),
+        (image.creating, "being captured"),
         (image.hidden, "hidden"),
         (image.retired, "retired"),
     ];
@@ -216,6 +217,12 @@ pub(crate) fn image(image: &Image, now: SystemTime) -> String {
         page.line("firmware", &enum_name(details.firmware().as_str_name(), "FIRMWARE_"));
     }
     page.line("size", &format_size(image.size_bytes));
+    if image.allocated_bytes != 0 && !image.creating {
+        page.line("data", &format_size(image.allocated_bytes));
+    }
+    if let Some(origin) = &image.origin {
+        page.line("source", &origin.display_name);
+    }
     page.line("digest", &image.digest);
     page.line("visibility", visibility(image));
     page.line("owner", short(&image.owner));
