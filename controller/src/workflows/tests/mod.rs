@@ -7,6 +7,7 @@
 mod backups;
 mod billing;
 mod booting;
+mod captures;
 mod chaos;
 mod charges;
 mod clock;

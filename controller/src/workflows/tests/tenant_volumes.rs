@@ -223,3 +223,23 @@ fn a_new_volume_is_deleted_if_its_domain_was_replaced() {
     assert_eq!(cluster.sim.operation(&operation).error.unwrap().reason, "NOT_FOUND");
     assert!(disks(&cluster).is_empty() && !cluster.sim.world().volumes.contains_key("data"));
 }
+
+#[test]
+fn a_new_volume_is_deleted_if_its_hot_plug_is_not_confirmed() {
+    let mut cluster = cluster();
+    cluster
+        .domain("vm", "b", "ssd", |spec| drop(spec.labels.insert("tenant".into(), "acme".into())));
+    let operation = create_volume(&mut cluster, "data", "b", true);
+    for _ in 0..20 {
+        if cluster.sim.domain("vm").operation != operation {
+            cluster.round();
+        }
+    }
+    assert_eq!(disks(&cluster), ["volumes/data"]);
+    cluster.lose("b");
+    cluster.wait(60_000);
+    settle(&mut cluster);
+    assert_eq!(cluster.sim.operation(&operation).error.unwrap().reason, "DEADLINE_EXCEEDED");
+    assert!(disks(&cluster).is_empty() && !cluster.sim.world().volumes.contains_key("data"));
+    assert_eq!(cluster.sim.domain("vm").operation, "");
+}
