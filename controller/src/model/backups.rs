@@ -224,7 +224,7 @@ impl World {
     pub fn has_backups_off(&self, domain: &DomainRecord) -> bool {
         domain.spec.as_ref().is_none_or(|spec| spec.backup.is_none())
             && domain.contract.as_ref().is_some_and(|contract| !contract.scheduled_backups)
-            && self.nearest_plan(domain).is_some_and(|plan| plan.backup_price.is_some())
+            && self.sales.plan_of(domain).is_some_and(|plan| plan.backup_price.is_some())
     }
 
     /// The failover policy of the domain or else of its plan.

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
 use drover_controller::api::Service;
-use drover_controller::model::{ChargeRecord, ImageRecord};
+use drover_controller::model::{ChargeRecord, ImageRecord, SnapshotRecord};
 use drover_controller::restore::{RestoreArgs, restore};
 use drover_controller::session::{ClusterSnapshot, Hub};
 use drover_controller::store::Txn;
@@ -369,9 +369,17 @@ impl Cluster {
     }
 }
 
-fn has_leader_jobs(ClusterSnapshot { world, .. }: &ClusterSnapshot) -> bool {
+fn has_leader_jobs(ClusterSnapshot { world, observed, .. }: &ClusterSnapshot) -> bool {
     let mut jobs = world.backups.active().filter_map(|row| row.value.job.as_ref());
+    // The leader has a capture's snapshot copied once that has released its domain.
+    let is_copying = |snapshot: &SnapshotRecord| {
+        let node = observed.nodes.get(&NodeId::trusted(&snapshot.node));
+        world.images.values().any(|row| !snapshot.capture.is_empty() && row.value.operation == snapshot.capture)
+            && world.domains.values().all(|row| row.value.operation != snapshot.capture)
+            && node.is_some_and(|node| node.connected)
+    };
     jobs.any(|job| !job.node.is_empty() && !world.nodes.contains_key(&NodeId::trusted(&job.node)))
+        || world.snapshots.values().any(|row| is_copying(&row.value))
 }
 
 /// Waits until the controller runs its workflows, and returns its clients.

@@ -106,7 +106,7 @@ impl Run {
             (M::CreateTenant, json!({"tenant": {"name": "tenants/bob", "ordering": true}})),
             (M::SetPriceList, price_list(1)),
         ];
-        let plans = ["small", "big", "safe", "nat", "mirrored"].map(|id| {
+        let plans = ["small", "big", "safe", "nat", "mirrored", "extra"].map(|id| {
             let mut plan = plan(id);
             plan["paravirtual"] = is_paravirtual.into();
             (M::CreatePlan, json!({"plan": plan}))
@@ -184,6 +184,10 @@ impl Run {
                 self.log.push(format!("    failed: {}", text(&ended["error"]["message"])));
                 return true;
             }
+        }
+        if *method == M::CaptureImage {
+            let image = json!({"name": request["name"]});
+            answer["image"] = self.cluster.ok("admin", M::GetImage, image).await;
         }
         self.model.judge_success(caller, *method, request);
         self.apply(call, &answer).await;

@@ -7,6 +7,7 @@ use super::expiry;
 use crate::store::Txn;
 use crate::workflows::base::checks::{known_domain, wrong_state};
 use crate::workflows::base::context::Context;
+use crate::workflows::base::policies::admit_backup_policy;
 use crate::workflows::base::refusal::Refusal;
 
 /// Switches a domain's scheduled backups on or off.
@@ -37,5 +38,6 @@ pub fn switch(cx: &Context<'_>, id: &DomainId, enabled: bool) -> Result<Txn, Ref
     let message = format!("scheduled backups switched {}", if enabled { "on" } else { "off" });
     let event = cx.event(EventSeverity::Info, id.name(), Reason::PlanChanged, message);
     let txn = Txn::new().term_is(cx.term).unchanged(row).put(&domain).put(&event);
+    let txn = admit_backup_policy(cx, txn, cx.world.backup_policy(&domain))?;
     Ok(expiry::announce(cx, txn).0)
 }

@@ -74,7 +74,8 @@ impl Model {
                 vps.size = (number(&r["vcpus"]), number(&r["memoryBytes"]));
                 vps.disks[0].size_bytes = number(&r["disks"][0]["sizeBytes"]);
             }
-            M::AddAddress | M::RemoveAddress | M::AddInterface | M::RemoveInterface => {
+            M::SetScheduledBackups => vps.has_bought_backups = r["enabled"] == true,
+            M::AddAddress | M::RemoveAddress | M::AddInterface | M::RemoveInterface | M::SetAliasAddresses => {
                 vps.addresses = None
             }
             M::SetSystem => {
@@ -114,10 +115,11 @@ impl Model {
             }
             M::TakeOverCluster => self.awaits_takeover = false,
             M::DeletePlan => drop(self.plans.remove(&name)),
-            M::ImportImage | M::DownloadImage | M::CreateImage => {
+            M::ImportImage | M::DownloadImage | M::CreateImage | M::CaptureImage => {
                 let image = if answer["image"].is_object() { &answer["image"] } else { answer };
                 let serial = self.next_serial();
                 let then = self.snapshots.get(&text(&r["snapshot"]));
+                let then = then.or_else(|| self.vpses.get(&text(&r["domain"])));
                 let image = Image {
                     serial,
                     owner: customer,
@@ -125,7 +127,7 @@ impl Model {
                         || text(&image["digest"]),
                         |then| then.disks[0].content.clone(),
                     ),
-                    size_bytes: number(&image["sizeBytes"]),
+                    size_bytes: number(image.get("allocatedBytes").unwrap_or(&image["sizeBytes"])),
                     system: then.map(|then| then.system.clone()).unwrap_or_default(),
                 };
                 self.images.insert(name, image);
@@ -202,7 +204,7 @@ impl Model {
 
     fn order(&mut self, caller: &str, r: &Value) {
         let (product, plan) = self.product(&r["plan"]);
-        let vps = Vps {
+        let mut vps = Vps {
             owner: self.owner_of(&text(&r["tenant"])).unwrap().clone(),
             disks: vec![Disk { size_bytes: number(&plan["diskBytes"]), ..self.new_disk(r) }],
             system: self.new_system(&r["image"]),
@@ -211,6 +213,8 @@ impl Model {
             size: (number(&plan["vcpus"]), number(&plan["memoryBytes"])),
             ..Vps::default()
         };
+        let volumes = items(&r["volumes"]).iter();
+        vps.disks.extend(volumes.map(|name| self.detached.remove(&text(name)).unwrap()));
         self.vpses.insert(text(&r["name"]), vps);
     }
 
@@ -239,7 +243,7 @@ impl Model {
         if let Some(buyer) = buyer.filter(|buyer| *buyer != vps.owner) {
             vps.owner = buyer;
             (vps.has_exception, vps.extra_disk, vps.schedule) = (false, None, None);
-            (vps.traffic_bytes, vps.backups_made) = (0, 0);
+            (vps.traffic_bytes, vps.backups_made, vps.has_bought_backups) = (0, 0, false);
             (vps.is_ordered_by_tenant, vps.group) = (false, String::new());
             self.metadata.remove(&text(&domain["name"]));
         }
@@ -258,6 +262,7 @@ impl Model {
         let vps = self.vps_mut(&r["name"]);
         vps.size = (number(&plan["vcpus"]), number(&plan["memoryBytes"]));
         (vps.product, vps.addresses) = (product, None);
+        vps.has_bought_backups &= plan["backupPrice"].is_object();
         if r["keepDisk"] != true {
             vps.disks[0].size_bytes = number(&plan["diskBytes"]);
         }
@@ -294,6 +299,7 @@ impl Model {
             is_isolated: then.is_isolated,
             policy: then.policy,
             is_ordered_by_tenant: then.is_ordered_by_tenant,
+            has_bought_backups: then.has_bought_backups,
             group: then.group,
             ..Vps::default()
         };

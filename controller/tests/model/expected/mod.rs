@@ -97,7 +97,7 @@ pub(super) struct Vps {
     /// The present owner's successful backups this month.
     pub(super) backups_made: u64,
     /// Its own backup policy, or null.
-    policy: Value,
+    pub(super) policy: Value,
     /// The interval of its schedule, and since when it has had it.
     pub(super) schedule: Option<(u64, u64)>,
     /// How many scheduled backups it keeps, and when that has last changed.
@@ -108,6 +108,8 @@ pub(super) struct Vps {
     pub(super) was_running: bool,
     pub(super) is_rebuild_requested: bool,
     pub(super) is_ordered_by_tenant: bool,
+    /// Its scheduled backups were switched on.
+    pub(super) has_bought_backups: bool,
     /// Its placement group, which may have been deleted, and whether it has joined in this step.
     pub(super) group: String,
     pub(super) has_joined_group: bool,
@@ -249,7 +251,14 @@ impl Model {
     }
 
     fn policy<'a>(&'a self, vps: &'a Vps) -> &'a Value {
-        if vps.policy.is_null() { &self.nearest_plan(vps)["backup"] } else { &vps.policy }
+        match vps.policy.is_null() && !self.has_backups_off(vps) {
+            true => &self.nearest_plan(vps)["backup"],
+            false => &vps.policy,
+        }
+    }
+
+    fn has_backups_off(&self, vps: &Vps) -> bool {
+        vps.policy.is_null() && self.plan(vps)["backupPrice"].is_object() && !vps.has_bought_backups
     }
 
     /// The greatest age of the backup that a VPS is rebuilt from automatically, if it has opted in.
@@ -299,7 +308,8 @@ impl Model {
                 vps.schedule = interval.map(|interval| (interval, self.now));
             }
             // Without a policy, nothing is pruned.
-            self.set_retention(&mut vps, policy["keepLast"].as_u64().unwrap_or(u64::MAX));
+            let otherwise = if self.has_backups_off(&vps) { 0 } else { u64::MAX };
+            self.set_retention(&mut vps, policy["keepLast"].as_u64().unwrap_or(otherwise));
             // A suspension begins when an allowance is reached, so billing can lift it.
             if let Some(allowance) = self.plan(&vps)["trafficBytes"].as_u64() {
                 let reached = Some(allowance).filter(|allowance| vps.traffic_bytes >= *allowance);

@@ -7,7 +7,7 @@ use drover_proto::v1::FirewallAction;
 use serde_json::{Value, json};
 
 use super::Invariant::{Accounts, Settings};
-use super::{Listing, ensure, find_guest, listing};
+use super::{Listing, ensure, find_guest, is_in_plan, listing};
 use crate::billing::{items, text};
 use crate::model::cluster::Cluster;
 use crate::model::expected::{Customer, Model};
@@ -208,7 +208,8 @@ fn holdings(
         add("images", 1);
         add("imageBytes", model.images[name].size_bytes);
     }
-    add("ipv4Addresses", floating.keys().filter(owned).count() as u64);
+    let extra = floating.iter().filter(|(name, address)| owned(name) && !is_in_plan(address));
+    add("ipv4Addresses", extra.count() as u64);
     let networks = model.owners.keys().filter(|name| name.starts_with("networks/"));
     add("privateNetworks", networks.filter(owned).count() as u64);
     for field in ["domains", "vcpus", "memoryBytes", "diskBytes", "images", "imageBytes"] {

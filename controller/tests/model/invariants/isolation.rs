@@ -62,6 +62,12 @@ pub(in crate::model) fn check_guests(cluster: &Cluster, model: &Model, floating:
             current
                 .extend(nic.addresses.iter().chain([&nic.mac]).map(|address| (segment, address)));
         }
+        for (resource, primary) in floating.iter().filter(|(_, one)| one["primary"] == true) {
+            let has_it = current.contains(&("", &text(&primary["address"])));
+            let is_own = model.owner_of(resource) == Some(&vps.owner);
+            let is_right = has_it == (primary["domain"] == **name) && (is_own || !has_it);
+            ensure!(Isolation, is_right, "{name} has {current:?}, and {resource} is {primary}");
+        }
         ensure!(Isolation, !spec.tpm || !spec.tpm_id.is_empty(), "the TPM of {name} has no id");
         current.extend(spec.tpm.then_some(("TPM", &spec.tpm_id)));
         let distinct: BTreeSet<_> = current.iter().map(|(_, address)| address).collect();

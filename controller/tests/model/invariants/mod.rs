@@ -71,3 +71,8 @@ pub(super) fn find_guest<'a>(cluster: &'a Cluster, uid: &str) -> Option<(&'a Nod
     let mut nodes = cluster.nodes.iter().filter(|node| !node.is_off);
     nodes.find_map(|node| Some((node, node.guests.get(uid)?)))
 }
+
+/// Whether a floating address is a primary one that a VPS has.
+fn is_in_plan(address: &Value) -> bool {
+    address["primary"] == true && address["domain"].is_string()
+}

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::Invariant::Accounts;
-use super::{Listing, ensure};
+use super::{Listing, ensure, is_in_plan};
 use crate::billing::{items, text};
 use crate::model::cluster::{Cluster, POLL_INTERVAL};
 use crate::model::expected::{Customer, Disk, Model};
@@ -320,6 +320,10 @@ async fn holdings(
         let more =
             holding(name, &vps.uid, Item::Ipv4Address, &prices["ipv4Address"], more as u64 * GIB);
         all.push(Holding { is_sold, ..more });
+        if vps.has_bought_backups && vps.policy.is_null() {
+            let price = &model.plan(vps)["backupPrice"];
+            all.push(Holding { is_sold, ..holding(name, &vps.uid, Item::ScheduledBackups, price, GIB) });
+        }
         let allowance = model.plan(vps)["trafficBytes"].as_u64().filter(|_| !is_sold);
         all.extend(
             allowance.map(|bytes| holding(name, &vps.uid, Item::Traffic, &Value::Null, bytes)),
@@ -338,7 +342,7 @@ async fn holdings(
             disk.size_bytes,
         ));
     }
-    for (name, address) in floating.iter().filter(|(name, _)| owns(name)) {
+    for (name, address) in floating.iter().filter(|(name, it)| owns(name) && !is_in_plan(it)) {
         all.push(holding(
             name,
             &address["createTime"],

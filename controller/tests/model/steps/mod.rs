@@ -153,7 +153,7 @@ impl Choice<'_> {
 }
 
 /// A plan's first version. `safe` has daily backups and automatic rebuilds, and only billing sells it.
-/// `mirrored` restarts from a replica.
+/// `mirrored` restarts from a replica, and `extra` sells its daily backups.
 pub(super) fn plan(id: &str) -> Value {
     let scale = if id == "big" { 2 } else { 1 };
     let mut plan = json!({
@@ -169,8 +169,11 @@ pub(super) fn plan(id: &str) -> Value {
         "price": price(scale * 9_700),
         "backup": {"target": Target::NAME, "keepLast": 2, "keepManual": 100},
     });
-    if id == "safe" {
+    if ["safe", "extra"].contains(&id) {
         plan["backup"] = daily(2);
+    }
+    if id == "extra" {
+        plan["backupPrice"] = price(1_900);
     }
     if id == "mirrored" {
         plan["replica"] = json!({"interval": format!("{INTERVAL}s")});

@@ -2,7 +2,7 @@
 
 use drover_proto::v1::resource::Detail;
 use drover_proto::v1::{Plan, Resource, ResourceMetadata, SelectorMatches};
-use drover_types::{LabelSelector, LocationId, ManagedBridge, PlanId};
+use drover_types::{LabelSelector, ManagedBridge, PlanId};
 
 use super::stock;
 use crate::api::access::redact;

@@ -12,7 +12,7 @@ use drover_types::{LocationId, is_ipv6_text};
 use super::loss::is_lost;
 use crate::model::{
     BackupRecord, ChargeRecord, DomainRecord, FloatingAddressRecord, ImageRecord, NodeRecord,
-    ResourceKind, ResourceRow, SnapshotRecord, TenantRecord, VolumeRecord, World, content_of,
+    ResourceKind, ResourceRow, SnapshotRecord, TenantRecord, VolumeRecord, World, content_of, is_part_of_domain,
     number, provider_addresses, tenant_in_id, tenant_of,
 };
 use crate::store::{Change, View};
@@ -156,9 +156,8 @@ fn of_resource(world: &World, account: &str, resource: &ResourceRow<'_>) -> Vec<
             priced(ChargeItem::Volume, prices.volume.as_ref(), row.value.size_bytes),
             row.value.state() == VolumeState::Creating,
         ),
+        ResourceRow::FloatingAddress(row) if is_part_of_domain(&row.value) => return all,
         ResourceRow::FloatingAddress(row) => match &row.value.floating_address {
-            // It is the address that the domain's plan includes.
-            Some(it) if it.primary && !it.domain.is_empty() => return all,
             Some(it) if it.ipv6 => {
                 (priced(ChargeItem::Ipv6Address, prices.ipv6_address.as_ref(), UNIT), false)
             }
@@ -229,7 +228,7 @@ fn copies_of(world: &World, account: &str, domain: &DomainRecord, is_lost: bool)
         let is_own = !snapshot.transferred && tenant_in_id(&snapshot.id) == tenant_of(domain);
         if is_own
             && !is_lost
-            && snapshot.capture.is_empty()
+           
             && snapshot.state() != SnapshotState::Failed
         {
             let bytes = snapshot.parts.iter().map(|part| part.size_bytes).sum();

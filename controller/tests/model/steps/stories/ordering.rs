@@ -14,6 +14,8 @@ use crate::model::steps::calls::{call, hours, named};
 use crate::model::steps::{ALLOWANCE, Choice, Step, TENANTS, price_list};
 
 const VOLUME: &str = "volumes/acme--data";
+const PRIMARY: &str = "floatingAddresses/acme--primary";
+const INNER: &str = "networks/acme--inner";
 
 pub(super) const STORIES: &[Story] = &[
     (
@@ -91,6 +93,39 @@ pub(super) const STORIES: &[Story] = &[
             |_| Step::Event(NodeReturns),
             |c| c.on_failed_node(M::ReadmitNode),
             |_| hours(2),
+        ],
+    ),
+    (
+        "a bastion is replaced, and keeps its address and volume",
+        &[
+            |c| c.buy(c.focus.domain, json!({"plan": "plans/extra"})),
+            |c| c.create_network("inner", "10.7.0.0/24"),
+            |c| {
+                let address = json!({"name": PRIMARY, "network": "networks/lan", "primary": true});
+                c.by_orderer(M::CreateFloatingAddress, json!({"floatingAddress": address}))
+            },
+            |c| c.buy_volume(),
+            |c| c.by_tenant(M::SetScheduledBackups, json!({"enabled": true})),
+            |_| hours(2),
+            |c| c.cancel(),
+            |c| {
+                let private = json!({"withoutIpv4": true, "withoutIpv6": true});
+                c.buy(c.focus.second_domain, merged(private, json!({"privateNetworks": [INNER]})))
+            },
+            |c| c.buy_bastion(),
+            |c| c.by_tenant(M::SetAliasAddresses, json!({"network": INNER, "addresses": ["10.7.0.77"]})),
+            |c| {
+                let image = json!({"name": c.own("images", "captured"), "domain": c.focus.domain});
+                call(c.caller(), M::CaptureImage, image).interrupted(ControllerRestart)
+            },
+            |c| c.migrate(),
+            |c| c.cancel(),
+            |_| hours(2),
+            |c| c.buy_bastion(),
+            |c| c.by_tenant(M::SetScheduledBackups, json!({"enabled": c.pick(&[true, false])})),
+            |c| c.cancel(),
+            |c| c.on_volume(M::DeleteVolume, json!({})),
+            |c| named(c.orderer(), M::DeleteFloatingAddress, PRIMARY),
         ],
     ),
     (
@@ -213,6 +248,11 @@ impl Choice<'_> {
             "cloudInit": self.cloud_init("acme"),
         });
         self.by_orderer(M::OrderDomain, merged(order, more))
+    }
+
+    fn buy_bastion(&self) -> Step {
+        let own = json!({"primaryAddresses": [PRIMARY], "privateNetworks": [INNER], "volumes": [VOLUME]});
+        self.buy(self.focus.domain, merged(own, json!({"plan": "plans/extra", "image": "images/linux"})))
     }
 
     fn cancel(&self) -> Step {
