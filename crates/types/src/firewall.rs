@@ -10,7 +10,7 @@ use crate::{Rejection, cidr};
 
 /// Maximum number of rules per domain.
 pub const FIREWALL_RULES_MAX: usize = 64;
-/// Maximum number of port ranges, and of subnets, per rule.
+/// Maximum number of port ranges per rule.
 pub const FIREWALL_RULE_PARTS_MAX: usize = 32;
 /// Lowest bandwidth limit of an interface, in bits per second.
 pub const BITS_PER_SECOND_MIN: u64 = 64_000;
