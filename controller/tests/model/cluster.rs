@@ -374,7 +374,10 @@ fn has_leader_jobs(ClusterSnapshot { world, observed, .. }: &ClusterSnapshot) ->
     // The leader has a capture's snapshot copied once that has released its domain.
     let is_copying = |snapshot: &SnapshotRecord| {
         let node = observed.nodes.get(&NodeId::trusted(&snapshot.node));
-        world.images.values().any(|row| !snapshot.capture.is_empty() && row.value.operation == snapshot.capture)
+        world
+            .images
+            .values()
+            .any(|row| !snapshot.capture.is_empty() && row.value.operation == snapshot.capture)
             && world.domains.values().all(|row| row.value.operation != snapshot.capture)
             && node.is_some_and(|node| node.connected)
     };

@@ -78,7 +78,7 @@ pub(crate) use self::{
     settings::{SetSettingsArgs, SettingsCommand},
     sign_in::{OidcCommand, SetOidcArgs},
     ssh_key::SshKeyCommand,
-    statement::{PriceCommand, SetPricesArgs, StatementCommand},
+    statement::{PriceCommand, SetPricesArgs, StatementArgs, StatementCommand},
     storage::{
         CreateImageArgs, CreateVolumeArgs, Format, ImageCommand, ImageName, ImportArgs,
         PoolCommand, SetImageArgs, SnapshotCommand, VolumeCommand,

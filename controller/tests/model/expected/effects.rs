@@ -75,9 +75,11 @@ impl Model {
                 vps.disks[0].size_bytes = number(&r["disks"][0]["sizeBytes"]);
             }
             M::SetScheduledBackups => vps.has_bought_backups = r["enabled"] == true,
-            M::AddAddress | M::RemoveAddress | M::AddInterface | M::RemoveInterface | M::SetAliasAddresses => {
-                vps.addresses = None
-            }
+            M::AddAddress
+            | M::RemoveAddress
+            | M::AddInterface
+            | M::RemoveInterface
+            | M::SetAliasAddresses => vps.addresses = None,
             M::SetSystem => {
                 vps.system.firmware = text(&r["system"]["firmware"]);
                 vps.system.is_windows = r["system"]["guestSystem"] == "GUEST_SYSTEM_WINDOWS";

@@ -322,7 +322,10 @@ async fn holdings(
         all.push(Holding { is_sold, ..more });
         if vps.has_bought_backups && vps.policy.is_null() {
             let price = &model.plan(vps)["backupPrice"];
-            all.push(Holding { is_sold, ..holding(name, &vps.uid, Item::ScheduledBackups, price, GIB) });
+            all.push(Holding {
+                is_sold,
+                ..holding(name, &vps.uid, Item::ScheduledBackups, price, GIB)
+            });
         }
         let allowance = model.plan(vps)["trafficBytes"].as_u64().filter(|_| !is_sold);
         all.extend(

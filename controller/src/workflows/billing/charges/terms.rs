@@ -12,8 +12,8 @@ use drover_types::{LocationId, is_ipv6_text};
 use super::loss::is_lost;
 use crate::model::{
     BackupRecord, ChargeRecord, DomainRecord, FloatingAddressRecord, ImageRecord, NodeRecord,
-    ResourceKind, ResourceRow, SnapshotRecord, TenantRecord, VolumeRecord, World, content_of, is_part_of_domain,
-    number, provider_addresses, tenant_in_id, tenant_of,
+    ResourceKind, ResourceRow, SnapshotRecord, TenantRecord, VolumeRecord, World, content_of,
+    is_part_of_domain, number, provider_addresses, tenant_in_id, tenant_of,
 };
 use crate::store::{Change, View};
 use crate::workflows::base::time::millis;
@@ -226,11 +226,7 @@ fn copies_of(world: &World, account: &str, domain: &DomainRecord, is_lost: bool)
     };
     for snapshot in world.visible_snapshots_of(domain).map(|row| &row.value) {
         let is_own = !snapshot.transferred && tenant_in_id(&snapshot.id) == tenant_of(domain);
-        if is_own
-            && !is_lost
-           
-            && snapshot.state() != SnapshotState::Failed
-        {
+        if is_own && !is_lost && snapshot.state() != SnapshotState::Failed {
             let bytes = snapshot.parts.iter().map(|part| part.size_bytes).sum();
             let terms = priced(ChargeItem::Snapshot, prices.snapshot.as_ref(), bytes);
             let is_pending = snapshot.state() == SnapshotState::Creating;

@@ -113,7 +113,12 @@ pub(super) const STORIES: &[Story] = &[
                 c.buy(c.focus.second_domain, merged(private, json!({"privateNetworks": [INNER]})))
             },
             |c| c.buy_bastion(),
-            |c| c.by_tenant(M::SetAliasAddresses, json!({"network": INNER, "addresses": ["10.7.0.77"]})),
+            |c| {
+                c.by_tenant(
+                    M::SetAliasAddresses,
+                    json!({"network": INNER, "addresses": ["10.7.0.77"]}),
+                )
+            },
             |c| {
                 let image = json!({"name": c.own("images", "captured"), "domain": c.focus.domain});
                 call(c.caller(), M::CaptureImage, image).interrupted(ControllerRestart)
@@ -251,8 +256,12 @@ impl Choice<'_> {
     }
 
     fn buy_bastion(&self) -> Step {
-        let own = json!({"primaryAddresses": [PRIMARY], "privateNetworks": [INNER], "volumes": [VOLUME]});
-        self.buy(self.focus.domain, merged(own, json!({"plan": "plans/extra", "image": "images/linux"})))
+        let own =
+            json!({"primaryAddresses": [PRIMARY], "privateNetworks": [INNER], "volumes": [VOLUME]});
+        self.buy(
+            self.focus.domain,
+            merged(own, json!({"plan": "plans/extra", "image": "images/linux"})),
+        )
     }
 
     fn cancel(&self) -> Step {
