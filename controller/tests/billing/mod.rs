@@ -27,6 +27,7 @@ mod recreate;
 mod rest;
 mod roles;
 mod self_service;
+mod stand_in_vmm;
 mod standard_tools;
 mod transfers;
 mod webhooks;

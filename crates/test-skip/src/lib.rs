@@ -23,6 +23,8 @@ pub enum Requirement {
     BridgeNetfilter,
     /// The temporary directory cannot clone files.
     NoReflinks,
+    /// This Debian release has the package `packer`.
+    Packer,
 }
 
 /// Reports that the current test, or a part of it, does not run.
