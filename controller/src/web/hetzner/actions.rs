@@ -8,7 +8,7 @@ use super::error::Result;
 use super::input::{Key, Query, check};
 use super::json::{Json, time};
 use super::list::{Paging, Selection};
-use super::resource::{Page, ids, operation};
+use super::resource::{Page, operation};
 use super::scan::Scan;
 
 pub(super) fn render(page: &Page) -> Vec<Json> {
@@ -37,7 +37,7 @@ pub(super) fn render_action(resource: &Resource) -> Json {
     });
     let subjects = resource.references.iter();
     let resources = subjects.filter_map(|one| {
-        Some(object! {id: one.number, r#type: Collection::of(&one.name)?.singular})
+        Some(object! {id: one.number, r#type: collection_of(resource, &one.name)?.singular})
     });
     object! {
         id: resource.number,
@@ -48,6 +48,18 @@ pub(super) fn render_action(resource: &Resource) -> Json {
         finished: time(operation.finish_time),
         resources: Vec::from_iter(resources),
         error: error,
+    }
+}
+
+/// The collection of one of an action's subjects. Only the command tells a primary IP from a
+/// floating one, because the address may be gone.
+fn collection_of(action: &Resource, name: &str) -> Option<&'static Collection> {
+    let collection = Collection::of(name)?;
+    match collection.path {
+        "floating_ips" if operation(action).command.contains("primary_ip") => {
+            Collection::at("primary_ips").ok()
+        }
+        _ => Some(collection),
     }
 }
 
@@ -75,10 +87,11 @@ pub(super) async fn list(
     let scan = if asked.is_empty() { Scan::all(api, "operations") } else { Scan::of(api, found) };
     let is_listed = |resource: &Resource| {
         of.is_none_or(|(collection, number)| {
-            collection.unsupported.is_none()
-                && ids(resource, collection.source)
-                    .iter()
-                    .any(|id| number.is_none_or(|own| own == *id))
+            resource.references.iter().any(|one| {
+                number.is_none_or(|own| own == one.number)
+                    && collection_of(resource, &one.name)
+                        .is_some_and(|own| own.path == collection.path)
+            })
         })
     };
     selection.respond(api, scan, &is_listed).await

@@ -1,4 +1,4 @@
-//! Floating addresses, and primary ones: a server's first public address of each IP version.
+//! Floating IPs, and the calls that primary IPs share with them.
 
 use std::time::Duration;
 
@@ -15,11 +15,10 @@ use super::collections::show;
 use super::error::{Error, Result};
 use super::input::{Body, Key, Labels, check};
 use super::json::{Json, time};
-use super::resource::{Page, domain, floating, ids, mask, metadata, new_name, non_empty, spec};
-use super::scan::Scan;
+use super::primary_ips::{is_primary, public_interfaces};
+use super::resource::{Page, floating, ids, mask, metadata, new_name, non_empty};
 use super::{actions, catalog};
 
-pub(super) const PRIMARY_IS_FIXED: &str = "a primary IP is created and deleted with its server: use a floating IP for an address that outlives it";
 /// The previous holder's node normally withdraws an address within a second.
 const MOVE_POLLS: u32 = 120;
 const MOVE_PAUSE: Duration = Duration::from_millis(250);
@@ -37,104 +36,17 @@ input! {
     ReverseName { ip: String, dns_ptr: String }
 }
 
-pub(super) struct Primary<'a> {
-    id: u64,
-    /// An IPv4 address, or an IPv6 prefix.
-    ip: String,
-    is_ipv6: bool,
-    is_blocked: bool,
-    /// Addresses with their reverse DNS names.
-    names: Vec<(&'a str, &'a str)>,
-}
-
-/// A server's IPv4 and IPv6 address. A shared address is omitted, because clients would connect to
-/// its port 22.
-pub(super) fn primary(resource: &Resource) -> [Option<Primary<'_>>; 2] {
-    let contract = domain(resource).contract.as_ref();
-    [false, true].map(|is_ipv6| {
-        let mut public = spec(resource)
-            .interfaces
-            .iter()
-            .filter(|nic| resource.references.iter().all(|own| own.name != nic.network));
-        let (nic, address) = public.find_map(|nic| {
-            let private = nic.nat.as_ref().map(|range| &range.private_address);
-            let mut dedicated = nic.addresses.iter().filter(|own| Some(*own) != private);
-            Some((nic, dedicated.find(|own| is_ipv6_text(own) == is_ipv6)?))
-        })?;
-        let all = contract
-            .iter()
-            .flat_map(|own| &own.reverse_dns)
-            .map(|(ip, name)| (ip.as_str(), name.as_str()));
-        let mut names: Vec<_> =
-            all.filter(|(ip, _)| if is_ipv6 { is_ipv6_text(ip) } else { ip == address }).collect();
-        if names.is_empty() && !is_ipv6 {
-            names.push((address, ""));
-        }
-        Some(Primary {
-            id: resource.number ^ u64::from(is_ipv6),
-            ip: nic
-                .ipv6_prefixes
-                .first()
-                .filter(|_| is_ipv6)
-                .cloned()
-                .unwrap_or_else(|| as_ip(address)),
-            is_ipv6,
-            is_blocked: contract.is_some_and(|own| own.isolation.is_some()),
-            names,
-        })
-    })
-}
-
-impl Primary<'_> {
-    /// Clients append `1` to a server's IPv6 prefix, which would turn a single address into another
-    /// server's. Such an address is therefore omitted.
-    pub(super) fn in_server(&self) -> Option<Json> {
-        let json = object! {id: self.id, ip: self.ip, blocked: self.is_blocked};
-        match self.is_ipv6 {
-            true if self.ip.ends_with("/128") => None,
-            true => Some(json.and("dns_ptr", &reverse_names(&self.names))),
-            false => Some(json.and("dns_ptr", &self.names.first().map(|(_, name)| name))),
-        }
-    }
-}
-
 /// Clients parse an IPv6 address as a prefix.
-fn as_ip(address: &str) -> String {
+pub(super) fn as_ip(address: &str) -> String {
     if is_ipv6_text(address) { format!("{address}/128") } else { address.to_owned() }
 }
 
-fn version(is_ipv6: bool) -> &'static str {
+pub(super) fn version(is_ipv6: bool) -> &'static str {
     if is_ipv6 { "ipv6" } else { "ipv4" }
 }
 
-fn reverse_names(names: &[(&str, &str)]) -> Vec<Json> {
+pub(super) fn reverse_names(names: &[(&str, &str)]) -> Vec<Json> {
     names.iter().map(|(ip, name)| object! {ip: ip, dns_ptr: name}).collect()
-}
-
-pub(super) fn render_primary(page: &Page) -> Vec<Json> {
-    let all = page.resources.iter().flat_map(|resource| {
-        primary(resource).into_iter().flatten().map(move |address| (resource, address))
-    });
-    let render_address = |(resource, address): (&Resource, Primary<'_>)| {
-        let location = catalog::location_of(page, resource);
-        object! {
-            id: address.id,
-            name: format!("{}-{}", metadata(resource).display_name, version(address.is_ipv6)),
-            created: time(resource.create_time),
-            labels: Labels::new(),
-            protection: object! {delete: false},
-            r#type: version(address.is_ipv6),
-            ip: address.ip,
-            dns_ptr: reverse_names(&address.names),
-            blocked: address.is_blocked,
-            assignee_id: resource.number,
-            assignee_type: "server",
-            auto_delete: true,
-            location: catalog::location(location),
-            datacenter: catalog::datacenter(location, &page.related),
-        }
-    };
-    all.map(render_address).collect()
 }
 
 pub(super) async fn set_name(api: &Api, server: &Resource, given: ReverseName) -> Result<Json> {
@@ -143,16 +55,17 @@ pub(super) async fn set_name(api: &Api, server: &Resource, given: ReverseName) -
     Ok(actions::response(&api.act(Command::on(server, "change_dns_ptr"), request).await?))
 }
 
-pub(super) async fn set_primary_name(api: &Api, id: &str, given: ReverseName) -> Result<Json> {
-    let has_it =
-        |server: &&Resource| primary(server).iter().flatten().any(|own| id.parse() == Ok(own.id));
-    let mut scan = Scan::all(api, "domains");
-    while let Some(page) = scan.next().await? {
-        if let Some(server) = page.resources.iter().find(has_it) {
-            return set_name(api, server, given).await;
-        }
-    }
-    Err(Error::missing("primary_ip", &id))
+/// Sets the name that is stored with the address.
+pub(super) async fn set_own_name(
+    api: &Api,
+    row: &Resource,
+    given: ReverseName,
+) -> Result<Resource> {
+    let own = &floating(row).address;
+    check(given.ip.parse::<std::net::IpAddr>() == own.parse(), "ip", &format!("expected {own}"))?;
+    let named = FloatingAddress { reverse_dns: given.dns_ptr, ..Default::default() };
+    let command = if is_primary(row) { "change_primary_ip_dns_ptr" } else { "change_dns_ptr" };
+    api.act(Command::on(row, command), update(row, "reverse_dns", named)).await
 }
 
 pub(super) fn render_floating(page: &Page) -> Vec<Json> {
@@ -179,23 +92,33 @@ pub(super) fn render_floating(page: &Page) -> Vec<Json> {
     page.resources.iter().map(render_address).collect()
 }
 
+/// A new address of this type for a server, which may be empty, from that server's network.
+pub(super) fn beside(server: &Resource, kind: &str) -> FloatingAddress {
+    FloatingAddress {
+        network: public_interfaces(server)
+            .next()
+            .map(|nic| nic.network.clone())
+            .unwrap_or_default(),
+        ipv6: kind == "ipv6",
+        domain: server.name.clone(),
+        ..FloatingAddress::default()
+    }
+}
+
 pub(super) async fn create(api: &Api, tenant: &str, given: Create) -> Result<Json> {
     check(matches!(given.r#type.as_str(), "ipv4" | "ipv6"), "type", "expected ipv4 or ipv6")?;
     let server = api.find_all("servers", given.server.as_slice()).await?.pop().unwrap_or_default();
-    let home = catalog::find_location(api, given.home_location.as_ref(), "").await?;
+    let home = catalog::find_location(api, given.home_location.as_ref(), "").await;
+    let home = home.map_err(|error| match error.code {
+        "not_found" => Error::invalid_choice(["server", "home_location"], &error.message),
+        _ => error,
+    })?;
     let name = new_name("floatingAddresses", tenant);
     let Create { name: display_name, description, labels, .. } = given;
     let request = CreateFloatingAddressRequest {
         floating_address: Some(FloatingAddress {
             name: name.clone(),
-            network: spec(&server)
-                .interfaces
-                .first()
-                .map(|nic| nic.network.clone())
-                .unwrap_or_default(),
-            ipv6: given.r#type == "ipv6",
-            domain: server.name.clone(),
-            ..FloatingAddress::default()
+            ..beside(&server, &given.r#type)
         }),
         location: non_empty(&home).unwrap_or(&server.location).to_owned(),
         metadata: Some(ResourceMetadata {
@@ -213,7 +136,11 @@ pub(super) async fn create(api: &Api, tenant: &str, given: Create) -> Result<Jso
     Ok(show(api, &name).await?.and("action", &action.as_ref().map(actions::render_action)))
 }
 
-fn update(resource: &Resource, path: &str, given: FloatingAddress) -> UpdateFloatingAddressRequest {
+pub(super) fn update(
+    resource: &Resource,
+    path: &str,
+    given: FloatingAddress,
+) -> UpdateFloatingAddressRequest {
     let floating_address = Some(FloatingAddress { name: resource.name.clone(), ..given });
     UpdateFloatingAddressRequest {
         floating_address,
@@ -223,8 +150,9 @@ fn update(resource: &Resource, path: &str, given: FloatingAddress) -> UpdateFloa
 }
 
 /// Gives the address to the server with this name, or to none, and waits until that is in effect.
-async fn assign(api: &Api, resource: &Resource, server: &str) -> Result<Resource> {
-    let name = if server.is_empty() { "unassign_floating_ip" } else { "assign_floating_ip" };
+pub(super) async fn assign(api: &Api, resource: &Resource, server: &str) -> Result<Resource> {
+    let verb = if server.is_empty() { "unassign" } else { "assign" };
+    let name = &format!("{verb}_{}_ip", if is_primary(resource) { "primary" } else { "floating" });
     let request = update(
         resource,
         "domain",
@@ -260,12 +188,7 @@ pub(super) async fn run(api: &Api, resource: &Resource, action: &str, body: Body
             body.expect_empty()?;
             assign(api, resource, "").await
         }
-        "change_dns_ptr" => {
-            let (ReverseName { ip, dns_ptr }, own) = (body.parse()?, &floating(resource).address);
-            check(ip.parse::<std::net::IpAddr>() == own.parse(), "ip", &format!("expected {own}"))?;
-            let named = FloatingAddress { reverse_dns: dns_ptr, ..Default::default() };
-            api.act(Command::on(resource, action), update(resource, "reverse_dns", named)).await
-        }
+        "change_dns_ptr" => set_own_name(api, resource, body.parse()?).await,
         _ => Err(Error::unknown_path()),
     };
     Ok(actions::response(&begun?))

@@ -41,6 +41,8 @@ const BUSY_WAIT: Duration = Duration::from_secs(30 * 60);
 /// A change is refused at most this often for the same operation's sake, because each attempt counts
 /// against the tenant's rate limit.
 const BUSY_TRIES_MAX: u32 = 8;
+/// Each lookup is a call, and a token's default burst is 200.
+pub(super) const LOOKUPS_MAX: usize = 100;
 
 pub(super) struct Api {
     gateway: Gateway,
@@ -335,8 +337,11 @@ impl Api {
         check(!text.is_empty(), collection.singular, "this field is required")?;
         let number = text.parse().ok().filter(|number| *number != 0);
         let by_id = number.map(|number| ListResourcesRequest { number, ..Default::default() });
-        let by_name = ListResourcesRequest { display_name: text, ..Default::default() };
-        for filter in by_id.into_iter().chain(matches!(key, Key::Name(_)).then_some(by_name)) {
+        let undotted = (path == "images" && text.contains('.')).then(|| text.replace('.', "-"));
+        let names = [text].into_iter().chain(undotted).filter(|_| matches!(key, Key::Name(_)));
+        let by_name =
+            names.map(|display_name| ListResourcesRequest { display_name, ..Default::default() });
+        for filter in Vec::from_iter(by_id.into_iter().chain(by_name)) {
             let found = self.page(collection.source, filter).await?.resources;
             if let Some(found) = found.into_iter().find(collection.contains) {
                 return Ok(found);
@@ -346,8 +351,11 @@ impl Api {
     }
 
     pub(super) async fn find_all(&self, path: &str, keys: &[Key]) -> Result<Vec<Resource>> {
-        // Each lookup is a call, and a token's default burst is 200.
-        check(keys.len() <= 100, path, "expected at most 100 in one request")?;
+        check(
+            keys.len() <= LOOKUPS_MAX,
+            path,
+            &format!("expected at most {LOOKUPS_MAX} in one request"),
+        )?;
         let mut all = Vec::new();
         for key in keys {
             let found = self.find(path, key).await?;

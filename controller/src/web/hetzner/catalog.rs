@@ -9,14 +9,14 @@ use drover_types::Money;
 
 use super::api::Api;
 use super::error::{Error, Result};
-use super::input::{Key, Query};
+use super::input::{Key, Query, check};
 use super::json::{EMPTY, Json, NULL};
 use super::resource::{GIB, Page, gigabytes, metadata, non_empty, plan, site};
 use super::scan::Scan;
 
 /// Private networks span all locations. Existing scripts use this name.
 pub(super) const NETWORK_ZONE: &str = "eu-central";
-pub(super) const DATACENTER_SUFFIX: &str = "-dc1";
+const DATACENTER_SUFFIX: &str = "-dc1";
 const MONTH_HOURS: u128 = 31 * 24;
 
 fn locations(page: &Page) -> Vec<&Resource> {
@@ -50,6 +50,19 @@ pub(super) async fn find_location(api: &Api, key: Option<&Key>, suffix: &str) ->
     found.ok_or_else(|| Error::missing("location", &key))
 }
 
+/// Like [`find_location`], for a request that can name a location or a data centre.
+pub(super) async fn find_place(
+    api: &Api,
+    location: Option<&Key>,
+    datacenter: Option<&Key>,
+) -> Result<String> {
+    let location = find_location(api, location, "").await?;
+    let datacenter = find_location(api, datacenter, DATACENTER_SUFFIX).await?;
+    let message = "expected a location or a data centre, not both";
+    check(location.is_empty() || datacenter.is_empty(), "datacenter", message)?;
+    Ok(location + &datacenter)
+}
+
 fn title(resource: &Resource) -> &str {
     non_empty(&site(resource).display_name).unwrap_or(&metadata(resource).display_name)
 }
@@ -80,13 +93,15 @@ pub(super) fn datacenter(resource: &Resource, resources: &[Resource]) -> Json {
     let sold = resources
         .iter()
         .filter(|other| plan(other).orderable() && is_sold_in(plan(other), resource));
+    let in_stock = sold.clone().filter(|other| other.in_stock.contains(&resource.name));
+    let available: Vec<_> = in_stock.map(|plan| plan.number).collect();
     let types: Vec<_> = sold.map(|plan| plan.number).collect();
     object! {
         id: resource.number,
         name: format!("{}{DATACENTER_SUFFIX}", metadata(resource).display_name),
         description: title(resource),
         location: location(resource),
-        server_types: object! {supported: types, available: types, available_for_migration: types},
+        server_types: object! {supported: types, available: available, available_for_migration: available},
     }
 }
 
@@ -101,11 +116,25 @@ fn amount(money: Money) -> Json {
 }
 
 /// The price of an hour and of a month.
-fn amounts(price: Option<&Price>) -> [Json; 2] {
+fn rates(price: Option<&Price>) -> [Money; 2] {
     let hourly = price.and_then(|price| price.hourly.parse::<Money>().ok());
     let monthly = price.and_then(|price| price.monthly.parse::<Money>().ok());
     let monthly = monthly.unwrap_or_else(|| hourly.unwrap_or_default().times(MONTH_HOURS, 1));
-    [hourly.unwrap_or_else(|| monthly.times(1, MONTH_HOURS)), monthly].map(amount)
+    [hourly.unwrap_or_else(|| monthly.times(1, MONTH_HOURS)), monthly]
+}
+
+fn amounts(price: Option<&Price>) -> [Json; 2] {
+    rates(price).map(amount)
+}
+
+/// Clients know one percentage for all types, so this is the highest.
+fn backup_percentage(plans: &[Resource]) -> String {
+    let monthly = |price| rates(price)[1].to_string().parse::<f64>().unwrap_or_default();
+    let shares = plans
+        .iter()
+        .map(plan)
+        .map(|plan| monthly(plan.backup_price.as_ref()) / monthly(plan.price.as_ref()));
+    format!("{:.2}", 100.0 * shares.filter(|share| share.is_finite()).fold(0.0, f64::max))
 }
 
 fn price_in(location: &Resource, price: Option<&Price>) -> Json {
@@ -131,19 +160,21 @@ fn plan_prices(page: &Page, plan: &Plan) -> Vec<Json> {
         .collect()
 }
 
-pub(super) fn server_type(page: &Page, (number, name): (u64, &str), plan: &Plan) -> Json {
+/// Renders one version of the plan `offer`.
+pub(super) fn server_type(page: &Page, offer: &Resource, plan: &Plan) -> Json {
+    let name = &metadata(offer).display_name;
     let sold =
         locations(page).into_iter().filter(|location| is_sold_in(plan, location)).map(|resource| {
             object! {
                 id: resource.number,
                 name: metadata(resource).display_name,
                 deprecation: NULL,
-                available: plan.orderable(),
+                available: self::plan(offer).orderable() && offer.in_stock.contains(&resource.name),
                 recommended: false,
             }
         });
     object! {
-        id: number,
+        id: offer.number,
         name: name,
         description: non_empty(&plan.display_name).unwrap_or(name),
         cores: plan.vcpus,
@@ -162,12 +193,7 @@ pub(super) fn server_type(page: &Page, (number, name): (u64, &str), plan: &Plan)
 }
 
 pub(super) fn render_types(page: &Page) -> Vec<Json> {
-    page.resources
-        .iter()
-        .map(|resource| {
-            server_type(page, (resource.number, &metadata(resource).display_name), plan(resource))
-        })
-        .collect()
+    page.resources.iter().map(|resource| server_type(page, resource, plan(resource))).collect()
 }
 
 pub(super) async fn pricing(api: &Api, query: Query) -> Result<Json> {
@@ -195,9 +221,9 @@ pub(super) async fn pricing(api: &Api, query: Query) -> Result<Json> {
         image: object! {price_per_gb_month: amounts(list.snapshot.as_ref())[1]},
         floating_ip: object! {price_monthly: amounts(list.ipv4_address.as_ref())[1]},
         floating_ips: addresses([list.ipv4_address.as_ref(), list.ipv6_address.as_ref()]),
-        // A server's first addresses and its scheduled backups are in the price of its plan.
+        // A server's first addresses are in the price of its plan.
         primary_ips: addresses([None, None]),
-        server_backup: object! {percentage: "0.00"},
+        server_backup: object! {percentage: backup_percentage(&page.resources)},
         traffic: object! {price_per_tb: traffic_price(page)},
         load_balancer_types: EMPTY,
     };

@@ -13,8 +13,8 @@ use super::json::Json;
 use super::resource::{Page, mask, metadata};
 use super::scan::Scan;
 use super::{
-    actions, addresses, catalog, firewalls, images, networks, placement_groups, servers, ssh_keys,
-    volumes,
+    actions, addresses, catalog, firewalls, images, networks, placement_groups, primary_ips,
+    servers, ssh_keys, volumes,
 };
 
 #[derive(Clone, Copy)]
@@ -39,7 +39,7 @@ pub(super) enum Mapping {
     Same,
     /// Some of the resources, with their ids and labels.
     Subset,
-    /// Items with ids of their own, and without labels.
+    /// Items with ids of their own.
     Derived,
 }
 
@@ -90,7 +90,15 @@ static ALL: [Collection; 20] = [
     same(["volumes", "volume", "volumes"], volumes::render, &["status"]),
     same(["networks", "network", "networks"], networks::render, &[]),
     same(["firewalls", "firewall", "sharedFirewalls"], firewalls::render, &[]),
-    same(["floating_ips", "floating_ip", "floatingAddresses"], addresses::render_floating, &[]),
+    Collection {
+        mapping: Mapping::Subset,
+        contains: |resource| !primary_ips::is_primary(resource),
+        ..same(
+            ["floating_ips", "floating_ip", "floatingAddresses"],
+            addresses::render_floating,
+            &[],
+        )
+    },
     same(
         ["placement_groups", "placement_group", "placementGroups"],
         placement_groups::render,
@@ -123,12 +131,9 @@ static ALL: [Collection; 20] = [
     derived(["locations", "location", "locations"], catalog::render_locations, READ_ONLY),
     derived(["datacenters", "datacenter", "plans"], catalog::render_datacenters, READ_ONLY),
     Collection {
-        filters: &["ip"],
-        ..derived(
-            ["primary_ips", "primary_ip", "domains"],
-            addresses::render_primary,
-            addresses::PRIMARY_IS_FIXED,
-        )
+        mapping: Mapping::Derived,
+        contains: primary_ips::is_primary,
+        ..same(["primary_ips", "primary_ip", "floatingAddresses"], primary_ips::render, &["ip"])
     },
     absent("load_balancers", "load_balancer", NO_BALANCERS),
     absent("load_balancer_types", "load_balancer_type", NO_BALANCERS),
@@ -164,7 +169,7 @@ impl Collection {
             return (self.render)(page);
         }
         let resources = page.resources.iter().filter(|one| (self.contains)(one)).cloned().collect();
-        (self.render)(&Page { resources, ..Page::default() })
+        (self.render)(&Page { resources, related: page.related.clone(), ..Page::default() })
     }
 
     /// The resources that the items are made from. Locations and data centres are made from all
@@ -178,8 +183,8 @@ impl Collection {
         Ok(if self.is_catalog() { Scan::of(api, scan.merged().await?) } else { scan })
     }
 
-    fn is_catalog(&self) -> bool {
-        self.mapping == Mapping::Derived && self.source != "domains"
+    pub(super) fn is_catalog(&self) -> bool {
+        self.mapping == Mapping::Derived && self.unsupported.is_some()
     }
 
     /// Renders the items with these ids, in this order. One that has been deleted is left out.
@@ -212,6 +217,9 @@ impl Collection {
 
     pub(super) async fn get(&self, api: &Api, id: &str, query: Query) -> Result<Json> {
         query.finish()?;
+        if self.path == "primary_ips" {
+            return Ok(primary_ips::Found::by_id(api, id).await?.response());
+        }
         let number = id.parse().ok().filter(|number| *number != 0).unwrap_or(u64::MAX);
         let mut found = if self.mapping == Mapping::Derived {
             let scan = self.scan(api, ListResourcesRequest::default()).await?;
@@ -233,6 +241,13 @@ impl Collection {
         resource: &Resource,
         given: Update,
     ) -> Result<Json> {
+        let name = resource.name.clone();
+        api.change::<()>(SetMetadataRequest { name, ..self.metadata_change(given)? }).await?;
+        self.show(api, &resource.name).await
+    }
+
+    /// The validated request, without the resource's name.
+    pub(super) fn metadata_change(&self, given: Update) -> Result<SetMetadataRequest> {
         let is_image = self.path == "images";
         let is_described = is_image || self.path == "floating_ips";
         check(given.name.is_none() || !is_image, "name", "an image has only a description")?;
@@ -247,7 +262,7 @@ impl Collection {
             "type",
             "it cannot be changed",
         )?;
-        check(!given.expose_routes_to_vswitch, "expose_routes_to_vswitch", networks::NO_ROUTES)?;
+        check(!given.expose_routes_to_vswitch, "expose_routes_to_vswitch", networks::NO_VSWITCH)?;
         let paths = [
             given.name.as_ref().map(|_| "display_name"),
             given.labels.as_ref().map(|_| "labels"),
@@ -259,9 +274,17 @@ impl Collection {
             description: given.description.unwrap_or_default(),
             ..ResourceMetadata::default()
         };
-        api.change::<()>(set_metadata(&resource.name, metadata, paths.into_iter().flatten()))
-            .await?;
-        show(api, &resource.name).await
+        crate::api::validate::metadata(Some(&metadata)).map_err(tonic::Status::from)?;
+        Ok(set_metadata("", metadata, paths.into_iter().flatten()))
+    }
+
+    /// The response with the resource that has this name of `drover.v1`.
+    pub(super) async fn show(&self, api: &Api, name: &str) -> Result<Json> {
+        let filter = ListResourcesRequest { name: name.to_owned(), ..Default::default() };
+        let gone = || {
+            Error::new("action_failed", &format!("the {} has failed or was deleted", self.singular))
+        };
+        Ok(self.response(self.items(&api.page(self.source, filter).await?).pop().ok_or_else(gone)?))
     }
 
     pub(super) async fn delete(&self, api: &Api, resource: &Resource) -> Result<()> {
@@ -269,12 +292,12 @@ impl Collection {
         // The servers of a protected resource must not lose it before its deletion is refused.
         let may_detach = !metadata(resource).delete_protection;
         match self.path {
-            "networks" | "floating_ips" if !may_detach => Err(Error::new(
+            "networks" | "floating_ips" | "primary_ips" if !may_detach => Err(Error::new(
                 "protected",
                 "the resource is protected against deletion: turn the protection off first",
             )),
             "networks" => networks::delete(api, resource).await,
-            "floating_ips" => addresses::delete(api, resource).await,
+            "floating_ips" | "primary_ips" => addresses::delete(api, resource).await,
             "volumes" => api.change(DeleteVolumeRequest { name, ..Default::default() }).await,
             "firewalls" => {
                 api.change(DeleteSharedFirewallRequest { name, ..Default::default() }).await
@@ -289,23 +312,17 @@ impl Collection {
     }
 }
 
-/// The response with the resource that has this name of `drover.v1`.
+/// Like [`Collection::show`], in the name's own collection.
 pub(super) async fn show(api: &Api, name: &str) -> Result<Json> {
-    let collection = Collection::of(name).ok_or_else(Error::unknown_path)?;
-    let page = api.page(
-        collection.source,
-        ListResourcesRequest { name: name.to_owned(), ..Default::default() },
-    );
-    let gone = || {
-        Error::new(
-            "action_failed",
-            &format!("the {} has failed or was deleted", collection.singular),
-        )
-    };
-    Ok(collection.response(collection.items(&page.await?).pop().ok_or_else(gone)?))
+    Collection::of(name).ok_or_else(Error::unknown_path)?.show(api, name).await
 }
 
 pub(super) async fn protect(api: &Api, resource: &Resource, given: Protection) -> Result<Json> {
+    let request = protection(resource, given);
+    Ok(actions::response(&api.act(Command::on(resource, "change_protection"), request).await?))
+}
+
+pub(super) fn protection(resource: &Resource, given: Protection) -> SetMetadataRequest {
     let paths =
         [given.delete.map(|_| "delete_protection"), given.rebuild.map(|_| "reinstall_protection")];
     let metadata = ResourceMetadata {
@@ -313,11 +330,10 @@ pub(super) async fn protect(api: &Api, resource: &Resource, given: Protection) -
         reinstall_protection: given.rebuild.unwrap_or_default(),
         ..ResourceMetadata::default()
     };
-    let request = set_metadata(&resource.name, metadata, paths.into_iter().flatten());
-    Ok(actions::response(&api.act(Command::on(resource, "change_protection"), request).await?))
+    set_metadata(&resource.name, metadata, paths.into_iter().flatten())
 }
 
-pub(super) fn set_metadata<'a>(
+fn set_metadata<'a>(
     name: &str,
     metadata: ResourceMetadata,
     paths: impl IntoIterator<Item = &'a str>,

@@ -13,7 +13,7 @@ use crate::api::errors::excerpt;
 pub(super) type Result<T> = std::result::Result<T, Error>;
 
 /// The beginnings of fields in `drover.v1` that have another name here.
-const FIELDS: [(&str, &str); 18] = [
+const FIELDS: [(&str, &str); 22] = [
     ("metadata.display_name", "name"),
     ("metadata.labels", "labels"),
     ("metadata.description", "description"),
@@ -29,7 +29,11 @@ const FIELDS: [(&str, &str); 18] = [
     ("volume.size_bytes", "size"),
     ("size_bytes", "size"),
     ("ssh_key.public_key", "public_key"),
+    ("primary_addresses", "public_net"),
+    ("network.routes", "routes"),
+    ("add_routes", "routes"),
     ("network.", "ip_range"),
+    ("addresses", "alias_ips"),
     ("interface.addresses", "ip"),
     ("host_name", "dns_ptr"),
 ];
@@ -50,6 +54,13 @@ impl Error {
     pub(super) fn invalid(field: &str, message: &str) -> Self {
         let details = Some(object! {fields: vec![object! {name: field, messages: vec![message]}]});
         Self { details, ..Self::new("invalid_input", &format!("{field}: {message}")) }
+    }
+
+    /// None of these alternatives has a valid value. Ansible's tests compare the message.
+    pub(super) fn invalid_choice(names: [&str; 2], message: &str) -> Self {
+        let fields = names.map(|name| object! {name: name, messages: vec![message]});
+        let message = format!("invalid input in fields '{}'", names.join("', '"));
+        Self { details: Some(object! {fields: fields}), ..Self::new("invalid_input", &message) }
     }
 
     pub(super) fn unsupported(message: &str) -> Self {

@@ -9,7 +9,7 @@ use drover_types::is_ipv6_text;
 use prost::Message;
 
 use super::actions;
-use super::api::{Api, Command};
+use super::api::{Api, Command, LOOKUPS_MAX};
 use super::collections::show;
 use super::error::{Error, Result};
 use super::input::{Body, Key, Labels, check};
@@ -158,7 +158,12 @@ fn rules(given: Vec<Rule>) -> Result<Vec<SharedRule>> {
     given.into_iter().enumerate().map(parse_rule).collect()
 }
 
-async fn targets(api: &Api, given: Vec<Target>) -> Result<Option<FirewallTargets>> {
+/// A server that does not exist is an error, unless it `may_be_gone`.
+async fn targets(
+    api: &Api,
+    given: Vec<Target>,
+    may_be_gone: bool,
+) -> Result<Option<FirewallTargets>> {
     let (mut servers, mut label_selectors) = (Vec::new(), Vec::new());
     for target in given {
         match (target.r#type.as_str(), target.server, target.label_selector) {
@@ -172,12 +177,18 @@ async fn targets(api: &Api, given: Vec<Target>) -> Result<Option<FirewallTargets
             }
         }
     }
-    let domains = api
-        .find_all("servers", &servers)
-        .await?
-        .into_iter()
-        .map(|resource| resource.name)
-        .collect();
+    check(
+        servers.len() <= LOOKUPS_MAX,
+        "servers",
+        &format!("expected at most {LOOKUPS_MAX} in one request"),
+    )?;
+    let mut domains = Vec::new();
+    for key in &servers {
+        match api.find("servers", key).await {
+            Err(error) if may_be_gone && error.code == "not_found" => {}
+            server => domains.push(server?.name),
+        }
+    }
     Ok(Some(FirewallTargets { domains, label_selectors }))
 }
 
@@ -185,7 +196,7 @@ pub(super) async fn create(api: &Api, given: Create) -> Result<Json> {
     let request = CreateSharedFirewallRequest {
         metadata: named(given.name, given.labels)?,
         rules: rules(given.rules)?,
-        apply_to: targets(api, given.apply_to).await?,
+        apply_to: targets(api, given.apply_to, false).await?,
         ..Default::default()
     };
     let created: ResourceReference = api.change(request).await?;
@@ -201,11 +212,12 @@ pub(super) async fn run(api: &Api, resource: &Resource, action: &str, body: Body
             "set_firewall_rules"
         }
         "apply_to_resources" => {
-            request.apply_to = targets(api, body.parse::<Apply>()?.apply_to).await?;
+            request.apply_to = targets(api, body.parse::<Apply>()?.apply_to, false).await?;
             "apply_firewall"
         }
         "remove_from_resources" => {
-            request.remove_from = targets(api, body.parse::<Remove>()?.remove_from).await?;
+            // Terraform removes a server that it has replaced after deleting it.
+            request.remove_from = targets(api, body.parse::<Remove>()?.remove_from, true).await?;
             "remove_firewall"
         }
         _ => return Err(Error::unknown_path()),

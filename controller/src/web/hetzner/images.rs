@@ -1,13 +1,10 @@
 //! Images and ISOs. The provider's images have the type `system`, and the tenant's `snapshot`.
 
-use drover_proto::v1::{
-    CreateImageRequest, CreateSnapshotRequest, DeleteSnapshotRequest, ImageKind, Resource,
-    ResourceMetadata,
-};
+use drover_proto::v1::{CaptureImageRequest, ImageKind, Resource, ResourceMetadata};
 
 use super::actions;
 use super::api::{Api, Command};
-use super::collections::{set_metadata, show};
+use super::collections::show;
 use super::error::Result;
 use super::input::{Labels, check};
 use super::json::{Json, NULL, time};
@@ -21,6 +18,11 @@ pub(super) fn is_iso(resource: &Resource) -> bool {
     image(resource).kind() == ImageKind::Iso
 }
 
+/// The provider's images cannot have dots in their names, but Hetzner's do, as in `ubuntu-24.04`.
+pub(super) fn is_named(own: &str, asked: &str) -> bool {
+    own.replace('.', "-") == asked.replace('.', "-")
+}
+
 pub(super) fn render(page: &Page) -> Vec<Json> {
     page.resources.iter().map(render_image).collect()
 }
@@ -32,6 +34,8 @@ pub(super) fn render_image(resource: &Resource) -> Json {
         image.details.clone().unwrap_or_default(),
         !image.owner.is_empty(),
     );
+    // Terraform replaces a server whose image has another name than the configured one.
+    let name = if !is_own && is_named(name, &details.title) { &details.title } else { name };
     // Terraform expects an empty description to stay empty.
     let fallback = if is_own && !is_iso(resource) { "" } else { name.as_str() };
     let description =
@@ -47,30 +51,38 @@ pub(super) fn render_image(resource: &Resource) -> Json {
             deprecation: NULL,
         };
     }
+    let status = match (image.creating, image.retired) {
+        (true, _) => "creating",
+        (_, true) => "unavailable",
+        _ => "available",
+    };
+    let stored_bytes =
+        if image.allocated_bytes == 0 { image.size_bytes } else { image.allocated_bytes };
+    let origin = image.origin.as_ref().and_then(|origin| {
+        Some(object! {id: origin.domain.as_ref()?.number, name: origin.display_name})
+    });
     object! {
         id: resource.number,
         name: (!is_own).then_some(name),
         description: description,
         r#type: if is_own { "snapshot" } else { "system" },
-        status: if image.retired { "unavailable" } else { "available" },
+        status: status,
         created: time(resource.create_time),
         labels: metadata.labels,
         protection: object! {delete: metadata.delete_protection},
-        image_size: is_own.then(|| gigabytes(image.size_bytes)),
+        image_size: (is_own && !image.creating).then(|| gigabytes(stored_bytes)),
         disk_size: image.size_bytes.max(details.disk_bytes_min).div_ceil(GIB),
         os_flavor: non_empty(&details.os_family).unwrap_or("unknown"),
         os_version: name.strip_prefix(&details.os_family).and_then(|rest| rest.strip_prefix('-')),
         architecture: "x86",
         rapid_deploy: false,
-        created_from: NULL,
+        created_from: origin,
         bound_to: NULL,
         deprecated: NULL,
         deleted: NULL,
     }
 }
 
-/// Copies a server's first disk through a temporary snapshot. An image exists only once it is
-/// complete, so the response waits for that.
 pub(super) async fn create(
     api: &Api,
     tenant: &str,
@@ -78,26 +90,13 @@ pub(super) async fn create(
     given: Create,
 ) -> Result<Json> {
     check(given.r#type.is_none_or(|kind| kind == "snapshot"), "type", "expected snapshot")?;
-    let metadata = ResourceMetadata {
-        description: given.description,
-        labels: given.labels,
-        ..Default::default()
-    };
-    crate::api::validate::metadata(Some(&metadata)).map_err(tonic::Status::from)?;
-    let (snapshot, name) = (new_name("snapshots", tenant), new_name("images", tenant));
-    let request = CreateSnapshotRequest {
-        name: snapshot.clone(),
+    let (name, description, labels) = (new_name("images", tenant), given.description, given.labels);
+    let request = CaptureImageRequest {
+        name: name.clone(),
         domain: server.name.clone(),
+        metadata: Some(ResourceMetadata { description, labels, ..Default::default() }),
         ..Default::default()
     };
-    api.finish(&api.act(Command::on(server, "create_snapshot"), request).await?).await?;
-    let request =
-        CreateImageRequest { name: name.clone(), snapshot: snapshot.clone(), ..Default::default() };
-    let copied = api.change::<()>(request).await;
-    let request = DeleteSnapshotRequest { name: snapshot, ..Default::default() };
-    let deleted = api.act(Command::on(server, "delete_snapshot"), request).await;
-    copied.and(deleted)?;
-    let command = Command { name: "create_image", subject: &name, server: "" };
-    let action = api.act(command, set_metadata(&name, metadata, ["description", "labels"])).await?;
+    let action = api.act(Command::on(server, "create_image"), request).await?;
     Ok(show(api, &name).await?.and("action", &actions::render_action(&action)))
 }

@@ -12,6 +12,7 @@ use serde_json::Value;
 use super::api::Api;
 use super::collections::{Collection, Mapping};
 use super::error::{Error, Result};
+use super::images;
 use super::input::{Labels, Query, check};
 use super::json::Json;
 use super::resource::{Page, metadata};
@@ -28,20 +29,20 @@ pub(super) async fn list(api: &Api, collection: &Collection, mut query: Query) -
     let paging = Paging::read(&mut query)?;
     let label_selector = query.one("label_selector")?;
     let mut filter = ListResourcesRequest { label_selector, ..Default::default() };
-    let mut is_selected = true;
+    let mut matches_unlabelled = true;
     match collection.mapping {
         Mapping::Same => filter.display_name = query.one("name")?,
         // No image is deprecated, and each ISO has an architecture.
-        Mapping::Subset => drop(
+        Mapping::Subset if collection.source == "images" => drop(
             ["include_deprecated", "include_architecture_wildcard"].map(|name| query.all(name)),
         ),
+        Mapping::Subset => {}
         Mapping::Derived => {
-            let selector =
-                std::mem::take(&mut filter.label_selector).parse::<drover_types::LabelSelector>();
+            let selector = filter.label_selector.parse::<drover_types::LabelSelector>();
             let selector = selector.map_err(|why| {
                 Error::invalid("label_selector", &format!("expected {}", why.accepted))
             })?;
-            is_selected = selector.matches(&Labels::new());
+            matches_unlabelled = selector.matches(&Labels::new());
         }
     }
     if collection.mapping == Mapping::Same && query.is_empty() {
@@ -57,6 +58,10 @@ pub(super) async fn list(api: &Api, collection: &Collection, mut query: Query) -
     }
     let selection = Selection::read(collection, paging, query)?;
     let mut scan = collection.scan(api, filter).await?;
+    if collection.path == "primary_ips" && matches_unlabelled {
+        scan = scan.followed_by("domains");
+    }
+    let is_selected = matches_unlabelled || !collection.is_catalog();
     let mut recommendation = None;
     if collection.path == "datacenters" {
         let first = scan.next().await?.and_then(|page| collection.items(page).into_iter().next());
@@ -140,10 +145,14 @@ impl<'a> Selection<'a> {
         let outlines =
             Page { resources, related, price_list: page.price_list.clone(), ..Page::default() };
         let items = self.collection.items(&outlines).into_iter().map(|item| item.value());
+        let is_image = self.collection.source == "images";
         let accepted = items.filter(|item| {
-            self.filters
-                .iter()
-                .all(|(name, accepted)| accepted.iter().any(|text| item[name] == *text))
+            self.filters.iter().all(|(name, accepted)| {
+                accepted.iter().any(|text| match item[name].as_str() {
+                    Some(own) if is_image && *name == "name" => images::is_named(own, text),
+                    _ => item[name] == *text,
+                })
+            })
         });
         let key = |item: Value| {
             let values = self.orders.iter().map(|(key, _)| item[key].clone());

@@ -27,6 +27,7 @@ mod list;
 mod metrics;
 mod networks;
 mod placement_groups;
+mod primary_ips;
 mod resource;
 mod scan;
 mod server_actions;
@@ -86,7 +87,7 @@ async fn route(api: &Api, request: Request) -> Result<Option<Json>> {
     let (head, body) = request.into_parts();
     let path = head.uri.path().trim_start_matches(PREFIX).split('/');
     let path: Vec<_> = path.filter(|part| !part.is_empty()).collect();
-    let query = Query::new(head.uri.query());
+    let mut query = Query::new(head.uri.query());
     let (first, rest) = path.split_first().ok_or_else(Error::unknown_path)?;
     if (&head.method, &path[..]) == (&Method::GET, &["pricing"]) {
         return catalog::pricing(api, query).await.map(Some);
@@ -95,10 +96,12 @@ async fn route(api: &Api, request: Request) -> Result<Option<Json>> {
     if head.method == Method::GET {
         return read(api, collection, rest, query).await.map(Some);
     }
+    // Pacemaker's fence agent adds a page to every request.
+    drop(["page", "per_page"].map(|name| query.all(name)));
     query.finish()?;
     // This checks the token before the body is read.
     let tenant = api.tenant().await?;
-    if let Some(why) = collection.unsupported.filter(|_| rest.last() != Some(&"change_dns_ptr")) {
+    if let Some(why) = collection.unsupported {
         return Err(Error::unsupported(why));
     }
     let body = Body::read(body).await?;
@@ -116,6 +119,10 @@ async fn read(api: &Api, collection: &Collection, path: &[&str], query: Query) -
         }
         (_, ["actions", id]) => Collection::at("actions")?.get(api, id, query).await,
         (_, [id]) => collection.get(api, id, query).await,
+        ("primary_ips", [id, "actions"]) => {
+            let number = primary_ips::Found::by_id(api, id).await?.subject().number;
+            actions::list(api, Some((collection, Some(number))), query).await
+        }
         (_, [id, "actions"]) => {
             let number = api.find(collection.path, &Key::in_path(id)).await?.number;
             actions::list(api, Some((collection, Some(number))), query).await
@@ -137,14 +144,23 @@ async fn change(
             ("POST", "volumes") => volumes::create(api, tenant, body.parse()?).await?,
             ("POST", "networks") => networks::create(api, tenant, body.parse()?).await?,
             ("POST", "floating_ips") => addresses::create(api, tenant, body.parse()?).await?,
+            ("POST", "primary_ips") => primary_ips::create(api, tenant, body.parse()?).await?,
             ("POST", "firewalls") => firewalls::create(api, body.parse()?).await?,
             ("POST", "placement_groups") => placement_groups::create(api, body.parse()?).await?,
             ("POST", "ssh_keys") => ssh_keys::create(api, body.parse()?).await?,
             _ => return Err(Error::unknown_path()),
         }));
     };
-    if (verb, collection.path) == (&Method::POST, "primary_ips") {
-        return addresses::set_primary_name(api, id, body.without_id(id).parse()?).await.map(Some);
+    if collection.path == "primary_ips" {
+        let (found, body) = (&primary_ips::Found::by_id(api, id).await?, body.without_id(id));
+        return match (verb.as_str(), path) {
+            ("PUT", []) => primary_ips::update(api, tenant, found, body.parse()?).await.map(Some),
+            ("DELETE", []) => primary_ips::delete(api, tenant, found).await.map(|()| None),
+            ("POST", ["actions", action]) => {
+                primary_ips::run(api, tenant, found, action, body).await.map(Some)
+            }
+            _ => Err(Error::unknown_path()),
+        };
     }
     let resource = &api.find(collection.path, &Key::in_path(id)).await?;
     Ok(Some(match (verb.as_str(), collection.path, path) {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use drover_proto::v1::{
-    CreateNetworkRequest, DeleteNetworkRequest, Network, NetworkMode, Resource,
+    CreateNetworkRequest, DeleteNetworkRequest, Network, NetworkMode, Resource, Route,
     UpdateNetworkRequest,
 };
 use drover_types::{AddressRange, InterfaceAddress, Subnet};
@@ -21,7 +21,7 @@ use super::scan::Scan;
 use super::server_actions::Attachment;
 use super::{actions, server_actions};
 
-pub(super) const NO_ROUTES: &str = "networks have no router: add routes in the servers";
+pub(super) const NO_VSWITCH: &str = "this provider has no vSwitches";
 
 input! {
     Create {
@@ -29,11 +29,18 @@ input! {
         labels: Labels,
         ip_range: String,
         subnets: Vec<NewSubnet>,
-        routes: Vec<serde::de::IgnoredAny>,
+        routes: Vec<NewRoute>,
         expose_routes_to_vswitch: bool,
     }
     NewSubnet { r#type: String, ip_range: String, network_zone: String, gateway: String, vswitch_id: u64 }
+    NewRoute { destination: String, gateway: String }
     IpRange { ip_range: String }
+}
+
+impl From<NewRoute> for Route {
+    fn from(NewRoute { destination, gateway }: NewRoute) -> Self {
+        Self { destination, gateway }
+    }
 }
 
 fn parse(text: &str) -> Result<Subnet> {
@@ -85,6 +92,10 @@ pub(super) fn render(page: &Page) -> Vec<Json> {
                 vswitch_id: NULL,
             }
         });
+        let routes = network
+            .routes
+            .iter()
+            .map(|route| object! {destination: route.destination, gateway: route.gateway});
         object! {
             id: resource.number,
             name: metadata.display_name,
@@ -94,7 +105,7 @@ pub(super) fn render(page: &Page) -> Vec<Json> {
             ip_range: if network.subnet.is_empty() { &network.ipv6_subnet } else { &network.subnet },
             subnets: Vec::from_iter(subnets),
             servers: ids(resource, "domains/"),
-            routes: EMPTY,
+            routes: Vec::from_iter(routes),
             load_balancers: EMPTY,
             expose_routes_to_vswitch: false,
         }
@@ -111,7 +122,7 @@ fn new_range(network: &Network, given: &NewSubnet) -> Result<String> {
         "network_zone",
         &format!("expected {NETWORK_ZONE}, the only zone"),
     )?;
-    check(given.gateway.is_empty(), "gateway", NO_ROUTES)?;
+    check(given.gateway.is_empty(), "gateway", "it cannot be chosen: add a route instead")?;
     let (all, others) = (parse(&network.subnet)?, subnets(network));
     let is_free = |new: &Subnet| {
         all.overlaps(*new)
@@ -162,8 +173,7 @@ pub(super) async fn choose_address(
 }
 
 pub(super) async fn create(api: &Api, tenant: &str, given: Create) -> Result<Json> {
-    check(given.routes.is_empty(), "routes", NO_ROUTES)?;
-    check(!given.expose_routes_to_vswitch, "expose_routes_to_vswitch", NO_ROUTES)?;
+    check(!given.expose_routes_to_vswitch, "expose_routes_to_vswitch", NO_VSWITCH)?;
     check(given.subnets.len() <= 50, "subnets", "expected at most 50")?;
     let (name, [gateway, _]) = (new_name("networks", tenant), hosts(parse(&given.ip_range)?));
     let mut network = Network {
@@ -174,6 +184,7 @@ pub(super) async fn create(api: &Api, tenant: &str, given: Create) -> Result<Jso
         reserved: vec![gateway],
         // For an interface that is added after the first boot.
         dhcp: true,
+        routes: given.routes.into_iter().map(Route::from).collect(),
         ..Network::default()
     };
     for subnet in &given.subnets {
@@ -204,11 +215,32 @@ pub(super) async fn run(api: &Api, resource: &Resource, action: &str, body: Body
             }
             request.remove_ranges.push(hosts(subnet).join("-"));
         }
-        "add_route" | "delete_route" => return Err(Error::unsupported(NO_ROUTES)),
+        "add_route" => {
+            request.update_mask = mask(["routes"]);
+            request.network.as_mut().unwrap().routes =
+                [network(resource).routes.clone(), vec![body.parse::<NewRoute>()?.into()]].concat(); // TEMP1
+        }
+        "delete_route" => {
+            let route: Route = body.parse::<NewRoute>()?.into();
+            if !network(resource).routes.contains(&route) {
+                return Err(Error::missing("route", &route.destination));
+            }
+            request.update_mask = mask(["routes"]);
+            request.network.as_mut().unwrap().routes =
+                network(resource).routes.iter().filter(|it| **it != route).cloned().collect(); // TEMP2
+        }
         "change_ip_range" => {
-            return Err(Error::unsupported(
-                "a network's range cannot be changed: create another network",
-            ));
+            let subnet = body.parse::<IpRange>()?.ip_range;
+            let ([gateway, _], mut reserved) =
+                (hosts(parse(&subnet)?), network(resource).reserved.clone());
+            reserved.push(gateway);
+            request.network = Some(Network {
+                name: resource.name.clone(),
+                subnet,
+                reserved,
+                ..Network::default()
+            });
+            request.update_mask = mask(["subnet", "reserved"]);
         }
         _ => return Err(Error::unknown_path()),
     }

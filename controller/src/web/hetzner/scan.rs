@@ -16,6 +16,8 @@ const PAGE_SIZE_MAX: u32 = 1000;
 pub(super) struct Scan<'a> {
     api: &'a Api,
     collection: &'a str,
+    /// A collection that is read afterwards, without the filter, and whether that has begun.
+    second: Option<(&'a str, bool)>,
     filter: ListResourcesRequest,
     /// The positions to read; `None` for all.
     range: Option<Range<u32>>,
@@ -31,6 +33,7 @@ impl<'a> Scan<'a> {
         Self {
             api,
             collection,
+            second: None,
             filter,
             range: None,
             next: Some(0),
@@ -52,7 +55,12 @@ impl<'a> Scan<'a> {
         Self { next: Some(range.start), range: Some(range), ..self }
     }
 
+    pub(super) fn followed_by(self, collection: &'a str) -> Self {
+        Self { second: Some((collection, false)), ..self }
+    }
+
     pub(super) fn rewind(&mut self) {
+        self.second = self.second.map(|(collection, _)| (collection, false));
         self.next = Some(self.range.as_ref().map_or(0, |range| range.start));
     }
 
@@ -63,6 +71,9 @@ impl<'a> Scan<'a> {
 
     /// The page's resources are dropped before the next ones are read.
     pub(super) async fn next(&mut self) -> Result<Option<&mut Page>> {
+        if let (None, Some((_, has_begun @ false))) = (self.next, &mut self.second) {
+            (self.next, *has_begun) = (Some(0), true);
+        }
         let Some(skip) = self.next.take() else { return Ok(None) };
         if self.is_whole {
             return Ok(Some(&mut self.page));
@@ -70,8 +81,12 @@ impl<'a> Scan<'a> {
         let end = self.range.as_ref().map_or(u32::MAX, |range| range.end);
         let page_size = (end - skip).clamp(1, PAGE_SIZE_MAX);
         self.page = Page::default();
-        let request = ListResourcesRequest { skip, page_size, ..self.filter.clone() };
-        self.page = self.api.page(self.collection, request).await?;
+        let (collection, filter) = match self.second {
+            Some((collection, true)) => (collection, ListResourcesRequest::default()),
+            _ => (self.collection, self.filter.clone()),
+        };
+        self.page =
+            self.api.page(collection, ListResourcesRequest { skip, page_size, ..filter }).await?;
         if self.range.is_none() {
             let message = format!(
                 "at most {RESOURCES_MAX} resources can be sorted or filtered: select fewer"
@@ -80,7 +95,7 @@ impl<'a> Scan<'a> {
         }
         let next = skip.saturating_add(self.page.resources.len() as u32);
         self.next = Some(next).filter(|next| *next > skip && *next < end.min(self.total()));
-        self.is_whole = skip == 0 && self.next.is_none();
+        self.is_whole = skip == 0 && self.next.is_none() && self.second.is_none();
         Ok(Some(&mut self.page))
     }
 

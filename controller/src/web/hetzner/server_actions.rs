@@ -4,8 +4,8 @@ use drover_proto::v1::{
     AddInterfaceRequest, ChangePlanRequest, CloudInit, DeleteDomainRequest, EjectMediumRequest,
     EndRescueRequest, EnterRescueRequest, EnterRescueResponse, InsertMediumRequest,
     NetworkInterface, ReinstallDomainRequest, RemoveInterfaceRequest, Resource,
-    RestartDomainRequest, SetGuestPasswordRequest, SetPlacementGroupRequest, StartDomainRequest,
-    StopDomainRequest,
+    RestartDomainRequest, SetAliasAddressesRequest, SetGuestPasswordRequest,
+    SetPlacementGroupRequest, SetScheduledBackupsRequest, StartDomainRequest, StopDomainRequest,
 };
 
 use super::api::{Api, Command};
@@ -29,6 +29,7 @@ input! {
     Group { placement_group: Key }
     Attachment { network: Key, ip: Option<String>, alias_ips: Vec<String>, ip_range: Option<String> }
     Aliases { network: Key, alias_ips: Vec<String> }
+    Backups { backup_window: String }
     Detachment { network: Key }
 }
 
@@ -62,9 +63,10 @@ pub(super) async fn run(api: &Api, server: &Resource, action: &str, body: Body) 
         "change_type" => {
             let ChangeType { server_type, upgrade_disk } = body.parse()?;
             let plan = api.find("server_types", &server_type).await?.name;
-            let request =
-                ChangePlanRequest { name, plan, keep_disk: !upgrade_disk, ..Default::default() };
-            change_type(api, server, request).await
+            // Clients power a server off for this action, and expect it to run afterwards.
+            let (keep_disk, start) = (!upgrade_disk, status(server) == "off");
+            let request = ChangePlanRequest { name, plan, keep_disk, start, ..Default::default() };
+            api.act(Command::on(server, "change_server_type"), request).await
         }
         "attach_iso" => {
             let image = api.find("isos", &body.parse::<Iso>()?.iso).await?.name;
@@ -86,18 +88,20 @@ pub(super) async fn run(api: &Api, server: &Resource, action: &str, body: Body) 
         }
         "change_alias_ips" => {
             let Aliases { network, alias_ips } = body.parse()?;
-            let has = interface(server, &api.find("networks", &network).await?)?
-                .addresses
-                .get(1..)
-                .unwrap_or_default();
-            let is_same =
-                has.len() == alias_ips.len() && has.iter().all(|own| alias_ips.contains(own));
-            check(
-                is_same,
-                "alias_ips",
-                "they cannot be changed: detach the network, and attach it with the new ones",
-            )?;
-            api.confirm(command).await
+            let network =
+                interface(server, &api.find("networks", &network).await?)?.network.clone();
+            let request = SetAliasAddressesRequest {
+                name,
+                network,
+                addresses: alias_ips,
+                ..Default::default()
+            };
+            api.act(command, request).await
+        }
+        "enable_backup" => {
+            let window = body.parse::<Backups>()?.backup_window;
+            check(window.is_empty(), "backup_window", "the provider chooses it: omit this field")?;
+            without_arguments(api, server, action).await
         }
         _ => {
             body.expect_empty()?;
@@ -158,25 +162,16 @@ async fn without_arguments(api: &Api, server: &Resource, action: &str) -> Result
         }
         "enable_backup" if backup_window(server).is_some() => api.confirm(command).await,
         "disable_backup" if backup_window(server).is_none() => api.confirm(command).await,
-        "enable_backup" | "disable_backup" => Err(Error::unsupported(
-            "scheduled backups are a part of the server type: change the type",
-        )),
+        "enable_backup" | "disable_backup" => {
+            let enabled = action == "enable_backup";
+            api.act(command, SetScheduledBackupsRequest { name, enabled, ..Default::default() })
+                .await
+        }
         "request_console" => {
             Err(Error::unsupported("the console is available only in the provider's web UI"))
         }
         _ => Err(Error::unknown_path()),
     }
-}
-
-/// Clients power a server off for this action, and expect it to run afterwards.
-async fn change_type(api: &Api, server: &Resource, request: ChangePlanRequest) -> Result<Resource> {
-    let command = Command::on(server, "change_server_type");
-    let change = api.act(command, request).await?;
-    if status(server) != "off" {
-        return Ok(change);
-    }
-    api.finish(&change).await?;
-    api.act(command, StartDomainRequest { name: server.name.clone(), ..Default::default() }).await
 }
 
 fn keys_of(server: &Resource) -> &[String] {

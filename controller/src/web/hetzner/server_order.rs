@@ -1,15 +1,15 @@
 //! Creates a server, which is an order.
 
-use drover_proto::v1::{CloudInit, DeleteDomainRequest, OrderDomainRequest, Resource};
+use drover_proto::v1::{CloudInit, OrderDomainRequest, Resource};
 
 use super::api::{Api, Command};
-use super::catalog::{DATACENTER_SUFFIX, find_location};
+use super::catalog::find_place;
 use super::collections::show;
 use super::error::Result;
 use super::input::{Key, Labels, check};
-use super::json::Json;
-use super::resource::{self, named, operation, ssh_key, volume};
-use super::{actions, addresses, volumes};
+use super::json::{EMPTY, Json};
+use super::resource::{self, named, non_empty, operation, ssh_key};
+use super::{actions, primary_ips, volumes};
 use crate::api::handlers::password_hash::generate_password;
 
 input! {
@@ -35,56 +35,31 @@ input! {
 }
 
 pub(super) async fn create(api: &Api, given: Create) -> Result<Json> {
-    let volumes = api.find_all("volumes", &given.volumes).await?;
-    let mut order = order(api, given).await?;
-    for item in &volumes {
-        if order.location.is_empty() {
-            order.location.clone_from(&item.location);
-        }
-        let is_free = volume(item).domain.is_empty() && item.location == order.location;
-        check(
-            is_free,
-            "volumes",
-            "expected volumes that are not attached, in the server's location",
-        )?;
-    }
+    let order = order(api, given).await?;
     let password = Some(order.root_password.clone()).filter(|password| !password.is_empty());
     let action = api.act(Command { name: "create_server", ..Command::default() }, order).await?;
-    let (name, mut next) = (&operation(&action).target, Vec::new());
-    for item in &volumes {
-        match volumes::attach(api, &item.name, name).await {
-            Ok(attachment) => next.push(actions::render_action(&attachment)),
-            // The client gets no id, and could not delete the server.
-            Err(error) => {
-                let request =
-                    DeleteDomainRequest { name: name.clone(), force: true, ..Default::default() };
-                drop(
-                    api.act(
-                        Command { name: "delete_server", subject: name, server: name },
-                        request,
-                    )
-                    .await,
-                );
-                return Err(error);
-            }
-        }
-    }
-    let response = show(api, name).await?.and("action", &actions::render_action(&action));
-    Ok(response.and("next_actions", &next).and("root_password", &password))
+    let response = show(api, &operation(&action).target).await?;
+    let response = response.and("action", &actions::render_action(&action));
+    Ok(response.and("next_actions", &EMPTY).and("root_password", &password))
 }
 
 async fn order(api: &Api, given: Create) -> Result<OrderDomainRequest> {
     let PublicNet { enable_ipv4, enable_ipv6, ipv4, ipv6 } = given.public_net;
     let metadata = named(given.name.clone(), given.labels)?;
-    check(ipv4.is_none() && ipv6.is_none(), "public_net", addresses::PRIMARY_IS_FIXED)?;
     check(!given.automount, "automount", volumes::NO_FILESYSTEM)?;
-    let location = find_location(api, given.location.as_ref(), "").await?;
-    let datacenter = find_location(api, given.datacenter.as_ref(), DATACENTER_SUFFIX).await?;
-    check(
-        location.is_empty() || datacenter.is_empty(),
-        "datacenter",
-        "expected a location or a data centre, not both",
-    )?;
+    let place = find_place(api, given.location.as_ref(), given.datacenter.as_ref()).await?;
+    let (volumes, mut addresses) = (api.find_all("volumes", &given.volumes).await?, Vec::new());
+    for (key, is_enabled, is_ipv6) in [(ipv4, enable_ipv4, false), (ipv6, enable_ipv6, true)] {
+        let Some(key) = key else { continue };
+        check(
+            is_enabled != Some(false),
+            "public_net",
+            "expected no primary IP of a disabled version",
+        )?;
+        addresses.push(primary_ips::for_order(api, &key, is_ipv6).await?);
+    }
+    let implied = volumes.iter().chain(&addresses).find_map(|item| non_empty(&item.location));
+    let location = non_empty(&place).or(implied).unwrap_or_default().to_owned();
     let names = |all: Vec<Resource>| Vec::from_iter(all.into_iter().map(|item| item.name));
     let firewalls: Vec<_> = given.firewalls.into_iter().map(|item| item.firewall).collect();
     let keys = api.find_all("ssh_keys", &given.ssh_keys).await?;
@@ -96,7 +71,9 @@ async fn order(api: &Api, given: Create) -> Result<OrderDomainRequest> {
         plan: server_type.name,
         root_password: new_password(!keys.is_empty(), &image)?,
         image: image.name,
-        location: location + &datacenter,
+        location,
+        volumes: names(volumes),
+        primary_addresses: names(addresses),
         cloud_init: Some(CloudInit {
             host_name: given.name,
             ssh_authorized_keys: keys

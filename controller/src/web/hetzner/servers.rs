@@ -2,19 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use drover_proto::v1::{DomainState, Plan, Resource};
+use drover_proto::v1::{DomainState, Plan, Resource, ResourceMetadata};
 
 use super::json::{EMPTY, Json, NULL, time};
 use super::resource::{GIB, Page, domain, ids, metadata, non_empty, plan, spec};
-use super::{addresses, catalog, images, placement_groups};
+use super::{catalog, images, placement_groups, primary_ips};
 
 pub(super) fn render(page: &Page) -> Vec<Json> {
     let embedded = page.related.iter().filter_map(|related| {
         let json = match related.name.split('/').next()? {
-            "plans" => {
-                let name = &metadata(related).display_name;
-                catalog::server_type(page, (related.number, name), plan(related))
-            }
+            "plans" => catalog::server_type(page, related, plan(related)),
             "images" => images::render_image(related),
             "placementGroups" => placement_groups::render_group(related),
             _ => return None,
@@ -37,6 +34,7 @@ pub(super) fn render(page: &Page) -> Vec<Json> {
 pub(super) fn status(server: &Resource) -> &'static str {
     use DomainState as S;
     match (domain(server).state(), domain(server).desired_power()) {
+        _ if server.lost => "unknown",
         (S::Pending, _) => "initializing",
         (S::Starting, _) => "starting",
         (S::Running, _) | (S::Migrating, drover_proto::v1::PowerState::Running) => "running",
@@ -78,8 +76,14 @@ fn render_server(
             disk_bytes,
             ..Plan::default()
         };
-        catalog::server_type(page, (1, "custom"), &plan)
+        let metadata =
+            Some(ResourceMetadata { display_name: "custom".into(), ..Default::default() });
+        catalog::server_type(page, &Resource { number: 1, metadata, ..Default::default() }, &plan)
     });
+    let contracted = sold.zip(server.contract_plan.as_ref());
+    let older = contracted.map(|((offer, _), own)| catalog::server_type(page, offer, own));
+    let mut floating_ips = ids(server, "floatingAddresses/");
+    floating_ips.retain(|id| primary_ips::rows_of(page, server).all(|row| row.number != *id));
     let private = spec.interfaces.iter().filter_map(|nic| {
         let network = server.references.iter().find(|other| other.name == nic.network)?;
         let (ip, aliases) = nic.addresses.split_first()?;
@@ -87,7 +91,7 @@ fn render_server(
     });
     let firewalls =
         ids(server, "sharedFirewalls/").into_iter().map(|id| object! {id: id, status: "applied"});
-    let [ipv4, ipv6] = addresses::primary(server).map(|address| address?.in_server());
+    let [ipv4, ipv6] = primary_ips::held(page, server).map(|address| address?.in_server());
     let system = spec
         .disks
         .first()
@@ -105,11 +109,11 @@ fn render_server(
         public_net: object! {
             ipv4: ipv4,
             ipv6: ipv6,
-            floating_ips: ids(server, "floatingAddresses/"),
+            floating_ips: floating_ips,
             firewalls: Vec::from_iter(firewalls),
         },
         private_net: Vec::from_iter(private),
-        server_type: sold.map(|(_, json)| json).or(custom.as_ref()),
+        server_type: older.as_ref().or(sold.map(|(_, json)| json)).or(custom.as_ref()),
         location: place[0],
         datacenter: place[1],
         image: system.map(|(_, json)| json),
@@ -118,7 +122,7 @@ fn render_server(
         rescue_enabled: !domain.rescue_image.is_empty(),
         locked: is_locked,
         backup_window: backup_window(server),
-        included_traffic: sold.map(|(sold, _)| plan(sold).traffic_bytes),
+        included_traffic: sold.map(|(sold, _)| server.contract_plan.as_ref().unwrap_or(plan(sold)).traffic_bytes),
         outgoing_traffic: NULL,
         ingoing_traffic: NULL,
         primary_disk_size: disk_bytes.div_ceil(GIB),

@@ -1,8 +1,8 @@
 //! Volumes.
 
 use drover_proto::v1::{
-    AttachVolumeRequest, CreateVolumeRequest, DeleteVolumeRequest, DetachVolumeRequest,
-    ResizeVolumeRequest, Resource, Volume, VolumeState,
+    AttachVolumeRequest, CreateVolumeRequest, DetachVolumeRequest, ResizeVolumeRequest, Resource,
+    Volume, VolumeState,
 };
 
 use super::api::{Api, Command};
@@ -32,10 +32,16 @@ input! {
 pub(super) fn render(page: &Page) -> Vec<Json> {
     let render_volume = |resource: &Resource| {
         let (volume, metadata) = (volume(resource), metadata(resource));
+        let status = match volume.state() {
+            _ if resource.lost => "unavailable",
+            VolumeState::Failed => "unavailable",
+            VolumeState::Creating => "creating",
+            _ => "available",
+        };
         object! {
             id: resource.number,
             name: metadata.display_name,
-            status: if volume.state() == VolumeState::Creating { "creating" } else { "available" },
+            status: status,
             created: time(resource.create_time),
             labels: metadata.labels,
             protection: object! {delete: metadata.delete_protection},
@@ -62,31 +68,19 @@ pub(super) async fn create(api: &Api, tenant: &str, given: Create) -> Result<Jso
             ..Volume::default()
         }),
         domain: server.clone(),
+        attach: !server.is_empty(),
         location: catalog::find_location(api, given.location.as_ref(), "").await?,
         metadata: named(given.name, given.labels)?,
         ..Default::default()
     };
-    let action =
-        api.act(Command { name: "create_volume", subject: "", server: &server }, request).await?;
-    let mut next = Vec::new();
-    if !server.is_empty() {
-        api.finish(&action).await?;
-        match attach(api, &name, &server).await {
-            Ok(attachment) => next.push(actions::render_action(&attachment)),
-            // The client gets no id, and could not delete the volume.
-            Err(error) => {
-                drop(api.change::<()>(DeleteVolumeRequest { name, ..Default::default() }).await);
-                return Err(error);
-            }
-        }
-    }
-    Ok(show(api, &name)
-        .await?
-        .and("action", &actions::render_action(&action))
-        .and("next_actions", &next))
+    let command = Command { name: "create_volume", subject: &server, server: &server };
+    let action = actions::render_action(&api.act(command, request).await?);
+    // Clients expect the attachment here. It is a part of the same operation.
+    let next = Vec::from_iter((!server.is_empty()).then_some(&action));
+    Ok(show(api, &name).await?.and("action", &action).and("next_actions", &next))
 }
 
-pub(super) async fn attach(api: &Api, subject: &str, server: &str) -> Result<Resource> {
+async fn attach(api: &Api, subject: &str, server: &str) -> Result<Resource> {
     let request = AttachVolumeRequest {
         name: subject.to_owned(),
         domain: server.to_owned(),
