@@ -8,6 +8,7 @@ use drover_agent::state::records::AgentDirs;
 use drover_identity::Dialer;
 use drover_proto::agent::v1::agent_service_server::AgentServiceServer;
 use drover_proto::agent::v1::history_service_server::HistoryServiceServer;
+use drover_test_skip::{Requirement, skip};
 use drover_types::MachineVersion;
 use tokio::process::Command;
 use tonic::service::Routes;
@@ -16,6 +17,8 @@ use tonic::transport::server::TcpIncoming;
 
 use super::*;
 use crate::images::Receiver;
+
+const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../e2e/clients/hetzner");
 
 /// Returns the address.
 fn serve(routes: Routes) -> String {
@@ -34,7 +37,7 @@ fn serve_agent(state: &Path) -> String {
     serve(routes.add_service(HistoryServiceServer::new(history)))
 }
 
-/// Runs a script against three nodes. Migrations do not finish while it has a file called `hold`.
+/// Runs a script against three simulated nodes. Migrations do not finish while it has a file called `hold`.
 async fn run(script: &str, controller_count: u64) {
     let controllers = Controllers::start(controller_count).await;
     let leader = controllers.leader().await;
@@ -52,8 +55,7 @@ async fn run(script: &str, controller_count: u64) {
     admin.until("pools", |answer| items(&answer["pools"]).len() == 3).await;
     let policy = json!({"policy": {"machineVersion": MachineVersion::LATEST.number()}});
     admin.ok("PUT cluster/policy", policy).await;
-    let mut command =
-        Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../e2e/clients/hetzner/isolated"));
+    let mut command = Command::new(format!("{SCRIPTS}/isolated"));
     // A follower, if there is one.
     let address = controllers.web_address(leader % controller_count + 1);
     command.env("DROVER_URL", format!("http://{address}"));
@@ -66,28 +68,53 @@ async fn run(script: &str, controller_count: u64) {
     assert!(child.wait().await.unwrap().success(), "{script} has failed");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// Runs a script against the built controller and three real agents.
+async fn run_with_agents(script: &str) {
+    let programs = Path::new(env!("CARGO_BIN_EXE_drover-controller")).parent().unwrap();
+    assert!(programs.join("drover-agent").exists(), "drover-agent is missing: run make build");
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = Command::new(format!("{SCRIPTS}/with-agents"));
+    command.arg(programs).arg(stand_in_vmm::install(dir.path())).arg(script).current_dir(&dir);
+    assert!(command.kill_on_drop(true).status().await.unwrap().success(), "{script} has failed");
+}
+
+#[tokio::test]
 #[ignore = "needs root and e2e/clients/hetzner/setup"]
 async fn each_hcloud_command_works_or_is_refused() {
-    run("commands.py", 1).await;
+    run_with_agents("commands.py").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 #[ignore = "needs root and e2e/clients/hetzner/setup"]
 async fn the_python_library_works() {
-    run("library.py", 1).await;
+    run_with_agents("library.py").await;
+}
+
+#[tokio::test]
+#[ignore = "needs root and e2e/clients/hetzner/setup"]
+async fn terraforms_calls_leave_no_drift() {
+    run_with_agents("terraform.py").await;
+}
+
+#[tokio::test]
+#[ignore = "needs root and e2e/clients/hetzner/setup"]
+async fn packer_builds_an_image() {
+    if !Path::new("/usr/bin/packer").exists() {
+        return skip(Requirement::Packer);
+    }
+    run_with_agents("packer.py").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and e2e/clients/hetzner/setup"]
-async fn terraforms_calls_leave_no_drift() {
-    run("terraform.py", 1).await;
+async fn a_reset_interrupts_a_migration_and_other_changes_wait() {
+    run("migration.py", 1).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 #[ignore = "needs root and e2e/clients/hetzner/setup ansible; scripts/test-long runs it"]
 async fn ansible_modules_are_idempotent() {
-    run("modules.py", 1).await;
+    run_with_agents("modules.py").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -87,13 +87,17 @@ def test_power_and_size() -> None:
         show server web .Status => running
         server shutdown web
         show server web .Status => off
+        server enable-backup web
+        show server web .BackupWindow => ^01-06$
+        server disable-backup web
+        show server web .BackupWindow => ^$
         server change-type web s2 --keep-disk
         server list -o columns=type,status => s2 +running
         server change-type web s1 !> stop the server first
         server metrics web --type cpu -o json => time_series.*cpu
         server metrics web --type network => [Mm]etric
         server disable-backup web
-        server enable-backup web !> part of the server type
+        server enable-backup web !> plan
         server request-console web !> web UI
         server poweroff web
         show server web .Status => off"""
@@ -126,6 +130,7 @@ def test_keys_rescue_and_images() -> None:
     lines = f"""
         server rebuild web --image {image}
         show server web .Image.Description => golden
+        show image {image} .CreatedFrom.Name => ^web$
         server rebuild web --image debian
         show server web .Status => running"""
     session(customer, lines)
@@ -171,11 +176,21 @@ def test_networks() -> None:
         server detach-from-network web --network net
         server attach-to-network web --network net --ip 10.1.1.7 --alias-ips 10.1.1.6
         server describe web => 10.1.1.7.*10.1.1.6
-        server change-alias-ips web --network net --alias-ips 10.1.1.6
-        server change-alias-ips web --network net --clear !> detach the network
-        network add-route net --destination 10.2.0.0/24 --gateway 10.1.1.7 !> no router
-        network remove-route net --destination 10.2.0.0/24 --gateway 10.1.1.7 !> no router
-        network change-ip-range net --ip-range 10.0.0.0/8 !> cannot be changed"""
+        server change-alias-ips web --network net --alias-ips 10.1.1.6,10.1.1.5
+        server describe web => 10.1.1.7.*10.1.1.6.*10.1.1.5
+        server change-alias-ips web --network net --alias-ips 192.0.2.1 !> alias_ips
+        server change-alias-ips web --network net --clear
+        server describe web => ^(?!.*10.1.1.6)
+        network add-route net --destination 0.0.0.0/0 --gateway 10.1.1.7
+        network add-route net --destination 10.2.0.0/24 --gateway 192.0.2.1 !> routes
+        network describe net => 0.0.0.0/0.*10.1.1.7
+        {CREATE} inner --network net --without-ipv4 --without-ipv6 => ^(?!.*IPv[46]).*10.1.1.1
+        server delete inner
+        network remove-route net --destination 0.0.0.0/0 --gateway 10.1.1.7
+        network remove-route net --destination 0.0.0.0/0 --gateway 10.1.1.7 !> not_found
+        network change-ip-range net --ip-range 10.1.0.0/17 !> invalid_input
+        network change-ip-range net --ip-range 10.0.0.0/8
+        show network net .IPRange => 10.0.0.0/8"""
     session(customer, lines)
     manage_and_delete(customer, "network", "net")
     session(customer, "show server web len .PrivateNet => 0")
@@ -213,12 +228,6 @@ def test_addresses() -> None:
         primary-ip set-rdns web-ipv4 --ip {ipv4} --hostname four.example.org
         primary-ip describe web-ipv6 => six.example.org
         primary-ip list => four.example.org
-        primary-ip create --name p --type ipv4 --assignee-id 1 !> use a floating IP
-        primary-ip assign web-ipv4 --server web !> use a floating IP
-        primary-ip unassign web-ipv4 !> use a floating IP
-        primary-ip update web-ipv4 --name p !> use a floating IP
-        primary-ip enable-protection web-ipv4 !> use a floating IP
-        primary-ip delete web-ipv4 !> use a floating IP
         floating-ip assign vip web
         floating-ip set-rdns vip --hostname vip.example.org
         floating-ip list => web +vip.example.org
@@ -233,6 +242,34 @@ def test_addresses() -> None:
         primary-ip describe bridged-ipv6 => 2001:db8:1::"""
     session(customer, lines)
     manage_and_delete(customer, "floating-ip", "vip")
+
+
+def test_primary_ips() -> None:
+    customer = Customer()
+    ipv4 = session(customer, f"{CREATE} old\nserver ip old")
+    lines = f"""
+        primary-ip unassign old-ipv4 !> server_not_stopped
+        server poweroff old
+        primary-ip unassign old-ipv4
+        primary-ip update old-ipv4 --name kept --auto-delete=false
+        primary-ip delete old-ipv6
+        primary-ip create --name six --type ipv6 --datacenter fra-dc1
+        primary-ip assign six --server old
+        server poweron old
+        server describe old => No Primary IPv4.*2001:db8:
+        server delete old
+        {CREATE} new --primary-ipv4 kept --primary-ipv6 six => IPv4: {ipv4}\\s
+        primary-ip enable-protection kept
+        primary-ip delete kept !> \\(protected
+        primary-ip disable-protection kept
+        primary-ip add-label kept env=test
+        primary-ip list --selector env -o noheader -o columns=name => ^kept$
+        floating-ip list -o noheader => ^$
+        server delete new
+        primary-ip delete kept
+        primary-ip delete six"""
+    session(customer, lines)
+    customer.expect_empty()
 
 
 run_tests(globals())

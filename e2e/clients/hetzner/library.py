@@ -1,14 +1,13 @@
 """The Python library `hcloud`: its models, lists, errors, and the separation of tenants."""
 
 import time
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from typing import Any
 
 import hcloud
 import requests
-from provider import ANYWHERE, ENDPOINT, ORDER, SSH_RULE, Customer, admin, expect, new_key, run_tests
+from provider import ANYWHERE, ENDPOINT, ISO, MIB, ORDER, SSH_RULE, Customer, add_plan, admin, expect, new_key, run_tests
 
 UNLIMITED = 10_000
 SUBNET = {"type": "cloud", "network_zone": "eu-central", "ip_range": "10.1.0.0/24"}
@@ -36,6 +35,7 @@ def one_of_each(customer: Customer) -> dict[str, int]:
         "networks": {"ip_range": "10.1.0.0/16", "subnets": [SUBNET]},
         "firewalls": {},
         "floating_ips": {"type": "ipv4", "home_location": "fra"},
+        "primary_ips": {"type": "ipv4", "location": "fra"},
         "placement_groups": {"type": "spread"},
         "ssh_keys": {"public_key": new_key()},
     }
@@ -71,13 +71,108 @@ def test_models_refer_to_each_other() -> None:
     now = datetime.now(UTC)
     assert "cpu" in server.get_metrics(["cpu", "disk"], now - timedelta(hours=1), now, 60).metrics.time_series
     expect(server.get_actions(status=["success"], sort=["started"])[0].command, "create_server")
-    expect([action.command for action in client.volumes.actions.get_all()], ["create_volume", "attach_volume"])
+    expect([action.command for action in client.volumes.actions.get_all()], ["create_volume"])
     expect(client.isos.get_by_name("installer").type, "public")
-    expect(client.request("GET", "/pricing")["pricing"]["volume"]["price_per_gb_month"]["net"], "0.05")
+    prices = client.request("GET", "/pricing")["pricing"]
+    expect((prices["volume"]["price_per_gb_month"]["net"], prices["server_backup"]["percentage"]), ("0.05", "20.00"))
     for absent in [client.load_balancers, client.certificates, client.zones, client.storage_boxes]:
         expect(absent.get_all(), [])
     server.delete().wait_until_finished()
     expect([client.volumes.get_by_name("data").server, client.floating_ips.get_all()[0].server], [None, None])
+
+
+def test_primary_ips_keep_their_ids_and_outlive_their_server() -> None:
+    customer = Customer(UNLIMITED)
+    addresses = customer.client.primary_ips
+    server = f"servers/{customer.create('servers', name='web', **ORDER)}"
+    public, listed = customer.get(server)["public_net"], customer.get("primary_ips?sort=id")
+    paths = [f"primary_ips/{public[kind]['id']}" for kind in ["ipv4", "ipv6"]]
+    refused(customer, "invalid_input", f"PUT {paths[0]}", labels={"": "x"})
+    refused(customer, "server_not_stopped", f"POST {paths[0]}/actions/unassign")
+    # Each address gets its row once, whichever request is first.
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda path: customer.call(f"PUT {path}", auto_delete=False), paths * 2))
+    expect(customer.get(server)["public_net"], public)
+    kept = [it | {"auto_delete": False, "created": None, "datacenter": None} for it in listed]
+    expect([it | {"created": None, "datacenter": None} for it in customer.get("primary_ips?sort=id")], kept)
+    expect(customer.get("floating_ips"), [])
+    refused(customer, "not_found", f"DELETE floating_ips/{public['ipv4']['id']}")
+    customer.call(f"POST {paths[1]}/actions/change_dns_ptr", ip=public["ipv6"]["ip"][:-3] + "1", dns_ptr="six.example.org")
+    customer.call(f"POST {server}/actions/change_dns_ptr", ip=public["ipv4"]["ip"], dns_ptr="four.example.org")
+    expect([customer.get(path)["dns_ptr"][0]["dns_ptr"] for path in paths], ["four.example.org", "six.example.org"])
+    public, order = customer.get(server)["public_net"], {kind: public[kind]["id"] for kind in ["ipv4", "ipv6"]}
+    expect(public["ipv6"]["dns_ptr"][0]["dns_ptr"], "six.example.org")
+    refused(customer, "primary_ip_assigned", "POST servers", name="new", **ORDER, public_net=order)
+    customer.call(f"DELETE {server}")
+    expect([customer.get(path)["assignee_id"] for path in paths], [None, None])
+    refused(customer, "primary_ip_version_mismatch", "POST servers", name="new", **ORDER, public_net={"ipv4": order["ipv6"]})
+    # The reused name also gives new automatic addresses the names of the kept ones.
+    customer.create("servers", name="web", **ORDER)
+    automatic = next(it for it in addresses.get_all() if it.assignee_id)
+    automatic.update(labels={"a": "b"})
+    expect([it.id for it in addresses.get_all(label_selector="a")], [automatic.id])
+    addresses.max_per_page = 1
+    expect([len({it.id for it in addresses.get_all(label_selector=text)}) for text in ["", "!a"]], [4, 3])
+    second = customer.create("servers", name="new", **ORDER, public_net=order)
+    expect(customer.get(f"servers/{second}")["public_net"], public)
+    addresses.get_by_id(order["ipv4"]).change_protection(delete=False).wait_until_finished()
+    expect({it.resources[0]["type"] for it in addresses.actions.get_all()}, {"primary_ip"})
+    for path in paths:
+        customer.call(f"PUT {path}", auto_delete=True)
+    for item in customer.get("servers"):
+        customer.call(f"DELETE servers/{item['id']}")
+    customer.expect_empty()
+
+
+def test_sixteen_volumes_and_a_refused_order_costs_nothing() -> None:
+    customer = Customer(UNLIMITED)
+    volumes = [customer.create("volumes", name=f"v{number}", size=1, location="fra") for number in range(17)]
+    refused(customer, "invalid_input", "POST servers", name="web", **ORDER, volumes=volumes)
+    expect({it["item"] for it in admin(f"GET {customer.name}/statement")["lines"]}, {"CHARGE_ITEM_VOLUME"})
+    server = customer.create("servers", name="web", **ORDER, volumes=volumes[:15])
+    customer.call(f"POST volumes/{volumes[15]}/actions/attach", server=server)
+    expect(sorted(customer.get(f"servers/{server}")["volumes"]), sorted(volumes[:16]))
+    refused(customer, "resource_limit_exceeded", f"POST volumes/{volumes[16]}/actions/attach", server=server)
+    refused(customer, "resource_limit_exceeded", "POST volumes", name="more", size=1, server=server)
+    expect(len(customer.get("volumes")), 17)
+
+
+def test_an_image_is_listed_before_it_is_complete() -> None:
+    customer = Customer()
+    server = customer.create("servers", name="web", **ORDER, start_after_create=False)
+    created = customer.client.request("POST", f"/servers/{server}/actions/create_image")
+    image = created["image"]
+    expect((image["status"], created["action"]["status"]), ("creating", "running"))
+    expect(image["created_from"], {"id": server, "name": "web"})
+    customer.finish(created["action"])
+    expect(customer.get(f"images/{image['id']}")["status"], "available")
+
+
+def test_types_show_stock_and_servers_their_own_version() -> None:
+    customer = Customer()
+    add_plan("changing")
+    add_plan("huge", diskBytes=MIB << 22)
+    server = customer.create("servers", name="web", **{**ORDER, "server_type": "changing"})
+    add_plan("changing", "PUT plans/changing", vcpus=2, price={"hourly": "0.02"})
+    [[new], [huge]] = (customer.get(f"server_types?name={name}") for name in ["changing", "huge"])
+    own = customer.get(f"servers/{server}")["server_type"]
+    found = [(it["id"], it["cores"], it["prices"][0]["price_hourly"]["net"]) for it in [own, new]]
+    expect(found, [(new["id"], 1, "0.0065"), (new["id"], 2, "0.02")])
+    expect([it["locations"][0]["available"] for it in [own, new, huge]], [True, True, False])
+    types = customer.get("datacenters")[0]["server_types"]
+    expect([huge["id"] in types["supported"], huge["id"] in types["available"], new["id"] in types["available"]], [1, 0, 1])
+
+
+def test_an_image_is_found_by_hetzners_name() -> None:
+    customer = Customer()
+    admin("POST images/ubuntu-24-04:upload", b"another disk".ljust(MIB, b"\0"))
+    server = customer.create("servers", name="web", **{**ORDER, "image": "ubuntu-24.04"})
+    expect([it["name"] for it in customer.get("images?name=ubuntu-24.04")], ["ubuntu-24-04"])
+    admin("PATCH images/ubuntu-24-04", image={"details": {"title": "ubuntu-24.04"}}, updateMask="details.title")
+    expect(customer.get(f"servers/{server}")["image"]["name"], "ubuntu-24.04")
+    expect([it["name"] for it in customer.get("images?name=ubuntu-24-04")], ["ubuntu-24.04"])
+    # As Pacemaker's fence agent sends it.
+    customer.call(f"POST servers/{server}/actions/poweroff?page=1")
 
 
 def test_paging_sorting_and_selectors() -> None:
@@ -127,10 +222,12 @@ def test_error_codes() -> None:
 def test_a_refused_field_is_named_and_creates_nothing() -> None:
     customer = Customer(UNLIMITED)
     cases: list[tuple[str, Any, dict[str, object]]] = [
-        ("servers", ORDER, {"colour": "red", "automount": True, "public_net": {"ipv4": 1}, "name": "a\nb"}),
+        ("servers", ORDER, {"colour": "red", "automount": True, "public_net": {"ipv4": 1, "enable_ipv4": False}, "name": "a\nb"}),
         ("servers", ORDER, {"labels": {"": "x"}, "image": None, "user_data": "x" * 100_000}),
         ("volumes", {"size": 1, "location": "fra"}, {"format": "xfs", "size": 0, "name": "a\nb"}),
         ("networks", {"ip_range": "10.1.0.0/16"}, {"routes": [{}], "ip_range": "192.0.2.0/24", "name": ""}),
+        ("primary_ips", {"type": "ipv4", "location": "fra"}, {"type": "ipv5", "assignee_type": "lb", "name": ""}),
+        ("floating_ips", {"type": "ipv4"}, {"type": "ipv5"}),
         ("ssh_keys", {}, {"public_key": "text"}),
     ]
     for path, valid, fields in cases:
@@ -139,6 +236,7 @@ def test_a_refused_field_is_named_and_creates_nothing() -> None:
             expect(error.details["fields"][0]["name"], field)
     for field, value in {"port": "70000", "source_ips": None, "protocol": "icmp"}.items():
         refused(customer, "invalid_input", "POST firewalls", name="one", rules=[{**SSH_RULE, field: value}])
+    refused(customer, "invalid_input", "POST floating_ips", type="ipv4", home_location="nowhere")
     for query in ["page=-1", "per_page=x", "sort=colour", "colour=red", "label_selector=a in ("]:
         expect(refused(customer, "invalid_input", f"GET servers?{query}").message.split(":")[0], query.split("=")[0])
     customer.expect_empty()
@@ -179,6 +277,7 @@ def references(ids: dict[str, int]) -> list[tuple[str, str, dict[str, object]]]:
     )
     parts: list[Any] = [keys, image, group, {"firewalls": [{"firewall": ids["firewalls"]}]}]
     parts += [{path: [ids[path]]} for path in ["volumes", "networks"]]
+    parts.append({"public_net": {"ipv4": ids["primary_ips"]}})
     all_bodies: list[Any] = [
         *(("servers", "", {**ORDER, **part}) for part in parts),
         ("volumes", "", {"size": 1, **server}),
@@ -192,7 +291,8 @@ def references(ids: dict[str, int]) -> list[tuple[str, str, dict[str, object]]]:
         ("volumes", "attach", server),
         ("floating_ips", "assign", server),
         ("firewalls", "apply_to_resources", {"apply_to": targets}),
-        ("firewalls", "remove_from_resources", {"remove_from": targets}),
+        ("primary_ips", "", {"type": "ipv4", "assignee_id": ids["servers"]}),
+        ("primary_ips", "assign", {"assignee_id": ids["servers"]}),
     ]
     return all_bodies
 
@@ -203,7 +303,8 @@ OTHER_ACTIONS = {
     "volumes": "detach resize",
     "networks": "add_subnet delete_subnet add_route delete_route change_ip_range",
     "floating_ips": "unassign change_dns_ptr",
-    "firewalls": "set_rules",
+    "primary_ips": "unassign change_dns_ptr",
+    "firewalls": "set_rules remove_from_resources",
 }
 
 
@@ -211,11 +312,11 @@ def test_another_tenants_ids_are_not_found() -> None:
     owner, other = Customer(UNLIMITED), Customer(UNLIMITED)
     foreign = one_of_each(owner)
     other.expect_empty()
-    expect(other.get("actions") + other.get("primary_ips"), [])
+    expect(other.get("actions"), [])
     own, changeable = one_of_each(other), list(foreign)
-    admin(f"POST images/{owner.id}--cd:upload", b"ISO", owner.token)
-    address = owner.get("primary_ips")[0]
-    foreign |= {"primary_ips": address["id"], "isos": owner.get("isos?name=cd")[0]["id"]}
+    admin(f"POST images/{owner.id}--cd:upload", ISO, owner.token)
+    [address] = owner.get("primary_ips?name=one-ipv4")
+    foreign["isos"] = owner.get("isos?name=cd")[0]["id"]
     before = [owner.get(f"{path}/{number}") for path, number in foreign.items()]
 
     def missing(call: str, **body: object) -> None:
@@ -233,6 +334,8 @@ def test_another_tenants_ids_are_not_found() -> None:
             missing(f"POST {path}/{foreign[path]}/actions/{action}")
     missing(f"GET servers/{foreign['servers']}/metrics?type=cpu")
     missing(f"POST primary_ips/{address['id']}/actions/change_dns_ptr", ip=address["ip"], dns_ptr="example.org")
+    for verb in ["GET", "PUT", "DELETE"]:
+        missing(f"{verb} primary_ips/{address['id']}")
     for path, action, body in references(foreign):
         if action:
             missing(f"POST {path}/{own[path]}/actions/{action}", **body)
@@ -247,24 +350,6 @@ def test_another_tenants_ids_are_not_found() -> None:
         for prefix in ["", "servers/", f"servers/{own['servers']}/"]:
             missing(f"GET {prefix}actions/{number}")
     expect([owner.get(f"{path}/{number}") for path, number in foreign.items()], before)
-
-
-def test_a_reset_interrupts_a_migration_and_other_changes_wait() -> None:
-    customer = Customer()
-    server = f"servers/{customer.create('servers', name='web', **ORDER)}"
-    Path("hold").touch()
-    volume = f"volumes/{customer.create('volumes', name='data', size=1, server='web')}"
-    domain, before = customer.domain("web"), customer.get(server)
-    admin(f"POST {domain['name']}:migrate")
-    expect(customer.call(f"POST {server}/actions/reset")["action"]["status"], "success")
-    expect(customer.domain("web")["node"], domain["node"])
-    admin(f"POST {domain['name']}:migrate")
-    with ThreadPoolExecutor() as pool:
-        detach = pool.submit(customer.call, f"POST {volume}/actions/detach")
-        ended, during = wait([detach], timeout=1).done, customer.get(server)
-        Path("hold").unlink()
-    expect((detach.result()["action"]["status"], ended, during), ("success", set(), before))
-    assert customer.domain("web")["node"] != domain["node"]
 
 
 run_tests(globals())

@@ -1,5 +1,6 @@
 """The provider's side of the tests, through Drover's own REST API, and their common helpers."""
 
+import contextlib
 import os
 import subprocess
 import sys
@@ -18,11 +19,21 @@ if Path("/proc/net/route").read_text().count("\n") > 1 or "HETZNER_ENDPOINT" not
     sys.exit("run this script through e2e/clients/hetzner/isolated")
 
 ENDPOINT = os.environ["HCLOUD_ENDPOINT"]
+# The number of real agents, or 0 if the nodes are simulated.
+AGENTS = int(os.environ.get("DROVER_AGENTS", "0"))
 MIB = 1 << 20
 WAIT_S = 300
 ANYWHERE = ["0.0.0.0/0", "::/0"]
 SSH_RULE: dict[str, object] = {"direction": "in", "protocol": "tcp", "port": "22", "source_ips": ANYWHERE}
 ORDER = {"server_type": "s1", "image": "debian", "location": "fra"}
+# Simulated nodes recognise an ISO by its first bytes, and real ones by its volume descriptor.
+ISO = b"ISO".ljust(32768, b"\0") + b"\1CD001".ljust(32768, b"\0")
+# Nobody has the secret half.
+BACKUP_KEY = "drover-public-9a6a59bf7bfd6389159a2c7a45bae05b412837814c630591b632bbd4a886ab6e7300b2f5"
+OPTIONAL_BACKUPS = {
+    "backup": {"target": "backupTargets/nas", "interval": "86400s", "window": "01:00-06:00", "keepLast": 7},
+    "backupPrice": {"monthly": "0.798"},
+}
 
 
 def admin(call: str, data: bytes | None = None, secret: str = os.environ["DROVER_TOKEN"], /, **body: object) -> Any:
@@ -34,18 +45,27 @@ def admin(call: str, data: bytes | None = None, secret: str = os.environ["DROVER
     return response.json()
 
 
-def add_plan(name: str, **fields: object) -> None:
+def add_plan(name: str, call: str = "POST plans", /, **fields: object) -> None:
     plan = {"vcpus": 1, "memoryBytes": 32 * MIB, "diskBytes": 8 * MIB, "network": "networks/wan", "orderable": True}
     price = {"hourly": "0.0065", "monthly": "3.99"}
-    admin("POST plans", plan={"name": f"plans/{name}", "price": price, **plan, **fields})
+    admin(call, plan={"name": f"plans/{name}", "price": price, **plan, **fields})
 
 
 def set_prices() -> None:
     admin("PUT priceList", priceList={"currency": "EUR", "volume": {"hourly": "0.00007", "monthly": "0.05"}})
 
 
+def have_pools() -> bool:
+    with contextlib.suppress(AssertionError, requests.ConnectionError):
+        return len(admin("GET pools").get("pools", [])) == AGENTS
+    return False
+
+
 def open_shop() -> None:
-    """Completes the simulated cluster. Only the plan `shared` has no IPv6 prefix for each server."""
+    """Completes the cluster. Only the plan `shared` has no IPv6 prefix for each server."""
+    if AGENTS:
+        until(have_pools)
+        admin("POST images/debian:upload", b"disk".ljust(MIB, b"\0"))
     admin("POST locations", location={"name": "locations/fra", "displayName": "Frankfurt"})
     for node in admin("GET nodes")["nodes"]:
         admin(f"PATCH {node['name']}", node={"labels": {"location": "fra"}})
@@ -53,10 +73,13 @@ def open_shop() -> None:
     admin("POST networks", network={**routed, "subnet": "192.0.2.0/24", "ipv6Subnet": "2001:db8::/48"})
     admin("POST networks", network={"name": "networks/br", "subnet": "203.0.113.0/24", "ipv6Subnet": "2001:db8:1::/64"})
     set_prices()
-    add_plan("s1")
+    Path("nas").mkdir()
+    target = {"name": "backupTargets/nas", "directory": str(Path("nas").resolve()), "masterPublicKey": BACKUP_KEY}
+    admin("POST backupTargets", target=target)
+    add_plan("s1", **OPTIONAL_BACKUPS)
     add_plan("s2", memoryBytes=64 * MIB, diskBytes=16 * MIB)
     add_plan("shared", network="networks/br")
-    admin("POST images/installer:upload", b"ISO")
+    admin("POST images/installer:upload", ISO)
     admin("PATCH settings", settings={"rescueImage": "images/debian"}, updateMask="rescueImage")
 
 
@@ -123,7 +146,7 @@ class Customer:
     def expect_empty(self) -> None:
         for path in ["servers", "volumes", "networks", "firewalls", "floating_ips", "placement_groups", "ssh_keys"]:
             expect(self.get(path), [])
-        expect(self.get("images?type=snapshot"), [])
+        expect(self.get("images?type=snapshot") + self.get("primary_ips"), [])
 
 
 def run_tests(names: dict[str, Any]) -> None:

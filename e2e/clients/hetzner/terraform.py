@@ -94,7 +94,7 @@ def test_server_with_key_group_and_snapshot() -> None:
         server.read(protection={"delete": is_on, "rebuild": is_on})
     image = server.act("create_image", type="snapshot", description="", labels=LABELS)["image"]
     snapshot = Resource(customer, "images", image["id"])
-    snapshot.read(description="", labels=LABELS)
+    snapshot.read(description="", labels=LABELS, status="available", created_from={"id": server.id, "name": "renamed"})
     snapshot.update(description="golden", labels={})
     snapshot.destroy()
     server.act("shutdown")
@@ -120,12 +120,33 @@ def test_network_with_parallel_subnets_and_attachments() -> None:
     *inside, fixed, aliased = [server.read()["private_net"][0] for server in servers]
     expect(sorted(it["ip"] for it in inside), ["10.1.5.1", "10.1.5.2", "10.1.5.3"])
     expect((fixed["ip"], aliased["alias_ips"]), ("10.1.6.9", ["10.1.0.2"]))
+    routes = [{"destination": f"10.2.{number}.0/24", "gateway": "10.1.6.9"} for number in range(8)]
+    parallel(*(partial(network.act, "add_route", **route) for route in routes))
+    expect(sorted(network.read()["routes"], key=str), routes)
+    parallel(*(partial(network.act, "delete_route", **route) for route in routes))
+    network.read(routes=[])
     servers[0].act("detach_from_network", network=network.id)
     servers[0].read(private_net=[])
     # Without depends_on, subnets do not wait for their servers.
     parallel(*(partial(network.act, "delete_subnet", ip_range=it) for it in ranges), *(it.destroy for it in servers))
     network.read(subnets=[], servers=[])
     network.destroy()
+
+
+def test_replacing_a_server_keeps_its_address_and_firewall() -> None:
+    customer = Customer()
+    address = create(customer, "primary_ips", {"location": "fra"}, name="ip", type="ipv4", auto_delete=False)
+    order = {"public_net": {"enable_ipv4": True, "enable_ipv6": True, "ipv4": address.id}}
+    old = create_server(customer, "web", **order)
+    targets = [{"type": "server", "server": {"id": old.id}}]
+    firewall = create(customer, "firewalls", {"apply_to": targets}, name="wall")
+    old.destroy()
+    new = create_server(customer, "web", **order)
+    firewall.act("remove_from_resources", remove_from=targets)
+    targets = [{"type": "server", "server": {"id": new.id}}]
+    firewall.act("apply_to_resources", apply_to=targets)
+    firewall.read(applied_to=targets)
+    address.read(assignee_id=new.id, ip=new.read()["public_net"]["ipv4"]["ip"])
 
 
 def test_parallel_changes_of_one_server() -> None:
