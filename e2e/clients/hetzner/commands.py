@@ -97,7 +97,7 @@ def test_power_and_size() -> None:
         server metrics web --type cpu -o json => time_series.*cpu
         server metrics web --type network => [Mm]etric
         server disable-backup web
-        server enable-backup web !> plan
+        server enable-backup web !> not offered
         server request-console web !> web UI
         server poweroff web
         show server web .Status => off"""

@@ -15,7 +15,7 @@ use super::collections::show;
 use super::error::{Error, Result};
 use super::input::{Body, Key, Labels, check};
 use super::json::{Json, time};
-use super::primary_ips::{is_primary, public_interfaces};
+use super::primary_ips::is_primary;
 use super::resource::{Page, floating, ids, mask, metadata, new_name, non_empty};
 use super::{actions, catalog};
 
@@ -92,19 +92,6 @@ pub(super) fn render_floating(page: &Page) -> Vec<Json> {
     page.resources.iter().map(render_address).collect()
 }
 
-/// A new address of this type for a server, which may be empty, from that server's network.
-pub(super) fn beside(server: &Resource, kind: &str) -> FloatingAddress {
-    FloatingAddress {
-        network: public_interfaces(server)
-            .next()
-            .map(|nic| nic.network.clone())
-            .unwrap_or_default(),
-        ipv6: kind == "ipv6",
-        domain: server.name.clone(),
-        ..FloatingAddress::default()
-    }
-}
-
 pub(super) async fn create(api: &Api, tenant: &str, given: Create) -> Result<Json> {
     check(matches!(given.r#type.as_str(), "ipv4" | "ipv6"), "type", "expected ipv4 or ipv6")?;
     let server = api.find_all("servers", given.server.as_slice()).await?.pop().unwrap_or_default();
@@ -118,9 +105,11 @@ pub(super) async fn create(api: &Api, tenant: &str, given: Create) -> Result<Jso
     let request = CreateFloatingAddressRequest {
         floating_address: Some(FloatingAddress {
             name: name.clone(),
-            ..beside(&server, &given.r#type)
+            ipv6: given.r#type == "ipv6",
+            domain: server.name.clone(),
+            ..FloatingAddress::default()
         }),
-        location: non_empty(&home).unwrap_or(&server.location).to_owned(),
+        location: home,
         metadata: Some(ResourceMetadata {
             display_name,
             description,

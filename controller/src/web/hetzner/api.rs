@@ -337,11 +337,8 @@ impl Api {
         check(!text.is_empty(), collection.singular, "this field is required")?;
         let number = text.parse().ok().filter(|number| *number != 0);
         let by_id = number.map(|number| ListResourcesRequest { number, ..Default::default() });
-        let undotted = (path == "images" && text.contains('.')).then(|| text.replace('.', "-"));
-        let names = [text].into_iter().chain(undotted).filter(|_| matches!(key, Key::Name(_)));
-        let by_name =
-            names.map(|display_name| ListResourcesRequest { display_name, ..Default::default() });
-        for filter in Vec::from_iter(by_id.into_iter().chain(by_name)) {
+        let by_name = ListResourcesRequest { display_name: text, ..Default::default() };
+        for filter in by_id.into_iter().chain(matches!(key, Key::Name(_)).then_some(by_name)) {
             let found = self.page(collection.source, filter).await?.resources;
             if let Some(found) = found.into_iter().find(collection.contains) {
                 return Ok(found);

@@ -13,7 +13,7 @@ use crate::api::errors::excerpt;
 pub(super) type Result<T> = std::result::Result<T, Error>;
 
 /// The beginnings of fields in `drover.v1` that have another name here.
-const FIELDS: [(&str, &str); 22] = [
+const FIELDS: [(&str, &str); 21] = [
     ("metadata.display_name", "name"),
     ("metadata.labels", "labels"),
     ("metadata.description", "description"),
@@ -31,7 +31,6 @@ const FIELDS: [(&str, &str); 22] = [
     ("ssh_key.public_key", "public_key"),
     ("primary_addresses", "public_net"),
     ("network.routes", "routes"),
-    ("add_routes", "routes"),
     ("network.", "ip_range"),
     ("addresses", "alias_ips"),
     ("interface.addresses", "ip"),

@@ -183,6 +183,8 @@ fn outline(resource: &Resource) -> Resource {
         }),
         create_time: resource.create_time,
         location: resource.location.clone(),
+        ipv6_prefix: resource.ipv6_prefix.clone(),
+        lost: resource.lost,
         references: if is_firewall { Vec::new() } else { resource.references.clone() },
         detail: if is_firewall { None } else { resource.detail.clone() },
         ..Resource::default()

@@ -217,8 +217,7 @@ pub(super) async fn run(api: &Api, resource: &Resource, action: &str, body: Body
         }
         "add_route" => {
             request.update_mask = mask(["routes"]);
-            request.network.as_mut().unwrap().routes =
-                [network(resource).routes.clone(), vec![body.parse::<NewRoute>()?.into()]].concat(); // TEMP1
+            request.add_routes.push(body.parse::<NewRoute>()?.into());
         }
         "delete_route" => {
             let route: Route = body.parse::<NewRoute>()?.into();
@@ -226,8 +225,7 @@ pub(super) async fn run(api: &Api, resource: &Resource, action: &str, body: Body
                 return Err(Error::missing("route", &route.destination));
             }
             request.update_mask = mask(["routes"]);
-            request.network.as_mut().unwrap().routes =
-                network(resource).routes.iter().filter(|it| **it != route).cloned().collect(); // TEMP2
+            request.remove_routes.push(route);
         }
         "change_ip_range" => {
             let subnet = body.parse::<IpRange>()?.ip_range;

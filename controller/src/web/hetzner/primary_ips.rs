@@ -4,9 +4,11 @@
 //! the server's. It gets a row with the same id when a client first changes more than its reverse
 //! DNS name.
 
+use std::net::IpAddr;
+
 use drover_proto::v1::{
-    CreateFloatingAddressRequest, FloatingAddress, ListResourcesRequest, NetworkInterface,
-    Resource, ResourceMetadata,
+    CreateFloatingAddressRequest, FloatingAddress, ListResourcesRequest, Resource,
+    ResourceMetadata, ResourceReference,
 };
 use drover_types::is_ipv6_text;
 
@@ -39,7 +41,6 @@ pub(super) struct Held<'a> {
     id: u64,
     is_automatic: bool,
     address: &'a str,
-    network: &'a str,
     /// An IPv4 address, or an IPv6 prefix.
     ip: String,
     is_ipv6: bool,
@@ -52,17 +53,17 @@ pub(super) fn is_primary(resource: &Resource) -> bool {
     floating(resource).primary
 }
 
-pub(super) fn public_interfaces(server: &Resource) -> impl Iterator<Item = &NetworkInterface> {
-    let all = spec(server).interfaces.iter();
-    all.filter(|nic| server.references.iter().all(|own| own.name != nic.network))
-}
-
 /// The rows of a server's primary IPs.
 pub(super) fn rows_of<'a>(
     page: &'a Page,
     server: &'a Resource,
 ) -> impl Iterator<Item = &'a Resource> {
-    page.related.iter().filter(|row| is_primary(row) && floating(row).domain == server.name)
+    let all = server.references.iter().filter(|own| own.name.starts_with("floatingAddresses/"));
+    all.filter_map(|own| related(page, own)).filter(|row| is_primary(row))
+}
+
+fn related<'a>(page: &'a Page, to: &ResourceReference) -> Option<&'a Resource> {
+    page.related.iter().find(|other| other.number == to.number && other.name == to.name)
 }
 
 /// A server's IPv4 and IPv6 address. A shared address is omitted, because clients would connect to
@@ -70,7 +71,10 @@ pub(super) fn rows_of<'a>(
 pub(super) fn held<'a>(page: &'a Page, server: &'a Resource) -> [Option<Held<'a>>; 2] {
     let contract = domain(server).contract.as_ref();
     [false, true].map(|is_ipv6| {
-        let (nic, address) = public_interfaces(server).find_map(|nic| {
+        let all = spec(server).interfaces.iter();
+        let mut public =
+            all.filter(|nic| server.references.iter().all(|own| own.name != nic.network));
+        let (nic, address) = public.find_map(|nic| {
             let private = nic.nat.as_ref().map(|range| &range.private_address);
             let mut dedicated = nic.addresses.iter().filter(|own| Some(*own) != private);
             Some((nic, dedicated.find(|own| is_ipv6_text(own) == is_ipv6)?))
@@ -84,13 +88,11 @@ pub(super) fn held<'a>(page: &'a Page, server: &'a Resource) -> [Option<Held<'a>
         if names.is_empty() && !is_ipv6 {
             names.push((address, ""));
         }
-        let other = nic.from_other_networks.iter().find(|other| other.address == *address);
         let prefix = nic.ipv6_prefixes.first().filter(|_| is_ipv6);
         Some(Held {
             id: row.map_or(server.number ^ u64::from(is_ipv6), |row| row.number),
             is_automatic: row.is_none(),
             address,
-            network: other.map_or(&nic.network, |other| &other.network),
             ip: prefix.cloned().unwrap_or_else(|| as_ip(address)),
             is_ipv6,
             is_blocked: contract.is_some_and(|own| own.isolation.is_some()),
@@ -141,7 +143,7 @@ pub(super) fn render(page: &Page) -> Vec<Json> {
     let mut all = Vec::new();
     for resource in &page.resources {
         if is_primary(resource) {
-            all.push(render_one(resource, metadata(resource), &of_row(resource)));
+            all.push(render_one(resource, metadata(resource), &of_row(page, resource)));
         }
         for address in held(page, resource).iter().flatten().filter(|own| own.is_automatic) {
             let display_name = address.automatic_name(resource);
@@ -152,16 +154,22 @@ pub(super) fn render(page: &Page) -> Vec<Json> {
     all
 }
 
-fn of_row(row: &Resource) -> Held<'_> {
-    let FloatingAddress { address, network, ipv6, reverse_dns, .. } = floating(row);
+fn of_row<'a>(page: &'a Page, row: &'a Resource) -> Held<'a> {
+    let FloatingAddress { address, ipv6, reverse_dns, .. } = floating(row);
+    // The server has the names of the prefix's other addresses too.
+    let servers = row.references.iter().filter_map(|server| related(page, server));
+    if let Some(own) =
+        servers.flat_map(|server| held(page, server)).flatten().find(|own| own.address == address)
+    {
+        return Held { id: row.number, is_automatic: false, ..own };
+    }
     let named =
         (!ipv6 || !reverse_dns.is_empty()).then_some((address.as_str(), reverse_dns.as_str()));
     Held {
         id: row.number,
         is_automatic: false,
         address,
-        network,
-        ip: as_ip(address),
+        ip: non_empty(&row.ipv6_prefix).map_or_else(|| as_ip(address), str::to_owned),
         is_ipv6: *ipv6,
         is_blocked: false,
         names: Vec::from_iter(named),
@@ -221,7 +229,6 @@ impl Found {
         };
         let address = FloatingAddress {
             name: new_name("floatingAddresses", tenant),
-            network: own.network.to_owned(),
             address: own.address.to_owned(),
             ipv6: own.is_ipv6,
             domain: server.name.clone(),
@@ -250,7 +257,7 @@ impl Found {
     }
 }
 
-/// The name in `drover.v1` and the location of an order's primary IP.
+/// The row of a primary IP that an order names.
 pub(super) async fn for_order(api: &Api, key: &Key, is_ipv6: bool) -> Result<Resource> {
     let found = Found::by_id(api, &key.to_string()).await?;
     let row = unassigned(&found)?;
@@ -290,7 +297,7 @@ pub(super) async fn create(api: &Api, tenant: &str, given: Create) -> Result<Jso
     let key = given.assignee_id.filter(|key| *key != Key::Id(0));
     let server =
         assignee(api, given.assignee_type.as_deref().and_then(non_empty), key.as_ref()).await?;
-    let place =
+    let location =
         catalog::find_place(api, given.location.as_ref(), given.datacenter.as_ref()).await?;
     let name = new_name("floatingAddresses", tenant);
     let request = CreateFloatingAddressRequest {
@@ -298,9 +305,11 @@ pub(super) async fn create(api: &Api, tenant: &str, given: Create) -> Result<Jso
             name: name.clone(),
             primary: true,
             delete_with_domain: given.auto_delete,
-            ..addresses::beside(&server, &given.r#type)
+            ipv6: given.r#type == "ipv6",
+            domain: server.name.clone(),
+            ..FloatingAddress::default()
         }),
-        location: non_empty(&place).unwrap_or(&server.location).to_owned(),
+        location,
         metadata: named(given.name, given.labels)?,
         ..Default::default()
     };
@@ -361,9 +370,10 @@ pub(super) async fn run(
         }
         "change_dns_ptr" => {
             let given: ReverseName = body.parse()?;
-            match found.row() {
-                Some(row) => addresses::set_own_name(api, row, given).await,
-                None => return addresses::set_name(api, found.subject(), given).await,
+            let is_other = |row| given.ip.parse::<IpAddr>() != floating(row).address.parse();
+            match found.server(api).await?.filter(|_| found.row().is_none_or(is_other)) {
+                Some(server) => return addresses::set_name(api, &server, given).await,
+                None => addresses::set_own_name(api, found.subject(), given).await,
             }
         }
         _ => Err(Error::unknown_path()),

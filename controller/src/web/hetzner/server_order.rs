@@ -8,7 +8,7 @@ use super::collections::show;
 use super::error::Result;
 use super::input::{Key, Labels, check};
 use super::json::{EMPTY, Json};
-use super::resource::{self, named, non_empty, operation, ssh_key};
+use super::resource::{self, named, operation, ssh_key};
 use super::{actions, primary_ips, volumes};
 use crate::api::handlers::password_hash::generate_password;
 
@@ -47,7 +47,7 @@ async fn order(api: &Api, given: Create) -> Result<OrderDomainRequest> {
     let PublicNet { enable_ipv4, enable_ipv6, ipv4, ipv6 } = given.public_net;
     let metadata = named(given.name.clone(), given.labels)?;
     check(!given.automount, "automount", volumes::NO_FILESYSTEM)?;
-    let place = find_place(api, given.location.as_ref(), given.datacenter.as_ref()).await?;
+    let location = find_place(api, given.location.as_ref(), given.datacenter.as_ref()).await?;
     let (volumes, mut addresses) = (api.find_all("volumes", &given.volumes).await?, Vec::new());
     for (key, is_enabled, is_ipv6) in [(ipv4, enable_ipv4, false), (ipv6, enable_ipv6, true)] {
         let Some(key) = key else { continue };
@@ -58,8 +58,6 @@ async fn order(api: &Api, given: Create) -> Result<OrderDomainRequest> {
         )?;
         addresses.push(primary_ips::for_order(api, &key, is_ipv6).await?);
     }
-    let implied = volumes.iter().chain(&addresses).find_map(|item| non_empty(&item.location));
-    let location = non_empty(&place).or(implied).unwrap_or_default().to_owned();
     let names = |all: Vec<Resource>| Vec::from_iter(all.into_iter().map(|item| item.name));
     let firewalls: Vec<_> = given.firewalls.into_iter().map(|item| item.firewall).collect();
     let keys = api.find_all("ssh_keys", &given.ssh_keys).await?;
