@@ -30,6 +30,7 @@ mod roles;
 mod self_service;
 mod stand_in_vmm;
 mod standard_tools;
+mod storage_products;
 mod transfers;
 mod webhooks;
 
