@@ -95,6 +95,11 @@ impl NetworkService for Service {
                     stored.ranges.iter().filter(|range| !request.remove_ranges.contains(range));
                 given.ranges = kept.chain(&request.add_ranges).cloned().collect();
             }
+            if !(request.add_routes.is_empty() && request.remove_routes.is_empty()) {
+                let kept =
+                    stored.routes.iter().filter(|route| !request.remove_routes.contains(route));
+                given.routes = kept.chain(&request.add_routes).cloned().collect();
+            }
             let next = validate::network_update(stored, &given, &paths)?;
             tenant_networks::check_settings(stored, &next).map(|()| next)
         };

@@ -93,7 +93,8 @@ pub(in crate::api) fn order(given: &OrderDomainRequest) -> Result<(), Refusal> {
     }
     if given.without_ipv4 && given.without_ipv6 {
         const WHY: &str = "because the domain has no public address";
-        if given.private_networks.is_empty() {
+        // A stopped domain can get a primary address before its first start.
+        if given.private_networks.is_empty() && !given.leave_stopped {
             return Err(invalid("private_networks", "", &format!("at least one, {WHY}")));
         }
         if !given.network.is_empty() {

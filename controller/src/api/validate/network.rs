@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use drover_proto::v1::{Network, NetworkInterface, Route};
+use drover_proto::v1::{Network, NetworkInterface, NetworkMode, Route};
 use drover_types::{
     ADDRESSES_MAX, AddressPool, AddressRange, BridgeName, INTERFACES_MAX, InterfaceAddress,
-    MacAddress, ManagedBridge, Mtu, ROUTED_GATEWAY, ROUTED_IPV6_GATEWAY, Vlan, is_ipv6_text,
+    MacAddress, ManagedBridge, Mtu, ROUTED_GATEWAY, ROUTED_IPV6_GATEWAY, Subnet, Vlan,
+    is_ipv6_text,
 };
 
 use super::super::errors::{excerpt, invalid};
@@ -189,12 +190,22 @@ pub(crate) fn network_update(
     // The bridge cannot change, and may be one that no request can name.
     let bridge = std::mem::take(&mut next.bridge);
     let next = Network { bridge, ..network(Some(&next))? };
+    let is_private = stored.mode() == NetworkMode::Private;
     for (field, stored, now) in [
         ("network.subnet", &stored.subnet, &next.subnet),
         ("network.ipv6_subnet", &stored.ipv6_subnet, &next.ipv6_subnet),
     ] {
-        if !stored.is_empty() && stored != now {
-            return Err(invalid(field, now, &format!("{stored}: a subnet cannot be changed")));
+        let subnets = stored.parse::<Subnet>().ok().zip(now.parse::<Subnet>().ok());
+        let is_wider = subnets.is_some_and(|(old, new)| {
+            new.overlaps(old) && new.prefix_length() < old.prefix_length()
+        });
+        if !(stored.is_empty() || stored == now || is_private && is_wider) {
+            let rule = if is_private {
+                " or a subnet that contains it"
+            } else {
+                ": a subnet cannot be changed"
+            };
+            return Err(invalid(field, now, &format!("{stored}{rule}")));
         }
     }
     Ok(next)

@@ -7,7 +7,7 @@ use drover_types::{Reason, Rejection, TenantId};
 use crate::model::{
     DomainRecord, FloatingAddressRecord, ImageRecord, NetworkRecord, OperationRecord,
     PlacementGroupRecord, ResourceKind, ResourceRow, SharedFirewallRecord, SshKeyRecord,
-    VolumeRecord,
+    VolumeRecord, is_primary,
 };
 use crate::store::{Table, Txn, View, Write};
 use crate::workflows::base::context::Context;
@@ -63,6 +63,11 @@ pub(crate) fn attach(
     }
     let mut same = cx.world.all_own(view, tenant, kind);
     same.retain(|other| other.display_name() == given.display_name);
+    if kind == K::FloatingAddress {
+        // Customers' tools treat primary and floating addresses as two kinds.
+        let own = txn.records::<FloatingAddressRecord>().any(|row| is_primary(&row));
+        same.retain(|other| matches!(other, ResourceRow::FloatingAddress(row) if is_primary(&row.value) == own));
+    }
     if let Some(other) = same.first().filter(|_| same.iter().all(|one| one.name() != name)) {
         let name = format!("{} with the name {:?}", other.name(), given.display_name);
         return Err(Refusal::AlreadyExists { name });

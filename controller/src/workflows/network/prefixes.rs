@@ -32,7 +32,7 @@ pub(crate) fn around(nic: &NetworkInterface, address: InterfaceAddress) -> Optio
 }
 
 /// The prefix that an address takes from `networks/{id}`.
-pub(super) fn in_network(
+pub(crate) fn in_network(
     world: &World,
     network: &str,
     address: InterfaceAddress,

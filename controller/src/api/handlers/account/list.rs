@@ -15,7 +15,7 @@ use crate::api::errors::{Fault, invalid};
 use crate::api::page::Space;
 use crate::api::pipeline::service::Service;
 use crate::api::{page, validate};
-use crate::model::{ResourceKind, ResourceRow};
+use crate::model::{ResourceKind, ResourceRow, is_primary};
 use crate::workflows::billing::charges::price_list;
 use crate::workflows::storage::{image, image_versions};
 use crate::workflows::{known_tenant, millis};
@@ -151,18 +151,28 @@ impl<'a> Page<'a> {
         Self { account, space, resources: Vec::new(), related, related_names: BTreeSet::new() }
     }
 
-    /// Adds a resource if it fits, with a domain's plan, images and placement group.
+    /// Adds a resource if it fits, with a domain's plan, images, placement group and primary
+    /// addresses, or a primary address's domain.
     fn add(&mut self, resource: Resource) -> bool {
         use ResourceKind as K;
         let is_domain = matches!(resource.detail, Some(Detail::Domain(_)));
+        let is_primary_address =
+            matches!(&resource.detail, Some(Detail::FloatingAddress(it)) if it.primary);
         let names = resource.references.iter().map(|it| it.name.as_str()).filter(|name| {
-            is_domain
-                && matches!(K::of(name), Some(K::Plan | K::Image | K::PlacementGroup))
-                && !self.related_names.contains(*name)
+            let is_part = || {
+                matches!(
+                    K::of(name),
+                    Some(K::Plan | K::Image | K::PlacementGroup | K::FloatingAddress)
+                )
+            };
+            (is_primary_address || is_domain && is_part()) && !self.related_names.contains(*name)
         });
         let rows = BTreeSet::from_iter(names)
             .into_iter()
-            .filter_map(|name| self.account.cluster.world.named(name));
+            .filter_map(|name| self.account.cluster.world.named(name))
+            .filter(
+                |row| !matches!(row, ResourceRow::FloatingAddress(it) if !is_primary(&it.value)),
+            );
         let related: Vec<_> = rows.map(|row| self.account.present(&row)).collect();
         if !self.space.take_bytes(related.iter().chain([&resource]).map(Message::encoded_len).sum())
         {

@@ -11,7 +11,7 @@ use crate::api::pipeline::present;
 use crate::model::{DomainRecord, ResourceKind, ResourceRow, shared_firewall};
 use crate::session::ClusterSnapshot;
 use crate::workflows::account::firewall;
-use crate::workflows::network::{self, floating};
+use crate::workflows::network::{self, floating, prefixes};
 use crate::workflows::storage::{image, install};
 
 /// One tenant in the unfiltered rows.
@@ -38,6 +38,7 @@ impl<'a> Account<'a> {
             detail: self.detail(row),
             in_stock: self.in_stock(row).unwrap_or_default(),
             contract_plan: self.contract_plan(row),
+            ipv6_prefix: self.ipv6_prefix(row).unwrap_or_default(),
             lost: false,
         }
     }
@@ -45,6 +46,14 @@ impl<'a> Account<'a> {
     fn in_stock(&self, row: &ResourceRow<'a>) -> Option<Vec<String>> {
         let ResourceRow::Plan(row) = row else { return None };
         Some(stock::of_plan(&self.cluster.world, self.stock, row.value.versions.last()?))
+    }
+
+    fn ipv6_prefix(&self, row: &ResourceRow<'a>) -> Option<String> {
+        let ResourceRow::FloatingAddress(row) = row else { return None };
+        let own = row.value.floating_address.as_ref().filter(|it| it.primary && it.ipv6)?;
+        let prefix =
+            prefixes::in_network(&self.cluster.world, &own.network, own.address.parse().ok()?);
+        Some(prefix?.to_string())
     }
 
     /// A domain's version of its plan, unless that is the newest.
