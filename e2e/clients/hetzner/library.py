@@ -104,7 +104,8 @@ def test_primary_ips_keep_their_ids_and_outlive_their_server() -> None:
     expect(public["ipv6"]["dns_ptr"][0]["dns_ptr"], "six.example.org")
     refused(customer, "primary_ip_assigned", "POST servers", name="new", **ORDER, public_net=order)
     customer.call(f"DELETE {server}")
-    expect([customer.get(path)["assignee_id"] for path in paths], [None, None])
+    found = [(it["assignee_id"], it["ip"]) for it in map(customer.get, paths)]
+    expect(found, [(None, public[kind]["ip"]) for kind in order])
     refused(customer, "primary_ip_version_mismatch", "POST servers", name="new", **ORDER, public_net={"ipv4": order["ipv6"]})
     # The reused name also gives new automatic addresses the names of the kept ones.
     customer.create("servers", name="web", **ORDER)
@@ -122,6 +123,17 @@ def test_primary_ips_keep_their_ids_and_outlive_their_server() -> None:
     for item in customer.get("servers"):
         customer.call(f"DELETE servers/{item['id']}")
     customer.expect_empty()
+
+
+def test_a_stopped_server_can_wait_for_its_first_address() -> None:
+    customer, order = Customer(), {**ORDER, "public_net": {"enable_ipv4": False, "enable_ipv6": False}}
+    refused(customer, "invalid_input", "POST servers", name="web", **order)
+    server = customer.create("servers", name="web", **order, start_after_create=False)
+    expect(customer.get("primary_ips"), [])
+    address = customer.call("POST primary_ips", name="ip", type="ipv4", assignee_id=server)["primary_ip"]
+    customer.call(f"POST servers/{server}/actions/poweron")
+    found = customer.get(f"servers/{server}")["public_net"]
+    expect((found["ipv4"]["id"], found["ipv4"]["ip"], found["ipv6"]), (address["id"], address["ip"], None))
 
 
 def test_sixteen_volumes_and_a_refused_order_costs_nothing() -> None:
