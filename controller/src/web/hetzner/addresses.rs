@@ -96,10 +96,10 @@ pub(super) async fn create(api: &Api, tenant: &str, given: Create) -> Result<Jso
     check(matches!(given.r#type.as_str(), "ipv4" | "ipv6"), "type", "expected ipv4 or ipv6")?;
     let server = api.find_all("servers", given.server.as_slice()).await?.pop().unwrap_or_default();
     let home = catalog::find_location(api, given.home_location.as_ref(), "").await;
-    let home = home.map_err(|error| match error.code {
-        "not_found" => Error::invalid_choice(["server", "home_location"], &error.message),
-        _ => error,
-    })?;
+    let unplaced =
+        |error: Error| Error::invalid_choice(["server", "home_location"], &error.message);
+    let home =
+        home.map_err(|error| if error.code == "not_found" { unplaced(error) } else { error })?;
     let name = new_name("floatingAddresses", tenant);
     let Create { name: display_name, description, labels, .. } = given;
     let request = CreateFloatingAddressRequest {
@@ -119,7 +119,10 @@ pub(super) async fn create(api: &Api, tenant: &str, given: Create) -> Result<Jso
         ..Default::default()
     };
     let action = match server.name.is_empty() {
-        true => api.change::<()>(request).await.map(|()| None)?,
+        true => match api.change::<()>(request).await {
+            Err(error) if error.is_about("location") => return Err(unplaced(error)),
+            created => created.map(|()| None)?,
+        },
         false => Some(api.act(Command::on(&server, "assign_floating_ip"), request).await?),
     };
     Ok(show(api, &name).await?.and("action", &action.as_ref().map(actions::render_action)))

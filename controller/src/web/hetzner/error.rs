@@ -55,6 +55,10 @@ impl Error {
         Self { details, ..Self::new("invalid_input", &format!("{field}: {message}")) }
     }
 
+    pub(super) fn is_about(&self, field: &str) -> bool {
+        self.details.as_ref().is_some_and(|details| details.value()["fields"][0]["name"] == field)
+    }
+
     /// None of these alternatives has a valid value. Ansible's tests compare the message.
     pub(super) fn invalid_choice(names: [&str; 2], message: &str) -> Self {
         let fields = names.map(|name| object! {name: name, messages: vec![message]});

@@ -185,7 +185,9 @@ pub(super) struct Found {
 impl Found {
     pub(super) async fn by_id(api: &Api, text: &str) -> Result<Self> {
         let id = text.parse::<u64>().unwrap_or_default();
-        let sources = [("floatingAddresses", id), ("domains", id), ("domains", id ^ 1)];
+        // A parallel request may create the row between two lookups.
+        let row = ("floatingAddresses", id);
+        let sources = [row, ("domains", id), ("domains", id ^ 1), row];
         // The number 0 would select all resources.
         for (collection, number) in sources.into_iter().filter(|_| id > 1) {
             let filter = ListResourcesRequest { number, ..Default::default() };
