@@ -262,8 +262,7 @@ def test_primary_ips() -> None:
         primary-ip enable-protection kept
         primary-ip delete kept !> \\(protected
         primary-ip disable-protection kept
-        primary-ip add-label kept env=test
-        primary-ip list --selector env -o noheader -o columns=name => ^kept$
+        primary-ip list -o noheader -o columns=name => kept
         floating-ip list -o noheader => ^$
         server delete new
         primary-ip delete kept

@@ -7,7 +7,20 @@ from typing import Any
 
 import hcloud
 import requests
-from provider import ANYWHERE, ENDPOINT, ISO, MIB, ORDER, SSH_RULE, Customer, add_plan, admin, expect, new_key, run_tests
+from provider import (
+    ANYWHERE,
+    ENDPOINT,
+    ISO,
+    MIB,
+    ORDER,
+    SSH_RULE,
+    Customer,
+    add_plan,
+    admin,
+    expect,
+    new_key,
+    run_tests,
+)
 
 UNLIMITED = 10_000
 SUBNET = {"type": "cloud", "network_zone": "eu-central", "ip_range": "10.1.0.0/24"}
@@ -97,7 +110,9 @@ def test_primary_ips_keep_their_ids_and_outlive_their_server() -> None:
     expect([it | {"created": None, "datacenter": None} for it in customer.get("primary_ips?sort=id")], kept)
     expect(customer.get("floating_ips"), [])
     refused(customer, "not_found", f"DELETE floating_ips/{public['ipv4']['id']}")
-    customer.call(f"POST {paths[1]}/actions/change_dns_ptr", ip=public["ipv6"]["ip"][:-3] + "1", dns_ptr="six.example.org")
+    customer.call(
+        f"POST {paths[1]}/actions/change_dns_ptr", ip=public["ipv6"]["ip"][:-3] + "1", dns_ptr="six.example.org"
+    )
     customer.call(f"POST {server}/actions/change_dns_ptr", ip=public["ipv4"]["ip"], dns_ptr="four.example.org")
     expect([customer.get(path)["dns_ptr"][0]["dns_ptr"] for path in paths], ["four.example.org", "six.example.org"])
     public, order = customer.get(server)["public_net"], {kind: public[kind]["id"] for kind in ["ipv4", "ipv6"]}
@@ -106,7 +121,9 @@ def test_primary_ips_keep_their_ids_and_outlive_their_server() -> None:
     customer.call(f"DELETE {server}")
     found = [(it["assignee_id"], it["ip"]) for it in map(customer.get, paths)]
     expect(found, [(None, public[kind]["ip"]) for kind in order])
-    refused(customer, "primary_ip_version_mismatch", "POST servers", name="new", **ORDER, public_net={"ipv4": order["ipv6"]})
+    refused(
+        customer, "primary_ip_version_mismatch", "POST servers", name="new", **ORDER, public_net={"ipv4": order["ipv6"]}
+    )
     # The reused name also gives new automatic addresses the names of the kept ones.
     customer.create("servers", name="web", **ORDER)
     automatic = next(it for it in addresses.get_all() if it.assignee_id)
@@ -138,15 +155,17 @@ def test_a_stopped_server_can_wait_for_its_first_address() -> None:
 
 def test_sixteen_volumes_and_a_refused_order_costs_nothing() -> None:
     customer = Customer(UNLIMITED)
-    volumes = [customer.create("volumes", name=f"v{number}", size=1, location="fra") for number in range(17)]
+    volumes = [customer.create("volumes", name=f"v{number}", size=1, location="fra") for number in range(19)]
     refused(customer, "invalid_input", "POST servers", name="web", **ORDER, volumes=volumes)
     expect({it["item"] for it in admin(f"GET {customer.name}/statement")["lines"]}, {"CHARGE_ITEM_VOLUME"})
-    server = customer.create("servers", name="web", **ORDER, volumes=volumes[:15])
-    customer.call(f"POST volumes/{volumes[15]}/actions/attach", server=server)
+    server = customer.create("servers", name="web", **ORDER, volumes=volumes[:16])
     expect(sorted(customer.get(f"servers/{server}")["volumes"]), sorted(volumes[:16]))
-    refused(customer, "resource_limit_exceeded", f"POST volumes/{volumes[16]}/actions/attach", server=server)
+    # Without UEFI variables and an ISO, two more fit.
+    for volume in volumes[16:18]:
+        customer.call(f"POST volumes/{volume}/actions/attach", server=server)
+    refused(customer, "resource_limit_exceeded", f"POST volumes/{volumes[18]}/actions/attach", server=server)
     refused(customer, "resource_limit_exceeded", "POST volumes", name="more", size=1, server=server)
-    expect(len(customer.get("volumes")), 17)
+    expect(len(customer.get("volumes")), 19)
 
 
 def test_an_image_is_listed_before_it_is_complete() -> None:
@@ -172,7 +191,9 @@ def test_types_show_stock_and_servers_their_own_version() -> None:
     expect(found, [(new["id"], 1, "0.0065"), (new["id"], 2, "0.02")])
     expect([it["locations"][0]["available"] for it in [own, new, huge]], [True, True, False])
     types = customer.get("datacenters")[0]["server_types"]
-    expect([huge["id"] in types["supported"], huge["id"] in types["available"], new["id"] in types["available"]], [1, 0, 1])
+    expect(
+        [huge["id"] in types["supported"], huge["id"] in types["available"], new["id"] in types["available"]], [1, 0, 1]
+    )
 
 
 def test_an_image_is_found_by_hetzners_name() -> None:
@@ -234,7 +255,11 @@ def test_error_codes() -> None:
 def test_a_refused_field_is_named_and_creates_nothing() -> None:
     customer = Customer(UNLIMITED)
     cases: list[tuple[str, Any, dict[str, object]]] = [
-        ("servers", ORDER, {"colour": "red", "automount": True, "public_net": {"ipv4": 1, "enable_ipv4": False}, "name": "a\nb"}),
+        (
+            "servers",
+            ORDER,
+            {"colour": "red", "automount": True, "public_net": {"ipv4": 1, "enable_ipv4": False}, "name": "a\nb"},
+        ),
         ("servers", ORDER, {"labels": {"": "x"}, "image": None, "user_data": "x" * 100_000}),
         ("volumes", {"size": 1, "location": "fra"}, {"format": "xfs", "size": 0, "name": "a\nb"}),
         ("networks", {"ip_range": "10.1.0.0/16"}, {"routes": [{}], "ip_range": "192.0.2.0/24", "name": ""}),

@@ -44,7 +44,9 @@ converge(
     task("firewall", name="wall", rules=[SSH_RULE]),
     task("placement_group", name="apart", type="spread"),
     task("server", name="db", server_type="shared", image="debian", state="stopped"),
-    task("server", **web, **ORDER, firewalls=["wall"], private_networks=["net"]),
+    task("server", **web, **ORDER, firewalls=["wall"], private_networks=["net"], backups=True),
+    task("route", network="net", destination="10.2.0.0/24", gateway="10.1.1.9"),
+    task("primary_ip", name="spare", type="ipv4", datacenter="fra-dc1"),
     task("server_network", server="db", network="net", ip="10.1.1.9", alias_ips=["10.1.1.8"]),
     task("volume", name="data", size=1, location="fra", delete_protection=True),
     task("floating_ip", name="vip", type="ipv4", home_location="fra"),
@@ -58,6 +60,7 @@ converge(
     task("placement_group", name="apart", labels=labels),
     task("server", **web, server_type="s2", force=True, labels=labels, firewalls=[]),
     task("server", name="db", state="started", rescue_mode="linux64"),
+    task("server_network", server="db", network="net", alias_ips=["10.1.1.7"]),
     task("volume", name="data", size=2, server="web", delete_protection=False),
     task("floating_ip", name="vip", server="web", description="site"),
 )
@@ -91,6 +94,8 @@ if IS_RECENT:
 names = {"volume": "data", "floating_ip": "vip", "firewall": "wall", "placement_group": "apart", "ssh_key": "me"}
 converge(
     task("server", name="web", state="absent"),
+    task("primary_ip", name="spare", state="absent"),
+    task("route", network="net", destination="10.2.0.0/24", gateway="10.1.1.9", state="absent"),
     task("server_network", server="db", network="net", state="absent"),
     task("subnetwork", **subnet, state="absent"),
 )
