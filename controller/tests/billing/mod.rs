@@ -28,6 +28,7 @@ mod recreate;
 mod rest;
 mod roles;
 mod self_service;
+mod stand_in_vmm;
 mod standard_tools;
 mod storage_products;
 mod transfers;

@@ -41,6 +41,8 @@ const BUSY_WAIT: Duration = Duration::from_secs(30 * 60);
 /// A change is refused at most this often for the same operation's sake, because each attempt counts
 /// against the tenant's rate limit.
 const BUSY_TRIES_MAX: u32 = 8;
+/// Each lookup is a call, and a token's default burst is 200.
+pub(super) const LOOKUPS_MAX: usize = 100;
 
 pub(super) struct Api {
     gateway: Gateway,
@@ -346,8 +348,11 @@ impl Api {
     }
 
     pub(super) async fn find_all(&self, path: &str, keys: &[Key]) -> Result<Vec<Resource>> {
-        // Each lookup is a call, and a token's default burst is 200.
-        check(keys.len() <= 100, path, "expected at most 100 in one request")?;
+        check(
+            keys.len() <= LOOKUPS_MAX,
+            path,
+            &format!("expected at most {LOOKUPS_MAX} in one request"),
+        )?;
         let mut all = Vec::new();
         for key in keys {
             let found = self.find(path, key).await?;

@@ -13,7 +13,7 @@ use crate::api::errors::excerpt;
 pub(super) type Result<T> = std::result::Result<T, Error>;
 
 /// The beginnings of fields in `drover.v1` that have another name here.
-const FIELDS: [(&str, &str); 18] = [
+const FIELDS: [(&str, &str); 21] = [
     ("metadata.display_name", "name"),
     ("metadata.labels", "labels"),
     ("metadata.description", "description"),
@@ -29,7 +29,10 @@ const FIELDS: [(&str, &str); 18] = [
     ("volume.size_bytes", "size"),
     ("size_bytes", "size"),
     ("ssh_key.public_key", "public_key"),
+    ("primary_addresses", "public_net"),
+    ("network.routes", "routes"),
     ("network.", "ip_range"),
+    ("addresses", "alias_ips"),
     ("interface.addresses", "ip"),
     ("host_name", "dns_ptr"),
 ];
@@ -50,6 +53,17 @@ impl Error {
     pub(super) fn invalid(field: &str, message: &str) -> Self {
         let details = Some(object! {fields: vec![object! {name: field, messages: vec![message]}]});
         Self { details, ..Self::new("invalid_input", &format!("{field}: {message}")) }
+    }
+
+    pub(super) fn is_about(&self, field: &str) -> bool {
+        self.details.as_ref().is_some_and(|details| details.value()["fields"][0]["name"] == field)
+    }
+
+    /// None of these alternatives has a valid value. Ansible's tests compare the message.
+    pub(super) fn invalid_choice(names: [&str; 2], message: &str) -> Self {
+        let fields = names.map(|name| object! {name: name, messages: vec![message]});
+        let message = format!("invalid input in fields '{}'", names.join("', '"));
+        Self { details: Some(object! {fields: fields}), ..Self::new("invalid_input", &message) }
     }
 
     pub(super) fn unsupported(message: &str) -> Self {
