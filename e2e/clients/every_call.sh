@@ -269,7 +269,8 @@ api DELETE "$group"
 # Prices and statements
 api PUT priceList '{"priceList": {"currency": "EUR"}}'
 api GET priceList | jq -e '.currency == "EUR"'
-api GET tenants/coverage/statement
+api POST tenants/coverage:addCredit '{"amount": "1.50", "reason": "Outage"}'
+api GET tenants/coverage/statement | jq -e '.total == "-1.50"'
 api GET statements
 
 # Abuse

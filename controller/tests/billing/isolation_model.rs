@@ -63,6 +63,7 @@ const CALLS: &[(M, &str, &str)] = &[
     (M::SetSystem, "POST $D:setSystem", r#"{"system": {}}"#),
     (M::RemoveInterface, "POST $D:removeInterface", r#"{"mac": "52:54:00:00:00:01"}"#),
     (M::UpdatePortForwards, "POST $D:updatePortForwards", r#"{"add": [{"guestPort": 80}]}"#),
+    (M::SetAliasAddresses, "POST $D:setAliasAddresses", r#"{"network": "networks/$N"}"#),
     (M::SetHostName, "POST $D:setHostName", r#"{"hostName": "www.example.com"}"#),
     (
         M::SetReverseDns,

@@ -544,7 +544,7 @@ async fn a_deleted_tenants_statement_remains_and_is_not_inherited() {
     let Cloud { controllers, admin, acme, .. } = &Cloud::start().await;
     let [_, data, ..] = one_of_each(acme, "acme").await;
     let rows = || controllers.store(1).view().all::<ChargeRecord>().count();
-    eventually("the charges", || (rows() == 2).then_some(())).await;
+    eventually("two charges and the account's row", || (rows() == 3).then_some(())).await;
     let deletion = text(&acme.run(&format!("DELETE {WEB}"), json!({})).await["name"]);
     acme.ok(&format!("DELETE {data}"), json!({})).await;
     let last = acme.get("tenants/acme/statement").await;

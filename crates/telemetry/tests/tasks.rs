@@ -55,6 +55,7 @@ const UNSUPERVISED: [(&str, &[&str]); 6] = [
             "node-agent/src/jobs/mod.rs",
             "node-agent/src/net/dhcp/mod.rs",
             "node-agent/src/net/floating.rs",
+            "node-agent/src/net/metadata/mod.rs",
             "node-agent/src/net/routing/nat/transfer.rs",
             "node-agent/src/storage/copy_volume.rs",
             "node-agent/src/storage/fetch_image.rs",
@@ -62,7 +63,7 @@ const UNSUPERVISED: [(&str, &[&str]); 6] = [
         ],
     ),
     ("It is part of one call's connection", &["crates/identity/src/scoped.rs"]),
-    ("It is joined at once, while the agent exits", &["node-agent/src/net/dhcp/socket.rs"]),
+    ("It is joined at once, while the agent exits", &["node-agent/src/net/tap_socket.rs"]),
     (
         "It handles one batch of callers' data, and the next batch gets a new task",
         &["controller/src/api/pipeline/audit.rs", "controller/src/api/background/webhooks.rs"],
