@@ -207,7 +207,8 @@ fn further_routes(interfaces: &[Interface]) -> String {
         interfaces.iter().flat_map(|nic| nic.further_routes().map(|route| (nic.place, route)));
     let lines = all.enumerate().map(|(index, (place, route))| {
         let ipv6 = if route.destination.addr().is_ipv4() { "" } else { "ipv6_" };
-        let via = route.gateway.map_or(format!("-interface vtnet{place}"), |it| it.to_string());
+        let via =
+            route.gateway.map_or_else(|| format!("-interface vtnet{place}"), |it| it.to_string());
         format!(
             "{ipv6}static_routes=\"${ipv6}static_routes drover{index}\"\n\
              {ipv6}route_drover{index}='-net {} {via}'\n",

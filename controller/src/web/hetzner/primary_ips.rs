@@ -90,7 +90,7 @@ pub(super) fn held<'a>(page: &'a Page, server: &'a Resource) -> [Option<Held<'a>
         }
         let prefix = nic.ipv6_prefixes.first().filter(|_| is_ipv6);
         Some(Held {
-            id: row.map_or(server.number ^ u64::from(is_ipv6), |row| row.number),
+            id: row.map_or_else(|| server.number ^ u64::from(is_ipv6), |row| row.number),
             is_automatic: row.is_none(),
             address,
             ip: prefix.cloned().unwrap_or_else(|| as_ip(address)),

@@ -297,11 +297,10 @@ async fn every_read_of_a_full_tenant_takes_bounded_memory() {
     let operation = text(&acme.get("operations?pageSize=1").await["operations"][0]["name"]);
     for name in Method::ALL.iter().filter(|one| is_read(**one)).map(|one| one.name()) {
         let method = method(name);
-        for (request, path) in items(&permitted)
-            .contains(&name.into())
-            .then(|| requests(&method, &operation))
-            .unwrap_or_default()
-        {
+        if !items(&permitted).contains(&name.into()) {
+            continue;
+        }
+        for (request, path) in requests(&method, &operation) {
             let by_grpc = growth
                 .read(&format!("{name} {request}"), async || {
                     call(&cluster, &method, &request).await

@@ -129,7 +129,9 @@ impl Model {
                         || text(&image["digest"]),
                         |then| then.disks[0].content.clone(),
                     ),
-                    size_bytes: number(image.get("allocatedBytes").unwrap_or(&image["sizeBytes"])),
+                    size_bytes: number(
+                        image.get("allocatedBytes").unwrap_or_else(|| &image["sizeBytes"]),
+                    ),
                     system: then.map(|then| then.system.clone()).unwrap_or_default(),
                 };
                 self.images.insert(name, image);

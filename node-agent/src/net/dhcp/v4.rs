@@ -124,7 +124,7 @@ fn neighbour(address: Ipv4Addr, mask: u32) -> Ipv4Addr {
 fn configuration(settings: &Settings, address: Ipv4Addr, mask: u32) -> Vec<DhcpOption> {
     let mut options = vec![DhcpOption::SubnetMask(mask.into())];
     let default = settings.routes.iter().find(|(to, _)| to.prefix_len() == 0);
-    let router = settings.gateway.or(default.map(|(_, gateway)| *gateway));
+    let router = settings.gateway.or_else(|| default.map(|(_, gateway)| *gateway));
     options.extend(router.map(|router| DhcpOption::Router(vec![router])));
     let outside = settings.gateway.filter(|it| (it.to_bits() ^ address.to_bits()) & mask != 0);
     if outside.is_some() || !settings.routes.is_empty() {

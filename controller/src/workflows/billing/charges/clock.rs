@@ -186,7 +186,7 @@ fn nodes_ms(cx: &Context<'_>, wall_ms: i64) -> Option<i64> {
     all.sort_unstable();
     let has_waited = cx.now.mono_ms.saturating_sub(cx.leader_since_ms) > NODES_WAIT_MS;
     let is_futile = has_waited || cx.world.nodes.is_empty() || nodes().next().is_some();
-    all.get(all.len().saturating_sub(1) / 2).copied().or(is_futile.then_some(wall_ms))
+    all.get(all.len().saturating_sub(1) / 2).copied().or_else(|| is_futile.then_some(wall_ms))
 }
 
 /// Takes this much time from the end of the gaps. Returns nothing if they are too short.

@@ -29,7 +29,7 @@ pub(crate) fn of(cx: &Context<'_>, view: &View, account: &str, month: Month) -> 
     }
     let own = records.iter().find(|record| record.account.is_some());
     let heading =
-        own.map(|own| own.settled.get(&month.0).cloned().unwrap_or(own_row::heading(own)));
+        own.map(|own| own.settled.get(&month.0).cloned().unwrap_or_else(|| own_row::heading(own)));
     let heading = heading.unwrap_or_default();
     Statement {
         tenant: TenantId::name_of(id),

@@ -59,7 +59,8 @@ pub(super) fn is_ordered_by_tenant(domain: &DomainRecord) -> bool {
 
 pub(super) fn of_account(world: &World, view: &View, account: &str) -> Vec<Billable> {
     use ResourceKind as K;
-    let Some((id, _)) = tenant_with(world, account).and(account.split_once(' ')) else {
+    let Some((id, _)) = account.split_once(' ').filter(|_| tenant_with(world, account).is_some())
+    else {
         return Vec::new();
     };
     let kinds = [K::Domain, K::Volume, K::FloatingAddress, K::Image].into_iter();
