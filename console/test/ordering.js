@@ -118,8 +118,7 @@ async function refusedOrdersAreExplained() {
   await customer.fill({ laptop: true });
   await isRefused("Create server", 'The name "sold" is already in use.');
   await customer.fill({ Name: "Web shop" });
-  await choose("huge");
-  await isRefused("Create server", "This plan is sold out here");
+  assert.ok(await customer.main.getByRole("radio", { name: "huge" }).isDisabled(), "the plan is sold out");
   await choose("costly");
   await customer.sees(`costly: ${LARGE_AMOUNT} EUR per month`);
   await isRefused("Create server", "its spending limit is 20.00 EUR: ask support to raise");

@@ -51,7 +51,8 @@ fn reflection() -> Builder<'static> {
     let standard = ["grpc.health.v1.Health", "grpc.reflection.v1.ServerReflection"];
     let builder = Builder::configure()
         .register_encoded_file_descriptor_set(drover_proto::FILE_DESCRIPTOR_SET)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+        .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET);
     let names: std::collections::BTreeSet<_> = names.chain(standard).collect();
     names.into_iter().fold(builder, Builder::with_service_name)
 }

@@ -547,6 +547,9 @@ async fn a_deleted_tenants_statement_remains_and_is_not_inherited() {
     eventually("two charges and the account's row", || (rows() == 3).then_some(())).await;
     let deletion = text(&acme.run(&format!("DELETE {WEB}"), json!({})).await["name"]);
     acme.ok(&format!("DELETE {data}"), json!({})).await;
+    let is_closed = |row: &ChargeRecord| row.charges.iter().all(|charge| charge.since_ms == 0);
+    let all_closed = || controllers.store(1).view().all().all(|row| is_closed(&row.value));
+    eventually("the end of the charges", || all_closed().then_some(())).await;
     let last = acme.get("tenants/acme/statement").await;
     assert_eq!([&last["month"], &last["total"], &last["forecast"]], ["2027-03", "0.011", "0.011"]);
     admin.ok("DELETE tenants/acme", json!({})).await;
@@ -564,6 +567,39 @@ async fn a_deleted_tenants_statement_remains_and_is_not_inherited() {
     next.run(ORDER, order(json!({"name": WEB}))).await;
     let both = admin.until("statements", |all| items(&all["statements"]).len() == 2).await;
     assert_eq!((&both["statements"][0], &both["statements"][1]["total"]), (&last, &json!("0.01")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_credit_is_given_once_and_only_by_staff() {
+    const CREDIT: &str = "POST tenants/acme:addCredit";
+    let Cloud { admin, acme, .. } = &Cloud::start().await;
+    let credit =
+        json!({"amount": "4.5", "reason": "Outage", "requestId": uuid::Uuid::nil().to_string()});
+    acme.refuses(CREDIT, credit.clone(), "403").await;
+    for (field, value) in [("amount", "0"), ("amount", "-1"), ("reason", " "), ("reason", "a\nb")] {
+        let bad = merged(credit.clone(), json!({field: value}));
+        admin.refuses(CREDIT, bad, &format!("400 INVALID_FIELD {field}")).await;
+    }
+    let line = admin.ok(CREDIT, credit.clone()).await;
+    assert_eq!(admin.ok(CREDIT, credit).await, line);
+    let statement = acme.get("tenants/acme/statement").await;
+    assert_eq!([&statement["lines"], &statement["total"]], [&json!([line]), &json!("-4.50")]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tenant_that_has_used_all_its_changes_can_still_delete() {
+    let Cloud { admin, acme, .. } = &Cloud::start().await;
+    acme.run(ORDER, order(json!({"name": WEB}))).await;
+    let token =
+        json!({"name": "tokens/ci", "role": "ROLE_TENANT", "tenant": "acme", "mayOrder": true});
+    let (limited, rename) = (admin.with(token).await, metadata(WEB, "description", "a".into()));
+    for _ in 0..300 {
+        limited.ok(SET_METADATA, rename.clone()).await;
+        // Stays below the token's rate of calls.
+        sleep(Duration::from_millis(4)).await;
+    }
+    limited.refuses(SET_METADATA, rename, "429").await;
+    limited.run(&format!("DELETE {WEB}"), json!({"force": true})).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -247,7 +247,7 @@ pub(crate) enum VpsCommand {
         /// The plan
         #[arg(value_parser = parse::plan)]
         plan: String,
-        /// Keep the current disk size; required if the plan's disk is smaller
+        /// Keep the current disk size; required if the plan's disk is smaller, which only staff may choose
         #[arg(long)]
         keep_disk: bool,
         /// Start a stopped domain once it has the new size

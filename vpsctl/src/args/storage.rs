@@ -43,7 +43,7 @@ pub(crate) enum VolumeCommand {
     },
     /// Show one volume
     Show(VolumeName),
-    /// Create an unattached volume
+    /// Create a volume, which is unattached without --attach
     ///
     /// A volume can be attached only to a domain on the same node: use --for to select that node.
     /// A tenant's volume is copied to any node of its location instead. With a tenant's token, the

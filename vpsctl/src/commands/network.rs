@@ -49,6 +49,9 @@ pub(super) async fn run(context: &Context, command: NetworkCommand) -> Result<()
                 .answer(|| json::object(&network), || pages::network(&network, SystemTime::now()))
         }
         NetworkCommand::Aliases { network, domain, mut addresses } => {
+            if addresses.len() > 1 && addresses.iter().any(String::is_empty) {
+                return Err(Error::Usage("give either addresses or none".into()));
+            }
             addresses.retain(|address| !address.is_empty());
             let request = SetAliasAddressesRequest {
                 name: domain,

@@ -71,6 +71,7 @@ pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), E
         }
     };
     statement::warn_if_free("this plan", plan.price.as_ref());
+    statement::warn_if_free("--backup-price", plan.backup_price.as_ref());
     let currency = currency(context, std::slice::from_ref(&plan)).await;
     context.answer(|| json::object(&plan), || pages::plan(&plan, &currency))
 }

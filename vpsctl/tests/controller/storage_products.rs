@@ -28,7 +28,7 @@ fn a_tenant_switches_optional_backups() {
     std::fs::create_dir(format!("{dir}/nas")).unwrap();
     cluster.ok(&format!("backup key create {dir}/key"));
     cluster.ok(&format!("backup target create nas --key-file {dir}/key --directory {dir}/nas"));
-    cluster.line("plan set small --backup-price monthly=1").says(2, "a target and an interval");
+    cluster.line("plan set small --backup-price monthly=1").says(2, "has no target and interval");
     cluster.ok("plan set small --backup target=nas,every=1d --backup-price monthly=1");
     prints(acme("plan show small"), "backup price  1.00 EUR/month");
     acme("vps order web1 --plan small --image debian").says(0, "");

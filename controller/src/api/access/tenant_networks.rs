@@ -172,7 +172,10 @@ pub(in crate::api) fn check_allocation(
     let Some(id) = whole_tenant()? else { return Ok(()) };
     // A request for another address than the domain's would reveal its holder, or take a reserved one.
     let is_chosen = !given.address.is_empty() && primary::kept_from(world, given).is_none();
-    forbid("floating_address.address", is_chosen)?;
+    if is_chosen {
+        let message = "a tenant can give only a public address of the named domain".into();
+        return Err(Refusal::Forbidden { field: "floating_address.address".into(), message });
+    }
     let is_inside = |domain: &&DomainRecord| {
         let mut nics = domain.spec.iter().flat_map(|spec| &spec.interfaces);
         domain.state() != DomainState::Deleting

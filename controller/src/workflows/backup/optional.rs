@@ -26,7 +26,7 @@ pub fn switch(cx: &Context<'_>, id: &DomainId, enabled: bool) -> Result<Txn, Ref
         let why = match (schedule.is_some(), enabled) {
             (true, true) | (false, false) => return Ok(Txn::new()),
             (true, false) => "are included, and cannot be switched off",
-            (false, true) => "are not offered",
+            (false, true) => "are not offered in its version of its plan",
         };
         let message = format!("scheduled backups of {} {why}: ask the provider", id.name());
         return Err(Refusal::for_everyone(id.name(), Reason::WrongState, message));

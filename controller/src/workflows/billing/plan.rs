@@ -132,8 +132,9 @@ fn add_version(
     };
     let has_schedule = plan.backup.iter().any(|it| !it.target.is_empty() && it.interval.is_some());
     if plan.backup_price.is_some() && !has_schedule {
-        let expected = "an empty price, unless plan.backup has a target and an interval";
-        return Err(Rejection::new("set", expected).at("plan.backup_price").into());
+        let expected = "no price, because plan.backup has no target and interval: give the plan \
+                        scheduled backups, or remove their price";
+        return Err(Rejection::new("a price", expected).at("plan.backup_price").into());
     }
     record.versions.push(plan.clone());
     let txn = txn.put(&record).term_is(cx.term);

@@ -256,6 +256,17 @@ fn an_hour_on_a_large_plan_earns_an_hour_of_its_allowance() {
 }
 
 #[test]
+fn a_switch_to_the_whole_allowance_raises_no_bill() {
+    let mut shop = Shop::new("");
+    shop.set_prices(true);
+    shop.set("web", "small").unwrap();
+    shop.send("web", 0, 5 * GIB);
+    shop.set_prices(false);
+    shop.wait_minutes(745 * 60);
+    assert_eq!(shop.statement(JANUARY).total, "5.00");
+}
+
+#[test]
 fn late_traffic_is_a_dated_line_in_the_next_statement() {
     for is_hourly in [false, true] {
         let mut shop = Shop::new("");

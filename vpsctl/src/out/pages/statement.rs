@@ -84,7 +84,12 @@ pub(crate) fn statement(statement: &Statement) -> String {
             line.quantity.clone(),
             line.hours.to_string(),
             line.amount.clone(),
-            if line.sold_by_provider { "provider" } else { "tenant" }.to_owned(),
+            if line.sold_by_provider || line.item() == ChargeItem::Credit {
+                "provider"
+            } else {
+                "tenant"
+            }
+            .to_owned(),
             short_or_dash(&line.location),
             minute(line.start_time),
             minute(line.end_time),

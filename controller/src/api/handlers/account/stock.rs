@@ -1,4 +1,4 @@
-//! The stock of the plans in ListResources. It is refreshed only for a list of plans, and at most once
+//! The stock of the plans in ListResources. It is refreshed only for a list of plans, and normally once
 //! a second. Only the leader knows the pools, so a follower lists the plans there, as its caller.
 
 use std::collections::BTreeMap;
@@ -16,7 +16,10 @@ use crate::api::pipeline::decisions::awaits_nodes;
 use crate::api::pipeline::follower_reads;
 use crate::api::pipeline::service::Service;
 use crate::model::{ResourceKind, World};
+use crate::store::Txn;
+use crate::version::ClusterVersion;
 use crate::workflows::billing::{plan, stock};
+use crate::workflows::require_version;
 
 const AGE_MAX: Duration = Duration::from_secs(1);
 const LEADER_WAIT: Duration = Duration::from_secs(2);
@@ -26,11 +29,20 @@ const PLANS_MAX: u32 = 1000;
 pub(super) type Locations = BTreeMap<String, Vec<String>>;
 
 impl Service {
-    /// Updates the known stock if it is old. Concurrent calls use the old one, and so does a failure.
+    /// Updates the known stock if it is old or lacks a plan. Concurrent calls use the old one, and so does a failure.
     pub(super) async fn refresh_stock(&self, headers: &MetadataMap, tenant: &TenantId) {
+        let Ok(cluster) = self.hub.cluster_snapshot(&self.store) else { return };
+        // An older leader would report every plan as sold out.
+        if require_version(&self.context(&cluster), ClusterVersion::Cloud, Txn::new()).is_err() {
+            return;
+        }
         {
             let mut known = self.stock.lock();
-            if known.refreshed.is_some_and(|time| time.elapsed() < AGE_MAX) {
+            let plans =
+                cluster.world.sales.plans.values().filter_map(|row| row.value.versions.last());
+            let is_whole =
+                plans.filter(|it| it.orderable()).all(|it| known.locations.contains_key(&it.name));
+            if is_whole && known.refreshed.is_some_and(|time| time.elapsed() < AGE_MAX) {
                 return;
             }
             known.refreshed = Some(Instant::now());

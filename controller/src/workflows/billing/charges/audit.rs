@@ -107,9 +107,14 @@ fn accidentally_free(world: &World) -> impl Iterator<Item = String> {
         ("memory", &list.memory),
     ];
     let plans = world.sales.plans.values().filter_map(|row| row.value.versions.last());
-    let plans =
-        plans.flat_map(|plan| [&plan.price, &plan.backup_price].map(|it| (&*plan.name, it)));
+    let plans = plans.flat_map(|plan| {
+        [
+            (plan.name.clone(), &plan.price),
+            (format!("the backups of {}", plan.name), &plan.backup_price),
+        ]
+    });
+    let items = items.map(|(name, price)| (name.to_owned(), price));
     let is_free = |price: &Price| drover_types::is_free_by_accident(&price.hourly, &price.monthly);
     let free = plans.chain(items).filter(move |(_, price)| price.as_ref().is_some_and(is_free));
-    free.map(|(name, _)| name.to_owned())
+    free.map(|(name, _)| name)
 }

@@ -157,7 +157,11 @@ fn current(
 /// known of it. One that is newer than that state begins with its creation.
 fn apply(record: &mut ChargeRecord, billable: Option<Billable>, clock: &Clock) {
     let end_ms = clock.restored_ms.filter(|_| billable.is_none()).unwrap_or(clock.now_ms);
-    let Billable { display_name, location, terms, create_ms, .. } = billable.unwrap_or_default();
+    let Billable { display_name, location, mut terms, create_ms, .. } =
+        billable.unwrap_or_default();
+    if !terms.is_empty() && terms.iter().all(|terms| !terms.hourly_allowance) {
+        terms.extend(traffic::needed_allowance(record, Month::at(clock.now_ms)));
+    }
     let is_new = record.charges.iter().flat_map(|it| &it.terms).all(accrual::counts_bytes);
     let start_ms = match clock.restored_ms {
         Some(restored_ms) if is_new && create_ms >= restored_ms => create_ms.min(clock.now_ms),

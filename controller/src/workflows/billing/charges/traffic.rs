@@ -43,6 +43,7 @@ pub(in crate::workflows::billing) fn add(
         let (clock, row) = (Clock::read(cx, view), view.get::<ChargeRecord>(&key));
         let mut record = settled::opened(key, row.as_ref(), &clock);
         let domain = cx.world.same_domain(id, uid);
+        let created_ms = domain.and_then(|row| row.value.create_time.as_ref()).map_or(0, millis);
         let is_ordered = match domain.filter(|row| tenant_of(&row.value) == booked[0].tenant) {
             Some(row) => {
                 ResourceRow::Domain(row).display_name().clone_into(&mut record.display_name);
@@ -64,7 +65,7 @@ pub(in crate::workflows::billing) fn add(
         let charged: Vec<_> = booked.into_iter().filter(|one| bytes(one) > 0).collect();
         for one in &charged {
             let charge = accrual::charge_with(&mut record, terms.clone());
-            accrual::add(charge, dates(one.hour, &clock), bytes(one));
+            accrual::add(charge, dates(one.hour, created_ms, &clock), bytes(one));
         }
         if !charged.is_empty() {
             txn = write(txn, row.as_ref(), record, &clock);
@@ -73,9 +74,25 @@ pub(in crate::workflows::billing) fn add(
     txn
 }
 
-/// The part of the hour that has passed. A node's wrong clock cannot move it out of the kept months.
-fn dates(hour: i64, clock: &Clock) -> TimeSpan {
+/// The allowance that a domain earns, if it has sent traffic against that in this month. It goes on
+/// earning it after a change to a whole or unlimited one, or that change would raise its bill.
+pub(super) fn needed_allowance(record: &ChargeRecord, month: Month) -> Option<ChargeTerms> {
+    let hourly =
+        || record.charges.iter().filter(|it| it.terms.iter().any(|terms| terms.hourly_allowance));
+    hourly().find(|it| {
+        it.terms.iter().any(accrual::counts_bytes) && it.accrued.contains_key(&month.0)
+    })?;
+    hourly().find(|it| it.since_ms != 0)?.terms.clone()
+}
+
+/// The part of the hour between the domain's creation and now. A node's wrong clock cannot move it out
+/// of the kept months.
+fn dates(hour: i64, created_ms: i64, clock: &Clock) -> TimeSpan {
     let oldest_ms = Month(clock.open_month.0 - KEPT_MONTHS).span_ms().start;
     let start_ms = (hour * HOUR_MS).max(oldest_ms).min(clock.now_ms / HOUR_MS * HOUR_MS);
-    TimeSpan { start_ms, end_ms: (start_ms + HOUR_MS).min(clock.now_ms) }
+    let end_ms = (start_ms + HOUR_MS).min(clock.now_ms);
+    TimeSpan {
+        start_ms: if (start_ms..end_ms).contains(&created_ms) { created_ms } else { start_ms },
+        end_ms,
+    }
 }

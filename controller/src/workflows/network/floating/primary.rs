@@ -118,7 +118,12 @@ fn assign(
     let (row, floating) = (stopped(cx, id)?, content(record));
     if provider_addresses(&row.value).any(|own| is_ipv6_text(own) == floating.ipv6) {
         let version = if floating.ipv6 { 6 } else { 4 };
-        return Err(unfit(id, format!("a domain without a public IPv{version} address")));
+        return Err(unfit(
+            id,
+            format!(
+                "a domain without a public IPv{version} address; to keep the one that it has, give that as the address"
+            ),
+        ));
     }
     let (mut domain, mut addressing) = (row.value.clone(), Addressing::new(cx));
     domain.removed_interfaces.clear();
@@ -305,7 +310,9 @@ pub(in crate::workflows::network) fn follow(
         let is_transfer = tenant_of(before) != tenant_of(now);
         let remedy = match is_transfer {
             true if ends_with(cx.world, &row.value, before) => continue,
-            true => "unassign it, or set its delete_with_domain so that it goes with the domain",
+            true => {
+                "unassign it, or set its delete_with_domain and remove any protection, so that it goes with the domain"
+            }
             false => "stop the domain and unassign it",
         };
         if is_transfer || !has(now) {
