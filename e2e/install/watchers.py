@@ -85,9 +85,9 @@ class Prometheus:
         # No alert waits for a metric or a label that nobody serves.
         names = set(re.findall(r"\b(?:drover|rpc)_\w+", (self.files / "alerts.yaml").read_text()))
         absent = {name for name in names if not self.history(f'count({name}) or count({{{name}!=""}})')}
-        # This cluster has no backup target and no failover network, and its virtio cards report no speed.
+        # This cluster has no backup target, failover network or web certificate, and its virtio cards report no speed.
         unused = {"drover_backup_target_failing", "drover_target_name", "drover_network_failover_hook_failing", "drover_network_name"}
-        assert absent == unused | {"drover_node_uplink_utilization_ratio"}, absent
+        assert absent == unused | {"drover_node_uplink_utilization_ratio", "drover_web_certificate_validity_seconds"}, absent
         assert not self.history('ALERTS{alertstate="firing"}')
 
 
