@@ -427,7 +427,7 @@ async fn a_cancelled_order_returns_its_address_and_volume_in_their_location() {
     cloud.agents.clear();
     let both = json!({"volumes": [data], "primaryAddresses": [IP]});
     let operation = text(&acme.ok(ORDER, server("web", both.clone())).await["name"]);
-    admin.ok(&format!("POST {operation}:cancel"), json!({})).await;
+    admin.cancel(&operation).await;
     cloud.agents.push(agent::start("b", cloud.controllers.addresses(), &cloud.hosts));
     admin.until("domains", |all| all["domains"].is_null()).await;
     assert_eq!(acme.get(IP).await["state"], "FLOATING_ADDRESS_STATE_UNASSIGNED");

@@ -112,6 +112,12 @@ impl Rest {
         self.get(&format!("{}:wait", text(&self.ok(call, body).await["name"]))).await
     }
 
+    /// The response is the operation, which has an `error` of its own if it has already ended.
+    async fn cancel(&self, operation: &str) {
+        let answer = self.call(&format!("POST {operation}:cancel"), json!({})).await;
+        assert_eq!(answer["cancelRequested"], true, "{answer}");
+    }
+
     /// `expected` is the HTTP code, the reason and the message's beginning.
     async fn refuses(&self, call: &str, body: Value, expected: &str) {
         let found = refusal(&self.call(call, body).await);

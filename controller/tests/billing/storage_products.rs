@@ -158,7 +158,7 @@ async fn captures_are_bounded_and_leave_nothing_behind() {
     }
     let sixth = json!({"domain": domains[5]});
     acme.refuses("POST images/acme--5:capture", sixth, "429 QUOTA_EXCEEDED an account can").await;
-    admin.ok(&format!("POST {}:cancel", operations[0]), json!({})).await;
+    admin.cancel(&operations[0]).await;
     acme.ok("DELETE images/acme--1", json!({})).await;
     for operation in &operations[..2] {
         assert_eq!(outcome(acme, operation).await, "CANCELLED CANCELLED");
