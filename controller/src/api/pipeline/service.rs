@@ -37,6 +37,8 @@ pub struct SecretFiles {
 #[derive(Default)]
 pub(in crate::api) struct KnownStock {
     pub(in crate::api) refreshed: Option<Instant>,
+    /// The revision of the newest plan at that time.
+    pub(in crate::api) plans_revision: u64,
     /// The locations with stock, by the name of the plan.
     pub(in crate::api) locations: Arc<BTreeMap<String, Vec<String>>>,
 }

@@ -1,5 +1,6 @@
-//! The stock of the plans in ListResources. It is refreshed only for a list of plans, and normally once
-//! a second. Only the leader knows the pools, so a follower lists the plans there, as its caller.
+//! The stock of the plans in ListResources. It is refreshed only for a list of plans, at most once a
+//! second and once after each change of a plan. Only the leader knows the pools, so a follower lists
+//! the plans there, with its caller's token.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,23 +30,23 @@ const PLANS_MAX: u32 = 1000;
 pub(super) type Locations = BTreeMap<String, Vec<String>>;
 
 impl Service {
-    /// Updates the known stock if it is old or lacks a plan. Concurrent calls use the old one, and so does a failure.
+    /// Updates the known stock if it is old or a plan has changed. Concurrent calls use the previous
+    /// stock, which also stays if the update fails.
     pub(super) async fn refresh_stock(&self, headers: &MetadataMap, tenant: &TenantId) {
         let Ok(cluster) = self.hub.cluster_snapshot(&self.store) else { return };
         // An older leader would report every plan as sold out.
         if require_version(&self.context(&cluster), ClusterVersion::Cloud, Txn::new()).is_err() {
             return;
         }
+        let plans = cluster.world.sales.plans.values();
+        let plans_revision = plans.map(|row| row.mod_revision).max().unwrap_or(0);
         {
             let mut known = self.stock.lock();
-            let plans =
-                cluster.world.sales.plans.values().filter_map(|row| row.value.versions.last());
-            let is_whole =
-                plans.filter(|it| it.orderable()).all(|it| known.locations.contains_key(&it.name));
-            if is_whole && known.refreshed.is_some_and(|time| time.elapsed() < AGE_MAX) {
+            let is_recent = known.refreshed.is_some_and(|time| time.elapsed() < AGE_MAX);
+            if is_recent && plans_revision <= known.plans_revision {
                 return;
             }
-            known.refreshed = Some(Instant::now());
+            (known.refreshed, known.plans_revision) = (Some(Instant::now()), plans_revision);
         }
         let found = match follower_reads::is_current_call() {
             true => timeout(LEADER_WAIT, fetch(headers, tenant)).await.ok().flatten(),

@@ -74,8 +74,9 @@ pub(in crate::workflows::billing) fn add(
     txn
 }
 
-/// The allowance that a domain earns, if it has sent traffic against that in this month. It goes on
-/// earning it after a change to a whole or unlimited one, or that change would raise its bill.
+/// The terms of the domain's hourly allowance, if it has sent traffic under that allowance this month.
+/// These terms stay in force until the month ends, even after a change to a monthly or unlimited
+/// allowance. Otherwise the change would leave earlier traffic uncovered, and raise the bill.
 pub(super) fn needed_allowance(record: &ChargeRecord, month: Month) -> Option<ChargeTerms> {
     let hourly =
         || record.charges.iter().filter(|it| it.terms.iter().any(|terms| terms.hourly_allowance));

@@ -121,7 +121,8 @@ fn assign(
         return Err(unfit(
             id,
             format!(
-                "a domain without a public IPv{version} address; to keep the one that it has, give that as the address"
+                "a domain without a public IPv{version} address; to make its current address a primary \
+                 address, name that address in the request"
             ),
         ));
     }
