@@ -15,7 +15,7 @@ impl MachineVersion {
     /// The hardware of Drover 0.1.0 and 0.2.0, which recorded no version.
     pub const FIRST: Self = Self(1);
     /// The newest version that this program supports.
-    pub const LATEST: Self = Self(6);
+    pub const LATEST: Self = Self(7);
 
     /// The newest version that a host with this kernel release can run. Before Linux 6.2, a tap
     /// rejects the frames of UDP segmentation offload.
@@ -173,6 +173,13 @@ impl MachineVersion {
         self.0 >= 6
     }
 
+    /// Whether a machine can have virtio-scsi and AHCI disks, an e1000, interfaces on further PCI
+    /// buses, and its own SMBIOS UUID and disk serial numbers.
+    #[must_use]
+    pub fn has_device_choice(self) -> bool {
+        self.0 >= 7
+    }
+
     /// The most disks in a domain's spec.
     #[must_use]
     pub fn disks_max(self) -> usize {
@@ -220,7 +227,7 @@ mod tests {
             ["5.15.0-91-generic", "6.1.0-28-amd64", "6.2-rc1", "6.12.48+deb13\n", "7.0.0"];
         assert_eq!(
             kernels.map(|kernel| MachineVersion::latest_on(kernel).number()),
-            [2, 2, 6, 6, 6]
+            [2, 2, 7, 7, 7]
         );
     }
 }

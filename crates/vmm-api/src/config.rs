@@ -22,7 +22,7 @@ mod disk;
 mod tests;
 
 pub use disk::{
-    DiskConfig, DiskLimits, DiskTopology, HOT_PLUG_SLOTS, hot_plug_slots, validate_limits,
+    DiskBus, DiskConfig, DiskLimits, DiskTopology, HOT_PLUG_SLOTS, hot_plug_slots, validate_limits,
     xen_disk_in_slot,
 };
 pub use drover_types::MacAddress;
@@ -83,11 +83,9 @@ pub enum BootOrder {
     CdOnce,
 }
 
-impl BootOrder {
-    #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
-    fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
+/// Whether a field is left out of the JSON, because older VMMs reject fields that they lack.
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// A recommendation to a Windows guest, from machine version 4.
@@ -186,7 +184,7 @@ pub struct DomainConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clock_offset_seconds: Option<i64>,
     /// The order in which firmware tries the disks and CD drives.
-    #[serde(default, skip_serializing_if = "BootOrder::is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub boot_order: BootOrder,
     /// At most [`INTERFACES_MAX`], in the order in which the guest finds them.
     #[serde(default)]
@@ -203,6 +201,9 @@ pub struct DomainConfig {
     /// is restored from an earlier state. None: the guest has no such device.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub generation_id: Option<String>,
+    /// The system UUID in the SMBIOS tables, from machine version 7. None: `uid`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub smbios_uuid: Option<String>,
     /// Restore the guest from the state that was saved in this file or device. If it was restored
     /// from there before, boot instead. Not with `--incoming`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -306,6 +307,23 @@ pub struct InterfaceConfig {
     /// Its traffic is left out of the usage that is billed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unmetered: bool,
+    /// The network card.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub model: InterfaceModel,
+    /// The PCI bus. On a bus other than 0, `slot` is a slot of that bus, by default 0.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub pci_bus: u8,
+}
+
+/// The kind of a network card.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum InterfaceModel {
+    /// virtio-net.
+    #[default]
+    Virtio,
+    /// Intel's 82540EM.
+    E1000,
 }
 
 impl DomainConfig {

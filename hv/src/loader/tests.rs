@@ -140,6 +140,7 @@ fn config(kernel: PathBuf, initramfs: Option<PathBuf>) -> DomainConfig {
         disks: Vec::new(),
         guest_agent: false,
         generation_id: None,
+        smbios_uuid: None,
         restore: None,
         on_reboot: OnReboot::Restart,
         boot_order: drover_vmm_api::config::BootOrder::default(),

@@ -11,8 +11,9 @@ use crate::ide::{DriveBusy, Ide};
 use crate::machine::{HostDevices, Machine, MachineError};
 use crate::memory::GuestMemory;
 use crate::migratable::MigratableDisk;
+use crate::platform::{DrainTimeout, ThreadedDevice};
 use crate::virtio::blk::{Blk, Volume, VolumeError};
-use crate::virtio::{DeviceHandle, DrainTimeout, VirtioPci};
+use crate::virtio::{DeviceHandle, VirtioPci};
 use crate::xen::{Device, Removal};
 use drover_types::FieldError;
 
@@ -246,7 +247,7 @@ impl Machine {
             }
             let index = self.config.insert_disk(disk);
             self.volumes.insert(index, migratable);
-            self.device_handles.push(Arc::clone(&handle));
+            self.device_handles.push(Arc::clone(&handle) as _);
             self.disks.insert(index, DiskAttachment::Xen(named, handle));
             return Ok(());
         }
@@ -263,7 +264,7 @@ impl Machine {
         let index = self.config.insert_disk(disk);
         self.volumes.insert(index, migratable);
         self.disks.insert(index, DiskAttachment::Pci(Arc::clone(&function)));
-        self.device_handles.push(Arc::clone(function.handle()));
+        self.device_handles.push(Arc::clone(function.handle()) as _);
         self.devices.pci.add(slot, function);
         self.devices.pci.hot_plug().notify_inserted(slot);
         Ok(())
@@ -318,7 +319,7 @@ impl Machine {
                     }
                     DiskAttachment::Cd(..) => {}
                 }
-                self.device_handles.retain(|other| !Arc::ptr_eq(other, &handle));
+                self.device_handles.retain(|other| !std::ptr::addr_eq(&**other, &*handle));
                 self.volumes.remove(index);
                 Some(self.config.disks.remove(index).serial)
             }

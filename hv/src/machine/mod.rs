@@ -54,6 +54,7 @@ use crate::guest_agent::GuestAgent;
 use crate::memory::{DirtyPages, DirtyTracker, GuestMemory, KvmDirtyLog, LOW_RAM_END, Layout};
 use crate::migratable::{MigratableDisk, MigratableError, MigratableVm, RestorePurpose, Shape};
 use crate::pci::{self, Chipset, HotPlug, KvmWiring, PciBus, PinLines, Wiring};
+use crate::platform::ThreadedDevice;
 use crate::platform::hot_add::HotAdd;
 use crate::platform::ports;
 use crate::platform::power::Power;
@@ -64,7 +65,7 @@ use crate::virtio::balloon::Balloon;
 use crate::virtio::console::{Port, VirtioConsole};
 use crate::virtio::net::NetCounters;
 use crate::virtio::rng::Rng;
-use crate::virtio::{DeviceHandle, LegacySupport, VirtioDevice, VirtioPci};
+use crate::virtio::{LegacySupport, VirtioDevice, VirtioPci};
 use crate::xen::{Device, SHARED_PAGES};
 use crate::{acpi, loader, smbios};
 use clock::{StoppedClock, UptimeClock};
@@ -91,8 +92,8 @@ pub struct Machine {
     // Dropped in this order: first the vCPUs' threads, last the memory.
     vcpus: Vec<Vcpu>,
     devices: Arc<Devices>,
-    /// Handles of all virtio and Xen devices.
-    device_handles: Vec<Arc<DeviceHandle>>,
+    /// All devices that have threads of their own.
+    device_handles: Vec<Arc<dyn ThreadedDevice>>,
     /// The disks, in configuration order.
     disks: Vec<disks::DiskAttachment>,
     /// The virtio interfaces, in configuration order.
@@ -217,7 +218,7 @@ impl Machine {
         };
         let disk_slots = config.disks.iter().filter_map(|disk| disk.slot);
         pci.reserve(disk_slots.fold(config.interface_slots(), |bits, slot| bits | 1 << slot));
-        let mut device_handles = Vec::new();
+        let mut device_handles: Vec<Arc<dyn ThreadedDevice>> = Vec::new();
         let mut counters = Vec::new();
         let mut add = |device: Box<dyn VirtioDevice>, slot: Option<u8>, name: String| {
             let slot = slot.unwrap_or_else(|| pci.next_slot());
@@ -232,7 +233,7 @@ impl Machine {
                 function.prewire_notifications();
             }
             pci.add(slot, Arc::clone(&function) as _);
-            device_handles.push(Arc::clone(function.handle()));
+            device_handles.push(Arc::clone(function.handle()) as _);
             Ok::<_, MachineError>(function)
         };
         let (mut by_xen, mut interfaces) = (Vec::new(), Vec::new());
@@ -329,7 +330,7 @@ impl Machine {
             volumes.push(disks::open("idle_store", disk, mode, host)?);
         }
         by_xen.extend(disks.iter().filter_map(disks::DiskAttachment::by_xen).cloned());
-        device_handles.extend(by_xen);
+        device_handles.extend(by_xen.into_iter().map(|handle| handle as _));
         let devices = Arc::new(Devices {
             serial,
             power,

@@ -21,6 +21,7 @@ use super::xen::{TWO_LEVELS, done, request};
 use crate::log_limit::limited;
 use crate::memory::GuestMemory;
 use crate::migratable::MigratableError;
+use crate::platform::ThreadedDevice;
 use crate::state::{MachineState, StateSection};
 use crate::virtio::{DeviceHandle, Events, ForeignQueue, ForeignRing, VirtioDevice};
 use crate::xen::{

@@ -5,9 +5,11 @@ mod exit;
 pub mod hot_add;
 pub mod ports;
 pub mod power;
+mod threaded;
 pub mod ticker;
 
 pub use exit::GuestExit;
+pub use threaded::{DrainTimeout, ThreadedDevice};
 
 /// A level-triggered interrupt line.
 pub trait LevelLine: Send + Sync {

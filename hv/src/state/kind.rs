@@ -83,8 +83,17 @@ pub const HPET: SectionKind = kind(34, "hpet");
 /// The TPM: its registers, and the emulator's permanent and volatile state.
 pub const TPM: SectionKind = kind(35, "tpm");
 
+/// A virtio SCSI controller's own state; the instance is its slot.
+pub const VIRTIO_SCSI: SectionKind = kind(36, "virtio-scsi");
+
+/// An AHCI controller with its disk; the instance is its slot.
+pub const AHCI: SectionKind = kind(37, "ahci");
+
+/// An e1000; the instance is its slot.
+pub const E1000: SectionKind = kind(38, "e1000");
+
 /// All known kinds.
-pub const ALL: [SectionKind; 27] = [
+pub const ALL: [SectionKind; 30] = [
     VM,
     VCPU,
     IRQCHIP,
@@ -112,6 +121,9 @@ pub const ALL: [SectionKind; 27] = [
     XHCI,
     HPET,
     TPM,
+    VIRTIO_SCSI,
+    AHCI,
+    E1000,
 ];
 
 impl SectionKind {

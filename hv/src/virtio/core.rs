@@ -11,8 +11,9 @@ use drover_vmm_api::lease::{Lease, POLL_INTERVAL};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use vmm_sys_util::eventfd::EventFd;
 
-use super::{DrainTimeout, Event, GuestQueue, Interrupt, Turn, TurnEnd, Violation, VirtioDevice};
+use super::{Event, GuestQueue, Interrupt, Turn, TurnEnd, Violation, VirtioDevice};
 use crate::memory::GuestMemory;
+use crate::platform::DrainTimeout;
 use crate::state::{self, MachineState, StateError};
 
 /// Maximum violations logged per device over the machine's lifetime, so that a guest cannot flood

@@ -10,6 +10,7 @@ use super::tests::{BUFFERS, MEMORY_BYTES, NEXT, TestDriver, WRITE};
 use super::{Event, TurnEnd, VirtioDevice};
 use crate::memory::{self, GuestMemory};
 use crate::pci::{PciFunction, WINDOW_BYTES};
+use crate::platform::ThreadedDevice;
 use crate::state::{MachineState, StateError};
 use crate::test_fuzz::{self, FuzzedDevice, HOST, READ};
 

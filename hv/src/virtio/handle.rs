@@ -7,11 +7,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use super::core::Core;
-use super::{DrainTimeout, Interrupt, VirtioDevice, worker};
+use super::{Interrupt, VirtioDevice, worker};
 use crate::memory::GuestMemory;
-
-/// Timeout for draining in-flight requests on pause, because a host disk may hang.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::platform::{DrainTimeout, ThreadedDevice};
 
 /// A device, its queues and its workers. Dropping it ends the workers.
 pub struct DeviceHandle {
@@ -43,27 +41,6 @@ impl DeviceHandle {
         Ok(handle)
     }
 
-    /// Pauses the device: on success it touches neither guest memory nor its backend.
-    ///
-    /// # Errors
-    /// When the host does not complete the requests in flight; then the device runs as before.
-    pub fn pause(&self) -> Result<(), DrainTimeout> {
-        self.pause_within(DRAIN_TIMEOUT)
-    }
-
-    /// Like [`pause`](Self::pause), with a custom timeout.
-    ///
-    /// # Errors
-    /// If requests are still in flight after `wait_max`.
-    pub fn pause_within(&self, wait_max: Duration) -> Result<(), DrainTimeout> {
-        self.core.pause(wait_max)
-    }
-
-    /// Lets the device run again.
-    pub fn resume(&self) {
-        self.core.resume();
-    }
-
     /// Allows or ends [delegation](VirtioDevice::delegate) to the kernel.
     pub fn allow_delegation(&self, is_allowed: bool) {
         let mut inner = self.core.lock();
@@ -82,22 +59,6 @@ impl DeviceHandle {
         }
     }
 
-    /// See [`VirtioDevice::redirect_traffic`].
-    pub fn redirect_traffic(&self) {
-        self.core.lock().split().0.redirect_traffic();
-    }
-
-    /// See [`VirtioDevice::announce`].
-    pub fn announce(&self) {
-        let mut inner = self.core.lock();
-        if inner.is_live() {
-            let (device, mut turn) = inner.split();
-            device.announce(&mut turn);
-        }
-        drop(inner);
-        self.core.wake();
-    }
-
     /// Runs a closure on the device between turns. Returns `None` if the device is not a `D`.
     pub fn with<D: VirtioDevice, T>(&self, ask: impl FnOnce(&mut D, &Interrupt) -> T) -> Option<T> {
         let mut inner = self.core.lock();
@@ -107,6 +68,30 @@ impl DeviceHandle {
         // Its deadline, or what it waits for, may have changed.
         self.core.wake();
         Some(answer)
+    }
+}
+
+impl ThreadedDevice for DeviceHandle {
+    fn pause_within(&self, wait_max: Duration) -> Result<(), DrainTimeout> {
+        self.core.pause(wait_max)
+    }
+
+    fn resume(&self) {
+        self.core.resume();
+    }
+
+    fn redirect_traffic(&self) {
+        self.core.lock().split().0.redirect_traffic();
+    }
+
+    fn announce(&self) {
+        let mut inner = self.core.lock();
+        if inner.is_live() {
+            let (device, mut turn) = inner.split();
+            device.announce(&mut turn);
+        }
+        drop(inner);
+        self.core.wake();
     }
 }
 

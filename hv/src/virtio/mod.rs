@@ -45,7 +45,7 @@ mod worker;
 
 use std::any::Any;
 use std::os::fd::RawFd;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 pub(crate) use foreign::{ForeignQueue, ForeignRing};
 pub use handle::DeviceHandle;
@@ -102,18 +102,6 @@ pub struct Turn<'a> {
     pub now: Instant,
     /// The notification eventfds of all of the device's queues.
     pub kicks: &'a [EventFd],
-}
-
-/// A device could not be paused in time and keeps running.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{device}: {in_flight} requests are still in flight after {waited:?}")]
-pub struct DrainTimeout {
-    /// The device's name.
-    pub device: &'static str,
-    /// Requests that the host has not completed.
-    pub in_flight: usize,
-    /// How long the VMM waited for them.
-    pub waited: Duration,
 }
 
 /// Why a turn ended.

@@ -12,6 +12,7 @@ use super::*;
 use crate::memory::{self, GuestMemory};
 use crate::pci::tests::TestWiring;
 use crate::pci::{PciFunction, WINDOW_BYTES, Wiring};
+use crate::platform::ThreadedDevice;
 use crate::state::MachineState;
 use crate::test_lease;
 

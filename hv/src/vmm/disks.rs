@@ -62,6 +62,8 @@ impl Supervisor {
     pub(super) fn attach_disk(&mut self, request: AttachDiskRequest) -> Result<(), VmmError> {
         const REQUEST: &str = "attach a disk";
         let disk = DiskConfig {
+            bus: request.bus().into(),
+            guest_serial: Some(request.guest_serial).filter(|serial| !serial.is_empty()),
             path: PathBuf::from(request.path),
             read_only: request.read_only,
             serial: request.serial,

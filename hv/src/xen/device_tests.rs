@@ -10,6 +10,7 @@ use vm_memory::{Bytes, GuestMemoryBackend};
 use super::devices::{Class, Removal, notes};
 use super::*;
 use crate::memory;
+use crate::platform::ThreadedDevice;
 use crate::test_fuzz;
 use crate::virtio::blk::{Blk, Volume};
 use crate::virtio::tests::wait_until;

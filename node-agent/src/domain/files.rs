@@ -7,10 +7,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use drover_atomic_file::AtomicFile;
-use drover_proto::v1::{Firmware, GuestSystem, HyperVHint, Platform};
+use drover_proto::v1::{self, Firmware, GuestSystem, HyperVHint, Platform};
 use drover_vmm_api::config::{
-    BootDiskConfig, BootOrder, DirectBoot, DiskConfig, DiskLimits, DomainConfig, FirmwareConfig,
-    InterfaceConfig, OnReboot, UefiConfig,
+    BootDiskConfig, BootOrder, DirectBoot, DiskBus, DiskConfig, DiskLimits, DomainConfig,
+    FirmwareConfig, InterfaceConfig, InterfaceModel, OnReboot, UefiConfig,
 };
 use serde::Deserialize;
 
@@ -167,6 +167,11 @@ pub(crate) fn domain_config(
         gap: interface.slot_gap,
         addresses: interface.addresses.clone(),
         unmetered: drover_types::ManagedBridge::is_private(&interface.bridge),
+        model: match interface.model() {
+            v1::InterfaceModel::Unspecified | v1::InterfaceModel::Virtio => InterfaceModel::Virtio,
+            v1::InterfaceModel::E1000 => InterfaceModel::E1000,
+        },
+        pci_bus: u8::try_from(interface.pci_bus).unwrap_or_default(),
     });
     let is_incoming = matches!(assigned.role, Role::Incoming { .. });
     let is_shared = |disk: &Disk| opened.shared_pools.contains(&disk.pool) && !disk.copied;
@@ -187,6 +192,8 @@ pub(crate) fn domain_config(
         },
         cd_drive: disk.cd_drive,
         topology: None,
+        bus: DiskBus::Virtio,
+        guest_serial: None,
     };
     let (variables, volumes): (Vec<_>, Vec<_>) =
         assigned.disks.iter().zip(disks).partition(|(disk, _)| disk.uefi_variables);
@@ -202,6 +209,8 @@ pub(crate) fn domain_config(
         limits: DiskLimits::default(),
         cd_drive: None,
         topology: None,
+        bus: DiskBus::Virtio,
+        guest_serial: None,
     });
     // If no kernel on the node is specified, load one from the first disk.
     let by_firmware = boot.firmware() != Firmware::Unspecified;
@@ -279,6 +288,7 @@ pub(crate) fn domain_config(
         // A guest that boots from its own disk may run a guest agent.
         guest_agent: boots_from_disk,
         generation_id: assigned.generation_id.clone(),
+        smbios_uuid: Some(spec.smbios_uuid.clone()).filter(|uuid| !uuid.is_empty()),
         restore: opened.memory.clone(),
         on_reboot: match assigned.ends_at_reboot() {
             true => OnReboot::Stop,

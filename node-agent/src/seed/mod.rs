@@ -87,7 +87,7 @@ impl Seed {
     pub fn disk(&self) -> Result<Vec<u8>, FieldError> {
         self.validate()?;
         let (label, files) = match self.system {
-            GuestSystem::Unspecified => (LABEL, self.cloud_init_files()),
+            GuestSystem::Unspecified | GuestSystem::Other => (LABEL, self.cloud_init_files()),
             GuestSystem::Windows => (LABEL, windows::files(self)),
             GuestSystem::Freebsd => (freebsd::LABEL, freebsd::files(self)?),
         };

@@ -97,7 +97,7 @@ classify! {
         Contract: vcpus memory_bytes cpu_cap_percent disks interfaces platform clock_zone labels;
         Contract: on_reboot on_crash backup failover provider_rules disabled_hyper_v_hints;
         Contract: replica root_login cpu_credits paravirtual;
-        Identity: tpm_id;
+        Identity: tpm_id smbios_uuid;
         Placement: placement location drain_policy;
     }
     Boot {
@@ -116,13 +116,14 @@ classify! {
         State: bits_per_second traffic_percent;
     }
     Disk {
-        Content: image;
+        Content: image bus serial;
         Contract: size_bytes read_only limits uefi_variables cdrom cd_drive xen_device;
         Placement: pool;
         State: volume;
     }
     NetworkInterface {
-        Contract: network bridge vlan slot slot_gap;
+        Contract: network bridge vlan slot slot_gap pci_bus;
+        Content: model;
         Identity: mac addresses;
         State: prefix_length gateway name_servers ipv6_prefix_length ipv6_gateway ipv6_prefixes mtu;
         State: from_other_networks nat routes;

@@ -3,12 +3,13 @@
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
+use drover_proto::v1;
 use drover_types::{
     ByteLimit, CD_DRIVES, FieldError, MachineVersion, RequestLimit, SERIAL_BYTES_MAX, XenDisk,
 };
 use serde::{Deserialize, Serialize};
 
-use super::validate_path;
+use super::{is_default, validate_path};
 
 /// PCI slots that support hot-plug in every machine version. Fixed devices use the slots below them.
 pub const HOT_PLUG_SLOTS: RangeInclusive<u8> = 16..=31;
@@ -41,13 +42,13 @@ pub struct DiskConfig {
     pub xen_device: String,
     /// The destination of a live migration accesses the same volume, so that its content is not
     /// copied. With `--incoming` it is opened and locked when the source has closed it.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub shared: bool,
     /// With `--incoming`: the volume is new and reads as zeros, so that zeros need not be written.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub zeroed: bool,
     /// Bypass the host's page cache (`O_DIRECT`), if the volume supports it.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub direct: bool,
     /// The disk's rate limits.
     #[serde(default, skip_serializing_if = "DiskLimits::is_none")]
@@ -59,6 +60,35 @@ pub struct DiskConfig {
     /// The units of the volume's storage, which the guest learns from machine version 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topology: Option<DiskTopology>,
+    /// The controller to which the disk is attached. Each disk has its own, in the disk's slot.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub bus: DiskBus,
+    /// The serial number that the guest sees instead of `serial`, which still identifies the disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guest_serial: Option<String>,
+}
+
+/// The kind of a disk's controller.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DiskBus {
+    /// virtio-blk.
+    #[default]
+    Virtio,
+    /// virtio-scsi.
+    Scsi,
+    /// AHCI.
+    Sata,
+}
+
+impl From<v1::DiskBus> for DiskBus {
+    fn from(bus: v1::DiskBus) -> Self {
+        match bus {
+            v1::DiskBus::Unspecified | v1::DiskBus::Virtio => Self::Virtio,
+            v1::DiskBus::Scsi => Self::Scsi,
+            v1::DiskBus::Sata => Self::Sata,
+        }
+    }
 }
 
 /// The units in which a volume's storage works best. They are advice, which a guest reads when it
@@ -98,11 +128,6 @@ impl DiskLimits {
     pub fn is_none(&self) -> bool {
         *self == Self::default()
     }
-}
-
-#[allow(clippy::trivially_copy_pass_by_ref)] // serde demands this signature
-fn is_false(value: &bool) -> bool {
-    !value
 }
 
 /// The default Xen name of the disk in `slot`. Fixed disks (without a slot) come first, then one

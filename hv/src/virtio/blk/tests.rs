@@ -22,6 +22,7 @@ use super::requests::{DISCARD_SECTORS_MAX, REQUEST_BYTES_MAX, Span, ZERO_SECTORS
 use super::*;
 use crate::memory::{self, GuestMemory};
 use crate::pci::PciFunction;
+use crate::platform::ThreadedDevice;
 use crate::virtio::tests::{
     BUFFERS, EVENT_IDX, MEMORY_BYTES, NEXT, TestDriver, VERSION_1, WRITE, wait_until,
 };

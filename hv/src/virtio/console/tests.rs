@@ -9,6 +9,7 @@ use vm_memory::{Bytes, GuestAddress};
 use super::*;
 use crate::memory::{self, GuestMemory};
 use crate::pci::PciFunction;
+use crate::platform::ThreadedDevice;
 use crate::state;
 use crate::state::{Encoder, kind};
 use crate::virtio::tests::{

@@ -25,6 +25,7 @@ use super::tap::{Backend, Offloads, vectored};
 use super::*;
 use crate::memory::{GuestMemory, PAGE_BYTES};
 use crate::pci::PciFunction;
+use crate::platform::ThreadedDevice;
 use crate::test_lease;
 use crate::virtio::tests::{
     BUFFERS, EVENT_IDX, MEMORY_BYTES, NEXT, TestDriver, VERSION_1, WRITE, wait_until,

@@ -381,6 +381,8 @@ mod tests {
             ..Disk::default()
         };
         let lan = NetworkInterface {
+            model: 0,
+            pci_bus: 0,
             slot: 0,
             slot_gap: 0,
             routes: Vec::new(),

@@ -11,6 +11,7 @@ use crate::memory::{self, GuestMemory};
 use crate::pci::tests::TestWiring;
 use crate::pci::{PciFunction, PinLines, ports_start};
 use crate::platform::TestLine;
+use crate::platform::ThreadedDevice;
 use crate::state::MachineState;
 use crate::virtio::blk::{Blk, Volume};
 use crate::virtio::net::tests::socket_net;
