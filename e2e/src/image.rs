@@ -143,6 +143,11 @@ pub fn ensure_graphical_installer() -> Result<PathBuf> {
     ensure("graphical-installer")
 }
 
+/// The disk `mach` or `ipxe` of `e2e/image/build-drivers`.
+pub fn ensure_driver_disk(name: &str) -> Result<PathBuf> {
+    Ok(ensure("drivers")?.join(format!("{name}.raw")))
+}
+
 /// The Debian image with another system's disk layout. See `e2e/image/make-disk` for the names.
 pub fn ensure_layout(name: &str) -> Result<PathBuf> {
     Ok(ensure(&format!("layout-{name}"))?.join("disk.raw"))
