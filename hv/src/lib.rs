@@ -44,6 +44,8 @@ pub mod migratable;
 pub mod migration;
 pub mod pci;
 pub mod platform;
+#[cfg(test)]
+mod released_machines;
 pub mod saved;
 pub mod screen;
 pub mod serial;
