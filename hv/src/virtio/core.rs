@@ -215,7 +215,8 @@ impl Core {
         }
         inner.paused = false;
         inner.check_all_queues();
-        let raise = std::mem::take(&mut inner.restored) && inner.is_live();
+        let was_served = inner.is_live() || inner.shards[0].early_queues() != 0;
+        let raise = std::mem::take(&mut inner.restored) && was_served;
         // A pin's interrupts are in the ISR, and cannot be lost.
         self.interrupt.update_pin();
         if raise && !self.interrupt.uses_pin() {
@@ -253,6 +254,13 @@ impl Shard {
         self.registers.is_live() && self.violation.is_none()
     }
 
+    /// The [queues](VirtioDevice::early_queues) that are served now, before the shard is live.
+    pub(super) fn early_queues(&self) -> u64 {
+        let stage = status::FEATURES_OK | status::DRIVER_OK | status::NEEDS_RESET | status::FAILED;
+        let is_early = self.registers.status & stage == status::FEATURES_OK;
+        if is_early && self.violation.is_none() { self.device.early_queues() } else { 0 }
+    }
+
     /// Whether the worker has to serve the shard: it is live, or a reset waits for requests.
     pub(super) fn needs_worker(&self) -> bool {
         self.is_live() || self.registers.resetting
@@ -261,7 +269,13 @@ impl Shard {
     /// Passes an event to the device. A violation by the guest stops the shard.
     pub(super) fn turn(&mut self, core: &Core, event: Event, now: Instant) -> TurnEnd {
         let is_served = |i: usize| self.queues[i].ready() && self.device.delegated() & 1 << i == 0;
-        if !self.is_live() || matches!(event, Event::Queue(i) if !is_served(i)) {
+        let is_due = match event {
+            Event::Queue(i) => {
+                is_served(i) && (self.is_live() || self.early_queues() & 1 << i != 0)
+            }
+            Event::Backend | Event::Timer => self.is_live(),
+        };
+        if !is_due {
             return TurnEnd::Idle;
         }
         let (device, mut turn) = self.split(core, now);

@@ -139,6 +139,11 @@ pub trait VirtioDevice: Any + Send {
     fn lease(&self) -> Lease {
         Lease::default()
     }
+    /// The queues that are served from FEATURES_OK on, one bit each, for drivers that wait for them
+    /// before they set DRIVER_OK. The device is not [activated](Self::activate) by then.
+    fn early_queues(&self) -> u64 {
+        0
+    }
     /// Takes a further instance of the device for each queue after the first, or none. Each then
     /// has its own worker and lock, and sees its queue as queue 0.
     fn take_shards(&mut self) -> Vec<Box<dyn VirtioDevice>> {

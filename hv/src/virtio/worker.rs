@@ -122,7 +122,7 @@ impl Worker {
         if std::mem::take(&mut shard.check_all_queues) {
             self.queues = (1 << shard.queues.len()) - 1;
         }
-        if shard.is_live() {
+        if shard.is_live() || shard.early_queues() != 0 {
             self.run_device(core, shard);
         }
         if shard.is_live() && shard.registers.may_delegate {
@@ -130,7 +130,7 @@ impl Worker {
             device.delegate(&mut turn);
         } else if !shard.is_live() {
             shard.reclaim(core);
-            (self.queues, self.backend_due) = (0, false);
+            (self.queues, self.backend_due) = (self.queues & shard.early_queues(), false);
         }
         self.is_busy = shard.device.is_busy();
         self.watch_queues(core, shard.device.delegated())?;

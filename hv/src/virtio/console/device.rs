@@ -273,6 +273,11 @@ impl VirtioDevice for VirtioConsole {
         }
     }
 
+    /// FreeBSD polls for the use of its first control message, without a timeout.
+    fn early_queues(&self) -> u64 {
+        1 << CONTROL_IN | 1 << CONTROL_OUT
+    }
+
     fn backend_fd(&self) -> Option<RawFd> {
         Some(self.port.fd())
     }

@@ -171,6 +171,67 @@ fn a_driver_finds_the_port_and_bytes_go_both_ways() {
     assert_eq!(got, long);
 }
 
+/// Replays FreeBSD's `vtcon_attach` up to its first control message. It fills and notifies the
+/// control queue before it enables any queue, and sets DRIVER_OK only after that message is used.
+fn attach_as_freebsd() -> Guest {
+    let mut guest = Guest::unstarted(memory::create(MEMORY_BYTES).unwrap());
+    let driver = &mut guest.driver;
+    for status in [0, 1, 3] {
+        driver.write(0x14, &[status]);
+    }
+    for (select, features) in [(0u32, MULTIPORT as u32), (1, 1)] {
+        driver.write(8, &select.to_le_bytes());
+        driver.write(12, &features.to_le_bytes());
+    }
+    driver.write(0x14, &[11]);
+    for queue in 0..=TRANSMIT {
+        driver.write(0x16, &(queue as u16).to_le_bytes());
+        for (offset, address) in [0x20, 0x28, 0x30].into_iter().zip(driver.rings(queue)) {
+            driver.write(offset, &(address as u32).to_le_bytes());
+            driver.write(offset + 4, &[0; 4]);
+        }
+    }
+    for index in 0..POSTED {
+        driver.descriptor(CONTROL_IN, index, (buffer(CONTROL_IN, index), 136, WRITE, 0));
+        driver.offer(CONTROL_IN, index);
+    }
+    driver.kick(CONTROL_IN);
+    for queue in 0..=TRANSMIT as u16 {
+        driver.write(0x16, &queue.to_le_bytes());
+        driver.write(0x1a, &(queue + 1).to_le_bytes());
+        driver.write(0x1c, &[1, 0]);
+    }
+    guest
+}
+
+#[test]
+fn only_control_messages_are_served_before_driver_ok() {
+    let mut guest = attach_as_freebsd();
+    guest.offer(TRANSMIT, b"too early");
+    guest.open_port();
+    assert_ne!(guest.driver.interrupts(CONTROL_IN), 0);
+    assert_eq!((guest.driver.status(), guest.driver.used(TRANSMIT)), (11, None));
+    guest.driver.write(0x14, &[15]);
+    guest.driver.wait_used(TRANSMIT);
+}
+
+#[test]
+fn a_migration_before_driver_ok_loses_no_control_message_or_interrupt() {
+    let mut guest = attach_as_freebsd();
+    guest.control(0xffff_ffff, 0, 1);
+    guest.driver.device.pause().unwrap();
+    guest.offer(CONTROL_OUT, &message(1, 6, 1));
+    let mut moved = Guest::unstarted(guest.driver.memory.clone());
+    moved.driver.device.pause().unwrap();
+    moved.driver.device.restore(1, &guest.driver.state()).unwrap();
+    (moved.driver.seen, moved.driver.next) = (guest.driver.seen.clone(), guest.driver.next.clone());
+    moved.driver.device.resume();
+    moved.driver.wait_used(CONTROL_OUT);
+    assert!(moved.port().connect().is_ok());
+    assert_eq!((moved.driver.status(), moved.driver.interrupts(CONTROL_IN)), (11, 1));
+    assert_eq!(moved.wait_received(CONTROL_IN), message(1, 1, 1));
+}
+
 /// Bytes that the guest sends without a connection are dropped.
 #[test]
 fn bytes_without_a_connection_are_dropped() {
