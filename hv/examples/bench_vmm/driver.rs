@@ -53,6 +53,12 @@ impl Wiring for Eventfds {
     fn remove_ioeventfd(&self, _: &EventFd, _: u64) -> io::Result<()> {
         Ok(())
     }
+    fn add_port_ioeventfd(&self, _: &EventFd, _: u64, _: u16) -> io::Result<()> {
+        Ok(())
+    }
+    fn remove_port_ioeventfd(&self, _: &EventFd, _: u64, _: u16) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Creates a disk, and starts it through its registers (virtio 1.2, 4.1.4.3).

@@ -106,6 +106,14 @@ impl Wiring for KvmWiring {
         self.vm.unregister_ioevent(fd, &IoEventAddress::Mmio(address), NoDatamatch)?;
         Ok(())
     }
+
+    fn add_port_ioeventfd(&self, fd: &EventFd, port: u64, value: u16) -> io::Result<()> {
+        Ok(self.vm.register_ioevent(fd, &IoEventAddress::Pio(port), value)?)
+    }
+
+    fn remove_port_ioeventfd(&self, fd: &EventFd, port: u64, value: u16) -> io::Result<()> {
+        Ok(self.vm.unregister_ioevent(fd, &IoEventAddress::Pio(port), value)?)
+    }
 }
 
 fn irqchip_entries() -> Vec<kvm_irq_routing_entry> {

@@ -1,5 +1,6 @@
 //! Tests of the bus as a guest uses it: probing, sizes of BARs, capabilities, MSI-X, states.
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use super::*;
@@ -14,6 +15,8 @@ pub(crate) struct TestWiring {
     pub(crate) staged: Mutex<Vec<(u32, MsiMessage)>>,
     pub(crate) commits: Mutex<u32>,
     pub(crate) io_events: Mutex<Vec<(EventFd, u64)>>,
+    /// By port and value.
+    pub(crate) port_events: Mutex<BTreeMap<(u64, u16), EventFd>>,
 }
 
 impl Wiring for TestWiring {
@@ -45,6 +48,14 @@ impl Wiring for TestWiring {
     }
     fn remove_ioeventfd(&self, _: &EventFd, address: u64) -> std::io::Result<()> {
         self.io_events.lock().unwrap().retain(|(_, wired)| *wired != address);
+        Ok(())
+    }
+    fn add_port_ioeventfd(&self, fd: &EventFd, port: u64, value: u16) -> std::io::Result<()> {
+        self.port_events.lock().unwrap().insert((port, value), fd.try_clone()?);
+        Ok(())
+    }
+    fn remove_port_ioeventfd(&self, _: &EventFd, port: u64, value: u16) -> std::io::Result<()> {
+        self.port_events.lock().unwrap().remove(&(port, value));
         Ok(())
     }
 }

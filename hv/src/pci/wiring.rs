@@ -39,4 +39,10 @@ pub trait Wiring: Send + Sync {
 
     /// Undoes [`add_ioeventfd`](Self::add_ioeventfd).
     fn remove_ioeventfd(&self, fd: &EventFd, address: u64) -> io::Result<()>;
+
+    /// Signals the eventfd when the guest writes this 16-bit value to this port.
+    fn add_port_ioeventfd(&self, fd: &EventFd, port: u64, value: u16) -> io::Result<()>;
+
+    /// Undoes [`add_port_ioeventfd`](Self::add_port_ioeventfd).
+    fn remove_port_ioeventfd(&self, fd: &EventFd, port: u64, value: u16) -> io::Result<()>;
 }

@@ -64,6 +64,10 @@ impl DeviceHandle {
         let mut inner = self.core.lock();
         let device: &mut dyn Any = inner.split().0;
         let answer = ask(device.downcast_mut()?, &self.core.interrupt);
+        if !inner.is_started() {
+            // No driver would lower the pin, and it would block a line that other devices share.
+            self.core.interrupt.acknowledge();
+        }
         drop(inner);
         // Its deadline, or what it waits for, may have changed.
         self.core.wake();

@@ -1,6 +1,6 @@
 //! The driver's queue notifications. Each queue has an address in the function's window, for which
 //! KVM signals an ioeventfd: so a notification reaches the device's worker without an exit to the
-//! VMM.
+//! VMM. A legacy driver writes the queue's number to one port instead, where KVM matches that number.
 
 use std::io;
 use std::ops::Range;
@@ -27,6 +27,8 @@ pub(super) struct Notifications {
 struct Registration {
     /// The BAR address at which the ioeventfds are registered, if any.
     at: Option<u64>,
+    /// The port at which they are registered for a legacy driver, if any.
+    port: Option<u64>,
     /// The function has left the bus: a vCPU that still accesses it registers nothing more.
     released: bool,
 }
@@ -45,10 +47,19 @@ impl Notifications {
         }
     }
 
+    /// The same for the port of the legacy interface.
+    pub(super) fn wire_port(&self, kicks: &[EventFd], port: Option<u64>) {
+        let mut wired = self.wired.lock();
+        if !wired.released {
+            self.change_port(&mut wired, kicks, port);
+        }
+    }
+
     /// Removes the ioeventfds permanently.
     pub(super) fn release(&self, kicks: &[EventFd]) {
         let mut wired = self.wired.lock();
         self.change(&mut wired, kicks, None);
+        self.change_port(&mut wired, kicks, None);
         wired.released = true;
     }
 
@@ -56,23 +67,32 @@ impl Notifications {
         if wired.at == window {
             return;
         }
-        let each = |start: u64, change: &dyn Fn(&EventFd, u64) -> io::Result<()>| {
-            for (kick, queue) in kicks.iter().zip(0..) {
-                let address = start + NOTIFY.start + queue * NOTIFY_STRIDE;
-                if let Err(error) = change(kick, address) {
-                    tracing::debug!(
-                        %error, slot = self.slot, queue,
-                        "KVM rejected a queue's ioeventfd"
-                    );
-                }
+        let address = |start, queue| start + NOTIFY.start + u64::from(queue) * NOTIFY_STRIDE;
+        if let Some(old) = std::mem::replace(&mut wired.at, window) {
+            self.each(kicks, |kick, queue| self.wiring.remove_ioeventfd(kick, address(old, queue)));
+        }
+        if let Some(new) = window {
+            self.each(kicks, |kick, queue| self.wiring.add_ioeventfd(kick, address(new, queue)));
+        }
+    }
+
+    fn change_port(&self, wired: &mut Registration, kicks: &[EventFd], port: Option<u64>) {
+        if wired.port == port {
+            return;
+        }
+        if let Some(old) = std::mem::replace(&mut wired.port, port) {
+            self.each(kicks, |kick, queue| self.wiring.remove_port_ioeventfd(kick, old, queue));
+        }
+        if let Some(new) = port {
+            self.each(kicks, |kick, queue| self.wiring.add_port_ioeventfd(kick, new, queue));
+        }
+    }
+
+    fn each(&self, kicks: &[EventFd], change: impl Fn(&EventFd, u16) -> io::Result<()>) {
+        for (kick, queue) in kicks.iter().zip(0..) {
+            if let Err(error) = change(kick, queue) {
+                tracing::debug!(%error, slot = self.slot, queue, "KVM rejected a queue's ioeventfd");
             }
-        };
-        if let Some(before) = wired.at {
-            each(before, &|kick, address| self.wiring.remove_ioeventfd(kick, address));
         }
-        if let Some(now) = window {
-            each(now, &|kick, address| self.wiring.add_ioeventfd(kick, address));
-        }
-        wired.at = window;
     }
 }

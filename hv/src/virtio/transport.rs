@@ -322,6 +322,7 @@ impl VirtioPci {
         }
         if new == 0 {
             inner.reset();
+            self.wire_legacy(inner);
             self.core.wake();
             return;
         }
@@ -495,6 +496,9 @@ impl PciFunction for VirtioPci {
             self.msix.set_control(control);
         }
         self.core.interrupt.update_pin();
+        if self.is_transitional {
+            self.wire_legacy(&self.core.lock());
+        }
         if self.core.interrupt.uses_pin() {
             // The kernel can only raise MSI-X vectors.
             self.core.lock().reclaim();
@@ -558,6 +562,7 @@ impl PciFunction for VirtioPci {
         let mut fields = state::fields(state::find(state, kind::VIRTIO, slot)?, 1)?;
         self.restore_transport(&mut inner, &mut fields)?;
         fields.finish("virtio transport")?;
+        self.wire_legacy(&inner);
 
         let features = inner.is_live().then_some(inner.driver_features);
         inner.restore_device(state, slot, features)

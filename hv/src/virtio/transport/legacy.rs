@@ -1,8 +1,8 @@
 //! The legacy interface of a transitional function (virtio 1.2, 4.1.4.10), for drivers from before
 //! virtio 1.0. OVMF uses it too.
 //!
-//! It is another view of the same state. Its notifications exit to the VMM, which keeps ioeventfds
-//! that few guests would use out of every migration's downtime.
+//! It is another view of the same state. Its notifications get ioeventfds only while a legacy driver
+//! has started the device, so that other guests' migrations do not spend time on them.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -12,6 +12,7 @@ use virtio_bindings::virtio_ring::VIRTIO_RING_F_EVENT_IDX;
 use virtio_queue::QueueT;
 
 use super::{VirtioPci, copy_out, set_ring};
+use crate::pci::PciFunction;
 use crate::state::Encoder;
 use crate::virtio::core::{TransportState, status};
 use crate::virtio::queue::NO_VECTOR;
@@ -41,6 +42,15 @@ impl VirtioPci {
     /// Whether a legacy driver can have accepted these features.
     pub(super) fn accepts_legacy(&self, features: u64) -> bool {
         self.is_transitional && features & !u64::from(self.legacy_features()) == 0
+    }
+
+    /// Registers or removes the ioeventfds, after a change of the status or of the BAR. The first
+    /// notification after a reset must exit to the VMM, because it may start the device.
+    pub(super) fn wire_legacy(&self, inner: &TransportState<'_>) {
+        let is_used = inner.is_started() && self.accepts_legacy(inner.driver_features);
+        let ports = is_used.then(|| self.ports()).flatten();
+        let port = ports.map(|(start, _)| start + register::QUEUE_NOTIFY);
+        self.notifications.wire_port(&self.core.kicks, port);
     }
 
     pub(super) fn read_legacy(&self, offset: u64, data: &mut [u8]) {
@@ -108,6 +118,7 @@ impl VirtioPci {
             inner.queues_mut().for_each(|it| it.registers().set_event_idx(has_event_idx));
         }
         self.add_status(inner, bits);
+        self.wire_legacy(inner);
     }
 
     /// Enables the selected queue, whose rings follow each other from this page on. Page 0 disables
@@ -136,6 +147,7 @@ impl VirtioPci {
     fn reset_legacy(&self, inner: &mut TransportState<'_>) {
         inner.discard(Instant::now() + RESET_WAIT_MAX);
         inner.reset();
+        self.wire_legacy(inner);
         self.core.wake();
     }
 }

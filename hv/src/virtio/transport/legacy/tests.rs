@@ -14,6 +14,7 @@ use crate::platform::TestLine;
 use crate::platform::ThreadedDevice;
 use crate::state::MachineState;
 use crate::virtio::blk::{Blk, Volume};
+use crate::virtio::net::Net;
 use crate::virtio::net::tests::socket_net;
 use crate::virtio::tests::{BUFFERS, MEMORY_BYTES, NEXT, WRITE, wait_until};
 use crate::virtio::{LegacySupport, VirtioDevice, VirtioPci};
@@ -26,6 +27,7 @@ struct Driver {
     device: VirtioPci,
     memory: GuestMemory,
     line: TestLine,
+    wiring: Arc<TestWiring>,
 }
 
 impl Driver {
@@ -33,9 +35,9 @@ impl Driver {
         let line = TestLine::default();
         let pins = PinLines::new(|_| Box::new(line.clone()));
         let (legacy, wiring) =
-            (LegacySupport { pins, is_transitional: true }, TestWiring::default());
-        let device = VirtioPci::new(device, SLOT, memory.clone(), Arc::new(wiring), Some(&legacy));
-        Self { device: device.unwrap(), memory: memory.clone(), line }
+            (LegacySupport { pins, is_transitional: true }, Arc::<TestWiring>::default());
+        let device = VirtioPci::new(device, SLOT, memory.clone(), wiring.clone(), Some(&legacy));
+        Self { device: device.unwrap(), memory: memory.clone(), line, wiring }
     }
 
     fn disk(file: &tempfile::NamedTempFile, memory: &GuestMemory) -> Self {
@@ -76,11 +78,44 @@ impl Driver {
         let count = move |ring| self.memory.read_obj::<u16>(GuestAddress(ring + 2)).unwrap();
         let before = count(available);
         self.memory.write_obj(before + 1, GuestAddress(available + 2)).unwrap();
-        self.device.write_ports(QUEUE_NOTIFY, &index.to_le_bytes());
+        self.notify(index);
         move || {
             wait_until("a used chain", || count(used) > before);
             self.memory.read_obj(GuestAddress(used + 8 + 8 * u64::from(before))).unwrap()
         }
+    }
+
+    /// As in KVM, only a write without an ioeventfd reaches the VMM.
+    fn notify(&self, index: u16) {
+        let port = self.device.ports().map_or(0, |(start, _)| start) + QUEUE_NOTIFY;
+        let events = self.wiring.port_events.lock().unwrap();
+        let signalled = events.get(&(port, index)).map(|event| event.write(1).unwrap());
+        drop(events);
+        if signalled.is_none() {
+            self.device.write_ports(QUEUE_NOTIFY, &index.to_le_bytes());
+        }
+    }
+
+    /// The port and the value of each ioeventfd.
+    fn wired(&self) -> Vec<(u64, u16)> {
+        self.wiring.port_events.lock().unwrap().keys().copied().collect()
+    }
+
+    /// Enables the ports at this address.
+    fn map_ports(&self, start: u32) {
+        self.device.write_config(0x10, &start.to_le_bytes());
+        self.device.write_config(4, &[7, 0]);
+    }
+
+    /// Replays FreeBSD's `vtpci_legacy_attach`, which sets the status bits one by one.
+    fn attach_as_freebsd(&self, queues: u16) {
+        for status in [0, 1, ACKNOWLEDGE_AND_DRIVER] {
+            self.device.write_ports(STATUS, &[status]);
+        }
+        self.device.write_ports(DRIVER_FEATURES, &[0; 4]);
+        (0..queues).for_each(|index| _ = self.queue(index));
+        assert_eq!(self.wired(), []);
+        self.device.write_ports(STATUS, &[ACKNOWLEDGE_AND_DRIVER | DRIVER_OK]);
     }
 
     fn read_first_sector(&self) -> u8 {
@@ -144,6 +179,73 @@ fn an_early_request_is_served_and_its_interrupt_survives_a_migration() {
         (driver.line.edges(), driver.read(STATUS, 1), driver.read(QUEUE_PAGE, 4)),
         (1, 0, 0)
     );
+}
+
+#[test]
+fn a_started_legacy_driver_notifies_without_exits_wherever_its_ports_are() {
+    let ((_, memory), (wire, tap)) = (machine(), UnixDatagram::pair().unwrap());
+    let driver = Driver::new(Box::new(socket_net(tap)), &memory);
+    driver.map_ports(0xc100);
+    driver.attach_as_freebsd(2);
+    assert!(driver.wired().starts_with(&[(0xc110, 0), (0xc110, 1)]));
+    driver.device.write_config(4, &[0, 0]);
+    assert_eq!(driver.wired(), []);
+    driver.map_ports(0xc800);
+    assert!(driver.wired().starts_with(&[(0xc810, 0), (0xc810, 1)]));
+    driver.submit(1, &[(BUFFERS, 10, 0), (BUFFERS + 10, 14, 0)])();
+    assert_eq!(wire.recv(&mut [0; 100]).unwrap(), 24);
+    driver.device.release();
+    driver.map_ports(0xc100);
+    assert_eq!(driver.wired(), []);
+}
+
+#[test]
+fn ioeventfds_return_with_a_restore_and_end_with_a_reset() {
+    let (file, memory) = machine();
+    let source = Driver::disk(&file, &memory);
+    source.map_ports(0xc100);
+    source.attach_as_freebsd(1);
+    source.device.pause().unwrap();
+    let state = MachineState { sections: source.device.save(SLOT.into()) };
+    drop(source);
+
+    let driver = Driver::disk(&file, &memory);
+    driver.device.pause().unwrap();
+    driver.device.restore(SLOT.into(), &state).unwrap();
+    driver.device.resume();
+    assert_eq!((driver.wired(), driver.read_first_sector()), (vec![(0xc110, 0)], 7));
+
+    // After a reset through either interface, a notification alone starts the device again.
+    let resets: [fn(&VirtioPci); 2] =
+        [|device| device.write_ports(STATUS, &[0]), |device| device.write_window(0x14, &[0])];
+    for reset in resets {
+        reset(&driver.device);
+        wait_until("the end of the reset", || driver.read(STATUS, 1) == 0);
+        assert_eq!(driver.wired(), []);
+        memory.write_slice(&[0; 0x3000], GuestAddress(0x10_0000)).unwrap();
+        assert_eq!((driver.read_first_sector(), driver.wired()), (7, vec![(0xc110, 0)]));
+    }
+
+    // A modern driver gets none.
+    for (offset, data) in [(0x14, &[0][..]), (8, &[1, 0, 0, 0]), (12, &[1, 0, 0, 0]), (0x14, &[15])]
+    {
+        driver.device.write_window(offset, data);
+        wait_until("the end of the reset", || driver.read(STATUS, 1) & 64 == 0);
+    }
+    driver.map_ports(0xc100);
+    assert_eq!((driver.read(STATUS, 1), driver.wired()), (15, vec![]));
+}
+
+#[test]
+fn a_change_leaves_the_pin_raised_only_for_a_driver() {
+    let ((_, memory), (_wire, tap)) = (machine(), UnixDatagram::pair().unwrap());
+    let driver = Driver::new(Box::new(socket_net(tap)), &memory);
+    let levels = [0, ACKNOWLEDGE_AND_DRIVER | DRIVER_OK].map(|status| {
+        driver.device.write_ports(STATUS, &[status]);
+        driver.device.with(Net::disconnect).unwrap();
+        driver.line.is_active()
+    });
+    assert_eq!(levels, [false, true]);
 }
 
 #[test]
