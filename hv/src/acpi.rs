@@ -14,10 +14,12 @@
 //!
 //! Field offsets are those of the ACPI specification 6.5: FADT 5.2.9, FACS 5.2.10, MADT 5.2.12.
 
+mod extra_buses;
 mod extra_tables;
 mod hot_add;
+mod pins;
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use acpi_tables::aml::{
     Acquire, AddressSpace, AddressSpaceCacheable, And, Arg, Device, EISAName, Field,
@@ -55,6 +57,8 @@ const OEM_TABLE_ID: [u8; 8] = *b"DROVERVM";
 const OEM_REVISION: u32 = 1;
 /// Length of the header of a system description table, bytes.
 const HEADER_BYTES: u32 = 36;
+/// The value of a notification (ACPI 6.5, 5.6.6) that asks the guest to release a device.
+const EJECT_REQUEST: u8 = 3;
 
 /// The hardware that the tables describe.
 #[derive(Debug, Clone, Copy)]
@@ -78,6 +82,8 @@ pub struct Hardware {
     pub named_slots: u32,
     /// A bit for each slot that has an interface.
     pub interface_slots: u32,
+    /// The interfaces on extra buses.
+    pub extra_slots: pci::ExtraSlots,
     /// The size of the RAM with which the guest was started.
     pub boot_bytes: u64,
     /// Whether the machine has a TPM.
@@ -115,7 +121,7 @@ impl Hardware {
 }
 
 /// The tables and their relocation information.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Tables {
     /// All tables but the RSDP. They must begin at a multiple of [`TABLE_ALIGNMENT`].
     pub bytes: Vec<u8>,
@@ -123,21 +129,27 @@ pub struct Tables {
     pub rsdp: Vec<u8>,
     /// Offset and width of each table pointer in `bytes`.
     pub pointers: Vec<(usize, u8)>,
+    /// The same for `rsdp`.
+    pub rsdp_pointers: Vec<(usize, u8)>,
     /// Ranges of the tables in `bytes` that have a checksum (at offset 9).
     pub summed: Vec<Range<usize>>,
 }
 
 /// The alignment that the FACS requires, used for all tables.
 pub const TABLE_ALIGNMENT: u64 = 64;
-/// Offset of the 8-byte XSDT address in the RSDP.
-pub const RSDP_XSDT: usize = 24;
+/// Offsets of the addresses of the RSDT and the XSDT in the RSDP.
+const RSDP_RSDT: usize = 16;
+const RSDP_XSDT: usize = 24;
+/// The RSDP's ACPI 1.0 checksum and its extended checksum: the offset of each, and how many bytes
+/// it covers.
+pub const RSDP_CHECKSUMS: [(usize, usize); 2] = [(8, 20), (32, 36)];
 /// Offset of the checksum in a table.
 pub const TABLE_CHECKSUM: usize = 9;
 
 impl Tables {
     /// Builds the tables for the load address `start`.
     pub fn new(hardware: &Hardware, start: u64) -> Self {
-        let mut tables = Self { bytes: vec![], rsdp: vec![], pointers: vec![], summed: vec![] };
+        let mut tables = Self::default();
         let facs = start + tables.place(&facs()) as u64;
         let dsdt = tables.place_summed(&dsdt(hardware));
         let fadt = tables.place_summed(&fadt(facs, start + dsdt as u64, hardware));
@@ -145,15 +157,30 @@ impl Tables {
         let madt = tables.place_summed(&madt(hardware));
         let mut listed = vec![fadt, madt];
         listed.extend(extra_tables::tables(hardware).map(|table| tables.place_summed(&table)));
-        let mut xsdt = sdt(*b"XSDT", 1);
-        for table in &listed {
-            xsdt.append_slice(&(start + *table as u64).to_le_bytes());
+        tables.rsdp = Rsdp::new(OEM_ID, 0).bytes();
+        tables.place_root(*b"XSDT", (RSDP_XSDT, 8), start, &listed);
+        if hardware.version.has_rsdt() {
+            tables.place_root(*b"RSDT", (RSDP_RSDT, 4), start, &listed);
         }
-        let xsdt = tables.place_summed(&xsdt);
-        let header = xsdt + HEADER_BYTES as usize;
-        tables.pointers.extend((0..listed.len()).map(|index| (header + 8 * index, 8)));
-        Rsdp::new(OEM_ID, start + xsdt as u64).to_aml_bytes(&mut tables.rsdp);
+        for (at, length) in RSDP_CHECKSUMS {
+            let covered = tables.rsdp[..length].iter();
+            tables.rsdp[at] = covered.fold(tables.rsdp[at], |sum, byte| sum.wrapping_sub(*byte));
+        }
         tables
+    }
+
+    /// Appends a table that lists those at the offsets `listed`. The RSDP's pointer to it has this
+    /// offset and width, and its entries the same width.
+    fn place_root(&mut self, name: [u8; 4], pointer: (usize, u8), start: u64, listed: &[usize]) {
+        let (at, width) = (pointer.0, usize::from(pointer.1));
+        let address = |offset: usize| (start + offset as u64).to_le_bytes();
+        let mut root = sdt(name, 1);
+        listed.iter().for_each(|table| root.append_slice(&address(*table)[..width]));
+        let root = self.place_summed(&root);
+        let entries = (root + HEADER_BYTES as usize..self.bytes.len()).step_by(width);
+        self.pointers.extend(entries.map(|entry| (entry, pointer.1)));
+        self.rsdp[at..at + width].copy_from_slice(&address(root)[..width]);
+        self.rsdp_pointers.push(pointer);
     }
 
     /// Appends a table and returns its offset.
@@ -293,11 +320,13 @@ fn madt(hardware: &Hardware) -> Sdt {
     ioapic.extend(IOAPIC_START.to_le_bytes());
     ioapic.extend(0u32.to_le_bytes());
     table.append_slice(&ioapic);
-    // Interrupt source override: ISA IRQ 9 is the level-triggered SCI.
-    let mut sci = vec![2, 10, 0, ports::SCI_LINE as u8];
-    sci.extend(ports::SCI_LINE.to_le_bytes());
-    sci.extend(HIGH_LEVEL.to_le_bytes());
-    table.append_slice(&sci);
+    // Interrupt source overrides: the ISA lines of the SCI and of PCI pins are level triggered.
+    for line in [ports::SCI_LINE].into_iter().chain(pins::isa_lines(hardware)) {
+        let mut entry = vec![2, 10, 0, line as u8];
+        entry.extend(line.to_le_bytes());
+        entry.extend(HIGH_LEVEL.to_le_bytes());
+        table.append_slice(&entry);
+    }
     // NMIs come in at LINT1 of every CPU.
     table.append_slice(&[4, 6, 0xff, 0, 0, LINT1]);
     table
@@ -340,7 +369,14 @@ fn dsdt(hardware: &Hardware) -> Sdt {
     .bytes();
 
     let mut table = sdt(*b"DSDT", 2);
-    for part in [off, pci_root(hardware), serial, panic] {
+    for part in [
+        off,
+        pins::links(hardware),
+        pci_root(hardware),
+        extra_buses::roots(hardware),
+        serial,
+        panic,
+    ] {
         table.append_slice(&part);
     }
     let is_declared =
@@ -348,11 +384,11 @@ fn dsdt(hardware: &Hardware) -> Sdt {
     for slot in (0..hardware.version.first_hot_plug_slot()).filter(is_declared) {
         table.append_slice(&fixed_slot(slot, hardware.named_slots & 1 << slot != 0));
     }
-    for part in hot_plug(hardware.version, hardware.releasable_slots()) {
+    for part in hot_plug(hardware) {
         table.append_slice(&part);
     }
     if let Some(vcpus_max) = hardware.vcpus_max {
-        table.append_slice(&hot_add::devices(vcpus_max));
+        table.append_slice(&hot_add::devices(vcpus_max, ports::hot_add_line(hardware.version)));
     } else if hardware.version.has_smbios() {
         (0..hardware.vcpus).for_each(|index| table.append_slice(&processor(index)));
     }
@@ -371,18 +407,18 @@ fn dsdt(hardware: &Hardware) -> Sdt {
 
 /// The PCI root bridge, with the addresses that it passes on to its bus.
 fn pci_root(hardware: &Hardware) -> Vec<u8> {
-    let memory = |caching, first: u64, end: u64| {
-        AddressSpace::new_memory(caching, true, first as u32, (end - 1) as u32, None)
-    };
-    let (start, end) = hardware.pci_windows;
-    let bars = memory(AddressSpaceCacheable::NotCacheable, start, end);
+    let [bars, io_bars] = extra_buses::first_bus_windows(hardware);
     let buses = AddressSpace::new_bus_number(0u16, 0u16);
     let config_bytes = (pci::CONFIG_PORT_END - pci::CONFIG_PORT_START) as u8;
     let config = IO::new(pci::CONFIG_PORT_START, pci::CONFIG_PORT_START, 1, config_bytes);
     let legacy_ports = AddressSpace::new_io(0, pci::CONFIG_PORT_START - 1, None);
-    // SeaBIOS and OVMF assign I/O BARs from here. Fixed registers lie below, at 0xb000.
-    let io_bars = AddressSpace::new_io(0xc000, u16::MAX, None);
-    let vga = memory(AddressSpaceCacheable::Cacheable, 0xa_0000, 0xc_0000);
+    let vga = AddressSpace::new_memory(
+        AddressSpaceCacheable::Cacheable,
+        true,
+        0xa_0000_u32,
+        0xb_ffff,
+        None,
+    );
     let mut resources: Vec<&dyn Aml> = vec![&buses, &config, &bars];
     let mut isa_bridge = Vec::new();
     if hardware.has_pc_devices() || hardware.version.has_xen_platform_device() {
@@ -393,7 +429,12 @@ fn pci_root(hardware: &Hardware) -> Vec<u8> {
         let address = Name::new("_ADR".into(), &(1u32 << 16));
         isa_bridge = Device::new(ISA_BRIDGE.into(), vec![&address]).bytes();
     }
-    let routes = if hardware.version.has_legacy_virtio() { pin_routes() } else { Vec::new() };
+    let slots = (1..pci::SLOTS).map(|slot| (slot, slot));
+    let routes = if hardware.version.has_legacy_virtio() {
+        pins::routes(hardware, slots)
+    } else {
+        Vec::new()
+    };
     let root = Device::new(
         "_SB_.PCI0".into(),
         vec![
@@ -408,14 +449,15 @@ fn pci_root(hardware: &Hardware) -> Vec<u8> {
     [root, isa_bridge].concat()
 }
 
-/// The routing table (ACPI 6.5, 6.2.13) of each slot's interrupt pin A.
-fn pin_routes() -> Vec<u8> {
-    let route = |slot: u8| {
-        let (any_function, line) = (u32::from(slot) << 16 | 0xffff, pci::pin_line(slot));
-        EncodedAml(Package::new(vec![&any_function, &aml::ZERO, &aml::ZERO, &line]).bytes())
-    };
-    let routes: Vec<_> = (1..pci::SLOTS).map(route).collect();
-    Name::new("_PRT".into(), &Package::new(routes.iter().map(|route| route as _).collect())).bytes()
+/// A root bridge's window for BARs in memory.
+fn bar_memory(range: Range<u64>) -> Vec<u8> {
+    let (first, last) = (range.start as u32, (range.end - 1) as u32);
+    AddressSpace::new_memory(AddressSpaceCacheable::NotCacheable, true, first, last, None).bytes()
+}
+
+/// A root bridge's window for BARs of ports.
+fn bar_ports(range: RangeInclusive<u16>) -> Vec<u8> {
+    AddressSpace::new_io(*range.start(), *range.end(), None).bytes()
 }
 
 /// A processor of a machine without hot-add. Its `_UID` refers to the MADT.
@@ -434,13 +476,13 @@ fn fixed_slot(slot: u8, is_numbered: bool) -> Vec<u8> {
 }
 
 /// The hot-plug slots, and the methods that use the registers of [`pci::HotPlug`]: `PLOK` reads the
-/// events and notifies the slots with `PTEL`, `_EJ0` ejects a slot's function. The slots with a bit in
-/// `releasable` are notified too.
-fn hot_plug(version: MachineVersion, releasable: u32) -> [Vec<u8>; 2] {
-    /// Values of a notification (ACPI 6.5, 5.6.6): device check, eject request.
+/// events and notifies the slots with `PTEL`, `_EJ0` ejects a slot's function. Interfaces in other
+/// slots are notified too, if the guest can be asked to release them.
+fn hot_plug(hardware: &Hardware) -> [Vec<u8>; 2] {
+    /// The value of a notification (ACPI 6.5, 5.6.6) for a device check.
     const CHECK: u8 = 1;
-    const EJECT: u8 = 3;
     const NO_TIMEOUT: u16 = 0xffff;
+    let (version, releasable) = (hardware.version, hardware.releasable_slots());
     let name = |slot: u8| format!("S{slot:03}");
     let (lock, unlock) = (Acquire::new("PHLK".into(), NO_TIMEOUT), Release::new("PHLK".into()));
 
@@ -496,16 +538,21 @@ fn hot_plug(version: MachineVersion, releasable: u32) -> [Vec<u8>; 2] {
     let notify = Method::new("PTEL".into(), 2, true, notify.iter().map(|part| part as _).collect());
     let (up, down) = (Path::new("PCUP"), Path::new("PCDN"));
     let notify_up = MethodCall::new("PTEL".into(), vec![&up, &CHECK]);
-    let notify_down = MethodCall::new("PTEL".into(), vec![&down, &EJECT]);
-    let read_events =
-        Method::new("PLOK".into(), 0, true, vec![&lock, &notify_up, &notify_down, &unlock]);
+    let notify_down = MethodCall::new("PTEL".into(), vec![&down, &EJECT_REQUEST]);
+    let notify_extra = extra_buses::notify_released(hardware);
+    let read_events = Method::new(
+        "PLOK".into(),
+        0,
+        true,
+        vec![&lock, &notify_up, &notify_down, &notify_extra, &unlock],
+    );
     let mut parts: Vec<&dyn Aml> = vec![&region, &registers, &mutex];
     parts.extend(slots.iter().map(|part| part as &dyn Aml));
     parts.extend([&notify as &dyn Aml, &read_events]);
     let scope = Scope::new("_SB_.PCI0".into(), parts).bytes();
 
     let read_events = MethodCall::new("\\_SB_.PCI0.PLOK".into(), vec![]);
-    [scope, event_device("_SB_.GEDP", &aml::ONE, ports::HOT_PLUG_LINE, &read_events)]
+    [scope, event_device("_SB_.GEDP", &aml::ONE, ports::hot_plug_line(version), &read_events)]
 }
 
 /// A generic event device (ACPI 6.5, 5.6.9): when the interrupt line is raised, its method `_EVT`
@@ -634,6 +681,7 @@ mod tests {
         version: MachineVersion::FIRST,
         named_slots: 0,
         interface_slots: 0,
+        extra_slots: [None; 4],
         boot_bytes: 1 << 30,
         has_tpm: false,
     };
@@ -782,11 +830,83 @@ mod tests {
         for table in [fadt(0x1000, 0x2000, &LATEST_PC), madt(&LATEST_PC)] {
             disassembled(&table);
         }
-        let source = disassembled(&dsdt(&LATEST_PC));
+        let source = disassembled(&dsdt(&Hardware { version: 5.into(), ..LATEST_PC }));
         for part in ["PNP0103", "MSFT0101", "0x0002FFFF,Zero,Zero,0x12", "Notify(S002,"] {
             assert!(source.contains(part), "{part}: {source}");
         }
         assert!(!source.contains("Name(_SUN,0x02)"), "the interface would be renamed");
+    }
+
+    /// A guest with the interfaces `enp1s0`, `enp6s18` and `enp6s19`.
+    const IMPORTED: Hardware = Hardware {
+        extra_slots: [
+            Some(pci::ExtraSlot { slot: 32, bus: 1, device: 0 }),
+            None,
+            Some(pci::ExtraSlot { slot: 34, bus: 6, device: 18 }),
+            Some(pci::ExtraSlot { slot: 35, bus: 6, device: 19 }),
+        ],
+        ..LATEST_PC
+    };
+
+    /// The source from the definition of a device to that of the next one with a full path.
+    fn definition<'a>(source: &'a str, name: &str) -> &'a str {
+        let rest = source.split_once(&format!("Device(_SB.{name})")).unwrap().1;
+        rest.split("Device(_SB.").next().unwrap()
+    }
+
+    #[test]
+    #[ignore = "needs iasl: scripts/lint-tools"]
+    fn version_7_routes_pins_through_links() {
+        for (is_pc, lines) in [(true, [10, 10, 11, 11]), (false, [10, 11, 10, 11])] {
+            let hardware = Hardware { is_pc, ..LATEST_PC };
+            let source = disassembled(&dsdt(&hardware));
+            for (link, line) in ["LNKA", "LNKB", "LNKC", "LNKD"].into_iter().zip(lines) {
+                let interrupt = format!("Level,ActiveHigh,Shared,,,){{0x{line:08X},}}");
+                assert_eq!(definition(&source, link).matches(&interrupt).count(), 2, "{source}");
+            }
+            for route in ["0x0001FFFF,Zero,LNKA,Zero", "0x001FFFFF,Zero,LNKC,Zero"] {
+                assert!(definition(&source, "PCI0").contains(route), "{source}");
+            }
+            assert!(definition(&source, "GEDP").contains("{0x00000006,}"), "{source}");
+            assert!(definition(&source, "GEDA").contains("{0x00000007,}"), "{source}");
+            let madt = disassembled(&madt(&hardware));
+            assert_eq!(madt.matches("Polarity:1TriggerMode:3").count(), 3, "{madt}");
+        }
+    }
+
+    #[test]
+    #[ignore = "needs iasl: scripts/lint-tools"]
+    fn extra_buses_have_windows_of_their_own_and_no_slot_numbers() {
+        let source = disassembled(&dsdt(&IMPORTED));
+        let expected = [
+            ("PCI0", "0xE0000000,0xE1FFFFFF, 0xE2400000,0xFEAFFFFF, 0xC000,0xCFFF, 0xD200,0xFFFF,"),
+            (
+                "PB01",
+                "_BBN,One 0x0001,0x0001, 0xE2000000,0xE20FFFFF, 0xD000,0xD07F, FFFF,Zero,LNKD",
+            ),
+            ("PB06", "_BBN,0x06 0xE2200000,0xE22FFFFF, 0xD180,0xD1FF, 0x0012FFFF,Zero,LNKB"),
+            ("PB06", "0x0013FFFF,Zero,LNKC Device(S018){Name(_ADR,0x00120000)}"),
+        ];
+        for (name, parts) in expected {
+            let root = definition(&source, name);
+            assert!(parts.split(' ').all(|part| root.contains(part)), "{parts}: {root}");
+            assert!(!root.contains("_SUN") && !root.contains("_EJ0"), "{root}");
+        }
+        assert!(source.contains("If((Local0&0x04)){Notify(\\_SB.PB06.S018,0x03)}"), "{source}");
+    }
+
+    /// A system of ACPI 1.0 reads only the first 20 bytes of the RSDP.
+    #[test]
+    fn the_rsdt_of_version_7_lists_the_same_tables() {
+        let memory = memory::create(32 << 20).unwrap();
+        let largest = Hardware { vcpus_max: Some(64), is_pc: false, ..IMPORTED };
+        let mut root = [0; 36];
+        memory.read_slice(&mut root, write(&memory, &largest).unwrap()).unwrap();
+        assert_eq!((sum(&root[..20]), sum(&root)), (0, 0));
+        let rsdt = table(&memory, long(&root, 16) & 0xffff_ffff);
+        assert_eq!((&rsdt[..4], sum(&rsdt)), (&b"RSDT"[..], 0));
+        let widened = rsdt[36..].chunks(4).flat_map(|address| [address, &[0; 4]].concat());
+        assert_eq!(Vec::from_iter(widened), table(&memory, long(&root, 24))[36..]);
     }
 
     #[test]

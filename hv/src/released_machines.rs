@@ -39,6 +39,7 @@ fn the_acpi_tables_are_unchanged() {
             version,
             named_slots: 1 << 3 | 1 << 18,
             interface_slots: 1 << 2 | 1 << 3 | 1 << 18,
+            extra_slots: Default::default(),
             boot_bytes: 4 << 30,
             has_tpm: is_pc && version.has_pc_timers(),
         };
@@ -80,7 +81,7 @@ fn the_state_of_the_pci_bus_is_unchanged() {
         let chipset = if is_pc { Chipset::Pc } else { Chipset::HostBridge };
         let mut bus = PciBus::new(wiring.clone(), hot_plug, chipset);
         if is_pc && version.has_pc_devices() {
-            let usb = Xhci::new(memory.clone(), wiring.clone()).unwrap();
+            let usb = Xhci::new(memory.clone(), wiring.clone(), None).unwrap();
             bus.add_to_chipset(pci::USB, Arc::new(usb));
         }
         let legacy = LegacySupport { pins, is_transitional: true };

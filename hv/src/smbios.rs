@@ -1,4 +1,5 @@
-//! The SMBIOS tables, from which a guest reads its vendor, its size and a UUID: the domain's uid.
+//! The SMBIOS tables, from which a guest reads its vendor, its size and a UUID. That is the
+//! domain's uid, unless an imported guest keeps its own.
 //!
 //! The layouts are those of SMBIOS 2.8 (DMTF DSP0134), whose 32-bit entry point old guests also
 //! find. [Firmware](crate::firmware) loads the tables from [`files`]; for a kernel that the VMM
@@ -91,12 +92,13 @@ fn entry_point(structures: &[Vec<u8>], address: u32) -> Vec<u8> {
 }
 
 fn structures(config: &DomainConfig) -> Vec<Vec<u8>> {
-    let uuid = Uuid::parse_str(&config.uid).unwrap_or_default();
+    let uid = Uuid::parse_str(&config.uid).unwrap_or_default();
+    let uuid = config.system_uuid().ok().flatten().unwrap_or(uid);
     let version = config.machine().to_string();
     let is_uefi = matches!(config.active_firmware(), Some(FirmwareConfig::Uefi(_)));
     let mut all = vec![
         firmware(&version, is_uefi),
-        system(&version, uuid),
+        system(&version, uid, uuid),
         baseboard(),
         chassis(),
         processor(config.vcpus as u8, config.vcpus_max() as u8),
@@ -136,10 +138,11 @@ fn firmware(version: &str, is_uefi: bool) -> Structure {
         .bytes(&[0xff; 4])
 }
 
-fn system(version: &str, uuid: Uuid) -> Structure {
+fn system(version: &str, serial: Uuid, uuid: Uuid) -> Structure {
     const WOKEN_BY_POWER_SWITCH: u8 = 6;
     Structure::new(kind::SYSTEM)
-        .strings(&[VENDOR, PRODUCT, version, &uuid.simple().to_string()])
+        .strings(&[VENDOR, PRODUCT, version, &serial.simple().to_string()])
+        // From SMBIOS 2.6, the first three fields are little endian.
         .bytes(&uuid.to_bytes_le())
         .bytes(&[WOKEN_BY_POWER_SWITCH])
         // SKU and family.
@@ -366,6 +369,19 @@ mod tests {
             config(json!({ "vcpus": 9, "memory_bytes": 512_u64 << 30, "boot_size": boot_size }));
         let ranges = ["Range Size: 3 GB", "Range Size: 497 GB", "Range Size: 12 GB"];
         assert_decoded(&config, &[&["Core Enabled: 9", "Size: 512 GB"][..], &ranges].concat());
+    }
+
+    /// The bytes are those of the example in DSP0134, 7.2.1, and QEMU's for `-uuid`.
+    #[test]
+    fn an_imported_guest_keeps_its_uuid() {
+        let config = DomainConfig {
+            machine_version: 7,
+            smbios_uuid: Some("00112233-4455-6677-8899-aabbccddeeff".into()),
+            ..config(json!({ "vcpus": 1, "memory_bytes": 32 << 20 }))
+        };
+        let system = &structures(&config)[1];
+        assert_eq!(system[8..24], 0x3322_1100_5544_7766_8899_aabb_ccdd_eeff_u128.to_be_bytes());
+        assert!(String::from_utf8_lossy(system).contains(&UID.replace('-', "")), "the serial");
     }
 
     /// SeaBIOS and OVMF ignore tables whose files differ in size from what the entry point says.

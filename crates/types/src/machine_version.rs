@@ -180,6 +180,19 @@ impl MachineVersion {
         self.0 >= 7
     }
 
+    /// Whether PCI interrupt pins raise ISA lines, which the PICs also get, and the USB controller
+    /// has a pin.
+    #[must_use]
+    pub fn has_pin_routes(self) -> bool {
+        self.0 >= 7
+    }
+
+    /// Whether the ACPI tables include an RSDT, for systems that know only ACPI 1.0.
+    #[must_use]
+    pub fn has_rsdt(self) -> bool {
+        self.0 >= 7
+    }
+
     /// The most disks in a domain's spec.
     #[must_use]
     pub fn disks_max(self) -> usize {

@@ -18,6 +18,7 @@ use uuid::Uuid;
 use crate::cpu::FeatureWord;
 
 mod disk;
+mod extra_bus;
 #[cfg(test)]
 mod tests;
 
@@ -26,6 +27,7 @@ pub use disk::{
     xen_disk_in_slot,
 };
 pub use drover_types::MacAddress;
+pub use extra_bus::{ExtraSlot, ExtraSlots};
 
 /// Maximum interface name length: Linux's `IFNAMSIZ` without the terminating NUL.
 const TAP_NAME_BYTES_MAX: usize = 15;
@@ -310,7 +312,9 @@ pub struct InterfaceConfig {
     /// The network card.
     #[serde(default, skip_serializing_if = "is_default")]
     pub model: InterfaceModel,
-    /// The PCI bus. On a bus other than 0, `slot` is a slot of that bus, by default 0.
+    /// The PCI bus, up to 63 from machine version 7. On a bus other than 0, `slot` is a slot of that
+    /// bus from 0 (the default) to 31, and `gap` is ignored. A running guest cannot get such an
+    /// interface.
     #[serde(default, skip_serializing_if = "is_default")]
     pub pci_bus: u8,
 }
@@ -382,6 +386,7 @@ impl DomainConfig {
         self.zone()?;
         self.named_cpu()?;
         self.tpm()?;
+        self.system_uuid()?;
         if self.interfaces.len() > INTERFACES_MAX {
             return Err(FieldError::new(
                 "interfaces",
@@ -391,6 +396,14 @@ impl DomainConfig {
         }
         for (index, interface) in self.interfaces.iter().enumerate() {
             interface.validate(&format!("interfaces[{index}]"))?;
+            if !is_default(&interface.model) && (self.xen || !self.machine().has_device_choice()) {
+                let accepted = "virtio, or e1000 from machine version 7 without xen";
+                return Err(FieldError::new(
+                    format!("interfaces[{index}].model"),
+                    "e1000",
+                    accepted,
+                ));
+            }
             let same = |other: &&InterfaceConfig| {
                 other.mac.eq_ignore_ascii_case(&interface.mac) || other.tap == interface.tap
             };
@@ -407,6 +420,7 @@ impl DomainConfig {
                 ));
             }
         }
+        self.validate_extra_slots()?;
         // Xen's disk names follow from the slots of the first version.
         disk::validate(&self.disks, if self.xen { MachineVersion::FIRST } else { self.machine() })?;
         self.validate_xen_names()?;
@@ -453,9 +467,9 @@ impl DomainConfig {
         if self.machine().has_smbios() { 3 } else { *HOT_PLUG_SLOTS.start() }
     }
 
-    /// The slots that interfaces ask for, one bit each.
+    /// The slots of bus 0 that interfaces ask for, one bit each.
     pub fn interface_slots(&self) -> u32 {
-        let slots = self.interfaces.iter().filter_map(|interface| interface.slot);
+        let slots = self.interfaces.iter().filter_map(InterfaceConfig::slot_on_first_bus);
         slots.fold(0, |bits, slot| bits | 1 << slot)
     }
 
@@ -473,7 +487,7 @@ impl DomainConfig {
         }
         let mut taken: Vec<u8> = self.disks.iter().filter_map(|disk| disk.slot).collect();
         for (index, interface) in self.interfaces.iter().enumerate() {
-            let Some(slot) = interface.slot else { continue };
+            let Some(slot) = interface.slot_on_first_bus() else { continue };
             let first = self.first_interface_slot();
             if !(first..=*HOT_PLUG_SLOTS.end()).contains(&slot) || taken.contains(&slot) {
                 let accepted = format!("a slot from {first} that no other device uses");
@@ -501,6 +515,18 @@ impl DomainConfig {
     /// If it is not a UUID.
     pub fn generation(&self) -> Result<Option<Uuid>, FieldError> {
         self.generation_id.as_deref().map(parse_generation).transpose()
+    }
+
+    /// The system UUID in the SMBIOS tables, if it is not the uid.
+    ///
+    /// # Errors
+    /// If it is not a UUID, or the machine version has none of its own.
+    pub fn system_uuid(&self) -> Result<Option<Uuid>, FieldError> {
+        let Some(text) = &self.smbios_uuid else { return Ok(None) };
+        if !self.machine().has_device_choice() {
+            return Err(FieldError::new("smbios_uuid", text, "none before machine version 7"));
+        }
+        parse_uuid("smbios_uuid", text).map(Some)
     }
 
     /// The CPU's name, if the configuration has one.
@@ -702,6 +728,10 @@ impl InterfaceConfig {
         self.addresses.iter().filter_map(|text| text.parse().ok()).collect()
     }
 
+    fn slot_on_first_bus(&self) -> Option<u8> {
+        self.slot.filter(|_| self.pci_bus == 0)
+    }
+
     fn validate(&self, at: &str) -> Result<(), FieldError> {
         if let Err(error) = self.mac_address() {
             return Err(FieldError { field: format!("{at}.mac"), ..error });
@@ -768,12 +798,16 @@ fn validate_uid(uid: &str) -> Result<(), FieldError> {
 /// # Errors
 /// If it is not a UUID.
 pub fn parse_generation(text: &str) -> Result<Uuid, FieldError> {
+    parse_uuid("generation_id", text)
+}
+
+fn parse_uuid(field: &str, text: &str) -> Result<Uuid, FieldError> {
     const HYPHENATED_BYTES: usize = 36;
     match Uuid::try_parse(text) {
         Ok(id) if text.len() == HYPHENATED_BYTES && !id.is_nil() => Ok(id),
         _ => {
             let accepted = "a UUID such as 324e6eaf-d1d1-4bf6-bf41-b9bb6c91fb87, not all zeros";
-            Err(FieldError::new("generation_id", text, accepted))
+            Err(FieldError::new(field, text, accepted))
         }
     }
 }

@@ -88,6 +88,7 @@ impl Options {
             cpu_features: Vec::new(),
             machine_version: drover_types::MachineVersion::FIRST,
             cpu_model: Default::default(),
+            extra_slots: Vec::new(),
         };
         (ThreadVm::new(memory::create(shape.memory_bytes).unwrap(), disks), shape)
     }

@@ -19,8 +19,8 @@ const PRESENT: u8 = 0xf;
 /// The notification value for a device check.
 const CHECK: u8 = 1;
 
-/// The devices of a machine that can have up to `vcpus_max` vCPUs.
-pub(super) fn devices(vcpus_max: u32) -> Vec<u8> {
+/// The devices of a machine that can have up to `vcpus_max` vCPUs, and announces them on `line`.
+pub(super) fn devices(vcpus_max: u32, line: u32) -> Vec<u8> {
     let mut scope = [registers(), memory_resources()].concat();
     let mut scan = Store::new(&Local(0), &Path::new("HOLC")).bytes();
     for index in 0..vcpus_max {
@@ -45,7 +45,7 @@ pub(super) fn devices(vcpus_max: u32) -> Vec<u8> {
     scope.extend(Method::new("HSCN".into(), 0, true, vec![&EncodedAml(scan)]).bytes());
     let scan = MethodCall::new("\\_SB_.HSCN".into(), vec![]);
     let scope = Scope::new("_SB_".into(), vec![&EncodedAml(scope)]).bytes();
-    [scope, event_device("_SB_.GEDA", &2u8, ports::HOT_ADD_LINE, &scan)].concat()
+    [scope, event_device("_SB_.GEDA", &2u8, line, &scan)].concat()
 }
 
 fn registers() -> Vec<u8> {

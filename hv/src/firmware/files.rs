@@ -9,7 +9,7 @@ use drover_vmm_api::config::{FirmwareConfig, video_rom};
 use vm_memory::GuestAddress;
 
 use super::fw_cfg::{RAMFB, RAMFB_BYTES};
-use crate::acpi::{Hardware, RSDP_XSDT, TABLE_ALIGNMENT, TABLE_CHECKSUM, Tables};
+use crate::acpi::{Hardware, RSDP_CHECKSUMS, TABLE_ALIGNMENT, TABLE_CHECKSUM, Tables};
 use crate::memory::{LOW_RAM_END, PAGE_BYTES};
 use crate::platform::ports;
 
@@ -51,8 +51,8 @@ pub fn files(
         tables.bytes[table.start + TABLE_CHECKSUM] = 0;
     }
     let loader = loader(&tables);
-    for checksum in RSDP_CHECKSUMS {
-        tables.rsdp[checksum.at as usize] = 0;
+    for (at, _) in RSDP_CHECKSUMS {
+        tables.rsdp[at] = 0;
     }
     // "HALT" stops the firmware from trying other devices.
     let paths = devices.iter().map(|path| format!("{path}\n"));
@@ -124,10 +124,6 @@ struct Checksum {
     bytes: u32,
 }
 
-/// The RSDP's ACPI 1.0 checksum and extended checksum.
-const RSDP_CHECKSUMS: [Checksum; 2] =
-    [Checksum { at: 8, start: 0, bytes: 20 }, Checksum { at: 32, start: 0, bytes: 36 }];
-
 /// Builds the 128-byte table-loader commands that the firmware executes to install the tables. See
 /// QEMU's `hw/acpi/bios-linker-loader.c`.
 fn loader(tables: &Tables) -> Vec<u8> {
@@ -138,14 +134,17 @@ fn loader(tables: &Tables) -> Vec<u8> {
     for (at, bytes) in &tables.pointers {
         commands.extend(add_pointer(TABLES, *at as u32, *bytes));
     }
-    commands.extend(add_pointer(RSDP, RSDP_XSDT as u32, 8));
+    for (at, bytes) in &tables.rsdp_pointers {
+        commands.extend(add_pointer(RSDP, *at as u32, *bytes));
+    }
     for table in &tables.summed {
         let (start, bytes) = (table.start as u32, table.len() as u32);
         let at = start + TABLE_CHECKSUM as u32;
         commands.extend(add_checksum(TABLES, &Checksum { at, start, bytes }));
     }
-    for checksum in &RSDP_CHECKSUMS {
-        commands.extend(add_checksum(RSDP, checksum));
+    for (at, bytes) in RSDP_CHECKSUMS {
+        let checksum = Checksum { at: at as u32, start: 0, bytes: bytes as u32 };
+        commands.extend(add_checksum(RSDP, &checksum));
     }
     commands
 }
@@ -191,6 +190,7 @@ mod tests {
         version: MachineVersion::FIRST,
         named_slots: 0,
         interface_slots: 0,
+        extra_slots: [None; 4],
         boot_bytes: 1 << 30,
         has_tpm: false,
     };
@@ -199,11 +199,17 @@ mod tests {
         u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap()) as usize
     }
 
-    /// Simulates the firmware by loading the files and executing the commands.
     #[test]
     fn loader_commands_produce_valid_tables() {
+        load_as_firmware(&HARDWARE);
+        let rsdp = load_as_firmware(&Hardware { version: 7.into(), ..HARDWARE });
+        assert_eq!(number(&rsdp, 16) >> 16, 0x1ffe, "the address of the RSDT");
+    }
+
+    /// Loads the files, executes the commands and checks the result. Returns the RSDP.
+    fn load_as_firmware(hardware: &Hardware) -> Vec<u8> {
         const PLACES: [(&str, u64); 2] = [(TABLES, 0x1ffe_0000), (RSDP, 0xf_5000)];
-        let files = files(&HARDWARE, 1 << 30, &[]);
+        let files = files(hardware, 1 << 30, &[]);
         let file = |name: &str| files.iter().find(|(other, _)| *other == name).unwrap().1.clone();
         let mut placed = PLACES.map(|(name, _)| file(name));
         let index = |command: &[u8], at: usize| {
@@ -231,8 +237,9 @@ mod tests {
                 other => panic!("command {other}"),
             }
         }
-        let there = Tables::new(&HARDWARE, PLACES[0].1);
-        assert!(placed == [there.bytes, there.rsdp]);
+        let there = Tables::new(hardware, PLACES[0].1);
+        assert!(placed == [there.bytes, there.rsdp.clone()]);
+        there.rsdp
     }
 
     #[test]

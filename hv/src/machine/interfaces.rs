@@ -5,13 +5,13 @@
 //! keeps its shape, and the guest can migrate at any time.
 
 use super::Machine;
-use crate::pci::hot_plug_slots;
+use crate::pci::{hot_plug_slots, slot_bit};
 use crate::virtio::net::Net;
 
 impl Machine {
-    /// The slots that have an interface, one bit each.
+    /// The slots of bus 0 that have an interface, one bit each.
     pub(super) fn interface_slots(&self) -> u32 {
-        self.interfaces.iter().fold(0, |slots, function| slots | 1 << function.slot())
+        self.interfaces.iter().fold(0, |slots, function| slots | slot_bit(function.slot()))
     }
 
     /// Takes the link of the interface with this index down, and asks the guest to release the

@@ -199,12 +199,15 @@ impl Machine {
         });
         let wiring: Arc<dyn Wiring> = Arc::new(KvmWiring::new(Arc::clone(&vm)));
         let hot_plug = HotPlug::new(
-            interrupt(&vm, "the hot-plug registers", ports::HOT_PLUG_LINE)?,
+            interrupt(&vm, "the hot-plug registers", ports::hot_plug_line(config.machine()))?,
             Box::new(move || on_eject()),
         )
         .for_machine(config.machine());
         let chipset = if rom.is_some() { Chipset::Pc } else { Chipset::HostBridge };
         let mut pci = PciBus::new(Arc::clone(&wiring), hot_plug, chipset);
+        pci.map_extra_slots(config.extra_slots());
+        let pins = legacy.as_ref().map(|it| &it.pins).filter(|_| config.machine().has_pin_routes());
+        pins.into_iter().for_each(|pins| pci.route_pins(pins));
         let PcDevices { ide, vga, usb } = match config.has_pc_devices() {
             true => PcDevices::add_to(
                 &mut pci,
@@ -213,6 +216,7 @@ impl Machine {
                 Arc::clone(&wiring),
                 &memory,
                 memory_slots,
+                pins,
             )?,
             false => PcDevices::default(),
         };
@@ -238,16 +242,16 @@ impl Machine {
         };
         let (mut by_xen, mut interfaces) = (Vec::new(), Vec::new());
         for (index, interface) in config.interfaces.iter().enumerate() {
-            let net = host.net(config, index)?;
+            let (net, slot) = (host.net(config, index)?, config.interface_slot(index));
             if mode == StartMode::Successor && !host.is_inherited(index) {
-                interface.slot.into_iter().for_each(|slot| pci.insert_at_restore(slot));
+                slot.into_iter().for_each(|slot| pci.insert_at_restore(slot));
             }
             counters.push(net.counters());
             let at = format!("interfaces[{index}]");
             match &xen {
                 None => {
-                    pci.skip(if interface.slot.is_none() { interface.gap } else { 0 });
-                    interfaces.push(add(Box::new(net), interface.slot, at)?);
+                    pci.skip(if slot.is_none() { interface.gap } else { 0 });
+                    interfaces.push(add(Box::new(net), slot, at)?);
                 }
                 Some(xen) => {
                     let added = xen.add_device(Device::interface(index as u32), Box::new(net));
@@ -295,7 +299,8 @@ impl Machine {
         }
         xen.iter().for_each(|xen| xen.add_platform_device(&pci));
         let hot_add = config.has_hot_add().then(|| {
-            let line = interrupt(&vm, "the hot-add registers", ports::HOT_ADD_LINE);
+            let line =
+                interrupt(&vm, "the hot-add registers", ports::hot_add_line(config.machine()));
             let is_uefi = matches!(config.firmware, Some(FirmwareConfig::Uefi(_)));
             line.map(|line| HotAdd::new(line, config.vcpus, layout.added().end, is_uefi))
         });
@@ -406,6 +411,7 @@ impl Machine {
             version: self.config.machine(),
             named_slots: self.config.interface_slots(),
             interface_slots: self.interface_slots(),
+            extra_slots: self.config.extra_slots(),
             boot_bytes,
             has_tpm: self.devices.tpm.is_some(),
         };
@@ -588,6 +594,7 @@ impl Machine {
             cpu_features: cpu_features(&self.cpuid),
             machine_version: self.config.machine(),
             cpu_model: self.cpu_model.clone(),
+            extra_slots: self.config.extra_slots().into_iter().flatten().collect(),
         }
     }
 

@@ -12,7 +12,7 @@ use crate::firmware::{GuestClock, PcPorts, cmos::Cmos, hpet::Hpet};
 use crate::ide::Ide;
 use crate::log_limit::limited;
 use crate::memory::{GuestMemory, KvmSlots};
-use crate::pci::{self, PciBus, Wiring};
+use crate::pci::{self, PciBus, PinLines, Wiring};
 use crate::platform::{ports, ticker::Ticker};
 use crate::tpm::Tpm;
 use crate::usb::Xhci;
@@ -28,7 +28,7 @@ pub(super) struct PcDevices {
 }
 
 impl PcDevices {
-    /// Creates the devices, and puts them on the bus.
+    /// Creates the devices, and puts them on the bus. With `pins`, the USB controller gets a pin.
     pub(super) fn add_to(
         bus: &mut PciBus,
         config: &DomainConfig,
@@ -36,6 +36,7 @@ impl PcDevices {
         wiring: Arc<dyn Wiring>,
         memory: &GuestMemory,
         slots: Arc<KvmSlots>,
+        pins: Option<&PinLines>,
     ) -> Result<Self, MachineError> {
         let lines = ports::IDE_LINES.map(|number| KvmLine::boxed(vm, number));
         let ide = Arc::new(Ide::new(memory, lines));
@@ -46,9 +47,9 @@ impl PcDevices {
         });
         let class = if config.has_vga_class() { VGA_CLASS } else { DISPLAY_CLASS };
         let vga = Arc::new(Vga::new(memory.clone(), class, place));
-        let usb = Xhci::new(memory.clone(), wiring).map_err(|source| MachineError::Device {
-            device: "the USB controller".into(),
-            source,
+        let pin = pins.map(|pins| pins.pin(pci::USB.slot()));
+        let usb = Xhci::new(memory.clone(), wiring, pin).map_err(|source| {
+            MachineError::Device { device: "the USB controller".into(), source }
         })?;
         let usb = Arc::new(usb);
         bus.add_to_chipset(pci::IDE, Arc::clone(&ide) as _);

@@ -3,6 +3,7 @@
 
 use drover_proto::v1::CpuFeatures;
 use drover_types::MachineVersion;
+use drover_vmm_api::config::ExtraSlot;
 use drover_vmm_api::cpu::FeatureWord;
 use prost::Message;
 
@@ -50,6 +51,8 @@ pub struct Shape {
     pub machine_version: MachineVersion,
     /// The machine's CPU model. Empty in machine version 1.
     pub cpu_model: CpuFeatures,
+    /// The interfaces on extra PCI buses, from machine version 7.
+    pub extra_slots: Vec<ExtraSlot>,
 }
 
 impl Shape {
@@ -76,6 +79,10 @@ impl Shape {
         if self.interfaces != source.interfaces {
             let (theirs, mine) = (&source.interfaces, &self.interfaces);
             return Err(format!("interfaces: {theirs:02x?}; accepted: {mine:02x?}"));
+        }
+        if self.extra_slots != source.extra_slots {
+            let (theirs, mine) = (&source.extra_slots, &self.extra_slots);
+            return Err(format!("interfaces on extra PCI buses: {theirs:?}; accepted: {mine:?}"));
         }
         self.accepts_disks(source)?;
         for word in &source.cpu_features {
@@ -170,6 +177,10 @@ impl Shape {
             out.u32(self.machine_version.number());
             out.bytes(&self.cpu_model.encode_to_vec());
         }
+        if self.machine_version.has_device_choice() {
+            out.u8(self.extra_slots.len() as u8);
+            self.extra_slots.iter().for_each(|it| out.raw(&[it.slot, it.bus, it.device]));
+        }
     }
 
     /// Decodes a shape, which must be the last field of its message.
@@ -207,6 +218,13 @@ impl Shape {
             cpu_model = CpuFeatures::decode(fields.bytes("cpu model", CPU_MODEL_BYTES_MAX)?)
                 .map_err(|error| StateError::value("cpu model", error, "a CpuFeatures message"))?;
         }
+        let mut extra_slots = Vec::new();
+        if machine_version.has_device_choice() {
+            for _ in 0..count(fields, "extra slots", INTERFACES_MAX)? {
+                let [slot, bus, device] = fields.array("extra slot")?;
+                extra_slots.push(ExtraSlot { slot, bus, device });
+            }
+        }
         Ok(Self {
             uid,
             vcpus,
@@ -216,6 +234,7 @@ impl Shape {
             cpu_features,
             machine_version,
             cpu_model,
+            extra_slots,
         })
     }
 }
@@ -240,6 +259,7 @@ mod tests {
             cpu_features: vec![word],
             machine_version: drover_types::MachineVersion::FIRST,
             cpu_model: Default::default(),
+            extra_slots: Vec::new(),
         }
     }
 
@@ -260,6 +280,15 @@ mod tests {
         let (first, second) = (shape(), with_tsc(2_000_000));
         assert!(encoded(&first).ends_with(&[1, 0b1010, 0, 0, 0]), "the last feature word");
         assert!(encoded(&second).starts_with(&encoded(&first)));
+        let of_version = |number: u32| Shape { machine_version: number.into(), ..shape() };
+        assert_eq!(
+            encoded(&of_version(6)),
+            [encoded(&first), vec![6, 0, 0, 0, 0, 0, 0, 0]].concat()
+        );
+        let extra_slots = vec![ExtraSlot { slot: 32, bus: 6, device: 18 }];
+        let imported = Shape { extra_slots, ..of_version(7) };
+        assert!(encoded(&imported).ends_with(&[1, 32, 6, 18]));
+        assert!(imported.accepts(&of_version(7)).unwrap_err().contains("bus: 6, device: 18"));
         assert_eq!(first.accepts(&second).unwrap_err(), "machine_version: 2; accepted: 1");
         assert!(with_tsc(3_000_000).accepts(&second).unwrap_err().contains("cannot scale its TSC"));
     }

@@ -571,6 +571,7 @@ pub(super) mod tests {
                 cpu_features: vec![],
                 machine_version: drover_types::MachineVersion::FIRST,
                 cpu_model: Default::default(),
+                extra_slots: Vec::new(),
             },
         }
     }

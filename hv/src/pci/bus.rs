@@ -6,12 +6,18 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use parking_lot::RwLock;
 
-use super::chipset::{self, Chipset, FunctionId};
-use super::{CONFIG_PORT_END, CONFIG_PORT_START, HotPlug, SLOTS, Wiring};
+use super::chipset::{self, Chipset, FunctionId, RoutingBridge};
+use super::{
+    CONFIG_PORT_END, CONFIG_PORT_START, EXTRA_SLOTS, ExtraSlot, ExtraSlots, HotPlug, PinLines,
+    SLOTS, Wiring, slot_bit,
+};
+use crate::platform::ports::DIRECT_PCI_LINES;
 use crate::state::{self, MachineState, StateError, StateSection, kind};
 
 /// Mechanism #1: the address register's enable bit.
 const ADDRESS_ENABLE: u32 = 1 << 31;
+/// The instance of the state section that a machine with extra buses has.
+const EXTRA_SECTION: u32 = 1;
 
 /// A function on the bus. Calls come from any vCPU's thread.
 pub trait PciFunction: Send + Sync {
@@ -48,6 +54,9 @@ pub trait PciFunction: Send + Sync {
 pub struct PciBus {
     wiring: Arc<dyn Wiring>,
     address: AtomicU32,
+    chipset: Chipset,
+    /// The addresses at which the guest finds the [`EXTRA_SLOTS`].
+    extra_slots: Vec<ExtraSlot>,
     /// By slot. The lock is not held while a function is called.
     functions: RwLock<Functions>,
     /// Chipset functions with a non-zero function number.
@@ -59,7 +68,7 @@ pub struct PciBus {
     reserved: AtomicU32,
 }
 
-type Functions = [Option<Arc<dyn PciFunction>>; SLOTS as usize];
+type Functions = [Option<Arc<dyn PciFunction>>; EXTRA_SLOTS.end as usize];
 
 impl std::fmt::Debug for PciBus {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -70,7 +79,7 @@ impl std::fmt::Debug for PciBus {
 impl PciBus {
     /// A bus with the functions of a chipset, the host bridge in slot 0.
     pub fn new(wiring: Arc<dyn Wiring>, hot_plug: HotPlug, chipset: Chipset) -> Self {
-        let mut functions = Functions::default();
+        let mut functions: Functions = [const { None }; EXTRA_SLOTS.end as usize];
         let mut further: Vec<(_, Arc<dyn PciFunction>)> = Vec::new();
         match chipset {
             Chipset::HostBridge => functions[0] = Some(Arc::new(chipset::generic_host_bridge())),
@@ -85,6 +94,8 @@ impl PciBus {
         Self {
             wiring,
             address: AtomicU32::new(0),
+            chipset,
+            extra_slots: Vec::new(),
             functions,
             further,
             hot_plug,
@@ -96,6 +107,22 @@ impl PciBus {
     /// Adds a function to the chipset's multi-function device.
     pub fn add_to_chipset(&mut self, id: FunctionId, function: Arc<dyn PciFunction>) {
         self.further.push((id, function));
+    }
+
+    /// Routes the pins to ISA lines, as from machine version 7.
+    pub fn route_pins(&mut self, pins: &PinLines) {
+        match self.chipset {
+            Chipset::HostBridge => pins.route(DIRECT_PCI_LINES.map(Some)),
+            Chipset::Pc => {
+                let bridge = Arc::new(RoutingBridge::new(pins.clone()));
+                self.functions.get_mut()[usize::from(chipset::ISA_BRIDGE.slot())] = Some(bridge);
+            }
+        }
+    }
+
+    /// Makes the functions in these slots appear on extra buses.
+    pub fn map_extra_slots(&mut self, slots: ExtraSlots) {
+        self.extra_slots = slots.into_iter().flatten().collect();
     }
 
     /// The hot-plug registers.
@@ -137,7 +164,7 @@ impl PciBus {
 
     /// Marks a function as new to the guest: a restore announces it instead of expecting its state.
     pub fn insert_at_restore(&self, slot: u8) {
-        self.inserted.fetch_or(1 << slot, Ordering::SeqCst);
+        self.inserted.fetch_or(slot_bit(slot), Ordering::SeqCst);
     }
 
     /// Takes the function out of a slot.
@@ -149,7 +176,7 @@ impl PciBus {
         drop(gone);
     }
 
-    /// Bitmap of occupied slots.
+    /// Bitmap of the occupied slots of bus 0.
     fn slots(&self) -> u32 {
         let functions = self.functions.read();
         let taken = (0..SLOTS).filter(|slot| functions[usize::from(*slot)].is_some());
@@ -209,8 +236,10 @@ impl PciBus {
         let address = self.address.load(Ordering::SeqCst);
         let (bus, slot, function) =
             (address >> 16 & 0xff, address >> 11 & 0x1f, address >> 8 & 0x7);
-        let is_hidden = self.hot_plug.hidden() & 1 << slot != 0;
-        if address & ADDRESS_ENABLE == 0 || bus != 0 || is_hidden {
+        let is_at = |extra: &&ExtraSlot| (extra.bus, extra.device) == (bus as u8, slot as u8);
+        let slot = if bus == 0 { slot } else { self.extra_slots.iter().find(is_at)?.slot.into() };
+        let is_hidden = self.hot_plug.hidden() & slot_bit(slot as u8) != 0;
+        if address & ADDRESS_ENABLE == 0 || is_hidden {
             return None;
         }
         let register = (address & 0xfc) as usize;
@@ -264,6 +293,10 @@ impl PciBus {
             out.u32(self.slots());
             self.hot_plug.save(out);
         })];
+        if !self.extra_slots.is_empty() {
+            let save = |out: &mut _| self.hot_plug.save_extra(out);
+            sections.push(state::section(kind::PCI, EXTRA_SECTION, 1, save));
+        }
         for (slot, function) in self.each() {
             sections.extend(function.save(slot));
         }
@@ -290,6 +323,11 @@ impl PciBus {
         }
         self.hot_plug.restore((section.version > 1).then_some(&mut fields))?;
         fields.finish("pci")?;
+        if !self.extra_slots.is_empty() {
+            let mut fields = state::fields(state::find(state, kind::PCI, EXTRA_SECTION)?, 1)?;
+            self.hot_plug.restore_extra(&mut fields)?;
+            fields.finish("pci extra buses")?;
+        }
         self.address.store(address, Ordering::SeqCst);
         for (slot, function) in self.each() {
             match inserted.checked_shr(slot).unwrap_or(0) & 1 {

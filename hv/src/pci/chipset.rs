@@ -2,13 +2,13 @@
 //! identify the chipset to the firmware.
 //!
 //! The chipset is Intel's 440FX with a PIIX3 and PIIX4 power management, as in QEMU's `pc`.
-//! Firmware can write the registers, but they have no effect: all memory is writable from the
-//! start, PCI interrupts have fixed routes, and the power management ports are fixed.
+//! Firmware can write the registers, but most have no effect: all memory is writable from the
+//! start, and the power management ports are fixed. The interrupt routes apply from machine version 7.
 
 use parking_lot::Mutex;
 
-use super::PciFunction;
 use super::config::{ClassCode, ConfigSpace, Identity, command};
+use super::{PciFunction, PinLines};
 use crate::platform::ports;
 use crate::state::{self, MachineState, StateError, StateSection, kind};
 
@@ -43,6 +43,11 @@ impl FunctionId {
     const fn new(slot: u32, function: u32) -> Self {
         Self(slot | function << 8)
     }
+
+    /// The slot.
+    pub const fn slot(self) -> u8 {
+        self.0 as u8
+    }
 }
 
 /// A function with a configuration space but no backing device.
@@ -63,14 +68,19 @@ pub(super) fn pc_host_bridge() -> PlainFunction {
     })
 }
 
-/// The PIIX3 ISA bridge, which would route legacy PCI interrupts.
+/// The PIIX3's route control registers (PIRQRC), one byte for each link.
+const PIRQ_ROUTES: usize = 0x60;
+const ROUTE_DISABLED: u8 = 0x80;
+const ROUTE_LINE: u8 = 0x0f;
+
+/// The PIIX3 ISA bridge.
 pub(super) fn isa_bridge() -> PlainFunction {
     /// Header type: multi-function device.
     const MULTI_FUNCTION: u8 = 0x80;
     plain(INTEL, 0x7000, 0, ClassCode(0x06, 0x01, 0x00), |config| {
         config.put(0x0e, &[MULTI_FUNCTION]);
-        config.put(0x60, &[0x80; 4]);
-        config.allow(0x60, &[0x8f; 4]);
+        config.put(PIRQ_ROUTES, &[ROUTE_DISABLED; 4]);
+        config.allow(PIRQ_ROUTES, &[ROUTE_DISABLED | ROUTE_LINE; 4]);
     })
 }
 
@@ -131,5 +141,42 @@ impl PciFunction for PlainFunction {
         let mut fields = state::fields(state::find(state, kind::PCI_FUNCTION, id)?, 1)?;
         self.with(|config| config.restore(&mut fields))?;
         fields.finish("pci function")
+    }
+}
+
+/// An ISA bridge whose registers route the interrupt pins.
+pub(super) struct RoutingBridge {
+    bridge: PlainFunction,
+    pins: PinLines,
+}
+
+impl RoutingBridge {
+    /// Creates the bridge, with all routes disabled.
+    pub(super) fn new(pins: PinLines) -> Self {
+        let new = Self { bridge: isa_bridge(), pins };
+        new.apply_routes();
+        new
+    }
+
+    fn apply_routes(&self) {
+        // The other lines are reserved, and a value with ROUTE_DISABLED matches none.
+        let line = |route: u8| matches!(route, 3..=7 | 9..=12 | 14 | 15).then_some(route.into());
+        self.bridge.with(|it| self.pins.route(it.u32_at(PIRQ_ROUTES).to_le_bytes().map(line)));
+    }
+}
+
+impl PciFunction for RoutingBridge {
+    fn read_config(&self, offset: usize, data: &mut [u8]) {
+        self.bridge.read_config(offset, data);
+    }
+    fn write_config(&self, offset: usize, data: &[u8]) {
+        self.bridge.write_config(offset, data);
+        self.apply_routes();
+    }
+    fn save(&self, id: u32) -> Vec<StateSection> {
+        self.bridge.save(id)
+    }
+    fn restore(&self, id: u32, state: &MachineState) -> Result<(), StateError> {
+        self.bridge.restore(id, state).map(|()| self.apply_routes())
     }
 }

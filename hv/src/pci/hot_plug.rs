@@ -13,7 +13,7 @@
 //! | --- | --- | --- |
 //! | 0 | slots into which a function was inserted since the last read | |
 //! | 4 | slots whose removal was requested since the last read | |
-//! | 8 | 0 | the guest has ejected the functions in these slots |
+//! | 8 | extra slots whose release was requested since the last read, from bit 0 | the guest has ejected the functions in these slots |
 //!
 //! The guest decides when to eject a function, and may never do so. It can eject only functions
 //! whose removal was requested; other bits are ignored. An ejected function is hidden from the
@@ -33,7 +33,7 @@ use drover_types::MachineVersion;
 use parking_lot::{Mutex, MutexGuard};
 use vmm_sys_util::eventfd::EventFd;
 
-use super::HOT_PLUG_SLOTS;
+use super::{EXTRA_SLOTS, HOT_PLUG_SLOTS};
 use crate::state::{Decoder, Encoder, StateError};
 
 /// Length of all registers, bytes.
@@ -41,6 +41,7 @@ pub const REGISTER_BYTES: u16 = 12;
 const UP: u16 = 0;
 const DOWN: u16 = 4;
 const EJECT: u16 = 8;
+const EXTRA_DOWN: u16 = 8;
 
 /// The hot-plug registers and their interrupt.
 pub struct HotPlug {
@@ -64,6 +65,8 @@ struct Registers {
     asked: u32,
     /// The guest has ejected the function, which is still on the bus.
     ejected: u32,
+    /// Like `down`, for the [`EXTRA_SLOTS`].
+    extra_down: u32,
 }
 
 impl std::fmt::Debug for HotPlug {
@@ -134,7 +137,10 @@ impl HotPlug {
     /// Asks the guest to stop using the function in a slot that it cannot eject. Linux then removes
     /// the function, but has no way to report that.
     pub fn request_release(&self, slot: u8) {
-        self.registers().down |= 1 << slot;
+        match slot.checked_sub(EXTRA_SLOTS.start) {
+            None => self.registers().down |= 1 << slot,
+            Some(index) => self.registers().extra_down |= 1 << index,
+        }
         self.raise();
     }
 
@@ -148,9 +154,9 @@ impl HotPlug {
     }
 
     /// Slots with events that the guest has not read, one bit each.
-    pub fn unread_events(&self) -> u32 {
-        let registers = self.registers();
-        registers.up | registers.down
+    pub fn unread_events(&self) -> u64 {
+        let Registers { up, down, extra_down, .. } = *self.registers();
+        u64::from(up | down) | u64::from(extra_down) << EXTRA_SLOTS.start
     }
 
     /// Raises the interrupt again if there are unread events.
@@ -173,7 +179,7 @@ impl HotPlug {
     /// Clears the state of a slot whose function was removed from the bus.
     pub fn forget_slot(&self, slot: u8) {
         let mut registers = self.registers();
-        let Registers { up, down, asked, ejected } = &mut *registers;
+        let Registers { up, down, asked, ejected, .. } = &mut *registers;
         for register in [up, down, asked, ejected] {
             *register &= !self.bit(slot);
         }
@@ -193,6 +199,7 @@ impl HotPlug {
         let value = match (offset, data.len()) {
             (UP, 4) => std::mem::take(&mut registers.up),
             (DOWN, 4) => std::mem::take(&mut registers.down),
+            (EXTRA_DOWN, 4) => std::mem::take(&mut registers.extra_down),
             _ => 0,
         };
         for (to, from) in data.iter_mut().zip(value.to_le_bytes().into_iter().chain([0; 4])) {
@@ -222,7 +229,7 @@ impl HotPlug {
 
     /// Writes the state.
     pub fn save(&self, out: &mut Encoder) {
-        let Registers { up, down, asked, ejected } = *self.registers();
+        let Registers { up, down, asked, ejected, .. } = *self.registers();
         for register in [up, down, asked, ejected] {
             out.u32(register);
         }
@@ -240,9 +247,21 @@ impl HotPlug {
                 down: fields.u32("pci slots down")?,
                 asked: slots(fields, self.slots, "pci slots asked")?,
                 ejected: slots(fields, self.slots, "pci slots ejected")?,
+                extra_down: 0,
             };
         }
         *self.registers() = restored;
+        Ok(())
+    }
+
+    /// Writes the state of the extra slots.
+    pub(super) fn save_extra(&self, out: &mut Encoder) {
+        out.u32(self.registers().extra_down);
+    }
+
+    /// Restores it, after [`restore`](Self::restore).
+    pub(super) fn restore_extra(&self, fields: &mut Decoder<'_>) -> Result<(), StateError> {
+        self.registers().extra_down = fields.u32("pci extra slots down")?;
         Ok(())
     }
 }

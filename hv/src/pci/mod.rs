@@ -11,6 +11,11 @@
 //!
 //! A hot-plug disk's slot is stored with the domain, so that it is the same on each host to which
 //! the guest moves. Slots of removed disks stay empty.
+//!
+//! An imported guest's interface may appear on an extra root bus, so that it keeps its name. It has
+//! a slot number from [`SLOTS`] on, which gives it BARs, a pin and state sections like any function.
+//! Only the ACPI tables declare such a bus. Firmware does not scan it, and so leaves its BARs at
+//! their power-on addresses, for which the tables can have fixed windows.
 
 mod bus;
 mod chipset;
@@ -20,17 +25,19 @@ mod kvm;
 mod msix;
 mod pin;
 #[cfg(test)]
+mod routing_tests;
+#[cfg(test)]
 pub(crate) mod tests;
 mod wiring;
 
 pub use bus::{PciBus, PciFunction, PciRestoreError};
 pub use chipset::{Chipset, FunctionId, IDE, PlainFunction, SUBSYSTEM, USB, VGA};
 pub use config::{Bar, ClassCode, ConfigSpace, Identity, command};
-pub use drover_vmm_api::config::{HOT_PLUG_SLOTS, hot_plug_slots};
+pub use drover_vmm_api::config::{ExtraSlot, ExtraSlots, HOT_PLUG_SLOTS, hot_plug_slots};
 pub use hot_plug::{HotPlug, REGISTER_BYTES as HOT_PLUG_REGISTER_BYTES};
 pub use kvm::KvmWiring;
 pub use msix::{MSIX_CAPABILITY_BYTES, Msix};
-pub use pin::{Pin, PinLines, pin_line};
+pub use pin::{Pin, PinLines, pin_link};
 pub use wiring::{MsiMessage, Wiring};
 
 /// Start of the range in which the VMM assigns BARs. For direct kernel boot, the ACPI tables
@@ -47,6 +54,13 @@ pub const CONFIG_PORT_START: u16 = 0xcf8;
 pub const CONFIG_PORT_END: u16 = 0xd00;
 /// Slots of the bus, the host bridge's included.
 pub const SLOTS: u8 = 32;
+/// The slot numbers of functions on extra buses. Firmware assigns no BARs at their power-on
+/// addresses: it needs less than 4,096 ports from 0xc000, and memory only at the ends of [`WINDOWS`].
+pub const EXTRA_SLOTS: std::ops::Range<u8> = SLOTS..SLOTS + drover_types::INTERFACES_MAX as u8;
+/// A slot's bit in a bitmap of bus 0. An extra slot has none.
+pub fn slot_bit(slot: u8) -> u32 {
+    1u32.checked_shl(slot.into()).unwrap_or(0)
+}
 /// Size of each function's window, bytes.
 pub const WINDOW_BYTES: u64 = 0x8000;
 /// The number of ports of a function that has any.

@@ -1,5 +1,7 @@
 //! All ports and interrupt lines of the machine.
 
+use drover_types::MachineVersion;
+
 /// First port of the serial port, COM1.
 pub const SERIAL: u16 = 0x3f8;
 /// Number of I/O ports used by the serial port.
@@ -17,12 +19,16 @@ pub const IDE_LINES: [u32; 2] = [14, 15];
 pub const GENERATION_LINE: u32 = 5;
 
 /// Interrupt line of PCI hot-plug.
-pub const HOT_PLUG_LINE: u32 = 10;
+pub fn hot_plug_line(version: MachineVersion) -> u32 {
+    if version.has_pin_routes() { 6 } else { 10 }
+}
 /// First port of the PCI hot-plug registers.
 pub const HOT_PLUG: u16 = 0x620;
 
 /// Interrupt line for added vCPUs and memory.
-pub const HOT_ADD_LINE: u32 = 11;
+pub fn hot_add_line(version: MachineVersion) -> u32 {
+    if version.has_pin_routes() { 7 } else { 11 }
+}
 /// First port of the registers for added vCPUs and memory.
 pub const HOT_ADD: u16 = 0x680;
 
@@ -62,8 +68,12 @@ pub const RTC_INDEX: u16 = 0x70;
 /// The real-time clock's interrupt line.
 pub const RTC_LINE: u32 = 8;
 
-/// The lines that the interrupt pins of PCI functions share.
-pub const PCI_LINES: [u32; 4] = [16, 17, 18, 19];
+/// The lines of the four PCI interrupt links in machine versions 5 and 6.
+pub const PCI_LINES: [u32; 4] = [17, 18, 19, 16];
+/// The lines to which SeaBIOS and OVMF route the links. They apply from machine version 7.
+pub const FIRMWARE_PCI_LINES: [u32; 4] = [10, 10, 11, 11];
+/// The same without firmware. Adjacent slots get different lines.
+pub const DIRECT_PCI_LINES: [u32; 4] = [10, 11, 10, 11];
 /// The lines to which the HPET's timers can be routed, the same as in Intel's chipsets.
 pub const HPET_LINES: [u32; 4] = [20, 21, 22, 23];
 

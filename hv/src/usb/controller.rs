@@ -121,10 +121,14 @@ impl Controller {
         }
     }
 
+    /// Whether an interrupt is pending and enabled. With the pin, the driver clears the flag (4.17.3).
+    pub(super) fn has_interrupt(&self) -> bool {
+        self.command & INTERRUPTS != 0 && self.interrupter == INTERRUPT_PENDING | INTERRUPT_ENABLE
+    }
+
     /// Whether to send an MSI now, which clears the pending flag.
     pub(super) fn take_interrupt(&mut self) -> bool {
-        let is_due = self.command & INTERRUPTS != 0
-            && self.interrupter == INTERRUPT_PENDING | INTERRUPT_ENABLE;
+        let is_due = self.has_interrupt();
         if is_due {
             self.interrupter = INTERRUPT_ENABLE;
         }

@@ -2,7 +2,7 @@
 //! drivers. Unlike older USB controllers, xHCI is not polled, so an idle tablet costs nothing.
 //!
 //! ```text
-//! registers ─► doorbell ─► commands: the slot and its endpoints ─► event ring ─► MSI-X
+//! registers ─► doorbell ─► commands: the slot and its endpoints ─► event ring ─► MSI-X or pin
 //!                       └► transfers ◄─► tablet ◄── VNC viewers
 //! ```
 //!
@@ -25,7 +25,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::memory::GuestMemory;
-use crate::pci::{self, ClassCode, ConfigSpace, Identity, Msix, PciFunction, Wiring, command};
+use crate::pci::{self, ClassCode, ConfigSpace, Identity, Msix, PciFunction, Pin, Wiring, command};
 use crate::state::{self, MachineState, StateError, StateSection, kind};
 use controller::Controller;
 
@@ -33,6 +33,8 @@ use controller::Controller;
 const MSIX_TABLE: u64 = 0x3000;
 const MSIX_PENDING: u64 = 0x3800;
 const WINDOW_BYTES: u32 = 0x4000;
+/// The enable bit of MSI-X's control register.
+const MSIX_ENABLE: u16 = 1 << 15;
 
 /// The controller as a PCI function.
 #[derive(Debug)]
@@ -41,6 +43,8 @@ pub struct Xhci {
     msix: Msix,
     /// The offset of MSI-X's control register in configuration space.
     msix_control: usize,
+    /// From machine version 7, for drivers that do not enable MSI-X.
+    pin: Option<Pin>,
     inner: Mutex<Inner>,
 }
 
@@ -57,7 +61,7 @@ impl Xhci {
     ///
     /// # Errors
     /// Fails if no interrupt line is left.
-    pub fn new(memory: GuestMemory, wiring: Arc<dyn Wiring>) -> io::Result<Self> {
+    pub fn new(memory: GuestMemory, wiring: Arc<dyn Wiring>, pin: Option<Pin>) -> io::Result<Self> {
         /// The register with the USB release, 3.0.
         const RELEASE: (usize, u8) = (0x60, 0x30);
         let class = ClassCode(0x0c, 0x03, 0x30);
@@ -71,6 +75,9 @@ impl Xhci {
         };
         let mut config = ConfigSpace::new(identity, Some((0, WINDOW_BYTES)));
         config.put(RELEASE.0, &[RELEASE.1]);
+        if pin.is_some() {
+            config.add_pin();
+        }
         let capability = config.add_msix(1, MSIX_TABLE as u32, MSIX_PENDING as u32);
         let inner =
             Mutex::new(Inner { config, controller: Controller::default(), is_paused: true });
@@ -78,6 +85,7 @@ impl Xhci {
             memory,
             msix: Msix::new(wiring, 1)?,
             msix_control: usize::from(capability) + 2,
+            pin,
             inner,
         })
     }
@@ -106,14 +114,28 @@ impl Xhci {
     fn deliver(&self, inner: &mut Inner) {
         if !inner.is_paused && inner.config.command() & command::BUS_MASTER != 0 {
             inner.controller.deliver_reports(&self.memory);
-            self.signal(&mut inner.controller);
+            self.signal(inner);
         }
     }
 
-    fn signal(&self, controller: &mut Controller) {
-        if controller.take_interrupt() {
+    fn signal(&self, inner: &mut Inner) {
+        if !self.uses_pin(inner) && inner.controller.take_interrupt() {
             self.msix.raise(0);
         }
+        self.update_pin(inner);
+    }
+
+    fn uses_pin(&self, inner: &Inner) -> bool {
+        self.pin.is_some() && inner.config.u16_at(self.msix_control) & MSIX_ENABLE == 0
+    }
+
+    fn is_pin_pending(&self, inner: &Inner) -> bool {
+        self.uses_pin(inner) && inner.controller.has_interrupt()
+    }
+
+    fn update_pin(&self, inner: &Inner) {
+        let is_enabled = inner.config.command() & command::INTX_DISABLE == 0;
+        self.pin.iter().for_each(|pin| pin.update(|| is_enabled && self.is_pin_pending(inner)));
     }
 }
 
@@ -123,16 +145,22 @@ impl PciFunction for Xhci {
     }
 
     fn read_config(&self, offset: usize, data: &mut [u8]) {
-        self.inner.lock().config.read(offset, data);
+        let inner = self.inner.lock();
+        inner.config.read(offset, data);
+        if self.is_pin_pending(&inner) {
+            ConfigSpace::show_pending_pin(offset, data);
+        }
     }
 
     fn write_config(&self, offset: usize, data: &[u8]) {
-        let config = &mut self.inner.lock().config;
+        let mut inner = self.inner.lock();
+        let config = &mut inner.config;
         let before = config.u16_at(self.msix_control);
         config.write(offset, data);
         if config.u16_at(self.msix_control) != before {
             self.msix.set_control(config.u16_at(self.msix_control));
         }
+        self.signal(&mut inner);
     }
 
     fn read_window(&self, offset: u64, data: &mut [u8]) {
@@ -153,11 +181,11 @@ impl PciFunction for Xhci {
             MSIX_PENDING.. => {}
             MSIX_TABLE.. => self.msix.write_table(offset - MSIX_TABLE, data),
             _ => {
-                let controller = &mut self.inner.lock().controller;
+                let mut inner = self.inner.lock();
                 for (at, word) in (offset..).step_by(4).zip(data.as_chunks().0) {
-                    controller.write_register(&self.memory, at, u32::from_le_bytes(*word));
+                    inner.controller.write_register(&self.memory, at, u32::from_le_bytes(*word));
                 }
-                self.signal(controller);
+                self.signal(&mut inner);
             }
         }
     }
@@ -177,6 +205,7 @@ impl PciFunction for Xhci {
         inner.config.restore(&mut fields)?;
         self.msix.restore(&mut fields)?;
         inner.controller = Controller::restore(&mut fields)?;
+        self.update_pin(&inner);
         fields.finish("xhci")
     }
 }

@@ -7,7 +7,9 @@ use vm_memory::{Bytes, GuestAddress};
 use super::rings::{load, store};
 use super::*;
 use crate::memory;
+use crate::pci::PinLines;
 use crate::pci::tests::TestWiring;
+use crate::platform::TestLine;
 use crate::test_fuzz::{self, FuzzedDevice, HOST, READ, WRITE};
 
 /// The driver's structures. Each ring has 16 entries, and the last is a link to the first.
@@ -25,19 +27,27 @@ struct Driver {
     xhci: Xhci,
     memory: GuestMemory,
     wiring: Arc<TestWiring>,
+    line: TestLine,
     /// How many entries each ring has seen, by its page.
     counts: [u64; 5],
+}
+
+/// A controller whose pin raises `line`.
+fn controller(memory: &GuestMemory, wiring: &Arc<TestWiring>, line: &TestLine) -> Xhci {
+    let pin = PinLines::new(|_| Box::new(line.clone())).pin(pci::USB.slot());
+    Xhci::new(memory.clone(), Arc::clone(wiring) as _, Some(pin)).unwrap()
 }
 
 impl Driver {
     /// Starts the controller, and configures the tablet.
     fn new() -> Self {
         let (memory, wiring) = (memory::create(64 << 10).unwrap(), Arc::<TestWiring>::default());
-        let xhci = Xhci::new(memory.clone(), Arc::clone(&wiring) as _).unwrap();
+        let line = TestLine::default();
+        let xhci = controller(&memory, &wiring, &line);
         xhci.resume();
         xhci.write_config(4, &[6]);
         xhci.write_config(0x42, &[0, 0x80]);
-        let mut driver = Self { xhci, memory, wiring, counts: [0; 5] };
+        let mut driver = Self { xhci, memory, wiring, line, counts: [0; 5] };
         driver.put(0x100, [EVENTS as u32, 0, 16]);
         driver.put(0x208, [DEVICE as u32]);
         let registers = [(0x300c, 0), (0x70, 0x200), (0x58, COMMANDS as u32 | 1), (0x1030, 0x100)];
@@ -179,8 +189,8 @@ impl FuzzedDevice for Driver {
     }
 
     fn restore(&mut self, state: &MachineState) -> Result<(), StateError> {
-        self.wiring = Arc::default();
-        self.xhci = Xhci::new(self.memory.clone(), Arc::clone(&self.wiring) as _).unwrap();
+        (self.wiring, self.line) = Default::default();
+        self.xhci = controller(&self.memory, &self.wiring, &self.line);
         self.xhci.restore(0, state)?;
         self.xhci.resume();
         Ok(())
@@ -228,6 +238,41 @@ fn a_paused_controller_leaves_memory_alone() {
     assert!(driver.events().is_empty());
     driver.migrate();
     assert_eq!((driver.events().len(), driver.buffer(2)), (1, vec![0, 7]));
+}
+
+/// The handler's accesses are those of FreeBSD's `xhci_interrupt`.
+#[test]
+fn without_msix_the_pin_is_raised_until_the_driver_clears_the_pending_flag() {
+    let mut driver = Driver::new();
+    assert_eq!(driver.line.edges(), 0, "MSI-X is enabled");
+    let config = |driver: &Driver, offset| {
+        let mut byte = [0];
+        driver.xhci.read_config(offset, &mut byte);
+        byte[0]
+    };
+    assert_eq!(config(&driver, 0x3d), 1);
+    driver.xhci.write_config(0x42, &[0, 0]);
+    for x in 1..3 {
+        driver.poll();
+        driver.xhci.point(x, 0, 0, 0);
+        assert!(driver.line.is_active());
+        driver.migrate();
+        assert!(driver.line.is_active());
+        // The command register masks the pin, but not its status bit.
+        driver.xhci.write_config(4, &[6, 4]);
+        assert_eq!((driver.line.is_active(), config(&driver, 6) & 8), (false, 8));
+        driver.xhci.write_config(4, &[6, 0]);
+
+        driver.set(0x44, driver.get(0x44));
+        assert_eq!((driver.line.is_active(), driver.get(0x1020)), (true, 3));
+        driver.set(0x1020, 3);
+        assert_eq!((driver.events().len(), driver.line.is_active()), (1, false));
+        assert_eq!((config(&driver, 6) & 8, driver.wiring.raised(0)), (0, 0));
+    }
+    driver.poll();
+    driver.xhci.point(9, 0, 0, 0);
+    driver.set(0x40, 2);
+    assert!(!driver.line.is_active(), "a reset lowers the pin");
 }
 
 /// Windows asks for events in this way.

@@ -99,6 +99,7 @@ pub(crate) fn shape() -> Shape {
         cpu_features: vec![FeatureWord { leaf: 7, subleaf: 0, register: 1, bits: 3 }],
         machine_version: drover_types::MachineVersion::FIRST,
         cpu_model: Default::default(),
+        extra_slots: Vec::new(),
     }
 }
 

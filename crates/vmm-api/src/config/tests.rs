@@ -149,6 +149,63 @@ fn errors_name_the_field() {
     }
 }
 
+/// An imported guest, with interfaces at 00:12.0, 01:00.0, 3f:1f.0 and 06:12.0.
+fn imported() -> DomainConfig {
+    let interface = |(index, (pci_bus, slot))| InterfaceConfig {
+        mac: format!("52:54:00:00:00:0{index}"),
+        tap: format!("tap{index}"),
+        model: InterfaceModel::E1000,
+        pci_bus,
+        slot,
+        ..good().interfaces.remove(0)
+    };
+    let places = [(0, Some(18)), (1, None), (63, Some(31)), (6, Some(18))];
+    DomainConfig {
+        machine_version: 7,
+        hyper_v: false,
+        smbios_uuid: Some("00112233-4455-6677-8899-AABBCCDDEEFF".into()),
+        interfaces: places.into_iter().enumerate().map(interface).collect(),
+        ..good()
+    }
+}
+
+#[test]
+fn interfaces_on_extra_buses_take_no_slot_of_the_first() {
+    let mut config = imported();
+    config.disks[0].slot = Some(31);
+    config.validate().unwrap();
+    assert_eq!(config.interface_slots(), 1 << 18);
+    assert_eq!([0, 1, 2, 3].map(|index| config.interface_slot(index).unwrap()), [18, 33, 34, 35]);
+    let places = config.extra_slots().map(|extra| extra.map(|it| (it.bus, it.device)));
+    assert_eq!(places, [None, Some((1, 0)), Some((63, 31)), Some((6, 18))]);
+}
+
+#[test]
+fn errors_name_the_fields_of_version_7() {
+    type Change = fn(&mut DomainConfig);
+    fn virtio(config: &mut DomainConfig) {
+        config.interfaces.iter_mut().for_each(|it| it.model = InterfaceModel::Virtio);
+    }
+    let cases: &[(&str, &[Change])] = &[
+        ("smbios_uuid", &[|c| c.machine_version = 6]),
+        ("smbios_uuid", &[|c| c.smbios_uuid = Some("0011223344556677".into())]),
+        ("smbios_uuid", &[|c| c.smbios_uuid = Some(Uuid::nil().to_string())]),
+        ("interfaces[0].model", &[|c| (c.machine_version, c.smbios_uuid) = (6, None)]),
+        ("interfaces[0].model", &[|c| c.xen = true]),
+        ("interfaces[1].pci_bus", &[virtio, |c| (c.machine_version, c.smbios_uuid) = (6, None)]),
+        ("interfaces[1].pci_bus", &[virtio, |c| c.xen = true]),
+        ("interfaces[2].pci_bus", &[|c| c.interfaces[2].pci_bus = 64]),
+        ("interfaces[2].slot", &[|c| c.interfaces[2].slot = Some(32)]),
+        ("interfaces[3].slot", &[|c| c.interfaces[0].pci_bus = 6]),
+    ];
+    for (field, changes) in cases {
+        let mut config = imported();
+        changes.iter().for_each(|change| change(&mut config));
+        let error = config.validate().unwrap_err();
+        assert_eq!(&error.field, field, "{error}");
+    }
+}
+
 /// The JSON is what the agent writes: optional parts may be missing, unknown ones are refused.
 #[test]
 fn json_round_trip_and_unknown_fields() {
