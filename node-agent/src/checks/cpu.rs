@@ -1,4 +1,5 @@
-//! Checks of the CPU settings that keep guests from spying on, or slowing down, each other.
+//! Checks of the CPU settings that make guests fast, and keep them from spying on, or slowing down,
+//! each other.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +13,7 @@ pub(super) fn check(wants_core_scheduling: bool) -> Vec<Finding> {
     let root = Path::new("/");
     let has_smt = read(root, "sys/devices/system/cpu/smt/active") == "1";
     let smt = has_smt.then(|| smt(wants_core_scheduling, core_scheduling::is_available()));
-    [smt, vulnerabilities(root), split_locks(root), interrupts(root)]
+    [smt, vulnerabilities(root), split_locks(root), interrupts(root), ept(root)]
         .into_iter()
         .flatten()
         .collect()
@@ -45,6 +46,23 @@ fn interrupts(root: &Path) -> Option<Finding> {
         let state = if matches!(value.as_str(), "Y" | "1") { "on" } else { "off" };
         Some(Finding::new("interrupts", format!("interrupt virtualization ({name}) is {state}")))
     })
+}
+
+/// Without EPT, KVM maintains shadow page tables. Without unrestricted guests, it emulates much of
+/// the firmware's code.
+fn ept(root: &Path) -> Option<Finding> {
+    let dir = Some(root.join("sys/module/kvm_intel/parameters")).filter(|dir| dir.exists())?;
+    let is_off = |name: &&str| matches!(read(&dir, name).as_str(), "N" | "0");
+    let off: Vec<_> = ["ept", "unrestricted_guest"].into_iter().filter(is_off).collect();
+    let message = match off.as_slice() {
+        [] => "kvm_intel uses EPT and unrestricted guest mode".to_owned(),
+        off => format!("guests are very slow: kvm_intel runs without {}", off.join(" and ")),
+    };
+    Some(Finding::new("ept", message).warn_if(
+        !off.is_empty(),
+        "remove the options that disable them from /etc/modprobe.d and the kernel command line, \
+         and reboot; without such options, the CPU or the hypervisor under this host lacks them",
+    ))
 }
 
 fn vulnerabilities(root: &Path) -> Option<Finding> {
@@ -96,6 +114,23 @@ mod tests {
     fn shared_cores_are_a_warning_unless_the_operator_accepts_them() {
         let verdicts = [smt(true, true), smt(true, false), smt(false, false)].map(|f| f.verdict());
         assert_eq!(verdicts, [Verdict::Ok, Verdict::Warning, Verdict::Ok]);
+    }
+
+    #[test]
+    fn an_intel_host_without_ept_or_unrestricted_guests_is_a_warning() {
+        let root = tempfile::tempdir().unwrap();
+        assert_eq!(ept(root.path()), None);
+        let with = |name: &str, value| {
+            write(root.path(), &format!("sys/module/kvm_intel/parameters/{name}"), value);
+            ept(root.path()).unwrap()
+        };
+        with("ept", "Y");
+        assert_eq!(with("unrestricted_guest", "Y").verdict(), Verdict::Ok);
+        let slow = with("unrestricted_guest", "N");
+        assert!(
+            slow.verdict() == Verdict::Warning && slow.message.contains("without unrestricted")
+        );
+        assert!(with("ept", "N").message.ends_with("without ept and unrestricted_guest"));
     }
 
     #[test]
