@@ -634,10 +634,10 @@ impl World {
     fn find_baselines(&mut self) {
         let mut found = Vec::new();
         for version in (1..=MachineVersion::LATEST.number()).map(MachineVersion::from) {
-            let nodes = || self.nodes.values().filter(|row| !super::is_paravirtual(&row.value));
-            let cpus = || nodes().filter_map(move |row| node_cpu(&row.value, version));
-            for vendor in cpus().map(|cpu| &cpu.vendor).collect::<BTreeSet<_>>() {
-                let common = CpuFeatures::common(cpus().filter(|cpu| cpu.vendor == *vendor));
+            let nodes = self.nodes.values().filter(|row| !super::is_paravirtual(&row.value));
+            let cpus: Vec<_> = nodes.filter_map(|row| node_cpu(&row.value, version)).collect();
+            for vendor in cpus.iter().map(|cpu| &cpu.vendor).collect::<BTreeSet<_>>() {
+                let common = CpuFeatures::common(cpus.iter().filter(|cpu| cpu.vendor == *vendor));
                 found.extend(common.map(|cpu| ((version, vendor.clone()), Arc::new(cpu))));
             }
         }

@@ -19,8 +19,9 @@ const SECTOR_BYTES: u32 = 512;
 pub(crate) const FIRST_HOT_PLUG_SLOT: u32 = 16;
 
 /// The node's CPU as guests of this machine version see it; `None` if the node does not report it.
-pub(crate) fn node_cpu(node: &NodeRecord, version: MachineVersion) -> Option<&CpuFeatures> {
-    if version.has_cpu_model() { node.cpu_model.as_ref() } else { node.cpu.as_ref() }
+pub(crate) fn node_cpu(node: &NodeRecord, version: MachineVersion) -> Option<CpuFeatures> {
+    let reported = if version.has_cpu_model() { &node.cpu_model } else { &node.cpu };
+    Some(reported.clone()?.for_machine(version))
 }
 
 /// The sector size of a pool's volumes, if the node has reported it.
@@ -228,7 +229,7 @@ impl<'a> HardwareNeeds<'a> {
                 ));
             }
         }
-        node_cpu(node, self.version)?.incompatibility(self.cpu?)
+        self.cpu.and_then(|guest| node_cpu(node, self.version)?.incompatibility(guest))
     }
 }
 
@@ -245,9 +246,9 @@ impl World {
     pub fn cpu_baseline(&self, node: &NodeRecord, version: MachineVersion) -> Option<CpuFeatures> {
         let host = node_cpu(node, version)?;
         if is_paravirtual(node) {
-            return Some(host.clone());
+            return Some(host);
         }
-        let baseline = self.baselines.get(&(version, host.vendor.clone()))?;
+        let baseline = self.baselines.get(&(version, host.vendor))?;
         Some(CpuFeatures { tsc_khz: host.tsc_khz, ..CpuFeatures::clone(baseline) })
     }
 

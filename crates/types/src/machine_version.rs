@@ -56,6 +56,19 @@ impl MachineVersion {
         self.0 >= 2
     }
 
+    /// Whether an Intel CPU lacks AMD's flag `cmp_legacy`, and has RSBA if any of the guest's hosts
+    /// is affected by Retbleed.
+    #[must_use]
+    pub fn corrects_intel_cpu(self) -> bool {
+        self.0 >= 7
+    }
+
+    /// Whether a vCPU's state includes the page directory pointers of 32-bit PAE paging.
+    #[must_use]
+    pub fn saves_pae_pointers(self) -> bool {
+        self.0 >= 7
+    }
+
     /// Whether a virtio interface reports its network's MTU to the driver.
     #[must_use]
     pub fn reports_mtu(self) -> bool {

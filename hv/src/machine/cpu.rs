@@ -12,10 +12,11 @@ use kvm_ioctls::{Cap, Kvm, VcpuFd, VmFd};
 
 use super::devices::Devices;
 use super::error::{MachineError, kvm};
+use super::tsc_rate::TscRate;
 use super::vcpu::{Bus, OnExit, Vcpu};
 use super::vcpu_state::{self, VcpuStates};
 use super::xen::{self, XenGuest};
-use super::{hyper_v, slowdown};
+use super::{hyper_v, pae, slowdown};
 
 /// A machine's parked vCPUs, and their features.
 pub(super) struct Cpu {
@@ -92,8 +93,13 @@ pub(super) fn create(
         if index == 0 {
             first.clone_from(&cpuid);
         }
-        let states =
-            VcpuStates { msrs: msrs.clone(), cpuid, is_paravirtual: host.is_paravirtual() };
+        let states = VcpuStates {
+            msrs: msrs.clone(),
+            cpuid,
+            is_paravirtual: host.is_paravirtual(),
+            tsc_rate: TscRate::new(host.tsc_scaling),
+            has_pae_pointers: config.machine().saves_pae_pointers() && pae::is_supported(system),
+        };
         let on_exit = Arc::clone(on_exit);
         let vcpu = Vcpu::spawn(index, fd, states, bus, on_exit, slowdown, xen.cloned());
         vcpus.push(vcpu.map_err(device)?);
@@ -108,7 +114,7 @@ fn host_model(
     vcpu: &VcpuFd,
     config: &DomainConfig,
 ) -> Result<CpuFeatures, FieldError> {
-    let host = cpu_model(system, supported, vcpu);
+    let host = cpu_model(system, supported, vcpu).for_machine(config.machine());
     match config.paravirtual() {
         Some(_) => Ok(paravirtual::limit(host)),
         None if host.is_paravirtual() => {

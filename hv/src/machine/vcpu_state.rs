@@ -21,16 +21,18 @@ use kvm_ioctls::VcpuFd;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::clock::{StoppedClock, cycles, timed};
+use super::pae::{self, DirectoryPointers};
+use super::tsc_rate::{TscControl, TscRate};
 use super::xen::HYPERCALL_MSR;
 use crate::loader::{self, BootProtocol, LoadedKernel};
 use crate::state::{self, Decoder, Encoder, StateError, StateSection, kind};
 
 /// Version of the vCPU's section.
 const VERSION: u32 = 1;
+/// The version that ends with PAE's page directory pointers. Only a vCPU that has them uses it.
+const VERSION_WITH_POINTERS: u32 = 2;
 /// KVM's own limits (`KVM_MAX_CPUID_ENTRIES`, `KVM_MAX_MSR_ENTRIES`).
 const ENTRIES_MAX: u32 = 256;
-/// TSC rates that differ by less than 1/4000 (250 ppm) count as equal, as in QEMU and KVM.
-const TSC_TOLERANCE: u64 = 4000;
 
 const MSR_TSC: u32 = 0x10;
 const MSR_MISC_ENABLE: u32 = 0x1a0;
@@ -64,6 +66,9 @@ pub(super) struct VcpuStates {
     pub cpuid: Vec<kvm_cpuid_entry2>,
     /// The guest reads the host's TSC, so neither its value nor its rate is restored.
     pub is_paravirtual: bool,
+    pub tsc_rate: TscRate,
+    /// Both the machine version and KVM support PAE's page directory pointers.
+    pub has_pae_pointers: bool,
 }
 
 /// The MSRs of a guest's state: those that KVM lists, and two groups that it emulates without
@@ -190,26 +195,26 @@ impl VcpuStates {
         let mp_state = check("reading the MP state", fd.get_mp_state())?;
         let regs = check("reading registers", fd.get_regs())?;
         let sregs = check("reading special registers", fd.get_sregs())?;
+        let pointers = if self.has_pae_pointers { pae::get(fd) } else { Ok(None) };
+        let pointers = check("reading page directory pointers", pointers)?;
         let xsave = check("reading the extended state", fd.get_xsave())?;
         let xcrs = check("reading extended control registers", fd.get_xcrs())?;
         let debug = check("reading debug registers", fd.get_debug_regs())?;
-        // Fails if the TSC has no constant rate, which is recorded as 0.
-        let tsc_khz = fd.get_tsc_khz().unwrap_or(0);
         let (mut msrs, lapic) = timer(fd, &mut self.msrs)?;
         if let Some(tsc) = msrs.iter_mut().find(|msr| msr.index == MSR_TSC) {
             let mut indices = vec![MSR_TSC];
             let (now, read_at) = timed(|| get_msrs(fd, &mut indices));
-            let passed = cycles(read_at.saturating_duration_since(at), tsc_khz);
+            let passed = cycles(read_at.saturating_duration_since(at), fd.khz());
             tsc.data = now?.first().map_or(tsc.data, |now| now.data.saturating_sub(passed));
         }
         let events = check("reading pending events", fd.get_vcpu_events())?;
 
-        Ok(state::section(kind::VCPU, index, VERSION, |out| {
+        Ok(section(index, pointers, |out| {
             out.u32(self.cpuid.len() as u32);
             for entry in &self.cpuid {
                 write(out, entry);
             }
-            out.u32(tsc_khz);
+            out.u32(self.tsc_rate.expected_khz(fd));
             write(out, &mp_state);
             write(out, &regs);
             write(out, &sregs);
@@ -238,7 +243,7 @@ impl VcpuStates {
         section: &StateSection,
         clock: Option<StoppedClock>,
     ) -> Result<(), VcpuStateError> {
-        let mut fields = state::fields(section, VERSION)?;
+        let mut fields = state::fields(section, VERSION_WITH_POINTERS)?;
         let cpuid = read_cpuid(&mut fields)?;
         let tsc_khz = fields.u32("vcpu tsc rate")?;
         let mp_state: kvm_mp_state = read(&mut fields, "vcpu mp state")?;
@@ -253,7 +258,7 @@ impl VcpuStates {
             .map(|_| Ok(entry(fields.u32("vcpu msr")?, fields.u64("vcpu msr value")?)))
             .collect::<Result<_, StateError>>()?;
         let events: kvm_vcpu_events = read(&mut fields, "vcpu events")?;
-        fields.finish("vcpu")?;
+        let pointers = finish(section, fields)?;
 
         // Once PVM has its MSRs, setting RFLAGS writes to guest memory, depending on the privilege
         // level of the previous state. So a vCPU is restored only once.
@@ -269,7 +274,7 @@ impl VcpuStates {
             }
         };
         if section.instance != index {
-            set_tsc_rate(fd, index, tsc_khz);
+            self.tsc_rate.restore(fd, index, tsc_khz);
             msrs.retain(|msr| msr.index == MSR_TSC);
             advance_tsc(&mut msrs);
             return set_msrs(fd, &msrs);
@@ -278,10 +283,13 @@ impl VcpuStates {
             set_cpuid(fd, &cpuid)?;
             self.cpuid = cpuid;
         }
-        set_tsc_rate(fd, index, tsc_khz);
+        self.tsc_rate.restore(fd, index, tsc_khz);
         check("setting the MP state", fd.set_mp_state(mp_state))?;
         check("setting registers", fd.set_regs(&regs))?;
         check("setting special registers", fd.set_sregs(&sregs))?;
+        if let Some(pointers) = pointers.filter(|_| self.has_pae_pointers) {
+            check("setting page directory pointers", pae::set(fd, pointers))?;
+        }
         // SAFETY: KVM reads the size reported by KVM_CAP_XSAVE2. That exceeds this structure only
         // with opt-in features (AMX), which this process does not request.
         check("setting the extended state", unsafe { fd.set_xsave(&xsave) })?;
@@ -293,6 +301,30 @@ impl VcpuStates {
         set_msrs(fd, &in_order(msrs))?;
         check("setting pending events", fd.set_vcpu_events(&events))
     }
+}
+
+/// Builds a vCPU's section from the `fields` that all its versions have, and the pointers.
+fn section(
+    index: u32,
+    pointers: Option<DirectoryPointers>,
+    fields: impl FnOnce(&mut Encoder),
+) -> StateSection {
+    let version = if pointers.is_some() { VERSION_WITH_POINTERS } else { VERSION };
+    state::section(kind::VCPU, index, version, |out| {
+        fields(out);
+        pointers.iter().for_each(|pointers| write(out, pointers));
+    })
+}
+
+/// Reads the end of a vCPU's section, after the fields that all its versions have.
+fn finish(
+    section: &StateSection,
+    mut fields: Decoder<'_>,
+) -> Result<Option<DirectoryPointers>, StateError> {
+    let has_pointers = section.version >= VERSION_WITH_POINTERS;
+    let pointers = has_pointers.then(|| read(&mut fields, "vcpu pae pointers")).transpose()?;
+    fields.finish("vcpu")?;
+    Ok(pointers)
 }
 
 /// The ioctls that read a vCPU's timer.
@@ -328,7 +360,7 @@ fn timer(
 /// # Errors
 /// Fails if the section is malformed.
 pub(super) fn cpuid_of(section: &StateSection) -> Result<Vec<kvm_cpuid_entry2>, StateError> {
-    read_cpuid(&mut state::fields(section, VERSION)?)
+    read_cpuid(&mut state::fields(section, VERSION_WITH_POINTERS)?)
 }
 
 fn read_cpuid(fields: &mut Decoder<'_>) -> Result<Vec<kvm_cpuid_entry2>, StateError> {
@@ -344,21 +376,6 @@ fn in_order(mut msrs: Vec<kvm_msr_entry>) -> Vec<kvm_msr_entry> {
         _ => 1,
     });
     msrs
-}
-
-/// Sets the guest's original TSC frequency, if it differs and the CPU supports TSC scaling.
-fn set_tsc_rate(fd: &VcpuFd, index: u32, khz: u32) {
-    let here = fd.get_tsc_khz().unwrap_or(0);
-    if khz == 0 || u64::from(khz.abs_diff(here)) * TSC_TOLERANCE <= u64::from(khz) {
-        return;
-    }
-    if let Err(error) = fd.set_tsc_khz(khz) {
-        tracing::warn!(
-            vcpu = index, khz, here, %error,
-            "the CPU cannot scale the TSC to the guest's frequency: a guest that uses the \
-             TSC as its clock source will drift"
-        );
-    }
 }
 
 fn entry(index: u32, data: u64) -> kvm_msr_entry {
@@ -447,6 +464,19 @@ mod tests {
         assert_eq!(order, [MSR_TSC, 0x174, 0x175, MSR_TSC_DEADLINE]);
     }
 
+    /// Older VMMs read only version 1, and refuse further bytes.
+    #[test]
+    fn only_pae_pointers_change_the_section() {
+        for (pointers, version, bytes) in [(None, 1, 4), (Some([1, 2, 3, u64::MAX]), 2, 36)] {
+            let saved = section(0, pointers, |out| out.u32(0));
+            assert_eq!((saved.version, saved.data.len()), (version, bytes));
+            assert!(cpuid_of(&saved).unwrap().is_empty());
+            let mut fields = state::fields(&saved, version).unwrap();
+            fields.u32("cpuid").unwrap();
+            assert_eq!(finish(&saved, fields).unwrap(), pointers);
+        }
+    }
+
     /// A vCPU whose timer expires between two ioctls.
     #[derive(Default)]
     struct ExpiringTimer(Cell<bool>);
@@ -493,7 +523,13 @@ mod tests {
 
     #[test]
     fn the_hypercall_msr_in_an_older_state_is_skipped_for_xen_only() {
-        let xen = VcpuStates { msrs: vec![MSR_TSC], cpuid: Vec::new(), is_paravirtual: false };
+        let xen = VcpuStates {
+            msrs: vec![MSR_TSC],
+            cpuid: Vec::new(),
+            is_paravirtual: false,
+            tsc_rate: TscRate::new(false),
+            has_pae_pointers: false,
+        };
         assert!(!xen.is_restored(HYPERCALL_MSR) && xen.is_restored(MSR_TSC_DEADLINE));
         assert!(VcpuStates { msrs: vec![HYPERCALL_MSR], ..xen }.is_restored(HYPERCALL_MSR));
     }

@@ -5,6 +5,7 @@
 //! live between vendors. A domain gets its node's baseline at each start and keeps it across
 //! migrations.
 
+mod intel;
 pub mod known;
 pub mod paravirtual;
 
@@ -13,9 +14,11 @@ use known::{NamedBits, Position};
 
 /// The maximum number of features named in a message.
 const NAMED_MAX: usize = 4;
+/// The bit of `IA32_ARCH_CAPABILITIES` from which guests infer Retbleed, whatever their CPU model.
+const RSBA: u64 = 1 << 2;
 /// RSBA and RRSBA. Unlike the other bits of `IA32_ARCH_CAPABILITIES`, these announce a weakness,
 /// which a guest must expect if any of its hosts has it.
-const WEAKNESSES: u64 = 1 << 2 | 1 << 19;
+const WEAKNESSES: u64 = RSBA | 1 << 19;
 /// TSC frequencies within 1 % count as equal. Hosts with the same CPU measure slightly different
 /// values, which the guest's paravirtual clock corrects.
 const TSC_TOLERANCE_DIVISOR: u32 = 100;

@@ -217,6 +217,26 @@ fn the_plan_refuses_nodes_that_lack_the_guests_hardware() {
     assert_eq!(sim.domain("other").machine_version, 0);
 }
 
+#[test]
+fn a_skylake_node_gives_the_baseline_rsba_from_version_7() {
+    for (version, rsba) in [(6, 0), (7, 1 << 2)] {
+        let mut sim = SimCluster::new();
+        for (node, signature) in [("a", 0x406f1), ("b", 0x50654)] {
+            let model = CpuFeatures { signature, ..cpu("GenuineIntel", 46, 2_000_000) };
+            join(&mut sim, node, model.clone(), 512);
+            let (id, cpu_model) = (NodeId::trusted(node), Some(model));
+            let hello = Hello { machine_version: 7, cpu_model, ..hello(node, "boot-1") };
+            sim.with(|cx| Ok((registry::register(cx, &id, &hello)?.unwrap_or_default(), ())))
+                .unwrap();
+        }
+        set_version(&mut sim, version);
+        create(&mut sim);
+        let guest = sim.domain("vm").cpu.unwrap();
+        assert_eq!((guest.signature, guest.arch_capabilities), (0x406f1, rsba));
+        sim.migrate("vm", "b").unwrap();
+    }
+}
+
 /// A cluster of machine version 5, whose node `c` has no TPM emulator.
 fn latest() -> SimCluster {
     let mut sim = SimCluster::new();

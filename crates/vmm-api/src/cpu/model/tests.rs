@@ -1,10 +1,14 @@
-//! Tests with the registers of six server CPUs.
+//! Tests with the registers of seven server CPUs.
 //!
-//! The values were recorded under Linux 6.18 by the Firecracker project (Apache-2.0;
+//! Except for Broadwell, the values were recorded under Linux 6.18 by the Firecracker project (Apache-2.0;
 //! `tests/data/cpu_template_helper/` at commit 81b38b9da). Three of its changes are undone here: it
 //! requests the AMX state, and it hides WAITPKG and AMD's ARCH_CAPABILITIES bit.
 
+use drover_types::MachineVersion;
+
 use super::*;
+
+const RSBA: u64 = 1 << 2;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Server {
@@ -32,6 +36,19 @@ const REGISTERS: [Position; 14] = [
     (0x8000_0008, 0, EBX),
     (0x8000_0021, 0, EAX),
 ];
+/// A Xeon E5-2650 v4 under KVM, as the libvirt project recorded it before the microcode for Spectre
+/// (`tests/cputestdata/x86_64-cpuid-Xeon-E5-2650-v4*.xml`). ARCH_CAPABILITIES with PSCHANGE_MC_NO,
+/// which today's KVM emulates on every Intel CPU, is added here.
+const BROADWELL: Server = Server {
+    vendor: b"GenuineIntel",
+    signature: 0x406f1,
+    address_sizes: 0x302e,
+    arch_capabilities: 0x40,
+    features: [
+        0xf7fa3203, 0xf8bfbff, 0x1c0fbb, 0x0, 0x20000000, 0x0, 0x0, 0x0, 0x7, 0x1, 0x0, 0x121, 0x0,
+        0x0,
+    ],
+};
 const CASCADE_LAKE: Server = Server {
     vendor: b"GenuineIntel",
     signature: 0x50657,
@@ -92,8 +109,8 @@ const GENOA: Server = Server {
         0xc003f3, 0x530ad205, 0x18000367,
     ],
 };
-const SERVERS: [Server; 6] =
-    [CASCADE_LAKE, ICE_LAKE, SAPPHIRE_RAPIDS, GRANITE_RAPIDS, MILAN, GENOA];
+const SERVERS: [Server; 7] =
+    [BROADWELL, CASCADE_LAKE, ICE_LAKE, SAPPHIRE_RAPIDS, GRANITE_RAPIDS, MILAN, GENOA];
 
 impl Server {
     /// The result of KVM_GET_SUPPORTED_CPUID.
@@ -118,8 +135,13 @@ impl Server {
         entries.into_values().collect()
     }
 
-    fn model(&self) -> CpuFeatures {
+    /// The model that the server's agent reports.
+    fn reported(&self) -> CpuFeatures {
         of_host(&self.supported(), self.arch_capabilities)
+    }
+
+    fn model(&self) -> CpuFeatures {
+        self.reported().for_machine(MachineVersion::LATEST)
     }
 
     /// The CPU of a guest that starts here in a cluster with these other servers.
@@ -136,7 +158,9 @@ impl Server {
         const RRSBA: u64 = 1 << 19;
         let (told, real) = (model.arch_capabilities, self.arch_capabilities);
         let is_mmio_immune = real >> 13 & 7 == 7;
-        let harmless = RRSBA | if is_mmio_immune { FB_CLEAR } else { 0 };
+        // Linux knows from this model's number that it is affected by Retbleed.
+        let real = if *self == CASCADE_LAKE { real | RSBA } else { real };
+        let harmless = RSBA | RRSBA | if is_mmio_immune { FB_CLEAR } else { 0 };
         model.vendor.as_bytes() == self.vendor
             && REGISTERS
                 .into_iter()
@@ -145,7 +169,7 @@ impl Server {
             && read(entries, ADDRESS_SIZES) & 0xff <= self.address_sizes & 0xff
             && read(entries, ADDRESS_SIZES) & 0xff00 <= self.address_sizes & 0xff00
             && told & !real & !harmless == 0
-            && real & !told & RRSBA == 0
+            && real & !told & (RSBA | RRSBA) == 0
     }
 }
 
@@ -187,6 +211,39 @@ fn a_guest_expects_the_vulnerabilities_of_every_server() {
     assert_eq!(bits(mixed), [0, 0, 1, 1]);
     assert_eq!(read(&entries, SIGNATURE), ICE_LAKE.signature);
     assert_eq!(SAPPHIRE_RAPIDS.model().missing(&ICE_LAKE.model()).unwrap(), "rrsba immunity");
+}
+
+/// Linux does not expect Retbleed on a Broadwell, unless it has RSBA.
+#[test]
+fn a_guest_that_sees_a_broadwell_expects_the_retbleed_of_a_cascade_lake() {
+    for server in SERVERS {
+        assert_eq!(server.model().arch_capabilities & RSBA != 0, server == CASCADE_LAKE);
+    }
+    let (mixed, entries) = CASCADE_LAKE.boot(&[BROADWELL]);
+    assert_eq!(read(&entries, SIGNATURE), BROADWELL.signature);
+    assert_eq!(mixed.arch_capabilities & RSBA, RSBA);
+    let missing = CASCADE_LAKE.model().missing(&BROADWELL.boot(&[]).0).unwrap();
+    assert!(missing.contains("rsba immunity"), "{missing}");
+}
+
+#[test]
+fn only_amd_guests_see_cmp_legacy() {
+    for server in SERVERS {
+        let mut entries = cpuid::adapt(&server.supported(), 0, 2);
+        apply(&server.model(), &mut entries);
+        let has_flag = read(&entries, (0x8000_0001, 0, ECX)) & 1 << 1 != 0;
+        assert_eq!(has_flag, server.vendor == b"AuthenticAMD", "{server:x?}");
+    }
+}
+
+/// Their running guests have both the flag and the missing bit, and must keep migrating.
+#[test]
+fn machine_versions_before_7_keep_cmp_legacy_and_lack_rsba() {
+    for version in (2..7).map(MachineVersion::from) {
+        let model = CASCADE_LAKE.reported().for_machine(version);
+        assert_eq!(model.arch_capabilities, CASCADE_LAKE.arch_capabilities);
+        assert_eq!(model.bits_at((0x8000_0001, 0, ECX)), 0x123);
+    }
 }
 
 /// Skylake's KVM rejects the MSR with which such a guest has switched TSX off.
