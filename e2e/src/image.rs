@@ -39,7 +39,7 @@ impl RootImage {
     pub fn known_hosts(&self) -> PathBuf {
         self.dir.join("known_hosts")
     }
-    fn modules(&self) -> PathBuf {
+    pub(crate) fn modules(&self) -> PathBuf {
         self.dir.join("modules")
     }
 }
@@ -79,6 +79,11 @@ pub fn ensure_busybox() -> Result<PathBuf> {
 /// An archive with ZFS's modules and tools for the hosts, built by `e2e/image/build-zfs`.
 pub fn ensure_zfs() -> Result<PathBuf> {
     Ok(ensure("zfs")?.join("zfs.tar"))
+}
+
+/// The directory with Bochs and the boot files of its host, built by `e2e/image/build-bochs`.
+pub fn ensure_bochs() -> Result<PathBuf> {
+    ensure("bochs")
 }
 
 /// The packages of a kernel that is newer than the guest image's, as an archive, made by
@@ -204,7 +209,7 @@ pub fn make_payload(image: &RootImage, initramfs: &Path, dir: &Path) -> Result<P
     Ok(disk)
 }
 
-fn copy(from: &Path, to: &Path) -> Result<()> {
+pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
     fs::copy(from, to).map(|_| ()).map_err(Error::io("cannot copy", from))
 }
 

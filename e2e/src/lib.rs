@@ -19,6 +19,7 @@
 #[cfg(any(test, feature = "bench"))]
 pub mod bench;
 pub mod ceph;
+pub mod child;
 pub mod client;
 pub mod cluster;
 pub mod demo;
@@ -27,6 +28,7 @@ pub mod guests;
 pub mod host;
 pub mod image;
 pub mod initramfs;
+pub mod intel;
 pub mod lab;
 pub mod libvirt;
 pub mod netns;
@@ -46,6 +48,7 @@ pub mod switch;
 pub mod tools;
 pub mod topology;
 pub mod tunnel;
+pub mod vmm;
 pub mod vps;
 pub mod vpsctl;
 pub mod website;

@@ -9,7 +9,7 @@ use drover_e2e::lab::{Lab, LabOptions};
 use drover_e2e::secrets::Secrets;
 use drover_e2e::switch::Segment;
 use drover_e2e::vpsctl::Vpsctl;
-use drover_e2e::{Cluster, Error, Result};
+use drover_e2e::{Cluster, Error, Result, intel};
 
 #[derive(Parser)]
 #[command(
@@ -89,6 +89,14 @@ enum Cmd {
     },
     /// Drain a node under load, kill the leader and an agent, and report the downtime.
     Demo(drover_e2e::demo::DemoArgs),
+    /// Test Drover on an Intel host in Bochs. This needs no running lab.
+    Intel {
+        /// The jobs to run; by default all.
+        jobs: Vec<intel::Job>,
+    },
+    /// Run one job inside the Intel host.
+    #[command(hide = true)]
+    IntelJob { job: intel::Job },
     /// Build the guests' Debian image if it is not cached, and print its path.
     Image,
     /// Run a benchmark. The last line of output is JSON.
@@ -203,6 +211,8 @@ fn run(cli: &Cli) -> Result<ExitCode> {
         }
         Cmd::Web { port } => drover_e2e::tunnel::run(&open()?, *port)?,
         Cmd::Demo(args) => drover_e2e::demo::run(&cli.name, args)?,
+        Cmd::Intel { jobs } => intel::run(&cli.name, jobs)?,
+        Cmd::IntelJob { job } => job.run()?,
         Cmd::Image => {
             let image = drover_e2e::image::GuestImage::ensure()?;
             println!("{}\n{}", image.raw().display(), image.qcow2().display());

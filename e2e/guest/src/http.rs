@@ -5,6 +5,7 @@
 //! `/udp?FROM&TO:PORT&HEX&COUNT` sends a datagram from one of the guest's addresses, ten times a second.
 //! `/busy?PERCENT` adds that much CPU load for good.
 //! `/check-disk` verifies all blocks that the disk workload has written.
+//! `/clock-updates` counts KVM's updates of kvmclock during 100 VM exits.
 //! Two paths break the guest, to test the tests: `/stall?SECONDS` stops this server for that long,
 //! and `/corrupt` flips a bit of the memory that `/check` verifies.
 
@@ -17,9 +18,9 @@ use std::time::{Duration, Instant};
 use drover_guest::probe::Probe;
 use rustix::time::ClockId;
 
-use crate::BUSYBOX;
 use crate::load::{Fill, Shared};
 use crate::sys::{self, End};
+use crate::{BUSYBOX, kvmclock};
 
 /// The number of worker threads. Each serves one connection at a time.
 const WORKERS: usize = 4;
@@ -69,6 +70,7 @@ fn answer(mut stream: TcpStream, shared: &Shared, fill: &Fill) -> std::io::Resul
         Some(("busy", percent)) => Some(keep_busy(percent)),
         None if word == "probe" => Some(probe(None)),
         None if word == "check-disk" => Some(check_disk(shared)),
+        None if word == "clock-updates" => Some(kvmclock::count_updates()),
         None if word == "corrupt" => {
             fill.corrupt();
             Some(Ok(String::new()))

@@ -25,6 +25,7 @@ mod control;
 mod disk;
 mod host;
 mod http;
+mod kvmclock;
 mod load;
 mod sys;
 

@@ -14,12 +14,12 @@ use std::time::Instant;
 use clap::ValueEnum;
 use serde_json::{Map, Value, json};
 
-use super::child::ChildProcess;
-use super::drover::{self, Vmm};
 use super::stage::{Contender, Firmware, Guest, Stage, command_line};
 use super::stats::{Spread, heading, rounded, row};
 use super::{guest, qemu};
+use crate::child::ChildProcess;
 use crate::image::{RootImage, make_medium};
+use crate::vmm::{self, Vmm};
 use crate::{Error, Lab, Result, paths};
 
 /// The prefix of init's console lines.
@@ -114,7 +114,7 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32) -> Result<Map<Stri
 }
 
 fn boot_drover(stage: &Stage) -> Result<Booted> {
-    let runtime = drover::runtime()?;
+    let runtime = vmm::runtime()?;
     let start = Instant::now();
     let mut vmm = runtime.block_on(Vmm::start(stage, Contender::Drover, 0, 1, false))?;
     let mut printed = Console::default();

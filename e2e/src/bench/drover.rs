@@ -4,39 +4,21 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use drover_proto::agent::v1::MigrationProgress;
-use drover_proto::v1::{ConsoleInput, ConsoleOutput, MigrationLimits};
-use drover_proto::vmm::v1::vmm_service_client::VmmServiceClient;
+use drover_proto::v1::MigrationLimits;
 use drover_proto::vmm::v1::{
-    GetStatusRequest, HandOffRequest, PauseRequest, PrepareIncomingRequest, QuitRequest,
-    ResumeRequest, StartMigrationRequest, VmmState, VmmStatus,
+    GetStatusRequest, HandOffRequest, PauseRequest, ResumeRequest, VmmStatus,
 };
 use drover_vmm_api::sockets;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
-use tokio::time::{sleep, timeout};
-use tonic::Streaming;
-use tonic::transport::{Channel, Endpoint};
 
-use super::child::ChildProcess;
 use super::migration::{DOWNTIME, Moved, Mover};
 use super::stage::{BIOS, Contender, Firmware, Stage, UEFI_CODE, UEFI_VARIABLES};
+use crate::child::ChildProcess;
+use crate::vmm::{CALL_TIMEOUT, VMM_USER, Vmm, connect, refused, runtime, within};
 use crate::{Error, Result};
-
-/// An unused user id.
-const VMM_USER: &str = "1900000001";
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-const MOVE_TIMEOUT: Duration = Duration::from_secs(300);
-const CONNECT_INTERVAL: Duration = Duration::from_millis(2);
-
-/// One VMM process and its API.
-pub(super) struct Vmm {
-    pub(super) process: ChildProcess,
-    client: VmmServiceClient<Channel>,
-}
 
 impl Vmm {
     /// Starts a VMM that boots its guest or, with `incoming`, waits for a migration.
@@ -59,39 +41,7 @@ impl Vmm {
         if incoming {
             command.arg("--incoming");
         }
-        let mut process = ChildProcess::start(command, &path("log"))?;
-        let connecting = async {
-            loop {
-                process.still_runs()?;
-                // Checking for the socket is much cheaper than a connection attempt.
-                if socket.exists()
-                    && let Ok(client) = connect(&socket).await
-                {
-                    return Ok::<_, Error>(client);
-                }
-                sleep(CONNECT_INTERVAL).await;
-            }
-        };
-        let client = within("drover-vmm's socket", CONNECT_TIMEOUT, connecting).await??;
-        Ok(Self { process, client })
-    }
-
-    /// Streams the console output from its beginning.
-    pub(super) async fn console(&mut self) -> Result<Streaming<ConsoleOutput>> {
-        // Keep the input open, because closing it ends the output.
-        let input = futures::StreamExt::chain(
-            futures::stream::iter([ConsoleInput::default()]),
-            futures::stream::pending(),
-        );
-        let answer = within("AttachConsole", CALL_TIMEOUT, self.client.attach_console(input));
-        Ok(answer.await?.map_err(refused)?.into_inner())
-    }
-
-    /// Stops the VMM and waits for it to exit.
-    pub(super) async fn quit(&mut self) -> Result<()> {
-        // The VMM may exit before it responds.
-        let _ = within("Quit", CALL_TIMEOUT, self.client.quit(QuitRequest {})).await?;
-        self.process.wait_end()
+        Self::connect(ChildProcess::start(command, &path("log"))?, &socket).await
     }
 }
 
@@ -113,13 +63,6 @@ fn command(stage: &Stage, contender: Contender, end: usize) -> Command {
     }
     command.stdout(Stdio::null());
     command
-}
-
-async fn connect(socket: &std::path::Path) -> Result<VmmServiceClient<Channel>> {
-    let uri = format!("unix://{}", socket.display());
-    let endpoint = Endpoint::from_shared(uri).map_err(|e| Error::other(e.to_string()))?;
-    let channel = endpoint.connect().await.map_err(|e| Error::other(e.to_string()))?;
-    Ok(VmmServiceClient::new(channel))
 }
 
 fn write_config(
@@ -168,24 +111,6 @@ fn write_config(
     std::fs::write(path, config.to_string()).map_err(Error::io("cannot write", path))
 }
 
-async fn within<T>(what: &str, limit: Duration, work: impl Future<Output = T>) -> Result<T> {
-    timeout(limit, work)
-        .await
-        .map_err(|_| Error::Timeout { what: what.to_owned(), seconds: limit.as_secs() })
-}
-
-fn refused(status: tonic::Status) -> Error {
-    Error::other(format!("drover-vmm: {}: {}", status.code(), status.message()))
-}
-
-/// A single-threaded runtime, to keep the benchmark's own overhead low.
-pub(super) fn runtime() -> Result<Runtime> {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|e| Error::other(format!("cannot start a runtime: {e}")))
-}
-
 /// A migratable guest running under Drover.
 pub(super) struct Drover<'a> {
     stage: &'a Stage,
@@ -202,10 +127,8 @@ impl<'a> Drover<'a> {
         let runtime = runtime()?;
         let vmm = runtime.block_on(async {
             let mut vmm = Vmm::start(stage, contender, 0, 1, false).await?;
-            let watch = vmm.client.watch_status(GetStatusRequest {}).await.map_err(refused)?;
             // Report a VMM that exits at startup now, instead of timing out on its guest.
-            let running = wait_running(watch.into_inner());
-            within("drover-vmm to report a running guest", CALL_TIMEOUT, running).await??;
+            vmm.wait_running().await?;
             Ok::<_, Error>(vmm)
         })?;
         Ok(Self { stage, contender, runtime, end: 0, epoch: 1, vmm })
@@ -281,69 +204,15 @@ async fn migrate(
     end: usize,
     epoch: u64,
 ) -> Result<(Vmm, Moved)> {
-    let migration_id = format!("b0000000-0000-4000-8000-{epoch:012x}");
     let prefix = if stage.guest.is_encrypted { drover_types::SEALED_TOKEN } else { "" };
     let token = format!("{prefix}bench-{}-{epoch}", std::process::id());
     let mut to = Vmm::start(stage, contender, end, epoch, true).await?;
     let begin = Instant::now();
-    let prepare = PrepareIncomingRequest {
-        migration_id: migration_id.clone(),
-        token: token.clone(),
-        listen_address: "127.0.0.1:0".to_owned(),
-        epoch,
-        ..PrepareIncomingRequest::default()
-    };
-    let answer = within("PrepareIncoming", CALL_TIMEOUT, to.client.prepare_incoming(prepare));
-    let address = answer.await?.map_err(refused)?.into_inner().listen_address;
-    let start = StartMigrationRequest {
-        migration_id: migration_id.clone(),
-        address,
-        token,
-        to_epoch: epoch,
-        limits: Some(MigrationLimits {
-            downtime: Some(prost_types::Duration { seconds: 0, nanos: DOWNTIME.as_nanos() as i32 }),
-            ..Default::default()
-        }),
-        ..Default::default()
-    };
-    let watch = from.client.watch_status(GetStatusRequest {}).await.map_err(refused)?.into_inner();
-    let answer = within("StartMigration", CALL_TIMEOUT, from.client.start_migration(start));
-    answer.await?.map_err(refused)?;
-    let status = within("the migration", MOVE_TIMEOUT, wait_moved(watch, &migration_id)).await??;
-    let watch = to.client.watch_status(GetStatusRequest {}).await.map_err(refused)?.into_inner();
-    within("the destination to report a running guest", CALL_TIMEOUT, wait_running(watch))
-        .await??;
+    let downtime = Some(prost_types::Duration { seconds: 0, nanos: DOWNTIME.as_nanos() as i32 });
+    let limits = MigrationLimits { downtime, ..Default::default() };
+    let status = from.migrate(&mut to, epoch, token, Some(limits)).await?;
     let wall_ms = begin.elapsed().as_secs_f64() * 1000.0;
     Ok((to, moved(&status, wall_ms)?))
-}
-
-/// Waits until the source reports the migration's result.
-async fn wait_moved(mut watch: Streaming<VmmStatus>, id: &str) -> Result<VmmStatus> {
-    while let Some(status) = watch.message().await.map_err(refused)? {
-        // The status may still describe the migration that brought the guest here.
-        let Some(migration) = status.migration.as_ref().filter(|m| m.id == id) else { continue };
-        match migration.progress() {
-            MigrationProgress::Succeeded => return Ok(status),
-            MigrationProgress::Failed => {
-                return Err(Error::other(format!("drover-vmm's migration: {}", migration.error)));
-            }
-            _ => {}
-        }
-    }
-    Err(Error::other("drover-vmm ended while its guest was moved"))
-}
-
-/// Waits until the VMM reports a running guest. A destination notifies its source first.
-async fn wait_running(mut watch: Streaming<VmmStatus>) -> Result<()> {
-    while let Some(status) = watch.message().await.map_err(refused)? {
-        if status.state() == VmmState::Running {
-            return Ok(());
-        }
-        if status.state() == VmmState::Exited {
-            return Err(Error::other(format!("drover-vmm has ended: {}", status.state_reason)));
-        }
-    }
-    Err(Error::other("drover-vmm exited before the guest started"))
 }
 
 fn moved(status: &VmmStatus, wall_ms: f64) -> Result<Moved> {

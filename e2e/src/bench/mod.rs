@@ -14,7 +14,6 @@
 //! is checked for reboots and lost data (`guest`).
 
 mod boot;
-mod child;
 mod costs;
 mod disk;
 mod drover;

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::child::ChildProcess;
 use super::migration::{DOWNTIME, Moved, Mover};
 use super::stage::{BIOS, Contender, Firmware, Stage, UEFI_CODE, UEFI_VARIABLES};
+use crate::child::ChildProcess;
 use crate::process::run;
 use crate::qmp::Qmp;
 use crate::{Error, Result};

@@ -10,7 +10,7 @@ use crate::{Error, Result};
 const END_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A child process; killed when dropped.
-pub(super) struct ChildProcess {
+pub struct ChildProcess {
     child: Child,
     name: String,
     log: std::path::PathBuf,
@@ -18,11 +18,12 @@ pub(super) struct ChildProcess {
 
 impl ChildProcess {
     /// Starts the process with empty standard input, and standard error in `log`.
-    pub(super) fn start(command: Command, log: &Path) -> Result<Self> {
+    pub fn start(command: Command, log: &Path) -> Result<Self> {
         Self::with_input(command, Stdio::null(), log)
     }
 
-    pub(super) fn with_input(mut command: Command, input: Stdio, log: &Path) -> Result<Self> {
+    /// As [`start`](Self::start), with this standard input.
+    pub fn with_input(mut command: Command, input: Stdio, log: &Path) -> Result<Self> {
         let name = command.get_program().to_string_lossy().into_owned();
         let file = std::fs::File::create(log).map_err(Error::io("cannot write", log))?;
         let child = command
@@ -33,12 +34,13 @@ impl ChildProcess {
         Ok(Self { child, name, log: log.to_owned() })
     }
 
-    pub(super) fn pid(&self) -> u32 {
+    /// The process ID.
+    pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
     /// Takes the standard output pipe. Fails if there is none or it was already taken.
-    pub(super) fn stdout(&mut self) -> Result<ChildStdout> {
+    pub fn stdout(&mut self) -> Result<ChildStdout> {
         let name = &self.name;
         self.child
             .stdout
@@ -47,7 +49,7 @@ impl ChildProcess {
     }
 
     /// Returns an error with the last log lines if the process has exited.
-    pub(super) fn still_runs(&mut self) -> Result<()> {
+    pub fn still_runs(&mut self) -> Result<()> {
         match self.child.try_wait() {
             Ok(None) => Ok(()),
             Ok(Some(status)) => Err(self.failure(&format!("ended: {status}"))),
@@ -56,7 +58,7 @@ impl ChildProcess {
     }
 
     /// Waits for the process to exit.
-    pub(super) fn wait_end(&mut self) -> Result<()> {
+    pub fn wait_end(&mut self) -> Result<()> {
         let what = format!("the end of {}", self.name);
         let child = &mut self.child;
         wait_for(&what, END_TIMEOUT, || {
