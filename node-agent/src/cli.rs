@@ -12,6 +12,7 @@ use drover_types::{
 use ipnet::IpNet;
 
 use crate::error::Error;
+use crate::host::firmware::HostFirmware;
 use crate::net::firewall::{AllowedPort, parse_allowed_port};
 use crate::storage::PoolFlag;
 
@@ -120,6 +121,9 @@ pub struct Options {
         default_value = "/usr/local/bin/drover-vmm"
     )]
     pub vmm: PathBuf,
+    /// The firmware of guests.
+    #[command(flatten)]
+    pub firmware: HostFirmware,
     /// Default bridge for domain interfaces; created if it does not exist
     #[arg(long, env = "DROVER_BRIDGE", value_name = "NAME", default_value = "br0")]
     pub bridge: String,
@@ -273,6 +277,7 @@ impl Options {
         {
             return bad("--listen", format!("{listen}: the port must not be 0"));
         }
+        self.firmware.check()?;
         let hook = self.failover_hook.iter().map(|hook| ("--failover-hook", hook));
         for (flag, program) in [("--vmm", &self.vmm)].into_iter().chain(hook) {
             match std::fs::metadata(program) {

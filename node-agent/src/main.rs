@@ -138,6 +138,7 @@ async fn run(options: Options) -> Result<(), Error> {
         options.memory_reserved,
         options.memory_overcommit,
         &options.pools,
+        &options.firmware,
     );
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let hello = Hello {
@@ -214,6 +215,7 @@ async fn run(options: Options) -> Result<(), Error> {
         quiescer,
         dirs: dirs.clone(),
         vmm: options.vmm,
+        firmware: options.firmware,
         bridge: options.bridge,
         storage: pools,
         migration_listen: addresses.migration_listen,

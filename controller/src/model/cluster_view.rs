@@ -325,10 +325,12 @@ impl World {
         let nodes = self.nodes.iter().filter(|(_, row)| lacks(row));
         let why = match is_uefi {
             true => {
-                "has no UEFI firmware: install the ovmf package on the node and restart its agent"
+                "has no UEFI firmware: install the ovmf package, or the one that vpsctl doctor names, \
+                 on the node and restart its agent"
             }
             false => {
-                "has no BIOS firmware: install the seabios package on the node and restart its agent"
+                "has no BIOS firmware: install the seabios package, or the one that vpsctl doctor names, \
+                 on the node and restart its agent"
             }
         };
         nodes.map(|(id, _)| (id.clone(), why.to_owned())).collect()

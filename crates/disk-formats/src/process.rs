@@ -24,8 +24,8 @@ pub(crate) fn find(program: &str) -> Result<PathBuf, Error> {
         PROGRAM_DIRS.iter().find_map(|dir| Path::new(dir).join(program).canonicalize().ok());
     found.ok_or_else(|| {
         Error::Unavailable(format!(
-            "{program} is needed to read this format, but is not installed; install the package \
-             qemu-utils"
+            "{program} is needed to read this format, but is not installed: {}",
+            drover_distribution::Distribution::of_host().install(&["qemu-utils"])
         ))
     })
 }

@@ -11,8 +11,6 @@ use crate::{Result, context};
 
 /// The directory in the guest whose modules init loads, in the order of their names.
 pub const MODULE_DIR: &str = "modules";
-/// A flag of finit_module(2).
-const MODULE_INIT_COMPRESSED_FILE: i32 = 4;
 
 /// Begins an initramfs with this program as init, a console, and the directories that init needs.
 #[must_use]
@@ -42,9 +40,7 @@ pub fn modules_in(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(modules)
 }
 
-/// Loads a kernel module, which may be compressed.
+/// Loads a kernel module, which must not be compressed.
 pub fn load_module(path: &Path, parameters: &CStr) -> std::io::Result<()> {
-    let is_plain = path.extension().is_some_and(|extension| extension == "ko");
-    let flags = if is_plain { 0 } else { MODULE_INIT_COMPRESSED_FILE };
-    Ok(rustix::system::finit_module(File::open(path)?, parameters, flags)?)
+    Ok(rustix::system::finit_module(File::open(path)?, parameters, 0)?)
 }

@@ -152,6 +152,9 @@ pub struct DomainConfig {
     /// `--incoming`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub firmware: Option<FirmwareConfig>,
+    /// The directory of the VGA BIOS, if it is not that of the BIOS.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vga_bios_dir: Option<PathBuf>,
     /// Replaces `boot_disk` and `command_line` at a boot for which no disk has a boot loader for
     /// `firmware`. A guest that changed to firmware for a CD can then still start its own kernel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -603,6 +606,7 @@ impl DomainConfig {
                 FirmwareConfig::ByDisk { bios, .. } => bios.as_ref(),
             };
             bios.into_iter().try_for_each(|image| validate_path("firmware.bios.image", image))?;
+            self.vga_bios_dir.iter().try_for_each(|dir| validate_path("vga_bios_dir", dir))?;
             if let Some(uefi) = firmware.uefi() {
                 validate_path("firmware.uefi.code", &uefi.code)?;
                 validate_path("firmware.uefi.variables", &uefi.variables)?;
@@ -743,10 +747,15 @@ impl InterfaceConfig {
     }
 }
 
-/// Path of the VGA option ROM, which is installed in the same directory as the BIOS `image`.
-pub fn video_rom(image: &Path, machine: MachineVersion) -> PathBuf {
-    let name = if machine.has_pc_devices() { "vgabios-stdvga.bin" } else { "vgabios-ramfb.bin" };
-    image.with_file_name(name)
+/// Path of the VGA option ROM: in `dir`, or else in the directory of the BIOS `image`.
+pub fn video_rom(image: &Path, dir: Option<&Path>, machine: MachineVersion) -> PathBuf {
+    let name = video_rom_name(machine);
+    dir.map_or_else(|| image.with_file_name(name), |dir| dir.join(name))
+}
+
+/// File name of the VGA option ROM.
+pub fn video_rom_name(machine: MachineVersion) -> &'static str {
+    if machine.has_pc_devices() { "vgabios-stdvga.bin" } else { "vgabios-ramfb.bin" }
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]

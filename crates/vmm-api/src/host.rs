@@ -129,5 +129,29 @@ pub fn has_landlock() -> bool {
     unsafe { libc::syscall(call, nothing, 0, VERSION_WANTED) > 0 }
 }
 
-/// The TPM emulator, from Debian's package `swtpm`.
+/// Whether a jailed VMM can use io_uring, tested by a privileged caller. Disks are slower without it.
+pub fn has_io_uring() -> bool {
+    // SAFETY: the call creates nothing, because it cannot read its parameters.
+    unsafe { libc::syscall(libc::SYS_io_uring_setup, 1, std::ptr::null::<u8>()) };
+    // A kernel that refuses io_uring does so before it reads them.
+    let is_offered = io::Error::last_os_error().raw_os_error() == Some(libc::EFAULT);
+    is_offered && (!is_io_uring_limited() || io_uring_group().is_some())
+}
+
+/// The group to which io_uring is limited, if any.
+pub fn io_uring_group() -> Option<u32> {
+    kernel_setting("io_uring_group").filter(|_| is_io_uring_limited())
+}
+
+/// 1 allows only a group and privileged processes; 2 disables io_uring for all.
+fn is_io_uring_limited() -> bool {
+    kernel_setting("io_uring_disabled") == Some(1)
+}
+
+/// `None` also for a negative value, which means that no group is set.
+fn kernel_setting(name: &str) -> Option<u32> {
+    std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).ok()?.trim().parse().ok()
+}
+
+/// The TPM emulator, from the package `swtpm`.
 pub const SWTPM: &str = "/usr/bin/swtpm";

@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::io::Read;
+use std::path::Path;
 
 use drover_types::MachineVersion;
 use drover_vmm_api::config::{FirmwareConfig, video_rom};
@@ -69,10 +70,11 @@ pub fn files(
     ]
 }
 
-/// The files for the screen and its pointer. A BIOS needs a VGA option ROM from Debian's `seabios`
-/// package, and shows nothing without it.
+/// The files for the screen and its pointer. A BIOS needs a VGA option ROM, and shows nothing
+/// without it.
 pub fn screen_files(
     firmware: &FirmwareConfig,
+    vga_bios_dir: Option<&Path>,
     machine: MachineVersion,
 ) -> Vec<(&'static str, Vec<u8>)> {
     let (mut files, rom) = match machine.has_pc_devices() {
@@ -82,7 +84,7 @@ pub fn screen_files(
         false => (vec![(RAMFB, vec![0; RAMFB_BYTES])], VIDEO_ROM),
     };
     if let FirmwareConfig::Bios { image } = firmware {
-        let path = video_rom(image, machine);
+        let path = video_rom(image, vga_bios_dir, machine);
         let mut program = Vec::new();
         let read = File::open(&path)
             .and_then(|file| file.take(VIDEO_ROM_BYTES_MAX).read_to_end(&mut program));
@@ -253,11 +255,16 @@ mod tests {
     fn a_bios_needs_a_video_rom() {
         let folder = tempfile::tempdir().unwrap();
         let bios = FirmwareConfig::Bios { image: folder.path().join("bios-256k.bin") };
-        assert_eq!(screen_files(&bios, MachineVersion::FIRST), [(RAMFB, vec![0; 28])]);
+        assert_eq!(screen_files(&bios, None, MachineVersion::FIRST), [(RAMFB, vec![0; 28])]);
         std::fs::write(folder.path().join("vgabios-ramfb.bin"), b"draws").unwrap();
-        assert_eq!(screen_files(&bios, MachineVersion::FIRST)[1], (VIDEO_ROM, b"draws".to_vec()));
+        assert_eq!(
+            screen_files(&bios, None, MachineVersion::FIRST)[1],
+            (VIDEO_ROM, b"draws".to_vec())
+        );
         std::fs::write(folder.path().join("vgabios-stdvga.bin"), b"vga").unwrap();
-        assert_eq!(screen_files(&bios, 4.into())[1], (VGA_ROM, b"vga".to_vec()));
+        assert_eq!(screen_files(&bios, None, 4.into())[1], (VGA_ROM, b"vga".to_vec()));
+        let elsewhere = FirmwareConfig::Bios { image: "/seabios/bios-256k.bin".into() };
+        assert_eq!(screen_files(&elsewhere, Some(folder.path()), 4.into())[1].1, b"vga");
     }
 
     #[test]

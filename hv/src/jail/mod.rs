@@ -35,7 +35,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use drover_vmm_api::config::{DomainConfig, FirmwareConfig, video_rom};
-use drover_vmm_api::host::SWTPM;
+use drover_vmm_api::host::{SWTPM, io_uring_group};
 use drover_vmm_api::jail::{JailError, root, volumes};
 use rustix::process::{DumpableBehavior, Gid, Resource, Rlimit, Uid, setrlimit};
 use rustix::thread::{
@@ -73,7 +73,7 @@ pub fn enter(
     }
     load_time_zone();
     // /proc is not visible inside the jail.
-    let groups = Vec::from_iter(ring_group());
+    let groups = Vec::from_iter(io_uring_group().map(Gid::from_raw));
     let volumes = volumes_of(config);
     volumes.iter().try_for_each(|path| volumes::give(path, user))?;
     root::pivot(&volumes, &boot_files(config), state_dir, mount_point)?;
@@ -151,17 +151,6 @@ fn load_time_zone() {
     }
 }
 
-/// The group to which io_uring is restricted, if any. Disks are slower without io_uring.
-fn ring_group() -> Option<Gid> {
-    let read = |name: &str| -> Option<i64> {
-        std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).ok()?.trim().parse().ok()
-    };
-    // 1: only that group and privileged processes; 2: disabled for all.
-    let is_limited = read("io_uring_disabled") == Some(1);
-    let group = if is_limited { read("io_uring_group") } else { None };
-    group.and_then(|group| u32::try_from(group).ok()).map(Gid::from_raw)
-}
-
 /// Switches permanently to `user` and drops all capabilities.
 fn drop_privileges(user: u32, groups: &[Gid]) -> Result<(), JailError> {
     use rustix::thread as own;
@@ -204,9 +193,10 @@ fn boot_files(config: &DomainConfig) -> Vec<PathBuf> {
         Some(FirmwareConfig::ByDisk { bios, .. }) => bios.as_ref(),
         _ => None,
     };
-    paths.extend(
-        bios.into_iter().flat_map(|image| [image.clone(), video_rom(image, config.machine())]),
-    );
+    if let Some(image) = bios {
+        let video_rom = video_rom(image, config.vga_bios_dir.as_deref(), config.machine());
+        paths.extend([image.clone(), video_rom]);
+    }
     if let Some(uefi) = config.firmware.as_ref().and_then(FirmwareConfig::uefi) {
         paths.extend([uefi.code.clone(), uefi.variables.clone()]);
     }
@@ -230,6 +220,8 @@ mod tests {
             config.firmware =
                 Some(FirmwareConfig::ByDisk { bios: Some("/fw/bios".into()), uefi: None });
             assert_eq!(boot_files(&config), ["/fw/bios", rom].map(PathBuf::from));
+            config.vga_bios_dir = Some("/vga".into());
+            assert_eq!(boot_files(&config)[1], Path::new(&rom.replace("/fw/", "/vga/")));
         }
     }
 

@@ -132,6 +132,7 @@ fn config(kernel: PathBuf, initramfs: Option<PathBuf>) -> DomainConfig {
         initramfs,
         boot_disk: None,
         firmware: None,
+        vga_bios_dir: None,
         command_line: "console=ttyS0".into(),
         hyper_v: false,
         xen: false,

@@ -422,7 +422,8 @@ impl Machine {
             let slots: Vec<_> = self.disks.iter().map(disks::DiskAttachment::slot).collect();
             let devices = firmware::boot_paths(&self.config, &slots);
             let mut files = firmware::files::files(&hardware, boot_bytes, &devices);
-            files.extend(firmware::files::screen_files(firmware, hardware.version));
+            let vga_bios_dir = self.config.vga_bios_dir.as_deref();
+            files.extend(firmware::files::screen_files(firmware, vga_bios_dir, hardware.version));
             if hardware.version.has_smbios() {
                 files.extend(smbios::files(&self.config));
             }

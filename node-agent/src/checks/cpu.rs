@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use drover_distribution::Distribution;
 use drover_proto::v1::Finding;
 
 use crate::host::core_scheduling;
@@ -58,11 +59,14 @@ fn vulnerabilities(root: &Path) -> Option<Finding> {
     open.sort();
     let list = if open.is_empty() { "none".to_owned() } else { open.join(", ") };
     let message = format!("unmitigated CPU vulnerabilities: {list}");
-    Some(Finding::new("cpu-vulnerabilities", message).warn_if(
-        !open.is_empty(),
-        "install intel-microcode or amd64-microcode, remove mitigations=off from the kernel \
+    let install = |package| Distribution::of_host().install(&[package]);
+    let advice = format!(
+        "update the microcode ({} for Intel, {} for AMD), remove mitigations=off from the kernel \
          command line, and reboot; lscpu shows the details",
-    ))
+        install("intel-microcode"),
+        install("amd64-microcode")
+    );
+    Some(Finding::new("cpu-vulnerabilities", message).warn_if(!open.is_empty(), &advice))
 }
 
 /// A split lock is an atomic access across two cache lines, which stalls all cores. The kernel sets

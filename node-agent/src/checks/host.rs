@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
+use drover_distribution::Distribution;
 use drover_identity::Credentials;
 use drover_proto::cpu::paravirtual::check_host;
 use drover_proto::v1::Finding;
 
-use crate::domain::{NodeContext, has_bios, has_uefi};
+use crate::domain::NodeContext;
 use crate::host::huge_pages;
 use crate::shutdown;
 
@@ -17,17 +18,20 @@ const STATE_FREE_MIB_MIN: u64 = 512;
 
 /// Runs the host checks, except [`image_formats`]. Blocks.
 pub(super) fn check(context: &NodeContext, credentials: Option<&Credentials>) -> Vec<Finding> {
-    vec![
+    let distribution = Distribution::of_host();
+    let mut findings = vec![
         kvm(),
         huge_pages(),
         crate::domain::cgroup::finding(),
         context.data_path.finding(),
         context.upgrades.finding(&context.vmm, &context.node),
-        firmware(),
+        context.firmware.finding(distribution),
         state(&context.dirs.state),
         certificate(credentials),
         guests_unit(context),
-    ]
+    ];
+    findings.extend(super::features::check(distribution));
+    findings
 }
 
 fn kvm() -> Finding {
@@ -54,12 +58,6 @@ fn huge_pages() -> Finding {
     )
 }
 
-fn firmware() -> Finding {
-    let word = |is_there| if is_there { "installed" } else { "missing" };
-    Finding::new("firmware", format!("BIOS {}, UEFI {}", word(has_bios()), word(has_uefi())))
-        .warn_if(!has_bios() || !has_uefi(), "apt install seabios ovmf, and restart the agent")
-}
-
 /// Starts `qemu-nbd`, which can take seconds on a busy host. Blocks.
 pub(super) fn image_formats() -> Finding {
     let formats = "VMDK, VHD, VHDX and VDI images";
@@ -68,7 +66,8 @@ pub(super) fn image_formats() -> Finding {
         None => format!("{formats} can be imported"),
         Some(error) => format!("{formats} cannot be imported: {error}"),
     };
-    Finding::new("image-formats", message).warn_if(problem.is_some(), "apt install qemu-utils")
+    let advice = Distribution::of_host().install(&["qemu-utils"]);
+    Finding::new("image-formats", message).warn_if(problem.is_some(), &advice)
 }
 
 fn state(dir: &Path) -> Finding {

@@ -3,6 +3,7 @@
 
 mod ceph;
 mod cpu;
+mod features;
 mod host;
 mod pools;
 mod zfs;

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use drover_distribution::Distribution;
 use drover_proto::v1::Finding;
 use drover_storage::zfs::arc;
 use drover_storage::zfs::health::{self, ZfsHealth};
@@ -25,8 +26,8 @@ pub(super) fn check(datasets: &[String]) -> Vec<Finding> {
         let message =
             format!("Linux {release} has no ZFS module: the pool fails if the node boots it");
         let advice = format!(
-            "apt-get install linux-headers-{release} && dkms autoinstall -k {release}, or remove \
-             that kernel"
+            "{} && dkms autoinstall -k {release}, or remove that kernel",
+            Distribution::of_host().install_kernel_headers(release)
         );
         Finding::new("zfs-module", message).warn_if(true, &advice)
     }));

@@ -17,6 +17,7 @@ use serde::Deserialize;
 use crate::decide::SEED_SERIAL;
 use crate::desired::{Disk, DomainAssignment, Role, disk_name};
 use crate::error::Error;
+use crate::host::firmware::HostFirmware;
 use crate::state::records::{DomainFiles, EndReason, Handover};
 
 /// A VMM's log is rotated above the first size, and its tail of the second size is kept.
@@ -130,20 +131,6 @@ pub(crate) struct VolumePaths {
 
 /// The name of a paravirtual guest's kernel in its domain's directory.
 pub(super) const PARAVIRTUAL_KERNEL: &str = "paravirtual-kernel";
-/// The BIOS of domains with firmware, from Debian's package `seabios`.
-const BIOS: &str = "/usr/share/seabios/bios-256k.bin";
-/// UEFI firmware and the variable store template, from Debian's package `ovmf`.
-const UEFI: [&str; 2] = ["/usr/share/OVMF/OVMF_CODE_4M.fd", "/usr/share/OVMF/OVMF_VARS_4M.fd"];
-
-/// Whether this node has a BIOS.
-pub(crate) fn has_bios() -> bool {
-    Path::new(BIOS).is_file()
-}
-
-/// Whether this node has UEFI.
-pub(crate) fn has_uefi() -> bool {
-    UEFI.iter().all(|path| Path::new(path).is_file())
-}
 
 /// Builds the VMM's configuration. `seed` is the cloud-init disk, which is attached last.
 pub(crate) fn domain_config(
@@ -152,6 +139,7 @@ pub(crate) fn domain_config(
     taps: &[String],
     opened: &VolumePaths,
     seed: Option<&Path>,
+    installed: &HostFirmware,
 ) -> Result<DomainConfig, Error> {
     let disks = &opened.disks;
     let spec = &assigned.spec;
@@ -235,19 +223,20 @@ pub(crate) fn domain_config(
         command_line,
     });
     let boots_from_disk = boot_disk.is_some() || by_firmware;
-    let [code, new_variables] = UEFI.map(PathBuf::from);
     let store = variables.into_iter().next().map(volume);
     let idle_store = store.clone().filter(|_| assigned.machine_version.keeps_idle_store());
-    let uefi = UefiConfig { code, variables: new_variables, store };
+    let uefi = installed.uefi().map(|[code, variables]| UefiConfig { code, variables, store });
+    let missing = |reason| {
+        Error::Domain(format!("boot.firmware: missing on the node ({reason}); see vpsctl doctor"))
+    };
     let firmware = match boot.firmware() {
-        Firmware::Bios => Some(FirmwareConfig::Bios { image: BIOS.into() }),
-        Firmware::Uefi => Some(FirmwareConfig::Uefi(uefi)),
+        Firmware::Bios => Some(FirmwareConfig::Bios { image: installed.bios().map_err(missing)? }),
+        Firmware::Uefi => Some(FirmwareConfig::Uefi(uefi.map_err(missing)?)),
         Firmware::Unspecified if opened.kernel.is_some() => None,
         // Fallback in case the first disk has no kernel that the VMM can load. A rescue disk always
         // has one.
         Firmware::Unspecified if boot_disk.is_some() && !assigned.rescue && !by_xen => {
-            let bios = has_bios().then(|| BIOS.into());
-            Some(FirmwareConfig::ByDisk { bios, uefi: has_uefi().then_some(uefi) })
+            Some(FirmwareConfig::ByDisk { bios: installed.bios().ok(), uefi: uefi.ok() })
         }
         Firmware::Unspecified => None,
     };
@@ -277,6 +266,7 @@ pub(crate) fn domain_config(
         },
         initramfs: (!boot.initramfs.is_empty()).then(|| boot.initramfs.into()),
         boot_disk,
+        vga_bios_dir: firmware.as_ref().and_then(|_| installed.vga_bios_dir()),
         firmware,
         direct_boot,
         command_line: boot.command_line,

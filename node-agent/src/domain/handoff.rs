@@ -105,7 +105,14 @@ impl Domain {
         let taps = net::tap_names(&self.uid, &assigned.spec.interfaces);
         let has_seed = status.disks.iter().any(|disk| disk.serial == SEED_SERIAL);
         let seed = has_seed.then_some(self.files.seed.as_path());
-        let config = files::domain_config(&self.uid, &assigned, &taps, &opened, seed)?;
+        let config = files::domain_config(
+            &self.uid,
+            &assigned,
+            &taps,
+            &opened,
+            seed,
+            &self.context.firmware,
+        )?;
         Ok(self.context.data_path.apply(config))
     }
 

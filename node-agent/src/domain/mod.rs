@@ -58,6 +58,7 @@ use crate::decide::{
 use crate::desired::{DesiredDomain, DomainAssignment, disk_name};
 use crate::error::{Error, blocking};
 use crate::history::{self, Histories, Reading};
+use crate::host::firmware::HostFirmware;
 use crate::host::numa::{NumaPlacement, NumaPlacer};
 use crate::lease::Leases;
 use crate::meter::{self, Meter};
@@ -67,7 +68,7 @@ use crate::state::records::{AgentDirs, DomainFiles, DomainRecord, Handover};
 use crate::storage::StorageHandle;
 use crate::upgrades::{UpgradeRequest, VmmUpgrades};
 pub use data_path::DataPath;
-pub(crate) use files::{has_bios, has_uefi, open_untrusted};
+pub(crate) use files::open_untrusted;
 use growth::GrowthResult;
 use quiesce::Quiescer;
 use save::Saving;
@@ -97,6 +98,8 @@ pub struct NodeContext {
     pub dirs: AgentDirs,
     /// The drover-vmm binary.
     pub vmm: PathBuf,
+    /// The firmware of guests.
+    pub firmware: HostFirmware,
     /// The default bridge for interfaces.
     pub bridge: String,
     /// Keeps the taps of running domains in their bridges.

@@ -218,7 +218,14 @@ impl Domain {
             let names = net::tap_names(&uid, &spec.interfaces);
             let seed = seeding::seed_bytes(&uid, &assigned)?;
             let seed_path = seed.as_ref().map(|_| files.seed.as_path());
-            let config = files::domain_config(&uid, &assigned, &names, &opened, seed_path)?;
+            let config = files::domain_config(
+                &uid,
+                &assigned,
+                &names,
+                &opened,
+                seed_path,
+                &context.firmware,
+            )?;
             if boots {
                 files::check_boot_files(&config, &context.node)?;
             }

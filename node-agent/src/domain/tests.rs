@@ -95,6 +95,7 @@ impl Host {
         ));
         let context = NodeContext {
             data_path: Default::default(),
+            firmware: Default::default(),
             leases: Default::default(),
             numa: Default::default(),
             upgrades: Default::default(),

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use drover_distribution::Distribution;
 use drover_process::{Limits, Process};
 use serde_json::Value;
 
@@ -44,7 +45,9 @@ pub(super) async fn run(tool: Tool, arguments: &[&str], input: &str) -> Result<V
     let Tool { name, package } = tool;
     let time = TIME_MAX + Duration::from_secs((input.len() / BYTES_PER_SECOND) as u64);
     let failed = |error: std::io::Error| match error.kind() {
-        ErrorKind::NotFound => format!("{name} is not installed: install the package {package}"),
+        ErrorKind::NotFound => {
+            format!("{name} is not installed: {}", Distribution::of_host().install(&[package]))
+        }
         ErrorKind::TimedOut => format!("{name} timed out after {} s", time.as_secs()),
         _ => format!("{name} cannot be run: {error}"),
     };

@@ -165,6 +165,7 @@ async fn starting_node(dir: &Path, pools: &[PoolFlag]) -> NodeHandle {
     );
     let (storage, _) = started.unwrap();
     let context = NodeContext {
+        firmware: Default::default(),
         data_path: Default::default(),
         leases: Default::default(),
         numa: Default::default(),

@@ -15,7 +15,7 @@ use procfs::process::Process;
 use procfs::{CpuTime, Current, CurrentSI, KernelStats, Meminfo};
 use tokio::time::Instant;
 
-use crate::domain::{has_bios, has_uefi};
+use crate::host::firmware::HostFirmware;
 use crate::storage::PoolFlag;
 
 /// Shortest time over which a rate is measured.
@@ -30,6 +30,7 @@ pub fn capacity(
     memory_reserved: Option<u64>,
     memory_overcommit: f64,
     pools: &[PoolFlag],
+    firmware: &HostFirmware,
 ) -> NodeCapacity {
     let cores = std::thread::available_parallelism().map_or(1, |n| n.get());
     let total = Meminfo::current().map_or(0, |memory| memory.mem_total);
@@ -39,8 +40,8 @@ pub fn capacity(
     NodeCapacity {
         vcpus: u32::try_from(cores).unwrap_or(u32::MAX).saturating_mul(vcpu_overcommit),
         memory_bytes: (total.saturating_sub(reserved) as f64 * memory_overcommit) as u64,
-        bios: has_bios(),
-        uefi: has_uefi(),
+        bios: firmware.bios().is_ok(),
+        uefi: firmware.uefi().is_ok(),
         tpm: std::path::Path::new(drover_vmm_api::host::SWTPM).is_file(),
         xen: drover_vmm_api::host::has_xen(),
     }
@@ -157,7 +158,7 @@ mod tests {
 
     #[test]
     fn host_capacity_and_usage_are_plausible() {
-        let capacity = capacity(4, Some(0), 1.0, &[]);
+        let capacity = capacity(4, Some(0), 1.0, &[], &HostFirmware::default());
         assert!(capacity.vcpus >= 4 && capacity.memory_bytes > 64 << 20);
         let node = Sampler::default().node(Instant::now());
         assert!(node.cpu_cores >= 1);

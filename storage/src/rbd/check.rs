@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
+use drover_distribution::Distribution;
+
 use super::cli::{COMMAND_TIME_MAX, Cli, is_errno};
 use super::device::BUS;
 use crate::PoolError;
@@ -42,7 +44,7 @@ pub fn check(spec: &RbdSpec) -> Vec<Finding> {
     let mut findings = vec![module()];
     findings.extend(lvm_filter());
     if !["/usr/bin/rbd", "/usr/bin/ceph"].iter().all(|tool| Path::new(tool).exists()) {
-        let remedy = "run: apt-get install ceph-common";
+        let remedy = Distribution::of_host().install(&["ceph-common"]);
         findings.push(Finding::failed("ceph tools", "rbd or ceph is not installed", remedy));
         return findings;
     }

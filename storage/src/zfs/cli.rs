@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use drover_distribution::Distribution;
+
 use super::ZfsPool;
 use crate::command::run;
 use crate::{PoolError, Result};
@@ -57,7 +59,9 @@ impl ZfsPool {
             None if std::path::Path::new("/sys/module/zfs").exists() => {
                 format!("zpool {zpool} is not imported; run: zpool import {zpool}")
             }
-            None => format!("the zfs module is not loaded; run: {}", super::INSTALL_COMMAND),
+            None => {
+                format!("the zfs module is not loaded; {}", Distribution::of_host().install_zfs())
+            }
         }))
     }
 

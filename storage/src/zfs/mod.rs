@@ -46,9 +46,6 @@ use crate::pool::{
 use crate::reader::DiskReader;
 use crate::{PoolError, Result, sparse};
 
-/// Installs ZFS from Debian's `contrib` component.
-pub const INSTALL_COMMAND: &str = "apt-get install linux-headers-amd64 linux-headers-$(uname -r) zfs-dkms zfsutils-linux && modprobe zfs";
-
 /// Read by zfs-auto-snapshot and similar tools.
 const AUTO_SNAPSHOT: &str = "com.sun:auto-snapshot";
 /// The `volblocksize` of new zvols. `docs/zfs.md` has the measurements.

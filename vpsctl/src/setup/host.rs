@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use drover_distribution::Distribution;
 use serde::de::DeserializeOwned;
 use tokio::{process::Command, time::timeout};
 
@@ -54,7 +55,8 @@ impl Host {
             let is_in = |directory| root.join(directory).join(package).exists();
             if needed && !is_in("usr/bin") && !is_in("usr/local/bin") {
                 return Err(Error::Local(format!(
-                    "the package {package} is not installed: run apt-get install ./{package}_*.deb"
+                    "the package {package} is not installed: {}",
+                    Distribution::of_root(root).install_own(package)
                 )));
             }
         }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use drover_storage::zfs::INSTALL_COMMAND;
+use drover_distribution::Distribution;
 
 use super::{
     args::MachineArgs,
@@ -79,9 +79,7 @@ async fn datasets() -> Result<String, Error> {
     // The module is not loaded after its installation. If it cannot be, the next command fails.
     let _ = run("modprobe", &["zfs"]).await;
     run("zfs", &["list", "-H", "-o", "name,type"]).await.map_err(|error| {
-        Error::Local(format!(
-            "{error}. To install ZFS, enable Debian's contrib component and run: {INSTALL_COMMAND}"
-        ))
+        Error::Local(format!("{error}. To install ZFS, {}", Distribution::of_host().install_zfs()))
     })
 }
 

@@ -23,6 +23,7 @@ fn good() -> DomainConfig {
         initramfs: Some("/boot/initramfs.img".into()),
         boot_disk: None,
         firmware: None,
+        vga_bios_dir: None,
         command_line: "console=ttyS0".into(),
         hyper_v: true,
         xen: false,

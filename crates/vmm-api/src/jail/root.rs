@@ -37,7 +37,8 @@ pub fn pivot(
 /// Switches to a new root directory in which only `program` and the system's libraries are
 /// visible, and in which 4 MiB can be written. The process must have a single thread.
 pub fn pivot_for(program: &Path, mount_point: &Path) -> Result<(), JailError> {
-    let libraries = ["/lib64", "/lib/x86_64-linux-gnu", "/usr/lib/x86_64-linux-gnu"].map(Path::new);
+    let libraries = ["/lib64", "/usr/lib64", "/lib/x86_64-linux-gnu", "/usr/lib/x86_64-linux-gnu"]
+        .map(Path::new);
     let paths = libraries.into_iter().chain([program]).map(|path| (path, Access::Execute));
     pivot_with(paths, c"mode=0755,size=4m,nr_inodes=64", mount_point)
 }
