@@ -41,7 +41,7 @@ build-lab: setup
 build-bench: setup
 	@$(BUILD_BENCH)
 
-packages: setup-build ## Build the Debian packages, the controller's OCI image and the Helm chart in dist/
+packages: setup-build ## Build the Debian packages, the RPMs, the controller's OCI image and the Helm chart in dist/
 	@packaging/build dist
 
 release: setup-build ## Build and sign all files of a release in dist/release/ (DROVER_SIGNING_KEY=FINGERPRINT)
@@ -76,7 +76,7 @@ sandbox: setup-build ## Start a controller with simulated nodes and VPSes, witho
 	@scripts/progress cargo build --workspace --bin drover-controller --bin vpsctl --example sandbox
 	@exec $(CARGO_TARGET_DIR)/debug/examples/sandbox $(ARGS)
 
-bench-native: build-bench ## Compare the data paths with QEMU, fio and plain copies on real cores (RUNS=3, ONLY=memory,sparse,mirror,moves,broken,share,database,disk,flushes,routed,nat,connect)
+bench-native: build-bench ## Compare the data paths with QEMU, fio and plain copies on real cores (RUNS=3, ONLY=memory,sparse,mirror,moves,broken,share,database,disk,flushes,threads,routed,nat,connect)
 	@. scripts/lib.sh && need fio iperf3
 	@$(BUILD_BENCH) --example bench_vmm --example bench_network
 	$(BENCH) bench native --runs $(or $(RUNS),3) $(if $(ONLY),--only $(ONLY))

@@ -8,6 +8,7 @@ mod disk;
 mod driver;
 mod guest;
 mod migration;
+mod threads;
 
 use std::time::{Duration, Instant};
 
@@ -26,6 +27,8 @@ enum Measurement {
     Disk(disk::Options),
     /// Time cached reads of a virtio disk, alone and beside four flushes.
     Flushes { file: std::path::PathBuf },
+    /// Send requests to a virtio disk without io_uring.
+    Threads(disk::Options),
 }
 
 fn main() {
@@ -39,6 +42,7 @@ fn main() {
         }
         Measurement::Disk(options) => disk::throughput(&options),
         Measurement::Flushes { file } => disk::beside_flushes(&file),
+        Measurement::Threads(options) => threads::throughput(&options),
     };
     println!("{result}");
 }

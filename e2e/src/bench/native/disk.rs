@@ -6,7 +6,7 @@ use super::{Bench, Sample, alternate, ratios, sample};
 use crate::{Error, Result};
 
 /// Names, and options that fio and `bench_vmm disk` have in common.
-const WORKLOADS: [(&str, &str); 7] = [
+pub(super) const WORKLOADS: [(&str, &str); 7] = [
     ("read_depth1", "--rw=randread --bs=4096 --iodepth=1"),
     ("write_depth1", "--rw=randwrite --bs=4096 --iodepth=1"),
     ("read_depth32", "--rw=randread --bs=4096 --iodepth=32"),

@@ -11,6 +11,7 @@ mod migration;
 mod mixed_disk;
 mod network;
 mod qemu;
+mod threads;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -56,6 +57,8 @@ enum Part {
     Disk,
     /// Read a virtio disk beside four slow flushes.
     Flushes,
+    /// Send requests to a virtio disk without io_uring, against one with it.
+    Threads,
     /// Send TCP through the routed rules, against the bridged ones.
     Routed,
     /// Send TCP through NAT, against the routed rules.
@@ -101,6 +104,7 @@ pub(super) fn measure(args: &NativeArgs, [warm_up, runs]: [u32; 2]) -> Result<()
             Part::Database => gigabit::database(&mut bench)?,
             Part::Disk => disk::throughput(&mut bench)?,
             Part::Flushes => disk::flushes(&mut bench)?,
+            Part::Threads => threads::throughput(&mut bench)?,
             Part::Routed => network::routed(&mut bench)?,
             Part::Nat => network::nat(&mut bench)?,
             Part::Connect => network::connect(&mut bench)?,

@@ -9,6 +9,7 @@
 
 mod bounce;
 mod cached_reads;
+mod pool;
 mod threads;
 mod uring;
 
@@ -181,7 +182,7 @@ pub(super) fn best(volume: &Arc<Volume>, jobs_max: u32) -> io::Result<Box<dyn Ba
         Err(error) => {
             tracing::info!(
                 %error,
-                "io_uring is not available: disk requests are executed by a thread"
+                "io_uring is not available: disk requests are executed by threads"
             );
             Ok(Box::new(ThreadBackend::new(volume, Arc::new(eventfd()?))))
         }

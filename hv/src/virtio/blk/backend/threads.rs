@@ -1,122 +1,60 @@
-//! A thread that executes a volume's jobs one after the other. It is started with the first job, as
-//! most guests with io_uring never need it.
+//! Executes a volume's jobs with blocking system calls, on threads that start when they are needed.
 
-use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
-use std::thread::JoinHandle;
+use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
 
-use drover_vmm_api::lease::POLL_INTERVAL;
-use parking_lot::{Condvar, Mutex, MutexGuard};
 use vmm_sys_util::eventfd::EventFd;
 
+use super::pool::{Limits, ThreadPool};
 use super::{Backend, FinishedJob, Job};
-use crate::jail::{ThreadKind, restrict};
 use crate::virtio::blk::volume::Volume;
 
-/// Enough for system calls.
-const STACK_BYTES: usize = 64 << 10;
+/// For all queues of the VMM: half of the threads that the agent allows it. Migrations need some too.
+static SPARE_THREADS: AtomicUsize = AtomicUsize::new(1024);
+/// Each thread has one request in flight, and an SSD reaches most of its rate at this depth.
+const LIMITS: Limits =
+    Limits { threads_max: 32, spare_threads: &SPARE_THREADS, idle_time: Duration::from_secs(10) };
 
-/// A backend with one thread.
+/// The threads of one queue.
 pub(in crate::virtio::blk) struct ThreadBackend {
-    jobs: Arc<JobQueue>,
-    in_flight: usize,
-    thread: Option<JoinHandle<()>>,
-}
-
-/// Pending and finished jobs, shared with the thread.
-struct JobQueue {
-    volume: Arc<Volume>,
+    pool: ThreadPool<Job, FinishedJob>,
     /// Readable when there are finished jobs.
     event: Arc<EventFd>,
-    lists: Mutex<JobLists>,
-    changed: Condvar,
-}
-
-/// The lists are bounded by the device's limit on in-flight jobs.
-#[derive(Default)]
-struct JobLists {
-    waiting: VecDeque<Job>,
-    done: Vec<FinishedJob>,
-    ended: bool,
+    in_flight: usize,
 }
 
 impl ThreadBackend {
-    /// A backend that signals finished jobs with `event`.
+    /// A backend that executes many jobs at a time, and signals finished ones with `event`.
     pub(in crate::virtio::blk) fn new(volume: &Arc<Volume>, event: Arc<EventFd>) -> Self {
-        let jobs = Arc::new(JobQueue {
-            volume: Arc::clone(volume),
-            event,
-            lists: Mutex::default(),
-            changed: Condvar::new(),
-        });
-        Self { jobs, in_flight: 0, thread: None }
+        Self::with_limits(volume, event, LIMITS)
     }
 
-    /// Starts the thread if it does not run yet.
-    fn ensure_thread(&mut self) -> io::Result<()> {
-        if self.thread.is_none() {
-            let jobs = Arc::clone(&self.jobs);
-            let thread = std::thread::Builder::new().name("volume".into()).stack_size(STACK_BYTES);
-            self.thread = Some(thread.spawn(move || {
-                restrict(ThreadKind::Volume);
-                jobs.run();
-            })?);
-        }
-        Ok(())
+    /// A backend with one thread, for the rare jobs that io_uring cannot execute.
+    pub(super) fn serial(volume: &Arc<Volume>, event: Arc<EventFd>) -> Self {
+        Self::with_limits(volume, event, Limits { threads_max: 1, ..LIMITS })
+    }
+
+    fn with_limits(volume: &Arc<Volume>, event: Arc<EventFd>, limits: Limits) -> Self {
+        let (lease, volume) = (volume.lease().clone(), Arc::clone(volume));
+        let execute = move |job: Job| job.execute(&volume);
+        let pool = ThreadPool::new(limits, lease, Arc::clone(&event), execute);
+        Self { pool, event, in_flight: 0 }
     }
 
     /// As [`Backend::finished`], without touching the eventfd.
     pub(super) fn take_done(&mut self, done: &mut Vec<FinishedJob>) {
-        if self.in_flight == 0 {
-            return;
+        if self.in_flight > 0 {
+            self.in_flight -= self.pool.take_results(done);
         }
-        let before = done.len();
-        done.append(&mut self.jobs.lock().done);
-        self.in_flight -= done.len() - before;
-    }
-}
-
-impl JobQueue {
-    fn lock(&self) -> MutexGuard<'_, JobLists> {
-        self.lists.lock()
-    }
-
-    fn run(&self) {
-        while let Some(job) = self.next() {
-            let finished = job.execute(&self.volume);
-            self.lock().done.push(finished);
-            self.signal();
-        }
-    }
-
-    /// Waits for the next job and a valid lease; `None` when the backend is dropped.
-    fn next(&self) -> Option<Job> {
-        let mut lists = self.lock();
-        loop {
-            if lists.ended {
-                return None;
-            }
-            if lists.waiting.is_empty() {
-                self.changed.wait(&mut lists);
-            } else if self.volume.lease().is_expired() {
-                self.changed.wait_for(&mut lists, POLL_INTERVAL);
-            } else {
-                return lists.waiting.pop_front();
-            }
-        }
-    }
-
-    fn signal(&self) {
-        // Fails only when the counter is full, and then it is readable anyway.
-        let _ = self.event.write(1);
     }
 }
 
 impl Backend for ThreadBackend {
     fn fd(&self) -> RawFd {
-        self.jobs.event.as_raw_fd()
+        self.event.as_raw_fd()
     }
 
     fn in_flight(&self) -> usize {
@@ -125,16 +63,7 @@ impl Backend for ThreadBackend {
 
     unsafe fn start(&mut self, job: Job) {
         self.in_flight += 1;
-        match self.ensure_thread() {
-            Ok(()) => {
-                self.jobs.lock().waiting.push_back(job);
-                self.jobs.changed.notify_one();
-            }
-            Err(error) => {
-                self.jobs.lock().done.push(FinishedJob { job, result: Err(error) });
-                self.jobs.signal();
-            }
-        }
+        self.pool.start(job, |job, error: io::Error| FinishedJob { job, result: Err(error) });
     }
 
     fn submit(&mut self) -> bool {
@@ -144,21 +73,8 @@ impl Backend for ThreadBackend {
     fn finished(&mut self, done: &mut Vec<FinishedJob>) {
         if self.in_flight > 0 {
             // Fails when it is not readable, which does no harm.
-            let _ = self.jobs.event.read();
+            let _ = self.event.read();
             self.take_done(done);
-        }
-    }
-}
-
-impl Drop for ThreadBackend {
-    fn drop(&mut self) {
-        self.jobs.lock().ended = true;
-        self.jobs.changed.notify_one();
-        // Waits for the job that is being executed, as its buffers must outlive it.
-        if let Some(thread) = self.thread.take()
-            && thread.join().is_err()
-        {
-            tracing::error!("the thread that executes disk requests has panicked");
         }
     }
 }

@@ -104,7 +104,7 @@ impl UringBackend {
             jobs: Vec::new(),
             free: Vec::new(),
             waiting: VecDeque::new(),
-            helper: ThreadBackend::new(volume, Arc::clone(&event)),
+            helper: ThreadBackend::serial(volume, Arc::clone(&event)),
             cached_reads: CachedReads::new(volume, Arc::clone(&event)),
             defers_cached_reads: volume.is_uncached().then_some(false),
             event,
@@ -325,6 +325,13 @@ impl Drop for UringBackend {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_probe_for_io_uring_agrees_with_the_kernel() {
+        let is_limited =
+            std::fs::read("/proc/sys/kernel/io_uring_disabled").is_ok_and(|it| it == b"1\n");
+        assert!(is_limited || drover_vmm_api::host::has_io_uring() == IoUring::new(1).is_ok());
+    }
 
     /// The ring cannot open a file, even one that the VMM itself may open.
     #[test]

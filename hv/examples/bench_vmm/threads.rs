@@ -1,0 +1,17 @@
+//! A virtio disk on a host that has io_uring switched off.
+
+use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
+use serde_json::Value;
+
+use crate::disk;
+
+/// Refuses io_uring to this process as `kernel.io_uring_disabled` does, and runs the workload.
+pub(crate) fn throughput(options: &disk::Options) -> Value {
+    let (calls, refuse) =
+        ([(libc::SYS_io_uring_setup, vec![])], SeccompAction::Errno(libc::EPERM as u32));
+    let architecture = std::env::consts::ARCH.try_into().unwrap();
+    let filter = SeccompFilter::new(calls.into(), SeccompAction::Allow, refuse, architecture);
+    seccompiler::apply_filter(&BpfProgram::try_from(filter.unwrap()).unwrap()).unwrap();
+    assert!(!drover_vmm_api::host::has_io_uring());
+    disk::throughput(options)
+}
