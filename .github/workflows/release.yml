@@ -9,13 +9,21 @@ permissions:
 
 jobs:
   release:
-    # The packages need at least this system's C library, which is older than Debian 13's.
     runs-on: ubuntu-24.04
+    # Programs that are built on Debian 12 need only the C library of RHEL 9.
+    container: rust:bookworm
+    defaults:
+      run:
+        shell: bash
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - name: Prepare the container
+        run: |
+          git config --global --add safe.directory "$PWD"
+          apt-get update && apt-get install -y gh
       - name: Check that the tag is the version of Cargo.toml
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - name: Install the Rust version of Cargo.toml
@@ -24,7 +32,8 @@ jobs:
           rustup toolchain install "$version" --profile minimal --component rustfmt,clippy
           rustup default "$version"
       - name: Build before the signing key is present
-        run: make packages site SUDO=sudo
+        run: make packages site
+      - run: packaging/check-el9 dist/*.rpm
       - name: Sign
         env:
           SECRET_KEY: ${{ secrets.DROVER_SIGNING_KEY }}
@@ -32,7 +41,7 @@ jobs:
           gpg --batch --import <<<"$SECRET_KEY"
           unset SECRET_KEY
           key=$(gpg --list-secret-keys --with-colons | awk -F: '$1 == "fpr" { print $10; exit }')
-          make release SUDO=sudo DROVER_SIGNING_KEY="$key"
+          make release DROVER_SIGNING_KEY="$key"
       - name: Publish a draft
         env:
           GH_TOKEN: ${{ github.token }}

@@ -1,5 +1,7 @@
 //! Finds a prebuilt RocksDB, or compiles the one in `librocksdb-sys` with that crate's definitions.
 
+mod libstdcxx;
+
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
@@ -38,12 +40,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Only this library: the others in its directory must not replace those that crates compile.
     let link = out.join("librocksdb.so");
     let _ = fs::remove_file(&link);
+    let _ = fs::remove_file(out.join(libstdcxx::LINKER_SCRIPT));
     if let Some(directory) = prebuilt(&sources) {
         let library = directory.join("librocksdb.so");
         println!("cargo:rerun-if-changed={}", library.display());
         println!("cargo:rpath={}", directory.display());
         return Ok(std::os::unix::fs::symlink(library, link)?);
     }
+    libstdcxx::link_statically(&out)?;
     let mut build = cc::Build::new();
     build.cpp(true).std("c++20").warnings(false).debug(false);
     build.includes([&sources, &sources.join("rocksdb"), &sources.join("rocksdb/include")]);
