@@ -81,6 +81,12 @@ pub fn ensure_zfs() -> Result<PathBuf> {
     Ok(ensure("zfs")?.join("zfs.tar"))
 }
 
+/// An archive with NetworkManager and AppArmor's tools for a host, built by
+/// `e2e/image/build-network-manager`.
+pub fn ensure_network_manager() -> Result<PathBuf> {
+    Ok(ensure("network-manager")?.join("files.tar"))
+}
+
 /// The packages of a kernel that is newer than the guest image's, as an archive, made by
 /// `e2e/image/build-kernel`.
 pub fn ensure_kernel() -> Result<PathBuf> {

@@ -15,6 +15,7 @@ mod cloud_init;
 mod density;
 mod directory_backups;
 mod disks;
+mod distributions;
 mod drains;
 mod failover;
 mod faults;
@@ -111,6 +112,7 @@ fn main() -> std::process::ExitCode {
         replicas::SCENARIOS,
         paravirtual::SCENARIOS,
         // Last, because each of these uses up its lab.
+        distributions::SCENARIOS,
         web_ui::SCENARIOS,
         hetzner::SCENARIOS,
         bastion::SCENARIOS,
