@@ -124,7 +124,7 @@ async fn connect(count: usize, has_rule: bool) -> Value {
     for number in 0..count + ADDED {
         let (guard, route) = domain(number, has_rule, &ManagedBridge::Routed.to_string());
         let uid = route.domain_uid.clone();
-        let add_tap = || ensure_taps(&uid, &guard.interfaces, "br0", "host1", false).unwrap();
+        let add_tap = || ensure_taps(&uid, &guard.interfaces, "br0", "host1", &[]).unwrap();
         guards.insert(uid.clone(), guard.clone());
         routes.push(route);
         if number + 1 < count {
@@ -187,7 +187,7 @@ async fn tcp(is_routed: bool, is_nat: bool, is_outgoing: bool) -> Value {
     });
     let (mut router, mut firewalls) = node(is_routed).await;
     firewalls.apply(&[(uid.clone(), guard.clone())].into()).await.unwrap();
-    ensure_taps(&uid, &guard.interfaces, "br0", "host1", false).unwrap();
+    ensure_taps(&uid, &guard.interfaces, "br0", "host1", &[]).unwrap();
     let guest = if is_nat { share_address(&mut route, address) } else { (&**address, IPERF_PORT) };
     router.set_routes(Vec::from_iter(is_routed.then_some(route)), &BTreeSet::new()).await;
     assert_eq!(router.status().borrow().error, "");

@@ -152,7 +152,7 @@ async fn run(options: Options) -> Result<(), Error> {
         kernel_version: kernel.trim().to_owned(),
         cpu,
         cpu_model,
-        machine_version: drover_types::MachineVersion::latest_on(&kernel).number(),
+        machine_version: drover_types::MachineVersion::LATEST.number(),
         can_recover: true,
         takes_changes: true,
         supports_failover: true,

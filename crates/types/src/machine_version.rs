@@ -17,14 +17,6 @@ impl MachineVersion {
     /// The newest version that this program supports.
     pub const LATEST: Self = Self(7);
 
-    /// The newest version that a host with this kernel release can run. Before Linux 6.2, a tap
-    /// rejects the frames of UDP segmentation offload.
-    #[must_use]
-    pub fn latest_on(kernel: &str) -> Self {
-        let numbers = kernel.trim().split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
-        if numbers.lt([6, 2]) { Self(2) } else { Self::LATEST }
-    }
-
     /// The number that users see.
     #[must_use]
     pub fn number(self) -> u32 {
@@ -78,6 +70,13 @@ impl MachineVersion {
     #[must_use]
     pub fn has_multi_queue_network(self) -> bool {
         self.0 >= 3
+    }
+
+    /// Whether the virtio interfaces of a Windows guest have small receive queues. Its driver pins
+    /// 64 KiB for each entry.
+    #[must_use]
+    pub fn has_small_windows_receive_queues(self) -> bool {
+        self.0 >= 7
     }
 
     /// Whether the guest can return free pages to the host.
@@ -214,20 +213,5 @@ impl From<u32> for MachineVersion {
 impl fmt::Display for MachineVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn versions_from_3_need_linux_6_2() {
-        let kernels =
-            ["5.15.0-91-generic", "6.1.0-28-amd64", "6.2-rc1", "6.12.48+deb13\n", "7.0.0"];
-        assert_eq!(
-            kernels.map(|kernel| MachineVersion::latest_on(kernel).number()),
-            [2, 2, 7, 7, 7]
-        );
     }
 }

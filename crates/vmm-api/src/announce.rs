@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use drover_types::MacAddress;
 
+use crate::checksum;
+
 /// When each round of announcements is sent, relative to the guest resuming on this host.
 pub const SCHEDULE: [Duration; 5] = [
     Duration::ZERO,
@@ -111,14 +113,7 @@ fn icmpv6_checksum(source: Ipv6Addr, destination: Ipv6Addr, message: &[u8]) -> u
     bytes.extend_from_slice(&(message.len() as u32).to_be_bytes());
     bytes.extend_from_slice(&[0, 0, 0, ICMPV6]);
     bytes.extend_from_slice(message);
-    let words = bytes
-        .chunks(2)
-        .map(|pair| u32::from(pair[0]) << 8 | u32::from(pair.get(1).copied().unwrap_or(0)));
-    let mut sum: u32 = words.sum();
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    !(sum as u16)
+    !checksum::sum(&bytes)
 }
 
 #[cfg(test)]

@@ -391,6 +391,13 @@ impl DomainConfig {
         }
         for (index, interface) in self.interfaces.iter().enumerate() {
             interface.validate(&format!("interfaces[{index}]"))?;
+            if interface.model == InterfaceModel::E1000
+                && (self.xen || !self.machine().has_device_choice())
+            {
+                let accepted = "virtio; e1000 needs machine version 7 or later, without xen";
+                let field = format!("interfaces[{index}].model");
+                return Err(FieldError::new(field, "e1000", accepted));
+            }
             let same = |other: &&InterfaceConfig| {
                 other.mac.eq_ignore_ascii_case(&interface.mac) || other.tap == interface.tap
             };
@@ -440,12 +447,23 @@ impl DomainConfig {
         if self.has_hot_add() { hot_add::vcpus_max(self.size_at_boot().vcpus) } else { self.vcpus }
     }
 
-    /// The number of queue pairs of each interface, and so of queues of its tap.
-    pub fn queue_pairs(&self) -> usize {
-        match self.machine().has_multi_queue_network() && !self.xen {
+    /// The number of queue pairs of an interface, and so of queues of its tap.
+    pub fn queue_pairs(&self, interface: &InterfaceConfig) -> usize {
+        match self.is_multi_queue(interface) {
             true => self.size_at_boot().vcpus.min(QUEUE_PAIRS_MAX) as usize,
             false => 1,
         }
+    }
+
+    /// Whether an interface is the multi-queue device of machine version 3, even with one pair.
+    pub fn is_multi_queue(&self, interface: &InterfaceConfig) -> bool {
+        let is_virtio = interface.model == InterfaceModel::Virtio && !self.xen;
+        is_virtio && self.machine().has_multi_queue_network()
+    }
+
+    /// Whether each interface's tap has several queues.
+    pub fn multi_queue_taps(&self) -> Vec<bool> {
+        self.interfaces.iter().map(|interface| self.queue_pairs(interface) > 1).collect()
     }
 
     /// An imported guest keeps its interfaces' slots, and so their names.

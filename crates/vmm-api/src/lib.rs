@@ -16,6 +16,7 @@
 //! | [`cpu`], [`ktls`] | code that the probes share with the VMM, so that both get the same result |
 
 pub mod announce;
+pub mod checksum;
 pub mod config;
 pub mod cpu;
 pub mod exit;
@@ -25,3 +26,4 @@ pub mod ktls;
 pub mod last_run;
 pub mod lease;
 pub mod sockets;
+pub mod tap;

@@ -8,15 +8,17 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
-use drover_vmm_api::config::DomainConfig;
+use drover_vmm_api::config::{DomainConfig, InterfaceModel};
 use drover_vmm_api::lease::Lease;
+use drover_vmm_api::tap;
 use kvm_ioctls::Kvm;
 use parking_lot::Mutex;
 
 use super::MachineError;
 use super::error::kvm;
+use crate::net::{HostLink, NetCounters, Tap, TapStatistics};
 use crate::tpm::Emulator;
-use crate::virtio::net::{Net, Tap, TapStatistics, Vhost, VhostQueuePair};
+use crate::virtio::net::{Vhost, VhostQueuePair};
 use drover_types::FieldError;
 
 /// Open handles to KVM and to one domain's taps and lease.
@@ -27,6 +29,7 @@ pub struct HostDevices {
     pub(super) tpm: Option<Arc<Mutex<Emulator>>>,
     /// In the order of the domain's interfaces.
     interfaces: Vec<HostInterface>,
+    has_udp_segmentation: bool,
     /// The memory file and the volumes of the previous VMM process, until the machine takes them.
     inherited: Mutex<VecDeque<OwnedFd>>,
 }
@@ -50,25 +53,33 @@ impl HostDevices {
         inherited_taps: usize,
         lease: Lease,
     ) -> Result<Self, MachineError> {
-        let (mut interfaces, pairs) = (Vec::new(), config.queue_pairs());
+        let mut interfaces = Vec::new();
         for (index, interface) in config.interfaces.iter().enumerate() {
-            let is_inherited = index < inherited_taps;
+            let (is_inherited, pairs) = (index < inherited_taps, config.queue_pairs(interface));
             let queues =
                 if is_inherited { Ok(Vec::new()) } else { Tap::open(&interface.tap, pairs) };
             let queues = queues.map_err(|error| {
                 let field = format!("interfaces[{index}].tap");
                 FieldError::new(field, error, "an existing tap device that is not in use")
             })?;
-            let vhost =
-                (config.vhost_net && !config.xen).then(|| open_vhost(&interface.tap, pairs));
+            let is_virtio = interface.model == InterfaceModel::Virtio && !config.xen;
+            let vhost = (config.vhost_net && is_virtio).then(|| open_vhost(&interface.tap, pairs));
             let vhost = vhost.transpose().unwrap_or_else(|error| {
                 tracing::warn!(%error, "vhost-net is unavailable: the network will be slower");
                 None
             });
             interfaces.push(HostInterface { queues, is_inherited, vhost });
         }
+        let has_udp_segmentation = has_udp_segmentation(config, &interfaces);
         let kvm = kvm("opening /dev/kvm", Kvm::new())?;
-        Ok(Self { kvm, lease, tpm: None, interfaces, inherited: Mutex::default() })
+        Ok(Self {
+            kvm,
+            lease,
+            tpm: None,
+            interfaces,
+            has_udp_segmentation,
+            inherited: Mutex::default(),
+        })
     }
 
     /// Adds the emulator for the domain's TPM.
@@ -89,14 +100,16 @@ impl HostDevices {
         taps: Vec<OwnedFd>,
         files: Vec<OwnedFd>,
     ) -> Result<(), FieldError> {
-        let inherited: Vec<_> = self.interfaces.iter_mut().filter(|i| i.is_inherited).collect();
-        let expected = inherited.len() * config.queue_pairs();
+        let pairs = config.interfaces.iter().map(|interface| config.queue_pairs(interface));
+        let inherited = self.interfaces.iter_mut().zip(pairs).filter(|(it, _)| it.is_inherited);
+        let inherited: Vec<_> = inherited.collect();
+        let expected: usize = inherited.iter().map(|(_, pairs)| pairs).sum();
         if taps.len() != expected {
             return Err(FieldError::new("tap queues", taps.len(), expected.to_string()));
         }
         let mut taps = taps.into_iter().map(Tap::from);
-        for interface in inherited {
-            interface.queues = taps.by_ref().take(config.queue_pairs()).collect();
+        for (interface, pairs) in inherited {
+            interface.queues = taps.by_ref().take(pairs).collect();
         }
         *self.inherited.get_mut() = files.into();
         Ok(())
@@ -113,22 +126,38 @@ impl HostDevices {
         self.interfaces[index].is_inherited
     }
 
-    /// Creates the device for the interface at this index.
-    pub(super) fn net(&self, config: &DomainConfig, index: usize) -> Result<Net, FieldError> {
+    /// The host's side of the interface at this index.
+    pub(super) fn link(&self, config: &DomainConfig, index: usize) -> HostLink {
         let (interface, host) = (&config.interfaces[index], &self.interfaces[index]);
-        let mac = interface.mac_address()?;
-        let vhost = host.vhost.clone().map(|(pairs, statistics)| {
-            Vhost::new(pairs.into_iter().zip(host.queues.clone()).collect(), statistics)
-        });
-        let net = Net::new(Box::new(host.queues[0].clone()), mac, interface.ip_addresses())
-            .with_mtu(interface.mtu)
-            .with_unmetered_traffic(interface.unmetered)
-            .with_vhost(vhost)
-            .with_lease(self.lease.clone())
-            .with_inherited_tap(host.is_inherited);
-        let is_multi_queue = config.machine().has_multi_queue_network() && !config.xen;
-        Ok(if is_multi_queue { net.with_queue_pairs(host.queues.len()) } else { net })
+        let mut link = HostLink::new(Arc::new(host.queues[0].clone()), interface.ip_addresses());
+        link.lease = self.lease.clone();
+        link.is_inherited = host.is_inherited;
+        link.has_udp_segmentation = self.has_udp_segmentation;
+        if interface.unmetered {
+            link.counters = NetCounters::unmetered().into();
+        }
+        link
     }
+
+    /// The vhost-net instances of the interface at this index, if it has any.
+    pub(super) fn vhost(&self, index: usize) -> Option<Vhost> {
+        let host = &self.interfaces[index];
+        let (pairs, statistics) = host.vhost.clone()?;
+        Some(Vhost::new(pairs.into_iter().zip(host.queues.clone()).collect(), statistics))
+    }
+}
+
+/// Whether taps support UDP segmentation, if an interface offers it. The probe changes a tap's
+/// offloads, so it does not use an inherited one.
+fn has_udp_segmentation(config: &DomainConfig, interfaces: &[HostInterface]) -> bool {
+    if !config.interfaces.iter().any(|interface| config.is_multi_queue(interface)) {
+        return true;
+    }
+    let own = interfaces.iter().find_map(|interface| interface.queues.first());
+    tap::has_udp_segmentation(own.map(Tap::file)).unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot probe UDP segmentation offload: the network may be slower");
+        false
+    })
 }
 
 fn open_vhost(tap: &str, pairs: usize) -> io::Result<(Vec<VhostQueuePair>, TapStatistics)> {
@@ -151,6 +180,7 @@ impl HostDevices {
             lease: Lease::default(),
             tpm: None,
             interfaces: Vec::new(),
+            has_udp_segmentation: true,
             inherited: Mutex::default(),
         }
     }

@@ -63,10 +63,9 @@ use crate::state::{self, MachineState, StateSection, kind};
 use crate::tpm::Tpm;
 use crate::virtio::balloon::Balloon;
 use crate::virtio::console::{Port, VirtioConsole};
-use crate::virtio::net::NetCounters;
 use crate::virtio::rng::Rng;
 use crate::virtio::{LegacySupport, VirtioDevice, VirtioPci};
-use crate::xen::{Device, SHARED_PAGES};
+use crate::xen::SHARED_PAGES;
 use crate::{acpi, loader, smbios};
 use clock::{StoppedClock, UptimeClock};
 pub use devices::Devices;
@@ -76,6 +75,7 @@ pub use error::MachineError;
 use error::kvm;
 use generation::Generation;
 pub use host_devices::HostDevices;
+use interfaces::Interfaces;
 use pc_devices::PcDevices;
 use slowdown::Slowdown;
 use vcpu::{OnExit, Vcpu};
@@ -96,8 +96,7 @@ pub struct Machine {
     device_handles: Vec<Arc<dyn ThreadedDevice>>,
     /// The disks, in configuration order.
     disks: Vec<disks::DiskAttachment>,
-    /// The virtio interfaces, in configuration order.
-    interfaces: Vec<Arc<VirtioPci>>,
+    interfaces: Interfaces,
     legacy: Option<LegacySupport>,
     guest_agent: Option<Arc<GuestAgent>>,
     generation: Option<Generation>,
@@ -115,7 +114,6 @@ pub struct Machine {
     /// CPUID of the first vCPU, as the guest sees it.
     cpuid: Vec<kvm_cpuid_entry2>,
     cpu_model: CpuFeatures,
-    counters: Vec<Arc<NetCounters>>,
     /// The volumes to migrate: those of `disks` in the same order, then the UEFI variable store.
     volumes: Vec<MigratableDisk>,
     /// Whether the guest has exited.
@@ -219,7 +217,6 @@ impl Machine {
         let disk_slots = config.disks.iter().filter_map(|disk| disk.slot);
         pci.reserve(disk_slots.fold(config.interface_slots(), |bits, slot| bits | 1 << slot));
         let mut device_handles: Vec<Arc<dyn ThreadedDevice>> = Vec::new();
-        let mut counters = Vec::new();
         let mut add = |device: Box<dyn VirtioDevice>, slot: Option<u8>, name: String| {
             let slot = slot.unwrap_or_else(|| pci.next_slot());
             let made =
@@ -236,26 +233,8 @@ impl Machine {
             device_handles.push(Arc::clone(function.handle()) as _);
             Ok::<_, MachineError>(function)
         };
-        let (mut by_xen, mut interfaces) = (Vec::new(), Vec::new());
-        for (index, interface) in config.interfaces.iter().enumerate() {
-            let net = host.net(config, index)?;
-            if mode == StartMode::Successor && !host.is_inherited(index) {
-                interface.slot.into_iter().for_each(|slot| pci.insert_at_restore(slot));
-            }
-            counters.push(net.counters());
-            let at = format!("interfaces[{index}]");
-            match &xen {
-                None => {
-                    pci.skip(if interface.slot.is_none() { interface.gap } else { 0 });
-                    interfaces.push(add(Box::new(net), interface.slot, at)?);
-                }
-                Some(xen) => {
-                    let added = xen.add_device(Device::interface(index as u32), Box::new(net));
-                    by_xen
-                        .push(added.map_err(|source| MachineError::Device { device: at, source })?);
-                }
-            }
-        }
+        let buses = interfaces::Buses { pci: &pci, legacy: legacy.as_ref(), xen: xen.as_deref() };
+        let interfaces = Interfaces::create(config, host, mode, &memory, &buses, &mut add)?;
         let (mut disks, mut volumes) = (Vec::new(), Vec::new());
         for (index, disk) in config.disks.iter().enumerate() {
             let at = format!("disks[{index}]");
@@ -329,8 +308,9 @@ impl Machine {
         } else if let Some(disk) = &config.idle_store {
             volumes.push(disks::open("idle_store", disk, mode, host)?);
         }
-        by_xen.extend(disks.iter().filter_map(disks::DiskAttachment::by_xen).cloned());
-        device_handles.extend(by_xen.into_iter().map(|handle| handle as _));
+        let by_xen = disks.iter().filter_map(disks::DiskAttachment::by_xen).cloned();
+        device_handles.extend(by_xen.map(|handle| handle as _));
+        device_handles.extend(interfaces.other_handles.iter().cloned());
         let devices = Arc::new(Devices {
             serial,
             power,
@@ -376,7 +356,6 @@ impl Machine {
             mode,
             cpuid,
             cpu_model,
-            counters,
             volumes,
             ended,
             paused: true,
@@ -529,11 +508,6 @@ impl Machine {
         &self.devices
     }
 
-    /// The traffic counters of each network interface.
-    pub fn net_counters(&self) -> &[Arc<NetCounters>] {
-        &self.counters
-    }
-
     /// A clock that reports the guest's uptime.
     pub fn uptime_clock(&self) -> UptimeClock {
         UptimeClock(Arc::clone(&self.vm))
@@ -567,23 +541,13 @@ impl Machine {
         self.vcpus.iter().for_each(|vcpu| vcpu.interrupter().interrupt());
     }
 
-    /// Allows or ends the [delegation](VirtioDevice::delegate) of queues to the kernel.
-    pub fn allow_delegation(&self, is_allowed: bool) {
-        self.interfaces.iter().for_each(|interface| interface.allow_delegation(is_allowed));
-    }
-
-    fn log_kernel_writes(&self, is_on: bool) {
-        self.interfaces.iter().for_each(|interface| interface.log_kernel_writes(is_on));
-    }
-
     /// The properties in which the machines at both ends of a migration must match.
     pub fn shape(&self) -> Shape {
-        let macs = self.config.interfaces.iter().filter_map(|i| i.mac_address().ok());
         Shape {
             uid: self.config.uid.clone(),
             vcpus: self.config.vcpus,
             memory_bytes: self.config.memory_bytes,
-            interfaces: macs.map(|mac| mac.bytes()).collect(),
+            interfaces: self.interface_shapes(),
             disks: self.volumes.iter().map(MigratableDisk::shape).collect(),
             cpu_features: cpu_features(&self.cpuid),
             machine_version: self.config.machine(),

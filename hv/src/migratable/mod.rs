@@ -29,7 +29,7 @@ use std::time::Instant;
 use crate::memory::{DirtyPages, GuestMemory, MemoryError};
 use crate::state::MachineState;
 use crate::virtio::blk::Volume;
-pub use shape::{DiskShape, Shape};
+pub use shape::{DiskShape, InterfaceShape, Shape};
 
 /// Maximum vCPU throttle, in percent.
 pub(crate) const SLOWDOWN_MAX: u32 = 99;

@@ -3,6 +3,7 @@
 
 use drover_proto::v1::CpuFeatures;
 use drover_types::MachineVersion;
+use drover_vmm_api::config::InterfaceModel;
 use drover_vmm_api::cpu::FeatureWord;
 use prost::Message;
 
@@ -31,6 +32,21 @@ pub struct DiskShape {
     pub shared: bool,
 }
 
+/// The properties of a network interface that must match.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct InterfaceShape {
+    /// The configured MAC address.
+    pub mac: [u8; 6],
+    /// The network card.
+    pub model: InterfaceModel,
+}
+
+impl From<[u8; 6]> for InterfaceShape {
+    fn from(mac: [u8; 6]) -> Self {
+        Self { mac, model: InterfaceModel::default() }
+    }
+}
+
 /// The properties of a machine that must match.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Shape {
@@ -40,8 +56,8 @@ pub struct Shape {
     pub vcpus: u32,
     /// Bytes of memory.
     pub memory_bytes: u64,
-    /// MAC addresses of the interfaces, in order.
-    pub interfaces: Vec<[u8; 6]>,
+    /// The interfaces, in order.
+    pub interfaces: Vec<InterfaceShape>,
     /// The disks, in order.
     pub disks: Vec<DiskShape>,
     /// The CPU features exposed to the guest (source) or available on this host (destination).
@@ -148,8 +164,8 @@ impl Shape {
         out.u32(self.vcpus);
         out.u64(self.memory_bytes);
         out.u8(self.interfaces.len() as u8);
-        for mac in &self.interfaces {
-            out.raw(mac);
+        for interface in &self.interfaces {
+            out.raw(&interface.mac);
         }
         out.u8(self.disks.len() as u8);
         for disk in &self.disks {
@@ -170,6 +186,9 @@ impl Shape {
             out.u32(self.machine_version.number());
             out.bytes(&self.cpu_model.encode_to_vec());
         }
+        if self.machine_version.has_device_choice() {
+            self.interfaces.iter().for_each(|interface| out.u8(interface.model as u8));
+        }
     }
 
     /// Decodes a shape, which must be the last field of its message.
@@ -177,8 +196,8 @@ impl Shape {
         let uid = String::from_utf8_lossy(fields.bytes("uid", UID_BYTES_MAX)?).into_owned();
         let vcpus = fields.u32("vcpus")?;
         let memory_bytes = fields.u64("memory_bytes")?;
-        let interfaces = (0..count(fields, "interfaces", INTERFACES_MAX)?)
-            .map(|_| fields.array("mac"))
+        let mut interfaces: Vec<InterfaceShape> = (0..count(fields, "interfaces", INTERFACES_MAX)?)
+            .map(|_| fields.array("mac").map(InterfaceShape::from))
             .collect::<Result<_, _>>()?;
         let disks = (0..count(fields, "disks", DISKS_MAX)?)
             .map(|_| {
@@ -206,6 +225,13 @@ impl Shape {
             machine_version = fields.u32("machine version")?.into();
             cpu_model = CpuFeatures::decode(fields.bytes("cpu model", CPU_MODEL_BYTES_MAX)?)
                 .map_err(|error| StateError::value("cpu model", error, "a CpuFeatures message"))?;
+        }
+        for interface in interfaces.iter_mut().filter(|_| machine_version.has_device_choice()) {
+            interface.model = match fields.u8("interface model")? {
+                0 => InterfaceModel::Virtio,
+                1 => InterfaceModel::E1000,
+                other => return Err(StateError::value("interface model", other, "0 or 1")),
+            };
         }
         Ok(Self {
             uid,
@@ -235,7 +261,7 @@ mod tests {
             uid: "u".into(),
             vcpus: 2,
             memory_bytes: 1 << 20,
-            interfaces: vec![[1; 6]],
+            interfaces: vec![[1; 6].into()],
             disks: vec![DiskShape { serial: "root".into(), bytes: 1024, ..Default::default() }],
             cpu_features: vec![word],
             machine_version: drover_types::MachineVersion::FIRST,
@@ -260,6 +286,13 @@ mod tests {
         let (first, second) = (shape(), with_tsc(2_000_000));
         assert!(encoded(&first).ends_with(&[1, 0b1010, 0, 0, 0]), "the last feature word");
         assert!(encoded(&second).starts_with(&encoded(&first)));
+        let version =
+            |number| Shape { machine_version: MachineVersion::from(number), ..second.clone() };
+        assert_eq!(encoded(&version(6)).len(), encoded(&second).len());
+        let mut with_e1000 = version(7);
+        with_e1000.interfaces[0].model = InterfaceModel::E1000;
+        assert_ne!(encoded(&with_e1000), encoded(&version(7)));
+        assert!(version(7).accepts(&with_e1000).unwrap_err().contains("model: E1000"));
         assert_eq!(first.accepts(&second).unwrap_err(), "machine_version: 2; accepted: 1");
         assert!(with_tsc(3_000_000).accepts(&second).unwrap_err().contains("cannot scale its TSC"));
     }

@@ -566,7 +566,7 @@ pub(super) mod tests {
                 uid: "u".into(),
                 vcpus: 2,
                 memory_bytes: 1 << 27,
-                interfaces: vec![[2; 6]],
+                interfaces: vec![[2; 6].into()],
                 disks: vec![DiskShape { serial: "s".into(), bytes: 512, ..Default::default() }],
                 cpu_features: vec![],
                 machine_version: drover_types::MachineVersion::FIRST,

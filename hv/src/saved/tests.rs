@@ -82,7 +82,7 @@ fn shape() -> Shape {
         uid: "the-domain".into(),
         vcpus: 2,
         memory_bytes: PAGES * PAGE_BYTES,
-        interfaces: vec![[2; 6]],
+        interfaces: vec![[2; 6].into()],
         disks: vec![DiskShape { serial: "root".into(), bytes: 4096, ..Default::default() }],
         cpu_features: vec![FeatureWord { leaf: 7, subleaf: 0, register: 1, bits: 3 }],
         machine_version: drover_types::MachineVersion::FIRST,

@@ -6,7 +6,7 @@ use super::Segment;
 use crate::memory::{self, GuestMemory};
 
 /// Appends the `iovec`s of a segment's memory; false when part of it lies outside of guest memory.
-pub(super) fn gather(
+pub(crate) fn gather(
     memory: &GuestMemory,
     segment: Segment,
     buffers: &mut Vec<libc::iovec>,

@@ -47,6 +47,7 @@ use std::any::Any;
 use std::os::fd::RawFd;
 use std::time::Instant;
 
+pub(crate) use buffers::gather;
 pub(crate) use foreign::{ForeignQueue, ForeignRing};
 pub use handle::DeviceHandle;
 pub(crate) use interrupt::Events;

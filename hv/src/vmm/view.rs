@@ -23,9 +23,9 @@ use crate::guest_agent::GuestAgent;
 use crate::machine::clock::UptimeClock;
 use crate::machine::{Devices, Machine};
 use crate::migratable::MigratableVm;
+use crate::net::NetCounters;
 use crate::screen::{Display, Peripherals, Screen, TabletReport};
 use crate::virtio::blk::health::has_failed_disk;
-use crate::virtio::net::NetCounters;
 use crate::{memory, meter};
 
 /// A fault is reported if a Xen guest has connected no disk this long after boot.

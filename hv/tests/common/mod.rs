@@ -94,7 +94,7 @@ pub(crate) fn shape() -> Shape {
         uid: "fake".into(),
         vcpus: 1,
         memory_bytes: PAGES * PAGE_BYTES,
-        interfaces: vec![[0x52, 0x54, 0, 0, 0, 1]],
+        interfaces: vec![[0x52, 0x54, 0, 0, 0, 1].into()],
         disks: vec![],
         cpu_features: vec![FeatureWord { leaf: 7, subleaf: 0, register: 1, bits: 3 }],
         machine_version: drover_types::MachineVersion::FIRST,

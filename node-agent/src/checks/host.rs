@@ -22,12 +22,25 @@ pub(super) fn check(context: &NodeContext, credentials: Option<&Credentials>) ->
         huge_pages(),
         crate::domain::cgroup::finding(),
         context.data_path.finding(),
+        udp_segmentation(),
         context.upgrades.finding(&context.vmm, &context.node),
         firmware(),
         state(&context.dirs.state),
         certificate(credentials),
         guests_unit(context),
     ]
+}
+
+/// Only a note, because guests work without the offload and a node cannot switch it on.
+fn udp_segmentation() -> Finding {
+    let message = match drover_vmm_api::tap::has_udp_segmentation(None) {
+        Ok(true) => "taps support UDP segmentation offload".to_owned(),
+        Ok(false) => "taps lack UDP segmentation offload (Linux 6.2), so guests that enable it \
+                      get no vhost-net and have a slower network"
+            .to_owned(),
+        Err(error) => format!("cannot probe UDP segmentation offload: {error}"),
+    };
+    Finding::new("udp-offload", message)
 }
 
 fn kvm() -> Finding {

@@ -122,13 +122,13 @@ impl Domain {
         let pid = self.vmm.pid().ok_or(Error::Ended("VMM connection"))?;
         blocking(move || {
             if spec.interfaces.len() > interfaces as usize {
-                let (bridge, is_multi_queue) = (&context.bridge, config.queue_pairs() > 1);
+                let (bridge, multi_queue) = (&context.bridge, config.multi_queue_taps());
                 net::ensure_taps(
                     &config.uid,
                     &spec.interfaces,
                     bridge,
                     &context.node,
-                    is_multi_queue,
+                    &multi_queue,
                 )?;
             }
             let failed = |source| Error::Process { action: "connect it to its successor", source };

@@ -222,8 +222,8 @@ impl Domain {
             if boots {
                 files::check_boot_files(&config, &context.node)?;
             }
-            let (bridge, is_multi_queue) = (&context.bridge, config.queue_pairs() > 1);
-            net::ensure_taps(&uid, &spec.interfaces, bridge, &context.node, is_multi_queue)?;
+            let (bridge, multi_queue) = (&context.bridge, config.multi_queue_taps());
+            net::ensure_taps(&uid, &spec.interfaces, bridge, &context.node, &multi_queue)?;
             // The previous VMM's results are in the record; do not mistake them for the next one's.
             remove_dir(&files.out)?;
             drover_storage::create_dir(&files.out)?;

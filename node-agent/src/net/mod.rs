@@ -103,18 +103,20 @@ fn addresses(is_wanted: impl Fn(&str) -> bool) -> Vec<IpAddr> {
 }
 
 /// Creates a domain's taps and attaches them to their bridges. Idempotent. `node` is used in error
-/// messages. Returns the tap names in interface order.
+/// messages, and `multi_queue` marks the taps that have several queues. Returns the tap names in
+/// interface order.
 pub fn ensure_taps(
     uid: &str,
     interfaces: &[NetworkInterface],
     default_bridge: &str,
     node: &str,
-    is_multi_queue: bool,
+    multi_queue: &[bool],
 ) -> Result<Vec<String>, Error> {
     let mut names = Vec::with_capacity(interfaces.len());
     for (index, interface) in interfaces.iter().enumerate() {
         let name = tap_name(uid, index);
         names.push(name.clone());
+        let is_multi_queue = multi_queue.get(index) == Some(&true);
         if interface.is_removed() {
             ensure_tap(&name, uid, None, &interface.mac, is_multi_queue)?;
             continue;

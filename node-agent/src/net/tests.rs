@@ -61,7 +61,7 @@ fn taps_are_created_and_removed_with_their_domain() {
         ensure_bridge("br0").unwrap();
         ioctl::set_mtu("br0", 1400).unwrap();
         let two = [interface(""), interface("br0")];
-        let names = ensure_taps(UID, &two, "br0", "host1", false).unwrap();
+        let names = ensure_taps(UID, &two, "br0", "host1", &[]).unwrap();
         assert_eq!(names, ["dv4d8e0f0e-0", "dv4d8e0f0e-1"]);
         assert_eq!(bridge_mtus(), [("br0".to_owned(), 1400)].into());
         for name in &names {
@@ -73,18 +73,17 @@ fn taps_are_created_and_removed_with_their_domain() {
 
         // As the VMM opens it: by name, with the same flags.
         let tun = open_tap(&names[0]);
-        assert_eq!(ensure_taps(UID, &two, "br0", "host1", false).unwrap(), names);
+        assert_eq!(ensure_taps(UID, &two, "br0", "host1", &[]).unwrap(), names);
         assert!(remove_taps(UID).is_err(), "a tap that is open is not removed");
         drop(tun);
 
-        let err =
-            ensure_taps(SAME_PREFIX, &two[..1], "br0", "host1", false).unwrap_err().to_string();
+        let err = ensure_taps(SAME_PREFIX, &two[..1], "br0", "host1", &[]).unwrap_err().to_string();
         assert!(err.contains(UID), "{err}");
         remove_taps(SAME_PREFIX).unwrap();
         assert!(exists(&names[0]), "another domain's taps are left alone");
 
         let err =
-            ensure_taps(UID, &[interface("br7")], "br0", "host1", false).unwrap_err().to_string();
+            ensure_taps(UID, &[interface("br7")], "br0", "host1", &[]).unwrap_err().to_string();
         assert_eq!(err, "interfaces[0].bridge: br7: no such bridge on node host1");
 
         assert!(remove_leftover_taps(&[UID.to_owned()]).unwrap().is_empty());
@@ -98,7 +97,7 @@ fn taps_are_created_and_removed_with_their_domain() {
         assert!(!exists(&names[0]) && !exists(&names[1]));
         remove_taps(UID).unwrap();
 
-        ensure_taps(UID, &two[..1], "br0", "host1", false).unwrap();
+        ensure_taps(UID, &two[..1], "br0", "host1", &[]).unwrap();
         assert_eq!(remove_leftover_taps(&[]).unwrap(), ["dv4d8e0f0e-0"]);
         assert!(exists("br0") && exists("lo"));
 

@@ -68,6 +68,16 @@ fn root_disk(path: &str) -> BootDiskConfig {
     BootDiskConfig { path: path.into(), own_root: false }
 }
 
+#[test]
+fn the_tap_of_an_e1000_has_one_queue() {
+    let mut config = DomainConfig { machine_version: 7, vcpus: 2, ..good() };
+    let (mac, tap) = ("52:54:00:00:00:09".into(), "tap9".into());
+    let model = InterfaceModel::E1000;
+    config.interfaces.push(InterfaceConfig { mac, tap, model, ..config.interfaces[0].clone() });
+    config.validate().unwrap();
+    assert_eq!(config.multi_queue_taps(), [true, false]);
+}
+
 /// The error for a bad value names its field, and no other field.
 #[test]
 fn errors_name_the_field() {
@@ -107,6 +117,13 @@ fn errors_name_the_field() {
         ("initramfs", |c| c.initramfs = Some("".into())),
         ("command_line", |c| c.command_line = "x".repeat(2048)),
         ("command_line", |c| c.command_line = "a\nb".into()),
+        ("interfaces[0].model", |c| {
+            (c.machine_version, c.interfaces[0].model) = (6, InterfaceModel::E1000);
+        }),
+        ("interfaces[0].model", |c| {
+            (c.machine_version, c.interfaces[0].model) = (7, InterfaceModel::E1000);
+            (c.xen, c.hyper_v) = (true, false);
+        }),
         ("interfaces", |c| c.interfaces = vec![c.interfaces[0].clone(); 5]),
         ("interfaces[0].mac", |c| c.interfaces[0].mac = "01:00:00:00:00:00".into()),
         ("interfaces[0].mac", |c| c.interfaces[0].mac = "52:54:00:12:34".into()),

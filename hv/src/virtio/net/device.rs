@@ -1,11 +1,8 @@
-//! The device: features and configuration, frames in both directions, the driver's commands, and
-//! announcements after a migration.
+//! The device: features and configuration, frames in both directions, and the driver's commands.
 
 use std::collections::VecDeque;
 use std::io;
-use std::net::IpAddr;
 use std::os::fd::RawFd;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_types::MacAddress;
@@ -26,11 +23,11 @@ use virtio_bindings::virtio_net::{
 use virtio_queue::QueueT;
 use vm_memory::{Bytes, GuestAddress};
 
-use super::announce;
-use super::tap::{Backend, Offloads};
-use super::{NetCounters, Vhost};
-use crate::log_limit::limited;
+use super::Vhost;
 use crate::memory::GuestMemory;
+use crate::net::HostLink;
+use crate::net::frame::{FRAME_BYTES_MAX, HEADER_BYTES};
+use crate::net::tap::Offloads;
 use crate::pci::ClassCode;
 use crate::state::{Decoder, Encoder, StateError, kind};
 use crate::virtio::buffers::{gather, mark_written};
@@ -38,18 +35,10 @@ use crate::virtio::{
     DeviceKind, Event, GuestQueue, Interrupt, Segment, Turn, TurnEnd, Violation, VirtioDevice,
 };
 
-/// The header before each frame: `virtio_net_hdr_v1`.
-pub(super) const HEADER_BYTES: usize = 12;
 /// A legacy driver without mergeable buffers has no buffer count in its header.
 const SHORT_HEADER_BYTES: usize = 10;
-/// Longest frame of a tap: 64 KiB with an Ethernet and a VLAN header.
-const FRAME_BYTES_MAX: usize = 65536 + 18;
-/// Length of an Ethernet header.
-const FRAME_BYTES_MIN: usize = 14;
 /// Maximum frames per turn in each direction.
 const TURN_FRAMES_MAX: usize = 64;
-/// Maximum number of stale frames that are dropped when a guest arrives by migration.
-const DISCARD_FRAMES_MAX: usize = 4096;
 /// Maximum number of buffers of one system call (the kernel's UIO_MAXIOV).
 const BUFFERS_MAX: usize = 1024;
 
@@ -105,42 +94,28 @@ const MULTI_QUEUE_FEATURES: u64 = 1 << VIRTIO_NET_F_MQ
 
 /// A virtio network device.
 pub struct Net {
-    backend: Box<dyn Backend>,
+    link: HostLink,
     mac: MacAddress,
     initial_mac: MacAddress,
     mtu: Option<u16>,
-    addresses: Vec<IpAddr>,
     /// A receive and a transmit queue for each pair, then the control queue.
     queue_sizes: Vec<u16>,
     is_multi_queue: bool,
     /// The number of pairs that the driver uses.
     active_pairs: u16,
     vhost: Option<Vhost>,
-    /// Checked again for each frame, because the process may be stopped during a turn.
-    lease: Lease,
     features: u64,
     /// The bits of `features` without the receive offloads that the driver has switched off.
     offloads: u64,
-    /// The length of the header before each frame, both in the tap and in the guest's buffers.
-    header_bytes: usize,
     status: u16,
     /// Whether the receive queue had buffers for the next frame when it was last checked.
     has_buffers: bool,
     /// The frame in `bounce`, until the guest has enough buffers for it.
     waiting: Option<WaitingFrame>,
-    /// Reading the tap has failed. It is not read again.
-    tap_failed: bool,
-    announcement: Option<Announcement>,
-    /// The network already sends the guest's frames to this tap, though the guest does not run here
-    /// yet: they must not be dropped.
-    traffic_redirected: bool,
-    /// The previous VMM process still serves the guest through this tap.
-    is_inherited: bool,
     is_disconnected: bool,
     segments: Vec<Segment>,
     buffers: Buffers,
     bounce: Vec<u8>,
-    counters: Arc<NetCounters>,
 }
 
 /// `iovec`s into guest memory for one system call. Kept between calls only to reuse the allocation.
@@ -172,11 +147,6 @@ struct WaitingFrame {
     since: Instant,
 }
 
-struct Announcement {
-    start: Instant,
-    round: usize,
-}
-
 impl TakenChains {
     /// Whether the driver still has free descriptors with which to add buffers for the same frame.
     fn can_grow(&self, mergeable: bool, queue_size: u16) -> bool {
@@ -192,35 +162,26 @@ impl std::fmt::Debug for Net {
 }
 
 impl Net {
-    /// A device with this address, whose frames go through `backend`. `addresses` are announced
-    /// after a migration.
-    pub fn new(backend: Box<dyn Backend>, mac: MacAddress, addresses: Vec<IpAddr>) -> Self {
+    /// A device with this address, whose frames go through `link`.
+    pub fn new(link: HostLink, mac: MacAddress) -> Self {
         Self {
-            backend,
+            link,
             mac,
             initial_mac: mac,
             mtu: None,
-            addresses,
             queue_sizes: vec![SMALL_QUEUE_SIZE, SMALL_QUEUE_SIZE, CONTROL_QUEUE_SIZE],
             is_multi_queue: false,
             active_pairs: 1,
             vhost: None,
-            lease: Lease::default(),
             features: 0,
             offloads: 0,
-            header_bytes: HEADER_BYTES,
-            is_inherited: false,
             is_disconnected: false,
             status: STATUS_LINK_UP,
             has_buffers: false,
             waiting: None,
-            tap_failed: false,
-            announcement: None,
-            traffic_redirected: false,
             segments: Vec::new(),
             buffers: Buffers::default(),
             bounce: Vec::new(),
-            counters: Arc::default(),
         }
     }
 
@@ -228,12 +189,6 @@ impl Net {
     #[must_use]
     pub fn with_mtu(self, mtu: Option<u16>) -> Self {
         Self { mtu, ..self }
-    }
-
-    /// Leaves the device's traffic out of the billed usage, if `is_unmetered`.
-    #[must_use]
-    pub fn with_unmetered_traffic(self, is_unmetered: bool) -> Self {
-        if is_unmetered { Self { counters: NetCounters::unmetered().into(), ..self } } else { self }
     }
 
     /// Makes this the multi-queue device of machine version 3, with this many queue pairs.
@@ -244,22 +199,20 @@ impl Net {
         Self { queue_sizes, is_multi_queue: true, ..self }
     }
 
+    /// Gives the receive queues the size that they have in a single-queue device, if `are_small`.
+    #[must_use]
+    pub fn with_small_receive_queues(mut self, are_small: bool) -> Self {
+        if are_small {
+            let pairs = self.queue_sizes.chunks_exact_mut(2);
+            pairs.for_each(|pair| pair[RECEIVE] = SMALL_QUEUE_SIZE);
+        }
+        self
+    }
+
     /// Delegates the data queues to the kernel whenever possible.
     #[must_use]
     pub fn with_vhost(self, vhost: Option<Vhost>) -> Self {
         Self { vhost, ..self }
-    }
-
-    /// Sends frames only while this lease is valid.
-    #[must_use]
-    pub fn with_lease(self, lease: Lease) -> Self {
-        Self { lease, ..self }
-    }
-
-    /// Makes a restore leave the tap's settings and frames alone, for an in-place upgrade.
-    #[must_use]
-    pub fn with_inherited_tap(self, is_inherited: bool) -> Self {
-        Self { is_inherited, ..self }
     }
 
     fn pairs(&self) -> u16 {
@@ -269,11 +222,6 @@ impl Net {
     /// A driver without multi-queue support finds the control queue after the first pair.
     fn control_queue(&self) -> usize {
         if self.has(VIRTIO_NET_F_MQ) { self.queue_sizes.len() - 1 } else { 2 }
-    }
-
-    /// The device's counters, which can be read at any time.
-    pub fn counters(&self) -> Arc<NetCounters> {
-        Arc::clone(&self.counters)
     }
 
     fn has(&self, feature: u32) -> bool {
@@ -296,11 +244,11 @@ impl Net {
             };
             let readable = self.segments.iter().filter(|segment| !segment.writable);
             let length: u64 = readable.map(|segment| u64::from(segment.len)).sum();
-            if length < self.header_bytes as u64 {
+            if length < self.link.header_bytes as u64 {
                 let what = "is shorter than a frame's header";
                 return Err(Violation::Shape { queue: index, head, what });
             }
-            self.send(memory, length);
+            self.send(memory);
             queue.complete(memory, head, 0)?;
         }
         queue.notify(memory, turn.interrupt)?;
@@ -308,25 +256,15 @@ impl Net {
     }
 
     /// Sends the frame whose buffers are in `segments`. Drops it when the tap refuses it.
-    fn send(&mut self, memory: &GuestMemory, length: u64) {
-        let frame = length - self.header_bytes as u64;
-        let sendable = (FRAME_BYTES_MIN as u64..=FRAME_BYTES_MAX as u64).contains(&frame);
+    fn send(&mut self, memory: &GuestMemory) {
         self.buffers.0.clear();
-        let readable = self.segments.iter().filter(|segment| !segment.writable);
-        let mut gathered = true;
-        for segment in readable {
-            gathered &= gather(memory, *segment, &mut self.buffers.0);
-        }
-        gathered &= self.buffers.0.len() <= BUFFERS_MAX;
-        let sendable = sendable && !self.lease.is_expired();
-        // SAFETY: `gather` made the buffers from slices of guest memory, which stays mapped. The
-        // guest may change them during the call, as any process may with memory that it shares.
-        if sendable && gathered && unsafe { self.backend.write(&self.buffers.0) }.is_ok() {
-            self.counters.count_sent(frame);
+        let mut readable = self.segments.iter().filter(|segment| !segment.writable);
+        let gathered = readable.all(|segment| gather(memory, *segment, &mut self.buffers.0));
+        if gathered && self.buffers.0.len() <= BUFFERS_MAX {
+            // SAFETY: `gather` made the buffers from slices of guest memory, which stays mapped.
+            unsafe { self.link.send(&self.buffers.0) };
         } else {
-            // The kernel refused the header, the tap's queue is full, or the link is down. As on
-            // any network, the frame is lost.
-            self.counters.count_dropped();
+            self.link.counters.count_dropped();
         }
     }
 
@@ -370,7 +308,7 @@ impl Net {
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => {
-                    self.stop_reading(&error);
+                    self.link.stop_reading(&error, self.mac);
                     return Ok(TurnEnd::Idle);
                 }
             }
@@ -391,7 +329,7 @@ impl Net {
             let Some(head) = turn.queues[RECEIVE].pop(turn.memory, &mut segments)? else { break };
             segments.retain(|segment| segment.writable);
             let bytes: u64 = segments.iter().map(|segment| u64::from(segment.len)).sum();
-            if bytes < self.header_bytes as u64 {
+            if bytes < self.link.header_bytes as u64 {
                 let what = "is too short for a frame header";
                 return Err(Violation::Shape { queue: RECEIVE, head, what });
             }
@@ -417,7 +355,7 @@ impl Net {
                 if gathered {
                     // SAFETY: `gather` made the buffers from slices of guest memory, which stays
                     // mapped; nothing here holds a reference into it.
-                    let length = unsafe { self.backend.read(&self.buffers.0) }?;
+                    let length = unsafe { self.link.backend.read(&self.buffers.0) }?;
                     mark_written(memory, segments(), length);
                     return Ok(Some(length));
                 }
@@ -433,16 +371,13 @@ impl Net {
 
     fn read_into_bounce(&mut self) -> io::Result<usize> {
         self.bounce.resize(PACKET_BYTES_MAX, 0);
-        let buffer =
-            libc::iovec { iov_base: self.bounce.as_mut_ptr().cast(), iov_len: self.bounce.len() };
-        // SAFETY: the buffer is `bounce`, which nothing else touches during the call.
-        unsafe { self.backend.read(&[buffer]) }
+        self.link.backend.read_bytes(&mut self.bounce)
     }
 
     /// Drops the frame that waits for buffers, if there is one, so that the next can be received.
     fn drop_waiting_frame(&mut self) {
         if self.waiting.take().is_some() {
-            self.counters.count_dropped();
+            self.link.counters.count_dropped();
             self.has_buffers = true;
         }
     }
@@ -466,7 +401,7 @@ impl Net {
             used += 1;
         }
         let count = (used as u16).to_le_bytes();
-        if let (Some(first), HEADER_BYTES) = (taken.chains.front(), self.header_bytes) {
+        if let (Some(first), HEADER_BYTES) = (taken.chains.front(), self.link.header_bytes) {
             copy_at(turn.memory, &first.segments, BUFFER_COUNT_OFFSET, &count);
         }
         let mut left = length;
@@ -477,8 +412,8 @@ impl Net {
             (chain.head, written as u32)
         });
         complete_together(&mut turn.queues[RECEIVE], turn.memory, chains)?;
-        let frame = length.saturating_sub(self.header_bytes) as u64;
-        self.counters.add_received(frame);
+        let frame = length.saturating_sub(self.link.header_bytes) as u64;
+        self.link.counters.add_received(frame);
         Ok(())
     }
 
@@ -545,7 +480,7 @@ impl Net {
                 if self.has(VIRTIO_NET_F_CTRL_GUEST_OFFLOADS) && argument & !self.features == 0 =>
             {
                 if std::mem::replace(&mut self.offloads, argument) != argument {
-                    self.apply_offloads();
+                    self.link.configure(self.tap_offloads());
                 }
                 true
             }
@@ -557,40 +492,6 @@ impl Net {
         }
     }
 
-    /// When the next round of announcements is due.
-    fn announcement_due(&self) -> Option<Instant> {
-        let announcement = self.announcement.as_ref()?;
-        Some(announcement.start + *announce::SCHEDULE.get(announcement.round)?)
-    }
-
-    /// Sends one round of announcements and schedules the next.
-    fn announce_round(&mut self, turn: &Turn<'_>) {
-        let Some(announcement) = &mut self.announcement else { return };
-        announcement.round += 1;
-        if announcement.round >= announce::SCHEDULE.len() {
-            self.announcement = None;
-        }
-        self.send_announcement();
-        if self.has(VIRTIO_NET_F_GUEST_ANNOUNCE) && self.status & STATUS_ANNOUNCE != 0 {
-            turn.interrupt.raise_config();
-        }
-    }
-
-    fn send_announcement(&mut self) {
-        for frame in announce::frames(self.mac, &self.addresses) {
-            if self.lease.is_expired() {
-                return;
-            }
-            let mut bytes = vec![0; self.header_bytes];
-            bytes.extend_from_slice(&frame);
-            let buffer = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() };
-            // SAFETY: the buffer is `bytes`, which lives until the end of this iteration.
-            if let Err(error) = unsafe { self.backend.write(&[buffer]) } {
-                tracing::warn!(%error, mac = %self.mac, "cannot announce the guest's addresses");
-            }
-        }
-    }
-
     /// The guest has acknowledged that it announced its addresses.
     fn announcement_acknowledged(&mut self) {
         self.status &= !STATUS_ANNOUNCE;
@@ -599,7 +500,7 @@ impl Net {
     fn accept(&mut self, features: u64) {
         (self.features, self.offloads) = (features, features);
         let has_count = self.has(VIRTIO_F_VERSION_1) || self.has(VIRTIO_NET_F_MRG_RXBUF);
-        self.header_bytes = if has_count { HEADER_BYTES } else { SHORT_HEADER_BYTES };
+        self.link.header_bytes = if has_count { HEADER_BYTES } else { SHORT_HEADER_BYTES };
     }
 
     /// Reports the link as down, because the interface was removed from the domain.
@@ -608,39 +509,20 @@ impl Net {
         interrupt.raise_config();
     }
 
-    fn apply_offloads(&mut self) {
+    fn tap_offloads(&self) -> Offloads {
         let has = |feature: u32| self.offloads & 1 << feature != 0;
-        let offloads = Offloads {
+        Offloads {
             checksum: has(VIRTIO_NET_F_GUEST_CSUM),
             tso4: has(VIRTIO_NET_F_GUEST_TSO4),
             tso6: has(VIRTIO_NET_F_GUEST_TSO6),
             ecn: has(VIRTIO_NET_F_GUEST_ECN),
             uso: has(VIRTIO_NET_F_GUEST_USO4) && has(VIRTIO_NET_F_GUEST_USO6),
-        };
-        if let Err(error) = self.backend.configure(offloads, self.header_bytes) {
-            limited!(warn, %error, ?offloads, "the tap device rejected the offload settings");
         }
     }
 
-    /// Stops reading the tap after an error.
-    fn stop_reading(&mut self, error: &io::Error) {
-        limited!(
-            error, %error, mac = %self.mac,
-            "reading the tap failed: the guest receives no more frames"
-        );
-        self.tap_failed = true;
-    }
-
-    /// Drops the frames that arrived before the guest migrated to this host.
-    fn drop_stale_frames(&mut self) {
-        let mut byte = [0u8; 64];
-        let buffer = libc::iovec { iov_base: byte.as_mut_ptr().cast(), iov_len: byte.len() };
-        for _ in 0..DISCARD_FRAMES_MAX {
-            // SAFETY: the buffer is `byte`; a tap truncates longer frames.
-            if unsafe { self.backend.read(&[buffer]) }.is_err() {
-                return;
-            }
-        }
+    /// Whether the driver may send frames that the tap would reject, so that the VMM must see each.
+    pub(super) fn segments_udp(&self) -> bool {
+        self.has(VIRTIO_NET_F_HOST_USO) && !self.link.has_udp_segmentation
     }
 }
 
@@ -684,7 +566,7 @@ impl VirtioDevice for Net {
     fn activate(&mut self, features: u64) {
         self.accept(features);
         self.has_buffers = true;
-        self.apply_offloads();
+        self.link.configure(self.tap_offloads());
     }
 
     fn reset(&mut self) {
@@ -695,7 +577,7 @@ impl VirtioDevice for Net {
         // The frame's header may use offloads that the next driver does not accept.
         self.drop_waiting_frame();
         self.has_buffers = false;
-        self.announcement = None;
+        self.link.stop_announcing();
     }
 
     fn run(&mut self, turn: &mut Turn<'_>, event: Event) -> Result<TurnEnd, Violation> {
@@ -718,12 +600,14 @@ impl VirtioDevice for Net {
                 Ok(TurnEnd::Idle)
             }
             Event::Timer => {
-                let passed = |due: Option<Instant>| due.is_some_and(|due| due <= turn.now);
-                if passed(self.drop_deadline()) {
+                if self.drop_deadline().is_some_and(|due| due <= turn.now) {
                     self.drop_waiting_frame();
                 }
-                if passed(self.announcement_due()) {
-                    self.announce_round(turn);
+                if self.link.announce_if_due(self.mac, turn.now)
+                    && self.has(VIRTIO_NET_F_GUEST_ANNOUNCE)
+                    && self.status & STATUS_ANNOUNCE != 0
+                {
+                    turn.interrupt.raise_config();
                 }
                 self.vhost.iter_mut().for_each(|vhost| vhost.handle_timer(turn.now));
                 Ok(TurnEnd::Idle)
@@ -732,29 +616,31 @@ impl VirtioDevice for Net {
     }
 
     fn lease(&self) -> Lease {
-        self.lease.clone()
+        self.link.lease.clone()
     }
 
     fn backend_fd(&self) -> Option<RawFd> {
-        Some(self.backend.fd())
+        Some(self.link.backend.fd())
     }
 
     fn wants_backend_event(&self) -> bool {
-        self.has_buffers && !self.tap_failed && self.delegated() == 0
+        self.has_buffers && !self.link.has_failed && self.delegated() == 0
     }
 
     fn deadline(&self) -> Option<Instant> {
         let vhost = self.vhost.as_ref().and_then(Vhost::deadline);
-        [self.drop_deadline(), self.announcement_due(), vhost].into_iter().flatten().min()
+        [self.drop_deadline(), self.link.announcement_due(), vhost].into_iter().flatten().min()
     }
 
     fn delegate(&mut self, turn: &mut Turn<'_>) {
         // The kernel can only raise MSI-X vectors. The tap's statistics would count announcements
         // as the guest's traffic.
-        let is_ready =
-            !turn.interrupt.uses_pin() && self.waiting.is_none() && self.announcement.is_none();
+        let is_ready = !turn.interrupt.uses_pin()
+            && self.waiting.is_none()
+            && self.link.announcement_due().is_none()
+            && !self.segments_udp();
         if let Some(vhost) = self.vhost.as_mut().filter(|_| is_ready) {
-            vhost.start(turn, self.active_pairs.into(), self.features, &self.counters);
+            vhost.start(turn, self.active_pairs.into(), self.features, &self.link.counters);
         }
     }
 
@@ -771,23 +657,19 @@ impl VirtioDevice for Net {
     }
 
     fn reclaim(&mut self, turn: &mut Turn<'_>) {
-        self.vhost.iter_mut().for_each(|vhost| vhost.stop(turn, &self.counters));
+        self.vhost.iter_mut().for_each(|vhost| vhost.stop(turn, &self.link.counters));
         self.has_buffers = true;
     }
 
     fn redirect_traffic(&mut self) {
-        self.drop_stale_frames();
-        self.traffic_redirected = true;
-        self.send_announcement();
+        self.link.redirect_traffic(self.mac);
     }
 
     fn announce(&mut self, turn: &mut Turn<'_>) {
         if self.has(VIRTIO_NET_F_GUEST_ANNOUNCE) && self.has(VIRTIO_NET_F_CTRL_VQ) {
             self.status |= STATUS_ANNOUNCE;
         }
-        self.traffic_redirected = false;
-        // The worker sends the first round at once, so that the caller need not wait for the tap.
-        self.announcement = Some(Announcement { start: turn.now, round: 0 });
+        self.link.start_announcing(turn.now);
     }
 
     fn save(&self, out: &mut Encoder) {
@@ -815,11 +697,8 @@ impl VirtioDevice for Net {
             self.active_pairs = fields.u16("net active_pairs")?.clamp(1, self.pairs());
             self.offloads &= fields.u64("net offloads")?;
         }
-        if features.is_some() && !self.is_inherited {
-            self.apply_offloads();
-            if !self.traffic_redirected {
-                self.drop_stale_frames();
-            }
+        if features.is_some() {
+            self.link.restore(self.tap_offloads());
         }
         Ok(())
     }

@@ -3,27 +3,28 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
-use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixDatagram;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 
-use drover_types::MacAddress;
 use drover_vmm_api::lease::Lease;
 use proptest::prelude::*;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
 use virtio_bindings::virtio_net::{
     VIRTIO_NET_F_CTRL_VQ, VIRTIO_NET_F_GUEST_ANNOUNCE, VIRTIO_NET_F_GUEST_CSUM,
+    VIRTIO_NET_F_GUEST_USO4, VIRTIO_NET_F_GUEST_USO6, VIRTIO_NET_F_HOST_USO,
     VIRTIO_NET_F_MRG_RXBUF, VIRTIO_NET_F_STATUS,
 };
 use vm_memory::bitmap::Bitmap;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
 
-use super::device::HEADER_BYTES;
-use super::tap::{Backend, Offloads, vectored};
 use super::*;
 use crate::memory::{GuestMemory, PAGE_BYTES};
+use crate::net::frame::HEADER_BYTES;
+use crate::net::tap::Offloads;
+use crate::net::tests::{MAC, SocketLink, SocketTap, udp_request};
+use crate::net::{HostLink, NetCounters};
 use crate::pci::PciFunction;
 use crate::platform::ThreadedDevice;
 use crate::test_lease;
@@ -32,7 +33,6 @@ use crate::virtio::tests::{
 };
 use crate::virtio::{VirtioDevice, fuzz};
 
-const MAC: MacAddress = MacAddress::from_bytes([0x52, 0x54, 0, 1, 2, 3]);
 const MERGE: u64 = 1 << VIRTIO_NET_F_MRG_RXBUF;
 const ANNOUNCE: u64 =
     1 << VIRTIO_NET_F_CTRL_VQ | 1 << VIRTIO_NET_F_GUEST_ANNOUNCE | 1 << VIRTIO_NET_F_STATUS;
@@ -40,42 +40,15 @@ const RX: usize = 0;
 const TX: usize = 1;
 const CTRL: usize = 2;
 
-struct SocketTap {
-    socket: UnixDatagram,
-    offloads: Arc<Mutex<Offloads>>,
-}
-
-impl Backend for SocketTap {
-    fn fd(&self) -> RawFd {
-        self.socket.as_raw_fd()
-    }
-    unsafe fn read(&mut self, buffers: &[libc::iovec]) -> io::Result<usize> {
-        // SAFETY: the caller guarantees that the buffers are valid.
-        unsafe { vectored(libc::readv, self.fd(), buffers) }
-    }
-    unsafe fn write(&mut self, buffers: &[libc::iovec]) -> io::Result<usize> {
-        // SAFETY: the caller guarantees that the buffers are valid.
-        unsafe { vectored(libc::writev, self.fd(), buffers) }
-    }
-    fn configure(&mut self, offloads: Offloads, _: usize) -> io::Result<()> {
-        *self.offloads.lock().unwrap() = offloads;
-        Ok(())
-    }
-}
-
 /// A device whose frames go through this socket.
 pub(crate) fn socket_net(socket: UnixDatagram) -> Net {
-    socket.set_nonblocking(true).unwrap();
-    let tap = SocketTap { socket, offloads: Arc::default() };
-    Net::new(Box::new(tap), "52:54:00:00:00:01".parse().unwrap(), Vec::new())
+    let link = HostLink::new(SocketTap::new(socket), Vec::new());
+    Net::new(link, "52:54:00:00:00:01".parse().unwrap())
 }
 
 struct Bench {
     driver: TestDriver,
-    wire: UnixDatagram,
-    /// The device's end of the socket pair, for peeking at unread frames.
-    tap: UnixDatagram,
-    offloads: Arc<Mutex<Offloads>>,
+    network: SocketLink,
     counters: Arc<NetCounters>,
 }
 
@@ -90,26 +63,46 @@ fn unstarted(memory: GuestMemory) -> Bench {
 }
 
 fn unstarted_with(memory: GuestMemory, lease: Lease) -> Bench {
-    let (wire, socket) = UnixDatagram::pair().unwrap();
-    for end in [&wire, &socket] {
-        end.set_nonblocking(true).unwrap();
+    let (mut link, network) = SocketLink::pair();
+    link.lease = lease;
+    let counters = Arc::clone(&link.counters);
+    let driver = TestDriver::with_memory(Box::new(Net::new(link, MAC)), memory);
+    Bench { driver, network, counters }
+}
+
+/// A guest keeps its hardware on such a host, so the VMM has to see the frames that it sends.
+#[test]
+fn udp_segmentation_is_offered_and_served_on_a_tap_that_lacks_it() {
+    const RECEIVE_USO: u64 =
+        1 << VIRTIO_NET_F_GUEST_CSUM | 1 << VIRTIO_NET_F_GUEST_USO4 | 1 << VIRTIO_NET_F_GUEST_USO6;
+    for (is_supported, frames) in [(true, 1), (false, 3)] {
+        let (mut link, network) = SocketLink::pair();
+        link.has_udp_segmentation = is_supported;
+        let mut driver = TestDriver::new(Box::new(Net::new(link, MAC).with_queue_pairs(1)));
+        let mut needs_vmm = |features| {
+            assert_eq!(driver.start(VERSION_1 | features), 15);
+            driver.device.with(|net: &mut Net, _| net.segments_udp()).unwrap()
+        };
+        assert!(!needs_vmm(RECEIVE_USO));
+        assert_eq!(needs_vmm(RECEIVE_USO | 1 << VIRTIO_NET_F_HOST_USO), !is_supported);
+        let expected = Offloads { checksum: true, uso: is_supported, ..Offloads::default() };
+        assert_eq!(*network.tap.offloads.lock(), Some(expected));
+
+        let request = udp_request(true, 3000, 1000).1;
+        driver.memory.write_slice(&request, GuestAddress(BUFFERS)).unwrap();
+        driver.descriptor(TX, 0, (BUFFERS, request.len() as u32, 0, 0));
+        driver.offer(TX, 0);
+        driver.kick(TX);
+        driver.wait_used(TX);
+        assert_eq!(std::iter::from_fn(|| network.take()).count(), frames);
     }
-    wire.set_write_timeout(None).unwrap();
-    let (offloads, tap) = (Arc::default(), socket.try_clone().unwrap());
-    let backend = SocketTap { socket, offloads: Arc::clone(&offloads) };
-    let addresses = vec!["10.78.0.11".parse().unwrap(), "fd00::1".parse().unwrap()];
-    let net = Net::new(Box::new(backend), MAC, addresses).with_lease(lease);
-    let counters = net.counters();
-    let driver = TestDriver::with_memory(Box::new(net), memory);
-    Bench { driver, wire, tap, offloads, counters }
 }
 
 #[test]
 fn the_last_queue_controls_a_multi_queue_device_and_every_pair_transmits() {
     const MULTI_QUEUE: u64 = 1 << 22;
-    let (wire, socket) = UnixDatagram::pair().unwrap();
-    let backend = SocketTap { socket, offloads: Arc::default() };
-    let net = Net::new(Box::new(backend), MAC, Vec::new()).with_queue_pairs(2);
+    let (link, network) = SocketLink::pair();
+    let net = Net::new(link, MAC).with_queue_pairs(2);
     let memory = crate::memory::create(MEMORY_BYTES).unwrap();
     let mut driver = TestDriver::with_memory(Box::new(net), memory.clone());
     assert_eq!(driver.start(VERSION_1 | ANNOUNCE | MULTI_QUEUE), 15);
@@ -124,15 +117,13 @@ fn the_last_queue_controls_a_multi_queue_device_and_every_pair_transmits() {
     };
     assert_eq!([0, 3, 2].map(|pairs| submit(4, &[4, 0, pairs, 0])), [1, 1, 0]);
     submit(3, &frame(60, 1));
-    assert_eq!(recv(&wire, &mut [0; 100], RecvFlags::DONTWAIT).unwrap().0, HEADER_BYTES + 60);
+    assert_eq!(network.take().unwrap().len(), HEADER_BYTES + 60);
 }
 
 #[test]
 fn an_mtu_is_offered_only_if_it_is_configured() {
     let offer = |mtu| {
-        let backend =
-            SocketTap { socket: UnixDatagram::unbound().unwrap(), offloads: Arc::default() };
-        let net = Net::new(Box::new(backend), MAC, Vec::new()).with_mtu(mtu);
+        let net = Net::new(SocketLink::pair().0, MAC).with_mtu(mtu);
         (net.features() >> 3 & 1, net.config()[8..].to_vec())
     };
     assert_eq!([offer(None), offer(Some(1450))], [(0, vec![]), (1, vec![1, 0, 0xaa, 5])]);
@@ -180,9 +171,10 @@ impl Bench {
 
     /// Sends a frame to the guest, and waits until the device has taken it from the tap.
     fn send_and_wait(&self, frame: &[u8]) {
-        self.wire.send(frame).unwrap();
+        self.network.wire.send(frame).unwrap();
         wait_until("an empty tap", || {
-            recv(&self.tap, &mut [0; 1], RecvFlags::PEEK).is_err_and(|error| error == Errno::AGAIN)
+            recv(&self.network.tap.socket, &mut [0; 1], RecvFlags::PEEK)
+                .is_err_and(|error| error == Errno::AGAIN)
         });
     }
 
@@ -190,17 +182,6 @@ impl Bench {
     fn reads_tap(&self) -> bool {
         let read = self.driver.device.with(|net: &mut Net, _| net.wants_backend_event());
         read.unwrap()
-    }
-
-    fn sent(&self) -> Vec<u8> {
-        let mut bytes = vec![0; 70_000];
-        let mut length = 0;
-        wait_until("a frame on the wire", || {
-            length = self.wire.recv(&mut bytes).unwrap_or(0);
-            length > 0
-        });
-        bytes.truncate(length);
-        bytes
     }
 
     /// The index in the receive queue's used ring, as the driver reads it.
@@ -242,7 +223,7 @@ fn frames_are_transmitted_unchanged() {
     bench.driver.descriptor(TX, 2, (BUFFERS + 505, 507, 0, 0));
     bench.driver.offer(TX, 0);
     bench.driver.kick(TX);
-    assert_eq!(bench.sent(), bytes);
+    assert_eq!(bench.network.sent(), bytes);
     assert_eq!(bench.driver.wait_used(TX), (0, 0));
     assert_eq!(bench.counters.tx_bytes.load(Ordering::SeqCst), 1000);
 }
@@ -253,7 +234,7 @@ fn received_frames_span_mergeable_buffers() {
     bench.post(60, 1536);
     for (length, buffers) in [(60, 1), (1524, 1), (1525, 2), (64_000, 42)] {
         let sent = frame(length, length as u8);
-        bench.wire.send(&sent).unwrap();
+        bench.network.wire.send(&sent).unwrap();
         let (received, count) = bench.received();
         assert_eq!(count, buffers, "{length}");
         assert_eq!(received[HEADER_BYTES..], sent[HEADER_BYTES..], "{length}");
@@ -266,8 +247,8 @@ fn received_frames_span_mergeable_buffers() {
 fn without_merging_each_frame_has_one_buffer_or_is_dropped() {
     let mut bench = bench(0);
     bench.post(4, 1600);
-    bench.wire.send(&frame(3000, 1)).unwrap();
-    bench.wire.send(&frame(100, 2)).unwrap();
+    bench.network.wire.send(&frame(3000, 1)).unwrap();
+    bench.network.wire.send(&frame(100, 2)).unwrap();
     let (received, count) = bench.received();
     assert_eq!(
         (received, count),
@@ -287,7 +268,7 @@ fn without_merging_each_frame_has_one_buffer_or_is_dropped() {
 #[test]
 fn frames_wait_for_buffers() {
     let mut bench = bench(MERGE);
-    bench.wire.send(&frame(80, 3)).unwrap();
+    bench.network.wire.send(&frame(80, 3)).unwrap();
     bench.post(50, 2048);
     assert_eq!(bench.received().0[HEADER_BYTES..], frame(80, 3)[HEADER_BYTES..]);
 }
@@ -300,7 +281,7 @@ fn the_buffers_of_a_frame_become_used_together() {
     for _ in 0..3000 {
         bench.post(BUFFERS_USED, 1536);
         let before = bench.used_index();
-        bench.wire.send(&frame(65_000, 1)).unwrap();
+        bench.network.wire.send(&frame(65_000, 1)).unwrap();
         let mut used = 0;
         wait_until("a used buffer", || {
             // Spin, to catch a state that lasts less than a microsecond.
@@ -325,7 +306,7 @@ fn a_frame_over_several_buffers_raises_an_interrupt() {
         let (at, seen) = (bench.driver.rings(RX)[1] + 4 + 2 * 256, bench.used_index());
         bench.driver.memory.write_obj(seen, GuestAddress(at)).unwrap();
         bench.driver.interrupts(RX);
-        bench.wire.send(&frame(length, 1)).unwrap();
+        bench.network.wire.send(&frame(length, 1)).unwrap();
         wait_until("an interrupt", || bench.driver.interrupts(RX) > 0);
         bench.received();
     }
@@ -341,7 +322,7 @@ fn a_frame_waits_until_its_buffers_suffice() {
         let (long, short) = (frame(4000, 5), frame(100, 6));
         bench.send_and_wait(&long);
         wait_until("a device that ignores the tap", || !bench.reads_tap());
-        bench.wire.send(&short).unwrap();
+        bench.network.wire.send(&short).unwrap();
         bench.driver.device.pause().unwrap();
         bench.driver.device.resume();
         bench.post_more(2..4, 1536);
@@ -361,8 +342,8 @@ fn oversized_frame_does_not_block_later_frames() {
     for (buffers, bytes) in [(256, 200), (2, 1536)] {
         let mut bench = bench(MERGE);
         bench.post(buffers, bytes);
-        bench.wire.send(&long).unwrap();
-        bench.wire.send(&short).unwrap();
+        bench.network.wire.send(&long).unwrap();
+        bench.network.wire.send(&short).unwrap();
         assert_eq!(bench.received().0[HEADER_BYTES..], short[HEADER_BYTES..]);
         assert_eq!(bench.dropped(), 1);
     }
@@ -375,7 +356,7 @@ fn a_waiting_frame_does_not_outlive_a_reset() {
     bench.post(1, 1536);
     bench.send_and_wait(&frame(4000, 5));
     assert_eq!(bench.driver.start(VERSION_1 | MERGE), 15);
-    bench.wire.send(&frame(100, 6)).unwrap();
+    bench.network.wire.send(&frame(100, 6)).unwrap();
     bench.post(60, 1536);
     assert_eq!(bench.received().0[HEADER_BYTES..], frame(100, 6)[HEADER_BYTES..]);
     assert_eq!(bench.dropped(), 1);
@@ -388,12 +369,12 @@ fn pages_with_received_frames_are_dirty() {
     let mut bench = bench(MERGE);
     bench.post(60, 2048);
     // The worker has read the buffers when this frame has arrived.
-    bench.wire.send(&frame(60, 0)).unwrap();
+    bench.network.wire.send(&frame(60, 0)).unwrap();
     bench.received();
     let memory = bench.driver.memory.clone();
     let region = memory.iter().next().unwrap();
     std::ops::Deref::deref(region).bitmap().reset();
-    bench.wire.send(&frame(5000, 4)).unwrap();
+    bench.network.wire.send(&frame(5000, 4)).unwrap();
     bench.received();
     let dirty = |buffer: u64| {
         let offset = BUFFERS + buffer * 0x1000;
@@ -408,7 +389,7 @@ fn pages_with_received_frames_are_dirty() {
 fn offloads_follow_what_was_negotiated() {
     let bench = bench(1 << VIRTIO_NET_F_GUEST_CSUM);
     let expected = Offloads { checksum: true, ..Offloads::default() };
-    assert_eq!(*bench.offloads.lock().unwrap(), expected);
+    assert_eq!(*bench.network.tap.offloads.lock(), Some(expected));
 }
 
 #[test]
@@ -431,7 +412,7 @@ fn addresses_are_announced_after_a_migration() {
     bench.driver.device.announce();
     let mut kinds = BTreeSet::new();
     for _ in 0..6 {
-        let frame = bench.sent();
+        let frame = bench.network.sent();
         assert_eq!(frame[..HEADER_BYTES], [0; HEADER_BYTES]);
         assert_eq!(frame[HEADER_BYTES + 6..HEADER_BYTES + 12], MAC.bytes());
         kinds.insert([frame[HEADER_BYTES + 12], frame[HEADER_BYTES + 13]]);
@@ -454,13 +435,13 @@ fn stale_frames_are_dropped_on_restore() {
     moved.driver.next = bench.driver.next.clone();
     moved.driver.seen = bench.driver.seen.clone();
     moved.driver.device.pause().unwrap();
-    moved.wire.send(&frame(60, 1)).unwrap();
+    moved.network.wire.send(&frame(60, 1)).unwrap();
     moved.driver.device.restore(1, &state).unwrap();
     assert_eq!(moved.driver.state(), state);
     assert_eq!(moved.config()[..6], [0x52, 0x54, 0, 9, 9, 9]);
     moved.driver.device.resume();
     // The frame from before the restore was dropped; the next one is received.
-    moved.wire.send(&frame(61, 2)).unwrap();
+    moved.network.wire.send(&frame(61, 2)).unwrap();
     moved.post(60, 2048);
     assert_eq!(moved.received().0.len(), HEADER_BYTES + 61);
 }
@@ -477,13 +458,13 @@ fn redirected_frames_wait_for_the_guest() {
     moved.driver.next = bench.driver.next;
     moved.driver.seen = bench.driver.seen;
     moved.driver.device.pause().unwrap();
-    moved.wire.send(&frame(60, 1)).unwrap();
+    moved.network.wire.send(&frame(60, 1)).unwrap();
     moved.driver.device.redirect_traffic();
     for _ in 0..3 {
-        let announced = moved.sent();
+        let announced = moved.network.sent();
         assert_eq!(announced[HEADER_BYTES + 6..HEADER_BYTES + 12], MAC.bytes());
     }
-    moved.wire.send(&frame(61, 2)).unwrap();
+    moved.network.wire.send(&frame(61, 2)).unwrap();
     moved.driver.device.restore(1, &state).unwrap();
     moved.driver.device.resume();
     moved.driver.device.announce();
@@ -506,19 +487,12 @@ fn frames_and_announcements_wait_for_the_lease() {
     bench.driver.device.resume();
     bench.driver.device.announce();
     std::thread::sleep(test_lease::OBSERVATION);
-    assert_eq!(bench.wire.recv(&mut [0]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+    assert_eq!(bench.network.wire.recv(&mut [0]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
 
     file.set_deadline(test_lease::distant());
-    let sent: Vec<_> = (0..4).map(|_| bench.sent()).collect();
+    let sent: Vec<_> = (0..4).map(|_| bench.network.sent()).collect();
     assert!(sent.iter().any(|sent| sent[HEADER_BYTES + 6..HEADER_BYTES + 12] == MAC.bytes()));
-    wait_until("the guest's frame", || sent.contains(&bytes) || bench.sent() == bytes);
-}
-
-#[test]
-fn a_tap_must_exist() {
-    let error = Tap::open("no-such-tap0", 1).unwrap_err().to_string();
-    assert!(error.starts_with("tap: no-such-tap0: no such network interface"), "{error}");
-    assert!(Tap::open("", 1).is_err() && Tap::open("../lo", 1).is_err());
+    wait_until("the guest's frame", || sent.contains(&bytes) || bench.network.sent() == bytes);
 }
 
 proptest! {
@@ -541,19 +515,19 @@ proptest! {
             bench.driver.offer(i / 8, head);
         }
         for length in [60, 1500, 60_000] {
-            let _ = bench.wire.send(&frame(length, 1));
+            let _ = bench.network.wire.send(&frame(length, 1));
         }
         for queue in [RX, TX, CTRL] {
             bench.driver.kick(queue);
         }
         // The worker still runs: it handles a reset, and frames afterwards.
         prop_assert_eq!(bench.driver.start(VERSION_1 | MERGE), 15);
-        while bench.wire.recv(&mut [0; 10]).is_ok() {}
+        while bench.network.wire.recv(&mut [0; 10]).is_ok() {}
         bench.post(60, 2048);
         let mark = frame(333, 9);
         let mut tries = 0;
         loop {
-            let _ = bench.wire.send(&mark);
+            let _ = bench.network.wire.send(&mark);
             let (received, _) = bench.received();
             if received[HEADER_BYTES..] == mark[HEADER_BYTES..] {
                 break;
@@ -567,8 +541,8 @@ proptest! {
 #[test]
 fn fuzz_virtio_net() {
     let make = |memory| -> (TestDriver, fuzz::Host) {
-        let Bench { driver, wire, .. } = unstarted(memory);
-        (driver, Box::new(move |frame| drop(wire.send(frame))))
+        let Bench { driver, network, .. } = unstarted(memory);
+        (driver, Box::new(move |frame| drop(network.wire.send(frame))))
     };
     // Acknowledge an announcement, set the MAC address, and set the offloads.
     let commands = [vec![3, 0], [&[1, 1][..], &MAC.bytes()].concat(), [[5, 0], [0; 2]].concat()];

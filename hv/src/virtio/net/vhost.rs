@@ -20,10 +20,10 @@ use virtio_bindings::virtio_ring::{VIRTIO_RING_F_EVENT_IDX, VIRTIO_RING_F_INDIRE
 use virtio_queue::QueueT;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 
-use super::{NetCounters, Tap, TapStatistics};
 use crate::bitmap::{WORD_BITS, set_bits};
 use crate::log_limit::limited;
 use crate::memory::{GuestMemory, PAGE_BYTES, mark_written};
+use crate::net::{NetCounters, Tap, TapStatistics};
 use crate::virtio::{GuestQueue, Turn};
 
 const SET_FEATURES: libc::Ioctl = 0x4008_af00;

@@ -307,7 +307,7 @@ fn a_tap_is_served_after_a_flood_a_replacement_and_during_isolation() {
                 let guards = [(UID.to_owned(), DomainFirewall::isolated())].into();
                 Firewalls::new("br0", &[], true).apply(&guards).await.unwrap();
             }
-            let mut tap = open_tap(&ensure_taps(UID, &[nic()], "br0", "host1", false).unwrap()[0]);
+            let mut tap = open_tap(&ensure_taps(UID, &[nic()], "br0", "host1", &[]).unwrap()[0]);
             rustix::io::ioctl_fionbio(&tap, true).unwrap();
             exchange(&mut tap, &discover).await;
             let before = ANSWERED.load(Ordering::Relaxed);

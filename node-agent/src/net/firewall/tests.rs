@@ -154,7 +154,7 @@ impl Net {
         ensure_bridge("br0").unwrap();
         for (uid, mac) in [(A, "52:54:00:00:00:0a"), (B, "52:54:00:00:00:0b")] {
             let interface = NetworkInterface { mac: mac.into(), ..NetworkInterface::default() };
-            ensure_taps(uid, &[interface], "br0", "host1", false).unwrap();
+            ensure_taps(uid, &[interface], "br0", "host1", &[]).unwrap();
         }
         let ports = [parse_allowed_port("udp/67").unwrap()];
         let mut firewalls = Firewalls::new("br0", &ports, true);

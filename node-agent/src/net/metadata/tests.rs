@@ -266,7 +266,7 @@ impl Node {
 
     fn tap(uid: &str, nic: &NetworkInterface) -> File {
         open_nonblocking(
-            &ensure_taps(uid, std::slice::from_ref(nic), "br0", "host1", false).unwrap()[0],
+            &ensure_taps(uid, std::slice::from_ref(nic), "br0", "host1", &[]).unwrap()[0],
         )
     }
 

@@ -20,7 +20,7 @@ fn with_domain(test: fn(&TapMonitor, watch::Sender<DomainView>)) {
         ensure_bridge("br1").unwrap();
         let interfaces = ["", "br1"]
             .map(|bridge| NetworkInterface { bridge: bridge.into(), ..Default::default() });
-        ensure_taps(UID, &interfaces, "br0", "host1", false).unwrap();
+        ensure_taps(UID, &interfaces, "br0", "host1", &[]).unwrap();
         let _held_by_vmm = TAPS.map(open_tap);
         let spec = Some(DomainSpec { interfaces: interfaces.into(), ..Default::default() });
         let assignment =
@@ -95,7 +95,7 @@ fn faults_that_cannot_be_repaired_are_reported_until_they_end() {
 fn a_tap_with_a_vlan_stays_down_on_a_bridge_that_does_not_filter() {
     with_domain(|monitor, task| {
         let interfaces = vec![NetworkInterface { vlan: 100, ..Default::default() }];
-        let refused = ensure_taps(UID, &interfaces, "br0", "host1", false).unwrap_err().to_string();
+        let refused = ensure_taps(UID, &interfaces, "br0", "host1", &[]).unwrap_err().to_string();
         assert!(refused.ends_with("br0 on node host1 does not filter VLANs"), "{refused}");
         let spec = Some(DomainSpec { interfaces, ..Default::default() });
         let assignment = Assignment { uid: UID.into(), spec, ..Default::default() };

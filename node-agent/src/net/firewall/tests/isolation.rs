@@ -114,7 +114,7 @@ fn it_covers_taps_that_are_created_later_and_ends_with_the_domain() {
         const C: &str = "cccccccc-6c6f-4d3b-8f1e-0c6f7a9b2d33";
         let mac = [0x52, 0x54, 0, 0, 0, 0xc];
         net.apply(C, DomainFirewall::isolated());
-        ensure_taps(C, &vec![NetworkInterface::default(); 4], "br0", "host1", false).unwrap();
+        ensure_taps(C, &vec![NetworkInterface::default(); 4], "br0", "host1", &[]).unwrap();
         let mut last = End(open_tap(&tap_name(C, 3)));
         let state = format!("/sys/class/net/{}/brport/state", tap_name(C, 3));
         sh(&format!("timeout 10 sh -c 'until grep -qx 3 {state}; do sleep 0.02; done'"));

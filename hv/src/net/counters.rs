@@ -28,7 +28,7 @@ pub struct NetCounters {
 
 impl NetCounters {
     /// Counters that add nothing to the domain's billed usage.
-    pub(super) fn unmetered() -> Self {
+    pub(crate) fn unmetered() -> Self {
         Self { is_unmetered: true, ..Self::default() }
     }
 
@@ -46,17 +46,17 @@ impl NetCounters {
     }
 
     /// Counts all traffic by the tap's statistics from now on.
-    pub(super) fn follow(&self, statistics: &TapStatistics) -> io::Result<()> {
+    pub(crate) fn follow(&self, statistics: &TapStatistics) -> io::Result<()> {
         *self.tap.lock() = Some((statistics.clone(), statistics.read()?));
         Ok(())
     }
 
-    pub(super) fn stop_following(&self) {
+    pub(crate) fn stop_following(&self) {
         self.refresh();
         *self.tap.lock() = None;
     }
 
-    pub(super) fn add_received(&self, bytes: u64) {
+    pub(crate) fn add_received(&self, bytes: u64) {
         self.rx_bytes.fetch_add(bytes, Ordering::Relaxed);
         if !self.is_unmetered {
             meter::NET_IN.add(bytes);
@@ -64,7 +64,7 @@ impl NetCounters {
     }
 
     /// Counts a frame that the VMM has sent, unless the tap's statistics do.
-    pub(super) fn count_sent(&self, bytes: u64) {
+    pub(crate) fn count_sent(&self, bytes: u64) {
         if self.tap.lock().is_none() {
             self.add_sent(bytes);
         }
@@ -77,7 +77,7 @@ impl NetCounters {
         }
     }
 
-    pub(super) fn count_dropped(&self) {
+    pub(crate) fn count_dropped(&self) {
         self.dropped.fetch_add(1, Ordering::Relaxed);
     }
 }

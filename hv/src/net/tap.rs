@@ -1,13 +1,14 @@
 //! The backend of a network device: a tap interface of the host.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::device::HEADER_BYTES;
+use drover_vmm_api::tap;
+
+use super::frame::HEADER_BYTES;
 
 /// Offloads that a tap may use towards the guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -26,7 +27,7 @@ pub struct Offloads {
 
 /// The host side of a network device. A virtio header precedes each frame in both
 /// directions.
-pub trait Backend: Send {
+pub trait Backend: Send + Sync {
     /// A descriptor that is readable when a frame can be read.
     fn fd(&self) -> RawFd;
 
@@ -34,16 +35,34 @@ pub trait Backend: Send {
     ///
     /// # Safety
     /// The buffers must be valid for writes for the duration of the call.
-    unsafe fn read(&mut self, buffers: &[libc::iovec]) -> io::Result<usize>;
+    unsafe fn read(&self, buffers: &[libc::iovec]) -> io::Result<usize>;
 
     /// Writes one frame.
     ///
     /// # Safety
     /// The buffers must be readable memory that lives during the call.
-    unsafe fn write(&mut self, buffers: &[libc::iovec]) -> io::Result<usize>;
+    unsafe fn write(&self, buffers: &[libc::iovec]) -> io::Result<usize>;
 
     /// Sets the offloads that the guest accepts from now on, and the length of the header.
-    fn configure(&mut self, offloads: Offloads, header_bytes: usize) -> io::Result<()>;
+    fn configure(&self, offloads: Offloads, header_bytes: usize) -> io::Result<()>;
+
+    /// Reads one frame, which is truncated if it is longer than the buffer.
+    fn read_bytes(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        let buffer = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
+        // SAFETY: the buffer is borrowed during the call.
+        unsafe { self.read(&[buffer]) }
+    }
+
+    /// Writes one frame.
+    fn write_bytes(&self, packet: &[u8]) -> io::Result<usize> {
+        // SAFETY: the buffer is borrowed during the call.
+        unsafe { self.write(&[iovec(packet)]) }
+    }
+}
+
+/// A buffer for [`Backend::write`].
+pub(crate) fn iovec(bytes: &[u8]) -> libc::iovec {
+    libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() }
 }
 
 /// Why a tap could not be used.
@@ -92,16 +111,15 @@ impl Tap {
     /// # Errors
     /// Fails if the interface does not exist, is not a tap, or is in use by another process.
     pub fn open(name: &str, count: usize) -> Result<Vec<Self>, TapError> {
-        let flags = if count > 1 { libc::IFF_MULTI_QUEUE } else { 0 };
         let queues: Vec<_> =
-            (0..count).map(|_| Self::open_queue(name, flags)).collect::<Result<_, _>>()?;
+            (0..count).map(|_| Self::open_queue(name, count > 1)).collect::<Result<_, _>>()?;
         queues.iter().skip(1).try_for_each(|queue| queue.set_attached(false)).map_err(
             |source| TapError::Open { name: name.to_owned(), step: "TUNSETQUEUE", source },
         )?;
         Ok(queues)
     }
 
-    fn open_queue(name: &str, flags: libc::c_int) -> Result<Self, TapError> {
+    fn open_queue(name: &str, is_multi_queue: bool) -> Result<Self, TapError> {
         let known = name.len() < libc::IFNAMSIZ
             && !name.contains('/')
             && Path::new("/sys/class/net").join(name).exists();
@@ -110,25 +128,16 @@ impl Tap {
             return Err(TapError::Missing { name: name.to_owned() });
         }
         let open = |step, source| TapError::Open { name: name.to_owned(), step, source };
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .custom_flags(libc::O_NONBLOCK | libc::O_CLOEXEC)
-            .open("/dev/net/tun")
-            .map_err(|source| open("opening /dev/net/tun", source))?;
-        // SAFETY: an `ifreq` of zeros is a valid one.
-        let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-        for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
-            *to = from as libc::c_char;
-        }
-        request.ifr_ifru.ifru_flags =
-            (libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR | flags) as libc::c_short;
+        let file =
+            tap::open_queue(name, is_multi_queue).map_err(|(step, error)| open(step, error))?;
         let tap = Self { file: Arc::new(file) };
-        tap.ioctl(libc::TUNSETIFF as _, (&raw mut request).cast()).map_err(|source| {
-            open("TUNSETIFF (check that it is a tap device and not in use)", source)
-        })?;
         tap.set_header_bytes(HEADER_BYTES).map_err(|source| open("TUNSETVNETHDRSZ", source))?;
         Ok(tap)
+    }
+
+    /// The queue's file.
+    pub(crate) fn file(&self) -> &File {
+        &self.file
     }
 
     fn set_header_bytes(&self, bytes: usize) -> io::Result<()> {
@@ -137,7 +146,7 @@ impl Tap {
     }
 
     /// Attaches or detaches this queue. The kernel spreads flows over the attached ones.
-    pub(super) fn set_attached(&self, is_attached: bool) -> io::Result<()> {
+    pub(crate) fn set_attached(&self, is_attached: bool) -> io::Result<()> {
         // SAFETY: an `ifreq` of zeros is a valid one.
         let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
         let flag = if is_attached { libc::IFF_ATTACH_QUEUE } else { libc::IFF_DETACH_QUEUE };
@@ -147,7 +156,7 @@ impl Tap {
 
     fn ioctl(&self, request: libc::Ioctl, argument: *mut libc::c_void) -> io::Result<()> {
         // SAFETY: the callers pass the argument that each request reads or writes, alive for the
-        // call; TUNSETOFFLOAD takes a number in place of a pointer.
+        // call.
         match unsafe { libc::ioctl(self.file.as_raw_fd(), request, argument) } {
             0.. => Ok(()),
             _ => Err(io::Error::last_os_error()),
@@ -160,17 +169,17 @@ impl Backend for Tap {
         self.file.as_raw_fd()
     }
 
-    unsafe fn read(&mut self, buffers: &[libc::iovec]) -> io::Result<usize> {
+    unsafe fn read(&self, buffers: &[libc::iovec]) -> io::Result<usize> {
         // SAFETY: the caller guarantees that the buffers are valid.
         unsafe { vectored(libc::readv, self.fd(), buffers) }
     }
 
-    unsafe fn write(&mut self, buffers: &[libc::iovec]) -> io::Result<usize> {
+    unsafe fn write(&self, buffers: &[libc::iovec]) -> io::Result<usize> {
         // SAFETY: the caller guarantees that the buffers are valid.
         unsafe { vectored(libc::writev, self.fd(), buffers) }
     }
 
-    fn configure(&mut self, offloads: Offloads, header_bytes: usize) -> io::Result<()> {
+    fn configure(&self, offloads: Offloads, header_bytes: usize) -> io::Result<()> {
         self.set_header_bytes(header_bytes)?;
         let mut flags = 0;
         for (on, flag) in [
@@ -183,7 +192,7 @@ impl Backend for Tap {
             // The kernel rejects segmentation without checksums, and would keep the old settings.
             flags |= if on && offloads.checksum { flag } else { 0 };
         }
-        self.ioctl(libc::TUNSETOFFLOAD as _, flags as usize as *mut libc::c_void)
+        tap::set_offloads(&self.file, flags)
     }
 }
 
