@@ -140,6 +140,9 @@ fn write_config(
         "memory_bytes": stage.guest.memory_mib << 20,
         "interfaces": [{ "mac": contender.mac(), "tap": contender.tap(end), "addresses": [contender.address()] }],
     });
+    if stage.guest.has_e1000 {
+        config["interfaces"][0]["model"] = "e1000".into();
+    }
     let boot = match stage.guest.firmware {
         None => json!({
             "kernel": stage.kernel,

@@ -144,6 +144,9 @@ enum What {
     },
     /// Run iperf3 and ping between a guest and its host, with 1 and 2 vCPUs.
     Net {
+        /// Compare the e1000 with QEMU's, instead of virtio-net.
+        #[arg(long)]
+        e1000: bool,
         /// Use only this number of vCPUs.
         #[arg(long, value_parser = clap::value_parser!(u32).range(1..=4))]
         vcpus: Option<u32>,
@@ -252,10 +255,10 @@ fn measure(args: &BenchArgs) -> Result<()> {
             println!("{}", Value::from(line));
             Ok(())
         }
-        What::Net { vcpus, only } => {
+        What::Net { e1000, vcpus, only } => {
             let mut line = Map::from_iter([("bench".to_owned(), "net".into())]);
             for vcpus in vcpus.map_or(1..=2, |count| count..=count) {
-                let stage = stage(net::guest(&args.fio, vcpus))?;
+                let stage = stage(Guest { has_e1000: *e1000, ..net::guest(&args.fio, vcpus) })?;
                 let figures = net::measure(&stage, &args.fio, [warm_up, runs], only)?;
                 line.insert(format!("vcpus_{vcpus}"), figures.into());
             }
@@ -389,8 +392,9 @@ impl BenchArgs {
                 flag("--only=upgrade", only == Some(Part::Upgrade));
                 flag("--qemu-zeros", qemu_zeros);
             }
-            What::Net { vcpus, only } => {
+            What::Net { e1000, vcpus, only } => {
                 words.push("net".to_owned());
+                flag("--e1000", *e1000);
                 words.extend(vcpus.map(|count| format!("--vcpus={count}")));
                 words.extend(only.iter().map(|work| format!("--only={work}")));
             }

@@ -1,7 +1,7 @@
 //! Compares the network path between a guest and its host with QEMU's.
 //!
-//! Both VMMs use vhost-net, a queue pair per vCPU, and the same bridge without filter rules. One
-//! guest is paused while the other is measured, in alternating order.
+//! Both VMMs use vhost-net and a queue pair per vCPU, or both an e1000, on the same bridge without
+//! filter rules. One guest is paused while the other is measured, in alternating order.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -19,6 +19,8 @@ use crate::{Error, Result, tools};
 
 const SECONDS: u32 = 2;
 const PACKET_BYTES: f64 = 64.0;
+/// The length of a full Ethernet frame.
+const FRAME_BYTES: f64 = 1514.0;
 /// A client that takes this many seconds has hung.
 const CLIENT_TIMEOUT: &str = "120";
 
@@ -99,18 +101,32 @@ fn frames(contender: Contender, counter: &str) -> Result<f64> {
     read_number(&format!("/sys/class/net/{}/statistics/{counter}", contender.tap(0)))
 }
 
-/// The frames that the guest has sent and received.
-fn all_frames(contender: Contender) -> Result<f64> {
-    Ok(frames(contender, "rx_packets")? + frames(contender, "tx_packets")?)
+/// The frames that the guest has sent and received since `before`. A tap counts an unsegmented frame
+/// once, and only QEMU's e1000 segments before the tap. With an e1000, the count is therefore at
+/// least that of the full frames which the bytes fill.
+fn all_frames(stage: &Stage, contender: Contender, before: [f64; 4]) -> Result<f64> {
+    let now = tap_counters(contender)?;
+    let [received, sent, received_bytes, sent_bytes] = std::array::from_fn(|i| now[i] - before[i]);
+    let filled = |bytes: f64| if stage.guest.has_e1000 { bytes / FRAME_BYTES } else { 0.0 };
+    Ok(received.max(filled(received_bytes)).round() + sent.max(filled(sent_bytes)).round())
+}
+
+fn tap_counters(contender: Contender) -> Result<[f64; 4]> {
+    let read = |counter| frames(contender, counter);
+    Ok([read("tx_packets")?, read("rx_packets")?, read("tx_bytes")?, read("rx_bytes")?])
 }
 
 /// Runs the workload once more, and returns its costs per frame.
-fn costs(mover: &mut dyn Mover, work: impl FnOnce() -> Result<f64>) -> Result<Value> {
+fn costs(
+    stage: &Stage,
+    mover: &mut dyn Mover,
+    work: impl FnOnce() -> Result<f64>,
+) -> Result<Value> {
     mover.resume()?;
     tools::wait_for_iperf(mover.contender().address())?;
-    let before = all_frames(mover.contender())?;
+    let before = tap_counters(mover.contender())?;
     let (costs, _) = Costs::of(mover.pid(), work)?;
-    let frames = all_frames(mover.contender())? - before;
+    let frames = all_frames(stage, mover.contender(), before)?;
     mover.pause()?;
     println!("  {}, per frame of {frames}: {}", mover.contender().name(), costs.per(frames));
     Ok(costs.per(frames))
@@ -136,7 +152,8 @@ pub(super) fn measure(
     [warm_up, runs]: [u32; 2],
     only: &[String],
 ) -> Result<Map<String, Value>> {
-    println!("vCPUs and streams: {}; qemu: {}, vhost on", stage.guest.vcpus, qemu::version()?);
+    let card = if stage.guest.has_e1000 { "e1000" } else { "vhost on" };
+    println!("vCPUs and streams: {}; qemu: {}, {card}", stage.guest.vcpus, qemu::version()?);
     let iperf = tools::unpack_iperf(archive, &stage.path("tools"))?;
     let mut movers = [boot(stage, Contender::Drover)?, boot(stage, Contender::Qemu)?];
     let mut line = Map::new();
@@ -163,7 +180,7 @@ pub(super) fn measure(
         line.insert(format!("{name}_ratio"), ratio.json());
         for mover in &mut movers {
             let contender = mover.contender();
-            let costs = costs(mover.as_mut(), || work.run(stage, &iperf, contender))?;
+            let costs = costs(stage, mover.as_mut(), || work.run(stage, &iperf, contender))?;
             line.insert(format!("{}_{name}_per_frame", contender.name()), costs);
         }
     }

@@ -51,6 +51,10 @@ pub(super) fn command(
     let vcpus = stage.guest.vcpus;
     let queues =
         if vcpus > 1 { format!(",mq=on,vectors={}", 2 * vcpus + 2) } else { String::new() };
+    let (card, tap) = match stage.guest.has_e1000 {
+        true => ("e1000".to_owned(), String::new()),
+        false => (format!("virtio-net-pci{queues}"), format!(",vhost={vhost},queues={vcpus}")),
+    };
     command
         .args(["-machine", machine, "-enable-kvm", "-cpu", "host", "-smp", &vcpus.to_string()])
         .args(["-m", &format!("{}M", stage.guest.memory_mib)])
@@ -58,15 +62,9 @@ pub(super) fn command(
         .args(["-serial", serial])
         .args([
             "-netdev",
-            &format!(
-                "tap,id=net0,ifname={},script=no,downscript=no,vhost={vhost},queues={vcpus}",
-                WHO.tap(end)
-            ),
+            &format!("tap,id=net0,ifname={},script=no,downscript=no{tap}", WHO.tap(end)),
         ])
-        .args([
-            "-device",
-            &format!("virtio-net-pci,netdev=net0,romfile=,mac={}{queues}", WHO.mac()),
-        ])
+        .args(["-device", &format!("{card},netdev=net0,romfile=,mac={}", WHO.mac())])
         .args(["-device", "virtio-rng-pci"]);
     match stage.guest.firmware {
         Some(firmware) => add_firmware(&mut command, firmware),

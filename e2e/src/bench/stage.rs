@@ -21,8 +21,9 @@ pub(super) const GUEST_DIRTY_MIB: u64 = 2;
 /// Configuration of the measured guest, identical for both VMMs.
 pub(super) struct Guest {
     pub(super) memory_mib: u64,
-    /// Also the number of the interface's queue pairs.
     pub(super) vcpus: u32,
+    /// Whether the interface is an e1000 instead of virtio-net with a queue pair for each vCPU.
+    pub(super) has_e1000: bool,
     /// Extra kernel command-line arguments.
     pub(super) words: String,
     /// An archive that is unpacked over its initramfs.
@@ -52,6 +53,7 @@ impl Guest {
             volume: None,
             firmware: None,
             vcpus: 1,
+            has_e1000: false,
             is_direct: true,
             is_qemu_direct: false,
             is_encrypted: false,
@@ -177,7 +179,7 @@ impl Stage {
         ip(&["link", "set", BRIDGE, "up"])?;
         for tap in taps() {
             let mut add = vec!["tuntap", "add", "dev", &tap, "mode", "tap"];
-            add.extend((stage.guest.vcpus > 1).then_some("multi_queue"));
+            add.extend((stage.guest.vcpus > 1 && !stage.guest.has_e1000).then_some("multi_queue"));
             ip(&add)?;
             ip(&["link", "set", &tap, "master", BRIDGE, "up"])?;
         }
