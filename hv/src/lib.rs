@@ -31,6 +31,7 @@ mod bitmap;
 pub mod bootdisk;
 pub mod console;
 pub mod disk_copy;
+pub mod e1000;
 pub mod firmware;
 pub mod guest_agent;
 pub mod ide;
@@ -42,6 +43,7 @@ pub mod memory;
 mod meter;
 pub mod migratable;
 pub mod migration;
+pub mod net;
 pub mod pci;
 pub mod platform;
 #[cfg(test)]

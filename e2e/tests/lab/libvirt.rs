@@ -18,10 +18,8 @@ use crate::ensure;
 use crate::scenario::{Scenario, scenario};
 use crate::world::{TIMEOUT, World};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario!(a_serving_guest_moves_in).long(),
-    scenario!(a_guest_keeps_its_device_names).long(),
-];
+pub(crate) const SCENARIOS: &[Scenario] =
+    &[scenario!(a_serving_guest_moves_in).long(), scenario!(a_guest_keeps_its_device_names).long()];
 
 const POLL: Duration = Duration::from_millis(250);
 
@@ -71,7 +69,10 @@ fn start_source(
 ) -> Result<()> {
     let (disk, file) = (folder.join("disk.qcow2"), folder.join("guest.xml"));
     let mut create = Command::new("qemu-img");
-    run(create.args(["create", "-f", "qcow2", "-F", "raw", "-b"]).args([template, &disk]).arg(size))?;
+    run(create
+        .args(["create", "-f", "qcow2", "-F", "raw", "-b"])
+        .args([template, &disk])
+        .arg(size))?;
     let mut xml = XML.to_owned();
     for (word, value) in ["MACHINE", "TARGET", "CONTROLLER", "SLOT"].into_iter().zip(hardware) {
         xml = xml.replace(word, value);
