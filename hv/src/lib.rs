@@ -6,7 +6,7 @@
 //!  node agent ── gRPC on a unix socket ─► server ─► vmm (supervisor: one thread, owns the machine)
 //!                                                    │
 //!          ┌─────────────────┬───────────────────────┼─────────────────────┐
-//!     loader, bootdisk    machine                migration               saved
+//!     loader              machine                migration               saved
 //!     kernel to boot      vCPUs, clocks,         live migration to       guest in a file,
 //!                         devices, state         another VMM             restored later
 //!                            │
@@ -28,7 +28,6 @@
 
 pub mod acpi;
 mod bitmap;
-pub mod bootdisk;
 pub mod console;
 pub mod disk_copy;
 pub mod firmware;

@@ -12,7 +12,7 @@
 //! - A plain ELF file starts at its PVH entry point (`pvh`), which other systems have as well.
 //!
 //! The kernel comes from files that an operator named, or from a disk of the domain
-//! ([`crate::bootdisk`]), which is read again at each boot. Each error names the field (`kernel`,
+//! ([`drover_boot_disk`]), which is read again at each boot. Each error names the field (`kernel`,
 //! `initramfs` or `boot_disk`), the file, what is wrong, and what is accepted. All sizes are
 //! bounded.
 
@@ -31,12 +31,12 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
+use drover_boot_disk::{Boot, BootDiskError, DiskFile, Formats, SizeLimits};
 use drover_vmm_api::config::{BootDiskConfig, DomainConfig};
 use uuid::Uuid;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryError, GuestMemoryRegion};
 use zerocopy::IntoBytes;
 
-use crate::bootdisk::{self, Boot, BootDiskError, DiskFile, Formats, SizeLimits};
 use crate::memory::{self, GuestMemory, LOW_RAM_END, PAGE_BYTES};
 use drover_types::{FieldError, KERNEL_FILE_BYTES_MAX};
 use elf::ElfError;
@@ -331,7 +331,7 @@ fn read_disk(disk: &BootDiskConfig, config: &DomainConfig) -> Result<Boot, Field
             let boot = DiskFile::open(&disk)
                 .map_err(|error| BootDiskError::Read(error.to_string()))
                 .and_then(|disk| {
-                    bootdisk::find(
+                    drover_boot_disk::find(
                         Box::new(disk),
                         formats,
                         limits,

@@ -11,11 +11,12 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use drover_tpm_state::STATE_BYTES_MAX;
 use drover_vmm_api::host::SWTPM;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
-use super::{BUFFER_BYTES, store::STATE_BYTES_MAX};
+use super::BUFFER_BYTES;
 
 /// Generating a 3,072-bit RSA key takes a few seconds on a slow CPU.
 const TIMEOUT: Duration = Duration::from_secs(120);

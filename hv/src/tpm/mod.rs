@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use drover_tpm_state::STATE_BYTES_MAX;
 use parking_lot::{Condvar, Mutex};
 use uuid::Uuid;
 
@@ -229,8 +230,8 @@ impl Tpm {
         registers.is_idle = fields.bool("tpm idle")?;
         registers.buffer = fields.raw("tpm buffer", BUFFER_BYTES)?.to_vec();
         drop(registers);
-        let permanent = fields.bytes("tpm permanent state", store::STATE_BYTES_MAX)?;
-        let volatile = fields.bytes("tpm volatile state", store::STATE_BYTES_MAX)?;
+        let permanent = fields.bytes("tpm permanent state", STATE_BYTES_MAX)?;
+        let volatile = fields.bytes("tpm volatile state", STATE_BYTES_MAX)?;
         fields.finish("tpm")?;
         let parts = [(Part::Permanent, permanent), (Part::Volatile, volatile)];
         let started = self.shared.backend.lock().emulator.lock().start(&parts);

@@ -1,5 +1,10 @@
 //! Tests with the real `swtpm`, through the registers.
 
+use std::io::{Read, Write};
+use std::os::unix::fs::FileExt;
+use std::os::unix::net::UnixStream;
+
+use drover_tpm_state::{SLOTS, new_volume, swtpm};
 use tempfile::{NamedTempFile, TempDir};
 
 use super::*;
@@ -7,6 +12,7 @@ use crate::virtio::tests::wait_until;
 
 const ID: Uuid = Uuid::from_u128(1);
 const STARTUP: &str = "8001 00000144 0000";
+const SHUTDOWN: &str = "8001 00000145 0000";
 /// Defines NV index 0x01000001 with four bytes, as the owner with an empty password.
 const DEFINE: &str =
     "8002 0000012a 40000001 00000009 400000090000000000 0000 000e 01000001 000b 00020002 0000 0004";
@@ -32,6 +38,11 @@ fn open(file: &NamedTempFile) -> Arc<Volume> {
     Arc::new(Volume::open(file.path(), false).unwrap())
 }
 
+fn encode(command: &str) -> Vec<u8> {
+    let bytes = hex::decode(command.replace(' ', "")).unwrap();
+    [&bytes[..2], &(bytes.len() as u32 + 4).to_be_bytes(), &bytes[2..]].concat()
+}
+
 impl Host {
     fn new(id: Uuid, file: Option<&NamedTempFile>) -> Self {
         let files = tempfile::tempdir().unwrap();
@@ -51,8 +62,7 @@ impl Host {
 
     /// Sends a command, given in hexadecimal without its length. Returns the code and the rest.
     fn run(&self, command: &str) -> (u32, String) {
-        let bytes = hex::decode(command.replace(' ', "")).unwrap();
-        self.send(&[&bytes[..2], &(bytes.len() as u32 + 4).to_be_bytes(), &bytes[2..]].concat())
+        self.send(&encode(command))
     }
 
     fn send(&self, command: &[u8]) -> (u32, String) {
@@ -91,6 +101,48 @@ fn the_permanent_state_follows_the_volume_but_not_into_a_copy() {
     assert!(!content.contains("5ec2e701"), "the copy keeps the original's secrets");
 }
 
+/// Writes a secret to the TPM of another platform, whose `swtpm` has these options. Returns the
+/// content of its file `name`.
+fn state_elsewhere(options: &str, name: &str) -> Vec<u8> {
+    let files = tempfile::tempdir().unwrap();
+    std::fs::write(files.path().join("key"), "ab".repeat(16)).unwrap();
+    let line = format!(
+        "socket --tpm2 --server type=unixio,path=DIR/socket --terminate \
+         --flags not-need-init,startup-clear --tpmstate {options}"
+    );
+    let line = line.replace("DIR", files.path().to_str().unwrap());
+    let mut command = std::process::Command::new(drover_vmm_api::host::SWTPM);
+    let mut process = command.args(line.split(' ')).spawn().unwrap();
+    let socket = std::cell::OnceCell::new();
+    wait_until("swtpm's socket", || {
+        UnixStream::connect(files.path().join("socket")).is_ok_and(|new| socket.set(new).is_ok())
+    });
+    let mut socket = socket.into_inner().unwrap();
+    socket.set_read_timeout(Some(PAUSE_WAIT_MAX)).unwrap();
+    for command in [DEFINE, &format!("{WRITE} 5ec2e703 0000"), SHUTDOWN] {
+        socket.write_all(&encode(command)).unwrap();
+        let mut response = [0; 64];
+        assert!(socket.read(&mut response).unwrap() >= HEADER_BYTES && response[6..10] == [0; 4]);
+    }
+    process.kill().unwrap();
+    process.wait().unwrap();
+    std::fs::read(files.path().join(name)).unwrap()
+}
+
+#[test]
+fn the_states_of_libvirt_and_proxmox_are_imported() {
+    for (options, name) in
+        [("dir=DIR", swtpm::PERMANENT_FILE), ("backend-uri=file://DIR/state", "state")]
+    {
+        let state = swtpm::export(&state_elsewhere(options, name)).unwrap();
+        let file = volume();
+        file.as_file().write_all_at(&new_volume(Vec::new(), ID, state), 0).unwrap();
+        assert_eq!(Host::booted(ID, Some(&file)).secret().unwrap(), "5ec2e703", "{options}");
+    }
+    let encrypted = state_elsewhere("dir=DIR --key file=DIR/key", swtpm::PERMANENT_FILE);
+    assert_eq!(swtpm::export(&encrypted), Err(swtpm::Error::Encrypted));
+}
+
 #[test]
 fn a_torn_write_leaves_the_previous_state() {
     let file = volume();
@@ -99,7 +151,7 @@ fn a_torn_write_leaves_the_previous_state() {
         store::save(&volume, ID, state).unwrap();
     }
     assert_eq!(store::load(&volume, ID).unwrap().unwrap(), b"newer");
-    volume.write_at(b"x", store::SLOTS[0] + 34).unwrap();
+    volume.write_at(b"x", SLOTS[0] + 34).unwrap();
     assert_eq!(store::load(&volume, ID).unwrap().unwrap(), b"older");
 }
 

@@ -9,34 +9,34 @@ use std::cmp::{Ordering, Reverse};
 use super::grub::Variables;
 
 /// Maximum number of entries that are read.
-pub(super) const ENTRIES_MAX: usize = 256;
+pub(crate) const ENTRIES_MAX: usize = 256;
 /// Maximum size of an entry.
-pub(super) const ENTRY_BYTES_MAX: u64 = 64 << 10;
+pub(crate) const ENTRY_BYTES_MAX: u64 = 64 << 10;
 /// `options` lines are joined until they have about this many bytes, which is more than any
 /// kernel accepts.
 const OPTIONS_BYTES_MAX: usize = 8 << 10;
 /// Maximum number of initrds of one entry.
-pub(super) const INITRDS_MAX: usize = 16;
+pub(crate) const INITRDS_MAX: usize = 16;
 
 /// An entry that boots Linux.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct BlsEntry {
+pub(crate) struct BlsEntry {
     /// The file's name without `.conf` and without the boot counter.
-    pub(super) id: String,
-    pub(super) title: String,
+    pub(crate) id: String,
+    pub(crate) title: String,
     version: String,
     machine_id: String,
     sort_key: String,
     /// The boot counter reports that no attempt to boot this entry succeeded.
     is_bad: bool,
-    pub(super) linux: String,
-    pub(super) initrds: Vec<String>,
-    pub(super) options: String,
+    pub(crate) linux: String,
+    pub(crate) initrds: Vec<String>,
+    pub(crate) options: String,
 }
 
 impl BlsEntry {
     /// `None` for an entry without a Linux kernel, such as one that starts an EFI program.
-    pub(super) fn parse(file_name: &str, text: &str, variables: &Variables) -> Option<Self> {
+    pub(crate) fn parse(file_name: &str, text: &str, variables: &Variables) -> Option<Self> {
         let stem = file_name.strip_suffix(".conf")?;
         let (id, is_bad) = without_tries(stem);
         let mut entry = Self { id: id.to_owned(), is_bad, ..Self::default() };
@@ -68,7 +68,7 @@ impl BlsEntry {
     }
 
     /// The title, or the id of an entry without one.
-    pub(super) fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         if self.title.is_empty() { &self.id } else { &self.title }
     }
 
@@ -77,7 +77,7 @@ impl BlsEntry {
     }
 
     /// The order of a boot loader's menu: the newest version first.
-    pub(super) fn menu_order(&self, other: &Self) -> Ordering {
+    pub(crate) fn menu_order(&self, other: &Self) -> Ordering {
         let by_key = |entry: &Self| (entry.is_bad, entry.sort_key.is_empty());
         let ids = || compare_versions(&other.id, &self.id);
         by_key(self).cmp(&by_key(other)).then_with(|| {
@@ -97,7 +97,7 @@ impl BlsEntry {
 
 /// Selects `wanted` from a sorted menu, falling back to the first entry. `wanted` is an id, title
 /// or index; an id may end in the wildcard `*`.
-pub(super) fn choose<'a>(sorted: &'a [BlsEntry], wanted: &str) -> Option<&'a BlsEntry> {
+pub(crate) fn choose<'a>(sorted: &'a [BlsEntry], wanted: &str) -> Option<&'a BlsEntry> {
     let wanted = wanted.strip_suffix(".conf").unwrap_or(wanted);
     let same = |entry: &&BlsEntry| match wanted.strip_suffix('*') {
         Some(start) => entry.id.starts_with(start),
@@ -134,7 +134,7 @@ enum Part<'a> {
 
 /// Compares versions. This must be a total order even for guest-controlled strings, or sorting
 /// panics.
-pub(super) fn compare_versions(a: &str, b: &str) -> Ordering {
+pub(crate) fn compare_versions(a: &str, b: &str) -> Ordering {
     parts(a.as_bytes()).cmp(&parts(b.as_bytes()))
 }
 
@@ -166,13 +166,13 @@ fn parts(mut text: &[u8]) -> Vec<Part<'_>> {
 }
 
 /// The `default` of systemd-boot's `loader.conf`.
-pub(super) fn loader_default(text: &str) -> Option<&str> {
+pub(crate) fn loader_default(text: &str) -> Option<&str> {
     let mut lines = text.lines().map(str::trim);
     lines.find_map(|line| line.strip_prefix("default")?.split_whitespace().next())
 }
 
 /// Sorts entries as a boot loader's menu does.
-pub(super) fn sort(entries: &mut [BlsEntry]) {
+pub(crate) fn sort(entries: &mut [BlsEntry]) {
     // First by id, so that the result does not depend on the order of the directory.
     entries.sort_by_key(|entry| Reverse(entry.id.clone()));
     entries.sort_by(BlsEntry::menu_order);

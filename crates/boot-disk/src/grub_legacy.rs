@@ -4,20 +4,20 @@
 use super::bls::{ENTRIES_MAX, INITRDS_MAX};
 
 /// Possible paths of the menu, in pygrub's order.
-pub(super) const PATHS: [&str; 4] =
+pub(crate) const PATHS: [&str; 4] =
     ["/boot/grub/menu.lst", "/boot/grub/grub.conf", "/grub/menu.lst", "/grub/grub.conf"];
 
 /// An entry of the menu.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct LegacyEntry {
-    pub(super) title: String,
-    pub(super) kernel: String,
-    pub(super) initrds: Vec<String>,
-    pub(super) command_line: String,
+pub(crate) struct LegacyEntry {
+    pub(crate) title: String,
+    pub(crate) kernel: String,
+    pub(crate) initrds: Vec<String>,
+    pub(crate) command_line: String,
 }
 
 /// Returns the default entry or, if that has no kernel, the first one that has.
-pub(super) fn default_entry(text: &str) -> Option<LegacyEntry> {
+pub(crate) fn default_entry(text: &str) -> Option<LegacyEntry> {
     let (mut default, mut entries) = (0, Vec::<LegacyEntry>::new());
     for line in text.lines().map(str::trim) {
         let is_separator = |c: char| c.is_whitespace() || c == '=';

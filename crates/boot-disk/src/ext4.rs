@@ -28,7 +28,7 @@ const FEATURE_CHECKSUMS: u32 = 0x400;
 const DESCRIPTOR_BYTES_64_BIT_MIN: u16 = 64;
 
 /// A mounted filesystem.
-pub(super) struct Ext4 {
+pub(crate) struct Ext4 {
     view: View,
     bytes: u64,
 }
@@ -57,13 +57,13 @@ impl Ext4Read for VolumeReader {
 }
 
 /// Whether the volume has the magic number of an ext superblock.
-pub(super) fn is_ext4(volume: &Window) -> bool {
+pub(crate) fn is_ext4(volume: &Window) -> bool {
     let magic = volume.array(SUPERBLOCK_START + MAGIC_OFFSET as u64);
     magic.is_ok_and(|magic: [u8; 2]| u16::from_le_bytes(magic) == MAGIC)
 }
 
 impl Ext4 {
-    pub(super) fn open(volume: &Window) -> Result<Self, FsError> {
+    pub(crate) fn open(volume: &Window) -> Result<Self, FsError> {
         let superblock = volume.array(SUPERBLOCK_START)?;
         check_superblock(&superblock)?;
         let load = |ignore_journal: bool| {

@@ -3,7 +3,7 @@
 //! directory of the configuration file.
 
 /// Possible paths of the configuration, on a root filesystem or a separate `/boot` filesystem.
-pub(super) const PATHS: [&str; 8] = [
+pub(crate) const PATHS: [&str; 8] = [
     "/boot/extlinux/extlinux.conf",
     "/boot/extlinux.conf",
     "/extlinux/extlinux.conf",
@@ -14,24 +14,24 @@ pub(super) const PATHS: [&str; 8] = [
     "/syslinux.cfg",
 ];
 /// Maximum size of the configuration file.
-pub(super) const CONFIG_BYTES_MAX: u64 = 64 << 10;
+pub(crate) const CONFIG_BYTES_MAX: u64 = 64 << 10;
 /// Maximum number of labels, and of initrds per label.
 const LABELS_MAX: usize = 256;
 const INITRDS_MAX: usize = 16;
 
 /// A label that boots Linux.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Label {
-    pub(super) name: String,
+pub(crate) struct Label {
+    pub(crate) name: String,
     /// An absolute path, like the initrd paths.
-    pub(super) kernel: String,
-    pub(super) initrds: Vec<String>,
-    pub(super) command_line: String,
+    pub(crate) kernel: String,
+    pub(crate) initrds: Vec<String>,
+    pub(crate) command_line: String,
     is_menu_default: bool,
 }
 
 /// Returns the default label. `path` is the path of the configuration file.
-pub(super) fn default_label(text: &str, path: &str) -> Option<Label> {
+pub(crate) fn default_label(text: &str, path: &str) -> Option<Label> {
     let directory = path.rsplit_once('/').map_or("", |(directory, _)| directory);
     let absolute = |file: &str| match file.starts_with('/') {
         true => file.to_owned(),

@@ -97,7 +97,7 @@ struct LimitedDisk {
 
 /// A range of a disk, cheap to clone.
 #[derive(Clone)]
-pub(super) struct Window {
+pub(crate) struct Window {
     disk: Rc<LimitedDisk>,
     start: u64,
     length: u64,
@@ -105,7 +105,7 @@ pub(super) struct Window {
 
 impl Window {
     /// The whole disk.
-    pub(super) fn whole(disk: Box<dyn ReadAt>) -> Self {
+    pub(crate) fn whole(disk: Box<dyn ReadAt>) -> Self {
         let length = disk.size();
         let disk = LimitedDisk {
             disk,
@@ -116,17 +116,17 @@ impl Window {
     }
 
     /// Returns a subrange, clamped to this window.
-    pub(super) fn part(&self, start: u64, length: u64) -> Self {
+    pub(crate) fn part(&self, start: u64, length: u64) -> Self {
         let start = start.min(self.length);
         let length = length.min(self.length - start);
         Self { disk: Rc::clone(&self.disk), start: self.start + start, length }
     }
 
-    pub(super) fn size(&self) -> u64 {
+    pub(crate) fn size(&self) -> u64 {
         self.length
     }
 
-    pub(super) fn read(&self, offset: u64, target: &mut [u8]) -> io::Result<()> {
+    pub(crate) fn read(&self, offset: u64, target: &mut [u8]) -> io::Result<()> {
         let bytes = target.len() as u64;
         if offset.checked_add(bytes).is_none_or(|end| end > self.length) {
             return Err(past_the_end());
@@ -146,7 +146,7 @@ impl Window {
     }
 
     /// Reads `N` bytes at `offset`.
-    pub(super) fn array<const N: usize>(&self, offset: u64) -> io::Result<[u8; N]> {
+    pub(crate) fn array<const N: usize>(&self, offset: u64) -> io::Result<[u8; N]> {
         let mut bytes = [0; N];
         self.read(offset, &mut bytes)?;
         Ok(bytes)
@@ -154,7 +154,7 @@ impl Window {
 }
 
 /// Little-endian fields of a structure; those outside of it read as zero.
-pub(super) struct Fields<'a>(pub(super) &'a [u8]);
+pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
 
 impl Fields<'_> {
     fn bytes<const N: usize>(&self, at: usize) -> [u8; N] {
@@ -162,19 +162,19 @@ impl Fields<'_> {
         field.and_then(|field| field.try_into().ok()).unwrap_or([0; N])
     }
 
-    pub(super) fn u8(&self, at: usize) -> u8 {
+    pub(crate) fn u8(&self, at: usize) -> u8 {
         self.bytes::<1>(at)[0]
     }
 
-    pub(super) fn u16(&self, at: usize) -> u16 {
+    pub(crate) fn u16(&self, at: usize) -> u16 {
         u16::from_le_bytes(self.bytes(at))
     }
 
-    pub(super) fn u32(&self, at: usize) -> u32 {
+    pub(crate) fn u32(&self, at: usize) -> u32 {
         u32::from_le_bytes(self.bytes(at))
     }
 
-    pub(super) fn u64(&self, at: usize) -> u64 {
+    pub(crate) fn u64(&self, at: usize) -> u64 {
         u64::from_le_bytes(self.bytes(at))
     }
 }

@@ -53,7 +53,7 @@ const SUPERBLOCKS: [Superblock; 3] = [
 
 /// Replaces each `root=` of a command line that names a UUID or label by `/dev/{device}` and the
 /// number of the partition. A `root=` with a device is kept.
-pub(super) fn replace(
+pub(crate) fn replace(
     entry: &str,
     command_line: &str,
     disk: &Window,
@@ -139,7 +139,7 @@ fn identity(volume: &Window) -> FilesystemNames {
 }
 
 /// UUID and name of a GPT entry.
-pub(super) fn gpt_names(entry: &[u8]) -> (String, String) {
+pub(crate) fn gpt_names(entry: &[u8]) -> (String, String) {
     let uuid = entry.get(16..32).and_then(|bytes| bytes.try_into().ok()).unwrap_or_default();
     let units = (56..128).step_by(2).map(|at| Fields(entry).u16(at));
     let name: Vec<u16> = units.take_while(|unit| *unit != 0).collect();
@@ -147,6 +147,6 @@ pub(super) fn gpt_names(entry: &[u8]) -> (String, String) {
 }
 
 /// The UUID that Linux derives for a partition of an MBR.
-pub(super) fn mbr_uuid(signature: u32, number: u32) -> String {
+pub(crate) fn mbr_uuid(signature: u32, number: u32) -> String {
     format!("{signature:08x}-{number:02x}")
 }

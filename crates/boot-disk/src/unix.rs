@@ -7,7 +7,7 @@ use super::filesystem::{FsError, LINKS_MAX, PATH_BYTES_MAX, PATH_STEPS_MAX};
 
 /// The type of an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum FileType {
+pub(crate) enum FileType {
     Regular,
     Directory,
     Link,
@@ -16,13 +16,13 @@ pub(super) enum FileType {
 
 /// The attributes of an inode.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Inode {
-    pub(super) file_type: FileType,
-    pub(super) bytes: u64,
+pub(crate) struct Inode {
+    pub(crate) file_type: FileType,
+    pub(crate) bytes: u64,
 }
 
 /// A mounted filesystem. Paths are absolute, and only their last component may be a link.
-pub(super) trait UnixFilesystem {
+pub(crate) trait UnixFilesystem {
     /// The filesystem's type, for messages.
     fn kind(&self) -> &'static str;
     fn uuid(&self) -> String;
@@ -38,7 +38,7 @@ pub(super) trait UnixFilesystem {
 }
 
 impl dyn UnixFilesystem {
-    pub(super) fn list(&self, components: &[&str]) -> Result<Vec<String>, FsError> {
+    pub(crate) fn list(&self, components: &[&str]) -> Result<Vec<String>, FsError> {
         let (path, inode) = self.resolve(components)?;
         if inode.file_type != FileType::Directory {
             return Err(FsError::NotFound);
@@ -46,7 +46,7 @@ impl dyn UnixFilesystem {
         self.names(&path)
     }
 
-    pub(super) fn read(&self, components: &[&str], bytes_max: u64) -> Result<Vec<u8>, FsError> {
+    pub(crate) fn read(&self, components: &[&str], bytes_max: u64) -> Result<Vec<u8>, FsError> {
         let (path, Inode { file_type, bytes }) = self.resolve(components)?;
         if file_type != FileType::Regular {
             return Err(FsError::NoFile);
@@ -63,7 +63,7 @@ impl dyn UnixFilesystem {
         Ok(content)
     }
 
-    pub(super) fn exists(&self, components: &[&str]) -> Result<bool, FsError> {
+    pub(crate) fn exists(&self, components: &[&str]) -> Result<bool, FsError> {
         match self.resolve(components) {
             Ok(_) => Ok(true),
             Err(FsError::NotFound) => Ok(false),

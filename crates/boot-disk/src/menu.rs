@@ -25,11 +25,11 @@ const COMMAND_TOO_LONG: &str = "a command is too long";
 
 /// The kernel of a menu entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Linux {
+pub(crate) struct Linux {
     /// Index of the volume, and the path on it.
-    pub(super) kernel: (usize, String),
-    pub(super) initrds: Vec<(usize, String)>,
-    pub(super) arguments: String,
+    pub(crate) kernel: (usize, String),
+    pub(crate) initrds: Vec<(usize, String)>,
+    pub(crate) arguments: String,
 }
 
 /// A menu entry, whose commands run only when it is chosen.
@@ -41,22 +41,22 @@ struct MenuItem<'a> {
 }
 
 /// The interpreter's state.
-pub(super) struct ScriptRun<'a> {
+pub(crate) struct ScriptRun<'a> {
     volumes: &'a [MountedVolume],
     /// Index of the volume that holds the script, in `directory`.
     home: usize,
     directory: String,
-    pub(super) variables: Variables,
+    pub(crate) variables: Variables,
     items: Vec<MenuItem<'a>>,
     linux: Option<Linux>,
     /// The script has called `blscfg`, which fills the menu with entries of the Boot Loader
     /// Specification.
-    pub(super) wants_bls: bool,
+    pub(crate) wants_bls: bool,
 }
 
 impl<'a> ScriptRun<'a> {
     /// Runs a script, which fills the menu.
-    pub(super) fn start(
+    pub(crate) fn start(
         volumes: &'a [MountedVolume],
         home: usize,
         directory: &str,
@@ -93,13 +93,13 @@ impl<'a> ScriptRun<'a> {
         Self { volumes, home, directory, variables, items, linux, wants_bls }
     }
 
-    pub(super) fn has_menu(&self) -> bool {
+    pub(crate) fn has_menu(&self) -> bool {
         !self.items.is_empty()
     }
 
     /// Title and kernel of the entry that GRUB would boot: the default, else the first. Entries
     /// that boot something other than Linux are skipped.
-    pub(super) fn choose(&self) -> Result<Option<(String, Linux)>, &'static str> {
+    pub(crate) fn choose(&self) -> Result<Option<(String, Linux)>, &'static str> {
         self.choose_by(self.variables.get("default"), 0)
     }
 
@@ -412,7 +412,7 @@ fn device(volume: usize) -> String {
 }
 
 /// The variables of an environment block, if the file exists.
-pub(super) fn environment(volume: &MountedVolume, path: &str) -> Option<Variables> {
+pub(crate) fn environment(volume: &MountedVolume, path: &str) -> Option<Variables> {
     let block = volume.filesystem.read_if_exists(path, grub::ENVIRONMENT_BYTES_MAX).ok()??;
     Some(Variables::from_environment(&block))
 }

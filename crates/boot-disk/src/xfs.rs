@@ -23,13 +23,13 @@ const METADATA_BYTES_MAX: u64 = 8 << 20;
 
 /// How the log of a filesystem is treated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Log {
+pub(crate) enum Log {
     Replay,
     Ignore,
 }
 
 /// A mounted filesystem.
-pub(super) struct Xfs {
+pub(crate) struct Xfs {
     view: RefCell<View>,
     reader: Rc<VolumeReader>,
     label: String,
@@ -63,12 +63,12 @@ impl BlockRead for SharedReader {
 }
 
 /// Whether the volume has the magic number of an XFS superblock.
-pub(super) fn is_xfs(volume: &Window) -> bool {
+pub(crate) fn is_xfs(volume: &Window) -> bool {
     volume.array(0).is_ok_and(|magic| magic == *b"XFSB")
 }
 
 impl Xfs {
-    pub(super) fn open(volume: &Window, log: Log) -> Result<Self, FsError> {
+    pub(crate) fn open(volume: &Window, log: Log) -> Result<Self, FsError> {
         let reader = Rc::new(VolumeReader {
             volume: volume.clone(),
             bytes_left: Cell::new(LOG_BYTES_MAX),

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 
 /// Maximum size of `grub.cfg`.
-pub(super) const CONFIG_BYTES_MAX: u64 = 256 << 10;
+pub(crate) const CONFIG_BYTES_MAX: u64 = 256 << 10;
 /// Maximum number of tokens of a script: a syntax tree takes many times the memory of its text.
 const TOKENS_MAX: usize = 1 << 16;
 /// Maximum size of an environment block. GRUB writes 1024 bytes.
-pub(super) const ENVIRONMENT_BYTES_MAX: u64 = 64 << 10;
+pub(crate) const ENVIRONMENT_BYTES_MAX: u64 = 64 << 10;
 /// Deepest nesting of blocks.
 const DEPTH_MAX: u32 = 16;
 /// Limits on the number of variables, the length of a value, and the total size of names and
@@ -21,14 +21,14 @@ const VARIABLES_BYTES_MAX: usize = 64 << 10;
 
 /// GRUB's variables. Assignments that exceed a limit are ignored.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Variables {
+pub(crate) struct Variables {
     values: BTreeMap<String, String>,
     bytes: usize,
 }
 
 impl Variables {
     /// Parses an environment block: lines of `name=value`, and comments that begin with `#`.
-    pub(super) fn from_environment(block: &[u8]) -> Self {
+    pub(crate) fn from_environment(block: &[u8]) -> Self {
         let text = String::from_utf8_lossy(block);
         let mut variables = Self::default();
         for line in text.lines().filter(|line| !line.starts_with('#')) {
@@ -40,11 +40,11 @@ impl Variables {
         variables
     }
 
-    pub(super) fn get(&self, name: &str) -> &str {
+    pub(crate) fn get(&self, name: &str) -> &str {
         self.values.get(name).map_or("", String::as_str)
     }
 
-    pub(super) fn set(&mut self, name: &str, value: impl Into<String>) {
+    pub(crate) fn set(&mut self, name: &str, value: impl Into<String>) {
         let value = value.into();
         let old = self.values.get(name).map_or(0, |old| name.len() + old.len());
         let bytes = self.bytes - old + name.len() + value.len();
@@ -57,13 +57,13 @@ impl Variables {
         }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.values.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
     /// Replaces `$name` and `${name}` by the variables' values; a variable that is not set is
     /// empty. The result is bounded.
-    pub(super) fn expand(&self, text: &str) -> String {
+    pub(crate) fn expand(&self, text: &str) -> String {
         let mut result = String::new();
         let mut rest = text;
         while let Some(at) = rest.find('$').filter(|_| result.len() <= VALUE_BYTES_MAX) {
@@ -101,10 +101,10 @@ fn variable(text: &str) -> Option<(&str, usize)> {
 }
 
 /// A word of a command, such as `a${b}'c'`.
-pub(super) type Word = Vec<Piece>;
+pub(crate) type Word = Vec<Piece>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Piece {
+pub(crate) enum Piece {
     Text(String),
     /// A variable; without quotes, its value is split at white space.
     Variable {
@@ -115,7 +115,7 @@ pub(super) enum Piece {
 
 /// A statement.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Node {
+pub(crate) enum Node {
     Command(Vec<Word>),
     /// Pairs of condition and body, then the body of `else`.
     If(Vec<(Vec<Node>, Vec<Node>)>, Vec<Node>),
@@ -130,7 +130,7 @@ pub(super) enum Node {
 /// Why a script cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {what}")]
-pub(super) struct SyntaxError {
+pub(crate) struct SyntaxError {
     line: usize,
     what: &'static str,
 }
@@ -145,7 +145,7 @@ enum Token {
 }
 
 /// Parses a script.
-pub(super) fn parse(text: &str) -> Result<Vec<Node>, SyntaxError> {
+pub(crate) fn parse(text: &str) -> Result<Vec<Node>, SyntaxError> {
     let tokens = Lexer { text: text.chars().peekable(), line: 1 }.tokens()?;
     let mut parser = Parser { tokens: tokens.into_iter().peekable(), line: 1 };
     let nodes = parser.block(&[], 0)?;

@@ -15,17 +15,17 @@
 //!
 //! **Invariant** (I6): whatever a guest wrote to its disk, it harms only its own start. Xen's
 //! pygrub, which does the same work, was broken here several times. Therefore:
-//! - the code is memory-safe, runs in the domain's own process, opens only the disk and never
-//!   writes;
+//! - the code is memory-safe, runs in the domain's own process or in `vpsctl`, opens only the disk
+//!   and never writes;
 //! - every count and size is bounded: partitions, entries, directories, symbolic links, files. For
 //!   what such limits miss, the number of reads of one disk is bounded as well;
 //! - the caller runs it on a thread of its own, so that a panic (a defect of ours or of a
 //!   filesystem's crate) ends as an error of that start.
 //!
 //! Its tests damage real disk images at random. To let them run for longer:
-//! `DROVER_FUZZ_RUNS=300000 cargo test -p drover-hv bootdisk`.
+//! `DROVER_FUZZ_RUNS=300000 cargo test -p drover-boot-disk`.
 //!
-//! Start reading at [`find`].
+//! Start reading at [`find`]. An import inspects a guest's files through [`mount_all`].
 //!
 //! Existing readers trust sizes that a guest controls. We therefore have our own FAT and LVM
 //! readers, validate input before passing it to `ext4-view`, and give `lamxfs` a read budget.
@@ -54,9 +54,10 @@ mod xfs;
 use std::fmt;
 
 use drover_types::COMMAND_LINE_BYTES_MAX;
-use filesystem::FsError;
+pub use filesystem::{Filesystem, FsError};
 use read::Window;
 pub use read::{DiskFile, ReadAt};
+pub use volumes::mount_all;
 use volumes::{DiskFilesystems, MountedVolume, mount, place};
 
 /// Directories that may hold GRUB's configuration, in the order in which they are tried.
@@ -202,7 +203,9 @@ pub fn find(
     own_root: Option<&str>,
 ) -> Result<Boot, BootDiskError> {
     let disk = Window::whole(disk);
-    let DiskFilesystems { volumes, table, unreadable, first_error } = mount(&disk, formats)?;
+    let found = mount(&disk, formats)?;
+    let unreadable = found.unreadable_places();
+    let DiskFilesystems { volumes, table, first_error, .. } = found;
     match choose(&volumes, formats) {
         Ok(Some(mut choice)) => {
             if let Some(device) = own_root {

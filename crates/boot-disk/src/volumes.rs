@@ -5,7 +5,7 @@ use std::fmt;
 use super::filesystem::{Content, Filesystem, FsError};
 use super::lvm::{self, LogicalVolume, PhysicalVolume};
 use super::partitions::{self, Partition, TableError};
-use super::read::Window;
+use super::read::{ReadAt, Window};
 use super::xfs::Log;
 use super::{BootDiskError, Formats};
 
@@ -15,12 +15,12 @@ const VOLUMES_MAX: usize = 16;
 const XFS_LOGS_MAX: usize = 4;
 
 /// A filesystem on the disk.
-pub(super) struct MountedVolume {
+pub(crate) struct MountedVolume {
     /// The 1-based partition number, or `None` for the whole disk or a logical volume.
-    pub(super) number: Option<u32>,
+    pub(crate) number: Option<u32>,
     /// The partition or logical volume, for messages.
     place: String,
-    pub(super) filesystem: Filesystem,
+    pub(crate) filesystem: Filesystem,
 }
 
 impl fmt::Display for MountedVolume {
@@ -29,23 +29,34 @@ impl fmt::Display for MountedVolume {
     }
 }
 
-pub(super) fn place(number: Option<u32>) -> String {
+pub(crate) fn place(number: Option<u32>) -> String {
     number.map_or_else(|| "the disk".into(), |number| format!("partition {number}"))
 }
 
 /// The filesystems of a disk.
 #[derive(Default)]
-pub(super) struct DiskFilesystems {
-    pub(super) volumes: Vec<MountedVolume>,
-    pub(super) table: Option<Vec<Partition>>,
-    /// Recognized but unsupported filesystems, such as "Btrfs on partition 2".
-    pub(super) unreadable: Vec<String>,
+pub(crate) struct DiskFilesystems {
+    pub(crate) volumes: Vec<MountedVolume>,
+    pub(crate) table: Option<Vec<Partition>>,
+    /// The recognized but unsupported formats, each with its place.
+    unreadable: Vec<(&'static str, String)>,
+    has_physical_volumes: bool,
     /// The first error from mounting a supported filesystem.
-    pub(super) first_error: Option<BootDiskError>,
+    pub(crate) first_error: Option<BootDiskError>,
 }
 
-/// Mounts what it can, and fails if that is nothing.
-pub(super) fn mount(disk: &Window, formats: Formats) -> Result<DiskFilesystems, BootDiskError> {
+/// Mounts every filesystem of a disk that can be read. Also returns the formats of the other
+/// volumes, such as `Btrfs` or `swap`.
+pub fn mount_all(disk: Box<dyn ReadAt>) -> (Vec<Filesystem>, Vec<&'static str>) {
+    let Ok(found) = scan(&Window::whole(disk), Formats::Extended) else {
+        return (Vec::new(), vec!["a damaged partition table"]);
+    };
+    let damaged = found.first_error.map(|_| "a damaged or unusual filesystem");
+    let others = found.unreadable.into_iter().map(|(format, _)| format).chain(damaged);
+    (found.volumes.into_iter().map(|volume| volume.filesystem).collect(), others.collect())
+}
+
+fn scan(disk: &Window, formats: Formats) -> Result<DiskFilesystems, BootDiskError> {
     let table = partitions::partitions(disk).map_err(|error| match error {
         TableError::Gpt => BootDiskError::Table(error.to_string()),
         TableError::Read(error) => BootDiskError::Read(error.to_string()),
@@ -70,6 +81,13 @@ pub(super) fn mount(disk: &Window, formats: Formats) -> Result<DiskFilesystems, 
         }
     }
     found.add_logical_volumes(&physical);
+    found.has_physical_volumes = !physical.is_empty();
+    Ok(found)
+}
+
+/// Mounts what it can, and fails if that is nothing.
+pub(crate) fn mount(disk: &Window, formats: Formats) -> Result<DiskFilesystems, BootDiskError> {
+    let found = scan(disk, formats)?;
     if !found.volumes.is_empty() {
         return Ok(found);
     }
@@ -80,13 +98,18 @@ pub(super) fn mount(disk: &Window, formats: Formats) -> Result<DiskFilesystems, 
     let none = |found| BootDiskError::NoFilesystem { supported, found };
     Err(match found.first_error {
         Some(error) => error,
-        None if !found.unreadable.is_empty() => none(found.unreadable.join(", ")),
-        None if found.table.is_none() && physical.is_empty() => BootDiskError::Empty,
+        None if !found.unreadable.is_empty() => none(found.unreadable_places().join(", ")),
+        None if found.table.is_none() && !found.has_physical_volumes => BootDiskError::Empty,
         None => none("no known filesystem".into()),
     })
 }
 
 impl DiskFilesystems {
+    /// Texts such as "Btrfs on partition 2".
+    pub(crate) fn unreadable_places(&self) -> Vec<String> {
+        self.unreadable.iter().map(|(format, place)| format!("{format} on {place}")).collect()
+    }
+
     fn open(&self, window: &Window, formats: Formats) -> Result<Content, FsError> {
         if self.volumes.len() == VOLUMES_MAX {
             return Ok(Content::Unknown);
@@ -110,8 +133,8 @@ impl DiskFilesystems {
             Ok(Content::Readable(filesystem)) => {
                 self.volumes.push(MountedVolume { number, place, filesystem });
             }
-            Ok(Content::Lvm) => self.unreadable.push(format!("LVM on {place}")),
-            Ok(Content::Unreadable(name)) => self.unreadable.push(format!("{name} on {place}")),
+            Ok(Content::Lvm) => self.unreadable.push(("LVM", place)),
+            Ok(Content::Unreadable(name)) => self.unreadable.push((name, place)),
             Ok(Content::Unknown) => {}
             Err(error) => self.add_error(place, &error),
         }

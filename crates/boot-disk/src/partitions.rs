@@ -31,20 +31,20 @@ const LOGICAL_MAX: u32 = 64;
 
 /// A part of the disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Partition {
+pub(crate) struct Partition {
     /// The 1-based number that Linux assigns.
-    pub(super) number: u32,
-    pub(super) start: u64,
-    pub(super) length: u64,
+    pub(crate) number: u32,
+    pub(crate) start: u64,
+    pub(crate) length: u64,
     /// As in `/dev/disk/by-partuuid`.
-    pub(super) uuid: String,
+    pub(crate) uuid: String,
     /// The partition label (GPT only).
-    pub(super) label: String,
+    pub(crate) label: String,
 }
 
 /// Why a partition table cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum TableError {
+pub(crate) enum TableError {
     #[error("the partition table (GPT) is damaged, and so is its backup at the end of the disk")]
     Gpt,
     #[error("the disk cannot be read: {0}")]
@@ -52,7 +52,7 @@ pub(super) enum TableError {
 }
 
 /// The partitions in the order of the table; `None` for a disk without a partition table.
-pub(super) fn partitions(disk: &Window) -> Result<Option<Vec<Partition>>, TableError> {
+pub(crate) fn partitions(disk: &Window) -> Result<Option<Vec<Partition>>, TableError> {
     if disk.size() < MBR_SECTOR_BYTES {
         return Ok(None);
     }

@@ -25,7 +25,7 @@ const CLUSTERS_12_BITS: u32 = 4085;
 const CLUSTERS_16_BITS: u32 = 65525;
 
 /// A mounted volume.
-pub(super) struct Fat {
+pub(crate) struct Fat {
     volume: Window,
     bits: u32,
     fat_start: u64,
@@ -47,17 +47,17 @@ enum Root {
 
 /// A name in a directory.
 #[derive(Debug, Clone)]
-pub(super) struct DirectoryEntry {
-    pub(super) name: String,
+pub(crate) struct DirectoryEntry {
+    pub(crate) name: String,
     short: String,
-    pub(super) is_directory: bool,
+    pub(crate) is_directory: bool,
     cluster: u32,
-    pub(super) bytes: u32,
+    pub(crate) bytes: u32,
 }
 
 impl Fat {
     /// `None` when the volume does not begin with the boot sector of a FAT filesystem.
-    pub(super) fn open(volume: &Window) -> io::Result<Option<Self>> {
+    pub(crate) fn open(volume: &Window) -> io::Result<Option<Self>> {
         if volume.size() < 512 {
             return Ok(None);
         }
@@ -122,16 +122,16 @@ impl Fat {
     }
 
     /// The volume ID, formatted like `blkid`.
-    pub(super) fn uuid(&self) -> String {
+    pub(crate) fn uuid(&self) -> String {
         format!("{:04X}-{:04X}", self.serial >> 16, self.serial & 0xffff)
     }
 
-    pub(super) fn label(&self) -> &str {
+    pub(crate) fn label(&self) -> &str {
         &self.label
     }
 
     /// The entries of a directory.
-    pub(super) fn list(&self, components: &[&str]) -> Result<Vec<DirectoryEntry>, FsError> {
+    pub(crate) fn list(&self, components: &[&str]) -> Result<Vec<DirectoryEntry>, FsError> {
         match self.find(components)? {
             None => self.directory(None),
             Some(entry) if entry.is_directory => self.directory(Some(&entry)),
@@ -140,7 +140,7 @@ impl Fat {
     }
 
     /// A file's bytes.
-    pub(super) fn read(&self, components: &[&str], bytes_max: u64) -> Result<Vec<u8>, FsError> {
+    pub(crate) fn read(&self, components: &[&str], bytes_max: u64) -> Result<Vec<u8>, FsError> {
         let entry = self.find(components)?.ok_or(FsError::NoFile)?;
         if entry.is_directory {
             return Err(FsError::NoFile);
@@ -161,7 +161,7 @@ impl Fat {
         Ok(content)
     }
 
-    pub(super) fn exists(&self, components: &[&str]) -> Result<bool, FsError> {
+    pub(crate) fn exists(&self, components: &[&str]) -> Result<bool, FsError> {
         match self.find(components) {
             Ok(_) => Ok(true),
             Err(FsError::NotFound) => Ok(false),

@@ -9,13 +9,13 @@ use super::unix::UnixFilesystem;
 use super::xfs::{self, Log, Xfs};
 
 /// Maximum number of names in a directory that is listed or searched.
-pub(super) const NAMES_MAX: usize = 4096;
+pub(crate) const NAMES_MAX: usize = 4096;
 /// Maximum number of components of a path, including those of the symbolic links in it.
-pub(super) const PATH_STEPS_MAX: usize = 64;
+pub(crate) const PATH_STEPS_MAX: usize = 64;
 /// Longest path or symbolic link, bytes.
-pub(super) const PATH_BYTES_MAX: usize = 4096;
+pub(crate) const PATH_BYTES_MAX: usize = 4096;
 /// Maximum number of symbolic links that one path may lead through.
-pub(super) const LINKS_MAX: usize = 16;
+pub(crate) const LINKS_MAX: usize = 16;
 
 /// Filesystems and other formats that Drover names in messages but cannot read: offset of the
 /// magic number, magic number, name.
@@ -29,19 +29,31 @@ const UNREADABLE: &[(u64, &[u8], &str)] = &[
 
 /// Why a file was not read.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum FsError {
+pub enum FsError {
+    /// The path leads nowhere.
     #[error("does not exist")]
     NotFound,
+    /// The path leads to a directory or a device.
     #[error("is not a regular file")]
     NoFile,
+    /// The file exceeds the caller's limit.
     #[error("has {bytes} bytes, more than {bytes_max}")]
-    TooLarge { bytes: u64, bytes_max: u64 },
+    TooLarge {
+        /// The file's size.
+        bytes: u64,
+        /// The limit.
+        bytes_max: u64,
+    },
+    /// The path exceeds a limit.
     #[error("has too many directories or symbolic links in its path")]
     TooDeep,
+    /// A directory exceeds the limit.
     #[error("is in a directory with more than {NAMES_MAX} entries")]
     TooMany,
+    /// A structure is invalid, or cannot be read.
     #[error("the filesystem is damaged: {0}")]
     Damaged(String),
+    /// The filesystem has these unknown features.
     #[error("the filesystem has features that Drover cannot read: {0}")]
     Unsupported(String),
 }
@@ -53,13 +65,15 @@ impl From<io::Error> for FsError {
 }
 
 /// A mounted filesystem, read-only.
-pub(super) enum Filesystem {
+pub struct Filesystem(Reader);
+
+enum Reader {
     Unix(Box<dyn UnixFilesystem>),
     Fat(Fat),
 }
 
 /// The detected content of a partition.
-pub(super) enum Content {
+pub(crate) enum Content {
     Readable(Filesystem),
     /// A physical volume of LVM.
     Lvm,
@@ -73,13 +87,13 @@ impl Filesystem {
     ///
     /// # Errors
     /// When the magic number is that of a supported filesystem, and the rest is damaged.
-    pub(super) fn open(volume: &Window, xfs_log: Option<Log>) -> Result<Content, FsError> {
+    pub(crate) fn open(volume: &Window, xfs_log: Option<Log>) -> Result<Content, FsError> {
         if ext4::is_ext4(volume) {
-            return Ok(Content::Readable(Self::Unix(Box::new(Ext4::open(volume)?))));
+            return Ok(Content::Readable(Self(Reader::Unix(Box::new(Ext4::open(volume)?)))));
         }
         if xfs::is_xfs(volume) {
             let Some(log) = xfs_log else { return Ok(Content::Unreadable("XFS")) };
-            return Ok(Content::Readable(Self::Unix(Box::new(Xfs::open(volume, log)?))));
+            return Ok(Content::Readable(Self(Reader::Unix(Box::new(Xfs::open(volume, log)?)))));
         }
         if volume.array(512).is_ok_and(|magic| magic == *b"LABELONE") {
             return Ok(Content::Lvm);
@@ -91,39 +105,40 @@ impl Filesystem {
             }
         }
         match Fat::open(volume)? {
-            Some(fat) => Ok(Content::Readable(Self::Fat(fat))),
+            Some(fat) => Ok(Content::Readable(Self(Reader::Fat(fat)))),
             None => Ok(Content::Unknown),
         }
     }
 
-    pub(super) fn kind(&self) -> &'static str {
-        match self {
-            Self::Unix(unix) => unix.kind(),
-            Self::Fat(_) => "vfat",
+    /// `ext4`, `XFS` or `vfat`.
+    pub fn kind(&self) -> &'static str {
+        match &self.0 {
+            Reader::Unix(unix) => unix.kind(),
+            Reader::Fat(_) => "vfat",
         }
     }
 
     /// The filesystem's UUID, formatted like `blkid`.
-    pub(super) fn uuid(&self) -> String {
-        match self {
-            Self::Unix(unix) => unix.uuid(),
-            Self::Fat(fat) => fat.uuid(),
+    pub(crate) fn uuid(&self) -> String {
+        match &self.0 {
+            Reader::Unix(unix) => unix.uuid(),
+            Reader::Fat(fat) => fat.uuid(),
         }
     }
 
-    pub(super) fn label(&self) -> &str {
-        match self {
-            Self::Unix(unix) => unix.label(),
-            Self::Fat(fat) => fat.label(),
+    pub(crate) fn label(&self) -> &str {
+        match &self.0 {
+            Reader::Unix(unix) => unix.label(),
+            Reader::Fat(fat) => fat.label(),
         }
     }
 
     /// The names in a directory; empty when the directory does not exist.
-    pub(super) fn list(&self, path: &str) -> Result<Vec<String>, FsError> {
+    pub fn list(&self, path: &str) -> Result<Vec<String>, FsError> {
         let components = components(path)?;
-        let names = match self {
-            Self::Unix(unix) => unix.list(&components),
-            Self::Fat(fat) => {
+        let names = match &self.0 {
+            Reader::Unix(unix) => unix.list(&components),
+            Reader::Fat(fat) => {
                 fat.list(&components).map(|e| e.into_iter().map(|e| e.name).collect())
             }
         };
@@ -134,16 +149,16 @@ impl Filesystem {
     }
 
     /// A file's bytes.
-    pub(super) fn read(&self, path: &str, bytes_max: u64) -> Result<Vec<u8>, FsError> {
+    pub fn read(&self, path: &str, bytes_max: u64) -> Result<Vec<u8>, FsError> {
         let components = components(path)?;
-        match self {
-            Self::Unix(unix) => unix.read(&components, bytes_max),
-            Self::Fat(fat) => fat.read(&components, bytes_max),
+        match &self.0 {
+            Reader::Unix(unix) => unix.read(&components, bytes_max),
+            Reader::Fat(fat) => fat.read(&components, bytes_max),
         }
     }
 
     /// A file's bytes; `None` when it does not exist or is not a regular file.
-    pub(super) fn read_if_exists(
+    pub(crate) fn read_if_exists(
         &self,
         path: &str,
         bytes_max: u64,
@@ -155,11 +170,12 @@ impl Filesystem {
         }
     }
 
-    pub(super) fn exists(&self, path: &str) -> Result<bool, FsError> {
+    /// Whether the path leads to a file or directory.
+    pub fn exists(&self, path: &str) -> Result<bool, FsError> {
         let components = components(path)?;
-        match self {
-            Self::Unix(unix) => unix.exists(&components),
-            Self::Fat(fat) => fat.exists(&components),
+        match &self.0 {
+            Reader::Unix(unix) => unix.exists(&components),
+            Reader::Fat(fat) => fat.exists(&components),
         }
     }
 }
