@@ -24,6 +24,8 @@ mod create;
 mod fake_nodes;
 #[path = "controller/floating.rs"]
 mod floating;
+#[path = "controller/guest_import.rs"]
+mod guest_import;
 #[path = "controller/lifecycle.rs"]
 mod lifecycle;
 #[path = "controller/locations.rs"]

@@ -7,7 +7,9 @@ use drover_types::{MemoryBytes, TimeZone};
 
 use super::{GuestKind, PlatformKind, Switch};
 use crate::{
-    guest_import::{Content, GuestAddress, GuestMac, GuestNetwork},
+    guest_import::{
+        Content, GuestAddress, GuestBus, GuestMac, GuestModel, GuestNetwork, GuestUuid,
+    },
     parse,
 };
 
@@ -18,6 +20,7 @@ Examples:
   vpsctl domain import web1 --network lan                copy its disks while it runs
   vpsctl domain import web1 --network lan --stop-source --start
   vpsctl domain import appliance.ova --network lan --address new --start
+  vpsctl domain import 100 --disk-bus virtio --interface-model virtio --dry-run
   vpsctl domain import export.xva --network lan --address 192.0.2.10
   vpsctl domain import --all --guest-list guests.csv --network lan --stop-source --start")]
 pub(crate) struct ImportDomainArgs {
@@ -78,6 +81,21 @@ pub(crate) struct ImportDomainArgs {
     /// [default: the one in the configuration, or else the one that the guest's network settings name]
     #[arg(long, value_name = "[N=]MAC|new")]
     pub(crate) mac: Vec<GuestMac>,
+    /// The network card of all interfaces, or of interface N; may be repeated [default: as configured,
+    /// or else the nearest that the guest supports]
+    #[arg(long, value_name = "[N=]virtio|e1000")]
+    pub(crate) interface_model: Vec<GuestModel>,
+    /// The controller of all disks, or of one; may be repeated [default: as configured, or else the
+    /// nearest that the guest supports]
+    #[arg(long, value_name = "[NAME=]virtio|scsi|sata")]
+    pub(crate) disk_bus: Vec<GuestBus>,
+    /// The system UUID that the guest sees, or `new` for a second copy of a guest [default: as
+    /// configured]
+    #[arg(long, value_name = "UUID|new")]
+    pub(crate) smbios_uuid: Option<GuestUuid>,
+    /// Read the TPM's state from this file, device or directory of swtpm [default: as configured]
+    #[arg(long, value_name = "PATH")]
+    pub(crate) tpm_state: Option<PathBuf>,
     /// The domain's memory, such as 2GiB [default: as configured]
     #[arg(long, value_name = "SIZE", value_parser = parse::memory)]
     pub(crate) memory: Option<MemoryBytes>,
@@ -97,7 +115,8 @@ pub(crate) struct ImportDomainArgs {
     /// The devices that a Xen guest gets [default: xen; for an exported HVM guest, virtio]
     #[arg(long)]
     pub(crate) platform: Option<PlatformKind>,
-    /// The guest's operating system, with virtio drivers installed [default: found on its disks]
+    /// The guest's operating system; `windows` also states that it has virtio drivers [default: found
+    /// on its disks]
     #[arg(long, value_name = "SYSTEM")]
     pub(crate) guest: Option<GuestKind>,
     /// Time zone of the hardware clock [default: as configured; for local time, this machine's]

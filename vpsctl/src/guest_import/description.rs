@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
-use drover_proto::v1::{DomainSpec, RestartPolicy};
+use drover_proto::v1::{DiskBus, DomainSpec, InterfaceModel, RestartPolicy};
 use drover_types::{DomainId, XenDisk};
+use uuid::Uuid;
 
 use crate::disk_copy::Location;
 
@@ -49,6 +50,11 @@ pub(crate) struct Description {
     pub(super) is_uefi: bool,
     /// The store of the UEFI variables.
     pub(super) variables: Option<Storage>,
+    /// The state of the TPM, if the guest has one.
+    pub(super) tpm: Option<Storage>,
+    pub(super) smbios_uuid: Option<SmbiosUuid>,
+    /// The devices for which the inspection has found drivers.
+    pub(super) drivers: Drivers,
     /// The guest has run on Xen, and has its names for devices.
     pub(crate) is_from_xen: bool,
     /// A fully virtualized Xen guest.
@@ -66,12 +72,54 @@ pub(crate) struct Description {
     pub(super) problems: Vec<String>,
 }
 
+/// The devices that a guest is known to support.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Drivers {
+    /// The buses from which it can boot.
+    pub(super) buses: Vec<DiskBus>,
+    pub(super) cards: Vec<InterfaceModel>,
+}
+
+/// The system UUID in the source's SMBIOS tables.
+///
+/// From SMBIOS 2.6, its first three fields are little endian (DSP0134, 7.2.1). Windows also reads older
+/// tables in that way, but Linux reads those as big endian.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SmbiosUuid {
+    pub(super) bytes: [u8; 16],
+    pub(super) is_before_2_6: bool,
+}
+
+impl SmbiosUuid {
+    /// The UUID as the guest has read it.
+    pub(super) fn in_guest(self, is_windows: bool) -> Uuid {
+        match self.is_before_2_6 && !is_windows {
+            true => Uuid::from_bytes(self.bytes),
+            false => Uuid::from_bytes_le(self.bytes),
+        }
+    }
+}
+
+/// The way in which a platform writes the UUID of its configuration into the SMBIOS tables.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SmbiosEncoding {
+    pub(super) is_little_endian: bool,
+    pub(super) is_before_2_6: bool,
+}
+
+impl SmbiosEncoding {
+    pub(super) const QEMU: Self = Self { is_little_endian: true, is_before_2_6: false };
+    pub(super) const XEN: Self = Self { is_little_endian: false, is_before_2_6: true };
+}
+
 /// A disk of the guest.
 #[derive(Debug, Clone)]
 pub(super) struct SourceDisk {
     /// Its name in the configuration and in flags: `vda`, `scsi0`, `xvda2`.
     pub(super) label: String,
     pub(super) bus: Bus,
+    /// The serial number that the configuration states, or else that QEMU gives it.
+    pub(super) serial: Option<String>,
     pub(super) storage: Storage,
     pub(super) read_only: bool,
     pub(super) is_first_in_boot_order: bool,
@@ -80,7 +128,14 @@ pub(super) struct SourceDisk {
 impl SourceDisk {
     /// A CD with the guest's cloud-init settings.
     pub(super) fn seed(label: String, storage: Storage) -> Self {
-        Self { label, bus: Bus::Seed, storage, read_only: true, is_first_in_boot_order: false }
+        Self {
+            label,
+            bus: Bus::Seed,
+            serial: None,
+            storage,
+            read_only: true,
+            is_first_in_boot_order: false,
+        }
     }
 
     /// The name that the configuration gives it, which for Xen may differ from the label.
@@ -107,12 +162,34 @@ pub(super) struct Medium {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Bus {
     Virtio,
-    /// IDE, SATA or SCSI, including virtio-scsi.
-    Scsi,
+    VirtioScsi,
+    Sata,
+    Ide,
+    Nvme,
+    /// Any other controller whose disks Linux names `sda` and so on, such as `lsilogic` or `usb`.
+    Other(String),
     /// The device as it is configured, such as `hda`, and as the guest names it.
     Xen(String, XenDisk),
     /// A CD with the guest's cloud-init settings.
     Seed,
+}
+
+impl Bus {
+    /// The same kind of controller in a domain, if there is one.
+    pub(super) fn equivalent(&self) -> Option<DiskBus> {
+        match self {
+            Self::Virtio => Some(DiskBus::Virtio),
+            Self::VirtioScsi => Some(DiskBus::Scsi),
+            Self::Sata => Some(DiskBus::Sata),
+            _ => None,
+        }
+    }
+}
+
+/// The serial number of an IDE or SATA disk in QEMU, which counts two places on each channel or port.
+/// `place` begins at 0 with the chipset's controller.
+pub(super) fn qemu_ata_serial(place: u64) -> String {
+    format!("QM{:05}", place + 1)
 }
 
 /// The data of a disk.
@@ -155,6 +232,33 @@ pub(super) struct SourceInterface {
     pub(super) pci: Option<PciAddress>,
     /// The emulated card.
     pub(super) model: Option<String>,
+    /// The name in the guest's network configuration, if that is derived from a PCI address.
+    pub(super) name: Option<String>,
+}
+
+impl SourceInterface {
+    /// The card of a domain that has the same driver, if there is one.
+    pub(super) fn equivalent(&self) -> Option<InterfaceModel> {
+        match self.model.as_ref()?.to_lowercase().split('-').next()? {
+            "virtio" => Some(InterfaceModel::Virtio),
+            "e1000" | "82540em" | "82543gc" | "82545em" => Some(InterfaceModel::E1000),
+            _ => None,
+        }
+    }
+
+    /// The names that systemd may have given it, the most likely first. `None` if its place is unknown.
+    pub(super) fn possible_names(&self) -> Option<Vec<String>> {
+        let PciAddress { bus, slot, function } = self.pci?;
+        let function = if function == 0 { String::new() } else { format!("f{function}") };
+        let by_slot = (slot != 0).then(|| format!("ens{slot}{function}"));
+        let mut names: Vec<String> =
+            by_slot.into_iter().chain([format!("enp{bus}s{slot}{function}")]).collect();
+        if bus != 0 {
+            names.reverse();
+        }
+        names.sort_by_key(|name| Some(name) != self.name.as_ref());
+        Some(names)
+    }
 }
 
 /// The place of a device, from which systemd derives an interface's name.
@@ -183,6 +287,9 @@ impl Description {
             spec: DomainSpec::default(),
             is_uefi: false,
             variables: None,
+            tpm: None,
+            smbios_uuid: None,
+            drivers: Drivers::default(),
             is_from_xen: matches!(format, Format::Xl | Format::Xva),
             is_hvm: false,
             is_windows: false,
@@ -215,11 +322,11 @@ impl Description {
         places(self) == places(other) && self.macs().iter().all(|mac| other.macs().contains(mac))
     }
 
-    /// The data of all disks and media, and of the UEFI variables.
+    /// The data of all disks and media, of the UEFI variables and of the TPM.
     pub(super) fn storage_mut(&mut self) -> impl Iterator<Item = &mut Storage> {
         let disks =
             self.disks.iter_mut().chain(self.media.iter_mut().map(|medium| &mut medium.disk));
-        disks.map(|disk| &mut disk.storage).chain(&mut self.variables)
+        disks.map(|disk| &mut disk.storage).chain(&mut self.variables).chain(&mut self.tpm)
     }
 
     pub(super) fn add_medium(&mut self, label: String, name: &str, storage: Storage) {
@@ -273,10 +380,21 @@ impl Description {
         }
     }
 
-    /// Notes that the guest loses its TPM.
-    pub(super) fn ignore_tpm(&mut self) {
-        let note = "the TPM is not imported: a disk that it unlocks needs its recovery key";
-        self.notes.push(note.to_owned());
+    /// Records a TPM whose state cannot be imported.
+    pub(super) fn ignore_tpm(&mut self, reason: &str) {
+        self.tpm = Some(Storage::new(Place::Unreadable(reason.to_owned()), None));
+    }
+
+    /// Sets the SMBIOS UUID from 32 hexadecimal digits, which may have separators.
+    pub(super) fn set_uuid(&mut self, text: &str, encoding: SmbiosEncoding) {
+        let Ok(uuid) = Uuid::try_parse(&text.replace(['-', ' ', '{', '}'], "")) else {
+            let text = drover_types::to_line(text);
+            return self.notes.push(format!("the UUID \"{text}\" is invalid, and is not imported"));
+        };
+        let bytes = if encoding.is_little_endian { uuid.to_bytes_le() } else { uuid.into_bytes() };
+        // Both values mean that the machine has no UUID.
+        self.smbios_uuid = (!uuid.is_nil() && !uuid.is_max())
+            .then_some(SmbiosUuid { bytes, is_before_2_6: encoding.is_before_2_6 });
     }
 
     /// Notes that the guest loses Secure Boot.

@@ -16,14 +16,16 @@ fn fuzz_imported_configurations() {
         fs::write(&path, input).unwrap();
         let Ok(mut guest) = read(&path) else { return false };
         // Planning must not open the files that an input happens to name.
-        (guest.variables, guest.media) = (None, Vec::new());
+        (guest.variables, guest.tpm, guest.media) = (None, None, Vec::new());
         let image = |label: &String| (label.clone(), Content::Image("images/a".to_owned()));
         let contents: Vec<_> = guest.disks.iter().map(|disk| image(&disk.label)).collect();
-        let _ = plan(&guest, Options { contents: &contents, ..Options::default() });
+        let machine = drover_types::MachineVersion::LATEST;
+        let _ = plan(&guest, Options { contents: &contents, machine, ..Options::default() });
         true
     };
     let texts = [
         libvirt::tests::PANEL,
+        libvirt::tests::Q35,
         proxmox::tests::WEB,
         xl::tests::XEN_TOOLS,
         ovf::tests::VMWARE,

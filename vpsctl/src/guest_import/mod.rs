@@ -8,8 +8,8 @@
 //! 3. [`inspect`] reads the guest's disks, to complete the description and to predict whether the
 //!    guest will boot and find its network.
 //!
-//! [`host`] runs the source platform's own tools, [`uefi`] converts firmware variables, and
-//! [`guest_list`] reads the operator's CSV file. Nothing here calls the API.
+//! [`host`] runs the source platform's own tools, [`uefi`] converts firmware variables, [`tpm`] the
+//! state of a TPM, and [`guest_list`] reads the operator's CSV file. Nothing here calls the API.
 //!
 //! After the inspection has corrected the description, the import plans again. One mechanism thus
 //! serves all source formats.
@@ -26,6 +26,7 @@ mod plan;
 mod probe;
 mod proxmox;
 mod seed;
+pub(crate) mod tpm;
 pub(crate) mod uefi;
 mod xen_host;
 pub(crate) mod xl;
@@ -41,7 +42,10 @@ use drover_types::{decode_lines, decode_text};
 
 use crate::disk_copy::Container;
 pub(crate) use description::{Description, Format};
-pub(crate) use plan::{Content, GuestAddress, GuestMac, GuestNetwork, Options, Plan, plan};
+pub(crate) use plan::{
+    Content, GuestAddress, GuestBus, GuestMac, GuestModel, GuestNetwork, GuestUuid, Options, Plan,
+    bus_of, model_of, plan,
+};
 
 /// Maximum size of a configuration file.
 pub(crate) const FILE_BYTES_MAX: u64 = 1 << 20;

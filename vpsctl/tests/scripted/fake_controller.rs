@@ -11,6 +11,7 @@ use std::{
 use drover_proto::v1::{
     access_service_server::AccessServiceServer,
     backup_service_server::{BackupService, BackupServiceServer},
+    cluster_service_server::ClusterServiceServer,
     domain_action_service_server::DomainActionServiceServer,
     domain_service_server::{DomainService, DomainServiceServer},
     event_service_server::{EventService, EventServiceServer},
@@ -85,6 +86,8 @@ pub(crate) struct Script {
     pub(crate) backup: Backup,
     /// The calls that the token may make. If empty, the controller has no tokens or self-service.
     pub(crate) permitted: Vec<&'static str>,
+    /// The machine version in the cluster's policy.
+    pub(crate) machine_version: u32,
     /// The domains of a dead node.
     pub(crate) rebuilt: Vec<RebuiltDomain>,
 }
@@ -135,6 +138,7 @@ impl Member {
             .add_optional_service(current.clone().map(AccessServiceServer::new))
             .add_optional_service(current.map(DomainActionServiceServer::new))
             .add_service(OperationServiceServer::new(scripted.clone()))
+            .add_service(ClusterServiceServer::new(scripted.clone()))
             .add_service(NodeServiceServer::new(scripted.clone()))
             .add_service(EventServiceServer::new(scripted.clone()))
             .add_service(DomainServiceServer::new(scripted.clone()))

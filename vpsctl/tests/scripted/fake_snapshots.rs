@@ -83,6 +83,9 @@ impl Content {
     }
 }
 
+/// The identity of each TPM.
+pub(crate) const TPM_ID: &str = "7c1e5a90-3b2d-4e6f-8a41-0d9c2b7e5f13";
+
 /// Matches the real controller's response.
 pub(crate) fn missing(name: &str) -> Status {
     let mut details = ErrorDetails::new();
@@ -109,6 +112,14 @@ impl Content {
                 interface.addresses.push("10.0.0.99".to_owned());
             }
             domain.addresses.extend(interface.addresses.clone());
+        }
+        if spec.tpm {
+            spec.tpm_id = TPM_ID.to_owned();
+            spec.disks.push(drover_proto::v1::Disk {
+                size_bytes: 1 << 20,
+                uefi_variables: true,
+                ..Default::default()
+            });
         }
         for (place, disk) in spec.disks.iter_mut().enumerate() {
             disk.volume = format!("volumes/web1-{place}");

@@ -9,24 +9,26 @@ use std::{
 };
 
 use drover_proto::v1::{
-    Domain, DomainState, OperationKind, OperationState, VolumeDigests, WriteVolumeRequest,
-    WriteVolumeResponse,
+    self, DiskBus, Domain, DomainState, OperationKind, OperationState, VolumeDigests,
+    WriteVolumeRequest, WriteVolumeResponse, cluster_service_server::ClusterService,
 };
 use drover_storage::block_digests::{RANGE_BYTES, block_digests};
+use drover_tpm_state::{SLOTS, Slot};
 use futures::{StreamExt, stream};
-use tonic::{Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
     common::{Ended, finish, vpsctl},
-    fake_controller::{Flow, Member, Script, Scripted},
-    fake_snapshots::Content,
+    fake_controller::{Answer, Flow, Member, Script, Scripted, not_scripted},
+    fake_snapshots::{Content, TPM_ID},
     operation,
 };
 
 /// The tools of all three platforms. Each guest has a file `NAME.cfg`, and runs while `NAME.running`
 /// exists. A guest writes to its disk as it shuts down. With `restarts`, it runs again after it has
 /// been seen stopped once, and with `hangs` it never stops. With `saved` it is hibernated, and with
-/// `elsewhere` another host writes to its disk at every query.
+/// `elsewhere` another host writes to its disk at every query. With `on-shutdown`, that script runs
+/// as it shuts down.
 const TOOL: &str = r#"#!/bin/sh
 cd "$(dirname "$0")" || exit 1
 [ "$1" != --readonly ] || shift
@@ -51,7 +53,7 @@ case $tool:$1 in
     qm:status) state 'status: running' 'status: stopped' ;;
     virsh:vol-path) echo "$PWD/$5" ;;
     pvesm:path) echo "$PWD/disk" ;;
-    *:shutdown) echo "$tool $*" >> changes; [ -e hangs ] || { printf last 1<> disk; rm "$name.running"; } ;;
+    *:shutdown) echo "$tool $*" >> changes; [ -e hangs ] || { printf last 1<> disk; rm "$name.running"; }; [ ! -e on-shutdown ] || sh on-shutdown ;;
     *) exit 1 ;;
 esac
 "#;
@@ -93,6 +95,25 @@ impl Scripted {
     }
 }
 
+#[tonic::async_trait]
+impl ClusterService for Scripted {
+    async fn get_policy(&self, _: Request<v1::GetPolicyRequest>) -> Answer<v1::ClusterPolicy> {
+        let machine_version = self.script.machine_version;
+        Ok(Response::new(v1::ClusterPolicy { machine_version, ..Default::default() }))
+    }
+    type BackupClusterStream = Flow<v1::BackupClusterResponse>;
+    not_scripted! {
+        get_status: v1::GetStatusRequest => v1::ClusterStatus,
+        plan_balance: v1::PlanBalanceRequest => v1::BalancePlan,
+        balance_cluster: v1::BalanceClusterRequest => v1::Operation,
+        add_member: v1::AddMemberRequest => v1::Member,
+        remove_member: v1::RemoveMemberRequest => v1::RemoveMemberResponse,
+        replace_member: v1::ReplaceMemberRequest => v1::Member,
+        backup_cluster: v1::BackupClusterRequest => Self::BackupClusterStream,
+        set_policy: v1::SetPolicyRequest => v1::ClusterPolicy,
+    }
+}
+
 /// A source host with one disk of 1 MiB, and the cluster that its guests move to.
 struct Host {
     folder: tempfile::TempDir,
@@ -101,7 +122,12 @@ struct Host {
 
 impl Host {
     fn new() -> Self {
+        Self::with_machine_version(7)
+    }
+
+    fn with_machine_version(machine_version: u32) -> Self {
         let member = Member::start(Script {
+            machine_version,
             accepted: operation(OperationKind::CreateDomain, OperationState::Succeeded, ""),
             node: Content { domains: Some(Default::default()), ..Content::default() },
             ..Script::default()
@@ -286,6 +312,62 @@ fn proxmox_and_xen_guests_are_stopped_by_their_own_tools() {
     host.import("web1.cfg --stop-source").says(0, "");
     assert_eq!(host.changes(), "xl shutdown -F 7\n");
     host.assert_imported();
+}
+
+/// A file of `swtpm` whose state ends with this word.
+fn tpm_state(word: &[u8; 3]) -> Vec<u8> {
+    [&b"\x02\x01\0\x0a\0\0\0\0\0\x19\0\x01\0\0\0\x09\0\x03\xab\x36\x47\x23"[..], word].concat()
+}
+
+/// A running Proxmox guest with virtio-scsi and a TPM.
+fn host_with_tpm(machine_version: u32) -> Host {
+    let host = Host::with_machine_version(machine_version);
+    let text = "name: web1\nbios: ovmf\nscsihw: virtio-scsi-pci\nscsi0: ceph:vm-100-disk-0\n\
+                smbios1: uuid=4b1d0c5e-7a52-4f0b-9c3e-2d6f8a1b7c90\n";
+    let tpm = format!("tpmstate0: {},size=4M,version=v2.0", host.path("tpm").display());
+    host.write("100.cfg", &format!("{text}{tpm}"));
+    host.write("100.running", "");
+    fs::write(host.path("tpm"), tpm_state(b"old")).unwrap();
+    fs::write(host.path("last"), tpm_state(b"new")).unwrap();
+    host
+}
+
+#[test]
+fn a_guest_keeps_its_bus_its_uuid_and_the_last_state_of_its_tpm() {
+    for (at_shutdown, word, warning) in [("mv last tpm", b"new", ""), ("rm tpm", b"old", "is gone")]
+    {
+        let host = host_with_tpm(7);
+        host.write("on-shutdown", at_shutdown);
+        host.import("100 --from=proxmox").says(0, "the TPM's state is imported");
+        host.import("100 --from=proxmox --disk-bus=virtio").says(4, "--disk-bus differs");
+        host.import("100 --from=proxmox --stop-source").says(0, warning);
+        host.assert_imported();
+        let spec = host.domain().unwrap().spec.unwrap();
+        assert_eq!((spec.disks[0].bus(), &*spec.disks[0].serial), (DiskBus::Scsi, "drive-scsi0"));
+        assert_eq!(spec.smbios_uuid, "4b1d0c5e-7a52-4f0b-9c3e-2d6f8a1b7c90");
+        let volume = host.member.node().disks[1].clone();
+        let slot = Slot::parse(&volume[SLOTS[0] as usize..], TPM_ID.parse().unwrap());
+        assert!(slot.unwrap().state.ends_with(word));
+    }
+}
+
+#[test]
+fn an_older_cluster_or_a_damaged_tpm_loses_only_what_cannot_move() {
+    let host = host_with_tpm(4);
+    host.import("100 --from=proxmox --disk-bus=scsi").says(2, "needs machine version 7");
+    host.import("100 --from=proxmox").says(0, "TPM is not imported (it needs machine version 5)");
+    let spec = host.domain().unwrap().spec.unwrap();
+    assert!(!spec.tpm && spec.smbios_uuid.is_empty() && spec.disks[0].bus == 0, "{spec:?}");
+
+    let host = host_with_tpm(7);
+    host.write("tpm", "data");
+    host.import("100 --from=proxmox --dry-run").says(0, "is not a complete state of swtpm");
+    host.import("100 --from=proxmox --tpm-state=tpm").says(2, "--tpm-state: tpm is not");
+    host.import("100 --from=proxmox --tpm-state=none").says(2, "--tpm-state: none is not");
+    host.import("100 --from=proxmox --disk-bus=ide").says(2, "virtio, scsi or sata");
+    fs::create_dir(host.path("tpm2")).unwrap();
+    fs::rename(host.path("last"), host.path("tpm2/tpm2-00.permall")).unwrap();
+    host.import("100 --from=proxmox --tpm-state=.").says(0, "the TPM's state is imported");
 }
 
 #[test]

@@ -27,6 +27,19 @@ pub(in crate::commands) fn platform(kind: PlatformKind) -> Platform {
     }
 }
 
+/// The machine version of new domains. An older controller would silently drop the fields of a newer
+/// one. A token that may not read it cannot import either, which [`check_may_upload`] explains.
+pub(super) async fn machine_version(context: &Context) -> Result<MachineVersion, Error> {
+    match call!(context, ClusterServiceClient::get_policy, GetPolicyRequest {}) {
+        Err(Error::Refused(status))
+            if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) =>
+        {
+            Ok(MachineVersion::FIRST)
+        }
+        policy => Ok(policy?.machine_version.into()),
+    }
+}
+
 /// Refuses a Xen guest whose kernel the cluster's machine version cannot load.
 pub(in crate::commands) async fn check_machine_version(
     context: &Context,

@@ -6,7 +6,7 @@ use drover_proto::v1::{
     Contract, CreateDomainRequest, Domain, DomainSpec, GuestSystem, Platform, SourceCheck,
     domain_service_client::DomainServiceClient,
 };
-use drover_types::{MIB, format_size};
+use drover_types::{MIB, MachineVersion, format_size};
 
 use super::{
     Import,
@@ -16,12 +16,12 @@ use crate::{
     args::GuestKind,
     commands::{call, request_id},
     disk_copy::Source,
-    error::Error,
+    error::{Error, Exit},
     guest_import::{
-        Content, Description, Options, Plan,
+        Content, Description, Options, Plan, bus_of,
         host::{self, Power, on_thread},
         inspect::{self, Findings, Outcome},
-        plan, uefi,
+        model_of, plan, tpm, uefi,
     },
     out::{human::short, json},
     wait,
@@ -37,7 +37,17 @@ pub(super) struct Prepared {
     pub(super) disks: Vec<Source>,
     /// The store of the UEFI variables, if it can be converted.
     pub(super) variables: Option<Source>,
+    /// The TPM's file, and its converted state at the time of the checks.
+    pub(super) tpm: Option<(Source, Vec<u8>)>,
     pub(super) power: Power,
+}
+
+/// The limits on a plan.
+#[derive(Clone, Copy)]
+struct Target<'a> {
+    machine: MachineVersion,
+    /// The domain of an unfinished import.
+    created: Option<&'a DomainSpec>,
 }
 
 /// Whether an entry of an interface's addresses asks the network for one.
@@ -84,7 +94,9 @@ impl Prepared {
 impl Import<'_> {
     /// Checks the source, the guest and the cluster. `existing` is the domain of an unfinished import.
     pub(super) async fn prepare(&mut self, existing: Option<&Domain>) -> Result<Prepared, Error> {
-        let (guest, mut plan, mut findings) = Box::pin(self.examined_plan()).await?;
+        let created = existing.and_then(|domain| domain.spec.as_ref());
+        let target = Target { machine: preflight::machine_version(self.context).await?, created };
+        let (guest, mut plan, mut findings) = Box::pin(self.examined_plan(target)).await?;
         plan.notes.drain(..).for_each(|note| self.report.note(note));
         preflight::check_machine_version(self.context, &self.report.source, &plan).await?;
         let power = self.check_source().await?;
@@ -100,10 +112,16 @@ impl Import<'_> {
             }
         }
         plan.variables = self.check_variables(&plan).await?;
+        let mut tpm = self.check_tpm(&plan).await?;
+        plan.spec.tpm = tpm.is_some();
         preflight::check_may_upload(self.context, "WriteVolume").await?;
-        match existing.and_then(|domain| domain.spec.as_ref()) {
+        match created {
             Some(created) => self.check_unchanged(created, &mut plan.spec)?,
             None => self.check_with_cluster(&mut plan.spec).await?,
+        }
+        match plan.spec.tpm {
+            true => self.report.note(tpm::IMPORTED.to_owned()),
+            false => tpm = None,
         }
         existing.into_iter().for_each(|domain| self.warn_of_late_billing(domain));
         if self.args.dry_run {
@@ -130,28 +148,41 @@ impl Import<'_> {
             }));
             return Err(cannot_import(&self.report.source, &reasons));
         }
-        Ok(Prepared { request: self.request(plan.spec), disks, variables: plan.variables, power })
+        Ok(Prepared {
+            request: self.request(plan.spec),
+            disks,
+            variables: plan.variables,
+            tpm,
+            power,
+        })
     }
 
     /// Plans the import, corrects the guest's description from what its disks contain, and plans again.
-    async fn examined_plan(&self) -> Result<(Description, Plan, Findings), Error> {
+    async fn examined_plan(
+        &self,
+        target: Target<'_>,
+    ) -> Result<(Description, Plan, Findings), Error> {
         let mut guest = self.guest.clone();
-        let mut first = self.plan(&guest)?;
+        let mut first = self.plan(&guest, target)?;
         let mut findings = self.examine(&mut first).await?;
         if findings.amend_boot_disk(&mut guest, &first) {
-            first = self.plan(&guest)?;
+            first = self.plan(&guest, target)?;
             findings = self.examine(&mut first).await?;
         }
         if self.args.guest.is_none() && first.spec.platform() == Platform::Virtio {
             findings.amend_system(&mut guest);
         }
         findings.amend_macs(&mut guest, &self.row.macs);
-        let mut plan = self.plan(&guest)?;
-        plan.spec.disks = first.spec.disks;
+        findings.amend_names(&mut guest);
+        findings.amend_drivers(&mut guest);
+        let mut plan = self.plan(&guest, target)?;
+        for (disk, examined) in plan.spec.disks.iter_mut().zip(first.spec.disks) {
+            (disk.size_bytes, disk.pool) = (examined.size_bytes, examined.pool);
+        }
         Ok((guest, plan, findings))
     }
 
-    fn plan(&self, guest: &Description) -> Result<Plan, Error> {
+    fn plan(&self, guest: &Description, target: Target<'_>) -> Result<Plan, Error> {
         let (args, host_zone) = (self.args, host::time_zone());
         let options = Options {
             contents: &args.disk,
@@ -160,6 +191,12 @@ impl Import<'_> {
             networks: &self.row.networks,
             addresses: &self.row.addresses,
             macs: &self.row.macs,
+            buses: &args.disk_bus,
+            models: &args.interface_model,
+            smbios_uuid: args.smbios_uuid,
+            tpm_state: args.tpm_state.as_deref(),
+            machine: target.machine,
+            created: target.created,
             memory: args.memory,
             no_source_check: args.source_check.map(SourceCheck::from) == Some(SourceCheck::Off),
             platform: args.platform.map(preflight::platform),
@@ -244,6 +281,21 @@ impl Import<'_> {
         }
     }
 
+    async fn check_tpm(&mut self, plan: &Plan) -> Result<Option<(Source, Vec<u8>)>, Error> {
+        let Some(source) = plan.tpm.clone() else { return Ok(None) };
+        let read = move || tpm::convert(&source).map(|state| (source, state));
+        match on_thread(read).await.flatten() {
+            Ok(found) => Ok(Some(found)),
+            Err(reason) if self.args.tpm_state.is_some() => {
+                Err(cannot_import(&self.report.source, &[format!("--tpm-state: {reason}")]))
+            }
+            Err(reason) => {
+                self.report.note(tpm::not_imported(&reason));
+                Ok(None)
+            }
+        }
+    }
+
     fn request(&self, spec: DomainSpec) -> CreateDomainRequest {
         let domain = Domain {
             name: self.name.clone(),
@@ -262,15 +314,32 @@ impl Import<'_> {
         }
     }
 
-    /// Validates the domain. The interfaces give up their old PCI slots if the cluster refuses those.
-    async fn check_with_cluster(&self, spec: &mut DomainSpec) -> Result<(), Error> {
+    /// Validates the domain. It gives up its TPM if only that keeps it from all nodes, unless a flag asks
+    /// for the TPM.
+    async fn check_with_cluster(&mut self, spec: &mut DomainSpec) -> Result<(), Error> {
+        match Box::pin(self.validate(spec)).await {
+            Err(error)
+                if error.exit() == Exit::NoRoom && spec.tpm && self.args.tpm_state.is_none() =>
+            {
+                spec.tpm = false;
+                Box::pin(self.validate(spec)).await?;
+                self.report.warn(tpm::not_imported(&error.to_string()));
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    /// The interfaces give up their old PCI slots if the cluster refuses those.
+    async fn validate(&self, spec: &mut DomainSpec) -> Result<(), Error> {
         let validate = async |spec: &DomainSpec| {
             let request = CreateDomainRequest { validate_only: true, ..self.request(spec.clone()) };
             call!(self.context, DomainServiceClient::create_domain, request)
         };
         let operation = match Box::pin(validate(spec)).await {
             Err(error) if error.rejects_field("slot") => {
-                spec.interfaces.iter_mut().for_each(|interface| interface.slot = 0);
+                let on_first_bus = spec.interfaces.iter_mut().filter(|card| card.pci_bus == 0);
+                on_first_bus.for_each(|interface| interface.slot = 0);
                 Box::pin(validate(spec)).await?
             }
             result => result?,
@@ -286,7 +355,10 @@ impl Import<'_> {
             "{id} counts as imported because it has this guest's name and MAC addresses; the disks \
              were not compared"
         ));
-        let (Some(existing), Ok(plan)) = (&domain.spec, self.plan(&self.guest)) else { return };
+        let target = Target { machine: MachineVersion::LATEST, created: None };
+        let (Some(existing), Ok(plan)) = (&domain.spec, self.plan(&self.guest, target)) else {
+            return;
+        };
         let settings = differing_settings(existing, &plan.spec).join(", ");
         if !settings.is_empty() {
             self.report.warn(format!(
@@ -346,6 +418,18 @@ impl Import<'_> {
         if let Some((what, _)) = differences.iter().find(|(_, differs)| *differs) {
             return Err(Error::Conflict(format!(
                 "the guest's {what} changed since {id} was created: run vpsctl domain delete {id}, and import it again"
+            )));
+        }
+        let mut buses = disks.iter().zip(&planned.disks);
+        let mut cards = created.interfaces.iter().zip(&planned.interfaces);
+        let flags = [
+            ("--disk-bus", buses.any(|(old, new)| bus_of(old) != bus_of(new))),
+            ("--interface-model", cards.any(|(old, new)| model_of(old) != model_of(new))),
+            ("--smbios-uuid", created.smbios_uuid != planned.smbios_uuid),
+        ];
+        if let Some((flag, _)) = flags.iter().find(|(_, differs)| *differs) {
+            return Err(Error::Conflict(format!(
+                "{flag} differs from {id}, which an earlier run created: leave it out, or run vpsctl domain delete {id}"
             )));
         }
         if let Some((index, (_, new))) = disks

@@ -27,7 +27,7 @@ use crate::{
     error::{Error, Exit},
     guest_import::{
         host::{self, Power, on_thread},
-        uefi,
+        tpm, uefi,
     },
     out::human::{short, time},
     transfer::Transfer,
@@ -114,11 +114,11 @@ impl Import<'_> {
             shutdown_time = Some(Instant::now());
             was_shut_down = self.stop_source().await?;
         }
-        if let Some((source, store)) = prepared.variables.clone().zip(stores.first()) {
-            let converted =
-                on_thread(move || uefi::convert(&source)).await.flatten().map_err(Error::Local)?;
-            copies
-                .push((Source::new(Location::Bytes(converted.store), None), store.volume.clone()));
+        if let Some(store) = stores.first()
+            && let Some(content) = self.firmware_volume(prepared, domain).await?
+        {
+            let source = Source::new(Location::Bytes(content), None);
+            copies.push((source, store.volume.clone()));
         }
         self.copy_final(&copies).await?;
         // A guest that was merely found stopped may be running on another host with the same storage.
@@ -141,6 +141,34 @@ impl Import<'_> {
         self.report.downtime_seconds = shutdown_time.map(|time| time.elapsed().as_secs_f64());
         self.report.state = State::Imported;
         Ok(())
+    }
+
+    /// The UEFI variables and the TPM's state of the stopped source, which share a volume.
+    async fn firmware_volume(
+        &mut self,
+        prepared: &Prepared,
+        domain: &Domain,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        let mut variables = None;
+        if let Some(source) = prepared.variables.clone() {
+            let converted = on_thread(move || uefi::convert(&source)).await.flatten();
+            variables = Some(converted.map_err(Error::Local)?.store);
+        }
+        let Some((source, earlier)) = prepared.tpm.clone() else { return Ok(variables) };
+        // The VMM discards a state that has another identity than the domain's.
+        let id = domain.spec.as_ref().and_then(|spec| spec.tpm_id.parse().ok());
+        let id = id.ok_or_else(|| Error::Local(format!("{} has no TPM", short(&self.name))))?;
+        // libvirt deletes the state of a transient guest when it stops.
+        let is_deleted = matches!(&source.location, Location::Path(path) if !path.exists());
+        let state = if is_deleted {
+            self.report.warn(format!(
+                "{source} is gone, so the TPM has its state from before the shutdown"
+            ));
+            earlier
+        } else {
+            on_thread(move || tpm::convert(&source)).await.flatten().map_err(Error::Local)?
+        };
+        Ok(Some(drover_tpm_state::new_volume(variables.unwrap_or_default(), id, state)))
     }
 
     async fn copy_live(&mut self, copies: &[DiskCopy]) -> Result<(), Error> {

@@ -3,9 +3,11 @@
 use drover_proto::v1::Firmware;
 use drover_types::MacAddress;
 
+use super::interfaces::has_name;
+use super::network_files::Selector;
 use super::{DiskFacts, Findings, version};
 use crate::guest_import::description::{Bus, Description, Format};
-use crate::guest_import::plan::{GuestMac, Plan};
+use crate::guest_import::plan::{GuestMac, Plan, Position};
 
 impl Findings {
     /// Makes the only disk that can boot the first one, because the BIOS tries no other.
@@ -28,9 +30,13 @@ impl Findings {
         let (Some((index @ 1.., _)), None) = (candidates.next(), candidates.next()) else {
             return false;
         };
-        // UEFI finds the partition on any disk, and moving a virtio disk would rename it.
-        let keeps_names = firmware == Firmware::Uefi
-            && guest.disks.iter().all(|disk| matches!(disk.bus, Bus::Virtio | Bus::Seed));
+        // UEFI finds the partition on any disk, and moving a disk that keeps its bus would rename it.
+        let keeps_bus = |bus: &Bus| match bus {
+            Bus::Virtio | Bus::Seed => true,
+            other => other.equivalent().is_some() && plan.machine.has_device_choice(),
+        };
+        let keeps_names =
+            firmware == Firmware::Uefi && guest.disks.iter().all(|disk| keeps_bus(&disk.bus));
         if firmware == Firmware::Unspecified || keeps_names || disks[0].has_boot_code.is_none() {
             return false;
         }
@@ -53,6 +59,47 @@ impl Findings {
             true => "the boot disk has Windows, so the domain is marked as Windows".to_owned(),
             false => "the configuration suggests Windows, but the disks have another system, so the domain is not marked as Windows; to override that, pass --guest windows".to_owned(),
         });
+    }
+
+    /// Records the devices that the guest's kernel supports.
+    pub(crate) fn amend_drivers(&self, guest: &mut Description) {
+        if let Some(kernel) = self.kernel.clues() {
+            guest.drivers = kernel.drivers();
+        }
+    }
+
+    /// Gives the interfaces the names that the guest's network configuration has, if a domain can keep
+    /// those names and it is clear which belongs to which.
+    pub(crate) fn amend_names(&self, guest: &mut Description) {
+        let selectors = self.network.clues().selectors.iter();
+        let selectors: Vec<&Selector> = selectors.filter(|found| !found.only_renames).collect();
+        let names = selectors.iter().flat_map(|selector| &selector.names);
+        let mut unused: Vec<&String> =
+            names.filter(|name| Position::named(name).is_some()).collect();
+        unused.sort_by_key(|name| (Position::named(name), *name));
+        unused.dedup();
+        let mut open = Vec::new();
+        for (index, interface) in guest.interfaces.iter_mut().enumerate() {
+            let mac = interface.mac.as_ref().and_then(|mac| mac.parse().ok());
+            let has_mac =
+                |selector: &&&Selector| mac.is_some_and(|mac| selector.macs.contains(&mac));
+            let with_mac = selectors.iter().filter(has_mac).flat_map(|selector| &selector.names);
+            let possible = interface.possible_names().unwrap_or_default();
+            interface.name = with_mac.chain(&possible).find(|name| unused.contains(name)).cloned();
+            unused.retain(|name| Some(*name) != interface.name.as_ref());
+            let needs_no_name = selectors.iter().any(|selector| match selector.macs.is_empty() {
+                true => has_name(selector, &format!("eth{index}")),
+                false => has_mac(&selector),
+            });
+            if interface.name.is_none() && !needs_no_name {
+                open.push(interface);
+            }
+        }
+        if open.len() == unused.len() {
+            for (interface, name) in open.into_iter().zip(unused) {
+                interface.name = Some(name.clone());
+            }
+        }
     }
 
     /// Gives the interfaces without a MAC address those that the guest's network configuration selects,

@@ -1,12 +1,13 @@
 //! Checks that the guest's network configuration still selects each interface after the import.
 
-use drover_proto::v1::DomainSpec;
+use drover_proto::v1::{DomainSpec, InterfaceModel};
 use drover_types::MacAddress;
 
 use super::Findings;
 use super::evidence::{Evidence, Outcome, Verdict};
 use super::network_files::{Selector, matches};
-use crate::guest_import::description::{Description, PciAddress};
+use crate::guest_import::description::Description;
+use crate::guest_import::plan::{model_of, pci_addresses};
 
 /// An interface as its guest sees it, before and after the import.
 struct Interface {
@@ -21,8 +22,9 @@ struct Interface {
     kernel_name: String,
     /// Whether a rule of the guest gives it `name`.
     is_renamed: bool,
-    /// Whether the source's card is virtio too, so that the guest uses the same driver.
-    keeps_model: bool,
+    /// `None` if a domain has no card with the same driver.
+    old_model: Option<InterfaceModel>,
+    model: InterfaceModel,
 }
 
 impl Interface {
@@ -34,6 +36,7 @@ impl Interface {
         let by_kernel_name = !self.is_renamed && has_name(selector, &self.kernel_name);
         (has_name(selector, &self.name) || by_kernel_name)
             && (selector.macs.is_empty() || self.has_mac_of(selector))
+            && (!selector.needs_virtio || self.model == InterfaceModel::Virtio)
     }
 
     fn change(&self) -> String {
@@ -54,7 +57,7 @@ impl Interface {
     }
 }
 
-fn has_name(selector: &Selector, name: &str) -> bool {
+pub(super) fn has_name(selector: &Selector, name: &str) -> bool {
     selector.names.is_empty() || selector.names.iter().any(|pattern| matches(pattern, name))
 }
 
@@ -67,36 +70,12 @@ fn is_predictable(name: &str) -> bool {
     })
 }
 
-/// The names that systemd may give an interface: by its hot-plug slot, or else by its path.
-fn names_at(PciAddress { bus, slot, function }: PciAddress) -> Vec<String> {
-    let function = if function == 0 { String::new() } else { format!("f{function}") };
-    let by_slot = (slot != 0).then(|| format!("ens{slot}{function}"));
-    let mut names: Vec<String> =
-        by_slot.into_iter().chain([format!("enp{bus}s{slot}{function}")]).collect();
-    if bus != 0 {
-        names.reverse();
-    }
-    names
-}
-
-/// The PCI slot of each interface in the domain. Default slots follow the chipset.
-fn slots(spec: &DomainSpec) -> Vec<u32> {
-    let has_firmware = spec.boot.as_ref().is_none_or(|boot| boot.kernel.is_empty());
-    let mut free = (1 + u32::from(has_firmware)..)
-        .filter(|slot| spec.interfaces.iter().all(|other| other.slot != *slot));
-    let slots = spec.interfaces.iter().map(|interface| match interface.slot {
-        0 => free.next().unwrap_or_default(),
-        slot => slot,
-    });
-    slots.collect()
-}
-
 pub(super) fn check(guest: &Description, spec: &DomainSpec, findings: &Findings) -> Verdict {
     let command_line = spec.boot.iter().map(|boot| &boot.command_line);
     let mut boot_texts =
         command_line.chain(findings.boot_files.clues().iter().map(|(_, text)| text));
     let has_kernel_names = boot_texts.any(|text| text.contains("net.ifnames=0"));
-    let (selectors, slots) = (&findings.network.clues().selectors, slots(spec));
+    let (selectors, slots) = (&findings.network.clues().selectors, pci_addresses(spec));
     let pairs = guest.interfaces.iter().zip(&spec.interfaces).enumerate();
     let interfaces = pairs.map(|(index, (source, planned))| {
         let (mac, kernel_name) = (planned.mac.parse().ok(), format!("eth{index}"));
@@ -104,20 +83,32 @@ pub(super) fn check(guest: &Description, spec: &DomainSpec, findings: &Findings)
             selectors.iter().filter(|rule| mac.is_some_and(|mac| rule.macs.contains(&mac)));
         let given = rules.find_map(|rule| rule.new_name.clone());
         let is_renamed = given.is_some();
-        let (old_names, name) =
-            match given.or_else(|| has_kernel_names.then(|| kernel_name.clone())) {
-                Some(name) => (Some(vec![name.clone()]), name),
-                // Only hot-plug slots have a number.
-                None if planned.slot == 0 => {
-                    (source.pci.map(names_at), format!("enp0s{}", slots[index]))
-                }
-                None => (source.pci.map(names_at), format!("ens{}", planned.slot)),
-            };
+        let (old_names, name) = match given
+            .or_else(|| has_kernel_names.then(|| kernel_name.clone()))
+        {
+            Some(name) => (Some(vec![name.clone()]), name),
+            None => match slots[index] {
+                // Only a requested slot of the first bus has a number.
+                (0, slot) if planned.slot != 0 => (source.possible_names(), format!("ens{slot}")),
+                (bus, slot) => (source.possible_names(), format!("enp{bus}s{slot}")),
+            },
+        };
         let old_mac = source.mac.as_ref().and_then(|mac| mac.parse().ok());
-        let keeps_model = source.model.as_ref().is_some_and(|model| model.starts_with("virtio"));
-        Interface { index, old_mac, mac, old_names, name, kernel_name, is_renamed, keeps_model }
+        let (old_model, model) = (source.equivalent(), model_of(planned));
+        Interface {
+            index,
+            old_mac,
+            mac,
+            old_names,
+            name,
+            kernel_name,
+            is_renamed,
+            old_model,
+            model,
+        }
     });
-    let is_one_model = guest.interfaces.windows(2).all(|pair| pair[0].model == pair[1].model);
+    let is_one_model = guest.interfaces.windows(2).all(|pair| pair[0].model == pair[1].model)
+        && spec.interfaces.windows(2).all(|pair| model_of(&pair[0]) == model_of(&pair[1]));
     let rules = Rules {
         interfaces: interfaces.collect(),
         keeps_order: slots.len() < 2
@@ -147,9 +138,11 @@ impl Rules {
             interface.old_names.as_ref().is_some_and(|names| names[0] == interface.name);
         if verdict.outcome() != Outcome::Unchecked {
             verdict
-        } else if keeps_name && !interface.keeps_model {
+        } else if keeps_name && interface.old_model != Some(interface.model) {
             // A configuration may select the old driver, and the BSDs name an interface after it.
-            let change = format!("the card of {} becomes virtio-net", interface.name);
+            let card =
+                if interface.model == InterfaceModel::E1000 { "e1000" } else { "virtio-net" };
+            let change = format!("the card of {} becomes {card}", interface.name);
             let mac = if interface.keeps_mac() { "" } else { ", with a new MAC address" };
             verdict.or_warn_of(&format!("{change}{mac}"))
         } else if keeps_name && interface.keeps_mac() && self.keeps_order {
@@ -168,6 +161,9 @@ impl Rules {
                 None => selector.names.iter().any(|name| is_predictable(name)),
             };
         let applied = match interface.old_mac {
+            _ if selector.needs_virtio && interface.old_model != Some(InterfaceModel::Virtio) => {
+                false
+            }
             _ if selector.macs.is_empty() => had_name,
             Some(mac) => had_name && selector.macs.contains(&mac),
             None => !self
@@ -267,6 +263,9 @@ fn loss(interface: &Interface, selector: &Selector) -> String {
     match selector.macs.first().filter(|_| !interface.has_mac_of(selector)) {
         Some(mac) => format!(
             "{path} selects the MAC address {mac}, which {new} does not get: pass --mac {index}={mac}, or change that file"
+        ),
+        None if selector.needs_virtio && interface.model != InterfaceModel::Virtio => format!(
+            "{path} selects the driver virtio_net: pass --interface-model {index}=virtio, or change that file"
         ),
         None => {
             let names = selector.names.join(" ");

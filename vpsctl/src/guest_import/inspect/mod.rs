@@ -1,23 +1,23 @@
-//! Reads a guest's disks to predict whether it will boot on virtio and find its network.
+//! Reads a guest's disks to predict whether it will boot with its new devices and find its network.
 //!
-//! [`examine`] collects [`Findings`] from ext2, ext3 and ext4 filesystems. They correct the guest's
-//! description (`amend`), and [`checks`] judges them. Other filesystems, and anything in LVM, are
+//! [`examine`] collects [`Findings`] from the filesystems that [`drover_boot_disk`] can read. They
+//! correct the guest's description (`amend`), and [`checks`] judges them. Other filesystems are
 //! reported as not checked (`evidence`). A running guest's disks can be read as well, because the
 //! files of interest rarely change.
 
 mod addresses;
 mod amend;
+mod drivers;
 mod evidence;
 mod filesystem;
 mod initramfs;
 mod interfaces;
+mod kernel;
 mod network_files;
 mod verdict;
 mod yaml;
 
-use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::rc::Rc;
 
 use drover_types::{ImageFormat, InterfaceAddress, Partition};
 
@@ -26,12 +26,14 @@ use crate::disk_copy::Disk;
 use evidence::Evidence;
 pub(crate) use evidence::{Check, Outcome};
 use filesystem::Filesystem;
+use kernel::Kernel;
 use network_files::Network;
 pub(crate) use verdict::checks;
 
-/// The modules that Linux needs to find its disk, and their options in its configuration.
-const DRIVERS: [(&str, &str); 2] =
-    [("virtio_pci", "CONFIG_VIRTIO_PCI"), ("virtio_blk", "CONFIG_VIRTIO_BLK")];
+/// UEFI starts it if no variable names another.
+const DEFAULT_LOADER: &str = "/EFI/BOOT/BOOTX64.EFI";
+/// LVM ignores the disks that this file does not list. Red Hat's installers write it since version 9.
+const LVM_DEVICES: &str = "/etc/lvm/devices/system.devices";
 /// Boot loader configurations, relative to `/boot`. A final slash stands for a directory's files.
 const BOOT_FILES: [&str; 7] = [
     "grub/grub.cfg",
@@ -67,6 +69,8 @@ pub(crate) struct Findings {
     boot_files: Evidence<Files>,
     fstab: Evidence<String>,
     network: Evidence<Network>,
+    /// The text of [`LVM_DEVICES`], if there is one.
+    lvm_devices: String,
     /// The static addresses on the cloud-init drives.
     seed_addresses: Vec<InterfaceAddress>,
     /// The errors of the disks whose files are damaged. The caller checks those of a stopped guest.
@@ -79,6 +83,8 @@ struct DiskFacts {
     /// Whether its MBR has boot code. `None` if it could not be read.
     has_boot_code: Option<bool>,
     has_efi_partition: bool,
+    /// Whether it has the [`DEFAULT_LOADER`]. `None` if no FAT filesystem could be read.
+    has_default_loader: Option<bool>,
     /// The reason, if it is shorter than its partition table or filesystem requires.
     truncation: Option<String>,
     /// It has a kernel, or a partition that cannot be searched for one.
@@ -86,14 +92,6 @@ struct DiskFacts {
     has_windows: bool,
     /// It has a partition of another system than Windows.
     has_unix: bool,
-}
-
-#[derive(Debug)]
-struct Kernel {
-    /// The release, such as `6.1.0-28-amd64`.
-    release: String,
-    /// The [`DRIVERS`] that are neither built in nor in the initramfs. `None` if that is unknown.
-    missing: Option<Vec<&'static str>>,
 }
 
 /// Reads the disks, beginning with the one that is booted. `seeds` are the indexes of the cloud-init
@@ -133,6 +131,7 @@ pub(crate) fn examine(disks: Vec<Disk>, seeds: &[usize]) -> Findings {
         boot_files,
         fstab,
         network,
+        lvm_devices: search.lvm_devices,
         seed_addresses,
         damage: Vec::new(),
     }
@@ -157,6 +156,7 @@ struct Search {
     kernel: Option<(Evidence<Option<Kernel>>, Evidence<Files>)>,
     /// `/etc/fstab` and the network configuration.
     root: Option<(Evidence<String>, Evidence<Network>)>,
+    lvm_devices: String,
     /// The formats of the partitions that cannot be read.
     unreadable: BTreeSet<&'static str>,
     /// The reason why the system on the current disk may not be the one that boots.
@@ -173,21 +173,22 @@ impl Search {
         let truncation =
             ImageFormat::Raw.check_length(&head, disk.size()).err().map(|wrong| wrong.value);
         let mut facts = DiskFacts { bytes: disk.size(), truncation, ..DiskFacts::of(&head) };
-        let volumes = probe::volumes(probe::reader(&mut disk));
-        let disk = Rc::new(RefCell::new(disk));
-        for (start, system) in volumes {
+        for (_, system) in probe::volumes(probe::reader(&mut disk)) {
             facts.has_windows |= system == System::Windows;
             facts.has_unix |= system != System::Windows;
-            facts.may_have_system |= match system {
-                System::Ext => match Filesystem::open(&disk, start) {
-                    Some(filesystem) => self.filesystem(&filesystem),
-                    None => self.skip("an unusual ext filesystem"),
-                },
-                System::Unreadable(name) => self.skip(name),
-                System::Windows => true,
-                System::Swap => false,
-            };
+            // Only its partition type shows it.
+            facts.may_have_system |= system == System::Unreadable("BSD") && self.skip("BSD");
         }
+        facts.may_have_system |= facts.has_windows;
+        let (filesystems, others) = Filesystem::mount_all(disk);
+        for format in others.into_iter().filter(|format| !["swap", "NTFS"].contains(format)) {
+            facts.may_have_system |= self.skip(format);
+        }
+        for filesystem in &filesystems {
+            facts.may_have_system |= self.filesystem(filesystem);
+        }
+        let fat = filesystems.iter().filter(|filesystem| filesystem.is_fat());
+        facts.has_default_loader = fat.map(|fat| fat.may_have(DEFAULT_LOADER)).max();
         facts
     }
 
@@ -206,11 +207,12 @@ impl Search {
                 files(filesystem, "/etc", &network_files::PLACES, network_files::is_read);
             let network = network_files::parse(&files).unless(gap).unless(self.doubt.clone());
             self.root = Some((Evidence::new(fstab, self.doubt.clone()), network));
+            self.lvm_devices = filesystem.text(LVM_DEVICES).unwrap_or_default();
         }
         // `/boot` may be a filesystem of its own.
         let mut kernels = ["/boot", ""]
             .into_iter()
-            .filter_map(|folder| Some((folder, newest_kernel(filesystem, folder)?)));
+            .filter_map(|folder| Some((folder, Kernel::newest(filesystem, folder)?)));
         let Some((folder, kernel)) = kernels.next() else { return false };
         self.kernel.get_or_insert_with(|| {
             let (files, _) = files(filesystem, folder, &BOOT_FILES, |_| true);
@@ -257,7 +259,7 @@ fn files(
             None => unread = Some(path),
         }
     }
-    (files, unread.map(|path| format!("{path} is a link, or cannot be read")))
+    (files, unread.map(|path| format!("{path} cannot be read")))
 }
 
 /// The numbers in a kernel's release, by which releases are ordered.
@@ -266,36 +268,6 @@ fn version(release: &str) -> Vec<u64> {
         .split(|letter: char| !letter.is_ascii_digit())
         .filter_map(|digits| digits.parse().ok())
         .collect()
-}
-
-fn newest_kernel(filesystem: &Filesystem, folder: &str) -> Option<Kernel> {
-    let names = filesystem.list(folder)?;
-    let releases = names.iter().filter_map(|name| name.strip_prefix("vmlinuz-"));
-    let release = releases.max_by_key(|release| version(release))?;
-    // Alpine has `vmlinuz-virt` and `config-6.6.1-0-virt`.
-    let config = names
-        .iter()
-        .find(|name| name.starts_with("config-") && name.ends_with(&format!("-{release}")));
-    let config = config.and_then(|name| filesystem.text(&format!("{folder}/{name}")));
-    let is_built_in =
-        |option: &str| config.as_ref().is_some_and(|text| text.contains(&format!("{option}=y\n")));
-    let mut missing: Vec<_> = DRIVERS
-        .iter()
-        .filter(|(_, option)| !is_built_in(option))
-        .map(|(module, _)| *module)
-        .collect();
-    let initramfs = [
-        format!("initrd.img-{release}"),
-        format!("initramfs-{release}.img"),
-        format!("initramfs-{release}"),
-        format!("initrd-{release}"),
-    ];
-    let initramfs = initramfs.iter().find_map(|name| filesystem.file(&format!("{folder}/{name}")));
-    let is_searched =
-        initramfs.is_some_and(|file| initramfs::find_modules(file, &mut missing).is_ok());
-    // Without the configuration, a module that was not found may be built in.
-    let is_known = missing.is_empty() || (is_searched && config.is_some());
-    Some(Kernel { release: release.to_owned(), missing: is_known.then_some(missing) })
 }
 
 #[cfg(test)]

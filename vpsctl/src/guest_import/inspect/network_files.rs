@@ -51,6 +51,8 @@ pub(super) struct Selector {
     pub(super) new_name: Option<String>,
     /// It renames the interface without configuring it.
     pub(super) only_renames: bool,
+    /// It matches only the driver `virtio_net`.
+    pub(super) needs_virtio: bool,
 }
 
 /// A guest's network configuration.
@@ -255,7 +257,9 @@ impl Reader<'_> {
                     selector.macs = value.parse().into_iter().collect();
                     self.path.clone_into(&mut selector.path);
                 }
-                ["match", "driver"] if matches(&value, "virtio_net") => {}
+                ["match", "driver"] if matches(&value, "virtio_net") => {
+                    selector.needs_virtio = !matches(&value, "e1000");
+                }
                 ["match", key] => self.cannot_evaluate(&format!("a match by {key}")),
                 ["set-name"] => selector.new_name = valid_name(&value),
                 _ => {}
@@ -277,7 +281,9 @@ impl Reader<'_> {
                     selector.macs.extend(words.filter_map(|word| word.parse::<MacAddress>().ok()));
                 }
                 ("Match", "Type") if value == "ether" => {}
-                ("Match", "Driver") if matches(value, "virtio_net") => {}
+                ("Match", "Driver") if matches(value, "virtio_net") => {
+                    selector.needs_virtio = !matches(value, "e1000");
+                }
                 ("Match", _) => self.cannot_evaluate(&format!("a match by {key}")),
                 ("Link", "Name") => selector.new_name = valid_name(value),
                 ("Network" | "Address", "Address") => self.add_addresses(value),

@@ -1,12 +1,12 @@
 //! Judges what was found on a guest's disks. A check fails only on evidence; where that is missing,
 //! it reports that it could not be made.
 
-use drover_proto::v1::{Firmware, GuestSystem, Platform};
+use drover_proto::v1::{DiskBus, Firmware, GuestSystem, Platform};
 
 use super::evidence::{Check, Evidence, Outcome, Verdict};
-use super::{Files, Findings, Kernel, addresses, interfaces, version};
-use crate::guest_import::description::{Bus, Description};
-use crate::guest_import::plan::Plan;
+use super::{Files, Findings, LVM_DEVICES, addresses, drivers, interfaces};
+use crate::guest_import::description::Description;
+use crate::guest_import::plan::{Plan, bus_of};
 
 /// The filesystems of folders that a host shares with its guest.
 const SHARED_FOLDERS: [&str; 7] =
@@ -15,8 +15,8 @@ const SHARED_FOLDERS: [&str; 7] =
 const OPTIONAL: [&str; 5] = ["swap", "nofail", "noauto", "nobootwait", "x-systemd.automount"];
 const SHOWN_MAX: usize = 8;
 /// Without boot entries, UEFI starts only the default boot loader.
-const NO_VARIABLES: &str = "could not be checked: FAT cannot be read, and without its UEFI \
-                            variables the guest boots only if it has \\EFI\\BOOT\\BOOTX64.EFI";
+const NO_VARIABLES: &str =
+    "without its UEFI variables, the guest boots only if it has \\EFI\\BOOT\\BOOTX64.EFI";
 
 /// Checks a guest. `has_drivers` is the operator's statement that a Windows guest has been prepared.
 pub(crate) fn checks(
@@ -25,11 +25,6 @@ pub(crate) fn checks(
     findings: &Findings,
     has_drivers: bool,
 ) -> Vec<Check> {
-    let booted = guest
-        .disks
-        .iter()
-        .find(|disk| plan.disks.first().is_some_and(|(label, _)| *label == disk.label));
-    let is_on_virtio = booted.is_some_and(|disk| disk.bus == Bus::Virtio);
     let is_marked = plan.spec.guest_system() == GuestSystem::Windows;
     let mut verdicts = if plan.spec.platform() == Platform::Xen {
         // Its devices keep their names, so only what it loses is reported.
@@ -42,7 +37,8 @@ pub(crate) fn checks(
         vec![
             (
                 "drivers",
-                Evidence::configured(is_on_virtio).judge(|bus| windows_drivers(bus, has_drivers)),
+                Evidence::configured(plan)
+                    .judge(|plan| drivers::of_windows(guest, plan, has_drivers)),
             ),
             (
                 "interface names",
@@ -53,7 +49,10 @@ pub(crate) fn checks(
         vec![
             (
                 "drivers",
-                findings.kernel.as_ref().judge(|kernel| drivers(kernel.as_ref(), is_on_virtio)),
+                findings.kernel.as_ref().judge(|kernel| match kernel {
+                    Some(kernel) => drivers::of_linux(guest, plan, kernel),
+                    None => (Outcome::Unchecked, String::new()),
+                }),
             ),
             ("disk names", disk_names(plan, findings)),
             ("interface names", interfaces::check(guest, &plan.spec, findings)),
@@ -98,10 +97,13 @@ fn boot_loader(plan: &Plan, findings: &Findings) -> Option<Verdict> {
         match (firmware, disks.first().and_then(|disk| disk.has_boot_code)) {
             (_, None) => (Outcome::Unchecked, String::new()),
             (Firmware::Uefi, _) if disks.iter().any(|disk| disk.has_efi_partition) => {
-                if plan.variables.is_some() {
-                    passed("the guest has an EFI system partition")
-                } else {
-                    (Outcome::Unchecked, NO_VARIABLES.to_owned())
+                match disks.iter().filter_map(|disk| disk.has_default_loader).max() {
+                    _ if plan.variables.is_some() => {
+                        passed("the guest has an EFI system partition")
+                    }
+                    Some(true) => passed("the guest has the default boot loader of UEFI"),
+                    Some(false) => (Outcome::Warning, format!("{NO_VARIABLES}, which it lacks")),
+                    None => (Outcome::Unchecked, format!("could not be checked: {NO_VARIABLES}")),
                 }
             }
             (Firmware::Uefi, _) => missing("no disk has an EFI system partition, which UEFI needs"),
@@ -111,56 +113,6 @@ fn boot_loader(plan: &Plan, findings: &Findings) -> Option<Verdict> {
             }
         }
     }))
-}
-
-fn windows_drivers(is_on_virtio: bool, has_drivers: bool) -> (Outcome, String) {
-    let (outcome, detail) = match (is_on_virtio, has_drivers) {
-        (true, _) => (Outcome::Passed, "Windows already boots from a virtio disk"),
-        (false, true) => (Outcome::Unchecked, "could not be checked: NTFS cannot be read"),
-        (false, false) => (
-            Outcome::Failed,
-            "Windows does not boot from a virtio-blk disk yet: install virtio-win, boot once with such \
-             a disk attached, then pass --guest windows",
-        ),
-    };
-    (outcome, detail.to_owned())
-}
-
-fn drivers(kernel: Option<&Kernel>, is_on_virtio: bool) -> (Outcome, String) {
-    let Some(Kernel { release, missing }) = kernel else {
-        return (Outcome::Unchecked, String::new());
-    };
-    match missing.as_deref() {
-        _ if predates_virtio_1(release) => (
-            Outcome::Failed,
-            format!(
-                "Linux {release} has only legacy virtio drivers, and Drover's devices are virtio 1.0: install Linux 4.0 or later"
-            ),
-        ),
-        _ if is_on_virtio => {
-            (Outcome::Passed, format!("Linux {release} already boots from a virtio disk"))
-        }
-        Some([]) => (Outcome::Passed, format!("Linux {release} has virtio_pci and virtio_blk")),
-        Some(missing) => (
-            Outcome::Failed,
-            format!(
-                "neither Linux {release} nor its initramfs has {}: add the modules to the initramfs",
-                missing.join(" and ")
-            ),
-        ),
-        None => (
-            Outcome::Unchecked,
-            format!(
-                "could not be checked: the configuration or initramfs of Linux {release} cannot be read"
-            ),
-        ),
-    }
-}
-
-/// Virtio 1.0 came with Linux 4.0, and Red Hat added it to the 3.10 of RHEL 7.
-fn predates_virtio_1(release: &str) -> bool {
-    (release.starts_with("2.") || release.starts_with("3."))
-        && !(release.contains(".el7") && version(release).get(3) >= Some(&327))
 }
 
 /// Whether a path names a disk by its bus or model, which change.
@@ -178,8 +130,11 @@ fn changes(path: &str, unchanged: &[String]) -> bool {
     let is_lettered = ["sd", "hd", "vd", "xvd"]
         .iter()
         .any(|bus| disk.strip_prefix(bus).is_some_and(|letter| letter.len() == 1));
-    by_hardware.iter().any(|prefix| name.starts_with(prefix))
-        || (is_lettered && !unchanged.iter().any(|kept| kept == disk))
+    let is_kept = |whole: &str| unchanged.iter().any(|kept| kept == whole);
+    match by_hardware.iter().any(|prefix| name.starts_with(prefix)) {
+        true => !is_kept(name) && !disk.strip_suffix("-part").is_some_and(is_kept),
+        false => is_lettered && !is_kept(disk),
+    }
 }
 
 /// The root device of the first entry. GRUB's own `set root=` has neither of its forms.
@@ -233,23 +188,59 @@ fn lost_mounts(fstab: &str) -> Option<(Outcome, String)> {
     ))
 }
 
-/// Judges the devices that `root=` and `/etc/fstab` name.
-fn renamed_devices(plan: &Plan, fstab: &str, boot_files: &Files) -> Option<(Outcome, String)> {
-    let is_renamed = |device: &&str| changes(device, &plan.unchanged_devices);
+/// The selected devices that `root=` and `/etc/fstab` name, and whether the boot needs any of them.
+fn named_devices(
+    fstab: &str,
+    boot_files: &Files,
+    is_selected: impl Fn(&&str) -> bool,
+) -> Option<(String, bool)> {
     let roots = boot_files.iter().filter_map(|(place, text)| {
-        Some((format!("root={} in {place}", root_device(text).filter(is_renamed)?), true))
+        Some((format!("root={} in {place}", root_device(text).filter(&is_selected)?), true))
     });
     let lines = mounts(fstab).filter_map(|(fields, is_needed)| {
-        Some((format!("{} in /etc/fstab", fields.first().copied().filter(is_renamed)?), is_needed))
+        let device = fields.first().copied().filter(&is_selected)?;
+        Some((format!("{device} in /etc/fstab"), is_needed))
     });
-    let mut renamed: Vec<(String, bool)> = roots.chain(lines).collect();
-    renamed.sort_by_key(|(_, is_needed)| !is_needed);
-    let outcome = if renamed.first()?.1 { Outcome::Failed } else { Outcome::Warning };
-    let list: Vec<String> = renamed.into_iter().take(SHOWN_MAX).map(|(device, _)| device).collect();
-    Some((
-        outcome,
-        format!("these devices get other names, so replace them with UUID=: {}", list.join(", ")),
-    ))
+    let mut named: Vec<(String, bool)> = roots.chain(lines).collect();
+    named.sort_by_key(|(_, is_needed)| !is_needed);
+    let is_needed = named.first()?.1;
+    let list: Vec<String> = named.into_iter().take(SHOWN_MAX).map(|(device, _)| device).collect();
+    Some((list.join(", "), is_needed))
+}
+
+fn renamed_devices(plan: &Plan, fstab: &str, boot_files: &Files) -> Option<(Outcome, String)> {
+    let (list, is_needed) =
+        named_devices(fstab, boot_files, |device| changes(device, &plan.unchanged_devices))?;
+    let outcome = if is_needed { Outcome::Failed } else { Outcome::Warning };
+    Some((outcome, format!("these devices get other names, so replace them with UUID=: {list}")))
+}
+
+/// Linux probes the controllers of SCSI and SATA disks in parallel.
+fn unstable_devices(plan: &Plan, fstab: &str, boot_files: &Files) -> Option<(Outcome, String)> {
+    plan.spec.disks.iter().filter(|disk| bus_of(disk) != DiskBus::Virtio).nth(1)?;
+    let (list, _) = named_devices(fstab, boot_files, |device| {
+        device.starts_with("/dev/sd") && !changes(device, &plan.unchanged_devices)
+    })?;
+    let detail = format!("these names may swap at any boot, so replace them with UUID=: {list}");
+    Some((Outcome::Warning, detail))
+}
+
+/// Judges the entries of LVM that identify a disk by its hardware.
+fn pinned_volumes(plan: &Plan, lvm_devices: &str) -> Option<(Outcome, String)> {
+    let is_lost = |line: &str| {
+        let value = |key| line.split_whitespace().find_map(|word| word.strip_prefix(key));
+        match value("IDTYPE=") {
+            Some("sys_serial") => {
+                plan.spec.disks.iter().all(|disk| Some(&*disk.serial) != value("IDNAME="))
+            }
+            kind => kind.is_some_and(|kind| kind.contains("wwid")),
+        }
+    };
+    let detail = format!(
+        "{LVM_DEVICES} selects a disk by an identifier that may change, and LVM would then ignore \
+         that disk: remove the file"
+    );
+    lvm_devices.lines().any(is_lost).then_some((Outcome::Warning, detail))
 }
 
 fn disk_names(plan: &Plan, findings: &Findings) -> Verdict {
@@ -265,8 +256,13 @@ fn disk_names(plan: &Plan, findings: &Findings) -> Verdict {
     let skipped =
         plan.skips_disks.then(|| "the guest may mount a disk that is left out".to_owned());
     findings.fstab.as_ref().and(boot_files).unless(skipped).judge(|(fstab, boot_files)| {
-        let faults =
-            [renamed_devices(plan, fstab, boot_files), lost_mounts(fstab)].into_iter().flatten();
+        let faults = [
+            renamed_devices(plan, fstab, boot_files),
+            unstable_devices(plan, fstab, boot_files),
+            lost_mounts(fstab),
+            pinned_volumes(plan, &findings.lvm_devices),
+        ];
+        let faults = faults.into_iter().flatten();
         let worst =
             faults.reduce(|one, other| (one.0.max(other.0), format!("{}; {}", one.1, other.1)));
         worst.unwrap_or_else(|| {

@@ -2,12 +2,16 @@
 
 use roxmltree::Node;
 
+use super::pci::Buses;
 use crate::disk_copy::Location;
-use crate::guest_import::description::{Bus, Description, Place, SourceDisk, Storage};
+use crate::guest_import::description::{
+    Bus, Description, Place, SourceDisk, Storage, qemu_ata_serial,
+};
 use crate::guest_import::xml::Element;
 
 /// Children that are imported, or that concern only the host.
-const WITHOUT_NOTE: [&str; 10] = [
+const WITHOUT_NOTE: [&str; 11] = [
+    "serial",
     "driver",
     "source",
     "backingStore",
@@ -26,10 +30,16 @@ const UNSUPPORTED: [(&str, &str); 3] = [
     ("mirror", "a block job is copying it"),
 ];
 
+/// The ports of an AHCI controller.
+const SATA_PORTS: u32 = 6;
+/// The units that libvirt assigns on each SCSI controller.
+const SCSI_UNITS: u32 = 7;
+
 /// Adds the disks to the guest, in the order in which it finds them, and then its media.
 pub(super) fn read_all<'a, 'b: 'a>(
     guest: &mut Description,
     all: impl Iterator<Item = Node<'a, 'b>>,
+    domain: Node<'_, '_>,
 ) {
     let is_disk =
         |element: &Node<'_, '_>| matches!(element.value("device"), None | Some("disk" | "lun"));
@@ -39,15 +49,17 @@ pub(super) fn read_all<'a, 'b: 'a>(
     };
     sort_by_target(&mut disks);
     let booted = disks.iter().min_by_key(|disk| order(disk).unwrap_or(u32::MAX)).copied();
-    sort_by_address(&mut disks);
+    sort_by_address(&mut disks, &Buses::of(domain));
     for element in disks {
         let label = label(element);
         let others =
             element.elements().map(Element::name).filter(|name| !WITHOUT_NOTE.contains(name));
         guest.ignore(&format!("disk {label}: "), others);
+        let (bus, implicit_serial) = attachment(element, domain);
         guest.disks.push(SourceDisk {
             label,
-            bus: if bus(element) == "virtio" { Bus::Virtio } else { Bus::Scsi },
+            bus,
+            serial: element.text_of("serial").map(str::to_owned).or(implicit_serial),
             storage: storage(element),
             read_only: element.child("readonly").is_some(),
             is_first_in_boot_order: Some(element) == booted,
@@ -76,20 +88,68 @@ fn sort_by_target(disks: &mut [Node<'_, '_>]) {
 }
 
 /// Sorts each bus in the order in which the guest finds its disks.
-fn sort_by_address(disks: &mut [Node<'_, '_>]) {
+fn sort_by_address(disks: &mut [Node<'_, '_>], buses: &Buses) {
     for group in disks.chunk_by_mut(|one, other| bus(*one) == bus(*other)) {
-        if group.iter().all(|disk| super::pci_address(*disk).is_some()) {
-            group.sort_by_key(|disk| super::pci_address(*disk));
+        if group.iter().all(|disk| buses.address(*disk).is_some()) {
+            group.sort_by_key(|disk| buses.address(*disk));
         } else if group.iter().all(|disk| drive_address(*disk).is_some()) {
             group.sort_by_key(|disk| drive_address(*disk));
         }
     }
 }
 
-fn drive_address(disk: Node<'_, '_>) -> Option<Vec<u32>> {
+/// The controller, bus, target and unit.
+fn drive_address(disk: Node<'_, '_>) -> Option<[u32; 4]> {
     let address = disk.child("address").filter(|address| address.value("type") == Some("drive"))?;
-    let parts = ["controller", "bus", "target", "unit"].into_iter();
-    parts.map(|part| address.value(part).unwrap_or("0").parse().ok()).collect()
+    let part = |name| address.value(name).unwrap_or("0").parse().ok();
+    Some([part("controller")?, part("bus")?, part("target")?, part("unit")?])
+}
+
+/// The address that libvirt derives from a target such as `sdb` (`virDomainDiskDefAssignAddress`).
+fn default_address(disk: Node<'_, '_>) -> [u32; 4] {
+    let letters = label(disk).split_once('d').unwrap_or_default().1.to_owned();
+    let digits = letters.bytes().take(3).take_while(u8::is_ascii_lowercase);
+    let count = digits.fold(0, |count, letter| count * 26 + u32::from(letter - b'a') + 1);
+    let index = count.saturating_sub(1);
+    match bus(disk) {
+        "ide" => [0, index / 2, 0, index % 2],
+        "sata" => [index / SATA_PORTS, 0, 0, index % SATA_PORTS],
+        _ => [index / SCSI_UNITS, 0, 0, index % SCSI_UNITS],
+    }
+}
+
+/// The disk's controller, and the identifier that QEMU gives it if it has no `<serial>`.
+fn attachment(disk: Node<'_, '_>, domain: Node<'_, '_>) -> (Bus, Option<String>) {
+    let address = drive_address(disk).unwrap_or_else(|| default_address(disk));
+    let [controller, channel, target, unit] = address.map(u64::from);
+    match bus(disk) {
+        "virtio" => (Bus::Virtio, None),
+        "nvme" => (Bus::Nvme, None),
+        "ide" => (Bus::Ide, Some(qemu_ata_serial(2 * channel + unit))),
+        "sata" => {
+            // The first controller of Q35 is the chipset's. Elsewhere, two IDE channels precede it.
+            let mut machines = domain.all("os").filter_map(|os| os.value_of("type", "machine"));
+            let channels = if machines.any(|machine| machine.contains("q35")) { 0 } else { 2 };
+            let port = channels + controller * u64::from(SATA_PORTS) + unit;
+            (Bus::Sata, Some(qemu_ata_serial(2 * port)))
+        }
+        "scsi" => {
+            let index = controller.to_string();
+            let model = super::controllers(domain, "scsi")
+                .find(|other| other.value("index").unwrap_or("0") == index)
+                .and_then(|found| found.value("model"))
+                .unwrap_or("lsilogic");
+            let alias = match disk.value_of("alias", "name") {
+                Some(alias) => alias.to_owned(),
+                None if model == "lsilogic" => format!("scsi{controller}-{channel}-{unit}"),
+                None => format!("scsi{controller}-{channel}-{target}-{unit}"),
+            };
+            let is_virtio = model.starts_with("virtio");
+            let bus = if is_virtio { Bus::VirtioScsi } else { Bus::Other(model.to_owned()) };
+            (bus, Some(format!("drive-{alias}")))
+        }
+        other => (Bus::Other(other.to_owned()), None),
+    }
 }
 
 /// The disk's bus. By default, the name of its target implies it.

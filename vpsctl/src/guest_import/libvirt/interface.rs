@@ -2,7 +2,8 @@
 
 use roxmltree::Node;
 
-use crate::guest_import::description::{Description, SourceInterface};
+use super::pci::Buses;
+use crate::guest_import::description::{Description, PciAddress, SourceInterface};
 use crate::guest_import::xml::Element;
 
 /// Children that are imported, or that concern only the host or the emulated card.
@@ -27,10 +28,11 @@ const WITHOUT_NOTE: [&str; 14] = [
 /// wherever it is.
 pub(super) fn read_all(guest: &mut Description, listed: &[Node<'_, '_>], domain: Node<'_, '_>) {
     let ports = super::openstack::addresses(guest, domain, listed);
+    let buses = Buses::of(domain);
     let mut sorted: Vec<_> = listed.iter().copied().zip(ports).collect();
     // libvirt gives an interface without an address the next free one.
-    sorted.sort_by_key(|(element, _)| super::pci_address(*element).ok_or(()));
-    let with_address = listed.iter().filter_map(|element| super::pci_address(*element)).count();
+    sorted.sort_by_key(|(element, _)| buses.address(*element).ok_or(()));
+    let with_address = listed.iter().filter_map(|element| buses.address(*element)).count();
     guest.is_interface_order_known = [0, listed.len()].contains(&with_address);
     if !sorted.iter().map(|(element, _)| element).eq(listed) {
         let macs =
@@ -41,11 +43,16 @@ pub(super) fn read_all(guest: &mut Description, listed: &[Node<'_, '_>], domain:
         ));
     }
     for (element, of_port) in sorted {
-        read(guest, element, of_port);
+        read(guest, element, buses.address(element), of_port);
     }
 }
 
-fn read(guest: &mut Description, element: Node<'_, '_>, of_port: Vec<String>) {
+fn read(
+    guest: &mut Description,
+    element: Node<'_, '_>,
+    pci: Option<PciAddress>,
+    of_port: Vec<String>,
+) {
     let prefix = format!("interface[{}]: ", guest.interfaces.len());
     let bridge = element.value_of("source", "bridge");
     match (element.value("type").unwrap_or_default(), element.value_of("source", "network")) {
@@ -81,7 +88,8 @@ fn read(guest: &mut Description, element: Node<'_, '_>, of_port: Vec<String>) {
         bridge: bridge.map(str::to_owned),
         vlan: vlan.and_then(|vlan| vlan.value_of("tag", "id")).map(str::to_owned),
         addresses: addresses(element).map(str::to_owned).chain(of_port).collect(),
-        pci: super::pci_address(element),
+        pci,
+        name: None,
         model: element.value_of("model", "type").map(str::to_owned),
     });
 }

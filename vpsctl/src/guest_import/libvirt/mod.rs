@@ -4,17 +4,27 @@
 mod disk;
 mod interface;
 mod openstack;
+mod pci;
+
+use std::path::PathBuf;
 
 use drover_proto::v1::Boot;
+use drover_tpm_state::swtpm;
 use drover_types::MIB;
 use roxmltree::{Document, Node};
 
-use super::description::{Description, Format, PciAddress};
+use super::description::{Description, Format, Place, SmbiosEncoding, Storage};
 use super::xml::Element;
+use crate::disk_copy::Location;
+
+/// It has a directory for each guest's UUID.
+const TPM_STATES: &str = "/var/lib/libvirt/swtpm";
 
 /// Children of `<domain>` that are imported, or that concern only the host.
-const SETTINGS_WITHOUT_NOTE: [&str; 14] = [
+const SETTINGS_WITHOUT_NOTE: [&str; 16] = [
     "name",
+    "uuid",
+    "hwuuid",
     "memory",
     "currentMemory",
     "vcpu",
@@ -64,6 +74,9 @@ pub(super) fn read(document: &Document<'_>) -> Result<Description, String> {
     guest.name = domain.text_of("name").map(str::to_owned);
     guest.id.clone_from(&guest.name);
     size(&mut guest, domain)?;
+    if let Some(uuid) = domain.text_of("hwuuid").or_else(|| domain.text_of("uuid")) {
+        guest.set_uuid(uuid, SmbiosEncoding::QEMU);
+    }
     // libvirt merges repeated elements, which generators append to their templates.
     for os in domain.all("os") {
         boot(&mut guest, os);
@@ -167,14 +180,18 @@ fn devices<'a>(guest: &mut Description, domain: Node<'a, '_>) -> Vec<&'a str> {
     let devices: Vec<_> = domain.all("devices").flat_map(Element::elements).collect();
     let all =
         |name: &'static str| devices.iter().copied().filter(move |device| device.name() == name);
-    disk::read_all(guest, all("disk"));
+    disk::read_all(guest, all("disk"), domain);
     let interfaces: Vec<_> = all("interface").collect();
     interface::read_all(guest, &interfaces, domain);
     if all("hostdev").next().is_some() {
         guest.problems.push("hostdev: device passthrough is not supported".to_owned());
     }
-    if all("tpm").next().is_some() {
-        guest.ignore_tpm();
+    match all("tpm").next().map(|tpm| tpm_state(tpm, domain)) {
+        Some(Ok(path)) => {
+            guest.tpm = Some(Storage::new(Place::Known(Location::Path(path)), Some("raw")));
+        }
+        Some(Err(reason)) => guest.ignore_tpm(reason),
+        None => {}
     }
     let is_guest_agent =
         |device: Node<'_, '_>| device.value_of("target", "name") == Some("org.qemu.guest_agent.0");
@@ -187,16 +204,31 @@ fn devices<'a>(guest: &mut Description, domain: Node<'a, '_>) -> Vec<&'a str> {
     ignored
 }
 
-/// The PCI address of a device.
-fn pci_address(device: Node<'_, '_>) -> Option<PciAddress> {
-    let address = device.child("address").filter(|address| address.value("type") == Some("pci"))?;
-    let number = |name| {
-        let text = address.value(name).unwrap_or("0");
-        text.strip_prefix("0x")
-            .map_or_else(|| text.parse(), |digits| u32::from_str_radix(digits, 16))
-            .ok()
+/// The file with the permanent state of a `<tpm>`.
+fn tpm_state(tpm: Node<'_, '_>, domain: Node<'_, '_>) -> Result<PathBuf, &'static str> {
+    let backend = tpm.child("backend").filter(|backend| backend.value("type") == Some("emulator"));
+    let backend = backend.ok_or("libvirt does not emulate it")?;
+    if backend.value("version") == Some("1.2") {
+        return Err("it is a TPM 1.2");
+    }
+    let folder = match (backend.value_of("source", "type"), backend.value_of("source", "path")) {
+        (Some("file"), Some(path)) => return Ok(path.into()),
+        (_, Some(path)) => PathBuf::from(path),
+        (_, None) => {
+            let uuid = domain.text_of("uuid").and_then(|uuid| uuid::Uuid::try_parse(uuid).ok());
+            format!("{TPM_STATES}/{}/tpm2", uuid.ok_or("the XML has no valid <uuid>")?).into()
+        }
     };
-    Some(PciAddress { bus: number("bus")?, slot: number("slot")?, function: number("function")? })
+    Ok(folder.join(swtpm::PERMANENT_FILE))
+}
+
+/// The controllers of one type.
+fn controllers<'a, 'b>(
+    domain: Node<'a, 'b>,
+    kind: &'static str,
+) -> impl Iterator<Item = Node<'a, 'b>> {
+    let all = domain.all("devices").flat_map(|devices| devices.all("controller"));
+    all.filter(move |controller| controller.value("type") == Some(kind))
 }
 
 #[cfg(test)]

@@ -54,6 +54,50 @@ pub(in crate::guest_import) const PANEL: &str = "\
   <qemu:commandline><qemu:arg value='-s'/></qemu:commandline>
 </domain>";
 
+/// A guest of virt-manager. A bridge behind the first root port shifts the guest's bus numbers.
+pub(in crate::guest_import) const Q35: &str = "\
+<domain type='kvm'>
+  <name>debian12</name>
+  <uuid>4B1D0C5E-7a52-4f0b-9c3e-2d6f8a1b7c90</uuid>
+  <memory unit='KiB'>2097152</memory>
+  <os firmware='efi'><type arch='x86_64' machine='pc-q35-7.2'>hvm</type></os>
+  <devices>
+    <disk type='file' device='disk'>
+      <source file='/dev/null'/><target dev='sda' bus='scsi'/>
+      <address type='drive' controller='0' bus='0' target='0' unit='0'/>
+    </disk>
+    <disk type='file' device='disk'>
+      <source file='/dev/null'/><target dev='vda' bus='virtio'/>
+      <serial>0f3c9d2e-51b7-4c0a-8e6d-7a1f2b3c4d5e</serial>
+    </disk>
+    <disk type='file' device='disk'><source file='/dev/null'/><target dev='sdc' bus='sata'/></disk>
+    <controller type='scsi' index='0' model='virtio-scsi'/>
+    <controller type='pci' index='0' model='pcie-root'/>
+    <controller type='pci' index='1' model='pcie-root-port'>
+      <address type='pci' domain='0x0000' bus='0x00' slot='0x02' function='0x0' multifunction='on'/>
+    </controller>
+    <controller type='pci' index='2' model='pcie-root-port'>
+      <address type='pci' domain='0x0000' bus='0x00' slot='0x02' function='0x1'/>
+    </controller>
+    <controller type='pci' index='3' model='pcie-root-port'>
+      <address type='pci' domain='0x0000' bus='0x00' slot='0x02' function='0x2'/>
+    </controller>
+    <controller type='pci' index='4' model='pcie-to-pci-bridge'>
+      <address type='pci' domain='0x0000' bus='0x02' slot='0x00' function='0x0'/>
+    </controller>
+    <interface type='bridge'>
+      <model type='virtio'/><address type='pci' domain='0x0000' bus='0x01' slot='0x00' function='0x0'/>
+    </interface>
+    <interface type='bridge'>
+      <model type='e1000e'/><address type='pci' domain='0x0000' bus='0x03' slot='0x00' function='0x0'/>
+    </interface>
+    <interface type='bridge'>
+      <model type='e1000'/><address type='pci' domain='0x0000' bus='0x04' slot='0x01' function='0x0'/>
+    </interface>
+    <tpm model='tpm-crb'><backend type='emulator' version='2.0'/></tpm>
+  </devices>
+</domain>";
+
 fn describe(text: &str) -> Result<Description, String> {
     read(&xml::parse(text)?)
 }
@@ -151,6 +195,30 @@ fn windows_keeps_its_firmware_clock_and_boot_disk() {
     );
     let notes = plan.notes.join("\n");
     assert!(notes.contains("Secure Boot") && notes.contains("TPM"), "{notes}");
+}
+
+#[test]
+fn the_state_of_an_emulated_tpm_is_located() {
+    let place = |backend: &str| {
+        let text = Q35.replace("<backend type='emulator' version='2.0'/>", backend);
+        match describe(&text).unwrap().tpm.unwrap().place {
+            Place::Known(Location::Path(path)) => path.display().to_string(),
+            other => format!("{other:?}"),
+        }
+    };
+    assert_eq!(
+        place("<backend type='emulator'/>"),
+        "/var/lib/libvirt/swtpm/4b1d0c5e-7a52-4f0b-9c3e-2d6f8a1b7c90/tpm2/tpm2-00.permall"
+    );
+    for (backend, words) in [
+        ("type='emulator'><source type='dir' path='/a'/>", "/a/tpm2-00.permall"),
+        ("type='emulator'><source type='file' path='/a/b'/>", "/a/b"),
+        ("type='emulator' version='1.2'>", "TPM 1.2\")"),
+        ("type='passthrough'>", "does not emulate it\")"),
+    ] {
+        let found = place(&format!("<backend {backend}</backend>"));
+        assert!(found.ends_with(words), "{found}");
+    }
 }
 
 #[test]

@@ -42,13 +42,14 @@ pub(super) fn read_all<'a, 'b>(
         let place = position(item).unwrap_or(index);
         let bus = match u8::try_from(place).ok().filter(|place| guest.is_from_xen && *place < 26) {
             Some(place) => Bus::Xen(XenDisk::at(place).to_string(), XenDisk::at(place)),
-            None => Bus::Scsi,
+            None => controller_bus(item.text_of("Parent").and_then(with_id)),
         };
         let stated = disk_of(envelope, item).and_then(|disk| capacity(envelope, disk).ok());
         let stated = stated.filter(|size| *size <= BLANK_BYTES_MAX).unwrap_or(0);
         guest.disks.push(SourceDisk {
             label: format!("disk{index}"),
             bus,
+            serial: None,
             storage: Storage { capacity: stated, ..storage(envelope, item, package)? },
             read_only: in_connection(item, "mode") == Some("r"),
             is_first_in_boot_order: Some(item) == booted,
@@ -67,6 +68,19 @@ pub(super) fn read_all<'a, 'b>(
         format!("the disk {id} is not imported, because the OVF attaches it to no drive")
     }));
     Ok(())
+}
+
+/// The subtypes have no standard: `vmware.sata.ahci` and `AHCI` are the same.
+fn controller_bus(controller: Option<Node<'_, '_>>) -> Bus {
+    let subtype = controller.and_then(|item| item.text_of("ResourceSubType")).unwrap_or("SCSI");
+    let has = |word| subtype.to_lowercase().contains(word);
+    match controller.map(kind) {
+        Some(resource::IDE) => Bus::Ide,
+        _ if has("ahci") => Bus::Sata,
+        _ if has("nvme") => Bus::Nvme,
+        _ if has("virtio") => Bus::VirtioScsi,
+        _ => Bus::Other(drover_types::to_line(subtype)),
+    }
 }
 
 /// A value in XenCenter's `Connection`, such as `device=1,bootable=true`.

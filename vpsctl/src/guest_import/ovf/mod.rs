@@ -1,5 +1,5 @@
 //! Reads an OVF descriptor (DMTF DSP0243), alone or in an OVA, with the extensions that VMware,
-//! VirtualBox and XenCenter use for firmware, boot order and MAC addresses.
+//! VirtualBox and XenCenter use for firmware, boot order, UUIDs and MAC addresses.
 
 mod disks;
 mod package;
@@ -9,7 +9,7 @@ use std::path::Path;
 use drover_types::MIB;
 use roxmltree::{Document, Node};
 
-use super::description::{Description, Format, SourceInterface};
+use super::description::{Description, Format, SmbiosEncoding, SourceInterface};
 use super::fingerprint;
 use super::xml::{self, Element};
 use crate::disk_copy::Container;
@@ -19,14 +19,18 @@ use package::Package;
 mod resource {
     pub(super) const PROCESSOR: &str = "3";
     pub(super) const MEMORY: &str = "4";
+    pub(super) const IDE: &str = "5";
     pub(super) const ETHERNET: &str = "10";
     /// A disk drive, XenCenter's storage extent, and the logical disk of OVF 2.
     pub(super) const DISKS: [&str; 3] = ["17", "19", "31"];
     /// Floppy, CD and DVD drives.
     pub(super) const DRIVES: [&str; 3] = ["14", "15", "16"];
     /// Controllers of IDE, SCSI, SATA and USB, and the graphics card.
-    pub(super) const WITHOUT_NOTE: [&str; 5] = ["5", "6", "20", "23", "24"];
+    pub(super) const WITHOUT_NOTE: [&str; 5] = [IDE, "6", "20", "23", "24"];
 }
+
+/// VMware's first virtual hardware with SMBIOS 2.7.
+const VMWARE_SMBIOS_2_7: u32 = 13;
 
 /// Reads an OVA.
 pub(super) fn read_archive(archive: Container, path: &Path) -> Result<Description, String> {
@@ -77,6 +81,7 @@ fn read(
     }
     interfaces(&mut guest, &adapters, system);
     system_settings(&mut guest, system);
+    smbios_uuid(&mut guest, system);
     disks::read_all(&mut guest, envelope, &items, package)?;
     ignored.extend(named(system, "Property").next().map(|_| "the OVF properties"));
     guest.ignore("", ignored);
@@ -138,14 +143,17 @@ fn interfaces(guest: &mut Description, items: &[Node<'_, '_>], system: Node<'_, 
         named(system, "Adapter").filter(|adapter| adapter.value("enabled") == Some("true"));
     let mut found = Vec::new();
     for item in items.iter().copied() {
-        let in_virtual_box = adapters.next().and_then(|adapter| adapter.value("MACAddress"));
+        let adapter = adapters.next();
+        let in_virtual_box = adapter.and_then(|adapter| adapter.value("MACAddress"));
+        let model = adapter.and_then(|adapter| adapter.value("type"));
+        let model = model.or_else(|| item.text_of("ResourceSubType")).map(drover_types::to_line);
         let mac = item.text_of("Address").or(in_virtual_box).map(|mac| {
             let digits: Vec<char> = mac.chars().filter(|letter| !":-".contains(*letter)).collect();
             digits.chunks(2).map(String::from_iter).collect::<Vec<_>>().join(":")
         });
         found.push((
             number(item, "AddressOnParent"),
-            SourceInterface { mac, ..SourceInterface::default() },
+            SourceInterface { mac, model, ..SourceInterface::default() },
         ));
     }
     found.sort_by_key(|(address, _)| address.ok_or(()));
@@ -159,6 +167,26 @@ fn in_xen_center<'a>(system: Node<'a, '_>, list: &str, key: &str) -> Option<&'a 
     let mut lists = named(system, "VirtualSystemOtherConfigurationData");
     let text = lists.find(|data| data.value("Name") == Some(list))?.text_of("Value")?;
     text.split(';').find_map(|pair| pair.trim().strip_prefix(key)?.strip_prefix('='))
+}
+
+/// VMware exports its UUID only on request.
+fn smbios_uuid(guest: &mut Description, system: Node<'_, '_>) {
+    let mut settings = named(system, "Config").chain(named(system, "ExtraConfig"));
+    let in_vmware =
+        settings.find(|config| matches!(config.value("key"), Some("uuid" | "uuid.bios")));
+    if let Some(uuid) = in_vmware.and_then(|config| config.value("value")) {
+        let kinds = named(system, "VirtualSystemType").filter_map(Element::content);
+        let mut versions = kinds.filter_map(|kind| kind.rsplit_once("vmx-")?.1.parse().ok());
+        let is_before_2_6 = !versions.any(|version: u32| version >= VMWARE_SMBIOS_2_7);
+        guest.set_uuid(uuid, SmbiosEncoding { is_little_endian: false, is_before_2_6 });
+    } else if let Some(machine) = named(system, "Machine").next()
+        && let Some(uuid) = machine.value_of("Hardware", "uuid").or_else(|| machine.value("uuid"))
+    {
+        // VirtualBox has SMBIOS 2.5, and this setting since its version 6.1.
+        let is_little_endian = named(machine, "SmbiosUuidLittleEndian")
+            .any(|setting| setting.value("enabled") == Some("true"));
+        guest.set_uuid(uuid, SmbiosEncoding { is_little_endian, is_before_2_6: true });
+    }
 }
 
 fn system_settings(guest: &mut Description, system: Node<'_, '_>) {

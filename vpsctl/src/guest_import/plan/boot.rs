@@ -52,6 +52,12 @@ impl Planner<'_> {
         }
         let device = disks[0].0.configured_name();
         match system(&disks[0]) {
+            Some(System::Windows) if self.options.machine.has_device_choice() => {
+                self.wrong.push(format!(
+                    "disk {device} contains Windows: use --platform virtio to boot it from SATA, or \
+                     {AS_WINDOWS}"
+                ));
+            }
             Some(System::Windows) => {
                 self.wrong.push(format!("disk {device} contains Windows: {AS_WINDOWS}"));
             }
@@ -93,8 +99,8 @@ impl Planner<'_> {
                 let note = "the kernel and its command line are ignored: the guest's boot loader is started";
                 self.notes.push(note.to_owned());
             }
-            let note = "the guest gets virtio devices: it needs their drivers, and its interfaces may get \
-                        other names";
+            let note = "the guest loses Xen's devices: it needs drivers for the new ones, and its \
+                        interfaces may get other names";
             self.notes.push(note.to_owned());
         }
         if !self.has_host_kernel(spec) {

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
-use drover_proto::v1::{Disk, DomainSpec, GuestSystem};
+use drover_proto::v1::{Disk, DiskBus, DomainSpec, GuestSystem};
 use drover_types::{DISKS_MAX, XenDisk};
 
+use super::identity::link_by_id;
 use super::{Content, Options, Planner};
 use crate::disk_copy::{Location, Source, format_named};
 use crate::guest_import::description::{Bus, Format, Medium, Place, SourceDisk, Storage};
@@ -13,9 +14,12 @@ use crate::guest_import::xl;
 impl<'a> Planner<'a> {
     /// The disks to import, with their data.
     pub(super) fn disks(&mut self) -> Vec<(&'a SourceDisk, Content)> {
-        let Options { contents, skipped_disks, .. } = self.options;
+        let Options { contents, skipped_disks, buses, .. } = self.options;
         let given = contents.iter().map(|(label, _)| ("--disk", label));
-        for (flag, label) in given.chain(skipped_disks.iter().map(|label| ("--skip-disk", label))) {
+        let buses = buses.iter().filter_map(|given| Some(("--disk-bus", given.label.as_ref()?)));
+        for (flag, label) in
+            given.chain(buses).chain(skipped_disks.iter().map(|label| ("--skip-disk", label)))
+        {
             let media = self.guest.media.iter().map(|medium| &medium.disk);
             if !self.guest.disks.iter().chain(media).any(|disk| has_label(disk, label)) {
                 self.wrong.push(format!("{flag} {label}: the configuration has no such disk"));
@@ -94,7 +98,7 @@ impl<'a> Planner<'a> {
             .map_err(|wrong| format!("{wrong}; pass --disk {label}=FILE, or --skip-disk {label}"))
     }
 
-    fn source(&self, storage: Storage) -> Result<Source, String> {
+    pub(super) fn source(&self, storage: Storage) -> Result<Source, String> {
         let location = match storage.place {
             Place::Known(location) => location,
             Place::Lookup(command) => return Err(format!("{} did not run", command.join(" "))),
@@ -161,8 +165,9 @@ impl<'a> Planner<'a> {
         };
         let mut taken: Vec<XenDisk> = disks.iter().filter_map(xen_name).collect();
         let mut unchanged = Vec::new();
-        for ((disk, _), letter) in disks.iter().zip('a'..='z') {
-            let device = self.device_name(disk);
+        let (mut virtio_letters, mut scsi_letters) = ('a'..='z', 'a'..='z');
+        for (index, (disk, _)) in disks.iter().enumerate() {
+            let (device, bus) = (self.device_name(disk), self.disk_bus(index, disk));
             let name = match disk.bus {
                 Bus::Xen(_, name) if !is_virtio => name.to_string(),
                 Bus::Xen(_, name) if name.partition().is_some() => {
@@ -175,7 +180,10 @@ impl<'a> Planner<'a> {
                     taken.extend(free);
                     free.map(|name| name.to_string()).unwrap_or_default()
                 }
-                _ => format!("vd{letter}"),
+                _ if bus == DiskBus::Virtio => {
+                    format!("vd{}", virtio_letters.next().unwrap_or('z'))
+                }
+                _ => format!("sd{}", scsi_letters.next().unwrap_or('z')),
             };
             if disk.bus == Bus::Seed {
                 self.notes.push(format!(
@@ -190,7 +198,12 @@ impl<'a> Planner<'a> {
                     .push(format!("disk {device} becomes {name}: check the guest's /etc/fstab"));
             }
             let xen_device = if are_in_order || is_virtio { String::new() } else { name };
+            let serial = self.serial(spec, disk);
+            unchanged.extend((!serial.is_empty()).then(|| link_by_id(bus, &serial)));
             spec.disks.push(Disk {
+                // The default needs no newer machine or cluster version.
+                bus: if bus == DiskBus::Virtio { DiskBus::Unspecified } else { bus }.into(),
+                serial,
                 // Proxmox only displays the stated size.
                 size_bytes: if self.guest.format.is_appliance() {
                     disk.storage.capacity
@@ -202,23 +215,33 @@ impl<'a> Planner<'a> {
                 ..Disk::default()
             });
         }
+        if scsi_letters.next() > Some('b') && spec.guest_system() != GuestSystem::Windows {
+            let note = "each SCSI or SATA disk has a controller of its own, so Linux may swap sda, \
+                        sdb and so on at any boot: the guest should mount them by UUID";
+            self.notes.push(note.to_owned());
+        }
         unchanged
     }
 
     /// The disk's name on the source. Linux letters the disks of a bus without gaps.
     fn device_name(&self, disk: &SourceDisk) -> String {
-        let prefix = match &disk.bus {
-            Bus::Xen(device, _) => return device.clone(),
+        let prefix = |bus: &Bus| match bus {
             Bus::Virtio => "vd",
-            Bus::Scsi | Bus::Seed => "sd",
+            Bus::Nvme => "nvme",
+            Bus::Seed => "sr",
+            _ => "sd",
         };
-        let on_bus = self.guest.disks.iter().filter(|other| other.bus == disk.bus);
-        let letter = on_bus.zip('a'..='z').find(|(other, _)| other.label == disk.label);
-        format!("{prefix}{}", letter.map_or('z', |(_, letter)| letter))
+        let earlier = self.guest.disks.iter().take_while(|other| other.label != disk.label);
+        let index = earlier.filter(|other| prefix(&other.bus) == prefix(&disk.bus)).count();
+        match &disk.bus {
+            Bus::Xen(device, _) => device.clone(),
+            Bus::Nvme => format!("nvme0n{}", index + 1),
+            bus => format!("{}{}", prefix(bus), ('a'..='z').nth(index).unwrap_or('z')),
+        }
     }
 }
 
-fn has_label(disk: &SourceDisk, label: &str) -> bool {
+pub(super) fn has_label(disk: &SourceDisk, label: &str) -> bool {
     disk.label == label || matches!(disk.bus, Bus::Xen(_, name) if xl::disk_name(label) == Ok(name))
 }
 

@@ -2,17 +2,26 @@
 //! note for each setting that is ignored or changed.
 
 mod boot;
+mod devices;
 mod disks;
+mod identity;
 mod network;
+mod slots;
+#[cfg(test)]
+mod tests;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use drover_proto::v1::{DomainSpec, GuestSystem, Platform, SourceCheck};
-use drover_types::{MemoryBytes, TimeZone, Vcpus};
+use drover_types::{MachineVersion, MemoryBytes, TimeZone, Vcpus};
 
 use super::description::{Bus, Description, Format};
 use crate::disk_copy::Source;
+pub(super) use devices::bus_name;
+pub(crate) use devices::{GuestBus, GuestModel, bus_of, model_of};
+pub(crate) use identity::GuestUuid;
 pub(crate) use network::{GuestAddress, GuestMac, GuestNetwork};
+pub(super) use slots::{Position, addresses as pci_addresses};
 
 /// The flags that supplement a configuration.
 #[derive(Debug, Clone, Copy, Default)]
@@ -26,10 +35,19 @@ pub(crate) struct Options<'a> {
     pub(crate) networks: &'a [GuestNetwork],
     pub(crate) addresses: &'a [GuestAddress],
     pub(crate) macs: &'a [GuestMac],
+    pub(crate) buses: &'a [GuestBus],
+    pub(crate) models: &'a [GuestModel],
+    pub(crate) smbios_uuid: Option<GuestUuid>,
+    /// The file or directory with the TPM's state.
+    pub(crate) tpm_state: Option<&'a Path>,
+    /// The cluster's machine version, which limits the choice of devices.
+    pub(crate) machine: MachineVersion,
+    /// The domain of an unfinished import, whose devices and identity are already chosen.
+    pub(crate) created: Option<&'a DomainSpec>,
     pub(crate) memory: Option<MemoryBytes>,
     pub(crate) no_source_check: bool,
     pub(crate) platform: Option<Platform>,
-    /// The guest runs this system, which has virtio drivers.
+    /// The guest runs this system. If that is Windows, it has virtio drivers.
     pub(crate) system: Option<GuestSystem>,
     /// `--name` replaces the configuration's name.
     pub(crate) is_renamed: bool,
@@ -55,11 +73,11 @@ pub(crate) enum Content {
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
     /// The specification, without the disks' images. A disk has a size only if the configuration
-    /// states one. Each interface requests the PCI slot that it had.
+    /// states one. Each interface requests the PCI address that keeps its name.
     pub(crate) spec: DomainSpec,
     /// The label and data source of each disk in `spec`.
     pub(crate) disks: Vec<(String, Content)>,
-    /// The names, such as `vda`, that denote the same disk before and after the import.
+    /// The names in `/dev`, such as `vda`, that denote the same disk before and after the import.
     pub(super) unchanged_devices: Vec<String>,
     /// The indexes of the cloud-init drives among the disks.
     pub(crate) seeds: Vec<usize>,
@@ -69,6 +87,10 @@ pub(crate) struct Plan {
     pub(super) renumbers: bool,
     /// The store of the guest's UEFI variables.
     pub(crate) variables: Option<Source>,
+    /// The state of the guest's TPM.
+    pub(crate) tpm: Option<Source>,
+    /// The cluster's machine version.
+    pub(super) machine: MachineVersion,
     /// The reason to refuse the import if the cluster's machine version is below 4.
     pub(crate) needs_machine_4: Option<String>,
     /// Notes on settings that were ignored or changed.
@@ -81,7 +103,8 @@ pub(crate) struct Plan {
 /// Every problem that prevents the import.
 pub(crate) fn plan(guest: &Description, options: Options<'_>) -> Result<Plan, Vec<String>> {
     let (notes, wrong) = (guest.notes.clone(), guest.problems.clone());
-    let mut planner = Planner { guest, options, notes, wrong, needs_machine_4: None };
+    let mut planner =
+        Planner { guest, options, notes, wrong, needs_machine_4: None, withheld: Vec::new() };
     let plan = planner.plan();
     if planner.wrong.is_empty() { Ok(plan) } else { Err(planner.wrong) }
 }
@@ -92,6 +115,8 @@ struct Planner<'a> {
     notes: Vec<String>,
     wrong: Vec<String>,
     needs_machine_4: Option<String>,
+    /// The parts of the guest that the cluster's machine version cannot keep.
+    withheld: Vec<&'static str>,
 }
 
 impl Planner<'_> {
@@ -111,14 +136,19 @@ impl Planner<'_> {
         if let (Some(note), None) = (&self.guest.memory_note, self.options.memory) {
             self.notes.push(format!("{note}; to choose another size, pass --memory"));
         }
+        self.check_device_flags();
         spec.interfaces = self.interfaces();
         if self.options.no_source_check {
             spec.firewall.get_or_insert_default().set_source_check(SourceCheck::Off);
         }
         let mut disks = self.disks();
         self.boot(&mut spec, &mut disks);
+        self.place_interfaces(&mut spec);
         let unchanged_devices = self.add_disks(&mut spec, &disks);
         let variables = self.variables();
+        let tpm = self.tpm(&spec);
+        (spec.tpm, spec.smbios_uuid) = (tpm.is_some(), self.smbios_uuid());
+        self.note_withheld();
         self.clock(&mut spec);
         if self.guest.has_viridian && spec.guest_system() != GuestSystem::Windows {
             self.notes.push("ignored settings: viridian".to_owned());
@@ -145,6 +175,8 @@ impl Planner<'_> {
             skips_disks,
             renumbers,
             variables,
+            tpm,
+            machine: self.options.machine,
             needs_machine_4,
             notes,
         }
@@ -156,6 +188,10 @@ impl Planner<'_> {
             self.guest.format == Format::Xl || (self.guest.is_from_xen && !self.guest.is_hvm);
         let by_default = self.options.system.is_some() || !stays_on_xen;
         self.options.platform.map_or(by_default, |platform| platform == Platform::Virtio)
+    }
+
+    fn is_windows(&self) -> bool {
+        self.options.system.map_or(self.guest.is_windows, |system| system == GuestSystem::Windows)
     }
 
     fn clock(&mut self, spec: &mut DomainSpec) {

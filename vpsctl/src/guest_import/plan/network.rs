@@ -2,14 +2,12 @@
 //!
 //! Other platforms do not need to know a guest's addresses, but anti-spoofing does. An import that would
 //! certainly cut the guest off is refused, and one that might gets a note.
-//!
-//! An imported interface requests its old PCI slot, because guests name it after the slot.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
-use drover_proto::v1::NetworkInterface;
+use drover_proto::v1::{InterfaceModel, NetworkInterface};
 use drover_types::{ADDRESSES_MAX, INTERFACES_MAX, InterfaceAddress, MacAddress, Subnet};
 
 use super::Planner;
@@ -93,7 +91,9 @@ impl<'a> Planner<'a> {
         let networks =
             self.options.networks.iter().filter_map(|given| Some(("--network", given.interface?)));
         let macs = self.options.macs.iter().map(|given| ("--mac", given.interface));
-        let mut flags = addresses.chain(networks).chain(macs);
+        let models = self.options.models.iter();
+        let models = models.filter_map(|given| Some(("--interface-model", given.interface?)));
+        let mut flags = addresses.chain(networks).chain(macs).chain(models);
         if let Some((flag, index)) = flags.find(|(_, at)| *at >= sources.len()) {
             self.wrong.push(format!("{flag}: the configuration has no {noun}[{index}]"));
         }
@@ -107,7 +107,6 @@ impl<'a> Planner<'a> {
                 Err(wrong) => self.wrong.push(format!("{noun}[{index}]: {wrong}")),
             }
         }
-        keep_order(&mut interfaces);
         interfaces
     }
 
@@ -115,7 +114,7 @@ impl<'a> Planner<'a> {
         if self.guest.format == Format::Xl { "vif" } else { "interface" }
     }
 
-    fn note_interface(&mut self, index: usize, note: &str) {
+    pub(super) fn note_interface(&mut self, index: usize, note: &str) {
         self.notes.push(format!("{}[{index}]: {note}", self.interface_noun()));
     }
 
@@ -184,8 +183,9 @@ impl<'a> Planner<'a> {
                 "the configuration has no MAC address, so it gets a new one; to choose, pass --mac",
             );
         }
-        // A PCIe root port has only slot 0, and slot 1 is the chipset's.
-        interface.slot = source.pci.map(|pci| pci.slot).filter(|slot| *slot > 1).unwrap_or(0);
+        if self.interface_model(index, source) == InterfaceModel::E1000 {
+            interface.set_model(InterfaceModel::E1000);
+        }
         self.check_reachable(index, &addresses)?;
         Ok(interface)
     }
@@ -272,18 +272,6 @@ impl<'a> Planner<'a> {
         };
         self.note_interface(index, &note);
         Ok(())
-    }
-}
-
-/// Linux numbers `eth0`, `eth1` and so on by slot, and default slots come first. An interface that
-/// follows one with a slot therefore gets a higher slot.
-fn keep_order(interfaces: &mut [NetworkInterface]) {
-    let mut previous = 0_u32;
-    for interface in interfaces {
-        if previous != 0 {
-            interface.slot = interface.slot.max(previous.saturating_add(1));
-        }
-        previous = interface.slot;
     }
 }
 

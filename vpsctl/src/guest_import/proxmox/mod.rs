@@ -9,9 +9,11 @@ use std::path::Path;
 
 use drover_proto::v1::RestartPolicy;
 use drover_types::{decode_lines, to_line};
+use percent_encoding::percent_decode_str;
 
 use super::description::{
-    Bus, Description, Format, PciAddress, SourceDisk, SourceInterface, Storage,
+    Bus, Description, Format, PciAddress, SmbiosEncoding, SourceDisk, SourceInterface, Storage,
+    qemu_ata_serial,
 };
 use super::read_beginning;
 use firewall::Firewall;
@@ -25,12 +27,14 @@ const WITHOUT_NOTE: [&str; 14] = [
     "serial0", "tablet", "vga", "vmgenid",
 ];
 /// The same for the options of a disk.
-const DISK_OPTIONS_WITHOUT_NOTE: [&str; 12] = [
+const DISK_OPTIONS_WITHOUT_NOTE: [&str; 13] = [
     "", "file", "volume", "format", "media", "ro", "size", "aio", "cache", "discard", "iothread",
-    "ssd",
+    "ssd", "serial",
 ];
 /// The slot of `net0`; those of `net1` to `net5` follow (`PVE/QemuServer/PCI.pm`).
 const FIRST_INTERFACE_SLOT: u32 = 18;
+/// Later interfaces are behind the bridge `pci.1`, from its slot 1.
+const LAST_ON_FIRST_BUS: u32 = 5;
 /// The bus behind the bridge `pci.0` of a Q35 machine, as the guest numbers it.
 const Q35_BUS: u32 = 6;
 
@@ -245,9 +249,56 @@ impl<'a> Reader<'a> {
                 self.guest.ignore_secure_boot();
             }
         }
-        if self.settings.remove("tpmstate0").is_some() {
-            self.guest.ignore_tpm();
+        match self.settings.remove("tpmstate0").map(Options::of) {
+            Some(options) if options.get(&["version"]) == Some("v2.0") => {
+                self.guest.tpm = Some(self.storage(&options));
+            }
+            Some(_) => self.guest.ignore_tpm("it is a TPM 1.2"),
+            None => {}
         }
+        if let Some(options) = self.settings.remove("smbios1").map(Options::of) {
+            if let Some(uuid) = options.get(&["uuid"]) {
+                self.guest.set_uuid(uuid, SmbiosEncoding::QEMU);
+            }
+            let keys = options.0.iter().map(|(key, _)| *key);
+            self.guest.ignore("smbios1: ", keys.filter(|key| !["uuid", "base64"].contains(key)));
+        }
+    }
+
+    fn is_q35(&self) -> bool {
+        self.settings.get("machine").is_some_and(|machine| machine.contains("q35"))
+    }
+
+    /// A disk's controller, and the identifier that QEMU gives it if it has no `serial`
+    /// (`PVE/QemuServer/DriveDevice.pm`).
+    fn attachment(&self, prefix: &str, number: u64) -> (Bus, Option<String>) {
+        let ata = |bus, place| (bus, Some(qemu_ata_serial(place)));
+        match (prefix, self.is_q35()) {
+            ("virtio", _) => (Bus::Virtio, None),
+            // Its IDE disks are on the ports of the chipset's AHCI, in the order 0, 2, 1, 3.
+            ("ide", true) => ata(Bus::Sata, 2 * (number / 2 + number % 2 * 2)),
+            ("ide", false) => ata(Bus::Ide, number),
+            // The chipset's six ports or two channels come first.
+            ("sata", is_q35) => ata(Bus::Sata, 2 * (number + if is_q35 { 6 } else { 2 })),
+            _ => {
+                let model = self.settings.get("scsihw").unwrap_or(&"lsi");
+                let is_virtio = model.starts_with("virtio");
+                let bus = if is_virtio { Bus::VirtioScsi } else { Bus::Other((*model).to_owned()) };
+                (bus, Some(format!("drive-scsi{number}")))
+            }
+        }
+    }
+
+    /// The address of an interface in the guest.
+    fn pci_address(&self, number: u32) -> PciAddress {
+        let first = if self.is_q35() { Q35_BUS } else { 0 };
+        if number <= LAST_ON_FIRST_BUS {
+            return PciAddress { bus: first, slot: FIRST_INTERFACE_SLOT + number, function: 0 };
+        }
+        // On i440FX, the bridge of the single controllers has a lower slot than `pci.1`.
+        let is_second = first == 0 && self.settings.get("scsihw") == Some(&"virtio-scsi-single");
+        let bus = first + 1 + u32::from(is_second);
+        PciAddress { bus, slot: number - LAST_ON_FIRST_BUS, function: 0 }
     }
 
     fn storage(&self, options: &Options<'_>) -> Storage {
@@ -260,9 +311,12 @@ impl<'a> Reader<'a> {
         for prefix in BUSES {
             for (number, value) in self.take_numbered(prefix) {
                 let (label, options) = (format!("{prefix}{number}"), Options::of(value));
+                let (bus, implicit_serial) = self.attachment(prefix, number.into());
+                let serial = options.get(&["serial"]).map(percent_decode_str);
                 let disk = SourceDisk {
                     label,
-                    bus: if prefix == "virtio" { Bus::Virtio } else { Bus::Scsi },
+                    bus,
+                    serial: serial.map(|text| text.decode_utf8_lossy().into()).or(implicit_serial),
                     storage: self.storage(&options),
                     read_only: options.get(&["ro"]) == Some("1"),
                     is_first_in_boot_order: false,
@@ -317,13 +371,7 @@ impl<'a> Reader<'a> {
             }
         }
         interface.addresses = self.addresses(number, &prefix);
-        let is_q35 = self.settings.get("machine").is_some_and(|machine| machine.contains("q35"));
-        let bus = if is_q35 { Q35_BUS } else { 0 };
-        interface.pci = (number <= 5).then(|| PciAddress {
-            bus,
-            slot: FIRST_INTERFACE_SLOT + number,
-            function: 0,
-        });
+        interface.pci = Some(self.pci_address(number));
         self.guest.ignore(&prefix, others);
         self.guest.interfaces.push(interface);
     }

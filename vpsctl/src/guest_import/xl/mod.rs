@@ -6,7 +6,9 @@ mod file;
 use drover_proto::v1::Boot;
 use drover_types::decode_lines;
 
-use super::description::{Bus, Description, Format, Place, SourceDisk, SourceInterface, Storage};
+use super::description::{
+    Bus, Description, Format, Place, SmbiosEncoding, SourceDisk, SourceInterface, Storage,
+};
 use crate::disk_copy::Location;
 pub(super) use disk::name as disk_name;
 use file::{Settings, Value};
@@ -68,6 +70,10 @@ impl Reader {
         self.disks();
         self.guest.is_hvm =
             self.text("type").or_else(|| self.text("builder")).as_deref() == Some("hvm");
+        let uuid = self.settings.get("uuid").and_then(Value::text);
+        if let Some(uuid) = uuid.filter(|_| self.guest.is_hvm) {
+            self.guest.set_uuid(&uuid, SmbiosEncoding::XEN);
+        }
         self.guest.is_uefi = [self.text("firmware"), self.text("bios")]
             .iter()
             .flatten()
@@ -170,6 +176,7 @@ impl Reader {
         self.guest.disks.extend(disks.into_iter().map(|disk| SourceDisk {
             label: disk.name.to_string(),
             bus: Bus::Xen(disk.device, disk.name),
+            serial: None,
             storage: Storage::new(
                 Place::Known(Location::Path(disk.target.into())),
                 Some(&disk.format),

@@ -13,7 +13,9 @@ use std::path::Path;
 use drover_types::{MIB, XenDisk};
 use roxmltree::Node;
 
-use super::description::{Bus, Description, Format, Place, SourceDisk, SourceInterface, Storage};
+use super::description::{
+    Bus, Description, Format, Place, SmbiosEncoding, SourceDisk, SourceInterface, Storage,
+};
 use super::xml::{self, Element};
 use crate::disk_copy::Container;
 use blocks::Export;
@@ -145,7 +147,10 @@ fn settings(guest: &mut Description, vm: Value<'_, '_>) {
         guest.ignore_secure_boot();
     }
     if vm.get("VTPMs").items().next().is_some() {
-        guest.ignore_tpm();
+        guest.ignore_tpm("XCP-ng stores its state in a format of its own");
+    }
+    if let Some(uuid) = vm.get("uuid").text().filter(|_| guest.is_hvm) {
+        guest.set_uuid(uuid, SmbiosEncoding::XEN);
     }
     if let Some(seconds) = platform.get("timeoffset").text().filter(|seconds| *seconds != "0") {
         guest.notes.push(format!(
@@ -207,6 +212,7 @@ fn disk(
     guest.disks.push(SourceDisk {
         bus: Bus::Xen(label.clone(), name),
         label,
+        serial: None,
         storage: Storage::new(place, Some("raw")),
         read_only: drive.get("mode").text() == Some("RO"),
         is_first_in_boot_order: drive.get("bootable").is_true(),

@@ -1,4 +1,6 @@
-//! Tests on real ext4 filesystems, which `mkfs.ext4` fills from a directory.
+//! Tests on real filesystems, such as those that `mkfs.ext4` fills from a directory.
+
+mod devices;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,7 +13,7 @@ use crate::guest_import::{Content, Description, Options, Plan, plan, proxmox, xl
 const MAC: &str = "bc:24:11:00:00:01";
 const MODULAR: &[u8] = b"CONFIG_VIRTIO_PCI=y\nCONFIG_VIRTIO_BLK=m\n";
 
-/// A disk with these files, or one with XFS if there are none.
+/// A disk with these files, or an encrypted one if there are none.
 fn disk_with(folder: &Path, files: &[(&str, &[u8])]) -> PathBuf {
     let (tree, disk) = (folder.join("tree"), folder.join("disk"));
     for (path, content) in files {
@@ -24,7 +26,7 @@ fn disk_with(folder: &Path, files: &[(&str, &[u8])]) -> PathBuf {
         .unwrap();
     }
     if files.is_empty() {
-        std::fs::write(&disk, [&b"XFSB"[..], &[0; 4092]].concat()).unwrap();
+        std::fs::write(&disk, [&b"LUKS\xba\xbe"[..], &[0; 4090]].concat()).unwrap();
     } else {
         let made = Command::new("/sbin/mkfs.ext4")
             .args(["-q", "-O", "^has_journal", "-d"])
@@ -310,7 +312,7 @@ fn nothing_passes_that_has_not_been_read() {
     ];
     let checks = check("virtio", false, &files);
     assert_is(&checks[1], Outcome::Unchecked, "no boot entry");
-    assert_is(&checks[2], Outcome::Warning, "/etc/netplan/1.yaml is a link");
+    assert_is(&checks[2], Outcome::Warning, "/etc/netplan/1.yaml cannot be read");
 }
 
 #[test]
@@ -383,8 +385,8 @@ fn the_disks_decide_the_system_and_the_boot_disk() {
 #[test]
 fn an_unreadable_filesystem_is_named() {
     let checks = check("scsi", false, &[]);
-    assert_is(&checks[0], Outcome::Unchecked, "XFS cannot be read");
-    assert_is(&checks[1], Outcome::Unchecked, "XFS cannot be read");
+    assert_is(&checks[0], Outcome::Unchecked, "LUKS (encrypted) cannot be read");
+    assert_is(&checks[1], Outcome::Unchecked, "LUKS (encrypted) cannot be read");
     assert_is(&checks[2], Outcome::Warning, "ens18 becomes enp0s2");
 }
 
