@@ -27,6 +27,7 @@
 //! be tested without KVM too.
 
 pub mod acpi;
+pub mod ahci;
 mod bitmap;
 pub mod bootdisk;
 pub mod console;

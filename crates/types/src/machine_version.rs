@@ -161,6 +161,12 @@ impl MachineVersion {
         if self.0 >= 5 { 8 } else { 4 }
     }
 
+    /// Whether virtio-blk offers Windows one range for each discard, instead of 16.
+    #[must_use]
+    pub fn limits_windows_discards(self) -> bool {
+        self.0 >= 7
+    }
+
     /// Whether disks report their pool's physical block size and discard granularity.
     #[must_use]
     pub fn reports_disk_topology(self) -> bool {

@@ -411,7 +411,9 @@ impl DomainConfig {
         disk::validate(&self.disks, if self.xen { MachineVersion::FIRST } else { self.machine() })?;
         self.validate_xen_names()?;
         self.restore.iter().try_for_each(|path| validate_path("restore", path))?;
-        self.idle_store.iter().try_for_each(|disk| disk.validate("idle_store", self.machine()))?;
+        self.idle_store
+            .iter()
+            .try_for_each(|disk| disk.validate_store("idle_store", self.machine()))?;
         self.generation().map(drop)
     }
 
@@ -588,10 +590,10 @@ impl DomainConfig {
     pub fn own_root(&self) -> Option<String> {
         let disk = self.boot_disk.as_ref().filter(|disk| disk.own_root)?;
         let index = self.disks.iter().position(|other| other.path == disk.path)?;
-        Some(match self.xen {
-            false => format!("vd{}", char::from(b'a' + index as u8)),
-            true => self.xen_name(&self.disks[index], index).to_string(),
-        })
+        match self.xen {
+            false => disk::linux_name(&self.disks, index),
+            true => Some(self.xen_name(&self.disks[index], index).to_string()),
+        }
     }
 
     /// Checks the boot source: a kernel file, a boot disk or firmware.
@@ -607,9 +609,9 @@ impl DomainConfig {
                 validate_path("firmware.uefi.code", &uefi.code)?;
                 validate_path("firmware.uefi.variables", &uefi.variables)?;
                 let store = uefi.store.iter();
-                store
-                    .clone()
-                    .try_for_each(|disk| disk.validate("firmware.uefi.store", self.machine()))?;
+                store.clone().try_for_each(|disk| {
+                    disk.validate_store("firmware.uefi.store", self.machine())
+                })?;
                 let disks: Vec<_> = self.disks.iter().chain(store).cloned().collect();
                 disk::validate_unique(&disks)?;
             }
@@ -648,7 +650,8 @@ impl DomainConfig {
                 }
                 validate_path("boot_disk.path", &disk.path)?;
                 if disk.own_root && self.own_root().is_none() {
-                    let accepted = "true when boot_disk.path is one of disks";
+                    let accepted = "true when boot_disk.path is a virtio disk, or the only disk \
+                                    of another kind";
                     return Err(FieldError::new("boot_disk.own_root", true, accepted));
                 }
                 Ok(())

@@ -14,7 +14,7 @@ use virtio_bindings::virtio_blk::{VIRTIO_BLK_T_FLUSH, VIRTIO_BLK_T_IN, VIRTIO_BL
 use crate::driver::{self, Queue};
 use crate::timed;
 
-/// The names and meanings are fio's.
+/// The names and meanings are fio's, except for `scsi`.
 #[derive(clap::Args)]
 pub(crate) struct Options {
     #[arg(long)]
@@ -31,13 +31,16 @@ pub(crate) struct Options {
     runtime: u64,
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=1))]
     fdatasync: u8,
+    /// Use virtio-scsi instead of virtio-blk.
+    #[arg(long)]
+    scsi: bool,
 }
 
 /// Uses direct I/O, and a queue and a thread for each job.
 pub(crate) fn throughput(options: &Options) -> Value {
     let volume = Volume::open(&options.filename, false).unwrap().uncached();
     let blocks = volume.bytes() / options.bs;
-    let (_device, mut queues) = driver::start(volume, options.numjobs);
+    let (_device, mut queues) = driver::start(volume, options.numjobs, options.scsi);
     let (count, seconds, cpu) = timed(|| {
         std::thread::scope(|scope| {
             let jobs =
@@ -73,7 +76,7 @@ fn run_job(queue: &mut Queue, options: &Options, blocks: u64) -> u64 {
 pub(crate) fn beside_flushes(path: &Path) -> Value {
     const FLUSHES: u64 = 4;
     const DIRTY_BYTES: usize = 32 << 20;
-    let (_device, mut queues) = driver::start(Volume::open(path, false).unwrap(), 1);
+    let (_device, mut queues) = driver::start(Volume::open(path, false).unwrap(), 1, false);
     let (queue, file) = (&mut queues[0], OpenOptions::new().write(true).open(path).unwrap());
     // Times one read, and counts the flushes that end meanwhile.
     let read = |queue: &mut Queue, times: &mut Vec<Duration>| {

@@ -1,5 +1,5 @@
-//! A virtio-blk driver that behaves like Linux's: it uses EVENT_IDX, and sleeps until an interrupt.
-//! It reads and writes the eventfds that KVM would.
+//! A driver for virtio-blk and virtio-scsi that behaves like Linux's: it uses EVENT_IDX, and sleeps
+//! until an interrupt. It reads and writes the eventfds that KVM would.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -8,10 +8,13 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use drover_hv::memory::{self, GuestMemory};
 use drover_hv::pci::{MsiMessage, PciFunction, Wiring};
-use drover_hv::virtio::VirtioPci;
-use drover_hv::virtio::blk::{Blk, Volume};
+use drover_hv::virtio::blk::{Blk, Description, Disk, Volume};
+use drover_hv::virtio::scsi::Scsi;
+use drover_hv::virtio::{VirtioDevice, VirtioPci};
 use parking_lot::Mutex;
-use virtio_bindings::virtio_blk::{VIRTIO_BLK_F_FLUSH, VIRTIO_BLK_F_MQ, VIRTIO_BLK_T_IN};
+use virtio_bindings::virtio_blk::{
+    VIRTIO_BLK_F_FLUSH, VIRTIO_BLK_F_MQ, VIRTIO_BLK_T_IN, VIRTIO_BLK_T_OUT,
+};
 use virtio_bindings::virtio_ring::{
     VIRTIO_RING_F_EVENT_IDX, VRING_DESC_F_NEXT, VRING_DESC_F_WRITE,
 };
@@ -24,6 +27,9 @@ const QUEUE_BYTES: u64 = 16 << 20;
 const AVAILABLE: u64 = 0x1000;
 const USED: u64 = 0x2000;
 const HEADERS: u64 = 0x3000;
+/// The space of each slot for its header, and the offset in it of the response.
+const HEADER_BYTES: u64 = 192;
+const RESPONSE: u64 = 64;
 const DATA: u64 = 2 << 20;
 const INTERRUPT_TIMEOUT_MS: i32 = 30_000;
 
@@ -56,11 +62,17 @@ impl Wiring for Eventfds {
 }
 
 /// Creates a disk, and starts it through its registers (virtio 1.2, 4.1.4.3).
-pub(crate) fn start(volume: Volume, count: u16) -> (VirtioPci, Vec<Queue>) {
+pub(crate) fn start(volume: Volume, count: u16, is_scsi: bool) -> (VirtioPci, Vec<Queue>) {
     let memory = memory::create(u64::from(count) * QUEUE_BYTES).unwrap();
-    let blk = Box::new(Blk::new(Arc::new(volume), "bench", count.into(), memory.clone()).unwrap());
+    let disk = Disk::new(Arc::new(volume), count.into(), memory.clone()).unwrap();
+    let (disk, features, first_queue): (Box<dyn VirtioDevice>, u32, u16) = if is_scsi {
+        (Box::new(Scsi::new(disk, Description::new("bench", <_>::default()))), 0, 2)
+    } else {
+        let features = 1 << VIRTIO_BLK_F_FLUSH | 1 << VIRTIO_BLK_F_MQ;
+        (Box::new(Blk::with_disk(disk, "bench")), features, 0)
+    };
     let eventfds = Arc::new(Eventfds::default());
-    let device = VirtioPci::new(blk, 1, memory.clone(), eventfds.clone(), None).unwrap();
+    let device = VirtioPci::new(disk, 1, memory.clone(), eventfds.clone(), None).unwrap();
     let config = |at: usize| {
         let mut byte = [0];
         device.read_config(at, &mut byte);
@@ -70,17 +82,16 @@ pub(crate) fn start(volume: Volume, count: u16) -> (VirtioPci, Vec<Queue>) {
     let msix = capabilities.find(|at| config(*at) == 0x11).unwrap();
     device.write_config(4, &6u16.to_le_bytes());
     device.write_config(msix + 2, &0x8000u16.to_le_bytes());
-    let features: u32 =
-        1 << VIRTIO_RING_F_EVENT_IDX | 1 << VIRTIO_BLK_F_FLUSH | 1 << VIRTIO_BLK_F_MQ;
+    eventfds.kicks.lock().drain(..usize::from(first_queue));
+    let features = features | 1 << VIRTIO_RING_F_EVENT_IDX;
     for (register, value) in [(12, features), (8, 1), (12, 1)] {
         device.write_window(register, &value.to_le_bytes());
     }
     device.write_window(0x14, &[11]);
     let queues = Vec::from_iter((0..count).map(|index| {
         let (base, vector) = (u64::from(index) * QUEUE_BYTES, 0x4000 + 16 * u64::from(index));
-        [0x16, 0x1a]
-            .into_iter()
-            .for_each(|register| device.write_window(register, &index.to_le_bytes()));
+        device.write_window(0x16, &(first_queue + index).to_le_bytes());
+        device.write_window(0x1a, &index.to_le_bytes());
         let rings = [(0x20, base), (0x28, base + AVAILABLE), (0x30, base + USED)];
         for (register, value) in rings.into_iter().chain([(vector, 0xfee0_0000), (vector + 8, 0)]) {
             device.write_window(register, &value.to_le_bytes());
@@ -90,7 +101,16 @@ pub(crate) fn start(volume: Volume, count: u16) -> (VirtioPci, Vec<Queue>) {
         memory.write_slice(&data, GuestAddress(base + DATA)).unwrap();
         let [kick, interrupt] =
             [&eventfds.kicks, &eventfds.interrupts].map(|all| all.lock().remove(0));
-        Queue { memory: memory.clone(), base, kick, interrupt, added: 0, seen: 0, signals: 0 }
+        Queue {
+            memory: memory.clone(),
+            is_scsi,
+            base,
+            kick,
+            interrupt,
+            added: 0,
+            seen: 0,
+            signals: 0,
+        }
     }));
     device.write_window(0x14, &[15]);
     (device, queues)
@@ -98,6 +118,7 @@ pub(crate) fn start(volume: Volume, count: u16) -> (VirtioPci, Vec<Queue>) {
 
 pub(crate) struct Queue {
     memory: GuestMemory,
+    is_scsi: bool,
     base: u64,
     kick: EventFd,
     interrupt: EventFd,
@@ -119,13 +140,45 @@ impl Queue {
         self.memory.load(GuestAddress(self.base + offset), SeqCst).unwrap()
     }
 
-    /// Submits a request. Each one in flight needs its own `slot`.
+    /// Writes the header of a virtio-scsi request with a CDB of 10 bytes.
+    fn write_scsi_header(&self, header: u64, kind: u32, offset: u64, bytes: u64) {
+        let mut fields = [0; 32];
+        fields[0] = 1;
+        fields[19] = match kind {
+            VIRTIO_BLK_T_IN => 0x28,
+            VIRTIO_BLK_T_OUT => 0x2a,
+            _ => 0x35,
+        };
+        fields[21..25].copy_from_slice(&((offset / 512) as u32).to_be_bytes());
+        fields[26..28].copy_from_slice(&((bytes / 512) as u16).to_be_bytes());
+        self.write::<[u8; 32]>(header, fields);
+    }
+
+    /// The offset of the two bytes that are zero after a successful request.
+    fn status(&self, slot: u64) -> u64 {
+        HEADERS + HEADER_BYTES * slot + RESPONSE + if self.is_scsi { 10 } else { 0 }
+    }
+
+    /// Submits a request of one of virtio-blk's kinds. Each one in flight needs its own `slot`.
     pub(crate) fn submit(&mut self, slot: u64, kind: u32, offset: u64, bytes: u64) {
-        let header = HEADERS + 64 * slot;
-        self.write(header, [kind.into(), offset / 512, 0xff]);
+        let header = HEADERS + HEADER_BYTES * slot;
+        self.write(self.status(slot), 0xff_u16);
         let access = if kind == VIRTIO_BLK_T_IN { VRING_DESC_F_WRITE } else { 0 };
         let data = (DATA + slot * bytes, bytes, access | VRING_DESC_F_NEXT);
-        let parts = [(header, 16, VRING_DESC_F_NEXT), data, (header + 16, 1, VRING_DESC_F_WRITE)];
+        let response = |bytes, next| (header + RESPONSE, bytes, VRING_DESC_F_WRITE | next);
+        let parts = if self.is_scsi {
+            self.write_scsi_header(header, kind, offset, bytes);
+            let header = (header, 51, VRING_DESC_F_NEXT);
+            match kind {
+                VIRTIO_BLK_T_IN => {
+                    [header, response(108, VRING_DESC_F_NEXT), (data.0, bytes, access)]
+                }
+                _ => [header, data, response(108, 0)],
+            }
+        } else {
+            self.write(header, [kind.into(), offset / 512]);
+            [(header, 16, VRING_DESC_F_NEXT), data, response(1, 0)]
+        };
         for (index, (at, length, flags)) in
             (3 * slot..).zip(parts.into_iter().filter(|it| it.1 > 0))
         {
@@ -163,7 +216,7 @@ impl Queue {
         }
         let slot = u64::from(self.read(USED + 4 + 8 * (u64::from(self.seen) % SIZE))) / 3;
         self.seen = self.seen.wrapping_add(1);
-        assert_eq!(self.read(HEADERS + 64 * slot + 16), 0, "the request has failed");
+        assert_eq!(self.read(self.status(slot)), 0, "the request has failed");
         slot
     }
 }

@@ -1,6 +1,6 @@
 //! Chooses the firmware for a domain's disks and CDs, and the order in which it tries them.
 
-use drover_vmm_api::config::{BootOrder, DiskConfig, DomainConfig, FirmwareConfig};
+use drover_vmm_api::config::{BootOrder, DiskBus, DiskConfig, DomainConfig, FirmwareConfig};
 
 use super::boot_loader::{for_disk, has_bios_loader, has_uefi_loader};
 use super::el_torito;
@@ -73,7 +73,12 @@ pub(crate) fn boot_paths(config: &DomainConfig, slots: &[Option<u8>]) -> Vec<Str
         if let Some(slot) = slot {
             let can_boot = !is_bios || has_bios_loader(&disk.path);
             let list = if can_boot { &mut disks } else { &mut without_loader };
-            list.push(format!("/pci@i0cf8/scsi@{slot:x}/disk@0,0"));
+            // OVMF recognises each kind of controller by the names in its path.
+            list.push(match disk.bus {
+                DiskBus::Virtio => format!("/pci@i0cf8/scsi@{slot:x}/disk@0,0"),
+                DiskBus::Scsi => format!("/pci@i0cf8/scsi@{slot:x}/channel@0/disk@0,0"),
+                DiskBus::Sata => format!("/pci@i0cf8/pci8086,2922@{slot:x}/drive@0/disk@0"),
+            });
         } else if let Some(drive) = disk.cd_drive {
             drives.push(format!("/pci@i0cf8/ide@1,1/drive@{}/disk@0", drive - 1));
         }
@@ -153,6 +158,16 @@ mod tests {
         let config = with_bios(&[(uefi.path(), None), (bios.path(), Some(1))]);
         assert!(!has_loader(&config));
         assert_eq!(fallback(&config), config.firmware);
+    }
+
+    #[test]
+    fn each_controller_has_the_path_that_firmware_expects() {
+        let mut config = config(&[(Path::new("/a"), None), (Path::new("/b"), None)], "disks");
+        (config.disks[0].bus, config.disks[1].bus) = (DiskBus::Scsi, DiskBus::Sata);
+        assert_eq!(
+            boot_paths(&config, &[Some(16), Some(17)]),
+            ["/pci@i0cf8/scsi@10/channel@0/disk@0,0", "/pci@i0cf8/pci8086,2922@11/drive@0/disk@0"]
+        );
     }
 
     #[test]

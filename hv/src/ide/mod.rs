@@ -12,7 +12,7 @@
 mod channel;
 mod dma;
 mod drive;
-mod identify;
+pub(crate) mod identify;
 mod replies;
 #[cfg(test)]
 mod tests;

@@ -1,19 +1,23 @@
 //! The machine's disks: how their volumes are opened, and hot-plug while the guest runs.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use drover_vmm_api::config::{DiskConfig, DiskLimits, DomainConfig};
+use drover_vmm_api::config::{DiskBus, DiskConfig, DiskLimits, DomainConfig};
 use drover_vmm_api::lease::Lease;
 
+use crate::ahci::Ahci;
 use crate::ide::{DriveBusy, Ide};
 use crate::machine::{HostDevices, Machine, MachineError};
 use crate::memory::GuestMemory;
-use crate::migratable::MigratableDisk;
+use crate::migratable::{DiskShape, MigratableDisk};
+use crate::pci::{PciBus, Wiring};
 use crate::platform::{DrainTimeout, ThreadedDevice};
-use crate::virtio::blk::{Blk, Volume, VolumeError};
-use crate::virtio::{DeviceHandle, VirtioPci};
+use crate::virtio::blk::{Blk, Description, Disk, Volume, VolumeError};
+use crate::virtio::scsi::Scsi;
+use crate::virtio::{DeviceHandle, LegacySupport, VirtioDevice, VirtioPci};
 use crate::xen::{Device, Removal};
 use drover_types::FieldError;
 
@@ -43,6 +47,8 @@ pub enum StartMode {
 pub(super) enum DiskAttachment {
     /// A virtio PCI function.
     Pci(Arc<VirtioPci>),
+    /// An AHCI controller.
+    Ahci(Arc<Ahci>),
     /// A Xen device, published in XenStore.
     Xen(Device, Arc<DeviceHandle>),
     /// The medium in the CD drive with this number.
@@ -54,6 +60,7 @@ impl DiskAttachment {
     fn device(&self) -> Option<&Arc<DeviceHandle>> {
         match self {
             Self::Pci(function) => Some(function.handle()),
+            Self::Ahci(ahci) => Some(ahci.handle()),
             Self::Xen(_, handle) => Some(handle),
             Self::Cd(..) => None,
         }
@@ -63,15 +70,46 @@ impl DiskAttachment {
     pub(super) fn slot(&self) -> Option<u8> {
         match self {
             Self::Pci(function) => Some(function.slot()),
+            Self::Ahci(ahci) => Some(ahci.slot()),
             Self::Xen(..) | Self::Cd(..) => None,
         }
     }
 
-    pub(super) fn by_xen(&self) -> Option<&Arc<DeviceHandle>> {
+    /// The device to pause, unless it is a virtio PCI function or a CD.
+    pub(super) fn other_device(&self) -> Option<Arc<dyn ThreadedDevice>> {
         match self {
             Self::Pci(_) | Self::Cd(..) => None,
-            Self::Xen(_, handle) => Some(handle),
+            Self::Ahci(ahci) => Some(Arc::clone(ahci) as _),
+            Self::Xen(_, handle) => Some(Arc::clone(handle) as _),
         }
+    }
+}
+
+/// A disk's device before it is attached.
+pub(super) enum DiskDevice {
+    Virtio(Box<dyn VirtioDevice>),
+    Sata(SataDisk),
+}
+
+/// A disk for an AHCI controller.
+pub(super) struct SataDisk(Disk, Description);
+
+impl SataDisk {
+    /// Puts a paused controller with this disk into `slot`, or else into the next free one.
+    pub(super) fn attach(
+        self,
+        pci: &PciBus,
+        slot: Option<u8>,
+        wiring: &Arc<dyn Wiring>,
+        legacy: Option<&LegacySupport>,
+    ) -> io::Result<Arc<Ahci>> {
+        let Some(legacy) = legacy else { unreachable!("machines with AHCI have interrupt pins") };
+        let slot = slot.unwrap_or_else(|| pci.next_slot());
+        let ahci = Ahci::new(self.0, self.1, slot, Arc::clone(wiring), legacy.pins.pin(slot))?;
+        ahci.pause().map_err(io::Error::other)?;
+        let ahci = Arc::new(ahci);
+        pci.add(slot, Arc::clone(&ahci) as _);
+        Ok(ahci)
     }
 }
 
@@ -128,7 +166,7 @@ pub(super) fn insert_medium(
         .and_then(|()| ide.change_medium(drive, Some(Arc::clone(&medium.volume))))
         .map_err(|error| MachineError::Device {
             device: format!("CD drive {drive}"),
-            source: std::io::Error::other(error),
+            source: io::Error::other(error),
         })?;
     Ok(Some(DiskAttachment::Cd(Arc::clone(ide), drive)))
 }
@@ -140,32 +178,57 @@ pub(super) fn make(
     settings: &DiskConfig,
     config: &DomainConfig,
     memory: &GuestMemory,
-) -> Result<Blk, MachineError> {
-    let volume = Arc::clone(&disk.volume);
-    let queues_max = match config.xen {
-        true => crate::xen::DISK_RINGS_MAX,
-        false => config.machine().disk_queues_max(),
+) -> Result<DiskDevice, MachineError> {
+    let version = config.machine();
+    let queues_max = match settings.bus {
+        DiskBus::Sata => 1,
+        _ if config.xen => crate::xen::DISK_RINGS_MAX,
+        _ => version.disk_queues_max(),
     };
-    let mut blk =
-        Blk::new(volume, &disk.serial, config.size_at_boot().vcpus.min(queues_max), memory.clone())
-            .map_err(|source| MachineError::Device { device: at.to_owned(), source })?;
-    if !config.machine().has_fixed_sector_size() {
-        blk.expose_host_sector_size();
+    disk.volume.set_limits(settings.limits, Instant::now());
+    let queues = config.size_at_boot().vcpus.min(queues_max);
+    let disk = Disk::new(Arc::clone(&disk.volume), queues, memory.clone())
+        .map_err(|source| MachineError::Device { device: at.to_owned(), source })?;
+    let mut topology = settings.topology.unwrap_or_default();
+    if config.hyper_v {
+        topology.discard_bytes = topology.discard_bytes.max(WINDOWS_DISCARD_BYTES_MIN);
     }
-    if config.machine().reports_disk_topology() {
-        let mut topology = settings.topology.unwrap_or_default();
-        if config.hyper_v {
-            topology.discard_bytes = topology.discard_bytes.max(WINDOWS_DISCARD_BYTES_MIN);
+    let description = match &settings.guest_serial {
+        Some(serial) => Description::new(serial, topology).with_qemu_names(),
+        None => Description::new(&settings.serial, topology),
+    };
+    Ok(match settings.bus {
+        DiskBus::Sata => DiskDevice::Sata(SataDisk(disk, description)),
+        DiskBus::Scsi => DiskDevice::Virtio(Box::new(Scsi::new(disk, description))),
+        DiskBus::Virtio => {
+            let mut blk = Blk::with_disk(disk, &description.serial);
+            if !version.has_fixed_sector_size() {
+                blk.expose_host_sector_size();
+            }
+            if version.reports_disk_topology() {
+                blk.report_topology(topology);
+            }
+            if config.hyper_v && version.limits_windows_discards() {
+                blk.offer_single_discard_range();
+            }
+            DiskDevice::Virtio(Box::new(blk))
         }
-        blk.report_topology(topology);
-    }
-    blk.set_limits(settings.limits, Instant::now());
-    Ok(blk)
+    })
 }
 
 impl Machine {
     fn open_disk(&self, disk: &DiskConfig) -> Result<MigratableDisk, FieldError> {
         describe("disk", disk, Volume::open(&disk.path, disk.read_only), &self.slowdown.lease)
+    }
+
+    /// The shapes of the volumes. The UEFI variable store, which comes last, has no controller.
+    pub(super) fn disk_shapes(&self) -> Vec<DiskShape> {
+        let buses = self.config.disks.iter().map(|disk| disk.bus).chain([DiskBus::default()]);
+        self.volumes
+            .iter()
+            .zip(buses)
+            .map(|(disk, bus)| DiskShape { bus, ..disk.shape() })
+            .collect()
     }
 
     /// Sets whether the next migration's destination accesses the same volume, for the disks with
@@ -184,24 +247,23 @@ impl Machine {
         if let DiskAttachment::Cd(ide, drive) = &self.disks[index] {
             return ide.set_limits(*drive, limits);
         }
-        let device = self.disks[index].device();
-        let done = device
-            .and_then(|it| it.with(|blk: &mut Blk, _| blk.set_limits(limits, Instant::now())));
-        assert!(done.is_some(), "disks are block devices");
+        self.volumes[index].volume.set_limits(limits, Instant::now());
+        self.disks[index].device().into_iter().for_each(|device| device.check_queues());
         Ok(())
     }
 
     /// Re-reads a volume's size and notifies the guest if it has grown. Returns the old and new
-    /// sizes in bytes.
+    /// sizes in bytes. A guest sees the new size of an AHCI disk only after its restart.
     ///
     /// # Errors
     /// Fails without changes if the volume has shrunk.
     pub fn grow_disk(&mut self, index: usize) -> Result<(u64, u64), VolumeError> {
-        let Some(device) = self.disks[index].device() else {
-            return self.volumes[index].volume.measure_again();
-        };
-        let grown = device.with(|blk: &mut Blk, interrupt| blk.grow(interrupt));
-        grown.unwrap_or_else(|| unreachable!("disks are block devices"))
+        let grown = self.disks[index].device().and_then(|device| {
+            device
+                .with(|blk: &mut Blk, interrupt| blk.grow(interrupt))
+                .or_else(|| Scsi::grow(device))
+        });
+        grown.unwrap_or_else(|| self.volumes[index].volume.measure_again())
     }
 
     /// Takes the volume with this index out of its CD drive, and closes it. Returns false if it is
@@ -238,35 +300,42 @@ impl Machine {
             self.disks.insert(index, attachment);
             return Ok(());
         }
-        let blk = make("disk", &migratable, &disk, &self.config, &self.memory)?;
-        if let Some(xen) = &self.xen {
-            let named = xen_device(&self.config, &disk, 0);
-            let handle = xen.add_device(named, Box::new(blk)).map_err(device)?;
-            if !self.paused {
-                handle.resume();
+        let made = make("disk", &migratable, &disk, &self.config, &self.memory)?;
+        let (attachment, threaded): (_, Arc<dyn ThreadedDevice>) = match (made, &self.xen) {
+            (DiskDevice::Sata(sata), _) => {
+                let ahci =
+                    sata.attach(&self.devices.pci, disk.slot, &self.wiring, self.legacy.as_ref());
+                let ahci = ahci.map_err(device)?;
+                (DiskAttachment::Ahci(Arc::clone(&ahci)), ahci)
             }
-            let index = self.config.insert_disk(disk);
-            self.volumes.insert(index, migratable);
-            self.device_handles.push(Arc::clone(&handle) as _);
-            self.disks.insert(index, DiskAttachment::Xen(named, handle));
-            return Ok(());
-        }
-        let wiring = Arc::clone(&self.wiring);
-        let function =
-            VirtioPci::new(Box::new(blk), slot, self.memory.clone(), wiring, self.legacy.as_ref());
-        let function = Arc::new(function.map_err(device)?);
-        if self.paused
-            && let Err(error) = function.pause()
-        {
-            function.release();
-            return Err(device(std::io::Error::other(error)));
+            (DiskDevice::Virtio(virtio), Some(xen)) => {
+                let named = xen_device(&self.config, &disk, 0);
+                let handle = xen.add_device(named, virtio).map_err(device)?;
+                (DiskAttachment::Xen(named, Arc::clone(&handle)), handle)
+            }
+            (DiskDevice::Virtio(virtio), None) => {
+                let (memory, wiring) = (self.memory.clone(), Arc::clone(&self.wiring));
+                let function = VirtioPci::new(virtio, slot, memory, wiring, self.legacy.as_ref());
+                let function = Arc::new(function.map_err(device)?);
+                if let Err(error) = function.pause() {
+                    function.release();
+                    return Err(device(io::Error::other(error)));
+                }
+                self.devices.pci.add(slot, Arc::clone(&function) as _);
+                let handle = Arc::clone(function.handle());
+                (DiskAttachment::Pci(function), handle)
+            }
+        };
+        if !self.paused {
+            threaded.resume();
         }
         let index = self.config.insert_disk(disk);
         self.volumes.insert(index, migratable);
-        self.disks.insert(index, DiskAttachment::Pci(Arc::clone(&function)));
-        self.device_handles.push(Arc::clone(function.handle()) as _);
-        self.devices.pci.add(slot, function);
-        self.devices.pci.hot_plug().notify_inserted(slot);
+        self.disks.insert(index, attachment);
+        self.device_handles.push(threaded);
+        if self.xen.is_none() {
+            self.devices.pci.hot_plug().notify_inserted(slot);
+        }
         Ok(())
     }
 
@@ -304,8 +373,10 @@ impl Machine {
     }
 
     fn remove_disk(&mut self, slot: u8) -> Result<Option<String>, DrainTimeout> {
-        let found =
-            self.disk_in(slot).and_then(|at| Some((at, Arc::clone(self.disks[at].device()?))));
+        let found = self.disk_in(slot).and_then(|at| {
+            let disk = &self.disks[at];
+            Some((at, disk.other_device().or_else(|| Some(Arc::clone(disk.device()?) as _))?))
+        });
         let serial = match found {
             Some((index, handle)) => {
                 handle.pause_within(DRAIN_TIMEOUT)?;
@@ -313,6 +384,10 @@ impl Machine {
                     DiskAttachment::Pci(function) => {
                         self.devices.pci.remove(slot);
                         function.release();
+                    }
+                    DiskAttachment::Ahci(ahci) => {
+                        self.devices.pci.remove(slot);
+                        ahci.release();
                     }
                     DiskAttachment::Xen(device, _) => {
                         self.xen.iter().for_each(|xen| xen.remove_device(device));

@@ -265,16 +265,22 @@ impl Machine {
                 disks.push(attachment);
                 continue;
             }
-            let blk = disks::make(&at, &volume, disk, config, &memory)?;
+            let made = disks::make(&at, &volume, disk, config, &memory)?;
             volumes.push(volume);
             if let Some(slot) = disk.slot.filter(|_| disk.appears_late()) {
                 pci.hot_plug().insert_after_boot(slot);
             }
-            disks.push(match &xen {
-                None => disks::DiskAttachment::Pci(add(Box::new(blk), disk.slot, at)?),
-                Some(xen) => {
+            disks.push(match (made, &xen) {
+                (disks::DiskDevice::Sata(sata), _) => disks::DiskAttachment::Ahci(
+                    sata.attach(&pci, disk.slot, &wiring, legacy.as_ref())
+                        .map_err(|source| MachineError::Device { device: at, source })?,
+                ),
+                (disks::DiskDevice::Virtio(virtio), None) => {
+                    disks::DiskAttachment::Pci(add(virtio, disk.slot, at)?)
+                }
+                (disks::DiskDevice::Virtio(virtio), Some(xen)) => {
                     let device = disks::xen_device(config, disk, index);
-                    let added = xen.add_device(device, Box::new(blk));
+                    let added = xen.add_device(device, virtio);
                     let added =
                         added.map_err(|source| MachineError::Device { device: at, source })?;
                     disks::DiskAttachment::Xen(device, added)
@@ -329,8 +335,8 @@ impl Machine {
         } else if let Some(disk) = &config.idle_store {
             volumes.push(disks::open("idle_store", disk, mode, host)?);
         }
-        by_xen.extend(disks.iter().filter_map(disks::DiskAttachment::by_xen).cloned());
         device_handles.extend(by_xen.into_iter().map(|handle| handle as _));
+        device_handles.extend(disks.iter().filter_map(disks::DiskAttachment::other_device));
         let devices = Arc::new(Devices {
             serial,
             power,
@@ -584,7 +590,7 @@ impl Machine {
             vcpus: self.config.vcpus,
             memory_bytes: self.config.memory_bytes,
             interfaces: macs.map(|mac| mac.bytes()).collect(),
-            disks: self.volumes.iter().map(MigratableDisk::shape).collect(),
+            disks: self.disk_shapes(),
             cpu_features: cpu_features(&self.cpuid),
             machine_version: self.config.machine(),
             cpu_model: self.cpu_model.clone(),

@@ -62,13 +62,14 @@ pub struct MigratableDisk {
 }
 
 impl MigratableDisk {
-    /// The properties that must match at both ends.
+    /// The properties that must match at both ends, except for the controller.
     pub fn shape(&self) -> DiskShape {
         DiskShape {
             serial: self.serial.clone(),
             bytes: self.volume.bytes(),
             read_only: self.volume.is_read_only(),
             shared: self.shared,
+            ..DiskShape::default()
         }
     }
 }

@@ -3,6 +3,7 @@
 
 use drover_proto::v1::CpuFeatures;
 use drover_types::MachineVersion;
+use drover_vmm_api::config::DiskBus;
 use drover_vmm_api::cpu::FeatureWord;
 use prost::Message;
 
@@ -17,6 +18,8 @@ const UID_BYTES_MAX: usize = 64;
 pub(crate) const DISKS_MAX: usize = drover_types::BLOCK_DISKS_MAX + 1;
 const SERIAL_BYTES_MAX: usize = 64;
 const CPU_MODEL_BYTES_MAX: usize = 2048;
+/// The kinds of disk controllers, by their numbers in the encoding.
+const BUSES: [DiskBus; 3] = [DiskBus::Virtio, DiskBus::Scsi, DiskBus::Sata];
 
 /// The properties of a disk that must match.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -29,6 +32,8 @@ pub struct DiskShape {
     pub read_only: bool,
     /// Both hosts access the same volume, so that nothing is copied.
     pub shared: bool,
+    /// The kind of its controller.
+    pub bus: DiskBus,
 }
 
 /// The properties of a machine that must match.
@@ -121,6 +126,10 @@ impl Shape {
                     format!("{:?}", mine.serial),
                 );
             }
+            if mine.bus != theirs.bus {
+                let name = |bus: DiskBus| format!("{bus:?}").to_lowercase();
+                return refuse("bus", name(theirs.bus), name(mine.bus));
+            }
             if mine.bytes != theirs.bytes {
                 return refuse("bytes", theirs.bytes.to_string(), mine.bytes.to_string());
             }
@@ -170,6 +179,9 @@ impl Shape {
             out.u32(self.machine_version.number());
             out.bytes(&self.cpu_model.encode_to_vec());
         }
+        for disk in self.disks.iter().filter(|_| self.machine_version.has_device_choice()) {
+            out.u8(BUSES.iter().take_while(|bus| **bus != disk.bus).count() as u8);
+        }
     }
 
     /// Decodes a shape, which must be the last field of its message.
@@ -180,7 +192,7 @@ impl Shape {
         let interfaces = (0..count(fields, "interfaces", INTERFACES_MAX)?)
             .map(|_| fields.array("mac"))
             .collect::<Result<_, _>>()?;
-        let disks = (0..count(fields, "disks", DISKS_MAX)?)
+        let mut disks: Vec<_> = (0..count(fields, "disks", DISKS_MAX)?)
             .map(|_| {
                 let serial = fields.bytes("disk serial", SERIAL_BYTES_MAX)?;
                 Ok(DiskShape {
@@ -188,6 +200,7 @@ impl Shape {
                     bytes: fields.u64("disk bytes")?,
                     read_only: fields.bool("disk read_only")?,
                     shared: fields.bool("disk shared")?,
+                    bus: DiskBus::Virtio,
                 })
             })
             .collect::<Result<_, StateError>>()?;
@@ -206,6 +219,9 @@ impl Shape {
             machine_version = fields.u32("machine version")?.into();
             cpu_model = CpuFeatures::decode(fields.bytes("cpu model", CPU_MODEL_BYTES_MAX)?)
                 .map_err(|error| StateError::value("cpu model", error, "a CpuFeatures message"))?;
+        }
+        for disk in disks.iter_mut().filter(|_| machine_version.has_device_choice()) {
+            disk.bus = BUSES[count(fields, "disk bus", BUSES.len() - 1)?];
         }
         Ok(Self {
             uid,
@@ -260,6 +276,11 @@ mod tests {
         let (first, second) = (shape(), with_tsc(2_000_000));
         assert!(encoded(&first).ends_with(&[1, 0b1010, 0, 0, 0]), "the last feature word");
         assert!(encoded(&second).starts_with(&encoded(&first)));
+        let in_version =
+            |version| Shape { machine_version: MachineVersion::from(version), ..shape() };
+        let mut seventh = in_version(7);
+        seventh.disks[0].bus = DiskBus::Sata;
+        assert_eq!(encoded(&seventh)[encoded(&in_version(6)).len()..], [2]);
         assert_eq!(first.accepts(&second).unwrap_err(), "machine_version: 2; accepted: 1");
         assert!(with_tsc(3_000_000).accepts(&second).unwrap_err().contains("cannot scale its TSC"));
     }
@@ -279,6 +300,8 @@ mod tests {
         assert!(refuse(&|s| s.interfaces.clear()).starts_with("interfaces: []"));
         assert_eq!(refuse(&|s| s.disks.clear()), "disks: 0; accepted: 1");
         assert_eq!(refuse(&|s| s.disks[0].bytes = 512), "disks[0].bytes: 512; accepted: 1024");
+        let bus = refuse(&|s| s.disks[0].bus = DiskBus::Scsi);
+        assert_eq!(bus, "disks[0].bus: scsi; accepted: virtio");
         let serial = refuse(&|s| s.disks[0].serial = "data".into());
         assert_eq!(serial, "disks[0].serial: \"data\"; accepted: \"root\"");
         let read_only = refuse(&|s| s.disks[0].read_only = true);

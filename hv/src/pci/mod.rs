@@ -17,6 +17,7 @@ mod chipset;
 mod config;
 mod hot_plug;
 mod kvm;
+mod msi;
 mod msix;
 mod pin;
 #[cfg(test)]
@@ -29,6 +30,7 @@ pub use config::{Bar, ClassCode, ConfigSpace, Identity, command};
 pub use drover_vmm_api::config::{HOT_PLUG_SLOTS, hot_plug_slots};
 pub use hot_plug::{HotPlug, REGISTER_BYTES as HOT_PLUG_REGISTER_BYTES};
 pub use kvm::KvmWiring;
+pub(crate) use msi::Msi;
 pub use msix::{MSIX_CAPABILITY_BYTES, Msix};
 pub use pin::{Pin, PinLines, pin_line};
 pub use wiring::{MsiMessage, Wiring};

@@ -1,4 +1,4 @@
-//! Adapts rings of other protocols (Xen's) so that a virtio device can serve them like virtqueues.
+//! Adapts rings of other protocols (Xen's, and AHCI's command list) so that a virtio device can serve them like virtqueues.
 
 use std::fmt::Debug;
 use std::io;

@@ -7,7 +7,7 @@ use vm_memory::{Bytes, GuestAddress};
 use super::balloon::Balloon;
 use super::rng::Rng;
 use super::tests::{BUFFERS, MEMORY_BYTES, NEXT, TestDriver, WRITE};
-use super::{Event, TurnEnd, VirtioDevice};
+use super::{DeviceHandle, Event, TurnEnd, VirtioDevice};
 use crate::memory::{self, GuestMemory};
 use crate::pci::{PciFunction, WINDOW_BYTES};
 use crate::platform::ThreadedDevice;
@@ -37,17 +37,17 @@ impl<'a> Machine<'a> {
         driver.start(features);
         Self { driver, host, make }
     }
+}
 
-    /// Does the worker's job on this thread, so that an input's coverage does not depend on timing.
-    fn serve(&self) {
-        let core = &self.driver.device.handle().core;
-        for shard in &mut core.lock().shards {
-            let queues = (0..shard.queues.len()).map(Event::Queue);
-            for event in queues.chain([Event::Backend, Event::Timer]) {
-                for _ in 0..TURNS_MAX {
-                    if shard.turn(core, event, Instant::now()) == TurnEnd::Idle {
-                        break;
-                    }
+/// Does the worker's job on this thread, so that an input's coverage does not depend on timing.
+pub(crate) fn serve(device: &DeviceHandle) {
+    let core = &device.core;
+    for shard in &mut core.lock().shards {
+        let queues = (0..shard.queues.len()).map(Event::Queue);
+        for event in queues.chain([Event::Backend, Event::Timer]) {
+            for _ in 0..TURNS_MAX {
+                if shard.turn(core, event, Instant::now()) == TurnEnd::Idle {
+                    break;
                 }
             }
         }
@@ -74,7 +74,7 @@ impl FuzzedDevice for Machine<'_> {
 
     fn host(&mut self, _: u32, data: &[u8]) {
         (self.host)(data);
-        self.serve();
+        serve(&self.driver.device);
     }
 
     fn save(&mut self) -> MachineState {

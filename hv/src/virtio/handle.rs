@@ -59,6 +59,12 @@ impl DeviceHandle {
         }
     }
 
+    /// Makes the workers look at all queues again.
+    pub fn check_queues(&self) {
+        // Fails only when the counter is full, and then the workers wake anyway.
+        let _ = self.core.kick_all.write(1);
+    }
+
     /// Runs a closure on the device between turns. Returns `None` if the device is not a `D`.
     pub fn with<D: VirtioDevice, T>(&self, ask: impl FnOnce(&mut D, &Interrupt) -> T) -> Option<T> {
         let mut inner = self.core.lock();

@@ -31,13 +31,14 @@ pub mod console;
 mod core;
 mod foreign;
 #[cfg(test)]
-mod fuzz;
+pub(crate) mod fuzz;
 mod handle;
 mod interrupt;
 pub mod net;
 mod notifications;
 mod queue;
 pub mod rng;
+pub mod scsi;
 #[cfg(test)]
 pub(crate) mod tests;
 mod transport;

@@ -84,6 +84,7 @@ impl Supervisor {
             return Err(FieldError::new("serial", "", "a unique serial number").into());
         }
         if request.uefi_variables {
+            disk.validate_store("disk", self.options.config.machine())?;
             return self.keep_variables(disk);
         }
         let VmPhase::Active(machine) = &mut self.phase else { return Err(self.refuse(REQUEST)) };

@@ -64,6 +64,7 @@ pub struct DiskConfig {
     #[serde(default, skip_serializing_if = "is_default")]
     pub bus: DiskBus,
     /// The serial number that the guest sees instead of `serial`, which still identifies the disk.
+    /// A SCSI or AHCI disk then also reports QEMU's vendor and model, as imported guests expect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest_serial: Option<String>,
 }
@@ -137,6 +138,17 @@ pub fn xen_disk_in_slot(slot: u8, disks_without_slot: usize) -> XenDisk {
     XenDisk::at(slot.saturating_sub(*HOT_PLUG_SLOTS.start()) + disks_without_slot as u8)
 }
 
+/// The name that Linux gives the disk with this index. It names SCSI and AHCI disks in the order in
+/// which their concurrent probes end, so such a disk has a certain name only if it is the only one.
+pub(super) fn linux_name(disks: &[DiskConfig], index: usize) -> Option<String> {
+    let is_virtio = |disk: &&DiskConfig| disk.bus == DiskBus::Virtio;
+    if disks[index].bus == DiskBus::Virtio {
+        let before = disks[..index].iter().filter(is_virtio).count();
+        return Some(format!("vd{}", char::from(b'a' + before as u8)));
+    }
+    (disks.iter().filter(is_virtio).count() + 1 == disks.len()).then(|| "sda".to_owned())
+}
+
 /// Checks each disk, and that paths, serial numbers, slots and drives are unique.
 pub(super) fn validate(disks: &[DiskConfig], machine: MachineVersion) -> Result<(), FieldError> {
     if disks.len() > machine.block_disks_max() {
@@ -201,7 +213,44 @@ impl DiskConfig {
         (self.appears_late(), self.slot)
     }
 
-    pub(super) fn validate(&self, at: &str, machine: MachineVersion) -> Result<(), FieldError> {
+    /// Checks a volume that holds UEFI variables. `at` names it in errors.
+    ///
+    /// # Errors
+    /// The first field whose value is not accepted.
+    pub fn validate_store(&self, at: &str, machine: MachineVersion) -> Result<(), FieldError> {
+        self.validate(at, machine)?;
+        self.reject_choices(at, "the default, because the UEFI variable store is not a disk")
+    }
+
+    /// Fails if a controller or a serial number for the guest was chosen.
+    fn reject_choices(&self, at: &str, accepted: &str) -> Result<(), FieldError> {
+        if self.bus != DiskBus::Virtio {
+            let bus = format!("{:?}", self.bus).to_lowercase();
+            return Err(FieldError::new(format!("{at}.bus"), bus, accepted));
+        }
+        let Some(serial) = &self.guest_serial else { return Ok(()) };
+        Err(FieldError::new(format!("{at}.guest_serial"), serial, accepted))
+    }
+
+    fn validate_choices(&self, at: &str, machine: MachineVersion) -> Result<(), FieldError> {
+        if !machine.has_device_choice() {
+            self.reject_choices(at, "the default for Xen guests and before machine version 7")?;
+        }
+        if self.cd_drive.is_some() {
+            self.reject_choices(at, "the default when cd_drive is set")?;
+        }
+        let is_valid = |serial: &str| {
+            (1..=SERIAL_BYTES_MAX).contains(&serial.len())
+                && serial.bytes().all(|b| b == b' ' || b.is_ascii_graphic())
+        };
+        let Some(serial) = self.guest_serial.as_ref().filter(|it| !is_valid(it)) else {
+            return Ok(());
+        };
+        let accepted = format!("1 to {SERIAL_BYTES_MAX} printable ASCII characters");
+        Err(FieldError::new(format!("{at}.guest_serial"), serial, accepted))
+    }
+
+    fn validate(&self, at: &str, machine: MachineVersion) -> Result<(), FieldError> {
         validate_path(&format!("{at}.path"), &self.path)?;
         let fine = self.serial.len() <= SERIAL_BYTES_MAX
             && self.serial.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
@@ -227,6 +276,7 @@ impl DiskConfig {
             XenDisk::parse(&self.xen_device)
                 .map_err(|rejection| rejection.at(format!("{at}.xen_device")))?;
         }
+        self.validate_choices(at, machine)?;
         validate_limits(&format!("{at}.limits"), &self.limits)
     }
 }

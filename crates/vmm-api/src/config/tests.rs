@@ -177,6 +177,29 @@ fn json_round_trip_and_unknown_fields() {
     assert!(error.to_string().contains("cpu"), "{error}");
 }
 
+#[test]
+fn only_the_disks_of_machine_version_7_have_a_choice_of_controller_and_serial_number() {
+    let refused = |change: fn(&mut DomainConfig)| {
+        let mut config = DomainConfig { machine_version: 7, ..good() };
+        config.disks[0].bus = DiskBus::Sata;
+        config.disks[0].guest_serial = Some("QM 00001/a".into());
+        change(&mut config);
+        config.validate().err().map(|error| error.field).unwrap_or_default()
+    };
+    assert_eq!(refused(|_| ()), "");
+    assert_eq!(refused(|c| c.machine_version = 6), "disks[0].bus");
+    assert_eq!(refused(|c| (c.xen, c.hyper_v) = (true, false)), "disks[0].bus");
+    let cd = |c: &mut DomainConfig| (c.disks[0].cd_drive, c.disks[0].read_only) = (Some(1), true);
+    assert_eq!(refused(cd), "disks[0].bus");
+    assert_eq!(refused(|c| c.idle_store = c.disks.pop()), "idle_store.bus");
+    let serials: [fn(&mut DomainConfig); 3] = [
+        |c| c.disks[0].guest_serial = Some("x".repeat(21)),
+        |c| c.disks[0].guest_serial = Some("a\n".into()),
+        |c| (c.machine_version, c.disks[0].bus) = (6, DiskBus::Virtio),
+    ];
+    assert_eq!(serials.map(refused), ["disks[0].guest_serial"; 3]);
+}
+
 /// The guest's name of the boot disk depends on the disks before it.
 #[test]
 fn own_root_is_the_guests_name_of_the_boot_disk() {
@@ -187,6 +210,14 @@ fn own_root_is_the_guests_name_of_the_boot_disk() {
     assert_eq!(config.own_root().as_deref(), Some("vdb"));
     config.disks.swap(0, 1);
     assert_eq!(config.own_root().as_deref(), Some("vda"));
+    config.disks.swap(0, 1);
+    let mut with = |buses: [DiskBus; 2]| {
+        config.disks.iter_mut().zip(buses).for_each(|(disk, bus)| disk.bus = bus);
+        config.own_root()
+    };
+    assert_eq!(with([DiskBus::Scsi, DiskBus::Virtio]).as_deref(), Some("vda"));
+    assert_eq!(with([DiskBus::Scsi, DiskBus::Sata]), None);
+    assert_eq!(with([DiskBus::Virtio, DiskBus::Sata]).as_deref(), Some("sda"));
     config.boot_disk = Some(root_disk("/b"));
     assert_eq!(config.own_root(), None);
 }

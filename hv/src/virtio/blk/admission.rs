@@ -4,11 +4,7 @@
 //! are larger than a sector.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
-
-use drover_vmm_api::config::DiskLimits;
-use parking_lot::Mutex;
 
 use super::limits::{Cost, Throttle};
 use super::overlap::ChangesInFlight;
@@ -21,8 +17,6 @@ const HELD_RETRY: Duration = Duration::from_millis(5);
 
 struct Shared {
     volume: Arc<Volume>,
-    has_limits: AtomicBool,
-    throttle: Mutex<Throttle>,
     changes: ChangesInFlight,
 }
 
@@ -40,8 +34,6 @@ impl Admission {
     pub(super) fn for_queues(volume: &Arc<Volume>) -> impl Iterator<Item = Self> {
         let shared = Arc::new(Shared {
             volume: Arc::clone(volume),
-            has_limits: AtomicBool::new(false),
-            throttle: Mutex::default(),
             changes: ChangesInFlight::new(volume.alignment()),
         });
         (0..).map(move |queue| Self {
@@ -56,12 +48,6 @@ impl Admission {
         self.queue
     }
 
-    /// Sets the limits of all queues together.
-    pub(super) fn set_limits(&self, limits: DiskLimits, now: Instant) {
-        self.shared.throttle.lock().set(limits, now);
-        self.shared.has_limits.store(limits.iops > 0 || limits.bytes_per_second > 0, Relaxed);
-    }
-
     /// Whether a request may begin; [`end`](Self::end) must then follow. Otherwise the queue gets a
     /// [`deadline`](Self::deadline) or a notification.
     pub(super) fn begin(&mut self, turn: &Turn<'_>, cost: Cost, changes: &[Span]) -> bool {
@@ -73,7 +59,7 @@ impl Admission {
             self.stop_waiting(turn);
             return false;
         }
-        if self.shared.has_limits.load(Relaxed)
+        if self.shared.volume.limits.has_limits()
             && !self.with_throttle(turn, |throttle| throttle.take(self.queue, cost, turn.now))
         {
             self.shared.changes.end(changes);
@@ -100,7 +86,7 @@ impl Admission {
 
     /// Changes the throttle, and wakes the queue that this has moved to the front.
     fn with_throttle<T>(&self, turn: &Turn<'_>, change: impl FnOnce(&mut Throttle) -> T) -> T {
-        let mut throttle = self.shared.throttle.lock();
+        let mut throttle = self.shared.volume.limits.throttle.lock();
         let (before, result, now) = (throttle.first(), change(&mut throttle), throttle.first());
         drop(throttle);
         if let Some(next) = now.filter(|next| now != before && *next != self.queue) {
@@ -112,9 +98,9 @@ impl Admission {
 
     /// When the queue's next request is to be tried again.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let throttle = self.is_throttled.then(|| self.shared.throttle.lock());
+        let throttle = self.is_throttled.then(|| self.shared.volume.limits.throttle.lock());
         // Without limits the others no longer take turns, so the first may never leave the list.
-        let is_next = |first| first == Some(self.queue) || !self.shared.has_limits.load(Relaxed);
+        let is_next = |first| first == Some(self.queue) || !self.shared.volume.limits.has_limits();
         let due = throttle.filter(|it| is_next(it.first())).and_then(|it| it.deadline());
         due.into_iter().chain(self.held_until).min()
     }
@@ -129,6 +115,6 @@ impl Admission {
     /// Forgets all waiting requests, when the device is reset.
     pub(super) fn clear(&mut self) {
         (self.is_throttled, self.held_until) = (false, None);
-        self.shared.throttle.lock().clear_waiting();
+        self.shared.volume.limits.throttle.lock().clear_waiting();
     }
 }

@@ -9,9 +9,11 @@
 //! Time is an argument of these functions, and they do no I/O.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use drover_vmm_api::config::DiskLimits;
+use parking_lot::Mutex;
 
 use super::requests::Request;
 
@@ -42,7 +44,7 @@ impl Cost {
                 let bytes = spans.iter().map(|span| span.bytes).sum();
                 Self { requests: spans.len() as u64, bytes }
             }
-            Request::Flush | Request::Id(_) => Self::default(),
+            Request::Flush => Self::default(),
         }
     }
 }
@@ -149,6 +151,25 @@ impl Budget {
             bucket.take(cost);
         }
         Ok(())
+    }
+}
+
+/// The throttle that all queues of a disk share.
+#[derive(Debug, Default)]
+pub(super) struct SharedThrottle {
+    /// Saves a disk without limits the lock.
+    has_limits: AtomicBool,
+    pub(super) throttle: Mutex<Throttle>,
+}
+
+impl SharedThrottle {
+    pub(super) fn set(&self, limits: DiskLimits, now: Instant) {
+        self.throttle.lock().set(limits, now);
+        self.has_limits.store(limits.iops > 0 || limits.bytes_per_second > 0, Relaxed);
+    }
+
+    pub(super) fn has_limits(&self) -> bool {
+        self.has_limits.load(Relaxed)
     }
 }
 

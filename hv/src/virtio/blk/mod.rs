@@ -1,13 +1,14 @@
 //! The block device (virtio 1.2, 5.2). Its content is a *volume* of the host: a raw file or a block
 //! device, which the VMM opens and locks.
 //!
-//! `device` implements the device, `requests` parses the guest's requests, `admission` delays
-//! them, as for the disk's rate `limits`, `backend` executes them, `volume` is the open file.
+//! `device` implements the device, and `requests` parses the guest's requests. The rest also serves
+//! [virtio-scsi](super::scsi) and [AHCI](crate::ahci): `engine` runs a queue, `admission` delays
+//! requests, as for the disk's rate `limits`, `backend` executes them, `volume` is the open file.
 //! `moderation` groups the interrupts of deep queues.
 //! [`tracker`] records for live migration and disk copies which blocks are written.
 //!
 //! ```text
-//!   queue ─► requests::parse ─► Job ─► Backend ─► io_uring, or a thread with preadv and pwritev,
+//!   queue ─► Protocol::parse ─► Job ─► Backend ─► io_uring, or a thread with preadv and pwritev,
 //!                                        │        or the worker itself, for cached reads
 //!   used ◄─ status, dirty marks ◄─ FinishedJob ◄┘  or a descriptor wakes the worker
 //! ```
@@ -15,7 +16,7 @@
 //! Requests that begin in the same turn are submitted together, up to 256 KiB: so the first request
 //! need not wait until the last one's data are copied.
 //!
-//! Each queue has its own instance of the device, with a backend, a worker thread and a lock.
+//! Each queue has its own engine, with a backend, a worker thread and a lock.
 //!
 //! # Durability
 //!
@@ -35,17 +36,26 @@
 
 mod admission;
 mod backend;
+mod description;
 mod device;
+mod engine;
 pub(crate) mod health;
 mod limits;
 mod moderation;
 mod overlap;
 mod requests;
+pub(crate) mod segments;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 pub mod tracker;
 mod volume;
 
-pub use device::Blk;
-pub(crate) use volume::{ClosedVolume, DirectIo, is_zero};
+pub use description::Description;
+pub use device::{Blk, BlkProtocol};
+pub(crate) use engine::{Action, Protocol, QUEUE_SIZE, check_volume, save_volume};
+pub use engine::{Disk, Engine};
+pub(crate) use requests::{
+    DISCARD_SECTORS_MAX, RANGES_MAX, REQUEST_BYTES_MAX, Request, Span, Status, ZERO_SECTORS_MAX,
+};
+pub(crate) use volume::{ClosedVolume, DirectIo, SECTOR_BYTES, is_zero};
 pub use volume::{Volume, VolumeError};

@@ -1,5 +1,5 @@
-//! Parses requests of the guest. This is the one place where untrusted fields are checked: a
-//! [`Request`] lies within the volume and its limits.
+//! The requests that all controllers pass to the engine, and their format in virtio-blk. Each
+//! controller's parser checks the untrusted fields: a [`Request`] lies within the volume and its limits.
 //!
 //! A chain consists of a header of 16 bytes and data for the device, then space for data from the
 //! device and one status byte. Descriptors may split these anywhere. A chain without a status byte
@@ -11,8 +11,9 @@ use virtio_bindings::virtio_blk::{
     VIRTIO_BLK_T_DISCARD, VIRTIO_BLK_T_FLUSH, VIRTIO_BLK_T_GET_ID, VIRTIO_BLK_T_IN,
     VIRTIO_BLK_T_OUT, VIRTIO_BLK_T_WRITE_ZEROES, VIRTIO_BLK_WRITE_ZEROES_FLAG_UNMAP,
 };
-use vm_memory::{Bytes, GuestAddress};
+use vm_memory::GuestAddress;
 
+use super::segments::{by_direction, length, take_front};
 use super::volume::SECTOR_BYTES;
 use crate::memory::GuestMemory;
 use crate::virtio::Segment;
@@ -23,29 +24,32 @@ const HEADER_BYTES: usize = 16;
 const RANGE_BYTES: usize = 16;
 /// Maximum data size of a request. Stock drivers stay below 4 MiB; without a bound, one request
 /// could keep the disk busy for minutes and block a pause.
-pub(super) const REQUEST_BYTES_MAX: u64 = 64 << 20;
+pub(crate) const REQUEST_BYTES_MAX: u64 = 64 << 20;
 /// Maximum ranges per discard or write-zeroes request, as advertised in the configuration.
-pub(super) const RANGES_MAX: usize = 16;
+pub(crate) const RANGES_MAX: usize = 16;
 /// Maximum number of sectors of one range to discard: 1 GiB.
-pub(super) const DISCARD_SECTORS_MAX: u32 = 1 << 21;
+pub(crate) const DISCARD_SECTORS_MAX: u32 = 1 << 21;
 /// Maximum number of sectors of one range to zero: 16 MiB, as the zeros may have to be written.
-pub(super) const ZERO_SECTORS_MAX: u32 = 1 << 15;
+pub(crate) const ZERO_SECTORS_MAX: u32 = 1 << 15;
 /// The serial number's length.
 pub(super) const ID_BYTES: usize = VIRTIO_BLK_ID_BYTES as usize;
 
-/// A request's status, the last byte of its chain.
+/// A request's result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Status {
+pub(crate) enum Status {
     Ok,
     IoError,
     Unsupported,
+    /// The driver has withdrawn the request before it began.
+    Aborted,
 }
 
 impl Status {
+    /// The last byte of a chain.
     pub(super) fn byte(self) -> u8 {
         let value = match self {
             Self::Ok => VIRTIO_BLK_S_OK,
-            Self::IoError => VIRTIO_BLK_S_IOERR,
+            Self::IoError | Self::Aborted => VIRTIO_BLK_S_IOERR,
             Self::Unsupported => VIRTIO_BLK_S_UNSUPP,
         };
         value as u8
@@ -68,16 +72,27 @@ pub(super) struct Rules {
 
 /// A validated byte range of the volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Span {
-    pub(super) offset: u64,
-    pub(super) bytes: u64,
+pub(crate) struct Span {
+    pub(crate) offset: u64,
+    pub(crate) bytes: u64,
     /// The range may be deallocated.
-    pub(super) unmap: bool,
+    pub(crate) unmap: bool,
+}
+
+impl Span {
+    /// The range of `count` sectors from `first` on, if it lies within a disk of `disk_sectors`.
+    pub(crate) fn within(first: u64, count: u64, disk_sectors: u64) -> Option<Self> {
+        (first.checked_add(count)? <= disk_sectors).then(|| Self {
+            offset: first * SECTOR_BYTES,
+            bytes: count * SECTOR_BYTES,
+            unmap: false,
+        })
+    }
 }
 
 /// A valid request.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Request {
+pub(crate) enum Request {
     /// Read from `offset` into `data`.
     Read { offset: u64, data: Vec<Segment> },
     /// Write `data` to `offset`.
@@ -88,8 +103,6 @@ pub(super) enum Request {
     Discard(Vec<Span>),
     /// Fill these ranges with zeros.
     WriteZeroes(Vec<Span>),
-    /// Write the serial number into these buffers.
-    Id(Vec<Segment>),
 }
 
 impl Request {
@@ -103,9 +116,17 @@ impl Request {
                 spans.iter().map(|span| Span { unmap: true, ..*span }).collect()
             }
             Self::WriteZeroes(spans) => spans.clone(),
-            Self::Write { .. } | Self::Read { .. } | Self::Flush | Self::Id(_) => Vec::new(),
+            Self::Write { .. } | Self::Read { .. } | Self::Flush => Vec::new(),
         }
     }
+}
+
+/// The content of a valid chain.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Content {
+    Request(Request),
+    /// Write the serial number into these buffers.
+    Id(Vec<Segment>),
 }
 
 /// A parsed chain.
@@ -116,7 +137,7 @@ pub(super) struct ParsedChain {
     /// Length of the writable buffers without the status byte.
     pub(super) writable_bytes: u64,
     /// The request, or the status with which an invalid one is returned.
-    pub(super) request: Result<Request, Status>,
+    pub(super) content: Result<Content, Status>,
 }
 
 /// Parses a chain. Each byte of it is read once, as the guest may change it meanwhile.
@@ -128,12 +149,7 @@ pub(super) fn parse(
     segments: &[Segment],
     rules: &Rules,
 ) -> Result<ParsedChain, &'static str> {
-    let first = segments.iter().position(|segment| segment.writable).unwrap_or(segments.len());
-    let (readable, writable) = segments.split_at(first);
-    if writable.iter().any(|segment| !segment.writable) {
-        return Err("has a readable buffer after a writable one");
-    }
-    let (mut output, mut input_buffers) = (readable.to_vec(), writable.to_vec());
+    let [mut output, mut input_buffers] = by_direction(segments)?;
     let mut header = [0; HEADER_BYTES];
     if !take_front(memory, &mut output, &mut header) {
         return Err("is shorter than a request's header");
@@ -142,8 +158,8 @@ pub(super) fn parse(
         return Err("has no byte for the status");
     };
     let writable_bytes = length(&input_buffers);
-    let request = parse_request(memory, &header, output, input_buffers, rules);
-    Ok(ParsedChain { status, writable_bytes, request })
+    let content = parse_request(memory, &header, output, input_buffers, rules);
+    Ok(ParsedChain { status, writable_bytes, content })
 }
 
 fn parse_request(
@@ -152,10 +168,10 @@ fn parse_request(
     output: Vec<Segment>,
     input_buffers: Vec<Segment>,
     rules: &Rules,
-) -> Result<Request, Status> {
+) -> Result<Content, Status> {
     let [kind, _] = words(&header[..8]);
     let sector = le_u64(&header[8..]);
-    match kind {
+    let request = match kind {
         VIRTIO_BLK_T_IN if output.is_empty() => {
             let offset = transfer_offset(sector, length(&input_buffers), rules)?;
             Ok(Request::Read { offset, data: input_buffers })
@@ -172,10 +188,11 @@ fn parse_request(
             let flags = VIRTIO_BLK_WRITE_ZEROES_FLAG_UNMAP;
             Ok(Request::WriteZeroes(spans(memory, output, rules, ZERO_SECTORS_MAX, flags)?))
         }
-        VIRTIO_BLK_T_GET_ID if !input_buffers.is_empty() => Ok(Request::Id(input_buffers)),
+        VIRTIO_BLK_T_GET_ID if !input_buffers.is_empty() => return Ok(Content::Id(input_buffers)),
         VIRTIO_BLK_T_IN | VIRTIO_BLK_T_OUT | VIRTIO_BLK_T_GET_ID => Err(Status::IoError),
         _ => Err(Status::Unsupported),
-    }
+    };
+    request.map(Content::Request)
 }
 
 /// Validates a transfer of `bytes` at `sector` and returns its byte offset.
@@ -188,10 +205,7 @@ fn transfer_offset(sector: u64, bytes: u64, rules: &Rules) -> Result<u64, Status
 
 /// The offset of `sector`, if all the sectors lie within the volume.
 fn checked_offset(sector: u64, sectors: u64, rules: &Rules) -> Result<u64, Status> {
-    match sector.checked_add(sectors) {
-        Some(end) if end <= rules.sectors => Ok(sector * SECTOR_BYTES),
-        _ => Err(Status::IoError),
-    }
+    Span::within(sector, sectors, rules.sectors).map(|span| span.offset).ok_or(Status::IoError)
 }
 
 /// The ranges of a discard or write-zeroes request.
@@ -225,30 +239,6 @@ fn spans(
         }
     }
     Ok(spans)
-}
-
-fn length(segments: &[Segment]) -> u64 {
-    segments.iter().map(|segment| u64::from(segment.len)).sum()
-}
-
-/// Reads the first bytes and removes them from the segments; false when there are too few.
-fn take_front(memory: &GuestMemory, segments: &mut Vec<Segment>, bytes: &mut [u8]) -> bool {
-    let mut left = bytes;
-    while !left.is_empty() {
-        let Some(first) = segments.first_mut() else { return false };
-        let here = left.len().min(first.len as usize);
-        let (now, later) = left.split_at_mut(here);
-        if memory.read_slice(now, first.addr).is_err() {
-            return false;
-        }
-        first.addr.0 += here as u64;
-        first.len -= here as u32;
-        if first.len == 0 {
-            segments.remove(0);
-        }
-        left = later;
-    }
-    true
 }
 
 /// Removes the last byte from the segments; returns its address.

@@ -17,7 +17,7 @@ use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
 use vmm_sys_util::eventfd::EventFd;
 
 use super::backend::{self, Backend, FinishedJob, Job, Operation, ThreadBackend, UringBackend};
-use super::device::IN_FLIGHT_BYTES_MAX;
+use super::engine::IN_FLIGHT_BYTES_MAX;
 use super::requests::{DISCARD_SECTORS_MAX, REQUEST_BYTES_MAX, Span, ZERO_SECTORS_MAX};
 use super::*;
 use crate::memory::{self, GuestMemory};
@@ -63,18 +63,38 @@ const STATUS: u64 = 0x100;
 const OUTPUT: u64 = 0x1000;
 const ROOM: u64 = 0x1_0000;
 
+impl Blk {
+    pub(crate) fn new(
+        volume: Arc<Volume>,
+        serial: &str,
+        queues: u32,
+        memory: GuestMemory,
+    ) -> std::io::Result<Self> {
+        Ok(Self::with_disk(Disk::new(volume, queues, memory)?, serial))
+    }
+
+    fn with_backends(
+        backends: Vec<Box<dyn Backend>>,
+        volume: Arc<Volume>,
+        serial: &str,
+        memory: GuestMemory,
+    ) -> Self {
+        Self::with_disk(Disk { backends, volume, memory }, serial)
+    }
+}
+
 /// A file with different content in each sector.
-fn file(sectors: usize) -> NamedTempFile {
+pub(crate) fn file(sectors: usize) -> NamedTempFile {
     let mut file = NamedTempFile::new().unwrap();
     file.write_all(&contents(sectors)).unwrap();
     file
 }
 
-fn contents(sectors: usize) -> Vec<u8> {
+pub(crate) fn contents(sectors: usize) -> Vec<u8> {
     (0..sectors * 512).map(|at| (at / 512) as u8 ^ (at as u8).wrapping_mul(7)).collect()
 }
 
-fn open(file: &NamedTempFile, read_only: bool) -> Arc<Volume> {
+pub(crate) fn open(file: &NamedTempFile, read_only: bool) -> Arc<Volume> {
     Arc::new(Volume::open(file.path(), read_only).unwrap())
 }
 
@@ -255,7 +275,7 @@ fn range(sector: u64, sectors: u32, flags: u32) -> Vec<u8> {
 
 /// Jobs of all queues that wait until the test completes them.
 #[derive(Default)]
-struct Gate {
+pub(crate) struct Gate {
     state: Arc<Mutex<GateState>>,
 }
 
@@ -294,7 +314,17 @@ impl Gate {
         Box::new(GateBackend { state: Arc::clone(&self.state), queue: queues.len() - 1 })
     }
 
-    fn held(&self) -> usize {
+    /// A disk whose jobs wait at this gate.
+    pub(crate) fn disk(&self, volume: Arc<Volume>, queues: usize, memory: GuestMemory) -> Disk {
+        Disk { backends: (0..queues).map(|_| self.backend()).collect(), volume, memory }
+    }
+
+    /// Whether the first waiting job is a write that must be durable.
+    pub(crate) fn has_durable_write(&self) -> bool {
+        self.is(0, |operation| matches!(operation, Operation::Write { durable: true, .. }))
+    }
+
+    pub(crate) fn held(&self) -> usize {
         self.state.lock().unwrap().held.len()
     }
 
@@ -311,7 +341,7 @@ impl Gate {
         self.state.lock().unwrap().held.get(index).is_some_and(|held| what(&held.job.operation))
     }
 
-    fn release(&self, index: usize, result: std::io::Result<()>) {
+    pub(crate) fn release(&self, index: usize, result: std::io::Result<()>) {
         let queue = self.release_untold(index, result);
         self.state.lock().unwrap().queues[queue].0.write(1).unwrap();
     }
@@ -324,7 +354,7 @@ impl Gate {
         queue
     }
 
-    fn release_all(&self) {
+    pub(crate) fn release_all(&self) {
         while self.held() > 0 {
             self.release(0, Ok(()));
         }

@@ -8,10 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use drover_vmm_api::config::DiskLimits;
 use drover_vmm_api::lease::Lease;
 use rustix::fs::{FallocateFlags, FlockOperation};
 use rustix::io::Errno;
 
+use super::limits::SharedThrottle;
 use super::requests::Span;
 use super::tracker::WriteTracker;
 
@@ -23,7 +25,7 @@ pub(crate) use direct_io::DirectIo;
 pub(crate) use migration::{ClosedVolume, is_zero};
 
 /// Virtio's unit for disks, whatever the volume's own block size is.
-pub(super) const SECTOR_BYTES: u64 = 512;
+pub(crate) const SECTOR_BYTES: u64 = 512;
 /// Timeout for the lock. udev holds it briefly when it probes a new device, and after a guest
 /// reboot the previous machine's threads may still hold it.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(500);
@@ -124,6 +126,7 @@ pub struct Volume {
     /// The descriptor has `O_DIRECT`, if the filesystem supports it. See [`uncached`].
     is_uncached: bool,
     lease: Lease,
+    pub(super) limits: SharedThrottle,
 }
 
 impl Volume {
@@ -187,6 +190,7 @@ impl Volume {
             read_only,
             is_uncached: false,
             lease: Lease::default(),
+            limits: SharedThrottle::default(),
         })
     }
 
@@ -196,8 +200,13 @@ impl Volume {
         Self { lease, ..self }
     }
 
-    pub(super) fn lease(&self) -> &Lease {
+    pub(crate) fn lease(&self) -> &Lease {
         &self.lease
+    }
+
+    /// Sets the rate limits of the guest's requests. Queues that wait must be woken afterwards.
+    pub fn set_limits(&self, limits: DiskLimits, now: Instant) {
+        self.limits.set(limits, now);
     }
 
     /// Re-reads the size. Returns the old and new size in bytes.
@@ -225,7 +234,7 @@ impl Volume {
     }
 
     /// Its length in sectors.
-    pub(super) fn sectors(&self) -> u64 {
+    pub(crate) fn sectors(&self) -> u64 {
         self.bytes.load(Ordering::SeqCst) / SECTOR_BYTES
     }
 

@@ -17,7 +17,6 @@ use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use vm_memory::GuestAddress;
 use vmm_sys_util::eventfd::EventFd;
 
 pub(super) use threads::ThreadBackend;
@@ -63,14 +62,8 @@ pub(super) enum Operation {
 pub(super) struct Completion {
     /// When the device took it from its queue.
     pub(super) began: Instant,
-    /// The first descriptor of its chain.
-    pub(super) head: u16,
-    /// Address of the status byte.
-    pub(super) status: GuestAddress,
-    /// Length of its writable buffers without the status.
-    pub(super) writable_bytes: u64,
-    /// How many of these bytes are written when the request succeeds.
-    pub(super) response_bytes: u64,
+    /// Identifies the request in its queue's engine.
+    pub(super) ticket: usize,
     /// Bytes that it transfers.
     pub(super) moved_bytes: u64,
     /// Ranges of the volume that it changes.

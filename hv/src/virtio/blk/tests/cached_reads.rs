@@ -92,10 +92,7 @@ fn read_job(room: &mut [u8], offset: u64) -> Job {
     let buffer = libc::iovec { iov_base: room.as_mut_ptr().cast(), iov_len: room.len() };
     let completion = Completion {
         began: Instant::now(),
-        head: 0,
-        status: GuestAddress(0),
-        writable_bytes: room.len() as u64,
-        response_bytes: room.len() as u64,
+        ticket: 0,
         moved_bytes: room.len() as u64,
         changes: Vec::new(),
         written: Vec::new(),

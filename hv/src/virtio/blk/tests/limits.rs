@@ -188,7 +188,11 @@ fn extreme_limits_work() {
 }
 
 fn limit(bench: &Bench, limits: DiskLimits) {
-    bench.driver.device.with(|blk: &mut Blk, _| blk.set_limits(limits, Instant::now())).unwrap();
+    bench
+        .driver
+        .device
+        .with(|blk: &mut Blk, _| blk.volume.set_limits(limits, Instant::now()))
+        .unwrap();
 }
 
 fn read(sector: u64) -> TestRequest<'static> {

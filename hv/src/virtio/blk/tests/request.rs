@@ -61,6 +61,14 @@ fn config_space_describes_the_volume() {
     }
 }
 
+#[test]
+fn windows_is_offered_one_range_for_each_discard() {
+    let (file, memory) = (file(1), memory::create(MEMORY_BYTES).unwrap());
+    let mut blk = Blk::new(open(&file, false), "", 1, memory).unwrap();
+    blk.offer_single_discard_range();
+    assert_eq!(crate::virtio::VirtioDevice::config(&blk)[40..44], [1, 0, 0, 0]);
+}
+
 /// Header, data and status may be split across descriptors at any offset.
 #[test]
 fn chains_may_be_split_anywhere() {

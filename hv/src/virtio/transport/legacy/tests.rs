@@ -98,6 +98,27 @@ fn machine() -> (tempfile::NamedTempFile, GuestMemory) {
 }
 
 #[test]
+fn ovmf_uses_only_the_first_request_queue_of_a_scsi_controller() {
+    use crate::virtio::blk::{Description, Disk};
+
+    let (file, memory) = machine();
+    let disk = Disk::new(Arc::new(Volume::open(file.path(), false).unwrap()), 2, memory.clone());
+    let scsi = crate::virtio::scsi::Scsi::new(disk.unwrap(), Description::new("", <_>::default()));
+    let driver = Driver::new(Box::new(scsi), &memory);
+    assert_eq!([0, 0x2c].map(|at| driver.config(at)), [0x1004_1af4, 0x0008_1af4]);
+    // The highest channel, the number of queues, and the sizes of sense data and of a CDB.
+    let fields = [(48, 2), (20, 4), (40, 4), (44, 4)].map(|(at, bytes)| driver.read(at, bytes));
+    assert_eq!(fields, [0, 2, 96, 32]);
+    driver.queue(2);
+    driver.device.write_ports(STATUS, &[ACKNOWLEDGE_AND_DRIVER | DRIVER_OK]);
+    let read = [&[1, 0, 0x40][..], &[0; 16], &[0x28, 0, 0, 0, 0, 0, 0, 0, 1]].concat();
+    memory.write_slice(&read, GuestAddress(BUFFERS)).unwrap();
+    let chain = [(BUFFERS, 51, 0), (BUFFERS + 0x100, 108, WRITE), (BUFFERS + 0x200, 512, WRITE)];
+    assert_eq!(driver.submit(2, &chain)(), 108 + 512);
+    assert_eq!(memory.read_obj::<u8>(GuestAddress(BUFFERS + 0x3ff)).unwrap(), 7);
+}
+
+#[test]
 fn a_transitional_disk_has_the_identity_that_legacy_drivers_match() {
     let (file, memory) = machine();
     let driver = Driver::disk(&file, &memory);
