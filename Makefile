@@ -14,7 +14,7 @@ BUILD_BENCH := scripts/build release --features drover-e2e/bench
 
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-build setup-demo check scenario docs site features build build-lab build-bench packages release image test test-ci test-long fuzz demo sandbox \
-	bench-native bench-migration bench-disk bench-zfs bench-net bench-addresses bench-boot bench-scale bench-store bench-api \
+	bench-native bench-migration bench-disk bench-ahci bench-zfs bench-net bench-addresses bench-boot bench-scale bench-store bench-api \
 	bench-backup bench-balance bench-import lab-up lab-down lint fmt
 
 help: ## List the targets
@@ -87,6 +87,9 @@ bench-migration: build-bench ## Compare live migration with QEMU and in-place up
 bench-disk: build-bench ## Compare disk I/O with QEMU, and Xen with virtio guests (RUNS=10)
 	$(BENCH) --name bench bench disk $(if $(RUNS),--runs $(RUNS))
 	$(BENCH) --name bench bench disk --direct --compare qemu $(if $(RUNS),--runs $(RUNS))
+
+bench-ahci: build-bench ## Compare disk I/O and VM exits of AHCI with QEMU's (RUNS=10)
+	$(BENCH) --name bench bench disk --sata --direct $(if $(RUNS),--runs $(RUNS))
 
 bench-zfs: build-bench ## Compare disk I/O on a zvol with QEMU (RUNS=10)
 	$(BENCH) --name bench bench disk --zfs --direct $(if $(RUNS),--runs $(RUNS))

@@ -87,9 +87,9 @@ pub fn ensure_kernel() -> Result<PathBuf> {
     Ok(ensure("kernel")?.join("kernel.tar"))
 }
 
-/// The kernel `alpine`, `debian11` or `xen-hvm` of `e2e/image/build-kernel`, and the content of an
-/// initramfs with its modules and the guests' init.
-pub fn ensure_xen_kernel(name: &str) -> Result<(PathBuf, Vec<u8>)> {
+/// The kernel `alpine`, `debian11`, `xen-hvm` or `generic` of `e2e/image/build-kernel`, and the
+/// content of an initramfs with its modules and the guests' init.
+pub fn ensure_guest_kernel(name: &str) -> Result<(PathBuf, Vec<u8>)> {
     let dir = ensure(&format!("kernel-{name}"))?;
     Ok((dir.join("vmlinuz"), initramfs::with_modules(&dir.join("modules"))?))
 }

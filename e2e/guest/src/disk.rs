@@ -40,7 +40,8 @@ pub(crate) fn start_writing(
         let least = BLOCK_KIB * INTERVALS_PER_SECOND;
         return Err(format!("drover.disk_kib={kib_per_second}: at least {least} are accepted"));
     }
-    let wait = |e: &io::Error| e.kind() == io::ErrorKind::NotFound;
+    // The node of a SCSI disk appears shortly before it can be opened.
+    let wait = |e: &io::Error| matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ENXIO));
     let start = Instant::now();
     let file = loop {
         match open(device) {

@@ -16,6 +16,7 @@
 //! | `drover.fill_mib=16` | memory filled once with noise, checked by `GET /check` |
 //! | `drover.mark_mib=1` | memory filled once with a marker that the lab's switch detects |
 //! | `drover.beacon=10.78.0.255:9` | broadcast the guest's time to this UDP address five times a second |
+//! | `drover.all_drivers=1` | load all of `/drivers/*`, for hot-plug; otherwise only those of the PCI devices at boot |
 //! | `drover.root=/dev/vda` | not a guest but a lab host: mount this as root, run its init |
 //!
 //! The same binary starts the lab's hosts ([`host`]), because there too a module has to be
@@ -23,6 +24,7 @@
 
 mod control;
 mod disk;
+mod drivers;
 mod host;
 mod http;
 mod load;
@@ -57,6 +59,7 @@ fn run() -> Result<(), String> {
         return host::hand_over(device);
     }
 
+    drivers::load(options.all_drivers);
     let shared = Shared::new()?;
     match options.address.as_deref() {
         Some("dhcp") => {
@@ -134,6 +137,7 @@ struct Options {
     disk: Option<String>,
     disk_kib: usize,
     disk_check: bool,
+    all_drivers: bool,
     fill_mib: usize,
     mark_mib: usize,
 }
@@ -161,6 +165,7 @@ impl Options {
             disk: value("drover.disk").map(str::to_owned),
             disk_kib: number("drover.disk_kib", 2048)?,
             disk_check: number("drover.disk_check", 0)? != 0,
+            all_drivers: number("drover.all_drivers", 0)? != 0,
             fill_mib: number("drover.fill_mib", 0)?,
             mark_mib: number("drover.mark_mib", 0)?,
         })

@@ -21,6 +21,7 @@ use super::stats::{self, Spread, heading, rounded};
 use super::volume::{self, Volume};
 use super::{guest, qemu};
 use crate::client::{fetch_path, fetch_slow};
+use crate::process::wait_for;
 use crate::{Error, Result};
 
 const VOLUME_BYTES: u64 = 1 << 30;
@@ -38,6 +39,7 @@ const FIO_TIMEOUT: Duration = Duration::from_secs(180);
 pub(super) struct Options {
     pub(super) is_cold: bool,
     pub(super) is_zfs: bool,
+    pub(super) is_sata: bool,
     pub(super) is_direct: bool,
     pub(super) is_qemu_direct: bool,
     /// The configuration under test and its baseline.
@@ -125,9 +127,13 @@ pub(super) fn work_names() -> [&'static str; WORKLOADS.len()] {
 
 impl Workload {
     /// The HTTP path that runs this workload in the guest, without a limit on its length.
-    fn path(&self, is_xen: bool, seed: u32) -> String {
+    fn path(&self, stage: &Stage, contender: Contender, seed: u32) -> String {
         let mut path = format!("/fio?--name={}&--randseed={seed}", self.name);
-        let disk = if is_xen { "--filename=/dev/xvda" } else { "--filename=/dev/vda" };
+        let disk = match (stage.has_xen(contender), stage.guest.is_sata) {
+            (true, _) => "--filename=/dev/xvda",
+            (_, true) => "--filename=/dev/sda",
+            _ => "--filename=/dev/vda",
+        };
         let always = [disk, "--direct=1", "--thread", "--norandommap", "--output-format=json"];
         for argument in self.arguments.iter().copied().chain(always) {
             path.push('&');
@@ -193,6 +199,7 @@ pub(super) fn guest(fio: &Path, options: &Options) -> Result<Guest> {
             true => |_, _| volume::ZVOL.to_owned(),
             false => |contender, _| volume_of(contender).to_owned(),
         }),
+        is_sata: options.is_sata,
         is_direct: options.is_direct,
         is_qemu_direct: options.is_qemu_direct,
         ..Guest::small()
@@ -217,9 +224,10 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32, options: &Options)
     println!("drover: io_uring, {path} the host's page cache");
     if options.pair.contains(&Contender::Qemu) {
         println!(
-            "qemu: {}, {}, io_uring, an iothread, cache={cache}",
+            "qemu: {}, {}, io_uring, {}, cache={cache}",
             qemu::version()?,
-            qemu::MACHINE
+            qemu::MACHINE,
+            if options.is_sata { "AHCI" } else { "an iothread" }
         );
     }
     println!(
@@ -234,6 +242,13 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32, options: &Options)
     let boot = |contender: Contender| {
         let mut mover = migration::boot(stage, contender, false)?;
         guest::page(contender.address())?;
+        if options.is_sata {
+            // Linux probes such a disk in the background.
+            wait_for("the guest's AHCI disk", FIO_TIMEOUT, || {
+                let disks = fetch_path(contender.address(), "/sh?cat%20/proc/partitions");
+                Ok(disks.is_ok_and(|disks| disks.contains("sda")).then_some(()))
+            })?;
+        }
         mover.pause().map(|()| mover)
     };
     let (mut peer, mut ours) = (boot(options.pair[1])?, boot(options.pair[0])?);
@@ -269,7 +284,7 @@ fn costs(stage: &Stage, mover: &mut dyn Mover, work: &Workload) -> Result<Value>
     mover.resume()?;
     let (contender, pid) = (mover.contender(), mover.pid());
     let count = |requests: u32| {
-        let path = format!("{}&--number_ios={requests}", work.path(stage.has_xen(contender), 0));
+        let path = format!("{}&--number_ios={requests}", work.path(stage, contender, 0));
         Costs::of(pid, || fio(stage, contender, &path)).map(|(costs, _)| costs)
     };
     let costs = count(COUNTED_REQUESTS + 1)?.less(count(1)?);
@@ -330,7 +345,7 @@ fn run_workload(
         std::fs::write(path, "1").map_err(Error::io("cannot write", path))?;
     }
     mover.resume()?;
-    let path = work.path(stage.has_xen(mover.contender()), seed);
+    let path = work.path(stage, mover.contender(), seed);
     let path = format!("{path}&--time_based&--runtime={RUNTIME}&--ramp_time={RAMP}");
     let text = fio(stage, mover.contender(), &path)?;
     mover.pause()?;
@@ -373,6 +388,7 @@ fn line(rows: &[Row], options: &Options) -> Value {
         "bench": "disk",
         "runs": rows.first().map_or(0, |row| row.pairs.len()),
         "zfs": options.is_zfs,
+        "sata": options.is_sata,
         "cold": options.is_cold,
         "direct": options.is_direct,
         "qemu_cache": if options.is_qemu_direct { "none" } else { "writeback" },

@@ -164,6 +164,9 @@ fn write_config(
         // A migration's destination gets a new, zeroed volume.
         config["disks"] =
             json!([{ "path": disk, "zeroed": incoming, "direct": stage.guest.is_direct }]);
+        if stage.guest.is_sata {
+            config["disks"][0]["bus"] = "sata".into();
+        }
     }
     std::fs::write(path, config.to_string()).map_err(Error::io("cannot write", path))
 }

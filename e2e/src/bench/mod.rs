@@ -40,7 +40,7 @@ use serde_json::{Map, Value};
 
 use stage::{Contender, Guest, Stage};
 
-use crate::image::ensure_fio;
+use crate::image::{ensure_fio, ensure_guest_kernel};
 use crate::lab::{Lab, LabOptions};
 use crate::process::run;
 use crate::{Error, Result, paths};
@@ -49,6 +49,7 @@ use crate::{Error, Result, paths};
 const REMOTE_LAB: &str = "/usr/local/bin/drover-lab";
 const REMOTE_VMM: &str = "/usr/local/bin/drover-vmm";
 const REMOTE_FIO: &str = "/usr/local/share/drover-fio.cpio";
+const REMOTE_GENERIC_BOOT: &str = "/usr/local/share";
 const HOST: &str = "host1";
 /// Guests must stay off a host's first core. Whenever another core restores its FPU state, the
 /// emulator rewrites the first core's SVM flags without a lock (`cpu_clear_ignne` in QEMU's
@@ -83,6 +84,9 @@ pub struct BenchArgs {
     /// With --here: the archive that puts fio into a guest's initramfs.
     #[arg(long, global = true, default_value = REMOTE_FIO, help_heading = WITH_GUEST)]
     fio: PathBuf,
+    /// Boot Debian's generic kernel instead of its cloud kernel, which has no e1000 driver.
+    #[arg(long, global = true, conflicts_with = "here", help_heading = WITH_GUEST)]
+    generic_kernel: bool,
     /// Start Drover's VMMs without their jail, to see what it costs.
     #[arg(long, global = true, help_heading = WITH_GUEST)]
     unjailed: bool,
@@ -129,6 +133,9 @@ enum What {
         /// Use a zvol in a ZFS mirror, and compare only with QEMU.
         #[arg(long, conflicts_with = "compare")]
         zfs: bool,
+        /// Attach the disk to an AHCI controller, and compare only with QEMU.
+        #[arg(long, conflicts_with_all = ["compare", "xen"])]
+        sata: bool,
         /// Empty the host's page cache before each measurement.
         #[arg(long)]
         cold: bool,
@@ -262,11 +269,12 @@ fn measure(args: &BenchArgs) -> Result<()> {
             println!("{}", Value::from(line));
             Ok(())
         }
-        What::Disk { zfs, cold, direct, qemu_direct, only } => {
+        What::Disk { zfs, sata, cold, direct, qemu_direct, only } => {
             let compare = |pair| {
                 let options = disk::Options {
                     is_cold: *cold,
                     is_zfs: *zfs,
+                    is_sata: *sata,
                     is_direct: *direct,
                     is_qemu_direct: *direct || *qemu_direct,
                     pair,
@@ -278,7 +286,7 @@ fn measure(args: &BenchArgs) -> Result<()> {
                 true => compare([Contender::Drover, Contender::Qemu])?,
                 false => serde_json::json!({ "bench": "disk" }),
             };
-            if with_xen && !zfs {
+            if with_xen && !zfs && !sata {
                 line["xen"] = compare([Contender::Xen, Contender::Drover])?;
             }
             println!("{line}");
@@ -358,6 +366,14 @@ fn on_host(lab: &Lab, args: &BenchArgs) -> Result<ExitCode> {
         ["taskset", "--cpu-list", GUEST_CORES, REMOTE_LAB, "bench"].map(String::from).to_vec();
     words.extend(args.words());
     words.push("--here".to_owned());
+    if args.generic_kernel {
+        let (kernel, content) = ensure_guest_kernel("generic")?;
+        let initramfs = paths::run_dir(lab.name()).join("generic-initramfs.img");
+        std::fs::write(&initramfs, content).map_err(Error::io("cannot write", &initramfs))?;
+        ssh.push(&kernel, &format!("{REMOTE_GENERIC_BOOT}/vmlinuz"))?;
+        ssh.push(&initramfs, &format!("{REMOTE_GENERIC_BOOT}/initramfs.img"))?;
+        words.push(format!("--boot-dir={REMOTE_GENERIC_BOOT}"));
+    }
     let status = ssh
         .command(&words)?
         .stdin(Stdio::null())
@@ -394,10 +410,11 @@ impl BenchArgs {
                 words.extend(vcpus.map(|count| format!("--vcpus={count}")));
                 words.extend(only.iter().map(|work| format!("--only={work}")));
             }
-            What::Disk { zfs, cold, direct, qemu_direct, only } => {
+            What::Disk { zfs, sata, cold, direct, qemu_direct, only } => {
                 words.push("disk".to_owned());
                 flag("--direct", *direct);
                 flag("--zfs", *zfs);
+                flag("--sata", *sata);
                 flag("--cold", *cold);
                 flag("--qemu-direct", *qemu_direct);
                 only.iter().for_each(|work| flag(&format!("--only={work}"), true));

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::child::ChildProcess;
 use super::migration::{DOWNTIME, Moved, Mover};
-use super::stage::{BIOS, Contender, Firmware, Stage, UEFI_CODE, UEFI_VARIABLES};
+use super::stage::{BIOS, Contender, Firmware, Guest, Stage, UEFI_CODE, UEFI_VARIABLES};
 use crate::process::run;
 use crate::qmp::Qmp;
 use crate::{Error, Result};
@@ -76,7 +76,11 @@ pub(super) fn command(
         }
     }
     if let Some(disk) = stage.guest.disk(WHO, end) {
-        add_disk(&mut command, &disk, stage.guest.is_qemu_direct);
+        add_disk(&mut command, &disk, &stage.guest);
+    }
+    if machine == MACHINE && !stage.guest.is_sata {
+        // The guest would load its driver for the chipset's AHCI controller.
+        command.args(["-machine", "sata=off"]);
     }
     command
 }
@@ -98,10 +102,10 @@ fn add_firmware(command: &mut Command, firmware: Firmware) {
     command.args(["-device", "ramfb", "-drive", &medium, "-device", device]);
 }
 
-/// Adds a raw disk with the usual performance settings: io_uring and a dedicated I/O thread.
-/// `is_direct` selects `cache=none` instead of `cache=writeback`.
-fn add_disk(command: &mut Command, disk: &Path, is_direct: bool) {
-    let cache = json!({ "direct": is_direct, "no-flush": false });
+/// Adds a raw disk with the usual performance settings: io_uring and, except for AHCI, which cannot
+/// use one, a dedicated I/O thread. The cache mode is `none` or `writeback`.
+fn add_disk(command: &mut Command, disk: &Path, guest: &Guest) {
+    let cache = json!({ "direct": guest.is_qemu_direct, "no-flush": false });
     let file = json!({
         "node-name": "file0", "driver": "host_device", "filename": disk, "aio": "io_uring",
         "cache": cache, "discard": "unmap",
@@ -109,7 +113,8 @@ fn add_disk(command: &mut Command, disk: &Path, is_direct: bool) {
     let disk = json!({
         "node-name": DISK_NODE, "driver": "raw", "file": "file0", "cache": cache, "discard": "unmap",
     });
-    let device = format!("virtio-blk-pci,drive={DISK_NODE},iothread=io0,write-cache=on");
+    let kind = if guest.is_sata { "ide-hd,bus=ide.0" } else { "virtio-blk-pci,iothread=io0" };
+    let device = format!("{kind},drive={DISK_NODE},write-cache=on");
     command
         .args(["-object", "iothread,id=io0"])
         .args(["-blockdev", &file.to_string()])

@@ -35,6 +35,8 @@ pub(super) struct Guest {
     pub(super) is_direct: bool,
     /// Whether QEMU does.
     pub(super) is_qemu_direct: bool,
+    /// Whether the disk is attached to an AHCI controller.
+    pub(super) is_sata: bool,
     /// Whether migrations are encrypted, with AES-128-GCM and a pre-shared key.
     pub(super) is_encrypted: bool,
     /// QEMU's mirror sends zeros as bytes.
@@ -54,6 +56,7 @@ impl Guest {
             vcpus: 1,
             is_direct: true,
             is_qemu_direct: false,
+            is_sata: false,
             is_encrypted: false,
             is_qemu_zero_blind: false,
         }

@@ -1,7 +1,7 @@
 //! Kernels other than Debian 13's as Xen guests. Each uses its disk and network, and migrates.
 
 use drover_e2e::guests::{DiskFigures, Guest};
-use drover_e2e::image::{ensure_xen_kernel, make_lvm_disk};
+use drover_e2e::image::{ensure_guest_kernel, make_lvm_disk};
 use drover_e2e::process::wait_for;
 use drover_e2e::{Error, Result, paths};
 
@@ -41,7 +41,7 @@ fn debian_11_keeps_a_busy_disk(world: &mut World) -> Result<()> {
 /// saved and restored.
 fn a_kernel_without_pvh_boots_from_xfs_in_lvm(world: &mut World) -> Result<()> {
     let guest = Guest::new("xen-hvm", 11);
-    let (kernel, initramfs) = ensure_xen_kernel(&guest.name)?;
+    let (kernel, initramfs) = ensure_guest_kernel(&guest.name)?;
     let folder = paths::disk_dir(world.lab().name());
     let disk = make_lvm_disk(&kernel, &initramfs, &command_line(&guest), &folder)?;
     let file = disk.to_string_lossy();
@@ -57,7 +57,7 @@ fn a_kernel_without_pvh_boots_from_xfs_in_lvm(world: &mut World) -> Result<()> {
 /// Starts a guest that keeps writing to its disk. Its second vCPU stays in real mode, which must not switch KVM to
 /// Xen's 32-bit layout after a migration.
 fn start(world: &World, distribution: &str) -> Result<Guest> {
-    let (kernel, initramfs) = ensure_xen_kernel(distribution)?;
+    let (kernel, initramfs) = ensure_guest_kernel(distribution)?;
     for host in HOSTS {
         let ssh = world.lab().ssh(host)?;
         ssh.push(&kernel, KERNEL)?;

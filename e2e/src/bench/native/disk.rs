@@ -1,4 +1,4 @@
-//! A virtio disk against fio on the same file.
+//! A virtio disk against fio on the same file, and virtio-scsi against virtio-blk.
 
 use serde_json::Value;
 
@@ -23,7 +23,7 @@ pub(super) fn throughput(bench: &mut Bench) -> Result<()> {
          guest's kernel. CPU time and signals (notifications and interrupts) are per request.",
         bench.run("fio", "--version")?.trim()
     );
-    let (mut deep, mut large) = (Vec::new(), Vec::new());
+    let (mut deep, mut large, mut scsi) = (Vec::new(), Vec::new(), Vec::new());
     for ((name, options), queues) in WORKLOADS.into_iter().flat_map(|it| [(it, 1), (it, 2)]) {
         let options = format!("--filename=disk --runtime=1 --numjobs={queues} {options}");
         // Otherwise the first flush would pay for the writes of earlier workloads.
@@ -34,24 +34,29 @@ pub(super) fn throughput(bench: &mut Bench) -> Result<()> {
             [
                 ("Drover", &|| bench.sample("bench_vmm", &format!("disk {options}"))),
                 ("fio", &|| fio(bench, &options)),
+                ("virtio-scsi", &|| bench.sample("bench_vmm", &format!("disk --scsi {options}"))),
             ],
         )?;
+        let by_scsi = ratios(&rounds, "iops", [2, 0]);
         let (key, ratios) =
             (format!("disk_{name}_queues{queues}"), ratios(&rounds, "iops", [0, 1]));
         bench.record(&format!("{key}_ratio"), "rate / fio's", ratios.clone());
+        bench.record(&format!("{key}_scsi_ratio"), "virtio-scsi / virtio-blk", by_scsi.clone());
+        scsi.extend(by_scsi);
         if name.ends_with("depth32") {
             deep.extend(ratios);
         } else if name.ends_with("large") {
             large.extend(ratios);
         } else {
             let latency_us = |of: &Sample| 1e6 * f64::from(queues) / of["iops"];
-            let added = rounds.iter().map(|[ours, fio]| latency_us(ours) - latency_us(fio));
+            let added = rounds.iter().map(|[ours, fio, _]| latency_us(ours) - latency_us(fio));
             bench.record(&format!("{key}_added_us"), "added latency (µs)", added);
         }
     }
     println!();
     bench.record("disk_depth32_ratio", "all at depth 32 / fio", deep);
     bench.record("disk_large_ratio", "all of 1 MiB / fio", large);
+    bench.record("disk_scsi_ratio", "all of virtio-scsi / virtio-blk", scsi);
     Ok(())
 }
 

@@ -52,7 +52,7 @@ enum Part {
     Share,
     /// Migrate a guest that writes like a database, against QEMU's auto-converge.
     Database,
-    /// Send requests to a virtio disk, against fio.
+    /// Send requests to a virtio disk, against fio, and to virtio-scsi, against virtio-blk.
     Disk,
     /// Read a virtio disk beside four slow flushes.
     Flushes,
