@@ -3,7 +3,7 @@
 
 use drover_proto::v1::CpuFeatures;
 use drover_types::MachineVersion;
-use drover_vmm_api::config::{ExtraSlot, InterfaceModel};
+use drover_vmm_api::config::{DiskBus, ExtraSlot, InterfaceModel};
 use drover_vmm_api::cpu::FeatureWord;
 use prost::Message;
 
@@ -18,6 +18,8 @@ const UID_BYTES_MAX: usize = 64;
 pub(crate) const DISKS_MAX: usize = drover_types::BLOCK_DISKS_MAX + 1;
 const SERIAL_BYTES_MAX: usize = 64;
 const CPU_MODEL_BYTES_MAX: usize = 2048;
+/// The kinds of disk controllers, by their numbers in the encoding.
+const BUSES: [DiskBus; 3] = [DiskBus::Virtio, DiskBus::Scsi, DiskBus::Sata];
 
 /// The properties of a disk that must match.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -30,6 +32,8 @@ pub struct DiskShape {
     pub read_only: bool,
     /// Both hosts access the same volume, so that nothing is copied.
     pub shared: bool,
+    /// The kind of its controller.
+    pub bus: DiskBus,
 }
 
 /// The properties of a network interface that must match.
@@ -143,6 +147,10 @@ impl Shape {
                     format!("{:?}", mine.serial),
                 );
             }
+            if mine.bus != theirs.bus {
+                let name = |bus: DiskBus| format!("{bus:?}").to_lowercase();
+                return refuse("bus", name(theirs.bus), name(mine.bus));
+            }
             if mine.bytes != theirs.bytes {
                 return refuse("bytes", theirs.bytes.to_string(), mine.bytes.to_string());
             }
@@ -192,6 +200,9 @@ impl Shape {
             out.u32(self.machine_version.number());
             out.bytes(&self.cpu_model.encode_to_vec());
         }
+        for disk in self.disks.iter().filter(|_| self.machine_version.has_device_choice()) {
+            out.u8(BUSES.iter().take_while(|bus| **bus != disk.bus).count() as u8);
+        }
         if self.machine_version.has_device_choice() {
             self.interfaces.iter().for_each(|interface| out.u8(interface.model as u8));
             out.u8(self.extra_slots.len() as u8);
@@ -207,7 +218,7 @@ impl Shape {
         let mut interfaces: Vec<InterfaceShape> = (0..count(fields, "interfaces", INTERFACES_MAX)?)
             .map(|_| fields.array("mac").map(InterfaceShape::from))
             .collect::<Result<_, _>>()?;
-        let disks = (0..count(fields, "disks", DISKS_MAX)?)
+        let mut disks: Vec<_> = (0..count(fields, "disks", DISKS_MAX)?)
             .map(|_| {
                 let serial = fields.bytes("disk serial", SERIAL_BYTES_MAX)?;
                 Ok(DiskShape {
@@ -215,6 +226,7 @@ impl Shape {
                     bytes: fields.u64("disk bytes")?,
                     read_only: fields.bool("disk read_only")?,
                     shared: fields.bool("disk shared")?,
+                    bus: DiskBus::Virtio,
                 })
             })
             .collect::<Result<_, StateError>>()?;
@@ -233,6 +245,9 @@ impl Shape {
             machine_version = fields.u32("machine version")?.into();
             cpu_model = CpuFeatures::decode(fields.bytes("cpu model", CPU_MODEL_BYTES_MAX)?)
                 .map_err(|error| StateError::value("cpu model", error, "a CpuFeatures message"))?;
+        }
+        for disk in disks.iter_mut().filter(|_| machine_version.has_device_choice()) {
+            disk.bus = BUSES[count(fields, "disk bus", BUSES.len() - 1)?];
         }
         for interface in interfaces.iter_mut().filter(|_| machine_version.has_device_choice()) {
             interface.model = match fields.u8("interface model")? {
@@ -303,22 +318,16 @@ mod tests {
         let (first, second) = (shape(), with_tsc(2_000_000));
         assert!(encoded(&first).ends_with(&[1, 0b1010, 0, 0, 0]), "the last feature word");
         assert!(encoded(&second).starts_with(&encoded(&first)));
-        let version =
-            |number| Shape { machine_version: MachineVersion::from(number), ..second.clone() };
-        assert_eq!(encoded(&version(6)).len(), encoded(&second).len());
-        let mut with_e1000 = version(7);
-        with_e1000.interfaces[0].model = InterfaceModel::E1000;
-        assert_ne!(encoded(&with_e1000), encoded(&version(7)));
-        assert!(version(7).accepts(&with_e1000).unwrap_err().contains("model: E1000"));
         let of_version = |number: u32| Shape { machine_version: number.into(), ..shape() };
-        assert_eq!(
-            encoded(&of_version(6)),
-            [encoded(&first), vec![6, 0, 0, 0, 0, 0, 0, 0]].concat()
-        );
-        let extra_slots = vec![ExtraSlot { slot: 32, bus: 6, device: 18 }];
-        let imported = Shape { extra_slots, ..of_version(7) };
-        assert!(encoded(&imported).ends_with(&[1, 32, 6, 18]));
+        let sixth = encoded(&of_version(6));
+        assert_eq!(sixth, [encoded(&first), vec![6, 0, 0, 0, 0, 0, 0, 0]].concat());
+        let mut imported = of_version(7);
+        imported.extra_slots.push(ExtraSlot { slot: 32, bus: 6, device: 18 });
         assert!(imported.accepts(&of_version(7)).unwrap_err().contains("bus: 6, device: 18"));
+        imported.interfaces[0].model = InterfaceModel::E1000;
+        assert!(imported.accepts(&of_version(7)).unwrap_err().contains("model: E1000"));
+        imported.disks[0].bus = DiskBus::Sata;
+        assert_eq!(encoded(&imported)[sixth.len()..], [2, 1, 1, 32, 6, 18]);
         assert_eq!(first.accepts(&second).unwrap_err(), "machine_version: 2; accepted: 1");
         assert!(with_tsc(3_000_000).accepts(&second).unwrap_err().contains("cannot scale its TSC"));
     }
@@ -338,6 +347,8 @@ mod tests {
         assert!(refuse(&|s| s.interfaces.clear()).starts_with("interfaces: []"));
         assert_eq!(refuse(&|s| s.disks.clear()), "disks: 0; accepted: 1");
         assert_eq!(refuse(&|s| s.disks[0].bytes = 512), "disks[0].bytes: 512; accepted: 1024");
+        let bus = refuse(&|s| s.disks[0].bus = DiskBus::Scsi);
+        assert_eq!(bus, "disks[0].bus: scsi; accepted: virtio");
         let serial = refuse(&|s| s.disks[0].serial = "data".into());
         assert_eq!(serial, "disks[0].serial: \"data\"; accepted: \"root\"");
         let read_only = refuse(&|s| s.disks[0].read_only = true);
