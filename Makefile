@@ -95,7 +95,7 @@ bench-zfs: build-bench ## Compare disk I/O on a zvol with QEMU (RUNS=10)
 	$(BENCH) --name bench bench disk --zfs --direct $(if $(RUNS),--runs $(RUNS))
 
 bench-net: build-bench ## Compare network throughput, packet rate and latency with QEMU and vhost-net, or with its e1000 (RUNS=10, E1000=1)
-	$(BENCH) --name bench bench net $(if $(E1000),--e1000) $(if $(RUNS),--runs $(RUNS))
+	$(BENCH) --name bench bench net $(if $(E1000),--e1000 --generic-kernel) $(if $(RUNS),--runs $(RUNS))
 
 bench-addresses: setup ## Compare allocating an address in a full and in an empty network
 	cargo test --workspace --lib -- --ignored --nocapture --test-threads 1 allocation_speed

@@ -1,10 +1,14 @@
 //! Loads the drivers of optional devices. They are compressed, and cost other guests no time.
 
+use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
 
 use drover_guest::DRIVER_DIR;
-use drover_test_guest::boot::load_module;
+use rustix::system::finit_module;
+
+/// A flag of finit_module(2).
+const MODULE_INIT_COMPRESSED_FILE: i32 = 4;
 
 /// PCI vendor and device ids, and the modules for them in the order in which they are loaded.
 const DRIVERS: [(&[&str], &[&str]); 5] = [
@@ -34,7 +38,8 @@ pub(crate) fn load(loads_all: bool) {
     let devices = std::fs::read_to_string("/proc/bus/pci/devices").unwrap_or_default();
     for module in modules_for((!loads_all).then_some(&devices)) {
         let path = Path::new(DRIVER_DIR).join(format!("{module}.ko.xz"));
-        if let Err(error) = load_module(&path, c"")
+        let load = |file| Ok(finit_module(file, c"", MODULE_INIT_COMPRESSED_FILE)?);
+        if let Err(error) = File::open(&path).and_then(load)
             && error.kind() != ErrorKind::NotFound
         {
             println!("drover-guest: module {}: {error}", path.display());

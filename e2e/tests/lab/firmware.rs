@@ -232,7 +232,7 @@ fn plain_iso(world: &mut World) -> Result<()> {
 }
 
 /// The serial log without escape sequences, which SeaBIOS inserts even inside words.
-fn serial_text(world: &World, name: &str) -> Result<String> {
+pub(crate) fn serial_text(world: &World, name: &str) -> Result<String> {
     let log = world.vpsctl().run(&["domain", "console", name, "--history-only"])?;
     Ok(anstream::adapter::strip_str(&log).to_string())
 }

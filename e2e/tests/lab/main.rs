@@ -13,6 +13,7 @@ mod client_script;
 mod cloud_image;
 mod cloud_init;
 mod density;
+mod devices;
 mod directory_backups;
 mod disks;
 mod distributions;
@@ -96,6 +97,7 @@ fn main() -> std::process::ExitCode {
         isolation::SCENARIOS,
         firmware::SCENARIOS,
         machine::SCENARIOS,
+        devices::SCENARIOS,
         screen::SCENARIOS,
         networks::SCENARIOS,
         vlans::SCENARIOS,
