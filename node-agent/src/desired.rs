@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use drover_proto::agent::v1 as pb;
 use drover_proto::v1::{
-    BootOrder, CpuFeatures, DiskLimits, DomainSpec, Firmware, MigrationLimits, PowerState,
+    BootOrder, CpuFeatures, DiskBus, DiskLimits, DomainSpec, Firmware, MigrationLimits, PowerState,
     RestartPolicy,
 };
 use drover_types::{CD_DRIVES, GRACE_MAX, MachineVersion, SERIAL_BYTES_MAX};
@@ -48,6 +48,8 @@ pub struct DomainAssignment {
     pub memory: Option<Disk>,
     /// The seed disk's dedicated PCI slot, if any.
     pub seed_slot: Option<u8>,
+    /// The seed disk's controller.
+    pub seed_bus: DiskBus,
     /// The instance id that cloud-init in the guest sees.
     pub instance_id: String,
     /// Password hashes for the seed, by user name.
@@ -109,6 +111,10 @@ pub struct Disk {
     /// The CD drive that holds the volume. Always `None` before machine version 4, whose VMM may not
     /// know the field.
     pub cd_drive: Option<u8>,
+    /// The disk's controller.
+    pub bus: DiskBus,
+    /// The serial number that the guest sees instead of `serial`, or empty.
+    pub guest_serial: String,
 }
 
 /// Whether the node is a domain's owner or its migration destination.
@@ -265,12 +271,13 @@ impl DesiredDomain {
 
 fn parse(assignment: pb::Assignment) -> Result<DomainAssignment, String> {
     let metadata_address = crate::net::metadata::address(&assignment);
+    let mut seed_bus = assignment.seed_bus();
     let pb::Assignment { uid, name, epoch, spec, role, outgoing, disks, seed_slot, .. } =
         assignment;
     let (rescue, generation_id) = (assignment.rescue, assignment.generation_id);
     let memory = assignment.memory;
     let instance_id = Some(assignment.instance_id).filter(|id| !id.is_empty()).unwrap_or(uid);
-    let spec = spec.ok_or("the assignment has no spec")?;
+    let mut spec = spec.ok_or("the assignment has no spec")?;
     if epoch == 0 {
         return Err("the assignment's epoch is 0; epochs begin at 1".into());
     }
@@ -327,6 +334,12 @@ fn parse(assignment: pb::Assignment) -> Result<DomainAssignment, String> {
     if !machine_version.has_pc_devices() {
         disks.iter_mut().for_each(|disk| disk.cd_drive = None);
     }
+    // A rescue system is a cloud image, whose kernel may have no other drivers.
+    if rescue {
+        seed_bus = DiskBus::Unspecified;
+        disks.iter_mut().for_each(|disk| disk.bus = DiskBus::Unspecified);
+        spec.interfaces.iter_mut().for_each(|interface| interface.model = 0);
+    }
     let generation_id = Some(generation_id).filter(|id| !id.is_empty());
     let memory = memory.map(|memory| parse_disk("memory", memory)).transpose()?;
     let seed_slot = parse_slot("seed_slot", seed_slot)?;
@@ -342,6 +355,7 @@ fn parse(assignment: pb::Assignment) -> Result<DomainAssignment, String> {
         generation_id,
         memory,
         seed_slot,
+        seed_bus,
         instance_id,
         password_hashes: assignment.password_hashes,
         cpu: assignment.cpu,
@@ -366,6 +380,7 @@ fn parse_disk(field: &str, disk: pb::AssignedDisk) -> Result<Disk, String> {
             disk.volume_uid
         ));
     }
+    let bus = disk.bus();
     let serial = match disk.serial.is_empty() {
         true => serial_of(&disk.volume_uid),
         false => disk.serial,
@@ -376,6 +391,8 @@ fn parse_disk(field: &str, disk: pb::AssignedDisk) -> Result<Disk, String> {
     };
     Ok(Disk {
         serial,
+        bus,
+        guest_serial: disk.guest_serial,
         cd_drive: Some(cd_drive).filter(|drive| *drive != 0),
         volume: disk.volume_uid,
         pool: disk.pool,

@@ -9,8 +9,8 @@ impl NetworkInterface {
     /// The virtual device that remains when this interface is removed, without any connection.
     #[must_use]
     pub fn as_removed(&self) -> Self {
-        let Self { mac, slot, slot_gap, mtu, .. } = self.clone();
-        Self { mac, slot, slot_gap, mtu, bridge: REMOVED.into(), ..Self::default() }
+        let Self { mac, model, pci_bus, slot, slot_gap, mtu, .. } = self.clone();
+        Self { mac, model, pci_bus, slot, slot_gap, mtu, bridge: REMOVED.into(), ..Self::default() }
     }
 
     /// Whether it is the result of [`as_removed`](Self::as_removed).

@@ -13,6 +13,7 @@ pub mod v1 {
 }
 mod consumed;
 pub mod cpu;
+mod devices;
 mod finding;
 mod ids;
 mod interface;

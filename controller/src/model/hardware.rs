@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use drover_proto::v1::{BootOrder, CpuFeatures, DomainSpec, Firmware, GuestSystem};
+use drover_proto::v1::{BootOrder, CpuFeatures, DiskBus, DomainSpec, Firmware, GuestSystem};
 use drover_types::{MachineVersion, ManagedBridge, Mtu, NodeId};
 
 use super::agent_feature::AgentFeature;
@@ -54,7 +54,7 @@ pub(crate) fn boots_cd_first(spec: &DomainSpec) -> bool {
 
 /// Whether an interface has a slot below those for hot-plug, which needs machine version 4.
 fn has_low_slot(spec: &DomainSpec) -> bool {
-    spec.interfaces.iter().any(|nic| (1..FIRST_HOT_PLUG_SLOT).contains(&nic.slot))
+    spec.interfaces.iter().any(|nic| (1..FIRST_HOT_PLUG_SLOT).contains(&nic.root_slot()))
 }
 
 /// Whether the guest has more disks than machine versions before 6 allow.
@@ -68,6 +68,29 @@ fn needs_version_5_agent(spec: &DomainSpec) -> bool {
     spec.tpm
         || !spec.disabled_hyper_v_hints.is_empty()
         || spec.interfaces.iter().any(|nic| nic.slot_gap != 0)
+}
+
+/// Whether a disk or an interface is, or will be, anything but a virtio device on PCI bus 0.
+pub(super) fn has_other_devices(spec: &DomainSpec) -> bool {
+    spec.disks.iter().any(|disk| disk.bus != 0 || disk.next_bus != 0)
+        || spec.interfaces.iter().any(|nic| (nic.model, nic.next_model, nic.pci_bus) != (0, 0, 0))
+}
+
+/// Whether the specification needs machine version 7.
+pub(crate) fn needs_device_choice(spec: &DomainSpec) -> bool {
+    has_other_devices(spec)
+        || !spec.smbios_uuid.is_empty()
+        || spec.disks.iter().any(|disk| !disk.serial.is_empty())
+}
+
+/// The seed follows the first disk, for whose bus the guest has a driver. But Linux names SCSI disks in
+/// the order in which their concurrent probes end, so there it could become `/dev/sda`. Distributions
+/// with virtio-scsi also have virtio-blk.
+fn seed_bus(spec: &DomainSpec) -> DiskBus {
+    match (spec.disk_bus(), spec.guest_system()) {
+        (DiskBus::Scsi, GuestSystem::Unspecified) => DiskBus::Unspecified,
+        (bus, _) => bus,
+    }
 }
 
 /// Whether the domain's guest has yet to get hardware that is in its specification.
@@ -94,6 +117,8 @@ pub(crate) struct HardwareNeeds<'a> {
     version_5_agent: bool,
     /// See [`has_many_disks`].
     many_disks: bool,
+    /// See [`needs_device_choice`].
+    device_choice: bool,
     tpm: bool,
     cpu_credits: bool,
     /// Why a paravirtual node cannot run the domain.
@@ -139,6 +164,7 @@ impl<'a> HardwareNeeds<'a> {
             pc_devices: boots_cd_first(spec) || has_low_slot(spec),
             version_5_agent: needs_version_5_agent(spec),
             many_disks: has_many_disks(spec),
+            device_choice: needs_device_choice(spec),
             tpm: spec.tpm,
             cpu_credits: spec.cpu_credits.is_some(),
             freebsd: spec.guest_system() == GuestSystem::Freebsd,
@@ -196,6 +222,9 @@ impl<'a> HardwareNeeds<'a> {
         if self.many_disks && !MachineVersion::from(node.machine_version).has_many_disks() {
             return Some("does not support machine version 6: upgrade its agent or kernel".into());
         }
+        if self.device_choice && !MachineVersion::from(node.machine_version).has_device_choice() {
+            return Some("does not support machine version 7: upgrade its agent or kernel".into());
+        }
         if self.tpm && !node.capacity.is_some_and(|capacity| capacity.tpm) {
             return Some(
                 "has no TPM emulator: install the swtpm package on the node and restart its agent"
@@ -251,15 +280,18 @@ impl World {
         Some(CpuFeatures { tsc_khz: host.tsc_khz, ..CpuFeatures::clone(baseline) })
     }
 
-    /// Chooses the machine version and CPU for a domain's next boot on this node.
-    pub fn choose_hardware(
+    /// The machine version of a domain's next boot, if its node supports it.
+    pub(crate) fn next_machine_version(
         &self,
         observed: &Observed,
-        node: &NodeRecord,
-        domain: &mut DomainRecord,
-    ) {
-        let (current, wanted) =
+        domain: &DomainRecord,
+    ) -> MachineVersion {
+        let (current, mut wanted) =
             (MachineVersion::from(domain.machine_version), self.machine_version());
+        // The policy may have been lowered since the domain got these devices.
+        if domain.spec.iter().any(needs_device_choice) {
+            wanted = wanted.max(MachineVersion::DEVICE_CHOICE);
+        }
         // Partition tables count in sectors, so the sector size of an existing disk must not change.
         let keeps_sector_size = current.has_fixed_sector_size() == wanted.has_fixed_sector_size()
             || self.sector_sizes(observed, domain).all(|(_, bytes)| bytes == Some(SECTOR_BYTES));
@@ -267,8 +299,18 @@ impl World {
         let keeps_tpm = wanted.has_pc_timers() || !domain.spec.iter().any(|spec| spec.tpm);
         let keeps_disks = wanted.has_many_disks() || !self.needs_many_disks(domain);
         let keeps_all = keeps_sector_size && keeps_slots && keeps_tpm && keeps_disks;
-        let version = if keeps_all { wanted } else { current };
-        let version = version.min(node.machine_version.into());
+        if keeps_all { wanted } else { current }
+    }
+
+    /// Chooses the machine version, CPU and seed's bus for a domain's next boot on this node.
+    pub fn choose_hardware(
+        &self,
+        observed: &Observed,
+        node: &NodeRecord,
+        domain: &mut DomainRecord,
+    ) {
+        let version = self.next_machine_version(observed, domain).min(node.machine_version.into());
+        domain.set_seed_bus(domain.spec.as_ref().map(seed_bus).unwrap_or_default());
         domain.machine_version = version.stored();
         domain.cpu = self.cpu_baseline(node, version);
         let name = version.has_cpu_name().then(|| self.cpu_name(node, domain.cpu.as_ref()));

@@ -53,7 +53,8 @@ pub(crate) use bridge_ports::CrowdedBridges;
 pub use desired_revisions::DesiredRevisions;
 pub(crate) use floating::{is_part_of_domain, is_primary};
 pub(crate) use hardware::{
-    FIRST_HOT_PLUG_SLOT, HardwareNeeds, awaits_hot_add, boots_cd_first, bridge_mtu, node_cpu,
+    FIRST_HOT_PLUG_SLOT, HardwareNeeds, awaits_hot_add, boots_cd_first, bridge_mtu,
+    needs_device_choice, node_cpu,
 };
 pub use history::{History, HistoryKey};
 pub use identity::{is_same_volume, precedes, serial_of, tenant_in};

@@ -7,6 +7,7 @@ use drover_proto::agent::v1::KernelImage;
 use drover_proto::v1::{CpuFeatures, DomainSpec, Finding, Firmware, Platform};
 use drover_types::{ImageId, NodeId};
 
+use super::hardware::has_other_devices;
 use super::{DomainRecord, NodeRecord, World, boots_cd_first};
 
 /// An agent tries no more sources than these.
@@ -32,6 +33,7 @@ pub(crate) fn obstacle(spec: &DomainSpec, detected: Firmware) -> Option<&'static
             "is paravirtual, and has no BIOS or UEFI",
         ),
         (boots_cd_first(spec), "is paravirtual, and cannot boot from a CD"),
+        (has_other_devices(spec), "is paravirtual, and has only virtio devices on PCI bus 0"),
     ];
     obstacles.into_iter().find_map(|(applies, why)| applies.then_some(why))
 }

@@ -11,13 +11,13 @@ use super::DomainRecord;
 
 /// The interface that takes the next default slot after this index.
 fn next_without_slot(nics: &mut [NetworkInterface], index: usize) -> Option<&mut NetworkInterface> {
-    nics.iter_mut().skip(index).find(|nic| nic.slot == 0)
+    nics.iter_mut().skip(index).find(|nic| nic.has_default_slot())
 }
 
 /// Takes an interface out of the list, and leaves its slot empty.
 pub(crate) fn take(nics: &mut Vec<NetworkInterface>, index: usize) -> RemovedInterface {
     let nic = nics.remove(index).as_removed();
-    if let Some(next) = next_without_slot(nics, index).filter(|_| nic.slot == 0) {
+    if let Some(next) = next_without_slot(nics, index).filter(|_| nic.has_default_slot()) {
         next.slot_gap += nic.slot_gap + 1;
     }
     RemovedInterface { index: index as u32, interface: Some(nic) }
@@ -29,7 +29,7 @@ pub(crate) fn with_removed(domain: &DomainRecord) -> Vec<NetworkInterface> {
     for removed in domain.removed_interfaces.iter().rev() {
         let nic = removed.interface.clone().unwrap_or_default();
         let index = nics.len().min(removed.index as usize);
-        if let Some(next) = next_without_slot(&mut nics, index).filter(|_| nic.slot == 0) {
+        if let Some(next) = next_without_slot(&mut nics, index).filter(|_| nic.has_default_slot()) {
             next.slot_gap = next.slot_gap.saturating_sub(nic.slot_gap + 1);
         }
         nics.insert(index, nic);

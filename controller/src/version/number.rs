@@ -60,13 +60,15 @@ pub enum ClusterVersion {
     /// 23: primary addresses, routes, optional backups, captured images, credits, hourly traffic
     /// allowances and the metadata service.
     Cloud,
+    /// 24: machine version 7, the choice of disk buses and network cards, and other guest systems.
+    Devices,
     /// A number above [`Self::LATEST`], from a newer member or backup. Build it with `from`.
     Newer(u32),
 }
 
 impl ClusterVersion {
     /// The newest version that this controller supports.
-    pub const LATEST: Self = Self::Cloud;
+    pub const LATEST: Self = Self::Devices;
 
     /// The number that is stored and sent to other members.
     #[must_use]
@@ -96,6 +98,7 @@ impl ClusterVersion {
             Self::Maintenance => 21,
             Self::TpmReset => 22,
             Self::Cloud => 23,
+            Self::Devices => 24,
             Self::Newer(number) => number,
         }
     }
@@ -128,6 +131,7 @@ impl From<u32> for ClusterVersion {
             21 => Self::Maintenance,
             22 => Self::TpmReset,
             23 => Self::Cloud,
+            24 => Self::Devices,
             _ => Self::Newer(number),
         }
     }

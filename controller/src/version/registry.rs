@@ -367,6 +367,22 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
             "SnapshotRecord: capture",
         ],
     ),
+    (
+        ClusterVersion::Devices,
+        &[
+            "Disk: bus serial next_bus",
+            "DiskBus: DISK_BUS_UNSPECIFIED DISK_BUS_VIRTIO DISK_BUS_SCSI DISK_BUS_SATA",
+            "DomainRecord: seed_bus",
+            "DomainSpec: smbios_uuid",
+            "GuestSystem: GUEST_SYSTEM_OTHER",
+            "ImageDetails: disk_bus interface_model",
+            "InterfaceModel: INTERFACE_MODEL_UNSPECIFIED INTERFACE_MODEL_VIRTIO",
+            "InterfaceModel: INTERFACE_MODEL_E1000",
+            "NetworkInterface: model pci_bus next_model",
+            "OperationRecord: disk_bus",
+            "SystemSettings: disk_bus interface_model",
+        ],
+    ),
 ];
 
 /// Fields that are stored without a version gate, and why.

@@ -174,6 +174,10 @@ async fn a_tenant_changes_the_system_only_where_the_plan_allows_it() {
     let Provider { admin, billing, acme, bob, .. } = &Provider::start().await;
     let linux = json!({"system": {}});
     acme.refuses(CALL, linux.clone(), "403").await;
+    let devices =
+        |system: &str| json!({"system": {"diskBus": "DISK_BUS_VIRTIO", "guestSystem": system}});
+    acme.refuses(CALL, devices("GUEST_SYSTEM_WINDOWS"), "403").await;
+    succeeds(acme, CALL, devices("GUEST_SYSTEM_UNSPECIFIED")).await;
     admin.ok("POST plans", plan(json!({"name": "plans/any", "allowsSystemChange": true}))).await;
     succeeds(billing, "POST domains/acme:changePlan", json!({"plan": "plans/any"})).await;
     assert_eq!(acme.get("domains/acme").await["allowsSystemChange"], true);

@@ -14,6 +14,8 @@ pub struct MachineVersion(u32);
 impl MachineVersion {
     /// The hardware of Drover 0.1.0 and 0.2.0, which recorded no version.
     pub const FIRST: Self = Self(1);
+    /// The first version that [has a choice of devices](Self::has_device_choice).
+    pub const DEVICE_CHOICE: Self = Self(7);
     /// The newest version that this program supports.
     pub const LATEST: Self = Self(7);
 
@@ -171,6 +173,12 @@ impl MachineVersion {
     #[must_use]
     pub fn has_many_disks(self) -> bool {
         self.0 >= 6
+    }
+
+    /// Whether a FreeBSD guest can write to its seed, which it only mounts for writing.
+    #[must_use]
+    pub fn has_writable_freebsd_seed(self) -> bool {
+        self.0 >= 7
     }
 
     /// Whether a machine can have virtio-scsi and AHCI disks, an e1000, interfaces on further PCI

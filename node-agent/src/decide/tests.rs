@@ -89,6 +89,7 @@ fn assigned(epoch: u64, role: Role) -> DesiredDomain {
         generation_id: None,
         memory: None,
         seed_slot: None,
+        seed_bus: Default::default(),
         instance_id: String::new(),
         password_hashes: Default::default(),
         cpu: None,
@@ -140,6 +141,8 @@ fn with_memory(mut desired: DesiredDomain) -> DesiredDomain {
             xen_device: String::new(),
             copied: false,
             cd_drive: None,
+            bus: Default::default(),
+            guest_serial: String::new(),
         });
     }
     desired

@@ -131,8 +131,8 @@ impl VmmClient {
         topology: Option<drover_vmm_api::config::DiskTopology>,
     ) -> Result<pb::VmmStatus, Error> {
         let request = pb::AttachDiskRequest {
-            bus: 0,
-            guest_serial: String::new(),
+            bus: disk.bus.into(),
+            guest_serial: disk.guest_serial.clone(),
             path: path.display().to_string(),
             read_only: disk.read_only,
             serial: disk.serial.clone(),

@@ -9,11 +9,12 @@ use std::path::{Path, PathBuf};
 use drover_atomic_file::AtomicFile;
 use drover_proto::v1::{self, Firmware, GuestSystem, HyperVHint, Platform};
 use drover_vmm_api::config::{
-    BootDiskConfig, BootOrder, DirectBoot, DiskBus, DiskConfig, DiskLimits, DomainConfig,
-    FirmwareConfig, InterfaceConfig, InterfaceModel, OnReboot, UefiConfig,
+    BootDiskConfig, BootOrder, DirectBoot, DiskConfig, DiskLimits, DomainConfig, FirmwareConfig,
+    InterfaceConfig, InterfaceModel, OnReboot, UefiConfig,
 };
 use serde::Deserialize;
 
+use super::seeding;
 use crate::decide::SEED_SERIAL;
 use crate::desired::{Disk, DomainAssignment, Role, disk_name};
 use crate::error::Error;
@@ -160,7 +161,7 @@ pub(crate) fn domain_config(
     let interfaces = spec.interfaces.iter().zip(taps).map(|(interface, tap)| InterfaceConfig {
         mac: interface.mac.clone(),
         tap: tap.clone(),
-        slot: u8::try_from(interface.slot).ok().filter(|slot| *slot != 0),
+        slot: u8::try_from(interface.slot).ok().filter(|_| !interface.has_default_slot()),
         mtu: u16::try_from(interface.mtu)
             .ok()
             .filter(|mtu| *mtu != 0 && assigned.machine_version.reports_mtu()),
@@ -192,24 +193,25 @@ pub(crate) fn domain_config(
         },
         cd_drive: disk.cd_drive,
         topology: None,
-        bus: DiskBus::Virtio,
-        guest_serial: None,
+        bus: disk.bus.into(),
+        guest_serial: Some(disk.guest_serial.clone()).filter(|serial| !serial.is_empty()),
     };
     let (variables, volumes): (Vec<_>, Vec<_>) =
         assigned.disks.iter().zip(disks).partition(|(disk, _)| disk.uefi_variables);
+    let is_writable = seeding::is_writable(assigned);
     let seed = seed.map(|path| DiskConfig {
         path: path.to_owned(),
-        read_only: true,
+        read_only: !is_writable,
         serial: SEED_SERIAL.to_owned(),
         slot: assigned.seed_slot,
         xen_device: String::new(),
         shared: false,
         zeroed: false,
         direct: false,
-        limits: DiskLimits::default(),
+        limits: if is_writable { seeding::WRITABLE_LIMITS } else { DiskLimits::default() },
         cd_drive: None,
         topology: None,
-        bus: DiskBus::Virtio,
+        bus: assigned.seed_bus.into(),
         guest_serial: None,
     });
     // If no kernel on the node is specified, load one from the first disk.

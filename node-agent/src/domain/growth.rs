@@ -25,7 +25,9 @@ use tokio::time::Instant;
 
 use super::Domain;
 use super::client::VmmClient;
-use super::guest_agent::{Failure, Filesystem, GuestAgent, Output, failure, printable};
+use super::guest_agent::{
+    Failure, Filesystem, FilesystemDisk, GuestAgent, Output, PciAddress, failure, printable,
+};
 use crate::decide::Growth;
 use crate::error::Error;
 
@@ -49,24 +51,27 @@ impl Domain {
         let growth = Growth { disk_bytes, outcome: None };
         self.history.growth.insert(serial.to_owned(), growth);
         let serial = serial.to_owned();
-        let disk = self
-            .xen_name(&serial)
-            .map_or_else(|| GuestDisk::Serial(serial.clone()), GuestDisk::Xen);
+        let disk = self.guest_disk(&serial).unwrap_or_else(|| GuestDisk::Serial(serial.clone()));
         self.growing.spawn(async move {
             let outcome = grow(&mut GuestAgent::new(vmm), &disk, disk_bytes).await;
             (serial, disk_bytes, outcome)
         });
     }
 
-    /// The name by which a Xen guest knows a disk; `None` for other guests.
-    fn xen_name(&self, serial: &str) -> Option<XenDisk> {
-        let assigned =
-            self.desired.assigned().filter(|assigned| assigned.spec.platform() == Platform::Xen)?;
+    /// How the guest identifies a disk; `None` if the assignment does not say.
+    fn guest_disk(&self, serial: &str) -> Option<GuestDisk> {
+        let assigned = self.desired.assigned()?;
         let disk = assigned.disks.iter().find(|disk| disk.serial == serial)?;
-        let without_slot = assigned.disks.iter().filter(|disk| disk.slot.is_none()).count();
-        XenDisk::parse(&disk.xen_device)
-            .ok()
-            .or_else(|| Some(xen_disk_in_slot(disk.slot?, without_slot)))
+        if assigned.spec.platform() == Platform::Xen {
+            let without_slot = assigned.disks.iter().filter(|disk| disk.slot.is_none()).count();
+            let by_slot = || Some(xen_disk_in_slot(disk.slot?, without_slot));
+            return XenDisk::parse(&disk.xen_device).ok().or_else(by_slot).map(GuestDisk::Xen);
+        }
+        let serial = if disk.guest_serial.is_empty() { serial } else { &disk.guest_serial };
+        Some(match disk.slot.filter(|_| !disk.bus.is_virtio()) {
+            Some(slot) => GuestDisk::Controller { slot, serial: serial.to_owned() },
+            None => GuestDisk::Serial(serial.to_owned()),
+        })
     }
 
     /// Records the result, unless the disk has grown again or the VMM was replaced.
@@ -95,15 +100,31 @@ impl Domain {
 enum GuestDisk {
     /// A virtio disk, by its serial number.
     Serial(String),
+    /// A SCSI or SATA disk. udev adds the model to its serial number, but it is alone on its controller.
+    Controller { slot: u8, serial: String },
     /// Xen's disks have no serial numbers.
     Xen(XenDisk),
 }
 
 impl GuestDisk {
+    /// Whether the guest's description is that of this disk. Never for a Xen disk.
+    fn is(&self, disk: &FilesystemDisk) -> bool {
+        match self {
+            Self::Serial(serial) => disk.serial == *serial,
+            Self::Controller { slot, serial } => {
+                disk.serial == *serial
+                    || disk.pci_controller == Some(PciAddress { bus: 0, slot: (*slot).into() })
+            }
+            Self::Xen(_) => false,
+        }
+    }
+
     /// Whether a filesystem is on this disk, directly or indirectly.
     fn holds(&self, filesystem: &Filesystem) -> bool {
         match self {
-            Self::Serial(serial) => filesystem.disk.iter().any(|disk| disk.serial == *serial),
+            Self::Serial(_) | Self::Controller { .. } => {
+                filesystem.disk.iter().any(|disk| self.is(disk))
+            }
             Self::Xen(name) => {
                 let path = format!("/dev/{name}");
                 let below = filesystem.disk.iter().filter_map(|disk| Device::parse(&disk.dev));
@@ -168,10 +189,10 @@ struct MountedFilesystem {
     total_bytes: u64,
 }
 
-/// `/dev/vda` or `/dev/xvda`, or a partition of it.
+/// `/dev/vda`, `/dev/sda` or `/dev/xvda`, or a partition of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Device {
-    /// `vd` or `xvd`.
+    /// `vd`, `sd` or `xvd`.
     bus: &'static str,
     letters: String,
     partition: Option<u8>,
@@ -186,7 +207,7 @@ impl Device {
     fn parse(path: &str) -> Option<Self> {
         let name = path.strip_prefix("/dev/")?;
         let (bus, name) =
-            ["vd", "xvd"].into_iter().find_map(|bus| Some((bus, name.strip_prefix(bus)?)))?;
+            ["vd", "sd", "xvd"].into_iter().find_map(|bus| Some((bus, name.strip_prefix(bus)?)))?;
         let end = name.find(|c: char| !c.is_ascii_lowercase()).unwrap_or(name.len());
         let (letters, number) = name.split_at(end);
         let partition = match number {
@@ -374,6 +395,7 @@ mod tests {
         let disk = |(serial, dev): &(&str, &str)| FilesystemDisk {
             serial: (*serial).into(),
             dev: (*dev).into(),
+            pci_controller: None,
         };
         Filesystem {
             name: name.into(),
@@ -382,6 +404,17 @@ mod tests {
             total_bytes: 1,
             disk: disks.iter().map(disk).collect(),
         }
+    }
+
+    #[test]
+    fn a_scsi_or_sata_disk_is_found_by_its_controller() {
+        let said = r#"[{"name":"sda1","mountpoint":"/","type":"ext4","disk":[{"serial":"Disk_root",
+            "pci-controller":{"bus":0,"slot":16,"domain":0,"function":0},"dev":"/dev/sda1"}]},
+            {"name":"sdb","mountpoint":"/data","type":"xfs","disk":[{"serial":"Disk_data",
+            "pci-controller":{"bus":0,"slot":17,"domain":0,"function":0},"dev":"/dev/sdb"}]}]"#;
+        let all: Vec<Filesystem> = serde_json::from_str(said).unwrap();
+        let found = mounted_on(&all, &GuestDisk::Controller { slot: 17, serial: "data".into() });
+        assert_eq!(Vec::from_iter(found.unwrap().iter().map(|it| it.device.path())), ["/dev/sdb"]);
     }
 
     /// Only filesystems directly on the resized disk are candidates.

@@ -102,6 +102,15 @@ pub(super) struct FilesystemDisk {
     pub(super) serial: String,
     /// `/dev/vda1`, or on Windows `\\.\PhysicalDrive0`.
     pub(super) dev: String,
+    pub(super) pci_controller: Option<PciAddress>,
+}
+
+/// The address of a disk's controller. Its numbers are -1 if the guest does not know them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(super) struct PciAddress {
+    pub(super) bus: i64,
+    pub(super) slot: i64,
 }
 
 /// The exit status and output of a guest program.

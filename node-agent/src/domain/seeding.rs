@@ -8,11 +8,24 @@ use std::path::Path;
 use drover_atomic_file::AtomicFile;
 use drover_proto::v1::{GuestSystem, NetworkInterface, Platform, SourceCheck};
 use drover_types::{DomainId, FieldError, HostName, Mtu, SshKey, UserData};
+use drover_vmm_api::config::DiskLimits;
 
 use crate::desired::DomainAssignment;
 use crate::error::Error;
 use crate::net::guest_routes::{self, GuestRoute};
 use crate::seed::{Addressing, Interface, Seed};
+
+/// The seed is on the node's system disk, which a guest must not keep busy with its writes (I6).
+pub(super) const WRITABLE_LIMITS: DiskLimits =
+    DiskLimits { iops: 100, iops_burst: 1000, bytes_per_second: 1 << 20, bytes_burst: 8 << 20 };
+
+/// FreeBSD mounts its seed for writing, and refuses that on a write-protected disk. Its changes follow
+/// the guest through migrations, and end when the next start builds the seed again.
+pub(super) fn is_writable(assigned: &DomainAssignment) -> bool {
+    assigned.spec.guest_system() == GuestSystem::Freebsd
+        && !assigned.rescue
+        && assigned.machine_version.has_writable_freebsd_seed()
+}
 
 /// Builds the seed disk image; `None` if the domain does not use cloud-init.
 ///
@@ -41,10 +54,11 @@ pub(super) fn seed_bytes(uid: &str, assigned: &DomainAssignment) -> Result<Optio
                 &routes[index],
             )?;
             let gaps: u32 = assigned.spec.interfaces[..=index].iter().map(|it| it.slot_gap).sum();
-            Ok(match (seeded.slot, gaps) {
-                (0, 1..) => Interface { slot: index as u32 + gaps + 1, ..seeded },
-                _ => seeded,
-            })
+            let before = assigned.spec.interfaces[..index].iter();
+            let on_bus_0 = before.clone().filter(|other| other.pci_bus == 0).count() as u32;
+            let slot = if interface.has_default_slot() { on_bus_0 + gaps + 1 } else { seeded.slot };
+            let other_cards = before.filter(|other| other.model != interface.model).count();
+            Ok(Interface { slot, other_cards, ..seeded })
         })
         .collect();
     // The rescue system gets its own instance id, so that it applies keys and addresses, and the
@@ -135,6 +149,9 @@ fn seed_interface(
     let name_servers = interface.name_servers.iter().map(|server| address("name_servers", server));
     Ok(Interface {
         slot: interface.slot,
+        pci_bus: interface.pci_bus,
+        model: interface.model(),
+        other_cards: 0,
         place,
         by_xen,
         mtu: Mtu::optional(interface.mtu).map_err(|rejection| rejection.at(field("mtu")))?,
@@ -198,6 +215,7 @@ mod tests {
             generation_id: None,
             memory: None,
             seed_slot: None,
+            seed_bus: Default::default(),
             instance_id: UID.into(),
             password_hashes: [("root".into(), "$6$salt$hash".into())].into(),
             cpu: None,

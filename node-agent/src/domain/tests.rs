@@ -4,6 +4,7 @@
 
 mod booting;
 mod damage;
+mod devices;
 mod disks;
 mod full_host;
 mod guests;

@@ -57,6 +57,7 @@ fn assigned(role: Role) -> DesiredDomain {
         generation_id: None,
         memory: None,
         seed_slot: None,
+        seed_bus: Default::default(),
         instance_id: String::new(),
         password_hashes: Default::default(),
         cpu: None,

@@ -148,12 +148,18 @@ fn add_rc_lines(config: &mut Config, service: &str, lines: &str) {
     }
 }
 
+/// FreeBSD numbers the interfaces of each driver separately.
+fn name(interface: &Interface) -> String {
+    let driver = if interface.model.is_virtio() { "vtnet" } else { "em" };
+    format!("{driver}{}", interface.place - interface.other_cards)
+}
+
 fn add_network(config: &mut Config, interfaces: &[Interface]) {
     let mut ethernets = Config::new();
     let (mut aliases, mut routes) = (String::new(), String::new());
     let mut default_gateways: Vec<IpAddr> = Vec::new();
     for interface in interfaces {
-        let name = format!("vtnet{}", interface.place);
+        let name = name(interface);
         let ethernet = ethernets.entry(&name).or_insert(Value::Null);
         ethernet["match"] = json!({ "macaddress": interface.mac.to_string() });
         if let Some(mtu) = interface.mtu {
@@ -203,12 +209,11 @@ fn add_network(config: &mut Config, interfaces: &[Interface]) {
 
 /// The lines of `rc.conf` for the routes that are not default routes.
 fn further_routes(interfaces: &[Interface]) -> String {
-    let all =
-        interfaces.iter().flat_map(|nic| nic.further_routes().map(|route| (nic.place, route)));
-    let lines = all.enumerate().map(|(index, (place, route))| {
+    let all = interfaces.iter().flat_map(|nic| nic.further_routes().map(move |route| (nic, route)));
+    let lines = all.enumerate().map(|(index, (nic, route))| {
         let ipv6 = if route.destination.addr().is_ipv4() { "" } else { "ipv6_" };
         let via =
-            route.gateway.map_or_else(|| format!("-interface vtnet{place}"), |it| it.to_string());
+            route.gateway.map_or_else(|| format!("-interface {}", name(nic)), |it| it.to_string());
         format!(
             "{ipv6}static_routes=\"${ipv6}static_routes drover{index}\"\n\
              {ipv6}route_drover{index}='-net {} {via}'\n",

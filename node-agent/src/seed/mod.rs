@@ -1,4 +1,4 @@
-//! The NoCloud seed: the small read-only disk from which cloud-init in a domain learns its name,
+//! The NoCloud seed: the small disk from which cloud-init in a domain learns its name,
 //! keys and addresses.
 //!
 //! A pure function from a [`Seed`] to the bytes of a vfat disk called `CIDATA`; the same seed makes

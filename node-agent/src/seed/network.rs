@@ -23,6 +23,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use drover_proto::v1::InterfaceModel;
 use drover_types::{ADDRESSES_MAX, FieldError, INTERFACES_MAX, MacAddress, Mtu};
 use ipnet::IpNet;
 use serde_json::{Map, Value, json};
@@ -41,6 +42,12 @@ pub struct Interface {
     pub place: usize,
     /// The PCI slot of an interface that was added later, or 0.
     pub slot: u32,
+    /// The PCI bus. On a bus other than 0, `slot` is exact.
+    pub pci_bus: u32,
+    /// The network card.
+    pub model: InterfaceModel,
+    /// How many interfaces before it have another card.
+    pub other_cards: usize,
     /// Whether the guest discovers the interface through XenStore instead of PCI.
     pub by_xen: bool,
     /// The MAC address, by which the guest matches the interface.
@@ -155,7 +162,10 @@ impl Interface {
         if self.by_xen {
             return format!("eth{}", self.place);
         }
-        format!("enp0s{}", if self.slot == 0 { self.place + 1 } else { self.slot as usize })
+        match (self.pci_bus, self.slot) {
+            (0, 0) => format!("enp0s{}", self.place + 1),
+            (bus, slot) => format!("enp{bus}s{slot}"),
+        }
     }
 }
 

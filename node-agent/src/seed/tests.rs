@@ -27,6 +27,9 @@ fn seed() -> Seed {
             interface(0, &[("192.0.2.7", 24), ("2001:db8::7", 64)], &["192.0.2.1", "2001:db8::1"]),
             Interface {
                 slot: 0,
+                pci_bus: 0,
+                model: Default::default(),
+                other_cards: 0,
                 place: 2,
                 by_xen: false,
                 mtu: None,
@@ -73,6 +76,9 @@ fn interface(place: usize, addresses: &[(&str, u8)], gateways: &[&str]) -> Inter
     Interface {
         place,
         slot: 0,
+        pci_bus: 0,
+        model: Default::default(),
+        other_cards: 0,
         by_xen: false,
         mtu: None,
         mac: mac(place),

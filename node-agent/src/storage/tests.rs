@@ -225,6 +225,8 @@ async fn volumes_are_created_and_deleted_as_the_controller_wants() {
     let disk = |n: u8| Disk {
         copied: false,
         cd_drive: None,
+        bus: Default::default(),
+        guest_serial: String::new(),
         volume: uid(n),
         pool: "main".into(),
         read_only: false,

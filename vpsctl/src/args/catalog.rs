@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use drover_proto::v1::{Firmware, ImageDetails};
 
-use super::domain::FirmwareChoice;
+use super::{devices::DeviceArgs, domain::FirmwareChoice};
 use crate::parse;
 
 #[derive(Debug, Subcommand)]
@@ -74,7 +74,7 @@ pub(crate) struct ImageDetailsArgs {
     /// A human-readable name for the image
     #[arg(long, value_name = "TEXT")]
     title: Option<String>,
-    /// The operating system, such as debian; windows and freebsd select the domains' guest system
+    /// The operating system, such as debian; windows, freebsd and other select the domains' guest system
     #[arg(long, value_name = "FAMILY")]
     os_family: Option<String>,
     /// The account that receives the SSH keys
@@ -86,6 +86,8 @@ pub(crate) struct ImageDetailsArgs {
     /// The default firmware of domains that are installed from the image
     #[arg(long, value_name = "FIRMWARE")]
     firmware: Option<FirmwareChoice>,
+    #[command(flatten)]
+    devices: DeviceArgs,
 }
 
 impl ImageDetailsArgs {
@@ -97,6 +99,8 @@ impl ImageDetailsArgs {
             default_user: self.default_user.clone().unwrap_or_default(),
             disk_bytes_min: self.min_disk.unwrap_or_default(),
             firmware: self.firmware.map(Firmware::from).unwrap_or_default().into(),
+            disk_bus: self.devices.bus().unwrap_or_default().into(),
+            interface_model: self.devices.model().unwrap_or_default().into(),
         })
     }
 
@@ -108,6 +112,8 @@ impl ImageDetailsArgs {
             self.default_user.as_ref().map(|_| "details.default_user"),
             self.min_disk.map(|_| "details.disk_bytes_min"),
             self.firmware.map(|_| "details.firmware"),
+            self.devices.bus().map(|_| "details.disk_bus"),
+            self.devices.model().map(|_| "details.interface_model"),
         ];
         paths.into_iter().flatten()
     }

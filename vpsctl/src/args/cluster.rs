@@ -189,7 +189,7 @@ Examples:
   vpsctl cluster policy set moves-per-hour=10,at-once=2,rest=12h,gain=15,quiet=22:00-06:00
   vpsctl cluster policy set balance=off
   vpsctl cluster policy set placement=spread
-  vpsctl cluster policy set machine-version=6
+  vpsctl cluster policy set machine-version=7
   vpsctl cluster policy set failover.paused=true
   vpsctl cluster policy set backups.jobs-per-node=4 backups.bytes-per-second=100MiB
 
@@ -202,7 +202,7 @@ Settings:
   gain             a destination may exceed 80 % load only if it stays this many percent below
                    the source [10]
   quiet            daily window in UTC without migrations, or none
-  machine-version  virtual hardware that domains get at their next start: 1 to 6. Raising it
+  machine-version  virtual hardware that domains get at their next start: 1 to 7. Raising it
                    prevents a rollback of the controllers
   cpu-name         the CPU's name in guests of machine version 5: up to 47 ASCII characters without
                    a comma, or default

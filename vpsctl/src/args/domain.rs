@@ -3,10 +3,16 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{ArgMatches, Args, FromArgMatches, Subcommand, ValueEnum};
-use drover_proto::v1::{BootOrder, Disk, DiskResize, Firmware, GuestSystem, NetworkInterface};
+use drover_proto::v1::{
+    BootOrder, Disk, DiskBus, DiskResize, Firmware, GuestSystem, InterfaceModel, NetworkInterface,
+};
 use drover_types::{CD_DRIVES, MemoryBytes, TimeZone, Vcpus};
 
-use super::{Detach, Limits, PlacementArgs, ProtectionArgs, Yes, firewall::Switch};
+use super::{
+    Detach, Limits, PlacementArgs, ProtectionArgs, Yes,
+    devices::{self, DeviceArgs, Selected},
+    firewall::Switch,
+};
 use crate::{
     guest_import::{Content, GuestAddress},
     parse,
@@ -28,6 +34,8 @@ Examples:
       --initramfs /var/lib/drover/boot/initramfs.img --net address=10.78.0.11
   vpsctl domain create win1 --memory 4GiB --disk size=60GiB --firmware uefi --guest windows \\
       --cdrom windows --cdrom virtio-win
+  vpsctl domain create old1 --memory 1GiB --disk size=20GiB --cdrom installer --guest other \\
+      --firmware bios --network lan --disk-bus sata --interface-model e1000
   vpsctl domain create big --memory 64GiB --vcpus 8 --disk image=debian13 --dry-run")]
     Create(Box<CreateArgs>),
     /// Move guests in from libvirt, Proxmox VE, Xen, an OVA or an XVA, with short downtime
@@ -65,6 +73,7 @@ Examples:
 Examples:
   vpsctl domain set web1 --label tier=gold --unset-label trial
   vpsctl domain set web1 --backup target=offsite,every=1d,daily=7,weekly=4 --failover rebuild
+  vpsctl domain set old1 --disk-bus virtio --interface-model virtio     from its next start
   vpsctl domain set db2 --apart db,by=rack          avoid racks with other domains of group db
   vpsctl domain set db2 --anywhere                  remove all placement rules")]
     Set(Box<SetDomainArgs>),
@@ -141,7 +150,8 @@ Examples:
     AddInterface {
         #[command(flatten)]
         name: DomainName,
-        /// Comma-separated network=…, mac=…, bridge=…, vlan=…, address=…, as for `domain create --net`
+        /// Comma-separated network=…, mac=…, bridge=…, vlan=…, address=…, model=…, as for `domain create --net`.
+        /// The default model is that of the first interface
         #[arg(value_name = "SETTINGS", value_parser = parse::interface)]
         interface: NetworkInterface,
         #[command(flatten)]
@@ -164,19 +174,23 @@ Examples:
         #[command(flatten)]
         detach: Detach,
     },
-    /// Change the guest system, firmware or TPM, and restart or start the domain
+    /// Change the guest system, firmware, TPM or kinds of devices, and restart or start the domain
     ///
-    /// The disks are not changed. Without any of these flags, the settings are those that suit the
-    /// ISO in the CD drive. A tenant needs a plan that allows the change.
+    /// The disks' content is not changed. Without any of these flags, the settings are those that
+    /// suit the ISO in the CD drive. A tenant needs a plan that allows the change, except for the
+    /// kinds of devices.
     #[command(after_help = "\
 Examples:
   vpsctl domain set-system win1 --from-cd                   after mounting a Windows ISO
+  vpsctl domain set-system web1 --disk-bus sata --interface-model e1000 --from-cd
   vpsctl domain set-system web1 --guest linux --firmware auto --tpm false")]
     SetSystem {
         #[command(flatten)]
         name: DomainName,
         #[command(flatten)]
         system: SystemArgs,
+        #[command(flatten)]
+        devices: DeviceArgs,
         /// Erase the TPM and the UEFI variables. BitLocker then asks for its recovery key
         #[arg(long)]
         clear_tpm: bool,
@@ -334,6 +348,12 @@ pub(crate) struct SetDomainArgs {
     pub(crate) boot_order: Option<BootDevice>,
     #[command(flatten)]
     pub(crate) system: SystemArgs,
+    /// The controller of all disks or of disk N, from its next start: virtio, scsi or sata; may be repeated
+    #[arg(long, value_name = "[N=]BUS", value_parser = devices::selected_bus)]
+    pub(crate) disk_bus: Vec<Selected<DiskBus>>,
+    /// The network card of all interfaces or of interface N, from its next start: virtio or e1000; may be repeated
+    #[arg(long, value_name = "[N=]MODEL", value_parser = devices::selected_model)]
+    pub(crate) interface_model: Vec<Selected<InterfaceModel>>,
     /// The Hyper-V hints that a Windows guest does not get from its next start, or none
     #[arg(long, value_name = "HINTS", value_delimiter = ',')]
     pub(crate) disable_hyper_v_hints: Vec<HintChoice>,
@@ -376,11 +396,12 @@ pub(crate) struct CreateArgs {
     /// Let it also run on paravirtual nodes, whose isolation is weaker (experimental)
     #[arg(long)]
     pub(crate) paravirtual: bool,
-    /// Add a disk (up to 7), with comma-separated image=…, size=…, pool=…, read-only, iops=…, bps=…
+    /// Add a disk (up to 7), with comma-separated image=…, size=…, pool=…, read-only, iops=…, bps=…,
+    /// bus=…, serial=…
     ///
     /// Without image= the disk is blank. size= defaults to the image's size, and pool= to the
     /// node's first pool. iops= and bps= limit requests and bytes per second. The guest sees the
-    /// disks in the order given.
+    /// disks in the order given. bus= overrides --disk-bus, and serial= sets the serial number.
     #[arg(long, value_name = "SETTINGS", value_parser = parse::disk)]
     pub(crate) disk: Vec<Disk>,
     /// Insert an ISO image into a CD drive; may be given twice
@@ -418,6 +439,11 @@ pub(crate) struct CreateArgs {
     /// Add a TPM 2.0; needs UEFI and machine version 5
     #[arg(long)]
     pub(crate) tpm: bool,
+    #[command(flatten)]
+    pub(crate) devices: DeviceArgs,
+    /// The system UUID in the SMBIOS tables; needs machine version 7 [default: the domain's uid]
+    #[arg(long, value_name = "UUID")]
+    pub(crate) smbios_uuid: Option<uuid::Uuid>,
     /// The type of paravirtual devices that the guest sees [default: virtio]
     #[arg(long, value_name = "PLATFORM", conflicts_with_all = ["firmware", "guest"])]
     pub(crate) platform: Option<PlatformKind>,
@@ -531,7 +557,10 @@ pub(crate) struct SeedArgs {
 #[derive(Args, Debug)]
 struct InterfaceFlags {
     /// Add a network interface (up to 4), optionally with comma-separated network=…, mac=…,
-    /// bridge=…, address=…
+    /// bridge=…, address=…, model=…, pci-bus=…, slot=…
+    ///
+    /// model= overrides --interface-model. pci-bus= and slot= give a guest the PCI address from which
+    /// it derives the interface's name, such as enp6s18.
     #[arg(
         long,
         value_name = "SETTINGS",
@@ -675,12 +704,14 @@ pub(crate) enum PlatformKind {
 /// An operating system that needs adapted virtual hardware.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum GuestKind {
-    /// The default, also for systems that are not listed
+    /// The default, which can gain vCPUs and memory while it runs
     Linux,
     /// Provide Hyper-V enlightenments, and a seed for cloudbase-init
     Windows,
     /// Provide a seed for nuageinit
     Freebsd,
+    /// Any other system
+    Other,
 }
 
 impl From<GuestKind> for GuestSystem {
@@ -689,6 +720,7 @@ impl From<GuestKind> for GuestSystem {
             GuestKind::Linux => Self::Unspecified,
             GuestKind::Windows => Self::Windows,
             GuestKind::Freebsd => Self::Freebsd,
+            GuestKind::Other => Self::Other,
         }
     }
 }

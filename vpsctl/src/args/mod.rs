@@ -9,6 +9,7 @@ mod backup_target;
 mod billing;
 mod catalog;
 mod cluster;
+pub(crate) mod devices;
 mod domain;
 mod domain_list;
 mod firewall;

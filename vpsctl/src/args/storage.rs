@@ -82,6 +82,9 @@ Examples:
         /// Attach it as installation media (ISO)
         #[arg(long)]
         cdrom: bool,
+        /// The disk's controller [default: like that of the domain's first disk]
+        #[arg(long, value_name = "BUS", conflicts_with = "cdrom")]
+        bus: Option<super::devices::BusChoice>,
         /// I/O limits: iops=…, bps=… or both, comma-separated [default: none]
         #[arg(long, value_name = "LIMITS", value_parser = parse::limits)]
         limits: Option<DiskLimits>,
@@ -313,7 +316,7 @@ pub(crate) struct CreateImageArgs {
 #[derive(Args, Debug)]
 #[command(group = clap::ArgGroup::new("change").required(true).multiple(true).args([
     "visibility", "owner", "no_owner", "hidden", "retired",
-    "title", "os_family", "default_user", "min_disk", "firmware",
+    "title", "os_family", "default_user", "min_disk", "firmware", "disk_bus", "interface_model",
 ]))]
 pub(crate) struct SetImageArgs {
     #[command(flatten)]

@@ -41,9 +41,11 @@ pub(super) async fn change(context: &Context, args: CdromArgs) -> Result<(), Err
     let advice = domain.suggested_system.map(|system| {
         let (id, guest) =
             (short(&name), enum_name(system.guest_system().as_str_name(), "GUEST_SYSTEM_"));
-        format!(
-            "This ISO needs the settings for {guest}: vpsctl domain set-system {id} --from-cd\n"
-        )
+        let needs = match domain.spec.iter().all(|spec| spec.guest_system == system.guest_system) {
+            true => "other devices".to_owned(),
+            false => format!("the settings for {guest}"),
+        };
+        format!("This ISO needs {needs}: vpsctl domain set-system {id} --from-cd\n")
     });
     context.answer(|| json::object(&domain), || page() + &advice.unwrap_or_default())
 }

@@ -114,8 +114,9 @@ pub(super) async fn run(context: &Context, command: DomainCommand) -> Result<(),
         DomainCommand::RemoveInterface { name, interface, detach } => {
             hardware::remove_interface(context, name.domain, &interface, &detach).await
         }
-        DomainCommand::SetSystem { name, system, from_cd, clear_tpm, detach } => {
-            hardware::set_system(context, name.domain, &system, (from_cd, clear_tpm), &detach).await
+        DomainCommand::SetSystem { name, system, devices, from_cd, clear_tpm, detach } => {
+            let (settings, options) = ((&system, devices), (from_cd, clear_tpm));
+            hardware::set_system(context, name.domain, settings, options, &detach).await
         }
         DomainCommand::Reinstall(args) => lifecycle::reinstall(context, args).await,
         DomainCommand::Rescue(args) => lifecycle::rescue(context, args).await,
@@ -255,6 +256,7 @@ async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
         spec.boot.get_or_insert_default().set_firmware(firmware.into());
         paths.push("spec.boot.firmware");
     }
+    paths.extend(hardware::select_devices(&mut spec, &args.disk_bus, &args.interface_model)?);
     require_support(context, args.protection.given()).await?;
     if let Some(choice) = args.protection.backup {
         spec.backup = choice.for_domain().map(Box::new);
@@ -285,7 +287,14 @@ async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
     };
     let domain = call!(context, DomainServiceClient::update_domain, request)?;
     let id = short(&domain.name);
-    let outcome = if args.dry_run { "can be updated; nothing was changed" } else { "is updated" };
+    let sets_devices = !args.disk_bus.is_empty() || !args.interface_model.is_empty();
+    let outcome = match args.dry_run {
+        true => "can be updated; nothing was changed",
+        false if sets_devices && domain.spec.iter().any(hardware::has_pending_devices) => {
+            "is updated; its devices change at the next start"
+        }
+        false => "is updated",
+    };
     context.answer(|| json::object(&domain), || format!("{id} {outcome}\n"))?;
     if let Some(text) = pages::expiring_backups(domain.expiring_backups()) {
         eprintln!("warning: {text}");
@@ -334,6 +343,8 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Error> {
     let request = create_request(args)?;
     require_support(context, policy_flag).await?;
     let is_blank = request.domain.as_ref().is_some_and(boots_nothing);
+    let chooses_devices =
+        request.domain.iter().flat_map(|it| &it.spec).any(hardware::chooses_devices);
     let operation = call!(context, DomainServiceClient::create_domain, request)?;
     if dry_run {
         return report_dry_run(context, operation);
@@ -350,6 +361,9 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Error> {
     print(&format!("{id} is {state} on {node}\n"))?;
     if is_cd_first {
         warn_without_drives(&domain, "--boot-order");
+    }
+    if chooses_devices && !MachineVersion::from(domain.machine_version).has_device_choice() {
+        eprintln!("warning: the choice of devices had no effect: upgrade the controllers");
     }
     if is_blank {
         eprintln!(
@@ -408,6 +422,13 @@ fn create_request(args: CreateArgs) -> Result<CreateDomainRequest, Error> {
         ..DomainSpec::default()
     };
     spec.tpm = args.tpm;
+    spec.smbios_uuid = args.smbios_uuid.map(|uuid| uuid.to_string()).unwrap_or_default();
+    for disk in spec.disks.iter_mut().filter(|disk| disk.has_bus() && disk.bus == 0) {
+        disk.set_bus(args.devices.bus().unwrap_or_default());
+    }
+    for interface in spec.interfaces.iter_mut().filter(|interface| interface.model == 0) {
+        interface.set_model(args.devices.model().unwrap_or_default());
+    }
     if let Some(kind) = args.guest {
         spec.set_guest_system(kind.into());
     }

@@ -1,7 +1,8 @@
-//! `vpsctl domain remove-interface` and `vpsctl domain set-system`.
+//! `vpsctl domain remove-interface`, `vpsctl domain set-system`, and the choice of devices.
 
 use drover_proto::v1::{
-    Firmware, GuestSystem, RemoveInterfaceRequest, SetSystemRequest, SystemSettings,
+    Disk, DiskBus, DomainSpec, Firmware, GuestSystem, InterfaceModel, NetworkInterface,
+    RemoveInterfaceRequest, SetSystemRequest, SystemSettings,
     domain_action_service_client::DomainActionServiceClient,
     domain_service_client::DomainServiceClient,
 };
@@ -13,7 +14,10 @@ use super::{
     request_id, self_service,
 };
 use crate::{
-    args::{Detach, SystemArgs},
+    args::{
+        Detach, SystemArgs,
+        devices::{DeviceArgs, Selected},
+    },
     error::Error,
     out::human::short,
 };
@@ -69,18 +73,20 @@ pub(super) async fn remove_interface(
 pub(super) async fn set_system(
     context: &Context,
     name: String,
-    args: &SystemArgs,
+    (args, devices): (&SystemArgs, DeviceArgs),
     (boot_from_cd, clear_tpm): (bool, bool),
     detach: &Detach,
 ) -> Result<(), Error> {
     let domain = domain::get(context, &name).await?;
     let spec = domain.spec.unwrap_or_default();
-    let system = match args {
-        SystemArgs { guest: None, firmware: None, tpm: None } if !clear_tpm => {
+    let (bus, model) = (devices.bus(), devices.model());
+    let system = match (args, bus, model) {
+        (SystemArgs { guest: None, firmware: None, tpm: None }, None, None) if !clear_tpm => {
             domain.suggested_system.ok_or_else(|| {
                 let id = short(&name);
                 Error::Usage(format!(
-                    "no ISO in {id} needs other settings: give --guest, --firmware or --tpm"
+                    "no ISO in {id} needs other settings: give --guest, --firmware, --tpm, --disk-bus \
+                     or --interface-model"
                 ))
             })?
         }
@@ -91,6 +97,8 @@ pub(super) async fn set_system(
                 .map_or_else(|| spec.boot.unwrap_or_default().firmware(), Firmware::from)
                 .into(),
             tpm: args.tpm.unwrap_or(spec.tpm),
+            disk_bus: bus.unwrap_or_default().into(),
+            interface_model: model.unwrap_or_default().into(),
         },
     };
     let request = SetSystemRequest {
@@ -102,4 +110,57 @@ pub(super) async fn set_system(
     };
     let operation = call!(context, DomainActionServiceClient::set_system, request)?;
     follow(context, operation, detach).await
+}
+
+/// Whether a new domain has settings that controllers without machine version 7 would ignore.
+pub(super) fn chooses_devices(spec: &DomainSpec) -> bool {
+    !spec.smbios_uuid.is_empty()
+        || spec.disks.iter().any(|disk| !disk.bus().is_virtio() || !disk.serial.is_empty())
+        || spec.interfaces.iter().any(|nic| !nic.model().is_virtio() || nic.pci_bus != 0)
+}
+
+pub(super) fn has_pending_devices(spec: &DomainSpec) -> bool {
+    spec.disks.iter().any(|disk| disk.next_bus != 0)
+        || spec.interfaces.iter().any(|nic| nic.next_model != 0)
+}
+
+/// Lists the devices that change, with their new kinds, and returns the paths of the update.
+pub(super) fn select_devices(
+    spec: &mut DomainSpec,
+    buses: &[Selected<DiskBus>],
+    models: &[Selected<InterfaceModel>],
+) -> Result<Vec<&'static str>, Error> {
+    let mut paths = Vec::new();
+    if !buses.is_empty() {
+        let disks = select("--disk-bus", &spec.disks, buses, Disk::has_bus)?;
+        spec.disks = disks.map(|(disk, bus)| Disk { bus: bus.into(), ..disk.clone() }).collect();
+        paths.push("spec.disks.bus");
+    }
+    if !models.is_empty() {
+        let nics = select("--interface-model", &spec.interfaces, models, |_| true)?;
+        spec.interfaces = nics
+            .map(|(nic, model)| NetworkInterface { model: model.into(), ..nic.clone() })
+            .collect();
+        paths.push("spec.interfaces.model");
+    }
+    Ok(paths)
+}
+
+/// Pairs devices with the last kind that is given for them.
+fn select<'a, D, K: Copy>(
+    flag: &str,
+    devices: &'a [D],
+    given: &'a [Selected<K>],
+    has_choice: fn(&D) -> bool,
+) -> Result<impl Iterator<Item = (&'a D, K)> + use<'a, D, K>, Error> {
+    let count = devices.len();
+    if let Some(index) = given.iter().filter_map(|(index, _)| *index).find(|index| *index >= count)
+    {
+        return Err(Error::Usage(format!("{flag}: {index}; accepted: a number below {count}")));
+    }
+    Ok(devices.iter().enumerate().filter_map(move |(own, device)| {
+        let applies =
+            |index: Option<usize>| index.map_or_else(|| has_choice(device), |index| index == own);
+        given.iter().rfind(|(index, _)| applies(*index)).map(|(_, kind)| (device, *kind))
+    }))
 }

@@ -89,7 +89,7 @@ pub(super) async fn volume(context: &Context, command: VolumeCommand) -> Result<
             call!(context, VolumeServiceClient::delete_volume, request)?;
             context.gone(&name.volume, &format!("{id} is deleted"))
         }
-        VolumeCommand::Attach { name, domain, read_only, cdrom, limits } => {
+        VolumeCommand::Attach { name, domain, read_only, cdrom, bus, limits } => {
             let request = AttachVolumeRequest {
                 name: name.volume,
                 domain: domain.domain,
@@ -99,6 +99,7 @@ pub(super) async fn volume(context: &Context, command: VolumeCommand) -> Result<
                 cdrom,
                 request_id: request_id(),
                 cd_drive: 0,
+                bus: bus.map(drover_proto::v1::DiskBus::from).unwrap_or_default().into(),
             };
             let volume = call!(context, VolumeServiceClient::attach_volume, request)?;
             plugged(context, &volume).await?;

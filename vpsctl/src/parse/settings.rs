@@ -11,7 +11,8 @@ use drover_types::{
     RequestLimit,
 };
 
-use super::{accepted, bytes, disk_bytes, image, network, pool};
+use super::{accepted, bytes, disk_bytes, image, network, number, pool};
+use crate::args::devices;
 
 /// `key=value`.
 pub(crate) fn label(text: &str) -> Result<(String, String), String> {
@@ -196,7 +197,7 @@ pub(super) fn count(key: &str, value: &str) -> Result<u32, String> {
     value.parse().map_err(|_| format!("{key}: a whole number is expected"))
 }
 
-/// One interface, from `default` or any of `network=…`, `mac=…`, `bridge=…`, `address=…` joined
+/// One interface, from `default` or any of `network=…`, `mac=…`, `bridge=…`, `address=…`, `model=…` and the PCI address, joined
 /// by commas.
 pub(crate) fn interface(text: &str) -> Result<NetworkInterface, String> {
     let mut interface = NetworkInterface::default();
@@ -216,6 +217,11 @@ pub(crate) fn interface(text: &str) -> Result<NetworkInterface, String> {
             Some((key @ ("vlan" | "tag"), value)) => {
                 interface.vlan = of_key(key, super::vlan(value))?
             }
+            Some((key @ "model", value)) => {
+                interface.set_model(of_key(key, devices::model(value))?)
+            }
+            Some((key @ "pci-bus", value)) => interface.pci_bus = of_key(key, number(value))?,
+            Some((key @ "slot", value)) => interface.slot = of_key(key, number(value))?,
             Some((key @ "address", value)) => {
                 let address = value.parse::<IpAddr>().map_err(|_| {
                     format!("{key}: an IPv4 or IPv6 address without prefix length is expected")
@@ -224,8 +230,8 @@ pub(crate) fn interface(text: &str) -> Result<NetworkInterface, String> {
             }
             _ => {
                 return Err(format!(
-                    "unknown setting \"{part}\"; accepted: network=, mac=, bridge=, vlan= and \
-                     address=, such as address=10.78.0.11,bridge=br0"
+                    "unknown setting \"{part}\"; accepted: network=, mac=, bridge=, vlan=, address=, \
+                     model=, pci-bus= and slot=, such as address=10.78.0.11,bridge=br0"
                 ));
             }
         }
@@ -238,8 +244,8 @@ pub(crate) fn interface_in(text: &str) -> Result<NetworkInterface, String> {
     Ok(NetworkInterface { network: network(text)?, ..NetworkInterface::default() })
 }
 
-/// One disk, from `image=…`, `size=…`, `pool=…`, `read-only`, `iops=…` and `bps=…` joined by
-/// commas, each at most once.
+/// One disk, from `image=…`, `size=…`, `pool=…`, `read-only`, `iops=…`, `bps=…`, `bus=…` and
+/// `serial=…` joined by commas, each at most once.
 pub(crate) fn disk(text: &str) -> Result<Disk, String> {
     let mut disk = Disk::default();
     let mut limits = DiskLimits::default();
@@ -259,15 +265,17 @@ pub(crate) fn disk(text: &str) -> Result<Disk, String> {
             ("size", Some(value)) => disk.size_bytes = of_key(key, disk_bytes(value))?,
             ("iops", Some(value)) => limits.requests_per_second = parse_iops(value)?,
             ("bps", Some(value)) => limits.bytes_per_second = parse_bps(value)?,
+            ("bus", Some(value)) => disk.set_bus(of_key(key, devices::bus(value))?),
+            ("serial", Some(value)) => value.clone_into(&mut disk.serial),
             ("read-only", None) => disk.read_only = true,
             ("read-only", Some(_)) => return Err("read-only: takes no value".to_owned()),
-            ("image" | "pool" | "size" | "iops" | "bps", None) => {
+            ("image" | "pool" | "size" | "iops" | "bps" | "bus" | "serial", None) => {
                 return Err(format!("{key}: {key}=VALUE is expected"));
             }
             _ => {
                 return Err(format!(
                     "unknown setting \"{part}\"; accepted: image=, size=, pool=, read-only, \
-                     iops= and bps=, such as image=debian13,size=10GiB,pool=ssd"
+                     iops=, bps=, bus= and serial=, such as image=debian13,size=10GiB,pool=ssd"
                 ));
             }
         }

@@ -103,6 +103,58 @@ fn two_cds_without_a_disk() {
         .says(2, "--cdrom: 3; accepted: at most 2");
 }
 
+#[test]
+fn devices_are_chosen_shown_and_changed() {
+    let cluster = Cluster::with_machine_version(7);
+    let uuid = "324e6eaf-d1d1-4bf6-bf41-b9bb6c91fb87";
+    cluster.ok(&format!(
+        "{} --node=a --disk=image=debian,serial=WD-1 --disk=size=1GiB,bus=scsi --disk-bus=sata \
+         --net=pci-bus=1 --net=model=virtio --interface-model=e1000 --guest=other --smbios-uuid={uuid}",
+        LINE.join(" ")
+    ));
+    let kinds = || {
+        let spec = cluster.json("domain show web1")["spec"].take();
+        let of = |list: &str, key: &str| {
+            Value::from_iter(spec[list].as_array().unwrap().iter().map(|it| it[key].clone()))
+        };
+        json!([of("disks", "bus"), of("interfaces", "model")])
+    };
+    let created = json!([["sata", "scsi"], ["e1000", null]]);
+    assert_eq!(kinds(), created);
+    let said = cluster.ok("domain set web1 --disk-bus=0=virtio --interface-model=e1000");
+    assert_eq!(said, "web1 is updated; its devices change at the next start\n");
+    assert_eq!(kinds(), created);
+    let page = cluster.ok("domain show web1");
+    for text in [
+        "sata (virtio from the next start), serial WD-1",
+        "e1000, PCI bus 1, slot 0",
+        "virtio (e1000 from the next start)",
+        "guest system  other",
+        uuid,
+    ] {
+        assert!(page.contains(text), "{text}: {page}");
+    }
+    cluster.ok("domain restart web1 --force");
+    assert_eq!(kinds(), json!([[null, "scsi"], ["e1000", "e1000"]]));
+    cluster.ok("domain set-system web1 --disk-bus=sata --interface-model=virtio");
+    cluster.ok("domain stop web1");
+    cluster.ok("volume create data --size=1GiB --node=a");
+    cluster.ok("volume attach data web1 --bus=scsi");
+    assert_eq!(kinds(), json!([["sata", "sata", "scsi"], [null, null]]));
+    cluster.line("domain set web1 --disk-bus=3=sata").says(2, "accepted: a number below 3");
+    cluster.line("domain set web1 --disk-bus=ide").says(2, "accepted: virtio, scsi or sata");
+
+    cluster.ok("image set debian --disk-bus=sata --interface-model=e1000");
+    assert!(cluster.ok("image show debian").contains("network card  e1000"));
+    cluster.ok("domain delete web1 --force --yes");
+    cluster
+        .ok(&format!("{} --disk=image=debian --disk=size=1GiB,bus=virtio --net", LINE.join(" ")));
+    assert_eq!(kinds(), json!([["sata", null], ["e1000"]]));
+    let twice =
+        "domain create web2 --memory=128MiB --disk=image=debian --net=pci-bus=1 --net=pci-bus=1";
+    assert!(cluster.line(twice).stderr.contains("no other interface on this PCI bus"));
+}
+
 /// A blank first disk boots nothing: the domain is left stopped, and the next steps are named.
 #[test]
 fn a_blank_first_disk_is_filled_later() {

@@ -41,8 +41,12 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) fn start() -> Self {
+        Self::with_machine_version(4)
+    }
+
+    pub(super) fn with_machine_version(version: u32) -> Self {
         let (controller, hosts) = (Controller::start(), agent::Shared::default());
-        hosts.lock().unwrap().machine_version = 4;
+        hosts.lock().unwrap().machine_version = version;
         hosts.lock().unwrap().has_firmware = true;
         Self { _nodes: start_with(&controller, &hosts), controller }
     }

@@ -69,14 +69,17 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
     }
     let spec = allow!(DomainSpec:
         vcpus, memory_bytes, on_reboot, on_crash, guest_system, clock_zone, platform, cpu_cap_percent,
-        location, tpm, root_login, port_forwards, cpu_credits, paravirtual,
+        location, tpm, root_login, port_forwards, cpu_credits, paravirtual, smbios_uuid,
         failover: allow!(FailoverPolicy: mode),
         backup: boxed(allow!(BackupPolicy: interval, window, keep_last, keep_daily, keep_weekly, keep_monthly, keep_manual)),
         boot: allow!(Boot: firmware, order),
-        disks: allow!(Disk: volume, size_bytes, image, read_only, limits, uefi_variables, cdrom, cd_drive, xen_device),
+        disks: allow!(Disk:
+            volume, size_bytes, image, read_only, limits, uefi_variables, cdrom, cd_drive, xen_device, bus, next_bus,
+            serial,
+        ),
         interfaces: allow!(NetworkInterface:
             mac, mtu, addresses, network, prefix_length, gateway, name_servers, ipv6_prefix_length, ipv6_gateway,
-            ipv6_prefixes, nat, routes,
+            ipv6_prefixes, nat, routes, model, next_model,
             from_other_networks: allow!(Address: address, network, prefix_length, gateway),
         ),
         cloud_init: allow!(CloudInit: host_name, ssh_authorized_keys, user_data),
@@ -87,7 +90,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
         next_memory_bytes, generation_id, firmware, machine_version, external_id, failover_ready, floating_addresses,
         clock_offset_seconds, plan_display_name, cpu_name, allows_system_change, metadata, shared_firewalls,
         nat, port_forwards,
-        suggested_system: allow!(SystemSettings: guest_system, firmware, tpm),
+        suggested_system: allow!(SystemSettings: guest_system, firmware, tpm, disk_bus, interface_model),
         replica: boxed(allow!(ReplicaStatus: ready, age_seconds)),
         media: allow!(Medium: drive, image),
         spec: spec,
@@ -126,8 +129,7 @@ pub(in crate::api) fn operation(operation: Operation) -> Operation {
 }
 
 pub(in crate::api) fn volume(volume: Volume) -> Volume {
-    let filter =
-        allow!(Volume: name, state, domain, size_bytes, create_time, operation, tenant, serial);
+    let filter = allow!(Volume: name, state, domain, size_bytes, create_time, operation, tenant, serial, bus);
     for_tenants(volume, filter)
 }
 
@@ -172,7 +174,7 @@ pub(in crate::api) fn image(mut image: Image) -> Image {
     let filter = allow!(Image:
         name, digest, size_bytes, create_time, visibility, owner, kind, hidden, retired, stable_name,
         creating, origin, allocated_bytes,
-        details: allow!(ImageDetails: title, os_family, default_user, disk_bytes_min, firmware),
+        details: allow!(ImageDetails: title, os_family, default_user, disk_bytes_min, firmware, disk_bus, interface_model),
     );
     for_tenants(image, filter)
 }

@@ -132,6 +132,7 @@ pub(in crate::api) fn check_interface(
     }
     forbid("interface.mac", !nic.mac.is_empty())?;
     forbid("interface.bridge", !nic.bridge.is_empty())?;
+    forbid("interface.pci_bus", nic.pci_bus != 0)?;
     check_network(world, &validate::network_id("interface.network", &nic.network)?)
 }
 

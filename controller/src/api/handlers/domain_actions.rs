@@ -143,9 +143,11 @@ impl DomainActionService for Service {
         let SetSystemRequest { boot_from_cd, clear_tpm, .. } = request;
         let pending = drover_proto::store::v1::PendingSystem { system, boot_from_cd, clear_tpm };
         let set = |cx: &Context<'_>| {
-            let plan = cx.world.domains.get(&id).map(|row| cx.world.sales.plan_of(&row.value));
-            let is_allowed =
-                plan.is_none_or(|plan| plan.is_some_and(|it| it.allows_system_change()));
+            // Any tenant can mount an ISO, so any may choose the devices that its installer needs.
+            let is_allowed = cx.world.domains.get(&id).is_none_or(|row| {
+                cx.world.sales.plan_of(&row.value).is_some_and(|plan| plan.allows_system_change())
+                    || set_system::changes_only_devices(&row.value, &pending)
+            });
             if crate::api::access::tenancy::is_tenant() && !is_allowed {
                 let message =
                     "the server's plan does not allow this change: ask the provider".into();

@@ -201,6 +201,7 @@ impl DomainService for Service {
         let id = validate::domain("name", &request.name)?;
         let nic = request.interface.clone().unwrap_or_default();
         validate::interface_bridge("interface", &nic)?;
+        validate::interface_device("interface", &nic)?;
         privileged::check_interface("interface", &nic)?;
         let add = |cx: &Context<'_>| {
             tenant_networks::check_interface(cx.world, &nic)?;
@@ -351,6 +352,8 @@ fn restored_system(request: &ReinstallDomainRequest) -> Result<Option<RestoredSy
     GuestSystem::try_from(system.guest_system)
         .map_err(|_| unknown("system.guest_system", system.guest_system))?;
     Firmware::try_from(system.firmware).map_err(|_| unknown("system.firmware", system.firmware))?;
+    let models = ("system.interface_models", &system.interface_models[..]);
+    validate::device_kinds(("system.disk_buses", &system.disk_buses), models)?;
     if !system.image.is_empty() {
         validate::image("system.image", &system.image)?;
     }

@@ -214,6 +214,8 @@ impl VolumeService for Service {
     ) -> Result<Response<Volume>, Status> {
         let (call, request) = Call::split(request)?;
         ordering::check_attachment(&request)?;
+        validate::disk_bus("bus", request.bus, !request.cdrom)?;
+        let bus = request.bus();
         let AttachVolumeRequest { name, domain, read_only, etag, limits, cdrom, cd_drive, .. } =
             request;
         let id = validate::volume("name", &name)?;
@@ -222,7 +224,7 @@ impl VolumeService for Service {
             validate::disk_limits("limits", limits)?;
         }
         validate::cd_drive("cd_drive", cd_drive, cdrom)?;
-        let how = AttachOptions { read_only: read_only || cdrom, limits, cdrom, cd_drive };
+        let how = AttachOptions { read_only: read_only || cdrom, limits, cdrom, cd_drive, bus };
         self.once(&call, |cx| {
             ordering::check_own(cx.world, &id.name())?;
             attach_volume(cx, &id, &domain, &how, &etag)
@@ -283,8 +285,12 @@ pub(super) fn present(row: &Versioned<VolumeRecord>, world: &World, observed: &O
         "" => String::new(),
         id => format!("{collection}/{id}"),
     };
+    let (name, spec) =
+        (record.name(), world.domains.get(&domain).and_then(|row| row.value.spec.as_ref()));
+    let disk = spec.and_then(|spec| spec.disks.iter().find(|disk| disk.volume == name));
+    let serial = disk.map(|disk| disk.serial.clone()).filter(|serial| !serial.is_empty());
     redact::volume(Volume {
-        name: record.name(),
+        name,
         uid: record.uid.clone(),
         state: record.state,
         state_reason: match reported.filter(|_| creating) {
@@ -302,6 +308,7 @@ pub(super) fn present(row: &Versioned<VolumeRecord>, world: &World, observed: &O
         external_id: record.external_id.clone(),
         operation: hotplug_operation(world, &domain, record),
         tenant: full("tenants", crate::model::volume_tenant(record)),
-        serial: crate::model::serial_of(record),
+        serial: serial.unwrap_or_else(|| crate::model::serial_of(record)),
+        bus: disk.map_or(0, |disk| disk.bus),
     })
 }

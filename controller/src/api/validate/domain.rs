@@ -12,7 +12,7 @@ use drover_types::{
 };
 
 use super::super::errors::{excerpt, invalid};
-use super::{at, backup, cloud_init, disks, firewall, maybe_location, network};
+use super::{at, backup, cloud_init, devices, disks, firewall, maybe_location, network};
 use crate::model::NetworkPool;
 use crate::store::Txn;
 use crate::workflows::domain::resize::Resize;
@@ -59,6 +59,7 @@ pub(in crate::api) fn spec_with_pools(
         spec.clock_zone = zone.to_string();
     }
     disks::disks(&spec.disks)?;
+    devices::new(&mut spec)?;
     if let Some(given) = &mut spec.cloud_init {
         *given = cloud_init::cloud_init("domain.spec.cloud_init", given)?;
     }
@@ -143,6 +144,8 @@ pub(in crate::api) fn system(given: Option<SystemSettings>) -> Result<SystemSett
     let system = given.ok_or_else(|| invalid("system", "", "a guest system, firmware and TPM"))?;
     policy::<GuestSystem>("system.guest_system", system.guest_system)?;
     policy::<Firmware>("system.firmware", system.firmware)?;
+    let bus = ("system.disk_bus", &[system.disk_bus][..]);
+    devices::device_kinds(bus, ("system.interface_model", &[system.interface_model]))?;
     Ok(system)
 }
 
@@ -295,7 +298,8 @@ pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result
          spec.drain_policy, spec.cpu_cap_percent, spec.backup, spec.failover, spec.provider_rules, \
          spec.firewall (or spec.firewall.rules), spec.boot.order, spec.boot.firmware, \
          spec.guest_system, spec.tpm, spec.disabled_hyper_v_hints, spec.cpu_credits, \
-         spec.replica, spec.paravirtual, spec.location and import_source; \
+         spec.replica, spec.paravirtual, spec.location, spec.disks.bus, spec.interfaces.model and \
+         import_source; \
          use ResizeDomain to change sizes";
     let mut fields = Fields::default();
     for path in paths {
@@ -320,6 +324,8 @@ pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result
             "guest_system" => fields.guest_system = true,
             "tpm" => fields.tpm = true,
             "disabled_hyper_v_hints" => fields.hyper_v_hints = true,
+            "disks.bus" => fields.disk_buses = true,
+            "interfaces.model" => fields.interface_models = true,
             "import_source" => fields.import_source = true,
             _ => return Err(invalid("update_mask", &excerpt(path), accepted)),
         }
@@ -329,6 +335,12 @@ pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result
     }
     if fields.guest_system {
         policy::<GuestSystem>("domain.spec.guest_system", given.guest_system)?;
+    }
+    if fields.disk_buses || fields.interface_models {
+        let buses: Vec<_> = given.disks.iter().map(|disk| disk.bus).collect();
+        let models: Vec<_> = given.interfaces.iter().map(|nic| nic.model).collect();
+        let models = ("domain.spec.interfaces.model", &models[..]);
+        devices::device_kinds(("domain.spec.disks.bus", &buses), models)?;
     }
     changeable_settings(given)?;
     given.firewall = firewall::firewall(given.firewall.take())?;

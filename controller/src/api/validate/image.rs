@@ -68,6 +68,12 @@ pub(in crate::api) fn image_details(
     if details.disk_bytes_min != 0 {
         DiskBytes::try_from(details.disk_bytes_min).map_err(at(&field("disk_bytes_min")))?;
     }
+    super::device_kinds(
+        (&field("disk_bus"), &[details.disk_bus]),
+        (&field("interface_model"), &[details.interface_model]),
+    )?;
+    details.set_disk_bus(details.disk_bus().stored());
+    details.set_interface_model(details.interface_model().stored());
     Firmware::try_from(details.firmware).map(drop).map_err(|_| {
         invalid(&field("firmware"), &details.firmware.to_string(), "BIOS, UEFI, or no value")
     })

@@ -5,7 +5,7 @@
 //!
 //! - `domain`: domain specifications, updates, resizing and labels
 //! - `cluster`: the balancing policy
-//! - `disks`, `cloud_init`, `network`, `network_mode`, `floating`, `firewall`: parts of a specification, and related resources
+//! - `disks`, `devices`, `cloud_init`, `network`, `network_mode`, `floating`, `firewall`: parts of a specification, and related resources
 //! - `billing`: tenants, plans, locations, add-ons and webhooks
 //! - `backup`: backup targets, and the policies for backups and automatic restart
 //! - `image`: image imports and details, and the catalogue
@@ -16,6 +16,7 @@ mod backup;
 mod billing;
 mod cloud_init;
 mod cluster;
+mod devices;
 mod disks;
 mod domain;
 mod firewall;
@@ -47,6 +48,7 @@ pub(super) use billing::{
 };
 pub(super) use cloud_init::cloud_init;
 pub(super) use cluster::policy;
+pub(super) use devices::{device_kinds, disk_bus, interface_device};
 pub(super) use disks::{cd_drive, disk_limits, pool_change, volume_spec};
 pub(super) use domain::{
     has_label, import_source, label_filters, labels, resize, spec, spec_with_pools, system, update,

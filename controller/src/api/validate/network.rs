@@ -44,8 +44,12 @@ pub(super) fn interfaces(
     let last = *SLOTS.end();
     for (index, nic) in given.iter_mut().enumerate() {
         let field = format!("domain.spec.interfaces[{index}]");
-        if nic.slot != 0 && !((first..=last).contains(&nic.slot) && slots.insert(nic.slot)) {
-            let expected = format!("0, or a slot from {first} to {last} that is not used twice");
+        let exists = nic.pci_bus != 0 || (first..=last).contains(&nic.slot);
+        if !(nic.has_default_slot() || exists && slots.insert((nic.pci_bus, nic.slot))) {
+            let expected = match nic.pci_bus {
+                0 => format!("0, or a slot from {first} to {last} that is not used twice"),
+                _ => "a slot that no other interface on this PCI bus has".to_owned(),
+            };
             return Err(invalid(&format!("{field}.slot"), &nic.slot.to_string(), &expected));
         }
         interface_bridge(&field, nic)?;

@@ -38,6 +38,10 @@ pub(super) fn render(page: &Page) -> Vec<Json> {
             VolumeState::Creating => "creating",
             _ => "available",
         };
+        let linux_device = match volume.bus().is_virtio() {
+            true => format!("/dev/disk/by-id/virtio-{}", volume.serial),
+            false => String::new(),
+        };
         object! {
             id: resource.number,
             name: metadata.display_name,
@@ -48,7 +52,7 @@ pub(super) fn render(page: &Page) -> Vec<Json> {
             size: volume.size_bytes / GIB,
             server: ids(resource, "domains/").first(),
             location: catalog::location(catalog::location_of(page, resource)),
-            linux_device: format!("/dev/disk/by-id/virtio-{}", volume.serial),
+            linux_device: linux_device,
             format: NULL,
         }
     };

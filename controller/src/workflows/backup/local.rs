@@ -62,6 +62,7 @@ pub fn describe(
     let is_copy = !["", &domain.name].contains(&how.name.as_str());
     if is_copy {
         transfer::revoke_exceptions(&mut spec, None);
+        spec.smbios_uuid.clear();
     }
     if is_copy || !matches!(recreate::choose_plan(world, &dated, None), Ok(Some(_))) {
         content.contract = Some(unsold);
@@ -82,7 +83,12 @@ pub fn describe(
 
     let is_given = !request.interfaces.is_empty();
     if is_given {
+        let model = spec.interface_model();
         spec.interfaces.clone_from(&request.interfaces);
+        spec.interfaces
+            .iter_mut()
+            .filter(|nic| nic.model == 0)
+            .for_each(|nic| nic.set_model(model));
     }
     let mut addressing = Addressing::new(cx);
     for (index, nic) in spec.interfaces.iter_mut().enumerate() {

@@ -57,8 +57,8 @@ pub fn request(
     }
     for (disk, stored) in spec.disks.iter_mut().zip(&content.disks) {
         // Without an image, because the backup fills it.
-        let sold = disk.only(&[Class::Contract, Class::Placement]);
-        *disk = Disk { size_bytes: stored.size_bytes, ..sold };
+        let sold = disk.only(&[Class::Contract, Class::Placement, Class::Content]);
+        *disk = Disk { size_bytes: stored.size_bytes, image: String::new(), ..sold };
         if !how.pool.is_empty() {
             disk.pool.clone_from(&how.pool);
         }
@@ -76,6 +76,9 @@ pub fn request(
     }
     if !how.location.is_empty() || world.sales.locations.is_empty() {
         spec.location.clone_from(&how.location);
+    }
+    if how.new_identity {
+        spec.smbios_uuid.clear();
     }
     // cloud-init treats a copy as a new machine, and would run the user data on its disks again.
     if let Some(seed) = spec.cloud_init.as_mut().filter(|_| how.new_identity) {
@@ -153,7 +156,7 @@ fn inherited(world: &World, backup: &BackupRecord, tenant: &str) -> DomainRecord
 }
 
 pub(super) fn requested_interface(stored: &NetworkInterface, is_new: bool) -> NetworkInterface {
-    let mut nic = stored.only(&[Class::Contract]);
+    let mut nic = stored.only(&[Class::Contract, Class::Content]);
     if !is_new {
         nic.copy_classes(stored, &[Class::Identity]);
         nic.addresses.retain(|own| stored.from_other_networks.iter().all(|it| it.address != *own));
@@ -269,7 +272,7 @@ pub fn recreate(
         let disks = domain.spec.iter_mut().flat_map(|spec| &mut spec.disks);
         let saved = stored.spec.iter().flat_map(|spec| &spec.disks).zip(&content.disks);
         for (disk, (saved, _)) in disks.zip(saved).filter(|(_, (_, disk))| knows_image(disk)) {
-            disk.copy_classes(saved, &[Class::Content]);
+            disk.image.clone_from(&saved.image);
         }
     });
     if is_local {

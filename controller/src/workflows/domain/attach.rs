@@ -2,9 +2,10 @@
 //!
 //! For a stopped domain this is one transaction. For a running one, `hotplug` waits for the guest.
 
-use drover_proto::v1::{Disk, DiskLimits, EventSeverity, OperationKind, VolumeState};
+use drover_proto::v1::{Disk, DiskBus, DiskLimits, EventSeverity, OperationKind, VolumeState};
 use drover_types::{DomainId, ImageId, Reason, VolumeId, XenDisk};
 
+use super::devices::{self, Arrival};
 use super::{cd_drives, hotplug, replica, uefi, volume_move};
 use crate::model::{DomainRecord, VolumeRecord, is_rescued};
 use crate::scheduler::PoolNeeds;
@@ -26,6 +27,8 @@ pub struct AttachOptions {
     pub cdrom: bool,
     /// The validated CD drive for it, or 0 for the first empty one.
     pub cd_drive: u32,
+    /// If unspecified, a disk follows the first one.
+    pub bus: DiskBus,
 }
 
 /// Attaches a volume as the last disk of a running or stopped domain on the same node.
@@ -62,6 +65,7 @@ pub(crate) fn attach_unused(
     }
     let (owner, runs) = hotplug::owner(cx, domain)?;
     check_owner(cx, &row.value, &owner.value)?;
+    let bus = choose_bus(cx, &owner.value, runs, how.bus)?;
     let (here, there) = (&row.value.node, &owner.value.node);
     if here != there && !cx.world.is_shared(&row.value.pool, here, there) {
         if cx.is_lost(here) {
@@ -73,7 +77,7 @@ pub(crate) fn attach_unused(
         }
         if row.value.owner.is_some() && !how.read_only && how.limits.is_none() {
             check_disk_count(&owner.value)?;
-            return volume_move::begin(cx, row, owner);
+            return volume_move::begin(cx, row, owner, bus);
         }
         let message = format!(
             "{} is on nodes/{here}, but {} is on nodes/{there}: migrate the {}domain to \
@@ -87,7 +91,7 @@ pub(crate) fn attach_unused(
     check_disk_count(&owner.value)?;
     let (mut record, mut volume) = (owner.value.clone(), row.value.clone());
     let cd_drive = if how.cdrom { cd_drives::choose(cx, &record, how.cd_drive)? } else { 0 };
-    add_disk(cx, &mut record, &mut volume, &AttachOptions { cd_drive, ..*how });
+    add_disk(cx, &mut record, &mut volume, &AttachOptions { cd_drive, bus, ..*how });
     let growth =
         PoolNeeds::from_iter((!how.cdrom).then(|| (volume.pool.clone(), volume.size_bytes)));
     let reserve = |txn| replica::place::reserve_growth(cx, txn, &owner.value, growth);
@@ -105,6 +109,26 @@ pub(crate) fn attach_unused(
         txn = content::forget_blank(cx, txn, &owner.value);
     }
     reserve(txn)
+}
+
+/// Checks the requested bus. It becomes unspecified if the disk would get it anyway, because a stored
+/// request needs cluster version 24.
+fn choose_bus(
+    cx: &Context<'_>,
+    domain: &DomainRecord,
+    runs: bool,
+    bus: DiskBus,
+) -> Result<DiskBus, Refusal> {
+    if bus.is_virtio() {
+        let first = domain.spec.as_ref().and_then(|spec| spec.system_disk());
+        let is_default = first.is_none_or(|first| (first.bus, first.next_bus) == (0, 0));
+        return Ok(if is_default { DiskBus::Unspecified } else { bus });
+    }
+    let mut after = domain.clone();
+    after.spec.get_or_insert_default().disks.push(Disk { bus: bus.into(), ..Disk::default() });
+    let arrival = if runs { Arrival::HotPlug } else { Arrival::NextStart };
+    devices::admit(cx, &after, arrival, ("bus", bus.as_str_name()))?;
+    Ok(bus)
 }
 
 /// A tenant's volume stays with its tenant, and in its location.
@@ -153,7 +177,12 @@ pub(crate) fn add_disk(
     volume.node.clear();
     // Another guest may have written to the volume.
     volume.blank = false;
-    let disks = &mut domain.spec.get_or_insert_default().disks;
+    let spec = domain.spec.get_or_insert_default();
+    let (bus, next_bus) = match spec.system_disk() {
+        Some(first) if how.bus == DiskBus::Unspecified && !how.cdrom => (first.bus, first.next_bus),
+        _ => (how.bus.stored().into(), 0),
+    };
+    let disks = &mut spec.disks;
     // If disks have explicit Xen names, the default name for this slot may be taken.
     let named: Vec<_> =
         disks.iter().filter_map(|disk| XenDisk::parse(&disk.xen_device).ok()).collect();
@@ -173,6 +202,8 @@ pub(crate) fn add_disk(
         limits: how.limits.or(of_plan),
         cdrom: how.cdrom,
         cd_drive: how.cd_drive,
+        bus,
+        next_bus,
         ..Disk::default()
     });
 }

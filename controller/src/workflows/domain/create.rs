@@ -12,7 +12,7 @@ use drover_types::{DomainId, NodeId, Reason, UserData};
 
 use super::changes::DomainUpdate;
 use super::progress::{report_progress, why_not_started};
-use super::{attachments, cd_drives, hotplug, power, replica, test_guest, uefi};
+use super::{attachments, cd_drives, devices, hotplug, power, replica, test_guest, uefi};
 use crate::model::paravirtual::{self, is_paravirtual};
 use crate::model::{
     AgentFeature, DomainRecord, ImageRecord, OperationRecord, VolumeRecord, boots_cd_first,
@@ -98,6 +98,7 @@ pub(crate) fn create_domain_from(
     }
     let is_imported = !new.import_source.is_empty();
     hotplug::check_new_disks(cx, &spec, 0)?;
+    devices::check_new(cx, &spec)?;
     let mut volumes = new_volumes(cx, &new.id, &spec)?;
     volumes.iter_mut().for_each(|volume| volume.blank &= !is_imported);
     fill(&mut volumes);

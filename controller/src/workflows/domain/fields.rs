@@ -10,6 +10,8 @@
 //! | `Identity` | kept | kept | kept | restored | new |
 //! | `State` | kept | kept | kept | new | new |
 //!
+//! The `bus` and `model` of every device count as content of the first disk: see `devices`.
+//!
 //! Backups do not hold the tenant's `metadata`. A field that is missing from the list below does not compile.
 
 use drover_proto::v1::{Boot, Contract, Disk, DomainSpec, Firewall, NetworkInterface};
@@ -83,7 +85,7 @@ classify! {
         State: uid create_time transfer_clock_ms state state_reason desired_power grace_ms last_exit;
         State: start_generation generation_id operation rescue_image memory_volume import_source;
         State: node epoch epoch_max boot_id placement migration left_on home moved_clock_ms;
-        State: seed_slot cpu machine_version boot_size delete_clock_ms resumes;
+        State: seed_slot seed_bus cpu machine_version boot_size delete_clock_ms resumes;
         State: lease_generation lease_confirmed failover was_running rebuild replication;
         State: address_since_ms forwarders cpu_name removed_interfaces cpu_credits_full_seconds;
         State: bases;
@@ -116,17 +118,17 @@ classify! {
         State: bits_per_second traffic_percent;
     }
     Disk {
-        Content: image bus serial;
-        Contract: size_bytes read_only limits uefi_variables cdrom cd_drive xen_device;
+        Content: image bus;
+        Contract: size_bytes read_only limits uefi_variables cdrom cd_drive xen_device serial;
         Placement: pool;
-        State: volume;
+        State: volume next_bus;
     }
     NetworkInterface {
         Contract: network bridge vlan slot slot_gap pci_bus;
         Content: model;
         Identity: mac addresses;
         State: prefix_length gateway name_servers ipv6_prefix_length ipv6_gateway ipv6_prefixes mtu;
-        State: from_other_networks nat routes;
+        State: from_other_networks nat routes next_model;
     }
 }
 

@@ -31,7 +31,7 @@ pub fn set_host_name(cx: &Context<'_>, id: &DomainId, name: &HostName) -> Result
     let mut domain = row.value.clone();
     let spec = domain.spec.get_or_insert_default();
     if spec.guest_system() != GuestSystem::Unspecified {
-        return Err(refuse("runs Windows or FreeBSD, which read the name only at the first boot"));
+        return Err(refuse("does not run Linux, so it may read the name only at its first boot"));
     }
     let seed = spec.cloud_init.as_mut().ok_or_else(|| refuse("does not use cloud-init"))?;
     let user_data = UserData::read(seed.user_data.as_bytes());

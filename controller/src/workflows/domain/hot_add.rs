@@ -7,7 +7,7 @@
 use std::ops::RangeInclusive;
 
 use drover_proto::v1::{
-    BootSize, DomainState, EventSeverity, GuestSystem, NetworkInterface, OperationKind,
+    BootSize, DomainSpec, DomainState, EventSeverity, GuestSystem, NetworkInterface, OperationKind,
     OperationState, Platform,
 };
 use drover_types::hot_add::{MEMORY_BLOCKS_MAX, check_memory, vcpus_max};
@@ -16,6 +16,7 @@ use drover_types::{
 };
 
 use super::changes::DomainUpdate;
+use super::devices::{self, Arrival};
 use super::hotplug;
 use super::resize::size_of;
 use crate::model::{DomainRecord, is_at_rest};
@@ -36,11 +37,11 @@ pub(crate) const GROW_WAIT_MS: i64 = 5 * 60_000;
 /// The time for the agent to retry a failed hot-add twice.
 const RETRY_WAIT_MS: i64 = 70_000;
 
-/// Whether the running guest's machine supports hot-add.
+/// Whether the running guest supports hot-add. Only Linux has drivers for the devices that announce it.
 pub(super) fn is_supported(domain: &DomainRecord) -> bool {
     MachineVersion::from(domain.machine_version).has_hot_add()
         && domain.spec.as_ref().is_some_and(|spec| {
-            spec.platform() != Platform::Xen && spec.guest_system() != GuestSystem::Windows
+            spec.platform() != Platform::Xen && spec.guest_system() == GuestSystem::Unspecified
         })
 }
 
@@ -150,8 +151,11 @@ pub fn add_interface(
     let slot = INTERFACE_SLOTS.rev().find(|slot| !hotplug::is_taken(cx, &domain, *slot));
     // Disks may have taken these slots.
     let slot = slot.or_else(|| Some(hotplug::free_slot(cx, &domain)).filter(|slot| *slot != 0));
+    let slot = if given.pci_bus == 0 { slot } else { Some(slot_on_bus(&domain, given, runs)?) };
     let removed = domain.removed_interfaces.len();
-    let interfaces = &mut domain.spec.get_or_insert_default().interfaces;
+    let spec = domain.spec.get_or_insert_default();
+    let kinds = model_in(spec, given);
+    let interfaces = &mut spec.interfaces;
     let Some(slot) = slot.filter(|_| interfaces.len() + removed < INTERFACES_MAX) else {
         return Err(Refusal::Invalid {
             field: "name".into(),
@@ -166,6 +170,7 @@ pub fn add_interface(
         (NetworkInterface { slot, slot_gap: 0, ..given.clone() }, Addressing::new(cx));
     Vlan::optional(nic.vlan).map_err(|why| why.at("interface.vlan"))?;
     addressing.interface("interface", &mut nic)?;
+    (nic.model, nic.next_model) = kinds;
     check_bridge(cx, &row.value, &nic.bridge)?;
     // The guest's machine keeps a removed device until it stops.
     let mut removed = row.value.removed_interfaces.iter().flat_map(|it| &it.interface);
@@ -176,6 +181,13 @@ pub fn add_interface(
     }
     let message = [vec![nic.mac.clone()], nic.addresses.clone()].concat().join(" ");
     interfaces.push(nic);
+    let arrival = if runs { Arrival::HotPlug } else { Arrival::NextStart };
+    if !given.model().is_virtio() {
+        devices::admit(cx, &domain, arrival, ("interface.model", given.model().as_str_name()))?;
+    }
+    if given.pci_bus != 0 {
+        devices::admit(cx, &domain, arrival, ("interface.pci_bus", &given.pci_bus.to_string()))?;
+    }
     require_hardware(cx, &domain)?;
 
     let event = cx.event(EventSeverity::Info, id.name(), Reason::InterfaceAdded, message);
@@ -188,6 +200,34 @@ pub fn add_interface(
     operation.status_message = "has the new interface from its next start".into();
     let txn = txn.term_is(cx.term).unchanged(row).put(&domain).put(&operation);
     Ok(AcceptedOperation { txn, operation })
+}
+
+/// The present and pending model of a new interface: the given one, or else those of the first.
+fn model_in(spec: &DomainSpec, given: &NetworkInterface) -> (i32, i32) {
+    match given.model {
+        0 => {
+            (spec.interface_model().into(), spec.interfaces.first().map_or(0, |nic| nic.next_model))
+        }
+        _ => (given.model().stored().into(), 0),
+    }
+}
+
+/// Checks the slot of an interface on a PCI bus other than 0, which a guest finds only when it boots.
+fn slot_on_bus(
+    domain: &DomainRecord,
+    given: &NetworkInterface,
+    runs: bool,
+) -> Result<u32, Refusal> {
+    if runs {
+        let expected = "0, because the domain is running: stop it first";
+        return Err(FieldError::new("interface.pci_bus", given.pci_bus, expected).into());
+    }
+    let mut others = domain.spec.iter().flat_map(|spec| &spec.interfaces);
+    if others.any(|nic| (nic.pci_bus, nic.slot) == (given.pci_bus, given.slot)) {
+        let expected = "a slot that no other interface on this PCI bus has";
+        return Err(FieldError::new("interface.slot", given.slot, expected).into());
+    }
+    Ok(given.slot)
 }
 
 /// An interface on a missing bridge would keep the domain from starting.

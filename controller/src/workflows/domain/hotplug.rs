@@ -41,9 +41,9 @@ fn disk_version(spec: &DomainSpec, machine: MachineVersion) -> MachineVersion {
 /// The further slots of machine version 6, which are used only when all others are taken. They follow
 /// the devices without a slot of their own, which begin at slot 2 and skip those of other interfaces.
 fn low_slots(spec: &DomainSpec, machine: MachineVersion) -> std::ops::Range<u32> {
-    let unplaced = spec.interfaces.iter().filter(|nic| nic.slot == 0);
+    let unplaced = spec.interfaces.iter().filter(|nic| nic.has_default_slot());
     let devices = BUILT_IN_DEVICES + unplaced.map(|nic| 1 + nic.slot_gap as usize).sum::<usize>();
-    let mut free = (2..).filter(|slot| spec.interfaces.iter().all(|nic| nic.slot != *slot));
+    let mut free = (2..).filter(|slot| spec.interfaces.iter().all(|nic| nic.root_slot() != *slot));
     let first = u32::from(disk_version(spec, machine).first_hot_plug_slot());
     free.nth(devices).unwrap_or(first).max(first)..FIRST_HOT_PLUG_SLOT
 }
@@ -59,7 +59,7 @@ fn running_spec(domain: &DomainRecord) -> DomainSpec {
 /// UEFI variables need a slot too.
 fn limit(spec: &DomainSpec, machine: MachineVersion, is_rescued: bool) -> (usize, Option<String>) {
     let version = disk_version(spec, machine);
-    let is_free = |slot: &u32| spec.interfaces.iter().all(|nic| nic.slot != *slot);
+    let is_free = |slot: &u32| spec.interfaces.iter().all(|nic| nic.root_slot() != *slot);
     let slots = SLOTS.chain(low_slots(spec, machine)).filter(is_free).count();
     let beside_seed = version.block_disks_max() - 1 - usize::from(is_rescued);
     let is_old = !version.has_many_disks() && spec.platform() != Platform::Xen;
@@ -91,7 +91,7 @@ pub(crate) fn check_new_disks(
 
 /// The slot of a new domain's disk, which leaves out the slots of its interfaces.
 pub(super) fn slot_at(spec: &DomainSpec, index: usize) -> u32 {
-    let is_free = |slot: &u32| spec.interfaces.iter().all(|nic| nic.slot != *slot);
+    let is_free = |slot: &u32| spec.interfaces.iter().all(|nic| nic.root_slot() != *slot);
     SLOTS.chain(low_slots(spec, MachineVersion::LATEST)).filter(is_free).nth(index).unwrap_or(0)
 }
 
@@ -113,7 +113,9 @@ fn free_low_slot(cx: &Context<'_>, domain: &DomainRecord) -> Option<u32> {
 /// Whether a disk or an interface of the domain has this slot.
 pub(super) fn is_taken(cx: &Context<'_>, domain: &DomainRecord, slot: u32) -> bool {
     cx.world.volumes_of(domain).any(|row| row.value.slot == slot)
-        || crate::model::removed_interfaces::with_removed(domain).iter().any(|nic| nic.slot == slot)
+        || crate::model::removed_interfaces::with_removed(domain)
+            .iter()
+            .any(|nic| nic.root_slot() == slot)
 }
 
 /// Looks up a domain for an attach or detach, and returns whether it is running.

@@ -226,7 +226,7 @@ pub(super) fn await_copy(
 fn plug(update: &mut DomainUpdate<'_>, row: &Versioned<VolumeRecord>, cd_drive: u32) {
     let (cx, before, mut volume) = (update.cx, update.row, row.value.clone());
     let limits = update.domain.spec.as_ref().and_then(|spec| spec.disks.first()?.limits);
-    let how = AttachOptions { read_only: true, limits, cdrom: true, cd_drive };
+    let how = AttachOptions { read_only: true, limits, cdrom: true, cd_drive, ..<_>::default() };
     attach::add_disk(&cx, &mut update.domain, &mut volume, &how);
     update.write(|txn| content::forget_blank(&cx, txn, &before.value).unchanged(row).put(&volume));
     if let Some(operation) = &mut update.operation {

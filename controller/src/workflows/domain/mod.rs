@@ -14,6 +14,7 @@ pub(super) mod changes;
 pub(crate) mod cpu_credits;
 pub mod create;
 pub mod delete;
+mod devices;
 pub(super) mod fields;
 pub mod firewall;
 pub mod host_name;

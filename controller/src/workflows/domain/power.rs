@@ -12,7 +12,7 @@ use drover_types::StablePhrase::NetworkDown;
 
 use super::changes::DomainUpdate;
 use super::resize::{has_next_size, size_of, take_next};
-use super::{cd_drives, save, uefi};
+use super::{cd_drives, devices, save, uefi};
 use crate::model::{
     DomainRecord, DomainReport, boots_cd_first, has_memory, is_at_rest, is_rescued,
 };
@@ -30,6 +30,7 @@ pub(crate) fn starts(cx: &Context<'_>, domain: &mut DomainRecord) {
     // A saved guest is restored with the size and hardware that it had.
     if !has_memory(domain) {
         take_next(domain);
+        devices::take_next(domain);
         domain.boot_size = None;
         domain.removed_interfaces.clear();
         refresh::interfaces(cx.world, domain, true);

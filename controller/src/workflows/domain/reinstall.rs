@@ -6,14 +6,14 @@
 
 use drover_proto::store::v1::PendingReinstall;
 use drover_proto::v1::{
-    CloudInit, EventSeverity, OperationKind, OperationState, RestoredSystem, VolumeState,
+    CloudInit, EventSeverity, OperationKind, OperationState, Platform, RestoredSystem, VolumeState,
 };
 use drover_types::{DomainId, ImageId, Reason};
 
 use super::changes::DomainUpdate;
 use super::create::warn_of_user_data;
 use super::restart::{self, Change, Prepared, Restart};
-use super::{password, rescue, system, uefi, undo};
+use super::{devices, password, rescue, system, uefi, undo};
 use crate::model::{DomainRecord, ImageRecord, VolumeRecord, is_rescued};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{check_not_importing, known_domain, wrong_state};
@@ -166,6 +166,12 @@ fn prepare(
         }
         let (guest_system, firmware) = install::system_after(cx, &domain, volume, image)?;
         system::reset(&mut domain, guest_system, firmware);
+        // Even a choice of the owner ends here, because the new system may lack its drivers.
+        if domain.spec.iter().all(|spec| spec.platform() != Platform::Xen) {
+            let details = image.details.clone().unwrap_or_default();
+            let bus = ("image", details.disk_bus().explicit());
+            devices::switch(cx, &mut domain, bus, ("image", details.interface_model().explicit()))?;
+        }
         let first = domain.spec.as_ref().and_then(|spec| spec.disks.get(..1));
         txn = install::warn_of_kinds(cx, id, first.unwrap_or_default(), txn);
     }
@@ -212,6 +218,7 @@ fn restore_system(
     volume: &VolumeRecord,
     restored: &RestoredSystem,
 ) -> Result<Txn, Refusal> {
+    devices::restore_listed(cx, domain, restored)?;
     if domain.spec.as_ref().is_some_and(install::boots_any_system) {
         let before = domain.clone();
         system::reset(domain, restored.guest_system(), restored.firmware());

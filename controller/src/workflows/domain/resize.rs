@@ -12,14 +12,16 @@
 
 use drover_proto::agent::v1::{FilesystemGrowth, ObservedDisk};
 use drover_proto::v1::{
-    DiskResize, DomainState, GuestSystem, OperationKind, OperationState, VolumeState,
+    Disk, DiskResize, DomainState, GuestSystem, OperationKind, OperationState, VolumeState,
 };
 use drover_types::{DomainId, Reason, format_size};
 
 use super::changes::DomainUpdate;
 use super::hot_add::{self, GROW_WAIT_MS};
 use super::restart;
-use crate::model::{DomainRecord, OperationRecord, VolumeRecord, is_at_rest, needs, serial_of};
+use crate::model::{
+    DomainRecord, OperationRecord, VolumeRecord, is_at_rest, is_rescued, needs, serial_of,
+};
 use crate::scheduler::{PoolNeeds, Resources, vcpus};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{require_idle_domain, wrong_state};
@@ -297,6 +299,8 @@ fn await_filesystems(update: &mut DomainUpdate<'_>) {
     let (mut words, mut waits) = (Vec::new(), false);
     // The volumes that grow were written together with the operation.
     let disks = cx.world.disks_of(&row.value).map(|(_, volume)| volume).enumerate();
+    let seen: Vec<_> = cx.world.disks_of(&row.value).map(|(disk, _)| disk).collect();
+    let hint = |place: usize| manual_resize_hint(&row.value, &seen[..=place]);
     for (place, volume) in disks.filter(|(_, volume)| volume.mod_revision >= start_revision) {
         let is_it = |disk: &&ObservedDisk| disk.serial == serial_of(&volume.value);
         let disk = reported.and_then(|reported| reported.disks.iter().find(is_it));
@@ -312,13 +316,10 @@ fn await_filesystems(update: &mut DomainUpdate<'_>) {
                 format!("{has}; the guest is still growing the filesystem on it")
             }
             FilesystemGrowth::NotGrown => {
-                format!(
-                    "{has}, but its filesystem has not grown: {message}; {}",
-                    manual_resize_hint(&update.domain, place)
-                )
+                format!("{has}, but its filesystem has not grown: {message}; {}", hint(place))
             }
             FilesystemGrowth::Unspecified => {
-                format!("{has}; {}", manual_resize_hint(&update.domain, place))
+                format!("{has}; {}", hint(place))
             }
         });
     }
@@ -355,21 +356,31 @@ fn succeed(update: &mut DomainUpdate<'_>, message: String) {
     update.domain.operation.clear();
 }
 
-/// The commands that grow the filesystem on the disk with this index.
-fn manual_resize_hint(domain: &DomainRecord, place: usize) -> String {
+/// The commands that grow the filesystem on the last of these disks, of which `None` is the rescue disk.
+fn manual_resize_hint(domain: &DomainRecord, disks: &[Option<&Disk>]) -> String {
+    let place = disks.len().saturating_sub(1);
     match domain.spec.as_ref().map(|spec| spec.guest_system()) {
         Some(GuestSystem::Windows) => return "extend the volume in Disk Management".into(),
         Some(GuestSystem::Freebsd) if place == 0 => {
             return "run in the guest: service growfs onestart".into();
         }
         Some(GuestSystem::Freebsd) => return "grow the filesystem with gpart and growfs".into(),
+        Some(GuestSystem::Other) => return "grow the partition and filesystem in the guest".into(),
         _ => {}
     }
-    let letter = char::from(b'a' + u8::try_from(place % 26).unwrap_or_default());
-    let disk = format!("/dev/vd{letter}");
+    let is_virtio = |disk: &Option<&Disk>| {
+        disk.is_none_or(|disk| !disk.uefi_variables && (disk.bus == 0 || is_rescued(domain)))
+    };
+    let before = disks[..place].iter().filter(|disk| is_virtio(disk)).count();
+    let letter = char::from(b'a' + u8::try_from(before % 26).unwrap_or_default());
+    // Linux names SCSI and SATA disks in the order in which they respond.
+    let (disk, naming) = match disks.last().is_none_or(is_virtio) {
+        true => (format!("/dev/vd{letter}"), ""),
+        false => ("/dev/sdX".to_owned(), ", with the disk's name from lsblk"),
+    };
     let otherwise = match place {
         0 => "or reboot the guest so that cloud-init grows the filesystem".to_owned(),
         _ => format!("or resize2fs {disk} if the disk has no partitions"),
     };
-    format!("run in the guest: growpart {disk} 1 && resize2fs {disk}1, {otherwise}")
+    format!("run in the guest{naming}: growpart {disk} 1 && resize2fs {disk}1, {otherwise}")
 }

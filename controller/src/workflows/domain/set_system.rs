@@ -1,12 +1,15 @@
-//! Changes the settings that depend on a domain's operating system: guest system, firmware and TPM.
+//! Changes the settings that depend on a domain's operating system: guest system, firmware, TPM and
+//! the kinds of its devices.
 
 use drover_proto::store::v1::PendingSystem;
-use drover_proto::v1::{Boot, DomainSpec, Firmware, GuestSystem, Platform, SystemSettings};
+use drover_proto::v1::{
+    Boot, DomainSpec, Firmware, GuestSystem, ImageDetails, Platform, SystemSettings,
+};
 use drover_types::{DomainId, NodeId};
 
 use super::restart::{self, Change, Prepared, Restart};
 use super::start::{self, StartOptions};
-use super::uefi;
+use super::{devices, uefi};
 use crate::model::{DomainRecord, World};
 use crate::workflows::base::checks::require_hardware;
 use crate::workflows::base::context::Context;
@@ -34,7 +37,10 @@ pub(super) fn prepare(
 ) -> Result<Prepared, Refusal> {
     let mut domain = before.clone();
     let fields = ["system.guest_system", "system.firmware", "system.tpm"];
-    apply(cx, &mut domain, pending.system.unwrap_or_default(), fields)?;
+    let system = pending.system.unwrap_or_default();
+    let bus = ("system.disk_bus", system.disk_bus());
+    devices::switch(cx, &mut domain, bus, ("system.interface_model", system.interface_model()))?;
+    apply(cx, &mut domain, system, fields)?;
     let options = StartOptions { discard_saved: false, from_cd: pending.boot_from_cd };
     let mut prepared = start::prepare(cx, &domain, options)?;
     if let Some(volume) = uefi::tpm_volume(cx, before).filter(|_| pending.clear_tpm) {
@@ -45,13 +51,21 @@ pub(super) fn prepare(
     Ok(prepared)
 }
 
-/// The settings in a specification.
-pub(crate) fn settings(spec: &DomainSpec) -> SystemSettings {
-    let firmware = spec.boot.as_ref().map_or(0, |boot| boot.firmware);
-    SystemSettings { guest_system: spec.guest_system, firmware, tpm: spec.tpm }
+/// Whether the request chooses a disk bus or network card, and changes nothing else.
+#[must_use]
+pub fn changes_only_devices(domain: &DomainRecord, pending: &PendingSystem) -> bool {
+    let system = pending.system.unwrap_or_default();
+    let rest = SystemSettings { disk_bus: 0, interface_model: 0, ..system };
+    rest != system && !pending.clear_tpm && domain.spec.iter().all(|spec| settings(spec) == rest)
 }
 
-/// Changes the settings of a stopped domain. `fields` has their names in the request.
+/// The settings that leave a specification unchanged.
+pub(crate) fn settings(spec: &DomainSpec) -> SystemSettings {
+    let firmware = spec.boot.as_ref().map_or(0, |boot| boot.firmware);
+    SystemSettings { guest_system: spec.guest_system, firmware, tpm: spec.tpm, ..<_>::default() }
+}
+
+/// Changes the guest system, firmware and TPM of a stopped domain. `fields` has their names in the request.
 pub(super) fn apply(
     cx: &Context<'_>,
     domain: &mut DomainRecord,
@@ -123,8 +137,8 @@ pub(super) fn admit_tpm(
     Err(Refusal::Invalid { field: field.into(), value: "true".into(), expected: expected.into() })
 }
 
-/// The settings for installing the first ISO in the domain's drives that needs another guest system.
-/// Windows 11 installs only with UEFI and a TPM.
+/// The settings for installing the first ISO in the domain's drives that needs another guest system,
+/// or names a bus or network card that the domain lacks.
 #[must_use]
 pub fn suggestion(world: &World, domain: &DomainRecord) -> Option<SystemSettings> {
     let spec = domain.spec.as_ref().filter(|spec| install::boots_any_system(spec))?;
@@ -132,17 +146,36 @@ pub fn suggestion(world: &World, domain: &DomainRecord) -> Option<SystemSettings
     media.find_map(|disk| {
         let image = world.images.get(disk.image_id()?.as_str())?;
         let details = image.value.details.as_ref()?;
-        let guest_system = Some(install::guest_system(details))
-            .filter(|its| ![GuestSystem::Unspecified, spec.guest_system()].contains(its))?;
-        let is_windows = guest_system == GuestSystem::Windows;
-        let firmware = match details.firmware() {
-            Firmware::Unspecified if is_windows => Firmware::Uefi,
-            chosen => chosen,
-        };
-        let has_emulator = world.nodes.get(&domain.node_id()).and_then(|row| row.value.capacity);
-        let can_have_tpm =
-            has_emulator.is_some_and(|it| it.tpm) && world.machine_version().has_pc_timers();
-        let tpm = is_windows && firmware == Firmware::Uefi && can_have_tpm;
-        Some(SystemSettings { guest_system: guest_system.into(), firmware: firmware.into(), tpm })
+        let is_other = ![GuestSystem::Unspecified, spec.guest_system()]
+            .contains(&install::guest_system(details));
+        let mut system = if is_other { for_system(world, domain, details) } else { settings(spec) };
+        if world.machine_version().has_device_choice() {
+            if details.disk_bus() != spec.disk_bus() {
+                system.disk_bus = details.disk_bus;
+            }
+            if details.interface_model() != spec.interface_model() {
+                system.interface_model = details.interface_model;
+            }
+        }
+        Some(system).filter(|system| *system != settings(spec))
     })
+}
+
+/// The guest system, firmware and TPM for an ISO. Windows 11 installs only with UEFI and a TPM.
+fn for_system(world: &World, domain: &DomainRecord, details: &ImageDetails) -> SystemSettings {
+    let guest_system = install::guest_system(details);
+    let is_windows = guest_system == GuestSystem::Windows;
+    let firmware = match details.firmware() {
+        Firmware::Unspecified if is_windows => Firmware::Uefi,
+        chosen => chosen,
+    };
+    let has_emulator = world.nodes.get(&domain.node_id()).and_then(|row| row.value.capacity);
+    let can_have_tpm =
+        has_emulator.is_some_and(|it| it.tpm) && world.machine_version().has_pc_timers();
+    SystemSettings {
+        guest_system: guest_system.into(),
+        firmware: firmware.into(),
+        tpm: is_windows && firmware == Firmware::Uefi && can_have_tpm,
+        ..SystemSettings::default()
+    }
 }

@@ -1,10 +1,11 @@
 //! The settings that come and go with the content of a domain's disks. See `fields`.
 
-use drover_proto::v1::{Boot, Disk, DomainSpec, Firmware, GuestSystem, Platform};
-use drover_types::{ImageId, Reason, VolumeId};
+use drover_proto::v1::{Boot, DomainSpec, Firmware, GuestSystem, Platform};
+use drover_types::{ImageId, MachineVersion, Reason, VolumeId};
 
+use super::devices;
 use super::fields::{Class, Classified};
-use crate::model::{DomainRecord, VolumeRecord, paravirtual};
+use crate::model::{DomainRecord, VolumeRecord, needs_device_choice, paravirtual};
 use crate::store::Txn;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
@@ -18,7 +19,11 @@ pub(crate) fn is_on(domain: &DomainRecord, volume: &str) -> bool {
 
 /// The settings that [`restore`] reads.
 pub(super) fn settings(domain: &DomainRecord) -> DomainRecord {
-    domain.only(&[Class::Content, Class::Seed])
+    let mut saved = domain.only(&[Class::Content, Class::Seed]);
+    if let Some(spec) = &domain.spec {
+        devices::save(spec, saved.spec.get_or_insert_default());
+    }
+    saved
 }
 
 /// Gives a domain the settings that were saved with its restored system.
@@ -32,6 +37,7 @@ pub(crate) fn restore(domain: &mut DomainRecord, saved: &DomainRecord) {
     let had_tpm = domain.spec.as_ref().is_some_and(|spec| spec.tpm);
     domain.copy_classes(saved, &[Class::Content]);
     if let Some(spec) = &mut domain.spec {
+        devices::restore(spec, &saved.spec.clone().unwrap_or_default());
         // Snapshots of 0.4.0 do not record the TPM, and an unused one does no harm under UEFI.
         let is_uefi = spec.boot.as_ref().is_some_and(|boot| boot.firmware() == Firmware::Uefi);
         spec.tpm |= had_tpm && is_uefi;
@@ -68,8 +74,12 @@ pub(crate) fn check_firmware(
     };
     let (node, mut restored) = (domain.node_id(), domain.clone());
     restore(&mut restored, saved);
-    let obstacle =
-        cx.node(&domain.node).and_then(|row| paravirtual::obstacle_on(&row.value, &restored));
+    let obstacle = cx.node(&domain.node).and_then(|row| {
+        let is_old = restored.spec.iter().any(needs_device_choice)
+            && !MachineVersion::from(row.value.machine_version).has_device_choice();
+        paravirtual::obstacle_on(&row.value, &restored)
+            .or_else(|| is_old.then_some("does not support machine version 7"))
+    });
     let why = obstacle.map(String::from).or_else(|| {
         let changed = Some(firmware(saved)).filter(|new| *new != firmware(domain))?;
         cx.world.without_machine(changed, Platform::Unspecified).remove(&node)
@@ -92,10 +102,9 @@ pub(crate) fn set_origin(
     (image, digest): (&str, &str),
 ) -> Txn {
     let name = if image.is_empty() { String::new() } else { ImageId::name_of(image) };
-    let saved = Disk { image: name, ..Disk::default() };
     let disks = domain.spec.iter_mut().flat_map(|spec| &mut spec.disks);
     for disk in disks.filter(|disk| VolumeId::in_name(&disk.volume) == Some(volume)) {
-        disk.copy_classes(&saved, &[Class::Content]);
+        disk.image.clone_from(&name);
     }
     txn.amend(|written: &mut VolumeRecord| {
         if written.id == volume {

@@ -1,15 +1,18 @@
-//! Updates a domain's labels, location, placement rules, policies, CPU cap, firewall and boot
+//! Updates a domain's labels, location, placement rules, policies, CPU cap, firewall, devices and boot
 //! settings. Only a change of guest system, firmware or TPM needs a stopped domain.
 
 use std::collections::BTreeMap;
 
 use drover_proto::v1::{
-    DomainSpec, EventSeverity, NodeRejection, Placement, SourceCheck, SystemSettings,
+    DomainSpec, EventSeverity, NetworkInterface, NodeRejection, Placement, SourceCheck,
+    SystemSettings,
 };
 use drover_types::{DomainId, LABELS_MAX, Reason, Rejection};
 
-use super::{cd_drives, set_system, transfer};
-use crate::model::{DomainRecord, TENANT_LABEL, boots_cd_first, is_importing, tenant_of};
+use super::{cd_drives, devices, set_system, transfer};
+use crate::model::{
+    DomainRecord, TENANT_LABEL, boots_cd_first, has_memory, is_at_rest, is_importing, tenant_of,
+};
 use crate::scheduler::Rules;
 use crate::store::Txn;
 use crate::version::ClusterVersion;
@@ -65,6 +68,10 @@ pub struct Fields {
     pub tpm: bool,
     /// `disabled_hyper_v_hints`.
     pub hyper_v_hints: bool,
+    /// `bus` of the listed `disks`.
+    pub disk_buses: bool,
+    /// `model` of the listed `interfaces`.
+    pub interface_models: bool,
     /// Clears the domain's `import_source`.
     pub import_source: bool,
 }
@@ -169,12 +176,16 @@ pub fn update_domain(
             },
             firmware: if fields.firmware { boot.firmware } else { stored.firmware },
             tpm: if fields.tpm { given.tpm } else { stored.tpm },
+            ..stored
         };
         let names = ["domain.spec.guest_system", "domain.spec.boot.firmware", "domain.spec.tpm"];
         set_system::apply(cx, &mut domain, system, names)?;
     }
     if fields.firmware {
         set_system::forget_detected_firmware(&mut domain);
+    }
+    if fields.disk_buses || fields.interface_models {
+        change_devices(cx, &mut domain, given, fields)?;
     }
     if fields.import_source && is_importing(&domain) {
         domain.import_source.clear();
@@ -209,6 +220,46 @@ pub fn update_domain(
         txn = txn.put(&cx.event(EventSeverity::Info, id.name(), Reason::TenantChanged, message));
     }
     Ok(txn.unchanged(row).put(&domain))
+}
+
+/// Changes the kinds of the listed devices, at once if the domain has no machine that must keep them.
+fn change_devices(
+    cx: &Context<'_>,
+    domain: &mut DomainRecord,
+    given: &DomainSpec,
+    fields: Fields,
+) -> Result<(), Refusal> {
+    let own = domain.spec.clone().unwrap_or_default();
+    for (index, disk) in given.disks.iter().enumerate().filter(|_| fields.disk_buses) {
+        let field = |name: &str| format!("domain.spec.disks[{index}].{name}");
+        let Some(stored) = own.disks.iter().find(|stored| stored.volume == disk.volume) else {
+            let accepted = "the volume of one of the domain's disks";
+            return Err(Rejection::new(&disk.volume, accepted).at(field("volume")).into());
+        };
+        if !stored.has_bus() && !disk.bus().is_virtio() {
+            let accepted = "the default for a CD or the UEFI variables";
+            return Err(Rejection::new(disk.bus().as_str_name(), accepted).at(field("bus")).into());
+        }
+        devices::request_bus(
+            cx,
+            domain,
+            |it| it.volume == disk.volume,
+            (&field("bus"), disk.bus()),
+        )?;
+    }
+    for (index, nic) in given.interfaces.iter().enumerate().filter(|_| fields.interface_models) {
+        let field = |name: &str| format!("domain.spec.interfaces[{index}].{name}");
+        let is_same = |stored: &NetworkInterface| stored.mac.eq_ignore_ascii_case(&nic.mac);
+        if !own.interfaces.iter().any(is_same) {
+            let accepted = "that of one of the domain's interfaces";
+            return Err(Rejection::new(&nic.mac, accepted).at(field("mac")).into());
+        }
+        devices::request_model(cx, domain, is_same, (&field("model"), nic.model()))?;
+    }
+    if is_at_rest(domain) && !has_memory(domain) && domain.operation.is_empty() {
+        devices::take_next(domain);
+    }
+    Ok(())
 }
 
 /// Whether a change turns a domain's anti-spoofing off.

@@ -3,7 +3,7 @@
 //! The domain's node fills a temporary volume with a copy. One transaction then gives the copy's data
 //! to the original row and attaches it, so a failure leaves the volume where it was.
 
-use drover_proto::v1::{OperationError, OperationKind, VolumeState};
+use drover_proto::v1::{DiskBus, OperationError, OperationKind, VolumeState};
 
 use super::attach::{self, AttachOptions};
 use super::changes::DomainUpdate;
@@ -24,9 +24,11 @@ pub(super) fn begin(
     cx: &Context<'_>,
     row: &Versioned<VolumeRecord>,
     owner: &Versioned<DomainRecord>,
+    bus: DiskBus,
 ) -> Result<Txn, Refusal> {
     let domain = &owner.value;
     let mut operation = new_operation(cx, OperationKind::AttachVolume, domain.name(), FILL_WAIT_MS);
+    operation.set_disk_bus(bus);
     let txn = reserve(cx, stage(cx, row, domain, &mut operation), &row.value, domain)?;
     Ok(hold(cx, txn, owner, domain.clone(), operation).txn)
 }
@@ -108,7 +110,13 @@ pub(super) fn advance(update: &mut DomainUpdate<'_>) -> Option<Result<String, Op
         }
     };
     let mut volume = VolumeRecord { uid: copy.value.uid.clone(), ..row.value.clone() };
-    attach::add_disk(&cx, &mut update.domain, &mut volume, &AttachOptions::default());
+    let bus = update.operation.as_ref().map(OperationRecord::disk_bus).unwrap_or_default();
+    attach::add_disk(
+        &cx,
+        &mut update.domain,
+        &mut volume,
+        &AttachOptions { bus, ..<_>::default() },
+    );
     update.write(|txn| {
         let txn = txn.unchanged(copy).delete::<VolumeRecord>(&copy.value.id);
         content::discard_data(&cx, txn.unchanged(row).put(&volume), &row.value.node, &row.value)

@@ -462,6 +462,8 @@ fn assigned(disk: Option<&Disk>, volume: &VolumeRecord) -> AssignedDisk {
         xen_device: disk.map(|disk| disk.xen_device.clone()).unwrap_or_default(),
         copied: false,
         cd_drive: disk.map_or(0, |disk| disk.cd_drive),
+        bus: disk.map_or(0, |disk| disk.bus),
+        guest_serial: disk.map(|disk| disk.serial.clone()).unwrap_or_default(),
     }
 }
 
@@ -651,6 +653,7 @@ fn assign(domain: &DomainRecord, epoch: u64, role: Role, outgoing: Option<Outgoi
         recovery: Some(metadata::of(domain)),
         memory: None,
         seed_slot: domain.seed_slot,
+        seed_bus: domain.seed_bus,
         instance_id: domain.instance_id.clone(),
         password_hashes: domain.password_hashes.clone(),
         cpu: domain.cpu.clone(),

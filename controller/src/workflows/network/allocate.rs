@@ -121,6 +121,8 @@ impl<'a> Addressing<'a> {
             vlan: nic.vlan,
             network: nic.network.clone(),
             slot: nic.slot,
+            pci_bus: nic.pci_bus,
+            model: nic.model,
             ..NetworkInterface::default()
         };
         let has_network = !completed.network.is_empty();

@@ -13,8 +13,11 @@ use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 
 /// The `os_family` of each guest system that needs special treatment.
-pub const OS_FAMILIES: [(&str, GuestSystem); 2] =
-    [("windows", GuestSystem::Windows), ("freebsd", GuestSystem::Freebsd)];
+pub const OS_FAMILIES: [(&str, GuestSystem); 3] = [
+    ("windows", GuestSystem::Windows),
+    ("freebsd", GuestSystem::Freebsd),
+    ("other", GuestSystem::Other),
+];
 
 const UNKNOWN_DIGEST: &str = "unknown";
 
@@ -127,6 +130,14 @@ pub fn apply_to_new(cx: &Context<'_>, spec: &mut DomainSpec) -> Result<(), Refus
                 value: size_bytes.to_string(),
                 expected: format!("at least {least}, the minimum disk of images/{}", image.id),
             });
+        }
+    }
+    if spec.platform() != Platform::Xen {
+        for disk in spec.disks.iter_mut().filter(|disk| disk.has_bus() && disk.bus == 0) {
+            disk.bus = details.disk_bus;
+        }
+        for nic in spec.interfaces.iter_mut().filter(|nic| nic.model == 0) {
+            nic.model = details.interface_model;
         }
     }
     if !boots_any_system(spec) {

@@ -148,7 +148,7 @@ fn media_get_drives_only_with_machine_version_4_and_then_keep_them() {
     ask(&mut sim, |cx, _| detach_volume(cx, &first, "")).unwrap();
     assert_eq!(drives(&sim), [0, 2, 0]);
     let mut insert = |cd_drive| {
-        let how = AttachOptions { cdrom: true, read_only: true, cd_drive, limits: None };
+        let how = AttachOptions { cdrom: true, read_only: true, cd_drive, ..<_>::default() };
         ask(&mut sim, |cx, id| attach_volume(cx, &first, id, &how, ""))
     };
     assert_refused(insert(2), "detach volumes/vm-2 first");

@@ -105,6 +105,12 @@ fn only_linux_guests_that_opt_in_are_placed() {
     let bios =
         |spec: &mut DomainSpec| spec.boot.get_or_insert_default().set_firmware(Firmware::Bios);
     assert_refused(create(sim, "a", bios), "BIOS or UEFI");
+    let mut sata = new_domain("sata", None).spec;
+    sata.paravirtual = true;
+    sata.disks = vec![Default::default()];
+    sata.disks[0].set_next_bus(drover_proto::v1::DiskBus::Sata);
+    let obstacle = crate::model::paravirtual::obstacle(&sata, Firmware::Unspecified);
+    assert!(obstacle.unwrap().contains("only virtio devices"));
     set_kernel(sim, Some("")).unwrap();
     assert_refused(create(sim, "a", |_| {}), "paravirtual-kernel=IMAGE");
     let world = sim.world();

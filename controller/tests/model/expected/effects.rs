@@ -1,6 +1,7 @@
 //! The effect of each successful call on the model.
 
 use drover_proto::Method as M;
+use drover_proto::v1::{DiskBus, InterfaceModel};
 use serde_json::Value;
 
 use super::{Customer, Disk, Image, Model, Product, System, Vps};
@@ -83,6 +84,11 @@ impl Model {
             M::SetSystem => {
                 vps.system.firmware = text(&r["system"]["firmware"]);
                 vps.system.is_windows = r["system"]["guestSystem"] == "GUEST_SYSTEM_WINDOWS";
+                let (bus, model) = &mut vps.system.kinds;
+                *bus =
+                    DiskBus::from_str_name(&text(&r["system"]["diskBus"])).unwrap_or(*bus).stored();
+                let given = InterfaceModel::from_str_name(&text(&r["system"]["interfaceModel"]));
+                *model = given.unwrap_or(*model).stored();
             }
             M::EjectBackup => vps.extra_disk = None,
             _ => {}

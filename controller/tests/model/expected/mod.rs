@@ -42,6 +42,8 @@ pub(super) struct System {
     /// As in the API, or empty for direct boot.
     pub(super) firmware: String,
     pub(super) is_windows: bool,
+    /// Of the first disk, and of all interfaces. Virtio is unspecified.
+    pub(super) kinds: (drover_proto::v1::DiskBus, drover_proto::v1::InterfaceModel),
     pub(super) image: String,
     /// The cloud-init instance id; `None` until a node shows a new one.
     pub(super) instance: Option<String>,

@@ -217,6 +217,11 @@ fn check_system(name: &str, vps: &mut Vps, guest: &Guest) {
         "{name} boots {image} with {firmware:?} and {:?} as instance {id}, expected {expected:?}",
         spec.guest_system()
     );
+    let (bus, model) = expected.kinds;
+    let models: Vec<_> = spec.interfaces.iter().map(|nic| nic.model()).collect();
+    let has = assignment.disks[0].bus();
+    let is_same = has == bus && models.iter().all(|own| *own == model);
+    ensure!(Content, is_same, "{name} has {has:?} and {models:?}, expected {bus:?} and {model:?}");
 }
 
 async fn check_detached(cluster: &Cluster, model: &mut Model) {

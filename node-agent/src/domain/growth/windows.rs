@@ -30,9 +30,8 @@ try {
 
 /// The disk's number, if a Windows guest has a volume on it.
 pub(super) fn disk_number(all: &[Filesystem], disk: &GuestDisk) -> Option<u32> {
-    let GuestDisk::Serial(serial) = disk else { return None };
     let mut disks = all.iter().flat_map(|filesystem| &filesystem.disk);
-    let device = &disks.find(|disk| disk.serial == *serial)?.dev;
+    let device = &disks.find(|described| disk.is(described))?.dev;
     device.strip_prefix(r"\\.\PhysicalDrive")?.parse().ok()
 }
 

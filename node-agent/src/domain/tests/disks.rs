@@ -112,6 +112,21 @@ fn with_data(host: &Host, behaviour: &str, data: bool) -> Assignment {
     assignment
 }
 
+#[test]
+fn a_hot_plugged_disk_has_its_bus_and_serial_number() {
+    let host = Host::new();
+    let agent = host.agent();
+    agent.wish_with(&host, vec![with_data(&host, "", false)], vec![volume(true)]);
+    agent.until_state(ObservedState::Running);
+    let mut assignment = with_data(&host, "", true);
+    assignment.disks[1].set_bus(drover_proto::v1::DiskBus::Sata);
+    assignment.disks[1].guest_serial = "WD-1".into();
+    let data = WantedVolume { uid: DATA.into(), ..volume(true) };
+    agent.wish_with(&host, vec![assignment], vec![volume(true), data]);
+    let told = host.until_told(|told| !told.is_empty(), &["AttachDisk"]);
+    assert_eq!(told, ["AttachDisk data 17 on bus 3 as WD-1"]);
+}
+
 /// After a crash during hot-plug, the next agent reconciles against the VMM's actual disks, and
 /// detaches any that were unassigned meanwhile.
 #[test]

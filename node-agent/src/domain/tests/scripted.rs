@@ -356,8 +356,11 @@ impl VmmService for Vmm {
     }
 
     async fn attach_disk(&self, request: Request<AttachDiskRequest>) -> Answer<VmmStatus> {
-        let AttachDiskRequest { serial, slot, .. } = request.into_inner();
-        eprintln!("AttachDisk {serial} {slot}");
+        let AttachDiskRequest { serial, slot, bus, guest_serial, .. } = request.into_inner();
+        match bus {
+            0 => eprintln!("AttachDisk {serial} {slot}"),
+            _ => eprintln!("AttachDisk {serial} {slot} on bus {bus} as {guest_serial}"),
+        }
         let disk = DiskStatus { serial, slot, detaching: false };
         Ok(self.change(|status| {
             status.disks.retain(|there| there.serial != disk.serial);

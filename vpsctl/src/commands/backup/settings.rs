@@ -55,6 +55,8 @@ impl SystemChanges {
             guest_system: spec.guest_system,
             firmware: spec.boot.as_ref().map_or(0, |boot| boot.firmware),
             image: spec.disks.first().map(|disk| disk.image.clone()).unwrap_or_default(),
+            disk_buses: kinds(spec.disks.iter().filter(|disk| disk.has_bus()).map(|disk| disk.bus)),
+            interface_models: kinds(spec.interfaces.iter().map(|nic| nic.model)),
         };
         let [seed, old] = [now, stored].map(|spec| spec.cloud_init.clone().unwrap_or_default());
         let cleaned = UserData::read(old.user_data.as_bytes()).ok();
@@ -69,9 +71,15 @@ impl SystemChanges {
     }
 }
 
+/// Nothing if all are virtio, so that a device that was added since is no change.
+fn kinds(all: impl Iterator<Item = i32>) -> Vec<i32> {
+    let all: Vec<_> = all.collect();
+    if all.iter().all(|kind| *kind == 0) { Vec::new() } else { all }
+}
+
 #[cfg(test)]
 mod tests {
-    use drover_proto::v1::GuestSystem;
+    use drover_proto::v1::{Disk, DiskBus, GuestSystem};
 
     use super::*;
 
@@ -82,6 +90,18 @@ mod tests {
             ..CloudInit::default()
         };
         DomainSpec { cloud_init: Some(seed), ..DomainSpec::default() }
+    }
+
+    #[test]
+    fn the_disks_buses_return_with_the_backup() {
+        let with = |buses: &[DiskBus]| DomainSpec {
+            disks: buses.iter().map(|bus| Disk { bus: (*bus).into(), ..Disk::default() }).collect(),
+            ..DomainSpec::default()
+        };
+        let virtio = DiskBus::Unspecified;
+        assert_eq!(SystemChanges::between(&with(&[virtio; 2]), &with(&[virtio])).system, None);
+        let changes = SystemChanges::between(&with(&[virtio; 2]), &with(&[DiskBus::Sata, virtio]));
+        assert_eq!(Vec::from_iter(changes.system.unwrap().disk_buses()), [DiskBus::Sata, virtio]);
     }
 
     #[test]

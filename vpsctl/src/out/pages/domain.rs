@@ -106,6 +106,7 @@ pub(crate) fn domain(domain: &Domain, plan: Option<&Plan>, now: SystemTime) -> S
     let tpm = if by_uefi { "2.0" } else { "2.0, but only when it boots with UEFI" };
     page.line("tpm", if spec.tpm { tpm } else { "" });
     page.line("paravirtual", if spec.paravirtual { "allowed" } else { "" });
+    page.line("smbios uuid", &spec.smbios_uuid);
     page.line("cpu name", &domain.cpu_name);
     page.line("platform", &enum_name(spec.platform().as_str_name(), "PLATFORM_"));
     if spec.cpu_cap_percent != 0 {
@@ -232,6 +233,10 @@ fn disk_text(disk: &Disk) -> String {
     if !disk.xen_device.is_empty() {
         parts.push(format!("as {}", disk.xen_device));
     }
+    parts.extend(kind_text(disk.bus().as_str_name(), disk.next_bus().as_str_name(), "DISK_BUS_"));
+    if !disk.serial.is_empty() {
+        parts.push(format!("serial {}", disk.serial));
+    }
     if disk.read_only {
         parts.push("read-only".to_owned());
     }
@@ -243,6 +248,16 @@ fn disk_text(disk: &Disk) -> String {
         parts.push(format!("{}/s", format_size(limits.bytes_per_second)));
     }
     parts.join(", ")
+}
+
+/// `sata`, or `sata (virtio from the next start)`; `None` for a device that is and stays virtio.
+fn kind_text(now: &str, next: &str, prefix: &str) -> Option<String> {
+    match (enum_name(now, prefix).as_str(), enum_name(next, prefix).as_str()) {
+        ("-", "-") => None,
+        (now, "-") => Some(now.to_owned()),
+        ("-", next) => Some(format!("virtio ({next} from the next start)")),
+        (now, next) => Some(format!("{now} ({next} from the next start)")),
+    }
 }
 
 /// `52:54:00:00:00:01 in lan on br0: 10.0.0.5/24, gateway 10.0.0.1`.
@@ -271,6 +286,11 @@ fn interface_text(interface: &NetworkInterface) -> String {
     }
     if !interface.name_servers.is_empty() {
         parts.push(format!("name servers {}", interface.name_servers.join(" ")));
+    }
+    let (model, next) = (interface.model().as_str_name(), interface.next_model().as_str_name());
+    parts.extend(kind_text(model, next, "INTERFACE_MODEL_"));
+    if interface.pci_bus != 0 {
+        parts.push(format!("PCI bus {}, slot {}", interface.pci_bus, interface.slot));
     }
     let vlan =
         if interface.vlan == 0 { String::new() } else { format!(", VLAN {}", interface.vlan) };
@@ -382,6 +402,7 @@ mod tests {
         };
         let lan = NetworkInterface {
             model: 0,
+            next_model: 0,
             pci_bus: 0,
             slot: 0,
             slot_gap: 0,

@@ -216,6 +216,9 @@ pub(crate) fn image(image: &Image, now: SystemTime) -> String {
     if details.firmware() != Firmware::Unspecified {
         page.line("firmware", &enum_name(details.firmware().as_str_name(), "FIRMWARE_"));
     }
+    page.line("disk bus", &enum_name(details.disk_bus().as_str_name(), "DISK_BUS_"));
+    let model = details.interface_model();
+    page.line("network card", &enum_name(model.as_str_name(), "INTERFACE_MODEL_"));
     page.line("size", &format_size(image.size_bytes));
     if image.allocated_bytes != 0 && !image.creating {
         page.line("data", &format_size(image.allocated_bytes));

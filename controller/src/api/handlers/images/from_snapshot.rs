@@ -144,6 +144,8 @@ fn system_details(domain: &DomainRecord, image: Option<&ImageRecord>) -> ImageDe
         details.os_family = (*family).to_owned();
     }
     details.firmware = spec.boot.as_ref().map_or(0, |boot| boot.firmware);
+    details.set_disk_bus(spec.disk_bus());
+    details.set_interface_model(spec.interface_model());
     details
 }
 
@@ -158,5 +160,7 @@ fn or_inherited(given: ImageDetails, inherited: ImageDetails) -> ImageDetails {
         default_user: or(given.default_user, inherited.default_user),
         disk_bytes_min: or(given.disk_bytes_min, inherited.disk_bytes_min),
         firmware: or(given.firmware, inherited.firmware),
+        disk_bus: or(given.disk_bus, inherited.disk_bus),
+        interface_model: or(given.interface_model, inherited.interface_model),
     }
 }

@@ -36,7 +36,7 @@ use crate::workflows::{Refusal, etag};
 const FIRST_WAIT: Duration = Duration::from_secs(10);
 
 /// The paths that UpdateImage accepts.
-const PATHS: [&str; 10] = [
+const PATHS: [&str; 12] = [
     "visibility",
     "owner",
     "hidden",
@@ -47,6 +47,8 @@ const PATHS: [&str; 10] = [
     "details.default_user",
     "details.disk_bytes_min",
     "details.firmware",
+    "details.disk_bus",
+    "details.interface_model",
 ];
 
 #[tonic::async_trait]
@@ -207,6 +209,8 @@ fn describe(stored: &mut ImageRecord, given: &Image, paths: &[String]) {
             "details.default_user" => details.default_user.clone_from(&new.default_user),
             "details.disk_bytes_min" => details.disk_bytes_min = new.disk_bytes_min,
             "details.firmware" => details.firmware = new.firmware,
+            "details.disk_bus" => details.disk_bus = new.disk_bus,
+            "details.interface_model" => details.interface_model = new.interface_model,
             _ => {}
         }
     }

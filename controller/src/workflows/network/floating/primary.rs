@@ -129,16 +129,19 @@ fn assign(
     let (mut domain, mut addressing) = (row.value.clone(), Addressing::new(cx));
     domain.removed_interfaces.clear();
     let index = interfaces(&domain).position(is_public);
-    let nics = &mut domain.spec.get_or_insert_default().interfaces;
+    let spec = domain.spec.get_or_insert_default();
+    let model = spec.interface_model().into();
+    let next_model = spec.interfaces.first().map_or(0, |first| first.next_model);
+    let nics = &mut spec.interfaces;
     if index.map_or(nics.len() >= INTERFACES_MAX, |at| nics[at].addresses.len() >= ADDRESSES_MAX) {
         return Err(unfit(id, "a domain that can take another interface or address".into()));
     }
     if index.is_none() {
         // The other interfaces keep their slots if an earlier public interface has left a gap.
-        if let Some(next) = nics.iter_mut().find(|nic| nic.slot == 0) {
+        if let Some(next) = nics.iter_mut().find(|nic| nic.has_default_slot()) {
             next.slot_gap = next.slot_gap.saturating_sub(1);
         }
-        nics.insert(0, NetworkInterface::default());
+        nics.insert(0, NetworkInterface { model, next_model, ..NetworkInterface::default() });
         domain.floating_addresses.iter_mut().for_each(|held| held.interface += 1);
     }
     add(cx, &mut addressing, FIELD, &mut nics[index.unwrap_or(0)], record)?;
@@ -159,7 +162,8 @@ pub(crate) fn add(
     }
     let floating = content(record);
     if nic.addresses.is_empty() {
-        *nic = empty_interface(addressing, field, &floating.network)?;
+        let empty = empty_interface(addressing, field, &floating.network)?;
+        *nic = NetworkInterface { model: nic.model, next_model: nic.next_model, ..empty };
     }
     let added = addressing.primary(field, nic, &floating)?;
     add_to_interface(cx.world, nic, &added);
@@ -250,9 +254,9 @@ fn unassign(
 fn leave_network(cx: &Context<'_>, nic: &mut NetworkInterface) -> Result<Txn, Refusal> {
     let (others, mut addressing) = (nic.from_other_networks.clone(), Addressing::new(cx));
     if let Some(first) = others.first().filter(|_| others.len() == nic.addresses.len()) {
-        let NetworkInterface { mac, slot, slot_gap, .. } = nic.clone();
+        let NetworkInterface { mac, model, next_model, pci_bus, slot, slot_gap, .. } = nic.clone();
         let empty = empty_interface(&mut addressing, FIELD, &first.network)?;
-        *nic = NetworkInterface { mac, slot, slot_gap, ..empty };
+        *nic = NetworkInterface { mac, model, next_model, pci_bus, slot, slot_gap, ..empty };
         others.iter().for_each(|other| add_to_interface(cx.world, nic, other));
     }
     Ok(addressing.finish())

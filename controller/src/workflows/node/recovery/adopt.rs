@@ -136,6 +136,7 @@ fn take_assignment(domain: &mut DomainRecord, assignment: &Assignment, is_old_ag
     domain.instance_id.clone_from(&assignment.instance_id);
     domain.password_hashes.clone_from(&assignment.password_hashes);
     domain.seed_slot = assignment.seed_slot;
+    domain.seed_bus = assignment.seed_bus;
     domain.cpu.clone_from(&assignment.cpu);
     domain.cpu_name.clone_from(&assignment.cpu_name);
     domain.machine_version = assignment.machine_version;

@@ -1,6 +1,7 @@
 //! Reused names, the settings that return with a disk, and transfers. The clock stands still unless
 //! a backup is made, so no test can depend on it.
 
+mod devices;
 mod names;
 mod settings;
 mod transfers;

@@ -110,7 +110,7 @@ fn a_clients_own_backup_brings_its_settings() {
     let how = Reinstall {
         image: Some(ImageId::trusted("win")),
         keep_image: true,
-        system: Some(RestoredSystem { guest_system: 0, firmware, image }),
+        system: Some(RestoredSystem { firmware, image, ..RestoredSystem::default() }),
         ..Reinstall::default()
     };
     shop.run(|cx| reinstall_domain(cx, &vm(), &how)).unwrap();

@@ -4,6 +4,7 @@
 //! Its actions are also the single steps that a run mixes in, with other arguments.
 
 mod accounts;
+mod devices;
 mod disks;
 mod nat;
 mod operations;
@@ -25,6 +26,7 @@ pub(in crate::model) fn all() -> Vec<Story> {
         ordering::STORIES,
         nat::STORIES,
         replicas::STORIES,
+        devices::STORIES,
     ]
     .concat()
 }
