@@ -112,10 +112,11 @@ async function aWindowsIsoIsOfferedItsSettings() {
   await user.sees("This ISO installs Windows");
   await shoot("windows-iso");
   await user.press("Set up for Windows");
-  await user.confirm("Change and start");
+  await user.confirm("Change and start", { Disks: "Compatible (SATA)" });
   await user.isNotified("office has started with the new settings.", GUEST_MS);
   const { spec } = vpsctl("domain", "show", "office");
   assert.deepEqual([spec.guest_system, spec.boot.firmware, spec.tpm], ["windows", "uefi", true]);
+  assert.deepEqual([spec.disks[0].bus, spec.interfaces[0].model], ["sata", null]);
   vpsctl("domain", "delete", "office", "--force");
   vpsctl("image", "delete", "setup", "--yes");
 }

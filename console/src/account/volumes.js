@@ -23,7 +23,9 @@ export function Volumes() {
   /** @param {Api.Resource} resource */
   const ServerCell = ({ volume }) =>
     volume?.domain &&
-    html`${ServerLink(server(volume.domain))}<small>${Copy(`/dev/disk/by-id/virtio-${volume.serial}`)}</small>`;
+    html`${ServerLink(server(volume.domain))}<small
+        >${volume.bus ? `Serial number ${volume.serial}` : Copy(`/dev/disk/by-id/virtio-${volume.serial}`)}</small
+      >`;
   return html`${PageHeader({
     title: "Volumes",
     subtitle:

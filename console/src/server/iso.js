@@ -16,8 +16,9 @@ import {
   Table,
 } from "../ui/kit.js";
 import { track } from "./activity.js";
+import { changedKinds, DeviceFields } from "./devices.js";
 import { can, isAtRest, serverName, titleOf, useImages } from "./model.js";
-import { SuggestedSystem, SystemSettings } from "./system.js";
+import { presentSystem, SuggestedSystem, SystemSettings } from "./system.js";
 
 /** @param {import("./model.js").TabProps} props */
 export function Iso({ domain }) {
@@ -86,14 +87,17 @@ function BootButton(domain) {
       title: `Boot ${serverName(domain)} from the ISO`,
       confirm: "Boot from ISO",
       body: html`<p>
-        The server ${isAtRest(domain) ? "starts" : "is shut down and starts again"} from the CD drive. Follow it under
-        Console → Screen. After its next reboot, it starts from its disk again.
-      </p>`,
-      run: async () =>
-        track(
-          await api("RestartDomain", { name, bootFromCd: true }),
-          `${serverName(domain)} has started from the ISO.`,
-        ),
+          The server ${isAtRest(domain) ? "starts" : "is shut down and starts again"} from the CD drive. Follow it under
+          Console → Screen. After its next reboot, it starts from its disk again.
+        </p>
+        ${may("SetSystem") && DeviceFields(domain)}`,
+      async run(form) {
+        const kinds = may("SetSystem") ? changedKinds(domain, form) : {};
+        const operation = await (kinds.diskBus || kinds.interfaceModel
+          ? api("SetSystem", { name, system: { ...presentSystem(domain), ...kinds }, bootFromCd: true })
+          : api("RestartDomain", { name, bootFromCd: true }));
+        track(operation, `${serverName(domain)} has started from the ISO.`);
+      },
     });
   return may("RestartDomain") && Button({ label: "Boot from ISO", tone: "primary", run: ask });
 }

@@ -1,5 +1,5 @@
 // @ts-check
-// The settings that depend on a server's operating system: guest system, firmware and TPM.
+// The settings that depend on a server's operating system: guest system, firmware, TPM and devices.
 
 import {
   api,
@@ -15,12 +15,14 @@ import {
   SupportLink,
 } from "../ui/kit.js";
 import { track } from "./activity.js";
+import { changedKinds, deviceDetails, DeviceFields } from "./devices.js";
 import { can, isAtRest, serverName } from "./model.js";
 
 const SYSTEMS = [
-  { value: "", label: "Linux or other" },
+  { value: "", label: "Linux" },
   { value: "GUEST_SYSTEM_WINDOWS", label: "Windows" },
   { value: "GUEST_SYSTEM_FREEBSD", label: "FreeBSD" },
+  { value: "GUEST_SYSTEM_OTHER", label: "Another system" },
 ];
 const FIRMWARE = [
   { value: "", label: "Automatic" },
@@ -38,23 +40,42 @@ const labelOf = (options, value) => (options.find((option) => option.value === v
 const mayChange = (domain) => can(domain, "SetSystem") && (!isCustomer() || Boolean(domain.allowsSystemChange));
 
 /**
+ * The settings that leave the server as it is.
+ * @param {Api.Domain} domain
+ * @returns {Api.SystemSettings}
+ */
+export const presentSystem = ({ spec }) => ({
+  guestSystem: spec?.guestSystem,
+  firmware: spec?.boot?.firmware,
+  tpm: spec?.tpm,
+});
+
+/**
  * @param {Api.Domain} domain
  * @param {Api.SystemSettings} system The values that the form begins with.
  * @param {boolean} bootFromCd
  */
 function change(domain, system, bootFromCd) {
   const { name } = domain;
+  // Every plan allows the choice of devices.
+  const systemFields = mayChange(domain) && [
+    Select({ label: "Operating system", name: "guestSystem", value: system.guestSystem ?? "", options: SYSTEMS }),
+    Select({ label: "Firmware", name: "firmware", value: system.firmware ?? "", options: FIRMWARE }),
+    Checkbox({ label: "TPM 2.0", name: "tpm", checked: system.tpm, hint: "Needs UEFI. Windows 11 requires both." }),
+  ];
   openForm({
     title: `Change the system settings of ${serverName(domain)}`,
     confirm: isAtRest(domain) ? "Change and start" : "Change and restart",
-    body: html`<p>The disks are not changed. A system that was installed with other settings may no longer start.</p>
-      ${Select({ label: "Operating system", name: "guestSystem", value: system.guestSystem ?? "", options: SYSTEMS })}
-      ${Select({ label: "Firmware", name: "firmware", value: system.firmware ?? "", options: FIRMWARE })}
-      ${Checkbox({ label: "TPM 2.0", name: "tpm", checked: system.tpm, hint: "Needs UEFI. Windows 11 requires both." })}
+    body: html`<p>Your data is not changed. A system that was installed with other settings may no longer start.</p>
+      ${systemFields} ${DeviceFields(domain, system)}
       ${domain.media && Checkbox({ label: "Boot from the ISO", name: "bootFromCd", checked: bootFromCd })}`,
     async run(form) {
       const [guestSystem, firmware] = [form.text("guestSystem") || undefined, form.text("firmware") || undefined];
-      const system = /** @type {Api.SystemSettings} */ ({ guestSystem, firmware, tpm: form.checked("tpm") });
+      const chosen = /** @type {Api.SystemSettings} */ ({ guestSystem, firmware, tpm: form.checked("tpm") });
+      const kinds = changedKinds(domain, form);
+      if (!systemFields && !kinds.diskBus && !kinds.interfaceModel)
+        throw new Error("Choose other disks or another network card.");
+      const system = { ...(systemFields ? chosen : presentSystem(domain)), ...kinds };
       const request = { name, system, bootFromCd: form.checked("bootFromCd") };
       track(await api("SetSystem", request), `${serverName(domain)} has started with the new settings.`);
     },
@@ -70,6 +91,14 @@ export function SuggestedSystem(domain) {
   if (!system) return null;
   const name = labelOf(SYSTEMS, system.guestSystem);
   const run = () => change(domain, system, true);
+  if (system.guestSystem === domain.spec?.guestSystem) {
+    return Banner({
+      tone: "warn",
+      title: "This ISO needs other hardware",
+      children: "Its installer may not find the server's disks or network card.",
+      actions: can(domain, "SetSystem") && Button({ label: "Change the hardware", tone: "primary", run }),
+    });
+  }
   return Banner({
     tone: "warn",
     title: `This ISO installs ${name}`,
@@ -81,14 +110,15 @@ export function SuggestedSystem(domain) {
 /** @param {Api.Domain} domain */
 export function SystemSettings(domain) {
   const { guestSystem, boot, tpm } = domain.spec ?? {};
-  const run = () => change(domain, { guestSystem, firmware: boot?.firmware, tpm }, false);
+  const run = () => change(domain, presentSystem(domain), false);
   return Card({
     title: "System settings",
-    actions: mayChange(domain) && Button({ label: "Change", name: "Change system settings", run }),
+    actions: can(domain, "SetSystem") && Button({ label: "Change", name: "Change system settings", run }),
     children: Details({
       "Operating system": labelOf(SYSTEMS, guestSystem),
       Firmware: labelOf(FIRMWARE, boot?.firmware),
       TPM: tpm ? "2.0" : "None",
+      ...deviceDetails(domain),
     }),
   });
 }

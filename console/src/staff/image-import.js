@@ -2,6 +2,7 @@
 // The dialogs that import an image: from the catalogue, from a URL and from a file.
 
 import { useState } from "preact/hooks";
+import { DISK_BUSES, INTERFACE_MODELS } from "../server/devices.js";
 import { Button, component, html, may, Menu, Meter, notify, number, openForm, Select, short } from "../ui/kit.js";
 import { size, stream, TextField, uploadImage, useApi } from "../ui/kit.js";
 import { IdField, More, readChoice, readName, Row } from "./parts/forms.js";
@@ -26,7 +27,7 @@ const FIRMWARES = [
 ];
 
 /** @param {Api.ImageDetails} [details] */
-export const DetailFields = ({ osFamily, defaultUser, diskBytesMin, firmware } = {}) => [
+export const DetailFields = ({ osFamily, defaultUser, diskBytesMin, firmware, diskBus, interfaceModel } = {}) => [
   Row(
     TextField({
       label: "System family",
@@ -48,6 +49,10 @@ export const DetailFields = ({ osFamily, defaultUser, diskBytesMin, firmware } =
     }),
     Select({ label: "Firmware", name: "firmware", value: firmware, options: FIRMWARES }),
   ),
+  Row(
+    Select({ label: "Disks", name: "diskBus", value: diskBus, options: DISK_BUSES }),
+    Select({ label: "Network card", name: "interfaceModel", value: interfaceModel, options: INTERFACE_MODELS }),
+  ),
 ];
 
 /** @param {string} [value] */
@@ -61,6 +66,8 @@ export const readDetails = (form) => ({
   defaultUser: form.text("defaultUser"),
   diskBytesMin: readSize(form, "diskMin"),
   firmware: readChoice(form, "firmware", FIRMWARES),
+  diskBus: readChoice(form, "diskBus", DISK_BUSES),
+  interfaceModel: readChoice(form, "interfaceModel", INTERFACE_MODELS),
 });
 
 /**
