@@ -12,7 +12,7 @@
 
 use drover_proto::agent::v1::{FilesystemGrowth, ObservedDisk};
 use drover_proto::v1::{
-    Disk, DiskResize, DomainState, GuestSystem, OperationKind, OperationState, VolumeState,
+    Disk, DiskBus, DiskResize, DomainState, GuestSystem, OperationKind, OperationState, VolumeState,
 };
 use drover_types::{DomainId, Reason, format_size};
 
@@ -310,6 +310,12 @@ fn await_filesystems(update: &mut DomainUpdate<'_>) {
             format!("volumes/{} is now {}", volume.value.id, format_size(volume.value.size_bytes));
         words.push(match growth {
             _ if !runs => format!("{has}; cloud-init grows the filesystem when the guest boots"),
+            // ATA has no way to announce a new size.
+            _ if seen[place].is_some_and(|disk| disk.bus() == DiskBus::Sata)
+                && !is_rescued(&row.value) =>
+            {
+                format!("{has}; the guest sees the new size of a SATA disk after a restart")
+            }
             FilesystemGrowth::Grown => message.to_owned(),
             FilesystemGrowth::Asking => {
                 waits = true;

@@ -42,7 +42,8 @@ fn configured(assignment: &Assignment) -> DomainConfig {
         blank: Default::default(),
     };
     let taps = ["tap0".to_owned(), "tap1".to_owned()];
-    domain_config(UID, assigned, &taps, &opened, Some("/state/seed.img".as_ref())).unwrap()
+    let seed = Some("/state/seed.img".as_ref());
+    domain_config(UID, assigned, &taps, &opened, seed, &Default::default()).unwrap()
 }
 
 #[test]

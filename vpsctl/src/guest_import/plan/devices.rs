@@ -9,6 +9,7 @@ use drover_proto::v1::{Disk, DiskBus, GuestSystem, InterfaceModel, NetworkInterf
 
 use super::Planner;
 use super::disks::has_label;
+use crate::args::devices;
 use crate::guest_import::description::{Bus, SourceDisk, SourceInterface};
 
 const RAISE_VERSION: &str =
@@ -27,12 +28,8 @@ impl FromStr for GuestBus {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (label, word) = split(text);
-        let bus = match word {
-            "virtio" => DiskBus::Virtio,
-            "scsi" => DiskBus::Scsi,
-            "sata" => DiskBus::Sata,
-            _ => return Err("accepted: virtio, scsi or sata; for one disk: sdb=virtio"),
-        };
+        let bus = devices::bus(word)
+            .map_err(|_| "accepted: virtio, scsi or sata; for one disk: sdb=virtio")?;
         Ok(Self { label: label.map(str::to_owned), bus })
     }
 }
@@ -51,11 +48,7 @@ impl FromStr for GuestModel {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         const ACCEPTED: &str = "accepted: virtio or e1000; for the second interface: 1=virtio";
         let (interface, word) = split(text);
-        let model = match word {
-            "virtio" => InterfaceModel::Virtio,
-            "e1000" => InterfaceModel::E1000,
-            _ => return Err(ACCEPTED),
-        };
+        let model = devices::model(word).map_err(|_| ACCEPTED)?;
         Ok(Self { interface: interface.map(str::parse).transpose().map_err(|_| ACCEPTED)?, model })
     }
 }
@@ -67,18 +60,12 @@ fn split(text: &str) -> (Option<&str>, &str) {
 
 /// A disk's bus, also if that is the default.
 pub(crate) fn bus_of(disk: &Disk) -> DiskBus {
-    match disk.bus() {
-        DiskBus::Unspecified => DiskBus::Virtio,
-        bus => bus,
-    }
+    disk.bus().explicit()
 }
 
 /// An interface's card, also if that is the default.
 pub(crate) fn model_of(interface: &NetworkInterface) -> InterfaceModel {
-    match interface.model() {
-        InterfaceModel::Unspecified => InterfaceModel::Virtio,
-        model => model,
-    }
+    interface.model().explicit()
 }
 
 /// The name of a bus in messages.
