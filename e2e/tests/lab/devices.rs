@@ -119,7 +119,7 @@ impl<'a> Subject<'a> {
     fn gains_and_loses_a_disk(&self) -> Result<()> {
         const DISKS: &str = "ls /sys/block | xargs";
         run(self.world, &format!("volume create extra --size 16MiB --for {NAME}"))?;
-        operate(self.world, &format!("volume attach extra {NAME}"))?;
+        run(self.world, &format!("volume attach extra {NAME}"))?;
         self.prints(DISKS, "sda sdb")?;
         self.shell("echo kept | dd of=/dev/sdb conv=fsync")?;
         for host in ["host2", "host1"] {
@@ -127,7 +127,7 @@ impl<'a> Subject<'a> {
         }
         self.prints("head -c 4 /dev/sdb", "kept")?;
         self.prints("blkdiscard /dev/sdb && tr -d '\\0' < /dev/sdb | wc -c", "0")?;
-        operate(self.world, "volume detach extra")?;
+        run(self.world, "volume detach extra")?;
         self.prints(DISKS, "sda")?;
         run(self.world, "volume delete extra --yes").map(drop)
     }
