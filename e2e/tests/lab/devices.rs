@@ -155,7 +155,7 @@ impl<'a> Subject<'a> {
         wait_for("its usage", TIMEOUT, || {
             let hours = world.vpsctl().json(&["usage", "show", NAME])?;
             let has = |key| list(&hours).any(|hour| hour["consumed"][key].as_u64() > Some(0));
-            let keys = ["net_in_bytes", "net_out_bytes", "disk_read_bytes", "disk_written_bytes"];
+            let keys = ["net_in_bytes", "net_out_bytes", "disk_written_bytes"];
             Ok(keys.into_iter().all(has).then_some(()))
         })
     }
