@@ -24,6 +24,7 @@ pub(crate) const SCENARIOS: &[Scenario] =
 const POLL: Duration = Duration::from_millis(250);
 
 /// The guest is routed, so that the lab's route to its address returns to the switch when it stops.
+/// Debian's GRUB hangs without a graphics card.
 const XML: &str = "\
 <domain type='qemu'>
   <name>NAME</name>
@@ -45,6 +46,7 @@ const XML: &str = "\
       SLOT
     </interface>
     <serial type='null'/>
+    <video><model type='vga'/></video>
   </devices>
 </domain>";
 
