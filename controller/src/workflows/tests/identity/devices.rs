@@ -317,7 +317,12 @@ fn only_linux_is_resized_while_it_runs() {
 fn a_resize_names_only_a_device_that_is_known() {
     let mut shop = Shop::with_version(7, compatible);
     shop.attach("fast", "a", DiskBus::Virtio).unwrap();
-    for (disk, command) in [(0, "from lsblk: growpart /dev/sdX 1"), (1, "growpart /dev/vda 1")] {
+    shop.attach("other", "a", DiskBus::Scsi).unwrap();
+    for (disk, command) in [
+        (0, "a SATA disk after a restart"),
+        (1, "growpart /dev/vda 1"),
+        (2, "from lsblk: growpart /dev/sdX 1"),
+    ] {
         let size_bytes = 1100 * MIB;
         let disks = vec![drover_proto::v1::DiskResize { disk, size_bytes, limits: None }];
         let begun = shop.begin(|cx| resize_domain(cx, &vm(), &Resize { disks, ..<_>::default() }));
