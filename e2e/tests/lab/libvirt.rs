@@ -172,7 +172,9 @@ fn a_guest_keeps_its_device_names(world: &mut World) -> Result<()> {
     start_source(&libvirt, &guest, Q35, (&template, "1536M"), &folder)?;
     let facts = || {
         let page = || netns.run(|| fetch_slow(guest.address(), "/", TIMEOUT));
-        wait_for("its page", BOOT_TIMEOUT, || Ok(page().ok()))
+        let page = wait_for("its page", BOOT_TIMEOUT, || Ok(page().ok()))?;
+        // Only Drover's machine has CD drives.
+        Ok::<String, Error>(page.split_inclusive('\n').filter(|it| !it.contains("DVD")).collect())
     };
     let before = facts()?;
     let uuid = libvirt.virsh(&["domuuid", &guest.name])?;
