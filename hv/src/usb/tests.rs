@@ -214,6 +214,22 @@ fn a_driver_reads_the_descriptors_and_recovers_from_a_stall() {
 }
 
 #[test]
+fn freebsd_queues_the_status_stage_after_the_others_have_completed() {
+    let mut driver = Driver::new();
+    let mut stage = |kind, parameter, length| {
+        driver.queue(CONTROL_RING, kind, parameter, length, INTERRUPT);
+        driver.set(0x2004, 1);
+        Vec::from_iter(driver.events().iter().map(|event| event[2] >> 24))
+    };
+    assert!(stage(2, u64::from_le_bytes([0x80, 6, 0, 1, 0, 0, 8, 0]), 8).is_empty());
+    assert_eq!(stage(3, BUFFER, 8), [1, 1]);
+    assert_eq!(stage(4, 0, 0), [1]);
+    assert_eq!(stage(2, u64::from_le_bytes([0, 9, 1, 0, 0, 0, 0, 0]), 8), [1]);
+    assert_eq!(stage(4, 0, 0), [1]);
+    assert_eq!(driver.buffer(2), [18, 1]);
+}
+
+#[test]
 fn movements_are_merged_but_clicks_keep_their_place() {
     let mut driver = Driver::new();
     for (x, buttons, wheel) in

@@ -32,12 +32,22 @@ fn event_of(slot: u32, index: u32) -> u32 {
     slot << 24 | index << 16 | TRANSFER_EVENT
 }
 
+/// Whether these TRBs are a control transfer's complete setup and data stages.
+fn lacks_only_status(trbs: &[Trb]) -> bool {
+    let (Some(setup), Some(last)) = (trbs.first(), trbs.last()) else { return false };
+    let has_data = setup.parameter >> 48 != 0;
+    setup.kind() == SETUP && last.control & CHAIN == 0 && has_data == (trbs.len() > 1)
+}
+
 /// Takes the next transfer from a ring, with all stages of a control transfer. Returns `None` until
-/// the guest has queued all of it.
+/// the guest has queued all of it. Only a status stage may follow later, as a transfer of its own:
+/// FreeBSD queues it when the other stages have completed.
 fn next_transfer(memory: &GuestMemory, ring: &mut Ring) -> Result<Option<Vec<Trb>>, Fault> {
     let (mut trbs, mut awaits_status) = (Vec::new(), false);
     while trbs.len() < TRBS_MAX {
-        let Some(trb) = ring.pop(memory)? else { return Ok(None) };
+        let Some(trb) = ring.pop(memory)? else {
+            return Ok(lacks_only_status(&trbs).then_some(trbs));
+        };
         trbs.push(trb);
         awaits_status = trb.kind() == SETUP || awaits_status && trb.kind() != STATUS;
         if !awaits_status && trb.control & CHAIN == 0 {

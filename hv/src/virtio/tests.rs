@@ -369,7 +369,8 @@ fn a_driver_negotiates_and_gets_answers() {
 #[test]
 fn unoffered_features_are_rejected() {
     let mut driver = TestDriver::new(Box::new(Echo));
-    for wrong in [VERSION_1 | 1 << 6, 1 << 5, 0] {
+    assert_eq!(driver.start(EVENT_IDX), 15, "OSv omits VERSION_1");
+    for wrong in [VERSION_1 | 1 << 6, 1 << 6] {
         assert_eq!(driver.start(wrong), 3, "{wrong:#x}");
     }
     // The device does not start without FEATURES_OK.

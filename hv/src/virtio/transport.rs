@@ -347,9 +347,11 @@ impl VirtioPci {
         }
     }
 
-    /// Whether the driver's features include VERSION_1 and are a subset of those offered.
+    /// Whether the driver's features are a subset of those offered. They must include VERSION_1 only
+    /// if there is also a legacy interface: OSv never sets it, and aborts if it is refused.
     fn accepts(&self, driver_features: u64) -> bool {
-        driver_features & !self.features == 0 && driver_features & 1 << VIRTIO_F_VERSION_1 != 0
+        let is_modern = driver_features & 1 << VIRTIO_F_VERSION_1 != 0 || !self.is_transitional;
+        driver_features & !self.features == 0 && is_modern
     }
 
     fn activate(&self, inner: &mut TransportState<'_>) {
