@@ -528,7 +528,8 @@ fn only_open_connections_take_ports_and_a_boot_ends_them() {
     client.shutdown(std::net::Shutdown::Write).unwrap();
     // The full time remains until the kernel's next tick.
     let times = node.sh(&guest.list_connections());
-    assert!(times.lines().any(|time| time.starts_with("3m5") || time.starts_with("4m")), "{times}");
+    let is_due = |time: &str| time.starts_with("3m5") || time.starts_with("4m ");
+    assert!(times.lines().any(is_due), "{times}");
     let to = server.local_addr().unwrap();
     let refused = guest.namespace.run(move |_, _| TcpStream::connect_timeout(&to, 2 * ARRIVAL));
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::HostUnreachable);
