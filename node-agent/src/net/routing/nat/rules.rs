@@ -52,6 +52,9 @@ const SEARCHED_PORTS_MAX: usize = 32;
 /// Only the first fragment has a port, so a flood of the others could not be traced to a guest. The one
 /// that follows a first fragment is exempt, so that a full-sized datagram passes at any rate.
 const FRAGMENT_RATE: &str = "limit rate over 2000/second burst 2000 packets";
+/// The key of the set `unfinished`. It must differ between datagrams: a deleted element stays in its hash
+/// chain until the next garbage collection, and the kernel fails to add to a chain of more than 16.
+const DATAGRAM: &str = "iifname . ip id";
 
 pub(super) const LATER_FRAGMENT: &str = "ip frag-off & 0x1fff != 0";
 /// An ICMP error that quotes an IPv4 header without options, as the offsets below assume.
@@ -135,7 +138,7 @@ pub(super) fn table(tunnel_mtu: u32) -> String {
   set limited {{ {taps}; timeout 5m; }}
   set held {{ {taps}; timeout 7d; }}
   set unseen {{ {taps}; timeout 7d; }}
-  set fragmenting {{ {taps}; timeout 1s; gc-interval 100ms; }}
+  set unfinished {{ typeof {DATAGRAM}; size 262144; flags dynamic,timeout; timeout 250ms; gc-interval 100ms; }}
   chain prerouting {{ type filter hook prerouting priority -295; policy accept; }}
   chain postrouting {{ type filter hook postrouting priority -10; policy accept; }}
 }}
@@ -209,10 +212,10 @@ impl Direction {
              drop"
         );
         let first = match *name == OUT.name {
-            true => "ip frag-off & 0x2000 != 0 update @fragmenting { iifname }\n",
-            false => "",
+            true => format!("ip frag-off & 0x2000 != 0 update @unfinished {{ {DATAGRAM} }}\n"),
+            false => String::new(),
         };
-        chain(&format!("write-{name}"), &(first.to_owned() + &rules))
+        chain(&format!("write-{name}"), &(first + &rules))
     }
 
     /// Translates the packet that an ICMP error quotes.
@@ -437,8 +440,8 @@ fn from_guest(mapping: &Mapping, name: &str, ports: &[u32]) -> String {
     let rules = format!(
         "{gateway} != {} drop
          {LATER_FRAGMENT} ip protocol != tcp ip protocol != udp ip protocol != icmp drop
-         {LATER_FRAGMENT} iifname != @fragmenting {FRAGMENT_RATE} drop
-         {LATER_FRAGMENT} delete @fragmenting {{ iifname }}
+         {LATER_FRAGMENT} {DATAGRAM} != @unfinished {FRAGMENT_RATE} drop
+         {LATER_FRAGMENT} delete @unfinished {{ {DATAGRAM} }}
          {}
          {forward} goto write-out
          {connection} goto renew-{name}

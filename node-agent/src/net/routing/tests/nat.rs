@@ -561,10 +561,20 @@ fn full_sized_packets_pass_the_tunnel() {
     guest.namespace.sh("ip link set eth0 mtu 1450");
     let (client, service) = (site.upstream.socket(CLIENT), guest.udp(53));
     let remote = ask(&client, guest.port(1), &service);
+    let (inside, mut stray) = (guest.namespace.raw(ipproto::RAW), Vec::new());
+    PacketBuilder::ipv4([100, 64, 0, 1], CLIENT_OCTETS, 9)
+        .udp(9, 9)
+        .write(&mut stray, &[])
+        .unwrap();
+    stray[6..8].copy_from_slice(&[0, 2]);
     for (from, to, socket) in [(&client, guest.port(1), &service), (&service, remote, &client)] {
         // Path MTU discovery may cost the first one.
         from.send_to(&[7; 1452], to).unwrap();
         receive(socket, NO_ARRIVAL);
+        // Stray fragments use up the guest's allowance, which full-sized datagrams must not need.
+        for _ in 0..3000 {
+            inside.send_to(&stray, (CLIENT, 0)).unwrap();
+        }
         for count in 0..10_000 {
             from.send_to(&[7; 1452], to).unwrap();
             assert!(receive(socket, ARRIVAL).is_some(), "datagram {count} to {to} is lost");
