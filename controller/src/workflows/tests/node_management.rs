@@ -10,9 +10,10 @@ use drover_types::{DomainId, NodeId, VolumeId};
 use super::disks::{self, garbage, says, volume};
 use super::harness::{SimCluster, hello, limits, split};
 use super::shared_pools;
-use crate::model::{CLUSTER_KEY, ClusterRecord, DomainRecord, NodeRecord};
+use crate::model::{CLUSTER_KEY, ClusterRecord, DomainRecord, NodeRecord, ResourceRow};
 use crate::store::Txn;
 use crate::workflows::base::refusal::Refusal;
+use crate::workflows::billing::charges;
 use crate::workflows::domain::attach::detach_volume;
 use crate::workflows::domain::delete::delete_domain;
 use crate::workflows::domain::reinstall::{Reinstall, reinstall_domain};
@@ -105,6 +106,28 @@ fn disks_of_a_dead_host_are_kept() {
     assert_eq!((vm.node.as_str(), vm.state(), vm.left_on), ("a", DomainState::Stopped, vec![]));
     assert_eq!((volume(&sim).state(), volume(&sim).uid), (VolumeState::Ready, before.uid));
     assert!(garbage(&sim).is_empty());
+}
+
+#[test]
+fn a_disk_that_its_readmitted_node_lacks_stays_free() {
+    let mut sim = disks::running();
+    let are_free = |sim: &SimCluster| {
+        let world = sim.world();
+        let domain = ResourceRow::Domain(world.domains.values().next().unwrap());
+        let volume = ResourceRow::Volume(world.volumes.values().next().unwrap());
+        [domain, volume].map(|row| charges::is_lost(&world, &row))
+    };
+    assert_eq!(are_free(&sim), [false; 2]);
+    falls_silent(&mut sim, "a");
+    declare(&mut sim, "a", true).unwrap();
+    sim.settle();
+    sim.hello("a", "boot-2");
+    sim.volumes.remove("a");
+    sim.report("a", vec![]);
+    readmit(&mut sim, "a").unwrap();
+    sim.settle();
+    assert_eq!((sim.node("a").state(), sim.domain("vm").left_on), (NodeState::Ready, vec![]));
+    assert_eq!(are_free(&sim), [true; 2]);
 }
 
 /// The disk on the dead node is newer than any backup.
