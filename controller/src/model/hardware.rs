@@ -203,28 +203,26 @@ impl<'a> HardwareNeeds<'a> {
         }
         if MachineVersion::from(node.machine_version) < self.version {
             let version = self.version;
-            return Some(format!(
-                "does not support machine version {version}: upgrade its agent or kernel"
-            ));
+            return Some(format!("does not support machine version {version}: upgrade its agent"));
         }
         if self.cpu_credits && !AgentFeature::CpuCredits.is_on(node) {
             return Some(AgentFeature::CpuCredits.missing());
         }
         if self.hot_add_agent && !MachineVersion::from(node.machine_version).has_hot_add() {
             let missing = "supports neither CPU caps nor added interfaces";
-            return Some(format!("{missing}: upgrade its agent or kernel"));
+            return Some(format!("{missing}: upgrade its agent"));
         }
         if self.pc_devices && !MachineVersion::from(node.machine_version).has_pc_devices() {
-            return Some("does not support machine version 4: upgrade its agent or kernel".into());
+            return Some("does not support machine version 4: upgrade its agent".into());
         }
         if self.version_5_agent && !MachineVersion::from(node.machine_version).has_pc_timers() {
-            return Some("does not support machine version 5: upgrade its agent or kernel".into());
+            return Some("does not support machine version 5: upgrade its agent".into());
         }
         if self.many_disks && !MachineVersion::from(node.machine_version).has_many_disks() {
-            return Some("does not support machine version 6: upgrade its agent or kernel".into());
+            return Some("does not support machine version 6: upgrade its agent".into());
         }
         if self.device_choice && !MachineVersion::from(node.machine_version).has_device_choice() {
-            return Some("does not support machine version 7: upgrade its agent or kernel".into());
+            return Some("does not support machine version 7: upgrade its agent".into());
         }
         if self.tpm && !node.capacity.is_some_and(|capacity| capacity.tpm) {
             return Some(
