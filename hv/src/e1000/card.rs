@@ -22,6 +22,10 @@ const ITR_UNIT: Duration = Duration::from_nanos(256);
 /// An interrupt costs a driver about six VM exits, so they are at least 128 µs apart, as in QEMU.
 /// That also stands in for the delay timers of the rings, which drivers set to less.
 const ITR_MIN: u32 = 500;
+/// An interrupt that only reports sent frames is not urgent. The next one waits this many times as long
+/// as the driver took, which exceeds ITR only where VM exits are slow, as under nested virtualization.
+const SENT_DELAY_FACTOR: u32 = 3;
+const SENT_DELAY_MAX: Duration = Duration::from_millis(4);
 /// 48 KiB of the packet buffer receive, and 16 KiB transmit.
 const PBA_DEFAULT: u32 = 0x0010_0030;
 const VET_DEFAULT: u32 = 0x8100;
@@ -49,6 +53,10 @@ pub(super) struct Card {
     is_pin_raised: bool,
     /// The pin is not raised again before this time.
     quiet_until: Instant,
+    /// The same, if it would only report sent frames.
+    sent_quiet_until: Instant,
+    /// When such an interrupt was raised, until the driver unmasks interrupts again.
+    sent_raised_at: Option<Instant>,
 }
 
 impl Card {
@@ -69,6 +77,8 @@ impl Card {
             pin,
             is_pin_raised: false,
             quiet_until: Instant::now(),
+            sent_quiet_until: Instant::now(),
+            sent_raised_at: None,
         };
         card.registers[PBA] = PBA_DEFAULT;
         card.phy.reset();
@@ -119,7 +129,13 @@ impl Card {
             }
             ICR => self.registers[ICR] &= !value,
             ICS => self.raise(value & cause::ALL),
-            IMS => self.registers[IMS] |= value & cause::ALL,
+            IMS => {
+                self.registers[IMS] |= value & cause::ALL;
+                if let Some(taken) = self.sent_raised_at.take().map(|at| at.elapsed()) {
+                    let delay = (taken * SENT_DELAY_FACTOR).min(SENT_DELAY_MAX);
+                    self.sent_quiet_until = Instant::now() + delay;
+                }
+            }
             IMC => self.registers[IMS] &= !value,
             RCTL => {
                 if value & !self.registers[RCTL] & rctl::EN != 0 && !self.is_paused {
@@ -165,6 +181,18 @@ impl Card {
         self.has_interrupt() && self.command & command::INTX_DISABLE == 0
     }
 
+    fn reports_only_sent(&self) -> bool {
+        !self.registers.has(ICR, self.registers[IMS] & !(cause::TXDW | cause::TXQE))
+    }
+
+    /// The earliest time for the pending interrupt.
+    fn interrupt_due(&self) -> Instant {
+        match self.reports_only_sent() {
+            true => self.quiet_until.max(self.sent_quiet_until),
+            false => self.quiet_until,
+        }
+    }
+
     /// Reports a change of the link, and sets the pin. Follows every access to the card.
     pub(super) fn update_interrupt(&mut self) {
         if std::mem::replace(&mut self.had_link, self.phy.has_link()) != self.had_link {
@@ -175,9 +203,10 @@ impl Card {
         }
         if !self.is_pin_raised {
             let now = Instant::now();
-            if now < self.quiet_until {
+            if now < self.interrupt_due() {
                 return;
             }
+            self.sent_raised_at = self.reports_only_sent().then_some(now);
             self.quiet_until = now + ITR_UNIT * (self.registers[ITR] & 0xffff).max(ITR_MIN);
         }
         self.is_pin_raised = !self.is_pin_raised;
@@ -186,7 +215,7 @@ impl Card {
 
     /// When the worker has to call [`work`](Self::work) and update the interrupt.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let interrupt = (self.wants_pin() && !self.is_pin_raised).then_some(self.quiet_until);
+        let interrupt = (self.wants_pin() && !self.is_pin_raised).then(|| self.interrupt_due());
         let due = [interrupt, self.phy.negotiating_until, self.link.announcement_due()];
         due.into_iter().flatten().min().filter(|_| !self.is_paused)
     }
@@ -203,7 +232,7 @@ impl Card {
     pub(super) fn resume(&mut self) {
         (self.is_paused, self.has_backlog) = (false, true);
         // A restored interrupt controller may already have the line raised.
-        self.quiet_until = Instant::now();
+        (self.quiet_until, self.sent_quiet_until) = (Instant::now(), Instant::now());
     }
 
     pub(super) fn save(&self, out: &mut Encoder) {

@@ -40,6 +40,20 @@ fn interrupts_keep_the_distance_that_the_driver_has_set() {
 }
 
 #[test]
+fn a_slow_driver_gets_fewer_interrupts_for_sent_frames() {
+    let driver = Driver::enabled();
+    driver.write(IMS, cause::TXDW);
+    driver.write(ICS, cause::TXDW);
+    assert_eq!(driver.interrupt(), cause::TXDW);
+    std::thread::sleep(Duration::from_millis(1));
+    let began = Instant::now();
+    driver.write(IMS, cause::TXDW);
+    driver.write(ICS, cause::TXDW);
+    assert_eq!(driver.interrupt(), cause::TXDW);
+    assert!(began.elapsed() >= Duration::from_millis(3));
+}
+
+#[test]
 fn a_migration_keeps_the_interrupt_the_contexts_and_unsent_frames() {
     let mut driver = Driver::started(RECEIVING);
     let packet = tcp(true, 100);
