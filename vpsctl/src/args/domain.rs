@@ -69,6 +69,8 @@ Examples:
     Diagnose(super::inspect::DiagnoseArgs),
     /// Change a domain's labels, placement rules, policies and boot settings, without restarting or
     /// migrating it
+    ///
+    /// --guest, --firmware and --tpm need a stopped domain.
     #[command(after_help = "\
 Examples:
   vpsctl domain set web1 --label tier=gold --unset-label trial
@@ -133,7 +135,7 @@ Examples:
     /// Change a domain's disk sizes, I/O limits, vCPUs or memory
     ///
     /// Disk sizes and I/O limits change immediately, even while the domain is running. Disks cannot
-    /// shrink. A running Linux guest with virtio devices and machine version 3 gains vCPUs, and
+    /// shrink. A running Linux guest on the virtio platform, with machine version 3, gains vCPUs, and
     /// memory in multiples of 128MiB, at once. Other changes to vCPUs and memory take effect at the
     /// next start or guest reboot.
     #[command(after_help = "\
@@ -144,15 +146,16 @@ Examples:
     Resize(ResizeArgs),
     /// Add a network interface to a domain, which must then be configured in the guest
     ///
-    /// A running domain needs a Linux guest with virtio devices and machine version 3. A tenant
-    /// can add an interface in one of its private networks.
+    /// A running domain needs machine version 3 and a Linux guest that is not on the Xen platform. A
+    /// tenant can add an interface in one of its private networks.
     #[command(after_help = "Example:\n  vpsctl domain add-interface web1 network=private")]
     AddInterface {
         #[command(flatten)]
         name: DomainName,
         /// Comma-separated network=…, mac=…, bridge=…, vlan=…, address=…, model=…, as for `domain create --net`.
-        /// The default model is that of the first interface
-        #[arg(value_name = "SETTINGS", value_parser = parse::interface)]
+        /// The default model is that of the first interface. A stopped domain also accepts pci-bus=…,
+        /// with or without slot=…
+        #[arg(value_name = "SETTINGS", value_parser = parse::added_interface)]
         interface: NetworkInterface,
         #[command(flatten)]
         detach: Detach,
@@ -396,8 +399,8 @@ pub(crate) struct CreateArgs {
     /// Let it also run on paravirtual nodes, whose isolation is weaker (experimental)
     #[arg(long)]
     pub(crate) paravirtual: bool,
-    /// Add a disk (up to 7), with comma-separated image=…, size=…, pool=…, read-only, iops=…, bps=…,
-    /// bus=…, serial=…
+    /// Add a disk (up to 19, or 7 before machine version 6), with comma-separated image=…, size=…,
+    /// pool=…, read-only, iops=…, bps=…, bus=…, serial=…
     ///
     /// Without image= the disk is blank. size= defaults to the image's size, and pool= to the
     /// node's first pool. iops= and bps= limit requests and bytes per second. The guest sees the
@@ -442,7 +445,7 @@ pub(crate) struct CreateArgs {
     #[command(flatten)]
     pub(crate) devices: DeviceArgs,
     /// The system UUID in the SMBIOS tables; needs machine version 7 [default: the domain's uid]
-    #[arg(long, value_name = "UUID")]
+    #[arg(long, value_name = "UUID", value_parser = parse::uuid)]
     pub(crate) smbios_uuid: Option<uuid::Uuid>,
     /// The type of paravirtual devices that the guest sees [default: virtio]
     #[arg(long, value_name = "PLATFORM", conflicts_with_all = ["firmware", "guest"])]
@@ -639,13 +642,13 @@ impl From<FirmwareChoice> for Firmware {
 #[derive(Debug, Args)]
 #[group(skip)]
 pub(crate) struct SystemArgs {
-    /// The guest system. `set` needs a stopped domain
+    /// The guest system
     #[arg(long, value_name = "SYSTEM")]
     pub(crate) guest: Option<GuestKind>,
-    /// The firmware. `set` needs a stopped domain
+    /// The firmware
     #[arg(long, value_name = "KIND")]
     pub(crate) firmware: Option<FirmwareChoice>,
-    /// Whether there is a TPM 2.0, which needs UEFI. `set` needs a stopped domain
+    /// Whether there is a TPM 2.0, which needs UEFI
     #[arg(long, value_name = "BOOL")]
     pub(crate) tpm: Option<bool>,
 }

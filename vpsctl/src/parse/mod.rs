@@ -36,8 +36,8 @@ pub(crate) use self::{
         subnet, vlan,
     },
     settings::{
-        PolicyChange, disk, disk_limits, disk_size, group_apart, group_together, interface,
-        interface_in, label, label_filter, limits, node_label, policy,
+        PolicyChange, added_interface, disk, disk_limits, disk_size, group_apart, group_together,
+        interface, interface_in, label, label_filter, limits, node_label, policy,
     },
 };
 
@@ -232,6 +232,11 @@ pub(crate) fn time_zone(text: &str) -> Result<TimeZone, String> {
 /// The path of a kernel or an initramfs on a node.
 pub(crate) fn node_path(text: &str) -> Result<String, String> {
     NodePath::parse(text).map(|path| path.as_str().to_owned()).map_err(|e| accepted(&e))
+}
+
+/// A UUID, with or without hyphens.
+pub(crate) fn uuid(text: &str) -> Result<uuid::Uuid, &'static str> {
+    text.parse().map_err(|_| "accepted: a UUID such as 4b1d0c5e-7a52-4f0b-9c3e-2d6f8a1b7c90")
 }
 
 /// A kernel's command line.

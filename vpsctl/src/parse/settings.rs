@@ -239,6 +239,16 @@ pub(crate) fn interface(text: &str) -> Result<NetworkInterface, String> {
     Ok(interface)
 }
 
+/// The settings of `domain add-interface`. The controller chooses the slot on bus 0 itself.
+pub(crate) fn added_interface(text: &str) -> Result<NetworkInterface, String> {
+    match interface(text)? {
+        NetworkInterface { pci_bus: 0, slot: 1.., .. } => {
+            Err("slot= needs pci-bus=, because an added interface gets a free slot of bus 0".into())
+        }
+        interface => Ok(interface),
+    }
+}
+
 /// An interface whose settings all come from the named network.
 pub(crate) fn interface_in(text: &str) -> Result<NetworkInterface, String> {
     Ok(NetworkInterface { network: network(text)?, ..NetworkInterface::default() })
@@ -380,6 +390,9 @@ mod tests {
     #[test]
     fn interfaces() {
         assert_eq!(interface("default"), Ok(NetworkInterface::default()));
+        assert!(
+            added_interface("slot=18").is_err() && added_interface("pci-bus=1,slot=18").is_ok()
+        );
         let full = interface("mac=52:54:00:00:00:01,bridge=br0,address=10.0.0.1,address=fd00::1");
         let full = full.unwrap();
         assert_eq!(full.mac, "52:54:00:00:00:01");

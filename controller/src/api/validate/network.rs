@@ -47,7 +47,9 @@ pub(super) fn interfaces(
         let exists = nic.pci_bus != 0 || (first..=last).contains(&nic.slot);
         if !(nic.has_default_slot() || exists && slots.insert((nic.pci_bus, nic.slot))) {
             let expected = match nic.pci_bus {
-                0 => format!("0, or a slot from {first} to {last} that is not used twice"),
+                0 => format!(
+                    "0 for the default, or a slot from {first} to {last} that is not used twice"
+                ),
                 _ => "a slot that no other interface on this PCI bus has".to_owned(),
             };
             return Err(invalid(&format!("{field}.slot"), &nic.slot.to_string(), &expected));

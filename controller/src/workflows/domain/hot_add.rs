@@ -140,8 +140,8 @@ pub fn add_interface(
     if !(is_at_rest(&row.value) || runs && is_supported(&row.value)) {
         let accepted = match runs {
             true => {
-                "stop it first; only running Linux guests with virtio devices and machine \
-                     version 3 can gain an interface"
+                "stop it first; a running guest can gain an interface only with Linux, machine \
+                     version 3 and the virtio platform"
             }
             false => "wait until it is RUNNING or STOPPED",
         };

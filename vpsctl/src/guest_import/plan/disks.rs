@@ -21,8 +21,12 @@ impl<'a> Planner<'a> {
             given.chain(buses).chain(skipped_disks.iter().map(|label| ("--skip-disk", label)))
         {
             let media = self.guest.media.iter().map(|medium| &medium.disk);
-            if !self.guest.disks.iter().chain(media).any(|disk| has_label(disk, label)) {
-                self.wrong.push(format!("{flag} {label}: the configuration has no such disk"));
+            let all = self.guest.disks.iter().chain(media);
+            if !all.clone().any(|disk| has_label(disk, label)) {
+                let labels = all.map(|disk| disk.label.as_str()).collect::<Vec<_>>().join(", ");
+                self.wrong.push(format!(
+                    "{flag} {label}: the configuration has no such disk; accepted: {labels}"
+                ));
             }
         }
         let mut disks: Vec<_> = self.guest.disks.iter().chain(self.media()).collect();

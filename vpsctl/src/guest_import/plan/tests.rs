@@ -148,6 +148,10 @@ fn flags_choose_other_devices() {
     .assert_eq(&devices(&plan));
     assert_eq!(plan.spec.smbios_uuid, "");
     assert_notes(&plan, &["scsi0: virtio-scsi becomes virtio-blk", "sdb becomes sda"]);
+
+    let options = Options { buses: &["sdb=sata".parse().unwrap()], ..latest() };
+    let refusal = format!("{:?}", super::plan(&describe(PROXMOX), options).err());
+    assert!(refusal.contains("no such disk; accepted: scsi0, scsi1, sata1, ide1"), "{refusal}");
     // A later run without the flags keeps the choices.
     assert_eq!(import(PROXMOX, Options { created: Some(&plan.spec), ..latest() }).spec, plan.spec);
 

@@ -291,6 +291,8 @@ fn interface_text(interface: &NetworkInterface) -> String {
     parts.extend(kind_text(model, next, "INTERFACE_MODEL_"));
     if interface.pci_bus != 0 {
         parts.push(format!("PCI bus {}, slot {}", interface.pci_bus, interface.slot));
+    } else if interface.slot != 0 {
+        parts.push(format!("PCI slot {}", interface.slot));
     }
     let vlan =
         if interface.vlan == 0 { String::new() } else { format!(", VLAN {}", interface.vlan) };
