@@ -1,6 +1,7 @@
 //! The hardware of machine version 5, as Debian sees it.
 
 use drover_e2e::Result;
+use drover_e2e::cluster::list;
 use drover_e2e::process::wait_for;
 use drover_e2e::vps::{self, BOOT_TIMEOUT, Vps};
 
@@ -98,8 +99,11 @@ fn a_tpm_and_legacy_drivers_survive_migrations(world: &mut World) -> Result<()> 
 fn uefi_variables_follow_a_migration_without_uefi(world: &mut World) -> Result<()> {
     let vpsctl = world.vpsctl();
     let checksum = |host: &str| {
-        let variables = "lvs --noheadings -o lv_path --select 'lv_size<=4m && lv_tags={drover}'";
-        world.lab().ssh(host)?.run(&format!("head -c 1M $({variables}) | sha256sum"))
+        let volumes = vpsctl.json(&["volume", "list", "--domain", "pc"])?;
+        let variables = list(&volumes).find(|volume| volume["size_bytes"] == 1 << 20);
+        let uid = variables.and_then(|volume| volume["uid"].as_str()).unwrap_or("none");
+        let path = format!("/dev/drover/drover_volume_{uid}");
+        world.lab().ssh(host)?.run(&format!("test -b {path} && head -c 1M {path} | sha256sum"))
     };
     // Unlike an empty disk, this medium keeps the BIOS from stopping the domain.
     crate::firmware::import_plain_iso(world, "blue")?;
