@@ -12,6 +12,7 @@ use drover_e2e::guests::Guest;
 use drover_e2e::lab::LabOptions;
 use drover_e2e::vps::{self, Vps};
 use drover_e2e::{Cluster, Error, Lab, Result, image, paths};
+use drover_types::MachineVersion;
 
 const TIMEOUT: Duration = Duration::from_secs(240);
 /// Controllers track plaintext clients for five minutes.
@@ -52,7 +53,7 @@ fn upgrade(lab: &Lab, release: &Path) -> Result<()> {
     let shown = cluster.vpsctl().json(&["domain", "show", &saved.name])?;
     let saved_version = shown["machine_version"].as_u64().unwrap_or(1).max(1);
     succeeds(&cluster, &cluster.vpsctl().start(&["domain", "save", &saved.name])?)?;
-    let debian = (saved_version == 4).then(|| Debian::start(&cluster)).transpose()?;
+    let debian = (saved_version >= 4).then(|| Debian::start(&cluster)).transpose()?;
     let targets: Vec<_> = guests.iter().map(|g| (g.name.clone(), g.address())).collect();
     let watch = Watch::start(&lab.netns(), &targets)?;
     watch.wait_all_answer(TIMEOUT)?;
@@ -78,10 +79,10 @@ fn upgrade(lab: &Lab, release: &Path) -> Result<()> {
     .map_err(|error| Error::other(format!("{error}: {:?}", watch.seen())))?;
     println!("no ping was lost");
 
-    cluster.vpsctl().run(&["cluster", "policy", "set", "machine-version=5"])?;
+    cluster.vpsctl().run_line(&format!("cluster policy set machine-version={}", latest()))?;
     resume_and_restart(&cluster, &saved, &saved_boot, saved_version)?;
 
-    debian.iter().try_for_each(|debian| debian.migrate_and_restart(&cluster))?;
+    debian.iter().try_for_each(|debian| debian.migrate_and_restart(&cluster, saved_version))?;
 
     // From the old VMM to a new one, and back into another new one.
     for host in hosts.iter().rev() {
@@ -99,13 +100,17 @@ fn upgrade(lab: &Lab, release: &Path) -> Result<()> {
     Ok(())
 }
 
+fn latest() -> u64 {
+    MachineVersion::LATEST.number().into()
+}
+
 fn boot_id(lab: &Lab, guest: &Guest) -> Result<String> {
     drover_e2e::process::wait_for("the guest's page", TIMEOUT, || {
         Ok(lab.netns().run(|| guest.boot_id()).ok())
     })
 }
 
-/// A guest that the release saved resumes with its machine version, and boots next with version 5.
+/// A guest that the release saved resumes with its machine version, and boots next with the latest.
 fn resume_and_restart(
     cluster: &Cluster,
     guest: &Guest,
@@ -113,7 +118,7 @@ fn resume_and_restart(
     saved_version: u64,
 ) -> Result<()> {
     let vpsctl = cluster.vpsctl();
-    for (version, resumes) in [(saved_version, true), (5, false)] {
+    for (version, resumes) in [(saved_version, true), (latest(), false)] {
         succeeds(cluster, &vpsctl.start(&["domain", "start", &guest.name])?)?;
         let resumed = boot_id(cluster.lab(), guest)? == saved_boot;
         let domain = vpsctl.json(&["domain", "show", &guest.name])?;
@@ -122,11 +127,11 @@ fn resume_and_restart(
         }
         succeeds(cluster, &vpsctl.start(&["domain", "stop", &guest.name, "--force"])?)?;
     }
-    println!("a saved guest resumed, and got machine version 5 at its next start");
+    println!("a saved guest resumed, and got the latest machine version at its next start");
     Ok(())
 }
 
-/// A VPS of machine version 4 with a BIOS, two disks and two interfaces.
+/// A VPS of the release's machine version, with a BIOS, two disks and two interfaces.
 struct Debian {
     vps: Vps,
     boot_id: String,
@@ -155,22 +160,23 @@ impl Debian {
         Ok(Self { names: vps.run(cluster, Self::PRINT_NAMES)?, boot_id, vps })
     }
 
-    fn migrate_and_restart(&self, cluster: &Cluster) -> Result<()> {
+    fn migrate_and_restart(&self, cluster: &Cluster, old: u64) -> Result<()> {
         let vpsctl = cluster.vpsctl();
-        for (command, version) in [("migrate debian --to host2", 4), ("restart debian", 5)] {
+        let steps = [("migrate debian --to host2", old), ("restart debian", latest())];
+        for (command, version) in steps {
             let words = Vec::from_iter(["domain"].into_iter().chain(command.split(' ')));
             succeeds(cluster, &vpsctl.start(&words)?)?;
             self.vps.wait_ssh(cluster)?;
             let rebooted = self.vps.run(cluster, Self::PRINT_BOOT_ID)? != self.boot_id;
             let names = self.vps.run(cluster, Self::PRINT_NAMES)?;
             let actual = &vpsctl.json(&["domain", "show", "debian"])?["machine_version"];
-            if actual != version || rebooted != (version == 5) || names != self.names {
+            if actual != version || rebooted != (version != old) || names != self.names {
                 let before = &self.names;
                 let text = format!("version {actual}, rebooted: {rebooted}\n{before}\n{names}");
                 return Err(Error::other(format!("{command}: {text}")));
             }
         }
-        println!("Debian has the same names in versions 4 and 5:\n{}", self.names);
+        println!("Debian has the same names in versions {old} and {}:\n{}", latest(), self.names);
         succeeds(cluster, &vpsctl.start(&["domain", "delete", "debian", "--force"])?)
     }
 }
