@@ -11,7 +11,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use virtio_bindings::virtio_blk::{VIRTIO_BLK_T_FLUSH, VIRTIO_BLK_T_IN, VIRTIO_BLK_T_OUT};
 
-use crate::driver::{self, Queue};
+use crate::driver::{self, Kind, Queue};
 use crate::timed;
 
 /// The names and meanings are fio's, except for `scsi`.
@@ -40,7 +40,8 @@ pub(crate) struct Options {
 pub(crate) fn throughput(options: &Options) -> Value {
     let volume = Volume::open(&options.filename, false).unwrap().uncached();
     let blocks = volume.bytes() / options.bs;
-    let (_device, mut queues) = driver::start(volume, options.numjobs, options.scsi);
+    let kind = Kind { is_scsi: options.scsi, ..Kind::default() };
+    let (_device, mut queues) = driver::start(volume, options.numjobs, kind);
     let (count, seconds, cpu) = timed(|| {
         std::thread::scope(|scope| {
             let jobs =
@@ -76,7 +77,8 @@ fn run_job(queue: &mut Queue, options: &Options, blocks: u64) -> u64 {
 pub(crate) fn beside_flushes(path: &Path) -> Value {
     const FLUSHES: u64 = 4;
     const DIRTY_BYTES: usize = 32 << 20;
-    let (_device, mut queues) = driver::start(Volume::open(path, false).unwrap(), 1, false);
+    let (_device, mut queues) =
+        driver::start(Volume::open(path, false).unwrap(), 1, Kind::default());
     let (queue, file) = (&mut queues[0], OpenOptions::new().write(true).open(path).unwrap());
     // Times one read, and counts the flushes that end meanwhile.
     let read = |queue: &mut Queue, times: &mut Vec<Duration>| {

@@ -1,10 +1,11 @@
-//! A driver for virtio-blk and virtio-scsi that behaves like Linux's: it uses EVENT_IDX, and sleeps
-//! until an interrupt. It reads and writes the eventfds that KVM would.
+//! A driver for virtio-blk and virtio-scsi that behaves like Linux's: it suppresses notifications and
+//! interrupts, and sleeps until one arrives. It reads and writes the eventfds that KVM would.
 
 use std::io;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
 
 use drover_hv::memory::{self, GuestMemory};
 use drover_hv::pci::{MsiMessage, PciFunction, Wiring};
@@ -16,7 +17,8 @@ use virtio_bindings::virtio_blk::{
     VIRTIO_BLK_F_FLUSH, VIRTIO_BLK_F_MQ, VIRTIO_BLK_T_IN, VIRTIO_BLK_T_OUT,
 };
 use virtio_bindings::virtio_ring::{
-    VIRTIO_RING_F_EVENT_IDX, VRING_DESC_F_NEXT, VRING_DESC_F_WRITE,
+    VIRTIO_RING_F_EVENT_IDX, VRING_AVAIL_F_NO_INTERRUPT, VRING_DESC_F_NEXT, VRING_DESC_F_WRITE,
+    VRING_USED_F_NO_NOTIFY,
 };
 use vm_memory::{ByteValued, Bytes, GuestAddress, GuestMemoryBackend};
 use vmm_sys_util::eventfd::EventFd;
@@ -31,7 +33,15 @@ const HEADERS: u64 = 0x3000;
 const HEADER_BYTES: u64 = 192;
 const RESPONSE: u64 = 64;
 const DATA: u64 = 2 << 20;
-const INTERRUPT_TIMEOUT_MS: i32 = 30_000;
+const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The device that a driver expects, and the features that it accepts.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Kind {
+    pub(crate) is_scsi: bool,
+    /// Signals are suppressed with the rings' flags instead of EVENT_IDX.
+    pub(crate) uses_flags: bool,
+}
 
 #[derive(Default)]
 struct Eventfds {
@@ -68,10 +78,10 @@ impl Wiring for Eventfds {
 }
 
 /// Creates a disk, and starts it through its registers (virtio 1.2, 4.1.4.3).
-pub(crate) fn start(volume: Volume, count: u16, is_scsi: bool) -> (VirtioPci, Vec<Queue>) {
+pub(crate) fn start(volume: Volume, count: u16, kind: Kind) -> (VirtioPci, Vec<Queue>) {
     let memory = memory::create(u64::from(count) * QUEUE_BYTES).unwrap();
     let disk = Disk::new(Arc::new(volume), count.into(), memory.clone()).unwrap();
-    let (disk, features, first_queue): (Box<dyn VirtioDevice>, u32, u16) = if is_scsi {
+    let (disk, features, first_queue): (Box<dyn VirtioDevice>, u32, u16) = if kind.is_scsi {
         (Box::new(Scsi::new(disk, Description::new("bench", <_>::default()))), 0, 2)
     } else {
         let features = 1 << VIRTIO_BLK_F_FLUSH | 1 << VIRTIO_BLK_F_MQ;
@@ -89,7 +99,7 @@ pub(crate) fn start(volume: Volume, count: u16, is_scsi: bool) -> (VirtioPci, Ve
     device.write_config(4, &6u16.to_le_bytes());
     device.write_config(msix + 2, &0x8000u16.to_le_bytes());
     eventfds.kicks.lock().drain(..usize::from(first_queue));
-    let features = features | 1 << VIRTIO_RING_F_EVENT_IDX;
+    let features = features | u32::from(!kind.uses_flags) << VIRTIO_RING_F_EVENT_IDX;
     for (register, value) in [(12, features), (8, 1), (12, 1)] {
         device.write_window(register, &value.to_le_bytes());
     }
@@ -109,11 +119,12 @@ pub(crate) fn start(volume: Volume, count: u16, is_scsi: bool) -> (VirtioPci, Ve
             [&eventfds.kicks, &eventfds.interrupts].map(|all| all.lock().remove(0));
         Queue {
             memory: memory.clone(),
-            is_scsi,
+            kind,
             base,
             kick,
             interrupt,
             added: 0,
+            announced: 0,
             seen: 0,
             signals: 0,
         }
@@ -124,11 +135,13 @@ pub(crate) fn start(volume: Volume, count: u16, is_scsi: bool) -> (VirtioPci, Ve
 
 pub(crate) struct Queue {
     memory: GuestMemory,
-    is_scsi: bool,
+    kind: Kind,
     base: u64,
     kick: EventFd,
     interrupt: EventFd,
     added: u16,
+    /// The value of `added` at the last [`announce`](Self::announce).
+    announced: u16,
     seen: u16,
     /// Notifications and interrupts so far, each of which can cost a real guest an exit.
     pub(crate) signals: u64,
@@ -162,17 +175,23 @@ impl Queue {
 
     /// The offset of the two bytes that are zero after a successful request.
     fn status(&self, slot: u64) -> u64 {
-        HEADERS + HEADER_BYTES * slot + RESPONSE + if self.is_scsi { 10 } else { 0 }
+        HEADERS + HEADER_BYTES * slot + RESPONSE + if self.kind.is_scsi { 10 } else { 0 }
     }
 
     /// Submits a request of one of virtio-blk's kinds. Each one in flight needs its own `slot`.
     pub(crate) fn submit(&mut self, slot: u64, kind: u32, offset: u64, bytes: u64) {
+        self.add(slot, kind, offset, bytes);
+        self.announce();
+    }
+
+    /// Like [`submit`](Self::submit), without a notification.
+    pub(crate) fn add(&mut self, slot: u64, kind: u32, offset: u64, bytes: u64) {
         let header = HEADERS + HEADER_BYTES * slot;
         self.write(self.status(slot), 0xff_u16);
         let access = if kind == VIRTIO_BLK_T_IN { VRING_DESC_F_WRITE } else { 0 };
         let data = (DATA + slot * bytes, bytes, access | VRING_DESC_F_NEXT);
         let response = |bytes, next| (header + RESPONSE, bytes, VRING_DESC_F_WRITE | next);
-        let parts = if self.is_scsi {
+        let parts = if self.kind.is_scsi {
             self.write_scsi_header(header, kind, offset, bytes);
             let header = (header, 51, VRING_DESC_F_NEXT);
             match kind {
@@ -196,30 +215,68 @@ impl Queue {
         self.write(AVAILABLE + 4 + 2 * (u64::from(self.added) % SIZE), 3 * slot as u16);
         self.added = self.added.wrapping_add(1);
         self.write(AVAILABLE + 2, self.added);
+    }
+
+    /// Notifies the device of the added requests, if it has asked for that.
+    pub(crate) fn announce(&mut self) {
         std::sync::atomic::fence(SeqCst);
-        if self.read(USED + 4 + 8 * SIZE).wrapping_add(1) == self.added {
-            self.signals += 1;
-            self.kick.write(1).unwrap();
+        let new = self.added.wrapping_sub(std::mem::replace(&mut self.announced, self.added));
+        let is_requested = match self.kind.uses_flags {
+            true => u32::from(self.read(USED)) & VRING_USED_F_NO_NOTIFY == 0,
+            false => self.added.wrapping_sub(self.read(USED + 4 + 8 * SIZE)).wrapping_sub(1) < new,
+        };
+        if is_requested {
+            self.notify();
         }
     }
 
-    /// Waits for a completion, and returns its slot.
-    pub(crate) fn complete(&mut self) -> u64 {
-        while self.read(USED + 2) == self.seen {
-            self.write(AVAILABLE + 4 + 2 * SIZE, self.seen);
+    /// Notifies the device in any case.
+    pub(crate) fn notify(&mut self) {
+        self.signals += 1;
+        self.kick.write(1).unwrap();
+    }
+
+    /// The number of completions that have not been taken.
+    pub(crate) fn completed(&self) -> u16 {
+        self.read(USED + 2).wrapping_sub(self.seen)
+    }
+
+    /// Declines interrupts until the next [`wait`](Self::wait), and drops a pending one.
+    pub(crate) fn suppress_interrupts(&mut self) {
+        match self.kind.uses_flags {
+            true => self.write(AVAILABLE, VRING_AVAIL_F_NO_INTERRUPT as u16),
+            false => self.write(AVAILABLE + 4 + 2 * SIZE, self.seen.wrapping_sub(1)),
+        }
+        self.signals += self.interrupt.read().unwrap_or(0);
+    }
+
+    /// Sleeps until there are `count` completions. Returns false if an interrupt does not arrive in time.
+    pub(crate) fn wait(&mut self, count: u16, timeout: Duration) -> bool {
+        while self.completed() < count {
+            match self.kind.uses_flags {
+                true => self.write(AVAILABLE, 0_u16),
+                false => self.write(AVAILABLE + 4 + 2 * SIZE, self.seen.wrapping_add(count - 1)),
+            }
             std::sync::atomic::fence(SeqCst);
-            if self.read(USED + 2) == self.seen {
+            if self.completed() < count {
                 let mut poll = libc::pollfd {
                     fd: self.interrupt.as_raw_fd(),
                     events: libc::POLLIN,
                     revents: 0,
                 };
                 // SAFETY: one pollfd, borrowed mutably.
-                let ready = unsafe { libc::poll(&raw mut poll, 1, INTERRUPT_TIMEOUT_MS) };
-                assert_ne!(ready, 0, "no interrupt");
+                if unsafe { libc::poll(&raw mut poll, 1, timeout.as_millis() as i32) } == 0 {
+                    return false;
+                }
                 self.signals += self.interrupt.read().unwrap_or(0);
             }
         }
+        true
+    }
+
+    /// Waits for a completion, and returns its slot.
+    pub(crate) fn complete(&mut self) -> u64 {
+        assert!(self.wait(1, INTERRUPT_TIMEOUT), "no interrupt");
         let slot = u64::from(self.read(USED + 4 + 8 * (u64::from(self.seen) % SIZE))) / 3;
         self.seen = self.seen.wrapping_add(1);
         assert_eq!(self.read(self.status(slot)), 0, "the request has failed");

@@ -1,5 +1,5 @@
 //! The hypervisor's part of `make bench-native`. It runs the VMM's own code without KVM, with a thread
-//! in place of the guest, takes one measurement, and prints it as JSON.
+//! in place of the guest, takes one measurement, and prints it as JSON. `stalls` is a test on the same driver.
 
 #![allow(clippy::unwrap_used, reason = "a failed measurement ends with a panic")]
 
@@ -8,6 +8,7 @@ mod disk;
 mod driver;
 mod guest;
 mod migration;
+mod stalls;
 mod threads;
 
 use std::time::{Duration, Instant};
@@ -29,6 +30,8 @@ enum Measurement {
     Flushes { file: std::path::PathBuf },
     /// Send requests to a virtio disk without io_uring.
     Threads(disk::Options),
+    /// Search a virtio disk for lost notifications and interrupts.
+    Stalls(stalls::Options),
 }
 
 fn main() {
@@ -43,6 +46,7 @@ fn main() {
         Measurement::Disk(options) => disk::throughput(&options),
         Measurement::Flushes { file } => disk::beside_flushes(&file),
         Measurement::Threads(options) => threads::throughput(&options),
+        Measurement::Stalls(options) => stalls::search(&options),
     };
     println!("{result}");
 }
