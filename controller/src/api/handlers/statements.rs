@@ -77,7 +77,8 @@ impl StatementService for Service {
         let (cx, view) = (self.context(&cluster), &cluster.view);
         let month = month(&request.month, Clock::read(&cx, view).now_ms)?;
         let filter = format!("statements of {month}");
-        let accounts = charges::accounts_after(view, &page::after(&request.page_token, &filter)?);
+        let after = page::after(&request.page_token, &filter)?;
+        let accounts = charges::accounts_after(cx.world.whole(), view, &after);
         let statement =
             |account: &String| run_blocking(|| statement::of(&cx, view, account, month));
         let (mut statements, next_page_token) =

@@ -162,6 +162,24 @@ impl Shop {
 }
 
 #[test]
+fn an_account_is_listed_before_its_first_row_is_stored() {
+    let mut shop = Shop::new("");
+    shop.set("web", "small").unwrap();
+    for id in ["acme-b", "able"] {
+        let given = Tenant { name: format!("tenants/{id}"), ..Tenant::default() };
+        shop.0.with(|cx| tenant::create(cx, &TenantId::trusted(id), &given)).unwrap();
+    }
+    shop.read(|cx, view, acme| {
+        let tenants_after = |key: &str| {
+            let accounts = charges::accounts_after(cx.world, view, key);
+            Vec::from_iter(accounts.map(|key| key.split(' ').next().unwrap().to_owned()))
+        };
+        assert_eq!(tenants_after(""), ["able", "acme", "acme-b"]);
+        assert_eq!(tenants_after(acme), ["acme-b"]);
+    });
+}
+
+#[test]
 fn started_hours_are_charged_up_to_the_cap_of_each_month() {
     let mut shop = Shop::new("");
     shop.set("web", "small").unwrap();

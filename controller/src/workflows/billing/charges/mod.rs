@@ -46,24 +46,28 @@ use crate::workflows::base::context::Context;
 /// The months before the current one whose statements are kept, about as long as usage is.
 pub(crate) const KEPT_MONTHS: i32 = 3;
 
-/// The keys of the accounts that have stored charges, in order.
+/// The keys of the accounts that may have charges, in order: those with stored rows, and those of all
+/// tenants, whose first row follows their first order by a moment.
 pub(crate) fn accounts_after<'a>(
+    world: &'a World,
     view: &'a View,
     after: &str,
 ) -> impl Iterator<Item = String> + use<'a> {
     let next = |last: &String| {
         // '~' follows the first character of every resource name.
         let from = if last.is_empty() { String::new() } else { format!("{last}~") };
-        let row = view.list::<ChargeRecord>("", &from, 1).pop()?;
-        Some(row.value.id.split_inclusive(' ').take(2).collect())
+        let row = view.list::<ChargeRecord>("", &from, 1).pop();
+        let stored = row.map(|row| row.value.id.split_inclusive(' ').take(2).collect());
+        let id = last.split(' ').next().unwrap_or_default().to_owned();
+        let mut existing =
+            world.sales.tenants.range(id..).filter_map(|(id, _)| account_key(world, id));
+        existing.find(|key| key > last).into_iter().chain(stored).min()
     };
     std::iter::successors(next(&after.to_owned()), next)
 }
 
-/// The keys of all accounts that may have charges.
 pub(crate) fn all_accounts(world: &World, view: &View) -> BTreeSet<String> {
-    let existing = world.sales.tenants.keys().filter_map(|id| account_key(world, id));
-    existing.chain(accounts_after(view, "")).collect()
+    accounts_after(world, view, "").collect()
 }
 
 /// Adds the writes that bring an account's rows up to date, until the transaction is full.
