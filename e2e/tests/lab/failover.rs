@@ -1,6 +1,7 @@
 //! Automatic restart while hosts are killed, cut off and paused at seeded moments.
 //!
-//! The guest broadcasts five frames a second, so the switch sees every host on which it runs.
+//! Each fault hits a host that runs one guest, sends another and receives a third. Each guest
+//! broadcasts five frames a second, so the switch sees every host on which it runs.
 //! `DROVER_FAILOVER_ROUNDS` and `DROVER_FAILOVER_SEED` change the number and order of the rounds.
 
 use std::time::{Duration, Instant};
@@ -13,6 +14,7 @@ use drover_e2e::{Error, Result, ceph, pools};
 
 use crate::ceph::with_pool;
 use crate::ensure;
+use crate::moves::operate;
 use crate::scenario::{Scenario, scenario, setting};
 use crate::world::{TIMEOUT, World};
 
@@ -41,30 +43,21 @@ enum Fault {
     Pause,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Victim {
-    Owner,
-    MigrationSource,
-    MigrationDestination,
-}
-
 #[derive(Debug, Clone, Copy)]
 struct Round {
     fault: Fault,
-    victim: Victim,
-    /// From the start of the round or migration to the fault.
+    /// From the start of the migrations to the fault.
     delay: Duration,
 }
 
 impl Round {
-    /// Any twelve consecutive numbers give all combinations of fault and victim.
+    /// Any four consecutive numbers give all faults.
     fn numbered(number: u64) -> Self {
-        use {Fault::*, Victim::*};
+        use Fault::*;
         // The fractional parts of the multiples of the golden ratio are evenly spread.
         let fraction = (number as f64 * 0.618_034).fract();
         Self {
             fault: [PowerFailure, CutOff, Pause, CutOffFromControllers][(number % 4) as usize],
-            victim: [Owner, MigrationSource, MigrationDestination][(number % 3) as usize],
             delay: DELAY_MAX.mul_f64(fraction),
         }
     }
@@ -77,23 +70,37 @@ struct Report {
     disk: DiskFigures,
 }
 
+/// A guest's part in a round.
+struct Player<'a> {
+    guest: &'a Guest,
+    last: Report,
+    owner: String,
+    /// How many hosts the switch had seen for it before the round.
+    moves_before: usize,
+    destination: Option<String>,
+}
+
 fn no_guest_runs_twice(world: &mut World) -> Result<()> {
     let (rounds, seed) =
-        (setting("DROVER_FAILOVER_ROUNDS", 12)?, setting("DROVER_FAILOVER_SEED", 0)?);
+        (setting("DROVER_FAILOVER_ROUNDS", 4)?, setting("DROVER_FAILOVER_SEED", 0)?);
     with_pool(world, |world, _| {
         let vpsctl = world.vpsctl();
         vpsctl.run(&["cluster", "policy", "set", "failover.lost-nodes-max=3"])?;
-        let guest = Guest {
+        let guests = [1, 2, 3].map(|number| Guest {
             disk: Some(format!("size=16MiB,pool={}", ceph::POOL)),
             disk_kib: 256,
             has_beacon: true,
             flags: &["--failover", "restart"],
-            ..Guest::new("web1", 11)
-        };
-        world.succeeds(&guest.create(&vpsctl, Some("host1"))?)?;
+            ..Guest::new(format!("web{number}"), 10 + number)
+        });
+        let hosts = ["host1", "host1", "host2"];
+        let create = |(guest, host): (&Guest, _)| guest.create(&vpsctl, Some(host));
+        for operation in guests.iter().zip(hosts).map(create).collect::<Result<Vec<_>>>()? {
+            world.succeeds(&operation)?;
+        }
         for number in seed..seed + rounds {
             let round = Round::numbered(number);
-            play(world, &guest, round).map_err(|error| {
+            play(world, &guests, round).map_err(|error| {
                 Error::other(format!("DROVER_FAILOVER_SEED={number}, {round:?}: {error}"))
             })?;
         }
@@ -101,51 +108,90 @@ fn no_guest_runs_twice(world: &mut World) -> Result<()> {
     })
 }
 
-fn play(world: &World, guest: &Guest, round: Round) -> Result<()> {
-    let (lab, vpsctl) = (world.lab(), world.vpsctl());
-    let mut last = wait_for("the guest's report", TIMEOUT, || report(world, guest))?;
-    wait_for("the domain's protection", TIMEOUT, || {
-        Ok((vpsctl.json(&["domain", "show", &guest.name])?["failover_ready"] == true).then_some(()))
-    })?;
-    let owner = world.cluster.domain(&guest.name)?.host().to_owned();
-    let moves_before = lab.hosts_of_address(&guest.mac())?.len();
-    let others: Vec<_> = lab.hosts()?.into_iter().filter(|host| *host != owner).collect();
-    let destination = &others[round.delay.as_millis() as usize % others.len()];
-    let migrate = ["domain", "migrate", &guest.name, "--to", destination];
-    let migration = (round.victim != Victim::Owner).then(|| vpsctl.start(&migrate)).transpose()?;
-    let victim = if round.victim == Victim::MigrationDestination { destination } else { &owner };
+/// Returns a guest that stays on a host, one that will leave it, and one that will move to it.
+fn cast<'a>(world: &World, guests: &'a [Guest; 3]) -> Result<Vec<Player<'a>>> {
+    let owner =
+        |guest: &Guest| Ok::<_, Error>(world.cluster.domain(&guest.name)?.host().to_owned());
+    let hosts = world.lab().hosts()?;
+    let other_than = |used: &[&String]| hosts.iter().find(|host| !used.contains(host)).cloned();
+    let mut owners = guests.iter().map(owner).collect::<Result<Vec<_>>>()?;
+    // The last victim is empty, so at least two guests share a host.
+    let victim = owners[usize::from(owners[1] == owners[2])].clone();
+    if owners.iter().all(|owner| *owner == victim) {
+        owners[2] = other_than(&[&victim]).unwrap_or_default();
+        operate(world, &format!("domain migrate {} --to {}", guests[2].name, owners[2]))?;
+    }
+    let mut players = Vec::new();
+    for (guest, owner) in guests.iter().zip(owners) {
+        let last = wait_for("the guest's report", TIMEOUT, || report(world, guest))?;
+        wait_for("the domain's protection", TIMEOUT, || {
+            let domain = world.vpsctl().json(&["domain", "show", &guest.name])?;
+            Ok((domain["failover_ready"] == true).then_some(()))
+        })?;
+        let moves_before = world.lab().hosts_of_address(&guest.mac())?.len();
+        players.push(Player { guest, last, owner, moves_before, destination: None });
+    }
+    players.sort_by_key(|player| player.owner != victim);
+    players[1].destination = other_than(&[&victim, &players[2].owner]);
+    players[2].destination = Some(victim);
+    Ok(players)
+}
+
+fn play(world: &World, guests: &[Guest; 3], round: Round) -> Result<()> {
+    let mut players = cast(world, guests)?;
+    let victim = players[0].owner.clone();
+    let mut migrations = Vec::new();
+    for Player { guest, destination, .. } in &players {
+        if let Some(host) = destination {
+            migrations.push(world.vpsctl().start(&[
+                "domain",
+                "migrate",
+                &guest.name,
+                "--to",
+                host,
+            ])?);
+        }
+    }
     std::thread::sleep(round.delay);
-    observe(world, guest, &mut last)?;
+    for Player { guest, last, .. } in &mut players {
+        observe(world, guest, last)?;
+    }
     std::thread::sleep(CONNECTION_END);
 
     let begin = Instant::now();
-    set_fault(world, victim, round.fault, true)?;
-    let survivor = wait_for("the guest on a healthy host", RECOVERY_TIMEOUT, || {
-        observe(world, guest, &mut last)?;
-        let domain = world.cluster.domain(&guest.name)?;
-        Ok((domain.is_running() && domain.host() != victim).then(|| domain.host().to_owned()))
-    })?;
-    let recovered = begin.elapsed();
-    // Once the guest has sent frames from its new host, the old one would be noticed.
-    wait_more_writes(world, guest, &mut last)?;
-    set_fault(world, victim, round.fault, false)?;
-    migration.iter().try_for_each(|operation| world.ends(operation).map(drop))?;
-    readmit(world, victim)?;
-    wait_more_writes(world, guest, &mut last)?;
+    set_fault(world, &victim, round.fault, true)?;
+    let mut survivors = Vec::new();
+    for Player { guest, last, .. } in &mut players {
+        survivors.push(wait_for("the guest on a healthy host", RECOVERY_TIMEOUT, || {
+            observe(world, guest, last)?;
+            let domain = world.cluster.domain(&guest.name)?;
+            Ok((domain.is_running() && domain.host() != victim).then(|| domain.host().to_owned()))
+        })?);
+    }
+    println!("  {round:?} on {victim}: all run after {:.0?}", begin.elapsed());
+    // Once a guest has sent frames from its new host, the old one would be noticed.
+    players.iter_mut().try_for_each(|it| wait_more_writes(world, it.guest, &mut it.last))?;
+    set_fault(world, &victim, round.fault, false)?;
+    migrations.iter().try_for_each(|operation| world.ends(operation).map(drop))?;
+    readmit(world, &victim)?;
 
-    let traffic = lab.traffic_of_address(&guest.mac())?.split_off(moves_before - 1);
-    let seen = hosts_that_ran(&traffic, matches!(round.fault, Fault::Pause).then_some(victim));
-    println!("  {round:?}: {owner} to {seen:?}, running after {recovered:.0?}; {traffic:?}");
-    // Only a completed migration adds a host between the first and the last.
-    let allowed = match &seen[..] {
-        [] => survivor == owner,
-        [only] => *only == survivor,
-        [first, second] => {
-            migration.is_some() && first == destination && victim == first && *second == survivor
-        }
-        _ => false,
-    };
-    ensure!(allowed, "frames came from {owner}, then {seen:?}, but the domain is on {survivor}");
+    for (player, survivor) in players.into_iter().zip(survivors) {
+        let Player { guest, mut last, owner, moves_before, destination } = player;
+        wait_more_writes(world, guest, &mut last)?;
+        let traffic = world.lab().traffic_of_address(&guest.mac())?.split_off(moves_before - 1);
+        let seen = hosts_that_ran(&traffic, matches!(round.fault, Fault::Pause).then_some(&victim));
+        println!("    {}: {owner} to {seen:?}; {traffic:?}", guest.name);
+        // Only a completed migration adds a host between the first and the last.
+        let allowed = match &seen[..] {
+            [] => survivor == owner,
+            [only] => *only == survivor,
+            [first, second] => {
+                destination.as_ref() == Some(first) && victim == *first && *second == survivor
+            }
+            _ => false,
+        };
+        ensure!(allowed, "frames came from {owner}, then {seen:?}, but it is on {survivor}");
+    }
     Ok(())
 }
 
