@@ -2,7 +2,7 @@
 //!
 //! It runs natively in the lab's network namespace, outlives any host, and ends with the lab.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::process::run;
@@ -53,6 +53,12 @@ impl Ceph {
     /// Runs one of Ceph's tools as the administrator, and returns its output.
     pub fn tool(&self, arguments: &[&str]) -> Result<String> {
         run(self.script("run")?.args(["timeout", "120"]).args(arguments))
+    }
+
+    /// Runs a program of this machine beside Ceph's tools, and returns its output.
+    pub fn run_client(&self, program: &Path, arguments: &[&str]) -> Result<String> {
+        crate::image::copy(program, &self.dir.join("client"))?;
+        self.tool(&[&["/etc/ceph/client"], arguments].concat())
     }
 
     /// The names of all RBD images, including those in the trash.

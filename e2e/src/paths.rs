@@ -21,9 +21,15 @@ fn profile_dir() -> PathBuf {
     profile.map_or_else(|| "target/debug".into(), Path::to_owned)
 }
 
-/// A program of the workspace, in the same profile as this one.
+/// A program of the workspace: in `$DROVER_PROGRAMS`, or else in the same profile as this one.
 pub fn program(name: &str) -> PathBuf {
-    profile_dir().join(name)
+    let chosen = std::env::var_os("DROVER_PROGRAMS").filter(|folder| !folder.is_empty());
+    chosen.map_or_else(profile_dir, PathBuf::from).join(name)
+}
+
+/// An example of the workspace, in the same profile as this program.
+pub fn example(name: &str) -> PathBuf {
+    profile_dir().join("examples").join(name)
 }
 
 /// Sockets, logs and state of the lab of that name.

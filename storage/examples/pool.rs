@@ -4,7 +4,7 @@
 //! pool SPEC tour               every operation, with checks of what the volumes hold
 //! pool SPEC ranges             changed ranges and copies of snapshots, checked against a model
 //! pool SPEC sparse             the allocated ranges of a large volume that is in use
-//! pool SPEC chain              restores a snapshot 18 times in a row
+//! pool SPEC chain VOLUME       restores a snapshot 18 times in a row, and prints the last volume
 //! pool SPEC list|usage|clean-up|check
 //! pool SPEC create|activate|deactivate VOLUME
 //! pool SPEC fence VOLUME NODE  a node's name is its host name
@@ -54,7 +54,7 @@ fn main() -> Done {
     match (*command, rest) {
         ("ranges", []) => ranges(&pool),
         ("sparse", []) => sparse(&pool),
-        ("chain", []) => chain(&pool),
+        ("chain", [volume]) => chain(&pool, volume.parse()?),
         ("create", [volume]) => Ok(pool.create_volume(volume.parse()?, 64 * MIB).map(drop)?),
         ("activate", [volume]) => {
             println!("{}", pool.activate_exclusive(volume.parse()?)?.display());
@@ -353,20 +353,17 @@ fn sparse(pool: &Arc<dyn Pool>) -> Done {
 }
 
 /// Each restore adds a parent to an RBD image, and the kernel maps at most 16.
-fn chain(pool: &Arc<dyn Pool>) -> Done {
-    let mut volume = volume_id(100);
-    pool.create_volume(volume, 4 * MIB)?;
-    poke(&pool.activate(volume)?, 0, 9)?;
+fn chain(pool: &Arc<dyn Pool>, mut volume: VolumeId) -> Done {
     for number in 101..119 {
         let (next, snapshot) = (volume_id(number), snapshot_id(number));
         pool.create_snapshot(volume, snapshot)?;
-        pool.clone_snapshot(next, volume, snapshot, 4 * MIB)?;
+        pool.clone_snapshot(next, volume, snapshot, 64 * MIB)?;
         pool.delete_snapshot(volume, snapshot)?;
         pool.delete_volume(volume)?;
         volume = next;
     }
-    assert_eq!(peek(&pool.activate(volume)?, 0)?, 9);
-    Ok(pool.delete_volume(volume)?)
+    println!("{volume}");
+    Ok(())
 }
 
 fn import_file(pool: &Arc<dyn Pool>, format: &str, file: &Path) -> Done {

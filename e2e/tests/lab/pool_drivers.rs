@@ -34,7 +34,7 @@ pub(crate) fn install_example(world: &World) -> Result<()> {
     let build = ["build", "--quiet", "--package", "drover-storage", "--example", "pool"];
     run(cargo.current_dir(paths::source_dir()?).args(build))?;
     let stripped = paths::disk_dir(world.lab().name()).join("pool");
-    run(Command::new("strip").arg("-o").arg(&stripped).arg(paths::program("examples/pool")))?;
+    run(Command::new("strip").arg("-o").arg(&stripped).arg(paths::example("pool")))?;
     for host in ["host1", "host2"] {
         world.lab().ssh(host)?.push(&stripped, "/usr/local/bin/pool")?;
     }
@@ -67,9 +67,18 @@ fn every_operation_works_on_lvm_and_rbd(world: &mut World) -> Result<()> {
     world.cluster.wait_report("host1")
 }
 
+/// The restores run natively, because each calls `rbd` a dozen times. A host writes and reads.
 fn a_long_chain_of_restores_is_flattened(world: &mut World) -> Result<()> {
     let ceph = install(world)?;
-    world.lab().ssh("host1")?.run(&format!("pool {} chain", ceph::SPEC))?;
+    let (ssh, pool) = (world.lab().ssh("host1")?, format!("pool {}", ceph::SPEC));
+    ssh.run(&format!(
+        "{pool} create {OTHER} && echo first | dd of=$({pool} activate {OTHER}) conv=fsync \
+         && {pool} deactivate {OTHER}"
+    ))?;
+    let last = ceph.run_client(&paths::example("pool"), &[ceph::SPEC, "chain", OTHER])?;
+    let last = last.trim();
+    let read = ssh.run(&format!("head -n 1 $({pool} activate {last}) && {pool} delete {last}"))?;
+    ensure!(last != OTHER && read == "first\n", "{last} holds {read:?}");
     ensure!(ceph.images()?.is_empty(), "images are left: {:?}", ceph.images()?);
     Ok(())
 }

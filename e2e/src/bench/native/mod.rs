@@ -157,7 +157,7 @@ impl Bench {
 
     /// Like [`sample`](Self::sample), under a command such as `ip netns exec NAME`.
     fn sample_in(&self, wrapper: &str, example: &str, arguments: &str) -> Result<Sample> {
-        let program = paths::program("examples").join(example);
+        let program = paths::example(example);
         let program = program
             .canonicalize()
             .map_err(Error::io("`make bench-native` has not built", &program))?;

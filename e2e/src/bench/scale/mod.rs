@@ -222,7 +222,7 @@ async fn scrape(address: &str) -> Result<Vec<Duration>> {
 
 /// Runs the controller's example of that name, and returns its output.
 fn bench_backups(data_dirs: &[PathBuf]) -> Result<String> {
-    let program = paths::program("examples/bench_backups");
+    let program = paths::example("bench_backups");
     let output = Command::new(&program).args(data_dirs).stderr(Stdio::inherit()).output();
     let output = output.map_err(Error::io("cannot run", &program))?;
     match output.status.success() {
