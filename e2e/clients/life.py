@@ -45,7 +45,7 @@ def settle(*options):
 
 
 def new_key(file):
-    run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", file)
+    run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "quick-boot", "-f", file)
     return {"ssh_authorized_keys": [Path(f"{file}.pub").read_text()]}
 
 

@@ -81,6 +81,8 @@ pub struct Vps {
     /// The account that receives the SSH keys: Debian's default user, unless the user data
     /// overrides it.
     pub user: String,
+    /// Whether it boots without systemd and cloud-init.
+    pub is_quick: bool,
     lab: String,
 }
 
@@ -98,8 +100,15 @@ impl Vps {
             pool: POOL.to_owned(),
             flags: vec![],
             user: "debian".to_owned(),
+            is_quick: false,
             lab,
         }
+    }
+
+    /// The same with the lab's own init, which boots several times faster and starts the guest
+    /// agent. Use it unless systemd or cloud-init is the subject.
+    pub fn quick(cluster: &Cluster, name: &str) -> Self {
+        Self { is_quick: true, ..Self::new(cluster, name) }
     }
 
     /// Starts creating the VPS and returns the operation's name.
@@ -115,9 +124,17 @@ impl Vps {
         self.create_with(vpsctl, &["--stopped"])
     }
 
-    /// The file with its owner's public key.
+    /// The file with its owner's public key, whose comment selects the image's init.
     pub fn public_key(&self) -> Result<String> {
-        Ok(format!("{}.pub", key(&self.lab)?.display()))
+        let path = key(&self.lab)?.with_extension("pub");
+        if !self.is_quick {
+            return Ok(path.display().to_string());
+        }
+        let text = fs::read_to_string(&path).map_err(Error::io("cannot read", &path))?;
+        let quick = path.with_extension("quick.pub");
+        let written = fs::write(&quick, text.replace(" owner", " quick-boot"));
+        written.map_err(Error::io("cannot write", &quick))?;
+        Ok(quick.display().to_string())
     }
 
     fn create_with(&self, vpsctl: &Vpsctl, how: &[&str]) -> Result<String> {
@@ -230,12 +247,6 @@ impl Vps {
             Ok(self.run(cluster, "true").ok())
         })
         .map(|_| ())
-    }
-
-    /// Installs and starts the QEMU guest agent, from the packages that the image carries.
-    pub fn install_guest_agent(&self, cluster: &Cluster) -> Result<()> {
-        let install = "sudo dpkg -i /srv/mirror/*.deb && sudo systemctl start qemu-guest-agent";
-        self.run(cluster, install).map(drop)
     }
 
     /// Reboots the guest over SSH and waits until it accepts logins again.

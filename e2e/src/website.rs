@@ -17,7 +17,7 @@ pub fn user_data(lab: &str) -> Result<PathBuf> {
     let program = "/usr/local/lib/website.py";
     let script = format!(
         "#!/bin/sh\nset -e\ncat > {program} <<'END'\n{PROGRAM}END\n\
-         systemd-run --unit website --property Restart=on-failure python3 {program}\n"
+         setsid --fork python3 {program} </dev/null >/var/log/website.log 2>&1\n"
     );
     fs::write(&path, script).map_err(Error::io("cannot write", &path))?;
     Ok(path)

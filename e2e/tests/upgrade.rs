@@ -149,13 +149,12 @@ impl Debian {
         vps::wait_pools(cluster)?;
         vpsctl.run(&["image", "import", vps::IMAGE, "--file", &file, "--node", "host1"])?;
         vps::prepare(cluster, "host1", |line| println!("  {line}"))?;
-        let mut vps = Vps::new(cluster, "debian");
+        let mut vps = Vps::quick(cluster, "debian");
         vps.disk_gib = 2;
         let flags = ["--firmware=bios", "--disk=size=16MiB", "--net=mac=52:54:00:00:04:05"];
         vps.flags = flags.map(str::to_owned).to_vec();
         succeeds(cluster, &vps.create(&vpsctl, Some("host1"))?)?;
         vps.wait_ssh(cluster)?;
-        vps.run(cluster, "cloud-init status --wait")?;
         let boot_id = vps.run(cluster, Self::PRINT_BOOT_ID)?;
         Ok(Self { names: vps.run(cluster, Self::PRINT_NAMES)?, boot_id, vps })
     }

@@ -37,6 +37,7 @@ fn the_agent_is_installed_and_a_password_needs_none(world: &mut World) -> Result
     wait_for("the guest agent from vendor data", BOOT_TIMEOUT, || {
         Ok(vpsctl.json(&["domain", "guest", "stock"]).ok())
     })?;
+    vps.run(cluster, "sudo cloud-init schema --system")?;
 
     let host_key = vps.run(
         cluster,

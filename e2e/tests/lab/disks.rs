@@ -129,7 +129,7 @@ fn ten_from_one_image(world: &World) -> Result<()> {
 /// data.
 fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
-    let vps = Vps::new(&world.cluster, "vps1");
+    let vps = Vps::quick(&world.cluster, "vps1");
     let vpsctl = world.vpsctl();
     let ends_well = |arguments: &[&str]| -> Result<()> {
         let operation = vpsctl.start(arguments)?;
@@ -143,7 +143,6 @@ fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
     vps.wait_ssh(&world.cluster)?;
 
     // The guest agent reports the host name and addresses.
-    vps.install_guest_agent(&world.cluster)?;
     let address = vps.address(&vpsctl)?.to_string();
     let guest = wait_for("the guest's agent", TIMEOUT, || {
         Ok(vpsctl.json(&["domain", "guest", "vps1"]).ok())
@@ -239,7 +238,7 @@ fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
 }
 
 /// Installs a newer kernel in the guest and reboots.
-pub(crate) fn upgrade_its_kernel(world: &World, vps: &Vps) -> Result<()> {
+fn upgrade_its_kernel(world: &World, vps: &Vps) -> Result<()> {
     let cluster = &world.cluster;
     let before = vps.run(cluster, "uname -r")?;
     vps.push(cluster, &image::ensure_kernel()?)?;

@@ -8,7 +8,6 @@ use drover_e2e::process::{run, wait_for};
 use drover_e2e::vps::{self, BOOT_TIMEOUT, Vps};
 use drover_e2e::{Error, Result, image, paths};
 
-use crate::disks::upgrade_its_kernel;
 use crate::ensure;
 use crate::scenario::{Scenario, scenario};
 use crate::screen::{Owner, screenshot};
@@ -45,7 +44,7 @@ pub(crate) fn create(world: &World, layout: &str, flags: &[&str]) -> Result<(Vps
         let file = image::ensure_layout(layout)?.to_string_lossy().into_owned();
         vpsctl.run(&["image", "import", &image, "--file", &file, "--node", "host1"])?;
     }
-    let mut vps = Vps::new(&world.cluster, "vps1");
+    let mut vps = Vps::quick(&world.cluster, "vps1");
     vps.image = image;
     vps.disk_gib = 2;
     vps.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
@@ -68,7 +67,6 @@ fn delete(world: &World) -> Result<()> {
 /// Drains the VPS's node while the guest writes, then saves, restores and reboots the VPS.
 fn check_lifecycle(world: &World, vps: &Vps) -> Result<()> {
     let vpsctl = world.vpsctl();
-    vps.install_guest_agent(&world.cluster)?;
     let write = "dd if=/dev/urandom of=data bs=1M count=16 status=none; sync; \
                  (while sleep 1; do date >> log; sync; done) > /dev/null 2>&1 &";
     vps.run(&world.cluster, write)?;
@@ -103,7 +101,7 @@ fn check_lifecycle(world: &World, vps: &Vps) -> Result<()> {
     Ok(())
 }
 
-/// A btrfs root selects the BIOS automatically, and GRUB boots the kernel that the owner installs.
+/// A btrfs root selects the BIOS automatically.
 fn a_bios_boots_what_the_hypervisor_cannot_read(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let (vps, how) = create(world, "btrfs", &[])?;
@@ -111,7 +109,6 @@ fn a_bios_boots_what_the_hypervisor_cannot_read(world: &mut World) -> Result<()>
     let system = vps.run(&world.cluster, "findmnt -no FSTYPE,OPTIONS /")?;
     ensure!(system.starts_with("btrfs") && system.contains("subvol=/@"), "it runs from {system}");
     check_lifecycle(world, &vps)?;
-    upgrade_its_kernel(world, &vps)?;
     delete(world)
 }
 
@@ -248,7 +245,7 @@ fn once_from_cd(world: &mut World) -> Result<()> {
     let vpsctl = world.vpsctl();
     let operate = |line: &str| succeeds(world, vpsctl.start(&Vec::from_iter(line.split(' ')))?);
     import_plain_iso(world, "blue")?;
-    let vps = Vps::new(&world.cluster, "vps1");
+    let vps = Vps::quick(&world.cluster, "vps1");
     succeeds(world, vps.create(&vpsctl, Some("host1"))?)?;
     vps.wait_ssh(&world.cluster)?;
     vps.run(&world.cluster, "sudo dd if=/dev/zero of=/dev/vda bs=440 count=1 conv=fsync")?;

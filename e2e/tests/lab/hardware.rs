@@ -33,7 +33,7 @@ fn boot_and_migrate(world: &mut World) -> Result<()> {
     let (vpsctl, pool) = (world.vpsctl(), faulty_disk::POOL);
     let file = image::ensure_layout("hybrid")?.to_string_lossy().into_owned();
     vpsctl.run(&["image", "import", IMAGE, "--file", &file, "--node", "host1", "--pool", pool])?;
-    let mut vps = Vps::new(&world.cluster, "vps1");
+    let mut vps = Vps::quick(&world.cluster, "vps1");
     (vps.image, vps.pool, vps.disk_gib) = (IMAGE.into(), pool.into(), 2);
     vps.flags = vec!["--firmware=bios".into()];
     world.succeeds(&vps.create(&vpsctl, Some("host1"))?)?;

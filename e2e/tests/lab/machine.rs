@@ -87,7 +87,7 @@ fn a_tpm_and_legacy_drivers_survive_migrations(world: &mut World) -> Result<()> 
     operate(world, "domain delete vps1 --force")?;
 
     operate(world, &format!("backup restore {backup} --copy --name copy --node host1"))?;
-    let copy = Vps::new(&world.cluster, "copy");
+    let copy = Vps::quick(&world.cluster, "copy");
     copy.wait_ssh(&world.cluster)?;
     let handles = "sudo tpm2_getcap handles-persistent > handles && grep -c 81000042 handles; :";
     prints(world, &copy, handles, "0")?;
@@ -138,9 +138,8 @@ fn a_pc_has_timers_grows_loses_an_interface_and_runs_memtest(world: &mut World) 
     ] {
         prints(world, &vps, script, expected)?;
     }
-    vps.run(&world.cluster, "cloud-init status --wait && sudo cloud-init schema --system")?;
     operate(world, "domain resize vps1 --vcpus 2")?;
-    prints(world, &vps, "nproc", "2")?;
+    prints(world, &vps, "sudo chcpu --enable 1 > /dev/null; nproc", "2")?;
 
     let names = vps.run(&world.cluster, NAMES)?;
     operate(world, &format!("domain add-interface vps1 mac={MAC}"))?;

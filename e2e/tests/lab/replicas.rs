@@ -180,7 +180,7 @@ fn a_nat_vps_survives_a_drain_and_a_power_failure(world: &mut World) -> Result<(
     vpsctl.run_line("node cordon host3")?;
     nat::create_network(cluster, "host1")?;
     vps::prepare(cluster, "host1", |line| steps.done(line))?;
-    let mut vps = Vps::new(cluster, NAME);
+    let mut vps = Vps::quick(cluster, NAME);
     (vps.network, vps.pool) = (nat::NETWORK.into(), zfs::POOL.into());
     let flags = ["--replica=every=1m", "--failover=rebuild", "--cpu-credits=baseline=50,budget=1h"];
     vps.flags = flags.map(String::from).into();

@@ -18,7 +18,7 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(900);
 
 fn a_vps_changes_its_size(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
-    let vps = Vps::new(&world.cluster, "vps1");
+    let vps = Vps::quick(&world.cluster, "vps1");
     let vpsctl = world.vpsctl();
     let succeeds = |operation: String| -> Result<Value> {
         let ended = world.cluster.wait_operation(&operation, COPY_TIMEOUT)?;
@@ -27,7 +27,6 @@ fn a_vps_changes_its_size(world: &mut World) -> Result<()> {
     };
     succeeds(vps.create(&vpsctl, Some("host1"))?)?;
     vps.wait_ssh(&world.cluster)?;
-    vps.install_guest_agent(&world.cluster)?;
     let agent_answers = || {
         wait_for("the guest's agent", TIMEOUT, || {
             Ok(vpsctl.json(&["domain", "guest", "vps1"]).ok())

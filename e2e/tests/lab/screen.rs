@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use drover_e2e::guests::Guest;
 use drover_e2e::process::wait_for;
-use drover_e2e::vps::{self, Vps};
-use drover_e2e::{Error, Result, image};
+use drover_e2e::vps;
+use drover_e2e::{Error, Result};
 use drover_rfb::{Picture, RfbError, Viewer, button};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -118,22 +118,12 @@ pub(crate) fn screenshot(world: &World, name: &str) -> Result<((u32, u32), Vec<u
 fn vnc_shows_the_screen_and_accepts_keys(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let vpsctl = world.vpsctl();
-    if vpsctl.call(&["image", "show", "layout-hybrid"])?.code != 0 {
-        let file = image::ensure_layout("hybrid")?.to_string_lossy().into_owned();
-        vpsctl.run(&["image", "import", "layout-hybrid", "--file", &file, "--node", "host1"])?;
-    }
-    let mut vps = Vps::new(&world.cluster, "vps1");
-    vps.image = "layout-hybrid".to_owned();
-    vps.disk_gib = 2;
-    vps.flags = ["--firmware", "uefi"].map(str::to_owned).to_vec();
-    succeeds(world, vps.create(&vpsctl, Some("host1"))?)?;
-    vps.wait_ssh(&world.cluster)?;
+    let (vps, _) = crate::firmware::create(world, "hybrid", &["--firmware", "uefi"])?;
 
     let ((width, height), _) = screenshot(world, "vps1")?;
     let half = width * height / 2;
     let draw = format!(
-        "sudo systemctl stop getty@tty1; \
-         yes | tr -d '\\n' | tr y '\\252' | head -c {} | sudo tee /dev/fb0 > /dev/null",
+        "yes | tr -d '\\n' | tr y '\\252' | head -c {} | sudo tee /dev/fb0 > /dev/null",
         4 * half
     );
     vps.run(&world.cluster, &draw)?;

@@ -31,7 +31,6 @@ pub(crate) fn run_operation(world: &World, arguments: &[&str]) -> Result<Value> 
 
 /// Grows the first disk and its root filesystem to 2 GiB online.
 pub(crate) fn grow(world: &World, vps: &Vps) -> Result<()> {
-    vps.install_guest_agent(&world.cluster)?;
     wait_for("the guest's agent", TIMEOUT, || {
         Ok(world.vpsctl().json(&["domain", "guest", &vps.name]).ok())
     })?;
@@ -44,7 +43,7 @@ pub(crate) fn grow(world: &World, vps: &Vps) -> Result<()> {
 
 fn create(world: &World, pool: &str, user_data: Option<PathBuf>) -> Result<Vps> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
-    let mut vps = Vps::new(&world.cluster, "vps1");
+    let mut vps = Vps::quick(&world.cluster, "vps1");
     vps.flags = ["--platform", "xen"].map(str::to_owned).into();
     vps.user_data = user_data;
     pool.clone_into(&mut vps.pool);

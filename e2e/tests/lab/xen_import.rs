@@ -109,6 +109,8 @@ fn a_xen_tools_guest_is_imported(world: &mut World) -> Result<()> {
         vpsctl.run(&["image", "delete", &format!("{name}-{device}")])?;
     }
 
+    let install = "sudo dpkg -i /srv/mirror/*.deb && sudo systemctl start qemu-guest-agent";
+    vps.run(&world.cluster, install)?;
     grow(world, &vps)?;
     run_operation(world, &["volume", "create", "data", "--size", "32MiB", "--node", "host1"])?;
     vpsctl.run(&["volume", "attach", "data", name])?;
