@@ -92,7 +92,7 @@ def doctor_names_the_rule() -> None:
 def a_drain_adds_no_downtime() -> None:
     boot = wait("the guest's page", lambda: page(GUEST))["boot_id"]
     with ThreadPoolExecutor() as pool:
-        drain = pool.submit(manual, "hosts.md#Maintenance", FIRST, blocks=[1])
+        drain = pool.submit(manual, "hosts.md#Maintenance", FIRST, blocks=[1, 2])
         answers, is_last = [time.monotonic()], False
         while not is_last:
             is_last = drain.done()
