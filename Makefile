@@ -15,7 +15,7 @@ BUILD_BENCH := scripts/build release --features drover-e2e/bench
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-build setup-demo check scenario docs site features build build-lab build-bench packages release image test test-ci test-long fuzz demo sandbox \
 	bench-native bench-migration bench-disk bench-ahci bench-zfs bench-net bench-addresses bench-boot bench-scale bench-store bench-api \
-	bench-backup bench-balance bench-import lab-up lab-down lint fmt
+	bench-backup bench-retention bench-balance bench-import lab-up lab-down lint fmt
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -111,6 +111,9 @@ bench-balance: setup-build ## Compare a day of automatic balancing with Ganeti's
 bench-scale: setup ## Measure the controllers with 1,000 simulated agents and up to 100,000 domains (ARGS=--only-backups)
 	@$(BUILD_BENCH) --example bench_backups
 	$(BENCH) bench scale $(ARGS)
+
+bench-retention: setup-build ## Run controllers and a simulated fleet for 420 days, and check that their memory and disk use become level
+	cargo test --release --workspace --test api -- --ignored --nocapture retention::
 
 bench-store: setup ## Compare committed writes per second with etcd (RUNS=10)
 	@scripts/tool etcd-server >/dev/null

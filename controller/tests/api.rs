@@ -30,6 +30,10 @@ use service::{Controllers, create, within};
 use tonic::Code;
 use tonic_types::StatusExt;
 
+/// The controller's own allocator, because `billing::retention` measures memory.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn hosts() -> Shared {
     Arc::new(Mutex::default())
 }

@@ -26,6 +26,7 @@ mod ordering_ui;
 mod random;
 mod recreate;
 mod rest;
+mod retention;
 mod roles;
 mod self_service;
 mod stand_in_vmm;
