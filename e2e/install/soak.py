@@ -19,9 +19,11 @@ import manual_tasks
 import soak_audit
 import soak_tenants
 import three_machines
-from desk import DISK, HOSTS, check_doctor, each, manual, run_steps, say, sh, succeeds, take, vpsctl, wait
+from desk import DISK, HOSTS, check_doctor, each, manual, page, run_steps, say, sh, succeeds, take, vpsctl, wait
+from soak_audit import CONTROLLER_DATA
 from soak_guests import Fleet
 from soak_tenants import Action
+from soak_visitors import PAGE_TIMEOUT_S, Requests
 
 T = TypeVar("T")
 SEED, SECONDS = int(os.environ["DROVER_SOAK_SEED"]), 60 * float(os.environ["DROVER_SOAK_MINUTES"])
@@ -31,6 +33,11 @@ S3 = "http://10.77.0.1:7480"
 # The daemons of the remaining host are never killed, so that a leak in them has time to show.
 VICTIMS = [host for host in HOSTS if host != soak_audit.SPARED_HOST]
 FIRST_ACTIONS = [soak_tenants.order] * 3 + [soak_tenants.connect, soak_tenants.back_up]
+# Longer than a node's lease.
+HUNG_FOR_S = 45
+# Automatic balancing waits for seven minutes of contention.
+BALANCING_TIMEOUT_S = 900
+OVERLOADED_PAGE_TIMEOUT_S = 60
 GUEST_COMMAND_LINE = (
     "console=ttyS0 quiet drover.ip=dhcp drover.fill_mib=2 drover.dirty_mib=1 drover.dirty_interval_ms=2000 "
     "drover.disk=/dev/vda2 drover.disk_kib=256 drover.disk_check=1 drover.beacon=10.78.0.255:9"
@@ -43,6 +50,7 @@ class Progress:
 
     dice: random.Random
     fleet: Fleet = field(default_factory=Fleet)
+    requests: Requests = field(default_factory=Requests)
     samples: list[dict[str, int]] = field(default_factory=list)
     actions: list[Action] = field(default_factory=list)
     disturbances: list[Callable[[], None]] = field(default_factory=list)
@@ -54,6 +62,12 @@ class Progress:
         if not deck:
             deck += self.dice.sample(cards, len(cards))
         return deck.pop()
+
+
+def the_controllers_get_disks() -> None:
+    script = f"""mkdir {CONTROLLER_DATA}; mkfs.ext4 -q {CONTROLLER_DATA}.img 2500M
+    echo '{CONTROLLER_DATA}.img {CONTROLLER_DATA} ext4 loop' >>/etc/fstab; mount {CONTROLLER_DATA}; sync"""
+    each(partial(sh, script), HOSTS)
 
 
 def the_others_join() -> None:
@@ -88,24 +102,30 @@ def settle() -> None:
     wait("all machines, and the end of all operations", is_settled, 120)
 
 
-def play(disturbance: Callable[[], object] | None = None, action: Action | None = None) -> None:
+def play(
+    disturbance: Callable[[], object] | None = None, action: Action | None = None, kind: str = "none"
+) -> None:
     """An action that fails during a disturbance must succeed afterwards."""
     began, fleet = time.monotonic(), progress.fleet
     action = action or progress.draw(progress.actions, soak_tenants.ACTIONS)
     action, vps = soak_tenants.choose(action, fleet, progress.dice)
     progress.rounds += 1
     say(f"round {progress.rounds}: {action.__name__} {vps.name}")
-    with ThreadPoolExecutor() as pool:
-        attempt = pool.submit(action, vps)
-        if disturbance:
-            time.sleep(progress.dice.uniform(0, 8))
-            disturbance()
-    settle()
-    if disturbance and isinstance(error := attempt.exception(), soak_tenants.RequestError):
-        say(f"  repeating it after: {error}")
-        action(vps)
-    else:
-        attempt.result()
+    kind = getattr(disturbance, "__name__", kind)
+    timeout = OVERLOADED_PAGE_TIMEOUT_S if kind == "overload" else PAGE_TIMEOUT_S
+    with progress.requests.visiting([it for it in fleet.running() if it.boots], kind, timeout):
+        with ThreadPoolExecutor() as pool:
+            attempt = pool.submit(action, vps)
+            if disturbance:
+                time.sleep(progress.dice.uniform(0, 8))
+                disturbance()
+        settle()
+        if kind != "none" and isinstance(error := attempt.exception(), soak_tenants.RequestError):
+            say(f"  repeating it after: {error}")
+            progress.requests.of(kind)["actions repeated"] += 1
+            action(vps)
+        else:
+            attempt.result()
     fleet.check()
     progress.seconds += time.monotonic() - began
     SAVED.write_bytes(pickle.dumps(progress))
@@ -125,6 +145,12 @@ def drain() -> None:
     vpsctl(f"node uncordon {host}")
 
 
+def maintain() -> None:
+    host = choose_host("maintaining", list(HOSTS))
+    for step in ("prepare", "start", "end"):
+        vpsctl(f"node maintenance {step} {host}")
+
+
 def balance() -> None:
     say("  balancing: " + sh("vpsctl cluster balance --apply 2>&1 | tail -n 1"))
 
@@ -133,10 +159,28 @@ def kill_agent() -> None:
     sh("systemctl kill --kill-whom=main --signal=KILL drover-agent", choose_host("killing the agent of", VICTIMS))
 
 
-def kill_controller() -> None:
+def choose_controller(event: str) -> str:
     leader = f"host{vpsctl('cluster status')['leader_id']}"
-    host = choose_host(f"{leader} leads; killing the controller of", [leader] if leader in VICTIMS else VICTIMS)
-    sh("systemctl kill --signal=KILL drover-controller", host)
+    return choose_host(f"{leader} leads; {event}", [leader] if leader in VICTIMS else VICTIMS)
+
+
+def kill_controller() -> None:
+    sh("systemctl kill --signal=KILL drover-controller", choose_controller("killing the controller of"))
+
+
+def hang_disk() -> None:
+    """The other two controllers must accept a write meanwhile, and lose no node."""
+    host, losses = choose_controller("freezing the controller's disk of"), count_events("NODE_LOST")
+    sh(f"fsfreeze --freeze {CONTROLLER_DATA}", host)
+    end = time.monotonic() + HUNG_FOR_S
+    wait("a write", lambda: succeeds(f"vpsctl node set {host} --label round={progress.rounds}"), HUNG_FOR_S)
+    time.sleep(max(0, end - time.monotonic()))
+    sh(f"fsfreeze --unfreeze {CONTROLLER_DATA}", host)
+    assert count_events("NODE_LOST") == losses, "a node was lost"
+
+
+def count_events(text: str) -> int:
+    return sh("vpsctl events --limit 10000").count(text)
 
 
 def cut_link() -> None:
@@ -167,16 +211,40 @@ def a_rolling_upgrade() -> None:
     sh("dpkg -x first/vpsctl_*.deb .")
     upgrades = [partial(manual_tasks.upgrade, part, [host]) for part in ("Agents", "Controllers") for host in HOSTS]
     for upgrade in upgrades[progress.rounds - len(FIRST_ACTIONS) :]:
-        play(upgrade)
+        play(upgrade, kind="upgrade")
     take("next")
     for host in HOSTS:
         manual("upgrading.md#Running guests", HOST=host)
     vpsctl("backup target update offsite --key-file master.key")
-    vpsctl("cluster policy set machine-version=5")
+    vpsctl("cluster policy set machine-version=7")
+
+
+def business_on_an_overloaded_host() -> None:
+    """The guests compute on one host until the balancer moves one. The balancer then stays on."""
+    host, guests = VICTIMS[0], progress.fleet.running()
+    for vps in guests:
+        if vpsctl(f"domain show {vps.name}")["node"] != f"nodes/{host}":
+            vpsctl(f"domain migrate {vps.name} --to {host}")
+    moves = count_events(f"{host} is at ")
+    vpsctl("cluster policy set balance=on")
+    for vps in guests:
+        assert page(vps.address, "/sh?nice%20yes%20>/dev/null%202>&1%20&") is not None
+
+    def has_moved() -> bool:
+        # These reboot no guest, so the load stays.
+        actions = [soak_tenants.back_up, soak_tenants.resize, soak_tenants.connect, soak_tenants.transfer]
+        play(action=actions[progress.rounds % len(actions)], kind="overload")
+        return count_events(f"{host} is at ") > moves
+
+    wait("the balancer", has_moved, BALANCING_TIMEOUT_S)
+    settle()
+    assert len({it["node"] for it in vpsctl("domain list")}) > 1
+    for vps in guests:
+        assert page(vps.address, "/sh?killall%20yes") is not None
 
 
 def business_with_faults() -> None:
-    disturbances = [drain, balance, kill_agent, kill_controller, cut_link, cut_power]
+    disturbances = [drain, maintain, balance, kill_agent, kill_controller, hang_disk, cut_link, cut_power]
     # The last deck is played to its end.
     while progress.seconds < SECONDS or progress.disturbances or not progress.samples:
         play(progress.draw(progress.disturbances, disturbances))
@@ -201,17 +269,20 @@ def the_accounts_are_closed() -> None:
     soak_audit.check_usage(progress.fleet)
     each(partial(soak_audit.check_leftovers, progress.fleet), HOSTS)
     check_doctor()
+    progress.requests.check()
 
 
 if __name__ == "__main__":
     progress: Progress = pickle.loads(SAVED.read_bytes()) if SAVED.exists() else Progress(random.Random(SEED))
     steps = [
+        the_controllers_get_disks,
         three_machines.the_first_machine,
         the_others_join,
         the_backup_target_starts,
         the_shop_opens,
         business_on_the_previous_release,
         a_rolling_upgrade,
+        business_on_an_overloaded_host,
         business_with_faults,
         the_cluster_is_healthy,
         the_tenants_leave,

@@ -9,6 +9,8 @@ from desk import say, sh, vpsctl, wait
 from soak_guests import Fleet
 
 SPARED_HOST = "host1"
+# The soak gives this directory a loop device of its own, so that it can hang.
+CONTROLLER_DATA = "/var/lib/drover-controller"
 DAEMONS = ("drover-agent", "drover-controller")
 # How much more a daemon may use in the last third of the samples than in the first. It varies with the host's guests
 # and the controller's role, and the store's history and write buffer fill up.
@@ -44,10 +46,11 @@ def check_daemons(samples: list[dict[str, int]]) -> None:
 
 
 def check_usage(fleet: Fleet) -> None:
-    """A VPS is billed to its tenant, for at least what its guest has reported, and at most for its lifetime."""
+    """A VPS is billed to its tenants, for at least what its guest has reported, and at most for its lifetime."""
     records = [json.loads(line) for line in sh("vpsctl -o json usage export --include-open").splitlines()]
     billed = {(it["external_id"], it["tenant"]) for it in records}
-    assert billed == {(vps.external_id, f"tenants/{vps.tenant}") for vps in fleet.all}, billed
+    owned = {(vps.external_id, f"tenants/{it}") for vps in fleet.all for it in (*vps.former_tenants, vps.tenant)}
+    assert billed == owned, billed
     for vps in fleet.all:
         assert vps.deleted
         own = [it["consumed"] for it in records if it["external_id"] == vps.external_id]
@@ -68,7 +71,8 @@ def check_leftovers(fleet: Fleet, host: str) -> None:
     left = ["not yet listed"]
 
     def is_clean() -> bool:
-        left[:] = [line for line in sh(INVENTORY, host).splitlines() if re.search("|".join(traces), line)]
+        lines = [line for line in sh(INVENTORY, host).splitlines() if CONTROLLER_DATA not in line]
+        left[:] = [line for line in lines if re.search("|".join(traces), line)]
         return not left
 
     with contextlib.suppress(AssertionError):

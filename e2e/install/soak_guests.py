@@ -23,6 +23,8 @@ class Vps:
     plan: str = "small"
     disk_mib: int = 32
     has_second_interface: bool = False
+    is_in_private_network: bool = False
+    former_tenants: list[str] = field(default_factory=list)
     boots: dict[str, dict[str, str]] = field(default_factory=dict)
     """The last report of each boot, by its id."""
     flushed: int = 0
@@ -32,10 +34,14 @@ class Vps:
     new_disk: range | None = range(1)
     """The same for a disk that replaces the guest's, which must then reboot."""
     has_lost_power: bool = False
+    """Whether it was stopped since the last check, by a power cut or a suspension."""
     power_losses: int = 0
 
     def report(self) -> dict[str, str]:
         return wait(f"the page of {self.name}", lambda: page(self.address, patience=1), GUEST_TIMEOUT_S)
+
+    def may_be_down(self) -> bool:
+        return bool(self.deleted or self.new_disk or self.has_lost_power)
 
     def senders(self) -> list[str]:
         return sh(f"./drover-lab senders {self.mac}").split()

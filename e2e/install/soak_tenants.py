@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from desk import PATIENCE, TIME_SCALE, sh, vpsctl, wait
+from desk import PATIENCE, TIME_SCALE, page, sh, vpsctl, wait
 from soak_guests import Fleet, Vps, last_write
 
 Action = Callable[[Vps], None]
@@ -70,6 +70,9 @@ def choose(action: Action, fleet: Fleet, dice: random.Random) -> tuple[Action, V
     if action is restore:
         backed_up = [vps for vps in running if vps.backups]
         return (restore, dice.choice(backed_up)) if backed_up else (back_up, dice.choice(running))
+    if action is transfer:
+        movable = [vps for vps in running if not vps.is_in_private_network]
+        return (transfer, dice.choice(movable)) if movable else (back_up, dice.choice(running))
     if action is connect:
         running = [vps for vps in running if not vps.has_second_interface] or running
     return delete if action is order else action, dice.choice(running)
@@ -94,7 +97,8 @@ def connect(vps: Vps) -> None:
     """Adds an interface, which needs tunnels or routes on the node, and a firewall rule."""
     if len(request(vps.tenant, f"domain show {vps.name}")["spec"]["interfaces"]) == 1:
         request("billing", f"domain add-interface {vps.name} network={TENANTS[vps.tenant]}")
-    vps.has_second_interface = True
+    if not vps.has_second_interface:
+        vps.has_second_interface, vps.is_in_private_network = True, TENANTS[vps.tenant] == "backend"
     request(vps.tenant, f"firewall allow {vps.name} in tcp/80")
 
 
@@ -118,9 +122,35 @@ def restore(vps: Vps) -> None:
     vps.backups[backup] = vps.backups.pop(backup)
 
 
+def transfer(vps: Vps) -> None:
+    """The backups stay with the previous tenant."""
+    tenant = next(name for name in TENANTS if name != vps.tenant)
+    request("administrator", f"domain set {vps.name} --label tenant={tenant}")
+    visible = {it["name"] for it in request(tenant, "backup list")}
+    assert not visible & vps.backups.keys(), f"{tenant} sees the backups of {vps}"
+    vps.former_tenants.append(vps.tenant)
+    vps.tenant, vps.backups = tenant, {}
+
+
+def suspend(vps: Vps) -> None:
+    """The guest stops, its tenant cannot start it, and it returns with its disk."""
+    vps.has_lost_power = True
+    request("billing", f"vps suspend {vps.name} --reason overdue")
+    wait("the suspension", lambda: request(vps.tenant, f"domain show {vps.name}")["state"] == "stopped")
+    assert not page(vps.address, patience=1), f"a suspended guest answers: {vps}"
+    try:
+        request(vps.tenant, f"domain start {vps.name}")
+    except RequestError as error:
+        if "suspended" not in str(error):
+            raise
+    else:
+        raise AssertionError(f"its tenant has started {vps}")
+    request("billing", f"vps unsuspend {vps.name}")
+
+
 def delete(vps: Vps) -> None:
     request("administrator", f"domain delete {vps.name} --force --yes", NOT_FOUND)
     vps.deleted = time.time()
 
 
-ACTIONS: list[Action] = [order, resize, connect, reinstall, back_up, restore, delete]
+ACTIONS: list[Action] = [order, resize, connect, reinstall, back_up, restore, transfer, suspend, delete]

@@ -13,6 +13,7 @@ os.environ["TIME_SCALE"] = "0"
 
 import soak_audit
 import soak_guests
+import soak_visitors
 
 TEST_LONG = Path(__file__).resolve().parents[2] / "scripts/test-long"
 REPORT = {"boot_id": "a", "corrupt": "0", "clock_back": "0", "disk_wrong": "0", "disk_kept": "0", "uptime": "50"}
@@ -79,6 +80,20 @@ class FinalChecks(unittest.TestCase):
         for fault in ({"tenant": "globex"}, {"running_ms": 40_000}, {"running_ms": 101_000}, {"blocks": 99}):
             with self.subTest(fault), self.assertRaises(AssertionError):
                 check(**fault)
+
+    def test_a_failed_page_fails_unless_its_guest_was_down(self):
+        def check(answer, has_lost_power):
+            vps, requests = running_vps(), soak_visitors.Requests()
+            vps.deleted = None
+            with mock.patch.multiple(soak_visitors, page=lambda *_, **__: answer, say=lambda _: None):
+                with requests.visiting([vps], "drain"):
+                    vps.has_lost_power = has_lost_power
+                requests.check()
+
+        check(REPORT, has_lost_power=False)
+        check(None, has_lost_power=True)
+        with self.assertRaisesRegex(AssertionError, "pages have failed"):
+            check(None, has_lost_power=False)
 
     def test_a_leftover_fails(self):
         def check(line):
