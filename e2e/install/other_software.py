@@ -1,4 +1,4 @@
-"""Two hosts with ufw, Docker and a bridge of systemd-networkd are installed by the manual, and one is drained."""
+"""Two hosts with ufw, Docker and a bridge of systemd-networkd are installed by the manual, and run its pilot."""
 
 import functools
 import http.server
@@ -89,10 +89,16 @@ def doctor_names_the_rule() -> None:
     assert f"{SECOND} host-firewall" not in troubles(host=FIRST)
 
 
+def the_hardware_passes() -> None:
+    # The hosts have no NTP.
+    each(lambda host: sh(f"ssh {host} date -s @$(($(date +%s) + 1))"), BOTH)
+    assert manual("pilot.md#Check the hardware", FIRST).count(", migration: from host") == 4
+
+
 def a_drain_adds_no_downtime() -> None:
     boot = wait("the guest's page", lambda: page(GUEST))["boot_id"]
     with ThreadPoolExecutor() as pool:
-        drain = pool.submit(manual, "hosts.md#Maintenance", FIRST, blocks=[1, 2])
+        drain = pool.submit(manual, "pilot.md#Drain a server", FIRST)
         answers, is_last = [time.monotonic()], False
         while not is_last:
             is_last = drain.done()
@@ -102,7 +108,17 @@ def a_drain_adds_no_downtime() -> None:
         drain.result()
     gap = max(later - earlier for earlier, later in itertools.pairwise(answers))
     say(f"the drain took {answers[-1] - answers[0]:.0f} s, and the longest gap between two pages was {gap:.1f} s")
-    assert gap < GAP_MAX_S and vpsctl("domain show web1", FIRST)["node"] == f"nodes/{SECOND}"
+    mac = vpsctl("domain show web1", FIRST)["spec"]["interfaces"][0]["mac"]
+    assert gap < GAP_MAX_S and sh(f"./drover-lab senders {mac}").split()[-3:] == [FIRST, SECOND, FIRST]
+
+
+def killed_daemons_return() -> None:
+    boot = wait("the guest's page", lambda: page(GUEST))["boot_id"]
+    manual("pilot.md#Break something", FIRST)
+    wait("both nodes", lambda: sh("vpsctl node list", FIRST, check=False).count(" ready ") == 2, 60)
+    assert wait("the guest's page", lambda: page(GUEST))["boot_id"] == boot
+    manual("pilot.md#Send the results", FIRST)
+    assert "moved" in sh("tar -xzOf pilot.tar.gz pilot/drain.txt pilot/return.txt", FIRST)
 
 
 def no_flow_is_tracked() -> None:
@@ -112,8 +128,8 @@ def no_flow_is_tracked() -> None:
 
 
 def the_rules_return_after_a_flush() -> None:
-    sh("systemctl restart nftables", SECOND)
-    wait("the agent's rules", lambda: "table bridge drover\n" in sh("nft list tables; echo end", SECOND))
+    sh("systemctl restart nftables", FIRST)
+    wait("the agent's rules", lambda: "table bridge drover\n" in sh("nft list tables; echo end", FIRST))
     wait("the guest's page", lambda: page(GUEST, patience=5))
 
 
@@ -123,7 +139,9 @@ if __name__ == "__main__":
         the_packages_are_installed,
         setup_offers_the_fix,
         doctor_names_the_rule,
+        the_hardware_passes,
         a_drain_adds_no_downtime,
+        killed_daemons_return,
         no_flow_is_tracked,
         the_rules_return_after_a_flush,
     ]
