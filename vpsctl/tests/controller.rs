@@ -30,6 +30,8 @@ mod guest_import;
 mod lifecycle;
 #[path = "controller/locations.rs"]
 mod locations;
+#[path = "controller/maintenance.rs"]
+mod maintenance;
 #[path = "controller/nat.rs"]
 mod nat;
 #[path = "controller/network_modes.rs"]

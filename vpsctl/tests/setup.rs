@@ -286,6 +286,7 @@ fn bad_tokens_change_nothing() {
     let (mut first, mut new) = (Machine::first(), Machine::new("host2"));
     let revoked = first.token("--role both");
     let token = first.token("--revoke-others");
+    first.run("join-command --expires 24h1s", 2, "at most 86400 s");
     let expired = first.token("--expires 1ms");
     let named = first.run("node token host2", 0, "");
     let other_ca =

@@ -83,6 +83,30 @@ fn a_failed_migration_continues_and_its_base_expires() {
 }
 
 #[test]
+fn a_domain_keeps_only_its_three_newest_bases() {
+    let mut cluster = cluster(5, 8, 600);
+    fill(&mut cluster, "a", 1, &guest(100, 40));
+    for to in ["b", "c", "d", "e"] {
+        cluster.fleet.faults.fail_next_migration("a0", MigrationFault::Timeout);
+        let operation = migrate(&mut cluster, "a0", to).unwrap();
+        assert_eq!(cluster.finish(&operation).state(), Failed);
+    }
+    cluster.step();
+    assert_eq!(["b", "c", "d", "e"].map(|id| cluster.fleet.node(id).bases().len()), [0, 1, 1, 1]);
+}
+
+#[test]
+fn a_base_left_behind_expires_after_seven_days() {
+    let mut cluster = cluster(2, 8, 600);
+    fill(&mut cluster, "a", 1, &guest(100, 5));
+    measure(&mut cluster, |cluster| drain(cluster, "a", true));
+    cluster.run_for(Duration::from_hours(7 * 24 - 2));
+    assert_eq!(bases(&cluster), 1);
+    cluster.run_for(Duration::from_hours(3));
+    assert_eq!((bases(&cluster), cluster.domain("a0").bases.len()), (0, 0));
+}
+
+#[test]
 fn bases_give_way_to_guests_data() {
     let mut cluster = cluster(2, 8, 60);
     fill(&mut cluster, "a", 5, &guest(100, 40));

@@ -123,3 +123,33 @@ async fn press_until_off(vmm: &mut VmmClient, is_windows: bool) -> Result<(), Er
         sleep(POLL).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use drover_vmm_api::lease::LeaseFile;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_wait_for_a_guest_ends_a_minute_after_its_lease_has_expired() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = AgentDirs { state: dir.path().into(), run: dir.path().into() }.domain("web");
+        std::fs::create_dir_all(&files.dir).unwrap();
+        std::fs::create_dir_all(&files.run_dir).unwrap();
+        // The held lock stands for a VMM whose guest never shuts down.
+        let _lock = try_lock(&files.lock).unwrap().unwrap();
+        let deadline = Instant::now() + Duration::from_secs(3600);
+        for (expired_seconds, wait_ms, ends) in [(50, 100, false), (60, 5000, true)] {
+            let uptime = Deadline::now().since(Deadline::PASSED);
+            // The clock starts at boot, so it may not reach back far enough.
+            let Some(expiry) = uptime.checked_sub(Duration::from_secs(expired_seconds)) else {
+                return;
+            };
+            LeaseFile::create(&files.lease, Deadline::PASSED.after(expiry)).unwrap();
+            let shutdown = Box::pin(shut_down_guest(files.clone(), deadline));
+            let outcome = timeout(Duration::from_millis(wait_ms), shutdown).await;
+            assert_eq!(outcome.is_ok(), ends, "expired {expired_seconds} s ago");
+        }
+    }
+}

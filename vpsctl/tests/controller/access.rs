@@ -7,7 +7,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use super::{Controller, common::Ended};
+use super::{Controller, common::Ended, fake_nodes::Cluster};
 
 pub(super) const ADMIN: &str = "drover_0123456789abcdef0123456789abcdef";
 
@@ -129,6 +129,17 @@ fn a_person_logs_in_and_makes_tokens_for_programs() {
     assert!(!kept.exists());
     assert_eq!(vpsctl(&["logout"], "").stdout, "not logged in\n");
     assert!(vpsctl(&["--server", server, "whoami"], "").stdout.contains("none"));
+}
+
+#[test]
+fn node_verify_needs_an_administrator_and_a_bridged_network() {
+    let (cluster, home) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let token = cluster.ok("token create ops --role operator");
+    let environment = [("DROVER_SERVER", cluster.address.as_str()), ("DROVER_TOKEN", token.trim())];
+    user(home.path(), &environment, &["node", "verify", "a"], "")
+        .says(9, "the role operator, which may not call CreateDomain");
+    cluster.ok("network create public --mode routed --upstream on-link --subnet 203.0.113.0/24");
+    cluster.line("node verify a --network public").says(2, "needs a bridged network");
 }
 
 /// With an invalid token file, the controller exits immediately and describes the expected content.

@@ -11,7 +11,11 @@ pub(super) fn start(cluster: &Controller) -> (Runtime, [agent::Agent; 2]) {
     start_with(cluster, &agent::Shared::default())
 }
 
-fn start_with(cluster: &Controller, hosts: &agent::Shared) -> (Runtime, [agent::Agent; 2]) {
+/// Starts only the nodes: a drain would wait for the image to be copied.
+pub(super) fn start_empty(
+    cluster: &Controller,
+    hosts: &agent::Shared,
+) -> (Runtime, [agent::Agent; 2]) {
     let runtime = Runtime::new().unwrap();
     hosts.lock().unwrap().has_pool = true;
     let agents = ["a", "b"].map(|name| {
@@ -25,11 +29,16 @@ fn start_with(cluster: &Controller, hosts: &agent::Shared) -> (Runtime, [agent::
     while cluster.run(&["pool", "list", "-o", "name"]).stdout.lines().count() < 2 {
         assert!(Instant::now() < deadline, "the nodes have not reported their pools");
     }
+    (runtime, agents)
+}
+
+fn start_with(cluster: &Controller, hosts: &agent::Shared) -> (Runtime, [agent::Agent; 2]) {
+    let nodes = start_empty(cluster, hosts);
     let file = tempfile::NamedTempFile::new().unwrap();
     file.as_file().set_len(1 << 20).unwrap();
     let path = file.path().to_str().unwrap();
     cluster.run(&["image", "import", "debian", "--format", "raw", "--file", path]).says(0, "");
-    (runtime, agents)
+    nodes
 }
 
 /// A controller with the two nodes.

@@ -3,7 +3,7 @@
 use drover_proto::agent::v1::ObservedState as S;
 use drover_proto::agent::v1::assignment::Role;
 use drover_proto::v1::{DomainState, ExitReason, NodeState, OperationState, PowerState};
-use drover_types::{DomainId, NodeId};
+use drover_types::{DomainId, NodeId, Reason};
 
 use super::harness::{MIB, Observe, SimCluster, ended, hello, new_domain, split};
 use crate::model::{DomainRecord, OperationRecord};
@@ -275,6 +275,16 @@ fn node_with_domains_cannot_be_deleted() {
     assert!(refusal.to_string().contains("domains/vm"), "{refusal}");
     let refusal = sim.with(|cx| Ok((delete_node(cx, &id, "old")?, ()))).unwrap_err();
     assert!(matches!(refusal, Refusal::Changed { .. }));
+}
+
+#[test]
+fn node_cannot_be_deleted_until_its_agent_disconnects() {
+    let mut sim = SimCluster::with_nodes(&["a"]);
+    let id = NodeId::trusted("a");
+    let refusal = sim.with(|cx| Ok((delete_node(cx, &id, "")?, ()))).unwrap_err();
+    assert!(matches!(refusal, Refusal::Precondition { reason: Reason::NodeConnected, .. }));
+    sim.observe("a", |seen| seen.connected = false);
+    sim.with(|cx| Ok((delete_node(cx, &id, "")?, ()))).unwrap();
 }
 
 #[test]
