@@ -117,10 +117,11 @@ fn no_lease_expires_with_a_sick_leader(world: &mut World) -> Result<()> {
 
 fn a_full_or_read_only_system_disk_is_reported(world: &mut World) -> Result<()> {
     let (vpsctl, ssh) = (world.vpsctl(), world.lab().ssh("host1")?);
+    // Earlier scenarios may have left an initramfs there.
     ssh.run(
-        "set -e; systemctl stop drover-agent; cp -a /var/lib/drover /run/kept; \
-         mount -t tmpfs -o size=32m state /var/lib/drover; cp -a /run/kept/. /var/lib/drover; \
-         rm -r /run/kept; systemctl start drover-agent",
+        "set -e; systemctl stop drover-agent; cd /var/lib; cp -a drover kept; \
+         mount -t tmpfs -o size=$(($(du -sm kept | cut -f1) + 28))m state drover; \
+         cp -a kept/. drover; rm -r kept; systemctl start drover-agent",
     )?;
     world.cluster.wait_report("host1")?;
     let watch = leased_guest(world, "host1")?;
