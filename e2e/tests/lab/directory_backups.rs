@@ -149,7 +149,8 @@ fn clean_up(world: &World, host: &Ssh) -> Result<()> {
     run_operation(world, &["domain", "delete", "web1", "--force"])?;
     delete_target(world)?;
     wait_for("an empty pool", TIMEOUT, || {
-        Ok(host.run(&format!("find {MOUNT} -type f; true"))?.trim().is_empty().then_some(()))
+        let files = host.run(&format!("find {MOUNT} -type f ! -name drover-local-pool; true"))?;
+        Ok(files.trim().is_empty().then_some(()))
     })?;
     pools::remove(&world.cluster, POOL)?;
     // Discards return the space to this machine.

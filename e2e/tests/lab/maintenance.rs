@@ -70,7 +70,8 @@ fn a_node_is_prepared_drained_rebooted_and_refilled(world: &mut World) -> Result
     let before = received_bytes(world, "host2")?;
     run(world, &["node", "maintenance", "prepare", "host1"])?;
     let prepared = received_bytes(world, "host2")? - before;
-    ensure!(prepared > DATA_BYTES, "host2 has received only {prepared} bytes");
+    // The image's second copy may be there already, and serve as a base.
+    ensure!(prepared > DATA_BYTES - IMAGE_BYTES, "host2 has received only {prepared} bytes");
     expect_bases(world, "host2", &["prepared"; 2])?;
 
     // The base is damaged in one place, and outdated in another.
