@@ -20,8 +20,8 @@ const MAINTENANCE_TIMEOUT: Duration = Duration::from_mins(25);
 const BALANCE_TIMEOUT: Duration = Duration::from_mins(30);
 /// Timeout for several pre-copy rounds at 1 MiB/s.
 const SLOW_MOVE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The period in which no further migration may start.
-const QUIET_PERIOD: Duration = Duration::from_secs(180);
+/// The period in which no further migration may start. The balancer pauses for a minute.
+const QUIET_PERIOD: Duration = Duration::from_secs(90);
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(a_controller_and_a_host_are_lost_for_good).long().exact_timers(),

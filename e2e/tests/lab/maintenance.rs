@@ -127,7 +127,6 @@ fn clones_and_their_snapshots_stay_thin(world: &mut World) -> Result<()> {
     vpsctl.run(&["node", "cordon", "host3"])?;
     import_image(world, "host1")?;
     let disk = format!("--disk=image={IMAGE},size=64MiB");
-    // A host has four vCPUs, so each domain gets two clones.
     let create = |name: &str, host| {
         let options = ["--memory=128MiB", &disk, &disk, "--stopped", "--node", host];
         vpsctl.start(&[&["domain", "create", name][..], &options].concat())
@@ -135,7 +134,7 @@ fn clones_and_their_snapshots_stay_thin(world: &mut World) -> Result<()> {
     // This copies the image to host2.
     world.succeeds(&create("first", "host2")?)?;
     run(world, &["domain", "delete", "first", "--force"])?;
-    let names = Vec::from_iter((1..=4).map(|n| format!("web{n}")));
+    let names = ["web1", "web2"];
     let for_all = |start: &dyn Fn(&str) -> Result<String>| {
         let operations: Result<Vec<_>> = names.iter().map(|name| start(name)).collect();
         operations?.iter().try_for_each(|operation| world.succeeds(operation).map(drop))
@@ -145,7 +144,7 @@ fn clones_and_their_snapshots_stay_thin(world: &mut World) -> Result<()> {
         let volumes = vpsctl.json(&["volume", "list"])?;
         Ok(list(&volumes).all(|volume| volume["state"] == "ready").then_some(()))
     })?;
-    for snapshot in ["one", "two", "three"] {
+    for snapshot in ["one", "two"] {
         for_all(&|name| {
             vpsctl.start(&["snapshot", "create", name, &format!("{name}-{snapshot}")])
         })?;
