@@ -17,8 +17,11 @@ use super::{Domain, NodeContext, files, lease};
 use crate::decide::{Migration, Vmm};
 use crate::error::{Error, blocking};
 use crate::host::numa::{NumaNode, NumaPlacement};
-use crate::host::process::{Process, try_lock};
+use crate::host::process::{Process, lock_within, try_lock};
 use crate::state::records::{DomainFiles, DomainRecord, Run};
+
+/// How long a start waits for the domain's lock before it assumes that a VMM holds it.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The known state of a domain's VMM, which may be absent.
 #[derive(Debug)]
@@ -414,8 +417,8 @@ fn spawn_vmm(
     let fail = |action: &'static str| move |source| Error::Process { action, source };
     drover_storage::create_dir(&files.run_dir)?;
     drover_storage::create_dir(&files.out)?;
-    let Some(lock) = try_lock(&files.lock).map_err(|err| Error::io("lock", &files.lock, err))?
-    else {
+    let lock = lock_within(&files.lock, LOCK_TIMEOUT);
+    let Some(lock) = lock.map_err(|err| Error::io("lock", &files.lock, err))? else {
         return Err(Error::Domain("a VMM for this domain is already running".into()));
     };
     // The lock was free, so these sockets are stale.

@@ -9,6 +9,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -27,6 +28,18 @@ pub fn try_lock(path: &Path) -> io::Result<Option<File>> {
         Ok(()) => Ok(Some(file)),
         Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
         Err(err) => Err(err.into()),
+    }
+}
+
+/// Takes the lock, waiting up to `timeout` for it. A lock that this process has just closed can
+/// still be held: a child that another thread has forked keeps all descriptors until its exec.
+pub fn lock_within(path: &Path, timeout: Duration) -> io::Result<Option<File>> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        match try_lock(path)? {
+            None if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(10)),
+            lock => return Ok(lock),
+        }
     }
 }
 
@@ -110,6 +123,17 @@ pub(crate) fn has_as_stdin(pid: u32, lock: &Path) -> bool {
 mod tests {
     use super::*;
     use std::process::{Command, Stdio};
+
+    #[test]
+    fn a_lock_is_taken_once_a_child_has_closed_its_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("lock");
+        let lock = try_lock(&path).unwrap().unwrap();
+        assert!(lock_within(&path, Duration::from_millis(20)).unwrap().is_none());
+        let mut child = Command::new("sleep").arg("0.2").stdin(Stdio::from(lock)).spawn().unwrap();
+        assert!(lock_within(&path, Duration::from_secs(60)).unwrap().is_some());
+        child.wait().unwrap();
+    }
 
     /// The child inherits the lock and is found through it without its pid. Its exit is detected,
     /// and no other process is mistaken for it.
