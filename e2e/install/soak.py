@@ -102,9 +102,7 @@ def settle() -> None:
     wait("all machines, and the end of all operations", is_settled, 120)
 
 
-def play(
-    disturbance: Callable[[], object] | None = None, action: Action | None = None, kind: str = "none"
-) -> None:
+def play(disturbance: Callable[[], object] | None = None, action: Action | None = None, kind: str = "none") -> None:
     """An action that fails during a disturbance must succeed afterwards."""
     began, fleet = time.monotonic(), progress.fleet
     action = action or progress.draw(progress.actions, soak_tenants.ACTIONS)
