@@ -8,13 +8,17 @@ use drover_e2e::vps::{self, BOOT_TIMEOUT, Vps};
 use drover_e2e::{Error, Result, paths};
 
 use crate::ensure;
+use crate::moves::operate;
 use crate::scenario::{Scenario, scenario};
 use crate::world::World;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[scenario!(keys_and_user_data_are_applied)];
 
 fn keys_and_user_data_are_applied(world: &mut World) -> Result<()> {
-    seeded_vps(world, "seeded", "host1").map(drop)
+    seeded_vps(world, "seeded", "host1")?;
+    // A later drain would copy the image, which takes an emulated host's only CPU from its guests.
+    operate(world, "domain delete seeded --force --yes")?;
+    world.vpsctl().run(&["image", "delete", vps::IMAGE, "--yes"]).map(drop)
 }
 
 /// Creates a VPS with an SSH key that has options, and with user data that has a BOM and CRLF line
