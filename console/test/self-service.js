@@ -277,9 +277,9 @@ async function theRescueSystemAcceptsItsPassword() {
   assert.equal(await ssh(login, `${mount.replace("vdb1", partition)} && cat /mnt/home/*/letter`), LETTER);
 }
 
-/** The reinstall also ends the rescue, which saves a boot. */
+/** The reinstall also ends the rescue, which saves a boot. The key's comment selects the image's quick init. */
 async function aReinstallOutlivesItsTab() {
-  const login = { ...(await suggestedLogin()), user: "debian", key: "laptop-key" };
+  const login = { ...(await suggestedLogin()), user: "debian", key: "quick-boot" };
   const customer = await customerAt("ssh-keys");
   await customer.press("Add SSH key");
   await customer.confirm("Add SSH key", { "Public key": await publicKey(login.key), Name: `Laptop ${MARKUP}` });

@@ -11,7 +11,7 @@ use drover_e2e::{Error, Result, tools, topology};
 use crate::ensure;
 use crate::moves::shell;
 use crate::scenario::{Scenario, scenario};
-use crate::world::{TIMEOUT, World, slow_bandwidth};
+use crate::world::{TIMEOUT, World, pace, slow_bandwidth};
 
 pub(crate) const SCENARIOS: &[Scenario] =
     &[scenario!(frames_that_the_kernel_delivers_during_a_migration_arrive).long()];
@@ -67,7 +67,7 @@ fn frames_that_the_kernel_delivers_during_a_migration_arrive(world: &mut World) 
     send(early, Duration::from_millis(50))?;
     ensure!(wakeups()? > before + 3, "vhost-net does not run during the first round");
     // These last about as long as the round, so that some go to pages that it has sent.
-    send(late, drover_e2e::speed::scaled(Duration::from_millis(150)))?;
+    send(late, Duration::from_millis(150).mul_f64(pace()))?;
     world.succeeds(&operation)?;
 
     shell(world, &guest, "touch /go")?;

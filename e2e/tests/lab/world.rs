@@ -51,9 +51,15 @@ pub(crate) fn encrypts() -> bool {
     has_hardware_virtualization()
 }
 
+/// The factor by which scenarios slow down on purpose. A machine whose L3 cache is taken by its
+/// neighbours measures a time scale of 8, but runs the lab at more than half of its usual speed.
+pub(crate) fn pace() -> f64 {
+    time_scale().min(3.0)
+}
+
 /// A `--bandwidth-max` at which migrating the shared guest lasts long enough to inject a fault.
 pub(crate) fn slow_bandwidth() -> String {
-    format!("{:.0}KiB", 8192.0 / time_scale())
+    format!("{:.0}KiB", 8192.0 / pace())
 }
 
 /// A command that lists the domains' volumes in a volume group.
