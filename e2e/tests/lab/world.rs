@@ -51,8 +51,8 @@ pub(crate) fn encrypts() -> bool {
     has_hardware_virtualization()
 }
 
-/// The factor by which scenarios slow down on purpose. A machine whose L3 cache is taken by its
-/// neighbours measures a time scale of 8, but runs the lab at more than half of its usual speed.
+/// The factor by which scenarios slow a migration down on purpose. It is capped because the time
+/// scale measures memory latency, and so overstates how slow a machine with a contended cache is.
 pub(crate) fn pace() -> f64 {
     time_scale().min(3.0)
 }
