@@ -66,7 +66,9 @@ class Progress:
 
 def the_controllers_get_disks() -> None:
     script = f"""mkdir {CONTROLLER_DATA}; mkfs.ext4 -q {CONTROLLER_DATA}.img 2500M
-    echo '{CONTROLLER_DATA}.img {CONTROLLER_DATA} ext4 loop' >>/etc/fstab; mount {CONTROLLER_DATA}; sync"""
+    modprobe loop; echo loop >/etc/modules-load.d/soak.conf
+    echo '{CONTROLLER_DATA}.img {CONTROLLER_DATA} ext4 loop,x-systemd.after=systemd-modules-load.service' >>/etc/fstab
+    mount {CONTROLLER_DATA}; sync"""
     each(partial(sh, script), HOSTS)
 
 
@@ -178,7 +180,7 @@ def hang_disk() -> None:
 
 
 def count_events(text: str) -> int:
-    return sh("vpsctl events --limit 10000").count(text)
+    return sh("vpsctl events --limit 1000").count(text)
 
 
 def cut_link() -> None:
@@ -224,7 +226,8 @@ def business_on_an_overloaded_host() -> None:
         if vpsctl(f"domain show {vps.name}")["node"] != f"nodes/{host}":
             vpsctl(f"domain migrate {vps.name} --to {host}")
     moves = count_events(f"{host} is at ")
-    vpsctl("cluster policy set balance=on")
+    # By default, a guest that has just migrated stays for six hours.
+    vpsctl("cluster policy set balance=on,rest=10m")
     for vps in guests:
         assert page(vps.address, "/sh?nice%20yes%20>/dev/null%202>&1%20&") is not None
 
