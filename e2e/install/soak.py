@@ -229,7 +229,7 @@ def business_on_an_overloaded_host() -> None:
     # By default, a guest that has just migrated stays for six hours.
     vpsctl("cluster policy set balance=on,rest=10m")
     for vps in guests:
-        assert page(vps.address, "/sh?nice%20yes%20>/dev/null%202>&1%20&") is not None
+        assert page(vps.address, "/sh?nice%20yes%20>/dev/null%202>&1%20&echo%20$!%20>/load") is not None
 
     def has_moved() -> bool:
         # These reboot no guest, so the load stays.
@@ -241,7 +241,7 @@ def business_on_an_overloaded_host() -> None:
     settle()
     assert len({it["node"] for it in vpsctl("domain list")}) > 1
     for vps in guests:
-        assert page(vps.address, "/sh?killall%20yes") is not None
+        assert page(vps.address, "/sh?kill%20$(cat%20/load)") is not None
 
 
 def business_with_faults() -> None:
