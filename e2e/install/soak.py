@@ -65,10 +65,17 @@ class Progress:
 
 
 def the_controllers_get_disks() -> None:
+    """The lab's hosts ignore /etc/fstab, and load no module on demand."""
+    unit = f"""[Unit]
+Before=drover-controller.service
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=sh -c "modprobe loop && mount -o loop {CONTROLLER_DATA}.img {CONTROLLER_DATA}"
+[Install]
+WantedBy=multi-user.target"""
     script = f"""mkdir {CONTROLLER_DATA}; mkfs.ext4 -q {CONTROLLER_DATA}.img 2500M
-    modprobe loop; echo loop >/etc/modules-load.d/soak.conf
-    echo '{CONTROLLER_DATA}.img {CONTROLLER_DATA} ext4 loop,x-systemd.after=systemd-modules-load.service' >>/etc/fstab
-    mount {CONTROLLER_DATA}; sync"""
+    echo '{unit}' >/etc/systemd/system/controller-disk.service; systemctl enable --now controller-disk; sync"""
     each(partial(sh, script), HOSTS)
 
 
