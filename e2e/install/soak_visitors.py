@@ -2,6 +2,7 @@
 
 import contextlib
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -11,9 +12,10 @@ from desk import page, say
 from soak_guests import Vps
 
 INTERVAL_S = 1
-# The demo's limit. It is raised only while the soak overloads a host on purpose.
+# The lab's time scale multiplies this, so the table also shows the slowest page of the guests that were not down.
+# It is raised only while the soak overloads a host on purpose.
 PAGE_TIMEOUT_S = 10
-COLUMNS = ("rounds", "actions repeated", "pages", "failed while down", "failed otherwise")
+COLUMNS = ("rounds", "actions repeated", "pages", "failed while down", "failed otherwise", "slowest in ms")
 
 
 @dataclass
@@ -30,11 +32,14 @@ class Requests:
         """A page may fail only if the round reboots, stops or deletes its guest."""
         ended, counts = threading.Event(), self.of(disturbance)
 
-        def visit(vps: Vps) -> list[bool]:
-            answers = [bool(page(vps.address, patience=timeout))]
-            while not ended.wait(INTERVAL_S):
+        def visit(vps: Vps) -> tuple[list[bool], float]:
+            answers: list[bool] = []
+            slowest = 0.0
+            while not answers or not ended.wait(INTERVAL_S):
+                began = time.monotonic()
                 answers.append(bool(page(vps.address, patience=timeout)))
-            return answers
+                slowest = max(slowest, time.monotonic() - began)
+            return answers, slowest
 
         with ThreadPoolExecutor(len(guests) + 1) as pool:
             visits = [pool.submit(visit, vps) for vps in guests]
@@ -43,10 +48,12 @@ class Requests:
             finally:
                 ended.set()
         counts["rounds"] += 1
-        for vps, answers in zip(guests, (it.result() for it in visits), strict=True):
+        for vps, (answers, slowest) in zip(guests, (it.result() for it in visits), strict=True):
             failed = answers.count(False)
             counts["pages"] += len(answers)
             counts["failed while down" if vps.may_be_down() else "failed otherwise"] += failed
+            if not vps.may_be_down():
+                counts["slowest in ms"] = max(counts["slowest in ms"], round(slowest * 1000))
             if failed and not vps.may_be_down():
                 say(f"  {failed} of {len(answers)} pages of {vps.name} have FAILED")
 
