@@ -38,6 +38,8 @@ HUNG_FOR_S = 45
 # Automatic balancing waits for seven minutes of contention.
 BALANCING_TIMEOUT_S = 900
 OVERLOADED_PAGE_TIMEOUT_S = 60
+# The most that `vpsctl events` lists.
+EVENTS_MAX = 1000
 GUEST_COMMAND_LINE = (
     "console=ttyS0 quiet drover.ip=dhcp drover.fill_mib=2 drover.dirty_mib=1 drover.dirty_interval_ms=2000 "
     "drover.disk=/dev/vda2 drover.disk_kib=256 drover.disk_check=1 drover.beacon=10.78.0.255:9"
@@ -187,7 +189,9 @@ def hang_disk() -> None:
 
 
 def count_events(text: str) -> int:
-    return sh("vpsctl events --limit 1000").count(text)
+    events = sh(f"vpsctl events --limit {EVENTS_MAX}")
+    assert len(events.splitlines()) < EVENTS_MAX, "older events are no longer listed, so counts cannot be compared"
+    return events.count(text)
 
 
 def cut_link() -> None:

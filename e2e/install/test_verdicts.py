@@ -95,6 +95,18 @@ class FinalChecks(unittest.TestCase):
         with self.assertRaisesRegex(AssertionError, "pages have failed"):
             check(None, has_lost_power=False)
 
+    def test_the_slowest_page_is_of_a_guest_that_was_not_down(self):
+        for has_lost_power, slowest in ((False, 42_000), (True, 0)):
+            vps, requests = running_vps(), soak_visitors.Requests()
+            vps.deleted, vps.has_lost_power = None, has_lost_power
+            clock = mock.Mock(monotonic=mock.Mock(side_effect=range(0, 4200, 42)))
+            with (
+                mock.patch.multiple(soak_visitors, page=lambda *_, **__: REPORT, time=clock),
+                requests.visiting([vps], "drain"),
+            ):
+                pass
+            self.assertEqual(requests.of("drain")["slowest in ms"], slowest)
+
     def test_a_leftover_fails(self):
         def check(line):
             with mock.patch.multiple(soak_audit, sh=lambda *_: f"thin\n{line}", vpsctl=lambda _: []):
