@@ -196,7 +196,9 @@ impl Host {
         loop {
             let log = std::fs::read_to_string(&self.files().log).unwrap_or_default();
             let picked = |line: &&str| says.iter().any(|word| line.contains(word));
-            let told: Vec<String> = log.lines().filter(picked).map(str::to_owned).collect();
+            // Standard error is unbuffered, so the last line may be only partly written.
+            let lines = log.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+            let told: Vec<String> = lines.filter(picked).map(str::to_owned).collect();
             if fits(&told) {
                 return told;
             }
