@@ -240,7 +240,9 @@ def business_on_an_overloaded_host() -> None:
     # By default, a guest that has just migrated stays for six hours.
     vpsctl("cluster policy set balance=on,rest=10m")
     for vps in guests:
-        assert page(vps.address, "/sh?nice%20yes%20>/dev/null%202>&1%20&echo%20$!%20>/load") is not None
+        # `renice` fails if the load has already ended.
+        command = "yes >/dev/null 2>&1 & echo $! >/load; sleep 1; renice 19 $!"
+        assert page(vps.address, "/sh?" + command.replace(" ", "%20")) is not None
 
     def has_moved() -> bool:
         # These reboot no guest, so the load stays.
