@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use drover_controller::workflows::cancel_operation;
+use drover_controller::workflows::domain::snapshot::create_snapshot;
 use drover_controller::workflows::node::drain::{estimate_drain, prepare};
 use drover_controller::workflows::node::registry::set_bandwidth;
 use drover_fleet::{Load, MigrationFault, NodeSpec, Workload};
 use drover_proto::v1::MoveState;
 use drover_proto::v1::OperationState::{Cancelled, Failed, Succeeded};
-use drover_types::NodeId;
+use drover_types::{DomainId, NodeId, SnapshotId};
 
 use crate::drains::{domains_on, migrate, migrate_back};
 use crate::virtual_cluster::{GB, START_MS, VirtualCluster, host, vps};
@@ -140,6 +141,21 @@ fn a_preparation_yields_to_a_migration_and_can_be_cancelled_and_repeated() {
     assert_eq!(cluster.fleet.migrated_bytes(), sent);
     let (_, sent) = measure(&mut cluster, |cluster| begin_preparing(cluster, "a"));
     assert!(sent < 60, "{sent}");
+}
+
+#[test]
+fn a_preparation_copies_a_busy_domain_and_skips_one_that_is_leaving() {
+    let mut cluster = cluster(3, 8, 10);
+    fill(&mut cluster, "a", 2, &guest(100, 20));
+    let (snapshot, busy) = (SnapshotId::trusted("s"), DomainId::trusted("a0"));
+    cluster.write(|cx| Ok(create_snapshot(cx, &snapshot, &busy)?.txn)).unwrap();
+    migrate(&mut cluster, "a1", "c").unwrap();
+    assert!(["a0", "a1"].iter().all(|id| !cluster.domain(id).operation.is_empty()));
+
+    let operation = begin_preparing(&mut cluster, "a");
+    let ended = cluster.finish(&operation);
+    assert_eq!((ended.state(), &*ended.status_message), (Succeeded, "1 of 2 copied, 1 skipped"));
+    assert_eq!(cluster.domain("a0").bases.len(), 1);
 }
 
 #[test]

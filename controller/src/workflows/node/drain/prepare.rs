@@ -7,16 +7,13 @@
 use std::collections::BTreeSet;
 
 use drover_proto::agent::v1::CopyCounters;
-use drover_proto::v1::{
-    BaseOrigin, MigrationLimits, MoveState, OperationKind, OperationState, PlannedMove,
-};
+use drover_proto::v1::{BaseOrigin, MoveState, OperationKind, OperationState, PlannedMove};
 use drover_types::{CopySize, DomainId, NodeId, Reason};
 
 use super::lines::{fits, is, planned};
-use super::propose_drain;
 use crate::model::bases::base_on;
 use crate::model::{AgentFeature, DomainRecord, MoveRecord, Observed, OperationRecord};
-use crate::scheduler::ProposedMove;
+use crate::scheduler::{DrainOptions, ProposedMove, plan_drain};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{busy, known_node};
 use crate::workflows::base::context::{Context, MovesStep, Step};
@@ -55,8 +52,11 @@ pub fn begin(cx: &Context<'_>, id: &NodeId) -> Result<AcceptedOperation, Refusal
     }
     let mut operation =
         new_operation(cx, OperationKind::PrepareMaintenance, id.name(), FILL_WAIT_MS);
-    let plan = propose_drain(cx, id, &MigrationLimits::default())?;
-    let view = cx.cluster_view();
+    // Unlike a migration, a copy need not wait for the end of a customer's operation.
+    let mut domains = Vec::from_iter(cx.world.owned(id).cloned());
+    domains.iter_mut().for_each(|row| row.value.operation.clear());
+    let view = cx.cluster_view_with(domains.iter());
+    let plan = plan_drain(&view, id, &DrainOptions::default());
     let rate =
         view.nodes.get(id).map_or(1, |node| node.link_bytes_per_second) / COPIES_AT_ONCE as u64;
     for line in plan.moves {
@@ -82,7 +82,8 @@ fn first_line(cx: &Context<'_>, from: &NodeId, proposed: ProposedMove) -> Option
     let mut row = planned(&proposed, from);
     let line = row.r#move.as_mut()?;
     if proposed.to.is_none() {
-        line.set_state(MoveState::Blocked);
+        // A domain that is being created, stopped or migrated needs no action by the operator.
+        line.set_state(if proposed.is_blocked() { MoveState::Blocked } else { MoveState::Skipped });
         line.expected_time = Some(duration(ms(proposed.expected_time)));
     } else if !cx.world.supports(to, AgentFeature::Bases) {
         line.set_state(MoveState::Failed);
