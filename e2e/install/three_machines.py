@@ -87,7 +87,7 @@ def a_slow_host_is_no_broken_network():
     unit = "systemd-run --unit hung -p Type=notify -p NotifyAccess=all"
     sh(f"modprobe fuse; {unit} sh -c '{hang} && systemd-notify --ready && sleep 120'", "host2")
     found = troubles("--node host2")
-    assert found.get("host2 agent") == "error" and "host2 network" not in found, found
+    assert found == {"host2 pool": "error"}, found
     sh("systemctl stop hung; umount --lazy /etc/lvm/archive", "host2")
 
 
