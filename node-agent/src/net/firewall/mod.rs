@@ -111,13 +111,10 @@ impl Firewalls {
             // The tables are missing or were modified externally: rebuild them atomically.
             let mut guards = self.guards.clone();
             guards.extend(changed.clone());
-            nft(&self.full_ruleset(&all_bridges, &guards)).await?;
+            self.rebuild(&all_bridges, &guards).await?;
         }
         self.guards.extend(changed);
         (self.bridges, self.is_made) = (all_bridges, true);
-        if !done {
-            self.follow_bridge_uplinks().await;
-        }
         Ok(())
     }
 
@@ -139,8 +136,7 @@ impl Firewalls {
 
     /// Exempts the frames that arrive for guests from conntrack.
     async fn follow_bridge_uplinks(&mut self) {
-        let own = self.bridges.iter().filter(|name| ManagedBridge::from_name(name).is_none());
-        let found = own.flat_map(|bridge| super::uplinks_of(bridge)).collect();
+        let found = bridge_uplinks(&self.bridges);
         if found != self.bridge_uplinks && nft(&script::set_bridge_uplinks(&found)).await.is_ok() {
             self.bridge_uplinks = found;
         }
@@ -174,15 +170,19 @@ impl Firewalls {
         addresses
     }
 
-    fn full_ruleset(
-        &self,
+    /// Replaces the tables in one transaction, so that no frame meets incomplete rules.
+    async fn rebuild(
+        &mut self,
         bridges: &BTreeSet<String>,
         guards: &BTreeMap<String, DomainFirewall>,
-    ) -> String {
+    ) -> Result<(), String> {
+        let uplinks = bridge_uplinks(bridges);
         let mut text = script::tables(bridges, &self.ports, self.strict, &self.hosts);
-        text.push_str(&script::set_bridge_uplinks(&self.bridge_uplinks));
+        text.push_str(&script::set_bridge_uplinks(&uplinks));
         text.extend(guards.iter().map(|(uid, guard)| script::add(uid, guard)));
-        text
+        nft(&text).await?;
+        self.bridge_uplinks = uplinks;
+        Ok(())
     }
 
     /// Whether these rules are in force.
@@ -220,7 +220,7 @@ impl Firewalls {
                 }
             }
         }
-        match nft(&self.full_ruleset(&self.bridges, &self.guards)).await {
+        match self.rebuild(&self.bridges.clone(), &self.guards.clone()).await {
             Ok(()) => self.is_made = true,
             Err(why) => tracing::error!(why, "cannot install the firewall"),
         }
@@ -241,6 +241,12 @@ impl Firewalls {
             self.dropped.insert(uid.clone(), DropCounters { foreign, denied, over });
         }
     }
+}
+
+/// The ports through which the operator's bridges reach the network.
+fn bridge_uplinks(bridges: &BTreeSet<String>) -> BTreeSet<String> {
+    let own = bridges.iter().filter(|name| ManagedBridge::from_name(name).is_none());
+    own.flat_map(|bridge| super::uplinks_of(bridge)).collect()
 }
 
 /// The dropped frames by tap and cause. Fails when the table is not there.

@@ -64,6 +64,17 @@ fn a_stateful_host_rule_tracks_no_flow_of_a_guest() {
 
 #[test]
 #[ignore = "needs root, for network namespaces"]
+fn a_new_agent_installs_its_tables_together_with_the_uplinks() {
+    let (site, _guest) = with_guest();
+    let (node, _sockets) = (&site.nodes[0], bridged_pair(&site));
+    node.sh("nft delete table bridge drover");
+    node.run(|runtime, _| runtime.block_on(Firewalls::new("br0", &[], false).refresh()));
+    let uplinks = node.sh("nft list set bridge drover uplinks");
+    assert!(uplinks.contains("elements"), "{uplinks}");
+}
+
+#[test]
+#[ignore = "needs root, for network namespaces"]
 fn a_flush_stops_traffic_until_the_rules_return_even_without_an_agent() {
     let (site, guest) = with_guest();
     let (node, fifo) = (&site.nodes[0], site.dir.path().join("guard"));
