@@ -145,6 +145,8 @@ def upgrade():
         manual_tasks.upgrade("Controllers", [host])
         assert sh("dpkg-query -W -f '${Version} ' drover-agent drover-controller", host) == f"{version} {version}"
         assert "deleted" not in sh("for pid in $(pidof drover-agent drover-controller); do readlink /proc/$pid/exe; done", host)
+    for host in HOSTS:
+        manual("upgrading.md#Running guests", HOST=host)
 
 
 @reboots_no_guest
