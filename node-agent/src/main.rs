@@ -17,7 +17,7 @@ use drover_agent::domain::{DataPath, NodeContext, StartQueue, cgroup};
 use drover_agent::error::Error;
 use drover_agent::history::{Histories, HistoryServer};
 use drover_agent::host::numa::NumaPlacer;
-use drover_agent::host::{huge_pages, process};
+use drover_agent::host::{heap, huge_pages, process};
 use drover_agent::lease::Leases;
 use drover_agent::lease::watchdog::Watchdog;
 use drover_agent::meter::{self, Meter};
@@ -45,7 +45,7 @@ use tokio::sync::watch;
 use tonic::transport::Server;
 
 fn main() -> ExitCode {
-    use_one_heap();
+    heap::use_one_arena();
     if std::env::args_os().nth(1).is_some_and(|word| word == "shutdown") {
         return run_to_end(None, shutdown::run(drover_flags::parse(std::env::args_os().skip(1))));
     }
@@ -57,13 +57,6 @@ fn main() -> ExitCode {
     }
     let options: Options = drover_flags::parse(std::env::args_os());
     run_to_end(options.otlp_endpoint.clone(), run(options))
-}
-
-/// By default glibc spreads threads over eight arenas per core. Each one could keep many MiB of
-/// freed buffers after a backup or restore has run on it.
-fn use_one_heap() {
-    // SAFETY: mallopt is called before any other thread exists, with a known parameter.
-    unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) };
 }
 
 fn run_to_end(
@@ -197,6 +190,7 @@ async fn run(options: Options) -> Result<(), Error> {
     tasks::spawn("usage journal", meter.clone().keep_saved());
     let histories = Histories::new(&options.state_dir);
     tasks::spawn("graphs", histories.clone().keep_saved());
+    tasks::spawn("heap", heap::keep_trimmed());
     let upgrades = VmmUpgrades::default();
     let numa = options.numa_placement.then(|| NumaPlacer::detect(capacity.memory_bytes));
     let leases = Leases::default();

@@ -2,6 +2,7 @@
 
 pub(crate) mod core_scheduling;
 pub mod firmware;
+pub mod heap;
 pub mod huge_pages;
 pub mod numa;
 pub mod process;
