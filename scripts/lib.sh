@@ -66,3 +66,10 @@ need() {
     for package; do installed "$package" || missing+=("$package"); done
     [ ${#missing[@]} = 0 ] || apt_install "${missing[@]}"
 }
+
+# The linters and the tests that run JavaScript need a newer Node.js than Debian's. The build only downloads with npm.
+need_node() {
+    local wanted=26 found
+    found=$(node --version 2>/dev/null) || found=none
+    [[ $found =~ ^v([0-9]+) && ${BASH_REMATCH[1]} -ge $wanted ]] || die "Node.js $wanted or newer is needed on PATH (found: $found)"
+}

@@ -20,7 +20,7 @@ jobs:
       CARGO_INCREMENTAL: "0"
       DROVER_REQUIRE_ADVISORIES: "1"
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Install the Rust version of Cargo.toml
@@ -28,7 +28,10 @@ jobs:
           version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
           rustup toolchain install "$version" --profile minimal --component rustfmt,clippy
           rustup default "$version"
-      - uses: actions/cache@v4
+      - uses: actions/setup-node@v7
+        with:
+          node-version-file: console/package.json
+      - uses: actions/cache@v6
         with:
           path: |
             ~/.cargo/registry

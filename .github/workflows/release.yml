@@ -17,7 +17,7 @@ jobs:
         shell: bash
     timeout-minutes: 120
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Prepare the container

@@ -1,6 +1,5 @@
 // @ts-check
-// An OpenID Connect provider for tests, built on the certified `oidc-provider` library. Version 8 is the
-// last that runs on Debian 12's Node.js.
+// An OpenID Connect provider for tests, built on the certified `oidc-provider` library.
 //
 //   node provider.js --redirect-url URL... [--port N] [--listen ADDRESS] [--host NAME]
 //                    [--cert FILE --key FILE] [--claims-in-id-token]
