@@ -74,7 +74,7 @@ async fn a_write_is_seen_everywhere() {
 
     let large = Row { key: "large".into(), filler: vec![0; 2 << 20], ..Row::default() };
     let refused = store.commit(Txn::new().put(&large), deadline()).await;
-    assert!(matches!(refused, Err(CommitError::TooLarge { .. })), "{refused:?}");
+    std::assert_matches!(refused, Err(CommitError::TooLarge { .. }));
     group.stop_all().await;
 }
 

@@ -17,7 +17,7 @@ pub fn cache_dir() -> PathBuf {
 /// Cargo's directory for the profile in which this program or test was built.
 fn profile_dir() -> PathBuf {
     let this = std::env::current_exe().unwrap_or_default();
-    let profile = this.ancestors().find(|dir| dir.join("deps").is_dir());
+    let profile = this.ancestors().find(|dir| dir.join(".cargo-lock").exists());
     profile.map_or_else(|| "target/debug".into(), Path::to_owned)
 }
 

@@ -78,7 +78,7 @@ fn collect(folder: &Path, files: &mut Vec<PathBuf>) {
         let name = entry.file_name();
         if path.is_dir() {
             // Cargo marks only the build directories that it has created itself.
-            let is_built = path.join("CACHEDIR.TAG").exists() || path.join("debug/deps").exists();
+            let is_built = path.join("CACHEDIR.TAG").exists() || path.join("debug/build").exists();
             if !name.to_string_lossy().starts_with('.') && !is_built {
                 collect(&path, files);
             }

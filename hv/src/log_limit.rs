@@ -20,7 +20,7 @@ pub(crate) use limited;
 /// Counts one more message, unless the cap is reached.
 pub(crate) fn admit(logged: &AtomicU32) -> bool {
     let next = |count| (count < MESSAGES_MAX).then_some(count + 1);
-    logged.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
+    logged.try_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
 }
 
 #[cfg(test)]

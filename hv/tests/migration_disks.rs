@@ -160,9 +160,9 @@ fn disks_migrate_while_the_guest_writes() {
     let mut vm = nodes.source(nodes.local("here"));
     let there = nodes.destination(nodes.local("there"));
     let (outcome, report) = nodes.send(&mut vm, &there.address);
-    assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
+    std::assert_matches!(outcome, SourceOutcome::Succeeded);
     let (mut moved, outcome) = there.thread.join().unwrap();
-    assert!(matches!(outcome, DestinationOutcome::Running), "{outcome:?}");
+    std::assert_matches!(outcome, DestinationOutcome::Running);
     assert!(moved.is_running() && !vm.is_running());
     // Only the destination can write to the disks.
     let writes = moved.writes();
@@ -199,7 +199,7 @@ fn the_most_disks_of_a_machine_migrate() {
     let mut vm = nodes.source(disks("here"));
     let there = nodes.destination(disks("there"));
     let (outcome, _) = nodes.send(&mut vm, &there.address);
-    assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
+    std::assert_matches!(outcome, SourceOutcome::Succeeded);
     let (moved, _) = there.thread.join().unwrap();
     assert!(moved.disks().iter().map(|disk| disk.volume.is_open()).eq([true; DISKS]));
     // The destination has recorded its disks before it opened the shared ones.
@@ -216,7 +216,7 @@ fn copied_disks_match_the_paused_source() {
         let mut vm = nodes.source(nodes.local("here"));
         let there = nodes.destination(nodes.local("there"));
         let (outcome, _) = nodes.send(&mut vm, &there.address);
-        assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
+        std::assert_matches!(outcome, SourceOutcome::Succeeded);
         let (moved, _) = there.thread.join().unwrap();
         assert_eq!(vm.disks_at_pause.len(), 2);
         assert!(vm.disks_at_pause == moved.disks_at_pause, "a block was lost");
@@ -295,7 +295,7 @@ fn a_slow_migration_is_compressed_if_both_sides_agree() {
         let config = nodes.config(&destination.address, vm.shape());
         let (outcome, report) =
             send(&mut vm, &SourceConfig { connections: 1, extensions: Extensions::ALL, ..config });
-        assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
+        std::assert_matches!(outcome, SourceOutcome::Succeeded);
         let moved = destination.thread.join().unwrap().0;
         assert!(
             vm.disks_at_pause == moved.disks_at_pause
@@ -315,9 +315,9 @@ fn a_shared_disk_is_not_copied() {
     let mut vm = nodes.source(nodes.shared(false));
     let there = nodes.destination(nodes.shared(true));
     let (outcome, report) = nodes.send(&mut vm, &there.address);
-    assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
+    std::assert_matches!(outcome, SourceOutcome::Succeeded);
     let (mut moved, outcome) = there.thread.join().unwrap();
-    assert!(matches!(outcome, DestinationOutcome::Running), "{outcome:?}");
+    std::assert_matches!(outcome, DestinationOutcome::Running);
     assert_works(&mut moved);
     assert!(is_locked(&path) && !vm.disks()[0].volume.is_open());
     assert_eq!((report.disk_bytes_total, report.disk_bytes_sent, report.disk_rounds), (0, 0, 0));
@@ -346,18 +346,18 @@ fn a_cancelled_migration_with_disks_can_be_repeated() {
         }
     };
     let outcome = source::run(&mut vm, &slow, vec![], &control, &mut observer);
-    assert!(matches!(outcome, SourceOutcome::Failed(MigrationError::Cancelled)), "{outcome:?}");
+    std::assert_matches!(outcome, SourceOutcome::Failed(MigrationError::Cancelled));
     assert!(cancelled_at.unwrap().elapsed() < Duration::from_secs(1));
     assert!(phases.contains(&MigrationPhase::CopyingDisks), "{phases:?}");
     assert_works(&mut vm);
     let (never, outcome) = there.thread.join().unwrap();
-    assert!(matches!(outcome, DestinationOutcome::Failed(_)), "{outcome:?}");
+    std::assert_matches!(outcome, DestinationOutcome::Failed(_));
     drop(never);
     assert!(!is_locked(&nodes.path("there", "root")), "the destination still locks its volume");
 
     let there = nodes.destination(nodes.local("there"));
     let (outcome, _) = nodes.send(&mut vm, &there.address);
-    assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
+    std::assert_matches!(outcome, SourceOutcome::Succeeded);
     let (moved, _) = there.thread.join().unwrap();
     assert!(vm.disks_at_pause == moved.disks_at_pause, "a block was lost");
 }
@@ -389,7 +389,7 @@ fn a_cut_connection_leaves_the_disks_on_one_side() {
                 SourceOutcome::Succeeded => {
                     endings.insert("moved");
                     let (mut moved, outcome) = there.thread.join().unwrap();
-                    assert!(matches!(outcome, DestinationOutcome::Running), "{outcome:?}");
+                    std::assert_matches!(outcome, DestinationOutcome::Running);
                     assert_works(&mut moved);
                 }
                 SourceOutcome::Failed(_) => {
@@ -398,7 +398,7 @@ fn a_cut_connection_leaves_the_disks_on_one_side() {
                     assert!(!nodes.handed_over());
                     there.control.end();
                     let (never, outcome) = there.thread.join().unwrap();
-                    assert!(matches!(outcome, DestinationOutcome::Failed(_)));
+                    std::assert_matches!(outcome, DestinationOutcome::Failed(_));
                     let closed = never.disks().iter().all(|disk| !disk.volume.is_open());
                     assert!(!shared || closed, "the destination opened a disk of the source");
                 }
@@ -408,7 +408,7 @@ fn a_cut_connection_leaves_the_disks_on_one_side() {
                     // The controller chooses the destination, which may already be running.
                     let _ = there.control.take_over(EPOCH + 1);
                     let (mut moved, outcome) = there.thread.join().unwrap();
-                    assert!(matches!(outcome, DestinationOutcome::Running), "{outcome:?}");
+                    std::assert_matches!(outcome, DestinationOutcome::Running);
                     assert_works(&mut moved);
                     assert!(
                         shared || vm.disks_at_pause == moved.disks_at_pause,
@@ -473,7 +473,7 @@ fn a_guest_that_writes_its_disk_too_fast_stays_at_the_source() {
     assert!(why.contains("4 rounds (limits.rounds_max)"), "{why}");
     assert_eq!((report.stop_reason.as_str(), report.pause_us), ("ROUNDS", 0));
     assert_works(&mut vm);
-    assert!(matches!(there.thread.join().unwrap().1, DestinationOutcome::Failed(_)));
+    std::assert_matches!(there.thread.join().unwrap().1, DestinationOutcome::Failed(_));
 }
 
 /// The time limit also ends the first pass over a disk.
@@ -532,7 +532,7 @@ fn holes_are_confirmed_like_data() {
     let address = listener.local_addr().unwrap().to_string();
     let destination = std::thread::spawn(move || disk_bytes_before_rounds(&listener));
     let (outcome, _) = nodes.send(&mut vm, &address);
-    assert!(matches!(outcome, SourceOutcome::Failed(_)), "{outcome:?}");
+    std::assert_matches!(outcome, SourceOutcome::Failed(_));
     assert_works(&mut vm);
     let told = destination.join().unwrap();
     assert!(told.len() >= 5 && told.iter().all(|bytes| *bytes <= 64 << 20), "{told:?}");
@@ -577,7 +577,7 @@ fn a_replicated_disk_is_copied_to_a_blank_destination() {
     control.set_replica_progress(ReplicaProgress { finished: true, copied_disks, sent_bytes: 0 });
     let config = nodes.config(&there.address, vm.shape());
     let outcome = source::run(&mut vm, &config, vec![], &control, &mut |_| {});
-    assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
+    std::assert_matches!(outcome, SourceOutcome::Succeeded);
     assert!(vm.disks_at_pause == there.thread.join().unwrap().0.disks_at_pause, "a block was lost");
 }
 

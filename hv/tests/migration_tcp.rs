@@ -107,9 +107,9 @@ fn a_running_machine_is_migrated() {
     let mut vm = FakeVm::running(&running_vms, FEW_PAGES);
     let there = destination(&running_vms, |_| {});
     let (outcome, last) = send(&mut vm, &config(&there.address, &dir));
-    assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
+    std::assert_matches!(outcome, SourceOutcome::Succeeded);
     let (mut moved, outcome, seen) = there.thread.join().unwrap();
-    assert!(matches!(outcome, DestinationOutcome::Running), "{outcome:?}");
+    std::assert_matches!(outcome, DestinationOutcome::Running);
     assert!(moved.is_running() && !vm.is_running());
     assert_eq!((moved.announced, moved.restores), (1, 2), "a rehearsal, then the state");
     assert_eq!((moved.traffic_redirected, vm.announced), (1, 0));
@@ -146,7 +146,7 @@ fn a_step_that_outlasts_the_idle_timeout_does_not_fail_the_migration() {
     vm.dirty_log_delay = drover_hv::migration::IDLE_TIMEOUT + Duration::from_secs(1);
     let there = destination(&running_vms, |_| {});
     let (outcome, _) = send(&mut vm, &config(&there.address, &dir));
-    assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
+    std::assert_matches!(outcome, SourceOutcome::Succeeded);
     assert!(there.thread.join().unwrap().0.memory_at_pause == vm.memory_at_pause);
 }
 
@@ -183,7 +183,7 @@ fn destination_memory_matches_the_paused_source() {
             "{outcome:?}"
         );
         let (copy, outcome, _) = there.thread.join().unwrap();
-        assert!(matches!(outcome, DestinationOutcome::Failed(_)));
+        std::assert_matches!(outcome, DestinationOutcome::Failed(_));
         assert!(vm.is_running() && !copy.is_running());
         vm.pause().unwrap();
         let hot = (FEW_PAGES.written_pages * 4096) as usize;
@@ -206,8 +206,8 @@ fn a_wrong_token_is_refused_and_the_source_is_still_accepted() {
     let _ = garbage.read_to_end(&mut Vec::new());
     assert!(vm.is_running());
     let (outcome, _) = send(&mut vm, &config(&there.address, &dir));
-    assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
-    assert!(matches!(there.thread.join().unwrap().1, DestinationOutcome::Running));
+    std::assert_matches!(outcome, SourceOutcome::Succeeded);
+    std::assert_matches!(there.thread.join().unwrap().1, DestinationOutcome::Running);
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn a_different_shape_is_refused_before_the_copy() {
     assert!(error.to_string().contains("CPUID 0x7.0 ebx lacks bits 0x00000004"), "{error}");
     assert_eq!(last.report.unwrap().pages_sent, 0);
     assert!(vm.is_running());
-    assert!(matches!(there.thread.join().unwrap().1, DestinationOutcome::Failed(_)));
+    std::assert_matches!(there.thread.join().unwrap().1, DestinationOutcome::Failed(_));
 }
 
 #[test]
@@ -265,7 +265,7 @@ fn a_busy_guest_is_throttled_and_migrates() {
         }
     };
     let outcome = source::run(&mut vm, &slow, vec![], &control, &mut observer);
-    assert!(matches!(outcome, SourceOutcome::Failed(MigrationError::Cancelled)), "{outcome:?}");
+    std::assert_matches!(outcome, SourceOutcome::Failed(MigrationError::Cancelled));
     assert_eq!(vm.slowed_down.load(Ordering::SeqCst), 0);
     there.thread.join().unwrap();
 
@@ -273,7 +273,7 @@ fn a_busy_guest_is_throttled_and_migrates() {
     let mut slow = config(&there.address, &dir);
     slow.limits.bandwidth_max = 100 << 20;
     let (outcome, last) = send(&mut vm, &slow);
-    assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
+    std::assert_matches!(outcome, SourceOutcome::Succeeded);
     assert!(last.report.unwrap().throttle_percent > 0);
     assert_eq!(vm.slowed_down.load(Ordering::SeqCst), 0);
     there.thread.join().unwrap();
@@ -297,14 +297,14 @@ fn a_cancelled_migration_can_be_repeated() {
         }
     };
     let outcome = source::run(&mut vm, &slow, vec![], &control, &mut observer);
-    assert!(matches!(outcome, SourceOutcome::Failed(MigrationError::Cancelled)), "{outcome:?}");
+    std::assert_matches!(outcome, SourceOutcome::Failed(MigrationError::Cancelled));
     assert!(cancelled_at.unwrap().elapsed() < Duration::from_secs(1));
     assert!(vm.is_running());
-    assert!(matches!(there.thread.join().unwrap().1, DestinationOutcome::Failed(_)));
+    std::assert_matches!(there.thread.join().unwrap().1, DestinationOutcome::Failed(_));
 
     let there = destination(&running_vms, |_| {});
     let (outcome, _) = send(&mut vm, &config(&there.address, &dir));
-    assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
+    std::assert_matches!(outcome, SourceOutcome::Succeeded);
     let (mut moved, _, _) = there.thread.join().unwrap();
     moved.pause().unwrap();
     let hot = (FEW_PAGES.written_pages * 4096) as usize;
@@ -330,7 +330,7 @@ fn a_cut_connection_leaves_the_guest_on_one_side() {
         match outcome {
             SourceOutcome::Succeeded => {
                 endings.insert("moved");
-                assert!(matches!(there.thread.join().unwrap().1, DestinationOutcome::Running));
+                std::assert_matches!(there.thread.join().unwrap().1, DestinationOutcome::Running);
             }
             SourceOutcome::Failed(_) => {
                 endings.insert("stayed");
@@ -339,7 +339,7 @@ fn a_cut_connection_leaves_the_guest_on_one_side() {
                 // A destination that is READY waits for the controller, which ends it.
                 there.control.end();
                 let (never, outcome, _) = there.thread.join().unwrap();
-                assert!(matches!(outcome, DestinationOutcome::Failed(_)));
+                std::assert_matches!(outcome, DestinationOutcome::Failed(_));
                 assert!(
                     vm.announced >= never.traffic_redirected,
                     "the network still sends the guest's frames to the destination"
@@ -356,7 +356,7 @@ fn a_cut_connection_leaves_the_guest_on_one_side() {
                     Err(other) => panic!("{other}"),
                 }
                 let (moved, outcome, _) = there.thread.join().unwrap();
-                assert!(matches!(outcome, DestinationOutcome::Running), "{outcome:?}");
+                std::assert_matches!(outcome, DestinationOutcome::Running);
                 assert!(moved.is_running());
             }
             SourceOutcome::Broken(error) => panic!("{error}"),
@@ -381,7 +381,7 @@ fn a_state_directory_that_cannot_be_written_fails_before_the_pause() {
     let mut wrong = config(&there.address, &dir);
     wrong.state_dir = dir.path().join("is/not/there");
     let (outcome, last) = send(&mut vm, &wrong);
-    assert!(matches!(outcome, SourceOutcome::Failed(MigrationError::Handover(_))), "{outcome:?}");
+    std::assert_matches!(outcome, SourceOutcome::Failed(MigrationError::Handover(_)));
     assert_eq!(last.report.unwrap().pause_us, 0);
     assert!(vm.is_running());
     there.thread.join().unwrap();
@@ -403,9 +403,9 @@ fn memory_is_complete_with_any_number_of_connections() {
             config.connections = here;
             config.limits.downtime = Duration::from_secs(1);
             let (outcome, _) = send(&mut vm, &config);
-            assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
+            std::assert_matches!(outcome, SourceOutcome::Succeeded);
             let (moved, outcome, _) = there.thread.join().unwrap();
-            assert!(matches!(outcome, DestinationOutcome::Running), "{outcome:?}");
+            std::assert_matches!(outcome, DestinationOutcome::Running);
             assert!(moved.memory_at_pause == vm.memory_at_pause, "a page was lost");
             assert_eq!(proxy.made.load(Ordering::SeqCst), made, "{here} and {to_destination_max}");
             remove_handover(dir.path()).unwrap();
@@ -439,7 +439,7 @@ fn the_end_of_any_connection_fails_the_attempt() {
             let there = there.thread.join().unwrap();
             let late = to_destination_max >= 30 && to_source_max == u64::MAX;
             if late && matches!(outcome, SourceOutcome::Succeeded) {
-                assert!(matches!(there.1, DestinationOutcome::Running));
+                std::assert_matches!(there.1, DestinationOutcome::Running);
                 assert!(there.0.memory_at_pause == vm.memory_at_pause, "a page was lost");
             } else {
                 assert!(matches!(outcome, SourceOutcome::Failed(_)), "{fault:?}: {outcome:?}");
@@ -452,7 +452,7 @@ fn the_end_of_any_connection_fails_the_attempt() {
                 assert!(matches!(there.1, DestinationOutcome::Failed(_)), "{:?}", there.1);
                 let again = destination(&running_vms, |_| {});
                 let (outcome, _) = send(&mut vm, &config(&again.address, &dir));
-                assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
+                std::assert_matches!(outcome, SourceOutcome::Succeeded);
                 let (moved, _, _) = again.thread.join().unwrap();
                 assert!(moved.memory_at_pause == vm.memory_at_pause, "a page was lost");
             }
@@ -482,9 +482,9 @@ fn a_silent_connection_fails_the_attempt() {
             assert!(moved.memory_at_pause == vm.memory_at_pause, "a page was lost");
             continue;
         }
-        assert!(matches!(outcome, SourceOutcome::Failed(_)), "{outcome:?}");
+        std::assert_matches!(outcome, SourceOutcome::Failed(_));
         assert!(began.elapsed() < TEST_TIMEOUT && vm.is_running());
-        assert!(matches!(there, DestinationOutcome::Failed(_)), "{there:?}");
+        std::assert_matches!(there, DestinationOutcome::Failed(_));
         return;
     }
     panic!("no connection became silent in the middle of pages");

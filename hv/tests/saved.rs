@@ -115,7 +115,7 @@ fn a_refused_state_stays_usable() {
     let directory = tempfile::tempdir().unwrap();
     let path = saved_state_file(&directory, PAGES * PAGE_BYTES + ROOM_BYTES);
     let mut source = FakeVm::running(&RunningVms::default(), WORKLOAD);
-    assert!(matches!(try_save(&mut source, &path), SaveOutcome::Saved(_)));
+    std::assert_matches!(try_save(&mut source, &path), SaveOutcome::Saved(_));
 
     let mut other = FakeVm::new(&RunningVms::default(), WORKLOAD);
     let larger = drover_hv::migratable::Shape { vcpus: 2, ..shape() };
@@ -128,7 +128,7 @@ fn a_refused_state_stays_usable() {
     assert!(matches!(error, RestoreError::Machine(_)), "{error}");
 
     let mut next = FakeVm::new(&RunningVms::default(), WORKLOAD);
-    assert!(matches!(try_restore(&mut next, &path), Ok(RestoreOutcome::Restored(_))));
+    std::assert_matches!(try_restore(&mut next, &path), Ok(RestoreOutcome::Restored(_)));
     assert!(next.contents() == source.contents());
 }
 
@@ -143,7 +143,7 @@ fn the_state_requires_the_disks() {
     let running_vms = RunningVms::default();
     let mut vm = FakeVm::running_with_disks(&running_vms, WORKLOAD, vec![disk]);
     assert!(guest_runs(&vm));
-    assert!(matches!(try_save(&mut vm, &path), SaveOutcome::Saved(_)));
+    std::assert_matches!(try_save(&mut vm, &path), SaveOutcome::Saved(_));
     assert!(vm.disks_at_pause == [common::disk::content(&disk_path)]);
 
     let mut next = FakeVm::new(&running_vms, WORKLOAD);

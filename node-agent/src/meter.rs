@@ -5,7 +5,6 @@
 //! anything that was not written. Deltas are sent in numbered batches. A batch is persisted first
 //! and resent unchanged until it is acknowledged; the controller commits each number once.
 
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -145,7 +144,7 @@ impl Meter {
     }
 
     /// Saves the journal periodically.
-    pub async fn keep_saved(self) -> Infallible {
+    pub async fn keep_saved(self) -> ! {
         loop {
             if let Err(error) = self.save().await {
                 tracing::warn!(%error, "cannot write the usage journal");
@@ -180,7 +179,7 @@ impl Meter {
     }
 
     /// Sends usage periodically for the duration of a session.
-    pub(crate) async fn keep_booked(&self, node: &str, leader: Channel) -> Infallible {
+    pub(crate) async fn keep_booked(&self, node: &str, leader: Channel) -> ! {
         let mut last_error = None;
         // Add jitter: all agents connect to a new leader at once.
         let mut share = f64::from(uuid::Uuid::new_v4().as_bytes()[0]) / 255.0;

@@ -170,7 +170,7 @@ fn tour(pool: &Arc<dyn Pool>) -> Done {
     assert_eq!(info.bytes, (50 * MIB).next_multiple_of(pool.grain_bytes()));
     step("create again", || Ok(pool.create_volume(empty, 50 * MIB)?))?;
     let other = pool.create_volume(empty, 100 * MIB);
-    assert!(matches!(other, Err(PoolError::Conflict { .. })), "{other:?}");
+    std::assert_matches!(other, Err(PoolError::Conflict { .. }));
     step("clone", || Ok(pool.clone_image(clone, image.id, 64 * MIB)?))?;
     let path = step("activate", || Ok(pool.activate(clone)?))?;
     for (offset, byte) in [(0, 7), (5 * MIB, 7), (10 * MIB, 7), (11 * MIB, 0), (64 * MIB - 1, 0)] {

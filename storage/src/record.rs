@@ -238,7 +238,7 @@ mod tests {
         let mut longer = whole;
         longer.push(b'x');
         fs::write(&path, &longer).unwrap();
-        assert!(matches!(read(&path), Err(Error::Corrupt { .. })));
+        std::assert_matches!(read(&path), Err(Error::Corrupt { .. }));
     }
 
     /// A crash between writing the temporary file and the rename leaves the old record.
@@ -258,12 +258,12 @@ mod tests {
         let (_dir, path) = place();
         write(&path, 1, b"small").unwrap();
         let long = vec![0_u8; RECORD_BYTES_MAX + 1];
-        assert!(matches!(write(&path, 1, &long), Err(Error::TooLong { .. })));
+        std::assert_matches!(write(&path, 1, &long), Err(Error::TooLong { .. }));
         assert_eq!(read(&path).unwrap().unwrap().payload, b"small");
         write(&path, 1, &long[1..]).unwrap();
         assert_eq!(read(&path).unwrap().unwrap().payload.len(), RECORD_BYTES_MAX);
         fs::write(&path, [header(1, &long).as_bytes(), &long].concat()).unwrap();
-        assert!(matches!(read(&path), Err(Error::Corrupt { .. })));
+        std::assert_matches!(read(&path), Err(Error::Corrupt { .. }));
     }
 
     #[test]

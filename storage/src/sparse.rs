@@ -23,9 +23,9 @@ const BLKDISCARD: libc::Ioctl = 0x1277;
 /// Whether all bytes are zero.
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     // Each 64-byte stride compiles to a few SIMD instructions.
-    let mut strides = bytes.chunks_exact(64);
-    strides.all(|stride| stride.iter().fold(0, |all, byte| all | byte) == 0)
-        && strides.remainder().iter().all(|byte| *byte == 0)
+    let (strides, rest) = bytes.as_chunks::<64>();
+    strides.iter().all(|stride| stride.iter().fold(0, |all, byte| all | byte) == 0)
+        && rest.iter().all(|byte| *byte == 0)
 }
 
 /// The parts of `bytes` that must be written: runs of blocks that are not zeros, with short gaps.

@@ -106,7 +106,7 @@ mod tests {
         let file = File::options().write(true).open(&path).unwrap();
         file.write_all_at(&[7; 4096], 1 << 20).unwrap();
         let (copy, draft) = VolumeCopy::new(&pool, volume, id).unwrap();
-        assert!(matches!(copy.check_space(1 << 60), Err(PoolError::NoRoom { .. })));
+        std::assert_matches!(copy.check_space(1 << 60), Err(PoolError::NoRoom { .. }));
 
         copy.fill(|_| true).unwrap();
         file.write_all_at(&[0; 4096], 1 << 20).unwrap();

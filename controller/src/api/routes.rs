@@ -1,6 +1,5 @@
 //! Connects the handlers to the pipeline.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use drover_proto::MESSAGE_BYTES_MAX;
@@ -56,7 +55,7 @@ use super::pipeline::precheck::{ANONYMOUS_BYTES_MAX, Precheck};
 use super::pipeline::service::Service;
 use crate::api::handlers::agent_session::Sessions;
 
-type PublicServer = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+type PublicServer = BoxCloneSyncService<Request<Body>, Response<Body>, !>;
 
 /// All services of the API and the agents' sessions, to be added to a server.
 #[must_use]

@@ -1,7 +1,5 @@
 //! gRPC's standard services, health checks and reflection, which need no token.
 
-use std::convert::Infallible;
-
 use axum::extract::Request;
 use drover_proto::Method;
 use http_body_util::BodyExt;
@@ -60,7 +58,7 @@ fn reflection() -> Builder<'static> {
 /// Adds a server whose streams count against their address's budget for responses.
 fn add_counted<S>(routes: Routes, server: S, service: &Service) -> Routes
 where
-    S: tower::Service<Request, Response = Response<Body>, Error = Infallible, Future: Send>
+    S: tower::Service<Request, Response = Response<Body>, Error = !, Future: Send>
         + NamedService
         + Clone
         + Send

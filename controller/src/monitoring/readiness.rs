@@ -1,7 +1,6 @@
 //! The readiness check. A member is ready when it is a voter and has caught up with the leader's
 //! commit index. Only then may a rolling upgrade stop the next member.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -15,7 +14,7 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(2);
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// Publishes readiness as the gRPC health status of the service "".
-pub async fn report(health: HealthReporter, store: Store) -> Infallible {
+pub async fn report(health: HealthReporter, store: Store) -> ! {
     let mut reported = None;
     loop {
         let is_ready = is_ready(&store).await;

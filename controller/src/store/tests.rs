@@ -257,7 +257,7 @@ async fn watch_delivers_every_revision() {
     assert_eq!(future.next().await.unwrap().revision, 701);
 
     drop(publish);
-    assert!(matches!(future.next().await, Err(WatchError::Closed)));
+    std::assert_matches!(future.next().await, Err(WatchError::Closed));
 }
 
 #[tokio::test]

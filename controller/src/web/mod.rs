@@ -26,7 +26,6 @@ mod socket;
 pub mod tls;
 pub mod upload;
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -168,7 +167,7 @@ async fn connection(
     }
 }
 
-async fn answer(gateway: Gateway, request: Request) -> Result<Response, Infallible> {
+async fn answer(gateway: Gateway, request: Request) -> Result<Response, !> {
     let (path, kind) = (request.uri().path(), request.headers().get(CONTENT_TYPE));
     let method = Method::from_path(path);
     if method.is_some() || standard::has_path(path) {
@@ -205,7 +204,7 @@ async fn grpc(
     gateway: Gateway,
     method: Option<Method>,
     mut request: Request,
-) -> Result<Response, Infallible> {
+) -> Result<Response, !> {
     let given = std::mem::take(request.headers_mut());
     *request.headers_mut() = match method.map(|method| forwarded_headers(method, &given)) {
         Some(Err(status)) => return Ok(status.into_http()),

@@ -1,7 +1,6 @@
 //! Translates REST requests to gRPC calls, and responses to JSON. Streams become newline-delimited
 //! JSON.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -101,7 +100,7 @@ async fn call(
                 json::error(json::http_code(&status), &status).to_string().into_bytes()
             });
             line.push(b'\n');
-            Ok::<_, Infallible>(line)
+            Ok::<_, !>(line)
         },
     );
     let mut response = Response::new(Body::from_stream(lines));

@@ -66,13 +66,12 @@ fn acceptor(source: &WebTls, mtls: &Mtls) -> Result<TlsAcceptor, String> {
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|error| {
         format!("--web-tls-dir: tls.key is not a valid PEM private key: {error}")
     })?;
-    let mut config =
-        ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
-            .with_safe_default_protocol_versions()
-            .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
-            .map_err(|error| {
-                format!("--web-tls-dir: tls.crt and tls.key cannot be used together: {error}")
-            })?;
+    let mut config = ServerConfig::builder_with_provider(drover_https::provider())
+        .with_safe_default_protocol_versions()
+        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
+        .map_err(|error| {
+            format!("--web-tls-dir: tls.crt and tls.key cannot be used together: {error}")
+        })?;
     // Prefer HTTP/1.1, whose idle connections time out. gRPC clients offer only HTTP/2.
     config.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
     *mtls.web_certificate.lock() = supplied;

@@ -1,7 +1,6 @@
 //! A stand-in for `drover-vmm` under a real agent. Its guest runs until it is told to stop, and
 //! accepts disks, passwords and a handoff, which is how the agent adds an interface.
 
-use std::convert::Infallible;
 use std::io::Write;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
@@ -80,7 +79,7 @@ async fn vmm() {
     });
     let service = service_fn(move |call| {
         let (status, dir) = (status.clone(), dir.clone());
-        async move { Ok::<_, Infallible>(answer(&status, &dir, call).await) }
+        async move { Ok::<_, !>(answer(&status, &dir, call).await) }
     });
     api.set_nonblocking(true).unwrap();
     let incoming = UnixListenerStream::new(api.try_into().unwrap());

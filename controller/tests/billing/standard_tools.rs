@@ -80,7 +80,10 @@ async fn the_guides_grpc_commands_work() {
     std::fs::write(dir.path().join("ca.crt"), certificate.cert.pem()).unwrap();
     let key =
         rustls::pki_types::PrivateKeyDer::Pkcs8(certificate.signing_key.serialize_der().into());
-    let tls = rustls::ServerConfig::builder().with_no_client_auth();
+    let tls = rustls::ServerConfig::builder_with_provider(drover_https::provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth();
     let mut tls = tls.with_single_cert(vec![certificate.cert.der().clone()], key).unwrap();
     tls.alpn_protocols = vec![b"h2".to_vec()];
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

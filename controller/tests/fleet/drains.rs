@@ -116,7 +116,7 @@ fn timeouts_do_not_end_a_drain_of_two_nodes_or_the_return() {
     // The first return exhausts its attempts, and can be repeated.
     fail(&mut cluster, 6);
     let operation = migrate_back(&mut cluster, "a").unwrap();
-    assert!(matches!(migrate_back(&mut cluster, "a"), Err(Refusal::Busy { .. })));
+    std::assert_matches!(migrate_back(&mut cluster, "a"), Err(Refusal::Busy { .. }));
     assert_eq!((cluster.finish(&operation).state(), domains_on(&cluster, "a")), (Failed, 2));
     let operation = migrate_back(&mut cluster, "a").unwrap();
     assert_eq!((cluster.finish(&operation).state(), domains_on(&cluster, "a")), (Succeeded, 3));

@@ -45,7 +45,7 @@ fn the_domain_moves_and_then_grows() {
     let mut cluster = full(4);
     cluster.fleet.faults.fail_next_migration("a0", MigrationFault::Timeout);
     let operation = upgrade(&mut cluster).unwrap();
-    assert!(matches!(upgrade(&mut cluster), Err(Refusal::Busy { .. })));
+    std::assert_matches!(upgrade(&mut cluster), Err(Refusal::Busy { .. }));
     cluster.step();
     assert_eq!(place_and_size(&cluster), ("a", 2, 40));
     assert_eq!(cluster.finish(&operation).state(), OperationState::Succeeded);
@@ -56,7 +56,7 @@ fn the_domain_moves_and_then_grows() {
 #[test]
 fn without_a_node_for_the_new_size_nothing_changes() {
     let mut cluster = full(2);
-    assert!(matches!(upgrade(&mut cluster), Err(Refusal::NoRoomThere { .. })));
+    std::assert_matches!(upgrade(&mut cluster), Err(Refusal::NoRoomThere { .. }));
     assert_eq!(cluster.domain("a0").contract, None);
 }
 

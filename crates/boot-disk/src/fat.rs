@@ -256,7 +256,7 @@ fn parse(raw: &[u8]) -> Result<Vec<DirectoryEntry>, FsError> {
     // part comes first.
     let mut long: Vec<u16> = Vec::new();
     let (mut long_checksum, mut long_next) = (0, 0u8);
-    for raw in raw.chunks_exact(ENTRY_BYTES) {
+    for raw in raw.as_chunks::<ENTRY_BYTES>().0 {
         match raw[0] {
             0 => break,
             0xe5 => {

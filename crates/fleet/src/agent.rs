@@ -1,6 +1,5 @@
 //! The task that connects a simulated node to real controllers, in real time.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -108,7 +107,7 @@ impl Task {
         }
     }
 
-    async fn connect(&self, address: &str, journal: &mut Journal) -> Result<Infallible, Status> {
+    async fn connect(&self, address: &str, journal: &mut Journal) -> Result<!, Status> {
         let unavailable = |error: tonic::transport::Error| Status::unavailable(error.to_string());
         let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(unavailable)?;
         let channel =
@@ -121,7 +120,7 @@ impl Task {
         }
     }
 
-    async fn exchange(&self, mut session: Session) -> Result<Infallible, Status> {
+    async fn exchange(&self, mut session: Session) -> Result<!, Status> {
         let mut tick = interval(self.options.report_interval);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut sample_due =
@@ -159,7 +158,7 @@ impl Task {
         }
     }
 
-    async fn keep_booking(&self, channel: Channel, journal: &mut Journal) -> Infallible {
+    async fn keep_booking(&self, channel: Channel, journal: &mut Journal) -> ! {
         let mut meter = MeterServiceClient::new(channel);
         let period = self.options.booking_interval;
         let mut pause = period.map(|period| period.mul_f64(self.options.phase));

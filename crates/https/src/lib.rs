@@ -4,18 +4,29 @@
 //! Each client has its own policy for timeouts, redirects and permitted addresses.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use hyper_rustls::ConfigBuilderExt;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 pub use rustls::{ClientConfig, RootCertStore};
 use rustls::{ConfigBuilder, WantsVerifier};
 
+/// The cryptography of all TLS connections, also those within the cluster.
+///
+/// rustls deprecates `ring` because it has no post-quantum key exchange. The alternative, aws-lc,
+/// would be a second and much larger C library beside it.
+pub fn provider() -> Arc<CryptoProvider> {
+    #[expect(deprecated)]
+    static PROVIDER: LazyLock<Arc<CryptoProvider>> =
+        LazyLock::new(|| rustls::crypto::ring::default_provider().into());
+    PROVIDER.clone()
+}
+
 fn builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
-    // Named explicitly, in case another provider is linked in.
-    ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+    ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions")
 }

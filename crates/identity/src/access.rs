@@ -3,7 +3,6 @@
 //! Client calls to the public API (`drover.v1`) pass this layer and are authorised by their token
 //! after they are forwarded to the leader. A node certificate grants no access to the public API.
 
-use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::task::{Context, Poll};
 
@@ -177,13 +176,13 @@ pub struct GateService<S> {
 
 impl<S> Service<Request<Body>> for GateService<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+    S: Service<Request<Body>, Response = Response<Body>, Error = !>,
 {
     type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = Either<Ready<Result<Response<Body>, Infallible>>, S::Future>;
+    type Error = !;
+    type Future = Either<Ready<Result<Response<Body>, !>>, S::Future>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.inner.poll_ready(cx)
     }
 

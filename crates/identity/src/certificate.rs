@@ -13,7 +13,6 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
 use x509_parser::time::ASN1Time;
 
-use crate::credentials::provider;
 use crate::{Error, Identity};
 
 /// The reason why a certificate is rejected.
@@ -171,7 +170,7 @@ pub(crate) fn check(
         reason: error.to_string(),
     };
     let parsed = ParsedCertificate::try_from(leaf).map_err(foreign)?;
-    let algorithms = provider().signature_verification_algorithms.all;
+    let algorithms = drover_https::provider().signature_verification_algorithms.all;
     verify_server_cert_signed_by_trust_anchor(
         &parsed,
         roots,

@@ -1,11 +1,10 @@
 //! A machine's certificate, private key and trusted root CAs.
 
 use std::fmt;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::NoServerSessionStorage;
@@ -24,14 +23,6 @@ pub type CredentialsWatch = watch::Receiver<Option<Arc<Credentials>>>;
 
 /// ALPN identifier of HTTP/2, which gRPC requires.
 const PROTOCOL: &[u8] = b"h2";
-
-/// Selects the crypto provider explicitly: rustls panics if two are compiled in and neither is
-/// selected.
-pub(crate) fn provider() -> &'static Arc<CryptoProvider> {
-    static PROVIDER: LazyLock<Arc<CryptoProvider>> =
-        LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
-    &PROVIDER
-}
 
 /// Handshake signature verification, shared by the client and server verifiers.
 macro_rules! signatures {
@@ -52,12 +43,12 @@ macro_rules! signatures {
             cert: &CertificateDer<'_>,
             dss: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, rustls::Error> {
-            let algorithms = &provider().signature_verification_algorithms;
+            let algorithms = &drover_https::provider().signature_verification_algorithms;
             rustls::crypto::verify_tls13_signature(message, cert, dss, algorithms)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            provider().signature_verification_algorithms.supported_schemes()
+            drover_https::provider().signature_verification_algorithms.supported_schemes()
         }
     };
 }
@@ -146,7 +137,7 @@ impl Credentials {
         let identity = certificate::identity(&chain[0]).map_err(no_machine)?;
         let times = certificate::times(&chain[0]).map_err(no_machine)?;
         let trust = Trust::new(roots_pem, Some(&identity.cluster))?;
-        let key = CertifiedKey::from_der(chain, key, provider())
+        let key = CertifiedKey::from_der(chain, key, &drover_https::provider())
             .map_err(|e| Error::material("cannot use the certificate with this key", e))?;
         let key = Arc::new(SingleCertAndKey::from(key));
         let server = server_config(key.clone())?;
@@ -174,7 +165,7 @@ impl Credentials {
 }
 
 fn server_config(key: Arc<SingleCertAndKey>) -> Result<Arc<ServerConfig>, Error> {
-    let mut config = ServerConfig::builder_with_provider(provider().clone())
+    let mut config = ServerConfig::builder_with_provider(drover_https::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|e| Error::material("TLS", e))?
         .with_client_cert_verifier(Arc::new(AskForCertificate))

@@ -19,7 +19,7 @@ use tower::service_fn;
 
 use crate::certificate::{self, Verified};
 use crate::connection::Stream;
-use crate::credentials::{now, provider, set_client_protocol, signatures};
+use crate::credentials::{now, set_client_protocol, signatures};
 use crate::{
     Connection, Credentials, CredentialsWatch, Links, Machine, Peer, PeerIdentity, Problem, Trust,
 };
@@ -290,7 +290,7 @@ async fn handshake(
     own: Option<&Credentials>,
 ) -> Result<(Stream, Verified), HandshakeError> {
     let wrong = |error: rustls::Error| HandshakeError::Problem(error.to_string());
-    let config = ClientConfig::builder_with_provider(provider().clone())
+    let config = ClientConfig::builder_with_provider(drover_https::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(wrong)?
         .dangerous()

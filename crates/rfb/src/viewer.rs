@@ -32,7 +32,7 @@ impl Picture {
 
     /// Whether all pixels have the same colour.
     pub fn is_blank(&self) -> bool {
-        self.rgb.chunks_exact(3).all(|pixel| pixel == &self.rgb[..3])
+        self.rgb.as_chunks::<3>().0.iter().all(|pixel| pixel == &self.rgb[..3])
     }
 }
 
@@ -155,7 +155,9 @@ impl<R: AsyncRead + Unpin, W: Output> Viewer<R, W> {
         for y in y..y + height {
             self.from.read_exact(&mut line).await?;
             let to = &mut self.picture.rgb[3 * (y * row + x)..][..3 * width];
-            for (to, pixel) in to.chunks_exact_mut(3).zip(line.chunks_exact(4)) {
+            for (to, pixel) in
+                to.as_chunks_mut::<3>().0.iter_mut().zip(line.as_chunks::<4>().0.iter())
+            {
                 to.copy_from_slice(&[pixel[2], pixel[1], pixel[0]]);
             }
         }

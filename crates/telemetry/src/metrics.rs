@@ -6,7 +6,6 @@
 
 use std::{
     collections::BTreeMap,
-    convert::Infallible,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -171,9 +170,7 @@ where
     }
 }
 
-async fn answer(
-    scrape: Option<impl Future<Output = Scrape>>,
-) -> Result<Response<String>, Infallible> {
+async fn answer(scrape: Option<impl Future<Output = Scrape>>) -> Result<Response<String>, !> {
     let (status, text) = match scrape {
         Some(scrape) => (StatusCode::OK, scrape.await.text()),
         None => (StatusCode::NOT_FOUND, "this port serves only /metrics\n".to_owned()),

@@ -138,8 +138,11 @@ async fn compressed_spans_arrive_over_mutual_tls_by_grpc_and_by_http() {
     std::fs::write(&key_file, identity.signing_key.serialize_pem()).unwrap();
     let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
     let clients = Arc::new(drover_https::parse_roots(&identity.cert.pem()).unwrap());
-    let tls = ServerConfig::builder()
-        .with_client_cert_verifier(WebPkiClientVerifier::builder(clients).build().unwrap());
+    let verifier = WebPkiClientVerifier::builder_with_provider(clients, drover_https::provider());
+    let tls = ServerConfig::builder_with_provider(drover_https::provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_client_cert_verifier(verifier.build().unwrap());
     let tls = Arc::new(tls.with_single_cert(vec![identity.cert.der().clone()], key).unwrap());
     for (protocol, path) in [("grpc", GRPC_PATH), ("http/protobuf", "/v1/traces")] {
         let receiver =

@@ -112,7 +112,8 @@ impl Terminal {
                 glyph[GLYPH_HEIGHT - 2] = 0xff;
             }
             for (line, bits) in pixels.chunks_exact_mut(line_bytes).zip(glyph) {
-                let line = line.chunks_exact_mut(PIXEL_BYTES).skip(column * GLYPH_WIDTH);
+                let line =
+                    line.as_chunks_mut::<PIXEL_BYTES>().0.iter_mut().skip(column * GLYPH_WIDTH);
                 for (x, pixel) in line.take(GLYPH_WIDTH).enumerate() {
                     let colour = colours[usize::from(bits & (0x80 >> x) != 0)];
                     pixel.copy_from_slice(&colour.to_le_bytes());

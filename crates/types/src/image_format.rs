@@ -313,7 +313,7 @@ fn has_partition_table(head: &[u8]) -> bool {
         .into_iter()
         .any(|at| head.get(at..).is_some_and(|rest| rest.starts_with(b"EFI PART")));
     let has_mbr = || {
-        let entries = head.get(MBR_TABLE)?.chunks_exact(ENTRY_BYTES);
+        let entries = head.get(MBR_TABLE)?.as_chunks::<ENTRY_BYTES>().0.iter();
         let is_signed = head.get(510..512)? == [0x55, 0xaa];
         let is_table = entries.clone().all(|entry| entry[0] & 0x7f == 0);
         let has_one = entries.into_iter().any(|entry| entry[4] != 0 && entry[12..] != [0; 4]);

@@ -235,7 +235,7 @@ const FACTOR_INVERSE: u64 = {
 
 /// The oldest and newest write numbers among a block's sectors. An unrecognised sector counts as 0.
 fn held(buffer: &[u8], block: usize) -> (u64, u64) {
-    let sectors = buffer.chunks_exact(SECTOR_BYTES).enumerate();
+    let sectors = buffer.as_chunks::<SECTOR_BYTES>().0.iter().enumerate();
     sectors.fold((u64::MAX, 0), |(oldest, newest), (index, sector)| {
         let version = version_of(sector, index, block).unwrap_or(0);
         (oldest.min(version), newest.max(version))
@@ -248,22 +248,26 @@ fn version_of(sector: &[u8], index: usize, block: usize) -> Option<u64> {
     let version = (seed ^ (block as u64) << 40).wrapping_mul(FACTOR_INVERSE);
     let mut expected = words(block, version, index * SECTOR_BYTES);
     let is_whole = sector
-        .chunks_exact(8)
-        .all(|bytes| expected.next().is_some_and(|w| bytes == w.to_ne_bytes()));
+        .as_chunks::<8>()
+        .0
+        .iter()
+        .all(|bytes| expected.next().is_some_and(|w| *bytes == w.to_ne_bytes()));
     (is_whole && version <= VERSION_MAX).then_some(version)
 }
 
 fn fill(buffer: &mut [u8], block: usize, version: u64) {
-    for (bytes, word) in buffer.chunks_exact_mut(8).zip(words(block, version, 0)) {
+    for (bytes, word) in buffer.as_chunks_mut::<8>().0.iter_mut().zip(words(block, version, 0)) {
         bytes.copy_from_slice(&word.to_ne_bytes());
     }
 }
 
 fn is_filled(buffer: &[u8], block: usize, version: u64) -> bool {
     buffer
-        .chunks_exact(8)
+        .as_chunks::<8>()
+        .0
+        .iter()
         .zip(words(block, version, 0))
-        .all(|(bytes, word)| bytes == word.to_ne_bytes())
+        .all(|(bytes, word)| *bytes == word.to_ne_bytes())
 }
 
 #[cfg(test)]

@@ -102,8 +102,8 @@ pub(crate) fn spawn_background(work: impl FnOnce()) -> Result<(), String> {
 
 fn dirty_for_ever(shared: &Shared, memory: &mut [u64], interval: Duration) -> ! {
     let value = |pass: u64, page: usize| pass.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ page as u64;
-    for pass in 1u64.. {
-        for (index, page) in memory.chunks_exact_mut(WORDS_PER_PAGE).enumerate() {
+    for pass in 1..=u64::MAX {
+        for (index, page) in memory.as_chunks_mut::<WORDS_PER_PAGE>().0.iter_mut().enumerate() {
             // Check the first and last word, to detect a partially copied page.
             for at in [0, WORDS_PER_PAGE - 1] {
                 let expected = if pass == 1 { 0 } else { value(pass - 1, index) };

@@ -221,7 +221,7 @@ fn echo_request(sequence: u16) -> [u8; 16] {
     packet[4..6].copy_from_slice(&0xd0e4_u16.to_be_bytes());
     packet[6..8].copy_from_slice(&sequence.to_be_bytes());
     let sum: u32 =
-        packet.chunks_exact(2).map(|w| u32::from(u16::from_be_bytes([w[0], w[1]]))).sum();
+        packet.as_chunks::<2>().0.iter().map(|w| u32::from(u16::from_be_bytes([w[0], w[1]]))).sum();
     let sum = (sum & 0xffff) + (sum >> 16);
     packet[2..4].copy_from_slice(&(!(sum as u16)).to_be_bytes());
     packet

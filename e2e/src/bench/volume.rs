@@ -124,7 +124,7 @@ fn for_each_chunk(
     let mut chunk = vec![0; CHUNK_BYTES];
     let mut random = 0x9e37_79b9_7f4a_7c15_u64;
     for offset in (0..bytes).step_by(CHUNK_BYTES) {
-        for word in chunk.chunks_exact_mut(8) {
+        for word in chunk.as_chunks_mut::<8>().0 {
             random ^= random << 13;
             random ^= random >> 7;
             random ^= random << 17;

@@ -164,7 +164,7 @@ pub(crate) fn receive(options: &Options) -> Value {
     }
     println!("{}", incoming.address());
     let (outcome, _, cpu) = timed(|| incoming.run(&mut vm, &config, &control, &mut |_| {}));
-    assert!(matches!(outcome, DestinationOutcome::Running), "{outcome:?}");
+    std::assert_matches!(outcome, DestinationOutcome::Running);
     let (wake_ups, peak_mib) = wake_ups_and_memory();
     std::io::read_to_string(std::io::stdin()).unwrap();
     let checksum = options.checksum(vm.memory(), "destination");
@@ -218,11 +218,11 @@ pub(crate) fn send(options: &Options) -> Value {
     });
     let (wake_ups, peak_mib) = wake_ups_and_memory();
     if options.break_at_mib.is_some() {
-        assert!(matches!(outcome, SourceOutcome::Failed(_)), "{outcome:?}");
+        std::assert_matches!(outcome, SourceOutcome::Failed(_));
         receiver.wait().unwrap();
         return json!({});
     }
-    assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
+    std::assert_matches!(outcome, SourceOutcome::Succeeded);
     drop(receiver.stdin.take());
     let (checksum, report) = (options.checksum(vm.memory(), "source"), report.unwrap());
     let received: Value = serde_json::from_str(&lines.next().unwrap()).unwrap();

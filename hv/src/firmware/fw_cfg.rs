@@ -261,7 +261,7 @@ impl Registers {
     /// Looks up a file's selector.
     fn file(&self, name: &str) -> Option<u16> {
         let directory = self.items.get(&item::DIRECTORY)?.get(DIRECTORY_HEADER_BYTES..)?;
-        let entry = directory.chunks_exact(ENTRY_BYTES).find(|entry| {
+        let entry = directory.as_chunks::<ENTRY_BYTES>().0.iter().find(|entry| {
             let entry = &entry[ENTRY_BYTES - NAME_BYTES..];
             entry.starts_with(name.as_bytes()) && entry.get(name.len()) == Some(&0)
         })?;

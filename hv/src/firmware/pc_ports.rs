@@ -196,6 +196,6 @@ mod tests {
         let write = |text: &[u8]| text.iter().find_map(|byte| ports.write(LOG, &[*byte]).unwrap());
         assert_eq!(write(b"Booting from Hard Disk...\n"), None);
         assert_eq!(write(&[b'x'; 1000]), None);
-        assert!(matches!(write(b"\nNo bootable device.\n"), Some(GuestExit::Crash(_))));
+        std::assert_matches!(write(b"\nNo bootable device.\n"), Some(GuestExit::Crash(_)));
     }
 }

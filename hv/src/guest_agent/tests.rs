@@ -215,7 +215,7 @@ fn concurrent_calls_wait_for_each_other() {
         async |agent, _| {
             let one = || agent.call(PING, CALL_TIMEOUT);
             let all = tokio::join!(one(), one(), one());
-            assert!(matches!(all, (Ok(_), Ok(_), Ok(_))), "{all:?}");
+            std::assert_matches!(all, (Ok(_), Ok(_), Ok(_)));
         },
     );
     with_agent(

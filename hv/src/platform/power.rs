@@ -210,7 +210,7 @@ mod tests {
         assert_eq!(power.write(0xcf9, &[2]), None);
         assert_eq!(power.write(0x64, &[0xfe]), Some(GuestExit::Reboot));
         assert_eq!(power.write(0x64, &[0x20]), None);
-        assert!(matches!(power.write(0x505, &[1]), Some(GuestExit::Crash(_))));
+        std::assert_matches!(power.write(0x505, &[1]), Some(GuestExit::Crash(_)));
         assert_eq!(power.write(0x505, &[2]), None, "its crash kernel continues");
         let mut answer = [0];
         power.read(0x505, &mut answer);

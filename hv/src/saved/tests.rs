@@ -245,8 +245,8 @@ fn a_state_that_cannot_be_completed_is_withdrawn() {
     let disk = Disk::new(complete_state());
     let header = read::open(&disk, "the-domain").unwrap().unwrap();
     let fails = FailingDisk(&disk, Cell::new(true));
-    assert!(matches!(write::commit(&fails, &header), Err(SaveError::Write { .. })));
-    assert!(matches!(read_from(&disk.cut(0)), Err(RestoreError::Incomplete)));
+    std::assert_matches!(write::commit(&fails, &header), Err(SaveError::Write { .. }));
+    std::assert_matches!(read_from(&disk.cut(0)), Err(RestoreError::Incomplete));
 }
 
 /// The error for an undersized file reports a sufficient size.

@@ -229,7 +229,8 @@ impl Canvas {
         let length = usize::from(area.width) * PIXEL_BYTES as usize;
         let lines = self.bytes.chunks_exact(self.line_bytes()).skip(area.y.into());
         lines.take(area.height.into()).flat_map(move |line| {
-            let pixels = line[start..start + length].chunks_exact(PIXEL_BYTES as usize);
+            let pixels =
+                line[start..start + length].as_chunks::<{ PIXEL_BYTES as usize }>().0.iter();
             pixels.map(|pixel| u32::from_le_bytes([pixel[0], pixel[1], pixel[2], 0]))
         })
     }

@@ -48,9 +48,9 @@ pub(super) fn populate_physmap(memory: &CallerMemory<'_>, pointer: u64) -> Reply
     let request = Reservation::read(memory, pointer)?;
     let mut frames = vec![0; request.extents.min(EXTENTS_MAX) as usize * 8];
     memory.read_into(request.frames, &mut frames)?;
-    let is_ram = |frame: &&[u8]| {
-        let address = u64_at(frame, 0).checked_mul(PAGE_BYTES);
+    let is_ram = |frame: &&[u8; 8]| {
+        let address = u64::from_le_bytes(**frame).checked_mul(PAGE_BYTES);
         address.is_some_and(|address| memory.is_ram(GuestAddress(address), request.extent_bytes))
     };
-    Ok(frames.chunks_exact(8).take_while(is_ram).count() as i64)
+    Ok(frames.as_chunks::<8>().0.iter().take_while(is_ram).count() as i64)
 }

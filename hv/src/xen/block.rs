@@ -141,7 +141,7 @@ impl BlockRing {
     /// Resolves blkif segments (grant reference, first sector, last sector) to guest buffers.
     fn pages(&self, memory: &GuestMemory, list: &[u8], writable: bool) -> Option<Vec<Segment>> {
         let mut data: Vec<Segment> = Vec::with_capacity(list.len() / SEGMENT_BYTES);
-        for segment in list.chunks_exact(SEGMENT_BYTES) {
+        for segment in list.as_chunks::<SEGMENT_BYTES>().0 {
             let (first, last) = (u32::from(segment[4]), u32::from(segment[5]));
             if first > last || u64::from((last + 1) * SECTOR_BYTES) > PAGE_BYTES {
                 return None;

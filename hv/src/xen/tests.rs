@@ -147,7 +147,7 @@ fn shutdown_reason_determines_the_exit() {
     let mut guest = Guest::new(1);
     let mut end = |reason| guest.call(29, &[2], &[reason]).end;
     assert_eq!([0, 1].map(&mut end), [Some(GuestExit::Shutdown), Some(GuestExit::Reboot)]);
-    assert!(matches!(end(3), Some(GuestExit::Crash(_))));
+    std::assert_matches!(end(3), Some(GuestExit::Crash(_)));
     assert_eq!(end(5), Some(GuestExit::SoftReset));
 }
 

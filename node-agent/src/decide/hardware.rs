@@ -73,6 +73,6 @@ mod tests {
         };
         assert_eq!(actions(&spec), [Action::Nothing, Action::Grow]);
         spec.cpu_cap_percent = 50;
-        assert!(matches!(actions(&spec), [Action::Refuse(_), Action::SetCpuCap(50)]));
+        std::assert_matches!(actions(&spec), [Action::Refuse(_), Action::SetCpuCap(50)]);
     }
 }

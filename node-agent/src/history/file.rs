@@ -93,11 +93,14 @@ impl Content {
 
     /// The intact buckets of a ring, in no particular order.
     pub(super) fn buckets(&self, ring: Ring) -> impl Iterator<Item = Bucket> {
-        let slots = self.0.get(ring.start()..).unwrap_or_default().chunks_exact(SLOT_BYTES);
-        slots.take(ring.range().intervals() as usize).filter_map(decode).map(move |bucket| {
-            let at = credits_offset(ring.offset(bucket.index));
-            with_credits(bucket, self.0.get(at..at + CREDIT_BYTES).unwrap_or_default())
-        })
+        let slots =
+            self.0.get(ring.start()..).unwrap_or_default().as_chunks::<SLOT_BYTES>().0.iter();
+        slots.take(ring.range().intervals() as usize).filter_map(|slot| decode(slot)).map(
+            move |bucket| {
+                let at = credits_offset(ring.offset(bucket.index));
+                with_credits(bucket, self.0.get(at..at + CREDIT_BYTES).unwrap_or_default())
+            },
+        )
     }
 }
 

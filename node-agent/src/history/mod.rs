@@ -23,7 +23,6 @@ mod tests;
 mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -157,7 +156,7 @@ impl Histories {
     }
 
     /// Saves the histories periodically, and deletes those that no node has fetched in time.
-    pub async fn keep_saved(self) -> Infallible {
+    pub async fn keep_saved(self) -> ! {
         let mut has_failed = false;
         loop {
             sleep(SAVE_INTERVAL).await;

@@ -3,7 +3,6 @@
 //! The leader knows which applies. It gives the new node a token from the offer, so no other node can
 //! read the history. A transfer that is repeated changes only the weights of the averages.
 
-use std::convert::Infallible;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -38,7 +37,7 @@ pub(super) struct Leftover {
 
 impl Histories {
     /// Offers histories for the duration of a session.
-    pub(crate) async fn keep_offered(&self, node: &str, leader: Channel) -> Infallible {
+    pub(crate) async fn keep_offered(&self, node: &str, leader: Channel) -> ! {
         loop {
             // Waiting first lets a restarted agent receive its domains.
             let _ = timeout(RETRY_INTERVAL, self.departures.notified()).await;

@@ -210,13 +210,13 @@ mod tests {
             uefi_code: Some(file(dir.path(), "code", UEFI_CODE_BYTES)),
             uefi_variables: Some(file(dir.path(), "vars", UEFI_VARIABLES_BYTES)),
         };
-        assert!(matches!(firmware.check(), Err(Error::Flag { flag: "--vga-bios-dir", .. })));
+        std::assert_matches!(firmware.check(), Err(Error::Flag { flag: "--vga-bios-dir", .. }));
         file(dir.path(), "vgabios-stdvga.bin", 1);
         firmware.check().unwrap();
         assert_eq!(firmware.finding(Distribution::RedHat).verdict(), Verdict::Ok);
 
         firmware.uefi_variables = Some(file(dir.path(), "vars", 128 << 10));
-        assert!(matches!(firmware.check(), Err(Error::Flag { flag: "--uefi-variables", .. })));
+        std::assert_matches!(firmware.check(), Err(Error::Flag { flag: "--uefi-variables", .. }));
         let finding = firmware.finding(Distribution::RedHat);
         assert!(finding.message.starts_with("BIOS installed, UEFI missing"), "{finding:?}");
         assert!(finding.advice.starts_with("dnf install edk2-ovmf,"), "{finding:?}");

@@ -17,7 +17,7 @@ use std::process::Stdio;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
+use netlink_sys::Socket;
 use rustix::fs::{CWD, Mode, mkfifoat};
 use tokio::sync::Notify;
 
@@ -167,7 +167,7 @@ fn tables(
 
 /// Returns a signal for each time that a table may have been deleted.
 pub(crate) fn watch_deletions() -> io::Result<Arc<Notify>> {
-    let mut socket = Socket::new(NETLINK_NETFILTER)?;
+    let socket = Socket::new(libc::NETLINK_NETFILTER)?;
     socket.bind_auto()?;
     socket.add_membership(libc::NFNLGRP_NFTABLES.unsigned_abs())?;
     let deleted = Arc::new(Notify::new());

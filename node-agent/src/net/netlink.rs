@@ -6,9 +6,9 @@
 use std::io;
 use std::time::Duration;
 
-use netlink_packet_core::{NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use netlink_packet_core::{Emitable, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
+use netlink_sys::{Socket, SocketAddr};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -17,7 +17,7 @@ pub(super) struct Netlink(Socket);
 
 impl Netlink {
     pub(super) fn open() -> io::Result<Self> {
-        let socket = Socket::new(NETLINK_ROUTE)?;
+        let socket = Socket::new(libc::NETLINK_ROUTE)?;
         set_socket_timeout(&socket, Timeout::Recv, Some(TIMEOUT))?;
         Ok(Self(socket))
     }
@@ -26,7 +26,7 @@ impl Netlink {
     /// a million routes.
     pub(super) fn with_filters() -> io::Result<Self> {
         let netlink = Self::open()?;
-        netlink.0.set_netlink_get_strict_chk(true)?;
+        netlink.0.set_netlink_strict_chk(true)?;
         Ok(netlink)
     }
 
@@ -39,9 +39,8 @@ impl Netlink {
     ) -> io::Result<Vec<RouteNetlinkMessage>> {
         let mut message = NetlinkMessage::from(message);
         message.header.flags = NLM_F_REQUEST | flags;
-        message.finalize();
-        let mut bytes = vec![0; message.buffer_len()];
-        message.serialize(&mut bytes);
+        let mut bytes = Vec::new();
+        message.emit(&mut bytes).map_err(io::Error::other)?;
         self.0.send_to(&bytes, &SocketAddr::new(0, 0), 0)?;
         let mut messages = Vec::new();
         loop {
@@ -53,7 +52,7 @@ impl Netlink {
                 let length = (answer.header.length as usize).next_multiple_of(4);
                 rest = rest.get(length..).unwrap_or_default();
                 match answer.payload {
-                    NetlinkPayload::Error(error) if error.code.is_some() => {
+                    NetlinkPayload::Error(error) if !error.is_ack() => {
                         return Err(error.to_io());
                     }
                     NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => return Ok(messages),

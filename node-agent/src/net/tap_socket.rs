@@ -2,7 +2,6 @@
 //! and sends straight to the guest.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
@@ -62,7 +61,7 @@ pub fn close_all() {
 
 /// Runs a service on a domain's tap whenever the domain has a VMM. A tap can be replaced or brought
 /// down at any time, which ends its socket.
-pub(super) async fn serve_tap<F: Future<Output = io::Result<Infallible>>>(
+pub(super) async fn serve_tap<F: Future<Output = io::Result<!>>>(
     uid: &str,
     tap: &str,
     mut view: watch::Receiver<DomainView>,

@@ -6,7 +6,7 @@ use std::io;
 use drover_types::Vlan;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use netlink_packet_route::link::{
-    AfSpecBridge, BridgeVlanInfo, BridgeVlanInfoFlags as Flags, LinkAttribute, LinkExtentMask,
+    AfSpecBridge, BridgeVlanInfo, BridgeVlanInfoFlags as Flags, LinkAttribute, LinkExtMask,
     LinkMessage,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
@@ -25,7 +25,7 @@ impl Membership {
     pub(super) fn initial(bridge: &str) -> Self {
         let vid =
             read_attribute(bridge, "bridge/default_pvid").parse().ok().filter(|vid| *vid != 0);
-        Self(Vec::from_iter(vid.map(|vid| BridgeVlanInfo { flags: ACCESS, vid })))
+        Self(Vec::from_iter(vid.map(|vid| BridgeVlanInfo::new(ACCESS, vid))))
     }
 
     /// Whether the port is an untagged member of this VLAN, and of no other.
@@ -49,7 +49,7 @@ impl Membership {
 
 /// The VLANs of all bridges and their ports, by interface name.
 pub(super) fn memberships() -> io::Result<BTreeMap<String, Membership>> {
-    let filter = LinkAttribute::ExtMask(vec![LinkExtentMask::BrvlanCompressed]);
+    let filter = LinkAttribute::ExtMask(LinkExtMask::BrVlanCompressed);
     let links =
         Netlink::open()?.request(RouteNetlinkMessage::GetLink(link(0, filter)), NLM_F_DUMP)?;
     let entry = |link: LinkMessage| {
@@ -86,7 +86,7 @@ pub(super) fn isolate(port: &str, current: &Membership, vlan: Vlan) -> io::Resul
     if !current.0.is_empty() {
         netlink.request(RouteNetlinkMessage::DelLink(with(&current.0)), NLM_F_ACK)?;
     }
-    let access = BridgeVlanInfo { flags: ACCESS, vid: vlan.id() };
+    let access = BridgeVlanInfo::new(ACCESS, vlan.id());
     netlink.request(RouteNetlinkMessage::SetLink(with(&[access])), NLM_F_ACK).map(drop)
 }
 
@@ -106,7 +106,7 @@ mod tests {
     fn a_trunk_contains_its_ranges() {
         let infos =
             [(1, ACCESS), (100, Flags::RangeBegin), (199, Flags::RangeEnd), (300, Flags::empty())];
-        let trunk = Membership(infos.map(|(vid, flags)| BridgeVlanInfo { flags, vid }).into());
+        let trunk = Membership(infos.map(|(vid, flags)| BridgeVlanInfo::new(flags, vid)).into());
         let vlan = |id| Vlan::optional(id).unwrap().unwrap();
         assert!([1, 100, 150, 199, 300].into_iter().all(|id| trunk.contains(vlan(id))));
         assert!([2, 99, 200, 301].into_iter().all(|id| !trunk.contains(vlan(id))));

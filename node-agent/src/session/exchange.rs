@@ -10,7 +10,6 @@
 //! Only `relay` waits for the rest of the agent, so a busy node delays reports, but neither
 //! heartbeats nor leases.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use drover_proto::agent::v1::controller_message::Message;
@@ -88,7 +87,7 @@ pub(super) async fn run(
 }
 
 impl Exchange<'_> {
-    async fn receive(&self, mut inbox: Streaming<ControllerMessage>) -> Result<Infallible, String> {
+    async fn receive(&self, mut inbox: Streaming<ControllerMessage>) -> Result<!, String> {
         let mut state = DesiredState::default();
         loop {
             let message = inbox.message().await.map_err(|status| super::describe(&status))?;
@@ -129,7 +128,7 @@ impl Exchange<'_> {
     }
 
     /// Passes the backlog to the node task, and its reports to the controller.
-    async fn relay(&self) -> Result<Infallible, String> {
+    async fn relay(&self) -> Result<!, String> {
         self.node.begin_session(self.welcome).await;
         let mut changed = self.node.changed();
         let (mut desired_sequence, mut last_report) = (0, LastReport::default());

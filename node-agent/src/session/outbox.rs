@@ -1,6 +1,5 @@
 //! Sends a session's reports, and heartbeats whenever a report is late.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use drover_proto::agent::v1::{AgentMessage, Heartbeat, Lease, Report, Welcome, agent_message};
@@ -87,7 +86,7 @@ impl<'a> Outbox<'a> {
     }
 
     /// Sends a heartbeat whenever a report is half an interval late.
-    pub(super) async fn keep_alive(&self) -> Result<Infallible, String> {
+    pub(super) async fn keep_alive(&self) -> Result<!, String> {
         let mut last_attempt = Instant::now();
         loop {
             let last = self.sent.lock().last;

@@ -236,7 +236,7 @@ async fn the_leader_is_found_through_a_follower() {
     let session = tokio::spawn(run(plain(&dir, list), hello(), a_node(&dir).await));
 
     let first = timeout(LONG, leader.said.recv()).await.unwrap().unwrap();
-    assert!(matches!(first, agent_message::Message::Hello(h) if h.node == "nodes/host1"));
+    std::assert_matches!(first, agent_message::Message::Hello(h) if h.node == "nodes/host1");
     let report = report_with(&mut leader, |_| true).await;
     assert_eq!(report.sequence, 1);
     let report = report_with(&mut leader, |report| report.desired_sequence == 1).await;
@@ -352,7 +352,7 @@ async fn only_the_pinned_cluster_or_a_restored_one_is_obeyed() {
     StateDir::open(&dir.path().join("state"), "host1", "c1").unwrap().save(pinned).unwrap();
     let node = a_node(&dir).await;
     let other = node.welcome(Welcome { term: 99, ..welcome("empty") }).await;
-    assert!(matches!(other, Err(StateRejection::Cluster { .. })), "{other:?}");
+    std::assert_matches!(other, Err(StateRejection::Cluster { .. }));
     // A controller of the previous release.
     node.welcome(welcome("")).await.unwrap();
     assert_eq!(node.membership.introduce(&hello()).cluster_uid, "first");

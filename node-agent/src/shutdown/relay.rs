@@ -1,6 +1,5 @@
 //! Relays the shutdown notice from `drover-agent shutdown` to the leader, and the responses back.
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
@@ -33,7 +32,7 @@ impl ShutdownRelay {
     }
 
     /// Runs for as long as a session lasts; `node` is `nodes/{id}`.
-    pub(crate) async fn run(&self, node: &str, leader: Channel) -> Infallible {
+    pub(crate) async fn run(&self, node: &str, leader: Channel) -> ! {
         let (mut client, mut settled) =
             (ShutdownServiceClient::new(leader), self.settled.lock().await);
         let path = self.run_dir.join(NOTICE);

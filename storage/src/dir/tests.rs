@@ -77,7 +77,7 @@ fn volume_operations_are_idempotent() {
         let volume = pool.create_volume(id, 5 * MIB + 512).unwrap();
         assert_eq!((volume.bytes, volume.allocated_bytes), (8 * MIB, Some(0)));
     }
-    assert!(matches!(pool.create_volume(id, 9 * MIB), Err(PoolError::Conflict { .. })));
+    std::assert_matches!(pool.create_volume(id, 9 * MIB), Err(PoolError::Conflict { .. }));
     let path = pool.activate(id).unwrap();
     poke(&path, 8 * MIB - 1, 1);
     for _ in 0..2 {
@@ -91,7 +91,7 @@ fn volume_operations_are_idempotent() {
         pool.delete_volume(id).unwrap();
     }
     assert_eq!(pool.list().unwrap(), Contents::default());
-    assert!(matches!(pool.activate(id), Err(PoolError::NotFound { .. })));
+    std::assert_matches!(pool.activate(id), Err(PoolError::NotFound { .. }));
     pool.deactivate(id).unwrap();
 }
 
@@ -101,7 +101,7 @@ fn a_received_snapshot_contains_only_the_stream() {
     poke(&pool.create_volume(volume_id(1), 8 * MIB).unwrap().path, 5 * MIB, 9);
     let (base, absent) = (SnapshotBase::Volume(volume_id(1)), volume_id(2));
     let start = |base| pool.draft_snapshot_copy(base, absent, snapshot_id(1), 12 * MIB);
-    assert!(matches!(start(SnapshotBase::Volume(absent)), Err(PoolError::NotFound { .. })));
+    std::assert_matches!(start(SnapshotBase::Volume(absent)), Err(PoolError::NotFound { .. }));
     drop(start(base).unwrap());
     assert!(pool.list().unwrap().leftovers.is_empty());
 
@@ -120,7 +120,7 @@ fn a_received_snapshot_contains_only_the_stream() {
     assert!(*found == expected);
     reader.read_at(9 * MIB + 1, &mut found[..3]).unwrap();
     assert_eq!(&found[..3], b"ata");
-    assert!(matches!(reader.read_at(1, &mut found), Err(PoolError::Invalid(_))));
+    std::assert_matches!(reader.read_at(1, &mut found), Err(PoolError::Invalid(_)));
     let ranges = pool.snapshot_ranges(absent, snapshot_id(1)).unwrap().unwrap();
     assert!(matches!(&ranges[..], [only] if only.start == 9 * MIB), "{ranges:?}");
 }
@@ -130,12 +130,12 @@ fn a_base_is_listed_but_has_no_name_that_a_request_can_use() {
     let ((_dir, pool), id) = (pool(), volume_id(1));
     poke(&pool.create_volume(id, 8 * MIB).unwrap().path, MIB, 9);
     let reader = pool.open_volume(id).unwrap();
-    assert!(matches!(pool.rename_volume(id, id.base()), Err(PoolError::Busy { .. })));
+    std::assert_matches!(pool.rename_volume(id, id.base()), Err(PoolError::Busy { .. }));
     drop(reader);
     let base = pool.rename_volume(id, id.base()).unwrap();
     assert_eq!(pool.list().unwrap().volumes, [base]);
     assert!(id.base().to_string().parse::<crate::pool::VolumeId>().is_err());
-    assert!(matches!(pool.activate(id), Err(PoolError::NotFound { .. })));
+    std::assert_matches!(pool.activate(id), Err(PoolError::NotFound { .. }));
     assert_eq!(peek(&pool.rename_volume(id.base(), id).unwrap().path, MIB), 9);
 }
 
@@ -181,10 +181,10 @@ fn images_are_read_only_shared_by_readers_and_kept_while_read() {
     let (one, two) = (pool.open_image(image.id).unwrap(), pool.open_image(image.id).unwrap());
     let mode = fs::metadata(one.path()).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o400);
-    assert!(matches!(pool.delete_image(image.id), Err(PoolError::Busy { .. })));
+    std::assert_matches!(pool.delete_image(image.id), Err(PoolError::Busy { .. }));
     drop((one, two));
     pool.delete_image(image.id).unwrap();
-    assert!(matches!(pool.open_image(image.id), Err(PoolError::NotFound { .. })));
+    std::assert_matches!(pool.open_image(image.id), Err(PoolError::NotFound { .. }));
     assert_eq!(pool.list().unwrap(), Contents::default());
 }
 
@@ -218,7 +218,7 @@ fn a_volume_that_is_read_is_neither_opened_by_a_vmm_nor_deleted() {
     let (one, two) = (pool.open_volume(id).unwrap(), pool.open_volume(id).unwrap());
     let vmm = File::options().write(true).open(&path).unwrap();
     assert!(rustix::fs::flock(&vmm, FlockOperation::NonBlockingLockExclusive).is_err());
-    assert!(matches!(pool.delete_volume(id), Err(PoolError::Busy { .. })));
+    std::assert_matches!(pool.delete_volume(id), Err(PoolError::Busy { .. }));
     let chunks: Vec<_> = one.chunks(0).map(Result::unwrap).collect();
     assert_eq!((one.bytes(), chunks.len(), chunks[0].offset), (4 * MIB, 1, 2 * MIB));
     assert_eq!(chunks[0].bytes[MIB as usize - 1], 7);
@@ -226,12 +226,12 @@ fn a_volume_that_is_read_is_neither_opened_by_a_vmm_nor_deleted() {
     rustix::fs::flock(&vmm, FlockOperation::NonBlockingLockExclusive).unwrap();
 
     let open = pool.open_snapshot(id, snapshot).unwrap();
-    assert!(matches!(pool.delete_snapshot(id, snapshot), Err(PoolError::Busy { .. })));
+    std::assert_matches!(pool.delete_snapshot(id, snapshot), Err(PoolError::Busy { .. }));
     assert_eq!(open.chunks(0).count(), 1);
     drop(open);
     pool.delete_snapshot(id, snapshot).unwrap();
-    assert!(matches!(pool.open_snapshot(id, snapshot), Err(PoolError::NotFound { .. })));
-    assert!(matches!(pool.open_volume(volume_id(2)), Err(PoolError::NotFound { .. })));
+    std::assert_matches!(pool.open_snapshot(id, snapshot), Err(PoolError::NotFound { .. }));
+    std::assert_matches!(pool.open_volume(volume_id(2)), Err(PoolError::NotFound { .. }));
 }
 
 /// A snapshot is independent of its volume, and a clone is independent of both.
@@ -252,10 +252,10 @@ fn a_snapshot_outlives_its_volume_and_is_cloned() {
     let small = pool.clone_snapshot(volume_id(3), id, snapshot, 512);
     assert!(small.is_ok(), "as large as the snapshot, rounded up: {small:?}");
     let other = pool.clone_snapshot(volume_id(2), id, snapshot, 4 * MIB);
-    assert!(matches!(other, Err(PoolError::Conflict { .. })), "{other:?}");
+    std::assert_matches!(other, Err(PoolError::Conflict { .. }));
     pool.delete_snapshot(id, snapshot).unwrap();
     let missing = pool.clone_snapshot(volume_id(4), id, snapshot, 4 * MIB);
-    assert!(matches!(missing, Err(PoolError::NotFound { .. })), "{missing:?}");
+    std::assert_matches!(missing, Err(PoolError::NotFound { .. }));
     let path = pool.activate(volume_id(2)).unwrap();
     assert_eq!((peek(&path, 5), peek(&path, 12 * MIB - 1)), (7, 0));
 
@@ -270,7 +270,7 @@ fn a_snapshot_is_not_visible_until_it_is_published() {
     let (id, snapshot) = (volume_id(1), snapshot_id(1));
     let path = pool.create_volume(id, 4 * MIB).unwrap().path;
     let missing = pool.prepare_snapshot(volume_id(2));
-    assert!(matches!(missing, Err(PoolError::NotFound { .. })), "{missing:?}");
+    std::assert_matches!(missing, Err(PoolError::NotFound { .. }));
     let source = pool.prepare_snapshot(id).unwrap();
     poke(&path, 0, 1);
     let draft = pool.draft_snapshot(&source, snapshot, &AtomicBool::new(false)).unwrap();
@@ -286,7 +286,7 @@ fn a_snapshot_is_not_visible_until_it_is_published() {
     assert_eq!(chunk.bytes[0], 2);
     let cancelled = pool.draft_snapshot(&source, snapshot_id(2), &AtomicBool::new(true));
     if !pool.has_live_snapshots() {
-        assert!(matches!(cancelled, Err(PoolError::Cancelled)), "{cancelled:?}");
+        std::assert_matches!(cancelled, Err(PoolError::Cancelled));
     }
 }
 
@@ -307,7 +307,7 @@ fn a_volume_that_is_written_becomes_visible_when_it_is_whole() {
     assert_eq!([0, 4999, 5000, 3 * MIB].map(|at| peek(&path, at)), [7, 7, 0, 8]);
     drop(VolumeWriter::new(&pool, 8 * MIB).unwrap());
     let again = VolumeWriter::new(&pool, 12 * MIB).unwrap().finish(id);
-    assert!(matches!(again, Err(PoolError::Conflict { .. })), "{again:?}");
+    std::assert_matches!(again, Err(PoolError::Conflict { .. }));
     assert_eq!(pool.list().unwrap().leftovers, [""; 0]);
 }
 

@@ -199,7 +199,7 @@ fn with_deadline<T: Send + 'static>(
 ) -> Result<T> {
     let late = || PoolError::Timeout { what, seconds: COMMAND_TIME_MAX.as_secs() };
     let count = |waiting| (waiting < WAITING_THREADS_MAX).then_some(waiting + 1);
-    if WAITING_THREADS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count).is_err() {
+    if WAITING_THREADS.try_update(Ordering::Relaxed, Ordering::Relaxed, count).is_err() {
         return Err(late());
     }
     let (sender, receiver) = mpsc::sync_channel(1);

@@ -281,13 +281,13 @@ mod tests {
         directory.add(&manifest("two", &[b])).unwrap();
         let half = directory.blocks.path(&a).with_file_name(".half.tmp");
         fs::write(&half, b"x").unwrap();
-        assert!(matches!(directory.add(&manifest("two", &[])), Err(Error::Conflict(_))));
+        std::assert_matches!(directory.add(&manifest("two", &[])), Err(Error::Conflict(_)));
         assert_eq!(directory.names().unwrap(), ["one", "two"]);
         assert!(directory.delete("one").unwrap() > 0);
         let there = [&a, &b, &c].map(|digest| directory.blocks.has(digest));
         assert_eq!(there, [false, true, false]);
         assert!(!half.exists());
-        assert!(matches!(directory.delete("one"), Err(Error::Missing(_))));
+        std::assert_matches!(directory.delete("one"), Err(Error::Missing(_)));
     }
 
     /// An unreadable manifest could reference any block, so nothing is deleted.
@@ -311,7 +311,7 @@ mod tests {
     fn a_directory_is_locked_and_validated() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("web1");
-        assert!(matches!(Directory::read(&path), Err(Error::Usage(_))));
+        std::assert_matches!(Directory::read(&path), Err(Error::Usage(_)));
         let writer = Directory::make(&path).unwrap();
         for other in [Directory::make(&path), Directory::read(&path), Directory::change(&path)] {
             let error = other.unwrap_err();
@@ -319,7 +319,7 @@ mod tests {
         }
         drop(writer);
         let (_one, _two) = (Directory::read(&path).unwrap(), Directory::read(&path).unwrap());
-        assert!(matches!(Directory::change(&path), Err(Error::Conflict(_))));
+        std::assert_matches!(Directory::change(&path), Err(Error::Conflict(_)));
         let foreign = tempfile::tempdir().unwrap();
         fs::write(foreign.path().join("letter"), b"x").unwrap();
         let error = Directory::make(foreign.path()).unwrap_err().to_string();

@@ -95,7 +95,7 @@ pub(crate) async fn copy(
 /// Two version 4 UUIDs have 244 bits from the system's random generator.
 fn random_key() -> DigestKey {
     let mut key = DigestKey::default();
-    for half in key.chunks_exact_mut(16) {
+    for half in key.as_chunks_mut::<16>().0 {
         half.copy_from_slice(uuid::Uuid::new_v4().as_bytes());
     }
     key

@@ -133,7 +133,7 @@ impl Member {
             asked: Arc::default(),
             go_on: Arc::default(),
         };
-        let current = Some(scripted.clone()).filter(|_| !scripted.script.permitted.is_empty());
+        let current = (!scripted.script.permitted.is_empty()).then(|| scripted.clone());
         let server = Server::builder()
             .add_optional_service(current.clone().map(AccessServiceServer::new))
             .add_optional_service(current.map(DomainActionServiceServer::new))

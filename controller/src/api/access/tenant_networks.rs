@@ -97,7 +97,10 @@ fn is_private(subnet: Subnet) -> bool {
     let includes =
         |all: RangeInclusive<u128>| all.contains(numbers.start()) && all.contains(numbers.end());
     let blocks = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"].into_iter().flat_map(str::parse);
-    blocks.map(Subnet::addresses).chain([(0xfc << 120)..=(0xfe << 120) - 1]).any(includes)
+    blocks
+        .map(Subnet::addresses)
+        .chain(std::iter::once((0xfc << 120)..=(0xfe << 120) - 1))
+        .any(includes)
 }
 
 /// A tenant's token finds only the tenant's own networks.

@@ -592,7 +592,7 @@ mod tests {
             };
             let (txn, answer) = decide(&cx, &view).map_err(|fault| fault.to_string())?;
             let outcome = self.state.apply(1, &txn, |_, _| {});
-            assert!(matches!(outcome, crate::store::Outcome::Committed { .. }), "{outcome:?}");
+            std::assert_matches!(outcome, crate::store::Outcome::Committed { .. });
             Ok(answer)
         }
 

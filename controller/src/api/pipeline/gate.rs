@@ -5,7 +5,6 @@
 //! role against its declaration. Anonymous calls are allowed until the cluster requires authentication.
 //! An unknown, expired or revoked token is always rejected, also in calls and streams in progress.
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -162,21 +161,18 @@ impl<S> Gate<S> {
 }
 
 pub(in crate::api) type ResponseFuture =
-    Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+    Pin<Box<dyn Future<Output = Result<Response<Body>, !>> + Send>>;
 
 impl<S> tower::Service<Request<Body>> for Gate<S>
 where
-    S: tower::Service<Request<Body>, Response = Response<Body>, Error = Infallible>
-        + Clone
-        + Send
-        + 'static,
+    S: tower::Service<Request<Body>, Response = Response<Body>, Error = !> + Clone + Send + 'static,
     S::Future: Send,
 {
     type Response = Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     type Future = ResponseFuture;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.inner.poll_ready(cx)
     }
 

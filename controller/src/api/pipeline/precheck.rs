@@ -5,7 +5,6 @@
 //! a small buffer.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -94,7 +93,7 @@ pub(in crate::api) struct Precheck<S> {
 
 impl<S> Precheck<S>
 where
-    S: tower::Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone,
+    S: tower::Service<Request<Body>, Response = Response<Body>, Error = !> + Clone,
 {
     pub(in crate::api) fn new(service: &Service, uploads: &Arc<Uploads>, inner: S) -> Self {
         Self { inner, service: Arc::new(service.clone()), uploads: uploads.clone() }
@@ -201,17 +200,14 @@ where
 
 impl<S> tower::Service<Request<Body>> for Precheck<S>
 where
-    S: tower::Service<Request<Body>, Response = Response<Body>, Error = Infallible>
-        + Clone
-        + Send
-        + 'static,
+    S: tower::Service<Request<Body>, Response = Response<Body>, Error = !> + Clone + Send + 'static,
     S::Future: Send,
 {
     type Response = Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     type Future = ResponseFuture;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

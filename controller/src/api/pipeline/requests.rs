@@ -261,10 +261,10 @@ mod tests {
         state.apply(1, &Txn::new().delete::<OperationRecord>("op"), |_, _| {});
         let view = View::from(state);
         let refusal = find_operation(&view, ID, &digest).unwrap_err();
-        assert!(matches!(refusal, Refusal::Precondition { reason: Reason::RequestDone, .. }));
+        std::assert_matches!(refusal, Refusal::Precondition { reason: Reason::RequestDone, .. });
         assert!(refusal.to_string().starts_with("request_id: "), "{refusal}");
         assert!(refusal.to_string().contains("operations/op"), "{refusal}");
         let other = find_operation(&view, ID, b"another request").unwrap_err();
-        assert!(matches!(other, Refusal::Invalid { .. }));
+        std::assert_matches!(other, Refusal::Invalid { .. });
     }
 }

@@ -2,7 +2,6 @@
 //! renders once and then only copies.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::iter::once;
 
 use axum::body::Body;
@@ -154,7 +153,7 @@ impl Json {
                 // A fast client must not keep the thread from other calls.
                 Body::from_stream(chunks.then(async |chunk| {
                     tokio::task::yield_now().await;
-                    Ok::<_, Infallible>(chunk)
+                    Ok::<_, !>(chunk)
                 }))
             }
         };

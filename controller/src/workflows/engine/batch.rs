@@ -127,7 +127,7 @@ mod tests {
         assert_eq!(batch.iter().map(StepBatch::len).collect::<Vec<_>>(), [1, 1]);
         let ends: Vec<_> =
             batch.iter().map(|batch| state.apply(1, &batch.txn(), |_, _| {})).collect();
-        assert!(matches!(ends[..], [Outcome::Committed { .. }, Outcome::Rejected { .. }]));
+        std::assert_matches!(ends[..], [Outcome::Committed { .. }, Outcome::Rejected { .. }]);
     }
 
     /// The failed guard identifies the outdated step, and the other steps are committed.
@@ -147,7 +147,7 @@ mod tests {
             };
             let rest = batch.without(guard).unwrap();
             assert_eq!(rest.len(), 4);
-            assert!(matches!(state.apply(1, &rest.txn(), |_, _| {}), Outcome::Committed { .. }));
+            std::assert_matches!(state.apply(1, &rest.txn(), |_, _| {}), Outcome::Committed { .. });
             assert_eq!(View::from(state).all::<EventRecord>().count(), 5);
         }
     }

@@ -308,7 +308,7 @@ fn oversized_drain_is_rejected() {
         assert!(sim.commit(&Txn::new().put(&row)));
     }
     let refusal = drain(&mut sim, "a").unwrap_err();
-    assert!(matches!(refusal, Refusal::Precondition { reason: Reason::TooManyDomains, .. }));
+    std::assert_matches!(refusal, Refusal::Precondition { reason: Reason::TooManyDomains, .. });
 }
 
 /// I3: domains with maximum-size rows move in small batches, interleaved with other drains.
@@ -505,7 +505,7 @@ fn a_balance_moves_what_it_proposed() {
         sim.with(|cx| begin_balance(cx, &propose_balance(cx, 5), &limits()).map(split)).unwrap();
     assert_eq!(operation.moves.len(), 2, "one stays");
     let again = sim.with(|cx| begin_balance(cx, &propose_balance(cx, 5), &limits()).map(split));
-    assert!(matches!(again, Err(Refusal::Busy { .. })));
+    std::assert_matches!(again, Err(Refusal::Busy { .. }));
     for _ in 0..12 {
         sim.settle();
         agents_work(&mut sim, None);

@@ -64,7 +64,7 @@ fn a_domain_restarts_after_the_wait_and_the_blocklist_and_no_other_does() {
         (1, 1),
         "Ceph has not confirmed"
     );
-    assert!(matches!(&cluster.seen[0].work, Some(Work::Fence(job)) if job.nodes == ["a"]));
+    std::assert_matches!(&cluster.seen[0].work, Some(Work::Fence(job)) if job.nodes == ["a"]);
 
     cluster.jobs = JobState::Succeeded;
     cluster.wait(10_000);

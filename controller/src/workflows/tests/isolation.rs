@@ -37,7 +37,7 @@ fn both_ends_of_a_migration_must_isolate() {
     let mut sim = cluster();
     sim.migrate("vm", "b").unwrap();
     let refused = isolate(&mut sim);
-    assert!(matches!(refused, Err(Refusal::Precondition { reason: Reason::AgentTooOld, .. })));
+    std::assert_matches!(refused, Err(Refusal::Precondition { reason: Reason::AgentTooOld, .. }));
     set_network_version(&mut sim, "b", 3);
     isolate(&mut sim).unwrap();
     for node in ["a", "b"] {

@@ -91,7 +91,7 @@ fn a_create_that_fails_leaves_nothing() {
     sim.settle();
     assert_eq!(sim.domain("vm").state(), DomainState::Deleting);
     assert!(sim.assignment("a", "vm").is_none());
-    assert!(matches!(sim.create("vm", "a"), Err(Refusal::Busy { .. })));
+    std::assert_matches!(sim.create("vm", "a"), Err(Refusal::Busy { .. }));
     sim.report("a", vec![]);
     sim.settle();
     assert_eq!(outcome(&sim, &create), (OperationState::Failed, "START_FAILED".into()));
@@ -127,7 +127,7 @@ fn cancelled_create_is_rolled_back() {
     sim.settle();
     assert_eq!(outcome(&sim, &create), (OperationState::Cancelled, "CANCELLED".into()));
     assert!(sim.view().get::<DomainRecord>("vm").is_none());
-    assert!(matches!(sim.cancel(&create.id), Err(Refusal::Precondition { .. })));
+    std::assert_matches!(sim.cancel(&create.id), Err(Refusal::Precondition { .. }));
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn a_node_is_lost_after_a_lease_and_found_again() {
     assert_eq!(sim.domain("vm").state(), DomainState::Lost);
     assert_eq!(sim.domain("vm").state_reason, "nodes/a is unreachable");
     assert_eq!(sim.domain("vm").node, "a", "nobody else is given it");
-    assert!(matches!(stop(&mut sim, "vm", 0), Err(Refusal::Precondition { .. })));
+    std::assert_matches!(stop(&mut sim, "vm", 0), Err(Refusal::Precondition { .. }));
 
     sim.hello("a", "boot-1");
     sim.report("a", vec![sim.observed("vm", 1, S::Running)]);
@@ -274,7 +274,7 @@ fn node_with_domains_cannot_be_deleted() {
     let refusal = sim.with(|cx| Ok((delete_node(cx, &id, "")?, ()))).unwrap_err();
     assert!(refusal.to_string().contains("domains/vm"), "{refusal}");
     let refusal = sim.with(|cx| Ok((delete_node(cx, &id, "old")?, ()))).unwrap_err();
-    assert!(matches!(refusal, Refusal::Changed { .. }));
+    std::assert_matches!(refusal, Refusal::Changed { .. });
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn node_cannot_be_deleted_until_its_agent_disconnects() {
     let mut sim = SimCluster::with_nodes(&["a"]);
     let id = NodeId::trusted("a");
     let refusal = sim.with(|cx| Ok((delete_node(cx, &id, "")?, ()))).unwrap_err();
-    assert!(matches!(refusal, Refusal::Precondition { reason: Reason::NodeConnected, .. }));
+    std::assert_matches!(refusal, Refusal::Precondition { reason: Reason::NodeConnected, .. });
     sim.observe("a", |seen| seen.connected = false);
     sim.with(|cx| Ok((delete_node(cx, &id, "")?, ()))).unwrap();
 }

@@ -153,7 +153,7 @@ fn successful_migration() {
     assert_eq!(source.outgoing, None, "the source hears of it once the destination listens");
     let incoming = case.sim.assignment("b", "vm").unwrap();
     assert_eq!(incoming.epoch, 2);
-    assert!(matches!(incoming.role, Some(Role::Incoming(_))));
+    std::assert_matches!(incoming.role, Some(Role::Incoming(_)));
 
     case.destination(S::Incoming, P::Listening);
     let outgoing = case.sim.assignment("a", "vm").unwrap().outgoing.unwrap();
@@ -285,10 +285,10 @@ fn late_cancellation_completes_the_migration() {
     case.source(S::HandedOver, P::HandedOver);
     assert_eq!(case.stage(), Some(Stage::HandedOver));
     let id = case.id.clone();
-    assert!(matches!(
+    std::assert_matches!(
         case.sim.cancel(&id),
         Err(Refusal::Precondition { reason: Reason::PointOfNoReturn, .. })
-    ));
+    );
     case.destination(S::Running, P::Succeeded);
     case.source(S::HandedOver, P::Succeeded);
     case.moved(2);
@@ -483,7 +483,7 @@ fn concurrent_and_same_node_migrations_are_rejected() {
         matches!(refusal, Refusal::Precondition { reason: Reason::AlreadyThere, .. }),
         "{refusal}"
     );
-    assert!(matches!(sim.migrate("vm", "c"), Err(Refusal::NotFound { .. })));
+    std::assert_matches!(sim.migrate("vm", "c"), Err(Refusal::NotFound { .. }));
 }
 
 /// A node registers with a CPU that has these features.

@@ -54,7 +54,7 @@ fn failover_requires_declaring_the_node_dead() {
         (sim.node("a").state(), sim.domain("vm").state()),
         (NodeState::Lost, DomainState::Lost)
     );
-    assert!(matches!(declare(&mut sim, "a", false), Err(Refusal::Invalid { .. })));
+    std::assert_matches!(declare(&mut sim, "a", false), Err(Refusal::Invalid { .. }));
 
     declare(&mut sim, "a", true).unwrap();
     sim.settle();

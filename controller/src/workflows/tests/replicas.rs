@@ -110,9 +110,7 @@ fn rounds_write_no_row_and_only_the_replicas_node_may_read() {
     cluster.wait(20_000);
     assert_eq!((cluster.sim.world().domains, status(&cluster).age_seconds), (before, Some(20)));
     let readers = desired::readers(&cluster.sim.world(), &NodeId::trusted("a"));
-    assert!(
-        matches!(&readers[..], [one] if one.node == "b" && one.volume_uid == cluster.volume("web-0").uid)
-    );
+    std::assert_matches!(&readers[..], [one] if one.node == "b" && one.volume_uid == cluster.volume("web-0").uid);
     assert!(cluster.sim.level("c").replicas.is_empty() && cluster.sim.desired("b").is_empty());
 }
 

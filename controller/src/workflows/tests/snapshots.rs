@@ -122,7 +122,7 @@ fn snapshot_is_taken_once_and_kept() {
     assert!(
         sim.migrate("vm", "b").unwrap_err().to_string().contains("is in progress on domains/vm")
     );
-    assert!(matches!(take(&mut sim, "one"), Err(Refusal::AlreadyExists { .. })));
+    std::assert_matches!(take(&mut sim, "one"), Err(Refusal::AlreadyExists { .. }));
     let busy = delete(&mut sim, "one").unwrap_err();
     assert!(matches!(&busy, Refusal::Busy { name, .. } if name == "snapshots/one"), "{busy}");
 
@@ -299,7 +299,7 @@ fn restoring_puts_new_volumes_in_the_place_of_the_old() {
     assert!(refused.contains("is being restored to volumes/vm-0"), "{refused}");
     assert!(sim.cancel(&operation.id).is_err());
     let start = sim.with(|cx| start_domain(cx, &DomainId::trusted("vm"), false).map(split));
-    assert!(matches!(start, Err(Refusal::Busy { .. })));
+    std::assert_matches!(start, Err(Refusal::Busy { .. }));
 
     says(&mut sim, "a", VolumeState::Ready);
     again(&mut sim);
@@ -429,7 +429,7 @@ fn a_snapshot_is_restored_on_another_node_also_after_a_host_died() {
         let operation = restore(&mut sim, "one").unwrap();
         let clone = sim.level("a").volumes.remove(0);
         assert_eq!(clone.snapshot.unwrap().snapshot_uid, parts(&sim, "one")[0]);
-        assert!(matches!(delete(&mut sim, "one"), Err(Refusal::Busy { .. })));
+        std::assert_matches!(delete(&mut sim, "one"), Err(Refusal::Busy { .. }));
         report_volumes(&mut sim, "a", VolumeState::Ready);
 
         let copy = sim.level(node).volumes.remove(1);

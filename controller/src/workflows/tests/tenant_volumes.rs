@@ -42,7 +42,7 @@ fn begin_move() -> (Obedient, VolumeRecord, String) {
         .with(|cx| Ok((attach_volume(cx, &id, &vm, &AttachOptions::default(), "")?, ())))
         .unwrap();
     let deleted = cluster.sim.with(|cx| Ok((delete_volume(cx, &id, "")?, ())));
-    assert!(matches!(deleted, Err(Refusal::Busy { .. })), "{deleted:?}");
+    std::assert_matches!(deleted, Err(Refusal::Busy { .. }));
     let operation = cluster.sim.domain("vm").operation;
     (cluster, before, operation)
 }
@@ -138,7 +138,7 @@ fn an_order_attaches_its_volumes_before_the_first_start() {
         let operation = order(&mut cluster, leave_stopped);
         let deleted =
             cluster.sim.with(|cx| Ok((delete_volume(cx, &VolumeId::trusted("far"), "")?, ())));
-        assert!(matches!(deleted, Err(Refusal::Busy { .. })), "{deleted:?}");
+        std::assert_matches!(deleted, Err(Refusal::Busy { .. }));
         for _ in 0..50 {
             cluster.sim.pass_time(100);
             cluster.round();

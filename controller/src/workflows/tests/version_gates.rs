@@ -48,7 +48,10 @@ pub(super) fn assert_gate(
         sim.with(|cx| Ok((request(cx, &view)?, ())))
     };
     let refused = with_member_at(version.number() - 1);
-    assert!(matches!(refused, Err(Refusal::Precondition { reason: Reason::ClusterVersion, .. })));
+    std::assert_matches!(
+        refused,
+        Err(Refusal::Precondition { reason: Reason::ClusterVersion, .. })
+    );
     with_member_at(ClusterVersion::LATEST.number() + 1).unwrap();
     assert_eq!(sim.world().version(), version);
 }

@@ -217,7 +217,7 @@ fn failed_creation_is_cleaned_up() {
         let operation = create(&mut sim, &new("data", Some("a"), 1)).unwrap();
         sim.settle();
         let uid = row(&sim, "data").unwrap().uid;
-        assert!(matches!(delete(&mut sim, "data"), Err(Refusal::Busy { .. })));
+        std::assert_matches!(delete(&mut sim, "data"), Err(Refusal::Busy { .. }));
         let (state, reason) = match how {
             "failed" => {
                 has(&mut sim, "a", &["data"], VolumeState::Failed);
@@ -418,8 +418,8 @@ fn volume_is_hot_plugged_and_unplugged() {
     let operation = held(&sim);
     assert_eq!((operation.target.as_str(), operation.volume.as_str()), ("domains/vm", "data"));
     assert_eq!(assigned_slots(&mut sim), [16, 17]);
-    assert!(matches!(sim.migrate("vm", "b"), Err(Refusal::Busy { .. })));
-    assert!(matches!(detach(&mut sim, "data"), Err(Refusal::Busy { .. })));
+    std::assert_matches!(sim.migrate("vm", "b"), Err(Refusal::Busy { .. }));
+    std::assert_matches!(detach(&mut sim, "data"), Err(Refusal::Busy { .. }));
     // A report without the VMM's disk list is inconclusive.
     let silent = sim.observed("vm", sim.domain("vm").epoch, S::Running);
     sim.report("a", vec![silent]);
@@ -496,8 +496,8 @@ fn a_domain_that_moves_keeps_its_slots() {
 
     let migration = sim.migrate("vm", "b").unwrap();
     sim.settle();
-    assert!(matches!(attach(&mut sim, "data", "vm"), Err(Refusal::Busy { .. })));
-    assert!(matches!(detach(&mut sim, "more"), Err(Refusal::Busy { .. })));
+    std::assert_matches!(attach(&mut sim, "data", "vm"), Err(Refusal::Busy { .. }));
+    std::assert_matches!(detach(&mut sim, "more"), Err(Refusal::Busy { .. }));
     let slots = |sim: &SimCluster, node: &str| -> Vec<u32> {
         let assignment = sim.assignment(node, "vm").unwrap();
         assignment.disks.iter().map(|disk| disk.slot).collect()

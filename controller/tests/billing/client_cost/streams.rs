@@ -1,7 +1,6 @@
 //! Stalled calls through a follower. Consoles and screens pass the agent's real code, and end at a
 //! stand-in for the VMM that sends as fast as it can and reads nothing.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -34,7 +33,7 @@ fn endless(first: Option<Bytes>, next: Bytes, progress: &Progress) -> Body {
     let progress = progress.clone();
     let messages = stream::iter(first).chain(stream::repeat(next)).map(move |message| {
         progress.fetch_add(1, Ordering::Relaxed);
-        Ok::<_, Infallible>(Frame::data(message))
+        Ok::<_, !>(Frame::data(message))
     });
     Body::new(StreamBody::new(messages))
 }
@@ -135,7 +134,7 @@ impl Stage {
                 }
                 // A snapshot is sent only after the end of the request.
                 true if !sends => {
-                    let first = stream::iter([Ok::<_, Infallible>(Frame::data(first))]);
+                    let first = stream::iter([Ok::<_, !>(Frame::data(first))]);
                     Body::new(StreamBody::new(first.chain(stream::pending())))
                 }
                 _ => Body::new(Full::new(first)),
@@ -221,7 +220,7 @@ fn serve_agent(simulated: &str, dirs: &AgentDirs, progress: &Progress) -> String
             (simulated.clone(), console.clone(), progress.clone(), marker.clone());
         async move {
             let (console, progress) = (&console, progress.upgrade().unwrap());
-            Ok::<_, Infallible>(match request.uri().path().rsplit('/').next().unwrap() {
+            Ok::<_, !>(match request.uri().path().rsplit('/').next().unwrap() {
                 "AttachConsole" => {
                     let attach = service_fn(async |call: tonic::Request<tonic::Streaming<_>>| {
                         console.attach(call).await.map(tonic::Response::new)
@@ -269,7 +268,7 @@ fn serve_vmm(socket: &std::path::Path, progress: &Progress) {
     let message = frame(&ConsoleOutput { data: vec![1; CHUNK_BYTES].into(), history: false });
     let progress = Arc::downgrade(progress);
     let vmm = service_fn(move |request| {
-        std::future::ready(Ok::<_, Infallible>(flood(
+        std::future::ready(Ok::<_, !>(flood(
             request,
             message.clone(),
             &progress.upgrade().unwrap(),

@@ -39,7 +39,10 @@ impl Proxy {
     pub(super) async fn start(server: SocketAddr) -> Self {
         let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         let key = PrivateKeyDer::try_from(identity.signing_key.serialize_der()).unwrap();
-        let config = ServerConfig::builder().with_no_client_auth();
+        let config = ServerConfig::builder_with_provider(drover_https::provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth();
         let config = config.with_single_cert(vec![identity.cert.der().clone()], key).unwrap();
         let tls = TlsAcceptor::from(Arc::new(config));
 

@@ -51,7 +51,8 @@ impl PhysicalVolume {
         let header = header.filter(|header| header.len() > AREAS);
         let header = header.ok_or_else(|| damaged("the label is invalid"))?;
         let uuid = String::from_utf8_lossy(&header[..UUID_BYTES]).into_owned();
-        let starts = header[AREAS..].chunks_exact(AREA_BYTES).map(|area| Fields(area).u64(0));
+        let starts =
+            header[AREAS..].as_chunks::<AREA_BYTES>().0.iter().map(|area| Fields(area).u64(0));
         let first_metadata_area = starts.skip_while(|start| *start != 0).nth(1);
         let metadata = match first_metadata_area {
             None | Some(0) => String::new(),

@@ -115,7 +115,11 @@ fn a_logical_volume_may_continue_on_another_disk() {
 #[test]
 fn an_unreadable_root_filesystem_does_not_hide_the_boot_partition() {
     let mut root = xfs(&centos_7(b""), XFS_V5);
-    let inodes = root[..1 << 20].chunks_exact_mut(512).filter(|inode| inode.starts_with(b"IN"));
+    let inodes = root[..1 << 20]
+        .as_chunks_mut::<512>()
+        .0
+        .iter_mut()
+        .filter(|inode| inode.starts_with(b"IN"));
     inodes.for_each(|inode| inode.fill(0));
     assert!(xen_error(root.clone()).contains("the filesystem is damaged: XFS"));
     assert_eq!(boot_xen(mbr(&[ext4(&debian_root()), root])).unwrap().kernel, b"kernel 40");

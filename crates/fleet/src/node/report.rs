@@ -25,7 +25,7 @@ impl Node {
     pub(crate) fn report_changes(&mut self, is_complete: bool, with_usage: bool) -> Report {
         let changed = self.unreported.replace(BTreeSet::new());
         let Some(mut gone) = changed.filter(|_| !is_complete) else { return self.report() };
-        let report = self.report_of(Some(&gone).filter(|_| !with_usage));
+        let report = self.report_of((!with_usage).then_some(&gone));
         let domains = report.domains.iter().map(|domain| &domain.uid);
         let volumes = report.volumes.iter().map(|volume| &volume.uid);
         for uid in domains.chain(volumes).chain(report.snapshots.iter().map(|part| &part.uid)) {

@@ -22,7 +22,7 @@ impl Partition {
     #[must_use]
     pub fn list(head: &[u8]) -> Vec<Self> {
         let table = head.get(446..510).filter(|_| has_partition_table(head)).unwrap_or_default();
-        let entries = table.chunks_exact(16).map(|entry| {
+        let entries = table.as_chunks::<16>().0.iter().map(|entry| {
             let start = number(entry, 8, 4) * 512;
             Self { kind: entry[4].into(), start, end: start + number(entry, 12, 4) * 512 }
         });

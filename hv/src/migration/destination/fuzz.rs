@@ -54,7 +54,7 @@ fn seeds() -> Vec<Vec<u8>> {
 }
 
 /// Receives messages until one is refused or the stream ends.
-fn receive(link: &mut Link, inbox: &Inbox) -> Option<std::convert::Infallible> {
+fn receive(link: &mut Link, inbox: &Inbox) -> Option<!> {
     let (own, mut buffer) = (wire::tests::hello().shape, Buffers::default());
     loop {
         let message = link.receive(Duration::from_secs(10)).ok()?;

@@ -131,7 +131,7 @@ fn receive(mut link: Link, check: &JoinCheck, inbox: &Inbox) {
 }
 
 /// Receives data until the connection ends.
-fn receive_all(link: &mut Link, inbox: &Inbox) -> Result<std::convert::Infallible, MigrationError> {
+fn receive_all(link: &mut Link, inbox: &Inbox) -> Result<!, MigrationError> {
     link.send(MessageKind::Joined, &[])?;
     let mut priority = LowPriorityGuard::begin();
     let mut buffers = Buffers::default();

@@ -203,7 +203,7 @@ impl Net {
     #[must_use]
     pub fn with_small_receive_queues(mut self, are_small: bool) -> Self {
         if are_small {
-            let pairs = self.queue_sizes.chunks_exact_mut(2);
+            let pairs = self.queue_sizes.as_chunks_mut::<2>().0.iter_mut();
             pairs.for_each(|pair| pair[RECEIVE] = SMALL_QUEUE_SIZE);
         }
         self

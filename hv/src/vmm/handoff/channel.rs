@@ -134,12 +134,12 @@ mod tests {
 
         old.set_timeout(Duration::from_millis(1)).unwrap();
         let mut error = || old.expect(MessageKind::Running).unwrap_err();
-        assert!(matches!(error(), ChannelError::Timeout));
+        std::assert_matches!(error(), ChannelError::Timeout);
         new.send(MessageKind::Failed, b"why").unwrap();
-        assert!(matches!(error(), ChannelError::Failed(reason) if reason == "why"));
+        std::assert_matches!(error(), ChannelError::Failed(reason) if reason == "why");
         new.0.write_all(&[MessageKind::Running as u8, 255, 255, 255, 255]).unwrap();
-        assert!(matches!(error(), ChannelError::Invalid));
+        std::assert_matches!(error(), ChannelError::Invalid);
         drop(new);
-        assert!(matches!(error(), ChannelError::Closed));
+        std::assert_matches!(error(), ChannelError::Closed);
     }
 }

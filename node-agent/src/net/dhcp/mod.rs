@@ -13,7 +13,6 @@ mod v4;
 mod v6;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -149,7 +148,7 @@ impl DhcpServers {
     }
 }
 
-async fn answer_requests(tap: &str, settings: &Settings) -> io::Result<Infallible> {
+async fn answer_requests(tap: &str, settings: &Settings) -> io::Result<!> {
     let socket = TapSocket::open(tap, &FILTER, QUEUE_BYTES)?;
     let mut advertisements = interval(ADVERTISEMENT_INTERVAL);
     advertisements.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -14,7 +14,6 @@ mod documents;
 mod responder;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -135,11 +134,7 @@ fn filter(address: Ipv4Addr) -> [libc::sock_filter; 9] {
     ]
 }
 
-async fn answer_requests(
-    tap: &str,
-    address: Ipv4Addr,
-    mut responder: Responder,
-) -> io::Result<Infallible> {
+async fn answer_requests(tap: &str, address: Ipv4Addr, mut responder: Responder) -> io::Result<!> {
     let socket = TapSocket::open(tap, &filter(address), QUEUE_BYTES)?;
     let mut retransmissions = interval(RETRANSMISSION_INTERVAL);
     retransmissions.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -137,7 +137,7 @@ impl Tables {
             }
             Entry::Port { mac, port, is_sticky } => {
                 // A permanent entry would be one of the bridge's own addresses.
-                (header.ifindex, header.state) = (index_of(port)?, NeighbourState::Noarp);
+                (header.ifindex, header.state) = (index_of(port)?, NeighbourState::NoArp);
                 header.flags = NeighbourFlags::Controller;
                 header.flags.set(NeighbourFlags::Sticky, *is_sticky);
                 vec![link_layer(mac)]
@@ -173,7 +173,7 @@ impl Tables {
         match header.family {
             AddressFamily::Bridge if header.flags.contains(NeighbourFlags::Own) => is_permanent
                 .then_some(Entry::Remote { tunnel: device()?, mac: mac?, node: address? }),
-            AddressFamily::Bridge if header.state == NeighbourState::Noarp => {
+            AddressFamily::Bridge if header.state == NeighbourState::NoArp => {
                 let port = device()
                     .filter(|port| port == ROUTED_TUNNEL || super::links::vni_of(port).is_none())?;
                 let is_sticky = header.flags.contains(NeighbourFlags::Sticky);

@@ -221,7 +221,7 @@ fn ensure_address(name: &str, address: IpAddr, prefix_length: u8) -> io::Result<
         }
         IpAddr::V6(_) => {
             message.header.family = AddressFamily::Inet6;
-            message.header.flags = AddressHeaderFlags::Nodad;
+            message.header.flags = AddressHeaderFlags::NoDad;
         }
     }
     message.attributes = vec![AddressAttribute::Local(address), AddressAttribute::Address(address)];

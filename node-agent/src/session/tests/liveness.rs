@@ -78,7 +78,7 @@ impl Agent {
     /// Accepts the next session.
     async fn welcome(&mut self, takes_heartbeats: bool, lease: Duration) -> Stream {
         let mut stream = timeout(LONG, self.streams.recv()).await.unwrap().unwrap();
-        assert!(matches!(stream.next().await, Some(Sent::Hello(_))));
+        std::assert_matches!(stream.next().await, Some(Sent::Hello(_)));
         let welcome = Welcome {
             report_interval: Duration::from_millis(100).try_into().ok(),
             lease: lease.try_into().ok(),

@@ -166,7 +166,7 @@ async fn a_call_locks_the_volume_until_it_is_replaced_or_the_volume_is_deleted()
     let node = node_with_volume(8 << 20).await;
     let first = Call::start(&node).await;
     let reader = node.pool().open_volume(uid(1).parse().unwrap());
-    assert!(matches!(reader, Err(PoolError::Busy { .. })), "{reader:?}");
+    std::assert_matches!(reader, Err(PoolError::Busy { .. }));
     let second = Call::start(&node).await;
     assert_eq!(first.end().await.unwrap_err().code(), Code::Aborted);
     node.want(vec![], vec![garbage(1)]).await;

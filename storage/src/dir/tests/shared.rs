@@ -59,7 +59,7 @@ fn nothing_is_missing_while_the_pool_is_not_mounted() {
             open(dir.path(), "b").unwrap();
         }
         let unusable = |result: Option<PoolError>| {
-            assert!(matches!(result, Some(PoolError::Unusable { .. })), "{result:?}");
+            std::assert_matches!(result, Some(PoolError::Unusable { .. }));
         };
         unusable(pool.volume(id).err());
         unusable(pool.image(image).err());
@@ -107,7 +107,7 @@ fn a_volume_that_a_vmm_of_one_node_has_open_is_not_deleted_by_the_other() {
     let id = uid().parse().unwrap();
     let vmm = fs::File::open(a.create_volume(id, 4 * MIB).unwrap().path).unwrap();
     rustix::fs::flock(&vmm, FlockOperation::NonBlockingLockExclusive).unwrap();
-    assert!(matches!(b.delete_volume(id), Err(PoolError::Busy { .. })));
+    std::assert_matches!(b.delete_volume(id), Err(PoolError::Busy { .. }));
     drop(vmm);
     b.delete_volume(id).unwrap();
 }

@@ -401,6 +401,6 @@ fn a_cancelled_import_leaves_nothing() {
     let fixture = Fixture::new();
     let result =
         import(&fixture.pool, &mut &fixture.disk[..], &fixture.options(), &AtomicBool::new(true));
-    assert!(matches!(result, Err(PoolError::Cancelled)), "{result:?}");
+    std::assert_matches!(result, Err(PoolError::Cancelled));
     fixture.assert_clean();
 }

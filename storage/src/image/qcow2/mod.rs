@@ -318,6 +318,5 @@ fn read_at(input: &impl Input, offset: u64, buffer: &mut [u8]) -> Result<()> {
 
 /// A table's big-endian entries.
 fn entries_of(table: &[u8]) -> Vec<u64> {
-    let entry = |bytes: &[u8]| bytes.iter().fold(0, |value, byte| (value << 8) | u64::from(*byte));
-    table.chunks_exact(8).map(entry).collect()
+    table.as_chunks().0.iter().copied().map(u64::from_be_bytes).collect()
 }

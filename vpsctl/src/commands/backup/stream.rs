@@ -157,7 +157,7 @@ mod tests {
         let reader = || {
             let mut reader = Reader { place: 0, announced: &announced, size_bytes: None, next: 0 };
             let first = ReadSnapshotResponse { size_bytes: MIB + 512, ..Default::default() };
-            assert!(matches!(reader.take(first).unwrap(), SnapshotMessage::Size));
+            std::assert_matches!(reader.take(first).unwrap(), SnapshotMessage::Size);
             assert_eq!(reader.block_total(), 2);
             reader
         };

@@ -236,10 +236,8 @@ fn network_and_pool_disks_are_located() {
         place("<source protocol='nbd' name='a'><host name='::1' port='9'/></source>"),
         url("nbd://[::1]:9/a")
     );
-    assert!(
-        matches!(place("<source pool='p' volume='v'/>"), Place::Lookup(command) if command[2] == "vol-path")
-    );
-    assert!(matches!(place("<source protocol='gluster' name='a'/>"), Place::Unreadable(_)));
+    std::assert_matches!(place("<source pool='p' volume='v'/>"), Place::Lookup(command) if command[2] == "vol-path");
+    std::assert_matches!(place("<source protocol='gluster' name='a'/>"), Place::Unreadable(_));
 }
 
 #[test]

@@ -42,7 +42,7 @@ impl Cluster {
             ids: &RandomIds,
         };
         let (txn, result) = decide(&cx, &view).map_err(|refusal| refusal.to_string())?;
-        assert!(matches!(self.state.apply(1, &txn, |_, _| {}), Outcome::Committed { .. }));
+        std::assert_matches!(self.state.apply(1, &txn, |_, _| {}), Outcome::Committed { .. });
         Ok(result)
     }
 

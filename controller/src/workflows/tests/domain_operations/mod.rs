@@ -191,7 +191,7 @@ fn a_reinstalled_disk_is_the_same_disk_with_other_content() {
     let wanted = &sim.level("a").volumes[0];
     assert!(wanted.create && wanted.image_digest == "digest-of-debian", "{wanted:?}");
     assert_eq!(sim.assignment("a", "vm").unwrap().disks[0].serial, serial);
-    assert!(matches!(sim.cancel(&begun.id), Err(Refusal::Precondition { .. })));
+    std::assert_matches!(sim.cancel(&begun.id), Err(Refusal::Precondition { .. }));
     // Reports of the old content do not apply to the new content.
     says(&mut sim, S::Stopped, ExitReason::Shutdown);
     assert_eq!(outcome(&sim, &begun).0, OperationState::Running);
@@ -385,7 +385,7 @@ fn a_reinstall_and_a_resize_end_at_their_deadlines() {
     let mut sim = stopped();
     let disks = vec![DiskResize { size_bytes: 3 * GIB, ..DiskResize::default() }];
     let begun = resize(&mut sim, Resize { disks, ..Resize::default() }).unwrap();
-    assert!(matches!(reinstall(&mut sim, 0, None), Err(Refusal::Busy { .. })));
+    std::assert_matches!(reinstall(&mut sim, 0, None), Err(Refusal::Busy { .. }));
     sim.pass_time(5 * 60_000 + 1);
     sim.settle();
     assert_eq!(outcome(&sim, &begun), (OperationState::Failed, "DEADLINE_EXCEEDED".into()));

@@ -67,10 +67,10 @@ fn a_domain_that_is_suspended_during_the_restart_stays_stopped() {
     says(&mut sim, S::Stopped, ExitReason::Shutdown);
     assert_eq!(sim.operation(&restart).state(), OperationState::Failed);
     assert_eq!((sim.domain("vm").state(), sim.domain("vm").resumes), (DomainState::Stopped, true));
-    assert!(matches!(
+    std::assert_matches!(
         reset(&mut sim, "root"),
         Err(Refusal::Precondition { reason: Reason::Suspended, .. })
-    ));
+    );
 }
 
 #[test]

@@ -104,8 +104,7 @@ impl<Job, Output> Shared<Job, Output> {
     /// Counts another thread, if the limits allow one.
     fn add_thread(&self, state: &mut State<Job, Output>) -> bool {
         let spare = self.limits.spare_threads;
-        let take_spare =
-            || spare.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok();
+        let take_spare = || spare.try_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok();
         let is_allowed =
             state.threads == 0 || state.threads < self.limits.threads_max && take_spare();
         state.threads += usize::from(is_allowed);

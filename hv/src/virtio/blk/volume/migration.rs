@@ -254,19 +254,19 @@ mod tests {
         let mine = Volume::open(file.path(), false).unwrap();
         let theirs = Volume::unopened(file.path(), false).unwrap();
         assert_eq!((mine.is_open(), theirs.is_open(), theirs.bytes()), (true, false, 4096));
-        assert!(matches!(theirs.reopen(), Err(VolumeError::Busy { .. })));
+        std::assert_matches!(theirs.reopen(), Err(VolumeError::Busy { .. }));
         mine.close().unwrap();
         assert!(mine.write_at(&[1], 0).is_err() && mine.flush().is_err() && !mine.is_open());
         theirs.reopen().unwrap();
         theirs.write_at(&[2], 0).unwrap();
-        assert!(matches!(mine.reopen(), Err(VolumeError::Busy { .. })));
+        std::assert_matches!(mine.reopen(), Err(VolumeError::Busy { .. }));
         drop(theirs);
         mine.reopen().unwrap();
         mine.reopen().unwrap();
         let mut byte = [0];
         mine.read_at(&mut byte, 0).unwrap();
         assert_eq!(byte, [2]);
-        assert!(matches!(Volume::open(file.path(), true), Err(VolumeError::Busy { .. })));
+        std::assert_matches!(Volume::open(file.path(), true), Err(VolumeError::Busy { .. }));
     }
 
     #[test]
