@@ -34,9 +34,10 @@ impl Controller {
             let (api, web) = (bind("--api-port", api_port)?, bind("--web-port", web_port)?);
             (api.local_addr()?, web.local_addr()?)
         };
-        // Cargo puts examples one level below the programs.
+        // Cargo puts an example and its test at different depths below the programs.
         let own = std::env::current_exe()?;
-        let programs = own.ancestors().nth(2).ok_or("cannot find cargo's target directory")?;
+        let programs = own.ancestors().find(|dir| dir.join(".cargo-lock").exists());
+        let programs = programs.ok_or("cannot find cargo's target directory")?;
         let program = programs.join("drover-controller");
         let data = tempfile::Builder::new().prefix("drover-sandbox-").tempdir()?;
         let mut command = Command::new(&program);
