@@ -43,14 +43,15 @@ converge(
     task("subnetwork", **subnet),
     task("firewall", name="wall", rules=[SSH_RULE]),
     task("placement_group", name="apart", type="spread"),
-    task("server", name="db", server_type="shared", image="debian", state="stopped"),
     task("server", **web, **ORDER, firewalls=["wall"], private_networks=["net"], backups=True),
+    task("rdns", server="web", ip_address="{{ server.hcloud_server.ipv4_address }}", dns_ptr="web.example.org"),
+    # Before `db`, which is in another network: the address could then come from either.
+    task("floating_ip", name="vip", type="ipv4", home_location="fra"),
+    task("server", name="db", server_type="shared", image="debian", state="stopped"),
     task("route", network="net", destination="10.2.0.0/24", gateway="10.1.1.9"),
     task("primary_ip", name="spare", type="ipv4", datacenter="fra-dc1"),
     task("server_network", server="db", network="net", ip="10.1.1.9", alias_ips=["10.1.1.8"]),
     task("volume", name="data", size=1, location="fra", delete_protection=True),
-    task("floating_ip", name="vip", type="ipv4", home_location="fra"),
-    task("rdns", server="web", ip_address="{{ server.hcloud_server.ipv4_address }}", dns_ptr="web.example.org"),
     task("rdns", floating_ip="vip", ip_address="{{ floating_ip.hcloud_floating_ip.ip }}", dns_ptr="vip.example.org"),
 )
 converge(
