@@ -81,9 +81,9 @@ fn migrations_send_only_changes(world: &mut World) -> Result<()> {
         web.expect_incremental("a migration after a resize", web.migrate("host1")?)?;
         web.reversed_round()?;
 
-        // The destination's volumes start from the replica, whose discarded blocks must not stay.
+        // The VMMs compare their blocks with the replica's, whose discarded blocks must not stay.
         web.destroy_snapshots("host1")?;
-        web.expect_full("a migration without a common snapshot", web.migrate("host2")?)?;
+        web.expect_incremental("a migration without a common snapshot", web.migrate("host2")?)?;
         web.round()?;
 
         let checksum = web.change()?;
