@@ -15,6 +15,12 @@ DAEMONS = ("drover-agent", "drover-controller")
 # How much more a daemon may use in the last third of the samples than in the first. It varies with the host's guests
 # and the controller's role, and the store's history and write buffer fill up.
 GROWTH_MAX = {"KiB": 16 << 10, "threads": 4, "descriptors": 12}
+# Prints the process's id and those three figures. The idle threads of tokio's blocking pool are left out: they take
+# turns at periodic work, so those of the largest burst stay. They wait in futex (call 202) with a timeout.
+SAMPLE = """echo ${PWD##*/}; awk '/^RssAnon:/ {print $2}' status
+for task in task/*; do paste $task/comm $task/syscall 2>/dev/null || true; done |
+    awk '!(/^tokio/ && $2 == 202 && $6 != "0x0")' | wc -l
+ls fd | wc -l"""
 WRITE_BYTES, WRITES_PER_SECOND = 64 << 10, 4
 # See "Usage" in docs/billing.md.
 UNCOUNTED_PER_POWER_LOSS_S = 12
@@ -26,23 +32,22 @@ find /var/lib/drover /run/drover* /tmp /var/tmp /dev/shm -xdev; find /sys/fs/cgr
 
 
 def sample_daemons() -> dict[str, int]:
-    script = (
-        "cd /proc/$(systemctl show -P MainPID {}); echo ${{PWD##*/}}; "
-        "awk '/^(RssAnon|Threads):/ {{print $2}}' status; ls fd | wc -l"
-    )
-    values = sh("\n".join(map(script.format, DAEMONS)), SPARED_HOST).split()
+    script = "\n".join(f"cd /proc/$(systemctl show -P MainPID {daemon})\n{SAMPLE}" for daemon in DAEMONS)
+    values = sh(script, SPARED_HOST).split()
     names = [f"{daemon} {unit}" for daemon in DAEMONS for unit in ("pid", *GROWTH_MAX)]
     return dict(zip(names, map(int, values), strict=True))
 
 
 def check_daemons(samples: list[dict[str, int]]) -> None:
-    third = len(samples) // 3
+    third, grown = len(samples) // 3, []
     for daemon in DAEMONS:
         assert len({it[f"{daemon} pid"] for it in samples}) == 1, f"{daemon} has restarted on {SPARED_HOST}"
         for unit, limit in GROWTH_MAX.items():
             values = [it[f"{daemon} {unit}"] for it in samples]
             say(f"{daemon}, {unit}: {values}")
-            assert statistics.median(values[-third:]) - statistics.median(values[:third]) <= limit
+            if statistics.median(values[-third:]) - statistics.median(values[:third]) > limit:
+                grown.append(f"{daemon} {unit}")
+    assert not grown, f"these have grown: {grown}"
 
 
 def check_usage(fleet: Fleet) -> None:
