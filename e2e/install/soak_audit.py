@@ -15,12 +15,6 @@ DAEMONS = ("drover-agent", "drover-controller")
 # How much more a daemon may use in the last third of the samples than in the first. It varies with the host's guests
 # and the controller's role, and the store's history and write buffer fill up.
 GROWTH_MAX = {"KiB": 16 << 10, "threads": 4, "descriptors": 12}
-# Prints the process's id and those three figures. The idle threads of tokio's blocking pool are left out: they take
-# turns at periodic work, so those of the largest burst stay. They wait in futex (call 202) with a timeout.
-SAMPLE = """echo ${PWD##*/}; awk '/^RssAnon:/ {print $2}' status
-for task in task/*; do paste $task/comm $task/syscall 2>/dev/null || true; done |
-    awk '!(/^tokio/ && $2 == 202 && $6 != "0x0")' | wc -l
-ls fd | wc -l"""
 WRITE_BYTES, WRITES_PER_SECOND = 64 << 10, 4
 # See "Usage" in docs/billing.md.
 UNCOUNTED_PER_POWER_LOSS_S = 12
@@ -32,8 +26,11 @@ find /var/lib/drover /run/drover* /tmp /var/tmp /dev/shm -xdev; find /sys/fs/cgr
 
 
 def sample_daemons() -> dict[str, int]:
-    script = "\n".join(f"cd /proc/$(systemctl show -P MainPID {daemon})\n{SAMPLE}" for daemon in DAEMONS)
-    values = sh(script, SPARED_HOST).split()
+    script = (
+        "cd /proc/$(systemctl show -P MainPID {}); echo ${{PWD##*/}}; "
+        "awk '/^(RssAnon|Threads):/ {{print $2}}' status; ls fd | wc -l"
+    )
+    values = sh("\n".join(map(script.format, DAEMONS)), SPARED_HOST).split()
     names = [f"{daemon} {unit}" for daemon in DAEMONS for unit in ("pid", *GROWTH_MAX)]
     return dict(zip(names, map(int, values), strict=True))
 
