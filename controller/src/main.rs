@@ -62,10 +62,7 @@ fn main() -> ExitCode {
         Ok(guard) => guard,
         Err(error) => return end(&error, EXIT_USAGE),
     };
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .event_interval(TASKS_PER_POLL)
-        .enable_all()
-        .build();
+    let runtime = drover_telemetry::runtime::builder().event_interval(TASKS_PER_POLL).build();
     let result = match runtime {
         Ok(runtime) => {
             let result = runtime.block_on(tasks::supervise(Box::pin(run(config))));

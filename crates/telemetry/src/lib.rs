@@ -1,4 +1,4 @@
-//! Logs, traces and [`metrics`] of Drover's processes, and the supervision of their [`tasks`].
+//! Logs, traces and [`metrics`] of Drover's processes, and their [`runtime`] and supervised [`tasks`].
 //!
 //! A process calls [`init`] once, first thing in `main`, and keeps the [`Guard`] until its end:
 //!
@@ -27,6 +27,7 @@ pub mod metrics;
 mod otlp;
 mod past;
 mod propagation;
+pub mod runtime;
 pub mod support;
 pub mod tasks;
 mod transport;
