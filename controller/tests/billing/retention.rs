@@ -106,9 +106,15 @@ fn sample(controllers: &Controllers) -> BTreeMap<String, u64> {
     sizes
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[test]
 #[ignore = "takes minutes: make bench-retention"]
-async fn memory_and_disk_use_become_level() {
+fn memory_and_disk_use_become_level() {
+    // Memory depends on the page size and on the threads' lifetime, so both are the daemon's.
+    rustix::thread::disable_transparent_huge_pages(true).unwrap();
+    drover_telemetry::runtime::builder().build().unwrap().block_on(run_past_every_limit());
+}
+
+async fn run_past_every_limit() {
     let controllers = Controllers::with_wall_clock(3, wall_clock).await;
     let (admin, hosts, agents) = shop(&controllers).await;
     let admin = admin
