@@ -112,7 +112,7 @@ bench-scale: setup ## Measure the controllers with 1,000 simulated agents and up
 	@$(BUILD_BENCH) --example bench_backups
 	$(BENCH) bench scale $(ARGS)
 
-bench-retention: setup-build ## Run controllers and a simulated fleet for 420 days, and check that their memory and disk use become level
+bench-retention: setup-build ## Run controllers and a simulated fleet for 640 days, and check that their memory and disk use become level
 	cargo test --release --workspace --test api -- --ignored --nocapture retention::
 
 bench-store: setup ## Compare committed writes per second with etcd (RUNS=10)

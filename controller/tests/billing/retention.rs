@@ -15,8 +15,9 @@ use super::*;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// The longest limits are those of addresses and statements: 180 days, and six whole months.
 const FILLING_DAYS: u64 = 240;
-/// Two such periods follow, and the second may not exceed the first.
-const PERIOD_DAYS: u64 = 90;
+/// Two such periods follow, and the second may not exceed the first. Each must contain a peak of
+/// the disk use: RocksDB compacts the rows after 16 flushes, which this workload takes 190 days for.
+const PERIOD_DAYS: u64 = 200;
 const SAMPLE_DAYS: u64 = 10;
 const CUSTOMERS_PER_DAY: u64 = 5;
 /// This fills the audit log's 50,000 entries and the history of 100,000 revisions early.
