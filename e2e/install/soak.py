@@ -108,9 +108,12 @@ def settle() -> None:
     def is_settled() -> bool:
         states = {it["state"] for kind in ("node", "pool") for it in vpsctl(f"{kind} list")}
         has_all_members = all(it["reachable"] for it in vpsctl("cluster member list"))
-        return states == {"ready"} and has_all_members and not vpsctl("operation list --active")
+        if states != {"ready"} or not has_all_members or vpsctl("operation list --active"):
+            return False
+        # After a power loss, domains start without an operation.
+        return all(it["state"] != "starting" for it in vpsctl("domain list"))
 
-    wait("all machines, and the end of all operations", is_settled, 120)
+    wait("all machines, and the end of all operations and starts", is_settled, 120)
 
 
 def play(disturbance: Callable[[], object] | None = None, action: Action | None = None, kind: str = "none") -> None:
