@@ -16,7 +16,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 /// The longest limits are those of addresses and statements: 180 days, and six whole months.
 const FILLING_DAYS: u64 = 240;
 /// Two such periods follow, and the second may not exceed the first. Each must contain a peak of
-/// the disk use: RocksDB compacts the rows after 16 flushes, which this workload takes 190 days for.
+/// the disk use. RocksDB compacts the rows after 16 flushes: every 190 days with this workload.
 const PERIOD_DAYS: u64 = 200;
 const SAMPLE_DAYS: u64 = 10;
 const CUSTOMERS_PER_DAY: u64 = 5;
