@@ -4,9 +4,10 @@ import contextlib
 import json
 import re
 import statistics
+from datetime import datetime
 
 from desk import say, sh, vpsctl, wait
-from soak_guests import Fleet
+from soak_guests import Fleet, Vps
 
 SPARED_HOST = "host1"
 # The soak gives this directory a loop device of its own, so that it can hang.
@@ -47,6 +48,13 @@ def check_daemons(samples: list[dict[str, int]]) -> None:
     assert not grown, f"these have grown: {grown}"
 
 
+def backup_seconds(vps: Vps, end: float) -> float:
+    """The longest that backups can have paused a guest. Its clock then advances, but its running time does not."""
+    backups = [it for it in vpsctl(f"operation list --target domains/{vps.name}") if it["kind"] == "create_backup"]
+    times = [[datetime.fromisoformat(it[key]).timestamp() for key in ("create_time", "finish_time")] for it in backups]
+    return sum(finish - start for start, finish in times if vps.ordered <= start <= end)
+
+
 def check_usage(fleet: Fleet) -> None:
     """A VPS is billed to its tenants, for at least what its guest has reported, and at most for its lifetime."""
     records = [json.loads(line) for line in sh("vpsctl -o json usage export --include-open").splitlines()]
@@ -57,13 +65,13 @@ def check_usage(fleet: Fleet) -> None:
         assert vps.deleted
         own = [it["consumed"] for it in records if it["external_id"] == vps.external_id]
         lifetime, uncounted = vps.deleted - vps.ordered, vps.power_losses * UNCOUNTED_PER_POWER_LOSS_S
-        for counter, unit, key, rate in (
-            ("running_ms", 1000, "uptime", 1),
-            ("disk_written_bytes", WRITE_BYTES, "disk_writes", WRITES_PER_SECOND),
+        for counter, unit, key, rate, paused in (
+            ("running_ms", 1000, "uptime", 1, backup_seconds(vps, vps.deleted)),
+            ("disk_written_bytes", WRITE_BYTES, "disk_writes", WRITES_PER_SECOND, 0),
         ):
             counted, reported = sum(it[counter] for it in own) / unit, sum(float(it[key]) for it in vps.boots.values())
             say(f"{vps.external_id}, {key}: {counted:.0f} billed, {reported:.0f} reported, in {lifetime:.0f} s")
-            assert reported - uncounted * rate <= counted <= lifetime * rate
+            assert reported - paused - uncounted * rate <= counted <= lifetime * rate
 
 
 def check_leftovers(fleet: Fleet, host: str) -> None:
