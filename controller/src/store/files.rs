@@ -19,6 +19,8 @@ pub(super) struct DatabaseFiles {
     pub(super) newest_manifest: Option<String>,
     /// `CURRENT` names a manifest that exists.
     pub(super) has_current: bool,
+    /// RocksDB writes its options last, when it has opened the database with all column families.
+    has_options: bool,
 }
 
 impl DatabaseFiles {
@@ -48,6 +50,7 @@ impl DatabaseFiles {
                     files.has_current |= current == format!("{name}\n").as_bytes();
                     files.newest_manifest = Some(name);
                 }
+                None if name.starts_with("OPTIONS-") => files.has_options = true,
                 _ => {}
             }
         }
@@ -56,7 +59,7 @@ impl DatabaseFiles {
 
     /// Whether nothing was ever written, as after a crash during the first start.
     pub(super) fn are_blank(&self) -> bool {
-        !self.has_tables && self.newest_log.is_none() && (self.has_log || !self.has_current)
+        !self.has_tables && self.newest_log.is_none() && (self.has_log || !self.has_options)
     }
 
     /// Whether the newest log ends with zeros from a sector's boundary on. A power failure leaves

@@ -85,6 +85,19 @@ async fn a_damaged_store_is_complete_or_refused_and_unchanged() {
     assert!(repaired >= 5 && salvaged >= 5, "{repaired} repaired, {salvaged} salvaged");
 }
 
+/// RocksDB writes a new database's manifest before its log, its column families and its options.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_controller_that_was_killed_while_creating_its_database_starts() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(rocksdb::DB::open_default(dir.path().join("db")).unwrap());
+    let mut files = read_all(dir.path()).unwrap();
+    files.retain(|name, _| {
+        ["CURRENT", "IDENTITY", "MANIFEST"].iter().any(|it| name.to_string_lossy().contains(it))
+    });
+    write_all(dir.path(), &files).unwrap();
+    assert_eq!(open(dir.path()).await, Ok(0));
+}
+
 /// A file's size can reach the disk before its last page.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_torn_last_record_is_dropped() {
