@@ -19,6 +19,8 @@ GROWTH_MAX = {"KiB": 16 << 10, "threads": 4, "descriptors": 12}
 WRITE_BYTES, WRITES_PER_SECOND = 64 << 10, 4
 # See "Usage" in docs/billing.md.
 UNCOUNTED_PER_POWER_LOSS_S = 12
+# A backup pauses a guest without a guest agent. Its uptime includes the pause, and its running time does not.
+PAUSE_PER_BACKUP_S = 2
 UUID = "[0-9a-f]{8}(-{1,2}[0-9a-f]{4}){3}"
 INVENTORY = """lvs --noheadings -o lv_name; dmsetup ls; losetup -a; ip -o link; bridge fdb show state permanent
 for family in -4 -6; do ip $family route show table all; ip $family rule; ip $family neigh show proxy; done
@@ -48,11 +50,11 @@ def check_daemons(samples: list[dict[str, int]]) -> None:
     assert not grown, f"these have grown: {grown}"
 
 
-def backup_seconds(vps: Vps, end: float) -> float:
-    """The longest that backups can have paused a guest. Its clock then advances, but its running time does not."""
+def count_backups(vps: Vps) -> int:
+    """Leaves out those of other VPSes with the same name."""
     backups = [it for it in vpsctl(f"operation list --target domains/{vps.name}") if it["kind"] == "create_backup"]
-    times = [[datetime.fromisoformat(it[key]).timestamp() for key in ("create_time", "finish_time")] for it in backups]
-    return sum(finish - start for start, finish in times if vps.ordered <= start <= end)
+    starts = [datetime.fromisoformat(it["create_time"]).timestamp() for it in backups]
+    return sum(vps.ordered <= start <= (vps.deleted or start) for start in starts)
 
 
 def check_usage(fleet: Fleet) -> None:
@@ -66,7 +68,7 @@ def check_usage(fleet: Fleet) -> None:
         own = [it["consumed"] for it in records if it["external_id"] == vps.external_id]
         lifetime, uncounted = vps.deleted - vps.ordered, vps.power_losses * UNCOUNTED_PER_POWER_LOSS_S
         for counter, unit, key, rate, paused in (
-            ("running_ms", 1000, "uptime", 1, backup_seconds(vps, vps.deleted)),
+            ("running_ms", 1000, "uptime", 1, count_backups(vps) * PAUSE_PER_BACKUP_S),
             ("disk_written_bytes", WRITE_BYTES, "disk_writes", WRITES_PER_SECOND, 0),
         ):
             counted, reported = sum(it[counter] for it in own) / unit, sum(float(it[key]) for it in vps.boots.values())
