@@ -6,6 +6,7 @@ import runpy
 import subprocess
 import tempfile
 import unittest
+from datetime import UTC, datetime
 from pathlib import Path
 from unittest import mock
 
@@ -70,14 +71,19 @@ class FinalChecks(unittest.TestCase):
                 soak_audit.check_daemons([first] * 4 + [{**first, name: 1 << 20}] * 2)
 
     def test_wrong_usage_fails(self):
-        def check(tenant="acme", running_ms=60_000, blocks=100):
+        def check(tenant="acme", running_ms=60_000, blocks=100, kind="create_backup", second=50):
             consumed = {"running_ms": running_ms, "disk_written_bytes": blocks << 16}
             record = {"external_id": "service-0", "tenant": f"tenants/{tenant}", "consumed": consumed}
-            with mock.patch.object(soak_audit, "sh", lambda _: json.dumps(record)):
+            operation = {"kind": kind, "create_time": datetime.fromtimestamp(second, UTC).isoformat()}
+            with mock.patch.multiple(soak_audit, sh=lambda _: json.dumps(record), vpsctl=lambda _: [operation]):
                 soak_audit.check_usage(soak_guests.Fleet([running_vps()]))
 
         check()
-        for fault in ({"tenant": "globex"}, {"running_ms": 40_000}, {"running_ms": 101_000}, {"blocks": 99}):
+        check(running_ms=48_000)
+        faults = [{"tenant": "globex"}, {"running_ms": 47_000}, {"running_ms": 101_000}, {"blocks": 99}]
+        # Only a backup in the VPS's own lifetime explains a pause.
+        faults += [{"running_ms": 48_000, "kind": "migrate_domain"}, {"running_ms": 48_000, "second": 101}]
+        for fault in faults:
             with self.subTest(fault), self.assertRaises(AssertionError):
                 check(**fault)
 
