@@ -51,10 +51,11 @@ def check_daemons(samples: list[dict[str, int]]) -> None:
 
 
 def count_backups(vps: Vps) -> int:
-    """Leaves out those of other VPSes with the same name."""
+    """Counts the backups in a deleted VPS's lifetime. An earlier or later VPS can have had the same name."""
+    assert vps.deleted
     backups = [it for it in vpsctl(f"operation list --target domains/{vps.name}") if it["kind"] == "create_backup"]
     starts = [datetime.fromisoformat(it["create_time"]).timestamp() for it in backups]
-    return sum(vps.ordered <= start <= (vps.deleted or start) for start in starts)
+    return sum(vps.ordered <= start <= vps.deleted for start in starts)
 
 
 def check_usage(fleet: Fleet) -> None:
