@@ -65,9 +65,10 @@ impl Observations {
         fault(pages.fetched == 0, "no page was ever fetched".to_owned());
         fault(gap > GAP_MAX, format!("no ping was answered for {gap:.2?}"));
         fault(pings.duplicates > 0, format!("{} pings were answered twice", pings.duplicates));
-        if let Some((_, error)) = &pages.first_failure {
-            let (failed, all) = (pages.failed, pages.requests());
-            fault(true, format!("{failed} of {all} requests failed, the first with: {error}"));
+        if let Some((begin, error)) = &pages.first_failure {
+            let (failed, all, ago) = (pages.failed, pages.requests(), begin.elapsed().as_secs());
+            let first = format!("the first {ago} s ago with: {error}");
+            fault(true, format!("{failed} of {all} requests failed, {first}"));
         }
         fault(pages.went_back > 0, format!("its counter went backwards {} times", pages.went_back));
         fault(pages.reboots > 0, format!("it rebooted {} times", pages.reboots));
@@ -240,10 +241,9 @@ mod tests {
     #[test]
     fn requests_may_fail_only_before_the_first_page() {
         assert_eq!(faults(HEALTHY, vec![refused(), Ok(page(1)), Ok(page(2))]), "");
-        assert_eq!(
-            faults(HEALTHY, vec![Ok(page(1)), refused(), Ok(page(2))]),
-            "web1: 1 of 3 requests failed, the first with: refused"
-        );
+        let failed = faults(HEALTHY, vec![Ok(page(1)), refused(), Ok(page(2))]);
+        assert!(failed.starts_with("web1: 1 of 3 requests failed, the first "), "{failed}");
+        assert!(failed.ends_with(" s ago with: refused"), "{failed}");
         assert_eq!(faults(HEALTHY, vec![refused()]), "web1: no page was ever fetched");
     }
 
