@@ -33,6 +33,7 @@ mod volume;
 
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
+use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Map, Value};
@@ -318,6 +319,13 @@ fn measure(args: &BenchArgs) -> Result<()> {
             Ok(())
         }
     }
+}
+
+/// The CPU time that a process has used, including that of its ended threads.
+fn cpu_time(pid: u32) -> Result<Duration> {
+    let stat = procfs::process::Process::new(pid.cast_signed()).and_then(|it| it.stat());
+    let stat = stat.map_err(|error| Error::other(error.to_string()))?;
+    Ok(Duration::from_millis((stat.utime + stat.stime) * 1000 / procfs::ticks_per_second()))
 }
 
 fn in_lab(name: &str, args: &BenchArgs) -> Result<ExitCode> {

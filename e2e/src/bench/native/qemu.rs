@@ -53,10 +53,7 @@ impl Qemu {
     }
 
     fn cpu_seconds(&self) -> Result<f64> {
-        let stat = procfs::process::Process::new(self.process.pid().cast_signed())
-            .and_then(|it| it.stat());
-        let stat = stat.map_err(|error| Error::other(error.to_string()))?;
-        Ok((stat.utime + stat.stime) as f64 / procfs::ticks_per_second() as f64)
+        Ok(crate::bench::cpu_time(self.process.pid())?.as_secs_f64())
     }
 
     /// Repeats `block` over the first `mib` MiB of memory.

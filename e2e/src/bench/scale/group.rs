@@ -146,14 +146,7 @@ impl Group {
 
     /// Processor time that a member has used since it started.
     pub(super) fn cpu(&self, id: usize) -> Result<Duration> {
-        let path = PathBuf::from(format!("/proc/{}/schedstat", self.process(id)?.pid));
-        let threads = path.with_file_name("task");
-        let threads = fs::read_dir(&threads).map_err(Error::io("cannot read", &threads))?;
-        let of_thread = |entry: std::fs::DirEntry| {
-            let text = fs::read_to_string(entry.path().join("schedstat")).ok()?;
-            text.split_whitespace().next()?.parse::<u64>().ok()
-        };
-        Ok(Duration::from_nanos(threads.flatten().filter_map(of_thread).sum()))
+        crate::bench::cpu_time(self.process(id)?.pid)
     }
 
     /// A member's anonymous resident memory.
