@@ -239,7 +239,8 @@ impl Processes {
         Ok(client.get_status(GetStatusRequest {}).await?.into_inner())
     }
 
-    /// Waits until some member knows a leader.
+    /// Waits until some member names a running leader. A member refreshes its status once per tick,
+    /// so this can be the previous leader just after a transfer.
     pub(crate) async fn leader(&self) -> usize {
         super::within(async {
             loop {

@@ -227,7 +227,8 @@ async fn a_follower_takes_over_when_nodes_cannot_reach_the_leader() {
         }
     })
     .await;
-    assert_eq!(processes.leader().await, leader);
+    // Only the current leader accepts a session.
+    Session::open(&processes, leader, hello("n-2")).await.unwrap();
     within(take_over(follower, "n-3", address)).await;
 }
 
