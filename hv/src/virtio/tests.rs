@@ -36,6 +36,8 @@ pub(crate) struct TestDriver {
     sizes: Vec<u16>,
     pub(crate) next: Vec<u16>,
     pub(crate) seen: Vec<u16>,
+    /// For each queue, the head of the last chain offered, until a chain is returned.
+    last_offer: Vec<Option<u16>>,
 }
 
 /// Waits for a condition, with a deadline.
@@ -58,8 +60,8 @@ impl TestDriver {
         let lines: Arc<dyn Wiring> = wiring.clone();
         let device = VirtioPci::new(device, 1, memory.clone(), lines, None).unwrap();
         let queues = sizes.len();
-        let driver =
-            Self { memory, wiring, device, sizes, next: vec![0; queues], seen: vec![0; queues] };
+        let (next, seen, last_offer) = (vec![0; queues], vec![0; queues], vec![None; queues]);
+        let driver = Self { memory, wiring, device, sizes, next, seen, last_offer };
         driver.enable();
         driver
     }
@@ -120,6 +122,7 @@ impl TestDriver {
         for queue in 0..self.sizes.len() {
             self.next[queue] = 0;
             self.seen[queue] = 0;
+            self.last_offer[queue] = None;
             let [table, available, used] = self.rings(queue);
             for ring in [available, used] {
                 self.memory.write_slice(&[0; 0x1000], GuestAddress(ring)).unwrap();
@@ -141,6 +144,8 @@ impl TestDriver {
     }
 
     pub(crate) fn descriptor(&self, queue: usize, index: u16, fields: (u64, u32, u16, u16)) {
+        // A device may read an available chain at any time, also without a kick.
+        assert!(!self.is_offered(queue, index), "descriptor {index} changes after it was offered");
         let at = GuestAddress(self.rings(queue)[0] + u64::from(index) * 16);
         let (addr, len, flags, next) = fields;
         let mut bytes = addr.to_le_bytes().to_vec();
@@ -150,8 +155,19 @@ impl TestDriver {
         self.memory.write_slice(&bytes, at).unwrap();
     }
 
+    fn is_offered(&self, queue: usize, index: u16) -> bool {
+        let next = |link: &u16| {
+            let at = GuestAddress(self.rings(queue)[0] + u64::from(*link) * 16 + 12);
+            let [flags, next]: [u16; 2] = self.memory.read_obj(at).ok()?;
+            (flags & NEXT != 0).then_some(next)
+        };
+        let chain = std::iter::successors(self.last_offer[queue], next);
+        chain.take(self.sizes[queue].into()).any(|link| link == index)
+    }
+
     /// Makes the chain at `head` available, without a kick.
     pub(crate) fn offer(&mut self, queue: usize, head: u16) {
+        self.last_offer[queue] = Some(head);
         let available = self.rings(queue)[1];
         let slot = self.next[queue] % self.sizes[queue];
         self.memory.write_obj(head, GuestAddress(available + 4 + 2 * u64::from(slot))).unwrap();
@@ -189,6 +205,7 @@ impl TestDriver {
         if index == self.seen[queue] {
             return None;
         }
+        self.last_offer[queue] = None;
         let slot = self.seen[queue] % self.sizes[queue];
         self.seen[queue] = self.seen[queue].wrapping_add(1);
         let at = ring + 4 + 8 * u64::from(slot);

@@ -12,10 +12,11 @@ const KIB: u32 = 1 << 10;
 
 /// A chain with one large buffer, which every chain shares.
 fn put_large(bench: &mut Bench, queue: usize, bytes: u32) {
-    bench.put(queue, 0, TestRequest { kind: IN, ..TestRequest::default() });
+    bench.write(queue, 0, TestRequest { kind: IN, ..TestRequest::default() });
     let buffer = (BUFFERS + 0x8_0000, bytes, WRITE | NEXT, 2);
     bench.driver.descriptor(queue, 1, buffer);
     bench.driver.descriptor(queue, 2, (BUFFERS + STATUS, 1, WRITE, 0));
+    bench.driver.offer(queue, 0);
 }
 
 /// A sparse volume on a backend that completes jobs only when told to.

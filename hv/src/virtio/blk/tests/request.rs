@@ -75,7 +75,7 @@ fn chains_may_be_split_anywhere() {
     for which in backends() {
         let mut bench = Bench::new(which);
         let data: Vec<u8> = (0..512u32).map(|at| (at * 5) as u8).collect();
-        bench.put(0, 0, TestRequest { kind: OUT, sector: 3, output: &data, room: 0 });
+        bench.write(0, 0, TestRequest { kind: OUT, sector: 3, output: &data, room: 0 });
         let driver = &mut bench.driver;
         // Header in three parts, the last of which runs on into the data.
         let mut header = [0; 16];
@@ -86,14 +86,16 @@ fn chains_may_be_split_anywhere() {
         driver.descriptor(0, 2, (BUFFERS + OUTPUT - 7, 7 + 100, NEXT, 3));
         driver.descriptor(0, 3, (BUFFERS + OUTPUT + 100, 412, NEXT, 4));
         driver.descriptor(0, 4, (BUFFERS + STATUS, 1, WRITE, 0));
+        driver.offer(0, 0);
         driver.kick(0);
         driver.wait_used(0);
         assert_eq!(bench.status(0), OK);
         assert_eq!(bench.on_disk()[3 * 512..4 * 512], data);
 
         // Data and status share one buffer.
-        bench.put(0, 0, TestRequest { kind: IN, sector: 3, ..TestRequest::default() });
+        bench.write(0, 0, TestRequest { kind: IN, sector: 3, ..TestRequest::default() });
         bench.driver.descriptor(0, 1, (BUFFERS + ROOM, 513, WRITE, 0));
+        bench.driver.offer(0, 0);
         bench.driver.kick(0);
         assert_eq!(bench.driver.wait_used(0), (0, 513));
         let room = bench.room(0, 513);
@@ -219,12 +221,13 @@ fn limits_hold_on_a_large_volume() {
     // The request uses the same buffer several times.
     let part = 1 << 20;
     let parts = (REQUEST_BYTES_MAX / part) as u16;
-    bench.put(0, 0, TestRequest { kind: IN, ..TestRequest::default() });
+    bench.write(0, 0, TestRequest { kind: IN, ..TestRequest::default() });
     for index in 1..=parts + 1 {
         let buffer = (BUFFERS + 0x10_0000, part as u32, WRITE | NEXT, index + 1);
         bench.driver.descriptor(0, index, buffer);
     }
     bench.driver.descriptor(0, parts + 2, (BUFFERS + STATUS, 1, WRITE, 0));
+    bench.driver.offer(0, 0);
     bench.driver.kick(0);
     assert_eq!(bench.driver.wait_used(0), (0, 0));
     assert_eq!(bench.status(0), IOERR);
