@@ -562,11 +562,13 @@ fn full_sized_packets_pass_the_tunnel() {
     let (client, service) = (site.upstream.socket(CLIENT), guest.udp(53));
     let remote = ask(&client, guest.port(1), &service);
     let (inside, mut stray) = (guest.namespace.raw(ipproto::RAW), Vec::new());
-    PacketBuilder::ipv4([100, 64, 0, 1], CLIENT_OCTETS, 9)
+    // The strays share one id and have their own destination, so they occupy one reassembly queue.
+    // 4,000 queues would fill the node's reassembly memory: see the limits in docs/nat.md.
+    PacketBuilder::ipv4([100, 64, 0, 1], [198, 51, 100, 99], 9)
         .udp(9, 9)
         .write(&mut stray, &[])
         .unwrap();
-    stray[6..8].copy_from_slice(&[0, 2]);
+    stray[4..8].copy_from_slice(&[0, 1, 0, 2]);
     for (from, to, socket) in [(&client, guest.port(1), &service), (&service, remote, &client)] {
         // Path MTU discovery may cost the first one.
         from.send_to(&[7; 1452], to).unwrap();
