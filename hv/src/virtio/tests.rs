@@ -155,6 +155,7 @@ impl TestDriver {
         self.memory.write_slice(&bytes, at).unwrap();
     }
 
+    /// Whether the descriptor is in the last chain offered. Earlier chains are not tracked.
     fn is_offered(&self, queue: usize, index: u16) -> bool {
         let next = |link: &u16| {
             let at = GuestAddress(self.rings(queue)[0] + u64::from(*link) * 16 + 12);
