@@ -62,13 +62,15 @@ pub enum ClusterVersion {
     Cloud,
     /// 24: machine version 7, the choice of disk buses and network cards, and other guest systems.
     Devices,
+    /// 25: settings that keep tenants apart.
+    Tenancy,
     /// A number above [`Self::LATEST`], from a newer member or backup. Build it with `from`.
     Newer(u32),
 }
 
 impl ClusterVersion {
     /// The newest version that this controller supports.
-    pub const LATEST: Self = Self::Devices;
+    pub const LATEST: Self = Self::Tenancy;
 
     /// The number that is stored and sent to other members.
     #[must_use]
@@ -99,6 +101,7 @@ impl ClusterVersion {
             Self::TpmReset => 22,
             Self::Cloud => 23,
             Self::Devices => 24,
+            Self::Tenancy => 25,
             Self::Newer(number) => number,
         }
     }
@@ -132,6 +135,7 @@ impl From<u32> for ClusterVersion {
             22 => Self::TpmReset,
             23 => Self::Cloud,
             24 => Self::Devices,
+            25 => Self::Tenancy,
             _ => Self::Newer(number),
         }
     }
