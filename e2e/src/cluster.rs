@@ -108,6 +108,19 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// Starts the current build on the controllers' data and the agents' state that are in place.
+    pub fn start_on_data(lab: &Lab, is_plain: bool) -> Result<Self> {
+        let mut cluster =
+            Self { lab: lab.clone(), controllers: [None; 3], is_plain, encrypts: true };
+        for id in CONTROLLERS {
+            cluster.replace_controller(id, paths::program("drover-controller"), !is_plain)?;
+        }
+        cluster.wait_leader(START_TIMEOUT)?;
+        lab.on_each_host(|_, host| cluster.upgrade_agent(host))?;
+        cluster.wait_nodes_ready(lab.hosts()?.len(), START_TIMEOUT)?;
+        Ok(cluster)
+    }
+
     /// Replaces a host's agent with the current build, keeping its TLS mode.
     pub fn upgrade_agent(&self, host: &str) -> Result<()> {
         self.install_agent(host, 4, "", None, &unit()?)
