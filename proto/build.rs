@@ -47,6 +47,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "drover/agent/v1/check.proto",
         "drover/agent/v1/enrolment.proto",
         "drover/agent/v1/history.proto",
+        "drover/agent/v1/hosts.proto",
         "drover/agent/v1/jobs.proto",
         "drover/agent/v1/meter.proto",
         "drover/agent/v1/nat.proto",

@@ -308,7 +308,11 @@ fn serve(config: &Config, running: &RunningMember, mtls: &Mtls) -> (Service, Joi
     service.mtls = mtls.clone();
     service.history_max = config.history_max;
     service.secret_files.clone_from(&config.secret_files);
+    let web = config.web.as_ref().map(|web| web.listen);
+    let ports = [Some(config.listen), web, config.health_listen, config.metrics_listen];
+    service.listen_addresses = ports.iter().flatten().map(SocketAddr::ip).collect();
     tasks::spawn("disk space", service.clone().report_low_disks());
+    tasks::spawn("controller addresses", service.clone().store_controller_addresses());
     tasks::spawn("billing", service.clone().serve_billing());
     tasks::spawn("backup schedules", service.clone().serve_backups());
     tasks::spawn("catalogue", service.clone().serve_catalog());

@@ -12,7 +12,7 @@ use drover_agent::net::firewall::{DomainFirewall, Firewalls};
 use drover_agent::net::routing::{INTERVAL, Router, RoutingConfig};
 use drover_agent::net::{ensure_bridge, ensure_taps, tap_name};
 use drover_proto::agent::v1::{
-    AssignedInterface, NatForward, NatMapping, Route, RoutePlace, RoutedPrefix,
+    AssignedInterface, ClosedRanges, NatForward, NatMapping, Route, RoutePlace, RoutedPrefix,
 };
 use drover_proto::v1::{
     Firewall, FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule, NetworkInterface,
@@ -70,15 +70,17 @@ fn sh(script: &str) -> Vec<u8> {
 }
 
 async fn node(is_routed: bool) -> (Router, Firewalls) {
+    let uplinks = Vec::from_iter(is_routed.then(|| "eth0".into()));
+    let firewalls = Firewalls::new("br0", &[], true).with_uplinks(&uplinks);
     let mut router = Router::new(RoutingConfig {
-        uplinks: Vec::from_iter(is_routed.then(|| "eth0".into())),
-        management_networks: vec!["10.9.0.0/16".parse().unwrap()],
-        tunnel_address: [10, 0, 0, 2].into(),
+        uplinks,
+        management_networks: Vec::new(),
+        tunnel_address: [198, 51, 100, 2].into(),
         wireguard_key: None,
         state_file: "/run/routing".into(),
     });
     router.tick().await;
-    (router, Firewalls::new("br0", &[], true))
+    (router, firewalls)
 }
 
 fn domain(number: usize, has_rule: bool, bridge: &str) -> (DomainFirewall, Route) {
@@ -110,7 +112,9 @@ fn domain(number: usize, has_rule: bool, bridge: &str) -> (DomainFirewall, Route
         ..FirewallRule::default()
     };
     let provider_rules = Vec::from_iter(has_rule.then_some(no_mail));
-    let assigned = vec![AssignedInterface { provider_rules, ..AssignedInterface::default() }];
+    let closed_ranges = ManagedBridge::is_routed(bridge).then(ClosedRanges::default);
+    let assigned =
+        vec![AssignedInterface { provider_rules, closed_ranges, ..AssignedInterface::default() }];
     let firewall = Firewall { source_check: SourceCheck::On.into(), ..Firewall::default() };
     (
         DomainFirewall { interfaces: vec![nic], assigned, firewall, ..DomainFirewall::default() },
@@ -173,11 +177,11 @@ async fn tcp(is_routed: bool, is_nat: bool, is_outgoing: bool) -> Value {
     sh(&format!(
         "ip netns add guest; ip link add {tap} type veth peer name eth0 address {mac} netns guest
          ip link set {tap} alias {uid}; ip -n guest link set eth0 up
-         ip -n guest addr add {address} dev eth0; ip -n client addr add 10.0.0.1/24 dev eth0"
+         ip -n guest addr add {address} dev eth0; ip -n client addr add 198.51.100.1/24 dev eth0"
     ));
     sh(&match is_routed {
         true => format!(
-            "ip addr add 10.0.0.2/24 dev eth0; ip route add default via 10.0.0.1
+            "ip addr add 198.51.100.2/24 dev eth0; ip route add default via 198.51.100.1
              ip -n client route add default via 10.0.0.2
              ip -n guest route add default via {ROUTED_GATEWAY} dev eth0 onlink"
         ),
@@ -192,7 +196,7 @@ async fn tcp(is_routed: bool, is_nat: bool, is_outgoing: bool) -> Value {
     router.set_routes(Vec::from_iter(is_routed.then_some(route)), &BTreeSet::new()).await;
     assert_eq!(router.status().borrow().error, "");
     let (client, server, (address, port), keys) = match is_outgoing {
-        true => ("guest", "client", ("10.0.0.1", IPERF_PORT), ["out_gbit", "in_gbit"]),
+        true => ("guest", "client", ("198.51.100.1", IPERF_PORT), ["out_gbit", "in_gbit"]),
         false => ("client", "guest", guest, ["in_gbit", "out_gbit"]),
     };
     let mut result = json!({});

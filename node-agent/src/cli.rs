@@ -132,8 +132,8 @@ pub struct Options {
     #[arg(long = "uplink", env = "DROVER_UPLINKS", value_name = "NAME", value_delimiter = ',',
           value_parser = parse_uplink)]
     pub uplinks: Vec<String>,
-    /// Subnet behind an uplink that routed guests must not reach, such as 10.0.0.0/8; repeat for
-    /// each. Networks on other interfaces are always blocked
+    /// Public subnet behind an uplink that routed guests must not reach; repeat for each. Private
+    /// ranges, the cluster's machines and networks on other interfaces are blocked without it
     #[arg(long = "management-network", env = "DROVER_MANAGEMENT_NETWORKS", value_name = "SUBNET",
           value_delimiter = ',', value_parser = parse_management_network)]
     pub management_networks: Vec<IpNet>,
@@ -144,8 +144,8 @@ pub struct Options {
     /// Program that has the provider route a failover subnet, its argument, to this node
     #[arg(long, env = "DROVER_FAILOVER_HOOK", value_name = "FILE")]
     pub failover_hook: Option<PathBuf>,
-    /// Port on this node that guests may connect to, such as udp/53; repeat for each port. All
-    /// other ports are blocked
+    /// Port of the cluster's machines that this node's guests may connect to, such as udp/53; repeat
+    /// for each port. All other ports are blocked
     #[arg(long = "domain-port", env = "DROVER_DOMAIN_PORTS", value_name = "PROTOCOL/PORT",
           value_delimiter = ',', default_value = "udp/67,udp/547", value_parser = parse_allowed_port)]
     pub domain_ports: Vec<AllowedPort>,

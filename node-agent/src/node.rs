@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use drover_proto::agent::v1::assignment::Role;
 use drover_proto::agent::v1::{
-    Assignment, Desired, ObservedDomain, ObservedJob, ObservedReplica, Overlays, Peers, Welcome,
+    Assignment, Desired, Hosts, ObservedDomain, ObservedJob, ObservedReplica, Overlays, Peers,
+    Welcome,
 };
 use drover_proto::v1::{DomainUsage, NodeUsage};
 use drover_telemetry::tasks;
@@ -23,6 +24,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use crate::cluster::hosts::KnownHosts;
 use crate::cluster::membership::{Membership, StateRejection};
 use crate::desired::{DesiredDomain, is_uid};
 use crate::domain::{Domain, DomainView, NodeContext};
@@ -62,6 +64,7 @@ pub struct NodeHandle {
     commands: mpsc::Sender<Command>,
     changed: watch::Receiver<u64>,
     started: watch::Receiver<bool>,
+    hosts: KnownHosts,
     pub(crate) membership: Membership,
     pub(crate) leases: Leases,
     pub(crate) meter: Meter,
@@ -78,7 +81,7 @@ pub struct NodeReport {
     pub domains: Vec<ObservedDomain>,
     /// Pools, volumes, snapshots and images.
     pub storage: Arc<StorageView>,
-    /// The node's IP addresses on guest networks.
+    /// The node's IP addresses.
     pub host_addresses: Vec<IpAddr>,
     /// Every job in the desired state.
     pub jobs: Vec<ObservedJob>,
@@ -115,7 +118,7 @@ pub struct HostNetwork {
 enum Command {
     Desired { desired: Box<Desired>, reply: oneshot::Sender<Result<(), StateRejection>> },
     NodeReport { in_full: bool, reply: oneshot::Sender<NodeReport> },
-    Hosts(BTreeSet<IpAddr>),
+    Hosts(Hosts),
     Peers(Peers),
     Overlays(Overlays),
     BeginSession { sends_releases: bool },
@@ -163,11 +166,11 @@ impl NodeHandle {
         answer.await.unwrap_or(Err(StateRejection::Ending))
     }
 
-    /// Blocks guest access to the other nodes with these addresses.
-    pub async fn set_hosts(&self, addresses: &[String]) {
-        let addresses = addresses.iter().filter_map(|text| text.parse().ok()).collect();
+    /// Keeps guests from these addresses, also after a restart.
+    pub(crate) async fn set_hosts(&self, hosts: Hosts) {
+        self.hosts.learn(hosts).await;
         // Sending fails only if the agent is stopping.
-        let _ = self.commands.send(Command::Hosts(addresses)).await;
+        let _ = self.commands.send(Command::Hosts(self.hosts.get())).await;
     }
 
     /// Sets the other nodes' tunnel endpoints.
@@ -279,10 +282,11 @@ pub(crate) async fn start_with(
         None => (None, None, None, None),
     };
     let dirs = context.dirs.clone();
-    let (uids, assignments) = blocking(move || {
+    let (uids, assignments, hosts) = blocking(move || {
         drover_storage::create_dir(&StateEntry::Domains.path(&dirs.state))?;
         drover_storage::create_dir(&dirs.run.join("domains"))?;
-        Ok((dirs.domains()?, AssignmentCache::open(StateEntry::Assignments.path(&dirs.state))?))
+        let assignments = AssignmentCache::open(StateEntry::Assignments.path(&dirs.state))?;
+        Ok((dirs.domains()?, assignments, KnownHosts::open(&dirs.state)))
     })
     .await?;
     let (sender, commands) = mpsc::channel(COMMANDS_MAX);
@@ -293,6 +297,7 @@ pub(crate) async fn start_with(
         commands: sender,
         changed: context.changed.subscribe(),
         started,
+        hosts: hosts.clone(),
         membership: membership.clone(),
         leases: context.leases.clone(),
         meter: context.meter.clone(),
@@ -322,6 +327,7 @@ pub(crate) async fn start_with(
         has_desired: false,
     };
     tasks::spawn("node", async move {
+        node.set_hosts(hosts.get()).await;
         node.inspect(uids).await;
         started_sink.send_replace(true);
         node.run(commands).await;
@@ -412,12 +418,7 @@ impl Node {
                         self.listed = sends_releases.then(BTreeSet::new);
                     }
                     Some(Command::Release(uids)) => self.release(&uids),
-                    Some(Command::Hosts(addresses)) => {
-                        self.context.storage.hosts.lock().clone_from(&addresses);
-                        if let Some(firewalls) = &mut self.firewalls {
-                            firewalls.set_hosts(addresses).await;
-                        }
-                    }
+                    Some(Command::Hosts(hosts)) => self.set_hosts(hosts).await,
                     Some(Command::Peers(peers)) => {
                         if let Some(router) = &mut self.router {
                             router.set_peers(peers).await;
@@ -432,6 +433,14 @@ impl Node {
                 },
                 Some(ended) = self.tasks.join_next() => self.forget(ended).await,
             }
+        }
+    }
+
+    async fn set_hosts(&mut self, hosts: Hosts) {
+        let machines = hosts.addresses.iter().filter_map(|text| text.parse().ok());
+        *self.context.storage.hosts.lock() = machines.collect();
+        if let Some(firewalls) = &mut self.firewalls {
+            firewalls.set_hosts(&hosts).await;
         }
     }
 
@@ -793,7 +802,7 @@ impl Node {
             domains.push(observed);
         }
         self.sampler.keep_only(&pids);
-        let host_addresses = self.firewalls.as_ref().map(Firewalls::own_addresses);
+        let host_addresses = self.firewalls.as_ref().map(|own| own.own_addresses().to_vec());
         let host_addresses = host_addresses.unwrap_or_default();
         let jobs = self.jobs.report();
         let routing = self.router.as_ref().map(|router| router.status().borrow().clone());

@@ -13,7 +13,8 @@ use std::ops::RangeInclusive;
 
 use drover_proto::v1::{Network, NetworkInterface};
 use drover_types::{
-    DomainId, FloatingAddressId, InterfaceAddress, MacAddress, ManagedBridge, NetworkId, Subnet,
+    AddressRange, DomainId, FloatingAddressId, InterfaceAddress, MacAddress, ManagedBridge,
+    NetworkId, Subnet,
 };
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use smol_str::SmolStr;
@@ -292,6 +293,31 @@ impl AddressIndex {
     ) -> u128 {
         let slots = numbers.start() >> host_bits..=numbers.end() >> host_bits;
         self.get(segment, host_bits).map_or(0, |stored| stored.in_use.count_within(slots))
+    }
+
+    /// The segments with networks or addresses on the operator's bridges. The default bridge has an empty name.
+    pub(super) fn bridged_segments(&self) -> impl Iterator<Item = Segment<'_>> {
+        let used = self.segments.iter().filter(|((bridge, _, host_bits), stored)| {
+            let is_empty = stored.users.is_empty() && stored.networks.is_empty();
+            *host_bits == 0 && ManagedBridge::from_name(bridge).is_none() && !is_empty
+        });
+        let others = used.map(|((bridge, vlan, _), _)| Segment { bridge, vlan: *vlan });
+        let default = Segment { bridge: "", vlan: 1 };
+        [default].into_iter().chain(others.filter(move |segment| *segment != default))
+    }
+
+    /// The names that the nodes give their default bridges.
+    pub(super) fn default_bridges(&self) -> impl Iterator<Item = &String> {
+        self.default_bridges.iter()
+    }
+
+    /// The addresses in use on the segment.
+    pub(super) fn used_ranges<'a>(
+        &'a self,
+        segment: Segment<'_>,
+    ) -> impl Iterator<Item = AddressRange> + use<'a> {
+        let runs = self.get(segment, 0).into_iter().flat_map(|stored| stored.in_use.ranges());
+        runs.filter_map(AddressRange::from_numbers)
     }
 
     /// The networks on the segment.

@@ -11,6 +11,7 @@ use drover_proto::v1::{CpuFeatures, DomainState, NodeState, VolumeState};
 use drover_types::{DomainId, MachineVersion, NodeId, OperationId};
 
 use super::guest_metadata::address_in;
+use super::hosts::{has_same_addresses, has_same_controllers, routed_prefixes};
 use super::loads::{Share, SharedVolume};
 use super::replicas::replica_nodes;
 use super::routes::{gateways, has_same_routes};
@@ -290,6 +291,9 @@ impl World {
         let mut desired_changes = self.desired_changes(&changes);
         let kernel = self.paravirtual_kernel();
         let had_tunnels = self.routing.has_tunnels();
+        if changes.iter().any(|change| self.may_change_hosts(change)) {
+            self.desired_revisions.change_hosts(set.revision);
+        }
         for share in self.shares(&load_delta) {
             self.loads.take(&share);
             dirty.nodes.extend(share.nodes);
@@ -407,6 +411,32 @@ impl World {
             );
         }
         desired_changes
+    }
+
+    /// Whether [`World::hosts`] may differ after the change.
+    fn may_change_hosts(&self, change: &RowChange) -> bool {
+        match change {
+            RowChange::Node(id, now) => {
+                !has_same_addresses(self.nodes.get(id).map(|row| &row.value), now.as_deref())
+            }
+            RowChange::Cluster(now) => {
+                !has_same_controllers(self.cluster.as_ref().map(|row| &row.value), now.as_ref())
+            }
+            RowChange::Member(..) => true,
+            RowChange::Network(id, now) => {
+                let rows = [self.networks.get(id).map(|row| &row.value), now.as_deref()];
+                let [had, has] = rows.map(|row| row?.network.as_ref());
+                had != has && has.or(had).is_some_and(|row| row.mode() != NetworkMode::Private)
+            }
+            RowChange::Domain(id, now) => {
+                self.changes_hosts(self.domains.get(id).map(|row| &row.value), now.as_deref())
+            }
+            // It may lie outside the ranges, which can shrink.
+            RowChange::FloatingAddress(id, now) => {
+                now.is_some() != self.floating_addresses.contains_key(id)
+            }
+            _ => false,
+        }
     }
 
     /// Adds the effects of a network's or a node's row on routes and tunnel peers.
@@ -550,7 +580,8 @@ impl World {
                         // Tenants change private networks, whose members are marked one by one.
                         now.mode() != NetworkMode::Private
                             && (stored.dhcp != now.dhcp
-                                || stored.provider_rules != now.provider_rules)
+                                || stored.provider_rules != now.provider_rules
+                                || !routed_prefixes(stored).eq(routed_prefixes(now)))
                     });
                 }
                 if let Some(record) = &record {

@@ -15,6 +15,7 @@ pub struct DesiredRevisions {
     all: u64,
     routes: u64,
     peers: u64,
+    hosts: u64,
     nodes: RedBlackTreeMapSync<NodeId, Changes>,
 }
 
@@ -48,6 +49,12 @@ impl DesiredRevisions {
     #[must_use]
     pub fn peers(&self) -> u64 {
         self.peers.max(self.all)
+    }
+
+    /// The last revision that may have changed the addresses of machines and segments.
+    #[must_use]
+    pub fn hosts(&self) -> u64 {
+        self.hosts.max(self.all)
     }
 
     /// The last revision that may have changed this node's desired state.
@@ -87,6 +94,11 @@ impl DesiredRevisions {
     /// Records a change of the tunnel peers.
     pub(super) fn change_peers(&mut self, revision: u64) {
         self.peers = revision;
+    }
+
+    /// Records a change of the addresses of machines or segments.
+    pub(super) fn change_hosts(&mut self, revision: u64) {
+        self.hosts = revision;
     }
 
     /// Records a change of one domain on the node.

@@ -12,12 +12,14 @@ mod apply;
 mod backups;
 pub(crate) mod bases;
 mod bridge_ports;
+mod closed_ranges;
 mod cluster_view;
 mod desired_revisions;
 mod floating;
 mod guest_metadata;
 mod hardware;
 mod history;
+mod hosts;
 mod identity;
 mod index;
 mod load_history;
@@ -57,6 +59,7 @@ pub(crate) use hardware::{
     needs_device_choice, node_cpu,
 };
 pub use history::{History, HistoryKey};
+pub(crate) use hosts::machine_addresses;
 pub use identity::{is_same_volume, precedes, serial_of, tenant_in};
 pub use loads::{Load, PoolAllocation};
 pub(crate) use memory_pressure::OvercommittedMemory;

@@ -301,12 +301,14 @@ impl World {
                     networks.push(other);
                 }
             }
-            let of_networks =
-                networks.into_iter().filter_map(|network| network.provider_rules.as_ref());
+            let of_networks = networks.iter().filter_map(|network| network.provider_rules.as_ref());
             let layers = spec.provider_rules.iter().chain(of_plan).chain(of_networks);
+            let provider_rules: Vec<_> =
+                layers.flat_map(|layer| layer.rules.iter().cloned()).collect();
             AssignedInterface {
+                closed_ranges: super::closed_ranges::closed_ranges(nic, &networks, &provider_rules),
                 dhcp: network.is_some_and(|network| network.dhcp),
-                provider_rules: layers.flat_map(|layer| layer.rules.iter().cloned()).collect(),
+                provider_rules,
                 floating_addresses: floating.map(|stored| stored.address.clone()).collect(),
                 allow_any_source: network.is_some_and(|network| network.allow_any_source),
                 firewall: (is_shared && drover_types::ManagedBridge::is_private(&nic.bridge))

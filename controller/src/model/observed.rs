@@ -44,6 +44,8 @@ pub struct NodeObservation {
     pub wall_seconds: i64,
     /// Whether the node's kernel can encrypt migrations.
     pub seals_migrations: bool,
+    /// The IP addresses of the node.
+    pub host_addresses: Vec<String>,
     /// The MTU of each of the node's bridges.
     pub bridge_mtus: BTreeMap<String, u32>,
     /// The bridges that filter VLANs.
@@ -95,6 +97,7 @@ impl NodeObservation {
         self.usage = report.usage.unwrap_or_default();
         self.wall_seconds = report.wall_seconds;
         self.seals_migrations = report.seals_migrations;
+        self.host_addresses = super::machine_addresses(&report.host_addresses);
         self.bridge_mtus = report.bridge_mtus;
         self.vlan_bridges = report.vlan_bridges;
         self.jobs = report.jobs;

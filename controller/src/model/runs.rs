@@ -21,6 +21,10 @@ impl Runs {
         self.of(number).map(|(_, last)| last)
     }
 
+    pub(super) fn ranges(&self) -> impl Iterator<Item = RangeInclusive<u128>> {
+        self.0.iter().map(|(first, last)| *first..=*last)
+    }
+
     /// The number of members in a range that is not empty.
     pub(super) fn count_within(&self, numbers: RangeInclusive<u128>) -> u128 {
         let (start, end) = numbers.into_inner();

@@ -12,7 +12,7 @@ use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use drover_proto::agent::v1::{Report, SeenState};
+use drover_proto::agent::v1::{Hosts, Report, SeenState};
 use drover_types::{NodeId, OperationId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
@@ -25,7 +25,7 @@ use crate::model::{
     DirtyNodes, NodeObservation, NodeRecord, Observed, OperationRecord, OvercommittedMemory,
     ReportChanges, World,
 };
-use crate::store::{Change, ChangeSet, ChangeStream, Store, View, WatchError};
+use crate::store::{ChangeSet, ChangeStream, Store, View, WatchError};
 use crate::workflows::{ClusterClock, Now, WorkQueue};
 
 /// The rows and reports at one point in time. Cheap to clone.
@@ -53,14 +53,13 @@ pub struct Hub {
     desired: KeyedNotify<NodeId>,
     /// Notified when an operation's row changes.
     operations: KeyedNotify<OperationId>,
-    /// The nodes' own addresses on guest networks.
-    host_addresses: watch::Sender<Arc<HostAddresses>>,
+    /// Notified when [`World::hosts`] may have changed.
+    hosts_changed: watch::Sender<()>,
+    /// Its last result, which all sessions share, with the revision of its last change.
+    hosts: Mutex<Option<(u64, Arc<Hosts>)>>,
     /// The queue of [`Hub::yield_to_others`].
     yielding: tokio::sync::Mutex<()>,
 }
-
-/// Addresses by node. Nodes without any are omitted.
-pub(crate) type HostAddresses = BTreeMap<NodeId, Vec<String>>;
 
 struct Inner {
     clock: ClusterClock,
@@ -134,7 +133,8 @@ impl Hub {
             lead: watch::Sender::new(None),
             desired: KeyedNotify::default(),
             operations: KeyedNotify::default(),
-            host_addresses: watch::Sender::default(),
+            hosts_changed: watch::Sender::new(()),
+            hosts: Mutex::default(),
             yielding: Default::default(),
         })
     }
@@ -260,6 +260,7 @@ impl Hub {
         inner.work_queue = WorkQueue::everything();
         inner.moved.all = true;
         self.desired.notify_all();
+        self.hosts_changed.send_replace(());
         self.operations.notify_all();
         Ok((world, changes))
     }
@@ -282,10 +283,8 @@ impl Hub {
         let nodes = set.changes.iter().filter(|change| change.is::<NodeRecord>());
         inner.moved.nodes.extend(nodes.map(|change| NodeId::trusted(&change.key)));
         inner.moved.add(touched);
-        // A deleted node's addresses may be assigned to guests.
-        let is_gone = |change: &&Change| change.is::<NodeRecord>() && change.value.is_none();
-        for change in set.changes.iter().filter(is_gone) {
-            self.update_host_addresses(&NodeId::trusted(&change.key), Vec::new());
+        if world.desired_revisions().hosts() == set.revision {
+            self.hosts_changed.send_replace(());
         }
     }
 
@@ -357,7 +356,6 @@ impl Hub {
 
     /// Ends all sessions and drops their reports.
     pub(crate) fn end_sessions(&self) {
-        self.host_addresses.send_replace(Arc::default());
         let mut inner = self.lock();
         inner.observed = Observed::default();
         inner.sessions.clear();
@@ -365,23 +363,20 @@ impl Hub {
         inner.moved.all = true;
     }
 
-    /// The nodes' own addresses on guest networks.
-    pub(crate) fn host_addresses(&self) -> watch::Receiver<Arc<HostAddresses>> {
-        self.host_addresses.subscribe()
+    /// Subscribes to possible changes of [`Hub::hosts`].
+    pub(crate) fn hosts_changed(&self) -> watch::Receiver<()> {
+        self.hosts_changed.subscribe()
     }
 
-    fn update_host_addresses(&self, node: &NodeId, reported: Vec<String>) {
-        self.host_addresses.send_if_modified(|all| {
-            if all.get(node).map_or(&[][..], Vec::as_slice) == reported {
-                return false;
-            }
-            let all = Arc::make_mut(all);
-            match reported.is_empty() {
-                true => drop(all.remove(node)),
-                false => drop(all.insert(node.clone(), reported)),
-            }
-            true
-        });
+    /// [`World::hosts`] of this world or a newer one. The pointer changes only with the value.
+    pub(crate) fn hosts(&self, world: &World) -> Arc<Hosts> {
+        let (revision, mut cached) = (world.desired_revisions().hosts(), self.hosts.lock());
+        if let Some((_, hosts)) = cached.as_ref().filter(|(known, _)| *known >= revision) {
+            return hosts.clone();
+        }
+        let hosts = Arc::new(world.hosts());
+        let hosts = cached.take().map(|(_, old)| old).filter(|old| *old == hosts).unwrap_or(hosts);
+        cached.insert((revision, hosts)).1.clone()
     }
 
     /// Renews a node's lease on Hello, before its first report. Otherwise the node would be marked
@@ -485,13 +480,12 @@ impl Hub {
 
 impl OpenSession {
     /// Replaces the node's last report.
-    pub(crate) fn report(&self, mut report: Report, taken_in: u64) {
+    pub(crate) fn report(&self, report: Report, taken_in: u64) {
         let now_ms = self.hub.now().mono_ms;
         let mut inner = self.hub.lock();
         if !self.is_current(&inner) || !inner.observed.nodes.contains_key(&self.node) {
             return;
         }
-        self.hub.update_host_addresses(&self.node, mem::take(&mut report.host_addresses));
         let changes = inner.observed.node_mut(&self.node).take(report, taken_in, now_ms);
         self.hub.publish_changes(inner, &self.node, &changes);
     }

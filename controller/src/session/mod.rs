@@ -6,8 +6,8 @@ mod keyed_notify;
 mod recent_nodes;
 mod term_start;
 
+pub(crate) use hub::OpenSession;
 pub use hub::{ClusterSnapshot, Hub};
-pub(crate) use hub::{HostAddresses, OpenSession};
 pub use keyed_notify::Listener;
 
 /// Runs a long scan of a snapshot, while another thread takes over this one's tasks.

@@ -198,6 +198,8 @@ const OTHER: &[&str] = &[
     "LocationRecord: id",
     "MachineRecord: node key uid",
     "MemberRecord: storage_id address",
+    "ControllerAddresses: addresses",
+    "NodeRecord: host_addresses",
     "MeterRecord: pending_backups",
     "Migration: id from to token address shared_volumes pool new_uids",
     "MigrationReport: from_node to_node stop_reason",

@@ -494,6 +494,14 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
         &["EventRecord: data", "OperationRecord: finish_clock_ms", "RequestRecord: answer"],
     ),
     (
+        "Every leader collects the machines' addresses again.",
+        &[
+            "ClusterRecord: controller_addresses",
+            "ControllerAddresses: addresses",
+            "NodeRecord: host_addresses",
+        ],
+    ),
+    (
         "The agent reports these again to every new leader.",
         &[
             "NodeCapacity: xen tpm",

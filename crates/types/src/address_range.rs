@@ -15,6 +15,15 @@ pub struct AddressRange {
 }
 
 impl AddressRange {
+    /// The range of these [numbers](InterfaceAddress::number), if both ends are addresses of one IP
+    /// version.
+    #[must_use]
+    pub fn from_numbers(numbers: RangeInclusive<u128>) -> Option<Self> {
+        let (first, last) = numbers.into_inner();
+        let [low, high] = [first, last].map(InterfaceAddress::from_number);
+        (low?.is_ipv4() == high?.is_ipv4() && first <= last).then_some(Self { first, last })
+    }
+
     /// The [numbers](InterfaceAddress::number) of its addresses.
     #[must_use]
     pub const fn numbers(self) -> RangeInclusive<u128> {
@@ -73,6 +82,12 @@ impl AddressRange {
             }
         }
         None
+    }
+}
+
+impl From<InterfaceAddress> for AddressRange {
+    fn from(address: InterfaceAddress) -> Self {
+        Self { first: address.number(), last: address.number() }
     }
 }
 

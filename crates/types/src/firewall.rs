@@ -8,6 +8,10 @@ use ipnet::IpNet;
 
 use crate::{Rejection, cidr};
 
+/// The ranges that providers use for their own networks: private (RFC 1918), shared (RFC 6598), unique
+/// local (RFC 4193) and site-local addresses (RFC 3879).
+pub const PRIVATE_RANGES: [&str; 6] =
+    ["10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7", "fec0::/10"];
 /// Maximum number of rules per domain.
 pub const FIREWALL_RULES_MAX: usize = 64;
 /// Maximum number of port ranges per rule.
@@ -74,6 +78,14 @@ impl Remote {
     #[must_use]
     pub fn contains(self, address: IpAddr) -> bool {
         IpNet::new(self.network, self.prefix_length).is_ok_and(|own| own.contains(&address))
+    }
+
+    /// Whether the prefix lies within one of the [`PRIVATE_RANGES`].
+    #[must_use]
+    pub fn is_private(self) -> bool {
+        let mut ranges = PRIVATE_RANGES.iter().filter_map(|range| range.parse::<IpNet>().ok());
+        ranges
+            .any(|range| range.contains(&self.network) && range.prefix_len() <= self.prefix_length)
     }
 
     /// Whether the prefix has all addresses of its IP version.

@@ -71,7 +71,7 @@ pub use domain::{
 pub use error::{FieldError, Rejection};
 pub use firewall::{
     BITS_PER_SECOND_MAX, BITS_PER_SECOND_MIN, FIREWALL_RULE_PARTS_MAX, FIREWALL_RULES_MAX,
-    IpProtocol, PACKETS_PER_SECOND_MAX, PACKETS_PER_SECOND_MIN, PortRange, Remote,
+    IpProtocol, PACKETS_PER_SECOND_MAX, PACKETS_PER_SECOND_MIN, PRIVATE_RANGES, PortRange, Remote,
 };
 pub use host_name::HostName;
 pub use host_port::{CONTROLLER_PORT, HostPort};

@@ -10,6 +10,13 @@ use crate::Rejection;
 pub struct MacAddress([u8; 6]);
 
 impl MacAddress {
+    /// The IPv6 link-local address that is derived from it (RFC 4291, appendix A).
+    #[must_use]
+    pub fn link_local(self) -> std::net::Ipv6Addr {
+        let [a, b, c, d, e, f] = self.bytes();
+        [0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f].into()
+    }
+
     /// The address with these bytes in network order, such as one that a guest has chosen.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 6]) -> Self {

@@ -53,6 +53,7 @@ mod shared_pool;
 mod sick_machines;
 mod storage_crash;
 mod storage_faults;
+mod tenants;
 mod thin_migration;
 mod verdicts;
 mod verify;
@@ -118,6 +119,7 @@ fn main() -> std::process::ExitCode {
         web_ui::SCENARIOS,
         hetzner::SCENARIOS,
         bastion::SCENARIOS,
+        tenants::SCENARIOS,
         private::SCENARIOS,
         nat::SCENARIOS,
         bgp::SCENARIOS,

@@ -39,6 +39,11 @@ fn nat_connections_survive_migrations(world: &mut World) -> Result<()> {
     }
     steps.done(&format!("the guests answer at {web1} and {web2}"));
 
+    // The router's private address, and a node's.
+    let attempts = "for to in '10.80.0.1 443' '10.80.0.102 22'; do nc -w 1 $to -e true && echo $to & done; wait";
+    let reached = eventually(world, web1, attempts)?;
+    ensure!(reached.is_empty(), "the guest has reached {reached}");
+
     let mut streams = vec![connect_from(world, web1)?, connect_from(world, web1)?];
     // Another forward changes the choice of ports, so a node cannot find these two by itself.
     let echo = nat::forward(cluster, "web1", 2, ECHO_PORT)?;

@@ -3,7 +3,6 @@
 use std::ffi::CString;
 use std::fs::OpenOptions;
 use std::io;
-use std::net::IpAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use rustix::net::{AddressFamily, SocketType, socket};
@@ -73,51 +72,6 @@ fn change_port(code: libc::c_ulong, bridge: &str, name: &str) -> io::Result<()> 
     call(code, &mut request)
 }
 
-/// The addresses of the interfaces whose names satisfy `is_wanted`.
-pub(super) fn addresses(is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<IpAddr>> {
-    let all = named_addresses()?.into_iter();
-    Ok(all.filter(|(name, _)| is_wanted(name)).map(|(_, address)| address).collect())
-}
-
-/// The names of the interfaces that have this address.
-pub(super) fn interfaces_with(address: IpAddr) -> io::Result<Vec<String>> {
-    let all = named_addresses()?.into_iter();
-    Ok(all.filter(|(_, own)| *own == address).map(|(name, _)| name).collect())
-}
-
-pub(super) fn named_addresses() -> io::Result<Vec<(String, IpAddr)>> {
-    let mut list = std::ptr::null_mut();
-    // SAFETY: getifaddrs stores a valid list in the pointer, or fails.
-    check(unsafe { libc::getifaddrs(&raw mut list) })?;
-    let (mut addresses, mut next) = (Vec::new(), list.cast_const());
-    // SAFETY: the entries, their names and addresses live until the list is freed.
-    while let Some(entry) = unsafe { next.as_ref() } {
-        next = entry.ifa_next.cast_const();
-        // SAFETY: as above; the family says which structure it is.
-        unsafe {
-            let name = || std::ffi::CStr::from_ptr(entry.ifa_name).to_string_lossy().into_owned();
-            if entry.ifa_addr.is_null() {
-                continue;
-            }
-            match libc::c_int::from((*entry.ifa_addr).sa_family) {
-                libc::AF_INET => {
-                    let address = entry.ifa_addr.cast::<libc::sockaddr_in>().read_unaligned();
-                    let octets = address.sin_addr.s_addr.to_ne_bytes();
-                    addresses.push((name(), IpAddr::from(octets)));
-                }
-                libc::AF_INET6 => {
-                    let address = entry.ifa_addr.cast::<libc::sockaddr_in6>().read_unaligned();
-                    addresses.push((name(), IpAddr::from(address.sin6_addr.s6_addr)));
-                }
-                _ => {}
-            }
-        }
-    }
-    // SAFETY: the list is not used any more.
-    unsafe { libc::freeifaddrs(list) };
-    Ok(addresses)
-}
-
 /// Sets IFF_UP.
 pub(super) fn set_up(name: &str) -> io::Result<()> {
     change_flags(name, |flags| flags | libc::IFF_UP as libc::c_short)
@@ -172,48 +126,6 @@ pub(super) fn interfaces() -> io::Result<Vec<String>> {
         names.push(entry?.file_name().to_string_lossy().into_owned());
     }
     Ok(names)
-}
-
-/// Whether one of the host's loopback interfaces has the address.
-pub(super) fn is_on_loopback(address: IpAddr) -> io::Result<bool> {
-    let mut first: *mut libc::ifaddrs = std::ptr::null_mut();
-    // SAFETY: getifaddrs writes the list's first entry, or null, to the pointer.
-    check(unsafe { libc::getifaddrs(&raw mut first) })?;
-    let mut found = false;
-    let mut next = first;
-    while !next.is_null() {
-        // SAFETY: `next` is an entry of the list, which is freed only below.
-        let entry = unsafe { &*next };
-        let is_loopback = entry.ifa_flags & libc::IFF_LOOPBACK as libc::c_uint != 0;
-        // SAFETY: `ifa_addr` is null or a socket address of its family.
-        found |= is_loopback && unsafe { ip_of(entry.ifa_addr) } == Some(address);
-        next = entry.ifa_next;
-    }
-    // SAFETY: `first` comes from getifaddrs and is freed once.
-    unsafe { libc::freeifaddrs(first) };
-    Ok(found)
-}
-
-/// # Safety
-/// `address` is null or points to a socket address as large as its family says.
-unsafe fn ip_of(address: *const libc::sockaddr) -> Option<IpAddr> {
-    if address.is_null() {
-        return None;
-    }
-    // SAFETY: every socket address begins with its family, which says what it is.
-    unsafe {
-        match libc::c_int::from((*address).sa_family) {
-            libc::AF_INET => {
-                let address = &*address.cast::<libc::sockaddr_in>();
-                Some(IpAddr::from(address.sin_addr.s_addr.to_ne_bytes()))
-            }
-            libc::AF_INET6 => {
-                let address = &*address.cast::<libc::sockaddr_in6>();
-                Some(IpAddr::from(address.sin6_addr.s6_addr))
-            }
-            _ => None,
-        }
-    }
 }
 
 pub(super) fn index(name: &str) -> io::Result<libc::c_int> {

@@ -12,6 +12,7 @@ pub mod flush_guard;
 pub(crate) mod guest_routes;
 pub(crate) mod host_firewall;
 mod ioctl;
+mod kernel_tables;
 pub(crate) mod metadata;
 mod monitor;
 mod netlink;
@@ -28,6 +29,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use drover_host_addresses::by_interface;
 use drover_proto::v1::NetworkInterface;
 use drover_types::{INTERFACES_MAX, MacAddress, ManagedBridge, Vlan};
 
@@ -94,12 +96,19 @@ pub(crate) fn bridge_mtus() -> BTreeMap<String, u32> {
 
 /// The addresses of all interfaces.
 pub(crate) fn all_addresses() -> io::Result<Vec<IpAddr>> {
-    ioctl::addresses(|_| true)
+    Ok(by_interface()?.into_iter().map(|(_, address)| address.addr()).collect())
 }
 
 /// The addresses of the matching interfaces; empty on error.
 fn addresses(is_wanted: impl Fn(&str) -> bool) -> Vec<IpAddr> {
-    ioctl::addresses(is_wanted).unwrap_or_default()
+    let all = by_interface().unwrap_or_default().into_iter();
+    all.filter(|(name, _)| is_wanted(name)).map(|(_, address)| address.addr()).collect()
+}
+
+/// The names of the interfaces that have this address.
+fn interfaces_with(address: IpAddr) -> io::Result<Vec<String>> {
+    let all = by_interface()?.into_iter();
+    Ok(all.filter(|(_, own)| own.addr() == address).map(|(name, _)| name).collect())
 }
 
 /// Creates a domain's taps and attaches them to their bridges. Idempotent. `node` is used in error
@@ -266,7 +275,7 @@ pub(crate) fn filters_vlans(bridge: &str) -> bool {
 /// Whether the address is on a loopback interface, as in routed fabrics. Packets for it may then
 /// arrive on any interface.
 pub fn is_on_loopback(address: std::net::IpAddr) -> bool {
-    ioctl::is_on_loopback(address).unwrap_or(true)
+    interfaces_with(address).map_or(true, |names| names.iter().any(|name| name == "lo"))
 }
 
 /// Removes all taps of a domain. They must not be open.
@@ -345,7 +354,7 @@ fn is_bridge(name: &str) -> bool {
 
 /// The IPv4 addresses of these interfaces.
 pub fn ipv4_addresses(interfaces: &[String]) -> Vec<String> {
-    let all = ioctl::addresses(|name| interfaces.iter().any(|own| own == name)).unwrap_or_default();
+    let all = addresses(|name| interfaces.iter().any(|own| own == name));
     all.iter().filter(|address| address.is_ipv4()).map(ToString::to_string).collect()
 }
 

@@ -39,8 +39,8 @@ pub(crate) fn ports(configured: &[String], bridge: &str) -> BTreeMap<String, Por
 /// The ports that carry an address's traffic. For an address on the loopback device, as with BGP, they
 /// are those of the default route. Blocks.
 pub(crate) fn ports_of(address: IpAddr) -> Vec<String> {
-    let all = super::ioctl::named_addresses().unwrap_or_default().into_iter();
-    let holder = all.filter(|(_, own)| *own == address && !address.is_loopback()).map(|it| it.0);
+    let holders = super::interfaces_with(address).unwrap_or_default().into_iter();
+    let holder = holders.filter(|_| !address.is_loopback());
     let below = |name: String| match ports(std::slice::from_ref(&name), "") {
         found if !found.is_empty() => found.into_keys().collect(),
         _ if name == "lo" => ports(&[], "").into_keys().collect(),

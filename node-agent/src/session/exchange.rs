@@ -176,7 +176,7 @@ impl Exchange<'_> {
             self.certificates.controllers.learn(controllers.addresses).await;
         }
         if let Some(hosts) = hosts {
-            self.node.set_hosts(&hosts.addresses).await;
+            self.node.set_hosts(hosts).await;
         }
         if let Some(peers) = peers {
             self.node.set_peers(peers).await;

@@ -28,6 +28,8 @@ entries! {
     Domains = "domains",
     /// The domains' graphs.
     History = "history",
+    /// The addresses of the cluster's machines and networks.
+    Hosts = "hosts",
     /// The identities of directory pools.
     LocalPools = "local-pools",
     /// The node's identity.

@@ -7,6 +7,7 @@ mod billing;
 mod captures;
 mod catalog;
 mod charges;
+mod controller_addresses;
 mod disk_space;
 mod overdue;
 mod webhooks;

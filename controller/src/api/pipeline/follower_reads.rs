@@ -223,7 +223,6 @@ impl ReadService for Service {
         &self,
         _request: Request<CheckMemberRequest>,
     ) -> Result<Response<CheckMemberResponse>, Status> {
-        let (findings, wall_ms) = (self.own_findings(), self.hub.now().wall_ms);
-        Ok(Response::new(CheckMemberResponse { findings, wall_ms }))
+        Ok(Response::new(self.own_answer()))
     }
 }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use drover_proto::raft::v1::CheckMemberRequest;
 use drover_proto::raft::v1::read_service_client::ReadServiceClient;
+use drover_proto::raft::v1::{CheckMemberRequest, CheckMemberResponse};
 use drover_proto::v1::Finding;
 use drover_types::NodeId;
 use futures::future::join_all;
@@ -41,17 +41,39 @@ impl Service {
 
     /// `None` for a member that is too old, or that the Raft status already shows as unreachable.
     async fn ask_member(&self, member: &MemberStatus) -> Option<Vec<Finding>> {
-        let endpoint = Endpoint::from_shared(format!("http://{}", member.address)).ok()?;
-        let mut client = ReadServiceClient::new(self.mtls.controller(&endpoint));
         let before_ms = self.hub.now().wall_ms;
-        let answer = timeout(MEMBER_WAIT, client.check_member(CheckMemberRequest {})).await;
-        let mut answer = answer.ok()?.ok()?.into_inner();
+        let mut answer = self.member_answer(member).await?;
         let seconds = [before_ms, answer.wall_ms, self.hub.now().wall_ms].map(|ms| ms as f64 / 1e3);
         answer.findings.push(check_clock(&format!("controller {}'s", member.id), seconds));
         Some(answer.findings)
     }
 
-    pub(super) fn own_findings(&self) -> Vec<Finding> {
+    /// What only this member knows; `None` if it does not respond.
+    pub(in crate::api) async fn member_answer(
+        &self,
+        member: &MemberStatus,
+    ) -> Option<CheckMemberResponse> {
+        if member.id == self.member {
+            return Some(self.own_answer());
+        }
+        let endpoint = Endpoint::from_shared(format!("http://{}", member.address)).ok()?;
+        let mut client = ReadServiceClient::new(self.mtls.controller(&endpoint));
+        let answer = timeout(MEMBER_WAIT, client.check_member(CheckMemberRequest {})).await;
+        Some(answer.ok()?.ok()?.into_inner())
+    }
+
+    pub(super) fn own_answer(&self) -> CheckMemberResponse {
+        // The machine may also be the guests' gateway or name server, on another interface.
+        let addresses = drover_host_addresses::reachable_beside(&self.listen_addresses);
+        let addresses = addresses.unwrap_or_default();
+        CheckMemberResponse {
+            findings: self.own_findings(),
+            wall_ms: self.hub.now().wall_ms,
+            host_addresses: addresses.iter().map(ToString::to_string).collect(),
+        }
+    }
+
+    fn own_findings(&self) -> Vec<Finding> {
         let (id, mut findings) = (self.member, Vec::new());
         let mut certificate = |what: &str, left: Duration, warn_days: u64, advice: &str| {
             let days = left.as_secs() / 86_400;

@@ -62,6 +62,8 @@ pub struct Service {
     pub history_max: u32,
     /// The files that joining controllers receive; `None` without `--allow-controller-join`.
     pub secret_files: Option<SecretFiles>,
+    /// The addresses on which this controller's ports listen.
+    pub listen_addresses: Vec<std::net::IpAddr>,
     /// The status in gRPC health checks.
     pub health: HealthReporter,
     pub(super) group_commit: Arc<GroupCommit>,
@@ -102,6 +104,7 @@ impl Service {
             mtls,
             history_max: HISTORY_MAX,
             secret_files: None,
+            listen_addresses: Vec::new(),
             health: HealthReporter::new(),
             group_commit,
             admin_token,

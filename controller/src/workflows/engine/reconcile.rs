@@ -21,7 +21,9 @@ use crate::workflows::domain::{
     snapshot, start, stop, test_guest,
 };
 use crate::workflows::node::failover::{fence, lease, rebuild, restart};
-use crate::workflows::node::{balance, dead, drain, health, memory_pressure, recovery, registry};
+use crate::workflows::node::{
+    addresses, balance, dead, drain, health, memory_pressure, recovery, registry,
+};
 use crate::workflows::storage::{garbage, image_copies, pool, volume_state, volumes};
 use crate::workflows::{account, backup, migration, network, routing};
 
@@ -70,6 +72,7 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
             .or_else(|| fence::step(cx, id, row))
             .or_else(|| pool::step(cx, id, row))
             .or_else(|| health::step(cx, id, row))
+            .or_else(|| addresses::step(cx, id, row))
     };
     let nodes: Vec<Step> = queue.rows(&queue.nodes, &cx.world.nodes).filter_map(node).collect();
     if !nodes.is_empty() {

@@ -1,11 +1,13 @@
 //! Node management, and operations that move many domains.
 //!
 //! - [`registry`], `cluster_identity`: registration, leases, cordons and deletion
+//! - `addresses`: the addresses of all machines, which guests must not reach
 //! - [`drain`], [`balance`], [`shutdown`]: maintenance and load balancing, built from migrations
 //! - [`policy`]: cluster-wide settings
 //! - [`failover`], [`dead`], `reassign`: restart the domains of nodes that were fenced or declared dead
 //! - [`recovery`], `orphans`: rebuild rows from agent reports after a restore or data loss
 
+pub(crate) mod addresses;
 pub mod balance;
 pub(crate) mod cluster_identity;
 pub mod dead;

@@ -58,7 +58,7 @@ impl Ids for CountingIds {
 pub(super) struct SimCluster {
     pub(super) state: State,
     /// The same rows, updated incrementally as in a controller.
-    live: World,
+    pub(super) live: World,
     /// The desired state last sent to each node.
     derived: BTreeMap<NodeId, DesiredTracker>,
     /// The work queues of the next and the previous pass.
@@ -76,6 +76,7 @@ pub(super) struct SimCluster {
     pub(super) snapshots: BTreeMap<String, Vec<ObservedSnapshot>>,
     pub(super) jobs: BTreeMap<String, Vec<ObservedJob>>,
     pub(super) replicas: BTreeMap<String, Vec<ObservedReplica>>,
+    pub(super) host_addresses: BTreeMap<String, Vec<String>>,
     /// Whether agents that connect from now on support jobs, leases and replicas.
     pub(super) supports_failover: bool,
     ids: CountingIds,
@@ -100,6 +101,7 @@ impl SimCluster {
             snapshots: BTreeMap::new(),
             jobs: BTreeMap::new(),
             replicas: BTreeMap::new(),
+            host_addresses: BTreeMap::new(),
             supports_failover: false,
             ids: CountingIds::default(),
         }
@@ -214,6 +216,8 @@ impl SimCluster {
         }
         self.live.add_domains(&mut refreshed, &self.observed, std::iter::empty());
         assert!(dirty.all || refreshed == room(&self.live), "{set:?}");
+        let has_new_hosts = self.live.desired_revisions().hosts() == set.revision;
+        assert!(has_new_hosts || before.hosts() == self.live.hosts(), "{set:?}");
         for node in before.nodes.keys() {
             let (was, is) = (desired(&before, node), desired(&self.live, node));
             let is_touched = dirty.all || dirty.nodes.contains(node);
@@ -374,6 +378,7 @@ impl SimCluster {
             images: self.images.get(node).cloned().unwrap_or_default(),
             snapshots: self.snapshots.get(node).cloned().unwrap_or_default(),
             jobs: self.jobs.get(node).cloned().unwrap_or_default(),
+            host_addresses: self.host_addresses.get(node).cloned().unwrap_or_default(),
             ..Report::default()
         };
         let id = NodeId::trusted(node);

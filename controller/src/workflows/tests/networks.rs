@@ -9,14 +9,14 @@ use proptest::prelude::*;
 use prost::Message as _;
 
 use super::harness::{SimCluster, hello, new_domain, split};
-use crate::model::{DomainRecord, NetworkRecord, World};
+use crate::model::{DomainRecord, NetworkRecord, NodeRecord, World};
 use crate::store::{Change, ChangeSet, Txn, Write};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::AcceptedOperation;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::domain::create::{NewDomain, create_domain};
 use crate::workflows::network::{self, Addressing};
-use crate::workflows::node::registry;
+use crate::workflows::node::{addresses, registry};
 
 fn sim() -> SimCluster {
     let mut sim = SimCluster::with_nodes(&["a"]);
@@ -495,4 +495,71 @@ proptest! {
             history.check();
         }
     }
+}
+
+#[test]
+fn machines_stay_known_until_they_are_deleted_whoever_leads() {
+    let mut sim = SimCluster::with_nodes(&["a", "b"]);
+    let knows = |sim: &SimCluster, address: &str| {
+        sim.world().hosts().addresses.iter().any(|known| known == address)
+    };
+    let reported = ["192.0.2.2", "fe80::2", "127.0.0.1", "eth0"].map(String::from);
+    sim.host_addresses.insert("b".into(), reported.into());
+    sim.beat("b");
+    sim.pass_time(1);
+    sim.settle();
+    assert_eq!(sim.node("b").host_addresses, ["192.0.2.2", "fe80::2"]);
+    let answer = |sim: &mut SimCluster, answers: &[(u64, Option<&str>)]| {
+        let answers = answers.iter().map(|(id, own)| (*id, own.map(|own| vec![own.to_owned()])));
+        let answers = answers.collect();
+        sim.with(|cx| Ok((addresses::store_controllers(cx, &answers), ()))).unwrap();
+    };
+    answer(&mut sim, &[(1, Some("192.0.2.11")), (2, Some("192.0.2.12"))]);
+
+    // Neither the node nor the second controller reaches the next leader.
+    sim.another_leader(0);
+    sim.pass_time(600_000);
+    sim.settle();
+    answer(&mut sim, &[(1, Some("192.0.2.11")), (2, None)]);
+    assert!(["192.0.2.2", "fe80::2", "192.0.2.11", "192.0.2.12"].iter().all(|it| knows(&sim, it)));
+
+    answer(&mut sim, &[(1, Some("192.0.2.11"))]);
+    assert!(sim.commit(&Txn::new().delete::<NodeRecord>("b")));
+    assert!(knows(&sim, "192.0.2.11") && !knows(&sim, "192.0.2.12") && !knows(&sim, "192.0.2.2"));
+}
+
+#[test]
+fn a_segment_holds_its_ranges_gateways_and_assigned_addresses() {
+    let mut sim = sim();
+    let dual = Network {
+        ipv6_subnet: "2001:db8::/120".into(),
+        ipv6_gateway: "fe80::1".into(),
+        ..of_ipv4("192.0.2.0/29", "198.51.100.1")
+    };
+    make(&mut sim, "dual", &dual).unwrap();
+    let segments = |sim: &SimCluster| {
+        let lines = sim.world().hosts().segments.into_iter().map(|segment| {
+            [segment.bridges, segment.held, segment.repeated_addresses].map(|all| all.join(" "))
+        });
+        Vec::from_iter(lines)
+    };
+    create(&mut sim, "one", by_hand("br7", "10.9.9.9")).unwrap();
+    let default = "192.0.2.1-192.0.2.6 198.51.100.1 2001:db8::1-2001:db8::ff fe80::1";
+    let lan = "9.9.9.9 10.0.0.1-10.0.0.4 10.9.9.9";
+    assert_eq!(segments(&sim), [[" br0", default, ""], ["br7", lan, ""]]);
+
+    // An isolated segment may give a guest the address that a node has elsewhere.
+    sim.host_addresses
+        .insert("a".into(), ["10.0.0.1", "10.0.0.2", "192.0.2.3"].map(String::from).into());
+    sim.beat("a");
+    sim.pass_time(1);
+    sim.settle();
+    create(&mut sim, "two", interface("10.0.0.2")).unwrap();
+    create(&mut sim, "three", by_hand("", "192.0.2.3")).unwrap();
+    assert_eq!(segments(&sim), [[" br0", default, ""], ["br7", lan, "10.0.0.2"]]);
+
+    // An ordinary domain costs no message to all nodes.
+    let before = sim.live.desired_revisions().hosts();
+    create(&mut sim, "four", interface("")).unwrap();
+    assert_eq!(sim.live.desired_revisions().hosts(), before);
 }

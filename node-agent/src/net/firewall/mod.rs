@@ -1,5 +1,11 @@
 //! The nftables firewall. It filters the traffic of domain interfaces, and blocks guest access to
-//! this and other nodes except on the configured ports. `script` generates the rules.
+//! the cluster's machines except on the configured ports.
+//!
+//! - `script`: the tables, and each interface's own rules
+//! - `shared`: anti-spoofing, rate limits and counters
+//! - `boundaries`: the addresses of machines and segments
+//! - `destinations`: the rules for machines and private address ranges
+//! - `kernel_shares`: each interface's share of neighbour tables and reassembly memory
 //!
 //! A domain's rules are installed before its interfaces are created and removed after them. If the
 //! ruleset is flushed, as a restart of the host firewall does, [`Firewalls::refresh`] reinstalls
@@ -8,17 +14,22 @@
 //! Domain firewalls track connections themselves instead of using conntrack: the kernel's table
 //! does not migrate, and one guest could fill it for all.
 
+mod boundaries;
+mod destinations;
+mod kernel_shares;
 mod script;
 mod shared;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use drover_proto::agent::v1::Hosts;
 use drover_types::ManagedBridge;
 use serde_json::Value;
 
-use super::tap_name;
+use self::boundaries::Boundaries;
 use super::tools::{NFT, nft, run, set_elements};
+use super::{kernel_tables, tap_name};
 pub use script::{AllowedPort, DomainFirewall, parse_allowed_port};
 pub(super) use shared::{BROADCAST_RATE, MARK};
 
@@ -40,10 +51,11 @@ pub struct Firewalls {
     ports: BTreeSet<AllowedPort>,
     /// Traffic from a guest network may reach only the node's addresses on that network.
     strict: bool,
-    /// The interfaces through which routed guests reach other nodes.
+    /// The interfaces through which the node routes its guests' traffic.
     uplinks: Vec<String>,
-    /// The addresses of other nodes on guest networks.
-    hosts: BTreeSet<IpAddr>,
+    boundaries: Boundaries,
+    /// The script of [`Boundaries::chains`] that is in force.
+    boundary_chains: String,
     /// The ports of `bridges` that are not taps.
     bridge_uplinks: BTreeSet<String>,
     guards: BTreeMap<String, DomainFirewall>,
@@ -59,10 +71,14 @@ impl Firewalls {
     /// only the node's addresses on that network.
     pub fn new(bridge: &str, ports: &[AllowedPort], strict: bool) -> Self {
         let bridges = BTreeSet::from([bridge.to_owned()]);
-        Self { bridges, ports: ports.iter().copied().collect(), strict, ..Self::default() }
+        let boundaries = Boundaries { default_bridge: bridge.to_owned(), ..Boundaries::default() };
+        let ports = ports.iter().copied().collect();
+        let mut firewalls = Self { bridges, ports, strict, boundaries, ..Self::default() };
+        firewalls.read_own_addresses();
+        firewalls
     }
 
-    /// Keeps the guests of other nodes from the addresses on these uplinks too.
+    /// Limits the neighbours that routed guests make the node resolve on these uplinks.
     #[must_use]
     pub fn with_uplinks(self, uplinks: &[String]) -> Self {
         Self { uplinks: uplinks.to_vec(), ..self }
@@ -101,6 +117,11 @@ impl Firewalls {
             }
             text.push_str(&script::add(uid, guard));
         }
+        let kept = self.guards.iter().filter(|(uid, _)| !wanted.contains_key(*uid));
+        let boundary_chains = self.boundaries.chains(kept.chain(wanted));
+        if boundary_chains != self.boundary_chains {
+            text.push_str(&boundary_chains);
+        }
         let all_bridges: BTreeSet<String> = self.bridges.union(&bridges).cloned().collect();
         let changed = Vec::from_iter(changed.iter().map(|&(uid, it)| (uid.clone(), it.clone())));
         let done = match self.is_made {
@@ -114,7 +135,7 @@ impl Firewalls {
             self.rebuild(&all_bridges, &guards).await?;
         }
         self.guards.extend(changed);
-        (self.bridges, self.is_made) = (all_bridges, true);
+        (self.bridges, self.boundary_chains, self.is_made) = (all_bridges, boundary_chains, true);
         Ok(())
     }
 
@@ -147,27 +168,40 @@ impl Firewalls {
         (self.is_made && self.has_desired_rules).then_some(&["bridge drover", "inet drover"])
     }
 
-    /// Blocks guest access to other nodes, given their addresses on guest networks.
-    pub async fn set_hosts(&mut self, hosts: BTreeSet<IpAddr>) {
-        if self.hosts == hosts {
-            return;
+    /// Keeps guests from the ports of these machines, and from using the addresses of others.
+    pub async fn set_hosts(&mut self, hosts: &Hosts) {
+        if self.boundaries.hosts != *hosts {
+            self.boundaries.hosts.clone_from(hosts);
+            self.update_boundaries(self.boundaries.sets()).await;
         }
-        self.hosts = hosts;
-        if self.is_made && nft(&script::set_hosts(&self.hosts)).await.is_err() {
+    }
+
+    /// Applies a script together with the changes of the boundaries' chains.
+    async fn update_boundaries(&mut self, mut text: String) {
+        let chains = self.boundaries.chains(self.guards.iter());
+        if chains != self.boundary_chains {
+            text.push_str(&chains);
+        }
+        self.boundary_chains = chains;
+        if self.is_made && nft(&text).await.is_err() {
             self.is_made = false;
         }
     }
 
-    /// This node's addresses that the guests of other nodes can reach.
-    pub fn own_addresses(&self) -> Vec<IpAddr> {
-        // In a routed fabric, a node's main address is often on its loopback interface.
-        let is_routed =
-            |name: &str| self.uplinks.iter().any(|uplink| name == uplink || name == "lo");
-        let is_exposed = |name: &str| is_routed(name) || self.bridges.contains(name);
-        let mut addresses =
-            super::addresses(|name| is_exposed(name) && ManagedBridge::from_name(name).is_none());
-        addresses.retain(|address| !address.is_loopback());
-        addresses
+    /// The addresses at which guests could reach this node, as of the last [`refresh`](Self::refresh).
+    pub fn own_addresses(&self) -> &[IpAddr] {
+        &self.boundaries.own
+    }
+
+    /// Returns whether they have changed. After an error, the known ones stay.
+    fn read_own_addresses(&mut self) -> bool {
+        let all = drover_host_addresses::by_interface();
+        let (Ok(own), Ok(all)) = (drover_host_addresses::reachable(), all) else { return false };
+        let links = all.into_iter().filter(|(name, _)| self.uplinks.contains(name));
+        let links: Vec<_> = links.map(|(_, address)| address).collect();
+        let has_changed = own != self.boundaries.own || links != self.boundaries.links;
+        (self.boundaries.own, self.boundaries.links) = (own, links);
+        has_changed
     }
 
     /// Replaces the tables in one transaction, so that no frame meets incomplete rules.
@@ -177,11 +211,16 @@ impl Firewalls {
         guards: &BTreeMap<String, DomainFirewall>,
     ) -> Result<(), String> {
         let uplinks = bridge_uplinks(bridges);
-        let mut text = script::tables(bridges, &self.ports, self.strict, &self.hosts);
+        kernel_tables::size();
+        self.read_own_addresses();
+        let boundary_chains = self.boundaries.chains(guards.iter());
+        let mut text = script::tables(bridges, &self.ports, self.strict);
+        text.push_str(&self.boundaries.sets());
+        text.push_str(&boundary_chains);
         text.push_str(&script::set_bridge_uplinks(&uplinks));
         text.extend(guards.iter().map(|(uid, guard)| script::add(uid, guard)));
         nft(&text).await?;
-        self.bridge_uplinks = uplinks;
+        (self.bridge_uplinks, self.boundary_chains) = (uplinks, boundary_chains);
         Ok(())
     }
 
@@ -194,13 +233,15 @@ impl Firewalls {
     pub async fn forget(&mut self, uid: &str) {
         self.dropped.remove(uid);
         let Some(guard) = self.guards.remove(uid) else { return };
-        if self.is_made && nft(&script::remove(uid, &guard)).await.is_err() {
-            self.is_made = false;
-        }
+        self.update_boundaries(script::remove(uid, &guard)).await;
     }
 
     /// Reads the counters, and recreates the tables if they are missing. Called periodically.
     pub async fn refresh(&mut self) {
+        kernel_tables::size();
+        if self.read_own_addresses() {
+            self.update_boundaries(self.boundaries.sets()).await;
+        }
         // Unlike `counters`, this also finds the table of an earlier release.
         let any_table = ["list", "counters", "table", "bridge", "drover"];
         if !self.has_desired_rules && run(NFT, &any_table, "").await.is_ok() {

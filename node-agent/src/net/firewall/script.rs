@@ -2,7 +2,8 @@
 //!
 //! Anti-spoofing and rate limits are in the [`shared`] chains. An interface with rules also has its
 //! own, `from-TAP` for outgoing and `to-TAP` for incoming frames. New connections pass the provider's
-//! rules, in `provider-out-TAP` or `provider-in-TAP`, before the domain's own.
+//! rules, in `provider-out-TAP` or `provider-in-TAP`, before the domain's own. `reaches-TAP` has the
+//! private addresses that a routed interface may reach.
 //!
 //! An isolated domain has no chains: the maps drop all of its frames.
 //!
@@ -12,7 +13,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 
 use drover_proto::agent::v1::AssignedInterface;
 use drover_proto::v1::{
@@ -23,6 +24,7 @@ use drover_types::{INTERFACES_MAX, IpProtocol, ManagedBridge, PortRange, Remote}
 
 use super::super::{TAP_PREFIX, tap_name};
 use super::shared::{self, MARK};
+use super::{destinations, kernel_shares};
 
 /// Maximum number of tracked UDP flows, per domain and for the node.
 const FLOWS_MAX: u32 = 32_768;
@@ -101,6 +103,12 @@ impl DomainFirewall {
         self.firewall.bits_per_second > 0 || self.firewall.packets_per_second > 0
     }
 
+    /// The private addresses that an interface may reach, although their ranges are closed.
+    fn exceptions(&self, index: usize) -> &[FirewallRule] {
+        let closed = self.assigned.get(index).and_then(|assigned| assigned.closed_ranges.as_ref());
+        closed.map_or(&[], |closed| &closed.exceptions)
+    }
+
     fn provider_rules(&self, index: usize) -> &[FirewallRule] {
         self.assigned.get(index).map_or(&[], |assigned| &assigned.provider_rules)
     }
@@ -139,7 +147,6 @@ pub(super) fn tables(
     bridges: &BTreeSet<String>,
     ports: &BTreeSet<AllowedPort>,
     strict: bool,
-    hosts: &BTreeSet<IpAddr>,
 ) -> String {
     let listed = |is_tcp| {
         let ports = ports.iter().filter(|port| port.is_tcp == is_tcp);
@@ -155,10 +162,11 @@ pub(super) fn tables(
         // Declare the table first, since deleting a missing table is an error.
         let _ = write!(text, "table {family} drover\ndelete table {family} drover\n");
     }
-    // Guests may reply to UDP packets from other nodes. `notrack` matters with br_netfilter, which
-    // passes bridged frames to conntrack.
-    let returns = allowed.replace("accept", "return");
-    let shared = shared::definitions();
+    let shared = shared::definitions()
+        + &destinations::definitions(&allowed.replace("accept", "return"))
+        + &kernel_shares::definitions();
+    let [for_the_node, copies] = ["host", "!= host"].map(kernel_shares::fragment_rules);
+    // `notrack` matters with br_netfilter, which passes bridged frames to conntrack.
     let _ = write!(
         text,
         "table bridge drover {{
@@ -166,40 +174,31 @@ pub(super) fn tables(
   map entering {{ type ifname : verdict; }}
   set private {{ type ifname; }}
   set uplinks {{ type ifname; }}
-  set hosts4 {{ type ipv4_addr; }}
-  set hosts6 {{ type ipv6_addr; }}
-  set asked4 {{ type ipv4_addr . inet_service . ipv4_addr . inet_service; size {FLOWS_MAX}; flags dynamic,timeout; timeout {FLOW_TIME}; }}
-  set asked6 {{ type ipv6_addr . inet_service . ipv6_addr . inet_service; size {FLOWS_MAX}; flags dynamic,timeout; timeout {FLOW_TIME}; }}
-  chain host {{
-    meta l4proto {{ icmp, icmpv6 }} return
-    tcp flags & (syn|ack) != syn return
-{returns}    {IPV4} @asked4 return
-    {IPV6} @asked6 return
-    counter drop
-  }}
 {shared}  chain prerouting {{
     type filter hook prerouting priority -300; policy accept;
     meta pkttype != host iifname \"{TAP_PREFIX}*\" notrack
     meta pkttype != host iifname @uplinks notrack
+    icmpv6 type nd-router-advert iifname @uplinks update @routers {{ @nh,64,128 }}
     iifname @guests jump outgoing
-    iifname vmap @leaving
+{for_the_node}    iifname vmap @leaving
     iifname @limited goto limits-out
   }}
   chain input {{
     type filter hook input priority 0; policy accept;
     iifname @private drop
-  }}
+{copies}  }}
   chain postrouting {{
     type filter hook postrouting priority 0; policy accept;
-    ip saddr @hosts4 meta mark and {MARK} == 0 update @asked4 {{ {IPV4_BACK} }}
-    ip6 saddr @hosts6 meta mark and {MARK} == 0 update @asked6 {{ {IPV6_BACK} }}
+    ip saddr @hosts4 oifname @guests jump from-machine
+    ip6 saddr @hosts6 oifname @guests jump from-machine
+    meta l4proto udp ip saddr @private-ranges4 oifname @closed jump from-private-range
+    meta l4proto udp ip6 saddr @private-ranges6 oifname @closed jump from-private-range
     oifname vmap @entering
     oifname @limited goto limits-in
   }}
 }}
 "
     );
-    text.push_str(&add_hosts(hosts));
     // Linux accepts packets for any local address on any interface. Block guest networks from
     // reaching the node's addresses on other networks.
     let others = match strict {
@@ -242,30 +241,12 @@ pub(super) fn tables(
     text
 }
 
-/// Replaces the addresses of other nodes on guest networks.
-pub(super) fn set_hosts(hosts: &BTreeSet<IpAddr>) -> String {
-    let flush = "flush set bridge drover hosts4\nflush set bridge drover hosts6\n";
-    format!("{flush}{}", add_hosts(hosts))
-}
-
 /// Replaces the ports through which the guests' bridges reach the network.
 pub(super) fn set_bridge_uplinks(names: &BTreeSet<String>) -> String {
     let quotable = names.iter().filter(|name| !name.contains(['"', '\\', '*']));
     let added =
         quotable.map(|name| format!("add element bridge drover uplinks {{ \"{name}\" }}\n"));
     format!("flush set bridge drover uplinks\n{}", added.collect::<String>())
-}
-
-fn add_hosts(hosts: &BTreeSet<IpAddr>) -> String {
-    let mut text = String::new();
-    for (set, is_ipv4) in [("hosts4", true), ("hosts6", false)] {
-        let listed = hosts.iter().filter(|host| host.is_ipv4() == is_ipv4);
-        let listed: Vec<String> = listed.map(ToString::to_string).collect();
-        if !listed.is_empty() {
-            let _ = writeln!(text, "add element bridge drover {set} {{ {} }}", listed.join(", "));
-        }
-    }
-    text
 }
 
 /// A script that registers a guest bridge.
@@ -291,6 +272,7 @@ pub(super) fn add(uid: &str, guard: &DomainFirewall) -> String {
             continue;
         }
         text.push_str(&elements(guard, index).add(&tap));
+        text.push_str(&add_exceptions(&tap, guard.exceptions(index)));
         if !chains.is_empty() {
             let provider_rules = guard.provider_rules(index);
             Interface { tap: &tap, chains, firewall: guard.filter(index), provider_rules }
@@ -298,6 +280,22 @@ pub(super) fn add(uid: &str, guard: &DomainFirewall) -> String {
         }
     }
     text
+}
+
+/// A chain only if there are exceptions, because adding one is slow.
+fn add_exceptions(tap: &str, exceptions: &[FirewallRule]) -> String {
+    if exceptions.is_empty() {
+        return String::new();
+    }
+    let chain = format!("bridge drover reaches-{tap}");
+    let rules = exceptions.iter().flat_map(|rule| matches(rule, "daddr"));
+    let rules: String = rules.map(|fits| format!("add rule {chain} {fits}return\n")).collect();
+    format!(
+        "add chain {chain}
+{rules}add rule {chain} goto denied-out
+add element bridge drover exceptions {{ \"{tap}\" : goto reaches-{tap} }}
+"
+    )
 }
 
 fn elements(guard: &DomainFirewall, index: usize) -> shared::Elements {
@@ -321,6 +319,12 @@ pub(super) fn remove(uid: &str, guard: &DomainFirewall) -> String {
         let (tap, chains) = (tap_name(uid, index), guard.chains(index));
         if !interface.is_removed() {
             text.push_str(&elements(guard, index).delete(&tap));
+        }
+        if !interface.is_removed() && !guard.exceptions(index).is_empty() {
+            let _ = writeln!(text, "delete element bridge drover exceptions {{ \"{tap}\" }}");
+            for verb in ["flush", "delete"] {
+                let _ = writeln!(text, "{verb} chain bridge drover reaches-{tap}");
+            }
         }
         if interface.is_removed() || !chains.is_empty() {
             for map in ["leaving", "entering"] {

@@ -10,9 +10,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use drover_proto::agent::v1::AssignedInterface;
 use drover_proto::v1::{Firewall, NetworkInterface, SourceCheck};
-use drover_types::{MacAddress, ManagedBridge, is_ipv6_text};
+use drover_types::{MacAddress, ManagedBridge, ROUTED_GATEWAY, is_ipv6_text};
 use ipnet::IpNet;
 
+use super::boundaries::{CLAIMS, Claim};
 use crate::net::guest_routes::forwarded_sources;
 
 /// Marks frames of domains on their way into the host's own network stack.
@@ -38,17 +39,23 @@ pub(super) const OVER: u32 = 3;
 /// - The agent reads DHCP and metadata requests from the tap, and no other server must answer them.
 /// - The node is not in a private network, whose addresses may equal those of nodes.
 /// - ARP probes and DHCP requests use 0.0.0.0.
-/// - Guests may use any link-local address except the gateway's.
+/// - Windows and NetworkManager choose link-local addresses at random, so guests may use any that is not
+///   known to be another's: a gateway's, a machine's, that of a router which advertises itself, or one
+///   that is derived from another MAC address.
 pub(super) fn definitions() -> String {
     let mut text = String::new();
     for (names, definition) in [
-        ("guests limited dhcp4 dhcp6 checked clients addressed", "type ifname"),
+        ("guests routed limited dhcp4 dhcp6 checked clients addressed", "type ifname"),
         ("macs", "type ifname . ether_addr"),
         ("addresses4 metadata", "type ifname . ipv4_addr"),
         ("addresses6 gateways", "type ifname . ipv6_addr"),
         ("prefixes4", "type ifname . ipv4_addr; flags interval"),
         ("prefixes", "type ifname . ipv6_addr; flags interval"),
         ("targets gateway-targets", "typeof iifname . @th,64,128"),
+        ("held4", "type ipv4_addr; flags interval"),
+        ("held6", "typeof @th,64,128; flags interval"),
+        // Longer than the greatest lifetime of a router (RFC 4861).
+        ("routers", "typeof @th,64,128; size 1024; flags dynamic,timeout; timeout 3h"),
         ("drops", "type ifname . mark; counter"),
         // An element matches while it is over its limit. That of a set only declares the kind.
         ("bytes-out bytes-in", "type ifname; limit rate over 1 bytes/second"),
@@ -72,6 +79,17 @@ pub(super) fn definitions() -> String {
             "  chain {name} {{ meta mark set {cause} {tap} . meta mark @drops; drop; }}"
         );
     }
+    let [mut held, mut link_local] = [const { String::new() }; 2];
+    for claim in CLAIMS {
+        let (Claim { test, field, .. }, verdict) = (claim, claim.verdict());
+        let version = if claim.is_ipv4 { 4 } else { 6 };
+        let _ = writeln!(held, "    {test} {field} @held{version} {verdict}");
+        let Some(header) = field.strip_suffix(",64,128") else { continue };
+        let from_mac = format!("{header},152,16 0xfffe");
+        for others in [format!("{field} @held6"), format!("{field} @routers"), from_mac] {
+            let _ = writeln!(link_local, "    {test} {header},64,10 0x3fa {others} {verdict}");
+        }
+    }
     let _ = write!(
         text,
         "  chain limits-out {{
@@ -82,6 +100,22 @@ pub(super) fn definitions() -> String {
     oifname @bytes-in goto over-in
     oifname @packets-in goto over-in
   }}
+  chain link-local {{
+{link_local}    ip6 saddr fe80::/10 iifname != @routed goto new-source
+  }}
+  chain segments {{
+  }}
+  chain unassigned {{
+    iifname @private return
+{held}    jump segments
+    arp operation request arp saddr ip != 0.0.0.0 goto new-source
+    ether type arp return
+    ether type 0x8035 return
+    ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00 goto new-source
+    icmpv6 type {{ nd-router-solicit, nd-neighbor-solicit }} goto new-source
+    ip daddr @hosts4 goto new-source
+    ip6 daddr @hosts6 goto new-source
+  }}
   chain source {{
     iifname . ether saddr != @macs goto foreign
     ether type ip meta l4proto tcp iifname . ip saddr @addresses4 return
@@ -91,7 +125,8 @@ pub(super) fn definitions() -> String {
     udp sport {{ 67, 547 }} goto foreign
     icmp type redirect goto foreign
     icmpv6 type {{ nd-router-advert, nd-redirect }} goto foreign
-    iifname != @addressed return
+    ether type ip6 iifname != @private jump link-local
+    iifname != @addressed goto unassigned
     arp saddr ip != 0.0.0.0 iifname . arp saddr ip != @addresses4 goto foreign
     ip saddr != 0.0.0.0 iifname . ip saddr != @addresses4 iifname . ip saddr != @prefixes4 goto foreign
     ip saddr 0.0.0.0 udp dport != 67 goto foreign
@@ -100,6 +135,16 @@ pub(super) fn definitions() -> String {
     iifname . ip6 saddr @gateways goto foreign
     icmpv6 type nd-neighbor-advert @th,64,10 != 0x3fa iifname . @th,64,128 != @targets goto foreign
     icmpv6 type nd-neighbor-advert iifname . @th,64,128 @gateway-targets goto foreign
+    iifname @routed return
+    arp saddr ip 0.0.0.0 arp daddr ip != 0.0.0.0 iifname . arp daddr ip != @addresses4 goto foreign
+    ip6 saddr :: icmpv6 type nd-neighbor-solicit @th,64,10 != 0x3fa iifname . @th,64,128 != @targets goto foreign
+  }}
+  chain from-routed {{
+    ip daddr @private-ranges4 iifname @closed jump private-range
+    ip6 daddr @private-ranges6 iifname @closed jump private-range
+    ip daddr @links4 goto new-neighbour
+    ip6 daddr @links6 goto new-neighbour
+    ip daddr {ROUTED_GATEWAY} meta l4proto icmp goto ping
   }}
   chain outgoing {{
     meta mark set meta mark or {MARK}
@@ -107,8 +152,9 @@ pub(super) fn definitions() -> String {
     iifname . arp daddr ip @metadata drop
     udp sport 68 udp dport 67 iifname @dhcp4 iifname . ether saddr @macs drop
     udp sport 546 udp dport 547 iifname @dhcp6 iifname . ether saddr @macs drop
-    ip daddr @hosts4 iifname != @private jump host
-    ip6 daddr @hosts6 iifname != @private jump host
+    ip daddr @hosts4 iifname != @private jump machines
+    ip6 daddr @hosts6 iifname != @private jump machines
+    iifname @routed jump from-routed
     ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00 iifname @broadcasts goto over-out
     icmpv6 type nd-neighbor-solicit iifname @solicitations goto over-out
     ip6 saddr fe80::/10 iifname @from-link goto over-out
@@ -144,9 +190,13 @@ impl Elements {
         match managed {
             Some(ManagedBridge::Private(_)) => all.join("private"),
             Some(ManagedBridge::Routed) => {
+                all.join("routed");
                 all.limit(&["solicitations", "from-link", "to-link"], LINK_LOCAL_RATE);
             }
             None => {}
+        }
+        if assigned.closed_ranges.is_some() {
+            all.join("closed");
         }
         if managed.is_some() {
             all.limit(&["broadcasts"], BROADCAST_RATE);
@@ -176,19 +226,18 @@ impl Elements {
 
     /// Anti-spoofing has three levels: a `checked` interface must use its MAC address, `clients`
     /// cannot act as routers or DHCP servers, and an `addressed` one must use its IP addresses, or
-    /// those for which it is the gateway.
+    /// those for which it is the gateway. The other `clients` configure their own addresses, and may
+    /// use any that is not [held](super::boundaries) for someone else.
     fn add_sources(&mut self, nic: &NetworkInterface, assigned: &AssignedInterface) {
         self.join("checked");
         if assigned.allow_any_source {
             return;
         }
         self.join("clients");
-        if nic.addresses.is_empty() && !ManagedBridge::is_routed(&nic.bridge) {
-            // The guest configures its own addresses, which are unknown here.
-            return;
-        }
-        self.join("addressed");
         let number = |ip: Ipv6Addr| format!("{:#x}", u128::from(ip));
+        if let Ok(mac) = nic.mac.parse::<MacAddress>() {
+            self.pair("targets", number(mac.link_local()));
+        }
         for address in nic.addresses.iter().chain(&assigned.floating_addresses) {
             match address.parse() {
                 Ok(IpAddr::V4(ip)) => self.pair("addresses4", ip),
@@ -199,6 +248,10 @@ impl Elements {
                 Err(_) => {}
             }
         }
+        if nic.addresses.is_empty() && !ManagedBridge::is_routed(&nic.bridge) {
+            return;
+        }
+        self.join("addressed");
         // The kernel rejects intervals that overlap.
         let routed = nic.ipv6_prefixes.iter().filter_map(|prefix| prefix.parse().ok());
         let forwarded = forwarded_sources(nic);

@@ -18,6 +18,7 @@ use crate::net::tests::{open_tap, own_network};
 use crate::net::{ensure_bridge, ensure_taps, tap_name};
 
 mod isolation;
+mod segment;
 
 const A: &str = "aaaaaaaa-6c6f-4d3b-8f1e-0c6f7a9b2d11";
 const B: &str = "bbbbbbbb-6c6f-4d3b-8f1e-0c6f7a9b2d22";
@@ -178,6 +179,10 @@ impl Net {
     fn apply(&mut self, uid: &str, guard: DomainFirewall) {
         let wanted = BTreeMap::from([(uid.to_owned(), guard)]);
         self.runtime.block_on(self.firewalls.apply(&wanted)).unwrap();
+    }
+
+    fn set_hosts(&mut self, hosts: &Hosts) {
+        self.runtime.block_on(self.firewalls.set_hosts(hosts));
     }
 
     /// Whether a frame from A reaches B.
@@ -387,6 +392,7 @@ fn a_domain_reaches_no_port_of_the_host() {
             );
         };
         ip(&["address", "add", "10.0.0.1/24", "dev", "br0"]);
+        net.runtime.block_on(net.firewalls.refresh());
         assert_eq!(net.firewalls.own_addresses(), [HOST]);
         ip(&["link", "set", "lo", "up"]);
         ensure_bridge("management").unwrap();
@@ -440,31 +446,42 @@ fn a_domain_reaches_no_port_of_the_host() {
 fn a_domain_reaches_no_port_of_another_host() {
     in_own_network(|mut net| {
         let to_b = |protocol, body: &[u8]| ipv4(TO_B, (IP_A, IP_B), protocol, body);
-        let asks = [to_b(6, &tcp((1000, 22), SYN)), to_b(17, &udp((1000, 7401)))];
+        // The last is of a connection from before the host joined.
+        let asks = [
+            to_b(6, &tcp((1000, 22), SYN)),
+            to_b(6, &tcp((1000, 40_000), SYN)),
+            to_b(17, &udp((1000, 7401))),
+            to_b(6, &tcp((1000, 7401), ACK)),
+        ];
         assert!(asks.iter().all(|frame| net.passes(frame)));
-        let hosts = ["10.0.0.11", "fe80::b"].map(|text| text.parse().unwrap());
-        net.runtime.block_on(net.firewalls.set_hosts(BTreeSet::from(hosts)));
+        let addresses = ["10.0.0.11", "fe80::b"].map(String::from).into();
+        net.set_hosts(&Hosts { addresses, ..Hosts::default() });
         assert!(!asks.iter().any(|frame| net.passes(frame)));
-        let answers = to_b(17, &udp((53, 5353)));
-        assert!(!net.passes(&answers));
+        let answers = [to_b(17, &udp((53, 5353))), to_b(6, &tcp((22, 1000), SYN | ACK))];
+        assert!(!answers.iter().any(|frame| net.passes(frame)));
         for frame in [
             to_b(1, &[8, 0, 0, 0]),
-            to_b(6, &tcp((22, 1000), SYN | ACK)),
+            to_b(6, &tcp((22, 40_000), SYN | ACK)),
             to_b(17, &udp((68, 67))),
             ipv4(TO_B, (IP_A, HOST), 6, &tcp((1000, 22), SYN)),
         ] {
             assert!(net.passes(&frame), "{frame:x?}");
         }
-        net.b.send(&ipv4((MAC_B, MAC_A), (IP_B, IP_A), 17, &udp((5353, 53))));
+        for (protocol, body) in
+            [(17, udp((5353, 53))), (6, tcp((1000, 22), SYN)), (6, tcp((7401, 1000), ACK))]
+        {
+            net.b.send(&ipv4((MAC_B, MAC_A), (IP_B, IP_A), protocol, &body));
+        }
         let mark = arp(MAC_B, MAC_B, Ipv4Addr::UNSPECIFIED);
         net.b.send(&mark);
         net.a.gets(&mark, &mark);
-        assert!(net.passes(&answers), "the host has asked");
+        assert!(answers.iter().all(|frame| net.passes(frame)), "the host has asked");
+        assert!(!asks.iter().any(|frame| net.passes(frame)));
         // The same after the tables were made again.
         assert!(Program::new("nft").args(["flush", "ruleset"]).status().unwrap().success());
         net.runtime.block_on(net.firewalls.refresh());
         assert!(!asks.iter().any(|frame| net.passes(frame)));
-        net.runtime.block_on(net.firewalls.set_hosts(BTreeSet::new()));
+        net.set_hosts(&Hosts::default());
         assert!(asks.iter().all(|frame| net.passes(frame)));
     });
 }

@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use super::links::{GATEWAY_MAC, ROUTED_TUNNEL, WIREGUARD, tunnel_name};
 use super::plan::{DesiredRouting, node_mac};
-use super::{ENCRYPTED_VXLAN_PORT, RoutingConfig, VXLAN_PORT};
+use super::{ENCRYPTED_VXLAN_PORT, RoutingConfig, VXLAN_PORT, fragments};
 use crate::net::firewall::{BROADCAST_RATE, MARK};
 use crate::net::is_bridge;
 use crate::net::tools::set_elements;
@@ -34,8 +34,9 @@ const FORWARDED_SECONDS: u64 = 7200;
 const DYNAMIC: &str = "size 65535; flags dynamic,timeout";
 /// A landlord's metadata service may be among these addresses.
 const LINK_LOCAL: &str = "169.254.0.0/16";
-const CHAINS: [(&str, &[&str]); 2] = [
+const CHAINS: [(&str, &[&str]); 3] = [
     ("inet", &["prerouting", "tunnels", "input", "output", "guests", "forward"]),
+    ("inet", &["fragments", "fragment", "shared", "reassembled"]),
     ("bridge", &["prerouting", "input", "forward", "tunnel", "postrouting"]),
 ];
 
@@ -67,6 +68,9 @@ pub(super) fn script(config: &RoutingConfig, desired: &DesiredRouting, own: &[Ip
     let via = |(prefix, node)| (prefix, format!(" : {}", MacAddress::from_bytes(node_mac(node))));
     address_sets(&mut text, "set inet", "peers", peers.map(host));
     address_sets(&mut text, "set inet", "management", management.map(net));
+    let shared = desired.routes.iter().flat_map(|route| &route.nat);
+    let shared = shared.filter_map(|nat| nat.public_address.parse().ok());
+    address_sets(&mut text, "set inet", "shared", shared.map(host));
     address_sets(&mut text, "set bridge", "own", own.iter().copied().map(host));
     address_sets(&mut text, "set bridge", "returning", returns().map(|(prefix, _)| net(prefix)));
     address_sets(&mut text, "map bridge", "via", returns().map(via));
@@ -74,6 +78,7 @@ pub(super) fn script(config: &RoutingConfig, desired: &DesiredRouting, own: &[Ip
     name_set(&mut text, "bridge", "private", tunnels);
     name_set(&mut text, "inet", "uplinks", config.uplinks.iter());
     text += &inet_rules(&desired.forwarding_interfaces);
+    text += &fragments::rules();
     // A rule that needs an element of an empty set would only cost each packet a lookup.
     let empty = [
         ("name @private", desired.overlays.overlays.is_empty()),
@@ -87,7 +92,8 @@ pub(super) fn script(config: &RoutingConfig, desired: &DesiredRouting, own: &[Ip
 
 fn hook(family: &str, chain: &str) -> String {
     let (hook, priority) = match (family, chain) {
-        (_, "guests" | "tunnel") => return String::new(),
+        (_, "guests" | "tunnel" | "fragment" | "shared" | "reassembled") => return String::new(),
+        (_, "fragments") => ("prerouting", fragments::PRIORITY),
         // After the anti-spoofing of the interface, and before conntrack.
         (_, "prerouting") => (chain, -290),
         (_, "tunnels") => ("output", -290),

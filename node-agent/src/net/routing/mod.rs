@@ -14,7 +14,7 @@
 //!
 //! - `plan`: the wanted entries, without I/O
 //! - `pass`: applies the difference
-//! - `entries`, `links`, `filter`, `wireguard`: the kernel's objects
+//! - `entries`, `links`, `filter`, `fragments`, `wireguard`: the kernel's objects
 //! - `nat`: shared public addresses
 //! - `checks`: findings for `vpsctl doctor`
 //!
@@ -28,6 +28,7 @@
 pub(crate) mod checks;
 mod entries;
 mod filter;
+mod fragments;
 pub(super) mod links;
 mod nat;
 mod pass;
@@ -58,7 +59,7 @@ use self::pass::Pass;
 use self::plan::DesiredRouting;
 pub use self::wireguard::WireGuardKey;
 use super::tools::nft;
-use super::{addresses, ioctl, packet, read_attribute};
+use super::{addresses, packet, read_attribute};
 
 /// The time between two comparisons with the kernel.
 pub const INTERVAL: Duration = Duration::from_secs(2);
@@ -399,7 +400,7 @@ impl RoutingConfig {
 
     /// The MTU of the interface with the tunnel address, or of the uplinks if that is a loopback.
     fn underlay_mtu(&self) -> u32 {
-        let mut names = ioctl::interfaces_with(self.tunnel_address).unwrap_or_default();
+        let mut names = super::interfaces_with(self.tunnel_address).unwrap_or_default();
         names.retain(|name| name != "lo");
         links::smallest_mtu(&names).or_else(|| links::smallest_mtu(&self.uplinks)).unwrap_or(1500)
     }

@@ -206,8 +206,9 @@ fn add_prefixes(entries: &mut BTreeSet<Entry>, route: &Route, mac: Mac, uplinks:
         };
         let (mac, epoch) =
             if is_shared(route, routed) { (UNSTEERED_MAC, 0) } else { (mac, route.epoch) };
-        // With one next hop for a whole prefix, a scan of it fills no neighbour table.
-        let next_hop = prefix.addr().is_ipv6().then(|| link_local(mac));
+        // With one next hop for a whole prefix, a scan of it fills no neighbour table. The guest need
+        // not have that address.
+        let next_hop = prefix.addr().is_ipv6().then(|| MacAddress::from_bytes(mac).link_local());
         let address = next_hop.map_or_else(|| prefix.addr(), IpAddr::V6);
         entries.extend([Entry::Neighbour { address, mac }, Entry::Route { prefix, next_hop }]);
         match routed.announce() {
@@ -231,14 +232,6 @@ fn add_prefixes(entries: &mut BTreeSet<Entry>, route: &Route, mac: Mac, uplinks:
 pub(super) fn is_shared(route: &Route, routed: &RoutedPrefix) -> bool {
     let address = routed.prefix.strip_suffix("/32");
     route.nat.as_ref().is_some_and(|nat| address == Some(&nat.public_address))
-}
-
-/// RFC 4291, appendix A. The guest need not have this address.
-fn link_local(mac: Mac) -> Ipv6Addr {
-    let mut octets = [0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xfe, 0, 0, 0];
-    octets[8..11].copy_from_slice(&[mac[0] ^ 2, mac[1], mac[2]]);
-    octets[13..].copy_from_slice(&mac[3..]);
-    octets.into()
 }
 
 /// The destination of frames that the node with this tunnel address is to route.

@@ -16,10 +16,11 @@ use tokio::runtime::Runtime;
 use super::*;
 use crate::net::firewall::{DomainFirewall, Firewalls};
 use crate::net::tests::own_network;
-use crate::net::{attach, tap_name};
+use crate::net::{attach, ioctl, tap_name};
 
 mod host_software;
 mod nat;
+mod tenants;
 
 const CLIENT: &str = "198.51.100.1";
 const CLIENT6: &str = "2001:db8:c::1";
@@ -185,7 +186,7 @@ impl Site {
             state_file: self.dir.path().join(n.to_string()),
         };
         self.nodes[n].run(|_, agent| {
-            let firewalls = Firewalls::new("br0", &[], true);
+            let firewalls = Firewalls::new("br0", &[], true).with_uplinks(&config.uplinks);
             *agent = Agent { router: Some(Router::new(config)), firewalls };
         });
     }
@@ -583,7 +584,7 @@ fn an_isolated_guest_migrates_unreachable_and_is_reachable_when_the_isolation_en
         let overlays = vec![Overlay { vni: 7, encrypted: false, nodes: vec![(1 - n).to_string()] }];
         node.router(async |router| router.set_overlays(Overlays { overlays }).await);
     }
-    let [(private, inside), (_neighbour, other)] = [2, 3].map(|id| {
+    let [(private, inside), (neighbour, other)] = [2, 3].map(|id| {
         let address = format!("10.7.0.{id}");
         let addresses = vec![address.clone()];
         let nic = NetworkInterface { bridge: "dvp7".into(), addresses, ..Default::default() };
@@ -618,5 +619,9 @@ fn an_isolated_guest_migrates_unreachable_and_is_reachable_when_the_isolation_en
     paths.iter().for_each(|(from, to)| blocked(from, to));
 
     set(|| DomainFirewall { interfaces: vec![Default::default()], ..Default::default() });
+    // A resolution that has used up its attempts meanwhile would drop the next packet too.
+    for guest in [&routed, &private, &neighbour] {
+        guest.namespace.sh("ip neigh flush all");
+    }
     assert!(paths.iter().all(|(from, to)| sends(from, to, 10, ARRIVAL)));
 }

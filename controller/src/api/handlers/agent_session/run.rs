@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use drover_identity::{CredentialsWatch, Peer, PeerIdentity, Policy};
@@ -25,7 +26,7 @@ use super::tunnels::SentTunnels;
 use crate::api::errors::{Fault, not_leading};
 use crate::api::pipeline::service::Service;
 use crate::model::{AgentFeature, MigrationStage, NodeRecord, World};
-use crate::session::{ClusterSnapshot, HostAddresses, Listener, OpenSession};
+use crate::session::{ClusterSnapshot, Listener, OpenSession};
 use crate::store::{Leadership, Revision};
 use crate::workflows::domain::snapshot::{relocate, transfer};
 use crate::workflows::engine::desired::DesiredTracker;
@@ -42,7 +43,8 @@ const SEND_WAIT: Duration = Duration::from_secs(10);
 const QUEUE: usize = 4;
 /// Minimum interval between desired states. Changes in between are coalesced.
 const DESIRED_PACE: Duration = Duration::from_millis(50);
-/// Minimum interval between host address updates, since a thousand nodes may connect at once.
+/// Minimum interval between updates of the hosts' addresses that no desired state needs, since a
+/// thousand nodes may register at once.
 const HOSTS_PACE: Duration = Duration::from_secs(1);
 /// Length of a new session's slot per domain: about twice the cost of exchanging its state.
 const TURN_PER_DOMAIN: Duration = Duration::from_micros(40);
@@ -142,7 +144,7 @@ impl SessionService for Sessions {
             uses_tls,
             readers: None,
             tunnels: has_routing.then(SentTunnels::default),
-            hosts: Vec::new(),
+            hosts: None,
             controllers: Vec::new(),
             orphans: BTreeSet::new(),
             outbound,
@@ -174,8 +176,8 @@ struct Session {
     readers: Option<Vec<Reader>>,
     /// `None` for an agent without routed and private networks.
     tunnels: Option<SentTunnels>,
-    /// The other nodes' addresses sent last.
-    hosts: Vec<String>,
+    /// The addresses of machines and segments that were sent last.
+    hosts: Option<Arc<Hosts>>,
     /// The controllers' addresses that were sent last.
     controllers: Vec<String>,
     /// The uids of the orphans that this session has reported in an event.
@@ -209,11 +211,10 @@ impl Session {
         self.send_trust().await?;
         tokio::time::sleep_until(self.first_turn()?).await;
         let _ = timeout(self.silence_max / 3, self.service.hub.yield_to_others()).await;
+        let mut hosts = self.service.hub.hosts_changed();
         self.send_desired().await?;
         let (mut last_message, mut last_sent, mut is_due) = (Instant::now(), Instant::now(), false);
-        let mut hosts = self.service.hub.host_addresses();
-        hosts.mark_changed();
-        let mut hosts_due: Option<Instant> = None;
+        let (mut hosts_sent, mut are_hosts_due) = (Instant::now(), false);
         let mut leases = LeaseRequests::new(self.service.store.clone());
         loop {
             tokio::select! {
@@ -233,13 +234,12 @@ impl Session {
                     self.send_desired().await?;
                     (last_sent, is_due) = (Instant::now(), false);
                 }
-                Ok(()) = hosts.changed(), if hosts_due.is_none() => {
-                    hosts_due = Some(Instant::now() + HOSTS_PACE);
-                }
-                () = tokio::time::sleep_until(hosts_due.unwrap_or(last_message)), if hosts_due.is_some() => {
-                    hosts_due = None;
-                    let all = hosts.borrow_and_update().clone();
-                    self.send_hosts(&all).await?;
+                Ok(()) = hosts.changed(), if !are_hosts_due => are_hosts_due = true,
+                () = tokio::time::sleep_until(hosts_sent + HOSTS_PACE), if are_hosts_due => {
+                    hosts.mark_unchanged();
+                    let cluster = self.cluster_snapshot()?;
+                    self.send_hosts(&cluster.world).await?;
+                    (hosts_sent, are_hosts_due) = (Instant::now(), false);
                 }
                 changed = self.leadership.changed() => {
                     changed.map_err(|_| not_leading(None))?;
@@ -357,15 +357,13 @@ impl Session {
         }
     }
 
-    /// Sends the other nodes' addresses on guest networks.
-    async fn send_hosts(&mut self, all: &HostAddresses) -> Result<(), Status> {
-        let others = all.iter().filter(|(node, _)| **node != self.node);
-        let addresses: Vec<String> = others.flat_map(|(_, listed)| listed.clone()).collect();
-        if self.hosts == addresses {
+    /// Sends the addresses of machines and segments if they have changed.
+    async fn send_hosts(&mut self, world: &World) -> Result<(), Status> {
+        let hosts = self.service.hub.hosts(world);
+        if self.hosts.replace(hosts.clone()).is_some_and(|sent| Arc::ptr_eq(&sent, &hosts)) {
             return Ok(());
         }
-        self.hosts.clone_from(&addresses);
-        self.send(controller_message::Message::Hosts(Hosts { addresses })).await
+        self.send(controller_message::Message::Hosts(Hosts::clone(&hosts))).await
     }
 
     /// Answers a report that a read barrier has confirmed. The lease applies to the domains in the
@@ -412,6 +410,8 @@ impl Session {
         }
         match self.states.next(&cluster.world, &self.node) {
             Some(desired) => {
+                // No guest starts before its node knows what to keep it from.
+                self.send_hosts(&cluster.world).await?;
                 let desired =
                     Desired { term: self.term, revision: cluster.world.revision, ..desired };
                 self.send(controller_message::Message::Desired(desired)).await?;

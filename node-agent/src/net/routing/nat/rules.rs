@@ -50,8 +50,10 @@ const RANDOM_ATTEMPTS: usize = 15;
 /// A range of up to this many ports is searched completely.
 const SEARCHED_PORTS_MAX: usize = 32;
 /// Only the first fragment has a port, so a flood of the others could not be traced to a guest. The one
-/// that follows a first fragment is exempt, so that a full-sized datagram passes at any rate.
+/// that follows a first fragment is exempt, so that full-sized datagrams pass.
 const FRAGMENT_RATE: &str = "limit rate over 2000/second burst 2000 packets";
+/// Keeps one guest's share of the set `unfinished` at about a tenth.
+const DATAGRAM_RATE: &str = "limit rate 100000/second burst 2000 packets";
 /// The key of the set `unfinished`. It must differ between datagrams: a deleted element stays in its hash
 /// chain until the next garbage collection, and the kernel fails to add to a chain of more than 16.
 const DATAGRAM: &str = "iifname . ip id";
@@ -138,6 +140,7 @@ pub(super) fn table(tunnel_mtu: u32) -> String {
   set limited {{ {taps}; timeout 5m; }}
   set held {{ {taps}; timeout 7d; }}
   set unseen {{ {taps}; timeout 7d; }}
+  set fragmenting {{ {taps}; timeout 1m; }}
   set unfinished {{ typeof {DATAGRAM}; size 262144; flags dynamic,timeout; timeout 250ms; gc-interval 100ms; }}
   chain prerouting {{ type filter hook prerouting priority -295; policy accept; }}
   chain postrouting {{ type filter hook postrouting priority -10; policy accept; }}
@@ -212,7 +215,10 @@ impl Direction {
              drop"
         );
         let first = match *name == OUT.name {
-            true => format!("ip frag-off & 0x2000 != 0 update @unfinished {{ {DATAGRAM} }}\n"),
+            true => format!(
+                "ip frag-off & 0x2000 != 0 update @fragmenting {{ iifname {DATAGRAM_RATE} }} \
+                   update @unfinished {{ {DATAGRAM} }}\n"
+            ),
             false => String::new(),
         };
         chain(&format!("write-{name}"), &(first + &rules))

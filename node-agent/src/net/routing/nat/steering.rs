@@ -29,8 +29,8 @@ const FRAGMENTED_RATE: &str = "limit rate over 100000/second burst 2000 packets"
 /// Only a datagram's first fragment has the port, so its guest is remembered for the others. A port
 /// that this node does not know is left to the ingress node, which knows all.
 ///
-/// Fragments may arrive in any order (RFC 4787). The unused `ct` rule makes the kernel reassemble them
-/// before routing, and fragment the datagram again in order.
+/// The unused `ct` rule makes the kernel reassemble the [fragments](crate::net::routing::fragments) that
+/// arrive out of order, and fragment the datagram again in order.
 pub(super) fn table() -> String {
     let (bridge, unsteered) = (ManagedBridge::Routed, number(UNSTEERED_MAC));
     let by = |port| format!("{DESTINATION} set ip daddr . {port} map @ranges goto steered");

@@ -19,18 +19,18 @@ use super::host_software::STATEFUL_RULE;
 use super::*;
 use RoutePlace::{Arriving, Leaving, Local, Remote};
 
-const PUBLIC: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 7);
-const CLIENT_OCTETS: [u8; 4] = [198, 51, 100, 1];
+pub(super) const PUBLIC: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 7);
+pub(super) const CLIENT_OCTETS: [u8; 4] = [198, 51, 100, 1];
 const CONNECTIONS_MAX: u32 = 200;
 
-fn nat_interface(id: u8) -> NetworkInterface {
+pub(super) fn nat_interface(id: u8) -> NetworkInterface {
     let addresses = vec![format!("100.64.0.{id}")];
     NetworkInterface { bridge: "dvrouted".into(), addresses, ..Default::default() }
 }
 
 impl Site {
     /// The shared address arrives at node 0.
-    fn with_nat(count: usize) -> Self {
+    pub(super) fn with_nat(count: usize) -> Self {
         let site = Self::new(count);
         site.point_upstream_to(0);
         site.upstream.sh("nft 'table ip leaks { chain c { type filter hook prerouting priority 0;
@@ -38,7 +38,7 @@ impl Site {
         site
     }
 
-    fn nat_guest(&self, id: u8, n: usize) -> Guest {
+    pub(super) fn nat_guest(&self, id: u8, n: usize) -> Guest {
         let guest = self.guest(id, n, nat_interface(id));
         guest.namespace.sh(&format!(
             "ip addr add 100.64.0.{id} dev eth0; ip route add default via 169.254.0.1 dev eth0 onlink"
@@ -74,12 +74,12 @@ impl Site {
 }
 
 impl Guest {
-    fn port(&self, offset: u16) -> SocketAddr {
+    pub(super) fn port(&self, offset: u16) -> SocketAddr {
         (PUBLIC, 10_000 + 100 * u16::from(self.id) + offset).into()
     }
 
     /// The first port leads to `tcp/22`, and the second to `udp/53`.
-    fn shared(&self, place: RoutePlace, peer: &str, via: &str) -> Route {
+    pub(super) fn shared(&self, place: RoutePlace, peer: &str, via: &str) -> Route {
         let port = |offset| u32::from(self.port(offset).port());
         let mut route = self.route(place, peer, via);
         route.prefixes[0].prefix = format!("{PUBLIC}/32");
@@ -98,7 +98,7 @@ impl Guest {
         route
     }
 
-    fn udp(&self, port: u16) -> UdpSocket {
+    pub(super) fn udp(&self, port: u16) -> UdpSocket {
         self.namespace.run(move |_, _| UdpSocket::bind(("0.0.0.0", port)).unwrap())
     }
 
@@ -127,12 +127,12 @@ impl Guest {
 }
 
 impl Namespace {
-    fn listen(&self, address: &'static str, port: u16) -> TcpListener {
+    pub(super) fn listen(&self, address: &'static str, port: u16) -> TcpListener {
         self.run(move |_, _| TcpListener::bind((address, port)).unwrap())
     }
 
     /// A raw socket, which receives packets with their IP header.
-    fn raw(&self, protocol: Protocol) -> UdpSocket {
+    pub(super) fn raw(&self, protocol: Protocol) -> UdpSocket {
         let open =
             move || rustix::net::socket(AddressFamily::INET, SocketType::RAW, Some(protocol));
         self.run(move |_, _| open().unwrap().into())
@@ -183,7 +183,7 @@ fn receive(socket: &UdpSocket, wait: Duration) -> Option<(Vec<u8>, SocketAddr)> 
 
 /// Sends a request and a reply, small and in fragments. Returns the source that the server saw.
 #[track_caller]
-fn ask(client: &UdpSocket, to: SocketAddr, server: &UdpSocket) -> SocketAddr {
+pub(super) fn ask(client: &UdpSocket, to: SocketAddr, server: &UdpSocket) -> SocketAddr {
     let deliver = |from: &UdpSocket, to, socket, bytes| {
         // Path MTU discovery may cost the first attempts.
         [NO_ARRIVAL, NO_ARRIVAL, ARRIVAL].into_iter().find_map(|wait| {
@@ -562,13 +562,12 @@ fn full_sized_packets_pass_the_tunnel() {
     let (client, service) = (site.upstream.socket(CLIENT), guest.udp(53));
     let remote = ask(&client, guest.port(1), &service);
     let (inside, mut stray) = (guest.namespace.raw(ipproto::RAW), Vec::new());
-    // The strays share one id and have their own destination, so they occupy one reassembly queue.
-    // 4,000 queues would fill the node's reassembly memory: see the limits in docs/nat.md.
     PacketBuilder::ipv4([100, 64, 0, 1], [198, 51, 100, 99], 9)
         .udp(9, 9)
         .write(&mut stray, &[])
         .unwrap();
-    stray[4..8].copy_from_slice(&[0, 1, 0, 2]);
+    // A later fragment. The kernel gives each copy another id.
+    stray[4..8].copy_from_slice(&[0, 0, 0, 2]);
     for (from, to, socket) in [(&client, guest.port(1), &service), (&service, remote, &client)] {
         // Path MTU discovery may cost the first one.
         from.send_to(&[7; 1452], to).unwrap();
