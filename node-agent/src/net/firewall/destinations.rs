@@ -18,6 +18,8 @@ const CONTACT_RATE: &str = "limit rate 500/second burst 500 packets";
 /// The sets and chains, for the table's definition. `open_ports` has the rules that return for the
 /// ports that guests may reach.
 ///
+/// A packet for a machine has passed `machine` before it meets `private-range`.
+///
 /// A guest could hide a SYN flag in a later fragment, behind padding that looks like ACK.
 pub(super) fn definitions(open_ports: &str) -> String {
     let by_version = [("4", "ip", "ipv4_addr", false), ("6", "ip6", "ipv6_addr", true)];
@@ -72,6 +74,8 @@ pub(super) fn definitions(open_ports: &str) -> String {
     meta mark and {MARK} != 0 return
 {asks}  }}
   chain private-range {{
+    ip daddr @hosts4 return
+    ip6 daddr @hosts6 return
     ip frag-off & 0x3fff == 0x2000 meta l4proto tcp goto denied-out
     frag frag-off 0 meta l4proto tcp goto denied-out
     ip frag-off & 0x1fff != 0 return

@@ -14,7 +14,7 @@ use drover_vmm_api::announce::frames;
 use tokio::runtime::Runtime;
 
 use super::*;
-use crate::net::firewall::{DomainFirewall, Firewalls};
+use crate::net::firewall::{DomainFirewall, Firewalls, parse_allowed_port};
 use crate::net::tests::own_network;
 use crate::net::{attach, ioctl, tap_name};
 
@@ -186,7 +186,8 @@ impl Site {
             state_file: self.dir.path().join(n.to_string()),
         };
         self.nodes[n].run(|_, agent| {
-            let firewalls = Firewalls::new("br0", &[], true).with_uplinks(&config.uplinks);
+            let firewalls = Firewalls::new("br0", &[parse_allowed_port("udp/67").unwrap()], true)
+                .with_uplinks(&config.uplinks);
             *agent = Agent { router: Some(Router::new(config)), firewalls };
         });
     }

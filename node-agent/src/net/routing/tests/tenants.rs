@@ -116,6 +116,9 @@ fn routed_and_nat_guests_open_connections_to_no_private_range_without_an_excepti
         ask(&private, dns, &own);
         blocked(&own, &upstream.socket("10.20.0.1"));
 
+        let dhcp = node.run(|_, _| UdpSocket::bind("10.0.0.2:67").unwrap());
+        assert!(count == 4 || sends(&client, &dhcp, 10, ARRIVAL), "a port that the node opens");
+
         close(vec![FirewallRule {
             protocol: FirewallProtocol::Tcp.into(),
             ports: vec!["2049".into()],
