@@ -6,6 +6,7 @@
 //! `scripts/test` counts it as skipped, and fails for a skip that it does not expect.
 
 pub mod damage;
+pub mod released;
 
 use std::fs::File;
 use std::io::Write;

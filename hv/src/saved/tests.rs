@@ -425,3 +425,28 @@ fn fuzz_saved_state() {
         restores(input);
     });
 }
+
+/// Only a host with KVM can resume these guests, as `e2e/tests/released.rs` does.
+#[test]
+fn the_saved_guest_of_each_release_is_read_whole() {
+    let dir = tempfile::tempdir().unwrap();
+    for (minor, data) in drover_test_skip::released::unpack(dir.path()) {
+        let volumes = std::fs::read_dir(data.join("host/srv/pool/volumes")).unwrap();
+        let starts = volumes.map(|file| {
+            // The guest's few pages are at the start of the volume.
+            let (file, mut start) = (std::fs::File::open(file.unwrap().path()), Vec::new());
+            io::Read::read_to_end(&mut io::Read::take(file.unwrap(), 1 << 20), &mut start).unwrap();
+            start
+        });
+        let saved = starts.into_iter().find(|start| start.starts_with(b"DROVSAVE"));
+        let saved = saved.unwrap_or_else(|| panic!("0.{minor}.0 has no saved guest"));
+        let (start, uid) = (format::RECORDS_START as usize, Header::decode(&saved).unwrap().uid);
+        let (record, rest) = saved[start..].split_at(format::RECORD_HEADER_BYTES);
+        let shape = &rest[..u32::from_le_bytes(record[4..].try_into().unwrap()) as usize];
+        let shape = Shape::decode(&mut state::Decoder::new(shape)).unwrap();
+        let (disk, memory) = (Disk::new(saved), memory::create(shape.memory_bytes).unwrap());
+        let header = read::open(&disk, &uid).unwrap().unwrap();
+        let state = read::read(&disk, &header, &shape, &memory, &|| Ok(())).unwrap();
+        assert!(state.sections.len() > 5 && header.pages > 0, "0.{minor}.0: {header:?}");
+    }
+}

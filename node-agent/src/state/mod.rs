@@ -5,3 +5,5 @@ pub mod identity;
 pub mod records;
 pub(crate) mod reserve;
 pub(crate) mod state_entry;
+#[cfg(test)]
+mod tests;
