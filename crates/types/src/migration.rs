@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::{FieldError, Rejection};
 
 /// A migration token with this prefix is also the encryption key. Other tokens only authenticate,
-/// for peers that do not support encryption.
+/// for nodes whose operator has turned encryption off.
 pub const SEALED_TOKEN: &str = "sealed-";
 
 /// Requested limits. Zero selects the default.
