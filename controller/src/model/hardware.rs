@@ -24,6 +24,17 @@ pub(crate) fn node_cpu(node: &NodeRecord, version: MachineVersion) -> Option<Cpu
     Some(reported.clone()?.for_machine(version))
 }
 
+/// What a guest of machine version 1 sees: its host's CPU, with some registers limited to `baseline`.
+/// The host on which it booted is not recorded, so `host` is its present one.
+fn with_host_model(baseline: &CpuFeatures, host: &CpuFeatures) -> CpuFeatures {
+    let mut seen = host.clone();
+    for word in &mut seen.words {
+        let limit = baseline.words.iter().find(|limit| limit.position() == word.position());
+        word.bits &= limit.map_or(u32::MAX, |limit| limit.bits);
+    }
+    seen
+}
+
 /// The sector size of a pool's volumes, if the node has reported it.
 fn sector_bytes(node: Option<&NodeObservation>, pool: &str) -> Option<u32> {
     Some(node?.pools.get(pool)?.sector_bytes).filter(|bytes| *bytes != 0)
@@ -106,6 +117,11 @@ pub(crate) fn awaits_hot_add(observed: &Observed, domain: &DomainRecord) -> bool
         && has != Some((spec.vcpus, spec.memory_bytes, interfaces))
 }
 
+/// Whether the domain has a running or saved guest.
+fn has_booted(domain: &DomainRecord) -> bool {
+    !records::is_at_rest(domain) || records::has_memory(domain)
+}
+
 /// The hardware that a domain requires of a node.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct HardwareNeeds<'a> {
@@ -130,6 +146,8 @@ pub(crate) struct HardwareNeeds<'a> {
     lease: bool,
     /// The CPU of a running or saved guest.
     cpu: Option<&'a CpuFeatures>,
+    /// The model of that guest's node, if the guest has machine version 1.
+    host_model: Option<&'a CpuFeatures>,
     /// The sector size of each pool, if the guest sees it.
     sector_bytes: BTreeMap<&'a str, u32>,
     /// The bridge and MTU of each interface.
@@ -256,7 +274,12 @@ impl<'a> HardwareNeeds<'a> {
                 ));
             }
         }
-        self.cpu.and_then(|guest| node_cpu(node, self.version)?.incompatibility(guest))
+        // A controller of 0.5.0 has stored all features that newer agents report.
+        let guest = self.cpu?.clone().for_machine(self.version);
+        node_cpu(node, self.version)?.incompatibility(&guest).or_else(|| {
+            let guest = with_host_model(&guest, self.host_model?);
+            node.cpu_model.as_ref()?.missing_mitigation(&guest)
+        })
     }
 }
 
@@ -275,8 +298,43 @@ impl World {
         if is_paravirtual(node) {
             return Some(host);
         }
-        let baseline = self.baselines.get(&(version, host.vendor))?;
-        Some(CpuFeatures { tsc_khz: host.tsc_khz, ..CpuFeatures::clone(baseline) })
+        let baseline = host.choose_baseline(self.baselines.get(&version)?).unwrap_or(&host);
+        Some(CpuFeatures { tsc_khz: host.tsc_khz, tsc_scaling: false, ..baseline.clone() })
+    }
+
+    /// What changes for guests if a node with this CPU joins others of its vendor, if anything.
+    pub(crate) fn effect_on_baselines(
+        &self,
+        cpu: &CpuFeatures,
+        version: MachineVersion,
+    ) -> Option<String> {
+        let all = self.baselines.get(&version).filter(|all| cpu.choose_baseline(all).is_none())?;
+        let mut of_vendor = all.iter().filter(|baseline| baseline.vendor == cpu.vendor);
+        let is_shared =
+            |other: &&CpuFeatures| CpuFeatures::common([*other, cpu].into_iter()).is_some();
+        let Some(before) = of_vendor.find(is_shared) else {
+            let message = "the node's CPU needs other mitigations than the other nodes', and gets a \
+                           baseline of its own: domains may have to be stopped to move between them";
+            return Some(message.into());
+        };
+        let change = match cpu.missing(before) {
+            Some(missing) => format!("lacks {missing}: these features are hidden from"),
+            None => {
+                format!("is affected by {}, which is mitigated by", cpu.unmitigated_in(before)?)
+            }
+        };
+        Some(format!(
+            "the node's CPU {change} domains started from now on; running domains cannot migrate to \
+             this node until they are restarted"
+        ))
+    }
+
+    /// The vulnerabilities of the domain's node that its running or saved guest does not mitigate.
+    /// Releases before 0.6.0 started such guests, and new microcode can add a mitigation.
+    pub(crate) fn unmitigated_by(&self, domain: &DomainRecord) -> Option<String> {
+        let guest = domain.cpu.as_ref().filter(|_| has_booted(domain))?;
+        let node = &self.nodes.get(&domain.node_id())?.value;
+        node_cpu(node, domain.machine_version.into())?.unmitigated_in(guest)
     }
 
     /// The machine version of a domain's next boot, if its node supports it.
@@ -370,14 +428,15 @@ impl World {
         domain: &'a DomainRecord,
     ) -> HardwareNeeds<'a> {
         let version = MachineVersion::from(domain.machine_version);
-        let has_booted = !records::is_at_rest(domain) || records::has_memory(domain);
+        let node = self.nodes.get(&domain.node_id()).filter(|_| !version.has_cpu_model());
         let pools =
             self.sector_sizes(observed, domain).filter(|_| !version.has_fixed_sector_size());
         HardwareNeeds {
             version,
             lease: domain.lease_generation != 0,
             mtus: self.mtus(observed, domain),
-            cpu: domain.cpu.as_ref().filter(|_| has_booted),
+            cpu: domain.cpu.as_ref().filter(|_| has_booted(domain)),
+            host_model: node.and_then(|row| row.value.cpu_model.as_ref()),
             sector_bytes: pools.filter_map(|(pool, bytes)| Some((pool, bytes?))).collect(),
             ..HardwareNeeds::of_settings(domain).at_start(self, version)
         }

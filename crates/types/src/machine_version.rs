@@ -17,7 +17,7 @@ impl MachineVersion {
     /// The first version that [has a choice of devices](Self::has_device_choice).
     pub const DEVICE_CHOICE: Self = Self(7);
     /// The newest version that this program supports.
-    pub const LATEST: Self = Self(7);
+    pub const LATEST: Self = Self(8);
 
     /// The number that users see.
     #[must_use]
@@ -55,6 +55,24 @@ impl MachineVersion {
     #[must_use]
     pub fn corrects_intel_cpu(self) -> bool {
         self.0 >= 7
+    }
+
+    /// Whether an AMD CPU may report that TSA-Fill does not affect it.
+    #[must_use]
+    pub fn has_tsa_fill_no(self) -> bool {
+        self.0 >= 8
+    }
+
+    /// Whether an Intel CPU keeps RFDS_CLEAR in a baseline with CPUs that RFDS does not affect.
+    #[must_use]
+    pub fn keeps_rfds_clear(self) -> bool {
+        self.0 >= 8
+    }
+
+    /// Whether a guest also lacks the four performance counters that AMD's CPUID cannot hide.
+    #[must_use]
+    pub fn disables_performance_counters(self) -> bool {
+        self.0 >= 8
     }
 
     /// Whether a vCPU's state includes the page directory pointers of 32-bit PAE paging.

@@ -1,5 +1,6 @@
 //! The CPU features that are known to be safe for guests and to survive a migration. Machine
-//! version 2 hides all others, so adding one here requires a new machine version.
+//! version 2 hides all others, so adding one here requires a new machine version, and
+//! `versions.rs` must hide it from the older ones.
 //!
 //! Bits and names follow Linux (`arch/x86/include/asm/cpufeatures.h`, `asm/msr-index.h` and
 //! `arch/x86/kvm/reverse_cpuid.h`). These features are left out on purpose:
@@ -104,7 +105,7 @@ pub const CPUID: &[(Position, NamedBits)] = &[
         (28, "ibpb_brtype"), (29, "srso_no"), (30, "srso_user_kernel_no"),
     ]),
     ((0x8000_0021, 0, ECX), &[
-        (1, "tsa_sq_no"), (2, "tsa_l1_no"),
+        (1, "tsa_sq_no"), (2, "tsa_l1_no"), (7, "tsa_fill_no"),
     ]),
 ];
 

@@ -1,13 +1,16 @@
 //! Compares CPUs. The scheduler and the VMM share these rules, so a migration that is planned is
 //! not refused by its destination.
 //!
-//! A *baseline* is the set of features common to all nodes of one CPU vendor; guests never migrate
-//! live between vendors. A domain gets its node's baseline at each start and keeps it across
-//! migrations.
+//! A *baseline* is the set of features common to a group of nodes. The nodes of one CPU vendor form
+//! one group, unless no guest could enable the mitigations of them all. A domain gets its node's
+//! baseline at each start and keeps it across migrations.
 
-mod intel;
 pub mod known;
+mod mitigations;
 pub mod paravirtual;
+mod versions;
+
+use std::cmp::Reverse;
 
 use crate::v1::{CpuFeatureWord, CpuFeatures};
 use known::{NamedBits, Position};
@@ -36,16 +39,58 @@ impl CpuFeatures {
         self.words.iter().find(|word| word.position() == at).map_or(0, |word| word.bits)
     }
 
-    /// The baseline of these CPUs, without a TSC frequency; `None` if there are no CPUs.
+    /// Divides these CPUs into groups that can share a baseline, and returns the baselines. A host
+    /// uses the first that it [can run](Self::choose_baseline).
+    pub fn baselines(cpus: impl Iterator<Item = Self>) -> Vec<Self> {
+        let mut distinct = Vec::new();
+        for cpu in cpus.map(Self::without_tsc) {
+            if !distinct.contains(&cpu) {
+                distinct.push(cpu);
+            }
+        }
+        // The newest come first, so that a CPU that fits two groups joins the one with more features.
+        distinct.sort_by_key(|cpu| Reverse(cpu.generation()));
+        let mut groups: Vec<Vec<&Self>> = Vec::new();
+        for cpu in &distinct {
+            let fits = |group: &&mut Vec<&Self>| {
+                Self::common(group.iter().copied().chain([cpu])).is_some()
+            };
+            match groups.iter_mut().find(fits) {
+                Some(group) => group.push(cpu),
+                None => groups.push(vec![cpu]),
+            }
+        }
+        groups.into_iter().filter_map(|group| Self::common(group.into_iter())).collect()
+    }
+
+    /// The first of these [baselines](Self::baselines) that this host can run.
+    pub fn choose_baseline<'a>(&self, baselines: &'a [Self]) -> Option<&'a Self> {
+        baselines.iter().find(|baseline| self.incompatibility(baseline).is_none())
+    }
+
+    /// The baseline of these CPUs, without a TSC frequency; `None` if they cannot share one.
     ///
-    /// It has the family and model of the CPU with the fewest features. Guests select some
-    /// mitigations by model, and would skip them if they saw a newer one.
+    /// It has the family and model of the CPU with the fewest features, among those for which a guest
+    /// enables the mitigations of all.
     pub fn common<'a>(cpus: impl Iterator<Item = &'a Self>) -> Option<Self> {
-        let cpus: Vec<_> = cpus.collect();
-        let count = |cpu: &Self| cpu.words.iter().map(|word| word.bits.count_ones()).sum::<u32>();
-        let oldest = cpus.iter().copied().min_by_key(|cpu| (count(cpu), cpu.signature))?;
-        let first = Self { tsc_khz: 0, tsc_scaling: false, ..oldest.clone() };
-        Some(cpus.into_iter().fold(first, Self::intersect))
+        let mut cpus: Vec<_> = cpus.collect();
+        cpus.sort_by_key(|cpu| cpu.generation());
+        let oldest = (*cpus.first()?).clone().without_tsc();
+        let features = cpus.iter().copied().fold(oldest, Self::intersect);
+        let mut candidates =
+            cpus.iter().map(|cpu| Self { signature: cpu.signature, ..features.clone() });
+        candidates.find(|guest| {
+            cpus.iter().all(|cpu| cpu.vendor == guest.vendor && cpu.unmitigated_in(guest).is_none())
+        })
+    }
+
+    /// Sorts older CPUs first.
+    fn generation(&self) -> (u32, u32) {
+        (self.words.iter().map(|word| word.bits.count_ones()).sum(), self.signature)
+    }
+
+    fn without_tsc(self) -> Self {
+        Self { tsc_khz: 0, tsc_scaling: false, ..self }
     }
 
     fn intersect(mut self, other: &Self) -> Self {
@@ -104,9 +149,19 @@ impl CpuFeatures {
                 guest.tsc_khz / 1000
             ));
         }
-        let missing = self.missing(guest)?;
+        self.missing_mitigation(guest).or_else(|| {
+            let missing = self.missing(guest)?;
+            Some(format!(
+                "its CPU lacks {missing}, which the guest may be using: restart the domain first"
+            ))
+        })
+    }
+
+    /// The part of [`Self::incompatibility`] that concerns the guest's mitigations.
+    pub fn missing_mitigation(&self, guest: &Self) -> Option<String> {
+        let names = self.unmitigated_in(guest)?;
         Some(format!(
-            "its CPU lacks {missing}, which the guest may be using: restart the domain first"
+            "its CPU is affected by {names}, which the guest does not mitigate: stop the domain first"
         ))
     }
 

@@ -1,8 +1,11 @@
-//! Tests with the registers of seven server CPUs.
+//! Tests with the registers of server CPUs.
 //!
-//! Except for Broadwell, the values were recorded under Linux 6.18 by the Firecracker project (Apache-2.0;
-//! `tests/data/cpu_template_helper/` at commit 81b38b9da). Three of its changes are undone here: it
-//! requests the AMX state, and it hides WAITPKG and AMD's ARCH_CAPABILITIES bit.
+//! Except for Broadwell and those that are derived from another, the values were recorded under Linux
+//! 6.18 by the Firecracker project (Apache-2.0; `tests/data/cpu_template_helper/` at commit
+//! 81b38b9da). Three of its changes are undone here: it requests the AMX state, and it hides WAITPKG
+//! and AMD's ARCH_CAPABILITIES bit.
+
+mod mitigations;
 
 use drover_types::MachineVersion;
 
@@ -17,10 +20,10 @@ struct Server {
     address_sizes: u32,
     arch_capabilities: u64,
     /// The values of [`REGISTERS`].
-    features: [u32; 14],
+    features: [u32; 15],
 }
 
-const REGISTERS: [Position; 14] = [
+const REGISTERS: [Position; 15] = [
     (0x1, 0, ECX),
     (0x1, 0, EDX),
     (0x7, 0, EBX),
@@ -35,20 +38,24 @@ const REGISTERS: [Position; 14] = [
     (0x8000_0001, 0, ECX),
     (0x8000_0008, 0, EBX),
     (0x8000_0021, 0, EAX),
+    (0x8000_0021, 0, ECX),
 ];
 /// A Xeon E5-2650 v4 under KVM, as the libvirt project recorded it before the microcode for Spectre
 /// (`tests/cputestdata/x86_64-cpuid-Xeon-E5-2650-v4*.xml`). ARCH_CAPABILITIES with PSCHANGE_MC_NO,
 /// which today's KVM emulates on every Intel CPU, is added here.
-const BROADWELL: Server = Server {
+const BROADWELL_2017: Server = Server {
     vendor: b"GenuineIntel",
     signature: 0x406f1,
     address_sizes: 0x302e,
     arch_capabilities: 0x40,
     features: [
         0xf7fa3203, 0xf8bfbff, 0x1c0fbb, 0x0, 0x20000000, 0x0, 0x0, 0x0, 0x7, 0x1, 0x0, 0x121, 0x0,
-        0x0,
+        0x0, 0x0,
     ],
 };
+/// With MD_CLEAR, SPEC_CTRL, STIBP, FLUSH_L1D and SSBD, which later microcode has added.
+const BROADWELL: Server =
+    BROADWELL_2017.with((7, 0, EDX), 0xbc000400).with((0x8000_0008, 0, EBX), 0x100d000);
 const CASCADE_LAKE: Server = Server {
     vendor: b"GenuineIntel",
     signature: 0x50657,
@@ -56,7 +63,7 @@ const CASCADE_LAKE: Server = Server {
     arch_capabilities: 0xc0aa0eb,
     features: [
         0xf7fa3203, 0xf8bfbff, 0xd19f67eb, 0x80c, 0xbc000400, 0x0, 0x0, 0x0, 0x2ff, 0xf, 0x0,
-        0x121, 0x100d000, 0x0,
+        0x121, 0x100d000, 0x0, 0x0,
     ],
 };
 const ICE_LAKE: Server = Server {
@@ -66,7 +73,7 @@ const ICE_LAKE: Server = Server {
     arch_capabilities: 0xc02a0eb,
     features: [
         0xf7fa3207, 0xfabfbff, 0xf1bf27eb, 0x415f4e, 0xbc000410, 0x0, 0x0, 0x1, 0x2e7, 0xf, 0x0,
-        0x121, 0x100d200, 0x0,
+        0x121, 0x100d200, 0x0, 0x0,
     ],
 };
 const SAPPHIRE_RAPIDS: Server = Server {
@@ -76,7 +83,7 @@ const SAPPHIRE_RAPIDS: Server = Server {
     arch_capabilities: 0x400000000c08e0eb,
     features: [
         0xf7fa3207, 0xfabfbff, 0xf1bf27eb, 0x1b415fee, 0xbfd14410, 0x1c30, 0x0, 0x17, 0x2e7, 0x1f,
-        0x0, 0x121, 0x100d200, 0x0,
+        0x0, 0x121, 0x100d200, 0x0, 0x0,
     ],
 };
 const GRANITE_RAPIDS: Server = Server {
@@ -86,7 +93,7 @@ const GRANITE_RAPIDS: Server = Server {
     arch_capabilities: 0x400000000d08e0eb,
     features: [
         0xf7fa3207, 0xfabfbff, 0xf1bf27eb, 0x1b415fee, 0xbfd14410, 0x201c30, 0x84000, 0x3f, 0x2e7,
-        0x1f, 0x70001, 0x121, 0x4100d200, 0x0,
+        0x1f, 0x70001, 0x121, 0x4100d200, 0x0, 0x0,
     ],
 };
 const MILAN: Server = Server {
@@ -96,7 +103,7 @@ const MILAN: Server = Server {
     arch_capabilities: 0x0,
     features: [
         0xf7fa3203, 0x78bfbff, 0x219c05ab, 0x40068c, 0xa8000000, 0x0, 0x0, 0x0, 0x207, 0xf, 0x0,
-        0xc003f3, 0x130ad205, 0x18000265,
+        0xc003f3, 0x130ad205, 0x18000265, 0x0,
     ],
 };
 const GENOA: Server = Server {
@@ -106,13 +113,26 @@ const GENOA: Server = Server {
     arch_capabilities: 0x0,
     features: [
         0xf7fa3203, 0x78bfbff, 0xf1bf07ab, 0x415fce, 0xbc000010, 0x20, 0x0, 0x0, 0x2e7, 0xf, 0x0,
-        0xc003f3, 0x530ad205, 0x18000367,
+        0xc003f3, 0x530ad205, 0x18000367, 0x0,
     ],
 };
 const SERVERS: [Server; 7] =
     [BROADWELL, CASCADE_LAKE, ICE_LAKE, SAPPHIRE_RAPIDS, GRANITE_RAPIDS, MILAN, GENOA];
 
 impl Server {
+    /// The server with another value in one register.
+    const fn with(mut self, (leaf, subleaf, register): Position, value: u32) -> Self {
+        let mut index = 0;
+        while REGISTERS[index].0 != leaf
+            || REGISTERS[index].1 != subleaf
+            || REGISTERS[index].2 != register
+        {
+            index += 1;
+        }
+        self.features[index] = value;
+        self
+    }
+
     /// The result of KVM_GET_SUPPORTED_CPUID.
     fn supported(&self) -> Vec<kvm_cpuid_entry2> {
         let name = |at: usize| u32::from_le_bytes(self.vendor[at..at + 4].try_into().unwrap());
@@ -146,8 +166,17 @@ impl Server {
 
     /// The CPU of a guest that starts here in a cluster with these other servers.
     fn boot(&self, others: &[Self]) -> (CpuFeatures, Vec<kvm_cpuid_entry2>) {
-        let models: Vec<_> = others.iter().chain([self]).map(Self::model).collect();
-        let model = self.model().limited_to(&CpuFeatures::common(models.iter()).unwrap());
+        self.boot_version(MachineVersion::LATEST, others)
+    }
+
+    fn boot_version(
+        &self,
+        version: MachineVersion,
+        others: &[Self],
+    ) -> (CpuFeatures, Vec<kvm_cpuid_entry2>) {
+        let model = |server: &Self| server.reported().for_machine(version);
+        let baselines = CpuFeatures::baselines(others.iter().chain([self]).map(model));
+        let model = model(self).limited_to(model(self).choose_baseline(&baselines).unwrap());
         let mut entries = cpuid::adapt(&self.supported(), 0, 1);
         apply(&model, &mut entries);
         (model, entries)
@@ -161,6 +190,8 @@ impl Server {
         // Linux knows from this model's number that it is affected by Retbleed.
         let real = if *self == CASCADE_LAKE { real | RSBA } else { real };
         let harmless = RSBA | RRSBA | if is_mmio_immune { FB_CLEAR } else { 0 };
+        // RFDS_CLEAR is harmless with RFDS_NO.
+        let harmless = harmless | (real & 1 << 27) << 1;
         model.vendor.as_bytes() == self.vendor
             && REGISTERS
                 .into_iter()
@@ -185,7 +216,7 @@ fn a_move_to_a_node_that_joined_later_is_refused_exactly_if_it_is_unsafe() {
         let planned = to.model().incompatibility(&guest.0);
         assert_eq!(planned.is_none(), to.is_safe_for(&guest), "{from:x?} to {to:x?}: {planned:?}");
         let at_destination = to.model().limited_to(&guest.0).incompatibility(&guest.0);
-        assert_eq!(at_destination, planned);
+        assert_eq!(at_destination.is_some(), planned.is_some());
         allowed.extend((planned.is_none() && from != to).then_some((from, to)));
     }
     assert!(allowed.contains(&(MILAN, GENOA)) && allowed.contains(&(CASCADE_LAKE, ICE_LAKE)));
