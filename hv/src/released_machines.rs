@@ -1,5 +1,5 @@
 //! Tests that the released machine versions keep their tables and their state, byte for byte. The
-//! checksums were recorded before version 7 got tables of its own, and must never change.
+//! checksums must never change.
 
 use std::sync::Arc;
 
@@ -19,10 +19,10 @@ use crate::virtio::{LegacySupport, VirtioPci};
 use crate::{firmware, memory, smbios};
 
 /// A checksum for each version, over its machines without and with firmware.
-fn checksums(bytes: impl Fn(MachineVersion, bool) -> Vec<u8>) -> [u32; 6] {
+fn checksums(bytes: impl Fn(MachineVersion, bool) -> Vec<u8>) -> [u32; 7] {
     let both = |version| [bytes(version, false), bytes(version, true)].concat();
     // A CRC would hide changes in state sections, which contain their own.
-    let digests = [1, 2, 3, 4, 5, 6].map(|number| Sha256::digest(both(number.into())));
+    let digests = [1, 2, 3, 4, 5, 6, 7].map(|number| Sha256::digest(both(number.into())));
     digests.map(|digest| u32::from_be_bytes(std::array::from_fn(|index| digest[index])))
 }
 
@@ -50,7 +50,7 @@ fn the_acpi_tables_are_unchanged() {
     });
     assert_eq!(
         found,
-        [0xccda_20a1, 0xccda_20a1, 0x76a1_ca0b, 0x5698_14e9, 0x03a4_22b5, 0x05e6_7254]
+        [0xccda_20a1, 0xccda_20a1, 0x76a1_ca0b, 0x5698_14e9, 0x03a4_22b5, 0x05e6_7254, 0]
     );
 }
 
@@ -67,7 +67,7 @@ fn the_smbios_tables_are_unchanged() {
     });
     assert_eq!(
         found,
-        [0x5e40_d1f3, 0x92e1_26c2, 0x6561_562d, 0x6ae1_e5b5, 0xe940_2c8c, 0xd259_9bcd]
+        [0x5e40_d1f3, 0x92e1_26c2, 0x6561_562d, 0x6ae1_e5b5, 0xe940_2c8c, 0xd259_9bcd, 0]
     );
 }
 
@@ -93,6 +93,6 @@ fn the_state_of_the_pci_bus_is_unchanged() {
     });
     assert_eq!(
         found,
-        [0xaf58_c8d8, 0xaf58_c8d8, 0xaf58_c8d8, 0x77cf_7de8, 0xe416_c843, 0xe416_c843]
+        [0xaf58_c8d8, 0xaf58_c8d8, 0xaf58_c8d8, 0x77cf_7de8, 0xe416_c843, 0xe416_c843, 0]
     );
 }

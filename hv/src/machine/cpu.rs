@@ -25,6 +25,8 @@ pub(super) struct Cpu {
     pub(super) cpuid: Vec<kvm_cpuid_entry2>,
     /// Empty in machine version 1.
     pub(super) model: CpuFeatures,
+    /// The host's vulnerabilities that a guest with this model does not mitigate.
+    pub(super) unmitigated: Option<String>,
 }
 
 /// Creates the vCPUs.
@@ -104,7 +106,8 @@ pub(super) fn create(
         let vcpu = Vcpu::spawn(index, fd, states, bus, on_exit, slowdown, xen.cloned());
         vcpus.push(vcpu.map_err(device)?);
     }
-    Ok(Cpu { vcpus, cpuid: first, model })
+    let unmitigated = host.unmitigated_in(&model).filter(|_| has_model);
+    Ok(Cpu { vcpus, cpuid: first, model, unmitigated })
 }
 
 /// The host's CPU model. PVM runs only guests that were assigned as paravirtual ones.

@@ -28,6 +28,12 @@ pub enum MachineError {
     /// A vCPU could not be set up.
     #[error(transparent)]
     Vcpu(#[from] VcpuStateError),
+    /// The guest was booted with a CPU model for which it omits mitigations that this host needs.
+    #[error(
+        "this node's CPU is affected by {0}, which the guest does not mitigate: use another node, or \
+         let the guest boot here"
+    )]
+    Unmitigated(String),
     /// Guest memory could not be allocated or registered.
     #[error(transparent)]
     Memory(#[from] MemoryError),

@@ -26,6 +26,7 @@ mod interval_timer;
 mod notify_exit;
 mod pae;
 mod pc_devices;
+mod performance_counters;
 mod priority_boost;
 mod slowdown;
 mod thread_timer;
@@ -116,6 +117,8 @@ pub struct Machine {
     /// CPUID of the first vCPU, as the guest sees it.
     cpuid: Vec<kvm_cpuid_entry2>,
     cpu_model: CpuFeatures,
+    /// As in [`cpu::Cpu`].
+    unmitigated: Option<String>,
     /// The volumes to migrate: those of `disks` in the same order, then the UEFI variable store.
     volumes: Vec<MigratableDisk>,
     /// Whether the guest has exited.
@@ -158,6 +161,10 @@ impl Machine {
         let system = &host.kvm;
         let vm = Arc::new(kvm("creating a VM", system.create_vm())?);
         kvm("enabling notify VM exits", notify_exit::enable(&vm))?;
+        kvm(
+            "disabling performance counters",
+            performance_counters::disable(&vm, config.machine()),
+        )?;
         let rom = config.active_firmware().map(Rom::read).transpose()?;
         let task_state = match rom {
             None => TASK_STATE_START,
@@ -341,7 +348,7 @@ impl Machine {
         let mut slowdown = Slowdown::default();
         slowdown.lease = host.lease.clone();
         slowdown.cap.set(config.cpu_cap_percent, config.vcpus);
-        let cpu::Cpu { vcpus, cpuid, model: cpu_model } =
+        let cpu::Cpu { vcpus, cpuid, model: cpu_model, unmitigated } =
             cpu::create(system, &vm, config, &devices, &on_exit, &slowdown, xen.as_ref())?;
         if let Some(xen) = &xen {
             xen.set_interrupters(vcpus.iter().map(Vcpu::interrupter).collect());
@@ -368,12 +375,19 @@ impl Machine {
             mode,
             cpuid,
             cpu_model,
+            unmitigated,
             volumes,
             ended,
             paused: true,
             slowdown,
             clock: None,
         })
+    }
+
+    /// Checks that a guest that has booted elsewhere, or earlier, mitigates this host's
+    /// vulnerabilities. A boot is never refused, because the guest's owner could not remedy that.
+    pub(crate) fn check_mitigations(&self) -> Result<(), MachineError> {
+        self.unmitigated.clone().map_or(Ok(()), |names| Err(MachineError::Unmitigated(names)))
     }
 
     /// Loads the kernel and points the first vCPU at its entry, or loads the firmware, which starts

@@ -21,7 +21,7 @@ use crate::migration::{
     SourceControl, SourceOutcome, policy, source,
 };
 use crate::saved::SaveOutcome;
-use drover_types::FieldError;
+use drover_types::{FieldError, SEALED_TOKEN};
 
 /// Enough for a migration, as pages are sent from guest memory and state from the heap.
 const STACK_BYTES: usize = 256 << 10;
@@ -59,7 +59,7 @@ impl Supervisor {
             return Ok(());
         }
         check_length("migration_id", &request.migration_id)?;
-        check_length("token", &request.token)?;
+        check_token(&request.token, request.allow_unencrypted)?;
         check_length("address", &request.address)?;
         if request.to_epoch <= self.epoch {
             let accepted = format!("greater than {}", self.epoch);
@@ -163,7 +163,7 @@ impl Supervisor {
             return Ok(task.address.clone());
         }
         check_length("migration_id", &request.migration_id)?;
-        check_length("token", &request.token)?;
+        check_token(&request.token, request.allow_unencrypted)?;
         if request.epoch < self.epoch {
             let accepted = format!("{} or greater", self.epoch);
             return Err(FieldError::new("epoch", request.epoch, accepted).into());
@@ -302,4 +302,26 @@ fn check_length(field: &str, value: &str) -> Result<(), FieldError> {
         return Ok(());
     }
     Err(FieldError::new(field, value, format!("1 to {TEXT_BYTES_MAX} bytes of text")))
+}
+
+/// The token selects encryption, so one without it needs the caller's explicit consent.
+fn check_token(token: &str, allows_unencrypted: bool) -> Result<(), FieldError> {
+    check_length("token", token)?;
+    if allows_unencrypted || token.starts_with(SEALED_TOKEN) {
+        return Ok(());
+    }
+    let accepted = format!("one that begins with {SEALED_TOKEN}, or any with allow_unencrypted");
+    Err(FieldError::new("token", "one without encryption", accepted))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_without_encryption_needs_consent() {
+        let refusal = check_token("secret", false).unwrap_err().to_string();
+        assert!(refusal.contains("allow_unencrypted") && !refusal.contains("secret"), "{refusal}");
+        assert!(check_token("secret", true).is_ok() && check_token("sealed-secret", false).is_ok());
+    }
 }

@@ -112,6 +112,7 @@ impl Supervisor {
     /// Restores the guest from a saved state, or boots it if it was restored from there before.
     pub(super) fn restore(&mut self, path: &Path) -> Result<(), MachineError> {
         let mut machine = self.machine(StartMode::Boot)?;
+        machine.check_mitigations()?;
         let shape = machine.shape();
         let restored = saved::restore(&mut *machine, &shape, path)
             .map_err(|source| MachineError::Restore { path: path.to_owned(), source })?;

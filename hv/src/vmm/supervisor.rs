@@ -204,9 +204,11 @@ impl Supervisor {
                 false => supervisor.restore(&path),
             }
         } else if supervisor.options.incoming {
-            supervisor.machine(StartMode::Incoming).map(|machine| {
+            supervisor.machine(StartMode::Incoming).and_then(|machine| {
+                machine.check_mitigations()?;
                 supervisor.view.set_state(VmmState::Incoming, "");
                 supervisor.phase = VmPhase::AwaitingMigration(machine);
+                Ok(())
             })
         } else {
             supervisor.boot()
