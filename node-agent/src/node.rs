@@ -94,7 +94,11 @@ pub struct NodeReport {
     /// Why the desired routes, tunnels or firewall rules are not in force; empty if they are.
     pub routing_error: String,
     /// Whether the host's kernel can encrypt migrations.
-    pub seals_migrations: bool,
+    pub has_kernel_tls: bool,
+    /// Whether the operator has turned that encryption off.
+    pub allows_unencrypted_migrations: bool,
+    /// Why the node's CPU is not safe for guests, if so.
+    pub cpu_fault: Option<String>,
     /// The MTU of each bridge.
     pub bridge_mtus: BTreeMap<String, u32>,
     /// The bridges that filter VLANs.
@@ -220,7 +224,7 @@ struct DomainTask {
 struct Node {
     context: Arc<NodeContext>,
     membership: Membership,
-    seals_migrations: bool,
+    has_kernel_tls: bool,
     domains: BTreeMap<String, DomainTask>,
     tasks: JoinSet<String>,
     jobs: Jobs,
@@ -308,7 +312,7 @@ pub(crate) async fn start_with(
         jobs: Jobs::new(context.storage.clone(), context.changed.clone()).with_hook(hook),
         context,
         membership,
-        seals_migrations: false,
+        has_kernel_tls: false,
         domains: BTreeMap::new(),
         tasks: JoinSet::new(),
         sampler: Sampler::default(),
@@ -350,9 +354,8 @@ impl Node {
         startup::phase("domains", self.await_first_observations()).await;
         tracing::info!(domains = self.domains.len(), "loaded existing domains");
         startup::phase("network", self.inspect_network(uids)).await;
-        let wants_encryption = self.context.migration_encryption;
-        let probe = blocking(move || Ok(wants_encryption && has_kernel_tls()));
-        self.seals_migrations = startup::phase("kernel-tls", probe).await.unwrap_or(false);
+        let probe = blocking(|| Ok(has_kernel_tls()));
+        self.has_kernel_tls = startup::phase("kernel-tls", probe).await.unwrap_or(false);
         startup::phase("pools", self.context.storage.first_scan()).await;
     }
 
@@ -811,7 +814,9 @@ impl Node {
         let bridge_mtus = net::bridge_mtus();
         let vlan_bridges = bridge_mtus.keys().filter(|name| net::filters_vlans(name));
         NodeReport {
-            seals_migrations: self.seals_migrations,
+            has_kernel_tls: self.has_kernel_tls,
+            allows_unencrypted_migrations: !self.context.migration_encryption,
+            cpu_fault: self.context.smt.fault(),
             vlan_bridges: vlan_bridges.cloned().collect(),
             bridge_mtus,
             usage: NodeUsage {

@@ -18,11 +18,18 @@ pub(crate) fn is_available() -> bool {
 /// Gives the calling thread a new cookie. It survives `exec`, and new threads inherit it.
 /// Async-signal-safe.
 pub(crate) fn isolate_caller() -> std::io::Result<()> {
-    let (command, scope) =
-        (libc::PR_SCHED_CORE_CREATE as c_ulong, libc::PR_SCHED_CORE_SCOPE_THREAD as c_ulong);
-    let unused = std::ptr::null::<u64>();
+    create_cookie(CALLER, libc::PR_SCHED_CORE_SCOPE_THREAD)
+}
+
+/// Gives all threads of a running process one new cookie.
+pub(crate) fn isolate_process(pid: u32) -> std::io::Result<()> {
+    create_cookie(pid.into(), libc::PR_SCHED_CORE_SCOPE_THREAD_GROUP)
+}
+
+fn create_cookie(pid: c_ulong, scope: libc::c_int) -> std::io::Result<()> {
+    let (command, unused) = (libc::PR_SCHED_CORE_CREATE as c_ulong, std::ptr::null::<u64>());
     // SAFETY: this command accesses no memory.
-    match unsafe { libc::prctl(libc::PR_SCHED_CORE, command, CALLER, scope, unused) } {
+    match unsafe { libc::prctl(libc::PR_SCHED_CORE, command, pid, scope as c_ulong, unused) } {
         0 => Ok(()),
         _ => Err(std::io::Error::last_os_error()),
     }

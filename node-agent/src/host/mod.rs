@@ -6,3 +6,4 @@ pub mod heap;
 pub mod huge_pages;
 pub mod numa;
 pub mod process;
+pub mod smt;

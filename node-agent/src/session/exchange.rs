@@ -137,7 +137,9 @@ impl Exchange<'_> {
             changed.mark_unchanged();
             let seen = self.node.report(self.welcome.recover).await;
             let mut report = full_report(seen.map_err(|why| why.to_string())?, desired_sequence);
-            report.fault = self.node.membership.fault();
+            if report.fault.is_empty() {
+                report.fault = self.node.membership.fault();
+            }
             if self.welcome.takes_changes {
                 let with_stats = stats_due <= Instant::now();
                 if with_stats {
@@ -200,7 +202,10 @@ fn full_report(seen: NodeReport, desired_sequence: u64) -> Report {
         desired_sequence,
         usage: Some(seen.usage),
         wall_seconds: super::wall_seconds(),
-        seals_migrations: seen.seals_migrations,
+        seals_migrations: seen.has_kernel_tls && !seen.allows_unencrypted_migrations,
+        has_kernel_tls: seen.has_kernel_tls,
+        allows_unencrypted_migrations: seen.allows_unencrypted_migrations,
+        fault: seen.cpu_fault.unwrap_or_default(),
         host_addresses: seen.host_addresses.iter().map(ToString::to_string).collect(),
         vlan_bridges: seen.vlan_bridges,
         bridge_mtus: seen.bridge_mtus,

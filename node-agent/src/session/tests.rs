@@ -181,7 +181,7 @@ async fn starting_node(dir: &Path, pools: &[PoolFlag]) -> NodeHandle {
         bridge: "br0".into(),
         migration_listen: "127.0.0.1:0".into(),
         migration_encryption: true,
-        core_scheduling: true,
+        smt: Default::default(),
         boot_id: crate::host::process::boot_id().unwrap(),
         starts: crate::domain::StartQueue::new(std::time::Duration::ZERO),
         clock: Instant::now(),
