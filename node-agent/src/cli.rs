@@ -71,8 +71,8 @@ pub struct Options {
     /// address, which is then the default
     #[arg(long, env = "DROVER_MIGRATION_ADDRESS", value_name = "ADDR")]
     pub migration_address: Option<IpAddr>,
-    /// Encrypt live migrations if both nodes support kernel TLS. Use `off` only on a dedicated
-    /// migration network, when the CPUs are slow at AES
+    /// Require encryption for live migrations, which needs kernel TLS. They are unencrypted only
+    /// between two nodes with `off`; use that on a dedicated migration network
     #[arg(long, env = "DROVER_MIGRATION_ENCRYPTION", value_name = "on|off", default_value = "on",
           action = ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     pub migration_encryption: bool,
@@ -85,8 +85,9 @@ pub struct Options {
     /// idle host boots ten a second; 0s boots all at once
     #[arg(long, env = "DROVER_BOOT_INTERVAL", value_name = "DURATION", default_value = "2s", value_parser = boot_interval)]
     pub boot_interval: std::time::Duration,
-    /// Never run two guests on the SMT threads of one core at the same time, if the kernel supports
-    /// core scheduling. `off` gives more throughput, but allows side channels between guests
+    /// Keep guests from sharing a CPU core: by core scheduling, or if the kernel lacks it and reports
+    /// SMT as vulnerable, by turning SMT off. `off` gives more throughput, but allows side channels
+    /// between guests
     #[arg(long, env = "DROVER_CORE_SCHEDULING", value_name = "on|off", default_value = "on",
           action = ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     pub core_scheduling: bool,

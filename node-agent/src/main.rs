@@ -17,6 +17,7 @@ use drover_agent::domain::{DataPath, NodeContext, StartQueue, cgroup};
 use drover_agent::error::Error;
 use drover_agent::history::{Histories, HistoryServer};
 use drover_agent::host::numa::NumaPlacer;
+use drover_agent::host::smt::SmtGuard;
 use drover_agent::host::{heap, huge_pages, process};
 use drover_agent::lease::Leases;
 use drover_agent::lease::watchdog::Watchdog;
@@ -116,7 +117,9 @@ async fn run(options: Options) -> Result<(), Error> {
     };
     let listener = listener
         .map_err(|err| Error::Flag { flag: "--listen", reason: format!("{listen}: {err}") })?;
-    let ((mut network, tunnel), (cpu, cpu_model)) = tokio::join!(
+    let smt = if options.core_scheduling { SmtGuard::of_host() } else { SmtGuard::default() };
+    let (is_capacity_final, (mut network, tunnel), (cpu, cpu_model)) = tokio::join!(
+        startup::phase("smt", smt.enforce_at_start()),
         startup::phase("wireguard-key", host_network(&options, listen.ip(), addresses.tunnel)),
         startup::phase("cpu", probe_cpu(options.assume_paravirtual)),
     );
@@ -214,7 +217,7 @@ async fn run(options: Options) -> Result<(), Error> {
         storage: pools,
         migration_listen: addresses.migration_listen,
         migration_encryption: options.migration_encryption,
-        core_scheduling: options.core_scheduling,
+        smt: smt.clone(),
         boot_id,
         starts: StartQueue::new(options.boot_interval),
         clock: tokio::time::Instant::now(),
@@ -287,6 +290,9 @@ async fn run(options: Options) -> Result<(), Error> {
             Err(Error::Ended("AgentService"))
         }
         _ = pools_task => Err(Error::Ended("storage task")),
+        () = smt.keep_enforced(is_capacity_final) => Err(Error::Domain(
+            "SMT is now off: the agent exits to be restarted with the new capacity".into()
+        )),
         () = termination_signal() => {
             tracing::info!("drover-agent is stopping; domains keep running");
             // A failure only leaves a gap in the graphs.

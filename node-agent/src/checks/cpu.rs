@@ -7,14 +7,12 @@ use std::path::Path;
 use drover_distribution::Distribution;
 use drover_proto::v1::Finding;
 
-use crate::host::core_scheduling;
+use crate::host::smt::SmtGuard;
 
 /// Runs all CPU checks. Blocks.
-pub(super) fn check(wants_core_scheduling: bool) -> Vec<Finding> {
+pub(super) fn check(smt: &SmtGuard) -> Vec<Finding> {
     let root = Path::new("/");
-    let has_smt = read(root, "sys/devices/system/cpu/smt/active") == "1";
-    let smt = has_smt.then(|| smt(wants_core_scheduling, core_scheduling::is_available()));
-    [smt, vulnerabilities(root), split_locks(root), interrupts(root), ept(root)]
+    [Some(smt.finding()), vulnerabilities(root), split_locks(root), interrupts(root), ept(root)]
         .into_iter()
         .flatten()
         .collect()
@@ -22,20 +20,6 @@ pub(super) fn check(wants_core_scheduling: bool) -> Vec<Finding> {
 
 fn read(dir: &Path, file: &str) -> String {
     fs::read_to_string(dir.join(file)).unwrap_or_default().trim().to_owned()
-}
-
-fn smt(is_wanted: bool, is_available: bool) -> Finding {
-    let finding = |message| Finding::new("smt", message);
-    match (is_wanted, is_available) {
-        (true, true) => finding("core scheduling keeps guests from sharing a CPU core"),
-        (true, false) => finding("guests can share a CPU core: the kernel lacks core scheduling")
-            .warn_if(
-                true,
-                "boot with nosmt, or use a kernel with CONFIG_SCHED_CORE; to accept the risk of \
-                 side channels, set DROVER_CORE_SCHEDULING=off",
-            ),
-        (false, _) => finding("guests can share a CPU core: DROVER_CORE_SCHEDULING is off"),
-    }
 }
 
 /// Without APICv or AVIC, each interrupt costs VM exits. Many CPUs lack them, so this never warns.
@@ -112,12 +96,6 @@ mod tests {
         let path = root.join(file);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, format!("{text}\n")).unwrap();
-    }
-
-    #[test]
-    fn shared_cores_are_a_warning_unless_the_operator_accepts_them() {
-        let verdicts = [smt(true, true), smt(true, false), smt(false, false)].map(|f| f.verdict());
-        assert_eq!(verdicts, [Verdict::Ok, Verdict::Warning, Verdict::Ok]);
     }
 
     #[test]

@@ -7,6 +7,7 @@ use drover_distribution::Distribution;
 use drover_identity::Credentials;
 use drover_proto::cpu::paravirtual::check_host;
 use drover_proto::v1::Finding;
+use drover_vmm_api::host::has_kernel_tls;
 
 use crate::domain::NodeContext;
 use crate::host::huge_pages;
@@ -25,6 +26,7 @@ pub(super) fn check(context: &NodeContext, credentials: Option<&Credentials>) ->
         crate::domain::cgroup::finding(),
         context.data_path.finding(),
         udp_segmentation(),
+        migration_encryption(context.migration_encryption, has_kernel_tls()),
         context.upgrades.finding(&context.vmm, &context.node),
         context.firmware.finding(distribution),
         state(&context.dirs.state),
@@ -33,6 +35,22 @@ pub(super) fn check(context: &NodeContext, credentials: Option<&Credentials>) ->
     ];
     findings.extend(super::features::check(distribution));
     findings
+}
+
+fn migration_encryption(is_required: bool, is_supported: bool) -> Finding {
+    let finding = |message| Finding::new("migration-encryption", message);
+    match (is_required, is_supported) {
+        (true, true) => finding("live migrations are encrypted"),
+        (true, false) => finding("the kernel lacks kTLS, so live migrations are refused").warn_if(
+            true,
+            "install the kernel's module tls and restart the agent; on a dedicated migration \
+             network, you can set DROVER_MIGRATION_ENCRYPTION=off on all nodes instead",
+        ),
+        (false, _) => finding(
+            "live migrations are unencrypted if the other node also has \
+             DROVER_MIGRATION_ENCRYPTION=off",
+        ),
+    }
 }
 
 /// Only a note, because guests work without the offload and a node cannot switch it on.

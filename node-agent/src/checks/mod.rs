@@ -83,7 +83,7 @@ impl CheckService for Checks {
             self.run_blocking("host", move |context| {
                 let mut findings = host::check(context, credentials.as_deref());
                 findings.extend(context.numa.finding());
-                [findings, cpu::check(context.core_scheduling)].concat()
+                [findings, cpu::check(&context.smt)].concat()
             }),
             self.run_blocking("image-formats", |_| vec![host::image_formats()]),
             self.run_blocking("pool", move |context| pools::check(&flags, &context.storage.view())),

@@ -69,7 +69,7 @@ pub(super) fn spawn(
         }
     }
     let group = cgroup::make(&config.uid, config.memory_bytes);
-    let isolates = context.core_scheduling && core_scheduling::is_available();
+    let isolates = context.smt.uses_core_scheduling();
     // SAFETY: the closure only makes system calls, and neither allocates nor locks.
     unsafe {
         command.pre_exec(move || {

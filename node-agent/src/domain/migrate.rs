@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use drover_proto::agent::v1::{CatchUpRequest, MigrationProgress, MigrationRole};
 use drover_proto::vmm::v1::{PrepareIncomingRequest, StartMigrationRequest, VmmState, VmmStatus};
+use drover_types::SEALED_TOKEN;
 
 use super::Domain;
 use super::client::is_refusal;
@@ -24,6 +25,10 @@ impl Domain {
     pub(super) async fn prepare_incoming(&mut self) -> Result<(), Error> {
         let assigned = self.assigned()?;
         let Role::Incoming { migration_id, token } = assigned.role else { return Ok(()) };
+        if let Some(why) = self.encryption_obstacle(&token) {
+            self.history.prepare_failed = Some((migration_id, why.into()));
+            return Ok(());
+        }
         // The guest must not arrive on a port that does not forward yet.
         let taps = net::tap_names(&self.uid, &assigned.spec.interfaces);
         let deadline = tokio::time::Instant::now() + STP_WAIT;
@@ -55,6 +60,7 @@ impl Domain {
             token,
             listen_address: self.context.migration_listen.clone(),
             epoch: assigned.epoch,
+            allow_unencrypted: !self.context.migration_encryption,
         };
         match client.prepare_incoming(request).await {
             Ok(address) => {
@@ -79,6 +85,9 @@ impl Domain {
     /// Source: starts the outgoing migration.
     pub(super) async fn start_migration(&mut self) -> Result<(), Error> {
         let Some(mut outgoing) = self.outgoing() else { return Ok(()) };
+        if let Some(why) = self.encryption_obstacle(&outgoing.token) {
+            return self.record_outgoing(outgoing.migration_id, Some(why.into())).await;
+        }
         let limit = self.storage.bandwidth.limit();
         if limit > 0 && !self.vmm.status().is_some_and(|status| status.supports_pacing) {
             // An older VMM can only keep to a fixed limit.
@@ -107,6 +116,7 @@ impl Domain {
             token: outgoing.token,
             to_epoch: outgoing.to_epoch,
             limits: outgoing.limits,
+            allow_unencrypted: !self.context.migration_encryption,
         };
         let started = match self.pass_connections(&id, &request.address).await {
             Ok(()) => client.start_migration(request).await,
@@ -129,6 +139,25 @@ impl Domain {
             Err(error) => return Err(error),
         };
         // If the agent crashes before this write, it finds the migration in the VMM's status.
+        self.record_outgoing(id, error).await
+    }
+
+    /// Why the VMM must not take part in a migration with this token. A controller before 0.6.0 plans
+    /// unencrypted migrations without the operator's consent, and older VMMs do not check for it.
+    fn encryption_obstacle(&self, token: &str) -> Option<&'static str> {
+        if !token.starts_with(SEALED_TOKEN) {
+            return self.context.migration_encryption.then_some(
+                "the migration would not be encrypted: see vpsctl doctor for both nodes, or set \
+                 DROVER_MIGRATION_ENCRYPTION=off on both",
+            );
+        }
+        self.vmm.status().is_some_and(|status| !status.seals_migrations).then_some(
+            "the domain's VMM is too old to encrypt migrations: stop and start the domain",
+        )
+    }
+
+    /// Records that a migration has begun, or why it has not.
+    async fn record_outgoing(&mut self, id: String, error: Option<String>) -> Result<(), Error> {
         let mut record = self.record.clone().unwrap_or_default();
         let pid = self.vmm.pid();
         record.outgoing = Some(OutgoingRecord { migration_id: id, error, pid });

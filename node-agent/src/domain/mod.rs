@@ -116,10 +116,10 @@ pub struct NodeContext {
     pub histories: Histories,
     /// `ADDR:0`, where a destination's VMM listens.
     pub migration_listen: String,
-    /// Live migrations may be encrypted.
+    /// Live migrations must be encrypted.
     pub migration_encryption: bool,
-    /// New VMMs use core scheduling where it is available.
-    pub core_scheduling: bool,
+    /// Keeps guests from sharing a vulnerable CPU core.
+    pub smt: crate::host::smt::SmtGuard,
     /// How new VMMs access disks and networks.
     pub data_path: DataPath,
     /// Places new VMMs on NUMA nodes.

@@ -215,6 +215,7 @@ impl Domain {
         blocking(move || {
             let spec = &assigned.spec;
             // All checks come before the first change.
+            context.smt.fault().map_or(Ok(()), |why| Err(Error::Unavailable(why)))?;
             let names = net::tap_names(&uid, &spec.interfaces);
             let seed = seeding::seed_bytes(&uid, &assigned)?;
             let seed_path = seed.as_ref().map(|_| files.seed.as_path());

@@ -9,6 +9,7 @@ mod disks;
 mod full_host;
 mod guests;
 mod leases;
+mod protections;
 mod quiescing;
 mod reboots;
 mod saved;
@@ -41,6 +42,7 @@ struct Host {
     boot_id: String,
     term: u64,
     sequence: std::cell::Cell<u64>,
+    migration_encryption: bool,
 }
 
 impl Host {
@@ -57,7 +59,13 @@ impl Host {
         );
         std::fs::write(&script, text).unwrap();
         std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();
-        Self { dir, boot_id: "boot-1".into(), term: 1, sequence: std::cell::Cell::new(0) }
+        Self {
+            dir,
+            boot_id: "boot-1".into(),
+            term: 1,
+            sequence: std::cell::Cell::new(0),
+            migration_encryption: true,
+        }
     }
 
     fn dirs(&self) -> AgentDirs {
@@ -110,8 +118,8 @@ impl Host {
             vmm: self.dir.path().join("vmm"),
             bridge: "br0".into(),
             migration_listen: "127.0.0.1:0".into(),
-            migration_encryption: true,
-            core_scheduling: true,
+            migration_encryption: self.migration_encryption,
+            smt: crate::host::smt::SmtGuard::new(self.dir.path().join("cpu"), false),
             boot_id: self.boot_id.clone(),
             starts: StartQueue::new(Duration::ZERO),
             clock: Instant::now(),
@@ -174,7 +182,7 @@ impl Host {
     }
 
     fn incoming(&self, epoch: u64) -> Assignment {
-        let incoming = Incoming { migration_id: "m1".into(), token: "t".into() };
+        let incoming = Incoming { migration_id: "m1".into(), token: "sealed-t".into() };
         Assignment { role: Some(assignment::Role::Incoming(incoming)), ..self.run(epoch) }
     }
 
@@ -182,7 +190,7 @@ impl Host {
         let outgoing = Outgoing {
             migration_id: "m1".into(),
             address: address.into(),
-            token: "t".into(),
+            token: "sealed-t".into(),
             to_epoch: epoch + 1,
             limits: None,
             cancel,

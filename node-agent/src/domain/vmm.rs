@@ -239,6 +239,12 @@ impl Domain {
         if let (Some(pid), Some(status)) = (self.vmm.pid(), self.vmm.status()) {
             self.numa = self.context.numa.find(pid, status.vcpus, status.memory_bytes);
         }
+        // The VMM may have been started without core scheduling.
+        if let Some(pid) = self.vmm.pid().filter(|_| self.context.smt.uses_core_scheduling())
+            && let Err(error) = crate::host::core_scheduling::isolate_process(pid)
+        {
+            tracing::warn!(uid = self.uid, %error, "cannot apply core scheduling to the VMM");
+        }
         self.publish();
     }
 

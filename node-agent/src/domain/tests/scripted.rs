@@ -99,6 +99,7 @@ async fn serve(config: DomainConfig, socket: PathBuf, dir: PathBuf, incoming: bo
         disks: disks.collect(),
         clock_offset_seconds: config.clock_offset_seconds,
         can_copy_disks: config.command_line == "agent-copies",
+        seals_migrations: config.command_line != "no-encryption",
         ..VmmStatus::default()
     };
     let vmm = Vmm {
@@ -498,6 +499,7 @@ impl VmmService for Vmm {
         let request = request.into_inner();
         let id = request.migration_id;
         eprintln!("StartMigration {id}");
+        eprintln!("allow_unencrypted={}", request.allow_unencrypted);
         match request.address.as_str() {
             "copy" => Ok(self.set_migration(id, MigrationRole::Source, MigrationProgress::Copying)),
             "hand-over" => {
