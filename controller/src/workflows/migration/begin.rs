@@ -12,7 +12,7 @@ use prost::Message;
 use super::PoolChange;
 use crate::model::{
     AgentFeature, DomainRecord, EventRecord, GarbageRecord, Migration, MigrationStage, NodeRecord,
-    OperationRecord, is_at_rest, needs,
+    OperationRecord, SourceEncryption, is_at_rest, needs,
 };
 use crate::scheduler::{
     ClusterView, Decision, DomainView, Member, Mobility, PlaceOptions, PoolNeeds, Resources, Rules,
@@ -379,8 +379,8 @@ impl<'a> MigrationBatch<'a> {
         } else {
             operation.status_message = format!("preparing {}{snapshots}", to.name());
             domain.operation.clone_from(&operation.id);
-            let sealed = cx.observed.can_seal(&row.value.uid, &row.value.node, to.as_str());
-            let seal = if sealed.is_ok() { SEALED_TOKEN } else { "" };
+            let is_off = SourceEncryption::of(cx.observed, &row.value).is_off(cx.observed, &to);
+            let seal = if is_off { "" } else { SEALED_TOKEN };
             domain.migration = Some(Box::new(Migration {
                 token: format!("{seal}{}", cx.ids.token()),
                 stage: first(MigrationStage::Preparing).into(),
@@ -388,9 +388,8 @@ impl<'a> MigrationBatch<'a> {
             }));
             domain.set_state(DomainState::Migrating);
             domain.state_reason = format!("to {}", to.name());
-            let plain =
-                sealed.map_or_else(|who| format!("; not encrypted: {who}"), |()| String::new());
-            self.log_start(row, &to, &plain);
+            let remark = "; not encrypted: encryption is off on both nodes";
+            self.log_start(row, &to, if is_off { remark } else { "" });
         }
         if let Some(migration) = &mut domain.migration {
             self.pool_change.record(&cx, &moved, migration);
