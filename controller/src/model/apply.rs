@@ -666,11 +666,9 @@ impl World {
         let mut found = Vec::new();
         for version in (1..=MachineVersion::LATEST.number()).map(MachineVersion::from) {
             let nodes = self.nodes.values().filter(|row| !super::is_paravirtual(&row.value));
-            let cpus: Vec<_> = nodes.filter_map(|row| node_cpu(&row.value, version)).collect();
-            for vendor in cpus.iter().map(|cpu| &cpu.vendor).collect::<BTreeSet<_>>() {
-                let common = CpuFeatures::common(cpus.iter().filter(|cpu| cpu.vendor == *vendor));
-                found.extend(common.map(|cpu| ((version, vendor.clone()), Arc::new(cpu))));
-            }
+            let cpus = nodes.filter_map(|row| node_cpu(&row.value, version));
+            let baselines = CpuFeatures::baselines(cpus);
+            found.extend((!baselines.is_empty()).then(|| (version, Arc::from(baselines))));
         }
         self.baselines = found.into_iter().collect();
     }

@@ -14,7 +14,7 @@ use super::apply::nodes_of;
 use super::hardware::HardwareNeeds;
 use super::network_needs::NetworkNeeds;
 use super::records::{self, needs};
-use super::{DomainRecord, NodeObservation, NodeRecord, Observed, World};
+use super::{DomainRecord, NodeObservation, NodeRecord, Observed, SourceEncryption, World};
 use crate::scheduler::{
     ClusterView, DomainView, Mobility, NodeView, PoolNeeds, PoolView, Resources, Rules, Strategy,
 };
@@ -80,6 +80,7 @@ impl World {
         let mut by_machine: BTreeMap<(i32, i32), Excluded> = BTreeMap::new();
         let mut by_hardware: Vec<(HardwareNeeds<'_>, Excluded)> = Vec::new();
         let mut by_networks: Vec<(NetworkNeeds<'_>, Excluded)> = Vec::new();
+        let mut by_encryption: BTreeMap<SourceEncryption, Excluded> = BTreeMap::new();
         for row in domains {
             let domain = &row.value;
             let firmware = firmware_of(domain);
@@ -88,6 +89,12 @@ impl World {
                 .entry((firmware.into(), platform.into()))
                 .or_insert_with(|| self.without_machine(firmware, platform))
                 .clone();
+            if self.moves_live(domain) {
+                let nodes = by_encryption
+                    .entry(SourceEncryption::of(observed, domain))
+                    .or_insert_with_key(|source| source.excluded(self, observed));
+                excluded.extend(nodes.clone());
+            }
             let hardware = self.hardware_needs(observed, domain);
             let cached = by_hardware.iter().position(|(known, _)| *known == hardware);
             let index = cached.unwrap_or_else(|| {

@@ -42,8 +42,8 @@ pub struct NodeObservation {
     pub usage: NodeUsage,
     /// The node's wall clock in Unix seconds; 0 if not reported.
     pub wall_seconds: i64,
-    /// Whether the node's kernel can encrypt migrations.
-    pub seals_migrations: bool,
+    /// Whether the node encrypts migrations; `None` before its first report.
+    pub(crate) encryption: Option<super::migration_encryption::NodeEncryption>,
     /// The IP addresses of the node.
     pub host_addresses: Vec<String>,
     /// The MTU of each of the node's bridges.
@@ -96,7 +96,7 @@ impl NodeObservation {
         self.acked_revision = acked_revision;
         self.usage = report.usage.unwrap_or_default();
         self.wall_seconds = report.wall_seconds;
-        self.seals_migrations = report.seals_migrations;
+        self.encryption = Some((&report).into());
         self.host_addresses = super::machine_addresses(&report.host_addresses);
         self.bridge_mtus = report.bridge_mtus;
         self.vlan_bridges = report.vlan_bridges;
@@ -382,23 +382,6 @@ impl Observed {
     #[must_use]
     pub fn job(&self, node: &str, id: &str) -> Option<&ObservedJob> {
         self.nodes.get(&NodeId::trusted(node))?.jobs.iter().find(|job| job.id == id)
-    }
-
-    /// Checks that the domain's migration between these nodes can be encrypted.
-    ///
-    /// # Errors
-    /// A message naming the node or VMM that does not support encryption.
-    pub fn can_seal(&self, uid: &str, from: &str, to: &str) -> Result<(), String> {
-        let lacks = |node: &&str| {
-            !self.nodes.get(&NodeId::trusted(node)).is_some_and(|node| node.seals_migrations)
-        };
-        if let Some(node) = [from, to].into_iter().find(lacks) {
-            return Err(format!("encryption is unsupported or disabled on nodes/{node}"));
-        }
-        match self.domain(from, uid).is_some_and(|domain| domain.seals_migrations) {
-            true => Ok(()),
-            false => Err("the domain's VMM is too old to support encryption".into()),
-        }
     }
 
     /// A node's latest report of a domain, regardless of revision.

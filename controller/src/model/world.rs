@@ -108,8 +108,8 @@ pub struct World {
     pub(super) bases: super::bases::BaseIndex,
     pub(super) routing: RoutingIndex,
     pub(super) speeds: MigrationSpeeds,
-    /// The CPU baseline of each machine version and vendor.
-    pub(super) baselines: RedBlackTreeMapSync<(MachineVersion, String), Arc<CpuFeatures>>,
+    /// The CPU baselines of each machine version.
+    pub(super) baselines: RedBlackTreeMapSync<MachineVersion, Arc<[CpuFeatures]>>,
     /// Nodes that have yet to complete recovery after a restore.
     pub(super) awaited: RedBlackTreeSetSync<NodeId>,
     /// The address of the metadata service, if it is enabled.

@@ -62,7 +62,7 @@ pub enum ClusterVersion {
     Cloud,
     /// 24: machine version 7, the choice of disk buses and network cards, and other guest systems.
     Devices,
-    /// 25: settings that keep tenants apart.
+    /// 25: settings that keep tenants apart, and machine version 8.
     Tenancy,
     /// A number above [`Self::LATEST`], from a newer member or backup. Build it with `from`.
     Newer(u32),

@@ -138,8 +138,17 @@ fn check_domain(cluster: &ClusterSnapshot, domain: &DomainRecord) -> Option<Find
             Finding::new("domains", format!("domains/{id} cannot start: {state_reason}"))
                 .fail("it starts by itself when the cause is gone"),
         ),
-        _ => check_replica_encryption(cluster, domain),
+        _ => check_mitigations(&cluster.world, domain)
+            .or_else(|| check_replica_encryption(cluster, domain)),
     }
+}
+
+fn check_mitigations(world: &World, domain: &DomainRecord) -> Option<Finding> {
+    let (names, id) = (world.unmitigated_by(domain)?, &domain.id);
+    let message =
+        format!("the guest of domains/{id} does not mitigate {names}, as this node needs");
+    let advice = "stop and start the domain, or migrate it to a node with another CPU";
+    Some(Finding::new("mitigations", message).warn_if(true, advice))
 }
 
 /// A replica has the encryption of the dataset that receives it.

@@ -55,6 +55,7 @@ pub(in crate::api) fn node(
     let load = world.load_of(&id);
     let reserved = load.map(|load| load.reserved).unwrap_or_default();
     let seen = observed.nodes.get(&id);
+    let encryption = seen.and_then(|seen| seen.encryption);
     Node {
         name: id.name(),
         uid: record.uid.clone(),
@@ -89,7 +90,8 @@ pub(in crate::api) fn node(
         boot_id: record.boot_id.clone(),
         uplinks: record.uplinks.clone(),
         copy_bandwidth_max: record.copy_bandwidth_max,
-        encrypts_migrations: seen.is_some_and(|seen| seen.seals_migrations),
+        encrypts_migrations: encryption.is_some_and(|it| it.is_supported && !it.is_off),
+        allows_unencrypted_migrations: encryption.is_some_and(|it| it.is_off),
     }
 }
 

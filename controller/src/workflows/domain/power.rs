@@ -302,7 +302,11 @@ fn handle_unrequested_exit(update: &mut DomainUpdate<'_>, domain: &ObservedDomai
             powered_off(update, "the guest rebooted; its policy is to stop");
         }
         // Until the agent acknowledges the new size, it may restart the domain with the old one.
-        ExitReason::Reboot if has_next_size(&update.domain) => {
+        // The same applies to a new CPU.
+        ExitReason::Reboot
+            if has_next_size(&update.domain)
+                || update.cx.world.unmitigated_by(&update.domain).is_some() =>
+        {
             if update.cx.observed.knows(&update.domain.node, update.row.mod_revision) {
                 start_resized(update);
             }

@@ -81,6 +81,14 @@ pub(super) fn prepare(
         );
         return Err(refuse(Reason::NodeLost, message));
     }
+    if let Some(names) = cx.world.unmitigated_by(before).filter(|_| !discard_saved) {
+        let message = format!(
+            "{} cannot be resumed: its node's CPU is affected by {names}, which the saved guest does \
+             not mitigate: start it with --discard-saved, or migrate it to a node with another CPU",
+            id.name()
+        );
+        return Err(refuse(Reason::Saved, message));
+    }
     check_disks_available(cx, before)?;
     let first_disk = cx.world.disks_of(before).next().map(|(_, volume)| &volume.value);
     if !from_cd && first_disk.is_some_and(|first| boots_from_blank(before, first)) {

@@ -352,6 +352,9 @@ fn assignment_and_volumes(world: &World, node: &NodeId, domain: &DomainRecord) -
     }
     let Some(mut assignment) = assignment(domain, node.as_str()) else { return Part::default() };
     assignment.interfaces = world.assigned_interfaces(domain);
+    if let Some(Role::Owner(owner)) = &mut assignment.role {
+        owner.end_at_reboot |= world.unmitigated_by(domain).is_some();
+    }
     if let Some(spec) = assignment.spec.as_mut().filter(|_| !world.firewalls_of(domain).is_empty())
     {
         let own = spec.firewall.clone().unwrap_or_default();

@@ -61,6 +61,7 @@ pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Resul
         None => txn.absent::<ClusterRecord>(CLUSTER_KEY),
     };
     let version = match machine {
+        _ if machine.disables_performance_counters() => ClusterVersion::Tenancy,
         _ if machine.has_device_choice() => ClusterVersion::Devices,
         _ if machine.has_many_disks() => ClusterVersion::Cloud,
         _ if machine.has_cpu_name() => ClusterVersion::Hardware,

@@ -203,14 +203,8 @@ fn lowers_baseline(cx: &Context<'_>, id: &NodeId, node: &NodeRecord) -> Option<E
         cx.world.nodes.iter().filter(|(other, row)| *other != id && !is_paravirtual(&row.value));
     let same =
         |row: &&NodeRecord| node_cpu(row, version).is_some_and(|other| other.vendor == cpu.vendor);
-    let other = others.map(|(_, row)| &row.value).find(same)?;
-    // The baseline before this registration.
-    let before = cx.world.cpu_baseline(other, version)?;
-    let message = format!(
-        "the node's CPU lacks {}: these features are hidden from domains started from now on; \
-         running domains cannot migrate to this node until they are restarted",
-        cpu.missing(&before)?
-    );
+    others.map(|(_, row)| &row.value).find(same)?;
+    let message = cx.world.effect_on_baselines(&cpu, version)?;
     Some(cx.event(EventSeverity::Warning, id.name(), Reason::CpuBaselineLowered, message))
 }
 

@@ -379,6 +379,7 @@ impl SimCluster {
             snapshots: self.snapshots.get(node).cloned().unwrap_or_default(),
             jobs: self.jobs.get(node).cloned().unwrap_or_default(),
             host_addresses: self.host_addresses.get(node).cloned().unwrap_or_default(),
+            has_kernel_tls: true,
             ..Report::default()
         };
         let id = NodeId::trusted(node);
@@ -484,6 +485,7 @@ impl SimCluster {
             name: format!("domains/{id}"),
             epoch,
             state: state.into(),
+            seals_migrations: true,
             ..ObservedDomain::default()
         }
     }

@@ -55,6 +55,8 @@ impl Node {
             replicas: self.report_replicas(),
             bases: self.report_bases(),
             fault: self.fault.clone(),
+            seals_migrations: true,
+            has_kernel_tls: true,
             ..Report::default()
         };
         self.report_contents(only, &mut report);
@@ -157,7 +159,7 @@ impl Node {
     }
 
     fn report_vmm(&self, vmm: &Vmm, record: &Record, domain: &mut ObservedDomain) {
-        domain.epoch = vmm.epoch;
+        (domain.epoch, domain.seals_migrations) = (vmm.epoch, true);
         domain.set_state(match vmm.state {
             VmmState::Running | VmmState::Saving { is_observed: false } => ObservedState::Running,
             VmmState::Saving { is_observed: true } => ObservedState::Paused,

@@ -123,8 +123,9 @@ impl ReplicaPlacer {
 
     /// The cluster with every replica started, and without the group members on the domain's node.
     fn view_after_loss(&self, cx: &Context<'_>, domain: &DomainRecord) -> ClusterView {
-        // A guest that boots again needs no particular CPU.
-        let value = DomainRecord { cpu: None, ..domain.clone() };
+        // A guest that boots again needs no particular CPU, and its memory is not sent.
+        let state = drover_proto::v1::DomainState::Lost.into();
+        let value = DomainRecord { cpu: None, state, ..domain.clone() };
         let row = Versioned { value, create_revision: 0, mod_revision: 0 };
         let mut view = cx.cluster_view_with([&row].into_iter());
         for (id, node) in &mut view.nodes {

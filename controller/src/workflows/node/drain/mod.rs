@@ -430,6 +430,16 @@ impl<'a> MovesPass<'a> {
         if retry::backs_off(&self.cx, row, to) {
             return false;
         }
+        // A new leader does not know yet whether the nodes can encrypt the migration.
+        let is_awaited = |node: &NodeId| {
+            let seen = self.cx.observed.nodes.get(node);
+            !self.cx.is_lost(node.as_str()) && seen.is_none_or(|seen| seen.encryption.is_none())
+        };
+        if is_awaited(to) || NodeId::from_name(&line.from_node).is_ok_and(|from| is_awaited(&from))
+        {
+            self.waiting.insert(line.domain.clone());
+            return false;
+        }
         let domain = self.view().domains.get(id);
         let copies = domain.is_some_and(|domain| !domain.disks.is_empty());
         match domain.map(|domain| domain.mobility.clone()) {
