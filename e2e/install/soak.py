@@ -230,7 +230,7 @@ def a_rolling_upgrade() -> None:
     for host in HOSTS:
         manual("upgrading.md#Running guests", HOST=host)
     vpsctl("backup target update offsite --key-file master.key")
-    vpsctl("cluster policy set machine-version=7")
+    vpsctl("cluster policy set machine-version=8")
 
 
 def business_on_an_overloaded_host() -> None:

@@ -341,7 +341,8 @@ impl Cluster {
         self.lab.ssh(host)?.run(&change)?;
         wait_for(&format!("{host} with encryption {word}"), START_TIMEOUT, || {
             let node = self.vpsctl().json(&["node", "show", host])?;
-            Ok((node["encrypts_migrations"] == on).then_some(()))
+            let key = if on { "encrypts_migrations" } else { "allows_unencrypted_migrations" };
+            Ok((node[key] == true).then_some(()))
         })
     }
 

@@ -87,6 +87,7 @@ impl Vmm {
             token: token.clone(),
             listen_address: "127.0.0.1:0".to_owned(),
             epoch,
+            allow_unencrypted: true,
             ..PrepareIncomingRequest::default()
         };
         let answer = within("PrepareIncoming", CALL_TIMEOUT, to.client.prepare_incoming(prepare));
@@ -97,6 +98,7 @@ impl Vmm {
             token,
             to_epoch: epoch,
             limits,
+            allow_unencrypted: true,
             ..Default::default()
         };
         let watch = self.watch().await?;

@@ -84,6 +84,10 @@ fn upgrade(lab: &Lab, release: &Path) -> Result<()> {
 
     debian.iter().try_for_each(|debian| debian.migrate_and_restart(&cluster, saved_version))?;
 
+    if is_plain {
+        // The VMMs of 0.1.0 cannot encrypt.
+        hosts.iter().try_for_each(|host| cluster.encrypt_migrations(host, false))?;
+    }
     // From the old VMM to a new one, and back into another new one.
     for host in hosts.iter().rev() {
         let migrate = cluster.vpsctl().start(&["domain", "migrate", "web1", "--to", host])?;

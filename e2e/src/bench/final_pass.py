@@ -38,6 +38,7 @@ def start_cluster(programs: str, work: Path) -> None:
     controller += [f"--data-dir={work}/controller"]
     agent = ["drover-agent", "--node=host1", f"--controller={SERVER}", "--listen=127.0.0.1:7401"]
     agent += [f"--state-dir={work}/agent", f"--pool=main=dir:{work}/pool", f"--vmm={programs}/drover-vmm"]
+    agent += ["--core-scheduling=off"]  # The agent must not turn this machine's SMT off.
     (work / "pool").mkdir()
     daemons = [subprocess.Popen([*command, "--cluster-id=bench"], stdout=sys.stderr) for command in (controller, agent)]
     deadline = time.monotonic() + START_SECONDS_MAX

@@ -63,7 +63,7 @@ fn version_1_stays_on_4k_sectors(world: &World) -> Result<()> {
     let disk = Some(format!("size=16MiB,pool={}", faulty_disk::POOL));
     vpsctl.run(&["cluster", "policy", "set", "machine-version=1"])?;
     world.succeeds(&Guest { disk, ..Guest::new("web1", 11) }.create(&vpsctl, Some("host1"))?)?;
-    vpsctl.run(&["cluster", "policy", "set", "machine-version=7"])?;
+    vpsctl.run(&["cluster", "policy", "set", "machine-version=8"])?;
     run_operation(world, &["domain", "stop", "web1", "--force"])?;
     run_operation(world, &["domain", "start", "web1"])?;
     let refused = vpsctl.call(&["domain", "migrate", "web1", "--to", "host2"])?;

@@ -121,13 +121,10 @@ fn a_busy_guest_is_throttled_and_migrates(world: &mut World) -> Result<()> {
     Err(Error::other("the guest moved over each link without being slowed down"))
 }
 
-/// Guest memory is readable on the wire only when encryption is off.
+/// Guest memory is readable on the wire only when encryption is off on both nodes.
 fn migration_traffic_is_encrypted(world: &mut World, guest: Guest, watch: Watch) -> Result<()> {
     let vpsctl = world.vpsctl();
-    let frames_read = |from: &str, to: &str, encrypted: bool| -> Result<u64> {
-        for host in [from, to] {
-            world.cluster.encrypt_migrations(host, encrypted)?;
-        }
+    let frames_read = |to: &str| -> Result<u64> {
         let marked = || -> Result<u64> {
             let links = world.lab().links()?;
             let between = links.iter().filter(|link| link.port.segment() == Segment::Mgmt);
@@ -137,12 +134,16 @@ fn migration_traffic_is_encrypted(world: &mut World, guest: Guest, watch: Watch)
         world.succeeds(&vpsctl.start(&["domain", "migrate", &guest.name, "--to", to])?)?;
         Ok(marked()? - before)
     };
-    let plain = frames_read("host1", "host2", false)?;
+    for host in ["host1", "host2"] {
+        world.cluster.encrypt_migrations(host, false)?;
+    }
+    let plain = frames_read("host2")?;
     ensure!(plain > 0, "the switch should see the memory where nobody encrypts it");
     let events = vpsctl.run(&["events", "--limit", "20"])?;
-    let warning = "not encrypted: encryption is unsupported or disabled on nodes/host1";
+    let warning = "not encrypted: encryption is off on both nodes";
     ensure!(events.contains(warning), "no event reports the unencrypted migration: {events}");
-    let encrypted = frames_read("host2", "host1", true)?;
+    world.cluster.encrypt_migrations("host1", true)?;
+    let encrypted = frames_read("host1")?;
     ensure!(encrypted == 0, "{encrypted} frames of the memory crossed the network readable");
     for host in ["host1", "host2"] {
         world.cluster.encrypt_migrations(host, encrypts())?;

@@ -189,7 +189,7 @@ Examples:
   vpsctl cluster policy set moves-per-hour=10,at-once=2,rest=12h,gain=15,quiet=22:00-06:00
   vpsctl cluster policy set balance=off
   vpsctl cluster policy set placement=spread
-  vpsctl cluster policy set machine-version=7
+  vpsctl cluster policy set machine-version=8
   vpsctl cluster policy set failover.paused=true
   vpsctl cluster policy set backups.jobs-per-node=4 backups.bytes-per-second=100MiB
 

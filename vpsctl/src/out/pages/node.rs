@@ -108,7 +108,12 @@ pub(crate) fn node(node: &Node, now: SystemTime) -> String {
     page.line("uplinks", &node.uplinks.join(" "));
     page.line("agent", &node.agent_version);
     page.line("kernel", &node.kernel_version);
-    page.line("migrations", if node.encrypts_migrations { "encrypted" } else { "not encrypted" });
+    let migrations = match (node.encrypts_migrations, node.allows_unencrypted_migrations) {
+        (true, _) => "encrypted",
+        (_, true) => "not encrypted, unless the other node requires it",
+        _ => "cannot be encrypted",
+    };
+    page.line("migrations", migrations);
     page.line("registered", &format!("{} ago", age(node.register_time.as_ref(), now)));
     page.line("uid", &node.uid);
     page.text
