@@ -145,6 +145,7 @@ export const ROUTES = {
   RetryDeliveries: "POST {name}:retry",
   RevokeNode: "POST {name}:revoke",
   RevokeToken: "POST {name}:revoke",
+  RotateToken: "POST {name}:rotate",
   SaveDomain: "POST {name}:save requestId",
   SetCatalogEntry: "POST catalogEntries requestId",
   SetExternalId: "POST externalIds:set requestId",

@@ -383,6 +383,7 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
             "SystemSettings: disk_bus interface_model",
         ],
     ),
+    (ClusterVersion::Tenancy, &["TokenRecord: uid rotate_time"]),
 ];
 
 /// Fields that are stored without a version gate, and why.
@@ -412,6 +413,14 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
         "Every new token has it, so a gate would prevent every rollback. If dropped, only the audit \
          log names the creator.",
         &["TokenRecord: creator"],
+    ),
+    (
+        "Every new token has it. If dropped, `creator` and `origin` still identify most parents.",
+        &["TokenRecord: ancestors"],
+    ),
+    (
+        "They matter only for an unused join token, whose row an older leader does not rewrite.",
+        &["EnrolmentRecord: made_by from_reusable"],
     ),
     (
         "If dropped, the next reinstall of a transferred domain clears its TPM once more.",

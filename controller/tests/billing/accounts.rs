@@ -113,8 +113,10 @@ async fn a_tenant_manages_a_bounded_number_of_its_own_tokens() {
     }
     acme.refuses("POST tokens", json!({"token": named("acme--16")}), "429 QUOTA_EXCEEDED").await;
     acme.ok("POST tokens/acme--ci:revoke", json!({})).await;
-    ci.refuses("GET whoami", json!({}), "401 TOKEN_REVOKED").await;
-    newest.with(named("acme--16")).await;
+    for revoked in [&ci, &newest] {
+        revoked.refuses("GET whoami", json!({}), "401 TOKEN_REVOKED").await;
+    }
+    let newest = acme.with(named("acme--16")).await;
     let listed = names(acme, "tokens").await;
     assert!(listed.len() == 16 && !listed.contains(&"tokens/acme--ci".into()), "{listed:?}");
 

@@ -99,6 +99,9 @@ const CALLS: &[(M, &str, &str)] = &[
     ),
     (M::CreateToken, "POST tokens", r#"{"token": {"name": "tokens/$N", "role": "ROLE_BILLING"}}"#),
     (M::ListTokens, "GET tokens?pageSize=1", ""),
+    (M::ListTokens, "GET tokens?ancestor=tokens/$N", ""),
+    (M::RotateToken, "POST tokens/$N:rotate", ""),
+    (M::RotateToken, "POST tokens/bob:rotate", ""),
     (M::RevokeToken, "POST tokens/$N:revoke", ""),
     (M::RevokeToken, "POST tokens/bob:revoke", ""),
     (

@@ -27,6 +27,7 @@ mod random;
 mod recreate;
 mod rest;
 mod retention;
+mod revocation;
 mod roles;
 mod self_service;
 mod stand_in_vmm;

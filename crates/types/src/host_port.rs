@@ -40,6 +40,17 @@ impl HostPort {
             .then(|| Self { host: host.to_owned(), port })
     }
 
+    /// Whether connections to it stay on this machine. Other names than `localhost` may resolve to
+    /// anything.
+    #[must_use]
+    pub fn is_loopback(&self) -> bool {
+        self.host().eq_ignore_ascii_case("localhost")
+            || self
+                .host()
+                .parse::<std::net::IpAddr>()
+                .is_ok_and(|ip| ip.to_canonical().is_loopback())
+    }
+
     /// The host, without brackets.
     #[must_use]
     pub fn host(&self) -> &str {

@@ -576,6 +576,10 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
         R::Overloaded => ("The controller has too many pending requests.", RETRY),
         R::PasswordReset => ("cloud-init will set a password at the next boot.", ""),
         R::PlainMember => ("A controller does not use TLS yet.", "Restart it with `--tls-dir`."),
+        R::PlainToken => (
+            "The call would send or receive a token without TLS.",
+            "Enable TLS and pass `--ca`, or accept the risk with `--allow-plaintext`.",
+        ),
         R::PlainPeers => (
             "TLS cannot be required while peers use plaintext.",
             "Enable TLS on the peers named in the message.",
@@ -719,7 +723,14 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "The `Authorization` header is malformed.",
             "Send exactly one header of the form `Bearer TOKEN`.",
         ),
-        R::TokenRevoked => ("The token was revoked.", "Create another with `vpsctl token create`."),
+        R::TokenNotRotatable => (
+            "The token is revoked, a session, a tenant's own, or has created the caller's token.",
+            "Rotate it with its own secret, or create another.",
+        ),
+        R::TokenRevoked => (
+            "The token, or one that it descends from, was revoked.",
+            "Create another with `vpsctl token create`.",
+        ),
         R::TokenUnknown => (
             "The cluster does not recognise the token.",
             "Check that it is complete and belongs to this cluster.",

@@ -60,7 +60,7 @@ Examples:
   vpsctl node verify host4 --network lan
   vpsctl node verify host4 --peer host1 --pool ssd -o json > report.json")]
     Verify(VerifyNodeArgs),
-    /// Remove an empty node from the cluster
+    /// Remove an empty node from the cluster, and revoke its certificate
     Delete(NodeName),
     /// List the bases on a node: copies of other nodes' disks, which shorten migrations to it
     ///

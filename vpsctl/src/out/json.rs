@@ -44,6 +44,7 @@ view!(
     ConsoleLink,
     Contract,
     CreateTokenResponse,
+    RotateTokenResponse,
     CreateWebhookResponse,
     Delivery,
     Base,

@@ -29,6 +29,7 @@ impl AccessService for Scripted {
         create_token: CreateTokenRequest => CreateTokenResponse,
         list_tokens: ListTokensRequest => ListTokensResponse,
         revoke_token: RevokeTokenRequest => Token,
+        rotate_token: drover_proto::v1::RotateTokenRequest => drover_proto::v1::RotateTokenResponse,
         list_audit: ListAuditRequest => ListAuditResponse,
     }
 }

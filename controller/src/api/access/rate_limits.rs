@@ -59,10 +59,9 @@ impl CallLimit {
     fn of(identity: &Identity) -> Option<Self> {
         let (key, own_rate) = match identity {
             Identity::Anonymous | Identity::Configured => return None,
-            Identity::Token(token) if token.origin.is_empty() => {
-                (token.hash.clone(), token.calls_per_second)
+            Identity::Token(token) => {
+                (crate::workflows::tenant_tokens::origin(token).to_owned(), token.calls_per_second)
             }
-            Identity::Token(token) => (token.origin.clone(), token.calls_per_second),
             Identity::Console(_) => (identity.customer()?, 0),
         };
         let rate = match (own_rate, identity.role()) {

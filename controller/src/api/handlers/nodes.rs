@@ -278,8 +278,8 @@ impl NodeService for Service {
     ) -> Result<Response<DeleteNodeResponse>, Status> {
         let request = request.into_inner();
         let id = validate::node("name", &request.name)?;
-        self.decide(Instant::now() + CALL_WAIT, |cx, _| {
-            Ok((registry::delete_node(cx, &id, &request.etag)?, ()))
+        self.decide(Instant::now() + CALL_WAIT, |cx, view| {
+            Ok((super::identity::delete_node(cx, view, &id, &request.etag)?, ()))
         })
         .await?;
         Ok(Response::new(DeleteNodeResponse {}))

@@ -213,6 +213,7 @@ const HOLD_NOTHING: &[Method] = {
         M::DeleteFloatingAddress,
         M::DeleteSshKey,
         M::RevokeToken,
+        M::RotateToken,
         M::SignOut,
         M::RedeemConsoleLink,
         M::BeginSignIn,

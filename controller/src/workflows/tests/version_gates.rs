@@ -159,6 +159,7 @@ fn billing_data_is_gated() {
     assert_gate(cluster(), Billing, |cx, _| admission::admit(cx, create_domain(cx, &new)?.txn));
     let token = NewToken {
         creator: String::new(),
+        made_by: String::new(),
         may_order: false,
         id: TokenId::trusted("ci"),
         hash: "hash".into(),

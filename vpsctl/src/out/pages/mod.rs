@@ -32,7 +32,7 @@ use std::fmt::Write;
 
 pub(crate) use self::{
     abuse::{abuse_sources, top_senders},
-    access::{audit, oidc_provider, token_line, tokens, who},
+    access::{audit, oidc_provider, revocation, token_line, tokens, who},
     account::{metadata, resource, resources, tenant_volumes},
     backup::{VerifyReport, backed_up, backups, verified},
     backup_target::{backup_target, backup_targets, target_content},
