@@ -15,16 +15,18 @@ use drover_identity::{
     create_intermediate, create_root, new_key_pem,
 };
 use drover_proto::agent::v1::enrolment_service_client::EnrolmentServiceClient;
+use drover_proto::agent::v1::join_service_client::JoinServiceClient;
 use drover_proto::agent::v1::session_service_client::SessionServiceClient;
 use drover_proto::agent::v1::{
-    AgentMessage, Certificate, ControllerMessage, EnrolRequest, Hello, RenewRequest, agent_message,
-    controller_message,
+    AgentMessage, Certificate, ControllerMessage, EnrolRequest, Hello, JoinRequest, RenewRequest,
+    agent_message, controller_message,
 };
+use drover_proto::v1::access_service_client::AccessServiceClient;
 use drover_proto::v1::identity_service_client::IdentityServiceClient;
 use drover_proto::v1::node_service_client::NodeServiceClient;
 use drover_proto::v1::{
-    CreateJoinTokenRequest, Link, ListLinksRequest, ListNodesRequest, RequireTlsRequest,
-    RevokeNodeRequest,
+    CreateJoinTokenRequest, CreateTokenRequest, DeleteNodeRequest, Link, ListLinksRequest,
+    ListNodesRequest, RequireTlsRequest, RevokeNodeRequest, RevokeTokenRequest, Role, Token,
 };
 use group::process::{Processes, Rpc, TRY_INTERVAL, hello};
 use group::within;
@@ -328,6 +330,86 @@ async fn a_node_joins_renews_and_is_revoked() {
     let again = Node::join("n-1", &token(&processes, "n-1").await).await.unwrap();
     again.session(&processes, &hello("n-1")).await.unwrap();
     node.session(&processes, &hello("n-1")).await.err().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_node_and_a_revoked_tokens_join_tokens_admit_nobody() {
+    let files = tempfile::tempdir().unwrap();
+    let root = authority(files.path());
+    let mut processes = Processes::new(3);
+    processes.trust = Some(Trust::new(&root, None).unwrap());
+    for id in 1..=3 {
+        processes.start_with(id, &["--tls-dir", files.path().to_str().unwrap(), "--require-tls"]);
+    }
+    processes.leader().await;
+    let mut nodes = Vec::new();
+    for name in ["n-1", "n-2", "never-connected"] {
+        nodes.push(Node::join(name, &token(&processes, name).await).await.unwrap());
+    }
+    nodes[0].session(&processes, &hello("n-1")).await.unwrap().second().await;
+    let mut neighbour = nodes[1].session(&processes, &hello("n-2")).await.unwrap();
+    let spare = token(&processes, "n-1").await;
+
+    let mut client = NodeServiceClient::new(processes.channel(1));
+    for node in [&nodes[0], &nodes[2]] {
+        let request =
+            DeleteNodeRequest { name: format!("nodes/{}", node.name), ..Default::default() };
+        // The leader notices the end of the session a little later.
+        within(async {
+            while client.delete_node(request.clone()).await.is_err() {
+                sleep(TRY_INTERVAL).await;
+            }
+        })
+        .await;
+        let refused = node.renew(&processes).await.unwrap_err();
+        assert!(refused.message().contains("was revoked"), "{refused}");
+    }
+    // The other agents refuse both keys from now on.
+    loop {
+        let message = within(neighbour.messages.message()).await.unwrap().unwrap().message;
+        if matches!(message, Some(controller_message::Message::Trust(it)) if it.revoked_keys.len() == 2)
+        {
+            break;
+        }
+    }
+    nodes[0].session(&processes, &hello("n-1")).await.err().unwrap();
+    Node::join("n-1", &spare).await.err().unwrap();
+    let fresh = token(&processes, "n-1").await;
+    Node::join_with("n-1", &fresh, nodes[0].key.clone()).await.err().unwrap();
+    let again = Node::join("n-1", &fresh).await.unwrap();
+    again.session(&processes, &hello("n-1")).await.unwrap();
+
+    let mut access = AccessServiceClient::new(processes.channel(1));
+    let name = "tokens/installer".to_owned();
+    let token = Some(Token { name: name.clone(), role: Role::Operator.into(), ..Token::default() });
+    let created = access.create_token(CreateTokenRequest { token, lifetime: None }).await.unwrap();
+    let bearer = format!("Bearer {}", created.into_inner().secret);
+    let endpoint = Endpoint::from_shared(format!("http://{}", processes.address(1))).unwrap();
+    let channel = drover_identity::channel(&endpoint, processes.trust.as_ref());
+    let issue = async |node: &str| {
+        let mut request =
+            tonic::Request::new(CreateJoinTokenRequest { node: node.into(), ..Default::default() });
+        request.metadata_mut().insert("authorization", bearer.parse().unwrap());
+        let issued = IdentityServiceClient::new(channel.clone()).create_join_token(request).await;
+        JoinToken::decode(&issued.unwrap().into_inner().token).unwrap()
+    };
+    let (single, reusable) = (issue("nodes/n-3").await, issue("nodes/-").await);
+    let reserved = JoinToken { secret: "s".repeat(32), ..reusable.clone() };
+    let join = JoinRequest {
+        secret: reusable.secret.clone(),
+        node: "nodes/n-4".into(),
+        node_secret: reserved.secret.clone(),
+        ..JoinRequest::default()
+    };
+    let mut joining = JoinServiceClient::new(reusable.channel(&endpoint));
+    joining.join(join.clone()).await.unwrap();
+    let revoked = access.revoke_token(RevokeTokenRequest { name }).await.unwrap().into_inner();
+    assert_eq!(revoked.also_revoked.unwrap().join_token_count, 3);
+    joining.join(join).await.unwrap_err();
+    for (name, token) in [("n-3", single), ("n-4", reserved)] {
+        let refused = Node::join(name, &token).await.err().unwrap();
+        assert!(refused.message().contains("or was revoked"), "{refused}");
+    }
 }
 
 /// Controllers with no CA, a foreign CA or invalid CA files.

@@ -182,6 +182,7 @@ rejected NOT_FOUND POST members/4:replace
 rejected NOT_FOUND DELETE members/4
 api POST tokens '{"token": {"name": "tokens/panel", "role": "ROLE_SUPPORT"}, "lifetime": "86400s"}'
 api GET tokens
+api POST tokens/panel:rotate
 api POST tokens/panel:revoke
 api GET 'audit?pageSize=5'
 vpsctl cluster backup cluster.backup

@@ -8,10 +8,8 @@ import {
   canOrder,
   Checkbox,
   Code,
-  confirmLoss,
   html,
   me,
-  notify,
   openForm,
   ownId,
   PageHeader,
@@ -21,6 +19,7 @@ import {
   Table,
   useAll,
 } from "../ui/kit.js";
+import { revokeToken, rotateToken } from "../ui/token-actions.js";
 import { NameField, ownName } from "./fields.js";
 
 const LIFETIMES = [
@@ -30,8 +29,10 @@ const LIFETIMES = [
 
 export function Tokens() {
   /** @param {Api.Token} token */
-  const RevokeButton = (token) =>
-    token.valid && Button({ label: "Revoke", name: `Revoke ${ownId(token.name)}`, run: () => revoke(token) });
+  const Actions = (token) =>
+    !token.revokeTime &&
+    html`${Button({ label: "Rotate", name: `Rotate ${ownId(token.name)}`, run: () => rotateToken(token, ownId) })}
+    ${Button({ label: "Revoke", name: `Revoke ${ownId(token.name)}`, run: () => revoke(token) })}`;
   return html`${PageHeader({
     title: "API tokens",
     subtitle: `A token ${canOrder() ? "that may order " : ""}lets a script do everything that you can do here, and nothing outside your account.`,
@@ -50,7 +51,7 @@ export function Tokens() {
       canOrder() && { title: "May order", cell: ({ mayOrder }) => (mayOrder ? "Yes" : "No") },
       { title: "Last used", cell: ({ lastUseTime }) => (lastUseTime ? dateOf(lastUseTime) : "Never") },
       { title: "Expires", cell: ({ expireTime }) => (expireTime ? dateOf(expireTime) : "Never") },
-      { title: "Actions", actions: true, cell: RevokeButton },
+      { title: "Actions", actions: true, cell: Actions },
     ],
     empty: { icon: "lock", title: "No API tokens yet", text: "Create one to manage your servers from scripts." },
   })}`;
@@ -75,12 +76,7 @@ function create() {
 }
 
 /** @param {Api.Token} token */
-function revoke({ name }) {
-  const isOwn = name === me().token?.name;
-  confirmLoss({
-    title: `Revoke ${ownId(name)}`,
-    confirm: "Revoke token",
-    loses: `Scripts that use this token lose access at once.${isOwn ? " You are signed in with it, and will be signed out." : ""}`,
-    run: () => api("RevokeToken", { name }).then(() => notify("The token was revoked.")),
-  });
+function revoke(token) {
+  const own = token.name === me().token?.name ? " You are signed in with it, and will be signed out." : "";
+  return revokeToken(token, ownId, `Scripts that use this token lose access at once.${own}`);
 }

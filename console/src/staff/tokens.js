@@ -2,8 +2,9 @@
 // API tokens, and the sessions of people who signed in through OpenID Connect.
 
 import { useState } from "preact/hooks";
-import { Ago, api, Button, Checkbox, component, confirmLoss, html, me, notify, openForm } from "../ui/kit.js";
+import { Ago, api, Button, Checkbox, component, html, me, openForm } from "../ui/kit.js";
 import { PageHeader, Secret, Select, short, Status, Table, time, usePaged } from "../ui/kit.js";
+import { revokeToken, rotateToken } from "../ui/token-actions.js";
 import { IdField, labelOf, Limit, readChoice, readName, Row } from "./parts/forms.js";
 import { Link, nameOf, SLOW_MS, TenantField } from "./parts/pickers.js";
 
@@ -62,14 +63,26 @@ function create() {
 }
 
 /** @param {Api.Token} token */
-function revoke({ name, person }) {
+function revoke(token) {
+  const { name, person } = token;
   const who = name === me().token?.name ? "You lose" : person ? `${person} loses` : "Everything that uses it loses";
-  confirmLoss({
-    title: `Revoke ${short(name)}`,
-    loses: `${who} access at once, including open consoles. A revoked token cannot be restored.`,
-    confirm: "Revoke token",
-    run: () => api("RevokeToken", { name }).then(() => notify(`${short(name)} was revoked.`)),
-  });
+  return revokeToken(
+    token,
+    short,
+    `${who} access at once, including open consoles. A revoked token cannot be restored.`,
+  );
+}
+
+/** @param {Api.Token} token */
+function Actions(token) {
+  const id = short(token.name);
+  // Only a tenant can rotate the tokens that it has created.
+  const isRotatable = !token.person && !(token.tenant && id.startsWith(`${token.tenant}--`));
+  return (
+    !token.revokeTime &&
+    html`${isRotatable && Button({ label: "Rotate", name: `Rotate ${id}`, run: () => rotateToken(token, short) })}
+    ${Button({ label: "Revoke", name: `Revoke ${id}`, run: () => revoke(token) })}`
+  );
 }
 
 export function TokensPage() {
@@ -104,12 +117,7 @@ export function TokensPage() {
       },
       { title: "Last used", cell: ({ lastUseTime }) => (lastUseTime ? html`<${Ago} at=${lastUseTime} />` : "Never") },
       { title: "Expires", cell: ({ expireTime }) => (expireTime ? time(expireTime) : "Never") },
-      {
-        title: "Actions",
-        actions: true,
-        cell: (token) =>
-          token.valid && Button({ label: "Revoke", name: `Revoke ${short(token.name)}`, run: () => revoke(token) }),
-      },
+      { title: "Actions", actions: true, cell: Actions },
     ],
     empty: { icon: "key", title: "No tokens yet", text: "Create one with the billing role for your billing system." },
   })}`;

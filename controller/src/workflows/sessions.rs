@@ -83,7 +83,7 @@ pub fn start(
         let message = "the identity provider's settings have just changed: sign in again";
         return Err(refusal(Reason::SignInFailed, message.into()));
     };
-    let mut txn = Txn::new().term_is(cx.term).unchanged(&row).absent::<TokenRecord>(&new.hash);
+    let mut txn = Txn::new().term_is(cx.term).unchanged(&row);
 
     // Ended sessions come first, and then the oldest.
     let is_valid = |token: &TokenRecord| validity(token, cx.now) == Validity::Valid;
@@ -105,6 +105,7 @@ pub fn start(
 
     let token = NewToken {
         creator: String::new(),
+        made_by: String::new(),
         may_order: false,
         id: new.id.clone(),
         hash: new.hash.clone(),
@@ -113,8 +114,9 @@ pub fn start(
         lifetime_ms: Some(settings.session_lifetime.unwrap_or_default().seconds * 1000),
         calls_per_second: 0,
     };
-    let record = TokenRecord { person: new.person.clone(), ..token.record(cx) };
-    Ok((txn.put(&record), record))
+    let (guards, record) = token.record(cx, view)?;
+    let record = TokenRecord { person: new.person.clone(), ..record };
+    Ok((txn.and(guards).put(&record), record))
 }
 
 #[cfg(test)]

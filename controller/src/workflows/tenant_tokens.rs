@@ -4,12 +4,12 @@
 //! expiry, rate limit and `origin`, and all tokens with one origin share the rate limit. The tenant's
 //! row lists them, so that listing them does not scan the tokens of all tenants.
 
-use drover_types::{TenantId, TokenId};
+use drover_types::TenantId;
 
 use super::base::checks::known_tenant;
 use super::base::context::Context;
 use super::base::refusal::Refusal;
-use super::tokens::{self, NewToken, Validity, validity};
+use super::tokens::{self, NewToken, Rotation, Validity, validity};
 use crate::model::{TenantRecord, TokenRecord};
 use crate::store::{Txn, Versioned, View};
 
@@ -42,16 +42,9 @@ pub fn create(
     new: &NewToken,
 ) -> Result<(Txn, TokenRecord), Refusal> {
     let owner = known_tenant(cx.world, tenant)?;
-    let mut txn = Txn::new().term_is(cx.term).unchanged(owner).absent::<TokenRecord>(&new.hash);
-    let mut record = TokenRecord { origin: tenant.name(), ..new.record(cx) };
-    if let Some(parent) = parent {
-        // A concurrent revocation of the parent must not miss the new token.
-        let row = view.get::<TokenRecord>(&parent.hash);
-        let row = row.filter(|row| row.value.revoke_time.is_none());
-        let missing = || Refusal::NotFound { name: parent.name() };
-        txn = txn.unchanged(&row.ok_or_else(missing)?);
-        inherit(&mut record, parent);
-    }
+    let (txn, mut record) = new.record(cx, view)?;
+    let mut txn = txn.unchanged(owner);
+    inherit(&mut record, tenant, parent);
     let mut stored: Vec<_> = list(view, tenant).into_iter().map(|row| row.value).collect();
     if let Some(hash) = tokens::replaced(cx, view, &new.id)? {
         stored.retain(|token| token.hash != hash);
@@ -71,8 +64,34 @@ pub fn create(
     Ok((txn, record))
 }
 
-fn inherit(token: &mut TokenRecord, parent: &TokenRecord) {
-    token.origin.clone_from(if parent.origin.is_empty() { &parent.hash } else { &parent.origin });
+/// Rotates a token that the tenant has created. It gets the limits of a token that `parent` creates.
+///
+/// # Errors
+/// The token is revoked, or `parent` descends from it.
+pub fn rotate(
+    cx: &Context<'_>,
+    view: &View,
+    row: &Versioned<TokenRecord>,
+    parent: Option<&TokenRecord>,
+    rotation: &Rotation,
+) -> Result<(Txn, TokenRecord), Refusal> {
+    let tenant = TenantId::trusted(&row.value.tenant);
+    let owner = known_tenant(cx.world, &tenant)?;
+    let (txn, mut record) = tokens::successor(cx, view, row, rotation)?;
+    inherit(&mut record, &tenant, parent);
+    let mut listed = owner.value.clone();
+    for hash in listed.token_hashes.iter_mut().filter(|hash| **hash == row.value.hash) {
+        hash.clone_from(&record.hash);
+    }
+    Ok((Txn::new().put(&record).and(txn).unchanged(owner).put(&listed), record))
+}
+
+fn inherit(token: &mut TokenRecord, tenant: &TenantId, parent: Option<&TokenRecord>) {
+    let Some(parent) = parent else {
+        (token.origin, token.calls_per_second) = (tenant.name(), 0);
+        return;
+    };
+    token.origin = origin(parent).to_owned();
     token.calls_per_second = parent.calls_per_second;
     let ends_in_time = (1..=parent.expire_clock_ms).contains(&token.expire_clock_ms);
     if parent.expire_clock_ms != 0 && !ends_in_time {
@@ -80,16 +99,8 @@ fn inherit(token: &mut TokenRecord, parent: &TokenRecord) {
     }
 }
 
-/// Revokes a token that the tenant has created.
-///
-/// # Errors
-/// Returns `NotFound` for every other token.
-pub fn revoke(
-    cx: &Context<'_>,
-    view: &View,
-    tenant: &TenantId,
-    id: &TokenId,
-) -> Result<(Txn, TokenRecord), Refusal> {
-    let row = list(view, tenant).into_iter().find(|row| row.value.id == id.as_str());
-    Ok(tokens::revoke_row(cx, &row.ok_or_else(|| Refusal::NotFound { name: id.name() })?))
+/// The key of the rate limit that a token shares with those that a tenant has created with it.
+#[must_use]
+pub fn origin(token: &TokenRecord) -> &str {
+    if token.origin.is_empty() { tokens::identity(token) } else { &token.origin }
 }

@@ -60,8 +60,31 @@ Examples:
     Create(CreateTokenArgs),
     /// List tokens, without their secrets
     List,
-    /// Revoke a token and close its open console and watch streams
-    Revoke(TokenName),
+    /// Revoke a token, and the tokens, sign-on links and join tokens that descend from it
+    ///
+    /// Open consoles and watch streams end too. Use this for a token that has leaked. To replace a
+    /// token and keep what it has created, use vpsctl token rotate.
+    Revoke {
+        #[command(flatten)]
+        name: TokenName,
+        #[command(flatten)]
+        yes: super::Yes,
+    },
+    /// Replace a token's secret and print the new one; what the token has created stays valid
+    ///
+    /// The previous secret stops working at once. An expired token becomes valid again. After
+    /// rotating your own token, save the new secret with vpsctl login.
+    #[command(after_help = "\
+Examples:
+  vpsctl token rotate whmcs
+  vpsctl token rotate whmcs --expires 365d")]
+    Rotate {
+        #[command(flatten)]
+        name: TokenName,
+        /// Lifetime from now, such as 12h or 30d [default: as long as before]
+        #[arg(long, value_name = "DURATION", value_parser = parse::lifetime)]
+        expires: Option<Duration>,
+    },
 }
 
 #[derive(Args, Debug)]

@@ -7,13 +7,13 @@ use std::{
 
 use drover_proto::v1::{
     CreateTokenRequest, GetSignInOptionsRequest, ListAuditRequest, ListTokensRequest,
-    RevokeTokenRequest, Role, Token, WhoAmIRequest, access_service_client::AccessServiceClient,
-    sign_in_service_client::SignInServiceClient,
+    RevokeTokenRequest, Role, RotateTokenRequest, Token, WhoAmIRequest,
+    access_service_client::AccessServiceClient, sign_in_service_client::SignInServiceClient,
 };
 
 use super::{Context, all_pages, call, prompt};
 use crate::{
-    args::{AuditArgs, ContextCommand, LoginArgs, TokenCommand, proto_duration},
+    args::{AuditArgs, ContextCommand, LoginArgs, TokenCommand, Yes, proto_duration},
     error::Error,
     login::{self, Credentials, Login},
     out::{human::short, json, pages, print, print_data, table::Table},
@@ -120,28 +120,51 @@ pub(super) async fn token(context: &Context, command: TokenCommand) -> Result<()
             let lifetime = args.expires.map(proto_duration);
             let request = CreateTokenRequest { token: Some(token), lifetime };
             let created = call!(context, AccessServiceClient::create_token, request)?;
-            context.answer(|| json::object(&created), || format!("{}\n", created.secret))?;
-            if !context.json {
-                let token = created.token.unwrap_or_default();
-                eprintln!(
-                    "{}: save the secret now, it is shown only once",
-                    pages::token_line(&token)
-                );
-            }
-            Ok(())
+            show_secret(context, || json::object(&created), created.token.as_ref(), &created.secret)
         }
         TokenCommand::List => {
             let request = ListTokensRequest::default();
             let tokens = all_pages!(context, AccessServiceClient::list_tokens, request, tokens);
             context.answer(|| json::array(&tokens), || pages::tokens(&tokens, SystemTime::now()))
         }
-        TokenCommand::Revoke(name) => {
-            let request = RevokeTokenRequest { name: name.token };
-            let token = call!(context, AccessServiceClient::revoke_token, request)?;
-            let page = || format!("{} is revoked\n", short(&token.name));
-            context.answer(|| json::object(&token), page)
+        TokenCommand::Revoke { name, yes } => revoke(context, name.token, yes).await,
+        TokenCommand::Rotate { name, expires } => {
+            let request =
+                RotateTokenRequest { name: name.token, lifetime: expires.map(proto_duration) };
+            let rotated = call!(context, AccessServiceClient::rotate_token, request)?;
+            show_secret(context, || json::object(&rotated), rotated.token.as_ref(), &rotated.secret)
         }
     }
+}
+
+fn show_secret(
+    context: &Context,
+    json: impl FnOnce() -> Result<String, Error>,
+    token: Option<&Token>,
+    secret: &str,
+) -> Result<(), Error> {
+    context.answer(json, || format!("{secret}\n"))?;
+    if let Some(token) = token.filter(|_| !context.json) {
+        eprintln!("{}: save the secret now, it is shown only once", pages::token_line(token));
+    }
+    Ok(())
+}
+
+async fn revoke(context: &Context, name: String, yes: Yes) -> Result<(), Error> {
+    if !yes.yes && prompt::is_terminal() {
+        let request = ListTokensRequest { ancestor: name.clone(), ..ListTokensRequest::default() };
+        let descendants = all_pages!(context, AccessServiceClient::list_tokens, request, tokens);
+        if let count @ 1.. = descendants.iter().filter(|token| token.valid).count() {
+            let id = short(&name);
+            let what = format!(
+                "this also revokes the tokens that descend from {id} ({count}); vpsctl token rotate \
+                 {id} keeps them"
+            );
+            prompt::confirm(yes, &what)?;
+        }
+    }
+    let token = call!(context, AccessServiceClient::revoke_token, RevokeTokenRequest { name })?;
+    context.answer(|| json::object(&token), || pages::revocation(&token))
 }
 
 pub(super) async fn audit(context: &Context, args: &AuditArgs) -> Result<(), Error> {

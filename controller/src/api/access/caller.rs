@@ -124,6 +124,16 @@ pub(in crate::api) fn role() -> Option<Role> {
     current().and_then(|caller| caller.identity.role())
 }
 
+/// The hash of the token from which a credential that the caller creates descends: its own, or the one
+/// that created its sign-on link. Empty if that token has no row.
+pub(in crate::api) fn made_by() -> String {
+    match current().as_deref().map(|caller| &caller.identity) {
+        Some(Identity::Token(token)) => token.hash.clone(),
+        Some(Identity::Console(link)) => link.made_by.clone(),
+        _ => String::new(),
+    }
+}
+
 /// Runs a spawned task on behalf of `caller`.
 pub(in crate::api) async fn with_caller<F: Future>(
     caller: Option<Arc<Caller>>,

@@ -118,7 +118,7 @@ pub(in crate::api) fn declaration(method: Method) -> Declaration {
 
         M::CreateToken => create(TOKENS).without_request_id().account_wide(),
         M::ListTokens => read(TOKENS).account_wide(),
-        M::RevokeToken => change(TOKENS).without_request_id().account_wide(),
+        M::RevokeToken | M::RotateToken => change(TOKENS).without_request_id().account_wide(),
         M::ListAudit => read(ADMINISTRATOR),
         // A backup contains the entire cluster state.
         M::BackupCluster | M::AddMember | M::RemoveMember | M::ReplaceMember => {

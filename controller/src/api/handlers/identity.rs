@@ -28,14 +28,15 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Endpoint;
 use tonic::{Request, Response, Status};
 
-use crate::api::access::caller::{Identity as CallerIdentity, current};
+use crate::api::access::caller::{Identity as CallerIdentity, current, made_by};
 use crate::api::errors::{Fault, invalid};
 use crate::api::pipeline::service::{CALL_WAIT, Service};
 use crate::api::validate;
 use crate::model::{CLUSTER_KEY, NodeRecord, SECURITY_KEY, SecurityRecord, machines};
 use crate::mtls::{self, EnrolmentRecord, MachineRecord, is_revoked};
 use crate::store::{MemberStatus, Txn, View};
-use crate::workflows::{Context, Refusal, millis, timestamp};
+use crate::workflows::node::registry;
+use crate::workflows::{Context, Refusal, millis, timestamp, tokens};
 use drover_types::{NodeId, Reason, is_request_id};
 
 /// Lifetime of a join token.
@@ -405,12 +406,24 @@ fn create_token(
         hash: JoinToken::hash(&token.secret),
         node: token.node.clone(),
         expire_clock_ms: cx.clock_ms() + TOKEN_TIME_MS,
-        used_by: String::new(),
         replace,
-        allow_controller: false,
+        ..EnrolmentRecord::default()
     };
-    let txn = swept.term_is(cx.term).put(&record);
+    let txn = put_as_caller(view, swept.term_is(cx.term), record)?;
     Ok((txn, cx.now.wall_ms + TOKEN_TIME_MS))
+}
+
+/// Stores a join token as a descendant of the caller's API token.
+pub(super) fn put_as_caller(
+    view: &View,
+    mut txn: Txn,
+    mut record: EnrolmentRecord,
+) -> Result<Txn, Refusal> {
+    if let Some(maker) = tokens::maker(view, &made_by())? {
+        tokens::identity(&maker.value).clone_into(&mut record.made_by);
+        txn = txn.unchanged(&maker);
+    }
+    Ok(txn.put(&record))
 }
 
 /// Refuses to replace a node whose agent still runs: its domains would run twice (I1).
@@ -462,11 +475,16 @@ fn enrol(
         precondition(name.clone(), reason, message)
     };
     let token = view.get::<EnrolmentRecord>(hash);
-    let token =
-        token.ok_or_else(|| refuse(Reason::JoinTokenUnknown, "is not known to this cluster"))?;
+    let token = token.ok_or_else(|| {
+        refuse(Reason::JoinTokenUnknown, "is not known to this cluster, or was revoked")
+    })?;
     if token.value.node != *node {
         let message = format!("is for node {}, and this is node {node}", token.value.node);
         return Err(refuse(Reason::JoinTokenOtherNode, &message));
+    }
+    let known = view.get::<MachineRecord>(&crate::store::Record::key(machine));
+    if known.is_some_and(|row| is_revoked(&row.value)) {
+        return Err(refuse(Reason::NodeRevoked, "was presented with a revoked key"));
     }
     if token.value.used_by == machine.key {
         // A retry after a lost response.
@@ -542,6 +560,26 @@ fn revoke(cx: &Context<'_>, view: &View, node: &NodeId) -> Result<Txn, Refusal> 
     let message = "the node's certificate was revoked; its domains keep running".to_owned();
     let event = cx.event(EventSeverity::Warning, node.name(), Reason::NodeRevoked, message);
     Ok(txn.put(&event))
+}
+
+/// Deletes a node with its credentials: its key, and the join tokens that were issued for its name.
+/// A node that has a certificate but no row, because it has never connected, is deleted too.
+pub(super) fn delete_node(
+    cx: &Context<'_>,
+    view: &View,
+    node: &NodeId,
+    etag: &str,
+) -> Result<Txn, Refusal> {
+    let has_only_a_key =
+        !cx.world.nodes.contains_key(node) && mtls::machine(view, node.as_str()).is_some();
+    let mut txn = match has_only_a_key && etag.is_empty() {
+        true => revoke(cx, view, node)?,
+        false => revoke_keys(cx, view, node.as_str(), "", registry::delete_node(cx, node, etag)?),
+    };
+    for row in view.all::<EnrolmentRecord>().filter(|row| row.value.node == node.as_str()) {
+        txn = txn.delete::<EnrolmentRecord>(&row.value.hash);
+    }
+    Ok(txn)
 }
 
 /// Whether a reusable token is requested. Rejects options of the other kind of token.

@@ -5,9 +5,8 @@ use drover_types::{DomainId, TenantId};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::api::access::caller::{Identity, current};
 use crate::api::access::sign_on::{domain_name, is_valid};
-use crate::api::access::{TOKEN_PREFIX, hash, refusals};
+use crate::api::access::{TOKEN_PREFIX, caller, hash, refusals};
 use crate::api::errors::invalid;
 use crate::api::pipeline::requests::Call;
 use crate::api::pipeline::service::{CALL_WAIT, Service};
@@ -21,10 +20,7 @@ const TOKEN_MS: i64 = 60 * 60_000;
 
 /// Creates a link to the tenant and domain in `target`.
 fn new_link(cx: &Context<'_>, target: ConsoleRecord) -> (Txn, ConsoleLink) {
-    let made_by = match current().as_deref().map(|caller| &caller.identity) {
-        Some(Identity::Token(token)) => token.hash.clone(),
-        _ => String::new(),
-    };
+    let made_by = caller::made_by();
     let secret = cx.ids.token();
     let expire_clock_ms = cx.clock_ms() + LINK_MS;
     let record = ConsoleRecord { id: hash(&secret), expire_clock_ms, made_by, ..target };

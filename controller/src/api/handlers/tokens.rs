@@ -6,15 +6,15 @@ use drover_proto::Method;
 use drover_proto::v1::access_service_server::AccessService;
 use drover_proto::v1::{
     CreateTokenRequest, CreateTokenResponse, ListAuditRequest, ListAuditResponse,
-    ListTokensRequest, ListTokensResponse, RevokeTokenRequest, Role, Token, WhoAmIRequest,
-    WhoAmIResponse,
+    ListTokensRequest, ListTokensResponse, RevokeTokenRequest, RevokedCredentials, Role,
+    RotateTokenRequest, RotateTokenResponse, Token, WhoAmIRequest, WhoAmIResponse,
 };
 use drover_types::{TenantId, TokenId};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::audit_search;
-use crate::api::access::caller::{Identity, current};
+use crate::api::access::caller::{Identity, current, made_by};
 use crate::api::access::ordering;
 use crate::api::access::rights::is_for_ordering;
 use crate::api::access::rights::right;
@@ -25,11 +25,14 @@ use crate::api::page;
 use crate::api::pipeline::service::{CALL_WAIT, Service};
 use crate::api::validate::{at, duration};
 use crate::model::TokenRecord;
-use crate::workflows::tokens::{self, NewToken, Validity, validity};
+use crate::store::{Versioned, View};
+use crate::workflows::tokens::{self, NewToken, Rotation, Validity, validity};
 use crate::workflows::{Ids, RandomIds, Refusal, tenant_tokens, timestamp};
 
 /// The only length that the clients of the Hetzner-compatible API accept.
 const ORDERING_SECRET_BYTES: usize = 64;
+/// The maximum number of descendants that the response of a revocation names.
+const NAMED_MAX: usize = 1000;
 const LIFETIME_MIN: Duration = Duration::from_secs(60);
 const LIFETIME_MAX: Duration = Duration::from_secs(10 * 366 * 24 * 3600);
 
@@ -46,10 +49,7 @@ impl AccessService for Service {
         }
         let may_order = request.token.as_ref().is_some_and(|token| token.may_order);
         ordering::check_field(&self.view(), "token.may_order", may_order)?;
-        let mut secret = format!("{TOKEN_PREFIX}{}", RandomIds.token());
-        if may_order {
-            secret.truncate(ORDERING_SECRET_BYTES);
-        }
+        let secret = new_secret(may_order);
         let new = check(&request, hash(&secret))?;
         let (_, record) = self
             .decide_always(Instant::now() + CALL_WAIT, |cx, view| {
@@ -71,9 +71,13 @@ impl AccessService for Service {
         let size = page::size(request.page_size);
         let after = page::after(&request.page_token, "tokens")?;
         let view = self.read().await?;
-        let rows = match own_tenant()? {
-            Some(tenant) => tenant_tokens::list(&view, &tenant),
-            None => view.all().collect(),
+        let rows = match (own_tenant()?, request.ancestor.as_str()) {
+            (Some(tenant), "") => tenant_tokens::list(&view, &tenant),
+            (None, "") => view.all().collect(),
+            (tenant, name) => {
+                let id = TokenId::from_name(name).map_err(at("ancestor"))?;
+                tokens::descendants(&view, &visible(&view, tenant.as_ref(), &id)?.value)
+            }
         };
         let mut rows: Vec<TokenRecord> = rows.into_iter().map(|row| row.value).collect();
         rows.retain(|row| row.id > after);
@@ -89,15 +93,50 @@ impl AccessService for Service {
     ) -> Result<Response<Token>, Status> {
         let id = TokenId::from_name(&request.get_ref().name).map_err(at("name"))?;
         let tenant = own_tenant()?;
-        let (_, record) = self
-            .decide_always(Instant::now() + CALL_WAIT, |cx, view| {
-                Ok(match &tenant {
-                    Some(tenant) => tenant_tokens::revoke(cx, view, tenant, &id)?,
-                    None => tokens::revoke(cx, view, &id)?,
-                })
-            })
-            .await?;
-        Ok(Response::new(self.present_token(&record)))
+        let (mut also, deadline) = (RevokedCredentials::default(), Instant::now() + CALL_WAIT);
+        loop {
+            let decided = self.decide_always(deadline, |cx, view| {
+                Ok(tokens::revoke(cx, view, &visible(view, tenant.as_ref(), &id)?))
+            });
+            let (_, revoked) = decided.await?;
+            also.token_count += revoked.descendants.len() as u32;
+            also.link_count += revoked.links;
+            also.join_token_count += revoked.join_tokens;
+            also.tokens.extend(revoked.descendants);
+            also.tokens.sort();
+            also.tokens.truncate(NAMED_MAX);
+            if let Some(record) = revoked.token {
+                let token = self.present_token(&record);
+                return Ok(Response::new(Token { also_revoked: Some(also), ..token }));
+            }
+        }
+    }
+
+    async fn rotate_token(
+        &self,
+        request: Request<RotateTokenRequest>,
+    ) -> Result<Response<RotateTokenResponse>, Status> {
+        let id = TokenId::from_name(&request.get_ref().name).map_err(at("name"))?;
+        let lifetime_ms = lifetime_ms(request.get_ref().lifetime.as_ref())?;
+        let (tenant, parent) = (own_tenant()?, own_token());
+        let decided = self.decide_always(Instant::now() + CALL_WAIT, |cx, view| {
+            let row = visible(view, tenant.as_ref(), &id)?;
+            ordering::check_field(view, "name", row.value.may_order)?;
+            let secret = new_secret(row.value.may_order);
+            let rotation = Rotation {
+                hash: hash(&secret),
+                lifetime_ms,
+                creator: creator(),
+                made_by: made_by(),
+            };
+            let (txn, record) = match tenant {
+                Some(_) => tenant_tokens::rotate(cx, view, &row, parent.as_ref(), &rotation)?,
+                None => tokens::rotate(cx, view, &row, &rotation)?,
+            };
+            Ok((txn, (record, secret)))
+        });
+        let (_, (record, secret)) = decided.await?;
+        Ok(Response::new(RotateTokenResponse { token: Some(self.present_token(&record)), secret }))
     }
 
     async fn who_am_i(
@@ -147,6 +186,28 @@ impl AccessService for Service {
 
 fn own_tenant() -> Result<Option<TenantId>, Refusal> {
     Ok(whole_tenant()?.map(|id| TenantId::trusted(&id)))
+}
+
+/// The token with this id. A tenant finds only those that it has created.
+fn visible(
+    view: &View,
+    tenant: Option<&TenantId>,
+    id: &TokenId,
+) -> Result<Versioned<TokenRecord>, Refusal> {
+    let is_meant = |row: &Versioned<TokenRecord>| row.value.id == id.as_str();
+    let row = match tenant {
+        Some(tenant) => tenant_tokens::list(view, tenant).into_iter().find(is_meant),
+        None => tokens::find(view, id),
+    };
+    row.ok_or_else(|| Refusal::NotFound { name: id.name() })
+}
+
+fn new_secret(may_order: bool) -> String {
+    let mut secret = format!("{TOKEN_PREFIX}{}", RandomIds.token());
+    if may_order {
+        secret.truncate(ORDERING_SECRET_BYTES);
+    }
+    secret
 }
 
 fn own_token() -> Option<TokenRecord> {
@@ -205,28 +266,45 @@ fn check(request: &CreateTokenRequest, hash: String) -> Result<NewToken, Refusal
             ));
         }
     };
-    let lifetime_ms = match &request.lifetime {
-        None => None,
-        given => {
-            let lifetime = duration("lifetime", given.as_ref(), Duration::ZERO, Duration::MAX)?;
-            if !(LIFETIME_MIN..=LIFETIME_MAX).contains(&lifetime) {
-                let value = format!("{} s", lifetime.as_secs());
-                return Err(invalid("lifetime", &value, "1 minute to 10 years, or none"));
-            }
-            i64::try_from(lifetime.as_millis()).ok()
-        }
-    };
+    let lifetime_ms = lifetime_ms(request.lifetime.as_ref())?;
     let Token { calls_per_second, may_order, .. } = given;
     if may_order && role != Role::Tenant {
         return Err(invalid("token.may_order", "true", "false unless the role is tenant"));
     }
-    let creator = match current().map(|caller| caller.identity.clone()) {
+    let (creator, made_by) = (creator(), made_by());
+    Ok(NewToken {
+        id,
+        hash,
+        role,
+        tenant,
+        lifetime_ms,
+        calls_per_second,
+        may_order,
+        creator,
+        made_by,
+    })
+}
+
+fn lifetime_ms(given: Option<&prost_types::Duration>) -> Result<Option<i64>, Refusal> {
+    if given.is_none() {
+        return Ok(None);
+    }
+    let lifetime = duration("lifetime", given, Duration::ZERO, Duration::MAX)?;
+    if !(LIFETIME_MIN..=LIFETIME_MAX).contains(&lifetime) {
+        let value = format!("{} s", lifetime.as_secs());
+        return Err(invalid("lifetime", &value, "1 minute to 10 years, or none"));
+    }
+    Ok(i64::try_from(lifetime.as_millis()).ok())
+}
+
+/// The caller, as the list of tokens shows it.
+fn creator() -> String {
+    match current().map(|caller| caller.identity.clone()) {
         Some(Identity::Token(token)) if tokens::is_session(&token) => token.person,
         Some(Identity::Token(token)) => token.name(),
         Some(Identity::Configured) => "--admin-token-file".to_owned(),
         _ => String::new(),
-    };
-    Ok(NewToken { id, hash, role, tenant, lifetime_ms, calls_per_second, may_order, creator })
+    }
 }
 
 impl Service {
@@ -245,6 +323,8 @@ impl Service {
             valid: validity(record, self.hub.now()) == Validity::Valid,
             person: record.person.clone(),
             may_order: record.may_order,
+            rotate_time: record.rotate_time,
+            also_revoked: None,
         }
     }
 }

@@ -35,6 +35,27 @@ pub(crate) fn token_line(token: &Token) -> String {
     line
 }
 
+/// A revoked token, and what was revoked with it.
+pub(crate) fn revocation(token: &Token) -> String {
+    let also = token.also_revoked.clone().unwrap_or_default();
+    let mut text = format!("{} is revoked\n", short(&token.name));
+    for name in &also.tokens {
+        text.push_str(&format!("also revoked: {}\n", short(name)));
+    }
+    for (count, kind) in [
+        (also.token_count.saturating_sub(also.tokens.len() as u32), "further token"),
+        (also.link_count, "sign-on link"),
+        (also.join_token_count, "join token"),
+    ] {
+        match count {
+            0 => {}
+            1 => text.push_str(&format!("also revoked: 1 {kind}\n")),
+            _ => text.push_str(&format!("also revoked: {count} {kind}s\n")),
+        }
+    }
+    text
+}
+
 /// The tokens, by name.
 pub(crate) fn tokens(tokens: &[Token], now: SystemTime) -> String {
     let header = ["NAME", "ROLE", "TENANT", "STATE", "EXPIRES", "LAST USE", "AGE", "PERSON"];

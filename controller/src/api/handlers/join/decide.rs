@@ -6,7 +6,7 @@ use drover_proto::v1::{CreateJoinTokenRequest, EventSeverity, PoolState};
 use drover_types::{HostPort, NodeId, Reason};
 
 use crate::api::errors::invalid;
-use crate::api::handlers::identity::{TOKENS_MAX, precondition, sweep};
+use crate::api::handlers::identity::{TOKENS_MAX, precondition, put_as_caller, sweep};
 use crate::api::validate;
 use crate::model::{CLUSTER_KEY, MemberRecord};
 use crate::mtls::{self, EnrolmentRecord};
@@ -69,8 +69,10 @@ pub(super) fn create_token(
     let mut txn = Txn::new();
     if request.revoke_others {
         // Not subject to the limit on tokens: a leaked token may have filled the table.
-        for row in view.all::<EnrolmentRecord>().filter(|row| row.value.node == JoinToken::ANY_NODE)
-        {
+        let is_revoked = |token: &EnrolmentRecord| {
+            token.node == JoinToken::ANY_NODE || token.from_reusable && token.used_by.is_empty()
+        };
+        for row in view.all::<EnrolmentRecord>().filter(|row| is_revoked(&row.value)) {
             txn = txn.delete::<EnrolmentRecord>(&row.value.hash);
         }
     } else {
@@ -86,8 +88,9 @@ pub(super) fn create_token(
         allow_controller: request.allow_controller,
         ..EnrolmentRecord::default()
     };
+    let txn = put_as_caller(view, txn.term_is(cx.term), record)?;
     // An older leader does not know `ANY_NODE`.
-    require_version(cx, ClusterVersion::ReusableJoinTokens, txn.term_is(cx.term).put(&record))
+    require_version(cx, ClusterVersion::ReusableJoinTokens, txn)
 }
 
 fn check_token_count(view: &View) -> Result<(), Refusal> {
@@ -130,7 +133,7 @@ pub(super) fn join(
     let token = authorize(cx, view, machine.secret)?;
     let mut txn = Txn::new().term_is(cx.term).unchanged(&token);
     if let Some(node) = &machine.node {
-        txn = reserve_name(cx, view, node, machine.node_secret, txn)?;
+        txn = reserve_name(cx, view, node, machine.node_secret, &token.value, txn)?;
     }
     let Some(address) = machine.controller_address else { return Ok((txn, None)) };
     if !token.value.allow_controller {
@@ -153,6 +156,7 @@ fn reserve_name(
     view: &View,
     node: &NodeId,
     secret: &str,
+    reusable: &EnrolmentRecord,
     txn: Txn,
 ) -> Result<Txn, Refusal> {
     let hash = JoinToken::hash(secret);
@@ -172,7 +176,7 @@ fn reserve_name(
     if enrolled.is_some() || cx.world.nodes.contains_key(node) {
         let message = format!(
             "a node named {node} already exists: set --name, or remove the old node with vpsctl node \
-             revoke {node} and vpsctl node delete {node}. To give a reinstalled host its domains back, \
+             delete {node}. To give a reinstalled host its domains back, \
              use vpsctl node token {node} --replace"
         );
         return Err(precondition(node.name(), Reason::JoinConflict, message));
@@ -198,6 +202,8 @@ fn reserve_name(
         hash,
         node: node.as_str().to_owned(),
         expire_clock_ms: cx.clock_ms() + RESERVATION_MS,
+        made_by: reusable.made_by.clone(),
+        from_reusable: true,
         ..EnrolmentRecord::default()
     }))
 }

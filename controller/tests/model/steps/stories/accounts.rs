@@ -207,6 +207,7 @@ pub(super) const STORIES: &[Story] = &[
                 call(c.caller(), M::CreateToken, json!({"token": token}))
             },
             |c| call(c.caller(), M::ListTokens, json!({})),
+            |c| named(c.caller(), M::RotateToken, c.own("tokens", "ci")),
             |c| named(c.caller(), M::RevokeToken, c.own("tokens", "ci")),
             |c| c.by_tenant(M::CreateConsoleLink, json!({})),
             |c| {

@@ -1,4 +1,4 @@
-//! Creation, lookup and revocation of API tokens.
+//! Creation, lookup, rotation and revocation of API tokens.
 //!
 //! Tokens have their own table, which older controllers replicate without interpreting it. Until
 //! TLS is required, such a controller accepts calls without a token; afterwards it cannot be a
@@ -6,10 +6,25 @@
 //!
 //! The table also holds the [sessions](super::sessions) of staff and the
 //! [tokens that tenants create](super::tenant_tokens). Both have limits of their own.
+//!
+//! Only a revocation passes to a token's descendants. Expiry and the end of a session do not: a billing
+//! token outlives the session that created it, and customers' tokens outlive the billing token.
+
+mod lineage;
+mod revocation;
+mod rotation;
+#[cfg(test)]
+mod tests;
 
 use drover_proto::v1::Role;
 use drover_types::{Reason, TenantId, TokenId};
+use prost_types::Timestamp;
 
+use self::lineage::Lineage;
+pub use self::lineage::{descendants, identity, maker};
+pub use self::revocation::{Revoked, revoke};
+pub(super) use self::rotation::successor;
+pub use self::rotation::{Rotation, rotate};
 use super::Now;
 use super::base::context::Context;
 use super::base::refusal::Refusal;
@@ -43,27 +58,52 @@ pub struct NewToken {
     pub may_order: bool,
     /// The person or token that creates it.
     pub creator: String,
+    /// The hash of the caller's token, or of the token behind its sign-on link; empty without one.
+    pub made_by: String,
 }
 
 impl NewToken {
-    /// The token's row.
-    pub(super) fn record(&self, cx: &Context<'_>) -> TokenRecord {
-        let lifetime_ms = self.lifetime_ms;
-        TokenRecord {
+    /// The token's row, and the guards under which it may be written.
+    pub(super) fn record(
+        &self,
+        cx: &Context<'_>,
+        view: &View,
+    ) -> Result<(Txn, TokenRecord), Refusal> {
+        let mut txn = Txn::new().term_is(cx.term).absent::<TokenRecord>(&self.hash);
+        let mut ancestors = Vec::new();
+        if let Some(maker) = maker(view, &self.made_by)? {
+            // A concurrent revocation must not miss the new token.
+            txn = txn.unchanged(&maker);
+            ancestors = Lineage::load(view).below(&maker.value)?;
+        }
+        let (expire_time, expire_clock_ms) = expiry(cx, self.lifetime_ms);
+        let record = TokenRecord {
             hash: self.hash.clone(),
             id: self.id.to_string(),
             role: self.role.into(),
             tenant: self.tenant.as_ref().map(ToString::to_string).unwrap_or_default(),
             create_time: Some(timestamp(cx.now.wall_ms)),
-            expire_time: lifetime_ms.map(|ms| timestamp(cx.now.wall_ms.saturating_add(ms))),
-            // 0 would mean that it does not expire.
-            expire_clock_ms: lifetime_ms.map_or(0, |ms| cx.clock_ms().saturating_add(ms).max(1)),
+            expire_time,
+            expire_clock_ms,
+            ancestors,
             calls_per_second: self.calls_per_second,
             may_order: self.may_order,
             creator: self.creator.clone(),
             ..TokenRecord::default()
-        }
+        };
+        Ok((txn, record))
     }
+}
+
+/// The end of a lifetime that begins now, by the wall clock and the cluster clock.
+fn expiry(cx: &Context<'_>, lifetime_ms: Option<i64>) -> (Option<Timestamp>, i64) {
+    // 0 would mean that it does not expire.
+    lifetime_ms.map_or((None, 0), |ms| {
+        (
+            Some(timestamp(cx.now.wall_ms.saturating_add(ms))),
+            cx.clock_ms().saturating_add(ms).max(1),
+        )
+    })
 }
 
 /// Whether a token is accepted.
@@ -132,7 +172,8 @@ pub fn is_session(token: &TokenRecord) -> bool {
 }
 
 /// Finds a token by id with a linear scan. This is rare: authentication looks tokens up by hash.
-fn find(view: &View, id: &TokenId) -> Option<Versioned<TokenRecord>> {
+#[must_use]
+pub fn find(view: &View, id: &TokenId) -> Option<Versioned<TokenRecord>> {
     view.all::<TokenRecord>().find(|row| row.value.id == id.as_str())
 }
 
@@ -167,7 +208,7 @@ pub fn create(
         view.count::<TokenRecord>() >= TOKENS_MAX
             && view.all().filter(is_counted).count() >= TOKENS_MAX
     };
-    let mut txn = Txn::new().term_is(cx.term).absent::<TokenRecord>(&new.hash);
+    let (mut txn, record) = new.record(cx, view)?;
     if let Some(hash) = replaced(cx, view, &new.id)? {
         txn = txn.delete::<TokenRecord>(hash);
     } else if is_full() {
@@ -181,22 +222,10 @@ pub fn create(
             ),
         ));
     }
-    let record = new.record(cx);
     Ok((txn.put(&record), record))
 }
 
-/// Revokes a token, and the tokens that a tenant has created with it. This is idempotent.
-///
-/// # Errors
-/// Returns `NotFound` if the token does not exist.
-pub fn revoke(cx: &Context<'_>, view: &View, id: &TokenId) -> Result<(Txn, TokenRecord), Refusal> {
-    let row = find(view, id).ok_or_else(|| Refusal::NotFound { name: id.name() })?;
-    let (txn, token) = revoke_row(cx, &row);
-    let descendants = view.all::<TokenRecord>().filter(|row| row.value.origin == token.hash);
-    Ok((revoke_all(cx, txn, descendants), token))
-}
-
-/// Revokes one token, unless it is revoked already.
+/// Revokes one token without its descendants, unless it is revoked already.
 pub fn revoke_row(cx: &Context<'_>, row: &Versioned<TokenRecord>) -> (Txn, TokenRecord) {
     if row.value.revoke_time.is_some() {
         return (Txn::new(), row.value.clone());
@@ -216,44 +245,4 @@ pub(super) fn revoke_all(
     rows: impl Iterator<Item = Versioned<TokenRecord>>,
 ) -> Txn {
     rows.fold(txn, |txn, row| txn.and(revoke_row(cx, &row).0))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn at(clock_ms: i64) -> Now {
-        Now { clock_ms, wall_ms: 0, mono_ms: 0 }
-    }
-
-    #[test]
-    fn a_token_expires_while_the_cluster_is_down() {
-        let expire_time = Some(timestamp(5000));
-        let token = TokenRecord { expire_clock_ms: 100, expire_time, ..TokenRecord::default() };
-        assert_eq!(validity(&token, Now { wall_ms: 4000, ..at(1) }), Validity::Valid);
-        assert_eq!(validity(&token, Now { wall_ms: 6000, ..at(1) }), Validity::Expired);
-    }
-
-    #[test]
-    fn revoked_and_expired_tokens_are_invalid() {
-        let mut token = TokenRecord::default();
-        assert_eq!(validity(&token, at(i64::MAX)), Validity::Valid);
-        token.expire_clock_ms = 100;
-        assert_eq!(validity(&token, at(99)), Validity::Valid);
-        assert_eq!(validity(&token, at(100)), Validity::Expired);
-        assert_eq!(ended_clock_ms(&token, 5_000), Some(100));
-        token.revoke_time = Some(timestamp(1));
-        token.revoke_clock_ms = 7;
-        assert_eq!(validity(&token, at(7)), Validity::Revoked);
-        assert_eq!(ended_clock_ms(&token, 7), Some(7));
-    }
-
-    #[test]
-    fn ended_sessions_are_removed_sooner_than_tokens() {
-        let token = TokenRecord { expire_clock_ms: 1, ..TokenRecord::default() };
-        let session = TokenRecord { person: "ada".into(), ..token.clone() };
-        assert!(!is_obsolete(&session, 1 + SESSION_KEPT_MS));
-        assert!(is_obsolete(&session, 2 + SESSION_KEPT_MS));
-        assert!(!is_obsolete(&token, 2 + SESSION_KEPT_MS));
-    }
 }
