@@ -2,10 +2,10 @@
 
 use std::fs::File;
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
 use clap::Parser;
+use drover_atomic_file::private;
 
 use crate::model::{DomainRecord, EventRecord, NodeRecord};
 use crate::raft::{BACKUP_MAGIC, Fatal, SnapshotPieces, read_offline};
@@ -76,13 +76,7 @@ pub fn backup(args: &BackupArgs) -> Result<String, BackupError> {
         return Err(BackupError::Empty(args.data_dir.clone()));
     }
     let failed = |error| BackupError::Write(args.file.clone(), error);
-    // User data in the rows can hold passwords.
-    let file = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&args.file)
-        .map_err(failed)?;
+    let file = private::options().create_new(true).open(&args.file).map_err(failed)?;
     if let Err(error) = write(file, SnapshotPieces::new(&cluster_id, state)) {
         let _ = std::fs::remove_file(&args.file);
         return Err(failed(error));

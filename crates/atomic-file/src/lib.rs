@@ -1,7 +1,14 @@
-//! Replaces files atomically: readers see the old or the new content, never a part of either.
+//! Creates the files of Drover's programs. Most hold secrets or customers' data, so only their owner
+//! can read them unless the caller asks for another mode. `tests/private_files.rs` fails for code
+//! that creates a file in another way.
 //!
-//! The content is written to a temporary file, which is then renamed. By default that is `NAME.new`,
+//! [`AtomicFile`] replaces a file: readers see the old or the new content, never a part of either.
+//! [`private`] opens files that are written in place, and creates directories.
+//!
+//! The new content is written to a temporary file, which is then renamed. By default that is `NAME.new`,
 //! so that a crash leaves at most one such file, which the next write removes.
+
+pub mod private;
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -22,10 +29,15 @@ pub struct AtomicFile<'a> {
 impl<'a> AtomicFile<'a> {
     /// A file that has one writer at a time.
     pub fn new(path: &'a Path) -> Self {
-        Self { path, temporary: path.with_added_extension("new"), mode: 0o666, is_durable: true }
+        Self {
+            path,
+            temporary: path.with_added_extension("new"),
+            mode: private::FILE_MODE,
+            is_durable: true,
+        }
     }
 
-    /// Sets the permissions, which apply before any content is written. The umask restricts them.
+    /// Sets other permissions than 0600, for a file that other users must read. The umask restricts them.
     pub fn mode(self, mode: u32) -> Self {
         Self { mode, ..self }
     }
@@ -96,7 +108,7 @@ mod tests {
         let [path, leftover, other] = ["key", "key.new", "other"].map(|it| dir.path().join(it));
         fs::write(&other, "other").unwrap();
         symlink(&other, &leftover).unwrap();
-        AtomicFile::new(&path).mode(0o600).write("secret").unwrap();
+        AtomicFile::new(&path).write("secret").unwrap();
         assert_eq!([&path, &other].map(|it| fs::read_to_string(it).unwrap()), ["secret", "other"]);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert!(!leftover.exists());

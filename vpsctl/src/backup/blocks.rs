@@ -5,6 +5,7 @@ use std::{
     collections::HashSet,
     fs::{self, File},
     io::{self, Read},
+    os::unix::fs::{DirBuilderExt, PermissionsExt},
     path::PathBuf,
     sync::{
         Arc,
@@ -71,16 +72,22 @@ impl Blocks {
         let number = self.temporaries.fetch_add(1, Ordering::Relaxed);
         let temporary = folder.join(format!(".{digest}.{number}.tmp"));
         let write = || {
-            match fs::create_dir(&folder) {
+            // Like manifests, blocks are readable for a group that the operator has let in.
+            let group = fs::metadata(&self.root)?.permissions().mode() & 0o050;
+            match fs::DirBuilder::new().mode(0o700 | group).create(&folder) {
                 Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
                 _ => {}
             }
             let packed = zstd::bulk::compress(data, LEVEL)?;
-            // The parent directory's mode restricts access. `sync` syncs each directory once.
-            AtomicFile::new(&path).via(temporary).volatile().write_with(|file| {
-                io::Write::write_all(file, &packed)?;
-                file.sync_all()
-            })
+            // `sync` syncs each directory once.
+            AtomicFile::new(&path)
+                .via(temporary)
+                .mode(0o600 | (group & 0o040))
+                .volatile()
+                .write_with(|file| {
+                    io::Write::write_all(file, &packed)?;
+                    file.sync_all()
+                })
         };
         write().map_err(|e| failed(&path, &e))?;
         Ok(true)

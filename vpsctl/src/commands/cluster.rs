@@ -2,6 +2,7 @@
 
 use std::{fs::File, io::Write, path::Path, time::Duration};
 
+use drover_atomic_file::private;
 use drover_proto::v1::{
     BackupClusterRequest, BalanceClusterRequest, GetPolicyRequest, GetStatusRequest,
     PlanBalanceRequest, SetPolicyRequest, cluster_service_client::ClusterServiceClient,
@@ -70,7 +71,7 @@ async fn backup(context: &Context, file: &Path, keep: u16) -> Result<(), Error> 
     partial.push(".partial");
     let partial = Path::new(&partial);
     let failed = |e: std::io::Error| Error::Local(format!("{}: {e}", partial.display()));
-    let mut out = if to_stdout { None } else { Some(File::create(partial).map_err(failed)?) };
+    let mut out = if to_stdout { None } else { Some(private::create(partial).map_err(failed)?) };
     let saved = save(context, out.as_mut(), partial).await;
     let bytes = match (saved, out) {
         (Ok(bytes), None) => return if bytes > 0 { Ok(()) } else { Err(Error::PipeClosed) },

@@ -2,8 +2,7 @@
 //! require-tls`, `node token` and `node revoke`.
 
 use std::{
-    fs::{self, DirBuilder},
-    os::unix::fs::DirBuilderExt,
+    fs,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -116,9 +115,8 @@ pub(crate) fn create_ca(dir: &Path, cluster_id: &str, renew: bool) -> Result<CaF
     };
     let (chain, key) = create_intermediate(cluster_id, &root, &root_key).map_err(made)?;
     for dir in [dir, controllers] {
-        let mut builder = DirBuilder::new();
-        let made = builder.recursive(true).mode(0o700).create(dir);
-        made.map_err(|e| Error::Local(format!("{}: {e}", dir.display())))?;
+        drover_atomic_file::private::create_dir(dir)
+            .map_err(|e| Error::Local(format!("{}: {e}", dir.display())))?;
     }
     if !renew {
         write(key_path, &root_key, 0o600)?;
