@@ -79,7 +79,8 @@ fn backups_and_directories(typed: &OsStr) -> Vec<CompletionCandidate> {
 /// The names from `vpsctl NOUN list`, using the connection flags typed so far and a 1 s timeout.
 fn names(noun: &str, typed: &str) -> Option<Vec<CompletionCandidate>> {
     // Output on stderr would corrupt the line being edited.
-    rustix::stdio::dup2_stderr(std::fs::File::create("/dev/null").ok()?).ok()?;
+    rustix::stdio::dup2_stderr(std::fs::File::options().write(true).open("/dev/null").ok()?)
+        .ok()?;
     let line = format!("vpsctl {noun} list --output=name --timeout=1s");
     let mut line: Vec<_> = line.split(' ').map(str::to_owned).collect();
     line.extend((noun == "domain").then(|| format!("--search={typed}")));

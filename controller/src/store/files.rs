@@ -91,7 +91,7 @@ impl SyncMark {
 
     pub(super) fn open(data_dir: &Path) -> io::Result<Self> {
         let path = data_dir.join(Self::NAME);
-        File::options().write(true).create(true).truncate(false).open(path).map(Self)
+        drover_atomic_file::private::options().open(path).map(Self)
     }
 
     pub(super) fn set(&self, sequence: u64) {

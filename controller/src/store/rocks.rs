@@ -67,7 +67,9 @@ impl DirectoryLock {
     fn acquire(data_dir: &Path) -> Result<Arc<Self>, OpenError> {
         let path = data_dir.join("lock");
         // A read-only filesystem must allow a backup.
-        let file = File::open(&path).or_else(|_| File::create(&path)).map_err(io(&path))?;
+        let file = File::open(&path)
+            .or_else(|_| drover_atomic_file::private::options().open(&path))
+            .map_err(io(&path))?;
         file.try_lock().map_err(|e| match e {
             TryLockError::WouldBlock => OpenError::Locked(data_dir.to_owned()),
             TryLockError::Error(source) => OpenError::Io { path, source },
@@ -151,7 +153,7 @@ impl RocksEngine {
         data_dir: &Path,
         check: impl FnOnce(&dyn Engine) -> Result<T, E>,
     ) -> Result<(Self, Option<T>), E> {
-        std::fs::create_dir_all(data_dir).map_err(io(data_dir))?;
+        drover_atomic_file::private::create_dir(data_dir).map_err(io(data_dir))?;
         let (lock, path) = (DirectoryLock::acquire(data_dir)?, data_dir.join("db"));
         let files = DatabaseFiles::list(&path).map_err(io(&path))?;
         let (mut checked, mut mode) = (None, STRICT);
@@ -162,6 +164,7 @@ impl RocksEngine {
                 checked = Some(check(&existing)?);
             }
         }
+        drover_atomic_file::private::claim_dir(&path).map_err(io(&path))?;
         let db = DB::open_cf_descriptors(&database_options(mode), &path, families())
             .map_err(|source| OpenError::Database { path, source })?;
         // Opening has flushed the log.

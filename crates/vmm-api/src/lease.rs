@@ -104,7 +104,7 @@ pub struct LeaseFile(Mapping);
 impl LeaseFile {
     /// Creates a new file. A VMM that has mapped a previous file at this path keeps that one.
     pub fn create(path: &Path, deadline: Deadline) -> io::Result<Self> {
-        AtomicFile::new(path).mode(0o600).volatile().write_with(|file| {
+        AtomicFile::new(path).volatile().write_with(|file| {
             file.write_all(&[deadline.0.to_ne_bytes(), [0; 8]].concat())?;
             Mapping::new(file, ProtFlags::READ | ProtFlags::WRITE).map(Self)
         })

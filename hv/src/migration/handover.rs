@@ -33,7 +33,9 @@ pub(super) struct PreparedHandover {
 impl Handover {
     /// Writes and syncs the record under its temporary name.
     pub(super) fn prepare(&self, state_dir: &Path) -> io::Result<PreparedHandover> {
-        let mut file = File::create(state_dir.join(NAME_PREPARED))?;
+        let mut file = drover_atomic_file::private::options()
+            .truncate(true)
+            .open(state_dir.join(NAME_PREPARED))?;
         file.write_all(&serde_json::to_vec(self)?)?;
         file.sync_all()?;
         let directory = File::open(state_dir)?;

@@ -107,7 +107,7 @@ impl Recorder {
 
     /// Replaces a file atomically, and returns it open.
     fn replace(&self, name: &str, content: &[u8]) -> io::Result<File> {
-        AtomicFile::new(&self.directory.join(name)).mode(0o600).volatile().write_with(|file| {
+        AtomicFile::new(&self.directory.join(name)).volatile().write_with(|file| {
             file.write_all(content)?;
             file.try_clone()
         })

@@ -27,7 +27,8 @@ pub(crate) fn record_tenant(files: &DomainFiles, tenant: &str) -> Result<(), Err
     // Removing the file ends the connections that show the previous run.
     match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => fs::write(&path, tenant_line(tenant.as_bytes())),
+        _ => drover_atomic_file::private::create(&path)
+            .and_then(|mut file| io::Write::write_all(&mut file, &tenant_line(tenant.as_bytes()))),
     }
     .map_err(|error| Error::io("write", &path, error))
 }

@@ -392,7 +392,7 @@ pub(crate) fn bound_log(path: &Path) -> Result<(), Error> {
         let mut kept = Vec::new();
         log.seek(SeekFrom::Start(length - LOG_BYTES_KEPT))?;
         Read::by_ref(&mut log).take(LOG_BYTES_KEPT).read_to_end(&mut kept)?;
-        File::create(path.with_extension("log.1"))?.write_all(&kept)?;
+        drover_atomic_file::private::create(&path.with_extension("log.1"))?.write_all(&kept)?;
         log.set_len(0)
     };
     cut().map_err(|err| Error::io("rotate", path, err))

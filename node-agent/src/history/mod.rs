@@ -239,7 +239,7 @@ impl Histories {
         mut buckets: impl Iterator<Item = (Ring, Bucket)>,
     ) -> Result<(), Error> {
         let path = self.directory.join(uid);
-        std::fs::create_dir_all(&self.directory)
+        drover_atomic_file::private::create_dir(&self.directory)
             .and_then(|()| Writer::open(&path, owner))
             .and_then(|file| buckets.try_for_each(|(ring, bucket)| file.add(ring, bucket)))
             .map_err(|error| Error::io("write", &path, error))

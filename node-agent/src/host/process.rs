@@ -4,7 +4,7 @@
 //! domain's locked lock file as standard input. The lock lasts as long as the process, which
 //! prevents a second VMM. A pid is accepted only if that file is its standard input.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
@@ -23,7 +23,7 @@ pub fn boot_id() -> io::Result<String> {
 /// Tries to take the lock without blocking. It is released when the last duplicate of the
 /// descriptor is closed.
 pub fn try_lock(path: &Path) -> io::Result<Option<File>> {
-    let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+    let file = drover_atomic_file::private::options().read(true).open(path)?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(Some(file)),
         Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),

@@ -2,8 +2,8 @@
 
 use std::{
     fmt::Display,
-    fs::{self, DirBuilder, File},
-    os::unix::fs::{DirBuilderExt, MetadataExt, lchown},
+    fs::{self, File},
+    os::unix::fs::{MetadataExt, lchown},
     path::{Path, PathBuf},
     process::Stdio,
     time::Duration,
@@ -99,7 +99,7 @@ impl Host {
 
     pub(super) fn create_dir(&self, path: impl AsRef<Path>) -> Result<(), Error> {
         let path = self.path(path);
-        DirBuilder::new().recursive(true).mode(0o700).create(&path).map_err(at(&path))?;
+        drover_atomic_file::private::create_dir(&path).map_err(at(&path))?;
         sync_parent(&path)
     }
 

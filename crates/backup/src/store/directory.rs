@@ -63,7 +63,9 @@ impl Store for DirectoryStore {
             create_folder(parent(path))?;
             let temporary =
                 path.with_added_extension(format!("{:016x}.tmp", rand::random::<u64>()));
+            // Objects are encrypted, and agents and controllers run as different users.
             AtomicFile::new(path)
+                .mode(0o666)
                 .via(temporary)
                 .write_with(|file| parts.iter().try_for_each(|part| file.write_all(part)))
         })

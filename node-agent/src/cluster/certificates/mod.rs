@@ -98,10 +98,7 @@ impl CertificateFile {
     fn write(&self, path: &Path) -> Result<(), Error> {
         let json = serde_json::to_vec_pretty(self)
             .map_err(|error| Error::Record { path: path.to_owned(), reason: error.to_string() })?;
-        AtomicFile::new(path)
-            .mode(0o600)
-            .write(json)
-            .map_err(|error| Error::io("write", path, error))
+        AtomicFile::new(path).write(json).map_err(|error| Error::io("write", path, error))
     }
 
     fn credentials(&self) -> Result<Credentials, Error> {

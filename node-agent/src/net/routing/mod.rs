@@ -245,7 +245,7 @@ impl Router {
 
     fn store(&self) {
         let file = &self.config.state_file;
-        let created = file.parent().map_or(Ok(()), std::fs::create_dir_all);
+        let created = file.parent().map_or(Ok(()), drover_atomic_file::private::create_dir);
         let write = |()| AtomicFile::new(file).volatile().write(self.desired.encode_to_vec());
         if let Err(error) = created.and_then(write) {
             tracing::warn!(%error, file = %file.display(), "cannot store the routes");

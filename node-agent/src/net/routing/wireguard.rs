@@ -46,7 +46,7 @@ impl WireGuardKey {
         let failed = |error: std::io::Error| format!("{}: {error}", path.display());
         if !path.exists() {
             let key = run(WG, &["genkey"], "").await?;
-            AtomicFile::new(&path).mode(0o600).write(key).map_err(failed)?;
+            AtomicFile::new(&path).write(key).map_err(failed)?;
         }
         let private = std::fs::read_to_string(&path).map_err(failed)?.trim().to_owned();
         let cache = cache_path(&path, run_dir).map_err(failed)?;
