@@ -80,6 +80,11 @@ pub struct Args {
     #[arg(long, env = "DROVER_REQUIRE_TLS")]
     pub require_tls: bool,
 
+    /// Let API tokens cross the network unencrypted. Without --tls-dir, this is required to forward
+    /// calls with a token to the leader, and to serve plain HTTP beyond loopback on --web-listen.
+    #[arg(long, env = "DROVER_ALLOW_PLAINTEXT")]
+    pub allow_plaintext: bool,
+
     /// Additional plaintext address that serves only gRPC health checks, for Kubernetes probes.
     #[arg(long, env = "DROVER_HEALTH_LISTEN", value_name = "IP:PORT")]
     pub health_listen: Option<String>,
@@ -92,7 +97,7 @@ pub struct Args {
     /// Address for the web UI and the public API (REST and gRPC). Disabled by default. Uses HTTPS
     /// with the certificate in --web-tls-dir, or one issued by the CA in --tls-dir. A loopback
     /// address, for a proxy or tunnel, uses plain HTTP unless --web-tls-dir or --web-name is set.
-    /// Without --web-tls-dir and --tls-dir, every address uses plain HTTP.
+    /// Other addresses need a certificate, or --allow-plaintext.
     #[arg(long, env = "DROVER_WEB_LISTEN", value_name = "IP:PORT")]
     pub web_listen: Option<String>,
 
@@ -163,6 +168,8 @@ pub struct Config {
     pub tls_dir: Option<PathBuf>,
     /// TLS and authentication are required.
     pub require_tls: bool,
+    /// Tokens may cross the network unencrypted.
+    pub allow_plaintext: bool,
     /// The listen address that serves only health checks.
     pub health_listen: Option<SocketAddr>,
     /// Where `/metrics` is served.
@@ -278,6 +285,7 @@ impl Args {
             join: self.join,
             tls_dir: self.tls_dir,
             require_tls: self.require_tls,
+            allow_plaintext: self.allow_plaintext,
             health_listen,
             metrics_listen: self.metrics_listen,
             web,
@@ -335,6 +343,11 @@ impl Args {
                 Some(WebTls::Authority(names.map(str::to_owned).collect()))
             }
         };
+        if tls.is_none() && !listen.ip().to_canonical().is_loopback() && !self.allow_plaintext {
+            let expected = "tokens would cross the network unencrypted: add --tls-dir or \
+                            --web-tls-dir, use a loopback address, or add --allow-plaintext";
+            return Err(invalid_flag("--web-listen", text, expected));
+        }
         Ok(Some(WebConfig { listen, tls, hetzner_api: self.hetzner_api }))
     }
 
@@ -460,6 +473,14 @@ mod tests {
     }
 
     #[test]
+    fn the_web_port_serves_plain_http_on_loopback_or_on_request() {
+        for flags in ["127.0.0.1:7443", "[::1]:7443", "0.0.0.0:7443 --allow-plaintext"] {
+            let config = parse(&format!("{THREE} --web-listen {flags}")).unwrap();
+            assert_eq!(config.web.unwrap().tls, None);
+        }
+    }
+
+    #[test]
     fn single_member() {
         let config = parse("--id 1 --data-dir d --listen 127.0.0.1:7400 --cluster-id lab").unwrap();
         assert_eq!(config.members, BTreeMap::from([(1, "127.0.0.1:7400".to_owned())]));
@@ -494,6 +515,7 @@ mod tests {
             ("--member 4=0.0.0.0:7400", "wildcard"),
             ("--require-tls", "--require-tls \"\": requires --tls-dir"),
             ("--allow-controller-join", "requires --tls-dir and --admin-token-file"),
+            ("--web-listen 0.0.0.0:7443", "tokens would cross the network unencrypted"),
             ("--health-listen 80", "--health-listen \"80\": expected IP:PORT"),
             ("--node-lease 1s", "--node-lease \"1s\": expected 3s to 10m"),
             ("--node-lease soon", "--node-lease \"soon\""),

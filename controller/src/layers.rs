@@ -9,7 +9,7 @@ use std::path::PathBuf;
 const LAYERS: &[(&str, &str)] = &[
     (
         "",
-        "offline_backup restore web config api driver monitoring session mtls workflows model scheduler raft version store",
+        "chart_secrets offline_backup restore web config api driver monitoring session mtls workflows model scheduler raft version store",
     ),
     (
         "api",

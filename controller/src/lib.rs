@@ -63,6 +63,7 @@
 //! agents and the hypervisor only through their protobuf definitions.
 
 pub mod api;
+pub mod chart_secrets;
 pub mod config;
 pub mod driver;
 #[cfg(test)]

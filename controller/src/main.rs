@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use drover_controller::api::{self, Service, ServiceOptions, metrics};
+use drover_controller::chart_secrets::{self, SecretsArgs};
 use drover_controller::config::{Args, Config};
 use drover_controller::monitoring::readiness;
 use drover_controller::mtls::Mtls;
@@ -47,6 +48,11 @@ fn main() -> ExitCode {
     // mimalloc asks for huge pages but fills them sparsely, which triples a small cluster's
     // memory. Disabling them is only an optimisation, so a failure is ignored.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
+    // RocksDB would create its files readable for everybody.
+    rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
+    if std::env::args_os().nth(1).is_some_and(|word| word == "create-secrets") {
+        return create_secrets();
+    }
     if std::env::args_os().nth(1).is_some_and(|word| word == "backup") {
         return backup();
     }
@@ -101,6 +107,16 @@ fn backup() -> ExitCode {
     }
 }
 
+fn create_secrets() -> ExitCode {
+    match chart_secrets::create(&drover_flags::parse::<SecretsArgs>(std::env::args_os().skip(1))) {
+        Ok(done) => {
+            let _ = write!(std::io::stdout(), "{done}");
+            ExitCode::SUCCESS
+        }
+        Err(error) => end(&error, 1),
+    }
+}
+
 fn end(error: &dyn std::error::Error, code: u8) -> ExitCode {
     eprintln!("drover-controller: {}", drover_flags::explain::<Args>(&error));
     ExitCode::from(code)
@@ -146,10 +162,11 @@ async fn run(config: Config) -> Result<(), Error> {
         Some(address) => Some(listen("--metrics-listen", address).await?),
         None => None,
     };
-    let mtls = match &config.tls_dir {
+    let mut mtls = match &config.tls_dir {
         Some(dir) => Mtls::open(dir, &config.cluster_id, config.id, config.require_tls)?,
         None => Mtls::default(),
     };
+    mtls.allows_plain_tokens = config.allow_plaintext;
     let web_port = match &config.web {
         Some(port) => Some((
             listen("--web-listen", port.listen).await?,

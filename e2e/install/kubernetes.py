@@ -74,6 +74,8 @@ def each_controller_requires_tls_and_a_token():
         token = "DROVER_TOKEN_FILE=ca/controller/admin-token"
         assert "own-ca" in sh(f"{token} {client} --ca ca/ca.crt tenant list -o name")
         status, output = failure(f"{token} {client} tenant list")
+        assert status == 2 and "unencrypted" in output, output
+        status, output = failure(f"{client} tenant list")
         assert status == 9 and "requires TLS" in output, output
         status, output = failure(f"{client} --ca ca/ca.crt tenant list")
         assert status == 9 and "token" in output, output

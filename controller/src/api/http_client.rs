@@ -14,7 +14,7 @@ use hyper_util::rt::TokioExecutor;
 /// The value of `User-Agent`.
 pub(super) const NAME: &str = concat!("drover-controller/", env!("CARGO_PKG_VERSION"));
 
-pub(super) type HttpClient = Client<HttpsConnector<HttpConnector>, Full<Bytes>>;
+pub(crate) type HttpClient = Client<HttpsConnector<HttpConnector>, Full<Bytes>>;
 
 /// Trusts the system's root CAs. Without any, `http://` URLs still work.
 static TLS: LazyLock<ClientConfig> = LazyLock::new(|| {
@@ -27,7 +27,7 @@ pub(super) fn new() -> HttpClient {
 }
 
 /// A client that trusts these CAs instead of the system's.
-pub(super) fn trusting(roots: RootCertStore) -> HttpClient {
+pub(crate) fn trusting(roots: RootCertStore) -> HttpClient {
     with_tls(drover_https::trusting(roots))
 }
 

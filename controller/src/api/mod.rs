@@ -18,7 +18,7 @@ pub mod access;
 mod background;
 pub mod errors;
 pub(crate) mod handlers;
-mod http_client;
+pub(crate) mod http_client;
 pub mod metrics;
 mod oidc;
 mod page;

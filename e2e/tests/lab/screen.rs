@@ -46,13 +46,15 @@ pub(crate) struct Owner {
 impl Owner {
     pub(crate) fn of(world: &World, name: &str) -> Result<Self> {
         let failed = |error| Error::other(format!("vpsctl domain vnc: {error}"));
-        let mut command = world.vpsctl().command(&["domain", "vnc", name])?;
+        let mut command = world.vpsctl().command(&["-o", "json", "domain", "vnc", name])?;
         let mut vnc = command.stdout(Stdio::piped()).spawn().map_err(failed)?;
-        let mut address = String::new();
+        let mut line = String::new();
         if let Some(output) = vnc.stdout.take() {
-            BufReader::new(output).read_line(&mut address).map_err(failed)?;
+            BufReader::new(output).read_line(&mut line).map_err(failed)?;
         }
-        let address = address.trim_end();
+        let port: serde_json::Value = serde_json::from_str(&line).unwrap_or_default();
+        let address = port["address"].as_str().unwrap_or_default();
+        let password = port["password"].as_str().map(drover_rfb::Password::new);
         // The port is in the client's namespace, so connect from there.
         let stream = world.lab().netns().run(|| {
             let stream = std::net::TcpStream::connect(address);
@@ -64,7 +66,7 @@ impl Owner {
         let runtime = runtime.map_err(|e| Error::other(e.to_string()))?;
         let viewer = runtime.block_on(async {
             let (from, to) = TcpStream::from_std(stream).map_err(RfbError::Io)?.into_split();
-            Viewer::connect(from, to).await
+            Viewer::connect_with(from, to, password.as_ref()).await
         });
         Ok(Self { vnc, runtime, viewer: viewer.map_err(|e| broken(&e))? })
     }

@@ -290,7 +290,8 @@ Examples:
     Console(ConsoleArgs),
     /// Open a local VNC port for a domain's screen
     ///
-    /// Listens on 127.0.0.1 without a password and prints the address. Viewers stay connected
+    /// Listens on 127.0.0.1 and prints the address. The password for viewers is new each time, and
+    /// is printed on stderr, or as `password` with -o json. Viewers stay connected
     /// during live migration. A domain that was booted without firmware shows its serial console.
     #[command(after_help = "\
 Examples:

@@ -141,6 +141,10 @@ pub(crate) struct Global {
     #[arg(long, global = true, env = "DROVER_CA", value_name = "FILE")]
     pub(crate) ca: Option<std::path::PathBuf>,
 
+    /// Without --ca, send and receive tokens unencrypted also beyond this machine
+    #[arg(long, global = true, env = "DROVER_ALLOW_PLAINTEXT", value_parser = clap::builder::BoolishValueParser::new())]
+    pub(crate) allow_plaintext: bool,
+
     /// The saved login to use or create [default: the one selected by vpsctl context use]
     #[arg(long, global = true, env = "DROVER_CONTEXT", value_name = "NAME", value_parser = parse::context)]
     pub(crate) context: Option<String>,

@@ -168,7 +168,10 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
     };
     let ca = identity::root_certificate(cli.global.ca.as_deref())?.or(kept_ca);
     let trust = ca.as_deref().map(identity::trust).transpose()?;
-    let cluster = Cluster::new(&servers, cli.global.timeout, credentials, trust.as_ref())?;
+    let mut cluster = Cluster::new(&servers, cli.global.timeout, credentials, trust.as_ref())?;
+    if cli.global.allow_plaintext {
+        cluster.allow_plaintext();
+    }
     let context = Context { cluster, json };
     match Box::pin(account::display_names::resolve(&context, cli.command)).await? {
         Command::Node(command) => node::run(&context, command).await,

@@ -15,18 +15,21 @@ use std::time::Duration;
 
 use drover_proto::Method;
 use drover_telemetry::metrics::Durations;
+use drover_types::Reason;
 use tokio::time::Instant;
 use tonic::body::Body;
+use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::codegen::http::{Request, Response};
 use tonic::server::NamedService;
 use tonic::{Code, Status};
+use tonic_types::ErrorDetails;
 use tower::Service;
 
 use super::follower_reads::FollowerReads;
 use super::leader_channel::{FORWARDED_BY, LeaderChannel};
 use super::service;
 use crate::api::access::bearer::Bearer;
-use crate::api::errors::code_name;
+use crate::api::errors::{code_name, with};
 
 /// Calls that are not forwarded: every controller answers for itself.
 const LOCAL: [&str; 1] = ["/drover.v1.ClusterService/GetStatus"];
@@ -66,6 +69,16 @@ impl Forwarder {
         method: Option<Method>,
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
+        let has_token = request.headers().contains_key(AUTHORIZATION)
+            || method.is_some_and(Method::returns_token);
+        if has_token && !self.service.mtls.may_send_token(address) {
+            let message = "this controller would forward a token to the leader unencrypted: start \
+                           all controllers with --tls-dir, or with --allow-plaintext";
+            // With a certificate, the first TLS connection to the leader may still be opening.
+            let has_tls = self.service.mtls.authority().is_some();
+            let code = if has_tls { Code::Unavailable } else { Code::FailedPrecondition };
+            return Err(with(code, message.into(), Reason::PlainToken, ErrorDetails::new()));
+        }
         let Some(method) = method.filter(|method| method.is_streamed()) else {
             return self.leader.send(address, request).await;
         };
