@@ -14,6 +14,7 @@ use drover_identity::{
 };
 use drover_proto::agent::v1::Trust;
 pub use drover_proto::store::v1::{EnrolmentRecord, MachineRecord};
+use drover_types::HostPort;
 use tokio::sync::watch;
 use tokio::time::interval;
 use tonic::transport::{Channel, Endpoint};
@@ -52,6 +53,8 @@ pub struct Mtls {
     authority: Option<watch::Receiver<Arc<Authority>>>,
     /// `--require-tls`
     closed: bool,
+    /// `--allow-plaintext`
+    pub allows_plain_tokens: bool,
 }
 
 impl Default for Mtls {
@@ -80,7 +83,17 @@ impl Mtls {
         let links = Links::default();
         links.set_policy(Policy { closed, ..Policy::default() });
         let dialer = Dialer::new(credentials.clone(), links.clone());
-        Self { links, dialer, credentials, web_certificate: Arc::default(), authority, closed }
+        let (web_certificate, allows_plain_tokens) = (Arc::default(), false);
+        Self { links, dialer, credentials, web_certificate, authority, closed, allows_plain_tokens }
+    }
+
+    /// Whether a client's token may be forwarded to the controller at this address.
+    pub(crate) fn may_send_token(&self, address: &str) -> bool {
+        // In these two cases, a connection never falls back to plaintext.
+        self.links.policy_changes().borrow().closed
+            || self.links.uses_tls(address)
+            || self.allows_plain_tokens
+            || address.parse().is_ok_and(|address: HostPort| address.is_loopback())
     }
 
     /// The CA that signs certificates; `None` without `--tls-dir`.
@@ -173,4 +186,23 @@ pub(crate) fn is_revoked(row: &MachineRecord) -> bool {
 /// The record of a node's current key.
 pub(crate) fn machine(view: &View, node: &str) -> Option<Versioned<MachineRecord>> {
     machines(view, node).into_iter().find(|row| !is_revoked(&row.value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn without_tls_a_token_is_forwarded_on_loopback_or_on_request() {
+        let allowing = Mtls { allows_plain_tokens: true, ..Mtls::default() };
+        for address in ["127.0.0.2:7400", "[::1]:7400", "[::ffff:127.0.0.1]:7400", "LocalHost:7400"]
+        {
+            assert!(Mtls::default().may_send_token(address), "{address}");
+        }
+        for address in ["192.0.2.1:7400", "[::]:7400", "127.0.0.1.example:7400", "localhost.test:1"]
+        {
+            assert!(!Mtls::default().may_send_token(address), "{address}");
+            assert!(allowing.may_send_token(address), "{address}");
+        }
+    }
 }

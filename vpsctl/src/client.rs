@@ -6,16 +6,20 @@
 
 use std::{
     error::Error as _,
-    sync::atomic::{AtomicUsize, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
 use drover_identity::Trust;
-use drover_types::Reason;
+use drover_proto::Method;
+use drover_types::{HostPort, Reason};
 use tokio::time::Instant;
 use tonic::{
-    Code, Response, Status,
-    service::interceptor::InterceptedService,
+    Code, GrpcMethod, Request, Response, Status,
+    service::{Interceptor, interceptor::InterceptedService},
     transport::{Channel, Endpoint},
 };
 
@@ -25,7 +29,7 @@ use crate::{
 };
 
 /// A channel to one controller that adds the token and trace context to each call.
-pub(crate) type Rpc = InterceptedService<Channel, Credentials>;
+pub(crate) type Rpc = InterceptedService<Channel, Authorizer>;
 
 /// Time limits for a whole call and for each attempt.
 #[derive(Clone, Copy)]
@@ -59,6 +63,36 @@ pub(crate) struct Cluster {
     /// The time from which `deadline` counts.
     started: Instant,
     credentials: Credentials,
+    /// A controller whose connection would expose tokens to the network.
+    exposed: Option<Arc<str>>,
+}
+
+/// Adds the credentials to a call, unless a token would cross the network unencrypted.
+#[derive(Clone)]
+pub(crate) struct Authorizer {
+    credentials: Credentials,
+    exposed: Option<Arc<str>>,
+}
+
+impl Interceptor for Authorizer {
+    fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
+        let returns_token = || {
+            let called = request.extensions().get::<GrpcMethod<'static>>();
+            called
+                .and_then(|it| Method::from_path(&format!("/{}/{}", it.service(), it.method())))
+                .is_some_and(Method::returns_token)
+        };
+        match &self.exposed {
+            Some(server) if self.credentials.has_token() || returns_token() => {
+                Err(Status::invalid_argument(format!(
+                    "a token would cross the network to {server} unencrypted: pass the cluster's \
+                     ca.crt with --ca FILE or DROVER_CA. For a cluster without TLS, use \
+                     --allow-plaintext or DROVER_ALLOW_PLAINTEXT=true"
+                )))
+            }
+            _ => self.credentials.add_to(request),
+        }
+    }
 }
 
 impl Cluster {
@@ -69,12 +103,20 @@ impl Cluster {
         credentials: Credentials,
         trust: Option<&Trust>,
     ) -> Result<Self, Error> {
-        Self::with_connector(servers, timeout, credentials, |endpoint| {
-            drover_identity::channel(endpoint, trust)
-        })
+        let is_exposed = |server: &&String| {
+            trust.is_none() && !server.parse().is_ok_and(|server: HostPort| server.is_loopback())
+        };
+        let exposed = servers.iter().find(is_exposed).map(|server| server.as_str().into());
+        let connect = |endpoint: &Endpoint| drover_identity::channel(endpoint, trust);
+        Ok(Self { exposed, ..Self::with_connector(servers, timeout, credentials, connect)? })
     }
 
-    /// Like [`Self::new`], with a custom way to open each channel.
+    /// Lets tokens cross the network without TLS.
+    pub(crate) fn allow_plaintext(&mut self) {
+        self.exposed = None;
+    }
+
+    /// Like [`Self::new`], with a custom way to open each channel, which must use TLS.
     pub(crate) fn with_connector(
         servers: &[String],
         timeout: Option<Duration>,
@@ -94,7 +136,14 @@ impl Cluster {
         }
         let started = Instant::now();
         let deadline = timeout.map(|t| started + t);
-        Ok(Self { members, current: AtomicUsize::new(0), deadline, started, credentials })
+        Ok(Self {
+            members,
+            current: AtomicUsize::new(0),
+            deadline,
+            started,
+            credentials,
+            exposed: None,
+        })
     }
 
     /// A client for each controller alone, with its address.
@@ -113,6 +162,7 @@ impl Cluster {
             deadline: self.deadline,
             started: self.started,
             credentials,
+            exposed: self.exposed.clone(),
         }
     }
 
@@ -134,6 +184,7 @@ impl Cluster {
             started: Instant::now(),
             deadline: Some(Instant::now() + time_max),
             credentials: self.credentials.clone(),
+            exposed: self.exposed.clone(),
         }
     }
 
@@ -243,7 +294,8 @@ impl<'a> Attempts<'a> {
         let cluster = self.cluster;
         self.member = cluster.current.load(Ordering::Relaxed);
         let (_, channel) = &cluster.members[self.member];
-        let rpc = InterceptedService::new(channel.clone(), cluster.credentials.clone());
+        let (credentials, exposed) = (cluster.credentials.clone(), cluster.exposed.clone());
+        let rpc = InterceptedService::new(channel.clone(), Authorizer { credentials, exposed });
         (rpc, cluster.within_timeout(self.policy.attempt).min(self.until))
     }
 

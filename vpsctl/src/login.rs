@@ -5,11 +5,10 @@
 use std::{
     collections::BTreeMap,
     io::Read,
-    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
 };
 
-use drover_atomic_file::AtomicFile;
+use drover_atomic_file::{AtomicFile, private};
 use drover_telemetry::TraceClient;
 use serde::{Deserialize, Serialize};
 use tonic::{
@@ -46,17 +45,16 @@ pub(crate) struct Login {
 #[derive(Clone)]
 pub(crate) struct Credentials(Option<MetadataValue<Ascii>>);
 
-impl Interceptor for Credentials {
-    fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
+impl Credentials {
+    /// Only `client::Authorizer` calls this, once it has checked the connection.
+    pub(crate) fn add_to(&self, request: Request<()>) -> Result<Request<()>, Status> {
         let mut request = TraceClient.call(request)?;
         if let Some(value) = &self.0 {
             request.metadata_mut().insert("authorization", value.clone());
         }
         Ok(request)
     }
-}
 
-impl Credentials {
     /// Creates credentials. Pass `None` for calls that need no token.
     pub(crate) fn new(token: Option<&str>) -> Result<Self, Error> {
         let header = |token: &str| {
@@ -255,10 +253,10 @@ impl Login {
 /// Replaces the file atomically with mode 0600, regardless of the old file's mode.
 fn write(path: &Path, text: &str) -> std::io::Result<()> {
     if let Some(directory) = path.parent() {
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        private::create_dir(directory)?;
     }
     let new = path.with_extension(format!("{}.new", std::process::id()));
-    AtomicFile::new(path).via(new).mode(0o600).write(text)
+    AtomicFile::new(path).via(new).write(text)
 }
 
 #[cfg(test)]

@@ -215,7 +215,9 @@ impl Links {
         }
     }
 
-    pub(crate) fn uses_tls(&self, address: &str) -> bool {
+    /// Whether this address has used TLS, so that no connection to it falls back to plaintext.
+    #[must_use]
+    pub fn uses_tls(&self, address: &str) -> bool {
         self.registry().uses_tls.contains(address)
     }
 

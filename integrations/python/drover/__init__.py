@@ -10,6 +10,7 @@ For client-streaming calls, use the generated stubs in `drover.v1` with `Client.
 
 import functools
 import importlib
+import ipaddress
 import os
 import pkgutil
 import time
@@ -79,24 +80,44 @@ def _read_certificates(path):
     return "".join(f"{line.strip()}\n" for line in text.splitlines() if line.strip()).encode()
 
 
+def _is_loopback(host):
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
 class Client:
-    def __init__(self, url, token, ca=None):
-        """Connects to a controller's web port. `ca` is the path of the CA certificate, unless it is publicly trusted."""
+    def __init__(self, url, token, ca=None, allow_plaintext=False):
+        """Connects to a controller's web port. `ca` is the path of the CA certificate, unless it is publicly trusted.
+
+        An http:// URL of another machine exposes the token to the network, and needs `allow_plaintext`.
+        """
         parts = urlsplit(url.strip())
         if parts.scheme == "https":
             roots = grpc.ssl_channel_credentials(_read_certificates(ca) if ca else None)
             self.channel = grpc.secure_channel(parts.netloc, roots, _CHANNEL_OPTIONS)
         elif parts.scheme == "http":
-            self.channel = grpc.insecure_channel(parts.netloc, _CHANNEL_OPTIONS)
+            is_local = _is_loopback(parts.hostname)
+            if not is_local and not allow_plaintext:
+                raise Error(
+                    "PLAIN_TOKEN",
+                    f"the token would cross the network to {parts.netloc} unencrypted: use an https:// URL. For a"
+                    " cluster without TLS, pass allow_plaintext=True or set DROVER_ALLOW_PLAINTEXT=true",
+                )
+            # A proxy may be on another machine.
+            direct = (("grpc.enable_http_proxy", 0),) if is_local else ()
+            self.channel = grpc.insecure_channel(parts.netloc, _CHANNEL_OPTIONS + direct)
         else:
             raise Error("INVALID_FIELD", f"invalid URL {url!r}: expected one such as https://drover.example:7443")
         self.metadata = [("authorization", f"Bearer {token.strip()}")]
 
     @classmethod
     def from_environment(cls):
-        """Creates a client from DROVER_URL, DROVER_TOKEN and the optional DROVER_CA."""
+        """Creates a client from DROVER_URL, DROVER_TOKEN and the optional DROVER_CA and DROVER_ALLOW_PLAINTEXT."""
+        is_allowed = os.environ.get("DROVER_ALLOW_PLAINTEXT", "").strip().lower() in ("1", "yes", "on", "true")
         try:
-            return cls(os.environ["DROVER_URL"], os.environ["DROVER_TOKEN"], os.environ.get("DROVER_CA"))
+            return cls(os.environ["DROVER_URL"], os.environ["DROVER_TOKEN"], os.environ.get("DROVER_CA"), is_allowed)
         except KeyError as name:
             raise Error("INVALID_FIELD", f"the environment variable {name} is not set") from None
 

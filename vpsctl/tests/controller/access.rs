@@ -189,3 +189,68 @@ fn cluster_init_writes_an_admin_token_and_never_replaces_one() {
     std::fs::write(path("c/controller/admin-token"), ADMIN).unwrap();
     assert_eq!(read(&init("c", &[])), ADMIN);
 }
+
+/// Linux connects 0.0.0.0 to this machine, but vpsctl must treat it like any other address.
+#[test]
+fn tokens_leave_loopback_unencrypted_only_on_request() {
+    let home = tempfile::tempdir().unwrap();
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let remote = format!("0.0.0.0:{}", listener.local_addr().unwrap().port());
+    let token = [("DROVER_TOKEN", ADMIN)];
+    for (environment, args, input) in [
+        (&token[..], &["node", "list"][..], ""),
+        (&token, &["doctor"], ""),
+        (&[], &["login"], ADMIN),
+        (&[], &["token", "create", "ci", "--role", "support"], ""),
+        (&[], &["node", "token", "host1"], ""),
+    ] {
+        let ended = user(home.path(), environment, &[&["--server", &remote], args].concat(), input);
+        ended.says(2, "unencrypted: pass the cluster's ca.crt with --ca FILE");
+    }
+    listener.set_nonblocking(true).unwrap();
+    assert!(listener.accept().is_err(), "vpsctl has connected");
+
+    let controller = Controller::spawn_with(&[]);
+    controller.wait_for_leader();
+    let remote = controller.address.replace("127.0.0.1", "0.0.0.0");
+    user(home.path(), &[], &["--server", &remote, "node", "list"], "").says(0, "");
+    let args = ["--server", &remote, "token", "create", "ci", "--role", "support"];
+    user(home.path(), &[("DROVER_ALLOW_PLAINTEXT", "1")], &args, "").says(0, "save the secret");
+}
+
+#[test]
+fn a_token_is_rotated_and_revoked_with_its_descendants() {
+    let home = tempfile::tempdir().unwrap();
+    let controller = Controller::spawn_with(&[]);
+    controller.wait_for_leader();
+    let run = |token: &str, line: &str| {
+        let environment = [("DROVER_SERVER", &*controller.address), ("DROVER_TOKEN", token.trim())];
+        user(home.path(), &environment, &Vec::from_iter(line.split(' ')), "")
+    };
+    let old = run("", "token create ann --role administrator").stdout;
+    let child = run(&old, "token create ci --role support").stdout;
+    let rotated = run(&old, "token rotate ann --expires 30d");
+    rotated.says(0, "ann, role administrator, expires 20");
+    run(&old, "whoami").says(9, "unknown token");
+    run(&child, "whoami").says(0, "");
+    assert_eq!(
+        run(&rotated.stdout, "token revoke ann").stdout,
+        "ann is revoked\nalso revoked: ci\n"
+    );
+    run(&child, "whoami").says(9, "ci was revoked");
+}
+
+#[test]
+fn a_cluster_backup_is_private_even_if_it_replaces_a_public_file() {
+    let home = tempfile::tempdir().unwrap();
+    let controller = Controller::spawn_with(&[]);
+    controller.wait_for_leader();
+    let file = home.path().join("cluster.bak");
+    for public in [file.clone(), file.with_added_extension("partial")] {
+        std::fs::write(&public, "earlier").unwrap();
+        std::fs::set_permissions(&public, std::fs::Permissions::from_mode(0o644)).unwrap();
+    }
+    let args = ["--server", &controller.address, "cluster", "backup", file.to_str().unwrap()];
+    user(home.path(), &[], &args, "").says(0, "");
+    assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+}
