@@ -18,11 +18,13 @@ mod format;
 mod fuzz;
 pub mod handshake;
 mod message;
+mod password;
 mod viewer;
 
 pub use encode::Encoder;
 pub use format::PixelFormat;
 pub use message::{ClientMessage, Rectangle, button, encoding};
+pub use password::Password;
 pub use viewer::{Picture, Viewer};
 
 /// An error that ends a connection.
@@ -41,6 +43,9 @@ pub enum RfbError {
         /// A description of the accepted values.
         accepted: &'static str,
     },
+    /// The viewer does not know the password.
+    #[error("wrong password")]
+    WrongPassword,
     /// The server refused the viewer.
     #[error("the VNC server rejected the connection: {0}")]
     Refused(String),

@@ -4,7 +4,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::handshake::{self, ServerInit};
 use crate::message::{ClientMessage, Rectangle, encoding, read_array};
-use crate::{Output, PixelFormat, RfbError};
+use crate::{Output, Password, PixelFormat, RfbError};
 
 /// Maximum accepted screen size in pixels: 4096 by 4096.
 const PIXELS_MAX: usize = 1 << 24;
@@ -49,8 +49,21 @@ impl<R: AsyncRead + Unpin, W: Output> Viewer<R, W> {
     ///
     /// # Errors
     /// As [`handshake::connect`].
-    pub async fn connect(mut from: R, mut to: W) -> Result<Self, RfbError> {
-        let ServerInit { width, height, .. } = handshake::connect(&mut from, &mut to).await?;
+    pub async fn connect(from: R, to: W) -> Result<Self, RfbError> {
+        Self::connect_with(from, to, None).await
+    }
+
+    /// Connects to a server that may ask for a password.
+    ///
+    /// # Errors
+    /// As [`Self::connect`].
+    pub async fn connect_with(
+        mut from: R,
+        mut to: W,
+        password: Option<&Password>,
+    ) -> Result<Self, RfbError> {
+        let ServerInit { width, height, .. } =
+            handshake::connect_with(&mut from, &mut to, password).await?;
         to.send(ClientMessage::SetPixelFormat(PixelFormat::XRGB).encode()).await?;
         let encodings = vec![encoding::RAW, encoding::DESKTOP_SIZE, encoding::EXTENDED_KEYS];
         to.send(ClientMessage::SetEncodings(encodings).encode()).await?;

@@ -4,13 +4,16 @@
 //! stream ends at a message boundary and the proxy reconnects transparently: it replays the
 //! viewer's pixel format and encodings to the new VMM, which sends the screen size again. In the
 //! same way, it switches to the last screen when the domain stops, and back when it starts.
+//!
+//! Every user of the machine can connect to the port, so viewers need a password that lasts only as
+//! long as the command.
 
 use std::{cell::RefCell, io, net::Ipv4Addr, path::Path, time::Duration};
 
 use drover_atomic_file::AtomicFile;
 use drover_proto::v1::{ScreenInput, ScreenOutput, domain_service_client::DomainServiceClient};
 use drover_rfb::{
-    ClientMessage, Output, Picture, PixelFormat, Rectangle, RfbError, Viewer, encoding,
+    ClientMessage, Output, Password, Picture, PixelFormat, Rectangle, RfbError, Viewer, encoding,
     handshake::{self, ServerInit},
 };
 use drover_types::StablePhrase::NoScreen;
@@ -27,6 +30,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::StreamReader;
 use tonic::{Code, Status, Streaming};
+use uuid::Uuid;
 
 use super::{
     Context,
@@ -49,6 +53,9 @@ const QUEUE: usize = 16;
 const REATTACH_PAUSE: Duration = Duration::from_millis(500);
 /// Reconnect attempts while a domain migrates or restarts.
 const REATTACH_MAX: u32 = 60;
+/// Connections at a time. Each may wait `PASSWORD_TIME_MAX` for its user to type the password.
+const VIEWERS_MAX: usize = 64;
+const PASSWORD_TIME_MAX: Duration = Duration::from_secs(120);
 /// The time limit for a screenshot.
 const PICTURE_TIME_MAX: Duration = Duration::from_secs(30);
 
@@ -60,16 +67,19 @@ pub(super) async fn vnc(context: &Context, args: VncArgs) -> Result<(), Error> {
     drop(Screen::attach(context, name, false).await?);
     let listener = listen(args.port).await?;
     let address = listener.local_addr().map_err(no_port)?.to_string();
-    let json = || Ok(format!("{}\n", serde_json::json!({ "address": address })));
+    let text = new_password();
+    let password = Password::new(&text);
+    let json = || Ok(format!("{}\n", serde_json::json!({ "address": address, "password": text })));
     let page = || format!("{address}\n");
     context.answer(json, page)?;
     eprintln!("connect a VNC viewer to this address to see {}; press Ctrl-C to stop", short(name));
+    eprintln!("password: {text}");
     note_last_run(context, name).await;
     let mut viewers = FuturesUnordered::new();
     loop {
         tokio::select! {
-            accepted = listener.accept() => match accepted {
-                Ok((viewer, _)) => viewers.push(serve(context, name, viewer)),
+            accepted = listener.accept(), if viewers.len() < VIEWERS_MAX => match accepted {
+                Ok((viewer, _)) => viewers.push(serve(context, name, viewer, &password)),
                 // May be transient, such as too many open files.
                 Err(error) => {
                     eprintln!("cannot accept a viewer: {error}");
@@ -86,6 +96,15 @@ pub(super) async fn vnc(context: &Context, args: VncArgs) -> Result<(), Error> {
             }
         }
     }
+}
+
+/// Eight characters, which is all that the protocol uses, without those that look alike.
+fn new_password() -> String {
+    const LETTERS: &[u8] = b"abcdefghijkmnopqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789";
+    let base = LETTERS.len() as u128;
+    // The last 62 bits of such a UUID are random.
+    let random = Uuid::new_v4().as_u128() % (1 << 62);
+    (0..8).map(|place| char::from(LETTERS[(random / base.pow(place) % base) as usize])).collect()
 }
 
 /// Binds the requested port, or a free VNC port.
@@ -221,20 +240,29 @@ impl ViewerRequests {
 }
 
 /// Serves one viewer until it disconnects or the domain has no screen any more.
-async fn serve(context: &Context, name: &str, viewer: TcpStream) -> Result<(), Error> {
+async fn serve(
+    context: &Context,
+    name: &str,
+    viewer: TcpStream,
+    password: &Password,
+) -> Result<(), Error> {
     // Send keystrokes without delay.
     let _ = viewer.set_nodelay(true);
     let (mut from, mut to) = viewer.into_split();
+    let gone = |error: RfbError| Error::Local(error.to_string());
+    let challenge = Uuid::new_v4().into_bytes();
+    let authenticated = handshake::authenticate(&mut from, &mut to, password, challenge);
+    let late = |_| Error::Local("it sent no password in time".to_owned());
+    tokio::time::timeout(PASSWORD_TIME_MAX, authenticated).await.map_err(late)?.map_err(gone)?;
     let screen = match Screen::attach(context, name, false).await {
         Ok(screen) => screen,
         Err(error) => {
             // Best effort: the viewer displays the error if it is still connected.
-            let _ = handshake::refuse(&mut from, &mut to, &error.to_string()).await;
+            let _ = handshake::refuse(&mut to, &error.to_string()).await;
             return Err(error);
         }
     };
-    let gone = |error: RfbError| Error::Local(error.to_string());
-    handshake::accept(&mut from, &mut to, &screen.init).await.map_err(gone)?;
+    handshake::admit(&mut from, &mut to, &screen.init).await.map_err(gone)?;
     let input = RefCell::new(screen.input);
     let requests = RefCell::default();
     tokio::select! {

@@ -151,16 +151,23 @@ fn a_failed_domain_shows_its_last_run() {
 
 /// The viewer stays connected and receives the new screen without requesting it.
 #[test]
-fn a_viewer_fails_over_to_the_next_controller() {
+fn a_viewer_needs_the_password_and_fails_over_to_the_next_controller() {
     let (first, second) = (member(0x11_1111), member(0x22_2222));
     let servers = format!("{},{}", first.address(), second.address());
     let mut vnc = Running::start(&servers, &["-o", "json", "domain", "vnc", "web1"]);
     let line = vnc.wait_for("\"address\"");
-    let address = serde_json::from_str::<serde_json::Value>(&line).unwrap()["address"].clone();
+    let port = serde_json::from_str::<serde_json::Value>(&line).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let (from, to) = TcpStream::connect(address.as_str().unwrap()).await.unwrap().into_split();
-        let mut viewer = Viewer::connect(from, to).await.unwrap();
+        let connect = async |password: Option<&str>| {
+            let stream = TcpStream::connect(port["address"].as_str().unwrap()).await.unwrap();
+            let (from, to) = stream.into_split();
+            Viewer::connect_with(from, to, password.map(drover_rfb::Password::new).as_ref()).await
+        };
+        for (password, error) in [(None, "security types"), (Some(""), "wrong password")] {
+            assert!(connect(password).await.unwrap_err().to_string().contains(error));
+        }
+        let mut viewer = connect(port["password"].as_str()).await.unwrap();
         assert_eq!(viewer.picture().await.unwrap().rgb[..3], [0x11; 3]);
         first.kill();
         vnc.wait_for("reconnected to web1");
