@@ -50,13 +50,13 @@ expose: none
 exposeAnnotations: {}
 
 tls:
-  # Generate a certificate authority (CA) and an admin token at installation, and store both in Secrets.
-  # Tools that render the chart without access to Kubernetes (Argo CD, helm template) would generate new
-  # ones every time: set secretName for them. Upgrading a release that has no TLS does not enable it.
+  # Run a job that creates a certificate authority (CA) and an admin token in Secrets, unless they exist.
+  # Upgrading a Helm release that has no TLS does not enable it.
   generate: true
   # Alternatively, a Secret with the CA's ca.crt, tls.crt and tls.key: the `controller` directory from
   # `vpsctl cluster init`, or a cert-manager Certificate with isCA, an ECDSA key and a root that never changes.
-  # Without a CA there is no TLS, and any client that can reach the port has full access.
+  # Without a CA there is no TLS: tokens cross the network unencrypted, and any client
+  # that can reach the port has full access.
   secretName: ""
   # Alternatively, let cert-manager create a root CA and renew an intermediate CA.
   # Cannot be changed after installation.

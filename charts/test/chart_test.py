@@ -23,6 +23,7 @@ from concurrent.futures import ThreadPoolExecutor
 import grpc
 import helm
 import kubernetes_validate
+import secrets_job
 import yaml
 from cloudcoil.models.cert_manager.v1 import Certificate, Issuer
 from cloudcoil.models.prometheus_operator.v1 import PrometheusRule, ServiceMonitor
@@ -37,7 +38,8 @@ START_SECONDS_MAX = 120
 def render(values=None, name="drover"):
     """The chart's objects by (kind, name); the notes under ("Notes", "")."""
     release = json.loads(helm.run("install", name, CHART, "-n", NAMESPACE, "--dry-run=client", "-o", "json", values=values))
-    return parse(release["manifest"]) | {("Notes", ""): release["info"]["notes"]}
+    hooks = "\n---\n".join(hook["manifest"] for hook in release.get("hooks", []))
+    return parse(release["manifest"]) | parse(hooks) | {("Notes", ""): release["info"]["notes"]}
 
 
 def parse(manifest):
@@ -48,11 +50,19 @@ def lint(values=None):
     return helm.run("lint", CHART, "--strict", "-n", NAMESPACE, "--kube-version=v1.32.0", values=values)
 
 
-def write_secret(objects, name, folder):
-    """A rendered Secret's entries as files, as a pod sees them."""
+def run_job(objects, secrets):
+    """The Secrets by name, after the job has run in a namespace that has these."""
+    if ("Job", "drover-secrets") in objects:
+        done = secrets_job.run(objects["Job", "drover-secrets"], objects["Role", "drover-secrets"], secrets)
+        assert done.returncode == 0, done.stderr
+    return secrets
+
+
+def write_secret(secret, folder):
+    """A new Secret's entries as files, as a pod sees them."""
     folder.mkdir()
-    for entry, value in objects["Secret", name]["data"].items():
-        (folder / entry).write_bytes(base64.b64decode(value))
+    for entry, value in secret["stringData"].items():
+        (folder / entry).write_text(value)
     return folder
 
 
@@ -87,13 +97,15 @@ class Render(unittest.TestCase):
         self.assertEqual(
             sorted(objects),
             [
+                ("Job", "drover-secrets"),
                 ("Notes", ""),
                 ("PodDisruptionBudget", "drover"),
-                ("Secret", "drover-admin"),
-                ("Secret", "drover-authority"),
+                ("Role", "drover-secrets"),
+                ("RoleBinding", "drover-secrets"),
                 ("Service", "drover"),
                 ("Service", "drover-members"),
                 ("Service", "drover-web"),
+                ("ServiceAccount", "drover-secrets"),
                 ("StatefulSet", "drover"),
             ],
         )
@@ -405,6 +417,32 @@ def secret(name, *roots, annotations=None):
     return {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": {"ca.crt": base64.b64encode(bundle.encode()).decode()}}
 
 
+class Secrets(unittest.TestCase):
+    """Argo CD renders the chart as an installation at each sync, and runs its hooks."""
+
+    def test_every_rendering_is_the_same(self):
+        self.assertEqual(render(), render())
+
+    def test_the_job_keeps_existing_secrets_and_protects_them_from_pruning(self):
+        secrets = run_job(render(), {"drover-authority": {"stringData": {"ca.crt": "earlier"}}})
+        token = secrets["drover-admin"]["stringData"]
+        run_job(render(), secrets)
+        self.assertEqual([it["stringData"] for it in secrets.values()], [{"ca.crt": "earlier"}, token])
+        for it in secrets.values():
+            self.assertIn("Prune=false", it["metadata"]["annotations"]["argocd.argoproj.io/sync-options"])
+
+    def test_the_job_creates_only_what_the_values_leave_to_it(self):
+        self.assertEqual(list(run_job(render({"tls": {"certManager": True}}), {})), ["drover-admin"])
+        self.assertEqual(list(run_job(render({"adminToken": {"secretName": "mine"}}), {})), ["drover-authority"])
+        for values in (OPEN, OWN_CA):
+            self.assertNotIn(("Job", "drover-secrets"), render(values))
+
+    def test_a_refusal_fails_the_job(self):
+        done = secrets_job.run(render()["Job", "drover-secrets"], {"rules": []}, {})
+        self.assertEqual(done.returncode, 1)
+        self.assertIn("403 Forbidden", done.stderr)
+
+
 class Upgrade(unittest.TestCase):
     """Helm upgrades a release whose objects are in a simulated Kubernetes."""
 
@@ -412,7 +450,8 @@ class Upgrade(unittest.TestCase):
     MY_CA = secret("my-ca", "AAAA")
 
     def installed(self, values, *secrets):
-        return [it for (kind, _), it in render(values).items() if kind != "Notes"] + list(secrets)
+        objects = render(values)
+        return [it for (kind, _), it in objects.items() if kind != "Notes"] + [*run_job(objects, {}).values(), *secrets]
 
     def upgrade(self, objects, values):
         """Without objects, Helm has no access to Kubernetes."""
@@ -438,9 +477,19 @@ class Upgrade(unittest.TestCase):
         release = self.installed({})
         upgraded = self.upgrade(release, {})
         generated = [it for it in release if it["kind"] == "Secret"]
-        self.assertEqual([upgraded["Secret", it["metadata"]["name"]] for it in generated], generated)
+        self.assertEqual(secrets_of(upgraded), {"tls": "drover-authority", "admin-token": "drover-admin"})
+        self.assertFalse([kind for kind, _ in upgraded if kind in ("Secret", "Job")])
         self.refused(release, OPEN, "TLS and authentication would be removed. Set tls.generate=true")
         self.refused([it for it in release if it not in generated], {}, "Restore the missing Secret drover-authority")
+
+    def test_secrets_that_an_earlier_chart_has_rendered_stay_in_the_release(self):
+        release = self.installed({})
+        for it in (it for it in release if it["kind"] == "Secret"):
+            it["metadata"]["labels"] = {"helm.sh/chart": "drover-0.5.0", "app.kubernetes.io/instance": "drover"}
+            it["data"] = {"key": "AAAA"}
+        upgraded = self.upgrade(release, {})
+        self.assertEqual([it["data"] for (kind, _), it in upgraded.items() if kind == "Secret"], [{"key": "AAAA"}] * 2)
+        self.assertNotIn(("Job", "drover-secrets"), upgraded)
 
     def test_an_own_token_is_replaced_only_by_a_named_one(self):
         release = self.installed({"adminToken": {"secretName": "my-admin"}})
@@ -602,10 +651,7 @@ class Start(unittest.TestCase):
         directory = tempfile.TemporaryDirectory(prefix="drover-chart-")
         self.addCleanup(directory.cleanup)
         self.directory = pathlib.Path(directory.name)
-        self.secrets = {
-            "drover-authority": write_secret(self.objects, "drover-authority", self.directory / "authority"),
-            "drover-admin": write_secret(self.objects, "drover-admin", self.directory / "admin"),
-        }
+        self.secrets = {name: write_secret(it, self.directory / f"job-{name}") for name, it in run_job(self.objects, {}).items()}
 
     def start(self, number):
         volume = self.directory / f"pod-{number}"

@@ -70,6 +70,16 @@ namespace: {{ $root.Release.Namespace }}
 labels: {{- include "drover.labels" $root | nindent 2 }}
 {{- end -}}
 
+{{/* The metadata of the job that creates the Secrets, and of its permissions. Argo CD runs such hooks before
+each sync. Takes a list: the root context and the hook's weight. */}}
+{{- define "drover.secretsHook" -}}
+{{ include "drover.metadata" (list (index . 0) "-secrets") }}
+annotations:
+  helm.sh/hook: pre-install,pre-upgrade
+  helm.sh/hook-weight: {{ index . 1 | quote }}
+  helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+{{- end -}}
+
 {{/* Settings shared by all pods. With "drover.container" they meet the restricted Pod Security Standard. */}}
 {{- define "drover.pod" -}}
 automountServiceAccountToken: false
@@ -187,6 +197,7 @@ or disagree with the chart's probes, Services and volumes. */}}
 {{- $managed := dict
   "DROVER_ADMIN_TOKEN_FILE" "adminToken.secretName"
   "DROVER_ADVERTISE" "addresses"
+  "DROVER_ALLOW_PLAINTEXT" "tls.generate"
   "DROVER_CLUSTER_ID" "clusterId"
   "DROVER_DATA_DIR" "persistence"
   "DROVER_HEALTH_LISTEN" "healthPort"

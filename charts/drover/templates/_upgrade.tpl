@@ -106,7 +106,7 @@ The StatefulSet in Kubernetes is the record of the current settings, because eve
   {{- $fix = printf "Restore the missing Secret %s, and set the tls values as before." $current -}}
 {{- else if $fromCertManager -}}
   {{- $fix = "Set tls.certManager=true." -}}
-{{- else if and (not $tls.generate) (include "drover.owns" (list $root $secret)) -}}
+{{- else if and (not $tls.generate) (eq $current (print $full "-authority")) -}}
   {{- $fix = "Set tls.generate=true." -}}
 {{- end -}}
 {{- if not $next -}}

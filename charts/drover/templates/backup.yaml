@@ -32,6 +32,9 @@ spec:
                 {{- if $authority }}
                 - name: DROVER_CA
                   value: /etc/drover/ca.crt
+                {{- else }}
+                - name: DROVER_ALLOW_PLAINTEXT
+                  value: "true"
                 {{- end }}
                 {{- with $admin }}
                 - name: DROVER_TOKEN

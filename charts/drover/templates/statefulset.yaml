@@ -109,6 +109,10 @@ spec:
             - name: DROVER_LOG_FORMAT
               value: {{ .Values.log.format | quote }}
             # Passed as environment variables, which an older image ignores.
+            {{- if not $authority }}
+            - name: DROVER_ALLOW_PLAINTEXT
+              value: "true"
+            {{- end }}
             {{- with .Values.historyMax }}
             - name: DROVER_HISTORY_MAX
               value: {{ int64 . | quote }}
