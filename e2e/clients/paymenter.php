@@ -64,6 +64,11 @@ namespace App\Models {
 
     class Service extends Record
     {
+        public $timestamps = false;
+    }
+
+    class User extends Record
+    {
     }
 }
 
@@ -155,8 +160,10 @@ namespace {
     $database = new Capsule();
     $database->addConnection(['driver' => 'sqlite', 'database' => ':memory:']);
     $database->setAsGlobal();
+    $database->setEventDispatcher($events);
     $database->bootEloquent();
     Capsule::statement('CREATE TABLE services (id INTEGER, user_id INTEGER)');
+    Capsule::statement("CREATE TABLE users AS SELECT 8 id, 'Max Roe' name");
     foreach ($input['owners'] as $id => $user) {
         Capsule::table('services')->insert(['id' => $id, 'user_id' => $user]);
     }
@@ -173,7 +180,9 @@ namespace {
         'user_id' => $input['user'] ?? 7,
         'status' => $input['status'] ?? 'active',
         'user' => (object) ['name' => 'Zoë Doe'],
+        'product' => $product,
     ]);
+    $service->syncOriginal()->exists = true;
     $item = new CartItem([
         'product' => $product,
         'cart' => (object) ['user_id' => $input['user'] ?? null],
@@ -189,6 +198,7 @@ namespace {
     try {
         echo json_encode(['result' => match ($method) {
             'addToCart' => $events->until(new Creating($item)),
+            'assign' => $service->update(['user_id' => $input['to']]),
             'getCheckoutConfig' => $extension->getCheckoutConfig($product, [], $settings),
             'getConfig', 'getProductConfig', 'testConfig' => $extension->$method([]),
             default => $extension->$method($service, $settings, $input['options'] + $input['checkout']),

@@ -62,6 +62,11 @@ function logModuleCall(string $module, string $function, string $request, string
     error_log("logged: $function $request: $response");
 }
 
+function logActivity(string $description, int $client): void
+{
+    error_log("activity of client $client: $description");
+}
+
 function same(mixed $expected, mixed $found): void
 {
     $expected === $found || throw new Error('expected ' . json_encode($expected) . ', found ' . json_encode($found));

@@ -12,6 +12,7 @@ use App\Helpers\ExtensionHelper;
 use App\Models\CartItem;
 use App\Models\Product;
 use App\Models\Service;
+use App\Models\User;
 use Drover\Api;
 use Drover\ApiError;
 use Drover\Order;
@@ -52,13 +53,20 @@ class Drover extends Server
         }
     }
 
-    /** Paymenter calls this once for all Drover servers, so the listener asks the product's own server. */
+    /** Paymenter calls this once for all Drover servers, so the listeners ask the product's own server. */
     public function boot(): void
     {
         Event::listen([Creating::class, Updating::class], function (Creating|Updating $event): void {
             $server = $event->cartItem->product->server;
             if ($server?->extension === 'Drover') {
                 ExtensionHelper::call($server, 'validateCartItem', [$event->cartItem]);
+            }
+        });
+        // Paymenter calls no extension when a service gets another user. An exception here cancels that change.
+        Service::updating(function (Service $service): void {
+            $server = $service->isDirty('user_id') ? $service->product?->server : null;
+            if ($server?->extension === 'Drover') {
+                ExtensionHelper::call($server, 'transferServer', [$service]);
             }
         });
     }
@@ -172,6 +180,17 @@ class Drover extends Server
         });
     }
 
+    public function transferServer(Service $service): void
+    {
+        try {
+            $this->transfer($this->vps($service, self::BUTTON), $service);
+        } catch (ApiError $error) {
+            report($error);
+            $problem = 'The service keeps its user, because its VPS cannot be transferred';
+            throw new DisplayException("$problem: {$error->getMessage()}");
+        }
+    }
+
     /** @return list<array<string, string>> */
     public function getActions(Service $service): array
     {
@@ -193,7 +212,7 @@ class Drover extends Server
 
     public function openServer(Service $service): string
     {
-        return $this->button($service, fn (Vps $vps): string => $vps->link());
+        return $this->button($service, fn (Vps $vps): string => $this->transfer($vps, $service)->link());
     }
 
     public function openAccount(Service $service): string
@@ -201,7 +220,8 @@ class Drover extends Server
         $tenant = $this->tenant($service->user_id);
         $anyTransferred = fn (array $services): bool => Service::whereIn('id', $services)
             ->where('user_id', '<>', $service->user_id)->exists();
-        return $this->button($service, fn (Vps $vps): string => $vps->accountLink($tenant, $anyTransferred));
+        $open = fn (Vps $vps): string => $this->transfer($vps, $service)->accountLink($tenant, $anyTransferred);
+        return $this->button($service, $open);
     }
 
     public function start(Service $service): string
@@ -227,6 +247,13 @@ class Drover extends Server
     public function hardReset(Service $service): string
     {
         return $this->power($service, 'restart', force: true);
+    }
+
+    /** Makes sure that the VPS belongs to the service's user. The relation `user` may still hold the previous one. */
+    private function transfer(Vps $vps, Service $service): Vps
+    {
+        $vps->transferTo($this->tenant($service->user_id), fn (): string => User::find($service->user_id)?->name ?? '');
+        return $vps;
     }
 
     /** Returns to the service's page, which then shows the new state, or the operation's progress. */
@@ -298,7 +325,8 @@ class Drover extends Server
     private function api(int $seconds): Api
     {
         $setting = fn (string $key): string => trim((string) $this->config($key));
-        return new Api(rtrim($setting('url'), '/'), $setting('token'), $seconds, $setting('ca'));
+        $url = rtrim($setting('url'), '/');
+        return new Api($url, $setting('token'), $seconds, $setting('ca'), (bool) $setting('allow_plaintext'));
     }
 
     private function domain(Service $service): string

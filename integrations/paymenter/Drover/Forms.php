@@ -36,6 +36,9 @@ final class Forms
             self::field('ca', 'textarea', 'CA certificate', [
                 'description' => "The content of ca.crt, if the web port has a certificate from the cluster's CA",
             ]),
+            self::field('allow_plaintext', 'checkbox', 'Allow plaintext', [
+                'description' => 'Send the token unencrypted to an http:// URL of another machine',
+            ]),
             self::field('prefix', 'text', 'Name prefix', [
                 'description' => 'Different for each shop that uses the cluster. Do not change it after the first sale',
                 'default' => 'paymenter',

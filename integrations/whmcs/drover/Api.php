@@ -49,12 +49,14 @@ final class Api
     /**
      * @param int $seconds the time limit of all calls together
      * @param string $ca a CA certificate in PEM format, to trust instead of the system's
+     * @param bool $allowPlaintext whether the token may go to another machine without TLS
      */
     public function __construct(
         public readonly string $url,
         string $token,
         private readonly int $seconds = self::COMMAND,
         private readonly string $ca = '',
+        private readonly bool $allowPlaintext = false,
     ) {
         $this->deadline = microtime(true) + $seconds;
         $this->token = preg_replace('/\s+/', '', $token);
@@ -77,10 +79,10 @@ final class Api
     }
 
     /** Makes a change once, however often it has to be sent: each try has the same request id. */
-    public function change(string $path, array $body = []): array
+    public function change(string $path, array $body = [], string $method = 'POST'): array
     {
         $body['requestId'] = vsprintf('%s%s-%s-%s-%s-%s%s%s', str_split(bin2hex(random_bytes(16)), 4));
-        return $this->persist($path, json_encode($body, JSON_THROW_ON_ERROR | JSON_INVALID_UTF8_SUBSTITUTE));
+        return $this->persist($path, json_encode($body, JSON_THROW_ON_ERROR | JSON_INVALID_UTF8_SUBSTITUTE), $method);
     }
 
     /** Makes a change. If one of $fields is rejected, repeats it with $fallback merged into the body. */
@@ -146,11 +148,11 @@ final class Api
         return $this->deadline - microtime(true);
     }
 
-    private function persist(string $path, ?string $body): array
+    private function persist(string $path, ?string $body, string $method = 'GET'): array
     {
         foreach (self::PAUSES as $pause) {
             try {
-                return $this->send($path, $body);
+                return $this->send($path, $body, $method);
             } catch (ApiError $error) {
                 if (!$error->isTransient() || $this->seconds <= self::PAGE || $pause >= $this->remaining()) {
                     throw $error;
@@ -158,14 +160,14 @@ final class Api
                 sleep($pause);
             }
         }
-        return $this->send($path, $body);
+        return $this->send($path, $body, $method);
     }
 
-    private function send(string $path, ?string $body): array
+    private function send(string $path, ?string $body, string $method): array
     {
         $curl = $this->prepare($path, min(45, $this->remaining()));
         if ($body !== null) {
-            curl_setopt($curl, CURLOPT_POSTFIELDS, $body);
+            curl_setopt_array($curl, [CURLOPT_POSTFIELDS => $body, CURLOPT_CUSTOMREQUEST => $method]);
         }
         $text = curl_exec($curl);
         if ($text === false) {
@@ -177,6 +179,13 @@ final class Api
     private function prepare(string $path, float $seconds): \CurlHandle
     {
         $curl = curl_init("$this->url/v1/$path");
+        if (preg_match('~^http://(localhost|127(\.\d{1,3}){3}|\[::1\])(:\d+)?(/|$)~iD', $this->url)) {
+            // A proxy may be on another machine.
+            curl_setopt($curl, CURLOPT_PROXY, '');
+        } elseif (stripos($this->url, 'https://') !== 0 && !$this->allowPlaintext) {
+            $remedy = 'use HTTPS (in WHMCS, select "Secure"), or allow plaintext as the module\'s manual describes';
+            throw new ApiError("$this->url: the token would cross the network unencrypted: $remedy", 400, 'PLAIN_TOKEN');
+        }
         curl_setopt_array($curl, [
             CURLOPT_RETURNTRANSFER => true,
             CURLOPT_CONNECTTIMEOUT => 5,

@@ -74,6 +74,7 @@ final class Storefront
 
     public static function afterCronJob(): void
     {
+        Transfers::run();
         self::updateStock();
         require_once __DIR__ . '/ModuleQueue.php';
         ModuleQueue::retry();

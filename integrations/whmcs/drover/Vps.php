@@ -33,6 +33,7 @@ final class Vps
             ['cloudInit' => ['hostName' => '']],
         ));
         if ($ordered === null) {
+            $this->transferTo($tenant, fn (): string => $customer);
             $this->api->change("$this->name:undoTermination");
             $this->unsuspend();
         }
@@ -46,6 +47,32 @@ final class Vps
         if ($this->operation !== null) {
             $this->api->wait($this->operation);
         }
+    }
+
+    /** Whether a domain with this label `tenant` belongs to another customer of the shop than `tenants/PREFIX-N`. */
+    public static function needsTransfer(string $label, string $tenant): bool
+    {
+        $shop = fn (string $id): ?string => preg_match('/^(.+)-\d+$/D', $id, $parts) ? $parts[1] : null;
+        return $label !== basename($tenant) && $shop($label) === $shop(basename($tenant));
+    }
+
+    /**
+     * Gives the VPS to the service's owner, if it still belongs to another customer of the shop. That customer's
+     * tokens and sign-on links then no longer reach it.
+     *
+     * @param callable(): string $customer returns the owner's name
+     */
+    public function transferTo(string $tenant, callable $customer): void
+    {
+        $domain = Api::unless('NOT_FOUND', fn (): array => $this->api->get($this->name));
+        if (!self::needsTransfer($domain['spec']['labels']['tenant'] ?? '', $tenant)) {
+            return;
+        }
+        Order::createTenant($this->api, $tenant, $customer());
+        $this->releaseResources($domain);
+        $labels = ['tenant' => basename($tenant)] + $this->api->get($this->name)['spec']['labels'];
+        $body = ['domain' => ['spec' => ['labels' => $labels]], 'updateMask' => 'spec.labels'];
+        $this->api->change($this->name, $body, 'PATCH');
     }
 
     /** Lifts the suspension for billing, and leaves those for traffic and abuse. */
@@ -127,8 +154,8 @@ final class Vps
     /**
      * A single-use URL that opens the customer's account in the web UI.
      *
-     * A service that the shop transfers to another customer stays in its tenant. Both customers then get the link to
-     * this VPS alone, as they do from an older controller.
+     * While a service of the account waits for its transfer to another customer, the link opens this VPS alone, as it
+     * does with an older controller.
      *
      * @param callable(list<int>): bool $anyTransferred whether one of these services belongs to another customer
      */
@@ -180,6 +207,37 @@ final class Vps
             'Disk' => $gib($month['diskBytes']),
             "Traffic this $period" => $gib($month['trafficBytes'] ?? 0) . $limit,
         ]);
+    }
+
+    /**
+     * Ends what would prevent a transfer. Volumes and private networks stay with the previous customer.
+     *
+     * @param array<string, mixed> $domain
+     */
+    private function releaseResources(array $domain): void
+    {
+        if (isset($domain['operation'])) {
+            try {
+                $this->api->wait($domain['operation']);
+            } catch (ApiError $error) {
+                // An operation that has failed is no obstacle.
+                $error->getCode() === 409 || throw $error;
+            }
+        }
+        foreach ($domain['spec']['interfaces'] ?? [] as $interface) {
+            $mode = isset($interface['network']) ? $this->api->get($interface['network'])['mode'] ?? '' : '';
+            if ($mode === 'NETWORK_MODE_PRIVATE') {
+                $removal = $this->api->change("$this->name:removeInterface", ['mac' => $interface['mac']]);
+                $this->api->wait($removal['name']);
+            }
+        }
+        if (isset($domain['rescueImage']) && $domain['state'] === 'DOMAIN_STATE_RUNNING') {
+            $this->api->wait($this->api->change("$this->name:endRescue", ['allowRestart' => true])['name']);
+        }
+        foreach ($this->api->all('volumes', 'volumes', ['domain' => $this->name]) as $volume) {
+            $detached = isset($volume['tenant']) ? $this->api->change("{$volume['name']}:detach") : [];
+            isset($detached['operation']) && $this->api->wait($detached['operation']);
+        }
     }
 
     /**

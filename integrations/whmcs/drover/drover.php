@@ -60,8 +60,7 @@ function drover_CreateAccount(array $params): string
 {
     $atCheckout = defined('CLIENTAREA');
     return _drover_run(__FUNCTION__, $params, function (Api $api, string $domain) use ($params, $atCheckout) {
-        $client = $params['clientsdetails'];
-        $name = html_entity_decode(($client['companyname'] ?? '') ?: "{$client['firstname']} {$client['lastname']}");
+        $name = _drover_client_name($params['clientsdetails']);
         $vps = new Vps($api, $domain);
         $vps->create(_drover_order($params), _drover_tenant($params), $name, (string) $params['serviceid']);
         $atCheckout ? Api::unless('STILL_RUNNING', $vps->wait(...)) : $vps->wait();
@@ -201,8 +200,10 @@ function drover_AccountSingleSignOn(array $params): array
 
 function _drover_sign_on(string $function, array $params, callable $create): array
 {
-    $outcome = _drover_run($function, $params, function (Api $api, string $domain) use (&$link, $create) {
-        $link = $create(new Vps($api, $domain));
+    $outcome = _drover_run($function, $params, function (Api $api, string $domain) use (&$link, $create, $params) {
+        $vps = new Vps($api, $domain);
+        $vps->transferTo(_drover_tenant($params), fn () => _drover_client_name($params['clientsdetails']));
+        $link = $create($vps);
     }, Api::CHECKOUT);
     return $link ? ['success' => true, 'redirectTo' => $link] : ['success' => false, 'errorMsg' => $outcome];
 }
@@ -231,7 +232,9 @@ function _drover_api(array $params, int $seconds): Api
     $host = str_contains($host, ':') ? '[' . trim($host, '[]') . ']' : $host;
     $port = ($params['serverport'] ?? 0) ?: 7443;
     $url = (empty($params['serversecure']) ? 'http' : 'https') . "://$host:$port";
-    return new Api($url, ($params['serveraccesshash'] ?? '') ?: $params['serverpassword'], $seconds);
+    $token = ($params['serveraccesshash'] ?? '') ?: $params['serverpassword'];
+    // "Secure" is off in a new server's form, so that alone is no decision against TLS.
+    return new Api($url, $token, $seconds, allowPlaintext: is_file(__DIR__ . '/allow-plaintext'));
 }
 
 function _drover_power(string $function, array $params, string $verb, bool $force = false): string
@@ -275,6 +278,11 @@ function _drover_add_ons(array $params): array
 function _drover_option(array $params, string $name): string
 {
     return trim((string) (array_change_key_case($params['configoptions'] ?? [])[strtolower($name)] ?? ''));
+}
+
+function _drover_client_name(array $client): string
+{
+    return html_entity_decode(($client['companyname'] ?? '') ?: trim(($client['firstname'] ?? '') . ' ' . ($client['lastname'] ?? '')));
 }
 
 function _drover_tenant(array $params): string

@@ -51,6 +51,16 @@ impl Billing {
         text(&self.api.ok("POST consoleLinks:redeem", body).await["domain"])
     }
 
+    /// A token of the tenant, and the session of a link to its domain.
+    async fn credentials(&self, admin: &Rest, tenant: &str, domain: &str) -> [Rest; 2] {
+        let token =
+            json!({"name": format!("tokens/{tenant}"), "role": "ROLE_TENANT", "tenant": tenant});
+        let link = self.api.ok(&format!("POST {domain}:createConsoleLink"), json!({})).await;
+        let body = json!({"secret": text(&link["path"]).replace("/#link=", "")});
+        let session = text(&self.api.ok("POST consoleLinks:redeem", body).await["token"]);
+        [admin.with(token).await, Rest { token: session, ..admin.clone() }]
+    }
+
     /// Continues through a proxy that rejects the calls and fields that are newer than 0.2.0.
     async fn use_older_controller(&mut self) {
         let api = self.api.clone();
@@ -144,6 +154,26 @@ async fn a_price_is_billed_or_its_plan_is_named() {
         assert_eq!(errors.contains(&format!("plans/{id} ")), amount.is_empty(), "{errors}");
     }
     assert_eq!(output.status.code(), Some(1));
+}
+
+/// Linux connects 0.0.0.0 to this machine, but the clients must treat it like any other address.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs e2e/clients/setup"]
+async fn clients_send_a_token_unencrypted_only_on_loopback_or_on_request() {
+    let controllers = Controllers::start(1).await;
+    let (admin, _, _agents) = shop(&controllers).await;
+    let mut billing = Billing::new(&admin).await;
+    billing.api.address = format!("0.0.0.0:{}", admin.address.rsplit(':').next().unwrap());
+    let whmcs = billing.whmcs("TestConnection", json!({}), "").await;
+    let paymenter = billing.result("testConfig", json!({})).await;
+    let python = cache().join("venv-clients/bin/python");
+    let python = billing.script(python, "e2e/clients/port_forwards.py", &[]).await.stderr;
+    let python = String::from_utf8(python).unwrap();
+    for error in [text(&whmcs["result"]["error"]), text(&paymenter), python] {
+        assert!(error.contains("would cross the network"), "{error}");
+    }
+    let allowed = json!({"server": {"allow_plaintext": true}});
+    assert_eq!(billing.result("testConfig", allowed).await, true);
 }
 
 #[tokio::test]

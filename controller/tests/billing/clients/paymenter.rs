@@ -12,7 +12,7 @@ impl Billing {
     }
 
     /// The result of a method that succeeds.
-    async fn result(&self, method: &str, input: Value) -> Value {
+    pub(super) async fn result(&self, method: &str, input: Value) -> Value {
         let output = self.paymenter(method, input).await;
         output.get("result").unwrap_or_else(|| panic!("{method}: {output}")).clone()
     }
@@ -183,4 +183,24 @@ async fn paymenter_shows_the_port_of_a_nat_plan() {
     assert_eq!(created["ssh"], "ssh -p 64500 root@203.0.113.7");
     let actions = billing.result("getActions", json!({})).await;
     assert_eq!(by(&actions, "label", "text")["SSH"], created["ssh"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs e2e/clients/setup"]
+async fn paymenter_changes_a_services_user_only_together_with_its_vps() {
+    let controllers = Controllers::start(1).await;
+    let (admin, _, _agents) = shop(&controllers).await;
+    let billing = Billing::new(&admin).await;
+    billing.result("createServer", json!({})).await;
+    let previous = billing.credentials(&admin, "paymenter-7", VPS).await;
+    let failed = billing.paymenter("assign", json!({"to": 8, "server": {"token": "wrong"}})).await;
+    assert!(text(&failed["shown"]).starts_with("The service keeps its user"), "{failed}");
+    assert_eq!(billing.result("assign", json!({"to": 8})).await, true);
+    assert_eq!(admin.get(VPS).await["spec"]["labels"]["tenant"], "paymenter-8");
+    assert_eq!(admin.get("tenants/paymenter-8").await["displayName"], "Max Roe");
+    for who in previous {
+        who.refuses(&format!("GET {VPS}"), json!({}), "404").await;
+    }
+    // A service without a VPS.
+    assert_eq!(billing.result("assign", json!({"service": 43, "to": 8})).await, true);
 }

@@ -17,7 +17,7 @@ const VPS: &str = "domains/whmcs-42";
 
 impl Billing {
     /// Runs `sql` in WHMCS's database, and then a command for service 42.
-    async fn whmcs(&self, command: &str, more: Value, sql: &str) -> Value {
+    pub(super) async fn whmcs(&self, command: &str, more: Value, sql: &str) -> Value {
         let (ip, port) = self.api.address.split_once(':').unwrap();
         let params = json!({
             "serverid": 1, "serverip": ip, "serverport": port, "serveraccesshash": self.api.token,
@@ -287,7 +287,7 @@ async fn whmcs_checks_carts_upgrades_and_stock() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs e2e/clients/setup"]
-async fn whmcs_opens_an_account_only_if_it_has_no_transferred_service() {
+async fn whmcs_opens_no_account_with_another_clients_vps() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;
     let billing = Billing::new(&admin).await;
@@ -300,8 +300,55 @@ async fn whmcs_opens_an_account_only_if_it_has_no_transferred_service() {
         billing.redeem(&action["redirectTo"]).await
     };
     assert_eq!(opens(json!({}), "UPDATE tblhosting SET userid = 7").await, "");
-    assert_eq!(opens(json!({"userid": 8}), "UPDATE tblhosting SET userid = 8").await, VPS);
-    assert_eq!(opens(json!({"serviceid": 43}), "").await, "domains/whmcs-43");
+    let moved = "UPDATE tblhosting SET userid = 8";
+    assert_eq!(opens(json!({"serviceid": 43}), moved).await, "domains/whmcs-43");
+    // The new client's first link completes the transfer.
+    assert_eq!(opens(json!({"userid": 8}), "").await, "");
+    assert_eq!(opens(json!({"serviceid": 43}), "").await, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs e2e/clients/setup"]
+async fn whmcs_transfers_the_vps_of_a_moved_service() {
+    let controllers = Controllers::start(1).await;
+    let (admin, _, _agents) = shop(&controllers).await;
+    let billing = Billing::new(&admin).await;
+    billing.succeeds("CreateAccount", json!({})).await;
+    let previous = billing.credentials(&admin, "whmcs-7", VPS).await;
+    // Neither of these may hold the VPS back.
+    let network = json!({"name": "networks/whmcs-7--own", "mode": "NETWORK_MODE_PRIVATE", "subnet": "10.9.0.0/24"});
+    previous[0].ok("POST networks", json!({"network": network})).await;
+    admin
+        .run(
+            &format!("POST {VPS}:addInterface"),
+            json!({"interface": {"network": network["name"]}}),
+        )
+        .await;
+    let volume =
+        json!({"name": "volumes/whmcs-7--data", "sizeBytes": MIB, "tenant": "tenants/whmcs-7"});
+    admin.run("POST volumes", json!({"volume": volume, "domain": VPS, "attach": true})).await;
+    assert_eq!(admin.get("volumes/whmcs-7--data").await["domain"], VPS);
+
+    let clients = "CREATE TABLE tblclients AS SELECT 8 id, 'Max' firstname, 'Roe' lastname;";
+    billing.whmcs("TestConnection", json!({}), &(billing.whmcs_tables() + clients)).await;
+    let entry = json!({"description": "Moved Service ID: 42 from User ID: 7 to User ID: 8"});
+    let moves = async |hook, client| {
+        billing
+            .whmcs(hook, entry.clone(), &format!("UPDATE tblhosting SET userid = {client}"))
+            .await;
+        text(&admin.get(VPS).await["spec"]["labels"]["tenant"])
+    };
+    assert_eq!(moves("LogActivity", 8).await, "whmcs-8");
+    assert_eq!(admin.get("tenants/whmcs-8").await["displayName"], "Max Roe");
+    for who in previous {
+        who.refuses(&format!("GET {VPS}"), json!({}), "404").await;
+    }
+    assert_eq!(admin.get("volumes/whmcs-7--data").await["tenant"], "tenants/whmcs-7");
+    billing.succeeds("SuspendAccount", json!({})).await;
+    admin.becomes(VPS, "STOPPED").await;
+    assert_eq!(moves("AfterClientMerge", 9).await, "whmcs-9");
+    billing.succeeds("TerminateAccount", json!({})).await;
+    assert_eq!(moves("AfterCronJob", 10).await, "whmcs-10");
 }
 
 #[tokio::test(flavor = "multi_thread")]
