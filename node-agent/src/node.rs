@@ -550,7 +550,7 @@ impl Node {
         // A migration must not begin before its routes are in place.
         if let Some(router) = &mut self.router {
             router.set_routes(routes, &self.unassigned).await;
-            router.note_interfaces(&domains);
+            router.set_interfaces(&domains).await;
             // Before the guest boots, so that it loses no connection of its own.
             let generation = |domain: &Assignment| match &domain.role {
                 Some(Role::Owner(owner)) => Some((domain.uid.clone(), owner.start_generation)),

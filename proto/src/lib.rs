@@ -74,8 +74,16 @@ pub const LAST_RUN_KEY: &str = "drover-last-run-bin";
 pub const USAGE_ENTRIES_MAX: usize = 256;
 
 /// `Hello.features` of this release's agent.
-pub const AGENT_FEATURES: [&str; 7] =
-    ["replicas", "nat", "cpu-credits", "bases", "image-copies", "guest-routes", "metadata"];
+pub const AGENT_FEATURES: [&str; 8] = [
+    "replicas",
+    "nat",
+    "cpu-credits",
+    "bases",
+    "image-copies",
+    "guest-routes",
+    "metadata",
+    "network-conversion",
+];
 
 /// The metadata key in which an agent names a leader's address that it cannot connect to.
 pub const UNREACHABLE_LEADER_METADATA: &str = "drover-unreachable-leader";

@@ -5,7 +5,7 @@ import { api, canOrder, Checkbox, html, notify, openForm, ownId, pairLines, read
 import { allResources, Status, TextArea, TextField, useAllResources } from "../ui/kit.js";
 
 /** @typedef {"domains" | "volumes" | "networks" | "floatingAddresses" | "sharedFirewalls" | "plans"} Collection */
-/** @typedef {{ name?: string, metadata?: Api.ResourceMetadata }} Named A resource or a domain. */
+/** @typedef {{ name?: string, etag?: string, metadata?: Api.ResourceMetadata }} Named A resource or a domain. */
 
 /** The interval for lists that seldom change. Every change by the user reloads them anyway. */
 export const SLOW_MS = 30_000;
@@ -72,7 +72,7 @@ export function ResourceChoices({ legend, name, resources, chosen, hint }) {
  * @param {Named} resource
  */
 export function metadataItems(resource) {
-  const { name, metadata: held = {} } = resource;
+  const { name, etag, metadata: held = {} } = resource;
   /**
    * @param {string} label
    * @param {import("../ui/kit.js").View} body
@@ -82,7 +82,7 @@ export function metadataItems(resource) {
     /** @param {import("../ui/kit.js").FormValues} form */
     async function run(form) {
       const metadata = read(form);
-      await api("SetMetadata", { name, metadata, updateMask: Object.keys(metadata).join() });
+      await api("SetMetadata", { name, metadata, updateMask: Object.keys(metadata).join(), etag });
       notify("The change was saved.");
     }
     return { label, run: () => openForm({ title: `${label}: ${displayName(resource)}`, confirm: "Save", body, run }) };

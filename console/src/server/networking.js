@@ -297,7 +297,12 @@ function AliasButton(domain, { network, addresses = [] }, title) {
         hint: "Free addresses of the network, one per line. Add them in the operating system too.",
       }),
       async run(form) {
-        await api("SetAliasAddresses", { name: domain.name, network, addresses: form.lines("aliases") });
+        await api("SetAliasAddresses", {
+          name: domain.name,
+          network,
+          addresses: form.lines("aliases"),
+          etag: domain.etag,
+        });
         notify("The alias addresses were saved.");
       },
     });

@@ -26,6 +26,7 @@ pub(crate) enum AgentFeature {
     ImageCopies,
     GuestRoutes,
     Metadata,
+    NetworkConversion,
 }
 
 impl AgentFeature {
@@ -40,6 +41,7 @@ impl AgentFeature {
             Self::ImageCopies => has("image-copies"),
             Self::GuestRoutes => has("guest-routes"),
             Self::Metadata => has("metadata"),
+            Self::NetworkConversion => has("network-conversion"),
             Self::Backups
             | Self::AutomaticRestart
             | Self::PoolChange
@@ -77,6 +79,7 @@ impl AgentFeature {
             Self::ImageCopies => "spare copies of images",
             Self::GuestRoutes => "routes in private networks",
             Self::Metadata => "the metadata service",
+            Self::NetworkConversion => "encrypting an existing private network",
         };
         format!("does not support {name}: upgrade its agent")
     }

@@ -53,8 +53,8 @@ pub mod tokens;
 pub mod webhook;
 
 pub use base::cancel::{cancel_migrations, cancel_operation, is_cancellable};
-pub(crate) use base::checks::{check_etag, require_idle_domain, wrong_state};
 pub use base::checks::{check_in_service, etag, known_tenant};
+pub(crate) use base::checks::{check_resource_etag, require_idle_domain, wrong_state};
 pub use base::clock::ClusterClock;
 pub use base::context::{Context, Ids, Now, RandomIds, Settings, Step};
 pub use base::delay::Delay;

@@ -328,7 +328,8 @@ async fn calls_without_an_operation_are_idempotent() {
     let name = "networks/lan".to_owned();
     let network =
         Network { name: name.clone(), subnet: "10.0.0.0/24".into(), ..Network::default() };
-    let create = CreateNetworkRequest { network: Some(network), request_id: id(3), metadata: None };
+    let create =
+        CreateNetworkRequest { network: Some(network), request_id: id(3), ..Default::default() };
     let made = networks.create_network(create.clone()).await.unwrap().into_inner();
     assert_eq!(networks.create_network(create.clone()).await.unwrap().into_inner(), made);
     let anew = CreateNetworkRequest { request_id: id(4), ..create };

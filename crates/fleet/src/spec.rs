@@ -62,7 +62,10 @@ impl NodeSpec {
             network_version: 3,
             import_version: 1,
             features: drover_proto::AGENT_FEATURES.map(String::from).into(),
-            tunnel: Some(TunnelEndpoint { address: "127.0.0.1".into(), ..Default::default() }),
+            tunnel: Some(TunnelEndpoint {
+                address: "127.0.0.1".into(),
+                wireguard_key: "simulated".into(),
+            }),
             uplinks: vec!["eth0".into()],
             ..Hello::default()
         };

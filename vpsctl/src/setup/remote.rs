@@ -127,8 +127,11 @@ pub(super) async fn ensure_network(admin: &Context, wanted: Network) -> Result<N
         return Ok(found);
     }
     eprintln!("creating the routed network");
-    let request =
-        CreateNetworkRequest { network: Some(wanted), request_id: request_id(), metadata: None };
+    let request = CreateNetworkRequest {
+        network: Some(wanted),
+        request_id: request_id(),
+        ..Default::default()
+    };
     call!(admin, NetworkServiceClient::create_network, request).inspect_err(|_| {
         eprintln!(
             "This machine is set up, but the network was not created. Run this command again with \

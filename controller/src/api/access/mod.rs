@@ -14,6 +14,7 @@
 //! - `audit_buffer`: audit entries that wait to be written
 //! - `command`: the metadata of calls from the Hetzner-compatible API
 //! - `ordering`: tenants that order for themselves
+//! - `out_of_service`: suspended and terminated domains are read-only for their tenants
 //! - `tenancy`: tenant separation
 //! - `tenant_images`: a tenant's own images
 //! - `tenant_networks`: a tenant's own networks and floating addresses
@@ -24,6 +25,7 @@ pub(super) mod bearer;
 pub(super) mod caller;
 pub(crate) mod command;
 pub(super) mod ordering;
+mod out_of_service;
 pub(super) mod privileged;
 mod rate_limits;
 pub(super) mod redact;

@@ -86,6 +86,7 @@ fn reworded(status: &Status) -> Status {
             "no guest agent responds: install qemu-guest-agent or, to set a password, allow a restart"
                 .to_owned()
         }
+        (_, Some(Reason::EtagMismatch)) => format!("{name} has changed: read it again, and repeat the change"),
         (_, Some(Reason::NoAddress)) => format!("{name} has no address left"),
         (_, Some(Reason::NetworkInUse)) => format!("{name} is in use: delete its domains first"),
         (_, Some(Reason::VolumeInUse)) => format!("{name} is attached to a server: detach it first"),

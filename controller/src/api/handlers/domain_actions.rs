@@ -16,7 +16,7 @@ use crate::api::pipeline::present;
 use crate::api::pipeline::requests::Call;
 use crate::api::pipeline::service::Service;
 use crate::api::validate;
-use crate::model::DomainRecord;
+use crate::model::{DomainRecord, ResourceRow};
 use crate::store::View;
 use crate::workflows::billing::address;
 use crate::workflows::domain::firewall::set_firewall;
@@ -24,7 +24,9 @@ use crate::workflows::domain::host_name::set_host_name;
 use crate::workflows::domain::rescue::{self, RescueImage};
 use crate::workflows::domain::restart::{self, Restart};
 use crate::workflows::domain::{media, password, set_system};
-use crate::workflows::{AcceptedOperation, Context, Refusal, settings};
+use crate::workflows::{
+    AcceptedOperation, Context, Refusal, check_resource_etag, require_idle_domain, settings,
+};
 
 #[tonic::async_trait]
 impl DomainActionService for Service {
@@ -118,7 +120,14 @@ impl DomainActionService for Service {
         let id = validate::domain("name", &request.name)?;
         let network = validate::network_id("network", &request.network)?;
         let addresses = validate::alias_addresses(&request.addresses)?;
-        self.once(&call, |cx| address::set_aliases(cx, &id, &network, &addresses)).await?;
+        self.once(&call, |cx| {
+            check_resource_etag(
+                &ResourceRow::Domain(require_idle_domain(cx, &id)?),
+                &request.etag,
+            )?;
+            address::set_aliases(cx, &id, &network, &addresses)
+        })
+        .await?;
         Ok(Response::new(self.changed_domain(&id)?))
     }
 

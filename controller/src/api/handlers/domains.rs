@@ -16,7 +16,7 @@ use super::console::Outputs;
 use super::domain_actions::authorised;
 use super::guest;
 use crate::api::access::ordering;
-use crate::api::access::{privileged, tenancy, tenant_networks};
+use crate::api::access::{privileged, redact, tenancy, tenant_networks};
 use crate::api::errors::{Fault, excerpt, invalid};
 use crate::api::pipeline::decisions::preview;
 use crate::api::pipeline::present;
@@ -113,7 +113,11 @@ impl DomainService for Service {
             .ok_or_else(|| Refusal::NotFound { name: id.name() })?;
         let usage = self.usages(&[&row.value]).await.pop().unwrap_or_default();
         let world = self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?.world;
-        Ok(Response::new(present::domain_with_usage(&row, &world, usage)))
+        // Lists omit these, which repeat the rules of shared firewalls for each domain.
+        let interface_firewalls =
+            redact::interface_firewalls(world.interface_firewalls(&row.value));
+        let domain = present::domain_with_usage(&row, &world, usage);
+        Ok(Response::new(Domain { interface_firewalls, ..domain }))
     }
 
     async fn list_domains(

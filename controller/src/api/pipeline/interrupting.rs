@@ -9,8 +9,9 @@ use tokio::time::{Instant, sleep};
 use super::requests::Call;
 use super::service::{CALL_WAIT, Service};
 use crate::api::errors::Fault;
+use crate::model::ResourceRow;
 use crate::workflows::migration::interrupt::{interrupt, migration_of};
-use crate::workflows::{AcceptedOperation, Context, Refusal, check_etag};
+use crate::workflows::{AcceptedOperation, Context, Refusal, check_resource_etag};
 
 /// How long a call waits for the migration to end. A source confirms a cancellation within seconds.
 const END_WAIT: Duration = Duration::from_secs(8);
@@ -31,7 +32,7 @@ impl Service {
         };
         let interrupted = self.decide(Instant::now() + CALL_WAIT, |cx, _| {
             let Some((row, _)) = migration_of(cx, id) else { return Ok(Default::default()) };
-            check_etag(&id.name(), etag, row.mod_revision)?;
+            check_resource_etag(&ResourceRow::Domain(row), etag)?;
             let txn = interrupt(cx, id, action, |idle| begin(idle, "").map(drop))?;
             Ok((txn, Some(row.value.uid.clone())))
         });

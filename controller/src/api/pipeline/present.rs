@@ -120,52 +120,56 @@ pub(in crate::api) fn domain_with_usage(
     let addresses = spec.interfaces.iter().flat_map(|nic| nic.addresses.iter().cloned());
     let floating = record.floating_addresses.iter();
     let plan = world.sales.plan_of(record);
-    redact::domain(Domain {
-        name: record.name(),
-        uid: record.uid.clone(),
-        state: record.state,
-        state_reason: record.state_reason.clone(),
-        node: resource_name("nodes", &record.node),
-        epoch: record.epoch,
-        desired_power: record.desired_power,
-        operation: resource_name("operations", &record.operation),
-        create_time: record.create_time,
-        etag: etag(row.mod_revision),
-        placement: record.placement.clone(),
-        usage: usage.filter(|_| record.state() != DomainState::Lost),
-        last_exit: record.last_exit,
-        addresses: addresses.collect(),
-        floating_addresses: floating.map(|stored| stored.address.clone()).collect(),
-        forwarding_nodes: routing::forwarding_nodes(world, record),
-        nat: crate::model::nat::range_of(&spec).cloned(),
-        port_forwards: crate::model::nat::forwards_in_force(record),
-        spec: Some(spec),
-        rescue_image: resource_name("images", &record.rescue_image),
-        next_vcpus: record.next_vcpus,
-        next_memory_bytes: record.next_memory_bytes,
-        generation_id: record.generation_id.clone(),
-        external_id: record.external_id.clone(),
-        contract: record.contract.as_deref().cloned(),
-        machine_version: MachineVersion::from(record.machine_version).number(),
-        replica: replica.or_else(|| stored_status(record)).map(Box::new),
-        failover_ready: record.lease_confirmed,
-        firmware: record.firmware,
-        firmware_reason: record.firmware_reason.clone(),
-        clock_offset_seconds: record.clock_offset_seconds,
-        import_source: record.import_source.clone(),
-        media: media.collect(),
-        expiring_backups: None,
-        metadata: record.metadata.as_deref().cloned(),
-        shared_firewalls: world
-            .firewalls_of(record)
-            .iter()
-            .map(|row| resource_name("sharedFirewalls", &row.value.id))
-            .collect(),
-        cpu_name: record.cpu_name.clone(),
-        suggested_system: crate::workflows::domain::set_system::suggestion(world, record),
-        allows_system_change: plan.is_some_and(|plan| plan.allows_system_change()),
-        plan_display_name: plan.map(|plan| plan.display_name.clone()).unwrap_or_default(),
-    })
+    redact::domain(
+        row,
+        Domain {
+            name: record.name(),
+            uid: record.uid.clone(),
+            state: record.state,
+            state_reason: record.state_reason.clone(),
+            node: resource_name("nodes", &record.node),
+            epoch: record.epoch,
+            desired_power: record.desired_power,
+            operation: resource_name("operations", &record.operation),
+            create_time: record.create_time,
+            etag: etag(row.mod_revision),
+            placement: record.placement.clone(),
+            usage: usage.filter(|_| record.state() != DomainState::Lost),
+            last_exit: record.last_exit,
+            addresses: addresses.collect(),
+            floating_addresses: floating.map(|stored| stored.address.clone()).collect(),
+            forwarding_nodes: routing::forwarding_nodes(world, record),
+            nat: crate::model::nat::range_of(&spec).cloned(),
+            port_forwards: crate::model::nat::forwards_in_force(record),
+            spec: Some(spec),
+            rescue_image: resource_name("images", &record.rescue_image),
+            next_vcpus: record.next_vcpus,
+            next_memory_bytes: record.next_memory_bytes,
+            generation_id: record.generation_id.clone(),
+            external_id: record.external_id.clone(),
+            contract: record.contract.as_deref().cloned(),
+            machine_version: MachineVersion::from(record.machine_version).number(),
+            replica: replica.or_else(|| stored_status(record)).map(Box::new),
+            failover_ready: record.lease_confirmed,
+            firmware: record.firmware,
+            firmware_reason: record.firmware_reason.clone(),
+            clock_offset_seconds: record.clock_offset_seconds,
+            import_source: record.import_source.clone(),
+            media: media.collect(),
+            expiring_backups: None,
+            metadata: record.metadata.as_deref().cloned(),
+            shared_firewalls: world
+                .firewalls_of(record)
+                .iter()
+                .map(|row| resource_name("sharedFirewalls", &row.value.id))
+                .collect(),
+            interface_firewalls: Vec::new(),
+            cpu_name: record.cpu_name.clone(),
+            suggested_system: crate::workflows::domain::set_system::suggestion(world, record),
+            allows_system_change: plan.is_some_and(|plan| plan.allows_system_change()),
+            plan_display_name: plan.map(|plan| plan.display_name.clone()).unwrap_or_default(),
+        },
+    )
 }
 
 /// Builds an operation response, with live statistics from the agents while it runs.

@@ -58,7 +58,7 @@ pub(super) use floating::{floating_address, floating_address_id, floating_change
 pub(super) use image::{catalog_entry, catalog_entry_id, catalog_settings, image_details, import};
 pub(super) use network::{alias_addresses, interface_bridge};
 pub(crate) use network::{network, network_update};
-pub(super) use network_mode::private_mtu;
+pub(super) use network_mode::default_encryption;
 pub(super) use self_service::{branding, short_name, ssh_key, ssh_key_id};
 
 /// Attaches a field name to a validation error.

@@ -6,7 +6,10 @@ use drover_types::{DomainId, NodeId, OperationId, Reason, TenantId};
 use super::cancel::{is_cancellable, target};
 use super::context::Context;
 use super::refusal::Refusal;
-use crate::model::{DomainRecord, NodeRecord, TenantRecord, World, is_out_of_service};
+use crate::model::{
+    DomainRecord, HASHED_ETAG_PREFIX, NodeRecord, ResourceRow, TenantRecord, World,
+    is_out_of_service,
+};
 use crate::store::Versioned;
 
 /// The etag of a row.
@@ -22,6 +25,17 @@ pub(crate) fn check_etag(name: &str, given: &str, mod_revision: u64) -> Result<(
         return Ok(());
     }
     Err(Refusal::Changed { name: name.to_owned(), given: given.to_owned(), etag })
+}
+
+/// Like [`check_etag`], but also accepts the etag that tenants get.
+pub(crate) fn check_resource_etag(resource: &ResourceRow<'_>, given: &str) -> Result<(), Refusal> {
+    if !given.starts_with(HASHED_ETAG_PREFIX) {
+        return check_etag(&resource.name(), given, resource.mod_revision());
+    }
+    match resource.hashed_etag() {
+        etag if etag == given => Ok(()),
+        etag => Err(Refusal::Changed { name: resource.name(), given: given.to_owned(), etag }),
+    }
 }
 
 /// Looks up a node, or returns `NotFound`.

@@ -4,9 +4,9 @@ use drover_proto::v1::{DomainState, EventSeverity, OperationKind, OperationState
 use drover_types::{DomainId, Reason};
 
 use super::changes::DomainUpdate;
-use crate::model::is_at_rest;
+use crate::model::{ResourceRow, is_at_rest};
 use crate::store::Txn;
-use crate::workflows::base::checks::{check_etag, require_idle_domain, wrong_state};
+use crate::workflows::base::checks::{check_resource_etag, require_idle_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{AcceptedOperation, error, hold, new_operation};
 use crate::workflows::base::refusal::Refusal;
@@ -25,7 +25,7 @@ pub fn delete_domain(
     force: bool,
 ) -> Result<AcceptedOperation, Refusal> {
     let row = require_idle_domain(cx, id)?;
-    check_etag(&id.name(), etag, row.mod_revision)?;
+    check_resource_etag(&ResourceRow::Domain(row), etag)?;
     super::snapshot::capture::check_none(cx, &row.value)?;
     if !is_at_rest(&row.value) && row.value.state() != DomainState::Deleting && !force {
         let accepted = "stop it first, or delete it with force";

@@ -74,6 +74,18 @@ impl Model {
             let is_own = self.vpses[&name].is_ordered_by_tenant;
             ensure!(Invariant::Accounts, is_own, "{name} was sold by billing");
         }
+        if method == M::UpdateSharedFirewall && r["rules"].is_array() {
+            let port = &r["rules"][0]["rule"]["ports"][0];
+            let mut held =
+                self.vpses.iter().filter(|(_, vps)| !vps.is_in_service() && vps.deletion.is_none());
+            let is_changed = *port != self.firewalls[&name].port
+                && held.any(|(vps, _)| self.firewalls_of(vps).contains(&&name));
+            ensure!(
+                Invariant::Settings,
+                !is_changed,
+                "{name} has changed a VPS that is out of service"
+            );
+        }
         if let Some(plan) = self.plans.get(&text(&r["plan"])).and_then(|(_, all)| all.last()) {
             ensure!(Invariant::Accounts, plan["orderable"] == true, "{plan} cannot be ordered");
         }

@@ -7,7 +7,7 @@ use drover_proto::v1::{
 use super::Account;
 use crate::{
     args::{ForTenant, ResourceCommand, SetResourceArgs},
-    commands::{Context, call, request_id},
+    commands::{Context, call, firewall::retried, request_id},
     error::Error,
 };
 
@@ -20,11 +20,15 @@ pub(in crate::commands) async fn run(
         ResourceCommand::List { kind, selector } => {
             account.print_list(kind, selector.unwrap_or_default()).await
         }
-        ResourceCommand::Set(args) => set(account, args).await,
+        ResourceCommand::Set(args) => {
+            let name = retried(async || set(account, &args).await).await?;
+            account.print(args.kind, &name).await
+        }
     }
 }
 
-async fn set(account: Account<'_>, args: SetResourceArgs) -> Result<(), Error> {
+/// Returns the resource's name.
+async fn set(account: Account<'_>, args: &SetResourceArgs) -> Result<String, Error> {
     let stored = account.find(args.kind, &args.name.text).await?;
     let given = [
         args.display_name.as_ref().map(|_| "display_name"),
@@ -36,20 +40,21 @@ async fn set(account: Account<'_>, args: SetResourceArgs) -> Result<(), Error> {
     let paths = given.into_iter().flatten().map(str::to_owned).collect();
     let mut labels = stored.metadata.unwrap_or_default().labels;
     labels.retain(|key, _| !args.unset_label.contains(key));
-    labels.extend(args.label);
+    labels.extend(args.label.iter().cloned());
     let request = SetMetadataRequest {
         name: stored.name.clone(),
         request_id: request_id(),
         tenant: account.tenant.to_owned(),
         metadata: Some(ResourceMetadata {
-            display_name: args.display_name.unwrap_or_default(),
+            display_name: args.display_name.clone().unwrap_or_default(),
             labels,
-            description: args.description.unwrap_or_default(),
+            description: args.description.clone().unwrap_or_default(),
             delete_protection: args.delete_protection.unwrap_or_default(),
             reinstall_protection: args.reinstall_protection.unwrap_or_default(),
         }),
         update_mask: Some(prost_types::FieldMask { paths }),
+        etag: stored.etag,
     };
     call!(account.context, AccountServiceClient::set_metadata, request)?;
-    account.print(args.kind, &stored.name).await
+    Ok(stored.name)
 }
