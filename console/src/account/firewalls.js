@@ -53,7 +53,7 @@ export const AppliedFirewalls = component((/** @type {{ names: string[], tenant?
   const list = useAllResources(request, SLOW_MS);
   return Card({
     title: "Shared firewalls",
-    text: `These apply after the server's own rules, and take precedence over “When no rule matches”. ${EFFECT}`,
+    text: `These filter only public interfaces, after the server's own rules and before “When no rule matches”. ${EFFECT}`,
     actions: canOrder() && html`<a class="button" href="#/firewalls">Edit shared firewalls</a>`,
     children: Table({
       label: "Shared firewalls",
@@ -107,7 +107,7 @@ const without = (targets, others) => ({
  * @param {Api.Resource} firewall
  */
 async function edit(firewall) {
-  const { name, sharedFirewall: held = { rules: FIRST_RULES } } = firewall;
+  const { name, etag, sharedFirewall: held = { rules: FIRST_RULES } } = firewall;
   const { resources = [] } = await listResources("domains");
   // A server that the form does not offer keeps the firewall.
   const domains = resources.flatMap((server) => held.domains?.find((each) => each.name === server.name)?.name ?? []);
@@ -120,7 +120,13 @@ async function edit(firewall) {
     const after = { domains: form.all("servers"), labelSelectors: form.lines("selectors") };
     const change = { rules, applyTo: without(after, before) };
     await (name
-      ? api("UpdateSharedFirewall", { name, ...change, clearRules: !rules.length, removeFrom: without(before, after) })
+      ? api("UpdateSharedFirewall", {
+          name,
+          etag,
+          ...change,
+          clearRules: !rules.length,
+          removeFrom: without(before, after),
+        })
       : api("CreateSharedFirewall", { ...change, metadata: { displayName: form.text("displayName") } }));
     notify("The firewall was saved.");
   }

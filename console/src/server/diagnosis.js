@@ -170,7 +170,7 @@ function Remedy(domain, { remedy, firewallRule }, probe) {
  * @param {Probe} probe
  */
 function FirewallFix(domain, position, { protocol, port, source }) {
-  const { rules = [], incoming } = domain.spec?.firewall ?? {};
+  const { rules = [] } = domain.spec?.firewall ?? {};
   /** @type {(label: string, question: string, rule: Api.FirewallRule, next: Api.FirewallRule[]) => import("../ui/kit.js").View} */
   const offer = (label, question, rule, next) => {
     const body = html`<p>${question}</p>
@@ -183,7 +183,6 @@ function FirewallFix(domain, position, { protocol, port, source }) {
     const question = `This removes rule ${position} from the firewall, and allows the traffic that only it blocks:`;
     return rule && offer("Remove rule", question, rule, rules.toSpliced(position - 1, 1));
   }
-  if (incoming !== "FIREWALL_ACTION_DROP" && !domain.sharedFirewalls) return null;
   const isPing = protocol === "FIREWALL_PROTOCOL_ICMP";
   /** @type {Api.FirewallRule} */
   const rule = {
@@ -200,15 +199,11 @@ function FirewallFix(domain, position, { protocol, port, source }) {
 }
 
 /**
- * Customers get no etag, so this compares the rules themselves with those that the user saw.
  * @param {Api.Domain} seen
  * @param {Api.FirewallRule[]} rules
  */
-async function replaceRules({ name, spec }, rules) {
-  const { incoming, outgoing, rules: current } = (await api("GetDomain", { name })).spec?.firewall ?? {};
-  if (JSON.stringify(current) !== JSON.stringify(spec?.firewall?.rules)) {
-    throw new Error("The firewall was changed in the meantime. Close this dialog, and check again.");
-  }
-  await api("SetFirewall", { name, incoming, outgoing, rules });
+async function replaceRules({ name, etag, spec }, rules) {
+  const { incoming, outgoing } = spec?.firewall ?? {};
+  await api("SetFirewall", { name, etag, incoming, outgoing, rules });
   notify("The firewall was saved.");
 }

@@ -1,5 +1,9 @@
 //! `vpsctl firewall`.
 
+use std::hash::{BuildHasher, RandomState};
+use std::sync::OnceLock;
+use std::time::Duration;
+
 use drover_proto::v1::{
     Domain, DomainSpec, Firewall, FirewallAction, FirewallRule, UpdateDomainRequest,
     domain_service_client::DomainServiceClient,
@@ -14,7 +18,9 @@ use crate::{
 };
 
 /// Attempts at the read-modify-write when other clients write concurrently.
-const TRIES_MAX: usize = 10;
+const TRIES_MAX: u64 = 20;
+/// Each attempt lengthens the random pause before the next by up to this much.
+const BACKOFF_MS: u64 = 10;
 
 pub(super) async fn run(context: &Context, command: FirewallCommand) -> Result<(), Error> {
     match command {
@@ -26,7 +32,8 @@ pub(super) async fn run(context: &Context, command: FirewallCommand) -> Result<(
         FirewallCommand::Allow(args) => add(context, args, FirewallAction::Accept).await,
         FirewallCommand::Deny(args) => add(context, args, FirewallAction::Drop).await,
         FirewallCommand::Remove { name, number } => {
-            change(context, &name.domain, |firewall| remove(&mut firewall.rules, &number)).await
+            let removal = Removal::new(&number);
+            change(context, &name.domain, |firewall| removal.apply(&mut firewall.rules)).await
         }
         FirewallCommand::Shared(args) => super::account::firewall::run(context, args).await,
         FirewallCommand::Provider(command) => super::provider_rules::run(context, command).await,
@@ -97,20 +104,38 @@ pub(super) fn insert(
     Ok(())
 }
 
-pub(super) fn remove(rules: &mut Vec<FirewallRule>, numbers: &[usize]) -> Result<(), Error> {
-    let count = rules.len();
-    if let Some(number) = numbers.iter().find(|number| !(1..=count).contains(*number)) {
-        return Err(Error::Usage(match count {
-            0 => format!("rule {number}: there are no rules"),
-            _ => format!("rule {number}: accepted: 1 to {count}, as listed by `show`"),
-        }));
+/// Removes rules by their numbers. A second attempt removes the same rules, although a concurrent
+/// change may have given them other numbers.
+pub(super) struct Removal<'a> {
+    numbers: &'a [usize],
+    /// The rules that the first attempt has read.
+    first_read: OnceLock<Vec<FirewallRule>>,
+}
+
+impl<'a> Removal<'a> {
+    pub(super) fn new(numbers: &'a [usize]) -> Self {
+        Self { numbers, first_read: OnceLock::new() }
     }
-    let mut number = 0;
-    rules.retain(|_| {
-        number += 1;
-        !numbers.contains(&number)
-    });
-    Ok(())
+
+    pub(super) fn apply(&self, rules: &mut Vec<FirewallRule>) -> Result<(), Error> {
+        let first_read = self.first_read.get_or_init(|| rules.clone());
+        let count = first_read.len();
+        if let Some(number) = self.numbers.iter().find(|number| !(1..=count).contains(*number)) {
+            return Err(Error::Usage(match count {
+                0 => format!("rule {number}: there are no rules"),
+                _ => format!("rule {number}: accepted: 1 to {count}, as listed by `show`"),
+            }));
+        }
+        for index in (0..count).rev().filter(|index| self.numbers.contains(&(index + 1))) {
+            let rule = &first_read[index];
+            // A rule can occur several times.
+            let earlier = first_read[..index].iter().filter(|other| *other == rule).count();
+            if let Some(at) = (0..rules.len()).filter(|at| rules[*at] == *rule).nth(earlier) {
+                rules.remove(at);
+            }
+        }
+        Ok(())
+    }
 }
 
 async fn change(
@@ -118,11 +143,17 @@ async fn change(
     name: &str,
     change: impl Fn(&mut Firewall) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    if self_service::is_limited_to(context, "SetFirewall", "UpdateDomain").await? {
-        return show(context, &retried(async || change_rules(context, name, &change).await).await?);
+    let mut domain = if self_service::is_limited_to(context, "SetFirewall", "UpdateDomain").await? {
+        retried(async || change_rules(context, name, &change).await).await?
+    } else {
+        let change = |spec: &mut DomainSpec| change(spec.firewall.get_or_insert_default());
+        update_domain(context, name, "spec.firewall", change).await?
+    };
+    // Only GetDomain returns the rules of each interface.
+    if !domain.shared_firewalls.is_empty() {
+        domain = domain::get(context, name).await?;
     }
-    let change = |spec: &mut DomainSpec| change(spec.firewall.get_or_insert_default());
-    show(context, &update_domain(context, name, "spec.firewall", change).await?)
+    show(context, &domain)
 }
 
 /// Makes a change that only concerns the default actions and the rules.
@@ -169,11 +200,33 @@ pub(super) async fn update_domain(
 
 /// Repeats a read-modify-write while other clients change the resource in between.
 pub(super) async fn retried<T>(attempt: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
-    for _ in 1..TRIES_MAX {
+    for count in 1..TRIES_MAX {
         match Box::pin(attempt()).await {
-            Err(Error::Refused(status)) if status.code() == Code::Aborted => {}
+            Err(Error::Refused(status)) if status.code() == Code::Aborted => {
+                let pause_ms = RandomState::new().hash_one(count) % (count * BACKOFF_MS);
+                tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+            }
             ended => return ended,
         }
     }
     Box::pin(attempt()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repeated_removal_takes_the_rules_that_it_first_read() {
+        let rules = |ports: &str| -> Vec<_> {
+            let rule = |port: char| FirewallRule { ports: vec![port.into()], ..Default::default() };
+            ports.chars().map(rule).collect()
+        };
+        let removal = Removal::new(&[2, 4]);
+        for (before, after) in [("1231", "13"), ("41231", "413"), ("131", "13"), ("13", "13")] {
+            let mut stored = rules(before);
+            removal.apply(&mut stored).unwrap();
+            assert_eq!(stored, rules(after), "{before}");
+        }
+    }
 }

@@ -9,7 +9,7 @@ use drover_types::PortRange;
 
 use super::{
     Context, access, call, domain,
-    firewall::{insert, remove, retried, update_domain},
+    firewall::{Removal, insert, retried, update_domain},
     network, request_id,
 };
 use crate::{
@@ -29,13 +29,17 @@ pub(super) async fn run(context: &Context, command: ProviderCommand) -> Result<(
     | ProviderCommand::Allow { owner, .. }
     | ProviderCommand::Deny { owner, .. }
     | ProviderCommand::Remove { owner, .. }) = &command;
+    let removal = Removal::new(match &command {
+        ProviderCommand::Remove { number, .. } => number,
+        _ => &[],
+    });
     let change = |stored: &mut Rules| {
         let rules = &mut stored.get_or_insert_default().rules;
         match &command {
             ProviderCommand::Show(_) => Ok(()),
             ProviderCommand::Allow { rule, .. } => insert(rules, rule, FirewallAction::Accept),
             ProviderCommand::Deny { rule, .. } => insert(rules, rule, FirewallAction::Drop),
-            ProviderCommand::Remove { number, .. } => remove(rules, number),
+            ProviderCommand::Remove { .. } => removal.apply(rules),
         }
     };
     let stored = match command {

@@ -182,3 +182,43 @@ fn a_tenant_replaces_a_gateway_and_keeps_its_address() {
     acme("network set back --route 10.8.0.0/16=none").says(2, "no route");
     assert_eq!(acme("network set back --route 0.0.0.0/0=none -o json").json()["routes"], json!([]));
 }
+
+#[test]
+fn concurrent_commands_of_a_tenant_lose_nothing() {
+    let (cluster, token) = shop();
+    let acme = shell(&cluster, &token);
+    acme("network create acme--back --mode private --subnet 10.9.0.0/24").says(0, "");
+    acme("firewall shared create web").says(0, "");
+    acme(&format!("{ORDER} web1 --firewall web --private-network acme--back")).says(0, "");
+    for (change, show, expected) in [
+        ("firewall deny web1 in tcp/700N", "firewall show web1", "tcp/700N"),
+        ("firewall shared allow web in tcp/800N", "firewall shared show web", "tcp/800N"),
+        ("resource set domain web1 --label keyN=a", "resource list domain", "keyN=a"),
+        (
+            "network set acme--back --route 10.N.0.0/16=10.9.0.9",
+            "network show acme--back",
+            "10.N.0.0/16",
+        ),
+    ] {
+        let numbers = ["1", "2", "3", "4"];
+        std::thread::scope(|scope| {
+            for line in numbers.map(|number| change.replace('N', number)) {
+                let acme = &acme;
+                scope.spawn(move || {
+                    acme(&line).says(0, "");
+                });
+            }
+        });
+        let shown = acme(show).stdout;
+        assert!(
+            numbers.iter().all(|n| shown.contains(&expected.replace('N', n))),
+            "{change}: {shown}"
+        );
+    }
+    let shown = acme("firewall show web1").stdout;
+    let [_, public, private] = shown.split("interface     ").collect::<Vec<_>>()[..] else {
+        panic!("{shown}")
+    };
+    assert!(public.contains("incoming      drop") && public.contains("tcp/8001"), "{shown}");
+    assert!(private.contains("incoming      accept") && !private.contains("tcp/8001"), "{shown}");
+}

@@ -1,7 +1,7 @@
 //! The fields of a response that each role receives.
 //!
 //! Tenants' responses are built from allow-lists: a new field of the API stays hidden until it is
-//! listed here. Etags are omitted where they are revisions, which count everybody's changes.
+//! listed here. Etags that are revisions count everybody's changes, and are omitted or replaced.
 
 // The default also covers fields that a message does not have yet.
 #![allow(clippy::needless_update)]
@@ -9,14 +9,16 @@
 use drover_proto::v1::{
     Address, Backup, BackupDisk, BackupPolicy, Boot, CloudInit, Contract, Disk, Domain, DomainSpec,
     DomainUsage, FailoverPolicy, Firewall, FloatingAddress, GetUsageResponse, Image, ImageDetails,
-    Isolation, Location, Medium, MonthlyUsage, Network, NetworkInterface, Operation,
-    OperationError, Placement, Plan, PriceList, ReplicaStatus, Role, Snapshot, SnapshotDisk,
-    Suspension, SystemSettings, Tenant, TrafficPeriod, UsageRecord, Volume,
+    InterfaceFirewall, Isolation, Location, Medium, MonthlyUsage, Network, NetworkInterface,
+    Operation, OperationError, Placement, Plan, PriceList, ReplicaStatus, Role, Snapshot,
+    SnapshotDisk, Suspension, SystemSettings, Tenant, TrafficPeriod, UsageRecord, Volume,
 };
 use drover_types::TenantId;
 
 use super::caller;
 use super::tenancy::{self, is_tenant};
+use crate::model::{DomainRecord, NetworkRecord, ResourceRow};
+use crate::store::Versioned;
 
 /// A function that copies the listed fields of a message. `field: filter` filters each message in
 /// that field.
@@ -51,7 +53,15 @@ fn for_tenants<T>(message: T, filter: impl Fn(T) -> T) -> T {
     if is_tenant() { filter(message) } else { message }
 }
 
-pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
+/// A tenant's etag is a hash of the settings that it can change.
+fn replace_etag(etag: &mut String, resource: &ResourceRow<'_>) {
+    if is_tenant() {
+        *etag = resource.hashed_etag();
+    }
+}
+
+pub(in crate::api) fn domain(row: &Versioned<DomainRecord>, mut domain: Domain) -> Domain {
+    replace_etag(&mut domain.etag, &ResourceRow::Domain(row));
     let spec = domain.spec.get_or_insert_default();
     match caller::role() {
         // User data holds passwords.
@@ -89,7 +99,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
         name, uid, state, desired_power, operation, create_time, last_exit, addresses, rescue_image, next_vcpus,
         next_memory_bytes, generation_id, firmware, machine_version, external_id, failover_ready, floating_addresses,
         clock_offset_seconds, plan_display_name, cpu_name, allows_system_change, metadata, shared_firewalls,
-        nat, port_forwards,
+        nat, port_forwards, etag,
         suggested_system: allow!(SystemSettings: guest_system, firmware, tpm, disk_bus, interface_model),
         replica: boxed(allow!(ReplicaStatus: ready, age_seconds)),
         media: allow!(Medium: drive, image),
@@ -101,6 +111,11 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
         ),
     );
     for_tenants(domain, filter)
+}
+
+pub(in crate::api) fn interface_firewalls(all: Vec<InterfaceFirewall>) -> Vec<InterfaceFirewall> {
+    let filter = allow!(InterfaceFirewall: mac, incoming, outgoing, rules, shared_firewalls);
+    for_tenants(all, |all| all.each(filter))
 }
 
 pub(in crate::api) fn contract(contract: Contract) -> Contract {
@@ -179,11 +194,12 @@ pub(in crate::api) fn image(mut image: Image) -> Image {
     for_tenants(image, filter)
 }
 
-pub(in crate::api) fn network(network: Network) -> Network {
+pub(in crate::api) fn network(row: &Versioned<NetworkRecord>, mut network: Network) -> Network {
+    replace_etag(&mut network.etag, &ResourceRow::Network(row));
     let filter = allow!(Network:
         name, mode, tenant, encrypted, allow_any_source, subnet, gateway, first_address, last_address, ipv6_subnet,
         ipv6_gateway, ipv6_first_address, ipv6_last_address, name_servers, mtu, ranges, reserved, blocked, dhcp,
-        addresses_used, addresses_total, create_time, update_time, external_id, routes,
+        addresses_used, addresses_total, create_time, update_time, external_id, routes, etag,
     );
     for_tenants(network, filter)
 }

@@ -207,7 +207,14 @@ pub(super) async fn run(api: &Api, resource: &Resource, action: &str, body: Body
         ..Default::default()
     };
     match action {
-        "add_subnet" => request.add_ranges.push(new_range(network(resource), &body.parse()?)?),
+        "add_subnet" => {
+            let subnet: NewSubnet = body.parse()?;
+            // Concurrent requests would choose the same free range.
+            if subnet.ip_range.is_empty() {
+                request.etag.clone_from(&resource.etag);
+            }
+            request.add_ranges.push(new_range(network(resource), &subnet)?);
+        }
         "delete_subnet" => {
             let subnet = parse(&body.parse::<IpRange>()?.ip_range)?;
             if !subnets(network(resource)).contains(&subnet) {
@@ -239,6 +246,7 @@ pub(super) async fn run(api: &Api, resource: &Resource, action: &str, body: Body
                 ..Network::default()
             });
             request.update_mask = mask(["subnet", "reserved"]);
+            request.etag.clone_from(&resource.etag);
         }
         _ => return Err(Error::unknown_path()),
     }

@@ -14,6 +14,7 @@ use crate::model::{
     tenant_of,
 };
 use crate::store::{Txn, Versioned, View};
+use crate::workflows::base::checks::check_resource_etag;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
@@ -57,8 +58,10 @@ pub(crate) fn update(
     cx: &Context<'_>,
     name: &str,
     change: &FirewallChange,
+    etag: &str,
 ) -> Result<(Txn, ResourceReference), Refusal> {
     let row = known(cx.world, name)?;
+    check_resource_etag(&ResourceRow::SharedFirewall(row), etag)?;
     let record = changed(cx.world, row.value.clone(), change)?;
     let txn = Txn::new().term_is(cx.term).unchanged(row).put(&record);
     Ok((txn, ResourceRow::SharedFirewall(row).reference()))

@@ -10,6 +10,7 @@ use crate::model::{
     VolumeRecord, is_primary,
 };
 use crate::store::{Table, Txn, View, Write};
+use crate::workflows::base::checks::check_resource_etag;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 
@@ -18,10 +19,12 @@ pub(crate) fn update(
     cx: &Context<'_>,
     view: &View,
     (tenant, name): (&str, &str),
+    etag: &str,
     change: impl FnOnce(&mut ResourceMetadata),
 ) -> Result<(Txn, ResourceMetadata), Refusal> {
     let missing = || Refusal::NotFound { name: name.to_owned() };
     let resource = cx.world.own(view, tenant, name).ok_or_else(missing)?;
+    check_resource_etag(&resource, etag)?;
     let mut metadata = resource.metadata().clone();
     change(&mut metadata);
     let txn = Txn::new().term_is(cx.term);

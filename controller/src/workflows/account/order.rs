@@ -72,7 +72,7 @@ pub(crate) fn place(
         let apply_to = FirewallTargets { domains: vec![name], ..FirewallTargets::default() };
         let change = FirewallChange { apply_to, ..FirewallChange::default() };
         for shared in &request.shared_firewalls {
-            txn = txn.and(firewall::update(&Context { world, ..*cx }, shared, &change)?.0);
+            txn = txn.and(firewall::update(&Context { world, ..*cx }, shared, &change, "")?.0);
         }
     }
     Ok(AcceptedOperation { txn, operation })

@@ -4,8 +4,9 @@ use drover_proto::v1::{DomainSpec, Firewall};
 use drover_types::DomainId;
 
 use super::update::{Fields, update_domain};
+use crate::model::ResourceRow;
 use crate::store::Txn;
-use crate::workflows::base::checks::known_domain;
+use crate::workflows::base::checks::{check_resource_etag, known_domain};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 
@@ -20,7 +21,9 @@ pub fn set_firewall(
     given: &Firewall,
     etag: &str,
 ) -> Result<Txn, Refusal> {
-    let stored = known_domain(cx, id)?.value.spec.as_ref().and_then(|spec| spec.firewall.clone());
+    let row = known_domain(cx, id)?;
+    check_resource_etag(&ResourceRow::Domain(row), etag)?;
+    let stored = row.value.spec.as_ref().and_then(|spec| spec.firewall.clone());
     let firewall = Firewall {
         incoming: given.incoming,
         outgoing: given.outgoing,
@@ -28,5 +31,5 @@ pub fn set_firewall(
         ..stored.unwrap_or_default()
     };
     let spec = DomainSpec { firewall: Some(firewall), ..DomainSpec::default() };
-    update_domain(cx, id, &spec, Fields { firewall: true, ..Fields::default() }, etag)
+    update_domain(cx, id, &spec, Fields { firewall: true, ..Fields::default() }, "")
 }

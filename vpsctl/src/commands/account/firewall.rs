@@ -11,7 +11,7 @@ use crate::{
     args::{FirewallTargetArgs, ForTenant, ResourceKind, SharedFirewallCommand as Command},
     commands::{
         Context, call,
-        firewall::{insert, remove},
+        firewall::{Removal, insert, retried},
         request_id,
     },
     error::Error,
@@ -45,11 +45,12 @@ pub(in crate::commands) async fn run(
             return context.gone(&deleted.name, &format!("{} is deleted", given.text));
         }
         Command::Allow { name, rule } => {
-            let stored = account.find(KIND, &name.text).await?;
-            change_rules(&stored, |rules| insert(rules, &rule, FirewallAction::Accept))?
+            let change = |rules: &mut _| insert(rules, &rule, FirewallAction::Accept);
+            return change_rules(account, &name.text, change).await;
         }
         Command::Remove { name, number } => {
-            change_rules(&account.find(KIND, &name.text).await?, |rules| remove(rules, &number))?
+            let removal = Removal::new(&number);
+            return change_rules(account, &name.text, |rules| removal.apply(rules)).await;
         }
         Command::Attach(args) => {
             let (name, targets) = targets(account, args).await?;
@@ -101,8 +102,20 @@ fn rules_in(firewall: &Resource) -> &[SharedRule] {
     if let Some(Detail::SharedFirewall(shared)) = &firewall.detail { &shared.rules } else { &[] }
 }
 
+async fn change_rules(
+    account: Account<'_>,
+    name: &str,
+    change: impl Fn(&mut Vec<FirewallRule>) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let changed = retried(async || {
+        let request = with_changed_rules(&account.find(KIND, name).await?, &change)?;
+        call!(account.context, AccountServiceClient::update_shared_firewall, request)
+    });
+    account.print(KIND, &changed.await?.name).await
+}
+
 /// The rules that remain keep their descriptions.
-fn change_rules(
+fn with_changed_rules(
     firewall: &Resource,
     change: impl FnOnce(&mut Vec<FirewallRule>) -> Result<(), Error>,
 ) -> Result<UpdateSharedFirewallRequest, Error> {
@@ -115,6 +128,8 @@ fn change_rules(
     };
     Ok(UpdateSharedFirewallRequest {
         name: firewall.name.clone(),
+        request_id: request_id(),
+        etag: firewall.etag.clone(),
         clear_rules: rules.is_empty(),
         rules: rules.into_iter().map(Some).map(described).collect(),
         ..Default::default()

@@ -62,7 +62,7 @@ impl AccountService for Service {
             if let Ok(id) = drover_types::ImageId::from_name(&request.name) {
                 tenant_images::check_own(cx, &id)?;
             }
-            metadata::update(cx, view, (tenant.as_str(), &request.name), |stored| {
+            metadata::update(cx, view, (tenant.as_str(), &request.name), &request.etag, |stored| {
                 fields.iter().for_each(|(_, copy)| copy(stored, &given));
             })
         });
@@ -100,7 +100,7 @@ impl AccountService for Service {
         };
         let updated = self.answer_once(&call, |cx, _| {
             ordering::check_own(cx.world, &request.name)?;
-            firewall::update(cx, &request.name, &change)
+            firewall::update(cx, &request.name, &change, &request.etag)
         });
         Ok(Response::new(updated.await?))
     }

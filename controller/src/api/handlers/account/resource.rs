@@ -6,13 +6,13 @@ use drover_types::{LabelSelector, ManagedBridge, PlanId};
 
 use super::stock;
 use crate::api::access::redact;
-use crate::api::handlers::{images, volumes};
+use crate::api::handlers::{images, networks, volumes};
 use crate::api::pipeline::present;
 use crate::model::{DomainRecord, ResourceKind, ResourceRow, shared_firewall};
 use crate::session::ClusterSnapshot;
 use crate::workflows::account::firewall;
 use crate::workflows::billing::charges;
-use crate::workflows::network::{self, floating, prefixes};
+use crate::workflows::network::{floating, prefixes};
 use crate::workflows::storage::{image, install};
 
 /// One tenant in the unfiltered rows.
@@ -42,6 +42,7 @@ impl<'a> Account<'a> {
             in_stock: self.in_stock(row).unwrap_or_default(),
             contract_plan: self.contract_plan(row),
             ipv6_prefix: self.ipv6_prefix(row).unwrap_or_default(),
+            etag: row.hashed_etag(),
             lost: charges::is_lost(self.cluster.world.whole(), row),
         }
     }
@@ -79,9 +80,7 @@ impl<'a> Account<'a> {
                 Detail::Domain(Box::new(domain))
             }
             ResourceRow::Volume(row) => Detail::Volume(volumes::present(row, world, observed)),
-            ResourceRow::Network(row) => {
-                Detail::Network(redact::network(network::present(world, row)))
-            }
+            ResourceRow::Network(row) => Detail::Network(networks::present(world, row)),
             ResourceRow::FloatingAddress(row) => {
                 Detail::FloatingAddress(redact::floating_address(floating::present(row)))
             }
