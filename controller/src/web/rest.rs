@@ -120,13 +120,12 @@ pub(super) fn message(
     let mut fields: Map<String, Value> = match text.trim() {
         // A missing or empty file must not clear a setting.
         "" if route.has_body
-            && uri.query().is_none()
-            && route.descriptor.name().starts_with("Set") =>
+            && route.descriptor.name().starts_with("Set")
+            && !has_settings(uri) =>
         {
             return Err(invalid("body", "", "a JSON object; send {} to clear the setting"));
         }
-        // PHP encodes an empty map as `[]`.
-        "" | "[]" => Map::new(),
+        "" => Map::new(),
         text => serde_json::from_str(text).map_err(|error| {
             invalid("body", text, &format!("a JSON object ({})", cut(&error.to_string(), 200)))
         })?,
@@ -159,6 +158,12 @@ pub(super) fn message(
                 ),
             )
         })
+}
+
+/// Whether the query has more than the parameters that accompany any change.
+fn has_settings(uri: &hyper::Uri) -> bool {
+    form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes())
+        .any(|(name, _)| !matches!(&*name, "etag" | "requestId" | "request_id"))
 }
 
 /// Sets the field at a dotted path (JSON or protobuf names) to a query or path parameter.

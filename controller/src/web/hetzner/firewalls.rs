@@ -208,7 +208,8 @@ pub(super) async fn run(api: &Api, resource: &Resource, action: &str, body: Body
         UpdateSharedFirewallRequest { name: resource.name.clone(), ..Default::default() };
     let command = match action {
         "set_rules" => {
-            (request.rules, request.clear_rules) = (rules(body.parse::<SetRules>()?.rules)?, true);
+            (request.rules, request.clear_rules) =
+                (rules(body.parse_object::<SetRules>()?.rules)?, true);
             "set_firewall_rules"
         }
         "apply_to_resources" => {

@@ -71,7 +71,7 @@ impl Body {
         };
         let fields: Map<_, _> = match text.trim() {
             // PHP encodes an empty map as `[]`.
-            "" | "[]" | "null" => Map::new(),
+            "" | "[]" | "null" => return Ok(Self(Value::Null)),
             text => serde_json::from_str(text).map_err(|error| {
                 Error::new(
                     "json_error",
@@ -84,8 +84,17 @@ impl Body {
         Ok(Self(value))
     }
 
+    /// Like [`Body::parse`], for a request that replaces a list, which a missing body must not clear.
+    pub(super) fn parse_object<T: DeserializeOwned>(self) -> Result<T> {
+        match self.0 {
+            Value::Null => Err(Error::new("json_error", "the body is not a JSON object")),
+            _ => self.parse(),
+        }
+    }
+
     pub(super) fn parse<T: DeserializeOwned>(self) -> Result<T> {
-        serde_path_to_error::deserialize(self.0).map_err(|error| {
+        let fields = if self.0.is_null() { Map::new().into() } else { self.0 };
+        serde_path_to_error::deserialize(fields).map_err(|error| {
             Error::invalid(
                 &excerpt(&error.path().to_string()),
                 &cut(&error.inner().to_string(), 400),

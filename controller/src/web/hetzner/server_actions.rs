@@ -87,7 +87,7 @@ pub(super) async fn run(api: &Api, server: &Resource, action: &str, body: Body) 
                 .await
         }
         "change_alias_ips" => {
-            let Aliases { network, alias_ips } = body.parse()?;
+            let Aliases { network, alias_ips } = body.parse_object()?;
             let network =
                 interface(server, &api.find("networks", &network).await?)?.network.clone();
             let request = SetAliasAddressesRequest {
