@@ -150,16 +150,17 @@ const Access = ({ keys }) =>
 
 /**
  * @param {"4" | "6"} version
+ * @param {(value: string) => void} onChange
  * @param {Api.Resource[]} [addresses]
  */
-function AddressField(version, addresses = []) {
+function AddressField(version, onChange, addresses = []) {
   const own = addresses.flatMap(({ floatingAddress: address, ...resource }) =>
     address?.primary && Boolean(address.ipv6) === (version === "6")
       ? { value: resource.name, label: `${address.address} (${displayName(resource)})` }
       : [],
   );
   const options = [{ value: "", label: "From the plan" }, ...own, { value: NO_ADDRESS, label: "None" }];
-  return Select({ label: `Public IPv${version} address`, name: `ipv${version}`, options });
+  return Select({ label: `Public IPv${version} address`, name: `ipv${version}`, options, onChange });
 }
 
 /** @param {Offer} offer */
@@ -183,21 +184,27 @@ const Setup = ({ volumes }) =>
     ],
   });
 
-/** @param {Offer} offer */
-const Networking = ({ networks, firewalls, addresses }) =>
-  Card({
+const Networking = component((/** @type {Offer} */ { networks, firewalls, addresses }) => {
+  const [chosen, setChosen] = useState({ 4: "", 6: "" });
+  const field = (/** @type {"4" | "6"} */ version) =>
+    AddressField(version, (value) => setChosen({ ...chosen, [version]: value }), addresses);
+  // A shared firewall would not protect a server that has only private interfaces.
+  const isPrivate = Object.values(chosen).every((value) => value === NO_ADDRESS);
+  const hint =
+    "On the public addresses, they block all incoming connections that none of them allows, including SSH. They do not filter private networks.";
+  return Card({
     title: "Networking",
     children: [
-      html`<div class="fields">${AddressField("4", addresses)}${AddressField("6", addresses)}</div>`,
+      html`<div class="fields">${field("4")}${field("6")}</div>`,
       ResourceChoices({ legend: "Private networks", name: "networks", resources: networks, hint: "Up to three." }),
-      ResourceChoices({
-        legend: "Shared firewalls",
-        name: "firewalls",
-        resources: firewalls,
-        hint: "They block all incoming connections that none of them allows, including SSH.",
-      }),
+      isPrivate
+        ? html`<p class="muted">
+            Shared firewalls do not filter private networks. To restrict this server, add rules on its Firewall tab.
+          </p>`
+        : ResourceChoices({ legend: "Shared firewalls", name: "firewalls", resources: firewalls, hint }),
     ],
   });
+});
 
 const Price = component((/** @type {{ plan: Api.Plan, prices: Api.PriceList }} */ { plan, prices }) => {
   const { currency, trafficPerGib } = prices;

@@ -23,9 +23,25 @@ const TEXT = "Filters new connections before they reach the server. Changes appl
 
 /** @param {import("./model.js").TabProps} props */
 export const Firewall = ({ domain }) => [
-  domain.sharedFirewalls && AppliedFirewalls({ names: domain.sharedFirewalls, tenant: tenantOf(domain) }),
+  domain.sharedFirewalls && [
+    domain.interfaceFirewalls?.map((applied, at) => InterfaceRules(applied, domain.spec?.interfaces?.[at] ?? {})),
+    AppliedFirewalls({ names: domain.sharedFirewalls, tenant: tenantOf(domain) }),
+  ],
   OwnFirewall(domain),
 ];
+
+/**
+ * The rules that the node gets for one interface. Without shared firewalls, these are the server's own.
+ * @param {Api.InterfaceFirewall} applied
+ * @param {Api.NetworkInterface} nic
+ */
+function InterfaceRules(applied, { addresses, mac, nat }) {
+  const title = `Rules in force on ${nat?.address ?? addresses?.[0] ?? mac}`;
+  const text = applied.sharedFirewalls
+    ? "The server's own rules, followed by those of its shared firewalls."
+    : "Shared firewalls do not filter this private network. Only the server's own rules apply.";
+  return Card({ title, text, children: ReadOnly(applied, title) });
+}
 
 /** @param {Api.Domain} domain */
 function OwnFirewall(domain) {
@@ -37,7 +53,7 @@ function OwnFirewall(domain) {
     /** @param {string} name */
     const action = (name) => FIREWALL_ACTIONS.find(({ value }) => value === form.text(name))?.value;
     const firewall = { incoming: action("incoming"), outgoing: action("outgoing"), rules: readRules(form, "rules") };
-    await api("SetFirewall", { name: domain.name, ...firewall });
+    await api("SetFirewall", { name: domain.name, etag: domain.etag, ...firewall });
     notify("The firewall was saved.");
   }
   // The key resets the fields when the stored firewall changes.
@@ -59,11 +75,11 @@ function OwnFirewall(domain) {
 }
 
 /** @param {Api.Firewall} firewall */
-function ReadOnly({ incoming, outgoing, rules = [] }) {
+function ReadOnly({ incoming, outgoing, rules = [] }, title = "Firewall rules") {
   /** @param {Api.FirewallAction} [action] */
   const label = (action) => (action === "FIREWALL_ACTION_DROP" ? "Block" : "Allow");
   return html`${Table({
-    label: "Firewall rules",
+    label: title,
     from: { data: rules },
     rows: (rules) => rules,
     columns: [{ title: "Rule", cell: (rule) => `${rules.indexOf(rule) + 1}. ${describeRule(rule)}` }],

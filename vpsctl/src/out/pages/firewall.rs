@@ -15,8 +15,11 @@ use crate::out::{
 pub(crate) fn firewall(domain: &Domain, firewall: &Firewall) -> String {
     let mut page = Page::default();
     page.line("domain", short(&domain.name));
-    page.line("incoming", &format!("{} by default", action(firewall.incoming())));
-    page.line("outgoing", &format!("{} by default", action(firewall.outgoing())));
+    // With shared firewalls, the default actions depend on the interface.
+    let is_shared = !domain.shared_firewalls.is_empty();
+    if !is_shared {
+        default_actions(&mut page, firewall.incoming(), firewall.outgoing());
+    }
     let mut interfaces = domain.spec.iter().flat_map(|spec| &spec.interfaces);
     let is_managed = |nic: &drover_proto::v1::NetworkInterface| {
         drover_types::ManagedBridge::from_name(&nic.bridge).is_some()
@@ -45,18 +48,37 @@ pub(crate) fn firewall(domain: &Domain, firewall: &Firewall) -> String {
         let dropped: Vec<String> = dropped.map(|(count, what)| format!("{count} {what}")).collect();
         page.line("dropped", &dropped.join(", "));
     }
-    let provider = domain.spec.as_ref().and_then(|spec| spec.provider_rules.as_ref());
-    page.line(
-        "provider",
-        &provider.map(|provider| plural(provider.rules.len(), "rule")).unwrap_or_default(),
-    );
-    for name in &domain.shared_firewalls {
-        page.line("shared", &format!("{}, which drops what no rule allows", short(name)));
+    let own = domain.spec.iter().flat_map(|spec| &spec.provider_rules).map(|own| own.rules.len());
+    let applied = domain.interface_firewalls.iter().map(|applied| applied.provider_rules.len());
+    let count = own.chain(applied).max().filter(|count| *count > 0);
+    page.line("provider", &count.map(|count| plural(count, "rule")).unwrap_or_default());
+    if !is_shared {
+        return with_rules(page, &firewall.rules);
     }
-    if firewall.rules.is_empty() {
-        return page.text;
-    }
-    format!("{}\n{}", page.text, rules(&firewall.rules))
+    let names: Vec<_> = domain.shared_firewalls.iter().map(|name| short(name)).collect();
+    page.line("shared", &format!("{}, on public interfaces only", names.join(", ")));
+    let nics = domain.spec.iter().flat_map(|spec| &spec.interfaces);
+    let sections = nics.zip(&domain.interface_firewalls).map(|(nic, applied)| {
+        let mut page = Page::default();
+        page.line("interface", format!("{} {}", nic.mac, short(&nic.network)).trim_end());
+        default_actions(&mut page, applied.incoming(), applied.outgoing());
+        if applied.shared_firewalls.is_empty() {
+            page.line("shared", "none: the network is private");
+        } else if applied.rules.len() > firewall.rules.len() {
+            page.line("shared", &format!("from rule {}", firewall.rules.len() + 1));
+        }
+        with_rules(page, &applied.rules)
+    });
+    [page.text].into_iter().chain(sections).collect::<Vec<_>>().join("\n")
+}
+
+fn default_actions(page: &mut Page, incoming: FirewallAction, outgoing: FirewallAction) {
+    page.line("incoming", &format!("{} by default", action(incoming)));
+    page.line("outgoing", &format!("{} by default", action(outgoing)));
+}
+
+fn with_rules(page: Page, all: &[FirewallRule]) -> String {
+    if all.is_empty() { page.text } else { format!("{}\n{}", page.text, rules(all)) }
 }
 
 /// The numbered rules of a network, plan or domain.

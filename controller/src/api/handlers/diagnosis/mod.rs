@@ -6,6 +6,8 @@
 
 mod nat;
 mod network;
+#[cfg(test)]
+mod packet_tests;
 mod rules;
 mod server;
 #[cfg(test)]
@@ -18,8 +20,8 @@ use drover_proto::agent::v1::{
 };
 use drover_proto::v1::diagnosis_service_server::DiagnosisService;
 use drover_proto::v1::{
-    Diagnosis, DiagnosisCheck, DomainState, GetDiagnosisRequest, Guest, NodeState, OperationKind,
-    Remedy, Verdict,
+    Diagnosis, DiagnosisCheck, DomainState, GetDiagnosisRequest, Guest, InterfaceFirewall,
+    NodeState, OperationKind, Remedy, Verdict,
 };
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
@@ -27,8 +29,7 @@ use tonic::{Request, Response, Status};
 use super::guest;
 use crate::api::pipeline::service::Service;
 use crate::api::validate;
-use crate::model::{DomainRecord, has_routes, tenant_of};
-use crate::session::ClusterSnapshot;
+use crate::model::{DomainRecord, Observed, World, has_routes, tenant_of};
 use crate::workflows::Refusal;
 use crate::workflows::network::overlap::{Overlap, overlaps};
 use rules::Probe;
@@ -56,6 +57,10 @@ struct Facts {
     is_nat_limited: bool,
     /// As the agent receives them. May be shorter than the interfaces.
     interfaces: Vec<AssignedInterface>,
+    /// The rules in force on each interface.
+    firewalls: Vec<InterfaceFirewall>,
+    /// A shared firewall names or selects it, even if it has no public interface.
+    has_shared_firewalls: bool,
     overlaps: Vec<Overlap>,
     /// The plan's bandwidth before any threshold, or 0 for no limit.
     plan_bits_per_second: Option<u64>,
@@ -76,7 +81,8 @@ impl DiagnosisService for Service {
         let mut facts = {
             let cluster = self.cluster_snapshot().await?;
             let row = cluster.world.domains.get(&id);
-            Facts::of(&cluster, &row.ok_or_else(|| Refusal::NotFound { name: id.name() })?.value)
+            let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
+            Facts::of(&cluster.world, &cluster.observed, &row.value)
         };
         let probe = Probe::new(&request, &facts.domain)?;
         (facts.symptoms, facts.guest) =
@@ -107,23 +113,25 @@ impl Service {
 
 impl Facts {
     /// The facts that the controller has without asking the node.
-    fn of(cluster: &ClusterSnapshot, domain: &DomainRecord) -> Self {
-        let (world, node) = (&cluster.world, domain.node_id());
-        let seen = cluster.observed.nodes.get(&node);
+    fn of(world: &World, observed: &Observed, domain: &DomainRecord) -> Self {
+        let node = domain.node_id();
+        let seen = observed.nodes.get(&node);
         let pools = world.volumes_of(domain).filter_map(|row| seen?.pools.get(&row.value.pool));
         let operation = world.operations.get(&domain.operation_id());
         Self {
-            domain: world.with_merged_firewalls(domain),
+            domain: domain.clone(),
             is_node_lost: domain.state() == DomainState::Lost
                 || world.nodes.get(&node).is_some_and(|row| row.value.state() != NodeState::Ready),
             operation: operation.map(|row| row.value.kind()),
-            report: cluster.observed.domain(&domain.node, &domain.uid).cloned(),
+            report: observed.domain(&domain.node, &domain.uid).cloned(),
             pools: pools.cloned().collect(),
             has_routing_error: has_routes(domain)
                 && seen.is_some_and(|seen| !seen.routing_error.is_empty()),
             is_nat_limited: seen.is_some_and(|seen| seen.nat_limited_domains.contains(&domain.uid)),
-            is_ingress_down: nat::is_ingress_down(cluster, domain),
+            is_ingress_down: nat::is_ingress_down(world, observed, domain),
             interfaces: world.assigned_interfaces(domain),
+            firewalls: world.interface_firewalls(domain),
+            has_shared_firewalls: !world.firewalls_of(domain).is_empty(),
             overlaps: overlaps(world, domain, None),
             plan_bits_per_second: world.sales.plan_of(domain).map(|plan| plan.bits_per_second),
             symptoms: None,

@@ -3,19 +3,18 @@
 use drover_proto::v1::{FirewallProtocol, NatRange, NodeState, Remedy};
 use drover_types::{NetworkId, NodeId};
 
+use super::network::entrances;
 use super::rules::Probe;
 use super::{ASK_PROVIDER, Facts, Outcome, error, passed, warning};
-use crate::model::{DomainRecord, nat, subnets_node};
-use crate::session::ClusterSnapshot;
+use crate::model::{DomainRecord, Observed, World, nat, subnets_node};
 
 /// Whether the domain's shared address arrives at no working node.
-pub(super) fn is_ingress_down(cluster: &ClusterSnapshot, domain: &DomainRecord) -> bool {
-    let world = &cluster.world;
+pub(super) fn is_ingress_down(world: &World, observed: &Observed, domain: &DomainRecord) -> bool {
     let nics = domain.spec.iter().flat_map(|spec| &spec.interfaces);
     nics.filter(|nic| nic.nat.is_some()).any(|nic| {
         let row = world.networks.get(NetworkId::bare(&nic.network));
         row.and_then(|row| subnets_node(&row.value)).is_none_or(|id| {
-            let seen = cluster.observed.nodes.get(&NodeId::trusted(id));
+            let seen = observed.nodes.get(&NodeId::trusted(id));
             world.node_state(id) != NodeState::Ready
                 || seen.is_some_and(|seen| !seen.routing_error.is_empty())
         })
@@ -40,7 +39,9 @@ pub(super) fn shared_address(facts: &Facts) -> Outcome {
 
 /// Looks for a forward from or to the probe's port. Also returns the probe as the firewalls see it.
 pub(super) fn port_forward(facts: &Facts, probe: Probe) -> (Outcome, Probe) {
-    let spec = facts.domain.spec.as_ref().filter(|_| probe.source.is_none_or(|ip| ip.is_ipv4()));
+    let is_translated = probe.source.is_none_or(|ip| ip.is_ipv4())
+        && entrances(facts, probe.source).iter().any(|(_, nic)| nic.nat.is_some());
+    let spec = facts.domain.spec.as_ref().filter(|_| is_translated);
     let Some((spec, range)) = spec.zip(spec.and_then(nat::range_of)) else { return (None, probe) };
     let (address, port) = (&range.address, u32::from(probe.port));
     if probe.protocol == FirewallProtocol::Icmp {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use drover_proto::v1::{
     DiagnosisCheck, FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule, Guest,
-    NetworkInterface, Remedy, Verdict,
+    InterfaceFirewall, NetworkInterface, Remedy, Verdict,
 };
 use drover_types::{ManagedBridge, Remote};
 
@@ -21,24 +21,26 @@ const FOREIGN_FRAMES_MIN: u64 = 20;
 const LIMITED_FRAMES_MIN: u64 = 100;
 const LIMITED_PERCENT_MIN: u64 = 5;
 
-/// The interfaces through which customers reach the domain, with their indexes: those outside
-/// private networks, unless there are none or the source is in a private one.
-fn entrances(facts: &Facts, source: Option<IpAddr>) -> Vec<(usize, &NetworkInterface)> {
+/// The interfaces through which customers reach the domain, with their indexes: those in the private
+/// network of the source, or else the public ones, or else all.
+pub(super) fn entrances(facts: &Facts, source: Option<IpAddr>) -> Vec<(usize, &NetworkInterface)> {
     let all = facts.domain.spec.iter().flat_map(|spec| &spec.interfaces).enumerate();
-    let (mut private, public): (Vec<_>, Vec<_>) =
+    let (private, public): (Vec<_>, Vec<_>) =
         all.partition(|(_, nic)| ManagedBridge::is_private(&nic.bridge));
-    if public.is_empty() {
-        return private;
-    }
-    private.retain(|(_, nic)| source.is_some_and(|source| is_on_link(nic, source)));
-    if private.is_empty() { public } else { private }
+    let mut inside = private.clone();
+    inside.retain(|(_, nic)| source.is_some_and(|source| is_inside(nic, source)));
+    [inside, public].into_iter().find(|found| !found.is_empty()).unwrap_or(private)
 }
 
-fn is_on_link(nic: &NetworkInterface, source: IpAddr) -> bool {
-    own_addresses(nic).any(|address| {
+/// Whether the source is in the interface's subnet, or behind a route other than the default one.
+fn is_inside(nic: &NetworkInterface, source: IpAddr) -> bool {
+    let subnets = own_addresses(nic).map(|address| {
         let length = if address.is_ipv4() { nic.prefix_length } else { nic.ipv6_prefix_length };
-        format!("{address}/{length}").parse().is_ok_and(|subnet: Remote| subnet.contains(source))
-    })
+        format!("{address}/{length}")
+    });
+    let all = subnets.chain(nic.routes.iter().map(|route| route.destination.clone()));
+    all.filter_map(|text| text.parse::<Remote>().ok())
+        .any(|subnet| !subnet.is_everywhere() && subnet.contains(source))
 }
 
 fn own_addresses(nic: &NetworkInterface) -> impl Iterator<Item = IpAddr> {
@@ -67,7 +69,7 @@ pub(super) fn address(facts: &Facts, probe: Probe) -> Outcome {
     let usable =
         |address: &&IpAddr| probe.source.is_none_or(|ip| ip.is_ipv4() == address.is_ipv4());
     let is_private = entrances.iter().all(|(_, nic)| ManagedBridge::is_private(&nic.bridge));
-    let is_inside = |source| entrances.iter().any(|(_, nic)| is_on_link(nic, source));
+    let is_member = |source| entrances.iter().any(|(_, nic)| is_inside(nic, source));
     let range = facts.domain.spec.as_ref().and_then(nat::range_of);
     let is_behind_nat =
         |ip: &IpAddr| range.is_some_and(|own| own.private_address == ip.to_string());
@@ -82,7 +84,7 @@ pub(super) fn address(facts: &Facts, probe: Probe) -> Outcome {
                 (&advice, Remedy::ContactProvider),
             )
         }
-        _ if is_private && !probe.source.is_some_and(is_inside) => warning(
+        _ if is_private && !probe.source.is_some_and(is_member) => warning(
             "The server has addresses only in private networks.",
             ("Connect from another server in the same private network.", Remedy::Unspecified),
         ),
@@ -157,31 +159,33 @@ pub(super) fn guest_network(facts: &Facts) -> Outcome {
 }
 
 /// The effect of rules on every interface and IP version by which the probe can arrive.
-fn effect<'a>(
+fn effect(
     facts: &Facts,
     probe: Probe,
     direction: FirewallDirection,
-    default: FirewallAction,
-    rules_of: impl Fn(usize) -> &'a [FirewallRule],
+    layer: fn(&InterfaceFirewall) -> (&[FirewallRule], FirewallAction),
 ) -> Option<Effect> {
     let mut effects = Vec::new();
     for entrance in entrances(facts, probe.source) {
+        let (rules, default) = layer(facts.firewalls.get(entrance.0)?);
         let known = probe.source.map_or_else(|| addresses(facts, entrance), |source| vec![source]);
         for is_ipv4 in [true, false] {
             if known.is_empty() || known.iter().any(|address| address.is_ipv4() == is_ipv4) {
-                effects.push(evaluate(rules_of(entrance.0), default, probe, direction, is_ipv4));
+                effects.push(evaluate(rules, default, probe, direction, is_ipv4));
             }
         }
     }
     effects.into_iter().reduce(Effect::or)
 }
 
+fn provider_layer(firewall: &InterfaceFirewall) -> (&[FirewallRule], FirewallAction) {
+    (&firewall.provider_rules, FirewallAction::Accept)
+}
+
 /// Tenants do not see these rules, so the result has no rule number and no check is shown as passed.
 pub(super) fn provider_firewall(facts: &Facts, probe: Probe) -> Outcome {
-    let rules =
-        |index: usize| facts.interfaces.get(index).map_or(&[][..], |nic| &nic.provider_rules);
     let blocks = format!("Your provider blocks {probe}");
-    match effect(facts, probe, FirewallDirection::Incoming, FirewallAction::Accept, rules)? {
+    match effect(facts, probe, FirewallDirection::Incoming, provider_layer)? {
         Effect::Accepted => None,
         Effect::Dropped(_) => error(&format!("{blocks}."), ASK_PROVIDER),
         Effect::PartlyDropped(_) | Effect::MostlyDropped(_) => {
@@ -197,9 +201,7 @@ pub(super) fn provider_outgoing(facts: &Facts, probe: Probe) -> Outcome {
         return None;
     }
     let probe = Probe { source: None, ..probe };
-    let rules =
-        |index: usize| facts.interfaces.get(index).map_or(&[][..], |nic| &nic.provider_rules);
-    match effect(facts, probe, FirewallDirection::Outgoing, FirewallAction::Accept, rules)? {
+    match effect(facts, probe, FirewallDirection::Outgoing, provider_layer)? {
         Effect::Accepted | Effect::PartlyDropped(_) => None,
         Effect::Dropped(_) | Effect::MostlyDropped(_) => {
             warning(&format!("Your provider blocks outgoing {probe}."), ASK_PROVIDER)
@@ -208,19 +210,26 @@ pub(super) fn provider_outgoing(facts: &Facts, probe: Probe) -> Outcome {
 }
 
 pub(super) fn firewall(facts: &Facts, probe: Probe) -> Outcome {
-    let firewall = facts.domain.spec.as_ref()?.firewall.clone().unwrap_or_default();
-    let effect = effect(facts, probe, FirewallDirection::Incoming, firewall.incoming(), |_| {
-        &firewall.rules
-    })?;
+    let effect =
+        effect(facts, probe, FirewallDirection::Incoming, |own| (&own.rules, own.incoming()))?;
+    let is_unshared = |(index, _): &(usize, _)| {
+        facts.firewalls.get(*index).is_some_and(|own| own.shared_firewalls.is_empty())
+    };
+    let note = match facts.has_shared_firewalls
+        && entrances(facts, probe.source).iter().all(is_unshared)
+    {
+        true => " Shared firewalls do not filter private networks.",
+        false => "",
+    };
     let (rule, scope) = match effect {
-        Effect::Accepted => return passed(&format!("The server's firewall allows {probe}.")),
+        Effect::Accepted => return passed(&format!("The server's firewall allows {probe}.{note}")),
         Effect::Dropped(rule) => (rule, ""),
         Effect::MostlyDropped(rule) => (rule, ", except from the addresses that a rule allows"),
         Effect::PartlyDropped(rule) => (rule, " from some addresses"),
     };
     let (message, advice) = match rule {
         0 => (
-            format!("The server's firewall drops {probe} by default{scope}."),
+            format!("The server's firewall drops {probe} by default{scope}.{note}"),
             "Add a rule that allows this traffic from your address.".to_owned(),
         ),
         _ => (

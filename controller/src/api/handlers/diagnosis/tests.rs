@@ -2,7 +2,7 @@
 
 use drover_proto::agent::v1::{BootProblem, ObservedState};
 use drover_proto::v1::{
-    BootOrder, Contract, Disk, DomainSpec, DomainUsage, ExitReason, Firewall, FirewallAction,
+    BootOrder, Contract, Disk, DomainSpec, DomainUsage, ExitReason, FirewallAction,
     FirewallDirection, FirewallProtocol, FirewallRule, GuestInterface, GuestSystem, Isolation,
     NetworkInterface, PoolState, Suspension,
 };
@@ -42,6 +42,7 @@ fn healthy() -> Facts {
         report: Some(ObservedDomain { usage: Some(usage), ..ObservedDomain::default() }),
         pools: vec![ObservedPool { state: PoolState::Ready.into(), ..pool }],
         interfaces: vec![AssignedInterface::default()],
+        firewalls: vec![InterfaceFirewall::default()],
         plan_bits_per_second: Some(0),
         symptoms: Some(Symptoms {
             sent_frames: 9,
@@ -338,7 +339,7 @@ fn a_guest_with_the_wrong_address_or_without_traffic() {
 }
 
 /// Parses rules such as `drop tcp 22 10.0.0.0/8; accept out`.
-fn rules(text: &str) -> Vec<FirewallRule> {
+pub(super) fn rules(text: &str) -> Vec<FirewallRule> {
     let rule = |text: &str| {
         let mut rule = FirewallRule::default();
         rule.set_direction(FirewallDirection::Incoming);
@@ -386,9 +387,7 @@ fn the_firewall_names_the_first_rule_that_drops() {
         ("accept 0.0.0.0/0 ::/0", Drop, "", (Ok, 0)),
     ] {
         let mut facts = healthy();
-        let firewall =
-            Firewall { rules: rules(text), incoming: default.into(), ..Default::default() };
-        facts.spec().firewall = Some(firewall);
+        (facts.firewalls[0].rules, facts.firewalls[0].incoming) = (rules(text), default.into());
         let request = GetDiagnosisRequest { source: source.into(), ..Default::default() };
         let probe = Probe::new(&request, &facts.domain).unwrap();
         let check = diagnose(&facts, probe).into_iter().find(|c| c.check == "firewall").unwrap();
@@ -401,7 +400,7 @@ fn the_firewall_names_the_first_rule_that_drops() {
 fn the_firewall_is_evaluated_for_the_protocol_and_the_servers_ip_versions() {
     let mut facts = healthy();
     facts.spec().interfaces[0].addresses.pop();
-    facts.spec().firewall.get_or_insert_default().rules = rules("drop icmp 0.0.0.0/0; drop udp 53");
+    facts.firewalls[0].rules = rules("drop icmp 0.0.0.0/0; drop udp 53");
     let ping = Probe { protocol: FirewallProtocol::Icmp, port: 0, source: None };
     assert_problems(&facts, ping, &["Error firewall EditFirewall: Rule 1…drops ping requests."]);
     let dns = Probe { protocol: FirewallProtocol::Udp, port: 53, source: None };
@@ -411,22 +410,22 @@ fn the_firewall_is_evaluated_for_the_protocol_and_the_servers_ip_versions() {
 #[test]
 fn the_providers_rules_are_not_revealed() {
     table(&[
-        (|f| f.interfaces[0].provider_rules = rules("drop out tcp 25; drop tcp 445"), &[]),
-        (|f| f.interfaces[0].provider_rules = rules("accept tcp 22; drop"), &[]),
+        (|f| f.firewalls[0].provider_rules = rules("drop out tcp 25; drop tcp 445"), &[]),
+        (|f| f.firewalls[0].provider_rules = rules("accept tcp 22; drop"), &[]),
         (
-            |f| f.interfaces[0].provider_rules = rules("drop udp; drop tcp 1-1023"),
+            |f| f.firewalls[0].provider_rules = rules("drop udp; drop tcp 1-1023"),
             &[
                 "Error provider_firewall ContactProvider: Your provider blocks connections to TCP port 22.",
             ],
         ),
         (
-            |f| f.interfaces[0].provider_rules = rules("drop 198.51.100.0/24"),
+            |f| f.firewalls[0].provider_rules = rules("drop 198.51.100.0/24"),
             &["Warning provider_firewall ContactProvider…port 22 in some cases."],
         ),
         (
             |f| {
-                f.interfaces[0].provider_rules = rules("accept tcp 22");
-                f.spec().firewall.get_or_insert_default().rules = rules("drop");
+                f.firewalls[0].provider_rules = rules("accept tcp 22");
+                f.firewalls[0].rules = rules("drop");
             },
             &["Error firewall"],
         ),
@@ -442,7 +441,7 @@ fn a_block_of_outgoing_connections_is_a_warning() {
         ("drop out 10.0.0.0/8", &[]),
     ] {
         let mut facts = healthy();
-        facts.interfaces[0].provider_rules = rules(text);
+        facts.firewalls[0].provider_rules = rules(text);
         assert_problems(&facts, Probe { port: 25, ..SSH }, expected);
     }
 }
