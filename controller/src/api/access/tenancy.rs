@@ -14,6 +14,7 @@ use drover_types::{DomainId, SnapshotId, TenantId};
 use tonic::Status;
 
 use super::caller::{Caller, Identity, current, role};
+use super::out_of_service;
 use super::rights::is_read;
 use crate::api::errors::invalid;
 pub(in crate::api) use crate::api::validate::SEPARATOR;
@@ -86,29 +87,17 @@ pub(in crate::api) fn check_in_service(domain: &DomainRecord) -> Result<(), Refu
     if is_tenant() { workflows::check_in_service(domain) } else { Ok(()) }
 }
 
-/// Applies [`check_in_service`] to each domain whose row, volumes or snapshots a transaction
-/// changes.
+/// Refuses a tenant's transaction that changes a domain that is out of service, or a provider's
+/// snapshot.
 pub(in crate::api) fn check_change(world: &World, txn: &Txn) -> Result<(), Refusal> {
     if !is_tenant() {
         return Ok(());
     }
+    out_of_service::check(world, txn)?;
     for write in txn.writes() {
         let (Write::Put { table, key, .. } | Write::Delete { table, key }) = write;
-        let is = |other: Table| *table == other.number();
-        let id = match key {
-            id if is(Table::Domains) => Some(id),
-            id if is(Table::Volumes) => world.volumes.get(id).map(|row| &row.value.domain),
-            id if is(Table::Snapshots) => world.snapshots.get(id).map(|row| &row.value.domain),
-            _ => None,
-        };
-        if let Some(row) = id.and_then(|id| world.domains.get(&DomainId::trusted(id)))
-            && !leaves_terminated(world, txn, &row.value)
-            && !ends_charges(&row.value)
-        {
-            workflows::check_in_service(&row.value)?;
-        }
         if matches!(write, Write::Delete { .. })
-            && is(Table::Snapshots)
+            && *table == Table::Snapshots.number()
             && is_for_provider_backup(key)
         {
             let message = format!(
@@ -315,27 +304,4 @@ pub(in crate::api) fn check_filter(field: &str, is_set: bool) -> Result<(), Refu
         true => Err(invalid(field, "a filter", "no filter when using a tenant token")),
         false => Ok(()),
     }
-}
-
-/// Whether a transaction takes a floating address from this domain, and the domain is terminated. Its
-/// tenant may do that, in order to keep the address of a server that was replaced.
-fn leaves_terminated(world: &World, txn: &Txn, domain: &DomainRecord) -> bool {
-    domain.contract.as_ref().is_some_and(|contract| contract.terminate_time.is_some())
-        && txn.records::<FloatingAddressRecord>().any(|next| {
-            next.domain_uid != domain.uid
-                && world.floating_addresses_of(domain).any(|stored| stored.value.id == next.id)
-        })
-}
-
-/// Whether the current call is one that a tenant needs so as not to pay for what it cannot use: after
-/// a suspension for traffic alone, or to get a volume out of a terminated domain.
-fn ends_charges(domain: &DomainRecord) -> bool {
-    let Some((caller, contract)) = current().zip(domain.contract.as_ref()) else { return false };
-    // Any other cause would come first.
-    contract.suspension.iter().all(|suspension| suspension.for_traffic)
-        && match caller.method {
-            Method::DetachVolume => true,
-            Method::DeleteDomain | Method::ChangePlan => contract.terminate_time.is_none(),
-            _ => false,
-        }
 }
