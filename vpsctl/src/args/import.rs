@@ -109,6 +109,9 @@ pub(crate) struct ImportDomainArgs {
     /// Leave this disk out; may be repeated
     #[arg(long, value_name = "NAME")]
     pub(crate) skip_disk: Vec<String>,
+    /// Leave the guest's firewall out, so that the domain accepts all traffic until you add rules
+    #[arg(long)]
+    pub(crate) skip_firewall: bool,
     /// A directory with backing files that the configuration does not list; may be repeated
     #[arg(long, value_name = "DIR", value_parser = parse::directory)]
     pub(crate) backing_dir: Vec<PathBuf>,

@@ -70,6 +70,9 @@ pub(crate) struct Description {
     pub(super) notes: Vec<String>,
     /// Settings that prevent the import.
     pub(super) problems: Vec<String>,
+    /// The parts of its firewall that `spec` lacks. They prevent the import, unless the firewall is
+    /// skipped.
+    pub(super) firewall_problems: Vec<String>,
 }
 
 /// The devices that a guest is known to support.
@@ -298,6 +301,7 @@ impl Description {
             autostarts: false,
             notes: Vec::new(),
             problems: Vec::new(),
+            firewall_problems: Vec::new(),
         }
     }
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use drover_proto::v1::{
-    Contract, CreateDomainRequest, Domain, DomainSpec, GuestSystem, Platform, SourceCheck,
-    domain_service_client::DomainServiceClient,
+    Contract, CreateDomainRequest, Domain, DomainSpec, FirewallAction, GuestSystem, Platform,
+    SourceCheck, domain_service_client::DomainServiceClient,
 };
 use drover_types::{MIB, MachineVersion, format_size};
 
@@ -69,6 +69,15 @@ fn differing_settings(existing: &DomainSpec, planned: &DomainSpec) -> Vec<&'stat
         ),
     ];
     settings.into_iter().filter_map(|(name, differs)| differs.then_some(name)).collect()
+}
+
+/// Whether the source filters traffic, and the domain does not do so in the same way.
+fn lacks_firewall(existing: &DomainSpec, planned: &DomainSpec) -> bool {
+    let [existing, planned] = [existing, planned].map(|spec| {
+        let own = spec.firewall.clone().unwrap_or_default();
+        ([own.incoming(), own.outgoing()].map(|action| action == FirewallAction::Drop), own.rules)
+    });
+    planned != Default::default() && planned != existing
 }
 
 impl Prepared {
@@ -199,6 +208,7 @@ impl Import<'_> {
             created: target.created,
             memory: args.memory,
             no_source_check: args.source_check.map(SourceCheck::from) == Some(SourceCheck::Off),
+            skips_firewall: args.skip_firewall,
             platform: args.platform.map(preflight::platform),
             system: args.guest.map(GuestSystem::from),
             is_renamed: self.row.name.is_some(),
@@ -443,6 +453,12 @@ impl Import<'_> {
                 "a disk has grown to {size}: run vpsctl domain resize {id} --disk {index}={mib}MiB"
             )));
         }
+        if lacks_firewall(created, planned) {
+            return Err(Error::Conflict(format!(
+                "the guest's firewall differs from that of {id}, which an earlier run created: change \
+                 it with vpsctl firewall, or pass --skip-firewall to keep it"
+            )));
+        }
         planned.interfaces.clone_from(&created.interfaces);
         Ok(())
     }
@@ -450,9 +466,19 @@ impl Import<'_> {
 
 #[cfg(test)]
 mod tests {
-    use drover_proto::v1::{DomainSpec, NetworkInterface};
+    use drover_proto::v1::{DomainSpec, Firewall, FirewallAction, NetworkInterface};
 
-    use super::differing_settings;
+    use super::{differing_settings, lacks_firewall};
+
+    #[test]
+    fn a_later_pass_notices_a_firewall_that_the_domain_lacks() {
+        let [open, closed] = [FirewallAction::Accept, FirewallAction::Drop].map(|action| {
+            let firewall = Some(Firewall { incoming: action.into(), ..Firewall::default() });
+            DomainSpec { firewall, ..DomainSpec::default() }
+        });
+        assert!(lacks_firewall(&open, &closed));
+        assert!(!lacks_firewall(&closed, &closed) && !lacks_firewall(&closed, &open));
+    }
 
     #[test]
     fn settings_that_the_domain_lacks_are_named() {

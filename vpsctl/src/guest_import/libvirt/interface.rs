@@ -24,6 +24,17 @@ const WITHOUT_NOTE: [&str; 14] = [
     "route",
 ];
 
+/// The filters that libvirt installs and that only check a guest's source addresses.
+const ANTI_SPOOFING_FILTERS: [&str; 7] = [
+    "clean-traffic",
+    "no-arp-ip-spoofing",
+    "no-arp-mac-spoofing",
+    "no-arp-spoofing",
+    "no-ip-spoofing",
+    "no-ipv6-spoofing",
+    "no-mac-spoofing",
+];
+
 /// Adds the interfaces in the order of their PCI addresses. The XML lists a hot-plugged one last,
 /// wherever it is.
 pub(super) fn read_all(guest: &mut Description, listed: &[Node<'_, '_>], domain: Node<'_, '_>) {
@@ -76,9 +87,7 @@ fn read(
     if element.value_of("link", "state") == Some("down") {
         guest.notes.push(format!("{prefix}its link is down, and will be up after the import"));
     }
-    if let Some(filter) = element.value_of("filterref", "filter") {
-        guest.notes.push(format!("{prefix}the filter {filter} is replaced by anti-spoofing"));
-    }
+    filters(guest, element, &prefix);
     guest.ignore(
         &prefix,
         element.elements().map(Element::name).filter(|name| !WITHOUT_NOTE.contains(name)),
@@ -92,6 +101,21 @@ fn read(
         name: None,
         model: element.value_of("model", "type").map(str::to_owned),
     });
+}
+
+/// The domain's XML only names a filter, so the rules of any other than libvirt's own are unknown.
+fn filters(guest: &mut Description, element: Node<'_, '_>, prefix: &str) {
+    for filter in element.all("filterref").filter_map(|filter| filter.value("filter")) {
+        match ANTI_SPOOFING_FILTERS.contains(&filter) {
+            true => guest.notes.push(format!("{prefix}the filter {filter} is replaced by anti-spoofing")),
+            false => guest.firewall_problems.push(format!(
+                "{prefix}the filter {filter} may do more than anti-spoofing; see virsh nwfilter-dumpxml {filter}"
+            )),
+        }
+    }
+    if element.value_of("port", "isolated") == Some("yes") {
+        guest.firewall_problems.push(format!("{prefix}the port is isolated from other guests"));
+    }
 }
 
 /// The guest's addresses: its own `<ip>`, the peers of the host's, and the parameters of its filter.

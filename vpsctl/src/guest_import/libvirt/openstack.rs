@@ -1,4 +1,5 @@
-//! Reads the addresses that OpenStack records in `<nova:ports>` of a guest's metadata.
+//! Reads the addresses that OpenStack records in `<nova:ports>` of a guest's metadata. Its security
+//! groups are not recorded there.
 
 use roxmltree::Node;
 
@@ -14,8 +15,15 @@ pub(super) fn addresses(
     domain: Node<'_, '_>,
     interfaces: &[Node<'_, '_>],
 ) -> Vec<Vec<String>> {
-    let instances = domain.all("metadata").flat_map(|metadata| metadata.all("instance"));
-    let lists = instances.flat_map(|instance| instance.all("ports"));
+    let instances = || domain.all("metadata").flat_map(|metadata| metadata.all("instance"));
+    let is_nova = |node: Node<'_, '_>| {
+        node.tag_name().namespace().is_some_and(|uri| uri.contains("openstack.org"))
+    };
+    if !interfaces.is_empty() && instances().any(is_nova) {
+        let problem = "OpenStack keeps the guest's security groups outside its configuration";
+        guest.firewall_problems.push(problem.to_owned());
+    }
+    let lists = instances().flat_map(|instance| instance.all("ports"));
     let ports: Vec<_> = lists.flat_map(|ports| ports.all("port")).collect();
     let named = |port: &Node<'_, '_>| interfaces.iter().position(|element| is_of(*element, *port));
     // Nova writes ports and interfaces in the same order.

@@ -353,3 +353,27 @@ fn flags_choose_the_memory_the_mac_address_and_a_cd() {
     assert_eq!((spec.memory_bytes, seeds), (1 << 30, vec![2, 3]));
     assert_eq!([&spec.interfaces[0].mac, &spec.interfaces[1].mac], ["02:00:00:00:00:09", ""]);
 }
+
+#[test]
+fn filters_that_do_more_than_anti_spoofing_are_problems() {
+    let nova =
+        "<metadata><instance xmlns='http://openstack.org/xmlns/libvirt/nova/1.1'/></metadata>";
+    for (metadata, child, expected) in [
+        ("", "<filterref filter='clean-traffic'/>", None),
+        ("", "<filterref filter='web-only'/>", Some("nwfilter-dumpxml web-only")),
+        ("", "<filterref filter='clean-traffic-gateway'/>", Some("more than anti-spoofing")),
+        ("", "<port isolated='yes'/>", Some("isolated")),
+        (nova, "", Some("security groups")),
+    ] {
+        let text = format!(
+            "<domain><name>a</name><memory>65536</memory>{metadata}<devices>\
+             <interface type='bridge'>{child}</interface></devices></domain>"
+        );
+        let guest = super::read(&crate::guest_import::xml::parse(&text).unwrap()).unwrap();
+        match (&guest.firewall_problems[..], expected) {
+            ([], None) => {}
+            ([problem], Some(words)) if problem.contains(words) => {}
+            (problems, _) => panic!("{child}: {problems:?}"),
+        }
+    }
+}

@@ -17,6 +17,7 @@ use drover_types::{MachineVersion, MemoryBytes, TimeZone, Vcpus};
 
 use super::description::{Bus, Description, Format};
 use crate::disk_copy::Source;
+use crate::out::human::plural;
 pub(super) use devices::bus_name;
 pub(crate) use devices::{GuestBus, GuestModel, bus_of, model_of};
 pub(crate) use identity::GuestUuid;
@@ -46,6 +47,8 @@ pub(crate) struct Options<'a> {
     pub(crate) created: Option<&'a DomainSpec>,
     pub(crate) memory: Option<MemoryBytes>,
     pub(crate) no_source_check: bool,
+    /// The guest's firewall is left out.
+    pub(crate) skips_firewall: bool,
     pub(crate) platform: Option<Platform>,
     /// The guest runs this system. If that is Windows, it has virtio drivers.
     pub(crate) system: Option<GuestSystem>,
@@ -138,9 +141,7 @@ impl Planner<'_> {
         }
         self.check_device_flags();
         spec.interfaces = self.interfaces();
-        if self.options.no_source_check {
-            spec.firewall.get_or_insert_default().set_source_check(SourceCheck::Off);
-        }
+        self.firewall(&mut spec);
         let mut disks = self.disks();
         self.boot(&mut spec, &mut disks);
         self.place_interfaces(&mut spec);
@@ -179,6 +180,30 @@ impl Planner<'_> {
             machine: self.options.machine,
             needs_machine_4,
             notes,
+        }
+    }
+
+    /// A guest is never imported with fewer protections than it had, unless the operator asks for that.
+    fn firewall(&mut self, spec: &mut DomainSpec) {
+        let problems = &self.guest.firewall_problems;
+        if self.options.skips_firewall {
+            if spec.firewall.take().is_some() || !problems.is_empty() {
+                self.notes.push("the guest's firewall is not imported".to_owned());
+            }
+        } else if !problems.is_empty() {
+            self.wrong.extend(problems.iter().cloned());
+            self.wrong.push(
+                "the firewall cannot be imported: change it on the source, or pass --skip-firewall and \
+                 add rules with vpsctl firewall before you start the domain"
+                    .to_owned(),
+            );
+        } else if let Some(firewall) = &spec.firewall {
+            let rules = plural(firewall.rules.len(), "rule");
+            self.notes
+                .push(format!("the firewall is imported with its default actions and {rules}"));
+        }
+        if self.options.no_source_check {
+            spec.firewall.get_or_insert_default().set_source_check(SourceCheck::Off);
         }
     }
 

@@ -1,25 +1,60 @@
-//! Reads the addresses that Proxmox's firewall permits to an interface: the set `ipfilter-netN` in
-//! `firewall/VMID.fw`. Control panels record additional addresses only there.
+//! Reads the files of Proxmox's firewall, and the addresses that it permits to an interface: the set
+//! `ipfilter-netN` in `firewall/VMID.fw`. Control panels record additional addresses only there.
 
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
-use drover_types::{ADDRESSES_MAX, Subnet, is_ipv6_text};
+use drover_types::{ADDRESSES_MAX, Subnet, decode_lines, is_ipv6_text};
 
-use super::{section, text_near};
+use super::section;
+use crate::guest_import::{FILE_BYTES_MAX, read_beginning};
+
+/// The directory of a Proxmox host's own configuration.
+const HOST_DIRECTORY: &str = "/etc/pve";
 
 /// The firewall configurations of a VM and of its cluster.
 #[derive(Debug, Default)]
 pub(super) struct Firewall {
     pub(super) guest: String,
     pub(super) cluster: String,
+    /// The VM's file is from a copy that lacks the cluster's, so the cluster's firewall may be on.
+    pub(super) is_cluster_unknown: bool,
+    /// Why the files may have more than was read.
+    pub(super) problem: Option<String>,
 }
 
 impl Firewall {
+    /// Reads the nearest directory `firewall` in or above that of a VM's configuration.
     pub(super) fn near(configuration: &Path, id: Option<u32>) -> Self {
-        let text = |name: &str| text_near(configuration, &format!("firewall/{name}.fw"));
-        let guest = id.map(|id| text(&id.to_string())).unwrap_or_default();
-        Self { guest, cluster: text("cluster") }
+        let path = std::path::absolute(configuration).unwrap_or_default();
+        let is_on_host = path.starts_with(HOST_DIRECTORY);
+        let mut folders = path.ancestors().skip(1).take(4).map(|folder| folder.join("firewall"));
+        let Some((folder, id)) = folders.find(|folder| folder.is_dir()).zip(id) else {
+            let problem = "an interface has firewall=1, but the VM's rules are unknown: name its \
+                           configuration VMID.conf, and copy the directory /etc/pve/firewall next to it";
+            return Self { problem: (!is_on_host).then(|| problem.to_owned()), ..Self::default() };
+        };
+        let mut problem = None;
+        let [guest, cluster] = [id.to_string(), "cluster".to_owned()].map(|name| {
+            let file = folder.join(format!("{name}.fw"));
+            let why = match read_beginning(&file) {
+                Ok(bytes) if bytes.len() as u64 <= FILE_BYTES_MAX => {
+                    return Some(decode_lines(&bytes));
+                }
+                Err(error) if error.kind() == ErrorKind::NotFound => return None,
+                Ok(_) => "larger than 1 MiB".to_owned(),
+                Err(error) => error.to_string(),
+            };
+            problem = Some(format!("{}: {why}", file.display()));
+            None
+        });
+        Self {
+            is_cluster_unknown: cluster.is_none() && !is_on_host,
+            guest: guest.unwrap_or_default(),
+            cluster: cluster.unwrap_or_default(),
+            problem,
+        }
     }
 
     /// The addresses and subnets of an interface's set, and the entries that cannot be imported.
@@ -61,12 +96,17 @@ impl Firewall {
         }
     }
 
-    fn alias(&self, entry: &str) -> Option<&str> {
-        let (files, name) = match entry.split_once('/') {
+    /// The files that may define a name such as `dc/office`, and the name without its scope.
+    pub(super) fn scoped<'a>(&self, entry: &'a str) -> (Vec<&str>, &'a str) {
+        match entry.split_once('/') {
             Some(("guest", name)) => (vec![&self.guest], name),
             Some(("dc", name)) => (vec![&self.cluster], name),
             _ => (vec![&self.guest, &self.cluster], entry),
-        };
+        }
+    }
+
+    pub(super) fn alias(&self, entry: &str) -> Option<&str> {
+        let (files, name) = self.scoped(entry);
         let lines = files.into_iter().flat_map(|text| section(text, "ALIASES"));
         let mut aliases = lines.filter_map(|line| line.split_once(char::is_whitespace));
         aliases.find(|(alias, _)| alias.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())

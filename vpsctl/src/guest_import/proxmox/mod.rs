@@ -2,6 +2,8 @@
 //! followed by a section for each snapshot and for pending changes.
 
 mod firewall;
+mod macros;
+mod rules;
 mod storage;
 
 use std::collections::BTreeMap;
@@ -83,12 +85,18 @@ fn section<'a>(text: &'a str, title: &str) -> Vec<&'a str> {
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
     let lines = lines.filter(|line| match line.strip_prefix('[') {
         Some(rest) => {
-            is_inside = rest.trim_end_matches(']').trim().eq_ignore_ascii_case(title);
+            is_inside = is_title(rest, title);
             false
         }
         None => is_inside && !line.is_empty(),
     });
     lines.collect()
+}
+
+/// Whether a line, after its opening bracket, begins the section with this title.
+fn is_title(rest: &str, title: &str) -> bool {
+    let words = rest.split(']').next().unwrap_or_default().split_whitespace();
+    words.collect::<Vec<_>>().join(" ").eq_ignore_ascii_case(title)
 }
 
 /// Reads the text of a file such as `/etc/pve/qemu-server/100.conf`.
@@ -189,9 +197,14 @@ impl<'a> Reader<'a> {
         }
         self.firmware();
         self.disks();
+        let mut filtered = Vec::new();
         for (number, value) in self.take_numbered("net") {
             self.interface(number, value);
+            let is_off =
+                |value: &str| ["0", "off", "no", "false"].contains(&&*value.to_lowercase());
+            filtered.push((number, !Options::of(value).get(&["firewall"]).is_none_or(is_off)));
         }
+        rules::import(&self.files.firewall, &filtered, &mut self.guest);
         let rest = self.settings.keys().copied().filter(|key| !WITHOUT_NOTE.contains(key));
         self.guest.ignore("", rest);
         self.guest
@@ -365,8 +378,8 @@ impl<'a> Reader<'a> {
                     (interface.model, interface.mac) =
                         (Some(key.to_owned()), Some(value.to_owned()));
                 }
-                "firewall" | "link_down" if value == "0" => {}
-                "queues" => {}
+                "link_down" if value == "0" => {}
+                "firewall" | "queues" => {}
                 _ => others.push(key),
             }
         }

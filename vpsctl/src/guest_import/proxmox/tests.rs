@@ -106,7 +106,6 @@ fn only_the_current_configuration_is_read() {
         "snapshot before",
         "Secure Boot",
         "mbps_rd",
-        "firewall",
         "rate",
         "balloon, cipassword, unused0",
     ] {

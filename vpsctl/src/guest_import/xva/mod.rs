@@ -236,6 +236,11 @@ fn interface(guest: &mut Description, vif: Value<'_, '_>) {
     if !addresses.is_empty() {
         guest.notes.push(format!("{prefix}the export gives it {}", addresses.join(", ")));
     }
+    if vif.get("locking_mode").text() == Some("disabled") {
+        guest
+            .firewall_problems
+            .push(format!("{prefix}locking_mode disabled drops all its traffic"));
+    }
     let unused = unused.into_iter().filter(|list| vif.get(list).items().next().is_some());
     guest.ignore(&prefix, unused.chain(vif.get("qos_algorithm_type").text()));
     let mac = vif.get("MAC").text().map(str::to_owned);
