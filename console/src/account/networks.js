@@ -82,14 +82,9 @@ function create() {
     title: "Create a private network",
     confirm: "Create network",
     body: html`${NameField()}${TextField({ label: "Subnet", name: "subnet", value: "10.0.0.0/24", hint })}
-    ${Checkbox({ label: "Offer addresses by DHCP", name: "dhcp", checked: true })}
-    ${Checkbox({ label: "Encrypt the traffic", name: "encrypted", hint: "This cannot be changed later." })}`,
+    ${Checkbox({ label: "Offer addresses by DHCP", name: "dhcp", checked: true })}`,
     async run(form) {
-      const settings = {
-        subnet: form.text("subnet"),
-        dhcp: form.checked("dhcp"),
-        encrypted: form.checked("encrypted"),
-      };
+      const settings = { subnet: form.text("subnet"), dhcp: form.checked("dhcp"), encrypted: true };
       await api("CreateNetwork", {
         network: { name: ownName("networks", form), mode: "NETWORK_MODE_PRIVATE", ...settings },
       });

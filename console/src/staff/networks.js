@@ -2,7 +2,7 @@
 // The list of networks, and the page of one.
 
 import { api, Banner, Button, Card, confirmLoss, html, Loaded, may, Menu, Meter, navigate, notify } from "../ui/kit.js";
-import { PageHeader, short, Status, Table, useApi, usePaged } from "../ui/kit.js";
+import { openForm, PageHeader, short, Status, Table, useApi, usePaged } from "../ui/kit.js";
 import { NetworkForm } from "./network-form.js";
 import { CreateLink, NEW } from "./parts/forms.js";
 import { Link, SLOW_MS, Titled } from "./parts/pickers.js";
@@ -20,15 +20,38 @@ const usage = ({ addressesUsed, addressesTotal }) =>
   `${count(addressesUsed)} ${addressesTotal === TOTAL_MAX ? "in use" : `of ${count(addressesTotal)}`}`;
 
 /** @param {Api.Network} network */
-const Actions = ({ name }) =>
+const Actions = ({ name, mode, encrypted }) =>
   may("DeleteNetwork") &&
   Menu({
     name: `Actions for ${short(name)}`,
     items: [
       { label: "Edit", run: () => navigate(name ?? "networks") },
+      ...(mode === "NETWORK_MODE_PRIVATE" ? [conversion(name, !encrypted)] : []),
       { label: "Delete", danger: true, run: () => remove(name) },
     ],
   });
+
+/**
+ * The menu item that changes a private network's encryption.
+ * @param {string | undefined} name
+ * @param {boolean} encrypted
+ */
+function conversion(name, encrypted) {
+  const label = encrypted ? "Encrypt" : "Stop encrypting";
+  const effect = encrypted
+    ? "The nodes need WireGuard, and UDP port 7412 must be open between them."
+    : "Anyone on the network between the nodes could then read and forge its traffic.";
+  const body = html`<p>${effect} Guests keep running, and lose packets while their nodes change the tunnel.</p>`;
+  async function run() {
+    await api("UpdateNetwork", { network: { name, encrypted }, updateMask: "encrypted" });
+    notify(`The network ${short(name)} is ${encrypted ? "encrypted" : "no longer encrypted"}.`);
+  }
+  return { label, run: () => openForm({ title: `${label} ${short(name)}`, confirm: label, body, run }) };
+}
+
+/** @param {Api.Network} network */
+const Encryption = ({ mode, encrypted }) =>
+  mode === "NETWORK_MODE_PRIVATE" && !encrypted && Status("unencrypted", "warn");
 
 /** @param {string} [name] */
 function remove(name) {
@@ -58,7 +81,10 @@ export function NetworksPage() {
     rows: (data) => data.networks,
     columns: [
       { title: "Network", cell: Titled },
-      { title: "Mode", cell: (network) => html`${Status(kindOf(network))} ${Link(network.tenant)}` },
+      {
+        title: "Mode",
+        cell: (network) => html`${Status(kindOf(network))} ${Encryption(network)} ${Link(network.tenant)}`,
+      },
       {
         title: "Subnets",
         cell: ({ subnet, ipv6Subnet, nat }) =>

@@ -7,7 +7,8 @@ use drover_proto::agent::v1::AssignedInterface;
 use drover_proto::v1::{Firewall, FirewallRule, InterfaceFirewall, NetworkInterface};
 use drover_types::{ManagedBridge, SharedFirewallId};
 
-use super::{DomainRecord, World};
+use super::closed_ranges::closed_ranges;
+use super::{DomainRecord, NetworkRecord, World};
 
 impl World {
     /// The rules of each interface, in the order of the specification.
@@ -28,14 +29,13 @@ impl World {
         spec.interfaces.iter().zip(0..).map(of_interface).collect()
     }
 
-    /// The rules of the domain, its plan and the interface's networks, in this order.
-    fn provider_rules(
+    /// The networks from which the interface has addresses, its own first.
+    fn networks_of(
         &self,
         domain: &DomainRecord,
         nic: &NetworkInterface,
         index: u32,
-    ) -> Vec<FirewallRule> {
-        // An address from another network does not escape that network's rules.
+    ) -> Vec<&NetworkRecord> {
         let floating = domain.floating_addresses.iter().filter(|held| held.interface == index);
         let others = nic.from_other_networks.iter().map(|other| &other.network);
         let others = others.chain(floating.map(|held| &held.network));
@@ -45,6 +45,18 @@ impl World {
                 networks.push(other);
             }
         }
+        networks
+    }
+
+    /// The rules of the domain, its plan and the interface's networks, in this order.
+    fn provider_rules(
+        &self,
+        domain: &DomainRecord,
+        nic: &NetworkInterface,
+        index: u32,
+    ) -> Vec<FirewallRule> {
+        // An address from another network does not escape that network's rules.
+        let networks = self.networks_of(domain, nic, index);
         let own = domain.spec.iter().flat_map(|spec| &spec.provider_rules);
         let of_plan = self.sales.plan_of(domain).and_then(|plan| plan.provider_rules.as_ref());
         let of_networks = networks.into_iter().flat_map(|network| &network.provider_rules);
@@ -67,7 +79,9 @@ impl World {
                 (incoming, outgoing, &rules) == (common.incoming, common.outgoing, &common.rules);
             let network = self.network(&nic.network);
             let floating = domain.floating_addresses.iter().filter(|held| held.interface == index);
+            let networks = self.networks_of(domain, nic, index);
             AssignedInterface {
+                closed_ranges: closed_ranges(nic, &networks, &provider_rules),
                 dhcp: network.is_some_and(|network| network.dhcp),
                 provider_rules,
                 floating_addresses: floating.map(|held| held.address.clone()).collect(),

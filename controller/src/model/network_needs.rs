@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use drover_proto::agent::v1::AssignedInterface;
 use drover_proto::v1::{
     Contract, DomainSpec, FirewallProtocol, FirewallRule, Network, NetworkInterface, NetworkMode,
     Plan, ProviderRules, Upstream,
@@ -12,6 +11,7 @@ use drover_types::{DomainId, ManagedBridge, NetworkId, NodeId};
 use super::agent_feature::AgentFeature;
 use super::{
     AddressUser, DomainRecord, NodeObservation, NodeRecord, Observed, World, network_pools,
+    private_mtu,
 };
 
 /// One segment that a node must be connected to.
@@ -40,6 +40,9 @@ pub(crate) struct NetworkNeeds<'a> {
     has_nat: bool,
     has_routes: bool,
     has_metadata: bool,
+    /// A private network may have been encrypted after its guests got their MTU. An older agent would
+    /// drop their largest packets.
+    may_be_converted: bool,
 }
 
 impl<'a> NetworkNeeds<'a> {
@@ -55,6 +58,9 @@ impl<'a> NetworkNeeds<'a> {
         for nic in &spec.interfaces {
             if let Some(network) = world.network(&nic.network) {
                 needs.add(network);
+                needs.may_be_converted |= network.encrypted
+                    && network.update_time.is_some()
+                    && nic.mtu.max(network.mtu) > private_mtu(true);
             } else if nic.vlan != 0 {
                 needs.add_bridge(nic);
             }
@@ -133,6 +139,7 @@ impl<'a> NetworkNeeds<'a> {
         self.has_nat &= !before.has_nat;
         self.has_metadata &= !before.has_metadata;
         self.has_routes &= !before.has_routes;
+        self.may_be_converted &= !before.may_be_converted;
         self.is_isolated &= !before.is_isolated;
         self
     }
@@ -158,6 +165,9 @@ impl<'a> NetworkNeeds<'a> {
         }
         if self.has_routes && !AgentFeature::GuestRoutes.is_on(node) {
             return Some(AgentFeature::GuestRoutes.missing());
+        }
+        if self.may_be_converted && !AgentFeature::NetworkConversion.is_on(node) {
+            return Some(AgentFeature::NetworkConversion.missing());
         }
         if self.newer_agent && !AgentFeature::NetworkSettings.is_on(node) {
             return Some(AgentFeature::NetworkSettings.missing());
@@ -213,7 +223,8 @@ impl<'a> Attachment<'a> {
         } else if self.encrypted
             && node.tunnel.as_ref().is_none_or(|end| end.wireguard_key.is_empty())
         {
-            "cannot use WireGuard: install the wireguard-tools package and restart its agent"
+            "cannot use WireGuard: install the wireguard-tools package on a kernel with WireGuard, and \
+             restart its agent, or run vpsctl network set with --unencrypted"
         } else {
             return None;
         };
@@ -279,43 +290,5 @@ impl World {
             })
         };
         users.flatten().filter_map(AddressUser::domain).filter(is_inside).collect()
-    }
-
-    /// The settings that the domain's interfaces get from their networks and its plan.
-    pub(crate) fn assigned_interfaces(&self, domain: &DomainRecord) -> Vec<AssignedInterface> {
-        let Some(spec) = &domain.spec else { return Vec::new() };
-        let of_plan = self.sales.plan_of(domain).and_then(|plan| plan.provider_rules.as_ref());
-        let is_shared = !self.firewalls_of(domain).is_empty();
-        let assigned = |(nic, index): (&NetworkInterface, u32)| {
-            let network = self.network(&nic.network);
-            // An address from another network does not escape that network's rules.
-            let floating = domain
-                .floating_addresses
-                .iter()
-                .filter(|floating_address| floating_address.interface == index);
-            let others = nic.from_other_networks.iter().map(|other| &other.network);
-            let others = others.chain(floating.clone().map(|stored| &stored.network));
-            let mut networks = Vec::from_iter(network);
-            for other in others.filter_map(|name| self.network(name)) {
-                if networks.iter().all(|known| known.name != other.name) {
-                    networks.push(other);
-                }
-            }
-            let of_networks = networks.iter().filter_map(|network| network.provider_rules.as_ref());
-            let layers = spec.provider_rules.iter().chain(of_plan).chain(of_networks);
-            let provider_rules: Vec<_> =
-                layers.flat_map(|layer| layer.rules.iter().cloned()).collect();
-            AssignedInterface {
-                closed_ranges: super::closed_ranges::closed_ranges(nic, &networks, &provider_rules),
-                dhcp: network.is_some_and(|network| network.dhcp),
-                provider_rules,
-                floating_addresses: floating.map(|stored| stored.address.clone()).collect(),
-                allow_any_source: network.is_some_and(|network| network.allow_any_source),
-                firewall: (is_shared && drover_types::ManagedBridge::is_private(&nic.bridge))
-                    .then(|| spec.firewall.clone().unwrap_or_default()),
-            }
-        };
-        let all: Vec<_> = spec.interfaces.iter().zip(0..).map(assigned).collect();
-        if all.iter().all(|nic| *nic == AssignedInterface::default()) { Vec::new() } else { all }
     }
 }

@@ -6,6 +6,11 @@ use drover_types::{ManagedBridge, NetworkId, NodeId};
 
 use super::{World, tenant_name};
 
+/// The MTU of a private network on a 1500-byte underlay: VXLAN takes 50 bytes, and WireGuard 80.
+pub(crate) const fn private_mtu(is_encrypted: bool) -> u32 {
+    if is_encrypted { 1370 } else { 1450 }
+}
+
 impl World {
     /// The node's tunnel peers; none in a cluster without routed and private networks. They change
     /// only with [`DesiredRevisions::peers`](super::DesiredRevisions::peers).

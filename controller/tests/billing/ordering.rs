@@ -11,6 +11,8 @@ use drover_proto::agent::v1::Assignment;
 use drover_proto::v1::{Firewall, FirewallAction};
 use futures::future::join_all;
 
+mod firewalls;
+
 use super::accounts::session;
 use super::*;
 use crate::access::{passes, reason, rpc};

@@ -22,6 +22,7 @@ pub(crate) const SCENARIOS: &[Scenario] =
 /// The last part of both servers' private address.
 const SERVER: u8 = 11;
 const VXLAN_PORT: u16 = 7410;
+const ENCRYPTED_VXLAN_PORT: u16 = 7411;
 /// Allowance for the scenario's own requests, which use the billed interface.
 const OTHER_BYTES_MAX: u64 = 60_000;
 
@@ -72,6 +73,8 @@ fn tenants_stay_isolated_through_a_drain(world: &mut World) -> Result<()> {
     steps.check("drain, encrypted", &private::finish_probe(lab, &secret.client)?).and(checked)?;
     lab.set_timers_late(true)?;
     check_isolation()?;
+    convert(world, &steps, plain)?;
+    check_isolation()?;
 
     ensure!(report.echoed_bytes > OTHER_BYTES_MAX, "too little traffic to show in the usage");
     only_public_traffic_is_billed(world, &plain.server)?;
@@ -91,7 +94,7 @@ fn create(world: &World, steps: &Steps, plain: &Tenant, secret: &Tenant) -> Resu
     let (lab, vpsctl) = (world.lab(), world.vpsctl());
     private::add_tunnels(&world.cluster)?;
     tools::install_busybox(lab)?;
-    for (Tenant { name, .. }, flag) in [(plain, ""), (secret, "--encrypted")] {
+    for (Tenant { name, .. }, flag) in [(plain, "--unencrypted"), (secret, "")] {
         vpsctl.run_line(&format!("tenant create {name}"))?;
         vpsctl.run_line(&format!(
             "network create {name} --subnet {} --mode private --tenant {name} --dhcp on {flag}",
@@ -121,6 +124,42 @@ fn create(world: &World, steps: &Steps, plain: &Tenant, secret: &Tenant) -> Resu
         private::take_lease(lab, client, private::address(client.number))?;
     }
     steps.done("all have their private addresses by DHCP");
+    Ok(())
+}
+
+/// Encrypts a network whose guests run on different nodes. They keep their connection and their MTU.
+fn convert(world: &World, steps: &Steps, tenant: &Tenant) -> Result<()> {
+    let (lab, Tenant { name, mtu, server, client }) = (world.lab(), tenant);
+    let node = |guest: &Guest| {
+        Ok::<_, Error>(world.vpsctl().json(&["domain", "show", &guest.name])?["node"].take())
+    };
+    // The client runs on host2.
+    if node(server)? == node(client)? {
+        operate(world, &format!("domain migrate {} --to host3", server.name))?;
+    }
+    let address = private::address(SERVER);
+    private::start_probe(lab, client, address)?;
+    world.vpsctl().run_line(&format!("network set {name} --encrypted"))?;
+    let network = world.vpsctl().json(&["network", "show", name])?;
+    let tunnel = network["bridge"].as_str().unwrap_or_default().replace("dvp", "dvx");
+    for host in ["host2", "host3"] {
+        wait_for(&format!("an encrypted tunnel on {host}"), TIMEOUT, || {
+            let alias =
+                lab.ssh(host)?.run(&format!("cat /sys/class/net/{tunnel}/ifalias || true"))?;
+            Ok(alias.trim().ends_with(&format!(" {ENCRYPTED_VXLAN_PORT}")).then_some(()))
+        })?;
+    }
+    // These fill the guests' MTU, as one packet and as fragments, and exceed it with WireGuard's header.
+    for bytes in [mtu - 28, 4000] {
+        eventually(world, client, &format!("ping -c 1 -W 2 -s {bytes} {address}"))?;
+    }
+    let routes = shell(world, client, &format!("ip route get {address}"))?;
+    ensure!(!routes.contains(" mtu "), "the guest had to lower its path MTU: {routes}");
+    let report = private::finish_probe(lab, client)?;
+    ensure!(report.tcp_error.is_none(), "the conversion broke a connection: {report}");
+    let readable = readable_frames(world, tenant)?;
+    ensure!(readable == 0, "{readable} frames of the converted network were readable");
+    steps.done(&format!("encrypted a network under its guests: {report}"));
     Ok(())
 }
 

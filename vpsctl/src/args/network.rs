@@ -39,7 +39,7 @@ Private addresses that share the ports of a public one (NAT):
       --nat-address 203.0.113.7
 
 A tenant's private network:
-  vpsctl network create backend --mode private --tenant acme --subnet 10.0.0.0/24 --encrypted
+  vpsctl network create backend --mode private --tenant acme --subnet 10.0.0.0/24
 
 A domain in a network:
   vpsctl domain create web1 --memory 1GiB --disk image=debian13,size=10GiB --network lan")]
@@ -51,6 +51,7 @@ Examples:
   vpsctl network set lan --block 10.0.0.66 --dns 9.9.9.9,1.1.1.1
   vpsctl network set lan --mac 10.0.0.70=02:00:00:1a:2b:3c
   vpsctl network set backend --route 0.0.0.0/0=10.0.0.1
+  vpsctl network set backend --encrypted
   vpsctl network set public --node host2 --allow-forwarding true
 
 The value none removes a gateway, name servers, MTU, node labels or a fixed MAC address. The mode,
@@ -158,9 +159,12 @@ pub(crate) struct ModeArgs {
     /// provider]
     #[arg(long, help_heading = PRIVATE, value_parser = parse::tenant)]
     pub(crate) tenant: Option<String>,
-    /// Encrypt traffic between nodes with WireGuard; the nodes need the package wireguard-tools
+    /// Encrypt traffic between nodes with WireGuard; this is the default
     #[arg(long, help_heading = PRIVATE)]
     pub(crate) encrypted: bool,
+    /// Neither encrypt nor authenticate traffic between nodes. Not for tenants
+    #[arg(long, help_heading = PRIVATE, conflicts_with = "encrypted")]
+    pub(crate) unencrypted: bool,
     /// Turn anti-spoofing off, so that a guest can be a router for the others
     #[arg(long, help_heading = PRIVATE)]
     pub(crate) allow_any_source: bool,
@@ -238,6 +242,12 @@ pub(crate) struct SetNetworkArgs {
     /// this many seconds, 1 to 3600
     #[arg(long, help_heading = ROUTED, value_name = "N", value_parser = value_parser!(u32).range(1..=3600))]
     pub(crate) forward_seconds: Option<u32>,
+    /// Begin to encrypt traffic between nodes with WireGuard, also while guests run. Not for tenants
+    #[arg(long, help_heading = PRIVATE)]
+    pub(crate) encrypted: bool,
+    /// Stop encrypting and authenticating traffic between nodes. Not for tenants
+    #[arg(long, help_heading = PRIVATE, conflicts_with = "encrypted")]
+    pub(crate) unencrypted: bool,
     /// Turn anti-spoofing off, so that a guest can be a router for the others
     #[arg(long, help_heading = PRIVATE, value_name = "BOOL")]
     pub(crate) allow_any_source: Option<bool>,
@@ -263,7 +273,7 @@ pub(crate) struct NetworkSettings {
     #[arg(long, value_name = "ADDRESS", value_parser = parse::or_none(parse::name_server), value_delimiter = ',')]
     pub(crate) dns: Vec<String>,
     /// MTU for the guests, from 1280 to 9216. The nodes' bridges must support it [default: none, so
-    /// guests use 1500; in a private network 1450, or 1370 if it is encrypted]
+    /// guests use 1500; in a private network 1370, or 1450 with --unencrypted]
     #[arg(long, value_name = "BYTES", value_parser = parse::or_none(parse::number))]
     pub(crate) mtu: Option<u32>,
     /// First address to assign [default: the subnet's first usable address]

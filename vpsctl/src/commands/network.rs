@@ -35,6 +35,7 @@ pub(super) async fn run(context: &Context, command: NetworkCommand) -> Result<()
                 _ => require_support(context, has_newer_settings(&network)).await?,
             }
             let request = CreateNetworkRequest {
+                unencrypted: network.mode() == NetworkMode::Private && !network.encrypted,
                 network: Some(network),
                 request_id: request_id(),
                 metadata: None,
@@ -58,6 +59,7 @@ pub(super) async fn run(context: &Context, command: NetworkCommand) -> Result<()
                 request_id: request_id(),
                 network: network.clone(),
                 addresses,
+                etag: String::new(),
             };
             let domain = call!(context, DomainActionServiceClient::set_alias_addresses, request)?;
             let nics = domain.spec.iter().flat_map(|spec| &spec.interfaces);
@@ -227,6 +229,7 @@ fn apply_mode(network: &mut Network, args: ModeArgs) -> Result<(), Error> {
         ("--nat-address", !args.nat_address.is_empty(), Routed),
         ("--tenant", args.tenant.is_some(), Private),
         ("--encrypted", args.encrypted, Private),
+        ("--unencrypted", args.unencrypted, Private),
         ("--allow-any-source", args.allow_any_source, Private),
         ("--route", !args.route.is_empty(), Private),
     ] {
@@ -262,7 +265,7 @@ fn apply_mode(network: &mut Network, args: ModeArgs) -> Result<(), Error> {
         }
         Private => {
             network.tenant = args.tenant.unwrap_or_default();
-            network.encrypted = args.encrypted;
+            network.encrypted = !args.unencrypted;
             network.allow_any_source = args.allow_any_source;
             network.routes = args.route;
             // cloud-init does not configure an interface that is added to a running guest.
@@ -283,6 +286,8 @@ fn set_mode(network: &mut Network, args: &SetNetworkArgs) -> Result<Vec<&'static
         ("--forward-seconds", args.forward_seconds.is_some(), "routing.forward_seconds", Routed),
         ("--allow-any-source", args.allow_any_source.is_some(), "allow_any_source", Private),
         ("--route", !args.route.is_empty(), "routes", Private),
+        ("--encrypted", args.encrypted, "encrypted", Private),
+        ("--unencrypted", args.unencrypted, "encrypted", Private),
     ] {
         if is_given && network.mode() != needed {
             let needed = enum_name(needed.as_str_name(), "NETWORK_MODE_");
@@ -306,6 +311,7 @@ fn set_mode(network: &mut Network, args: &SetNetworkArgs) -> Result<Vec<&'static
             return Err(Error::Usage(format!("the network has no route to {}", route.destination)));
         }
     }
+    network.encrypted = args.encrypted || network.encrypted && !args.unencrypted;
     network.allow_any_source = args.allow_any_source.unwrap_or(network.allow_any_source);
     Ok(paths)
 }

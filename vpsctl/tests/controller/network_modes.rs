@@ -63,8 +63,19 @@ fn a_tenant_creates_private_networks_within_its_quota() {
     };
     assert_eq!(
         settings(&format!("{create} acme--a")),
-        json!(["private", "tenants/acme", true, false, false])
+        json!(["private", "tenants/acme", true, true, false])
     );
+    tenant(&format!("{create} acme--b --unencrypted")).says(9, "unencrypted");
+    tenant("network set acme--a --unencrypted").says(9, "encryption");
+    for (line, expected) in [
+        (&*format!("{create} own --unencrypted"), json!([false, 1450])),
+        ("network set own --encrypted -o json", json!([true, 1450])),
+        ("network set own --dhcp off -o json", json!([true, 1450])),
+        ("network set own --unencrypted -o json", json!([false, 1450])),
+    ] {
+        let network = run(ADMIN, line).json();
+        assert_eq!(json!([network["encrypted"], network["mtu"]]), expected, "{line}");
+    }
     tenant(&format!("{create} acme--b --dhcp off --encrypted")).says(0, "");
     assert_eq!(
         settings("network set acme--b --allow-any-source true -o json"),

@@ -40,6 +40,15 @@ pub(in crate::api) fn check_interface(field: &str, nic: &NetworkInterface) -> Re
     forbid(is_raw, &format!("{field}.vlan"), "name a VLAN", "name a network instead")
 }
 
+pub(in crate::api) fn check_unencrypted(is_set: bool) -> Result<(), Refusal> {
+    forbid(is_set, "unencrypted", "create an unencrypted network", "omit the field")
+}
+
+/// Only the provider knows whether the other tunnel's port is open between the nodes.
+pub(in crate::api) fn check_conversion(is_changed: bool) -> Result<(), Refusal> {
+    forbid(is_changed, "network.encrypted", "change a network's encryption", "ask the provider")
+}
+
 pub(in crate::api) fn check_import(is_set: bool) -> Result<(), Refusal> {
     forbid(is_set, "domain.import_source", "begin or end an import", "omit the field")
 }

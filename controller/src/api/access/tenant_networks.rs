@@ -10,8 +10,8 @@ use drover_types::{FloatingAddressId, NetworkId, Subnet, TenantId};
 
 use super::tenancy::{SEPARATOR, whole_tenant};
 use crate::api::errors::invalid;
-use crate::api::validate::{self, private_mtu};
-use crate::model::{DomainRecord, World, is_part_of_domain};
+use crate::api::validate;
+use crate::model::{DomainRecord, World, is_part_of_domain, private_mtu};
 use crate::workflows::network::floating::primary;
 use crate::workflows::{Refusal, check_in_service};
 

@@ -9,14 +9,14 @@ use drover_proto::v1::{
 };
 use tonic::{Request, Response, Status};
 
-use crate::api::access::ordering;
-use crate::api::access::{redact, tenant_networks};
+use crate::api::access::{ordering, privileged, redact, tenant_networks};
 use crate::api::errors::Fault;
 use crate::api::pipeline::requests::Call;
 use crate::api::pipeline::service::Service;
 use crate::api::{page, validate};
-use crate::model::{Collection, NetworkRecord};
+use crate::model::{Collection, NetworkRecord, World};
 use crate::session::ClusterSnapshot;
+use crate::store::Versioned;
 use crate::workflows::Refusal;
 use crate::workflows::account::metadata;
 use crate::workflows::billing::external_id;
@@ -33,6 +33,8 @@ impl NetworkService for Service {
         let mut given = request.network.unwrap_or_default();
         let id = validate::network_id("network.name", &given.name)?;
         tenant_networks::claim_network(&mut given)?;
+        privileged::check_unencrypted(request.unencrypted)?;
+        validate::default_encryption(&mut given, request.unencrypted)?;
         let network = validate::network(Some(&given))?;
         tenant_networks::check_settings(&Network::default(), &network)?;
         let external = given.external_id;
@@ -74,7 +76,7 @@ impl NetworkService for Service {
             size,
             "networks",
             |row| row.value.id.clone(),
-            |row| redact::network(network::present(&world, row)),
+            |row| present(&world, row),
         );
         Ok(Response::new(ListNetworksResponse { networks, next_page_token }))
     }
@@ -101,6 +103,7 @@ impl NetworkService for Service {
                 given.routes = kept.chain(&request.add_routes).cloned().collect();
             }
             let next = validate::network_update(stored, &given, &paths)?;
+            privileged::check_conversion(stored.encrypted != next.encrypted)?;
             tenant_networks::check_settings(stored, &next).map(|()| next)
         };
         self.once(&call, |cx| {
@@ -164,6 +167,11 @@ impl Service {
         let ClusterSnapshot { view, world, .. } = self.cluster_snapshot().await?;
         let row = view.get::<NetworkRecord>(id.as_str());
         let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
-        Ok(redact::network(network::present(&world, &row)))
+        Ok(present(&world, &row))
     }
+}
+
+/// The network as the caller may see it.
+pub(super) fn present(world: &World, row: &Versioned<NetworkRecord>) -> Network {
+    redact::network(row, network::present(world, row))
 }

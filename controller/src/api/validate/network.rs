@@ -173,7 +173,7 @@ pub(crate) fn network_update(
     replace! {
         subnet gateway first_address last_address ipv6_subnet ipv6_gateway ipv6_first_address
         ipv6_last_address name_servers mtu ranges reserved blocked macs node_labels dhcp provider_rules
-        allow_any_source routes; node allow_forwarding forward_seconds
+        allow_any_source routes encrypted; node allow_forwarding forward_seconds
     }
     nat::check_update(stored, &next)?;
     // An IPv6 value in an unprefixed field replaces its counterpart.

@@ -8,7 +8,7 @@ use drover_types::ROUTED_IPV6_GATEWAY;
 use super::super::errors::{excerpt, invalid};
 use super::domain::policy;
 use super::{maybe_node, tenant_id};
-use crate::model::network_pools;
+use crate::model::{network_pools, private_mtu};
 use crate::workflows::Refusal;
 
 const PREFIX_LENGTHS: RangeInclusive<u32> = 48..=128;
@@ -19,9 +19,18 @@ const FORWARD_SECONDS_DEFAULT: u32 = 30;
 /// Most guests behind NAT are always reached through a tunnel, which takes up to 70 of 1500 bytes.
 const NAT_MTU_DEFAULT: u32 = 1430;
 
-/// The MTU of a private network on a 1500-byte underlay: VXLAN takes 50 bytes, and WireGuard 80.
-pub(in crate::api) const fn private_mtu(is_encrypted: bool) -> u32 {
-    if is_encrypted { 1370 } else { 1450 }
+/// Encrypts a new private network, unless the request says otherwise.
+pub(in crate::api) fn default_encryption(
+    network: &mut Network,
+    is_unencrypted: bool,
+) -> Result<(), Refusal> {
+    let is_private = network.mode() == NetworkMode::Private;
+    if is_unencrypted && (network.encrypted || !is_private) {
+        let expected = "false, unless the network is PRIVATE and `network.encrypted` is not set";
+        return Err(invalid("unencrypted", "true", expected));
+    }
+    network.encrypted |= is_private && !is_unencrypted;
+    Ok(())
 }
 
 /// Rejects the fields of other modes. BRIDGED becomes unspecified, which older controllers can store.

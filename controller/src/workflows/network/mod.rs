@@ -7,7 +7,7 @@
 //! - `overlap`: subnets that collide on one domain
 //! - `prefixes`: the IPv6 prefixes and NAT ranges of routed interfaces
 //! - `shared_addresses`, `port_forwards`: NAT networks, whose mapping is in `model/nat.rs`
-//! - `private`: the VNIs and members of private networks
+//! - `private`: the VNIs, members and encryption of private networks
 //! - [`history`]: who had an address at which time
 //! - `refresh`: passes a network's changes on to its domains
 
@@ -35,7 +35,7 @@ use drover_types::{
 pub use self::admit::admit;
 pub use self::allocate::Addressing;
 pub(crate) use self::allocate::{FreeAddresses, requested_pools};
-use super::base::checks::{check_etag, etag, known_node};
+use super::base::checks::{check_resource_etag, etag, known_node};
 use super::base::context::Context;
 use super::base::quota;
 use super::base::refusal::Refusal;
@@ -43,7 +43,7 @@ use super::base::time::timestamp;
 use super::base::version_gate::require_version;
 use crate::model::{
     AddressUser, AgentFeature, Amounts, CLUSTER_KEY, ClusterRecord, Forwarder, NetworkPool,
-    NetworkRecord, NodeRecord, World, nat, network_pools,
+    NetworkRecord, NodeRecord, ResourceRow, World, nat, network_pools,
 };
 use crate::scheduler::listed;
 use crate::store::{Txn, Versioned};
@@ -107,9 +107,10 @@ fn check(cx: &Context<'_>, stored: &Network, network: &Network) -> Result<Txn, R
     check_holders(cx.world, stored, network)?;
     shared_addresses::check_network(cx.world, network)?;
     check_agents(cx, network)?;
+    let guards = private::check_conversion(cx, stored, network)?;
     match routing_node(stored) == routing_node(network) {
-        true => Ok(Txn::new()),
-        false => require_routing_node(cx, network),
+        true => Ok(guards),
+        false => Ok(require_routing_node(cx, network)?.and(guards)),
     }
 }
 
@@ -207,7 +208,7 @@ pub fn update(
 ) -> Result<Txn, Refusal> {
     let row = cx.world.networks.get(id.as_str());
     let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
-    check_etag(&id.name(), given_etag, row.mod_revision)?;
+    check_resource_etag(&ResourceRow::Network(row), given_etag)?;
     let stored = row.value.network.clone().unwrap_or_default();
     let (name, create_time, update_time) = (id.name(), stored.create_time, stored.update_time);
     let mut network = Network { name, create_time, update_time, ..change(&stored)? };
@@ -314,7 +315,7 @@ fn check_agents(cx: &Context<'_>, network: &Network) -> Result<(), Refusal> {
 pub fn delete(cx: &Context<'_>, id: &NetworkId, given: &str) -> Result<Txn, Refusal> {
     let row = cx.world.networks.get(id.as_str());
     let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
-    check_etag(&id.name(), given, row.mod_revision)?;
+    check_resource_etag(&ResourceRow::Network(row), given)?;
     let name = id.name();
     let networks = row.value.network.iter();
     let inside: Vec<String> =

@@ -1,9 +1,11 @@
 //! Private networks: each is a VXLAN segment for the domains of one tenant.
 
-use drover_proto::v1::{Network, NetworkInterface};
-use drover_types::{ManagedBridge, PRIVATE_VNIS, Rejection};
+use drover_proto::v1::{Network, NetworkInterface, NodeState};
+use drover_types::{ManagedBridge, PRIVATE_VNIS, Reason, Rejection};
 
-use crate::model::{DomainRecord, NetworkRecord, Segment, World, tenant_name, tenant_of};
+use crate::model::{
+    AgentFeature, DomainRecord, NetworkRecord, NodeRecord, Segment, World, tenant_name, tenant_of,
+};
 use crate::store::Txn;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
@@ -54,6 +56,63 @@ pub(super) fn check_members(
         return Err(Rejection::new(&nic.network, expected).at(field).into());
     }
     Ok(())
+}
+
+/// Checks that all nodes of a network's members can change its encryption now, and guards the members
+/// against a migration.
+///
+/// Each node replaces its tunnel when it receives the change, and exchanges no frames with a node that
+/// still has the other kind. The guests of a node that missed the change would be cut off.
+pub(super) fn check_conversion(
+    cx: &Context<'_>,
+    stored: &Network,
+    network: &Network,
+) -> Result<Txn, Refusal> {
+    let mut guards = Txn::new();
+    if stored.encrypted == network.encrypted {
+        return Ok(guards);
+    }
+    let members =
+        cx.world.domains_in(network).into_iter().filter_map(|id| cx.world.domains.get(id));
+    for row in members {
+        guards = guards.unchanged(row);
+        let nodes =
+            row.value.migration.iter().flat_map(|m| [&m.from, &m.to]).chain([&row.value.node]);
+        for node in nodes.filter_map(|id| cx.node(id)).map(|row| &row.value) {
+            if let Some((reason, why)) = conversion_obstacle(cx, node, network) {
+                let message = format!(
+                    "{} has {} in {}, but {why}",
+                    node.name(),
+                    row.value.name(),
+                    network.name
+                );
+                return Err(Refusal::precondition(node.name(), reason, message));
+            }
+        }
+    }
+    Ok(guards)
+}
+
+fn conversion_obstacle(
+    cx: &Context<'_>,
+    node: &NodeRecord,
+    network: &Network,
+) -> Option<(Reason, String)> {
+    let is_connected = cx.observed.nodes.get(&node.id()).is_some_and(|seen| seen.connected);
+    let has_key = node.tunnel.as_ref().is_some_and(|end| !end.wireguard_key.is_empty());
+    let why = match node.state() {
+        NodeState::Dead => return None,
+        state if state != NodeState::Ready || !is_connected => {
+            "is unreachable: try again when its agent is connected"
+        }
+        _ if !network.encrypted => return None,
+        _ if !has_key => {
+            "cannot use WireGuard: install the wireguard-tools package on a kernel with WireGuard and \
+             restart its agent, or migrate the domain"
+        }
+        _ => return Some((Reason::AgentTooOld, AgentFeature::NetworkConversion.missing_on(node)?)),
+    };
+    Some((Reason::WrongState, why.to_owned()))
 }
 
 fn interfaces(domain: &DomainRecord) -> &[NetworkInterface] {

@@ -4,7 +4,7 @@ use std::fs;
 
 use drover_proto::v1::Finding;
 
-use super::RoutingStatus;
+use super::{RoutingStatus, WIREGUARD_PORT};
 use crate::net::read_attribute;
 
 /// Blocks.
@@ -28,6 +28,12 @@ pub(crate) fn check(status: &RoutingStatus) -> Vec<Finding> {
         let advice = "raise the MTU of the tunnel address's interface, or lower the network's with \
                       vpsctl network set --mtu and restart its domains";
         findings.push(Finding::new("tunnel-mtu", message).warn_if(needed > has, advice));
+    }
+    if !status.silent_peers.is_empty() {
+        let nodes = status.silent_peers.join(", ");
+        let message = format!("encrypted private networks do not reach these nodes: {nodes}");
+        let advice = format!("if they are up, open UDP port {WIREGUARD_PORT} between the nodes");
+        findings.push(Finding::new("wireguard", message).warn_if(true, &advice));
     }
     findings
 }

@@ -166,6 +166,16 @@ pub(super) fn ensure_wireguard(address: IpAddr, prefix_length: u8, mtu: u32) -> 
     Ok(is_new)
 }
 
+/// Fails if the kernel has no WireGuard. Creating a device loads the module.
+pub(super) fn probe_wireguard() -> io::Result<()> {
+    const PROBE: &str = "dvwgprobe";
+    if Path::new("/sys/module/wireguard").exists() {
+        return Ok(());
+    }
+    create(PROBE, vec![LinkInfo::Kind(InfoKind::Wireguard)])?;
+    remove(PROBE)
+}
+
 /// Removes the agent's bridges and tunnels other than `wanted`. A bridge stays until its taps are gone.
 pub(super) fn remove_others(wanted: &BTreeSet<String>) -> io::Result<()> {
     for name in ioctl::interfaces()?.into_iter().filter(|name| !wanted.contains(name)) {

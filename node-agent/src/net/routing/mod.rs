@@ -108,6 +108,8 @@ pub struct RoutingStatus {
     underlay_mtu: u32,
     /// The underlay MTU for the largest frame of a private network; 0 without any.
     needed_mtu: u32,
+    /// The ids of the nodes with which WireGuard has no recent handshake.
+    silent_peers: Vec<String>,
 }
 
 /// Reconciles the node's routed and private networks.
@@ -205,20 +207,25 @@ impl Router {
         self.nat.note_boots(counter, counts).await;
     }
 
-    /// Notes the MTU that these domains' private networks need between nodes.
-    pub(crate) fn note_interfaces(&self, domains: &[Assignment]) {
+    /// Notes the MTUs of these domains in private networks. That of a network stays for as long as it has
+    /// taps, which may belong to a domain that the controller no longer lists (I4).
+    pub(crate) async fn set_interfaces(&mut self, domains: &[Assignment]) {
+        let mut guest_mtus = BTreeMap::new();
         let nics = domains.iter().flat_map(|domain| &domain.spec).flat_map(|spec| &spec.interfaces);
-        let needed = nics.filter_map(|nic| {
-            let Some(ManagedBridge::Private(vni)) = ManagedBridge::from_name(&nic.bridge) else {
-                return None;
-            };
-            let overlay =
-                self.desired.overlays.overlays.iter().find(|overlay| overlay.vni == vni)?;
-            let encryption = if overlay.encrypted { IPV6_BYTES + WIREGUARD_BYTES } else { 0 };
-            Some(nic.mtu + VXLAN_BYTES + encryption + self.config.ip_header_bytes())
-        });
-        let needed = needed.max().unwrap_or_default();
-        self.status.send_modify(|status| status.needed_mtu = needed);
+        for nic in nics {
+            if let Some(ManagedBridge::Private(vni)) = ManagedBridge::from_name(&nic.bridge) {
+                let largest: &mut u32 = guest_mtus.entry(vni).or_default();
+                *largest = nic.mtu.max(*largest);
+            }
+        }
+        for (vni, mtu) in &self.desired.guest_mtus {
+            if !guest_mtus.contains_key(vni) && has_taps(*vni) {
+                guest_mtus.insert(*vni, *mtu);
+            }
+        }
+        if guest_mtus != self.desired.guest_mtus {
+            self.desire(DesiredRouting { guest_mtus, ..(*self.desired).clone() }).await;
+        }
     }
 
     async fn desire(&mut self, desired: DesiredRouting) {
@@ -305,7 +312,10 @@ impl Router {
         if !self.waiting.is_empty() || self.filter_check <= Instant::now() {
             self.filter_check = Instant::now() + FILTER_INTERVAL;
             let limited = self.nat.check().await;
-            self.status.send_modify(|status| status.nat_limited_domains = limited);
+            let silent = wireguard::silent_peers(&self.desired).await;
+            self.status.send_modify(|status| {
+                (status.nat_limited_domains, status.silent_peers) = (limited, silent);
+            });
             match filter::idle_times().await {
                 Ok(idle) => self.note_quiet_domains(&idle),
                 Err(_) => {
@@ -339,7 +349,9 @@ impl Router {
         let error = self.apply().await.err().unwrap_or_default();
         let mut prefixes = self.desired.routes.iter().flat_map(|route| &route.prefixes);
         let announces_by_bgp = prefixes.any(|prefix| prefix.announce() == Upstream::Bgp);
+        let needed_mtu = self.config.needed_mtu(&self.desired);
         self.status.send_modify(|status| {
+            status.needed_mtu = needed_mtu;
             if !error.is_empty() && status.error != error {
                 tracing::error!(error, "routed or private networks are not fully configured");
             }
@@ -391,6 +403,32 @@ impl Router {
 impl RoutingConfig {
     fn ip_header_bytes(&self) -> u32 {
         if self.tunnel_address.is_ipv4() { 20 } else { IPV6_BYTES }
+    }
+
+    /// The underlay MTU with which no frame of a private network is fragmented; 0 without any.
+    fn needed_mtu(&self, desired: &DesiredRouting) -> u32 {
+        let overheads = [(false, 0), (true, IPV6_BYTES + WIREGUARD_BYTES)];
+        let needed = overheads.into_iter().filter_map(|(is_encrypted, encryption)| {
+            Some(
+                desired.guest_mtu(is_encrypted)?
+                    + VXLAN_BYTES
+                    + encryption
+                    + self.ip_header_bytes(),
+            )
+        });
+        needed.max().unwrap_or_default()
+    }
+
+    /// The MTU of the WireGuard device, which takes every frame of the guests.
+    ///
+    /// The guests of a network that was encrypted later have an MTU that leaves no room for WireGuard.
+    /// VXLAN over IPv6 drops what exceeds the device's MTU, whereas WireGuard fragments its packets. The
+    /// MTU is no larger than necessary, because WireGuard pads packets up to it.
+    fn wireguard_mtu(&self, underlay_mtu: u32, desired: &DesiredRouting) -> u32 {
+        let unfragmented = underlay_mtu.saturating_sub(WIREGUARD_BYTES + self.ip_header_bytes());
+        let largest = desired.guest_mtu(true).map_or(0, |mtu| mtu + VXLAN_BYTES + IPV6_BYTES);
+        // The kernel turns IPv6 off below an MTU of 1280.
+        unfragmented.max(largest).max(1280)
     }
 
     /// The largest IP packet that passes between nodes without fragments.

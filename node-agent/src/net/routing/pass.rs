@@ -8,7 +8,7 @@ use drover_types::ManagedBridge;
 
 use super::entries::Tables;
 use super::plan::{DesiredRouting, Entry};
-use super::{RoutingConfig, WIREGUARD_BYTES, links, wireguard};
+use super::{RoutingConfig, links, wireguard};
 use crate::net::{bridge_of, exists, ioctl, ports_of, tap_name};
 
 /// The results of one comparison with the kernel. It continues after an error, so that one faulty
@@ -74,9 +74,8 @@ impl Pass {
         let overlays = &desired.overlays.overlays;
         if let Some(address) = inner.filter(|_| overlays.iter().any(|overlay| overlay.encrypted)) {
             wanted.insert(links::WIREGUARD.to_owned());
-            // The kernel turns IPv6 off below an MTU of 1280.
-            let mtu = self.underlay_mtu.saturating_sub(WIREGUARD_BYTES + config.ip_header_bytes());
-            let made = links::ensure_wireguard(address, wireguard::PREFIX_LENGTH, mtu.max(1280));
+            let mtu = config.wireguard_mtu(self.underlay_mtu, desired);
+            let made = links::ensure_wireguard(address, wireguard::PREFIX_LENGTH, mtu);
             self.wireguard_is_new = self.check("create the WireGuard device", made);
         }
         for overlay in overlays {

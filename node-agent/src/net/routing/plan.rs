@@ -38,6 +38,9 @@ pub(super) struct DesiredRouting {
     /// filtered.
     #[prost(string, repeated, tag = "5")]
     pub(super) forwarding_interfaces: Vec<String>,
+    /// The largest MTU of this node's guests in each private network, by VNI.
+    #[prost(btree_map = "uint32, uint32", tag = "17")]
+    pub(super) guest_mtus: BTreeMap<u32, u32>,
 }
 
 /// An object in the kernel that belongs to the agent. They are added in this order, so that nothing
@@ -102,6 +105,12 @@ impl DesiredRouting {
         self.peers.nodes.get(node)?.address.parse().ok()
     }
 
+    /// The largest MTU of this node's guests in encrypted, or else in unencrypted, private networks.
+    pub(super) fn guest_mtu(&self, is_encrypted: bool) -> Option<u32> {
+        let overlays = self.overlays.overlays.iter().filter(|own| own.encrypted == is_encrypted);
+        overlays.filter_map(|overlay| self.guest_mtus.get(&overlay.vni)).max().copied()
+    }
+
     /// The prefixes whose outgoing packets return through another node, with that node's address.
     pub(super) fn return_paths(&self) -> impl Iterator<Item = (IpNet, IpAddr)> {
         let prefixes = self.routes.iter().flat_map(|route| &route.prefixes);
@@ -120,8 +129,10 @@ impl DesiredRouting {
                 && route.nat.is_none()
                 && prefixes.all(|own| own.via.is_empty() && own.announce() != Upstream::OnLink)
         };
-        let is_rest_same =
-            kept.next().is_none() && self.peers == before.peers && self.overlays == before.overlays;
+        let is_rest_same = kept.next().is_none()
+            && self.peers == before.peers
+            && self.overlays == before.overlays
+            && self.guest_mtus == before.guest_mtus;
         (is_rest_same && routes.iter().all(is_plain)).then(|| Self { routes, ..Self::default() })
     }
 

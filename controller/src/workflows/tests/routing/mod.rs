@@ -1,6 +1,7 @@
 //! Routes, forwarding, subnet moves and overlays. [`site`] checks throughout that each guest is
 //! reachable.
 
+mod conversion;
 mod guests;
 mod nat;
 mod site;
