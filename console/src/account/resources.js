@@ -5,7 +5,7 @@ import { api, canOrder, Checkbox, html, notify, openForm, ownId, pairLines, read
 import { allResources, Status, TextArea, TextField, useAllResources } from "../ui/kit.js";
 
 /** @typedef {"domains" | "volumes" | "networks" | "floatingAddresses" | "sharedFirewalls" | "plans"} Collection */
-/** @typedef {{ name?: string, etag?: string, metadata?: Api.ResourceMetadata }} Named A resource or a domain. */
+/** @typedef {{ name?: string, metadata?: Api.ResourceMetadata }} Named A resource or a domain. */
 
 /** The interval for lists that seldom change. Every change by the user reloads them anyway. */
 export const SLOW_MS = 30_000;
@@ -68,20 +68,36 @@ export function ResourceChoices({ legend, name, resources, chosen, hint }) {
 }
 
 /**
+ * The resource's current etag, unless a part has changed since it was read. Other changes are no conflict.
+ * @param {Named} seen
+ * @param {(resource: Named) => unknown} part
+ */
+async function etagIfUnchanged(seen, part) {
+  const { resources = [] } = await api("ListResources", { collection: seen.name?.split("/")[0], name: seen.name });
+  const current = resources.at(0);
+  if (current && JSON.stringify(part(current)) !== JSON.stringify(part(seen))) {
+    throw new Error("This was changed in the meantime. Close this dialog, and try again.");
+  }
+  return current?.etag;
+}
+
+/**
  * The menu items that rename, label and protect a resource.
  * @param {Named} resource
  */
 export function metadataItems(resource) {
-  const { name, etag, metadata: held = {} } = resource;
+  const { name, metadata: held = {} } = resource;
   /**
    * @param {string} label
    * @param {import("../ui/kit.js").View} body
    * @param {(form: import("../ui/kit.js").FormValues) => Api.ResourceMetadata} read
+   * @param {(resource: Named) => unknown} [shown] The values in the form, if it writes back those that it keeps.
    */
-  function item(label, body, read) {
+  function item(label, body, read, shown) {
     /** @param {import("../ui/kit.js").FormValues} form */
     async function run(form) {
       const metadata = read(form);
+      const etag = shown && (await etagIfUnchanged(resource, shown));
       await api("SetMetadata", { name, metadata, updateMask: Object.keys(metadata).join(), etag });
       notify("The change was saved.");
     }
@@ -102,10 +118,15 @@ export function metadataItems(resource) {
   ];
   return [
     item("Rename", DisplayNameField(displayName(resource)), (form) => ({ displayName: form.text("displayName") })),
-    item("Edit labels", labels, (form) => ({ labels: readPairs(form, "labels") })),
-    item("Change protection", protections, (form) => ({
-      deleteProtection: form.checked("delete"),
-      reinstallProtection: form.checked("reinstall"),
-    })),
+    item("Edit labels", labels, (form) => ({ labels: readPairs(form, "labels") }), labelsOf),
+    item(
+      "Change protection",
+      protections,
+      (form) => ({
+        deleteProtection: form.checked("delete"),
+        reinstallProtection: form.checked("reinstall"),
+      }),
+      ({ metadata }) => [metadata?.deleteProtection, metadata?.reinstallProtection],
+    ),
   ];
 }
