@@ -162,6 +162,7 @@ async function theServerIsChanged() {
   await customer.sees("role=web");
   await customer.visit(`servers/${serverId}/firewall`);
   await customer.sees("Allow incoming TCP ports 22, 443 from anywhere");
+  await customer.sees("Shared firewalls do not filter this private network.");
   await isSound(customer, "server-firewall");
 }
 

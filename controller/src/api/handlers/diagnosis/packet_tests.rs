@@ -16,7 +16,7 @@ use drover_proto::v1::{
     NatSettings, Network, NetworkInterface, NetworkMode, PortForward, ProviderRules, Routing,
     SharedFirewall, SharedRule, SourceCheck, Upstream,
 };
-use drover_types::{ManagedBridge, NodeId};
+use drover_types::{ManagedBridge, NetworkId, NodeId};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -175,7 +175,7 @@ fn network(id: &str) -> Network {
     };
     let addresses = vec![SHARED_ADDRESS.into()];
     Network {
-        name: format!("networks/{id}"),
+        name: NetworkId::name_of(id),
         mode: mode.into(),
         bridge: bridge.into(),
         subnet: subnet.into(),
