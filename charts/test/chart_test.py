@@ -52,8 +52,8 @@ def lint(values=None):
 
 def run_job(objects, secrets):
     """The Secrets by name, after the job has run in a namespace that has these."""
-    if ("Job", "drover-secrets") in objects:
-        done = secrets_job.run(objects["Job", "drover-secrets"], objects["Role", "drover-secrets"], secrets)
+    for name in (name for kind, name in objects if kind == "Role"):
+        done = secrets_job.run(objects["Job", name], objects["Role", name], secrets)
         assert done.returncode == 0, done.stderr
     return secrets
 
