@@ -20,6 +20,8 @@ import {
 import { can, pageOf, tenantOf } from "./model.js";
 
 const TEXT = "Filters new connections before they reach the server. Changes apply at once, also in rescue mode.";
+const CLOSED_RANGES =
+  "Whatever the rules allow, a public interface reaches private address ranges, such as 10.0.0.0/8, only where the provider has opened them.";
 
 /** @param {import("./model.js").TabProps} props */
 export const Firewall = ({ domain }) => [
@@ -28,6 +30,8 @@ export const Firewall = ({ domain }) => [
     AppliedFirewalls({ names: domain.sharedFirewalls, tenant: tenantOf(domain) }),
   ],
   OwnFirewall(domain),
+  domain.interfaceFirewalls?.some((applied) => applied.privateRangesClosed) &&
+    html`<p class="muted">${CLOSED_RANGES}</p>`,
 ];
 
 /**

@@ -3,12 +3,12 @@
 //! A node's desired state, the API's responses and the diagnosis all come from
 //! [`World::interface_firewalls`], so what is shown is what is enforced.
 
-use drover_proto::agent::v1::AssignedInterface;
-use drover_proto::v1::{Firewall, FirewallRule, InterfaceFirewall, NetworkInterface};
+use drover_proto::agent::v1::{AssignedInterface, ClosedRanges};
+use drover_proto::v1::{Firewall, FirewallRule, InterfaceFirewall, Network, NetworkInterface};
 use drover_types::{ManagedBridge, SharedFirewallId};
 
-use super::closed_ranges::closed_ranges;
-use super::{DomainRecord, NetworkRecord, World};
+use super::open_ranges::open_ranges;
+use super::{DomainRecord, World};
 
 impl World {
     /// The rules of each interface, in the order of the specification.
@@ -23,8 +23,20 @@ impl World {
                     .extend(shared.iter().map(|row| SharedFirewallId::name_of(&row.value.id)));
             }
             let Firewall { incoming, outgoing, rules, .. } = firewall.unwrap_or_default();
-            let (mac, provider_rules) = (nic.mac.clone(), self.provider_rules(domain, nic, index));
-            InterfaceFirewall { mac, incoming, outgoing, rules, shared_firewalls, provider_rules }
+            // An address from another network does not escape that network's rules.
+            let networks = self.networks_of(domain, nic, index);
+            let provider_rules = self.provider_rules(domain, &networks);
+            let exceptions = open_ranges(nic, &networks, &provider_rules);
+            InterfaceFirewall {
+                mac: nic.mac.clone(),
+                incoming,
+                outgoing,
+                rules,
+                shared_firewalls,
+                provider_rules,
+                private_ranges_closed: exceptions.is_some(),
+                private_range_exceptions: exceptions.unwrap_or_default(),
+            }
         };
         spec.interfaces.iter().zip(0..).map(of_interface).collect()
     }
@@ -35,7 +47,7 @@ impl World {
         domain: &DomainRecord,
         nic: &NetworkInterface,
         index: u32,
-    ) -> Vec<&NetworkRecord> {
+    ) -> Vec<&Network> {
         let floating = domain.floating_addresses.iter().filter(|held| held.interface == index);
         let others = nic.from_other_networks.iter().map(|other| &other.network);
         let others = others.chain(floating.map(|held| &held.network));
@@ -49,17 +61,10 @@ impl World {
     }
 
     /// The rules of the domain, its plan and the interface's networks, in this order.
-    fn provider_rules(
-        &self,
-        domain: &DomainRecord,
-        nic: &NetworkInterface,
-        index: u32,
-    ) -> Vec<FirewallRule> {
-        // An address from another network does not escape that network's rules.
-        let networks = self.networks_of(domain, nic, index);
+    fn provider_rules(&self, domain: &DomainRecord, networks: &[&Network]) -> Vec<FirewallRule> {
         let own = domain.spec.iter().flat_map(|spec| &spec.provider_rules);
         let of_plan = self.sales.plan_of(domain).and_then(|plan| plan.provider_rules.as_ref());
-        let of_networks = networks.into_iter().flat_map(|network| &network.provider_rules);
+        let of_networks = networks.iter().flat_map(|network| &network.provider_rules);
         own.chain(of_plan)
             .chain(of_networks)
             .flat_map(|layer| layer.rules.iter().cloned())
@@ -79,9 +84,9 @@ impl World {
                 (incoming, outgoing, &rules) == (common.incoming, common.outgoing, &common.rules);
             let network = self.network(&nic.network);
             let floating = domain.floating_addresses.iter().filter(|held| held.interface == index);
-            let networks = self.networks_of(domain, nic, index);
+            let exceptions = applied.private_range_exceptions;
             AssignedInterface {
-                closed_ranges: closed_ranges(nic, &networks, &provider_rules),
+                closed_ranges: applied.private_ranges_closed.then_some(ClosedRanges { exceptions }),
                 dhcp: network.is_some_and(|network| network.dhcp),
                 provider_rules,
                 floating_addresses: floating.map(|held| held.address.clone()).collect(),

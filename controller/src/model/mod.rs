@@ -12,7 +12,7 @@ mod apply;
 mod backups;
 pub(crate) mod bases;
 mod bridge_ports;
-mod closed_ranges;
+mod open_ranges;
 mod cluster_view;
 mod desired_revisions;
 mod etags;

@@ -34,6 +34,8 @@ const EXEMPT: &[(&str, &[&str])] = &[
             "node-agent/src/domain/cgroup",
             "node-agent/src/domain/launch.rs",
             "node-agent/src/host/huge_pages.rs",
+            "node-agent/src/host/smt.rs",
+            "node-agent/src/net/kernel_tables.rs",
             "node-agent/src/net/mod.rs",
             "node-agent/src/net/routing/links.rs",
             "storage/src/rbd/device.rs",

@@ -114,7 +114,8 @@ pub(in crate::api) fn domain(row: &Versioned<DomainRecord>, mut domain: Domain) 
 }
 
 pub(in crate::api) fn interface_firewalls(all: Vec<InterfaceFirewall>) -> Vec<InterfaceFirewall> {
-    let filter = allow!(InterfaceFirewall: mac, incoming, outgoing, rules, shared_firewalls);
+    let filter = allow!(InterfaceFirewall:
+        mac, incoming, outgoing, rules, shared_firewalls, private_ranges_closed);
     for_tenants(all, |all| all.each(filter))
 }
 

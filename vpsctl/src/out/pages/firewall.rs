@@ -2,7 +2,7 @@
 
 use drover_proto::v1::{
     Domain, Firewall, FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule,
-    SourceCheck,
+    InterfaceFirewall, SourceCheck,
 };
 
 use super::Page;
@@ -52,6 +52,9 @@ pub(crate) fn firewall(domain: &Domain, firewall: &Firewall) -> String {
     let applied = domain.interface_firewalls.iter().map(|applied| applied.provider_rules.len());
     let count = own.chain(applied).max().filter(|count| *count > 0);
     page.line("provider", &count.map(|count| plural(count, "rule")).unwrap_or_default());
+    if domain.interface_firewalls.iter().any(|applied| applied.private_ranges_closed) {
+        page.line("private", &closed_ranges(&domain.interface_firewalls));
+    }
     if !is_shared {
         return with_rules(page, &firewall.rules);
     }
@@ -70,6 +73,14 @@ pub(crate) fn firewall(domain: &Domain, firewall: &Firewall) -> String {
         with_rules(page, &applied.rules)
     });
     [page.text].into_iter().chain(sections).collect::<Vec<_>>().join("\n")
+}
+
+fn closed_ranges(interfaces: &[InterfaceFirewall]) -> String {
+    let exceptions = interfaces.iter().flat_map(|applied| &applied.private_range_exceptions);
+    let open = exceptions.map(|rule| format!("{} to {}", service(rule), rule.remotes.join(",")));
+    let open = Vec::from_iter(open).join("; ");
+    let closed = "outgoing connections to private address ranges are dropped";
+    if open.is_empty() { closed.to_owned() } else { format!("{closed}, except {open}") }
 }
 
 fn default_actions(page: &mut Page, incoming: FirewallAction, outgoing: FirewallAction) {

@@ -16,7 +16,7 @@ use drover_proto::v1::{
     NatSettings, Network, NetworkInterface, NetworkMode, PortForward, ProviderRules, Routing,
     SharedFirewall, SharedRule, SourceCheck, Upstream,
 };
-use drover_types::{ManagedBridge, NetworkId, NodeId};
+use drover_types::{ManagedBridge, NetworkId, NodeId, Remote};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -37,7 +37,9 @@ const ARRIVAL: Duration = Duration::from_secs(20);
 /// neighbours.
 const NO_ARRIVAL: Duration = Duration::from_millis(60);
 const SHARED_ADDRESS: &str = "203.0.113.200";
-const INTERNET: [&str; 4] = ["198.51.100.1", "198.51.100.130", "2001:db8:c::1", "2001:db8:d::1"];
+/// The last two are in private ranges.
+const INTERNET: [&str; 6] =
+    ["198.51.100.1", "198.51.100.130", "2001:db8:c::1", "2001:db8:d::1", "10.99.0.1", "fd99::1"];
 const NEIGHBOUR: [&str; 3] = ["10.7.0.100", "10.7.0.200", "fd07::100"];
 const SERVICES: [(FirewallProtocol, u16); 5] =
     [(Tcp, 22), (Tcp, 80), (Tcp, 5432), (Udp, 53), (Icmp, 0)];
@@ -450,7 +452,10 @@ fn outgoing(shown: &InterfaceFirewall, nic: &NetworkInterface, remotes: &[IpAddr
     let attempts = pairs(remotes, nic).into_iter().flat_map(|(remote, from)| {
         SERVICES.map(|(protocol, port)| {
             let probe = Probe { protocol, port, source: Some(remote) };
-            let is_open = layers.iter().all(|(rules, default)| {
+            let is_closed = shown.private_ranges_closed
+                && remote.to_string().parse().is_ok_and(Remote::is_private);
+            let closed = is_closed.then_some((&shown.private_range_exceptions, FirewallAction::Drop));
+            let is_open = layers.iter().chain(&closed).all(|(rules, default)| {
                 let direction = FirewallDirection::Outgoing;
                 evaluate(rules, *default, probe, direction, from.is_ipv4()) == Effect::Accepted
             });

@@ -1,7 +1,6 @@
 //! The private address ranges that a routed interface may reach: its own networks, its name servers,
 //! and what a provider rule allows.
 
-use drover_proto::agent::v1::ClosedRanges;
 use drover_proto::v1::{
     FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule, Network, NetworkInterface,
 };
@@ -9,13 +8,13 @@ use drover_types::{ManagedBridge, Remote};
 
 use super::hosts::routed_prefixes;
 
-/// `None` for an interface that the node does not route. `networks` are those from which it has
-/// addresses.
-pub(super) fn closed_ranges(
+/// The rules that accept, or `None` for an interface that the node does not route. `networks` are those
+/// from which it has addresses.
+pub(super) fn open_ranges(
     nic: &NetworkInterface,
     networks: &[&Network],
     provider_rules: &[FirewallRule],
-) -> Option<ClosedRanges> {
+) -> Option<Vec<FirewallRule>> {
     if !ManagedBridge::is_routed(&nic.bridge) {
         return None;
     }
@@ -40,7 +39,7 @@ pub(super) fn closed_ranges(
         rule.remotes.retain(|text| text.parse().is_ok_and(Remote::is_private));
         (!rule.remotes.is_empty()).then_some(rule)
     });
-    Some(ClosedRanges { exceptions: all.collect() })
+    Some(all.collect())
 }
 
 #[cfg(test)]
@@ -55,7 +54,7 @@ mod tests {
             name_servers: network.name_servers.clone(),
             ..NetworkInterface::default()
         };
-        let rules = closed_ranges(&nic, &[network], provider_rules).unwrap().exceptions;
+        let rules = open_ranges(&nic, &[network], provider_rules).unwrap();
         rules.iter().map(|rule| [&rule.remotes[..], &rule.ports].concat().join(" ")).collect()
     }
 
@@ -78,7 +77,7 @@ mod tests {
         let nat = NatSettings { addresses: vec!["10.6.0.7".into()], ..NatSettings::default() };
         let nat = Network { subnet: "100.64.0.0/16".into(), nat: Some(nat), ..public };
         assert_eq!(exceptions(&nat, &[]), ["10.6.0.7"]);
-        assert_eq!(closed_ranges(&NetworkInterface::default(), &[&private], &[]), None);
+        assert_eq!(open_ranges(&NetworkInterface::default(), &[&private], &[]), None);
     }
 
     #[test]
