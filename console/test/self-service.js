@@ -75,7 +75,7 @@ async function setUpTheNetwork() {
 async function setUpTheImage() {
   await admin.press("Add image", "Upload a file");
   const image = { File: process.env.IMAGE_FILE ?? "", ID: "debian13", Title: "Debian 13", "Default user": "debian" };
-  await admin.confirm("Upload image", image, GUEST_MS);
+  await admin.confirm("Upload image", { ...image, "Visible to": "All tenants" }, GUEST_MS);
   await isDone("Add an image");
 }
 

@@ -103,7 +103,7 @@ async function aWindowsIsoIsOfferedItsSettings() {
   iso.write("\x01CD001", 32768);
   iso.write("MICROSOFT CORPORATION", 32768 + 318);
   writeFileSync("setup.iso", iso);
-  vpsctl("image", "import", "setup", "--file", "setup.iso");
+  vpsctl("image", "import", "setup", "--file", "setup.iso", "--visibility", "public");
   vpsctl("domain", "create", "office", "--memory", "256MiB", "--disk", "size=16MiB", "--network", "lan", "--stopped");
   await open("/#/domains/office/iso");
   await signIn(process.env.DROVER_TOKEN);

@@ -50,7 +50,7 @@ api GET images
 api GET images/debian13
 head -c 1M /dev/urandom > noise.raw
 vpsctl image import noise --file noise.raw --format raw
-api PATCH images/noise '{"image": {"visibility": "IMAGE_VISIBILITY_PRIVATE"}, "updateMask": "visibility"}'
+api PATCH images/noise '{"image": {"visibility": "IMAGE_VISIBILITY_PUBLIC"}, "updateMask": "visibility"}'
 api DELETE images/noise
 head -c 1M /dev/urandom > upload.raw
 curl -sS --fail-with-body -H "Authorization: Bearer $DROVER_TOKEN" --data-binary @upload.raw \

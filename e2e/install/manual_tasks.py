@@ -43,8 +43,9 @@ def image_from_url(host: str) -> None:
         url = f"http://10.77.0.1:{server.server_port}/appliance.raw"
         manual("images.md#Import from a URL", host, URL=url, SHA256=digest)
         server.shutdown()
-    manual("images.md#Visibility", host)
     assert vpsctl("image show appliance", host)["visibility"] == "private"
+    manual("images.md#Visibility", host)
+    assert vpsctl("image show appliance", host)["visibility"] == "public"
 
 
 def rescue(host: str) -> None:

@@ -39,7 +39,7 @@ def request(token: str, words: str, accepted_status: int = 0) -> Any:
 
 
 def open_shop(image: str) -> None:
-    vpsctl(f"image import small --file {image} --format raw")
+    vpsctl(f"image import small --file {image} --format raw --visibility public")
     for role in ("billing", "administrator"):
         sh(f"vpsctl token create {role} --role {role} >{role}.token")
     for tenant in TENANTS:

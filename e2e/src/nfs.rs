@@ -28,7 +28,8 @@ pub fn start(cluster: &Cluster) -> Result<()> {
     let server = hosts.first().ok_or_else(|| Error::other("the lab has no hosts"))?;
     lab.ssh(server)?.run(&serve)?;
     hosts.iter().try_for_each(|host| mount(lab, host))?;
-    pools::add(cluster, POOL, &format!("shared:{MOUNT}"))
+    // The server's operating system takes much of the small filesystem.
+    pools::add(cluster, POOL, &format!("shared:{MOUNT},overcommit=3"))
 }
 
 /// Mounts the pool on one host.

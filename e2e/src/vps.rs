@@ -51,7 +51,7 @@ pub fn prepare(cluster: &Cluster, node: &str, mut progress: impl FnMut(&str)) ->
     let file = GuestImage::ensure()?.qcow2();
     let begin = std::time::Instant::now();
     let file = file.to_string_lossy().into_owned();
-    let format = ["--format", "qcow2", "--node", node];
+    let format = ["--format", "qcow2", "--visibility", "public", "--node", node];
     let mut arguments = vec!["image", "import", IMAGE, "--file", &file];
     arguments.extend(format);
     vpsctl.run(&arguments)?;

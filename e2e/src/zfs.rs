@@ -46,7 +46,8 @@ pub fn destroy(lab: &Lab, hosts: &[&str]) -> Result<()> {
 /// Creates the pool on these hosts, and waits until their agents report it as ready.
 pub fn add_pool(cluster: &Cluster, hosts: &[&str]) -> Result<()> {
     create(cluster.lab(), hosts)?;
-    pools::add_to(cluster, hosts, POOL, SPEC)
+    // The mirror is too small to allocate a VPS with its snapshots, rescue disk and backup.
+    pools::add_to(cluster, hosts, POOL, &format!("{SPEC},overcommit=3"))
 }
 
 /// Removes the pool from the agents, and destroys it.

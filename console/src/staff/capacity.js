@@ -114,7 +114,8 @@ const Drains = component(() => {
 });
 
 /** @param {Api.Pool} pool */
-const allocatable = ({ sizeBytes, overcommit }) => number(sizeBytes) * (overcommit ?? 1);
+const allocatable = ({ sizeBytes, overcommit, unavailableBytes, backupReserveBytes }) =>
+  Math.max(0, number(sizeBytes) * (overcommit ?? 1) - number(unavailableBytes) - number(backupReserveBytes));
 
 /** @param {Api.Pool} pool */
 const nodeOf = ({ name = "" }) => name.split("/pools/")[0];

@@ -15,8 +15,8 @@ import { Quantity, readSize, SIZES } from "./parts/quantity.js";
 
 /** @type {{ value: Api.ImageVisibility, label: string }[]} */
 export const VISIBILITIES = [
-  { value: "IMAGE_VISIBILITY_PUBLIC", label: "All tenants" },
   { value: "IMAGE_VISIBILITY_PRIVATE", label: "Only its owner and staff" },
+  { value: "IMAGE_VISIBILITY_PUBLIC", label: "All tenants" },
 ];
 
 /** @type {{ value: Api.Firmware, label: string }[]} */
@@ -137,7 +137,8 @@ const ImportFields = (source) => [
     title: "64 or 128 hexadecimal digits",
     hint: "The file's SHA-256 or SHA-512.",
   }),
-  More("Details", DetailFields(), Select({ label: "Visible to", name: "visibility", options: VISIBILITIES })),
+  Select({ label: "Visible to", name: "visibility", options: VISIBILITIES }),
+  More("Details", DetailFields()),
 ];
 
 /**

@@ -13,14 +13,14 @@ import { count, Quantity, readSize, SIZES } from "./parts/quantity.js";
 import { offerLink } from "./sign-on-link.js";
 
 /** @typedef {import("../ui/kit.js").PageProps} PageProps */
-/** @typedef {{ name: keyof Api.Quota, label: string, isSize?: boolean, usual?: string }} Resource */
+/** @typedef {{ name: keyof Api.Quota, label: string, isSize?: boolean, usual?: string, ordering?: string }} Resource */
 
 /** @type {Resource[]} */
 const RESOURCES = [
-  { name: "domains", label: "Domains" },
+  { name: "domains", label: "Domains", ordering: "100" },
   { name: "vcpus", label: "vCPUs" },
   { name: "memoryBytes", label: "Memory", isSize: true },
-  { name: "diskBytes", label: "Disk", isSize: true },
+  { name: "diskBytes", label: "Disk", isSize: true, ordering: String(10 * 1024 * SIZES.GiB) },
   { name: "ipv4Addresses", label: "IPv4 addresses" },
   { name: "privateNetworks", label: "Private networks", usual: "16" },
   { name: "images", label: "Own images", usual: "5" },
@@ -31,8 +31,15 @@ const RESOURCES = [
  * @param {Api.Tenant} tenant
  * @param {Resource} resource
  */
-function usage({ used, quota }, { name, isSize, usual }) {
-  const [show, limit] = [isSize ? size : count, quota?.[name] ?? usual];
+const limitOf = (tenant, { name, usual, ordering }) => tenant.quota?.[name] ?? (tenant.ordering ? ordering : undefined) ?? usual;
+
+/**
+ * @param {Api.Tenant} tenant
+ * @param {Resource} resource
+ */
+function usage(tenant, resource) {
+  const [{ used }, { name, isSize }] = [tenant, resource];
+  const [show, limit] = [isSize ? size : count, limitOf(tenant, resource)];
   return limit === undefined ? show(used?.[name]) : `${show(used?.[name])} of ${show(limit)}`;
 }
 
@@ -79,7 +86,7 @@ export function TenantPage({ id, query }) {
   /** @param {Api.Tenant} tenant */
   function summary(tenant) {
     const meters = RESOURCES.map((resource) => {
-      const total = tenant.quota?.[resource.name] ?? resource.usual;
+      const total = limitOf(tenant, resource);
       const text = usage(tenant, resource) + (total === undefined ? ", no limit" : "");
       return Meter({ label: resource.label, used: tenant.used?.[resource.name], total, text });
     });
@@ -156,8 +163,9 @@ const addCredit = (tenant) =>
  * @param {(created: Api.Tenant) => void} [onCreated]
  */
 export function editTenant(held, onCreated) {
-  const limits = RESOURCES.map(({ name, label, isSize, usual }) => {
-    const placeholder = usual ? `Default: ${isSize ? size(usual) : usual}` : "Unlimited";
+  const limits = RESOURCES.map(({ name, label, isSize, usual, ordering }) => {
+    const limit = usual ?? ordering;
+    const placeholder = limit ? `${usual ? "Default" : "With ordering"}: ${isSize ? size(limit) : limit}` : "Unlimited";
     const field = { label, name, placeholder, value: held.quota?.[name] };
     return isSize ? Quantity({ ...field, units: SIZES, unit: "GiB" }) : Limit(field);
   });

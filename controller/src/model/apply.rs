@@ -19,8 +19,8 @@ use super::world::{Rows, World};
 use super::{
     AddressRecord, BackupSeriesRecord, BackupTargetRecord, ClockRecord, ClusterRecord, Collection,
     DomainRecord, FloatingAddressRecord, GarbageRecord, GroupRecord, ImageRecord, MemberRecord,
-    NetworkRecord, NodeRecord, OperationRecord, PlanRecord, SnapshotRecord, TenantRecord,
-    VolumeRecord, node_cpu, records,
+    NetworkRecord, NodeRecord, OperationRecord, PlanRecord, SnapshotPart, SnapshotRecord,
+    TenantRecord, VolumeRecord, node_cpu, records,
 };
 use crate::raft::GROUP_KEY;
 use crate::store::{Change, ChangeSet, MemberId, Record, Table, Txn, Versioned, View, Write};
@@ -198,11 +198,12 @@ struct DesiredChanges {
     peers: bool,
 }
 
-/// The domains and detached volumes whose allocations change in a revision.
+/// The domains, detached volumes and snapshots whose allocations change in a revision.
 #[derive(Default)]
 struct LoadDelta {
     domains: BTreeSet<DomainId>,
     volumes: BTreeSet<String>,
+    snapshots: BTreeSet<String>,
 }
 
 impl World {
@@ -279,6 +280,9 @@ impl World {
             if let Some(share) = world.share_of_detached(&row.value) {
                 world.loads.add(&share);
             }
+        }
+        for row in world.snapshots.clone().values() {
+            world.shares_of_snapshot(&row.value).iter().for_each(|share| world.loads.add(share));
         }
         world
     }
@@ -717,6 +721,9 @@ impl World {
                     load_delta.domains.extend(domains.map(|id| DomainId::trusted(id)));
                     load_delta.volumes.insert(id.clone());
                 }
+                RowChange::Snapshot(id, _) => {
+                    load_delta.snapshots.insert(id.clone());
+                }
                 RowChange::Node(id, now) => {
                     let stored = self.nodes.get(id).map(|row| &row.value.shared_pools);
                     let now = now.as_ref().map(|node| &node.shared_pools);
@@ -725,6 +732,8 @@ impl World {
                     if stored != now && !(is_none(stored) && is_none(now)) {
                         load_delta.domains.extend(self.by_node.of(id).cloned());
                         load_delta.volumes.extend(self.left.of(id).cloned());
+                        load_delta.snapshots.extend(self.snapshots_by_node.of(id).cloned());
+                        load_delta.snapshots.extend(self.snapshots_by_copier.of(id).cloned());
                     }
                 }
                 _ => {}
@@ -738,7 +747,32 @@ impl World {
         let volumes = load_delta.volumes.iter().filter_map(|id| self.volumes.get(id));
         let left = volumes.filter_map(|row| self.share_of_detached(&row.value));
         let replicas = domains.clone().filter_map(|row| self.share_of_replicas(&row.value));
-        domains.map(|row| self.share_of(&row.value)).chain(replicas).chain(left).collect()
+        let snapshots = load_delta.snapshots.iter().filter_map(|id| self.snapshots.get(id));
+        let snapshots = snapshots.flat_map(|row| self.shares_of_snapshot(&row.value));
+        let domains = domains.map(|row| self.share_of(&row.value));
+        domains.chain(replicas).chain(left).chain(snapshots).collect()
+    }
+
+    /// A snapshot's contribution on its node, and on the node that copies it. A backup's snapshot has
+    /// none, and a capture's also counts for its image: see `workflows/storage/space.rs`.
+    fn shares_of_snapshot(&self, snapshot: &SnapshotRecord) -> Vec<Share> {
+        let factor = if snapshot.capture.is_empty() { 1 } else { 2 };
+        let share = |node: NodeId, parts: Vec<&SnapshotPart>| {
+            let nodes = BTreeSet::from([node]);
+            let space = |part: &SnapshotPart| {
+                self.space_share(&part.pool, part.size_bytes * factor, &nodes)
+            };
+            Share { snapshots: parts.into_iter().map(space).collect(), nodes, ..Share::default() }
+        };
+        if !snapshot.backup.is_empty() {
+            return Vec::new();
+        }
+        let copies = snapshot.relocation.iter().flat_map(|relocation| &relocation.parts);
+        let copies = copies.filter(|new| snapshot.parts.iter().all(|old| old.uid != new.uid));
+        let copy = copier(snapshot).map(|node| share(node, copies.collect()));
+        copy.into_iter()
+            .chain([share(snapshot.node_id(), snapshot.parts.iter().collect())])
+            .collect()
     }
 
     /// A domain's contribution to the totals.
@@ -753,6 +787,7 @@ impl World {
             moves: domain.migration.is_some(),
             interfaces: domain.spec.as_ref().map_or(0, |spec| spec.interfaces.len()),
             volumes,
+            snapshots: Vec::new(),
             nodes,
         }
     }
@@ -767,9 +802,13 @@ impl World {
     }
 
     fn volume_share(&self, volume: &VolumeRecord, nodes: &BTreeSet<NodeId>) -> SharedVolume {
-        let uids = nodes.iter().map(|node| self.shared_uid(node.as_str(), &volume.pool));
+        self.space_share(&volume.pool, volume.size_bytes, nodes)
+    }
+
+    fn space_share(&self, pool: &str, bytes: u64, nodes: &BTreeSet<NodeId>) -> SharedVolume {
+        let uids = nodes.iter().map(|node| self.shared_uid(node.as_str(), pool));
         let uids = uids.filter(|uid| !uid.is_empty()).map(str::to_owned).collect();
-        SharedVolume { pool: volume.pool.clone(), bytes: volume.size_bytes, uids }
+        SharedVolume { pool: pool.to_owned(), bytes, uids }
     }
 
     fn change_operation(&mut self, id: &OperationId, record: Option<OperationRecord>) {

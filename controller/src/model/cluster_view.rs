@@ -14,7 +14,7 @@ use super::apply::nodes_of;
 use super::hardware::HardwareNeeds;
 use super::network_needs::NetworkNeeds;
 use super::records::{self, needs};
-use super::{DomainRecord, NodeObservation, NodeRecord, Observed, SourceEncryption, World};
+use super::{DomainRecord, ImageRecord, NodeObservation, NodeRecord, Observed, SourceEncryption, World};
 use crate::scheduler::{
     ClusterView, DomainView, Mobility, NodeView, PoolNeeds, PoolView, Resources, Rules, Strategy,
 };
@@ -44,10 +44,15 @@ impl World {
         view.nodes.insert(id.clone(), self.node_view(id, &row.value, observed));
         // Allocations in a shared pool apply to all nodes that share it.
         for uid in row.value.shared_pools.values() {
-            let allocated_bytes = self.shared_allocation(uid).bytes;
+            let allocation = self.shared_allocation(uid);
+            // The nodes mostly report the same capacity.
+            let mut reserves = BTreeMap::new();
             let pools = view.nodes.values_mut().flat_map(|node| node.pools.values_mut());
             for pool in pools.filter(|pool| pool.shared_uid == *uid) {
-                pool.allocated_bytes = allocated_bytes;
+                let most = pool.reserve_bytes_max;
+                pool.allocated_bytes = allocation.bytes + allocation.snapshot_bytes;
+                pool.reserve_bytes =
+                    *reserves.entry(most).or_insert_with(|| self.loads.largest(("", uid), most, 0));
             }
         }
     }
@@ -271,37 +276,77 @@ impl World {
     }
 
     fn pools(&self, node: &NodeId, seen: &NodeObservation) -> BTreeMap<String, PoolView> {
-        let promised = self.load_of(node).map(|load| &load.pools);
-        let view = |pool: &ObservedPool| {
-            let id = &pool.id;
-            let closed = match pool.state() {
-                // Scheduling relies on the node's row, which does not record the pool's uid yet.
-                _ if pool.shared_uid != self.shared_uid(node.as_str(), id) => {
-                    Some("is still being registered".to_owned())
-                }
-                PoolState::Ready => None,
-                PoolState::Filling => Some("is above its usage threshold".to_owned()),
-                _ => Some(format!("cannot be used: {}", pool.state_reason)),
-            };
-            let view = PoolView {
-                capacity_bytes: (pool.size_bytes as f64 * pool.overcommit.max(0.0)) as u64,
-                allocated_bytes: match pool.shared_uid.as_str() {
-                    "" => promised.and_then(|pools| pools.get(id)).copied().unwrap_or_default(),
-                    uid => self.shared_allocation(uid).bytes,
-                },
-                size_bytes: pool.size_bytes,
-                used_bytes: pool.used_bytes,
-                incoming_bytes: 0,
-                broken: !matches!(pool.state(), PoolState::Ready | PoolState::Filling)
-                    || pool.shared_uid != self.shared_uid(node.as_str(), id),
-                shared_uid: pool.shared_uid.clone(),
-                closed,
-                replicates: pool.kind() == PoolKind::Zfs
-                    && self.supports(node.as_str(), super::AgentFeature::Replicas),
-            };
-            (id.clone(), view)
+        seen.pools.values().map(|pool| (pool.id.clone(), self.pool_view(node, pool))).collect()
+    }
+
+    /// The allocation of a pool that the node has reported.
+    pub(crate) fn pool_view(&self, node: &NodeId, pool: &ObservedPool) -> PoolView {
+        let (id, uid) = (pool.id.as_str(), pool.shared_uid.as_str());
+        let is_registered = uid == self.shared_uid(node.as_str(), id);
+        let closed = match pool.state() {
+            // Scheduling relies on the node's row, which does not record the pool's uid yet.
+            _ if !is_registered => Some("is still being registered".to_owned()),
+            PoolState::Ready => None,
+            PoolState::Filling => Some("is above its usage threshold".to_owned()),
+            _ => Some(format!("cannot be used: {}", pool.state_reason)),
         };
-        seen.pools.values().map(view).collect()
+        let capacity_bytes = ((pool.size_bytes as f64 * pool.overcommit.max(0.0)) as u64)
+            .saturating_sub(pool.unavailable_bytes);
+        let reserve_bytes_max = if pool.overcommit > 1.0 { 0 } else { capacity_bytes / 2 };
+        let place = if uid.is_empty() { (node.as_str(), id) } else { ("", uid) };
+        let (volume_bytes, snapshot_bytes) = self.pool_allocation(node, pool);
+        PoolView {
+            capacity_bytes,
+            allocated_bytes: volume_bytes + snapshot_bytes,
+            reserve_bytes: self.loads.largest(place, reserve_bytes_max, 0),
+            reserve_bytes_max,
+            size_bytes: pool.size_bytes,
+            used_bytes: pool.used_bytes,
+            incoming_bytes: 0,
+            broken: !matches!(pool.state(), PoolState::Ready | PoolState::Filling)
+                || !is_registered,
+            shared_uid: pool.shared_uid.clone(),
+            closed,
+            replicates: pool.kind() == PoolKind::Zfs
+                && self.supports(node.as_str(), super::AgentFeature::Replicas),
+        }
+    }
+
+    /// Gives the pools of the domain's node the reserves that they need once it has grown by `more`.
+    pub(crate) fn resize_reserves(
+        &self,
+        node: &mut NodeView,
+        domain: &DomainRecord,
+        more: &PoolNeeds,
+    ) {
+        let held = self.pool_needs(domain);
+        for (id, more) in more {
+            let Some(pool) = node.pools.get_mut(id) else { continue };
+            let place = match pool.shared_uid.as_str() {
+                "" => (domain.node.as_str(), id.as_str()),
+                uid => ("", uid),
+            };
+            // The growth itself must not count as another domain.
+            let most = std::mem::take(&mut pool.reserve_bytes_max);
+            let before = held.get(id).copied().unwrap_or_default();
+            let own = Some(before + more).filter(|after| *after <= most).unwrap_or_default();
+            pool.reserve_bytes = self.loads.largest(place, most, before).max(own);
+        }
+    }
+
+    /// The images that a tenant owns.
+    pub(crate) fn images_of(&self, tenant: &str) -> impl Iterator<Item = &Versioned<ImageRecord>> {
+        self.accounts.images.slice(tenant).iter().filter_map(|id| self.images.get(id))
+    }
+
+    /// The sizes of a pool's volumes, and of its snapshots.
+    pub(crate) fn pool_allocation(&self, node: &NodeId, pool: &ObservedPool) -> (u64, u64) {
+        if !pool.shared_uid.is_empty() {
+            let allocation = self.shared_allocation(&pool.shared_uid);
+            return (allocation.bytes, allocation.snapshot_bytes);
+        }
+        let of = |totals: &PoolNeeds| totals.get(&pool.id).copied().unwrap_or_default();
+        self.load_of(node).map_or((0, 0), |load| (of(&load.pools), of(&load.snapshots)))
     }
 
     /// Nodes that do not support this firmware or platform, each with a remedy.

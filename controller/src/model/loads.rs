@@ -1,9 +1,10 @@
 //! Running totals of the resources allocated on each node and in each shared pool.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use drover_types::NodeId;
 use rpds::RedBlackTreeMapSync;
+use smol_str::SmolStr;
 
 use crate::scheduler::{PoolNeeds, Resources};
 
@@ -16,6 +17,8 @@ pub struct Load {
     pub standby: Resources,
     /// The sizes of all these domains' volumes and of detached volumes, by the pool's id.
     pub pools: PoolNeeds,
+    /// The sizes of the snapshots, by the pool's id.
+    pub snapshots: PoolNeeds,
     /// The number of domains that the node owns.
     pub owned: u32,
     /// The number of incoming and outgoing migrations.
@@ -31,9 +34,11 @@ pub struct PoolAllocation {
     pub bytes: u64,
     /// The number of volumes.
     pub volumes: u32,
+    /// Sum of its snapshots' sizes.
+    pub snapshot_bytes: u64,
 }
 
-/// The contribution of one domain or detached volume to the totals.
+/// The contribution of one domain, detached volume or snapshot to the totals.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Share {
     /// The nodes whose totals include this share.
@@ -44,6 +49,24 @@ pub(super) struct Share {
     pub(super) moves: bool,
     pub(super) interfaces: usize,
     pub(super) volumes: Vec<SharedVolume>,
+    pub(super) snapshots: Vec<SharedVolume>,
+}
+
+/// A node's id and a pool's id, or an empty id and a shared pool's uid, with the size of one domain's
+/// volumes there.
+type Footprint = (SmolStr, SmolStr, u64);
+
+impl Share {
+    fn footprints(&self) -> impl Iterator<Item = Footprint> {
+        let mut sizes = BTreeMap::<(&str, &str), u64>::new();
+        for volume in &self.volumes {
+            let local = self.nodes.iter().map(|node| (node.as_str(), volume.pool.as_str()));
+            for place in local.chain(volume.uids.iter().map(|uid| ("", uid.as_str()))) {
+                *sizes.entry(place).or_default() += volume.bytes;
+            }
+        }
+        sizes.into_iter().map(|((node, pool), bytes)| (node.into(), pool.into(), bytes))
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -59,6 +82,8 @@ pub(super) struct SharedVolume {
 pub(super) struct Loads {
     nodes: RedBlackTreeMapSync<NodeId, Load>,
     shared: RedBlackTreeMapSync<String, PoolAllocation>,
+    /// The number of domains with each footprint.
+    footprints: RedBlackTreeMapSync<Footprint, u32>,
 }
 
 impl Loads {
@@ -74,26 +99,52 @@ impl Loads {
         self.shared.get(uid).copied().unwrap_or_default()
     }
 
+    /// The size of the largest domain in a pool that has at most `bytes_max` there, apart from one of
+    /// `except_bytes`. A shared pool is named by its uid, without a node.
+    pub(super) fn largest(
+        &self,
+        (node, pool): (&str, &str),
+        bytes_max: u64,
+        except_bytes: u64,
+    ) -> u64 {
+        let key = |bytes| (SmolStr::new(node), SmolStr::new(pool), bytes);
+        let mut sizes = self.footprints.range(key(0)..=key(bytes_max));
+        let found = sizes.rfind(|((.., bytes), count)| *bytes != except_bytes || **count > 1);
+        found.map_or(0, |((.., bytes), _)| *bytes)
+    }
+
+    fn change_shared(&mut self, volumes: &[SharedVolume], change: fn(&mut PoolAllocation, u64)) {
+        for volume in volumes {
+            for uid in &volume.uids {
+                let mut allocation = self.shared(uid);
+                change(&mut allocation, volume.bytes);
+                match allocation == PoolAllocation::default() {
+                    true => drop(self.shared.remove_mut(uid)),
+                    false => self.shared.insert_mut(uid.clone(), allocation),
+                }
+            }
+        }
+    }
+
     pub(super) fn add(&mut self, share: &Share) {
         for node in &share.nodes {
             let mut load = self.nodes.get(node).cloned().unwrap_or_default();
             load.reserved = load.reserved.plus(share.needs);
             load.standby = load.standby.plus(share.standby);
-            for volume in share.volumes.iter().filter(|volume| volume.bytes > 0) {
-                *load.pools.entry(volume.pool.clone()).or_default() += volume.bytes;
-            }
+            add_sizes(&mut load.pools, &share.volumes);
+            add_sizes(&mut load.snapshots, &share.snapshots);
             load.owned += u32::from(share.owner.as_ref() == Some(node));
             load.migrations += u32::from(share.moves);
             load.interfaces += share.interfaces;
             self.nodes.insert_mut(node.clone(), load);
         }
-        for volume in &share.volumes {
-            for uid in &volume.uids {
-                let stored = self.shared(uid);
-                let bytes = stored.bytes + volume.bytes;
-                self.shared
-                    .insert_mut(uid.clone(), PoolAllocation { bytes, volumes: stored.volumes + 1 });
-            }
+        self.change_shared(&share.volumes, |pool, bytes| {
+            (pool.bytes, pool.volumes) = (pool.bytes + bytes, pool.volumes + 1);
+        });
+        self.change_shared(&share.snapshots, |pool, bytes| pool.snapshot_bytes += bytes);
+        for footprint in share.footprints() {
+            let count = self.footprints.get(&footprint).map_or(1, |count| count + 1);
+            self.footprints.insert_mut(footprint, count);
         }
     }
 
@@ -103,12 +154,8 @@ impl Loads {
             let Some(load) = self.nodes.get_mut(node) else { continue };
             load.reserved = load.reserved.less(share.needs);
             load.standby = load.standby.less(share.standby);
-            for volume in &share.volumes {
-                if let Some(bytes) = load.pools.get_mut(&volume.pool) {
-                    *bytes = bytes.saturating_sub(volume.bytes);
-                }
-            }
-            load.pools.retain(|_, bytes| *bytes > 0);
+            take_sizes(&mut load.pools, &share.volumes);
+            take_sizes(&mut load.snapshots, &share.snapshots);
             load.owned = load.owned.saturating_sub(u32::from(share.owner.as_ref() == Some(node)));
             load.migrations = load.migrations.saturating_sub(u32::from(share.moves));
             load.interfaces = load.interfaces.saturating_sub(share.interfaces);
@@ -116,18 +163,33 @@ impl Loads {
                 self.nodes.remove_mut(node);
             }
         }
-        for volume in &share.volumes {
-            for uid in &volume.uids {
-                let stored = self.shared(uid);
-                match stored.volumes {
-                    0 | 1 => drop(self.shared.remove_mut(uid)),
-                    volumes => {
-                        let bytes = stored.bytes.saturating_sub(volume.bytes);
-                        let less = PoolAllocation { bytes, volumes: volumes - 1 };
-                        self.shared.insert_mut(uid.clone(), less);
-                    }
-                }
+        self.change_shared(&share.volumes, |pool, bytes| {
+            pool.bytes = pool.bytes.saturating_sub(bytes);
+            pool.volumes = pool.volumes.saturating_sub(1);
+        });
+        self.change_shared(&share.snapshots, |pool, bytes| {
+            pool.snapshot_bytes = pool.snapshot_bytes.saturating_sub(bytes);
+        });
+        for footprint in share.footprints() {
+            match self.footprints.get_mut(&footprint) {
+                Some(count @ 2..) => *count -= 1,
+                _ => drop(self.footprints.remove_mut(&footprint)),
             }
         }
     }
+}
+
+fn add_sizes(totals: &mut PoolNeeds, volumes: &[SharedVolume]) {
+    for volume in volumes.iter().filter(|volume| volume.bytes > 0) {
+        *totals.entry(volume.pool.clone()).or_default() += volume.bytes;
+    }
+}
+
+fn take_sizes(totals: &mut PoolNeeds, volumes: &[SharedVolume]) {
+    for volume in volumes {
+        if let Some(bytes) = totals.get_mut(&volume.pool) {
+            *bytes = bytes.saturating_sub(volume.bytes);
+        }
+    }
+    totals.retain(|_, bytes| *bytes > 0);
 }

@@ -243,9 +243,8 @@ impl World {
         named.or_else(|| self.concerning(node).find(|row| row.value.uid == uid))
     }
 
-    /// The resources allocated on a node to the domains of [`World::concerning`] and to detached
-    /// volumes. Snapshots are read-only and have no allocation; their space counts in the pool's
-    /// usage.
+    /// The resources allocated on a node to the domains of [`World::concerning`], to detached
+    /// volumes and to snapshots.
     #[must_use]
     pub fn load_of(&self, node: &NodeId) -> Option<&Load> {
         self.loads.on(node)

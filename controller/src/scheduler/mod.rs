@@ -35,7 +35,7 @@ pub use drain::{
 pub(crate) use drain::{listed, live_move_time};
 pub use load::{Bottleneck, CONTENDED_LEVEL, Demand, MeasuredLoad, NodeLoad};
 pub use place::{Ceiling, Decision, NoRoom, OTHER_NODE, PlaceOptions, Rejection, Strategy, place};
-pub(crate) use place::{NODES_NAMED_MAX, lacks, shortage};
+pub(crate) use place::{NODES_NAMED_MAX, POOL_CLOSED_PERCENT, lacks, shortage};
 pub use relief::plan_relief;
 pub use rules::{Group, Rules};
 pub use stock::{Limit, count_replicated_stock, count_stock};

@@ -24,7 +24,7 @@ pub(crate) const NODES_NAMED_MAX: usize = 32;
 const LARGE_CLUSTER_REJECTIONS_MAX: usize = 2;
 
 /// A pool above this usage accepts no new volumes, as its agent decides. A plan must expect that.
-const POOL_CLOSED_PERCENT: u64 = 80;
+pub(crate) const POOL_CLOSED_PERCENT: u64 = 80;
 /// A migration's data may fill a pool up to this usage. The rest is for what guests write meanwhile.
 const POOL_FILLED_PERCENT: u64 = 90;
 /// When spreading, a node that has the image wins unless it is this much fuller.
@@ -71,6 +71,8 @@ pub struct PlaceOptions {
     pub load: MeasuredLoad,
     /// The ids of the nodes that have the domain's image.
     pub with_image: BTreeSet<String>,
+    /// The space that other nodes need for their copies of the domain's images.
+    pub images: PoolNeeds,
     /// Nodes that are chosen only if no other fits, because a migration to them has failed.
     pub avoided: BTreeSet<NodeId>,
     /// For an optional move, the highest load that the destination may reach.
@@ -103,6 +105,25 @@ impl PlaceOptions {
     pub(super) fn disks_on(&self, node: &NodeId) -> Cow<'_, PoolNeeds> {
         let beyond = self.origin.as_ref().map(|origin| origin.beyond_replica(node, &self.disks));
         beyond.unwrap_or(Cow::Borrowed(&self.disks))
+    }
+
+    /// Describes the space that the node lacks for the images, once it has the disks. With overcommit,
+    /// only the pool's real usage limits their copies.
+    fn image_shortage(&self, id: &NodeId, node: &NodeView) -> Option<String> {
+        let mut missing = self.images.iter().filter(|_| !self.with_image.contains(id.as_str()));
+        missing.find_map(|(pool, &bytes)| {
+            let disk_bytes = self.disks.get(pool).copied().unwrap_or_default();
+            let (id, pool) = node.pool(pool).filter(|(_, it)| it.reserve_bytes_max > 0)?;
+            let free = pool.free_for(disk_bytes).saturating_sub(disk_bytes);
+            (free < bytes).then(|| {
+                byte_shortage(
+                    &format!("for the image in pool {id}"),
+                    bytes,
+                    free,
+                    pool.capacity_bytes,
+                )
+            })
+        })
     }
 
     /// The data that this node does not hold in a replica.
@@ -314,6 +335,7 @@ pub(super) fn fits(
         && !options.excluded.contains_key(id)
         && options.overfilled(id, node).is_none()
         && disks.iter().all(|(pool, bytes)| pool_shortage(node, pool, *bytes, origin).is_none())
+        && options.image_shortage(id, node).is_none()
         && options.rules.as_ref().is_none_or(|rules| rules.forbid(view, id, node).is_none())
 }
 
@@ -362,7 +384,8 @@ pub(crate) fn lacks(
     needs: Resources,
     options: &PlaceOptions,
 ) -> Option<String> {
-    shortage(node, needs, &options.disks_on(id), options.origin.as_ref()).or_else(|| {
+    let allocation = shortage(node, needs, &options.disks_on(id), options.origin.as_ref());
+    allocation.or_else(|| options.image_shortage(id, node)).or_else(|| {
         let (id, pool, bytes) = options.overfilled(id, node)?;
         let taken = pool.used_bytes.saturating_add(pool.incoming_bytes);
         let [bytes, taken, size] = [bytes, taken, pool.size_bytes].map(format_size);
@@ -435,9 +458,16 @@ fn pool_shortage(node: &NodeView, id: &str, bytes: u64, origin: Option<&Origin>)
     if let Some(why) = &pool.closed {
         return Some(format!("pool {id} {why}"));
     }
-    let free = pool.capacity_bytes.saturating_sub(pool.allocated_bytes);
-    (free < bytes)
-        .then(|| byte_shortage(&format!("in pool {id}"), bytes, free, pool.capacity_bytes))
+    // The larger reserve that the domain needs is named only if that is what it lacks.
+    let domain_bytes = if pool.free_bytes() < bytes { 0 } else { bytes };
+    let free = pool.free_for(domain_bytes);
+    (free < bytes).then(|| {
+        let text = byte_shortage(&format!("in pool {id}"), bytes, free, pool.capacity_bytes);
+        match pool.reserve_for(domain_bytes).min(pool.unallocated_bytes()) {
+            0 => text,
+            kept => format!("{text}, beside {} that are kept for backups", format_size(kept)),
+        }
+    })
 }
 
 fn byte_shortage(resource: &str, needed: u64, free: u64, total: u64) -> String {

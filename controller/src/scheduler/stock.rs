@@ -53,9 +53,7 @@ pub fn count_stock<'a>(
         let vcpus = (times(free.vcpus.into(), needs.vcpus.into()), Limit::Vcpus);
         let memory = (times(free.memory_bytes, needs.memory_bytes), Limit::Memory);
         let pool = node.pool(pool).map(|(_, pool)| pool).filter(|pool| pool.closed.is_none());
-        let disks = pool.map_or(0, |pool| {
-            times(pool.capacity_bytes.saturating_sub(pool.allocated_bytes), disk_bytes)
-        });
+        let disks = pool.map_or(0, |pool| times(pool.free_for(disk_bytes), disk_bytes));
         let uid = pool.map(|pool| pool.shared_uid.as_str()).filter(|uid| !uid.is_empty());
         pools
             .entry(uid.ok_or(id))

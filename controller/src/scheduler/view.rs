@@ -56,10 +56,15 @@ pub type PoolNeeds = BTreeMap<String, u64>;
 /// A node's pool and its allocation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PoolView {
-    /// The allocatable space: the pool's size times its overcommit ratio.
+    /// The pool's size times its overcommit ratio, less images, foreign data and headroom.
     pub capacity_bytes: u64,
-    /// The total size of the pool's volumes, including incoming migrations.
+    /// The total size of the pool's volumes and snapshots, including incoming migrations.
     pub allocated_bytes: u64,
+    /// The part of the capacity that is kept for backups: the size of the largest domain that has at
+    /// most `reserve_bytes_max`.
+    pub reserve_bytes: u64,
+    /// Half of the capacity, since a larger domain's copy could never fit. 0 with overcommit.
+    pub reserve_bytes_max: u64,
     /// Its real size; 0 if unknown.
     pub size_bytes: u64,
     /// The space that holds data.
@@ -74,6 +79,34 @@ pub struct PoolView {
     pub shared_uid: String,
     /// Whether it can send and receive replicas.
     pub replicates: bool,
+}
+
+impl PoolView {
+    /// The space that is neither allocated nor kept for backups.
+    #[must_use]
+    pub fn free_bytes(&self) -> u64 {
+        self.free_for(0)
+    }
+
+    /// Like [`Self::free_bytes`], if the pool also had to back up a domain of this size.
+    #[must_use]
+    pub fn free_for(&self, domain_bytes: u64) -> u64 {
+        self.unallocated_bytes().saturating_sub(self.reserve_for(domain_bytes))
+    }
+
+    /// The free space and the reserve.
+    #[must_use]
+    pub fn unallocated_bytes(&self) -> u64 {
+        self.capacity_bytes.saturating_sub(self.allocated_bytes)
+    }
+
+    /// The reserve of the pool with a domain of this size.
+    pub(super) fn reserve_for(&self, domain_bytes: u64) -> u64 {
+        match domain_bytes <= self.reserve_bytes_max {
+            true => self.reserve_bytes.max(domain_bytes),
+            false => self.reserve_bytes,
+        }
+    }
 }
 
 /// The space that is allocated to a domain's replicas.
@@ -310,6 +343,7 @@ impl ClusterView {
         for (id, bytes) in node.copied(&options.disks_on(to), &origin) {
             let grow = |pool: &mut PoolView| {
                 pool.allocated_bytes = pool.allocated_bytes.saturating_add(bytes);
+                pool.reserve_bytes = pool.reserve_for(bytes);
                 pool.incoming_bytes += data.get(&id).copied().unwrap_or(0);
             };
             let Some(node) = self.nodes.get_mut(to) else { return };

@@ -98,6 +98,12 @@ async fn terraforms_calls_leave_no_drift() {
 
 #[tokio::test]
 #[ignore = "needs root and e2e/clients/hetzner/setup"]
+async fn every_sold_byte_can_be_written_and_backups_still_run() {
+    run_with_agents("space.py").await;
+}
+
+#[tokio::test]
+#[ignore = "needs root and e2e/clients/hetzner/setup"]
 async fn packer_builds_an_image() {
     if !Path::new("/usr/bin/packer").exists() {
         return skip(Requirement::Packer);

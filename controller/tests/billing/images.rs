@@ -3,7 +3,7 @@
 use drover_controller::model::GarbageRecord;
 use drover_proto::v1::image_service_client::ImageServiceClient;
 use drover_proto::v1::import_image_request::Message;
-use drover_proto::v1::{ImportImageRequest, ImportImageSpec};
+use drover_proto::v1::{ImportImageRequest, ImportImageSpec, ImportSpace};
 use futures::{StreamExt, stream};
 
 use super::roles::{Provider, images, snapshot};
@@ -12,6 +12,8 @@ use crate::access::rpc;
 
 /// The fake agent downloads nothing.
 const URL: &str = "http://images.invalid/disk.qcow2";
+
+const PUBLIC: &str = "visibility=IMAGE_VISIBILITY_PUBLIC";
 
 async fn upload(who: &Rest, id: &str, query: &str, file: &[u8]) -> Value {
     who.lines(&format!("POST images/{id}:upload?{query}"), file.into()).await.remove(0)
@@ -33,7 +35,7 @@ fn assert_refused(answer: &Value, expected: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn details_set_the_minimum_disk_and_the_guest_system() {
     let Provider { admin, billing, acme, .. } = &Provider::start().await;
-    let query = format!("details.osFamily=Windows&details.diskBytesMin={}", 16 * MIB);
+    let query = format!("{PUBLIC}&details.osFamily=Windows&details.diskBytesMin={}", 16 * MIB);
     let image = upload(admin, "win", &query, b"windows").await;
     assert_eq!(image["details"]["osFamily"], "windows", "{image}");
     let win = json!({"image": "images/win"});
@@ -69,7 +71,7 @@ async fn details_set_the_minimum_disk_and_the_guest_system() {
         admin.refuses("PATCH images/win", change, "400 INVALID_FIELD image.details.").await;
     }
 
-    assert_eq!(upload(admin, "cd", "", b"ISO").await["kind"], "IMAGE_KIND_ISO");
+    assert_eq!(upload(admin, "cd", PUBLIC, b"ISO").await["kind"], "IMAGE_KIND_ISO");
     acme.run("POST domains/acme:reinstall", json!({"image": "images/cd"})).await;
     assert!(admin.get("events").await.to_string().contains("images/cd is an ISO"));
 }
@@ -118,7 +120,7 @@ async fn a_tenant_manages_only_its_own_images() {
     }
     assert_refused(&upload(bob, "debian-13", "", b"x").await, "400 INVALID_FIELD spec.name");
     // A name that is taken by a hidden image is refused before a node receives the file.
-    upload(admin, "acme--staff", "visibility=IMAGE_VISIBILITY_PRIVATE", b"staff").await;
+    upload(admin, "acme--staff", "", b"staff").await;
     let imports = world.specs.lock().unwrap().len();
     assert_refused(&upload(acme, "acme--staff", "", b"x").await, "409");
     assert_eq!(world.specs.lock().unwrap().len(), imports);
@@ -221,4 +223,51 @@ async fn a_snapshot_becomes_a_private_image() {
     acme.refuses("POST images", create("acme--more", json!({})), "429 QUOTA_EXCEEDED").await;
     admin.ok("POST domains/acme:suspend", json!({"reason": "unpaid"})).await;
     acme.refuses("POST images", create("acme--more", json!({})), "400 SUSPENDED").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_image_is_private_until_it_is_published() {
+    let Provider { admin, billing, acme, .. } = &Provider::start().await;
+    let downloaded = admin.last("POST images/url:download", json!({"url": URL})).await;
+    for image in [&upload(admin, "web1", "", b"a customer's disk").await, &downloaded["image"]] {
+        assert_eq!(image["visibility"], "IMAGE_VISIBILITY_PRIVATE", "{image}");
+    }
+    assert_eq!([images(acme).await, images(billing).await], [["images/debian"]; 2]);
+    let web1 = json!({"image": "images/web1"});
+    acme.run("POST domains/acme:stop", json!({})).await;
+    acme.refuses("POST domains/acme:reinstall", web1.clone(), "404").await;
+    let refused = refusal(&billing.call("POST domains:order", order(web1.clone())).await);
+    assert!(refused.contains("vpsctl image set NAME --visibility public"), "{refused}");
+
+    admin.ok("PATCH images/web1", set("visibility", json!("IMAGE_VISIBILITY_PUBLIC"))).await;
+    acme.run("POST domains/acme:reinstall", web1).await;
+    // The name of a new image has no meaning.
+    assert_eq!(
+        upload(admin, "web1-xvda", PUBLIC, b"x").await["visibility"],
+        "IMAGE_VISIBILITY_PUBLIC"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_upload_delays_neither_imports_nor_captures() {
+    let Provider { world, admin, acme, bob, .. } = &Provider::start().await;
+    let spec = ImportImageSpec {
+        name: "images/acme--slow".into(),
+        file_bytes: 9,
+        space: Some(ImportSpace { pool_bytes: u64::MAX, tenant_bytes: None }),
+        ..Default::default()
+    };
+    let first = stream::iter([ImportImageRequest { message: Some(Message::Spec(spec)) }]);
+    let mut client = ImageServiceClient::new(rpc(&world.controllers, 1, &acme.token));
+    let mut slow = client.import_image(first.chain(stream::pending())).await.unwrap().into_inner();
+    within("the first progress", slow.message()).await.unwrap();
+    // Two disks of 8 MiB and the reserve for one of them leave this much.
+    let free = (10 << 30) - 24 * MIB;
+    let expected = ImportSpace { pool_bytes: free, tenant_bytes: Some(free / 2) };
+    assert_eq!(world.specs.lock().unwrap().last().unwrap().space, Some(expected));
+
+    assert_refused(&upload(acme, "acme--next", "", b"x").await, "429 TOO_MANY_STREAMS");
+    assert_eq!(upload(bob, "bob--os", "", b"disk").await["owner"], "tenants/bob");
+    let captured = admin.run("POST images/gold:capture", json!({"domain": "domains/bob"})).await;
+    assert_eq!(captured["state"], "OPERATION_STATE_SUCCEEDED", "{captured}");
 }

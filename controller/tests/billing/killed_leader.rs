@@ -53,7 +53,9 @@ async fn a_killed_leader_leaves_one_server_for_each_create() {
     let members = Vec::from_iter((1..=3).map(|id| processes.address(id).to_owned()));
     let _agent = agent::start_at("a", Receiver::default().serve(), members, &hosts);
     admin.until("pools", |answer| items(&answer["pools"]).len() == 1).await;
-    admin.last("POST images/debian:upload", json!("a disk")).await;
+    admin
+        .last("POST images/debian:upload?visibility=IMAGE_VISIBILITY_PUBLIC", json!("a disk"))
+        .await;
     let network = json!({"name": "networks/lan", "subnet": "10.0.0.0/24"});
     admin.ok("POST networks", json!({"network": network})).await;
     admin.ok("POST plans", plan(json!({"orderable": true, "price": {"hourly": "0.01"}}))).await;

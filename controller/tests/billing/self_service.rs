@@ -14,7 +14,8 @@ async fn succeeds(who: &Rest, call: &str, body: Value) {
 }
 
 async fn upload(who: &Rest, id: &str, file: &[u8]) -> Value {
-    let image = who.lines(&format!("POST images/{id}:upload"), file.into()).await.remove(0);
+    let query = if id.contains("--") { "" } else { "visibility=IMAGE_VISIBILITY_PUBLIC" };
+    let image = who.lines(&format!("POST images/{id}:upload?{query}"), file.into()).await.remove(0);
     assert!(image["error"].is_null(), "{image}");
     json!({"image": image["name"]})
 }

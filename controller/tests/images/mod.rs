@@ -15,8 +15,9 @@ use drover_proto::v1::import_image_request::Message;
 use drover_proto::v1::network_service_client::NetworkServiceClient;
 use drover_proto::v1::{
     ConsoleInput, ConsoleOutput, CreateNetworkRequest, DeleteImageRequest, DeleteNetworkRequest,
-    GetImageRequest, Guest, Image, ImageFormat, ImageKind, ImportImageRequest, ImportImageResponse,
-    ImportImageSpec, ListPoolsRequest, Network, ReadSnapshotResponse, ScreenInput, ScreenOutput,
+    GetImageRequest, Guest, Image, ImageFormat, ImageKind, ImageVisibility, ImportImageRequest,
+    ImportImageResponse, ImportImageSpec, ListPoolsRequest, Network, ReadSnapshotResponse,
+    ScreenInput, ScreenOutput,
 };
 use futures::Stream;
 use futures::stream::{self, StreamExt};
@@ -242,10 +243,11 @@ impl World {
         ImageServiceClient::new(self.controllers.client(1).channel())
     }
 
-    /// Imports an image of 6 bytes.
+    /// Imports a public image of 6 bytes.
     pub(crate) async fn import(&self, name: &str) {
         let data = message(Message::Data(b"abcdef".as_slice().into()));
-        let messages = stream::iter(vec![message(Message::Spec(spec(name))), data]);
+        let spec = ImportImageSpec { visibility: ImageVisibility::Public.into(), ..spec(name) };
+        let messages = stream::iter(vec![message(Message::Spec(spec)), data]);
         let answers = self.client().import_image(messages).await.unwrap().into_inner();
         let answers: Vec<_> = within("the import", answers.collect()).await;
         assert!(answers.last().unwrap().as_ref().unwrap().image.is_some(), "{answers:?}");

@@ -109,3 +109,6 @@ pub use xen_disk::XenDisk;
 
 /// One mebibyte: memory and disks are multiples of it.
 pub const MIB: u64 = 1 << 20;
+/// With this much free space, a pool may hold data that is removed when guests need the space. Guests
+/// cannot write that much in the 10 s between two scans.
+pub const POOL_MARGIN_BYTES: u64 = 64 << 30;

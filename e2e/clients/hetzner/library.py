@@ -198,7 +198,7 @@ def test_types_show_stock_and_servers_their_own_version() -> None:
 
 def test_an_image_is_found_by_hetzners_name() -> None:
     customer = Customer()
-    admin("POST images/ubuntu-24-04:upload", b"another disk".ljust(MIB, b"\0"))
+    admin("POST images/ubuntu-24-04:upload?visibility=IMAGE_VISIBILITY_PUBLIC", b"another disk".ljust(MIB, b"\0"))
     server = customer.create("servers", name="web", **{**ORDER, "image": "ubuntu-24.04"})
     expect([it["name"] for it in customer.get("images?name=ubuntu-24.04")], ["ubuntu-24-04"])
     admin("PATCH images/ubuntu-24-04", image={"details": {"title": "ubuntu-24.04"}}, updateMask="details.title")

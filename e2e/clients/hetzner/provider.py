@@ -65,7 +65,7 @@ def open_shop() -> None:
     """Completes the cluster. Only the plan `shared` has no IPv6 prefix for each server."""
     if AGENTS:
         until(have_pools)
-        admin("POST images/debian:upload", b"disk".ljust(MIB, b"\0"))
+        admin("POST images/debian:upload?visibility=IMAGE_VISIBILITY_PUBLIC", b"disk".ljust(MIB, b"\0"))
     admin("POST locations", location={"name": "locations/fra", "displayName": "Frankfurt"})
     for node in admin("GET nodes")["nodes"]:
         admin(f"PATCH {node['name']}", node={"labels": {"location": "fra"}})
@@ -79,7 +79,7 @@ def open_shop() -> None:
     add_plan("s1", **OPTIONAL_BACKUPS)
     add_plan("s2", memoryBytes=64 * MIB, diskBytes=16 * MIB)
     add_plan("shared", network="networks/br")
-    admin("POST images/installer:upload", ISO)
+    admin("POST images/installer:upload?visibility=IMAGE_VISIBILITY_PUBLIC", ISO)
     admin("PATCH settings", settings={"rescueImage": "images/debian"}, updateMask="rescueImage")
 
 

@@ -121,7 +121,17 @@ fn open_shop(world: &World) -> Result<Client<'_>> {
     let image = folder.join("small.raw").to_string_lossy().into_owned();
     make_image(&folder, &image)?;
     vpsctl.run(&[
-        "image", "import", "small", "--file", &image, "--format", "raw", "--node", "host1",
+        "image",
+        "import",
+        "small",
+        "--file",
+        &image,
+        "--format",
+        "raw",
+        "--node",
+        "host1",
+        "--visibility",
+        "public",
     ])?;
     vpsctl.run_line(
         "network create lan --subnet 10.78.0.0/24 --first 10.78.0.100 --last 10.78.0.199 --dhcp on",

@@ -3,16 +3,17 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use drover_proto::agent::v1::{ReadImageRequest, ReadImageResponse, VolumeSource};
 use drover_proto::v1::{
-    Image, ImageKind, ImportImageRequest, ImportImageResponse, ImportImageSpec,
+    Image, ImageKind, ImportImageRequest, ImportImageResponse, ImportImageSpec, ImportSpace,
     import_image_request,
 };
 use drover_storage::PoolError;
 use drover_storage::image::{
-    CHUNK_BYTES, Checksums, ImageLimits, ImportFormat, ImportOptions, ImportedImage,
+    CHUNK_BYTES, Checksums, ImageLimits, ImportFormat, ImportGate, ImportOptions, ImportedImage,
 };
 use drover_storage::pool::ImageId;
 use drover_storage::reader::{DiskReader, ReadStep};
@@ -24,13 +25,12 @@ use tonic::{Status, Streaming};
 
 use super::create_image::SnapshotCopy;
 use super::import::{ImportJob, Origin, check_free_space};
+use super::import_limits::{IMPORTS_MAX, ImportPermit, ImportSlots};
 use super::{Command, NodePool, StorageHandle, TransferProgress, download};
 use crate::cluster::certificates::Certificates;
 use crate::cluster::controllers::Controllers;
 use crate::error::{Error, blocking};
 
-/// Maximum number of concurrent imports.
-const IMPORTS_MAX: usize = 2;
 /// Maximum number of concurrent image readers, mostly other nodes. Each has a few MiB in flight.
 const READERS_MAX: usize = 16;
 /// Maximum wait for a reader slot; shorter than the reader's own timeout.
@@ -58,7 +58,7 @@ pub struct Images {
     node: String,
     spool: PathBuf,
     controllers: Controllers,
-    imports: Arc<Semaphore>,
+    imports: ImportSlots,
     readers: Arc<Semaphore>,
 }
 
@@ -66,7 +66,7 @@ impl Images {
     /// Creates the service for the pools of `node`. Files that cannot be written directly to a pool
     /// are buffered in `spool`.
     pub fn new(storage: StorageHandle, node: String, spool: PathBuf) -> Self {
-        let imports = Arc::new(Semaphore::new(IMPORTS_MAX));
+        let imports = ImportSlots::new();
         let readers = Arc::new(Semaphore::new(READERS_MAX));
         Self { storage, node, spool, controllers: Controllers::default(), imports, readers }
     }
@@ -110,7 +110,7 @@ impl Images {
         };
         let options = options(&spec)?;
         let pool = self.pool(&spec.pool)?;
-        let permit = self.import_slot()?;
+        let permit = self.admit(&pool, spec.space)?;
         let filter = self.download_filter(&spec).await?;
         let (origin, bytes) = open(&spec, &filter, input).await?;
         let asked = Arc::clone(&pool);
@@ -118,7 +118,13 @@ impl Images {
             .await
             .map_err(|err| status(&err))?;
         let opened = Arc::clone(pool.pool().map_err(|err| status(&err))?);
-        let options = ImportOptions { file_bytes: bytes, spool: self.spool.clone(), ..options };
+        let options = ImportOptions {
+            file_bytes: bytes,
+            spool: self.spool.clone(),
+            shares_spool: spec.space.is_some_and(|space| space.tenant_bytes.is_some()),
+            gate: Some(Arc::<ImportPermit>::clone(&permit)),
+            ..options
+        };
         tracing::info!(
             image = spec.name,
             pool = pool.id,
@@ -134,19 +140,27 @@ impl Images {
     /// Implements AgentService.CreateImage.
     pub(crate) async fn create(&self, source: VolumeSource) -> Result<ImportResponses, Status> {
         let pool = self.pool(&source.pool)?;
-        let permit = self.import_slot()?;
+        let permit = self.admit(&pool, None)?;
         let (name, pool_id) = (format!("snapshot part {}", source.snapshot_uid), pool.id.clone());
         let claims = Arc::clone(&self.storage.claims);
         let copy = blocking(move || SnapshotCopy::open(&pool, &claims, &source)).await;
         let copy = copy.map_err(|err| status(&err))?;
-        Ok(self.start(name, pool_id, permit, |job| async move {
+        Ok(self.start(name, pool_id, Arc::clone(&permit), |job| async move {
             let progress = Arc::clone(&job.progress);
-            job.run(move |cancel| copy.run(&progress, cancel), std::future::pending()).await
+            let write = move |cancel: &AtomicBool| {
+                permit.begin_conversion(cancel)?;
+                copy.run(&progress, cancel)
+            };
+            job.run(write, std::future::pending()).await
         }))
     }
 
-    fn import_slot(&self) -> Result<OwnedSemaphorePermit, Status> {
-        Arc::clone(&self.imports).try_acquire_owned().map_err(|_| {
+    fn admit(
+        &self,
+        pool: &Arc<NodePool>,
+        space: Option<ImportSpace>,
+    ) -> Result<Arc<ImportPermit>, Status> {
+        self.imports.admit(pool, space).ok_or_else(|| {
             Status::resource_exhausted(format!(
                 "node {} has reached its limit of {IMPORTS_MAX} concurrent image imports; try \
                  again when one has finished",
@@ -160,7 +174,7 @@ impl Images {
         &self,
         image: String,
         pool: String,
-        permit: OwnedSemaphorePermit,
+        permit: Arc<ImportPermit>,
         work: impl FnOnce(ImportJob) -> Work,
     ) -> ImportResponses
     where

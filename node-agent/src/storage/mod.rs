@@ -14,6 +14,7 @@
 //! - `fetch_image`, `copy_volume`, `restore_volume`, `take_snapshot`: jobs of several pool calls
 //! - `verify_image`, `pool_record`: detect damaged images, and pools that are not mounted
 //! - `bases`: creates volumes from the earlier copies that migrations start from
+//! - `space`, `import_limits`: the space that volumes cannot use, and each import's share
 //! - `replica`: replicas between ZFS pools, which have a task of their own
 //! - `mappings`: unmaps the RBD volumes that no VMM needs
 //! - `images`, `import`, `download`, `read_volume`, `pull_volume`, `write_volume`: calls from
@@ -31,6 +32,7 @@ mod flag;
 mod guest_kernel;
 mod images;
 mod import;
+mod import_limits;
 mod import_stream;
 mod mappings;
 mod plan;
@@ -39,6 +41,7 @@ mod pull_volume;
 mod read_volume;
 mod replica;
 mod restore_volume;
+mod space;
 mod take_snapshot;
 mod task;
 pub mod validate;
@@ -93,6 +96,7 @@ struct NodePool {
     /// The recorded identity of the shared pool or the directory behind this id.
     record: PoolRecord,
     images: verify_image::ImageVerdicts,
+    image_space: space::ImageSpace,
 }
 
 impl NodePool {

@@ -190,6 +190,10 @@ pub(super) struct Inventory {
     pub(super) volumes: BTreeMap<VolumeId, VolumeInfo>,
     pub(super) images: BTreeMap<ImageId, ImageInfo>,
     pub(super) snapshots: BTreeMap<SnapshotId, SnapshotInfo>,
+    /// The size of other programs' data.
+    pub(super) foreign_bytes: u64,
+    /// The filesystem or zpool, which other pools may share.
+    pub(super) medium: Option<String>,
 }
 
 /// A job on a volume, an image or a snapshot part.

@@ -6,6 +6,7 @@ mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -177,7 +178,9 @@ fn pools(flags: &[PoolFlag], node: &str, state_dir: &Path) -> Result<Vec<Arc<Nod
         let (overcommit, spec) = (flag.overcommit, flag.spec.clone());
         let (opened, node) = (OnceLock::new(), node.to_owned());
         let (record, images) = (PoolRecord::read(state_dir, &id, &spec)?, <_>::default());
-        pools.push(Arc::new(NodePool { id, overcommit, spec, opened, node, record, images }));
+        let image_space = <_>::default();
+        let pool = NodePool { id, overcommit, spec, opened, node, record, images, image_space };
+        pools.push(Arc::new(pool));
     }
     Ok(pools)
 }
@@ -329,6 +332,11 @@ impl StorageTask {
         }
         if self.running.values().any(|running| is_transfer(&running.work) || running.is_copy()) {
             wake = wake.min(now + PROGRESS_INTERVAL);
+        }
+        for (id, pool) in &self.pools {
+            let inventory = self.statuses.get(id).and_then(|status| status.inventory.as_ref());
+            let bytes = inventory.map_or(0, |inventory| inventory.image_bytes());
+            pool.image_space.stored_bytes.store(bytes, Relaxed);
         }
         let pools = self.order.iter().map(|id| self.observed(id)).collect();
         let (volumes, images, snapshots) = (plan.volumes, plan.images, plan.snapshots);
@@ -653,7 +661,14 @@ impl StorageTask {
             None => PoolKind::Unspecified,
         };
         let (state, state_reason) = state_of(usage, fault);
+        let inventory = self.statuses.get(id).and_then(|status| status.inventory.as_ref());
+        let others = self.statuses.iter().filter(|(other, _)| *other != id);
+        let others = others.filter_map(|(_, status)| status.inventory.as_ref());
+        let unavailable =
+            inventory.zip(usage).map_or(0, |(own, usage)| own.unavailable_bytes(usage, others));
+        let importing = pool.map_or(0, |pool| pool.image_space.importing_bytes.load(Relaxed));
         ObservedPool {
+            unavailable_bytes: unavailable + importing,
             id: id.to_owned(),
             kind: kind.into(),
             state: state.into(),
@@ -767,7 +782,8 @@ fn is_transfer(work: &StorageWork) -> bool {
 fn differs(a: &View, b: &View) -> bool {
     let pools = |view: &View| -> Vec<_> {
         let state = |pool: &ObservedPool| {
-            (pool.id.clone(), pool.state, pool.size_bytes, pool.shared_uid.clone())
+            let space = (pool.size_bytes, pool.unavailable_bytes);
+            (pool.id.clone(), pool.state, space, pool.shared_uid.clone())
         };
         view.pools.iter().map(state).collect()
     };

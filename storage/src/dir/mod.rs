@@ -15,6 +15,7 @@
 //! and snapshots share blocks with their source if the filesystem supports reflinks (XFS, Btrfs);
 //! otherwise they are full copies.
 
+mod foreign;
 mod shared;
 #[cfg(test)]
 mod tests;
@@ -30,6 +31,7 @@ use rustix::fs::{FileType, FlockOperation};
 use rustix::io::Errno;
 use uuid::Uuid;
 
+use foreign::ForeignData;
 use shared::SharedPool;
 
 use crate::lock::{LockKind, open_locked};
@@ -62,6 +64,7 @@ pub(crate) struct DirPool {
     has_reflinks: bool,
     /// The identity of a pool that several nodes share.
     shared: Option<SharedPool>,
+    foreign: ForeignData,
 }
 
 impl DirPool {
@@ -98,7 +101,8 @@ impl DirPool {
         if let Some(shared) = &shared {
             shared::create_drafts_dir(&shared.drafts(root))?;
         }
-        let mut pool = Self { spec, root: root.to_owned(), has_reflinks: false, shared };
+        let foreign = ForeignData::default();
+        let mut pool = Self { spec, root: root.to_owned(), has_reflinks: false, shared, foreign };
         pool.has_reflinks = pool.probe_reflinks()?;
         Ok(pool)
     }
@@ -498,6 +502,26 @@ impl Pool for DirPool {
         // If the filesystem was unmounted meanwhile, the lists are incomplete.
         self.check_present()?;
         Ok(all)
+    }
+
+    fn scan(&self) -> Result<(Contents, PoolUsage)> {
+        let contents = self.list()?;
+        let drafts = Vec::from_iter(contents.leftovers.iter().map(|name| self.root.join(name)));
+        let draft_bytes = drafts.iter().filter_map(|path| Some(measure(path).ok()??.1));
+        let own_bytes = contents.data_bytes() + draft_bytes.sum::<u64>();
+        let usage = self.usage()?;
+        let foreign_bytes = if self.has_reflinks {
+            let volumes = contents.volumes.iter().map(|info| info.path.clone());
+            let parts = contents.snapshots.iter().map(|it| self.snapshot_path(it.volume, it.id));
+            let images = contents.images.iter().map(|info| self.image_path(info.id));
+            let files = volumes.chain(parts).chain(images).chain(drafts);
+            self.foreign.bytes(usage.used_bytes, own_bytes, files)
+        } else {
+            usage.used_bytes.saturating_sub(own_bytes)
+        };
+        let root = fs::metadata(&self.root).map_err(PoolError::io("stat", &self.root))?;
+        let medium = Some(format!("device {}", root.dev()));
+        Ok((Contents { foreign_bytes, medium, ..contents }, usage))
     }
 
     fn clean_up(&self) -> Result<Vec<String>> {

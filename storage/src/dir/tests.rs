@@ -518,3 +518,43 @@ proptest! {
         }
     }
 }
+
+/// Each filesystem is in a loop device, in this thread's own mount namespace.
+#[test]
+#[ignore = "needs root"]
+fn foreign_data_is_measured_with_and_without_reflinks() {
+    use rustix::mount::MountPropagationFlags;
+    // SAFETY: the file descriptor table is not unshared.
+    unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }.unwrap();
+    let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
+    rustix::mount::mount_change("/", private).unwrap();
+    for (filesystem, has_reflinks) in [("ext4", false), ("xfs", true), ("btrfs", true)] {
+        let dir = tempfile::tempdir().unwrap();
+        let run = |script: &str| {
+            let mut shell = std::process::Command::new("sh");
+            let output = shell.args(["-ec", script]).current_dir(&dir).output().unwrap();
+            assert!(output.status.success(), "{script}: {output:?}");
+        };
+        run(&format!("truncate -s 400M disk; mkfs.{filesystem} -q disk; mkdir fs"));
+        run("mount -o loop disk fs; mkdir fs/pool");
+        let open = || pool::open(&PoolSpec::Dir { path: dir.path().join("fs/pool") }, "a").unwrap();
+        let foreign_mib = || {
+            run("sync -f fs");
+            open().scan().unwrap().0.foreign_bytes / MIB
+        };
+        let (pool, empty) = (open(), foreign_mib());
+        assert_eq!(pool.has_live_snapshots(), has_reflinks);
+        let path = pool.create_volume(volume_id(1), 64 * MIB).unwrap().path;
+        let volume = File::options().write(true).open(path).unwrap();
+        volume.write_all_at(&vec![1; 20 << 20], 0).unwrap();
+        for number in 1..=4 {
+            pool.create_snapshot(volume_id(1), snapshot_id(number)).unwrap();
+            volume.write_all_at(&vec![2; 1 << 20], number as u64 * MIB).unwrap();
+        }
+        run("yes | head -c 50M >fs/other");
+        let found = foreign_mib() - empty;
+        assert!((49..=52).contains(&found), "{filesystem}: {found} MiB");
+        drop(volume);
+        run("umount fs");
+    }
+}

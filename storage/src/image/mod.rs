@@ -33,7 +33,8 @@ mod writer;
 
 pub use digest::{CHUNK_BYTES, Digester, chunk_digest};
 pub use import::{
-    Checksums, ImportFormat, ImportOptions, ImportSource, ImportedImage, decoder, import,
+    Checksums, ImportFormat, ImportGate, ImportOptions, ImportSource, ImportedImage, decoder,
+    import,
 };
 pub use writer::ImageWriter;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use drover_types::{DiskBytes, ImageFormat};
 
-use super::{Digester, ImageLimits};
+use super::{Digester, ImageLimits, ImportGate};
 use crate::direct_io::DirectIo;
 use crate::free_space::FreeSpace;
 use crate::pool::{ImageDraft, ImageId, ImageInfo, Pool, SECTOR_BYTES};
@@ -24,6 +24,8 @@ pub struct ImageWriter {
     next: u64,
     written: u64,
     free_space: FreeSpace,
+    /// Set for an import.
+    pub(super) gate: Option<Arc<dyn ImportGate>>,
     direct_io: DirectIo,
     /// The first bytes of the content.
     head: Vec<u8>,
@@ -52,6 +54,7 @@ impl ImageWriter {
             next: 0,
             written: 0,
             free_space,
+            gate: None,
             direct_io,
             head: vec![0; ImageFormat::HEAD_BYTES],
         })
@@ -107,6 +110,7 @@ impl ImageWriter {
                 "an image whose data is within that limit",
             ));
         }
+        self.gate.iter().try_for_each(|gate| gate.take_space(bytes))?;
         self.free_space.reserve(bytes, self.draft.file(), self.draft.path())
     }
 

@@ -659,7 +659,8 @@ impl Pool for LvmPool {
     fn scan(&self) -> Result<(Contents, PoolUsage)> {
         let lvs = self.0.report()?;
         let usage = self.0.usage(&lvs)?;
-        Ok((self.0.contents(lvs), usage))
+        let foreign_bytes = names::foreign_bytes(&lvs, &self.0.thin_pool);
+        Ok((Contents { foreign_bytes, ..self.0.contents(lvs) }, usage))
     }
 
     fn clean_up(&self) -> Result<Vec<String>> {

@@ -78,6 +78,14 @@ pub(super) fn kind(lv: &Lv, thin_pool: &str) -> Kind {
     }
 }
 
+/// The data of other programs' volumes in the thin pool. An inactive one counts as full.
+pub(super) fn foreign_bytes(lvs: &[Lv], thin_pool: &str) -> u64 {
+    let is_foreign = |lv: &&Lv| {
+        lv.pool == thin_pool && matches!(kind(lv, thin_pool), Kind::Foreign | Kind::Unrecognized)
+    };
+    lvs.iter().filter(is_foreign).map(|lv| lv.allocated_bytes().unwrap_or(lv.bytes)).sum()
+}
+
 fn by_name(lv: &Lv) -> Option<Kind> {
     let name = lv.name.as_str();
     if let Some(id) = name.strip_prefix(VOLUME) {

@@ -156,3 +156,14 @@ fn errors_in_a_report_are_found_and_a_damaged_report_is_refused() {
         assert!(matches!(error, PoolError::Report { .. }), "{from} to {to}: {error}");
     }
 }
+
+#[test]
+fn only_other_programs_volumes_in_the_thin_pool_are_foreign_data() {
+    let mut lvs = lvs();
+    assert_eq!(names::foreign_bytes(&lvs, "thin"), 0);
+    let other = named(&mut lvs, "foreign");
+    (other.segtype, other.pool) = ("thin".into(), "thin".into());
+    assert_eq!(names::foreign_bytes(&lvs, "thin"), 16 << 20);
+    named(&mut lvs, "foreign").data_fraction = Some(0.25);
+    assert_eq!(names::foreign_bytes(&lvs, "thin"), 4 << 20);
+}

@@ -309,11 +309,8 @@ pub trait Pool: Send + Sync + fmt::Debug {
     /// Lists all volumes, snapshots and images.
     fn list(&self) -> Result<Contents>;
 
-    /// [`list`](Self::list) and [`usage`](Self::usage) at once, which may be cheaper than one after
-    /// the other.
-    fn scan(&self) -> Result<(Contents, PoolUsage)> {
-        Ok((self.list()?, self.usage()?))
-    }
+    /// [`list`](Self::list) and [`usage`](Self::usage) at once, with the size of foreign data.
+    fn scan(&self) -> Result<(Contents, PoolUsage)>;
 
     /// Removes drafts left by a crash and returns their names. Skips drafts in use by this process.
     /// The agent calls this at startup and after failures.
@@ -421,6 +418,22 @@ pub struct Contents {
     pub leftovers: Vec<String>,
     /// Unexpected files or logical volumes in the pool's namespace. They are never modified.
     pub unrecognized: Vec<String>,
+    /// The part of the pool's size that other programs take. Only [`Pool::scan`] measures it.
+    pub foreign_bytes: u64,
+    /// Identifies the filesystem or zpool, whose free space other pools of the node may share. Only
+    /// [`Pool::scan`] sets it.
+    pub medium: Option<String>,
+}
+
+impl Contents {
+    /// The data of all objects. Shared blocks count for each, and an object of unknown allocation
+    /// counts as full.
+    pub(crate) fn data_bytes(&self) -> u64 {
+        let volumes = self.volumes.iter().map(|info| info.allocated_bytes.unwrap_or(info.bytes));
+        let parts = self.snapshots.iter().map(|info| info.allocated_bytes.unwrap_or(info.bytes));
+        let images = self.images.iter().map(|info| info.allocated_bytes.unwrap_or(info.bytes));
+        volumes.chain(parts).chain(images).sum()
+    }
 }
 
 /// The guard returned by [`Pool::claim_image`]. Dropping it releases the claim.

@@ -73,6 +73,12 @@ impl PoolUsage {
         }
     }
 
+    /// The space above the threshold at which copies stop. It is never allocated, and so remains for
+    /// the filesystem's metadata and for a controller's store.
+    pub fn headroom_bytes(&self, thresholds: FillThresholds) -> u64 {
+        self.bytes.saturating_sub((self.bytes as f64 * thresholds.full) as u64)
+    }
+
     /// Compares data and metadata with the thresholds; the fuller one counts. A pool with a fault
     /// is full.
     pub fn level(&self, thresholds: FillThresholds) -> FillLevel {

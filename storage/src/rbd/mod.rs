@@ -545,7 +545,10 @@ impl Pool for RbdPool {
     fn scan(&self) -> Result<(Contents, PoolUsage)> {
         let contents = self.list()?;
         let (time, known) = self.0.usage.lock().clone();
-        Ok((contents, if time.elapsed() < USAGE_AGE_MAX { known } else { self.usage()? }))
+        let usage = if time.elapsed() < USAGE_AGE_MAX { known } else { self.usage()? };
+        // Ceph has no usage by namespace, so this is a lower limit.
+        let foreign_bytes = usage.used_bytes.saturating_sub(contents.data_bytes());
+        Ok((Contents { foreign_bytes, ..contents }, usage))
     }
 
     fn clean_up(&self) -> Result<Vec<String>> {

@@ -209,6 +209,18 @@ impl ZfsPool {
     }
 }
 
+/// The space of other programs' datasets and ZFS snapshots in the pool's dataset. Data elsewhere in
+/// the zpool is not part of the pool's size.
+fn foreign_bytes(all: &[Dataset]) -> u64 {
+    let is_foreign = |dataset: &&Dataset| match dataset.name.split_once('@') {
+        // A dataset's `used` includes its children and their snapshots.
+        _ if dataset.name.contains('/') => false,
+        None => names::kind(&dataset.name) == Kind::Unrecognized,
+        Some((of, label)) => names::kind(of) != Kind::Unrecognized && !label.starts_with("drover_"),
+    };
+    all.iter().filter(is_foreign).map(|dataset| dataset.used_bytes).sum()
+}
+
 fn snapshot_info(volume: VolumeId, id: SnapshotId, zvol: &Dataset) -> SnapshotInfo {
     SnapshotInfo { volume, id, bytes: zvol.bytes, allocated_bytes: Some(zvol.referenced_bytes) }
 }
@@ -405,7 +417,9 @@ impl Pool for ZfsPool {
     fn scan(&self) -> Result<(Contents, PoolUsage)> {
         let all = self.report()?;
         let usage = self.usage_of(all.iter().find(|dataset| dataset.name.is_empty()))?;
-        Ok((self.contents(all), usage))
+        let (foreign_bytes, medium) =
+            (foreign_bytes(&all), Some(format!("zpool {}", self.zpool())));
+        Ok((Contents { foreign_bytes, medium, ..self.contents(all) }, usage))
     }
 
     fn clean_up(&self) -> Result<Vec<String>> {

@@ -93,3 +93,13 @@ fn the_default_arc_limit_is_one_that_zfs_accepts() {
     let limits = [1, 40, 256, 960].map(|gib| arc::default_limit(gib << 30) >> 20);
     assert_eq!(limits, [128, 4 << 10, 16 << 10, 32 << 10]);
 }
+
+#[test]
+fn other_programs_datasets_and_snapshots_are_foreign_data_once() {
+    let volume = names::volume(Uuid::nil().into());
+    let (base, hourly) = (format!("{volume}@drover_base_0"), format!("{volume}@hourly"));
+    let names = [&*volume, &base, &hourly, "drover_replica_a", "home", "home/a", "home@daily"];
+    let mut all = datasets(&names.map(|name| (name, "")));
+    all.iter_mut().zip(0..).for_each(|(dataset, bit)| dataset.used_bytes = 1 << bit);
+    assert_eq!(foreign_bytes(&all), 0b10100);
+}

@@ -49,7 +49,7 @@ pub(crate) struct TenantArgs {
     pub(crate) display_name: Option<String>,
     /// Replace the quota: any of domains=N,vcpus=N,memory=SIZE,disk=SIZE,ipv4=N,
     /// private-networks=N,images=N,image-size=SIZE, or none. The default is no limit, except for 16
-    /// private networks and 5 images of 100GiB in total
+    /// private networks, 5 images of 100GiB in total and, with ordering, 100 domains and 10TiB of disk
     #[arg(long, value_name = "LIMITS", value_parser = parse::billing::quota)]
     pub(crate) quota: Option<Quota>,
     /// Let the tenant order, change and delete domains and volumes itself

@@ -199,18 +199,17 @@ pub(crate) enum ImageCommand {
     /// The image is stored in a pool on one node, and other nodes copy it on demand. Ctrl-C or
     /// --timeout aborts the import and discards the partial image.
     ///
-    /// By default every tenant may install the image, unless it is named like a Xen guest's disk
-    /// (web1-xvda). Import a customer's data with --visibility private.
+    /// The image is private. To offer it to all tenants, add --visibility public.
     #[command(after_help = "\
 Examples:
-  vpsctl image import debian13 --file debian13.qcow2 --sha512 SHA512SUMS
+  vpsctl image import debian13 --file debian13.qcow2 --sha512 SHA512SUMS --visibility public
   vpsctl image import debian13 --url https://images.example/debian13.raw --format raw \\
       --sha256 e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855")]
     Import(Box<ImportArgs>),
     /// Import the current version of an image in the catalogue
     ///
     /// The version gets a name with the date, and the entry's name points to the newest version
-    /// wherever an image is named. Nothing is downloaded if the published checksum is unchanged.
+    /// wherever an image is named. The first version is public. Nothing is downloaded if the published checksum is unchanged.
     #[command(after_help = "\
 Examples:
   vpsctl image pull debian-13
@@ -338,7 +337,7 @@ pub(crate) struct SetImageArgs {
 
 #[derive(Args, Debug, Default)]
 pub(crate) struct ImageAccessArgs {
-    /// Which tenants may list and install the image
+    /// Which tenants may list and install the image; a new image is private
     #[arg(long, value_name = "VISIBILITY")]
     visibility: Option<Visibility>,
     /// The tenant that owns the image; makes it private unless --visibility is given
@@ -359,6 +358,14 @@ impl ImageAccessArgs {
         match (self.visibility, &self.owner) {
             (None, None) => ImageVisibility::Unspecified,
             (Some(Visibility::Public), _) => ImageVisibility::Public,
+            _ => ImageVisibility::Private,
+        }
+    }
+
+    /// The visibility of an import. An older controller would publish an image without one.
+    pub(crate) fn new_visibility(&self) -> ImageVisibility {
+        match self.visibility {
+            Some(Visibility::Public) => ImageVisibility::Public,
             _ => ImageVisibility::Private,
         }
     }

@@ -4,8 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use drover_proto::v1::{
     CaptureImageRequest, CreateImageRequest, DeleteImageRequest, GetImageRequest, Image,
-    ImageVisibility, ListImagesRequest, UpdateImageRequest, WhoAmIRequest,
-    access_service_client::AccessServiceClient, image_service_client::ImageServiceClient,
+    ImageVisibility, ListImagesRequest, UpdateImageRequest,
+    image_service_client::ImageServiceClient,
 };
 use tokio::time::timeout;
 use tonic::Streaming;
@@ -29,9 +29,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 pub(super) async fn run(context: &Context, command: ImageCommand) -> Result<(), Error> {
     match command {
         ImageCommand::Import(args) => {
-            if args.access.visibility() == ImageVisibility::Private {
-                require_private_images(context).await?;
-            }
             if args.details.given().is_some() {
                 catalog::require_catalog(context).await?;
             }
@@ -156,16 +153,4 @@ pub(super) async fn follow<T, R>(
             Err(status) => return Err(status.into()),
         }
     }
-}
-
-/// An older controller would ignore the visibility and offer the image to every tenant.
-async fn require_private_images(context: &Context) -> Result<(), Error> {
-    let caller = call!(context, AccessServiceClient::who_am_i, WhoAmIRequest {})?;
-    let may = |method: &str| caller.methods.iter().any(|allowed| allowed == method);
-    if may("ImportImage") && !may("UpdateImage") {
-        let text =
-            "--visibility: the controllers are too old for private images: upgrade them first";
-        return Err(Error::Conflict(text.to_owned()));
-    }
-    Ok(())
 }

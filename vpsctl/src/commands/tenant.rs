@@ -30,8 +30,7 @@ pub(super) async fn run(context: &Context, command: TenantCommand) -> Result<(),
         TenantCommand::Create(args) => {
             let tenant = Some(from_flags(context, args).await?);
             let request = CreateTenantRequest { tenant, request_id: request_id() };
-            call!(context, TenantServiceClient::create_tenant, request)
-                .inspect(warn_if_unlimited)?
+            call!(context, TenantServiceClient::create_tenant, request)?
         }
         TenantCommand::Set(args) => {
             let given = [
@@ -54,8 +53,7 @@ pub(super) async fn run(context: &Context, command: TenantCommand) -> Result<(),
                 etag: String::new(),
                 request_id: request_id(),
             };
-            call!(context, TenantServiceClient::update_tenant, request)
-                .inspect(warn_if_unlimited)?
+            call!(context, TenantServiceClient::update_tenant, request)?
         }
         TenantCommand::Show(name) => {
             call!(context, TenantServiceClient::get_tenant, GetTenantRequest { name: name.tenant })?
@@ -97,18 +95,6 @@ async fn from_flags(context: &Context, args: TenantArgs) -> Result<Tenant, Error
         spending_limit: args.spending_limit.unwrap_or_default(),
         ..Tenant::default()
     })
-}
-
-fn warn_if_unlimited(tenant: &Tenant) {
-    let quota = tenant.quota.unwrap_or_default();
-    let bound = quota.domains.or(quota.vcpus).or(quota.memory_bytes).or(quota.disk_bytes);
-    if tenant.ordering && tenant.spending_limit.is_empty() && bound.is_none() {
-        eprintln!(
-            "warning: {} can order until the cluster is full: set --spending-limit, or a --quota \
-             for domains and disk",
-            short(&tenant.name)
-        );
-    }
 }
 
 /// Says what a domain loses if its label `tenant` changes from `seller` to `buyer`. A mistyped name

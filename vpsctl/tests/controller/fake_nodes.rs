@@ -37,7 +37,18 @@ fn start_with(cluster: &Controller, hosts: &agent::Shared) -> (Runtime, [agent::
     let file = tempfile::NamedTempFile::new().unwrap();
     file.as_file().set_len(1 << 20).unwrap();
     let path = file.path().to_str().unwrap();
-    cluster.run(&["image", "import", "debian", "--format", "raw", "--file", path]).says(0, "");
+    cluster
+        .run(&[
+            "image",
+            "import",
+            "debian",
+            "--format",
+            "raw",
+            "--file",
+            path,
+            "--visibility=public",
+        ])
+        .says(0, "");
     nodes
 }
 

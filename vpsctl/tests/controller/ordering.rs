@@ -40,10 +40,10 @@ fn a_change_of_prices_or_limits_keeps_the_other_settings() {
     run("plan set small --price none --orderable false").says(0, "");
     prints(run("plan list"), "NETWORK\n");
 
-    run("tenant create acme --ordering true").says(0, "until the cluster is full");
+    run("tenant create acme --ordering true").says(0, "");
     assert_eq!(run("tenant set acme --spending-limit 0").stderr, "");
     prints(run("statement show --tenant acme"), "limit         0.00 EUR");
-    run("tenant set acme --spending-limit none").says(0, "until the cluster is full");
+    run("tenant set acme --spending-limit none").says(0, "");
     run("statement list --month 2020-01").says(2, "a month from");
     for line in ["statement show", "firewall shared list", "vps order --plan small --image a"] {
         run(line).says(2, "--tenant is required");

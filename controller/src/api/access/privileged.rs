@@ -111,7 +111,9 @@ pub(in crate::api) fn check_change(world: &World, txn: &Txn) -> Result<(), Refus
         let images = world.images.values().map(|row| &row.value);
         let is_offered = is_source_offered(&volume.image_digest, named, images, tenant);
         let action = "install a private image for anyone but its owner";
-        forbid(!is_offered, "image", action, "choose a public image")?;
+        let instead = "choose a public image, or have this one published with vpsctl image set NAME \
+                       --visibility public";
+        forbid(!is_offered, "image", action, instead)?;
     }
     Ok(())
 }
@@ -136,7 +138,7 @@ mod tests {
 
     #[test]
     fn a_public_copy_does_not_unlock_a_private_image() {
-        // The second name is private by default.
+        // In a row of an earlier release, the second name means private.
         let images = ["debian", "web1-xvda"].map(|id| ImageRecord {
             id: id.into(),
             digest: "same".into(),

@@ -26,10 +26,11 @@ const CONSOLES_OF_NODE: Limit = Limit(192, "tenants' consoles and screens per no
 /// An agent reads four volumes at once.
 const BACKUPS_OF_TENANT: Limit = Limit(1, "backups in progress per tenant and node");
 const BACKUPS_OF_NODE: Limit = Limit(2, "tenants' backups in progress per node");
-/// An agent imports two images at once. With one import at a time, a tenant's unfinished images
-/// cannot exceed its quota either.
+/// With one import at a time, a tenant's unfinished images cannot exceed its quota either.
 const IMPORTS_OF_TENANT: Limit = Limit(1, "image imports in progress per tenant");
-const IMPORTS_OF_NODE: Limit = Limit(1, "tenants' image imports in progress per node");
+/// An agent receives 32 images at once, and converts the complete ones in turn.
+const IMPORTS_OF_NODE: Limit = Limit(24, "tenants' image imports in progress per node");
+const CAPTURES_OF_NODE: Limit = Limit(1, "captures that are being copied per node");
 const PULLS_OF_ENTRY: Limit = Limit(1, "pulls in progress per catalogue entry");
 
 /// A maximum, and a description of what it counts.
@@ -95,9 +96,9 @@ impl StreamLimits {
         customer().map(|_| self.take(vec![(IMPORTS_OF_NODE, node.to_owned())])).transpose()
     }
 
-    /// Counts the copy of a captured image as its node's import, whoever has requested it.
+    /// Counts the copy of a captured image, whoever has requested it.
     pub(in crate::api) fn capture(&self, node: &str) -> Result<Permit, Status> {
-        self.take(vec![(IMPORTS_OF_NODE, node.to_owned())])
+        self.take(vec![(CAPTURES_OF_NODE, node.to_owned())])
     }
 
     /// Counts a pull, by staff or by the schedule.

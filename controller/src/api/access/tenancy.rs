@@ -24,6 +24,7 @@ use crate::model::{
 };
 use crate::session::ClusterSnapshot;
 use crate::store::{Table, Txn, Versioned, View, Write};
+use crate::workflows::domain::snapshot::is_for_provider_backup;
 use crate::workflows::storage::{image, image_versions};
 use crate::workflows::{self, Refusal};
 
@@ -116,11 +117,6 @@ pub(in crate::api) fn sees_backup(world: &World, backup: &BackupRecord) -> bool 
     let content = content_of(backup);
     let domain = world.same_domain(&content.domain, &content.domain_uid);
     domain.is_some_and(|row| owns(&scope, &row.value) && world.is_owners_backup(backup, &row.value))
-}
-
-/// Whether a snapshot is the temporary one of `vpsctl backup create`, run by staff.
-pub(in crate::api) fn is_for_provider_backup(snapshot: &str) -> bool {
-    snapshot.strip_prefix("backup-").is_some_and(|id| uuid::Uuid::try_parse(id).is_ok())
 }
 
 /// Enforces a limit of the domain's plan. Staff are exempt.

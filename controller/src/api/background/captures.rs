@@ -1,6 +1,6 @@
 //! Has nodes copy the snapshots of captured images: see `workflows/domain/snapshot/capture.rs`.
 //!
-//! A capture counts as its node's one import by a tenant, so the others wait for their turn.
+//! A node copies one capture at a time, so the others wait for their turn.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -27,7 +27,7 @@ use crate::session::{ClusterSnapshot, run_blocking};
 use crate::store::{MemberStatus, Role, Status as RaftStatus};
 use crate::workflows::billing::charges::audit;
 use crate::workflows::node::orphans;
-use crate::workflows::storage::unknown_data;
+use crate::workflows::storage::{space, unknown_data};
 use crate::workflows::{Refusal, overdue};
 
 const AGENT_WAIT: Duration = Duration::from_secs(8);
@@ -84,6 +84,7 @@ impl DoctorService for Service {
                     check_memory(&cluster, &row.value).into_iter().collect(),
                     world.paravirtual_kernel_finding(&row.value).into_iter().collect(),
                     check_orphans(&cluster, &id),
+                    space::findings(&self.context(&cluster), &id),
                     object_health::node_findings(&cluster, &row.value),
                 ]
                 .concat(),

@@ -151,7 +151,9 @@ fn check_rescue_image(view: &View, name: &str) -> Result<(), Refusal> {
         None => "an image that exists and is not retired",
         // Once it is deleted, a tenant could import an image with this name.
         Some(image) if image.id.contains(SEPARATOR) => "an image without -- in its name",
-        Some(image) if visibility(&image) != ImageVisibility::Public => "a public image",
+        Some(image) if visibility(&image) != ImageVisibility::Public => {
+            "a public image: publish it with vpsctl image set NAME --visibility public"
+        }
         Some(image) if image.kind() == ImageKind::Iso => {
             "a cloud image that runs cloud-init, not an ISO"
         }

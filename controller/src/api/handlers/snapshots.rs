@@ -68,7 +68,7 @@ impl SnapshotService for Service {
                 if let Some(row) = cx.world.domains.get(&domain) {
                     let stored = cx.world.visible_snapshots_of(&row.value);
                     let stored = stored
-                        .filter(|row| !tenancy::is_for_provider_backup(&row.value.id))
+                        .filter(|row| !snapshot::is_for_provider_backup(&row.value.id))
                         .count() as u64;
                     tenancy::check_plan(
                         cx.world,

@@ -45,11 +45,11 @@ impl PoolService for Service {
             if !known || only.as_ref().is_some_and(|only| only != node) {
                 continue;
             }
-            let promised = world.load_of(node).map(|load| &load.pools);
             pools.extend(seen.pools.values().map(|pool| {
                 let inside = seen.volumes.values().filter(|volume| volume.pool == pool.id);
                 let uid = pool.shared_uid.as_str();
                 let others = world.sharers(uid).filter(|other| *other != node && !uid.is_empty());
+                let view = world.pool_view(node, pool);
                 Pool {
                     name: format!("{}/pools/{}", node.name(), pool.id),
                     kind: pool.kind,
@@ -57,10 +57,10 @@ impl PoolService for Service {
                     state_reason: pool.state_reason.clone(),
                     size_bytes: pool.size_bytes,
                     used_bytes: pool.used_bytes,
-                    promised_bytes: match uid {
-                        "" => promised.and_then(|p| p.get(&pool.id)).copied().unwrap_or_default(),
-                        uid => world.shared_allocation(uid).bytes,
-                    },
+                    promised_bytes: view.allocated_bytes,
+                    snapshot_bytes: world.pool_allocation(node, pool).1,
+                    unavailable_bytes: pool.unavailable_bytes,
+                    backup_reserve_bytes: view.reserve_bytes,
                     overcommit: pool.overcommit,
                     volume_count: match uid {
                         "" => u32::try_from(inside.count()).unwrap_or(u32::MAX),

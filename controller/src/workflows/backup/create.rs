@@ -24,6 +24,7 @@ use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::domain::fields::{Class, Classified};
 use crate::workflows::domain::{resize, snapshot};
 use crate::workflows::storage::install;
+use crate::workflows::storage::space::{self, Temporary, backup_snapshot_id};
 
 /// Bounds a domain's rows. Retention keeps at most 400.
 const BACKUPS_MAX: usize = 500;
@@ -31,11 +32,6 @@ const BACKUPS_MAX: usize = 500;
 pub(super) const FULL_READ_MS: i64 = 30 * DAY_MS;
 /// How long a backup may wait for a free job on its node.
 const QUEUE_WAIT_MS: i64 = DAY_MS;
-
-/// The id of a backup's snapshot. It is not a valid id, so no API call can name it.
-pub(super) fn snapshot_id(backup: &str) -> String {
-    format!("backup.{backup}")
-}
 
 /// The initiator of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,8 +75,10 @@ pub fn create_backup(
     let volumes: Vec<_> =
         snapshot::own_disks(cx, domain).map(|row| &row.value).filter(is_data).collect();
     let backup_id = cx.ids.uuid();
-    let mut snapshot = snapshot::new_snapshot(cx, snapshot_id(&backup_id), domain, &volumes)?;
+    let mut snapshot =
+        snapshot::new_snapshot(cx, backup_snapshot_id(&backup_id), domain, &volumes)?;
     snapshot.backup.clone_from(&backup_id);
+    space::check_temporary(cx, domain, &space::part_needs(&snapshot.parts), Temporary::Backup)?;
     if !cx.world.supports(&domain.node, AgentFeature::Backups) {
         let message = format!("nodes/{} {}", domain.node, AgentFeature::Backups.missing());
         return Err(refuse(Reason::AgentTooOld, message));
@@ -237,7 +235,7 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     let Some(row) = &cx.world.backups.get(&id) else {
         return update.end(OperationState::Failed, Some(resource_is_gone()));
     };
-    let snapshot = cx.world.snapshots.get(&snapshot_id(&id));
+    let snapshot = cx.world.snapshots.get(&backup_snapshot_id(&id));
     let taken = match snapshot.filter(|row| row.value.state() == SnapshotState::Creating) {
         Some(snapshot) => snapshot::await_taken(update, snapshot),
         None => Some(Err(resource_is_gone())),

@@ -3,6 +3,8 @@
 //! An upload runs on the node that has its snapshot, and fails with it. A job carries the domain's
 //! key, so the others run on the domain's own node, or on the leader if the domain is deleted or its
 //! node is lost. A node's job that makes no progress for [`STALL_MS`] fails.
+//!
+//! The backups that one tenant requests take one of a node's jobs at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,17 +13,17 @@ use drover_proto::v1::{BackupState, EventSeverity, OperationError, OperationStat
 use drover_types::{DomainId, NodeId, Reason, format_size};
 use prost::Message;
 
-use super::create::snapshot_id;
 use super::{health, series, target};
 use crate::model::{
     AgentFeature, BackupJob, BackupRecord, BackupSeriesRecord, OperationRecord, SnapshotPart,
-    SnapshotRecord, TENANT_LABEL, World, backup_ms, content_of,
+    SnapshotRecord, TENANT_LABEL, World, backup_ms, content_of, tenant_in,
 };
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::operation::{end, error, is_overdue, set_deadline, state_after};
 use crate::workflows::base::time::timestamp;
 use crate::workflows::storage::garbage::discard_snapshot;
+use crate::workflows::storage::space::{self, backup_snapshot_id};
 
 const STALL_MS: i64 = 30 * 60_000;
 /// The pause after a failed job, so that a broken target is not flooded.
@@ -34,15 +36,27 @@ const LEADER: &str = "(leader)";
 pub(super) struct JobSlots<'a> {
     cx: Context<'a>,
     used: BTreeMap<String, u32>,
+    /// The nodes and tenants of the counted backups that tenants have requested.
+    requested: BTreeSet<(String, String)>,
 }
 
 impl<'a> JobSlots<'a> {
     /// Counts the assigned jobs.
     pub(super) fn new(cx: &Context<'a>) -> Self {
-        let mut slots = Self { cx: *cx, used: BTreeMap::new() };
-        let jobs = cx.world.backups.active().filter_map(|row| row.value.job.as_ref());
-        jobs.for_each(|job| slots.count(&job.node));
+        let mut slots = Self { cx: *cx, used: BTreeMap::new(), requested: BTreeSet::new() };
+        for backup in cx.world.backups.active().map(|row| &row.value) {
+            let Some(job) = &backup.job else { continue };
+            slots.count(&job.node);
+            slots.take_turn(&job.node, backup);
+        }
         slots
+    }
+
+    /// Returns false if the backup must wait for another one that its tenant has requested.
+    pub(super) fn take_turn(&mut self, node: &str, backup: &BackupRecord) -> bool {
+        let content = content_of(backup);
+        !(content.by_tenant && backup.state() == BackupState::Creating)
+            || self.requested.insert((node.to_owned(), tenant_in(content).to_owned()))
     }
 
     pub(super) fn count(&mut self, node: &str) {
@@ -131,7 +145,7 @@ pub(crate) fn desired(world: &World, node: &NodeId) -> Vec<Job> {
 
 fn upload(world: &World, node: &NodeId, backup: &BackupRecord) -> Option<CreateBackupJob> {
     let here = |backup: &str| {
-        let snapshot = &world.snapshots.get(&snapshot_id(backup))?.value;
+        let snapshot = &world.snapshots.get(&backup_snapshot_id(backup))?.value;
         (snapshot.node == node.as_str()).then_some(snapshot)
     };
     let reads_all = backup.full_read_ms == backup_ms(backup);
@@ -279,7 +293,7 @@ impl<'a> JobUpdate<'a> {
         let is_placed = !job.node.is_empty() && !cx.is_lost(&job.node);
         if !is_placed || node.is_some_and(|node| node != job.node) {
             let job = match node {
-                Some(node) => slots.take_on(node),
+                Some(node) => slots.take_turn(node, backup).then(|| slots.take_on(node)).flatten(),
                 None => slots.take_for(backup),
             };
             return match job {
@@ -369,12 +383,18 @@ impl<'a> JobUpdate<'a> {
     }
 
     fn snapshot(&self) -> Option<&'a Versioned<SnapshotRecord>> {
-        self.cx.world.snapshots.get(&snapshot_id(&self.row.value.id))
+        self.cx.world.snapshots.get(&backup_snapshot_id(&self.row.value.id))
     }
 
     fn upload_node(&self) -> Result<&'a str, OperationError> {
         let gone = || error(Reason::BackupFailed, "the domain was deleted during the backup");
-        let node = &self.snapshot().ok_or_else(gone)?.value.node;
+        let snapshot = &self.snapshot().ok_or_else(gone)?.value;
+        if let Some(pool) = space::full_pool(&self.cx, snapshot) {
+            let message =
+                format!("{pool} is almost full, and its guests need the snapshot's space");
+            return Err(error(Reason::BackupFailed, message));
+        }
+        let node = &snapshot.node;
         match self.cx.is_lost(node) {
             true => Err(error(Reason::NodeLost, format!("nodes/{node} is unreachable"))),
             false => Ok(node),

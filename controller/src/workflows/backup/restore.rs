@@ -36,6 +36,7 @@ use crate::workflows::domain::attach::{self, AttachOptions};
 use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::domain::{hotplug, power, replica, snapshot, start, system};
 use crate::workflows::storage::content::{self, NewContent, replace_content};
+use crate::workflows::storage::space;
 use crate::workflows::storage::stranded;
 
 /// How long the guest may take to shut down before its disks are replaced.
@@ -316,6 +317,11 @@ fn begin(
             volume.size_bytes.saturating_sub(unused.map_or(0, |old| old.size_bytes));
         txn = txn.absent::<VolumeRecord>(volume.id.clone()).put(&volume);
         operation.staged.insert(volume.id, replaced);
+    }
+    // An attached copy stays, so it must not take the reserve.
+    let is_temporary = operation.staged.values().all(|replaced| !replaced.is_empty());
+    if is_temporary && space::fits_reserve(cx, &domain, &needs) {
+        needs.clear();
     }
     let txn = reserve_more(cx, txn, &domain, Resources::default(), &needs)?;
     Ok(hold(cx, txn, row, domain, operation))

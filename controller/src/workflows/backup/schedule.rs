@@ -3,6 +3,7 @@
 //! This scans all domains, so the leader runs it in slices beside the reconcile loop. It starts work
 //! only where a node has a free job; the rest is found again by a later round.
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use drover_proto::v1::{
@@ -10,7 +11,7 @@ use drover_proto::v1::{
 };
 use drover_types::{DayHours, DomainId, OperationId, Reason};
 
-use super::create::{FULL_READ_MS, Requester, create_backup, snapshot_id};
+use super::create::{FULL_READ_MS, Requester, create_backup};
 use super::jobs::{JobSlots, RETRY_MS, failed};
 use super::manage::{begin_deletion, is_in_use};
 use super::{DAY_MS, duration_ms, expiry, series, source};
@@ -23,6 +24,7 @@ use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::{millis, timestamp};
 use crate::workflows::storage::garbage::discard_snapshot;
+use crate::workflows::storage::space::{self, backup_snapshot_id};
 
 /// The number of domains, and of series, that one slice examines.
 const SLICE: usize = 2000;
@@ -50,11 +52,14 @@ impl BackupScheduler {
         let waiting = backups
             .active()
             .filter(|row| row.value.job.as_ref().is_none_or(|job| job.node.is_empty()));
-        for snapshot in
-            waiting.filter_map(|row| cx.world.snapshots.get(&snapshot_id(&row.value.id)))
-        {
-            slots.count(&snapshot.value.node);
+        for backup in waiting.map(|row| &row.value) {
+            if let Some(snapshot) = cx.world.snapshots.get(&backup_snapshot_id(&backup.id))
+                && slots.take_turn(&snapshot.value.node, backup)
+            {
+                slots.count(&snapshot.value.node);
+            }
         }
+        let mut scarce = BTreeSet::new();
         let after = Bound::Excluded(DomainId::trusted(&self.last_domain));
         let domains: Vec<_> =
             cx.world.domains.range((after, Bound::Unbounded)).take(SLICE).collect();
@@ -62,7 +67,8 @@ impl BackupScheduler {
         let mut steps: Vec<Step> = domains
             .into_iter()
             .filter_map(|(id, row)| {
-                Some(Step { subject: id.name(), txn: back_up(cx, id, &row.value, &mut slots)? })
+                let txn = back_up(cx, id, &row.value, &mut slots, &mut scarce)?;
+                Some(Step { subject: id.name(), txn })
             })
             .collect();
 
@@ -116,12 +122,14 @@ pub(crate) fn is_due(cx: &Context<'_>, domain: &DomainRecord) -> bool {
     })
 }
 
-/// Begins the domain's backup if it is due, or records why it cannot begin.
+/// Begins the domain's backup if it is due, or records why it cannot begin. `scarce` has the pools
+/// with little space in which this slice has begun one, which `cx` does not show yet.
 fn back_up(
     cx: &Context<'_>,
     id: &DomainId,
     domain: &DomainRecord,
     slots: &mut JobSlots<'_>,
+    scarce: &mut BTreeSet<String>,
 ) -> Option<Txn> {
     let node = &domain.node;
     let is_queued =
@@ -129,11 +137,16 @@ fn back_up(
     if is_queued || !is_due(cx, domain) {
         return None;
     }
+    let pools = space::scarce_pools(cx, domain);
+    if pools.iter().any(|pool| scarce.contains(pool)) {
+        return None;
+    }
     let rows = cx.world.backups.of(&domain.id, &domain.uid);
     let refused = rows.iter().rfind(|row| is_refused(&row.value));
     match create_backup(cx, id, "", Requester::Schedule) {
         Ok(begun) => {
             slots.count(node);
+            scarce.extend(pools);
             let txn = refused.into_iter().fold(begun.txn, forget);
             Some(forget_operations(cx, txn, id, &rows))
         }
@@ -261,6 +274,15 @@ fn maintain(
     if rows.iter().any(|row| row.is_active) {
         return None;
     }
+    // The snapshot keeps old blocks allocated. After a month the next backup reads everything anyway.
+    let made = rows.iter().filter(|row| row.state == BackupState::Ready);
+    if let Some(last) = made.max_by_key(|row| row.create_revision)
+        && let Some(snapshot) = world.snapshots.get(&backup_snapshot_id(&last.id))
+        && (cx.now.wall_ms - last.time_ms > FULL_READ_MS + 5 * DAY_MS
+            || space::must_give_way(cx, &snapshot.value))
+    {
+        return Some(discard_snapshot(cx, txn, snapshot));
+    }
     let may_retry = |row: &&BackupSummary| row.retry_clock_ms <= cx.clock_ms();
     let expired = expiry::expired(cx, &series.value, &rows).into_iter().filter(may_retry);
     let mut expired = expired.map(BackupSummary::read);
@@ -276,12 +298,6 @@ fn maintain(
         return Some(begin_deletion(cx, row, slots.take_deletion(&row.value)?));
     }
     let newest = newest_ready(cx, &rows)?;
-    // The next backup reads everything anyway, and the snapshot keeps old blocks allocated.
-    if cx.now.wall_ms - newest.time_ms > FULL_READ_MS + 5 * DAY_MS
-        && let Some(snapshot) = world.snapshots.get(&snapshot_id(&newest.id))
-    {
-        return Some(discard_snapshot(cx, txn, snapshot));
-    }
     if !may_retry(&newest) || !needs_verification(cx, &series.value, &rows) {
         return None;
     }

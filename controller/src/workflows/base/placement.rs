@@ -11,7 +11,7 @@ use super::time::timestamp;
 use crate::model::{
     AgentFeature, DomainRecord, HardwareNeeds, LocationRecord, NetworkNeeds, NodeRecord, World,
 };
-use crate::scheduler::{Decision, PoolNeeds, Resources, shortage};
+use crate::scheduler::{Decision, NodeView, PoolNeeds, Resources, shortage};
 use crate::store::{Txn, Versioned};
 
 /// The features that a new domain requires of its node, apart from firmware.
@@ -98,16 +98,29 @@ pub(crate) fn reserve_more(
     needs: Resources,
     disks: &PoolNeeds,
 ) -> Result<Txn, Refusal> {
-    reserve_on(cx, txn, (domain.name(), &domain.node), needs, disks)
+    reserve_unless(cx, txn, (domain.name(), &domain.node), |node| {
+        let mut node = node.clone();
+        cx.world.resize_reserves(&mut node, domain, disks);
+        shortage(&node, needs, disks, None)
+    })
 }
 
 /// Like [`reserve_more`], for the resource with this name on the node with this id.
 pub(crate) fn reserve_on(
     cx: &Context<'_>,
     txn: Txn,
-    (name, node): (String, &str),
+    subject: (String, &str),
     needs: Resources,
     disks: &PoolNeeds,
+) -> Result<Txn, Refusal> {
+    reserve_unless(cx, txn, subject, |node| shortage(node, needs, disks, None))
+}
+
+fn reserve_unless(
+    cx: &Context<'_>,
+    txn: Txn,
+    (name, node): (String, &str),
+    lacks: impl FnOnce(&NodeView) -> Option<String>,
 ) -> Result<Txn, Refusal> {
     let id = NodeId::trusted(node);
     let node = known_node(cx, &id)?;
@@ -123,8 +136,7 @@ pub(crate) fn reserve_on(
         });
     }
     let view = cx.cluster_view();
-    let lacks = view.nodes.get(&id).and_then(|node| shortage(node, needs, disks, None));
-    match lacks {
+    match view.nodes.get(&id).and_then(lacks) {
         Some(reason) => Err(Refusal::NoRoomThere { name, node: id.name(), reason }),
         None => Ok(reserve(txn, node)),
     }

@@ -35,6 +35,7 @@ use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::storage::content::source;
 use crate::workflows::storage::install;
+use crate::workflows::storage::space;
 
 /// The time that a failed creation waits for its node to roll back.
 const ROLLBACK_WAIT_MS: i64 = 60_000;
@@ -138,6 +139,7 @@ pub(crate) fn create_domain_from(
     }
     let mut options = PlaceOptions {
         with_image: nodes_with_image(cx, &volumes),
+        images: space::image_needs(cx.world, &volumes),
         only: new.only.clone(),
         ignores_cordon: test_guest::ignores_cordon(cx, Some(&spec), new.only.as_ref()),
         disks: pool_needs(&volumes),

@@ -30,6 +30,7 @@ use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::{deadline, quota};
 use crate::workflows::storage::content::{self, MIB, NewContent};
 use crate::workflows::storage::install;
+use crate::workflows::storage::space;
 use crate::workflows::storage::stranded::check_disks_available;
 
 /// The drives that hold a medium, in order. Media without a drive count as being in the empty ones,
@@ -88,6 +89,7 @@ pub fn insert_medium(
     let claim = claim_quota(cx, image_owner, size_bytes, old)?;
     let needs = PoolNeeds::from([(pool.clone(), size_bytes)]);
     let txn = reserve_more(cx, Txn::new(), domain, Resources::default(), &needs)?;
+    space::check_image(cx, domain, (&pool, size_bytes), source)?;
     let new = VolumeId::medium(&cx.ids.uuid());
     let place = (pool.as_str(), size_bytes);
     let (txn, _) = content::new_volume(cx, txn, domain, &new, place, NewContent::Image(source))?;

@@ -23,7 +23,7 @@ use crate::workflows::base::refusal::Refusal;
 use crate::workflows::storage::content::{
     MIB, NewContent, refill, replace_content, resting, volume_at,
 };
-use crate::workflows::storage::{image_copies, install, stranded};
+use crate::workflows::storage::{image_copies, install, space, stranded};
 
 /// The parameters of a reinstall.
 #[derive(Clone, Debug, Default)]
@@ -145,6 +145,9 @@ fn prepare(
         });
     }
     image_copies::check_reachable(cx.world, image)?;
+    space::check_image(cx, before, (&volume.value.pool, 0), image)?;
+    let content = [(volume.value.pool.clone(), space::image_bytes(image))].into();
+    space::check_temporary(cx, before, &content, space::Temporary::Restore)?;
     let source = if keep_image { NewContent::Carrier(image) } else { NewContent::Image(image) };
     if let Some(disk) = disks.and_then(|disks| disks.get_mut(disk as usize))
         && !keep_image

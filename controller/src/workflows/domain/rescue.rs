@@ -33,6 +33,7 @@ use crate::workflows::storage::content::{
     MIB, NewContent, discard, forget_blank, new_volume, replace_content, resting,
 };
 use crate::workflows::storage::install::{self, OS_FAMILIES};
+use crate::workflows::storage::space;
 use crate::workflows::storage::stranded::check_disks_available;
 
 /// Starts a stopped domain from a rescue image, which gets the domain's own seed.
@@ -135,8 +136,9 @@ pub(super) fn prepare(
     let size_bytes = source.size_bytes.next_multiple_of(MIB);
     let old = cx.world.rescue_of(before);
     let more = size_bytes.saturating_sub(old.map_or(0, |old| old.value.size_bytes));
-    let more = PoolNeeds::from([(pool.clone(), more)]);
-    let reservation = reserve_more(cx, Txn::new(), before, Resources::default(), &more)?;
+    let needs = PoolNeeds::from([(pool.clone(), more)]);
+    let reservation = reserve_more(cx, Txn::new(), before, Resources::default(), &needs)?;
+    space::check_image(cx, before, (&pool, more), source)?;
     let content = NewContent::Image(source);
     let (txn, _) = match old {
         // The domain's own disks are unchanged, so it keeps its generation id.

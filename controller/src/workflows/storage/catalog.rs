@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use drover_proto::v1::{
-    CatalogEntry, CatalogSettings, CatalogSource, EventSeverity, ImageDetails, VolumeState,
+    CatalogEntry, CatalogSettings, CatalogSource, EventSeverity, ImageDetails, ImageVisibility,
+    VolumeState,
 };
 use drover_types::{CatalogEntryId, ImageId, Reason, TenantId, to_line};
 use serde::Deserialize;
@@ -227,7 +228,7 @@ pub fn pulled(world: &World, id: &CatalogEntryId, checksum: &str) -> Option<Imag
     Some(image.id())
 }
 
-/// The entry's next version. It is offered to the same tenants as the newest one.
+/// The entry's next version. It is offered to the same tenants as the newest one, and the first to all.
 #[must_use]
 pub fn next_version(
     cx: &Context<'_>,
@@ -241,7 +242,7 @@ pub fn next_version(
     let owner = newest.filter(|image| !image.owner.is_empty());
     NewImage {
         access: ImageAccess {
-            visibility: newest.map(image::visibility),
+            visibility: Some(newest.map_or(ImageVisibility::Public, image::visibility)),
             owner: Some(owner.map(|image| TenantId::trusted(&image.owner))),
         },
         details: source.details.clone(),

@@ -27,8 +27,8 @@ pub struct ImageAccess {
     pub owner: Option<Option<TenantId>>,
 }
 
-/// The image's visibility. A row without one is private if its name is that of a customer's disk:
-/// rows and clients of older releases mark these disks in no other way.
+/// The image's visibility. Every new row stores it. Releases up to 0.5 stored none if the image was
+/// public, or private and named like a customer's disk.
 #[must_use]
 pub fn visibility(image: &ImageRecord) -> ImageVisibility {
     if image.visibility() != ImageVisibility::Unspecified {
@@ -49,8 +49,7 @@ pub fn is_offered(image: &ImageRecord, tenant: &str) -> bool {
 }
 
 impl ImageAccess {
-    /// Changes the record, and returns the guards for writing all of it. A visibility that the name
-    /// implies is not stored, so that it does not raise the cluster version.
+    /// Changes the record, and returns the guards for writing all of it.
     fn apply(&self, cx: &Context<'_>, image: &mut ImageRecord) -> Result<Txn, Refusal> {
         let mut txn = Txn::new().term_is(cx.term);
         if let Some(wanted) = self.visibility.filter(|wanted| *wanted != visibility(image)) {
@@ -170,7 +169,7 @@ pub struct NewImage {
 }
 
 impl NewImage {
-    /// An image of the provider, with the default visibility and no details.
+    /// An image of the provider, private and without details.
     #[must_use]
     pub fn new(id: ImageId) -> Self {
         let access = ImageAccess::default();
@@ -203,6 +202,7 @@ impl NewImage {
             size_bytes,
             create_time: Some(timestamp(cx.now.wall_ms)),
             details: self.details.clone(),
+            visibility: ImageVisibility::Private.into(),
             hidden: self.hidden,
             version: self.version.clone(),
             ..ImageRecord::default()

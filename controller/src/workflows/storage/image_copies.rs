@@ -6,6 +6,7 @@ use drover_proto::agent::v1::KernelImage;
 use drover_proto::v1::{NodeState, PoolState};
 use drover_types::{NodeId, Reason, is_restored_disk};
 
+use super::space::{PoolSpace, image_bytes};
 use crate::model::{AgentFeature, ImageRecord, NodeRecord, World};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::{Context, Step};
@@ -97,23 +98,26 @@ fn copy_target(cx: &Context<'_>, image: &ImageRecord) -> String {
     };
     let current = cx.node(&image.copy_to).map(|row| &row.value).filter(is_eligible);
     // A new leader has no reports yet.
-    if current.is_some_and(|node| room(cx, node).is_none_or(|bytes| bytes > 0)) {
+    if current.is_some_and(|node| room(cx, node, image).is_none_or(|bytes| bytes > 0)) {
         return image.copy_to.clone();
     }
     let nodes = cx.world.nodes.values().map(|row| &row.value).filter(is_eligible);
-    let best = nodes.filter_map(|node| Some((room(cx, node)?, &node.id))).max();
-    best.filter(|(bytes, _)| *bytes >= image.size_bytes)
+    let best = nodes.filter_map(|node| Some((room(cx, node, image)?, &node.id))).max();
+    best.filter(|(bytes, _)| *bytes >= image_bytes(image))
         .map(|(_, id)| id.clone())
         .unwrap_or_default()
 }
 
 /// The bytes that a copy may take in the pool that the agent would choose; `None` without a report.
-fn room(cx: &Context<'_>, node: &NodeRecord) -> Option<u64> {
+fn room(cx: &Context<'_>, node: &NodeRecord, image: &ImageRecord) -> Option<u64> {
     let seen = cx.observed.nodes.get(&node.id()).filter(|seen| seen.reported)?;
     let usable = seen.pools.values().filter(|pool| pool.state() == PoolState::Ready);
     let pool = usable.min_by_key(|pool| (!pool.shared_uid.is_empty(), &pool.id));
     Some(pool.map_or(0, |pool| {
-        (pool.size_bytes / 100 * POOL_PERCENT_MAX).saturating_sub(pool.used_bytes)
+        let owner = Some(image.owner.as_str()).filter(|owner| !owner.is_empty());
+        let space = PoolSpace::of(cx, &node.id, &pool.id).map(|space| space.for_import(owner));
+        let free = space.map_or(0, |space| space.tenant_bytes.unwrap_or(space.pool_bytes));
+        (pool.size_bytes / 100 * POOL_PERCENT_MAX).saturating_sub(pool.used_bytes).min(free)
     }))
 }
 

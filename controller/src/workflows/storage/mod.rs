@@ -3,6 +3,7 @@
 //! - [`volumes`], [`image`]: creation and deletion
 //! - [`catalog`], [`image_versions`]: published images, their versions and stable names
 //! - [`install`]: the effect of an image's details on a domain
+//! - `space`: who may take a pool's space
 //! - `content`: replaces the content of a disk
 //! - `volume_state`, `pool`: update rows from agent reports
 //! - `garbage`: data that nodes must remove
@@ -16,6 +17,7 @@ pub(crate) mod image_copies;
 pub mod image_versions;
 pub mod install;
 pub(super) mod pool;
+pub(crate) mod space;
 pub(super) mod stranded;
 pub(crate) mod unknown_data;
 pub(super) mod volume_state;

@@ -10,6 +10,7 @@ use drover_proto::v1::{
 use drover_types::{DomainId, NodeId, Reason, Rejection, VolumeId};
 
 use super::content;
+use super::space;
 use crate::model::{DomainRecord, ImageRecord, OperationRecord, VolumeRecord, serial};
 use crate::scheduler::{ClusterView, PlaceOptions, PoolNeeds, Resources, place};
 use crate::store::{Txn, Versioned};
@@ -72,7 +73,9 @@ pub(crate) fn create_volume_in(
         view.to_mut().nodes.retain(|_, node| node.location() == location);
     }
     let only = most_free_space(&view, only, pool, &disks).or_else(|| only.cloned());
-    let options = PlaceOptions { only, disks, ..PlaceOptions::default() };
+    let images = image.map(|image| (pool.clone(), space::image_bytes(image))).into_iter().collect();
+    let with_image = image.iter().flat_map(|image| image.nodes.iter().cloned()).collect();
+    let options = PlaceOptions { only, disks, images, with_image, ..PlaceOptions::default() };
     let needs = Resources::default();
     let decision =
         place(&view, needs, &options).map_err(|no_room| Refusal::NoRoom { needs, no_room })?;
@@ -160,7 +163,7 @@ fn most_free_space(
         place(view, Resources::default(), &this).ok()?;
         let node = view.nodes.get(id)?;
         let pool = node.pools.get(&node.pool_id(pool)?)?;
-        Some((pool.capacity_bytes.saturating_sub(pool.allocated_bytes), id))
+        Some((pool.free_bytes(), id))
     });
     // Ties go to the lowest id.
     let best = fits.max_by(|(a, a_id), (b, b_id)| a.cmp(b).then_with(|| b_id.cmp(a_id)));

@@ -137,8 +137,9 @@ fn an_image_keeps_two_copies_and_its_last_one_holds_its_node() {
     let mut sim = SimCluster::new();
     for node in ["a", "b", "c"] {
         let state = PoolState::Ready.into();
+        let (size_bytes, overcommit) = (100 * MIB, 1.0);
         let pool =
-            ObservedPool { id: "ssd".into(), state, size_bytes: 100 * MIB, ..<_>::default() };
+            ObservedPool { id: "ssd".into(), state, size_bytes, overcommit, ..<_>::default() };
         sim.pools.insert(node.into(), vec![pool]);
         let (id, mut hello) = (NodeId::trusted(node), hello(node, "boot-1"));
         hello.features.push("image-copies".into());

@@ -48,6 +48,7 @@ mod routing;
 mod self_service;
 mod shared_pools;
 mod snapshots;
+mod space;
 mod stock;
 mod takeover;
 mod tenant_volumes;

@@ -440,7 +440,8 @@ fn a_replica_follows_its_domains_location() {
 #[test]
 fn stock_and_creation_count_both_copies() {
     let mut cluster = zfs(&["a", "b", "c"]);
-    cluster.sim.pools.get_mut("b").unwrap()[1].size_bytes = 2048 * MIB;
+    // Two disks, and the reserve for backups.
+    cluster.sim.pools.get_mut("b").unwrap()[1].size_bytes = 3072 * MIB;
     cluster.sim.pools.get_mut("c").unwrap()[1].set_kind(PoolKind::Lvm);
     cluster.work();
     for left in [2, 1, 0] {

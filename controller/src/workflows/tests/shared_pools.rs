@@ -330,10 +330,11 @@ fn any_node_that_shares_the_pool_can_remove_garbage() {
 #[test]
 fn a_shared_pool_is_full_for_all() {
     let mut sim = running();
-    for id in ["vm2", "vm3", "vm4", "vm5"] {
+    for id in ["vm2", "vm3", "vm4"] {
         create(&mut sim, id).unwrap();
     }
-    assert_eq!(allocated_gib(&sim), [10, 10, 0]);
+    // The rest is the reserve for backups.
+    assert_eq!(allocated_gib(&sim), [8, 8, 0]);
     let mut new = new_domain("vm6", Some("b"));
     new.spec.disks = vec![Disk { size_bytes: MIB, ..Disk::default() }];
     let refused = sim.with(|cx| create_domain(cx, &new).map(split)).unwrap_err();

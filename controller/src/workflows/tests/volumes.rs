@@ -157,8 +157,8 @@ fn volume_is_placed_on_the_node_with_most_free_space() {
     assert_eq!((second.node.as_str(), second.pool.as_str()), ("a", "ssd"));
     assert_eq!((second.size_bytes, second.image_digest.as_str()), (GIB, "d1"));
     let refused = create(&mut sim, &new("third", Some("b"), 7)).unwrap_err().to_string();
-    let text =
-        "no node is available for the request: b: needs 7 GiB in pool ssd, 6 GiB of 10 GiB free";
+    let text = "no node is available for the request: b: needs 7 GiB in pool ssd, 2 GiB of 10 GiB \
+                free, beside 4 GiB that are kept for backups";
     assert_eq!(refused, text);
 
     let wanted = sim.level("b").volumes;

@@ -91,7 +91,10 @@ impl Cluster {
         .unwrap();
         admin.address.clone_from(&addresses[leader % count][1]);
         let image = admin
-            .last("POST images/debian:download", json!({"url": "https://example.com/a"}))
+            .last(
+                "POST images/debian:download",
+                json!({"url": "https://example.com/a", "visibility": "IMAGE_VISIBILITY_PUBLIC"}),
+            )
             .await;
         assert!(image["error"].is_null(), "{image}");
         admin

@@ -214,6 +214,7 @@ impl Node {
         };
         ObservedPool {
             encrypted: false,
+            unavailable_bytes: spec.other_bytes,
             id: spec.id.clone(),
             kind: spec.kind.into(),
             state: state.into(),

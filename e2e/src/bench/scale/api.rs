@@ -12,8 +12,9 @@ use drover_proto::Method;
 use drover_proto::v1::access_service_client::AccessServiceClient;
 use drover_proto::v1::image_service_client::ImageServiceClient;
 use drover_proto::v1::{
-    ChangePlanRequest, CreateTokenRequest, GetDomainRequest, ImageFormat, ImportImageRequest,
-    ImportImageSpec, ListDomainsRequest, OrderDomainRequest, Role, Token, import_image_request,
+    ChangePlanRequest, CreateTokenRequest, GetDomainRequest, ImageFormat, ImageVisibility,
+    ImportImageRequest, ImportImageSpec, ListDomainsRequest, OrderDomainRequest, Role, Token,
+    import_image_request,
 };
 use futures::future::try_join_all;
 use http_body_util::{BodyExt, Full};
@@ -199,6 +200,7 @@ async fn prepare(calls: &Calls, rest: &Caller) -> Result<()> {
         name: "images/debian".into(),
         format: ImageFormat::Raw.into(),
         file_bytes: 1 << 30,
+        visibility: ImageVisibility::Public.into(),
         ..ImportImageSpec::default()
     };
     let request = ImportImageRequest { message: Some(import_image_request::Message::Spec(spec)) };

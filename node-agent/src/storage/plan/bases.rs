@@ -3,7 +3,8 @@
 //! - A base exists only while the controller lists it, or a migration is about to use it.
 //! - A listed base is made from the volume instead of deleting that, or by an update from the node
 //!   that has the volume. One update runs at a time.
-//! - A pool above its usage threshold gets no bases, and loses one with each scan, the largest first.
+//! - A pool that is above its usage threshold or crowded (`space.rs`) gets no bases, and loses one with
+//!   each scan, the largest first.
 
 use drover_proto::agent::v1::{BaseUpdate, CopyCounters, ObservedBase, VolumeSource};
 use drover_storage::pool::VolumeId;
@@ -104,7 +105,7 @@ impl Planner<'_> {
             None => Some(format!("the node has no pool {pool}")),
             Some(seen) if !seen.shared_uid.is_empty() => Some(format!("pool {pool} is shared")),
             Some(seen) if seen.is_filling => {
-                Some(format!("pool {pool} is above its usage threshold"))
+                Some(format!("pool {pool} is above its usage threshold, or fully allocated"))
             }
             Some(seen) => seen.fault.as_ref().map(|fault| format!("pool {pool}: {fault}")),
         })

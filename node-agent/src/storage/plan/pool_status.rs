@@ -18,7 +18,7 @@ pub(in crate::storage) struct PoolStatus {
     pub(in crate::storage) shared_uid: String,
     /// Other nodes may have created or deleted relevant volumes since the last scan.
     pub(in crate::storage) is_stale: bool,
-    /// The pool is above its usage threshold, and no base was deleted since that was measured.
+    /// The pool has no space for bases, and none was deleted since that was measured.
     pub(in crate::storage) is_filling: bool,
     /// The images that do not match their digests.
     pub(in crate::storage) damaged_images: BTreeSet<ImageId>,

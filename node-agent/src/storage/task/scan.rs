@@ -121,8 +121,6 @@ impl StorageTask {
         };
         scan.failed = 0;
         scan.due = Instant::now() + SCAN_INTERVAL;
-        status.is_filling = usage.level(FillThresholds::default()) != FillLevel::Fine;
-        scan.usage = Some(usage);
         status.fault = None;
         if let Some(opened) = self.pools.get(pool) {
             opened.shared_uid().clone_into(&mut status.shared_uid);
@@ -135,7 +133,11 @@ impl StorageTask {
         let is_changed = |id: ObjectId| {
             scan.changed_meanwhile.contains(&StorageObject { pool: pool.to_owned(), id })
         };
-        status.inventory = Some(merge(before, contents, is_changed));
+        let inventory = merge(before, contents, is_changed);
+        let overcommit = self.pools.get(pool).map_or(1.0, |pool| pool.overcommit);
+        status.is_filling = usage.level(FillThresholds::default()) != FillLevel::Fine
+            || inventory.is_crowded(&usage, overcommit);
+        (status.inventory, scan.usage) = (Some(inventory), Some(usage));
         self.forget_failures(pool);
     }
 
@@ -186,7 +188,8 @@ fn merge(
     contents: Contents,
     is_changed: impl Fn(ObjectId) -> bool,
 ) -> Inventory {
-    let mut found = Inventory::default();
+    let (foreign_bytes, medium) = (contents.foreign_bytes, contents.medium);
+    let mut found = Inventory { foreign_bytes, medium, ..Inventory::default() };
     for info in contents.volumes {
         if !is_changed(ObjectId::Volume(info.id)) {
             // LVM reports no allocation for inactive volumes, so keep the last known value.

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use drover_proto::agent::v1::VolumeSource;
-use drover_proto::v1::ImageKind;
+use drover_proto::v1::{ImageKind, ImportSpace};
 
 use super::*;
 
@@ -127,4 +127,65 @@ async fn a_damaged_image_is_never_cloned_and_another_node_replaces_it() {
     a.until_ready(1).await;
     assert!(a.data(1).starts_with(&content()));
     a.until("intact", |view| matches!(&view.images[..], [image] if !image.damaged)).await;
+}
+
+/// The uploads include more compressed files than the node unpacks at once.
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_uploads_take_no_slot_from_other_imports() {
+    let node = node().await;
+    let mut random = 1_u32;
+    let noise = std::iter::repeat_with(|| {
+        random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+        (random >> 24) as u8
+    });
+    let disk: Vec<u8> = noise.take(MIB / 2).collect();
+    let compressed = through(&["gzip", "-1"], &disk);
+    let mut slow = Vec::new();
+    for file in [&disk, &compressed, &disk, &compressed, &compressed] {
+        let (sender, receiver) = mpsc::channel(8);
+        let (most, rest) = file.split_at(file.len() - 1);
+        for request in requests(ImportImageSpec::default(), most) {
+            sender.send(request).await.unwrap();
+        }
+        let answers = node.client().await.import_image(ReceiverStream::new(receiver)).await;
+        let mut answers = answers.unwrap().into_inner();
+        while answers.message().await.unwrap().unwrap().bytes_done < most.len() as u64 {}
+        slow.push((sender, rest, answers));
+    }
+    let digest = node.import_content().await;
+    let zipped = requests(ImportImageSpec::default(), &through(&["gzip", "-1"], &content()));
+    assert_eq!(node.import(zipped).await.unwrap().image.unwrap().digest, digest);
+
+    let mut digests = BTreeSet::new();
+    for (sender, rest, mut answers) in slow {
+        sender.send(data(rest)).await.unwrap();
+        drop(sender);
+        while let Some(answer) = answers.message().await.unwrap() {
+            digests.extend(answer.image.map(|image| image.digest));
+        }
+    }
+    assert_eq!(digests.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_stays_within_the_unallocated_space_and_its_tenants_share() {
+    let node = node().await;
+    let import = async |pool_mib: u64, tenant_mib: Option<u64>, spec| {
+        let tenant_bytes = tenant_mib.map(|mib| mib << 20);
+        let space = Some(ImportSpace { pool_bytes: pool_mib << 20, tenant_bytes });
+        node.import(requests(ImportImageSpec { space, ..spec }, &content())).await
+    };
+    // The image has a little more than 1 MiB of data. With format detection, it is first written to a
+    // temporary file on the pool's filesystem.
+    for (pool_mib, tenant_mib, spec, cause) in [
+        (1, None, raw_spec(), "its unallocated 1 MiB"),
+        (2, None, ImportImageSpec::default(), "its unallocated 2 MiB"),
+        (8, Some(1), raw_spec(), "share has 1 MiB left"),
+    ] {
+        let status = import(pool_mib, tenant_mib, spec).await.unwrap_err();
+        assert_eq!(status.code(), Code::ResourceExhausted, "{status:?}");
+        assert!(status.message().contains(cause), "{status:?}");
+        nothing_is_left(&node, cause).await;
+    }
+    import(2, Some(2), raw_spec()).await.unwrap();
 }

@@ -9,6 +9,9 @@
 //! The stream is read once, and each wrapper is detected from the first bytes of the one around it.
 //! Formats that need random access are first written to a temporary file ([`spool`]). Nothing is
 //! converted or published before the whole stream has been verified.
+//!
+//! The sender decides how long the stream takes, so receiving it must keep no other import waiting.
+//! The caller's [`ImportGate`] limits the work that follows.
 
 mod archive;
 mod convert;
@@ -18,6 +21,8 @@ mod spool;
 #[cfg(test)]
 mod tests;
 
+use std::cell::Cell;
+use std::fmt;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -68,6 +73,29 @@ pub struct ImportOptions {
     pub limits: ImageLimits,
     /// The directory for a temporary file.
     pub spool: PathBuf,
+    /// Temporary files leave as much space free as they take, for other imports.
+    pub shares_spool: bool,
+    /// Limits what the import takes from others.
+    pub gate: Option<Arc<dyn ImportGate>>,
+}
+
+/// Shares a node's memory, CPU time and pool space among its imports.
+pub trait ImportGate: fmt::Debug + Send + Sync {
+    /// Whether an archive or a compressed file may be unpacked now. Otherwise it is stored as it is,
+    /// and unpacked after [`begin_conversion`](Self::begin_conversion).
+    fn may_unpack(&self) -> bool;
+
+    /// Waits until the received file may be converted. Returns at once when it is called again.
+    ///
+    /// # Errors
+    /// The wait has ended, for example because `cancel` is set.
+    fn begin_conversion(&self, cancel: &AtomicBool) -> Result<()>;
+
+    /// Counts bytes that are about to be written to the pool or to its filesystem.
+    ///
+    /// # Errors
+    /// [`PoolError::NoRoom`] if the import may not have them.
+    fn take_space(&self, bytes: u64) -> Result<()>;
 }
 
 /// The published checksums of a file, as opposed to the disk that it contains. Each given checksum
@@ -107,14 +135,18 @@ pub fn import(
 ) -> Result<ImportedImage> {
     let usage = pool.usage()?;
     let free_bytes = usage.free_bytes(FillThresholds::default());
-    let import = Import { pool, options, cancel, capacity_bytes: usage.bytes, free_bytes };
+    let (capacity_bytes, spooled_bytes) = (usage.bytes, Cell::new(0));
+    let import = Import { pool, options, cancel, capacity_bytes, free_bytes, spooled_bytes };
     let mut source = Verified::new(source, &import);
     let layer = Layer { bytes: options.file_bytes, depth: 0, is_in_archive: false };
     let staged = import.stage(&mut source, layer)?;
     source.finish()?;
     let writer = match staged {
         Staged::Written(writer) => *writer,
-        Staged::Spooled(file, format) => import.convert(file, format)?,
+        Staged::Spooled(file, format) => {
+            import.begin_conversion()?;
+            import.convert(file, format)?
+        }
     };
     import.check_cancel()?;
     let (is_iso, is_windows_iso) =
@@ -130,6 +162,8 @@ struct Import<'a> {
     /// The pool's size and free space when the import began.
     capacity_bytes: u64,
     free_bytes: u64,
+    /// The data in its temporary files.
+    spooled_bytes: Cell<u64>,
 }
 
 /// The position of a stream among the wrappers.
@@ -163,6 +197,11 @@ impl Import<'_> {
                 let accepted =
                     format!("at most {WRAPPERS_MAX} wrappers, of which one is an archive");
                 return Err(PoolError::invalid("file", "too deeply nested", accepted));
+            }
+            if self.options.gate.as_ref().is_some_and(|gate| !gate.may_unpack()) {
+                let mut file = self.spool(&mut input, self.stream_bytes_max())?;
+                self.begin_conversion()?;
+                return self.stage(&mut file, layer);
             }
             let inner = Layer { bytes: None, depth: layer.depth + 1, ..layer };
             return match wrapper {
@@ -240,7 +279,14 @@ impl Import<'_> {
 
     fn writer(&self, bytes: u64) -> Result<ImageWriter> {
         self.check_size(bytes)?;
-        ImageWriter::new(self.pool, bytes.next_multiple_of(SECTOR_BYTES), self.options.limits)
+        let bytes = bytes.next_multiple_of(SECTOR_BYTES);
+        let mut writer = ImageWriter::new(self.pool, bytes, self.options.limits)?;
+        writer.gate.clone_from(&self.options.gate);
+        Ok(writer)
+    }
+
+    fn begin_conversion(&self) -> Result<()> {
+        self.options.gate.iter().try_for_each(|gate| gate.begin_conversion(self.cancel))
     }
 
     fn check_size(&self, bytes: u64) -> Result<()> {

@@ -2,14 +2,14 @@
 //!
 //! The file has no name, so it disappears with the process. It has holes in place of zeros.
 
-use std::fs::{File, Permissions};
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 
 use drover_types::format_size;
 
 use super::source::Input;
 use super::{Import, with_overhead};
-use crate::{PoolError, Result, sparse};
+use crate::{PoolError, PoolSpec, Result, sparse};
 
 /// Free space that must remain in the directory, unless its filesystem is small.
 const RESERVED_BYTES_MAX: u64 = 2 << 30;
@@ -25,6 +25,7 @@ impl Import<'_> {
         // The sandbox's user must be able to open it.
         file.set_permissions(Permissions::from_mode(0o644))
             .map_err(failed("create a temporary file"))?;
+        let gate = self.options.gate.as_ref().filter(|_| self.is_beside_pool(&file));
         let (mut written, mut check_at) = (0, 0);
         let bytes = input.copy(bytes_max, |offset, piece| {
             for run in sparse::data_runs(piece) {
@@ -32,7 +33,10 @@ impl Import<'_> {
                     self.check_space(&file, written)?;
                     check_at = written + CHECK_INTERVAL_BYTES;
                 }
-                written += run.len() as u64;
+                let bytes = run.len() as u64;
+                gate.iter().try_for_each(|gate| gate.take_space(bytes))?;
+                written += bytes;
+                self.spooled_bytes.update(|spooled| spooled + bytes);
                 let at = offset + run.start as u64;
                 file.write_all_at(&piece[run], at).map_err(failed("write a temporary file"))?;
             }
@@ -40,6 +44,12 @@ impl Import<'_> {
         })?;
         file.set_len(bytes).map_err(failed("write a temporary file"))?;
         Ok(file)
+    }
+
+    /// Whether the file takes its space from the pool.
+    fn is_beside_pool(&self, file: &File) -> bool {
+        let PoolSpec::Dir { path } = self.pool.spec() else { return false };
+        fs::metadata(path).is_ok_and(|pool| file.metadata().is_ok_and(|it| it.dev() == pool.dev()))
     }
 
     /// Fails if the directory is nearly full, or the data cannot fit into the image.
@@ -60,7 +70,8 @@ impl Import<'_> {
         let dir = &self.options.spool;
         let stat = rustix::fs::fstatvfs(file)
             .map_err(|error| PoolError::io("check free space", dir)(error.into()))?;
-        let reserved = reserved_bytes(stat.f_blocks.saturating_mul(stat.f_frsize));
+        let for_others = if self.options.shares_spool { self.spooled_bytes.get() } else { 0 };
+        let reserved = reserved_bytes(stat.f_blocks.saturating_mul(stat.f_frsize)) + for_others;
         if stat.f_bavail.saturating_mul(stat.f_frsize) < reserved + CHECK_INTERVAL_BYTES {
             return Err(PoolError::NoSpoolSpace {
                 dir: dir.clone(),

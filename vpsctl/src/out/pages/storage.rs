@@ -39,6 +39,9 @@ pub(crate) fn pools(pools: &[Pool]) -> String {
             let why = with_reason(state, &pool.state_reason).replace(['\n', '\r'], " ");
             let _ = writeln!(troubles, "{node}: pool {id} is {why}");
         }
+        if let Some(why) = over_allocation(pool) {
+            let _ = writeln!(troubles, "{node}: pool {id} is {why}");
+        }
         table.row(vec![
             node,
             id,
@@ -87,15 +90,35 @@ fn pool_state(pool: &Pool) -> String {
     if is_ready(pool) { state } else { state.to_ascii_uppercase() }
 }
 
-/// Formats allocated space against the capacity including overcommit: `1.5 TiB of 2 TiB`.
-fn format_allocated(pool: &Pool) -> String {
+/// The space for volumes and snapshots, including overcommit.
+fn allocatable_bytes(pool: &Pool) -> u64 {
     // The cast saturates; NaN becomes 0.
-    match (pool.size_bytes as f64 * pool.overcommit) as u64 {
+    let bytes = (pool.size_bytes as f64 * pool.overcommit) as u64;
+    bytes.saturating_sub(pool.unavailable_bytes).saturating_sub(pool.backup_reserve_bytes)
+}
+
+/// Formats allocated space against the allocatable space: `1.5 TiB of 2 TiB`.
+fn format_allocated(pool: &Pool) -> String {
+    match pool.size_bytes {
         0 => format_size(pool.promised_bytes),
-        capacity => {
-            format!("{} of {}", format_size(pool.promised_bytes), format_size(capacity))
+        _ => {
+            let [allocated, of] = [pool.promised_bytes, allocatable_bytes(pool)].map(format_size);
+            format!("{allocated} of {of}")
         }
     }
+}
+
+/// Explains a pool that has allocated more than it can.
+fn over_allocation(pool: &Pool) -> Option<String> {
+    let [snapshots, unavailable, reserve] =
+        [pool.snapshot_bytes, pool.unavailable_bytes, pool.backup_reserve_bytes].map(format_size);
+    (pool.size_bytes > 0 && pool.promised_bytes > allocatable_bytes(pool)).then(|| {
+        format!(
+            "over-allocated, and accepts nothing new: snapshots take {snapshots}; images, other data \
+             and headroom {unavailable}; the reserve for backups {reserve}. Free space, or raise its \
+             overcommit"
+        )
+    })
 }
 
 fn percent(part: u64, whole: u64) -> String {
@@ -238,7 +261,13 @@ pub(crate) fn image(image: &Image, now: SystemTime) -> String {
 pub(crate) fn imported(image: &Image) -> String {
     let on = if image.nodes.is_empty() { String::new() } else { format!(" on {}", nodes(image)) };
     let (name, size) = (short(&image.name), format_size(image.size_bytes));
-    format!("{name} is imported{on}: {size}, digest {}\n", image.digest)
+    let line = format!("{name} is imported{on}: {size}, digest {}\n", image.digest);
+    match image.visibility() == ImageVisibility::Private && image.owner.is_empty() {
+        true => format!(
+            "{line}it is private; to offer it to tenants: vpsctl image set {name} --visibility public\n"
+        ),
+        false => line,
+    }
 }
 
 #[cfg(test)]
@@ -275,6 +304,17 @@ host2: pool ssd is FILLING: its data is 85% full, its limit is 80%
 ";
         assert_eq!(pools(&[ready.clone(), filling]), expected);
         assert_eq!(pools(&[ready]).lines().count(), 2);
+    }
+
+    #[test]
+    fn an_over_allocated_pool_is_explained() {
+        let ready = pool("host1", PoolState::Ready, "");
+        let (snapshot_bytes, unavailable_bytes, backup_reserve_bytes) = (1 << 30, 1 << 39, 1 << 39);
+        let text =
+            pools(&[Pool { snapshot_bytes, unavailable_bytes, backup_reserve_bytes, ..ready }]);
+        assert!(text.contains("1.5 TiB of 1 TiB"), "{text}");
+        assert!(text.contains("host1: pool ssd is over-allocated"), "{text}");
+        assert!(text.contains("snapshots take 1 GiB"), "{text}");
     }
 
     /// Two rows for the same shared pool produce one note.

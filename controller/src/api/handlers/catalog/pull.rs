@@ -41,7 +41,7 @@ impl Service {
         let view = self.read().await?;
         let source = self.dry_run(|cx| {
             let source = catalog::source(cx, &view, &id)?;
-            targets(cx, &spec).map(|_| source)
+            targets(cx, &spec, None).map(|_| source)
         });
         Ok(Pull { source: source.await?, id, spec })
     }

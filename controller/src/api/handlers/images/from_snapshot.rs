@@ -20,7 +20,7 @@ use crate::model::{AgentFeature, DomainRecord, ImageRecord, tenant_of};
 use crate::workflows::account::metadata;
 use crate::workflows::domain::snapshot::{self, capture};
 use crate::workflows::storage::image::{ImageAccess, NewImage};
-use crate::workflows::storage::install;
+use crate::workflows::storage::{install, space};
 use crate::workflows::{Context, Refusal, known_tenant, require_idle_domain};
 
 impl Service {
@@ -121,7 +121,7 @@ fn plan(
         return Err(invalid("disk", &disk.to_string(), expected));
     }
     // The disk is a customer's data.
-    if *new.access.visibility.get_or_insert(ImageVisibility::Private) == ImageVisibility::Private
+    if new.access.visibility != Some(ImageVisibility::Public)
         && matches!(new.access.owner, Some(None))
     {
         new.access.owner = Some(owner_of(cx, domain));
@@ -132,6 +132,9 @@ fn plan(
         new.details = Some(or_inherited(new.details.unwrap_or_default(), inherited));
     }
     new.check(cx, source.size_bytes)?;
+    let needs = space::part_needs(record.parts.get(disk as usize));
+    let tenant = new.within_quota.then(|| tenant_of(domain));
+    space::check_lasting(cx, (id.name(), "the image"), source.node.as_str(), &needs, tenant)?;
     Ok((new, source))
 }
 

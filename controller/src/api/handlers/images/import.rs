@@ -9,15 +9,16 @@ use bytes::Bytes;
 use drover_proto::agent::v1::agent_service_client::AgentServiceClient;
 use drover_proto::v1::import_image_request::Message;
 use drover_proto::v1::{
-    Image, ImageFormat, ImportImageRequest, ImportImageResponse, ImportImageSpec, NodeState,
+    Image, ImageFormat, ImportImageRequest, ImportImageResponse, ImportImageSpec, ImportSpace,
+    NodeState,
 };
 use drover_types::StablePhrase::DiskTooLarge;
-use drover_types::{ImageId, MIB, NodeId, Reason, format_size};
+use drover_types::{ImageId, MIB, NodeId, Reason, TenantId, format_size, is_restored_disk};
 use futures::stream::{self, BoxStream, Stream, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use super::new_access;
 use crate::api::access::{Permit, caller, redact, tenant_images};
@@ -28,11 +29,12 @@ use crate::api::validate;
 use crate::model::{AgentFeature, ImageRecord};
 use crate::scheduler::NodeView;
 use crate::workflows::storage::image::{self, NewImage};
+use crate::workflows::storage::space::{self, PoolSpace};
 use crate::workflows::{Context, Refusal};
 
 /// An import fails after this long without progress.
 pub(in crate::api) const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
-/// The time limit of a tenant's import, which keeps other tenants from importing to its node.
+/// The time limit of a tenant's import, which holds temporary space on its node.
 const TENANT_TIME_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 /// The longest wait for the agent's last response after an import was cancelled.
 pub(in crate::api) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5 * 60);
@@ -79,6 +81,7 @@ pub(in crate::api) struct Target {
     pool: String,
     /// The agent lacks [`AgentFeature::ImageFormats`].
     is_old: bool,
+    space: Option<ImportSpace>,
 }
 
 impl Service {
@@ -127,12 +130,13 @@ impl Service {
             spec.size_bytes_max = asked.map_or(left, |asked| asked.min(left));
         }
         self.check_image_name(&new.id)?;
-        let targets = self.dry_run(|cx| targets(cx, &spec)).await?;
-        let (Target { node, pool, is_old }, node_permit) = self.first_free(targets)?;
+        let tenant = new.access.owner.clone().flatten().filter(|_| new.within_quota);
+        let targets = self.dry_run(|cx| targets(cx, &spec, tenant.as_ref())).await?;
+        let (Target { node, pool, is_old, space }, node_permit) = self.first_free(targets)?;
 
         let channel = self.connect_agent(node.as_str()).await?;
         let is_upload = spec.url.is_empty();
-        let first = request(Message::Spec(ImportImageSpec { pool, ..spec }));
+        let first = request(Message::Spec(ImportImageSpec { pool, space, ..spec }));
         let file = if is_old { Upload::new(file.flat_map(expand_zeros)) } else { file };
         let (stop, stopped) = oneshot::channel();
         let (stop, file) = match is_upload {
@@ -289,9 +293,17 @@ pub(in crate::api) async fn drain(
     }
 }
 
-/// Turns the agent's refusal of a disk's size into a quota refusal, if the quota set the limit.
+/// Explains the agent's refusal to a tenant, if its quota or the space has set the limit.
 fn blame_quota(status: Status, new: &NewImage, quota_left: Option<u64>) -> Status {
     let (Some(left), Some(Some(owner))) = (quota_left, &new.access.owner) else { return status };
+    if status.code() == Code::ResourceExhausted {
+        // The agent's text names the pool and its usage.
+        let message = status.message().to_owned();
+        let for_tenants = "there is not enough storage for the image: delete a snapshot or an image, \
+                           or try again later";
+        let refusal = Refusal::precondition(new.id.name(), Reason::NoRoom, message);
+        return refusal.for_tenants(for_tenants.into()).into();
+    }
     if !status.message().contains(&format!("{DiskTooLarge} {left} ")) {
         return status;
     }
@@ -332,25 +344,37 @@ fn newer_feature(spec: &ImportImageSpec) -> Option<&'static str> {
 }
 
 /// The places for an import, at least one: the requested node, or all suitable nodes with the most
-/// free space first.
+/// free space first. `tenant` is set if its share of the pools applies.
 pub(in crate::api) fn targets(
     cx: &Context<'_>,
     spec: &ImportImageSpec,
+    tenant: Option<&TenantId>,
 ) -> Result<Vec<Target>, Refusal> {
     let only = validate::maybe_node("spec.node", &spec.node)?;
     let view = cx.cluster_view();
+    // The disk of a restore is deleted as soon as it has been installed.
+    let is_temporary = ImageId::from_name(&spec.name).is_ok_and(|id| is_restored_disk(&id));
     let target = |(id, node): (&NodeId, &NodeView)| {
         let pool = node.pool_id(&spec.pool)?;
-        let space = node.pools.get(&pool).filter(|space| node.ready && space.closed.is_none())?;
+        node.pools.get(&pool).filter(|pool| node.ready && pool.closed.is_none())?;
         let is_old = !cx.world.supports(id.as_str(), AgentFeature::ImageFormats);
-        let free = space.capacity_bytes.saturating_sub(space.allocated_bytes);
-        Some((free, Target { node: id.clone(), pool, is_old }))
+        let space = PoolSpace::of(cx, id.as_str(), &pool)?.for_import(tenant.map(TenantId::as_str));
+        let free = space.tenant_bytes.unwrap_or(space.pool_bytes);
+        let space = Some(space).filter(|_| !is_temporary);
+        Some((free, Target { node: id.clone(), pool, is_old, space }))
     };
     let candidates = view.nodes.iter().filter(|(id, _)| only.as_ref().is_none_or(|o| o == *id));
     let mut found: Vec<_> = candidates.filter_map(target).collect();
     found.sort_by_key(|(free, _)| *free);
-    let mut targets: Vec<_> = found.into_iter().rev().map(|(_, target)| target).collect();
     let refuse = |reason, message| Refusal::precondition(spec.name.clone(), reason, message);
+    if let Some((0, Target { space: Some(best), .. })) = found.last() {
+        let message = "the pools for the image are fully allocated: see vpsctl pool list";
+        return Err(match tenant.filter(|_| best.pool_bytes > 0) {
+            Some(tenant) => space::share_is_used(tenant.as_str(), "the image"),
+            None => refuse(Reason::NoPool, message.into()),
+        });
+    }
+    let mut targets: Vec<_> = found.into_iter().rev().map(|(_, target)| target).collect();
     if let (Some(feature), Some(best)) = (newer_feature(spec), targets.first()) {
         let message = format!("the agent of {} cannot {feature}: upgrade it", best.node.name());
         targets.retain(|target| !target.is_old);
@@ -379,9 +403,6 @@ pub(in crate::api) fn targets(
 
 #[cfg(test)]
 mod tests {
-    use drover_types::TenantId;
-    use tonic::Code;
-
     use super::*;
 
     #[test]

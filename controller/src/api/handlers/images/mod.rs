@@ -172,7 +172,7 @@ impl Service {
 fn new_access(prefix: &str, given: i32, owner_name: &str) -> Result<ImageAccess, Refusal> {
     let owner = owner(&format!("{prefix}owner"), owner_name)?;
     let visibility = match given {
-        0 => owner.is_some().then_some(ImageVisibility::Private),
+        0 => None,
         given => Some(visibility(&format!("{prefix}visibility"), given)?),
     };
     Ok(ImageAccess { visibility, owner: Some(owner) })

@@ -10,11 +10,12 @@ use drover_proto::v1::{
 };
 use drover_types::{DomainId, MIB, NodeId, OperationId, Reason, TenantId};
 
-use super::{TAKE_WAIT_MS, await_taken, check_pool, new_snapshot, owner};
+use super::{TAKE_WAIT_MS, await_taken, check_pool, claim_space, new_snapshot, owner};
 use crate::model::{
     AgentFeature, Amounts, DomainRecord, ImageRecord, OperationRecord, ResourceRow, SnapshotRecord,
     VolumeRecord, World, capture_snapshot_id, tenant_in_id,
 };
+use crate::scheduler::PoolNeeds;
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{busy, require_idle_domain};
 use crate::workflows::base::context::{Context, Step};
@@ -28,7 +29,7 @@ use crate::workflows::storage::image::{self, NewImage};
 
 /// A tenant's captures in progress. Each keeps a snapshot that is not charged.
 const CAPTURES_MAX: usize = 5;
-/// The time for the copy, including the wait for the node's other imports.
+/// The time for the copy, including the wait for the node's other captures.
 const COPY_WAIT_MS: i64 = 24 * 60 * 60_000;
 
 /// The volume of the first disk that is neither a CD nor the UEFI variables.
@@ -45,7 +46,7 @@ pub(crate) fn first_disk<'a>(
 ///
 /// # Errors
 /// No snapshot can be taken, the domain or its tenant has too many captures, the image's name is
-/// taken, or its data exceeds the quota.
+/// taken, its data exceeds the quota, or its pool lacks the space.
 pub(crate) fn begin(
     cx: &Context<'_>,
     new: &NewImage,
@@ -73,6 +74,9 @@ pub(crate) fn begin(
     let origin = Some(ImageOrigin { domain: Some(source.reference()), display_name });
     let image = ImageRecord { operation: operation.id.clone(), origin, allocated_bytes, ..record };
     let txn = admit(cx, txn, &image)?.put(&image).put(&snapshot);
+    // The snapshot and the image exist at the same time.
+    let needs = PoolNeeds::from([(disk[0].pool.clone(), 2 * size_bytes)]);
+    let txn = txn.and(claim_space(cx, domain, (&image.id, "the image"), &needs)?);
     Ok(hold(cx, txn, row, domain.clone(), operation))
 }
 

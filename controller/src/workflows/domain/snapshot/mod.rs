@@ -31,23 +31,26 @@ use super::system;
 use super::undo;
 use crate::model::{
     DomainRecord, ImageRecord, SnapshotPart, SnapshotRecord, VolumeRecord, is_at_rest, is_hidden,
-    is_same_volume, serial_of, unready,
+    is_same_volume, serial_of, tenant_in_id, tenant_of, unready,
 };
-use crate::scheduler::listed;
+use crate::scheduler::{PoolNeeds, listed};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{
-    busy, check_etag, check_not_importing, lost_node_hint, require_idle_domain, wrong_state,
+    busy, check_etag, check_not_importing, known_node, lost_node_hint, require_idle_domain,
+    wrong_state,
 };
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::operation::{
     AcceptedOperation, error, hold, new_operation, resource_is_gone,
 };
+use crate::workflows::base::placement::reserve;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::base::work_queue::WorkQueue;
 use crate::workflows::storage::content::{NewContent, refill, replace_content, resting};
 use crate::workflows::storage::garbage::discard_snapshot;
 use crate::workflows::storage::install;
+use crate::workflows::storage::space::{self, Temporary};
 
 /// Freezing the guest is bounded. If the pool must copy the volumes, the deadline follows the copy.
 pub(crate) const TAKE_WAIT_MS: i64 = 2 * 60_000;
@@ -58,7 +61,7 @@ pub const SNAPSHOTS_MAX: usize = 64;
 ///
 /// # Errors
 /// The name is taken; the domain does not exist, is busy or has no disks; a disk is not READY; the
-/// node is lost; or a pool accepts no new volumes.
+/// node is lost; or a pool, or the tenant's share of it, lacks the space.
 pub fn create_snapshot(
     cx: &Context<'_>,
     id: &SnapshotId,
@@ -85,11 +88,37 @@ pub fn create_snapshot(
     let kind = OperationKind::CreateSnapshot;
     let mut operation = new_operation(cx, kind, domain.name(), TAKE_WAIT_MS);
     operation.status_message = format!("taking {} on nodes/{}", id.name(), record.node);
-    let txn = Txn::new().absent::<SnapshotRecord>(id.as_str()).put(&snapshot);
+    let needs = space::part_needs(&snapshot.parts);
+    let txn = if is_for_provider_backup(id.as_str()) {
+        space::check_temporary(cx, record, &needs, Temporary::Backup)?;
+        Txn::new()
+    } else {
+        claim_space(cx, record, (id.as_str(), "the snapshot"), &needs)?
+    };
+    let txn = txn.absent::<SnapshotRecord>(id.as_str()).put(&snapshot);
     Ok(hold(cx, txn, row, record.clone(), operation))
 }
 
-/// The row of a new snapshot of these volumes, if it can be taken now.
+/// Whether a snapshot is the temporary one of `vpsctl backup create`, run by staff.
+pub(crate) fn is_for_provider_backup(snapshot: &str) -> bool {
+    snapshot.strip_prefix("backup-").is_some_and(|id| uuid::Uuid::try_parse(id).is_ok())
+}
+
+/// Allocates space on the domain's node for the snapshot or image with this id. The tenant's share
+/// applies to the names that the tenant can choose, so staff exceed it with any other.
+fn claim_space(
+    cx: &Context<'_>,
+    domain: &DomainRecord,
+    (id, what): (&str, &str),
+    needs: &PoolNeeds,
+) -> Result<Txn, Refusal> {
+    needs.keys().try_for_each(|pool| check_pool(cx, domain, pool))?;
+    let tenant = Some(tenant_of(domain)).filter(|it| !it.is_empty() && *it == tenant_in_id(id));
+    space::check_lasting(cx, (domain.name(), what), &domain.node, needs, tenant)?;
+    Ok(reserve(Txn::new(), known_node(cx, &domain.node_id())?))
+}
+
+/// The row of a new snapshot of these volumes, if it can be taken now. The caller finds its space.
 pub(crate) fn new_snapshot(
     cx: &Context<'_>,
     id: String,
@@ -114,12 +143,8 @@ pub(crate) fn new_snapshot(
     if volumes.is_empty() {
         return refuse(Reason::NoDisks, format!("{} has no disks", domain.name()));
     }
-    for volume in volumes {
-        if volume.state() != VolumeState::Ready {
-            return refuse(Reason::VolumeNotReady, unready(volume));
-        }
-        // Blocks that the guest overwrites from now on need additional space.
-        check_pool(cx, record, &volume.pool)?;
+    if let Some(volume) = volumes.iter().find(|volume| volume.state() != VolumeState::Ready) {
+        return refuse(Reason::VolumeNotReady, unready(volume));
     }
     let part = |volume: &&VolumeRecord| SnapshotPart {
         uid: cx.ids.uuid(),
@@ -355,6 +380,8 @@ fn begin_restore(
     let what = format!("{} from snapshots/{}", names.join(", "), record.id);
     let mut bytes: u64 = disks.iter().map(|(_, volume)| volume.value.size_bytes).sum();
     let mut txn = Txn::new().unchanged(snapshot);
+    let needs = space::part_needs(disks.iter().map(|(part, _)| *part));
+    space::check_temporary(cx, before, &needs, Temporary::Restore)?;
     let mut undo = None;
     if source == domain.node {
         undo = undo::prepare(before, disks.iter().map(|(_, volume)| &volume.value));

@@ -20,7 +20,9 @@ use crate::model::{
 };
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
+use crate::workflows::base::placement::reserve;
 use crate::workflows::storage::garbage::discard_copies;
+use crate::workflows::storage::space;
 
 /// A copy fails after this long without progress. It may wait behind other domains' copies.
 const STALL_MS: i64 = 60 * 60_000;
@@ -112,11 +114,16 @@ fn begin(
             (part.uid, part.pool) = (cx.ids.uuid(), pool);
         }
     }
+    let copies = parts.iter().zip(&row.value.parts).filter(|(new, old)| new.uid != old.uid);
+    let needs = space::part_needs(copies.map(|(new, _)| new));
+    if let Err(why) = space::check_lasting(cx, (domain.name(), "the snapshot"), to, &needs, None) {
+        return Some(fail(cx, row, why.to_string()));
+    }
     let deadline_clock_ms = cx.clock_ms() + STALL_MS;
     let relocation =
         Some(SnapshotRelocation { to: to.clone(), parts, deadline_clock_ms, ..Default::default() });
     let snapshot = SnapshotRecord { node: source.to_owned(), relocation, ..row.value.clone() };
-    Some(Txn::new().unchanged(row).put(&snapshot))
+    Some(reserve(Txn::new().unchanged(row).put(&snapshot), cx.node(to)?))
 }
 
 /// The old and the new form of each part that is copied.
