@@ -14,7 +14,9 @@ use super::apply::nodes_of;
 use super::hardware::HardwareNeeds;
 use super::network_needs::NetworkNeeds;
 use super::records::{self, needs};
-use super::{DomainRecord, ImageRecord, NodeObservation, NodeRecord, Observed, SourceEncryption, World};
+use super::{
+    DomainRecord, ImageRecord, NodeObservation, NodeRecord, Observed, SourceEncryption, World,
+};
 use crate::scheduler::{
     ClusterView, DomainView, Mobility, NodeView, PoolNeeds, PoolView, Resources, Rules, Strategy,
 };

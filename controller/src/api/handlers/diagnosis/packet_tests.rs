@@ -454,7 +454,8 @@ fn outgoing(shown: &InterfaceFirewall, nic: &NetworkInterface, remotes: &[IpAddr
             let probe = Probe { protocol, port, source: Some(remote) };
             let is_closed = shown.private_ranges_closed
                 && remote.to_string().parse().is_ok_and(Remote::is_private);
-            let closed = is_closed.then_some((&shown.private_range_exceptions, FirewallAction::Drop));
+            let closed =
+                is_closed.then_some((&shown.private_range_exceptions, FirewallAction::Drop));
             let is_open = layers.iter().chain(&closed).all(|(rules, default)| {
                 let direction = FirewallDirection::Outgoing;
                 evaluate(rules, *default, probe, direction, from.is_ipv4()) == Effect::Accepted
