@@ -31,7 +31,8 @@ const RESOURCES = [
  * @param {Api.Tenant} tenant
  * @param {Resource} resource
  */
-const limitOf = (tenant, { name, usual, ordering }) => tenant.quota?.[name] ?? (tenant.ordering ? ordering : undefined) ?? usual;
+const limitOf = (tenant, { name, usual, ordering }) =>
+  tenant.quota?.[name] ?? (tenant.ordering ? ordering : undefined) ?? usual;
 
 /**
  * @param {Api.Tenant} tenant

@@ -24,10 +24,7 @@ const PRIVATE: [&str; 3] = ["private::options()", ".mode(0o600)", "Mode::RUSR | 
 /// The beginnings of the paths of other code, by the reason why it may do so.
 const EXEMPT: &[(&str, &[&str])] = &[
     ("It implements private files.", &["crates/atomic-file/"]),
-    (
-        "It is not part of the installed programs, or runs in a guest.",
-        &["crates/fleet/", "crates/fuzz/", "crates/test-guest/", "crates/test-skip/"],
-    ),
+    ("It is not part of the installed programs.", &["crates/fleet/"]),
     (
         "It writes the kernel's attributes in /proc and /sys.",
         &[
@@ -66,7 +63,12 @@ fn violations(source: &str) -> Vec<String> {
             code.push_str(line.trim());
         }
     }
-    let has = |statement: &str, parts: &[&str]| parts.iter().any(|part| statement.contains(part));
+    // `NewFile::create` is not `File::create`.
+    let has = |statement: &str, parts: &[&str]| {
+        parts.iter().flat_map(|part| statement.match_indices(*part)).any(|(at, part)| {
+            part.starts_with('.') || !statement[..at].ends_with(char::is_alphanumeric)
+        })
+    };
     let statements = code.split([';', '{', '}']);
     statements.filter(|it| has(it, &CREATORS) && !has(it, &PRIVATE)).map(str::to_owned).collect()
 }

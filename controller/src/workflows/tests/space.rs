@@ -218,7 +218,8 @@ fn a_tenants_backups_take_one_job_while_its_neighbours_schedule_runs() {
     }
     cluster.wait(1000);
     let world = cluster.sim.world();
-    let running = world.backups.jobs_on(&NodeId::trusted("a")).map(|row| row.value.content.clone());
+    let node = NodeId::trusted("a");
+    let running = world.backups.jobs_on(&node).map(|row| row.value.content.clone());
     let mut domains = Vec::from_iter(running.map(|content| content.unwrap().domain));
     domains.sort();
     assert_eq!(domains, ["acme1", "bob1"]);
