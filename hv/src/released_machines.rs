@@ -50,7 +50,7 @@ fn the_acpi_tables_are_unchanged() {
     });
     assert_eq!(
         found,
-        [0xccda_20a1, 0xccda_20a1, 0x76a1_ca0b, 0x5698_14e9, 0x03a4_22b5, 0x05e6_7254, 0]
+        [0xccda_20a1, 0xccda_20a1, 0x76a1_ca0b, 0x5698_14e9, 0x03a4_22b5, 0x05e6_7254, 0xb0d4_02c7]
     );
 }
 
@@ -67,7 +67,7 @@ fn the_smbios_tables_are_unchanged() {
     });
     assert_eq!(
         found,
-        [0x5e40_d1f3, 0x92e1_26c2, 0x6561_562d, 0x6ae1_e5b5, 0xe940_2c8c, 0xd259_9bcd, 0]
+        [0x5e40_d1f3, 0x92e1_26c2, 0x6561_562d, 0x6ae1_e5b5, 0xe940_2c8c, 0xd259_9bcd, 0x98be_403f]
     );
 }
 
@@ -93,6 +93,6 @@ fn the_state_of_the_pci_bus_is_unchanged() {
     });
     assert_eq!(
         found,
-        [0xaf58_c8d8, 0xaf58_c8d8, 0xaf58_c8d8, 0x77cf_7de8, 0xe416_c843, 0xe416_c843, 0]
+        [0xaf58_c8d8, 0xaf58_c8d8, 0xaf58_c8d8, 0x77cf_7de8, 0xe416_c843, 0xe416_c843, 0xe416_c843]
     );
 }
