@@ -111,6 +111,7 @@ fn a_stopped_domain_needs_no_ktls() {
 #[test]
 fn a_restart_on_another_node_needs_no_ktls() {
     let mut sim = cluster(INCAPABLE, INCAPABLE, false);
+    sim.observe("a", |seen| seen.connected = false);
     sim.pass_time(120_000);
     sim.beat("b");
     sim.settle();

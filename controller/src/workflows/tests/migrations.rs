@@ -158,7 +158,7 @@ fn successful_migration() {
     case.destination(S::Incoming, P::Listening);
     let outgoing = case.sim.assignment("a", "vm").unwrap().outgoing.unwrap();
     assert_eq!((outgoing.address.as_str(), outgoing.to_epoch), ("b:4000", 2));
-    assert!(!outgoing.cancel && outgoing.token.starts_with("token-"));
+    assert!(!outgoing.cancel && outgoing.token.starts_with("sealed-token-"));
 
     case.source(S::Running, P::Copying);
     case.destination(S::Incoming, P::Copying);

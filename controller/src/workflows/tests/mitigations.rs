@@ -151,6 +151,7 @@ fn an_unprotected_guest_is_not_resumed() {
 fn a_domain_that_restarts_on_another_family_gets_its_cpu() {
     let mut sim = cluster(7);
     sim.running("vm", "rome");
+    sim.observe("rome", |seen| seen.connected = false);
     sim.pass_time(120_000);
     sim.beat("genoa");
     sim.settle();
