@@ -18,8 +18,6 @@ mod references;
 pub(crate) mod reflection;
 #[cfg(test)]
 mod registry;
-#[cfg(test)]
-mod released;
 mod required;
 #[cfg(test)]
 mod tests;

@@ -1,5 +1,7 @@
 //! Compares the registry with the `.proto` files. The workflow tests check the gates themselves.
 
+mod released;
+
 use std::collections::BTreeSet;
 
 use prost_reflect::Kind;

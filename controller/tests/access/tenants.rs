@@ -56,7 +56,7 @@ async fn own(world: &World, id: &str, tenant: &str) {
     assert_eq!(client.wait(&made.name).await.state(), OperationState::Succeeded);
 }
 
-/// Normalises UUIDs, times and long numbers in a response.
+/// Normalises UUIDs, etags (which hash a UUID), times and long numbers in a response.
 fn normal(text: &str) -> String {
     let mut out = String::new();
     let mut word = String::new();
@@ -74,6 +74,7 @@ fn normal(text: &str) -> String {
         let is_number = word.bytes().all(|byte| byte.is_ascii_digit());
         match word.as_str() {
             _ if is_uuid => out.push_str("UUID"),
+            word if word.starts_with("h-") => out.push_str("ETAG"),
             word if is_number && (word.len() > 2 || out.ends_with("nanos: ")) => out.push('N'),
             word => out.push_str(word),
         }

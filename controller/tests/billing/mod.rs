@@ -234,3 +234,16 @@ pub(crate) async fn backup_target(admin: &Rest) -> (tempfile::TempDir, MasterSec
     admin.ok("POST backupTargets", json!({"target": target})).await;
     (directory, key)
 }
+
+/// A [`shop`] whose agents can add an interface.
+async fn shop_with_hot_add(controllers: &Controllers) -> (Rest, Shared, [Agent; 2]) {
+    let (admin, hosts, agents) = shop(controllers).await;
+    drop(agents);
+    hosts.lock().unwrap().machine_version = 3;
+    let agents = ["a", "b"].map(|node| agent::start(node, controllers.addresses(), &hosts));
+    admin
+        .until("nodes", |all| items(&all["nodes"]).iter().all(|node| node["machineVersion"] == 3))
+        .await;
+    admin.until("pools", |all| items(&all["pools"]).len() == 2).await;
+    (admin, hosts, agents)
+}

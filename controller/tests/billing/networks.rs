@@ -13,17 +13,7 @@ struct Provider {
 impl Provider {
     async fn start() -> Self {
         let controllers = Controllers::start(1).await;
-        let (admin, hosts, agents) = shop(&controllers).await;
-        // Only newer agents can add an interface.
-        drop(agents);
-        hosts.lock().unwrap().machine_version = 3;
-        let agents = ["a", "b"].map(|node| agent::start(node, controllers.addresses(), &hosts));
-        admin
-            .until("nodes", |all| {
-                items(&all["nodes"]).iter().all(|node| node["machineVersion"] == 3)
-            })
-            .await;
-        admin.until("pools", |all| items(&all["pools"]).len() == 2).await;
+        let (admin, _, agents) = shop_with_hot_add(&controllers).await;
         admin.ok("POST tenants", json!({"tenant": {"name": "tenants/bob"}})).await;
         let tenant = async |id: &str| {
             let names = json!({"name": format!("domains/{id}"), "tenant": format!("tenants/{id}")});

@@ -41,7 +41,7 @@ fn march() -> SystemTime {
 impl Cloud {
     async fn start() -> Self {
         let controllers = Controllers::with_wall_clock(1, march).await;
-        let (admin, hosts, agents) = shop(&controllers).await;
+        let (admin, hosts, agents) = shop_with_hot_add(&controllers).await;
         let sold =
             |monthly| json!({"orderable": true, "price": {"hourly": "0.01", "monthly": monthly}});
         admin.ok("PUT plans/small", plan(sold("1.1"))).await;

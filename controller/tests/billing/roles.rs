@@ -147,7 +147,7 @@ async fn customers_disks_and_private_images_are_not_offered() {
     let Provider { world, admin, billing, support, acme, bob } = &Provider::start().await;
     let store = world.controllers.store(1);
     let restored = format!("images/restore-{}", "0".repeat(32));
-    // A row of an older release, and imports by an older client.
+    // A row of an older release, and imports that name no visibility.
     let old = ImageRecord {
         id: "web1-xvda".into(),
         digest: "1".repeat(64),
@@ -155,9 +155,14 @@ async fn customers_disks_and_private_images_are_not_offered() {
         ..Default::default()
     };
     store.commit(Txn::new().put(&old), Instant::now() + PATIENCE).await.unwrap();
-    world.import(&restored).await;
-    world.import("images/db-xvdb2").await;
-    assert_eq!(Rows::load(&store.view()).version().number(), 5, "a rollback is still possible");
+    for name in [&restored, "images/db-xvdb2"] {
+        world.import_as(name, drover_proto::v1::ImageVisibility::Unspecified).await;
+    }
+    assert_eq!(
+        Rows::load(&store.view()).version().number(),
+        6,
+        "new images store their visibility"
+    );
     assert_eq!(images(acme).await, ["images/debian"]);
     assert_eq!(images(billing).await, ["images/debian"]);
     assert_eq!(images(admin).await.len(), 4);

@@ -245,8 +245,12 @@ impl World {
 
     /// Imports a public image of 6 bytes.
     pub(crate) async fn import(&self, name: &str) {
+        self.import_as(name, ImageVisibility::Public).await;
+    }
+
+    pub(crate) async fn import_as(&self, name: &str, visibility: ImageVisibility) {
         let data = message(Message::Data(b"abcdef".as_slice().into()));
-        let spec = ImportImageSpec { visibility: ImageVisibility::Public.into(), ..spec(name) };
+        let spec = ImportImageSpec { visibility: visibility.into(), ..spec(name) };
         let messages = stream::iter(vec![message(Message::Spec(spec)), data]);
         let answers = self.client().import_image(messages).await.unwrap().into_inner();
         let answers: Vec<_> = within("the import", answers.collect()).await;

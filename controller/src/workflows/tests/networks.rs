@@ -505,7 +505,7 @@ fn machines_stay_known_until_they_are_deleted_whoever_leads() {
     };
     let reported = ["192.0.2.2", "fe80::2", "127.0.0.1", "eth0"].map(String::from);
     sim.host_addresses.insert("b".into(), reported.into());
-    sim.beat("b");
+    sim.report("b", Vec::new());
     sim.pass_time(1);
     sim.settle();
     assert_eq!(sim.node("b").host_addresses, ["192.0.2.2", "fe80::2"]);
@@ -551,7 +551,12 @@ fn a_segment_holds_its_ranges_gateways_and_assigned_addresses() {
     // An isolated segment may give a guest the address that a node has elsewhere.
     sim.host_addresses
         .insert("a".into(), ["10.0.0.1", "10.0.0.2", "192.0.2.3"].map(String::from).into());
-    sim.beat("a");
+    let one = sim.observed(
+        "one",
+        sim.domain("one").epoch,
+        drover_proto::agent::v1::ObservedState::Running,
+    );
+    sim.report("a", vec![one]);
     sim.pass_time(1);
     sim.settle();
     create(&mut sim, "two", interface("10.0.0.2")).unwrap();

@@ -110,11 +110,11 @@ fn switches_over(sim: &mut SimCluster, id: &str, epoch: u64) {
 fn a_running_domain_moves_without_its_volume() {
     let mut sim = running();
     with_snapshot(&mut sim);
-    assert_eq!(allocated_gib(&sim), [2, 2, 0]);
+    assert_eq!(allocated_gib(&sim), [4, 4, 0], "the volume and its snapshot");
     let operation = sim.migrate("vm", "b").unwrap();
     assert_eq!(operation.status_message, "preparing nodes/b", "nothing stays behind");
     sim.settle();
-    assert_eq!(allocated_gib(&sim), [2, 2, 0], "once, on its way too");
+    assert_eq!(allocated_gib(&sim), [4, 4, 0], "once, on its way too");
     let there = sim.level("b").volumes;
     assert!(!there[0].create && there[0].copy_from.is_empty(), "{there:?}");
     assert_eq!(there[0].shared_uid, UID);
@@ -183,7 +183,7 @@ fn leaving_a_shared_pool_requires_a_stopped_domain() {
     assert_eq!(operation.status_message, text);
     sim.settle();
     assert_eq!(sim.level("c").volumes[0].copy_from, "a:7401");
-    assert_eq!(allocated_gib(&sim), [2, 2, 2]);
+    assert_eq!(allocated_gib(&sim), [4, 4, 2]);
     says(&mut sim, "c", VolumeState::Ready);
     sim.report("c", vec![]);
     sim.settle();

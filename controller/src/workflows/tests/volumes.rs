@@ -600,6 +600,9 @@ fn attach_rejects_missing_resources() {
 #[test]
 fn disk_count_is_limited() {
     let mut sim = with_data();
+    // With overcommit, the pool keeps no reserve for backups.
+    sim.pools.get_mut("a").unwrap()[0].overcommit = 2.0;
+    at_rest(&mut sim);
     let mut ids = vec!["vm-0".to_owned(), "data".to_owned()];
     for n in 1..7 {
         let id = format!("d{n}");

@@ -311,7 +311,7 @@ async fn whmcs_opens_no_account_with_another_clients_vps() {
 #[ignore = "needs e2e/clients/setup"]
 async fn whmcs_transfers_the_vps_of_a_moved_service() {
     let controllers = Controllers::start(1).await;
-    let (admin, _, _agents) = shop(&controllers).await;
+    let (admin, _, _agents) = crate::billing::shop_with_hot_add(&controllers).await;
     let billing = Billing::new(&admin).await;
     billing.succeeds("CreateAccount", json!({})).await;
     let previous = billing.credentials(&admin, "whmcs-7", VPS).await;

@@ -236,7 +236,8 @@ pub(in crate::model) async fn check_pools(cluster: &Cluster, model: &Model) {
         let Some(replicas) = node.replicated_volumes().map(size).sum::<Option<u64>>() else {
             continue;
         };
-        let is_same = number(&pool["promisedBytes"]) == current + replicas;
+        let snapshots = number(&pool["snapshotBytes"]);
+        let is_same = number(&pool["promisedBytes"]) == current + replicas + snapshots;
         ensure!(Accounts, is_same, "{pool} has the volumes {:?}", node.volumes);
     }
 }

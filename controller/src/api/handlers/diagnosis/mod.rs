@@ -6,8 +6,6 @@
 
 mod nat;
 mod network;
-#[cfg(test)]
-mod packet_tests;
 mod rules;
 mod server;
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! One table per cause. Each row changes a healthy domain, and lists the checks that must fail.
 
+mod packets;
+
 use drover_proto::agent::v1::{BootProblem, ObservedState};
 use drover_proto::v1::{
     BootOrder, Contract, Disk, DomainSpec, DomainUsage, ExitReason, FirewallAction,

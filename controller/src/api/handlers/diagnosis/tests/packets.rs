@@ -24,8 +24,8 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, SocketType, ipproto};
 use rustix::thread::UnshareFlags;
 
-use super::rules::{Effect, evaluate};
-use super::*;
+use super::super::rules::{Effect, evaluate};
+use super::super::*;
 use crate::model::{NetworkRecord, NodeRecord, ResourceRow, SharedFirewallRecord};
 use crate::store::{Txn, Versioned};
 use crate::workflows::engine::desired::desired;
@@ -267,7 +267,7 @@ fn random_rules(random: &mut StdRng, most: usize, actions: &[&str]) -> Vec<Firew
         let parts = [actions, &["", "", "out"], &services, &remotes];
         parts.map(|choices| *choices.choose(random).unwrap()).join(" ") + ";"
     };
-    super::tests::rules(&(0..count).map(rule).collect::<String>())
+    super::rules(&(0..count).map(rule).collect::<String>())
 }
 
 /// The rows with random own, shared and provider rules. Seed 0 has no rules.

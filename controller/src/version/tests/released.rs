@@ -2,10 +2,10 @@
 
 use prost_reflect::{DynamicMessage, Value};
 
-use super::reflection::DESCRIPTORS;
 use crate::model::World;
 use crate::raft::read_offline;
 use crate::store::{ROW_TYPES, RocksEngine, Table, View};
+use crate::version::reflection::DESCRIPTORS;
 
 /// The tables that have rows, each with the first minor version whose data has them.
 const FILLED: &[(u8, Table)] = &[
