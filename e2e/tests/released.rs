@@ -166,7 +166,11 @@ fn record(lab: &Lab, release: &Release, programs: &Path) -> Result<()> {
         vpsctl.run_line(&command.replace("$DIR", &release.dir.to_string_lossy()))?;
     }
     wait_for("the suspension", TIMEOUT, || {
-        Ok(cluster.domains()?.iter().all(|it| it.state.as_deref() == Some("stopped")).then_some(()))
+        let domains = cluster.domains()?;
+        Ok(domains
+            .iter()
+            .all(|it| matches!(it.state.as_deref(), Some("stopped" | "saved")))
+            .then_some(()))
     })?;
     let (file, lists) = (release.dir.join("lists.json"), release.lists(&cluster)?);
     fs::write(&file, format!("{lists:#}\n")).map_err(Error::io("cannot write", &file))?;
