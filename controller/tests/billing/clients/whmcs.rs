@@ -318,14 +318,15 @@ async fn whmcs_transfers_the_vps_of_a_moved_service() {
     // Neither of these may hold the VPS back.
     let network = json!({"name": "networks/whmcs-7--own", "mode": "NETWORK_MODE_PRIVATE", "subnet": "10.9.0.0/24"});
     previous[0].ok("POST networks", json!({"network": network})).await;
+    admin.run(&format!("POST {VPS}:stop"), json!({})).await;
     admin
         .run(
             &format!("POST {VPS}:addInterface"),
             json!({"interface": {"network": network["name"]}}),
         )
         .await;
-    let volume =
-        json!({"name": "volumes/whmcs-7--data", "sizeBytes": MIB, "tenant": "tenants/whmcs-7"});
+    admin.run(&format!("POST {VPS}:start"), json!({})).await;
+    let volume = json!({"name": "volumes/whmcs-7--data", "sizeBytes": 1024 * MIB, "tenant": "tenants/whmcs-7"});
     admin.run("POST volumes", json!({"volume": volume, "domain": VPS, "attach": true})).await;
     assert_eq!(admin.get("volumes/whmcs-7--data").await["domain"], VPS);
 

@@ -233,6 +233,8 @@ fn a_bridged_guest_has_a_small_share_of_every_nodes_memory_neighbours_and_conntr
     let (own, other) =
         (flooder.namespace.socket("192.0.2.1"), neighbour.namespace.socket("192.0.2.2"));
     exchange(&own, &other);
+    // The neighbour receives the broadcasts too, and its own kernel is not the subject here.
+    neighbour.namespace.sh("echo 268435456 >/proc/sys/net/ipv4/ipfrag_high_thresh");
     let start = Instant::now();
 
     for n in [0, 1] {
