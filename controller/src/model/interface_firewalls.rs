@@ -34,6 +34,9 @@ impl World {
                 rules,
                 shared_firewalls,
                 provider_rules,
+                allow_any_source: self
+                    .network(&nic.network)
+                    .is_some_and(|own| own.allow_any_source),
                 private_ranges_closed: exceptions.is_some(),
                 private_range_exceptions: exceptions.unwrap_or_default(),
             }
@@ -90,8 +93,8 @@ impl World {
                 dhcp: network.is_some_and(|network| network.dhcp),
                 provider_rules,
                 floating_addresses: floating.map(|held| held.address.clone()).collect(),
-                allow_any_source: network.is_some_and(|network| network.allow_any_source),
-                firewall: (!is_common).then(|| Firewall { incoming, outgoing, rules, ..common }),
+                allow_any_source: applied.allow_any_source,
+                firewall: (!is_common).then_some(Firewall { incoming, outgoing, rules, ..common }),
             }
         };
         let interfaces = spec.interfaces.iter().zip(self.interface_firewalls(domain));

@@ -115,7 +115,7 @@ pub(in crate::api) fn domain(row: &Versioned<DomainRecord>, mut domain: Domain) 
 
 pub(in crate::api) fn interface_firewalls(all: Vec<InterfaceFirewall>) -> Vec<InterfaceFirewall> {
     let filter = allow!(InterfaceFirewall:
-        mac, incoming, outgoing, rules, shared_firewalls, private_ranges_closed);
+        mac, incoming, outgoing, rules, shared_firewalls, private_ranges_closed, allow_any_source);
     for_tenants(all, |all| all.each(filter))
 }
 

@@ -4,6 +4,7 @@ use drover_proto::v1::{
     Domain, Firewall, FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule,
     InterfaceFirewall, SourceCheck,
 };
+use drover_types::ManagedBridge;
 
 use super::Page;
 use crate::out::{
@@ -20,18 +21,7 @@ pub(crate) fn firewall(domain: &Domain, firewall: &Firewall) -> String {
     if !is_shared {
         default_actions(&mut page, firewall.incoming(), firewall.outgoing());
     }
-    let mut interfaces = domain.spec.iter().flat_map(|spec| &spec.interfaces);
-    let is_managed = |nic: &drover_proto::v1::NetworkInterface| {
-        drover_types::ManagedBridge::from_name(&nic.bridge).is_some()
-    };
-    page.line(
-        "anti-spoofing",
-        match firewall.source_check() {
-            SourceCheck::On => "on",
-            _ if interfaces.any(is_managed) => "off, but always on in routed and private networks",
-            SourceCheck::Off | SourceCheck::Unspecified => "off",
-        },
-    );
+    page.line("anti-spoofing", &anti_spoofing(domain, firewall));
     if firewall.bits_per_second > 0 {
         page.line("bandwidth", &format!("{} each way", bandwidth(firewall.bits_per_second)));
     }
@@ -73,6 +63,19 @@ pub(crate) fn firewall(domain: &Domain, firewall: &Firewall) -> String {
         with_rules(page, &applied.rules)
     });
     [page.text].into_iter().chain(sections).collect::<Vec<_>>().join("\n")
+}
+
+fn anti_spoofing(domain: &Domain, firewall: &Firewall) -> String {
+    let nics = || domain.spec.iter().flat_map(|spec| &spec.interfaces);
+    let is_managed = nics().any(|nic| ManagedBridge::from_name(&nic.bridge).is_some());
+    let state = match firewall.source_check() {
+        SourceCheck::On => "on",
+        _ if is_managed => "off, but on in routed and private networks",
+        SourceCheck::Off | SourceCheck::Unspecified => "off",
+    };
+    let exempt = nics().zip(&domain.interface_firewalls).filter(|(_, own)| own.allow_any_source);
+    let exempt = Vec::from_iter(exempt.map(|(nic, _)| short(&nic.network))).join(", ");
+    if exempt.is_empty() { state.to_owned() } else { format!("{state}, except in {exempt}") }
 }
 
 fn closed_ranges(interfaces: &[InterfaceFirewall]) -> String {
@@ -146,4 +149,27 @@ pub(super) fn bandwidth(bits: u64) -> String {
     let units = [(1_000_000_000, "Gbit"), (1_000_000, "Mbit"), (1_000, "kbit")];
     let unit = units.iter().find(|(size, _)| bits.is_multiple_of(*size));
     unit.map_or_else(|| format!("{bits}bit"), |(size, unit)| format!("{}{unit}", bits / size))
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::{DomainSpec, NetworkInterface};
+
+    use super::*;
+
+    #[test]
+    fn a_network_without_anti_spoofing_is_named() {
+        let nic = |id| NetworkInterface { network: format!("networks/{id}"), ..<_>::default() };
+        let applied = |allow_any_source| InterfaceFirewall { allow_any_source, ..<_>::default() };
+        let domain = Domain {
+            spec: Some(DomainSpec {
+                interfaces: ["lan", "back"].map(nic).into(),
+                ..<_>::default()
+            }),
+            interface_firewalls: [false, true].map(applied).into(),
+            ..Domain::default()
+        };
+        let own = Firewall { source_check: SourceCheck::On.into(), ..Firewall::default() };
+        assert!(firewall(&domain, &own).contains("on, except in back"));
+    }
 }
