@@ -361,14 +361,6 @@ impl ImageAccessArgs {
             _ => ImageVisibility::Private,
         }
     }
-
-    /// The visibility of an import. An older controller would publish an image without one.
-    pub(crate) fn new_visibility(&self) -> ImageVisibility {
-        match self.visibility {
-            Some(Visibility::Public) => ImageVisibility::Public,
-            _ => ImageVisibility::Private,
-        }
-    }
 }
 
 /// The format of an image file.

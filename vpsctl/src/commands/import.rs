@@ -77,7 +77,7 @@ fn spec(args: &ImportArgs, file: Option<&ImageFile>) -> Result<ImportImageSpec, 
         member: args.member.clone().unwrap_or_default(),
         file_bytes: file.map_or(0, |file| file.bytes),
         request_id: request_id(),
-        visibility: args.access.new_visibility().into(),
+        visibility: args.access.visibility().into(),
         owner: args.access.owner.clone().unwrap_or_default(),
         details: args.details.given(),
         ..ImportImageSpec::default()
