@@ -24,7 +24,7 @@ pub(crate) fn node_cpu(node: &NodeRecord, version: MachineVersion) -> Option<Cpu
     Some(reported.clone()?.for_machine(version))
 }
 
-/// What a guest of machine version 1 sees: its host's CPU, with some registers limited to `baseline`.
+/// The CPU of a guest of machine version 1: its host's CPU, with some registers limited to `baseline`.
 /// The host on which it booted is not recorded, so `host` is its present one.
 fn with_host_model(baseline: &CpuFeatures, host: &CpuFeatures) -> CpuFeatures {
     let mut seen = host.clone();
@@ -302,7 +302,7 @@ impl World {
         Some(CpuFeatures { tsc_khz: host.tsc_khz, tsc_scaling: false, ..baseline.clone() })
     }
 
-    /// What changes for guests if a node with this CPU joins others of its vendor, if anything.
+    /// The effect on guests, if any, of adding a node with this CPU to others of its vendor.
     pub(crate) fn effect_on_baselines(
         &self,
         cpu: &CpuFeatures,

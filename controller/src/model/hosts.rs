@@ -139,7 +139,9 @@ fn address_in(text: &str) -> Option<InterfaceAddress> {
 /// The addresses that the upstream router sends to the nodes for a routed network. The private ones of
 /// a NAT network end at its guests' taps.
 pub(super) fn routed_prefixes(network: &Network) -> impl Iterator<Item = &String> {
-    let ipv4 =
-        network.nat.as_ref().map_or(std::slice::from_ref(&network.subnet), |nat| &nat.addresses);
+    let ipv4 = network
+        .nat
+        .as_ref()
+        .map_or_else(|| std::slice::from_ref(&network.subnet), |nat| &nat.addresses);
     ipv4.iter().chain([&network.ipv6_subnet]).filter(|text| !text.is_empty())
 }

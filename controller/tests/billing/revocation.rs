@@ -1,4 +1,4 @@
-//! What ends with a revoked token, and what a rotation keeps.
+//! Revocation and rotation of tokens that have descendants.
 
 use super::roles::Provider;
 use super::*;

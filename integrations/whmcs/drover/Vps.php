@@ -154,8 +154,7 @@ final class Vps
     /**
      * A single-use URL that opens the customer's account in the web UI.
      *
-     * While a service of the account waits for its transfer to another customer, the link opens this VPS alone, as it
-     * does with an older controller.
+     * While a service of the account waits for its transfer to another customer, the link opens this VPS alone.
      *
      * @param callable(list<int>): bool $anyTransferred whether one of these services belongs to another customer
      */

@@ -22,7 +22,7 @@ pub(in crate::api) enum Identity {
     /// The token from `--admin-token-file`.
     Configured,
     /// A valid stored token.
-    Token(TokenRecord),
+    Token(Box<TokenRecord>),
     /// A token from a sign-on link, with a tenant's permissions on one domain or on all.
     Console(ConsoleRecord),
 }

@@ -183,7 +183,12 @@ mod tests {
         let rate_limits = RateLimits::default();
         let token = |number: u32| {
             let (hash, role) = (number.to_string(), Role::Tenant.into());
-            Identity::Token(TokenRecord { hash, role, tenant: "acme".into(), ..Default::default() })
+            Identity::Token(Box::new(TokenRecord {
+                hash,
+                role,
+                tenant: "acme".into(),
+                ..Default::default()
+            }))
         };
         let link = |tenant: &str| {
             Identity::Console(ConsoleRecord { tenant: tenant.into(), ..Default::default() })

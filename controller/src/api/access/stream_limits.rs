@@ -96,7 +96,7 @@ impl StreamLimits {
         customer().map(|_| self.take(vec![(IMPORTS_OF_NODE, node.to_owned())])).transpose()
     }
 
-    /// Counts the copy of a captured image, whoever has requested it.
+    /// Counts the copy of a captured image, for staff and tenants alike.
     pub(in crate::api) fn capture(&self, node: &str) -> Result<Permit, Status> {
         self.take(vec![(CAPTURES_OF_NODE, node.to_owned())])
     }

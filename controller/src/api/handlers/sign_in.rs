@@ -195,7 +195,7 @@ impl Service {
         let (id, person) = (new.id.to_string(), new.person.clone());
         let session = TokenRecord { id, person, role: role.into(), ..TokenRecord::default() };
         let address = caller::current().map(|caller| caller.address.clone()).unwrap_or_default();
-        let caller = Caller::new(Method::FinishSignIn, Identity::Token(session), address);
+        let caller = Caller::new(Method::FinishSignIn, Identity::Token(Box::new(session)), address);
         // Staff must be able to sign in while the cluster recovers from a restore.
         let started = self.decide_always(Instant::now() + CALL_WAIT, |cx, view| {
             Ok(sessions::start(cx, view, settings, &new)?)

@@ -212,7 +212,7 @@ fn new_secret(may_order: bool) -> String {
 
 fn own_token() -> Option<TokenRecord> {
     match &current()?.identity {
-        Identity::Token(token) => Some(token.clone()),
+        Identity::Token(token) => Some(TokenRecord::clone(token)),
         _ => None,
     }
 }

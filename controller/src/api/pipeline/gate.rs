@@ -73,7 +73,7 @@ impl Service {
             };
         };
         match validity(&row.value, self.now_for(&view, &row.value)) {
-            Validity::Valid => Ok(Identity::Token(row.value)),
+            Validity::Valid => Ok(Identity::Token(Box::new(row.value))),
             Validity::Revoked => Err(refusals::revoked(&row.value)),
             Validity::Expired => Err(refusals::expired(&row.value)),
         }

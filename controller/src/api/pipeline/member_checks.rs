@@ -48,7 +48,7 @@ impl Service {
         Some(answer.findings)
     }
 
-    /// What only this member knows; `None` if it does not respond.
+    /// Queries a member for its local state; `None` if it does not respond.
     pub(in crate::api) async fn member_answer(
         &self,
         member: &MemberStatus,

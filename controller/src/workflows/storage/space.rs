@@ -104,7 +104,7 @@ impl<'a> PoolSpace<'a> {
         snapshots.map(|it| self.bytes_of(it)).chain(images.map(image_bytes)).sum()
     }
 
-    /// What a tenant that holds `held_bytes` can add, and still leave as much free as it holds.
+    /// The bytes that a tenant with `held_bytes` can add while it leaves as much free as it holds.
     fn share_left(&self, held_bytes: u64) -> u64 {
         let real = self.percent(POOL_CLOSED_PERCENT).saturating_sub(self.report.used_bytes);
         let free = self.free_bytes().min(if self.is_overcommitted() { real } else { u64::MAX });

@@ -27,7 +27,6 @@ pub struct Revoked {
 }
 
 /// The next transaction of a revocation. This is idempotent.
-#[must_use]
 pub fn revoke(cx: &Context<'_>, view: &View, root: &Versioned<TokenRecord>) -> (Txn, Revoked) {
     let lineage = Lineage::load(view);
     let descendants = lineage.descendants(&root.value);

@@ -1,6 +1,6 @@
 //! Gives a token a new secret. It keeps its name, its permissions and its descendants.
 //!
-//! Whoever rotates a token learns the secret, and so becomes its parent. Otherwise the holder of a
+//! The caller learns the new secret, so its token becomes the parent. Otherwise the holder of a
 //! leaked token could escape its revocation by rotating another one.
 
 use drover_types::Reason;

@@ -360,7 +360,7 @@ pub(in crate::api) fn targets(
         let is_old = !cx.world.supports(id.as_str(), AgentFeature::ImageFormats);
         let space = PoolSpace::of(cx, id.as_str(), &pool)?.for_import(tenant.map(TenantId::as_str));
         let free = space.tenant_bytes.unwrap_or(space.pool_bytes);
-        let space = Some(space).filter(|_| !is_temporary);
+        let space = (!is_temporary).then_some(space);
         Some((free, Target { node: id.clone(), pool, is_old, space }))
     };
     let candidates = view.nodes.iter().filter(|(id, _)| only.as_ref().is_none_or(|o| o == *id));

@@ -45,8 +45,10 @@ fn overlays(site: &Site) -> Vec<bool> {
     all.map(|overlay| overlay.encrypted).collect()
 }
 
+type Change = fn(&mut Hello);
+
 /// The ways in which a node cannot carry the converted network, each with the words of its refusal.
-const UNFIT: [(fn(&mut Hello), &str); 2] = [
+const UNFIT: [(Change, &str); 2] = [
     (|hello| hello.tunnel.as_mut().unwrap().wireguard_key.clear(), "wireguard-tools"),
     (|hello| hello.features.retain(|name| name != "network-conversion"), "upgrade its agent"),
 ];

@@ -147,8 +147,8 @@ fn a_guest_uses_few_source_addresses_at_once_and_its_neighbour_keeps_its_own() {
         let solicit = |n| icmpv6(&link_local(n).to_string(), 135, "fe80::f2");
         let request = |n| arp(MAC_A, MAC_A, Ipv4Addr::from(0x0a09_0000 + n));
         net.apply(B, guard("52:54:00:00:00:0b", &["10.0.0.11"], checked()));
-        let floods: [(&[&str], &dyn Fn(u32) -> Vec<u8>); 2] =
-            [(&["10.0.0.10"], &solicit), (&[], &request)];
+        type Frame<'a> = &'a dyn Fn(u32) -> Vec<u8>;
+        let floods: [(&[&str], Frame<'_>); 2] = [(&["10.0.0.10"], &solicit), (&[], &request)];
         for (addresses, frame) in floods {
             net.runtime.block_on(nft("flush set bridge drover new-sources")).unwrap();
             net.apply(A, interface_of_a(addresses));

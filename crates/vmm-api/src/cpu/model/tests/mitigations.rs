@@ -59,7 +59,7 @@ const GENERATIONS: [(Server, &[&str]); 13] = [
     (TURIN, &["ibpb", "verw"]),
 ];
 
-/// What Linux 6.12 enables when it boots with these registers, for the signatures in this file.
+/// The mitigations that Linux 6.12 enables with these registers, for the signatures in this file.
 fn linux_enables((model, cpuid): &(CpuFeatures, Vec<kvm_cpuid_entry2>)) -> BTreeSet<&'static str> {
     let flag = |at, bit: u32| read(cpuid, at) >> bit & 1 == 1;
     let msr = |bit: u32| flag((7, 0, EDX), 29) && model.arch_capabilities >> bit & 1 == 1;
