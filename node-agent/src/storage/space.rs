@@ -11,6 +11,9 @@ use super::plan::Inventory;
 
 /// Foreign data is rounded up to this part of the pool, so that a log file does not change each report.
 const FOREIGN_PRECISION: u64 = 1000;
+/// Foreign data, such as logs and each domain's own files, can grow by this much after the pool is sold.
+/// Without it, any growth would keep a backup from fitting below the threshold at which copies stop.
+const FOREIGN_GROWTH_PERCENT: u64 = 2;
 
 /// The space of a pool's images.
 #[derive(Debug, Default)]
@@ -52,6 +55,7 @@ impl Inventory {
         let foreign = self.foreign_bytes + beside.map(Self::unwritten_bytes).sum::<u64>();
         self.image_bytes()
             + foreign.next_multiple_of((usage.bytes / FOREIGN_PRECISION).max(1))
+            + usage.bytes / 100 * FOREIGN_GROWTH_PERCENT
             + usage.headroom_bytes(FillThresholds::default())
     }
 
@@ -109,7 +113,7 @@ mod tests {
         let is_crowded = |unit, base_units, overcommit| {
             inventory(unit, base_units, "a").is_crowded(&usage(1000 * unit), overcommit)
         };
-        assert_eq!([150, 151].map(|base| is_crowded(MIB, base, 1.0)), [false, true]);
+        assert_eq!([130, 131].map(|base| is_crowded(MIB, base, 1.0)), [false, true]);
         assert!(!is_crowded(MIB, 151, 2.0) && !is_crowded(1024 * MIB, 151, 1.0));
     }
 
@@ -119,6 +123,6 @@ mod tests {
             let others = [inventory(MIB, 7, medium)];
             inventory(MIB, 0, "a").unavailable_bytes(&usage(1000 * MIB), others.iter()) / MIB
         };
-        assert_eq!(["b", "a"].map(unavailable), [250, 750]);
+        assert_eq!(["b", "a"].map(unavailable), [270, 770]);
     }
 }
