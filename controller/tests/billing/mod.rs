@@ -235,14 +235,15 @@ pub(crate) async fn backup_target(admin: &Rest) -> (tempfile::TempDir, MasterSec
     (directory, key)
 }
 
-/// A [`shop`] whose agents can add an interface.
+/// A [`shop`] whose agents can add and remove interfaces and disks.
 async fn shop_with_hot_add(controllers: &Controllers) -> (Rest, Shared, [Agent; 2]) {
     let (admin, hosts, agents) = shop(controllers).await;
     drop(agents);
-    hosts.lock().unwrap().machine_version = 3;
+    hosts.lock().unwrap().machine_version = 5;
+    hosts.lock().unwrap().has_hot_plug = true;
     let agents = ["a", "b"].map(|node| agent::start(node, controllers.addresses(), &hosts));
     admin
-        .until("nodes", |all| items(&all["nodes"]).iter().all(|node| node["machineVersion"] == 3))
+        .until("nodes", |all| items(&all["nodes"]).iter().all(|node| node["machineVersion"] == 5))
         .await;
     admin.until("pools", |all| items(&all["pools"]).len() == 2).await;
     (admin, hosts, agents)

@@ -163,7 +163,18 @@ async fn clients_send_a_token_unencrypted_only_on_loopback_or_on_request() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;
     let mut billing = Billing::new(&admin).await;
-    billing.api.address = format!("0.0.0.0:{}", admin.address.rsplit(':').next().unwrap());
+    // The controller listens on another loopback address than the one that 0.0.0.0 leads to.
+    let relay = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    billing.api.address = format!("0.0.0.0:{}", relay.local_addr().unwrap().port());
+    let controller = admin.address.clone();
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = relay.accept().await {
+            let mut server = tokio::net::TcpStream::connect(&controller).await.unwrap();
+            tokio::spawn(
+                async move { tokio::io::copy_bidirectional(&mut client, &mut server).await },
+            );
+        }
+    });
     let whmcs = billing.whmcs("TestConnection", json!({}), "").await;
     let paymenter = billing.result("testConfig", json!({})).await;
     let python = cache().join("venv-clients/bin/python");
