@@ -11,7 +11,7 @@ use drover_proto::agent::v1::{
     ObservedBase, ObservedDomain, ObservedImage, ObservedJob, ObservedPool, ObservedSnapshot,
     ObservedVolume, Report,
 };
-use drover_proto::v1::{DomainSpec, NodeUsage, PoolState};
+use drover_proto::v1::{DomainSpec, NodeUsage, PoolState, VolumeState};
 use drover_types::NodeId;
 use rpds::RedBlackTreeMapSync;
 
@@ -349,6 +349,12 @@ impl Observed {
     #[must_use]
     pub fn volume(&self, node: &str, uid: &str) -> Option<&ObservedVolume> {
         self.nodes.get(&NodeId::trusted(node))?.volumes.get(uid)
+    }
+
+    /// Whether the node's latest report has the volume's data. A node also reports a volume that it
+    /// should have but lacks, as FAILED.
+    pub(crate) fn holds(&self, node: &str, uid: &str) -> bool {
+        self.volume(node, uid).is_some_and(|report| report.state() != VolumeState::Failed)
     }
 
     /// The data that a copy of this node's volume writes: its used space if known, otherwise its size.

@@ -198,7 +198,7 @@ fn return_domains(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) ->
     // In a shared pool, an agent reports only the volumes assigned to it.
     let has = |volume: &&Versioned<VolumeRecord>| {
         !volume.value.unfilled
-            && (cx.observed.volume(id.as_str(), &volume.value.uid).is_some()
+            && (cx.observed.holds(id.as_str(), &volume.value.uid)
                 || !cx.world.shared_uid(id.as_str(), &volume.value.pool).is_empty())
     };
     for (domain_id, stored) in cx.world.domains.iter() {

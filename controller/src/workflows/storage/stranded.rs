@@ -34,7 +34,7 @@ pub(crate) fn holder<'a>(
                 let pool = seen.pools.get(&volume.pool);
                 seen.reported && pool.is_none_or(|pool| pool.state() != PoolState::Unspecified)
             });
-        cx.node(node).is_some() && (!lists_all || cx.observed.volume(node, &volume.uid).is_some())
+        cx.node(node).is_some() && (!lists_all || cx.observed.holds(node, &volume.uid))
     };
     domain.left_on.iter().map(String::as_str).rfind(may_hold)
 }

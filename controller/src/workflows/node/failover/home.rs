@@ -44,7 +44,7 @@ pub(super) fn step(cx: &Context<'_>, row: &Row) -> Option<Txn> {
 fn can_take_back(cx: &Context<'_>, domain: &DomainRecord, home: &NodeId) -> bool {
     let is_there = |row: &Versioned<VolumeRecord>| match row.value.state() {
         VolumeState::Failed => {
-            !row.value.unfilled && cx.observed.volume(home.as_str(), &row.value.uid).is_some()
+            !row.value.unfilled && cx.observed.holds(home.as_str(), &row.value.uid)
         }
         _ => cx.world.is_shared(&row.value.pool, &domain.node, home.as_str()),
     };

@@ -256,8 +256,7 @@ fn is_taken(
 /// A volume that was detached after the backup, on the node that reports it.
 fn detached(cx: &Context<'_>, volume: &VolumeRecord, otherwise: &str) -> VolumeRecord {
     let mut nodes = cx.world.nodes.keys().map(|node| node.as_str());
-    let node =
-        nodes.find(|node| cx.observed.volume(node, &volume.uid).is_some()).unwrap_or(otherwise);
+    let node = nodes.find(|node| cx.observed.holds(node, &volume.uid)).unwrap_or(otherwise);
     VolumeRecord {
         domain: String::new(),
         node: node.to_owned(),

@@ -4,7 +4,7 @@ use drover_proto::agent::v1::{Hello, Welcome};
 use drover_proto::v1::NetworkInterface;
 
 use super::*;
-use crate::model::DomainRecord;
+use crate::model::{DomainRecord, MigrationStage};
 use crate::workflows::base::ownership;
 use crate::workflows::network::Addressing;
 use crate::workflows::node::{cluster_identity, orphans};
@@ -151,4 +151,48 @@ fn a_guest_and_its_disk_survive_a_lost_migration() {
     assert_eq!(chaos.sim.domain("one").node, "a");
     assert_eq!(chaos.hosts[0].vmms[&domain.uid].guest_boot, life);
     assert!(chaos.hosts[0].has_volume(&volume));
+}
+
+/// `two` is handed over from `b` to `c`, which is then declared dead. No node can take the domain.
+/// Returns the uid of its volume.
+fn lose_the_destination() -> (Chaos, String) {
+    let mut chaos = Chaos::new(1);
+    chaos.heal();
+    let volume = chaos.sim.view().get::<VolumeRecord>("two-0").unwrap().value.uid;
+    let (id, c) = (DomainId::trusted("two"), NodeId::trusted("c"));
+    chaos.sim.with(|cx| migrate_domain(cx, &id, Some(&c), &limits()).map(split)).unwrap();
+    chaos.run_until("it is copied", |chaos| chaos.sim.observed.holds("c", &volume));
+    let mut domain = chaos.sim.domain("two");
+    domain.migration.as_mut().unwrap().set_stage(MigrationStage::HandedOver);
+    assert!(chaos.sim.commit(&Txn::new().put(&domain)));
+    for node in ["a", "b"] {
+        chaos.sim.with(|cx| registry::set_cordon(cx, &NodeId::trusted(node), true)).unwrap();
+    }
+    chaos.hosts[1..].iter_mut().for_each(Node::power_off);
+    (0..20).for_each(|_| chaos.step());
+    chaos.sim.with(|cx| Ok((dead::declare(cx, &c, true)?, ()))).unwrap();
+    chaos.run_until("it has left b", |chaos| chaos.sim.domain("two").left_on == ["b"]);
+    chaos.hosts[1].power_on();
+    (0..20).for_each(|_| chaos.step());
+    (chaos, volume)
+}
+
+#[test]
+fn the_last_report_of_a_dead_node_does_not_make_another_copy_garbage() {
+    let (chaos, volume) = lose_the_destination();
+    assert!(chaos.hosts[1].has_volume(&volume));
+}
+
+#[test]
+fn a_domain_does_not_return_to_a_node_that_reports_its_disk_as_missing() {
+    let (mut chaos, volume) = lose_the_destination();
+    let lost = crate::model::garbage("b", ("ssd", ""), &volume, "");
+    assert!(chaos.sim.commit(&Txn::new().put(&lost)));
+    chaos.run_until("b has lost its copy", |chaos| chaos.sim.world().garbage.is_empty());
+    chaos.sim.with(|cx| registry::set_cordon(cx, &NodeId::trusted("b"), false)).unwrap();
+    chaos.run_until("b reports it", |chaos| chaos.sim.observed.volume("b", &volume).is_some());
+    chaos.readmit(1);
+    (0..20).for_each(|_| chaos.step());
+    chaos.heal();
+    assert!(chaos.sim.domain("two").node == "c" && chaos.hosts[2].has_volume(&volume));
 }
