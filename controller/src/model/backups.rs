@@ -2,6 +2,7 @@
 //! to a domain.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use drover_proto::v1::{
@@ -110,6 +111,24 @@ impl Backups {
         let mut backups = self.named(domain);
         backups.retain(|backup| backup.origin.domain_uid == uid);
         backups
+    }
+
+    /// The disk sizes of the domains that a tenant has ordered, backed up itself, and deleted.
+    pub(crate) fn bytes_of_deleted(&self, tenant: &str) -> u64 {
+        let prefix = format!("{tenant}--");
+        let ordered = self.rows.domains_from(&prefix).take_while(|id| id.starts_with(&prefix));
+        let is_deleted =
+            |uid: &String| self.series.get(uid).is_some_and(|row| row.value.deleted_clock_ms != 0);
+        let kept = ordered.flat_map(|id| self.named(id)).filter(|backup| {
+            let origin = &backup.origin;
+            backup.by_tenant
+                && backup.state == BackupState::Ready
+                && origin.tenant == tenant
+                && is_deleted(&origin.domain_uid)
+        });
+        let newest: BTreeMap<_, _> = kept.map(|it| (it.origin.domain_uid.clone(), it)).collect();
+        let records = newest.values().filter_map(|backup| backup.read().value.content);
+        records.flat_map(|content| content.disks).map(|disk| disk.size_bytes).sum()
     }
 
     /// Like [`Self::summaries`], with whole records. Too slow for a scan of all domains.
@@ -268,8 +287,6 @@ fn or_default(value: u32, default: u32) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use drover_proto::store::v1::BackupContentDisk;
     use drover_proto::v1::DomainSpec;
     use prost::Message as _;

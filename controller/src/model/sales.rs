@@ -107,6 +107,12 @@ impl Amounts {
         Self(limits.map(|limit| limit.unwrap_or(u64::MAX)))
     }
 
+    /// The total size of the disks that are counted.
+    #[must_use]
+    pub fn disk_bytes(self) -> u64 {
+        self.0[3]
+    }
+
     /// How many private networks are counted.
     #[must_use]
     pub fn private_networks(self) -> u64 {

@@ -5,13 +5,13 @@ use drover_proto::v1::{
     BackupState, DomainSpec, EventSeverity, OperationError, OperationKind, OperationState,
     SnapshotState,
 };
-use drover_types::{DomainId, ImageId, Reason, VolumeId};
+use drover_types::{DomainId, ImageId, Reason, TenantId, VolumeId};
 
 use super::{DAY_MS, health, jobs, manage, series, target};
 use crate::model::{
     AgentFeature, BackupContent, BackupJob, BackupRecord, BackupSeriesRecord, BackupTargetRecord,
     DomainRecord, SnapshotRecord, VolumeRecord, World, backup_ms, content_of, is_future,
-    is_refused,
+    is_refused, tenant_of,
 };
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::require_idle_domain;
@@ -19,6 +19,7 @@ use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{
     AcceptedOperation, hold, new_operation, resource_is_gone, set_deadline, state_after,
 };
+use crate::workflows::base::quota;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::domain::fields::{Class, Classified};
@@ -68,6 +69,9 @@ pub fn create_backup(
         let message = format!("{} has {BACKUPS_MAX} backups: delete one first", id.name());
         return Err(refuse(Reason::TooManyBackups, message));
     }
+    if requester == Requester::Tenant {
+        check_deleted_domains(cx.world, tenant_of(domain))?;
+    }
     let is_data = |volume: &&VolumeRecord| {
         let name = volume.name();
         domain.spec.iter().flat_map(|spec| &spec.disks).any(|d| d.volume == name && !d.cdrom)
@@ -114,6 +118,21 @@ pub fn create_backup(
     let txn = series::write(cx, Txn::new().put(&backup).put(&snapshot), &series);
     let txn = txn.present::<BackupTargetRecord>(backup.target);
     Ok(hold(cx, txn, row, domain.clone(), operation))
+}
+
+/// Backups outlast their domains, so a tenant could fill the target by ordering, backing up and deleting.
+fn check_deleted_domains(world: &World, tenant: &str) -> Result<(), Refusal> {
+    let kept = world.whole().backups.bytes_of_deleted(tenant);
+    let allowed = quota::allowed(world, tenant).disk_bytes();
+    if kept <= allowed {
+        return Ok(());
+    }
+    let subject = TenantId::name_of(tenant);
+    let message = format!(
+        "quota.disk_bytes of {subject} is {allowed}, and the backups that it made of deleted \
+         domains hold {kept}: try again when they have expired, or ask the provider"
+    );
+    Err(Refusal::Quota { subject, message })
 }
 
 fn choose_target<'a>(

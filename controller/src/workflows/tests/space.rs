@@ -16,6 +16,7 @@ use crate::workflows::base::quota;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::billing::tenant;
 use crate::workflows::domain::create::create_domain;
+use crate::workflows::domain::delete::delete_domain;
 use crate::workflows::domain::resize::{Resize, resize_domain};
 use crate::workflows::domain::snapshot;
 use crate::workflows::domain::stop::stop_domain;
@@ -227,6 +228,39 @@ fn a_tenants_backups_take_one_job_while_its_neighbours_schedule_runs() {
     cluster.jobs = JobState::Succeeded;
     cluster.wait(1000);
     assert!(cluster.backups().iter().all(|backup| backup.state() == BackupState::Ready));
+}
+
+#[test]
+fn a_tenant_cannot_fill_the_target_with_backups_of_deleted_domains() {
+    let cluster = &mut Obedient::new(&["a"]);
+    cluster.sim.raise_version();
+    let quota = Some(Quota { disk_bytes: Some(20 * MIB), ..Quota::default() });
+    for id in ["acme", "acme2"] {
+        let given = Tenant { quota, ..Tenant::default() };
+        cluster.sim.with(|cx| tenant::create(cx, &TenantId::trusted(id), &given)).unwrap();
+    }
+    let order = |cluster: &mut Obedient, tenant: &str| {
+        let id = format!("{tenant}--web");
+        cluster.domain(&id, "a", "ssd", |spec| {
+            spec.labels.insert(TENANT_LABEL.into(), tenant.into());
+        });
+        id
+    };
+    // Each disk has 8 MiB, and counts once.
+    for _ in 0..3 {
+        let id = order(cluster, "acme");
+        (0..2).for_each(|_| drop(back_up(cluster, &id, Requester::Tenant).unwrap()));
+        let id = DomainId::trusted(&id);
+        cluster.sim.with(|cx| delete_domain(cx, &id, "", true).map(split)).unwrap();
+        cluster.work();
+    }
+    let (own, neighbour) = (order(cluster, "acme"), order(cluster, "acme2"));
+    assert_refused(back_up(cluster, &own, Requester::Tenant), "made of deleted domains");
+    back_up(cluster, &own, Requester::Schedule).unwrap();
+    back_up(cluster, &neighbour, Requester::Tenant).unwrap();
+
+    cluster.wait(31 * 24 * HOUR_MS);
+    back_up(cluster, &own, Requester::Tenant).unwrap();
 }
 
 #[test]
