@@ -221,6 +221,7 @@ async fn a_tenant_moves_only_its_own_floating_addresses() {
         acme.ok(create, numbered(index)).await;
     }
     acme.refuses(create, numbered(16), "429 QUOTA_EXCEEDED").await;
+    bob.ok(create, floating(json!({"name": "floatingAddresses/bob--ip"}))).await;
     admin
         .ok(
             "PATCH tenants/acme",

@@ -327,15 +327,7 @@ fn the_headers_of_an_archive_are_bounded() {
 #[test]
 #[ignore = "needs root"]
 fn a_full_pool_or_temporary_directory_ends_the_import() {
-    // SAFETY: the file descriptor table is not unshared.
-    unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }.unwrap();
-    let private =
-        rustix::mount::MountPropagationFlags::PRIVATE | rustix::mount::MountPropagationFlags::REC;
-    rustix::mount::mount_change("/", private).unwrap();
-    let flags = rustix::mount::MountFlags::empty();
-    let fixture = Fixture::with_pool(|pool| {
-        rustix::mount::mount("tmpfs", pool, "tmpfs", flags, c"size=8M").unwrap()
-    });
+    let fixture = Fixture::with_pool(|pool| mount_tmpfs(pool, c"size=8M"));
     let pool = fixture.dir.path().join("pool");
     let data = fixture.make("yes | head -c 16M >>d; zstd <d >f");
     fixture.assert_refuses(&data, &fixture.options(), "is out of space");
@@ -403,4 +395,29 @@ fn a_cancelled_import_leaves_nothing() {
         import(&fixture.pool, &mut &fixture.disk[..], &fixture.options(), &AtomicBool::new(true));
     std::assert_matches!(result, Err(PoolError::Cancelled));
     fixture.assert_clean();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_tenants_import_leaves_as_much_temporary_space_as_it_takes() {
+    let fixture = Fixture::new();
+    let (for_staff, spool) = (fixture.options(), fixture.options().spool);
+    mount_tmpfs(&spool, c"size=100M");
+    let for_tenant = ImportOptions { shares_spool: true, ..fixture.options() };
+    let large = fixture.make("yes | head -c 40M >>d; to qcow2");
+    fixture.assert_refuses(&large, &for_tenant, "not enough temporary space");
+    fixture.import(&fixture.make("to qcow2"), &for_tenant).unwrap();
+    fixture.import(&large, &for_staff).unwrap();
+    rustix::mount::unmount(&spool, rustix::mount::UnmountFlags::DETACH).unwrap();
+}
+
+/// Mounts a filesystem that only this thread sees.
+fn mount_tmpfs(dir: &Path, options: &std::ffi::CStr) {
+    // SAFETY: the file descriptor table is not unshared.
+    unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }.unwrap();
+    let private =
+        rustix::mount::MountPropagationFlags::PRIVATE | rustix::mount::MountPropagationFlags::REC;
+    rustix::mount::mount_change("/", private).unwrap();
+    let flags = rustix::mount::MountFlags::empty();
+    rustix::mount::mount("tmpfs", dir, "tmpfs", flags, options).unwrap();
 }
