@@ -11,6 +11,8 @@ LAB := $(CARGO_TARGET_DIR)/debug/drover-lab
 RELEASE := $(CARGO_TARGET_DIR)/release
 BENCH := $(RELEASE)/drover-lab
 BUILD_BENCH := scripts/build release --features drover-e2e/bench
+# With AGAINST=COMMIT, the peer of some benchmarks is that commit of Drover.
+PEER = $(if $(AGAINST),--against "$$(scripts/released $(AGAINST) bench)")
 
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-build setup-demo check scenario docs site features build build-lab build-bench packages release image test test-ci test-long fuzz demo sandbox \
@@ -76,10 +78,10 @@ sandbox: setup-build ## Start a controller with simulated nodes and VPSes, witho
 	@scripts/progress cargo build --workspace --bin drover-controller --bin vpsctl --example sandbox
 	@exec $(CARGO_TARGET_DIR)/debug/examples/sandbox $(ARGS)
 
-bench-native: build-bench ## Compare the data paths with QEMU, fio and plain copies on real cores (RUNS=3, ONLY=memory,sparse,mirror,moves,broken,share,database,disk,flushes,threads,routed,nat,connect)
+bench-native: build-bench ## Compare the data paths with QEMU, fio and plain copies on real cores (RUNS=3, ONLY=memory,sparse,mirror,moves,broken,share,database,disk,flushes,threads,routed,nat,connect; AGAINST=COMMIT)
 	@. scripts/lib.sh && need fio iperf3
 	@$(BUILD_BENCH) --example bench_vmm --example bench_network
-	$(BENCH) bench native --runs $(or $(RUNS),3) $(if $(ONLY),--only $(ONLY))
+	$(BENCH) bench native --runs $(or $(RUNS),3) $(if $(ONLY),--only $(ONLY)) $(PEER)
 
 bench-migration: build-bench ## Compare live migration with QEMU and in-place upgrades, and Xen with virtio guests (RUNS=10)
 	$(BENCH) --name bench bench migration $(if $(RUNS),--runs $(RUNS))
@@ -120,12 +122,14 @@ bench-store: setup ## Compare committed writes per second with etcd (RUNS=10)
 	@$(BUILD_BENCH)
 	$(BENCH) bench store $(if $(RUNS),--runs $(RUNS))
 
-bench-api: setup ## Compare REST with gRPC and the Hetzner-compatible API at 100,000 domains, and time search and the web UI's pages (RUNS=10)
+bench-api: setup ## Compare REST with gRPC and the Hetzner-compatible API at 100,000 domains, and time search and the web UI's pages (RUNS=10, AGAINST=COMMIT)
 	@e2e/clients/setup
 	@$(BUILD_BENCH)
-	$(BENCH) bench api $(if $(RUNS),--runs $(RUNS))
+	$(BENCH) bench api $(if $(RUNS),--runs $(RUNS)) $(PEER)
+ifndef AGAINST
 	DROVER_BENCH_CONTROLLER=$(abspath $(RELEASE))/drover-controller cargo test --workspace --test api -- \
 		--ignored --nocapture --test-threads 1 benchmark_a_write every_read_of_a_full_tenant
+endif
 
 bench-backup: setup ## Compare backup and restore with restic on one S3 server (RUNS=5, RESTIC=another binary)
 	@$(BUILD_BENCH) --example bench_client

@@ -182,7 +182,7 @@ async fn tcp(is_routed: bool, is_nat: bool, is_outgoing: bool) -> Value {
     sh(&match is_routed {
         true => format!(
             "ip addr add 198.51.100.2/24 dev eth0; ip route add default via 198.51.100.1
-             ip -n client route add default via 10.0.0.2
+             ip -n client route add default via 198.51.100.2
              ip -n guest route add default via {ROUTED_GATEWAY} dev eth0 onlink"
         ),
         false => "ip link set eth0 master br0

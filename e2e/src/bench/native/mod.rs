@@ -16,7 +16,7 @@ mod threads;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Read;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::{Args, ValueEnum};
@@ -35,6 +35,9 @@ pub(super) struct NativeArgs {
     /// Run only these parts, separated by commas.
     #[arg(long, value_delimiter = ',')]
     only: Vec<Part>,
+    /// Compare routed, nat and connect with the bench_network in this folder instead.
+    #[arg(long, value_name = "FOLDER")]
+    against: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -95,6 +98,7 @@ pub(super) fn measure(args: &NativeArgs, [warm_up, runs]: [u32; 2]) -> Result<()
     for part in Part::value_variants() {
         match part {
             _ if !args.only.is_empty() && !args.only.contains(part) => {}
+            _ if let Some(other) = &args.against => network::against(&mut bench, *part, other)?,
             Part::Memory => migration::memory(&mut bench)?,
             Part::Sparse => migration::sparse(&mut bench)?,
             Part::Mirror => migration::mirror(&mut bench)?,
@@ -157,10 +161,13 @@ impl Bench {
 
     /// Like [`sample`](Self::sample), under a command such as `ip netns exec NAME`.
     fn sample_in(&self, wrapper: &str, example: &str, arguments: &str) -> Result<Sample> {
-        let program = paths::example(example);
+        self.sample_of(wrapper, &paths::example(example), arguments)
+    }
+
+    fn sample_of(&self, wrapper: &str, program: &Path, arguments: &str) -> Result<Sample> {
         let program = program
             .canonicalize()
-            .map_err(Error::io("`make bench-native` has not built", &program))?;
+            .map_err(Error::io("`make bench-native` has not built", program))?;
         let output = self.run("env", &format!("{wrapper} {} {arguments}", program.display()))?;
         serde_json::from_str(&output).map_err(|error| Error::other(format!("{output}: {error}")))
     }

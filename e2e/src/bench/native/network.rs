@@ -1,6 +1,8 @@
 //! The agent's routes and rules, in network namespaces.
 
-use super::{Bench, ratios};
+use std::path::Path;
+
+use super::{Bench, Part, ratios};
 use crate::Result;
 
 pub(super) fn routed(bench: &mut Bench) -> Result<()> {
@@ -50,6 +52,27 @@ pub(super) fn connect(bench: &mut Bench) -> Result<()> {
         let rounds = bench
             .alternate_slow(&title, [("1,000:", &|| beside(1000)), ("10:", &|| beside(10))])?;
         bench.record(key, "time, 1,000 / 10", ratios(&rounds, "ms", [0, 1]));
+    }
+    Ok(())
+}
+
+/// Compares a part's cost with that of another version, whose programs are in the folder `other`.
+pub(super) fn against(bench: &mut Bench, part: Part, other: &Path) -> Result<()> {
+    let cases: &[&str] = match part {
+        Part::Routed => &["tcp", "tcp --routed"],
+        Part::Nat => &["tcp --routed --nat", "tcp --routed --nat --outgoing"],
+        Part::Connect => &["connect 1000", "connect 1000 --provider-rule"],
+        _ => &[],
+    };
+    for case in cases {
+        let this = || bench.sample("bench_network", case);
+        let other = || bench.sample_of("env", &other.join("bench_network"), case);
+        let rounds = bench.alternate(case, [("this", &this), ("other", &other)])?;
+        let costs = match part {
+            Part::Connect => ratios(&rounds, "ms", [0, 1]),
+            _ => ["in_gbit", "out_gbit"].map(|rate| ratios(&rounds, rate, [1, 0])).concat(),
+        };
+        bench.record(case, "time, this / other", costs);
     }
     Ok(())
 }

@@ -4,6 +4,8 @@
 //! HTTP/2 connection. Clients discard responses without parsing them, because they share this
 //! machine's cores with the controllers being measured.
 
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
@@ -37,27 +39,27 @@ const TENANTS: usize = 1000;
 const FEW_DOMAINS: usize = 1000;
 const PAGE: u32 = 100;
 
-/// Counts the domains that were ordered.
-static ORDERED: AtomicUsize = AtomicUsize::new(0);
-
 /// Arguments of `drover-lab bench api`.
 #[derive(Debug, Clone, Args)]
 pub(in crate::bench) struct ApiArgs {
     /// Simulated agents.
     #[arg(long, default_value_t = 1000)]
-    nodes: usize,
+    pub(super) nodes: usize,
     /// Domains that are there at the beginning.
     #[arg(long, default_value_t = 100_000)]
-    domains: usize,
+    pub(super) domains: usize,
     /// Operations that are made at the end, to see how much memory the leader needs to keep one.
     #[arg(long, default_value_t = 100_000)]
     operations: usize,
     /// Calls at the same time.
     #[arg(long, default_value_t = 64)]
-    callers: usize,
+    pub(super) callers: usize,
     /// Time only the web UI's pages and queries.
     #[arg(long)]
     web_ui_only: bool,
+    /// Compare get, list and order with the controller in this folder instead.
+    #[arg(long, value_name = "FOLDER", conflicts_with = "web_ui_only")]
+    against: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -78,25 +80,20 @@ pub(super) enum Work {
 }
 
 pub(in crate::bench) fn measure(args: &ApiArgs, runs: u32, warm_up: u32) -> Result<()> {
+    if let Some(other) = &args.against {
+        return super::versions::compare(args, other, [warm_up, runs]);
+    }
     let runtime = Runtime::new().map_err(|e| Error::other(format!("no runtime: {e}")))?;
     let group = Group::start()?;
     let agents = Agents::start(&runtime, group.addresses(), args.nodes)?;
     let measured = runtime.block_on(async {
         let calls = Calls::new(group.addresses())?;
         calls.wait_ready(args.nodes, SETTLE_TIMEOUT).await?;
-        let billing = token(&calls, Role::Billing).await?;
         let leader = group.wait_leader(SETTLE_TIMEOUT).await?;
         let (all, leader) = (&group.web_addresses[..], &group.web_addresses[leader..=leader]);
-        let callers = |count, members: &[String], protocol| -> Vec<Caller> {
-            members
-                .iter()
-                .cycle()
-                .take(count)
-                .map(|address| Caller::new(address, &billing, protocol))
-                .collect()
-        };
-        prepare(&calls, &Caller::new(&leader[0], &billing, Protocol::Rest)).await?;
-        let ordered = || ORDERED.load(Ordering::Relaxed);
+        let billing = open_shop(&calls, &leader[0]).await?;
+        let callers = |count, members, protocol| billing.spread(count, members, protocol);
+        let ordered = || billing.ordered();
         let filling = callers(FILL_CALLERS, leader, Protocol::Grpc);
         let administrator = token(&calls, Role::Administrator).await?;
         let staff = Caller::new(&all[0], &administrator, Protocol::Rest);
@@ -126,7 +123,7 @@ pub(in crate::bench) fn measure(args: &ApiArgs, runs: u32, warm_up: u32) -> Resu
         line["hetzner"] = json!([among_few, customer.measure(ordered(), runs, warm_up).await?]);
         let both = [Protocol::Grpc, Protocol::Rest];
         let apart = |members| both.map(|protocol| callers(args.callers, members, protocol));
-        let shared = Caller::new(&leader[0], &billing, Protocol::Grpc);
+        let shared = callers(1, leader, Protocol::Grpc).remove(0);
         let together =
             both.map(|protocol| vec![Caller { protocol, ..shared.clone() }; args.callers]);
         for (name, work, [by_grpc, by_rest]) in [
@@ -186,8 +183,10 @@ async fn token(calls: &Calls, role: Role) -> Result<String> {
         .secret)
 }
 
-/// Creates the network, plan, tenants and image that orders refer to.
-async fn prepare(calls: &Calls, rest: &Caller) -> Result<()> {
+/// Creates the network, plan, tenants and image that orders refer to. Returns the billing system's
+/// client.
+pub(super) async fn open_shop(calls: &Calls, leader: &str) -> Result<Caller> {
+    let rest = Caller::new(leader, &token(calls, Role::Billing).await?, Protocol::Rest);
     calls.make_network().await?;
     let plan = json!({ "name": "plans/small", "vcpus": 1, "memoryBytes": 1_u64 << 30, "diskBytes": 10_u64 << 30, "network": NETWORK });
     rest.post("/v1/plans", json!({ "plan": plan })).await?;
@@ -207,7 +206,8 @@ async fn prepare(calls: &Calls, rest: &Caller) -> Result<()> {
     let answers = ImageServiceClient::new(calls.to(0).remove(0))
         .import_image(futures::stream::iter([request]))
         .await;
-    answers.map_err(failed)?.into_inner().message().await.map(drop).map_err(failed)
+    answers.map_err(failed)?.into_inner().message().await.map_err(failed)?;
+    Ok(rest)
 }
 
 /// Measures memory growth per operation. The first half of the operations is excluded, because it
@@ -259,6 +259,8 @@ pub(super) struct Caller {
     protocol: Protocol,
     origin: String,
     bearer: String,
+    /// Counts the domains that were ordered with the token.
+    ordered: Arc<AtomicUsize>,
 }
 
 impl Caller {
@@ -272,13 +274,28 @@ impl Caller {
             protocol,
             origin: format!("http://{address}"),
             bearer: format!("Bearer {token}"),
+            ordered: Arc::default(),
         }
+    }
+
+    /// Clients with the same token, each with its own connection to one of the members.
+    pub(super) fn spread(&self, count: usize, members: &[String], protocol: Protocol) -> Vec<Self> {
+        let another = |address: &String| Self {
+            bearer: self.bearer.clone(),
+            ordered: Arc::clone(&self.ordered),
+            ..Self::new(address, "", protocol)
+        };
+        members.iter().cycle().take(count).map(another).collect()
+    }
+
+    pub(super) fn ordered(&self) -> usize {
+        self.ordered.load(Ordering::Relaxed)
     }
 
     async fn call(&self, work: Work, random: usize) -> Result<()> {
         let number = match work {
-            Work::Order => ORDERED.fetch_add(1, Ordering::Relaxed),
-            _ => random % ORDERED.load(Ordering::Relaxed),
+            Work::Order => self.ordered.fetch_add(1, Ordering::Relaxed),
+            _ => random % self.ordered(),
         };
         let name = format!("domains/customer-{number:06}");
         let order = |name| OrderDomainRequest {

@@ -21,6 +21,7 @@ const GRACE: Duration = Duration::from_secs(20);
 
 /// A Raft group. Dropping it stops the members and removes their data.
 pub(super) struct Group {
+    program: PathBuf,
     dir: PathBuf,
     addresses: Vec<String>,
     pub(super) web_addresses: Vec<String>,
@@ -30,8 +31,10 @@ pub(super) struct Group {
 
 impl Group {
     pub(super) fn start() -> Result<Self> {
-        let dir = paths::disk_dir(&format!("scale-{}", std::process::id()));
-        fs::create_dir_all(&dir).map_err(Error::io("cannot create", &dir))?;
+        Self::start_program(paths::program("drover-controller"))
+    }
+
+    pub(super) fn start_program(program: PathBuf) -> Result<Self> {
         // Keep all listeners open together, so that the ports are distinct.
         let ports: std::io::Result<Vec<_>> =
             (0..3 * MEMBERS).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
@@ -42,8 +45,10 @@ impl Group {
             addresses.map_err(|e| Error::other(format!("no free port: {e}")))?;
         let metrics_addresses = addresses.split_off(2 * MEMBERS);
         let web_addresses = addresses.split_off(MEMBERS);
-        let mut group =
-            Self { dir, addresses, web_addresses, metrics_addresses, members: vec![None; MEMBERS] };
+        let dir = paths::disk_dir(&format!("scale-{}-{}", std::process::id(), addresses[0]));
+        fs::create_dir_all(&dir).map_err(Error::io("cannot create", &dir))?;
+        let members = vec![None; MEMBERS];
+        let mut group = Self { program, dir, addresses, web_addresses, metrics_addresses, members };
         (0..MEMBERS).try_for_each(|id| group.start_member(id))?;
         Ok(group)
     }
@@ -56,7 +61,7 @@ impl Group {
     pub(super) fn start_member(&mut self, id: usize) -> Result<()> {
         // It must also end if the benchmark is killed.
         let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "KILL"]).arg(paths::program("drover-controller"));
+        command.args(["--pdeathsig", "KILL"]).arg(&self.program);
         let number = |id: usize| (id + 1).to_string();
         command.args(["--id", &number(id), "--cluster-id", CLUSTER_ID]);
         command.args(["--listen", &self.addresses[id], "--web-listen", &self.web_addresses[id]]);

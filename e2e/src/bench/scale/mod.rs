@@ -14,6 +14,7 @@ mod etcd;
 mod group;
 mod hetzner;
 pub(super) mod store;
+mod versions;
 mod web_ui;
 
 use std::path::PathBuf;
