@@ -191,9 +191,8 @@ fn record(lab: &Lab, release: &Release, programs: &Path) -> Result<()> {
 }
 
 fn open(lab: &Lab, release: &Release) -> Result<()> {
-    // Without the earlier output, the console shows whether the guest boots.
     release.sh(&format!(
-        "tar -xf '{}'; find host -name console.log -delete; rm -rf {TARGET}
+        "tar -xf '{}'; rm -rf {TARGET}
          [ ! -d host{TARGET} ] || cp -a host{TARGET} {TARGET}",
         release.archive.display()
     ))?;
@@ -212,12 +211,14 @@ fn open(lab: &Lab, release: &Release) -> Result<()> {
     })
     .map_err(|error| Error::other(format!("{error}: {lists:#}")))?;
 
+    let before = wait_for_console(&cluster, "B..")?;
     vpsctl.run_line("domain start saved")?;
-    if wait_for_console(&cluster, "..")?.contains('B') {
-        return Err(Error::other("the saved guest has booted instead of resuming"));
-    }
+    // A guest that boots instead of resuming prints a B first.
+    wait_for_console(&cluster, &format!("{}..", before.trim_end()))?;
     vpsctl.run_line("domain stop saved --force")?;
     vpsctl.run_line("snapshot restore first --yes")?;
+    vpsctl.run_line("domain start saved")?;
+    wait_for_console(&cluster, ".B..")?;
     if release.minor >= 2 {
         if vpsctl.call(&["domain", "start", "web"])?.code == 0 {
             return Err(Error::other("the suspension has ended"));

@@ -15,7 +15,7 @@ use syn::{Attribute, Ident, Visibility};
 
 const EXCEPTIONS: &str = "tests/unused_items.txt";
 /// Tests whose references count as uses, because the lab's library exists for them.
-const LAB_TESTS: [&str; 2] = ["e2e/tests/lab", "e2e/tests/upgrade.rs"];
+const LAB_TESTS: [&str; 3] = ["e2e/tests/lab", "e2e/tests/released.rs", "e2e/tests/upgrade.rs"];
 
 #[test]
 #[ignore = "takes over a minute"]
