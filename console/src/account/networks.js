@@ -84,7 +84,7 @@ function create() {
     body: html`${NameField()}${TextField({ label: "Subnet", name: "subnet", value: "10.0.0.0/24", hint })}
     ${Checkbox({ label: "Offer addresses by DHCP", name: "dhcp", checked: true })}`,
     async run(form) {
-      const settings = { subnet: form.text("subnet"), dhcp: form.checked("dhcp"), encrypted: true };
+      const settings = { subnet: form.text("subnet"), dhcp: form.checked("dhcp") };
       await api("CreateNetwork", {
         network: { name: ownName("networks", form), mode: "NETWORK_MODE_PRIVATE", ...settings },
       });

@@ -39,7 +39,7 @@ const Actions = ({ name, mode, encrypted }) =>
 function conversion(name, encrypted) {
   const label = encrypted ? "Encrypt" : "Stop encrypting";
   const effect = encrypted
-    ? "The nodes need WireGuard, and UDP port 7412 must be open between them."
+    ? "The nodes need WireGuard, and UDP port 7412 must be open between them. The network keeps its MTU, so large packets may be fragmented."
     : "Anyone on the network between the nodes could then read and forge its traffic.";
   const body = html`<p>${effect} Guests keep running, and lose packets while their nodes change the tunnel.</p>`;
   async function run() {

@@ -383,7 +383,10 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
             "SystemSettings: disk_bus interface_model",
         ],
     ),
-    (ClusterVersion::Tenancy, &["TokenRecord: uid rotate_time"]),
+    (
+        ClusterVersion::Tenancy,
+        &["TokenRecord: uid rotate_time", "ClusterPolicy: encrypt_private_networks"],
+    ),
 ];
 
 /// Fields that are stored without a version gate, and why.

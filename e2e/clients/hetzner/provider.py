@@ -65,6 +65,8 @@ def open_shop() -> None:
     """Completes the cluster. Only the plan `shared` has no IPv6 prefix for each server."""
     if AGENTS:
         until(have_pools)
+        # These agents use this machine's kernel, which may lack WireGuard.
+        admin("PUT cluster/policy", policy={"encryptPrivateNetworks": False})
         admin("POST images/debian:upload?visibility=IMAGE_VISIBILITY_PUBLIC", b"disk".ljust(MIB, b"\0"))
     admin("POST locations", location={"name": "locations/fra", "displayName": "Frankfurt"})
     for node in admin("GET nodes")["nodes"]:

@@ -202,7 +202,7 @@ Settings:
   gain             a destination may exceed 80 % load only if it stays this many percent below
                    the source [10]
   quiet            daily window in UTC without migrations, or none
-  machine-version  virtual hardware that domains get at their next start: 1 to 7. Raising it
+  machine-version  virtual hardware that domains get at their next start: 1 to 8. Raising it
                    prevents a rollback of the controllers
   cpu-name         the CPU's name in guests of machine version 5: up to 47 ASCII characters without
                    a comma, or default
@@ -218,7 +218,9 @@ Settings of automatic restart and backups (0 selects the default):
   backups.bytes-per-second  bandwidth of each backup and verification [no limit]
 
 Other settings:
-  address-history-days  how long vpsctl network history lists past holders, up to 3650 [180]")]
+  address-history-days  how long vpsctl network history lists past holders, up to 3650 [180]
+  encrypt-private-networks
+                        on or off: the default for new private networks, also tenants' [on]")]
     Set {
         /// KEY=VALUE pairs, separated by commas or spaces
         #[arg(value_name = "SETTINGS", required = true, value_parser = parse::policy)]

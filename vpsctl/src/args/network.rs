@@ -159,7 +159,7 @@ pub(crate) struct ModeArgs {
     /// provider]
     #[arg(long, help_heading = PRIVATE, value_parser = parse::tenant)]
     pub(crate) tenant: Option<String>,
-    /// Encrypt traffic between nodes with WireGuard; this is the default
+    /// Encrypt traffic between nodes with WireGuard [default: as in vpsctl cluster policy]
     #[arg(long, help_heading = PRIVATE)]
     pub(crate) encrypted: bool,
     /// Neither encrypt nor authenticate traffic between nodes. Not for tenants

@@ -27,6 +27,7 @@ use crate::{
 pub(super) async fn run(context: &Context, command: NetworkCommand) -> Result<(), Error> {
     match command {
         NetworkCommand::Create(args) => {
+            let unencrypted = args.mode.unencrypted;
             let network = network_from_args(*args)?;
             match network.mode() {
                 _ if !network.routes.is_empty() => require_cloud(context, true).await?,
@@ -35,7 +36,7 @@ pub(super) async fn run(context: &Context, command: NetworkCommand) -> Result<()
                 _ => require_support(context, has_newer_settings(&network)).await?,
             }
             let request = CreateNetworkRequest {
-                unencrypted: network.mode() == NetworkMode::Private && !network.encrypted,
+                unencrypted,
                 network: Some(network),
                 request_id: request_id(),
                 metadata: None,
@@ -265,7 +266,7 @@ fn apply_mode(network: &mut Network, args: ModeArgs) -> Result<(), Error> {
         }
         Private => {
             network.tenant = args.tenant.unwrap_or_default();
-            network.encrypted = !args.unencrypted;
+            network.encrypted = args.encrypted;
             network.allow_any_source = args.allow_any_source;
             network.routes = args.route;
             // cloud-init does not configure an interface that is added to a running guest.

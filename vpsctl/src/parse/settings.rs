@@ -150,6 +150,9 @@ impl PolicyChange {
                     cluster.address_history_days =
                         days.ok_or("address-history-days: must be at least 1")?;
                 }
+                "encrypt-private-networks" => {
+                    cluster.encrypt_private_networks = Some(of_key(key, switch(value))?);
+                }
                 "moves-per-hour" => policy.moves_per_hour = number()?,
                 "at-once" => policy.moves_at_once = number()?,
                 "gain" => policy.gain_percent = number()?,
@@ -168,7 +171,7 @@ impl PolicyChange {
                     return Err(format!(
                         "unknown setting \"{key}\"; accepted: placement, balance, moves-per-hour, \
                          at-once, rest, gain, quiet, machine-version, cpu-name, paravirtual-kernel, \
-                         address-history-days, failover.paused, \
+                         address-history-days, encrypt-private-networks, failover.paused, \
                          failover.lost-nodes-max, failover.starts-per-node, failover.backup-age-hours, \
                          backups.jobs-per-node, backups.bytes-per-second"
                     ));

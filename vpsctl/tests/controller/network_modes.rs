@@ -85,4 +85,9 @@ fn a_tenant_creates_private_networks_within_its_quota() {
     assert!(run(ADMIN, "tenant show acme").stdout.contains("2 of 2"));
     // The role may make the call: only the domain is missing.
     tenant("domain add-interface web1 network=acme--a").says(3, "domains/web1");
+
+    run(ADMIN, "cluster policy set encrypt-private-networks=off").says(0, "");
+    for (rest, is_encrypted) in [("plain", false), ("sealed --encrypted", true)] {
+        assert_eq!(run(ADMIN, &format!("{create} {rest}")).json()["encrypted"], is_encrypted);
+    }
 }

@@ -34,7 +34,7 @@ impl NetworkService for Service {
         let id = validate::network_id("network.name", &given.name)?;
         tenant_networks::claim_network(&mut given)?;
         privileged::check_unencrypted(request.unencrypted)?;
-        validate::default_encryption(&mut given, request.unencrypted)?;
+        validate::default_encryption(&self.store.view(), &mut given, request.unencrypted)?;
         let network = validate::network(Some(&given))?;
         tenant_networks::check_settings(&Network::default(), &network)?;
         let external = given.external_id;

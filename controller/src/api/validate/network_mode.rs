@@ -8,7 +8,9 @@ use drover_types::ROUTED_IPV6_GATEWAY;
 use super::super::errors::{excerpt, invalid};
 use super::domain::policy;
 use super::{maybe_node, tenant_id};
+use crate::model::{CLUSTER_KEY, ClusterRecord};
 use crate::model::{network_pools, private_mtu};
+use crate::store::View;
 use crate::workflows::Refusal;
 
 const PREFIX_LENGTHS: RangeInclusive<u32> = 48..=128;
@@ -19,8 +21,9 @@ const FORWARD_SECONDS_DEFAULT: u32 = 30;
 /// Most guests behind NAT are always reached through a tunnel, which takes up to 70 of 1500 bytes.
 const NAT_MTU_DEFAULT: u32 = 1430;
 
-/// Encrypts a new private network, unless the request says otherwise.
+/// Encrypts a new private network, unless the request or the cluster's policy turns that off.
 pub(in crate::api) fn default_encryption(
+    view: &View,
     network: &mut Network,
     is_unencrypted: bool,
 ) -> Result<(), Refusal> {
@@ -29,7 +32,9 @@ pub(in crate::api) fn default_encryption(
         let expected = "false, unless the network is PRIVATE and `network.encrypted` is not set";
         return Err(invalid("unencrypted", "true", expected));
     }
-    network.encrypted |= is_private && !is_unencrypted;
+    let cluster = view.get::<ClusterRecord>(CLUSTER_KEY);
+    let is_default = cluster.and_then(|row| row.value.policy?.encrypt_private_networks);
+    network.encrypted |= is_private && !is_unencrypted && is_default.unwrap_or(true);
     Ok(())
 }
 

@@ -13,7 +13,7 @@ use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::version_gate::require_version;
 
 /// Replaces the policy with a validated one. An omitted machine version, CPU name, kernel, placement
-/// strategy and limits stay as they are.
+/// strategy, encryption setting and limits stay as they are.
 ///
 /// # Errors
 /// The etag is stale, the kernel is no suitable image, or a controller is too old.
@@ -39,6 +39,7 @@ pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Resul
         .filter(|name| !name.is_empty() && Some(*name) != last.paravirtual_kernel.as_deref());
     let kernel_exists = changed.map(|name| admit_kernel(cx, name)).transpose()?;
     let kernel = policy.paravirtual_kernel.clone().or(last.paravirtual_kernel);
+    let encrypts = policy.encrypt_private_networks.or(last.encrypt_private_networks);
     cluster.policy = Some(ClusterPolicy {
         etag,
         machine_version,
@@ -53,6 +54,7 @@ pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Resul
         },
         cpu_name: policy.cpu_name.clone().or(last.cpu_name).filter(|name| !name.is_empty()),
         paravirtual_kernel: kernel.filter(|name| !name.is_empty()),
+        encrypt_private_networks: encrypts.filter(|is_on| !is_on),
         ..policy.clone()
     });
     let txn = kernel_exists.unwrap_or_default().term_is(cx.term).put(&cluster);

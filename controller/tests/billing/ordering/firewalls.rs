@@ -184,4 +184,14 @@ async fn only_the_provider_turns_the_encryption_of_a_private_network_off_and_on(
         acme.refuses(update, change.clone(), "403 ROLE network.encrypted").await;
         assert_eq!(settings(admin.ok(update, change).await), expected);
     }
+
+    let set_policy = async |policy| admin.ok("PUT cluster/policy", json!({"policy": policy})).await;
+    set_policy(json!({"encryptPrivateNetworks": false})).await;
+    set_policy(json!({"addressHistoryDays": 30})).await;
+    assert_eq!(settings(acme.ok("POST networks", network("acme--b")).await), json!([null, 1450]));
+    let mut request = network("acme--c");
+    request["network"]["encrypted"] = true.into();
+    assert_eq!(settings(acme.ok("POST networks", request).await), json!([true, 1370]));
+    set_policy(json!({"encryptPrivateNetworks": true})).await;
+    assert_eq!(settings(acme.ok("POST networks", network("acme--d")).await), json!([true, 1370]));
 }

@@ -121,6 +121,8 @@ pub(crate) fn policy(policy: &ClusterPolicy) -> String {
     line("cpu-name", policy.cpu_name.as_deref().unwrap_or("default"));
     line("paravirtual-kernel", policy.paravirtual_kernel.as_deref().map_or("none", short));
     line("address-history-days", &or(policy.address_history_days, "180"));
+    let encrypts = policy.encrypt_private_networks.unwrap_or(true);
+    line("encrypt-private-networks", if encrypts { "on" } else { "off" });
     text
 }
 

@@ -48,6 +48,7 @@ pub(crate) fn networks(networks: &[Network], now: SystemTime) -> String {
     }
     let shared = networks.iter().map(|it| it.nat.clone().unwrap_or_default().addresses.join(" "));
     table.optional_column("NAT", shared);
+    table.optional_column("ENCRYPTION", networks.iter().map(|it| encryption(it).to_owned()));
     table.render()
 }
 
@@ -61,7 +62,7 @@ pub(crate) fn network(network: &Network, now: SystemTime) -> String {
         routing_lines(&mut page, routing, !network.ipv6_subnet.is_empty());
     }
     if network.mode() == NetworkMode::Private {
-        page.line("encryption", if network.encrypted { "WireGuard" } else { "off" });
+        page.line("encryption", encryption(network));
         page.line("anti-spoofing", if network.allow_any_source { "off" } else { "on" });
         for route in &network.routes {
             page.line("route", &format!("{} via {}", route.destination, route.gateway));
@@ -77,8 +78,8 @@ pub(crate) fn network(network: &Network, now: SystemTime) -> String {
     page.line("subnet", &both(&network.subnet, &network.ipv6_subnet));
     page.line("gateway", &both(&network.gateway, &network.ipv6_gateway));
     page.line("name servers", &network.name_servers.join(" "));
-    let bridge = if network.bridge.is_empty() { "the node's default" } else { &network.bridge };
-    page.line("bridge", bridge);
+    let is_default = network.bridge.is_empty() && mode(network) == "bridged";
+    page.line("bridge", if is_default { "the node's default" } else { &network.bridge });
     for (label, value) in [("vlan", network.vlan), ("mtu", network.mtu)] {
         if value != 0 {
             page.line(label, &value.to_string());
@@ -111,6 +112,15 @@ pub(crate) fn network(network: &Network, now: SystemTime) -> String {
     page.line("addresses", &taken);
     page.line("created", &format!("{} ago", age(network.create_time.as_ref(), now)));
     page.text
+}
+
+/// Empty unless the network is private.
+fn encryption(network: &Network) -> &'static str {
+    match network.mode() {
+        NetworkMode::Private if network.encrypted => "WireGuard",
+        NetworkMode::Private => "off",
+        _ => "",
+    }
 }
 
 fn mode(network: &Network) -> String {
