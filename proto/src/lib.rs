@@ -18,6 +18,7 @@ mod finding;
 mod ids;
 mod interface;
 mod metrics;
+mod quota;
 mod secrets;
 /// The methods of `drover.v1`, from its descriptors.
 mod methods {

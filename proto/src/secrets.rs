@@ -1,4 +1,4 @@
-//! The calls whose responses must not cross a network unencrypted.
+//! The calls whose responses have secrets.
 
 use crate::Method;
 
@@ -16,5 +16,12 @@ impl Method {
                 | Self::RedeemConsoleLink
                 | Self::FinishSignIn
         )
+    }
+
+    /// Whether the response can have a token, a webhook's secret or a guest's password.
+    #[must_use]
+    pub fn returns_secret(self) -> bool {
+        self.returns_token()
+            || matches!(self, Self::CreateWebhook | Self::UpdateWebhook | Self::EnterRescue)
     }
 }

@@ -76,14 +76,15 @@ pub(crate) struct Authorizer {
 
 impl Interceptor for Authorizer {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        let returns_token = || {
-            let called = request.extensions().get::<GrpcMethod<'static>>();
-            called
-                .and_then(|it| Method::from_path(&format!("/{}/{}", it.service(), it.method())))
-                .is_some_and(Method::returns_token)
-        };
+        let called = request.extensions().get::<GrpcMethod<'static>>();
+        let method =
+            called.and_then(|it| Method::from_path(&format!("/{}/{}", it.service(), it.method())));
+        if method.is_some_and(Method::returns_secret) {
+            crate::out::make_private();
+        }
+        let returns_token = method.is_some_and(Method::returns_token);
         match &self.exposed {
-            Some(server) if self.credentials.has_token() || returns_token() => {
+            Some(server) if self.credentials.has_token() || returns_token => {
                 Err(Status::invalid_argument(format!(
                     "a token would cross the network to {server} unencrypted: pass the cluster's \
                      ca.crt with --ca FILE or DROVER_CA. For a cluster without TLS, use \

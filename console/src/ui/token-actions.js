@@ -48,10 +48,8 @@ export async function revokeToken({ name }, label, loses) {
     loses,
     body:
       names.length > 0 &&
-      html`<p>
-        This also revokes the tokens that were created with it:
-        <strong>${names.slice(0, NAMED_MAX).join(", ")}</strong>${more}. To keep them, rotate the token instead.
-      </p>`,
+      html`<p>This also revokes the tokens that were created with it. To keep them, rotate the token instead.</p>
+        <p><strong>${names.slice(0, NAMED_MAX).join(", ")}</strong>${more}</p>`,
     async run() {
       const { alsoRevoked = {} } = await api("RevokeToken", { name });
       const { tokenCount = 0, linkCount = 0, joinTokenCount = 0 } = alsoRevoked;

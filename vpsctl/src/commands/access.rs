@@ -107,10 +107,8 @@ pub(super) async fn token(context: &Context, command: TokenCommand) -> Result<()
                 return Err(Error::Usage("--role is required".into()));
             }
             super::account::require_support(context, args.may_order).await?;
-            let id = short(&args.name.token);
-            let prefix = own.map(|tenant| format!("{tenant}--")).unwrap_or_default();
             let token = Token {
-                name: format!("tokens/{prefix}{}", id.strip_prefix(prefix.as_str()).unwrap_or(id)),
+                name: token_name(own, &args.name.token),
                 role: role.unwrap_or_default().into(),
                 tenant: args.tenant.unwrap_or_default(),
                 calls_per_second: args.rate.unwrap_or_default(),
@@ -127,14 +125,22 @@ pub(super) async fn token(context: &Context, command: TokenCommand) -> Result<()
             let tokens = all_pages!(context, AccessServiceClient::list_tokens, request, tokens);
             context.answer(|| json::array(&tokens), || pages::tokens(&tokens, SystemTime::now()))
         }
-        TokenCommand::Revoke { name, yes } => revoke(context, name.token, yes).await,
+        TokenCommand::Revoke { name, yes } => {
+            revoke(context, token_name(own_tenant(context).await?, &name.token), yes).await
+        }
         TokenCommand::Rotate { name, expires } => {
-            let request =
-                RotateTokenRequest { name: name.token, lifetime: expires.map(proto_duration) };
+            let name = token_name(own_tenant(context).await?, &name.token);
+            let request = RotateTokenRequest { name, lifetime: expires.map(proto_duration) };
             let rotated = call!(context, AccessServiceClient::rotate_token, request)?;
             show_secret(context, || json::object(&rotated), rotated.token.as_ref(), &rotated.secret)
         }
     }
+}
+
+/// Adds the prefix of the calling tenant's tokens, if it is missing.
+fn token_name(tenant: Option<String>, given: &str) -> String {
+    let (id, prefix) = (short(given), tenant.map(|id| format!("{id}--")).unwrap_or_default());
+    format!("tokens/{prefix}{}", id.strip_prefix(prefix.as_str()).unwrap_or(id))
 }
 
 fn show_secret(

@@ -11,6 +11,7 @@ pub(crate) mod table;
 
 use std::{cell::RefCell, io::Write, sync::OnceLock};
 
+use rustix::fs::{FileType, Mode, Stat};
 use serde_json::Value;
 
 use crate::{args::Output, error::Error};
@@ -69,6 +70,17 @@ fn print_unescaped(text: &str) -> Result<(), Error> {
     CAPTURED
         .try_with(|stored| stored.borrow_mut().push_str(text))
         .or_else(|_| print_bytes(text.as_bytes()))
+}
+
+/// Closes the file to which the output is redirected to other users, before a secret is printed.
+pub(crate) fn make_private() {
+    let stdout = std::io::stdout();
+    let is_file = |stat: Stat| FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
+    if rustix::fs::fstat(&stdout).is_ok_and(is_file)
+        && let Err(error) = rustix::fs::fchmod(&stdout, Mode::RUSR | Mode::WUSR)
+    {
+        eprintln!("warning: cannot make the output file private: {error}");
+    }
 }
 
 /// Writes raw bytes, such as serial console output.

@@ -7,7 +7,11 @@ use std::{
     process::{Command, Stdio},
 };
 
-use super::{Controller, common::Ended, fake_nodes::Cluster};
+use super::{
+    Controller,
+    common::{Ended, vpsctl},
+    fake_nodes::Cluster,
+};
 
 pub(super) const ADMIN: &str = "drover_0123456789abcdef0123456789abcdef";
 
@@ -238,6 +242,31 @@ fn a_token_is_rotated_and_revoked_with_its_descendants() {
         "ann is revoked\nalso revoked: ci\n"
     );
     run(&child, "whoami").says(9, "ci was revoked");
+
+    run("", "tenant create acme --ordering true").says(0, "");
+    assert!(run("", "tenant list").stdout.contains("0 of 100"));
+    let tenant = run("", "token create customer --role tenant --tenant acme").stdout;
+    for line in ["token create own", "token rotate own", "token revoke own"] {
+        run(&tenant, line).says(0, "");
+    }
+}
+
+#[test]
+fn a_file_that_receives_a_secret_becomes_private() {
+    let (home, controller) = (tempfile::tempdir().unwrap(), Controller::spawn_with(&[]));
+    controller.wait_for_leader();
+    for (line, expected) in [
+        ("token list", 0o644),
+        ("token create ci --role support", 0o600),
+        ("token rotate ci -o json", 0o600),
+        ("webhook create shop --url https://shop.example", 0o600),
+    ] {
+        let file = std::fs::File::create(home.path().join("out")).unwrap();
+        file.set_permissions(std::fs::Permissions::from_mode(0o644)).unwrap();
+        let mut command = vpsctl(&controller.address, &Vec::from_iter(line.split(' ')));
+        assert!(command.stdout(file.try_clone().unwrap()).status().unwrap().success(), "{line}");
+        assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, expected, "{line}");
+    }
 }
 
 #[test]

@@ -46,8 +46,9 @@ pub(in crate::api) fn malformed() -> Status {
 }
 
 pub(in crate::api) fn unknown() -> Status {
-    let message =
-        format!("unknown token: it is mistyped, was deleted, or belongs to another cluster; {HOW}");
+    let message = format!(
+        "unknown token: it is mistyped, was rotated or deleted, or belongs to another cluster; {HOW}"
+    );
     unauthenticated(Reason::TokenUnknown, message)
 }
 

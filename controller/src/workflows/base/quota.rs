@@ -1,5 +1,6 @@
 //! Tenants' quotas.
 
+use drover_proto::v1::Tenant;
 use drover_types::TenantId;
 
 use super::context::Context;
@@ -7,20 +8,10 @@ use super::refusal::Refusal;
 use crate::model::{Amounts, World};
 use crate::store::Txn;
 
-/// The limits of a tenant that orders by itself, unless its quota has others. Without any, it could
-/// take all of the cluster's memory, addresses and pool space.
-const ORDERING_DOMAINS_DEFAULT: u64 = 100;
-const ORDERING_DISK_BYTES_DEFAULT: u64 = 10 << 40;
-
 /// The limits of the tenant with this id. A tenant without a row has the default quota.
 pub(crate) fn allowed(world: &World, id: &str) -> Amounts {
     let tenant = world.sales.tenants.get(id).and_then(|row| row.value.tenant.as_ref());
-    let mut quota = tenant.and_then(|tenant| tenant.quota).unwrap_or_default();
-    if tenant.is_some_and(|tenant| tenant.ordering) {
-        quota.domains.get_or_insert(ORDERING_DOMAINS_DEFAULT);
-        quota.disk_bytes.get_or_insert(ORDERING_DISK_BYTES_DEFAULT);
-    }
-    Amounts::allowed_by(quota)
+    Amounts::allowed_by(tenant.map(Tenant::effective_quota).unwrap_or_default())
 }
 
 /// Checks that the tenant with this id may use `more`.

@@ -48,7 +48,8 @@ pub fn rotate(
 
 fn refuse(token: &TokenRecord, problem: &str) -> Refusal {
     let message = format!("{} {problem}", token.name());
-    Refusal::precondition(token.name(), Reason::TokenNotRotatable, message)
+    Refusal::precondition(token.name(), Reason::TokenNotRotatable, message.clone())
+        .for_tenants(message)
 }
 
 /// The token's new row, which the caller writes, and the other writes of a rotation.

@@ -26,7 +26,7 @@ pub(crate) fn tenants(all: &[Tenant]) -> String {
         "DISPLAY NAME",
     ]);
     for tenant in all {
-        let (used, quota) = (tenant.used.unwrap_or_default(), tenant.quota.unwrap_or_default());
+        let (used, quota) = (tenant.used.unwrap_or_default(), tenant.effective_quota());
         table.row(vec![
             short(&tenant.name).to_owned(),
             of(used.domains(), quota.domains, count),
