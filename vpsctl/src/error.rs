@@ -289,7 +289,11 @@ fn refusal_hint(status: &Status) -> Option<String> {
     }
     let hint = match (status.code(), reason(status)) {
         (_, Some(Reason::NoRoom)) => {
-            location_hint(status.message()).unwrap_or("check capacity with vpsctl node list")
+            let otherwise = match status.message().contains(" in pool ") {
+                true => "check capacity with vpsctl node list and vpsctl pool list",
+                false => "check capacity with vpsctl node list",
+            };
+            location_hint(status.message()).unwrap_or(otherwise)
         }
         (_, Some(Reason::NoSuchDisks)) if subject(status)?.starts_with("backups/") => {
             "--recreate restores a deleted domain, and --copy --name NAME makes a copy"

@@ -10,11 +10,24 @@ export function stateOf(node) {
   return word(node.drainState) || (node.cordoned ? "cordoned" : node.fault ? "impaired" : "ready");
 }
 
+/**
+ * The space that a pool has for volumes and snapshots.
+ * @param {Api.Pool} pool
+ */
+export const allocatable = ({ sizeBytes, overcommit, unavailableBytes, backupReserveBytes }) =>
+  Math.max(0, number(sizeBytes) * (overcommit ?? 1) - number(unavailableBytes) - number(backupReserveBytes));
+
 export function NodeLoad({ node, pools = [] }) {
   const { capacity = {}, reserved = {}, usage = {} } = node;
   const room = (label, used, total, unit) => {
     const text = `${unit(Math.max(0, number(total) - number(used)))} free of ${unit(total)}`;
     return html`<${Meter} label=${label} used=${used} total=${total} text=${text} />`;
+  };
+  // With overcommit, the data can fill a pool before its allocation does.
+  const space = (pool) => {
+    const isFuller = number(pool.sizeBytes) - number(pool.usedBytes) < allocatable(pool) - number(pool.promisedBytes);
+    const [used, total] = isFuller ? [pool.usedBytes, pool.sizeBytes] : [pool.promisedBytes, allocatable(pool)];
+    return room(`Pool ${short(pool.name)}`, used, total, size);
   };
   const cores = number(usage.cpuMillicores) / 1000;
   const load = usage.cpuCores
@@ -24,7 +37,7 @@ export function NodeLoad({ node, pools = [] }) {
     <${Meter} label="CPU load" used=${cores} total=${usage.cpuCores} text=${load} />
     ${room("Memory", reserved.memoryBytes, capacity.memoryBytes, size)}
     ${room("vCPUs", reserved.vcpus, capacity.vcpus, number)}
-    ${pools.map((pool) => room(`Pool ${short(pool.name)}`, pool.usedBytes, pool.sizeBytes, size))}
+    ${pools.map(space)}
   </div>`;
 }
 

@@ -25,26 +25,28 @@ const CLOSED_RANGES =
 
 /** @param {import("./model.js").TabProps} props */
 export const Firewall = ({ domain }) => [
-  domain.sharedFirewalls && [
-    domain.interfaceFirewalls?.map((applied, at) => InterfaceRules(applied, domain.spec?.interfaces?.[at] ?? {})),
-    AppliedFirewalls({ names: domain.sharedFirewalls, tenant: tenantOf(domain) }),
-  ],
   OwnFirewall(domain),
+  domain.sharedFirewalls && AppliedFirewalls({ names: domain.sharedFirewalls, tenant: tenantOf(domain) }),
+  domain.interfaceFirewalls?.some((applied) => applied.sharedFirewalls ?? applied.providerRules) &&
+    domain.interfaceFirewalls.map((applied, at) => InterfaceRules(domain, applied, at)),
   domain.interfaceFirewalls?.some((applied) => applied.privateRangesClosed) &&
     html`<p class="muted">${CLOSED_RANGES}</p>`,
 ];
 
 /**
- * The rules that the node gets for one interface. Without shared firewalls, these are the server's own.
+ * The rules that the node gets for one interface. Only staff receive the provider's.
+ * @param {Api.Domain} domain
  * @param {Api.InterfaceFirewall} applied
- * @param {Api.NetworkInterface} nic
+ * @param {number} at
  */
-function InterfaceRules(applied, { addresses, mac, nat }) {
+function InterfaceRules(domain, applied, at) {
+  const { addresses, mac, nat } = domain.spec?.interfaces?.[at] ?? {};
   const title = `Rules in force on ${nat?.address ?? addresses?.[0] ?? mac}`;
   const text = applied.sharedFirewalls
     ? "The server's own rules, followed by those of its shared firewalls."
-    : "Shared firewalls do not filter this private network. Only the server's own rules apply.";
-  return Card({ title, text, children: ReadOnly(applied, title) });
+    : domain.sharedFirewalls && "Shared firewalls do not filter this private network.";
+  const provider = applied.providerRules && RuleTable("Provider rule, evaluated first", applied.providerRules, title);
+  return Card({ title, text, children: [provider, ReadOnly(applied, title)] });
 }
 
 /** @param {Api.Domain} domain */
@@ -82,12 +84,20 @@ function OwnFirewall(domain) {
 function ReadOnly({ incoming, outgoing, rules = [] }, title = "Firewall rules") {
   /** @param {Api.FirewallAction} [action] */
   const label = (action) => (action === "FIREWALL_ACTION_DROP" ? "Block" : "Allow");
-  return html`${Table({
-    label: title,
-    from: { data: rules },
-    rows: (rules) => rules,
-    columns: [{ title: "Rule", cell: (rule) => `${rules.indexOf(rule) + 1}. ${describeRule(rule)}` }],
-    empty: { title: "There are no rules", text: "The actions below apply to all traffic." },
-  })}
+  return html`${RuleTable("Rule", rules, title)}
   ${Details({ "Other incoming traffic": label(incoming), "Other outgoing traffic": label(outgoing) })}`;
 }
+
+/**
+ * @param {string} heading
+ * @param {Api.FirewallRule[]} rules
+ * @param {string} title
+ */
+const RuleTable = (heading, rules, title) =>
+  Table({
+    label: heading === "Rule" ? title : `${title}: ${heading}`,
+    from: { data: rules },
+    rows: (rules) => rules,
+    columns: [{ title: heading, cell: (rule) => `${rules.indexOf(rule) + 1}. ${describeRule(rule)}` }],
+    empty: { title: "There are no rules", text: "The actions below apply to all traffic." },
+  });

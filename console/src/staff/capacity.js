@@ -1,6 +1,7 @@
 // @ts-check
 // Capacity: the stock of plans, the allocated resources of locations and pools, and whether nodes can be drained.
 
+import { allocatable } from "../pages/nodes.js";
 import { component, html, may, Name, number, PageHeader, short, size, Status, Table, Tabs } from "../ui/kit.js";
 import { duration, useApi, usePaged, word } from "../ui/kit.js";
 import { inBrowser, useFilters } from "./parts/filters.js";
@@ -15,7 +16,7 @@ const TABS = [
   { id: "stock", title: "Stock", text: "The orders that would succeed now. Plans share capacity, so do not add them." },
   { id: "nodes", title: "Nodes", text: "The allocated vCPUs and memory of the nodes that accept domains." },
   { id: "drains", title: "Drains", text: "Whether each node, by itself, could be drained right now." },
-  { id: "pools", title: "Pools", text: "The storage of all nodes, the fullest first." },
+  { id: "pools", title: "Pools", text: "The storage of all nodes, the most used first." },
 ];
 
 /** @param {import("../ui/kit.js").PageProps} props */
@@ -112,10 +113,6 @@ const Drains = component(() => {
     empty: { icon: "node", title: "No nodes have joined yet" },
   });
 });
-
-/** @param {Api.Pool} pool */
-const allocatable = ({ sizeBytes, overcommit, unavailableBytes, backupReserveBytes }) =>
-  Math.max(0, number(sizeBytes) * (overcommit ?? 1) - number(unavailableBytes) - number(backupReserveBytes));
 
 /** @param {Api.Pool} pool */
 const nodeOf = ({ name = "" }) => name.split("/pools/")[0];

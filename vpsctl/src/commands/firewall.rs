@@ -123,7 +123,10 @@ impl<'a> Removal<'a> {
         if let Some(number) = self.numbers.iter().find(|number| !(1..=count).contains(*number)) {
             return Err(Error::Usage(match count {
                 0 => format!("rule {number}: there are no rules"),
-                _ => format!("rule {number}: accepted: 1 to {count}, as listed by `show`"),
+                _ => format!(
+                    "cannot remove rule {number}: its own rules are 1 to {count}. Remove any other \
+                     from the firewall that has it"
+                ),
             }));
         }
         for index in (0..count).rev().filter(|index| self.numbers.contains(&(index + 1))) {

@@ -20,7 +20,7 @@ fn forbid(is_set: bool, field: &str, action: &str, instead: &str) -> Result<(), 
     if !is_set || is_privileged() {
         return Ok(());
     }
-    let message = format!("only an administrator may {action}: {instead}");
+    let message = format!("only administrators and operators may {action}: {instead}");
     Err(Refusal::Forbidden { field: field.into(), message })
 }
 

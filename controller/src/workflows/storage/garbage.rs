@@ -75,7 +75,6 @@ fn stray_copies(cx: &Context<'_>, node: &NodeId, rest: &mut WorkQueue) -> Vec<St
         let listed = garbage(node.as_str(), pool, &volume.uid, "");
         let is_stray = node.as_str() != row.value.node
             && row.value.migration.is_none()
-            && !row.value.left_on.iter().any(|kept| kept == node.as_str())
             && volume.state() == VolumeState::Ready
             && !cx.world.is_shared(&volume.pool, node.as_str(), &row.value.node)
             && !cx.world.garbage.contains_key(&listed.id);
@@ -87,7 +86,8 @@ fn stray_copies(cx: &Context<'_>, node: &NodeId, rest: &mut WorkQueue) -> Vec<St
         let owner = row.value.node.as_str();
         let at_owner = cx.observed.volume(owner, &volume.uid).filter(|_| !cx.is_lost(owner));
         let is_duplicate = at_owner.is_some_and(|copy| copy.state() == VolumeState::Ready);
-        if !is_duplicate || !cx.observed.knows(node.as_str(), row.mod_revision) {
+        let is_kept = row.value.left_on.iter().any(|kept| kept == node.as_str());
+        if !is_duplicate || is_kept || !cx.observed.knows(node.as_str(), row.mod_revision) {
             rest.strays.insert(node.clone());
             continue;
         }

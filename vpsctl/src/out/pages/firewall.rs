@@ -41,7 +41,11 @@ pub(crate) fn firewall(domain: &Domain, firewall: &Firewall) -> String {
     let own = domain.spec.iter().flat_map(|spec| &spec.provider_rules).map(|own| own.rules.len());
     let applied = domain.interface_firewalls.iter().map(|applied| applied.provider_rules.len());
     let count = own.chain(applied).max().filter(|count| *count > 0);
-    page.line("provider", &count.map(|count| plural(count, "rule")).unwrap_or_default());
+    let mut provider = count.map(|count| plural(count, "rule")).unwrap_or_default();
+    if count.is_some() && domain.interface_firewalls.len() > 1 {
+        provider = format!("up to {provider} on an interface");
+    }
+    page.line("provider", &provider);
     if domain.interface_firewalls.iter().any(|applied| applied.private_ranges_closed) {
         page.line("private", &closed_ranges(&domain.interface_firewalls));
     }
