@@ -36,8 +36,7 @@ export function NodeLoad({ node, pools = [] }) {
   return html`<div class="meters">
     <${Meter} label="CPU load" used=${cores} total=${usage.cpuCores} text=${load} />
     ${room("Memory", reserved.memoryBytes, capacity.memoryBytes, size)}
-    ${room("vCPUs", reserved.vcpus, capacity.vcpus, number)}
-    ${pools.map(space)}
+    ${room("vCPUs", reserved.vcpus, capacity.vcpus, number)} ${pools.map(space)}
   </div>`;
 }
 

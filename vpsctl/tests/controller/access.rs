@@ -259,7 +259,7 @@ fn a_file_that_receives_a_secret_becomes_private() {
         ("token list", 0o644),
         ("token create ci --role support", 0o600),
         ("token rotate ci -o json", 0o600),
-        ("webhook create shop --url https://shop.example", 0o600),
+        ("webhook create shop https://shop.example", 0o600),
     ] {
         let file = std::fs::File::create(home.path().join("out")).unwrap();
         file.set_permissions(std::fs::Permissions::from_mode(0o644)).unwrap();
