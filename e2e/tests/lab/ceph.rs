@@ -16,7 +16,7 @@ use crate::world::{TIMEOUT, World};
 use crate::xen::{self, run_operation};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario!(a_migration_copies_no_disk),
+    scenario!(a_migration_copies_no_disk).long(),
     scenario!(snapshots_resize_and_discard).long(),
     scenario!(a_running_disk_moves_between_lvm_and_ceph).long(),
     scenario!(a_xen_vps_is_rescued_and_backed_up).long(),

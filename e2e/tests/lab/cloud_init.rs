@@ -12,7 +12,7 @@ use crate::moves::operate;
 use crate::scenario::{Scenario, scenario};
 use crate::world::World;
 
-pub(crate) const SCENARIOS: &[Scenario] = &[scenario!(keys_and_user_data_are_applied)];
+pub(crate) const SCENARIOS: &[Scenario] = &[scenario!(keys_and_user_data_are_applied).long()];
 
 fn keys_and_user_data_are_applied(world: &mut World) -> Result<()> {
     seeded_vps(world, "seeded", "host1")?;

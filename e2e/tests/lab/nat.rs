@@ -18,7 +18,7 @@ use crate::scenario::{Scenario, scenario};
 use crate::world::{TIMEOUT, World};
 
 pub(crate) const SCENARIOS: &[Scenario] =
-    &[scenario!(nat_connections_survive_migrations).changes_topology()];
+    &[scenario!(nat_connections_survive_migrations).long().changes_topology()];
 
 const ECHO_INTERVAL: Duration = Duration::from_millis(100);
 /// Several full packets, which must fit into the tunnel.

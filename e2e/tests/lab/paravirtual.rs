@@ -18,7 +18,7 @@ const HOSTS: [&str; 2] = ["host1", "host2"];
 const HARDWARE_HOST: &str = "host3";
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    scenario!(a_stock_kernel_migrates_with_the_guest_settings),
+    scenario!(a_stock_kernel_migrates_with_the_guest_settings).long(),
     scenario!(a_debian_vps_survives_twenty_migrations_on_pvm)
         .long()
         .needs_new_lab()
