@@ -28,6 +28,8 @@ pub struct HostSpec {
     pub has_numa: bool,
     /// The kernel of a host without hardware virtualization.
     pub pvm_kernel: Option<PathBuf>,
+    /// The TSC frequency that the host's kernel assumes, instead of this machine's.
+    pub tsc_khz: Option<u32>,
 }
 
 impl HostSpec {
@@ -138,11 +140,14 @@ pub fn start(
         Some(kernel) => (kernel, " nokaslr", ",svm=off,vmx=off"),
         None => (&common.kernel, "", ""),
     };
+    // With a wrong frequency, the TSC cannot keep the host's time.
+    let tsc = spec.tsc_khz.map(|khz| format!(" tsc_early_khz={khz} clocksource=acpi_pm"));
     let append = format!(
         "console=ttyS0 quiet loglevel=4 panic=5 net.ifnames=0 mitigations=off tsc=reliable \
          no_timer_check kvm.halt_poll_ns=0 drover.root=/dev/vda drover.address={}/24 \
-         systemd.hostname={name}{options}",
-        spec.address()
+         systemd.hostname={name}{options}{}",
+        spec.address(),
+        tsc.unwrap_or_default()
     );
     let mut command = Command::new("qemu-system-x86_64");
     // Use huge pages for the emulator's frequently accessed tables.

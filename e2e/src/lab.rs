@@ -41,6 +41,8 @@ pub struct LabOptions {
     pub memory_mib: usize,
     /// Boot the hosts even if snapshots are cached.
     pub boot: bool,
+    /// The TSC frequency that the hosts report, instead of this machine's.
+    pub tsc_khz: Option<u32>,
 }
 
 impl Default for LabOptions {
@@ -48,7 +50,14 @@ impl Default for LabOptions {
     /// needs no atomic instructions, and QEMU cannot safely run guests on the first of several
     /// cores (see `GUEST_CORES` in `bench`).
     fn default() -> Self {
-        Self { name: "lab".to_owned(), hosts: 3, vcpus: 1, memory_mib: 3072, boot: false }
+        Self {
+            name: "lab".to_owned(),
+            hosts: 3,
+            vcpus: 1,
+            memory_mib: 3072,
+            boot: false,
+            tsc_khz: None,
+        }
     }
 }
 
@@ -122,6 +131,7 @@ impl Lab {
                 memory_mib: options.memory_mib,
                 has_numa: false,
                 pvm_kernel: None,
+                tsc_khz: options.tsc_khz,
             };
             let snapshot = Snapshot::of(&spec, &state.common)?;
             let booted = snapshot.state().filter(|_| !options.boot && is_emulated);

@@ -171,6 +171,7 @@ fn run(cli: &Cli) -> Result<ExitCode> {
                 vcpus: args.vcpus,
                 memory_mib: args.memory_mib,
                 boot: args.boot,
+                tsc_khz: None,
             };
             let lab = Lab::up(&options, |line| println!("{line}"))?;
             lab.set_timers_late(args.late_timers)?;

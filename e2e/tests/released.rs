@@ -15,6 +15,8 @@ use drover_e2e::{Cluster, Error, Lab, Result, paths, pools};
 use serde_json::{Map, Value};
 
 const TIMEOUT: Duration = Duration::from_secs(240);
+/// An emulated host cannot scale its TSC, so a saved guest resumes only at the frequency of its recording.
+const TSC_KHZ: u32 = 1_996_000;
 const HOST: &str = "host1";
 /// The stores name these paths. The target has the same one on the host and beside the controllers.
 const POOL: &str = "/srv/pool";
@@ -92,7 +94,7 @@ struct Release {
 fn in_lab(test: impl FnOnce(&Lab, &Release) -> Result<()>) {
     let version = std::env::var("DROVER_RELEASE").expect("names the version, such as 0.5.0");
     let name = std::env::var("DROVER_LAB").unwrap_or_else(|_| "released".to_owned());
-    let options = LabOptions { name, hosts: 1, ..LabOptions::default() };
+    let options = LabOptions { name, hosts: 1, tsc_khz: Some(TSC_KHZ), ..LabOptions::default() };
     let lab = Lab::up(&options, |line| println!("  {line}")).expect("a lab");
     let release = Release {
         minor: version.split('.').nth(1).and_then(|text| text.parse().ok()).expect("a version"),
@@ -213,12 +215,17 @@ fn open(lab: &Lab, release: &Release) -> Result<()> {
 
     let before = wait_for_console(&cluster, "B..")?;
     vpsctl.run_line("domain start saved")?;
-    // A guest that boots instead of resuming prints a B first.
+    // A boot would begin a new history, which is shorter for many seconds.
+    if !wait_for_console(&cluster, "B..")?.starts_with(before.trim_end()) {
+        return Err(Error::other("the saved guest has booted instead of resuming"));
+    }
     wait_for_console(&cluster, &format!("{}..", before.trim_end()))?;
     vpsctl.run_line("domain stop saved --force")?;
     vpsctl.run_line("snapshot restore first --yes")?;
     vpsctl.run_line("domain start saved")?;
-    wait_for_console(&cluster, ".B..")?;
+    if wait_for_console(&cluster, "B..")?.starts_with(before.trim_end()) {
+        return Err(Error::other("the console does not distinguish a boot from a resume"));
+    }
     if release.minor >= 2 {
         if vpsctl.call(&["domain", "start", "web"])?.code == 0 {
             return Err(Error::other("the suspension has ended"));

@@ -127,7 +127,7 @@ fn host_isolation_anti_spoofing_and_firewall(world: &mut World) -> Result<()> {
 
     // Errors for invalid input list the accepted values.
     world.refuses(&["firewall", "allow", "vps1", "in", "icmp/8"], 2, &["only tcp and udp"])?;
-    world.refuses(&["firewall", "remove", "vps1", "9"], 2, &["accepted: 1 to 2"])?;
+    world.refuses(&["firewall", "remove", "vps1", "9"], 2, &["its own rules are 1 to 2"])?;
     world.refuses(&["firewall", "set", "vps1", "--bandwidth", "1kbit"], 2, &["64000"])?;
     let operation = vpsctl.start(&["domain", "delete", "vps1", "--force"])?;
     world.succeeds(&operation)?;
