@@ -231,6 +231,11 @@ fn open(lab: &Lab, release: &Release) -> Result<()> {
             return Err(Error::other("the suspension has ended"));
         }
         vpsctl.run_line("vps unsuspend web")?;
+        wait_for("the start of web", TIMEOUT, || {
+            Ok((vpsctl.json(&["domain", "show", "web"])?["state"] == "running").then_some(()))
+        })?;
+        // Its guest would ignore the restore's request to shut down.
+        vpsctl.run_line("domain stop web --force")?;
     }
     for backup in list(&recorded["backup"]).filter_map(|backup| backup["name"].as_str()) {
         vpsctl.run(&["backup", "restore", backup, "--allow-restart", "--yes"])?;
