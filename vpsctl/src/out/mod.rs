@@ -72,7 +72,7 @@ fn print_unescaped(text: &str) -> Result<(), Error> {
         .or_else(|_| print_bytes(text.as_bytes()))
 }
 
-/// Closes the file to which the output is redirected to other users, before a secret is printed.
+/// If stdout is redirected to a file, sets its mode to 0600. Call this before printing a secret.
 pub(crate) fn make_private() {
     let stdout = std::io::stdout();
     let is_file = |stat: Stat| FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;

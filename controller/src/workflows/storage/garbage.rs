@@ -81,8 +81,8 @@ fn stray_copies(cx: &Context<'_>, node: &NodeId, rest: &mut WorkQueue) -> Vec<St
         if !is_stray {
             continue;
         }
-        // If the controllers have lost the record of a migration, this copy is the only one. So it may
-        // be if the owner has failed since its last report.
+        // This copy may be the only one: the controllers may have lost the record of a migration, or
+        // the owner may have failed since its last report.
         let owner = row.value.node.as_str();
         let at_owner = cx.observed.volume(owner, &volume.uid).filter(|_| !cx.is_lost(owner));
         let is_duplicate = at_owner.is_some_and(|copy| copy.state() == VolumeState::Ready);
