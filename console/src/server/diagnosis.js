@@ -107,8 +107,13 @@ function Summary(checks) {
   if (count("VERDICT_WARNING")) {
     return Banner({ tone: "warn", title: `${plural(count("VERDICT_WARNING"), "possible cause")} found` });
   }
+  const unchecked = checks.length - count("VERDICT_OK");
   const children =
     "If you still cannot connect, use the console to check the service and any firewall inside the server.";
+  if (unchecked) {
+    const title = `No problems found, but ${plural(unchecked, "check")} could not be made`;
+    return Banner({ tone: "busy", title, children });
+  }
   return Banner({ tone: "good", title: "No problems found", children });
 }
 
