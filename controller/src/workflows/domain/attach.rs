@@ -14,7 +14,7 @@ use crate::workflows::base::checks::{check_etag, check_not_importing, known_doma
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::storage::volumes::{check_unused, known_volume};
-use crate::workflows::storage::{content, stranded};
+use crate::workflows::storage::{content, space, stranded};
 
 /// Options for attaching a volume.
 #[derive(Debug, Clone, Copy, Default)]
@@ -94,6 +94,7 @@ pub(crate) fn attach_unused(
     add_disk(cx, &mut record, &mut volume, &AttachOptions { cd_drive, bus, ..*how });
     let growth =
         PoolNeeds::from_iter((!how.cdrom).then(|| (volume.pool.clone(), volume.size_bytes)));
+    space::check_attachment(cx, &owner.value, &growth)?;
     let reserve = |txn| replica::place::reserve_growth(cx, txn, &owner.value, growth);
     if runs {
         return reserve(hotplug::begin(

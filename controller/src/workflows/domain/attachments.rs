@@ -15,7 +15,7 @@ use crate::scheduler::PoolNeeds;
 use crate::store::Txn;
 use crate::workflows::base::operation::{FILL_WAIT_MS, set_deadline};
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::storage::volume_state;
+use crate::workflows::storage::{space, volume_state};
 
 /// Advances the attachments of a new domain, which is stopped.
 pub(super) fn advance(update: &mut DomainUpdate<'_>) -> Result<(), OperationError> {
@@ -53,6 +53,7 @@ fn begin(update: &mut DomainUpdate<'_>, next: &PendingAttachment) -> Result<bool
     attach::check_disk_count(domain)?;
     if volume.node == domain.node || cx.world.is_shared(&volume.pool, &volume.node, &domain.node) {
         let growth = PoolNeeds::from([(volume.pool.clone(), volume.size_bytes)]);
+        space::check_attachment(&cx, domain, &growth)?;
         drop(replica::place::reserve_growth(&cx, Txn::new(), domain, growth)?);
         attach::add_disk(&cx, &mut update.domain, &mut volume, &AttachOptions::default());
         update.write(|txn| txn.unchanged(row).put(&volume));

@@ -4,7 +4,7 @@ use drover_proto::agent::v1::{JobState, ObservedPool};
 use drover_proto::v1::{
     BackupState, Disk, DiskResize, OperationState, PoolKind, PoolState, Quota, Tenant, Verdict,
 };
-use drover_types::{BackupId, DomainId, NodeId, SnapshotId, TenantId};
+use drover_types::{BackupId, DomainId, NodeId, SnapshotId, TenantId, VolumeId};
 
 use super::harness::{MIB, new_domain, split};
 use super::obedient::{HOUR_MS, Obedient, policy};
@@ -15,12 +15,14 @@ use crate::workflows::backup::restore::restore_backup;
 use crate::workflows::base::quota;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::billing::tenant;
+use crate::workflows::domain::attach::{AttachOptions, attach_volume};
 use crate::workflows::domain::create::create_domain;
 use crate::workflows::domain::delete::delete_domain;
 use crate::workflows::domain::resize::{Resize, resize_domain};
 use crate::workflows::domain::snapshot;
 use crate::workflows::domain::stop::stop_domain;
 use crate::workflows::storage::space;
+use crate::workflows::storage::volumes::{NewVolume, create_volume};
 
 /// Nodes whose pools have 400 MiB, of which 100 MiB are unavailable.
 fn cluster(nodes: &[&'static str]) -> Obedient {
@@ -128,6 +130,33 @@ fn foreign_data_images_and_the_reserve_are_not_sold() {
     sell(cluster, "bob1", disk("ssd", 60)).unwrap();
     assert_refused(grow(cluster, 121), "121 MiB that are kept for backups");
     grow(cluster, 120).unwrap();
+}
+
+#[test]
+fn an_attached_volume_leaves_space_for_its_domains_backup() {
+    let cluster = &mut cluster(&["a"]);
+    sell(cluster, "acme1", disk("ssd", 80)).unwrap();
+    for (id, mib) in [("large", 60), ("small", 10)] {
+        let new = NewVolume {
+            id: VolumeId::trusted(id),
+            pool: "ssd".into(),
+            size_bytes: mib * MIB,
+            image: String::new(),
+            node: Some(NodeId::trusted("a")),
+            domain: None,
+        };
+        cluster.sim.with(|cx| create_volume(cx, &new).map(split)).unwrap();
+        cluster.work();
+    }
+    sell(cluster, "bob1", disk("ssd", 50)).unwrap();
+    // 100 MiB are unallocated.
+    let mut attach = |id| {
+        let (id, domain) = (VolumeId::trusted(id), DomainId::trusted("acme1"));
+        let how = AttachOptions::default();
+        cluster.sim.with(|cx| Ok((attach_volume(cx, &id, &domain, &how, "")?, ())))
+    };
+    assert_refused(attach("large"), "needs 140 MiB in pool ssd of nodes/a for its backups");
+    attach("small").unwrap();
 }
 
 #[test]
