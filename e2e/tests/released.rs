@@ -147,12 +147,12 @@ fn record(lab: &Lab, release: &Release, programs: &Path) -> Result<()> {
     let mut cluster = Cluster::start_released(lab, programs, release.minor == 1)?;
     let (vpsctl, host) = (cluster.vpsctl(), lab.ssh(HOST)?);
     let source = release.archive.with_file_name("guest.s");
-    // The image's boot sector halts.
+    // The image's boot sector halts. It has no block of zeros, which 0.2.0 could not receive.
     release.sh(&format!(
         "mkdir -p host{POOL} {TARGET}; as --64 -o guest.o '{}'
          ld --omagic --no-warn-rwx-segments -Ttext=0x100000 -o host{KERNEL} guest.o
          printf '\\364\\353\\375' >image; truncate -s 510 image; printf '\\125\\252' >>image
-         truncate -s 1M image",
+         yes | head -c $((1048576 - 512)) >>image",
         source.display()
     ))?;
     release.push(lab, "host", "srv")?;
