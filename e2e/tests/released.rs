@@ -213,7 +213,11 @@ fn open(lab: &Lab, release: &Release) -> Result<()> {
     })
     .map_err(|error| Error::other(format!("{error}: {lists:#}")))?;
 
-    let before = wait_for_console(&cluster, "B..")?;
+    // The saved state has the console's history. From 0.3.0, the agent has a copy.
+    let before = release.sh(&format!(r"grep -rahoE 'B\.{{3,}}' host{POOL}"))?;
+    if release.minor >= 3 {
+        wait_for_console(&cluster, before.trim_end())?;
+    }
     vpsctl.run_line("domain start saved")?;
     // A boot would begin a new history, which is shorter for many seconds.
     if !wait_for_console(&cluster, "B..")?.starts_with(before.trim_end()) {
