@@ -19,7 +19,6 @@ use drover_proto::agent::v1::{
 };
 use drover_proto::v1::{DomainUsage, NodeUsage};
 use drover_telemetry::tasks;
-use drover_vmm_api::host::has_kernel_tls;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -354,7 +353,7 @@ impl Node {
         startup::phase("domains", self.await_first_observations()).await;
         tracing::info!(domains = self.domains.len(), "loaded existing domains");
         startup::phase("network", self.inspect_network(uids)).await;
-        let probe = blocking(|| Ok(has_kernel_tls()));
+        let probe = blocking(|| Ok(*crate::host::HAS_KERNEL_TLS));
         self.has_kernel_tls = startup::phase("kernel-tls", probe).await.unwrap_or(false);
         startup::phase("pools", self.context.storage.first_scan()).await;
     }

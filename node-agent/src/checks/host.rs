@@ -7,10 +7,9 @@ use drover_distribution::Distribution;
 use drover_identity::Credentials;
 use drover_proto::cpu::paravirtual::check_host;
 use drover_proto::v1::Finding;
-use drover_vmm_api::host::has_kernel_tls;
 
 use crate::domain::NodeContext;
-use crate::host::huge_pages;
+use crate::host::{HAS_KERNEL_TLS, huge_pages};
 use crate::shutdown;
 
 /// A certificate is renewed with three and a half days left.
@@ -26,7 +25,7 @@ pub(super) fn check(context: &NodeContext, credentials: Option<&Credentials>) ->
         crate::domain::cgroup::finding(),
         context.data_path.finding(),
         udp_segmentation(),
-        migration_encryption(context.migration_encryption, has_kernel_tls()),
+        migration_encryption(context.migration_encryption, *HAS_KERNEL_TLS),
         context.upgrades.finding(&context.vmm, &context.node),
         context.firmware.finding(distribution),
         state(&context.dirs.state),

@@ -7,3 +7,9 @@ pub mod huge_pages;
 pub mod numa;
 pub mod process;
 pub mod smt;
+
+use std::sync::LazyLock;
+
+/// Probed once, so that `doctor` shows the result that decides about migrations. The first use blocks.
+pub(crate) static HAS_KERNEL_TLS: LazyLock<bool> =
+    LazyLock::new(drover_vmm_api::host::has_kernel_tls);
