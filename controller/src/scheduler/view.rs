@@ -101,7 +101,7 @@ impl PoolView {
     }
 
     /// The reserve of the pool with a domain of this size.
-    pub(super) fn reserve_for(&self, domain_bytes: u64) -> u64 {
+    pub(crate) fn reserve_for(&self, domain_bytes: u64) -> u64 {
         match domain_bytes <= self.reserve_bytes_max {
             true => self.reserve_bytes.max(domain_bytes),
             false => self.reserve_bytes,

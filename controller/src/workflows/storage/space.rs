@@ -321,8 +321,8 @@ pub(crate) fn check_image(
     }
 }
 
-/// Admits volumes of the domain's node as its disks. They are allocated already, but a larger domain
-/// needs a larger reserve.
+/// Admits the attachment of existing volumes. They are allocated already, but a larger domain needs a
+/// larger reserve.
 ///
 /// # Errors
 /// A pool could then not hold a backup's copy of the domain.
@@ -335,14 +335,13 @@ pub(crate) fn check_attachment(
     for (pool, more) in more {
         let Some(space) = PoolSpace::of(cx, &domain.node, pool) else { continue };
         let (bytes, view) = (held.get(pool).copied().unwrap_or_default() + more, &space.view);
-        if bytes <= view.reserve_bytes_max
-            && bytes > view.reserve_bytes.max(view.unallocated_bytes())
-        {
+        if view.reserve_for(bytes) > view.reserve_bytes.max(view.unallocated_bytes()) {
             let (name, size) = (domain.name(), format_size(bytes));
             let message =
                 format!("{name} then needs {size} in {} for its backups: {REMEDY}", space.name());
             let refusal = Refusal::precondition(name, Reason::NoRoom, message);
-            return Err(refusal.for_tenants("there is not enough storage to back up a server with this volume: ask the provider".to_owned()));
+            let text = "there is not enough storage to back up a server with this volume";
+            return Err(refusal.for_tenants(format!("{text}: ask the provider")));
         }
     }
     Ok(())
