@@ -99,5 +99,5 @@ const RuleTable = (heading, rules, title) =>
     from: { data: rules },
     rows: (rules) => rules,
     columns: [{ title: heading, cell: (rule) => `${rules.indexOf(rule) + 1}. ${describeRule(rule)}` }],
-    empty: { title: "There are no rules", text: "The actions below apply to all traffic." },
+    empty: { title: "The server has no rules", text: "The actions below apply to all other traffic." },
   });
