@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::time::Duration;
 
 use drover_proto::v1::{CpuFeatureWord, CpuFeatures};
 use kvm_bindings::{
@@ -107,7 +108,7 @@ fn read_msr(index: u32, get: impl FnOnce(&mut Msrs) -> Result<usize, kvm_ioctls:
 pub fn has_kernel_tls() -> bool {
     let try_it = || -> io::Result<()> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let here = TcpStream::connect(listener.local_addr()?)?;
+        let here = TcpStream::connect_timeout(&listener.local_addr()?, Duration::from_secs(5))?;
         let (there, _) = listener.accept()?;
         encrypt(&here, &[1; 32], &[2; 32])?;
         encrypt(&there, &[2; 32], &[1; 32])
