@@ -160,6 +160,12 @@ impl WorkQueue {
         for row in rows.into_iter().flatten() {
             self.snapshots.extend(now.snapshots_of(row).map(|row| row.value.id.clone()));
         }
+        // Copies that were kept for its return may no longer be needed.
+        if let [Some(before), Some(now)] = rows
+            && before.left_on != now.left_on
+        {
+            self.strays.extend(before.left_on.iter().map(|node| NodeId::trusted(node)));
+        }
         // The source or the destination may have a leftover copy of its volumes.
         if let [Some(before), Some(now)] = rows
             && (before.node != now.node || before.migration.is_some() != now.migration.is_some())

@@ -9,11 +9,11 @@
 //!   copy of its data and are kept.
 //! - If the node's agent reconnects, it stops all guests and keeps its volumes.
 //!
-//! When the node is readmitted, domains whose disks exist only there return to it first.
+//! When the node is readmitted, domains whose newest disks are there return to it first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use drover_proto::v1::{DomainState, EventSeverity, NodeState, VolumeState};
+use drover_proto::v1::{DomainState, EventSeverity, NodeState, PoolState, VolumeState};
 use drover_types::StablePhrase::AwaitsCapacity;
 use drover_types::{NodeId, Reason};
 
@@ -29,6 +29,7 @@ use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::storage::garbage::gone_volume;
+use crate::workflows::storage::stranded;
 
 /// Declares a lost node dead.
 ///
@@ -76,8 +77,8 @@ pub fn declare(cx: &Context<'_>, id: &NodeId, is_off: bool) -> Result<Txn, Refus
 pub fn readmit(cx: &Context<'_>, id: &NodeId) -> Result<Txn, Refusal> {
     let row = known_node(cx, id)?;
     let refuse = |reason, message| Refusal::precondition(id.name(), reason, message);
-    // A dead node that was deleted and has registered again still holds the disks that were left on
-    // it.
+    // A node may still hold disks that were left on it: it was deleted and has registered again, or
+    // their domains could not return when it was readmitted.
     let holds_disks = || {
         cx.world.domains.values().flat_map(|row| &row.value.left_on).any(|node| node == id.as_str())
     };
@@ -187,10 +188,11 @@ pub(crate) fn forget_waiting(update: &mut DomainUpdate<'_>) {
     }
 }
 
-/// Returns domains to a readmitted node that has the only copy of their disks. Marks the node READY
+/// Returns domains to a readmitted node that has the newest copy of their disks. Marks the node READY
 /// once none remain.
 fn return_domains(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) -> Option<MovesStep> {
-    if !is_reachable(cx, id) {
+    let mut pools = cx.observed.nodes.get(id)?.pools.values();
+    if !is_reachable(cx, id) || pools.any(|pool| pool.state() == PoolState::Unspecified) {
         return None;
     }
     let mut txn = Txn::new().term_is(cx.term);
@@ -216,9 +218,23 @@ fn return_domains(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) ->
         let volumes: Vec<_> = cx.world.volumes_of(&stored.value).collect();
         let is_lost =
             |volume: &&Versioned<VolumeRecord>| volume.value.state() == VolumeState::Failed;
-        let are_there = volumes.iter().any(|volume| is_lost(volume) && has(volume));
-        // A domain that was reinstalled meanwhile, even in part, stays.
-        let goes_home = are_there && is_at_rest(&domain) && volumes.iter().all(is_lost);
+        let may_be_there = |volume: &&Versioned<VolumeRecord>| {
+            is_lost(volume)
+                && !volume.value.unfilled
+                && stranded::may_hold(cx, id.as_str(), &volume.value)
+        };
+        let is_newest = |volume: &&Versioned<VolumeRecord>| {
+            stranded::holder(cx, &stored.value, &volume.value).is_some_and(|node| {
+                node == id.as_str() || cx.world.is_shared(&volume.value.pool, node, id.as_str())
+            })
+        };
+        let are_there = volumes.iter().any(may_be_there);
+        // A domain that was reinstalled meanwhile, even in part, stays. So does one with a disk in a
+        // failed pool or a newer disk elsewhere, and the node can be readmitted again for it.
+        let goes_home = are_there
+            && is_at_rest(&domain)
+            && volumes.iter().all(is_lost)
+            && volumes.iter().copied().filter(may_be_there).all(|row| has(&row) && is_newest(&row));
         if are_there && !goes_home {
             continue;
         }

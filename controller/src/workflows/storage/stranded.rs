@@ -4,6 +4,7 @@
 //! or detaches it, the data becomes a detached volume on the dead node, which is usable again once
 //! the node is readmitted.
 
+use drover_proto::agent::v1::ObservedPool;
 use drover_proto::v1::{Disk, EventSeverity, PoolState, VolumeState};
 use drover_types::{ID_BYTES_MAX, NodeId, Reason};
 
@@ -26,17 +27,19 @@ pub(crate) fn holder<'a>(
     if volume.state() != VolumeState::Failed || volume.unfilled {
         return None;
     }
-    let may_hold = |node: &&str| {
-        // An agent reports the volumes of a shared pool only while they are assigned to it,
-        // and none of a pool that it has not scanned yet.
-        let lists_all = cx.world.shared_uid(node, &volume.pool).is_empty()
-            && cx.observed.nodes.get(&NodeId::trusted(node)).is_some_and(|seen| {
-                let pool = seen.pools.get(&volume.pool);
-                seen.reported && pool.is_none_or(|pool| pool.state() != PoolState::Unspecified)
-            });
-        cx.node(node).is_some() && (!lists_all || cx.observed.holds(node, &volume.uid))
-    };
-    domain.left_on.iter().map(String::as_str).rfind(may_hold)
+    domain.left_on.iter().map(String::as_str).rfind(|node| may_hold(cx, node, volume))
+}
+
+/// Whether the node has the volume's data, or its reports do not rule that out.
+pub(crate) fn may_hold(cx: &Context<'_>, node: &str, volume: &VolumeRecord) -> bool {
+    // An agent reports the volumes of a shared pool only while they are assigned to it,
+    // and none of a pool that has failed or that it has not scanned yet.
+    let lists_all = cx.world.shared_uid(node, &volume.pool).is_empty()
+        && cx.observed.nodes.get(&NodeId::trusted(node)).is_some_and(|seen| {
+            let state = seen.pools.get(&volume.pool).map(ObservedPool::state);
+            seen.reported && !matches!(state, Some(PoolState::Unspecified | PoolState::Failed))
+        });
+    cx.node(node).is_some() && (!lists_all || cx.observed.holds(node, &volume.uid))
 }
 
 /// Keeps the data of a volume that gets new content as a detached volume on `node`.

@@ -1,5 +1,6 @@
 //! Faults in which the controllers lose data: all of it, or the rows of one domain.
 
+use drover_fleet::node::Pool;
 use drover_proto::agent::v1::{Hello, Welcome};
 use drover_proto::v1::NetworkInterface;
 
@@ -194,5 +195,68 @@ fn a_domain_does_not_return_to_a_node_that_reports_its_disk_as_missing() {
     chaos.readmit(1);
     (0..20).for_each(|_| chaos.step());
     chaos.heal();
+    assert!(chaos.sim.domain("two").node == "c" && chaos.hosts[2].has_volume(&volume));
+}
+
+/// As above, but `b` is declared dead too, and the domain waits on `a`. Both have a copy of its disk.
+fn lose_both_ends() -> (Chaos, String) {
+    let (mut chaos, volume) = lose_the_destination();
+    chaos.hosts[1].power_off();
+    (0..20).for_each(|_| chaos.step());
+    chaos.sim.with(|cx| Ok((dead::declare(cx, &NodeId::trusted("b"), true)?, ()))).unwrap();
+    chaos.sim.with(|cx| registry::set_cordon(cx, &NodeId::trusted("a"), false)).unwrap();
+    chaos.run_until("it has left both", |chaos| chaos.sim.domain("two").left_on == ["b", "c"]);
+    (chaos, volume)
+}
+
+impl Chaos {
+    /// Returns the pool as it was.
+    fn empty_the_pool(&mut self, host: usize) -> Pool {
+        let pool = self.hosts[host].pools.get_mut("ssd").unwrap();
+        let empty = Pool::new(pool.spec.clone());
+        std::mem::replace(pool, empty)
+    }
+
+    fn bring_back(&mut self, host: usize) {
+        self.hosts[host].power_on();
+        (0..20).for_each(|_| self.step());
+        self.readmit(host);
+        (0..20).for_each(|_| self.step());
+    }
+}
+
+#[test]
+fn a_domain_returns_only_to_its_newest_disk() {
+    let (mut chaos, volume) = lose_both_ends();
+    chaos.bring_back(1);
+    assert_eq!(chaos.sim.domain("two").node, "a");
+    assert!(chaos.hosts[1].has_volume(&volume));
+    chaos.bring_back(2);
+    assert!(chaos.sim.domain("two").node == "c" && chaos.hosts[2].has_volume(&volume));
+    assert!(!chaos.hosts[1].has_volume(&volume));
+}
+
+#[test]
+fn a_domain_returns_to_an_older_disk_once_the_newest_is_known_to_be_gone() {
+    let (mut chaos, volume) = lose_both_ends();
+    chaos.bring_back(1);
+    chaos.empty_the_pool(2);
+    chaos.bring_back(2);
+    assert_eq!(chaos.sim.domain("two").left_on, ["b"]);
+    chaos.bring_back(1);
+    assert!(chaos.sim.domain("two").node == "b" && chaos.hosts[1].has_volume(&volume));
+}
+
+#[test]
+fn a_failed_pool_does_not_count_as_empty() {
+    let (mut chaos, volume) = lose_both_ends();
+    let pool = chaos.empty_the_pool(2);
+    chaos.sim.pools.get_mut("c").unwrap()[0].set_state(PoolState::Failed);
+    chaos.bring_back(2);
+    chaos.bring_back(1);
+    assert_eq!(chaos.sim.domain("two").node, "a");
+    chaos.hosts[2].pools.insert("ssd".into(), pool);
+    chaos.sim.pools.get_mut("c").unwrap()[0].set_state(PoolState::Ready);
+    chaos.bring_back(2);
     assert!(chaos.sim.domain("two").node == "c" && chaos.hosts[2].has_volume(&volume));
 }
