@@ -7,9 +7,10 @@
 //!            └─► MSI or pin                          └─► drive: ATA commands ─► identify
 //! ```
 //!
-//! A vCPU only changes registers and wakes the worker, so it never waits for the host's disk. The
-//! worker runs the same [engine](crate::virtio::blk::Engine) as for virtio-blk, to which the command
-//! list is a foreign ring. It takes the controller's lock within its own, never the reverse.
+//! A vCPU only changes registers and wakes the worker. It waits for the host's disk only after it has
+//! [stopped](PciFunction::is_stopping) the port, and holds no lock then. The worker runs the same
+//! [engine](crate::virtio::blk::Engine) as for virtio-blk, to which the command list is a foreign
+//! ring. It takes the controller's lock within its own, never the reverse.
 //!
 //! ATA cannot announce a new size, and Linux disables a disk whose size has changed. So the guest
 //! keeps the size that it was started with, also after the volume has grown.
@@ -260,6 +261,10 @@ impl PciFunction for Ahci {
         if needs_kick {
             self.handle.check_queues();
         }
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.controller.lock().port.has_abandoned()
     }
 
     fn save(&self, id: u32) -> Vec<StateSection> {

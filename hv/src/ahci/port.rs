@@ -3,7 +3,8 @@
 //! A slot *waits* from the driver's write to PxCI until the worker *starts* it. Queued (NCQ) commands
 //! run together, and any other alone. After an error the port starts nothing until the driver has
 //! stopped it. The host cannot cancel a request, so a stop *abandons* the started slots: their results
-//! are dropped, and the port reports that it is running and busy until they have ended.
+//! are dropped. Until they have ended, the vCPU that stopped the port waits, and other vCPUs see a
+//! port that is running and busy.
 
 use std::collections::VecDeque;
 
@@ -274,6 +275,10 @@ impl Port {
     /// Whether the driver has stopped the port since the slot was started.
     pub(super) fn is_abandoned(&self, slot: u8) -> bool {
         self.abandoned & 1 << slot != 0
+    }
+
+    pub(super) fn has_abandoned(&self) -> bool {
+        self.abandoned != 0
     }
 
     /// The disk has accepted a queued command, and can take the next one.

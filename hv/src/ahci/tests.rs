@@ -18,7 +18,7 @@ use super::*;
 use crate::memory::{self, GuestMemory};
 use crate::pci::tests::TestWiring;
 use crate::pci::{MsiMessage, PinLines};
-use crate::platform::TestLine;
+use crate::platform::{TestLine, WriteOutcome};
 use crate::test_fuzz::{self, FuzzedDevice};
 use crate::virtio::blk::Volume;
 use crate::virtio::blk::tests::{Gate, contents, file, open};
@@ -40,7 +40,7 @@ const ABORTED: u32 = 0x0451;
 type Frame = [u8; fis::BYTES];
 
 struct Bench {
-    ahci: Ahci,
+    ahci: Arc<Ahci>,
     memory: GuestMemory,
     volume: Arc<Volume>,
     line: TestLine,
@@ -99,7 +99,7 @@ impl Bench {
         let (line, wiring) = (TestLine::default(), Arc::new(TestWiring::default()));
         let pin = PinLines::new(|_| Box::new(line.clone())).pin(SLOT);
         let description = Description::new("QM00001", DiskTopology::default()).with_qemu_names();
-        let ahci = Ahci::new(disk, description, SLOT, wiring.clone(), pin).unwrap();
+        let ahci = Arc::new(Ahci::new(disk, description, SLOT, wiring.clone(), pin).unwrap());
         Self { ahci, memory, volume, line, wiring, piece: 4 << 20 }
     }
 
@@ -406,6 +406,47 @@ fn a_stopped_port_runs_until_the_host_has_ended_its_requests() {
         bench.set(ISSUED, 1);
         gate.release_all();
         assert_eq!((bench.wait(), bench.get(INTERRUPT_STATUS)), (READY, interrupt::REGISTERS));
+    }
+}
+
+#[test]
+fn a_stop_holds_its_vcpu_until_stalled_requests_have_left_the_buffers() {
+    for (offset, value) in [
+        (register::PORT + COMMAND, RECEIVE),
+        (register::PORT + SATA_CONTROL, 0x301),
+        (register::CONTROL, register::RESET),
+    ] {
+        let ((bench, gate), bus) = (Bench::gated(), crate::pci::tests::bus(&[]));
+        bus.add(SLOT, bench.ahci.clone());
+        bench.ahci.write_config(4, &[6, 0]);
+        let write = |offset: u64, value: u32| {
+            bus.write_memory(crate::pci::window_start(SLOT) + offset, &value.to_le_bytes())
+        };
+        bench.memory.write_slice(&[0xaa; 512], buffer(1)).unwrap();
+        bench.issue_queued(code::READ_QUEUED, 0, 0, 1);
+        bench.issue_queued(code::WRITE_QUEUED, 1, 5, 1);
+        wait_until("both begin", || gate.held() == 2);
+        assert!(matches!(write(register::PORT + INTERRUPT_ENABLE, 0), WriteOutcome::Done));
+        let WriteOutcome::Pending(has_ended) = write(offset, value) else {
+            panic!("the write to {offset:#x} is not pending");
+        };
+        for _ in 0..2 {
+            // A pause collects the requests that have ended, and then times out.
+            assert!(bench.ahci.pause_within(Duration::from_millis(2)).is_err() && !has_ended());
+            gate.execute_first(&bench.volume);
+        }
+        wait_until("the vCPU continues", has_ended);
+        assert!(bench.bytes(buffer(0), 512) == contents(1));
+
+        // The driver reuses the write's buffer, and recovers.
+        bench.memory.write_slice(&[0x55; 512], buffer(1)).unwrap();
+        bench.start();
+        bench.issue_queued(code::READ_QUEUED, 0, 5, 1);
+        wait_until("the read begins", || gate.held() == 1);
+        gate.execute_first(&bench.volume);
+        wait_until("the read ends", || bench.get(ACTIVE) == 0);
+        assert!(bench.bytes(buffer(0), 512) == [0xaa; 512]);
+        assert!(matches!(write(offset, value), WriteOutcome::Done), "an idle port stops at once");
     }
 }
 

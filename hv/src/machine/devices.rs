@@ -15,7 +15,7 @@ use crate::pci::{HOT_PLUG_REGISTER_BYTES, PciBus};
 use crate::platform::hot_add::{self, HotAdd};
 use crate::platform::power::{self, Power};
 use crate::platform::ticker::Ticker;
-use crate::platform::{GuestExit, LevelLine, ports};
+use crate::platform::{LevelLine, WriteOutcome, ports};
 use crate::serial::SerialPort;
 use crate::tpm::{self, Tpm};
 use crate::usb::Xhci;
@@ -77,24 +77,26 @@ impl Bus for Devices {
         }
     }
 
-    fn write_port(&self, port: u16, data: &[u8]) -> Option<GuestExit> {
+    fn write_port(&self, port: u16, data: &[u8]) -> WriteOutcome {
         let port = self.canonical(port);
         if let Some(exit) = self.pc.as_ref().and_then(|pc| pc.write(port, data)) {
-            return exit;
+            return exit.map_or(WriteOutcome::Done, WriteOutcome::Exit);
         }
         if let Some(register) = serial_register(port) {
             self.serial.write(register, data);
         } else if power::owns(port, data.len()) {
-            return self.power.write(port, data);
+            return self.power.write(port, data).map_or(WriteOutcome::Done, WriteOutcome::Exit);
         } else if let Some(offset) = hot_plug_register(port) {
             self.pci.hot_plug().write(offset, data);
-        } else {
-            // A port without a device ignores writes, as on a PC.
-            let _ = self.pci.write_port(port, data)
-                || self.ide.as_ref().is_some_and(|ide| ide.write_port(port, data))
-                || self.vga.as_ref().is_some_and(|vga| vga.write_port(port, data));
+        } else if let Some(outcome) = self.pci.write_port(port, data) {
+            return outcome;
+        } else if self.ide.as_ref().is_some_and(|ide| ide.write_port(port, data)) {
+            return WriteOutcome::Delayed(self.port_delay(port));
+        } else if let Some(vga) = &self.vga {
+            vga.write_port(port, data);
         }
-        None
+        // A port without a device ignores writes, as on a PC.
+        WriteOutcome::Done
     }
 
     fn port_delay(&self, port: u16) -> Duration {
@@ -111,11 +113,11 @@ impl Bus for Devices {
         }
     }
 
-    fn write_memory(&self, address: u64, data: &[u8]) -> Duration {
+    fn write_memory(&self, address: u64, data: &[u8]) -> WriteOutcome {
         if let Some(flash) = &self.flash
             && flash.write(address, data)
         {
-            return flash.delay(Instant::now());
+            return WriteOutcome::Delayed(flash.delay(Instant::now()));
         }
         if let Some((hpet, offset)) = at(self.hpet.as_ref(), hpet::REGISTERS, address) {
             hpet.with(|hpet| hpet.write(offset, data));
@@ -123,9 +125,9 @@ impl Bus for Devices {
         } else if let Some((tpm, offset)) = at(self.tpm.as_ref(), tpm::REGISTERS, address) {
             tpm.write(offset, data);
         } else {
-            self.pci.write_memory(address, data);
+            return self.pci.write_memory(address, data);
         }
-        Duration::ZERO
+        WriteOutcome::Done
     }
 }
 

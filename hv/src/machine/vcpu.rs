@@ -10,7 +10,9 @@
 //! was handled, so that the registers are consistent.
 //!
 //! While the domain's lease is expired, a thread that should run stays out of the guest, but still
-//! takes commands (`vcpu_lease`).
+//! takes commands (`vcpu_lease`). It does the same while its last write is
+//! [pending](WriteOutcome::Pending). That needs no saved state, because a pause succeeds only when
+//! the disks' requests have ended.
 
 use std::cell::Cell;
 use std::io;
@@ -38,7 +40,7 @@ use super::vcpu_state::{self, VcpuStateError, VcpuStates};
 use super::xen::XenGuest;
 use crate::jail::{ThreadKind, restrict};
 use crate::loader::LoadedKernel;
-use crate::platform::GuestExit;
+use crate::platform::{GuestExit, WriteOutcome, WriteProbe};
 use crate::state::StateSection;
 
 /// Saving a vCPU's state needs the most stack, some 10 KiB.
@@ -48,19 +50,21 @@ const STACK_BYTES: usize = 128 << 10;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Capacity for a [`VcpuCommand::Park`] that timed out, followed by [`VcpuCommand::Run`].
 const COMMANDS_MAX: usize = 2;
+/// The interval at which a pending write is checked. It may be pending for minutes.
+const PENDING_WRITE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Port I/O and MMIO dispatch, called concurrently from all vCPU threads.
 pub trait Bus: Send + Sync {
     /// Handles a read of a port.
     fn read_port(&self, port: u16, data: &mut [u8]);
-    /// Handles a port write. Returns the exit reason if the write terminates the guest.
-    fn write_port(&self, port: u16, data: &[u8]) -> Option<GuestExit>;
+    /// Handles a port write.
+    fn write_port(&self, port: u16, data: &[u8]) -> WriteOutcome;
     /// How long a rate limit delays the vCPU after an access to this port.
     fn port_delay(&self, port: u16) -> Duration;
     /// Handles an MMIO read.
     fn read_memory(&self, address: u64, data: &mut [u8]);
-    /// Handles an MMIO write. Returns how long a rate limit delays the vCPU.
-    fn write_memory(&self, address: u64, data: &[u8]) -> Duration;
+    /// Handles an MMIO write.
+    fn write_memory(&self, address: u64, data: &[u8]) -> WriteOutcome;
 }
 
 /// Called on a vCPU thread when the guest exits. It must not block.
@@ -188,6 +192,7 @@ impl Vcpu {
             debt: VcpuThrottle::new(Arc::clone(&slowdown.percent)),
             cap: CappedVcpu::new(slowdown.cap.clone()),
             lease: VcpuLease::new(slowdown.lease.clone()),
+            pending_write: None,
         };
         let thread = std::thread::Builder::new()
             .name(format!("vcpu{index}"))
@@ -329,6 +334,8 @@ struct Runner {
     debt: VcpuThrottle,
     cap: CappedVcpu,
     lease: VcpuLease,
+    /// It outlasts parking, because the vCPU runs again after a pause that has failed.
+    pending_write: Option<WriteProbe>,
 }
 
 fn answer<T>(reply: &SyncSender<T>, value: T) {
@@ -342,6 +349,8 @@ enum RunResult {
     Continue,
     /// Continue after a delay. A command ends the delay, so that it cannot hold up a migration.
     ContinueAfter(Duration),
+    /// Continue when the pending write has ended.
+    WritePending,
     /// A signal or `immediate_exit` interrupted the call.
     Interrupted,
     /// The guest has ended.
@@ -417,14 +426,17 @@ impl Runner {
         loop {
             let mut wait = Duration::ZERO;
             match result {
-                RunResult::Interrupted => {
+                RunResult::Interrupted | RunResult::WritePending => {
                     self.flag.set(0);
                     wait = self.debt.due().max(self.cap.due(kick_signal()));
                     // After clearing the flag, which the lease's timer sets.
                     let was_held = is_held;
                     is_held = !self.lease.may_run(kick_signal());
+                    self.pending_write.take_if(|has_ended| has_ended());
                     if is_held {
                         wait = POLL_INTERVAL;
+                    } else if self.pending_write.is_some() {
+                        (is_held, wait) = (true, PENDING_WRITE_INTERVAL);
                     } else if was_held {
                         // As for `NotifyPaused`.
                         let _ = self.fd.kvmclock_ctrl();
@@ -460,7 +472,7 @@ impl Runner {
         self.flag.set(1);
         loop {
             match self.enter() {
-                RunResult::Continue | RunResult::ContinueAfter(_) => {}
+                RunResult::Continue | RunResult::ContinueAfter(_) | RunResult::WritePending => {}
                 RunResult::Interrupted => return None,
                 RunResult::GuestEnded(exit) => return Some(exit),
             }
@@ -480,14 +492,13 @@ impl Runner {
                 return RunResult::ContinueAfter(self.bus.port_delay(port));
             }
             Ok(VcpuExit::IoOut(port, data)) => {
-                return match self.bus.write_port(port, data) {
-                    Some(exit) => RunResult::GuestEnded(exit),
-                    None => RunResult::ContinueAfter(self.bus.port_delay(port)),
-                };
+                let outcome = self.bus.write_port(port, data);
+                return self.after_write(outcome);
             }
             Ok(VcpuExit::MmioRead(address, data)) => self.bus.read_memory(address, data),
             Ok(VcpuExit::MmioWrite(address, data)) => {
-                return RunResult::ContinueAfter(self.bus.write_memory(address, data));
+                let outcome = self.bus.write_memory(address, data);
+                return self.after_write(outcome);
             }
             Ok(VcpuExit::Hyperv) => hyper_v::answer(self.fd.get_kvm_run()),
             Ok(VcpuExit::Unsupported(KVM_EXIT_XEN)) => {
@@ -516,6 +527,18 @@ impl Runner {
             Err(error) => return failed(format!("KVM_RUN: {error}")),
         }
         RunResult::Continue
+    }
+
+    fn after_write(&mut self, outcome: WriteOutcome) -> RunResult {
+        match outcome {
+            WriteOutcome::Done => RunResult::Continue,
+            WriteOutcome::Delayed(delay) => RunResult::ContinueAfter(delay),
+            WriteOutcome::Pending(has_ended) => {
+                self.pending_write = Some(has_ended);
+                RunResult::WritePending
+            }
+            WriteOutcome::Exit(exit) => RunResult::GuestEnded(exit),
+        }
     }
 
     fn internal_error(&mut self) -> String {

@@ -11,6 +11,7 @@ use super::{
     CONFIG_PORT_END, CONFIG_PORT_START, EXTRA_SLOTS, ExtraSlot, ExtraSlots, HotPlug, PinLines,
     SLOTS, Wiring, slot_bit,
 };
+use crate::platform::WriteOutcome;
 use crate::platform::ports::DIRECT_PCI_LINES;
 use crate::state::{self, MachineState, StateError, StateSection, kind};
 
@@ -43,6 +44,11 @@ pub trait PciFunction: Send + Sync {
     }
     /// Handles a write to the window.
     fn write_window(&self, _offset: u64, _data: &[u8]) {}
+    /// Whether the driver has stopped or reset the function, and requests from before may still
+    /// access guest memory. It is called after each write, and must not wait for the host's disk.
+    fn is_stopping(&self) -> bool {
+        false
+    }
     /// Saves the state as sections with instance `id`, which is `slot | function << 8`. The machine
     /// is paused.
     fn save(&self, id: u32) -> Vec<StateSection>;
@@ -210,11 +216,13 @@ impl PciBus {
         true
     }
 
-    /// Handles a write to a port; false when the port does not belong to the bus.
-    pub fn write_port(&self, port: u16, data: &[u8]) -> bool {
+    /// Handles a write to a port; `None` when the port does not belong to the bus.
+    pub fn write_port(&self, port: u16, data: &[u8]) -> Option<WriteOutcome> {
         if !(CONFIG_PORT_START..CONFIG_PORT_END).contains(&port) {
-            let found = self.at(port.into(), data.len(), |function| function.ports());
-            return found.map(|(function, offset)| function.write_ports(offset, data)).is_some();
+            let (function, offset) =
+                self.at(port.into(), data.len(), |function| function.ports())?;
+            function.write_ports(offset, data);
+            return Some(write_outcome(&function));
         }
         let offset = usize::from(port - CONFIG_PORT_START);
         match (offset, data) {
@@ -224,11 +232,12 @@ impl PciBus {
             (4..8, _) if offset % 4 + data.len() <= 4 => {
                 if let Some((function, register)) = self.selected() {
                     function.write_config(register + offset % 4, data);
+                    return Some(write_outcome(&function));
                 }
             }
             _ => {}
         }
-        true
+        Some(WriteOutcome::Done)
     }
 
     /// The function and the register that the address register selects.
@@ -261,13 +270,12 @@ impl PciBus {
         true
     }
 
-    /// Handles a write to an address; false when no function is there.
-    pub fn write_memory(&self, address: u64, data: &[u8]) -> bool {
-        match self.at(address, data.len(), |function| function.window()) {
-            Some((function, offset)) => function.write_window(offset, data),
-            None => return false,
-        }
-        true
+    /// Handles a write to an address, which is ignored when no function is there.
+    pub fn write_memory(&self, address: u64, data: &[u8]) -> WriteOutcome {
+        let found = self.at(address, data.len(), |function| function.window());
+        let Some((function, offset)) = found else { return WriteOutcome::Done };
+        function.write_window(offset, data);
+        write_outcome(&function)
     }
 
     fn at(
@@ -337,6 +345,16 @@ impl PciBus {
         }
         self.wiring.commit_msi().map_err(PciRestoreError::Routes)
     }
+}
+
+/// The outcome of the write that a function has just handled.
+fn write_outcome(function: &Arc<dyn PciFunction>) -> WriteOutcome {
+    if !function.is_stopping() {
+        return WriteOutcome::Done;
+    }
+    // A parked vCPU must not keep the volume of a removed disk open.
+    let function = Arc::downgrade(function);
+    WriteOutcome::Pending(Box::new(move || function.upgrade().is_none_or(|it| !it.is_stopping())))
 }
 
 /// Why a state could not be restored.

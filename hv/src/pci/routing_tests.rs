@@ -152,7 +152,8 @@ fn a_scan_finds_each_extra_function_once_with_its_bars() {
 
     assert_eq!([0x10, 0x14].map(|bar| board.read((6, 18), bar)), [0xd101, 0xe220_0000]);
     board.write((6, 18), 4, &[7, 0]);
-    assert!(board.bus.write_port(0xd112, &[3]) && !board.bus.write_port(0xd012, &[3]));
+    assert!(board.bus.write_port(0xd112, &[3]).is_some());
+    assert!(board.bus.write_port(0xd012, &[3]).is_none());
     let mut status = [0];
     assert!(board.bus.read_memory(0xe220_0014, &mut status) && status == [3]);
 }

@@ -69,7 +69,7 @@ impl TestWiring {
 
 fn config_read(bus: &PciBus, slot: u32, register: u32) -> u32 {
     let address = 1 << 31 | slot << 11 | register;
-    assert!(bus.write_port(0xcf8, &address.to_le_bytes()));
+    assert!(bus.write_port(0xcf8, &address.to_le_bytes()).is_some());
     let mut data = [0; 4];
     assert!(bus.read_port(0xcfc, &mut data));
     u32::from_le_bytes(data)
@@ -133,7 +133,7 @@ impl PciFunction for Simple {
     }
 }
 
-fn bus(slots: &[u8]) -> PciBus {
+pub(crate) fn bus(slots: &[u8]) -> PciBus {
     let event = EventFd::new(libc::EFD_NONBLOCK).unwrap();
     let bus = PciBus::new(
         Arc::new(TestWiring::default()),

@@ -7,9 +7,11 @@ pub mod ports;
 pub mod power;
 mod threaded;
 pub mod ticker;
+mod write;
 
 pub use exit::GuestExit;
 pub use threaded::{DrainTimeout, ThreadedDevice};
+pub use write::{WriteOutcome, WriteProbe};
 
 /// A level-triggered interrupt line.
 pub trait LevelLine: Send + Sync {

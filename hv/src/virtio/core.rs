@@ -4,7 +4,7 @@
 
 use std::io;
 use std::ops::{Deref, DerefMut};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use drover_vmm_api::lease::{Lease, POLL_INTERVAL};
@@ -40,6 +40,8 @@ pub(super) struct Core {
     /// Wakes all workers without an event of their own.
     pub(super) wake: EventFd,
     pub(super) lease: Lease,
+    /// A copy of [`Registers::resetting`] that can be read without waiting for the workers.
+    pub(super) is_resetting: AtomicBool,
     shards: Vec<ShardLock>,
 }
 
@@ -82,8 +84,8 @@ pub(super) struct Registers {
     pub(super) paused: bool,
     /// False at the end of a migration: see [`VirtioDevice::delegate`].
     pub(super) may_delegate: bool,
-    /// The driver has reset the device while requests are in flight. The status register becomes 0,
-    /// for which the driver waits, when the last of them has completed.
+    /// The driver has reset the device while requests are in flight. When the last of them has
+    /// completed, the status register becomes 0 and the driver's vCPU continues.
     pub(super) resetting: bool,
     /// The state was restored and the device has not run since. An interrupt may have been lost
     /// with the source's machine.
@@ -120,6 +122,7 @@ impl Core {
             kick_all: eventfd()?,
             wake: eventfd()?,
             lease,
+            is_resetting: AtomicBool::new(false),
             shards: shards.collect(),
         })
     }
@@ -335,6 +338,7 @@ impl DerefMut for TransportState<'_> {
 impl Drop for TransportState<'_> {
     fn drop(&mut self) {
         self.shards.iter_mut().for_each(|shard| shard.registers = self.registers);
+        self.core.is_resetting.store(self.registers.resetting, Ordering::SeqCst);
     }
 }
 
@@ -392,9 +396,10 @@ impl TransportState<'_> {
         in_flight
     }
 
-    /// Like [`drain`](Self::drain), but drops the results.
-    pub(super) fn discard(&mut self, deadline: Instant) -> usize {
-        self.shards.iter_mut().map(|shard| shard.discard(deadline)).sum()
+    /// Drops the results of the requests that have ended; returns how many are still in flight.
+    fn discard(&mut self) -> usize {
+        let now = Instant::now();
+        self.shards.iter_mut().map(|shard| shard.discard(now)).sum()
     }
 
     pub(super) fn reclaim(&mut self) {
@@ -425,7 +430,7 @@ impl TransportState<'_> {
     /// waits for it here, as a disk of the host may hang.
     pub(super) fn reset(&mut self) {
         self.reclaim();
-        if self.discard(Instant::now()) == 0 {
+        if self.discard() == 0 {
             self.finish_reset();
             return;
         }

@@ -321,10 +321,7 @@ impl VirtioPci {
             return;
         }
         if new == 0 {
-            inner.reset();
-            self.wire_legacy(inner);
-            self.core.wake();
-            return;
+            return self.reset(inner);
         }
         // A driver can only add bits; NEEDS_RESET is set by the device.
         let mut added = new & !inner.status & !(status::NEEDS_RESET | status::STARTED_EARLY);
@@ -336,6 +333,12 @@ impl VirtioPci {
             added &= !status::DRIVER_OK;
         }
         self.add_status(inner, added);
+    }
+
+    fn reset(&self, inner: &mut TransportState<'_>) {
+        inner.reset();
+        self.wire_legacy(inner);
+        self.core.wake();
     }
 
     /// Sets status bits, and activates the device if they start it.
@@ -518,6 +521,11 @@ impl PciFunction for VirtioPci {
 
     fn write_window(&self, offset: u64, data: &[u8]) {
         self.write_at(offset, data);
+    }
+
+    /// Legacy drivers and firmware reuse their buffers without waiting for the status 0.
+    fn is_stopping(&self) -> bool {
+        self.core.is_resetting.load(Ordering::SeqCst)
     }
 
     fn save(&self, slot: u32) -> Vec<StateSection> {

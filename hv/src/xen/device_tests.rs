@@ -12,6 +12,7 @@ use super::*;
 use crate::memory;
 use crate::platform::ThreadedDevice;
 use crate::test_fuzz;
+use crate::virtio::blk::tests::{Gate, contents, file, open};
 use crate::virtio::blk::{Blk, Volume};
 use crate::virtio::tests::wait_until;
 use crate::virtio::{DeviceHandle, Events, ForeignQueue, ForeignRing, Segment};
@@ -208,6 +209,27 @@ fn a_disk_serves_xens_ring() {
     disk.kicks()[0].write(1).unwrap();
     wait_until("the device stops", || disk.is_broken());
     assert!(disk.disconnect());
+}
+
+/// The frontend keeps its buffers until the backend reports that it has closed.
+#[test]
+fn a_disk_disconnects_only_after_a_stalled_read() {
+    let (mut front, gate) = (Frontend::new(112, 32), Gate::default());
+    let (volume, memory) = (open(&file(8), false), front.memory.clone());
+    let blk = Blk::with_disk(gate.disk(Arc::clone(&volume), 1, memory.clone()), "");
+    let events = Arc::new(CountedEvents::default());
+    let disk = DeviceHandle::with_events(Box::new(blk), 0, memory, events).unwrap();
+    let ring = BlockRing::new(Arc::clone(&front.grants), RING_REFERENCE, notes(Device::disk(0), 0));
+    disk.connect(vec![ForeignQueue { index: 0, ring: Box::new(ring), port: 9 }], 0);
+    front.ask(&[block(1, 0, 0, &[(0, 0, 7)])]);
+    disk.kicks()[0].write(1).unwrap();
+    wait_until("the read begins", || gate.held() == 1);
+    assert!(!disk.disconnect());
+    gate.execute_first(&volume);
+    wait_until("the disconnection", || disk.disconnect());
+    let mut read = vec![0; 4096];
+    front.memory.read_slice(&mut read, GuestAddress(DATA)).unwrap();
+    assert!(read == contents(8));
 }
 
 /// Builds one slot of a netif transmit request.

@@ -29,10 +29,10 @@
 //!
 //! A job holds pointers into guest memory from its start to its end, and is never dropped while the
 //! kernel may use them. So a device can be paused, reset or dropped only when no job is in flight.
-//! A reset finishes later: until then the driver reads a status that is not 0. A pause waits for 20
-//! s and then fails. Dropping a device waits as long as it takes; a machine therefore pauses its
-//! devices before it drops them. How long it takes depends on the host's disk alone, as the bytes
-//! in flight are bounded.
+//! A reset finishes later: until then its vCPU stays out of the guest, and the status is not 0. A
+//! pause waits for 20 s and then fails. Dropping a device waits as long as it takes; a machine
+//! therefore pauses its devices before it drops them. How long it takes depends on the host's disk
+//! alone, as the bytes in flight are bounded.
 
 mod admission;
 mod backend;

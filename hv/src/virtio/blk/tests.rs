@@ -354,6 +354,15 @@ impl Gate {
         queue
     }
 
+    /// Executes the first waiting job on the volume, as a host does when its stall ends.
+    pub(crate) fn execute_first(&self, volume: &Volume) {
+        let mut state = self.state.lock().unwrap();
+        let HeldJob { job, queue, .. } = state.held.remove(0);
+        let (event, finished) = &mut state.queues[queue];
+        finished.push(job.execute(volume));
+        event.write(1).unwrap();
+    }
+
     pub(crate) fn release_all(&self) {
         while self.held() > 0 {
             self.release(0, Ok(()));

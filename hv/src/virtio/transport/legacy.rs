@@ -5,7 +5,6 @@
 //! has started the device, so that other guests' migrations do not spend time on them.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
 
 use virtio_bindings::virtio_config::VIRTIO_F_ANY_LAYOUT;
 use virtio_bindings::virtio_ring::VIRTIO_RING_F_EVENT_IDX;
@@ -31,8 +30,6 @@ mod register {
 }
 /// The unit of a queue's address, and the alignment of its used ring.
 const PAGE_BYTES: u64 = 4096;
-/// How long a reset waits for requests in flight. A migration waits longer for the vCPU.
-const RESET_WAIT_MAX: Duration = Duration::from_secs(10);
 
 impl VirtioPci {
     fn legacy_features(&self) -> u32 {
@@ -95,7 +92,7 @@ impl VirtioPci {
                 self.add_legacy_status(&mut self.core.lock(), status::STARTED_EARLY);
                 self.core.kick(u16::from_le_bytes([low, high]).into());
             }
-            (register::STATUS, [0]) => self.reset_legacy(&mut self.core.lock()),
+            (register::STATUS, [0]) => self.reset(&mut self.core.lock()),
             (register::STATUS, &[bits]) => {
                 let bits = bits & !(status::NEEDS_RESET | status::STARTED_EARLY);
                 self.add_legacy_status(&mut self.core.lock(), bits);
@@ -127,7 +124,7 @@ impl VirtioPci {
         let select = usize::from(inner.queue_select);
         let Some(queue) = inner.queues_mut().nth(select) else { return };
         match (page, queue.ready()) {
-            (0, true) => return self.reset_legacy(inner),
+            (0, true) => return self.reset(inner),
             (0, false) | (_, true) => return,
             _ => {}
         }
@@ -141,14 +138,6 @@ impl VirtioPci {
         if let Err(violation) = queue.check(&self.core.memory) {
             inner.needs_reset(&violation);
         }
-    }
-
-    /// A legacy driver reuses its buffers as soon as its write to the status register returns.
-    fn reset_legacy(&self, inner: &mut TransportState<'_>) {
-        inner.discard(Instant::now() + RESET_WAIT_MAX);
-        inner.reset();
-        self.wire_legacy(inner);
-        self.core.wake();
     }
 }
 

@@ -36,7 +36,7 @@ pub(super) struct Job {
 
 impl Job {
     /// Executes the job's operation on this thread.
-    fn execute(mut self, volume: &Volume) -> FinishedJob {
+    pub(super) fn execute(mut self, volume: &Volume) -> FinishedJob {
         let result = perform(volume, &mut self.operation);
         FinishedJob { job: self, result }
     }

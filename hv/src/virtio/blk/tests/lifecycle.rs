@@ -77,8 +77,7 @@ fn a_pause_has_a_time_limit() {
 }
 
 /// A reset ends when no request is in flight, because the guest may then reuse the buffers. Until
-/// then the guest reads a status other than 0, and no vCPU waits for the disk. Requests that the
-/// reset drops raise no interrupt.
+/// then the guest reads a status other than 0. Requests that the reset drops raise no interrupt.
 #[test]
 fn a_reset_ends_when_no_request_is_in_flight() {
     let (mut bench, gate) = gated();

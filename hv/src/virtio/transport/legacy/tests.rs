@@ -2,6 +2,7 @@
 
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
+use std::time::Duration;
 
 use proptest::prelude::*;
 use vm_memory::{Bytes, GuestAddress};
@@ -9,13 +10,14 @@ use vm_memory::{Bytes, GuestAddress};
 use super::register::*;
 use crate::memory::{self, GuestMemory};
 use crate::pci::tests::TestWiring;
-use crate::pci::{PciFunction, PinLines, ports_start};
-use crate::platform::TestLine;
-use crate::platform::ThreadedDevice;
+use crate::pci::{PciBus, PciFunction, PinLines, ports_start, window_start};
+use crate::platform::{TestLine, ThreadedDevice, WriteOutcome};
 use crate::state::MachineState;
-use crate::virtio::blk::{Blk, Volume};
+use crate::virtio::blk::tests::{Gate, open};
+use crate::virtio::blk::{Blk, Description, Disk, Volume};
 use crate::virtio::net::Net;
 use crate::virtio::net::tests::socket_net;
+use crate::virtio::scsi::Scsi;
 use crate::virtio::tests::{BUFFERS, MEMORY_BYTES, NEXT, WRITE, wait_until};
 use crate::virtio::{LegacySupport, VirtioDevice, VirtioPci};
 
@@ -134,11 +136,9 @@ fn machine() -> (tempfile::NamedTempFile, GuestMemory) {
 
 #[test]
 fn ovmf_uses_only_the_first_request_queue_of_a_scsi_controller() {
-    use crate::virtio::blk::{Description, Disk};
-
     let (file, memory) = machine();
     let disk = Disk::new(Arc::new(Volume::open(file.path(), false).unwrap()), 2, memory.clone());
-    let scsi = crate::virtio::scsi::Scsi::new(disk.unwrap(), Description::new("", <_>::default()));
+    let scsi = Scsi::new(disk.unwrap(), Description::new("", <_>::default()));
     let driver = Driver::new(Box::new(scsi), &memory);
     assert_eq!([0, 0x2c].map(|at| driver.config(at)), [0x1004_1af4, 0x0008_1af4]);
     // The highest channel, the number of queues, and the sizes of sense data and of a CDB.
@@ -255,6 +255,45 @@ fn ioeventfds_return_with_a_restore_and_end_with_a_reset() {
     }
     driver.map_ports(0xc100);
     assert_eq!((driver.read(STATUS, 1), driver.wired()), (15, vec![]));
+}
+
+#[test]
+fn a_reset_holds_its_vcpu_until_a_stalled_read_has_left_the_buffer() {
+    type Reset = fn(&PciBus) -> Option<WriteOutcome>;
+    let resets: [Reset; 3] = [
+        |bus| bus.write_port(ports_start(SLOT) + STATUS as u16, &[0]),
+        |bus| bus.write_port(ports_start(SLOT) + QUEUE_PAGE as u16, &[0; 4]),
+        |bus| Some(bus.write_memory(window_start(SLOT) + 0x14, &[0])),
+    ];
+    for (reset, is_scsi) in resets.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let ((file, memory), gate) = (machine(), Gate::default());
+        let volume = open(&file, false);
+        let disk = gate.disk(Arc::clone(&volume), 1, memory.clone());
+        let (header, data) = (BUFFERS, (BUFFERS + 0x200, 512, WRITE));
+        let (driver, queue, chain) = if is_scsi {
+            let read = [&[1, 0, 0x40][..], &[0; 16], &[0x28, 0, 0, 0, 0, 0, 0, 0, 1]].concat();
+            memory.write_slice(&read, GuestAddress(header)).unwrap();
+            let scsi = Box::new(Scsi::new(disk, Description::new("", <_>::default())));
+            (Driver::new(scsi, &memory), 2, [(header, 51, 0), (header + 0x100, 108, WRITE), data])
+        } else {
+            let blk = Box::new(Blk::with_disk(disk, ""));
+            (Driver::new(blk, &memory), 0, [(header, 16, 0), data, (header + 0x100, 1, WRITE)])
+        };
+        driver.map_ports(ports_start(SLOT).into());
+        let _ = driver.submit(queue, &chain);
+        wait_until("the read begins", || gate.held() == 1);
+        let (device, bus) = (Arc::new(driver.device), crate::pci::tests::bus(&[]));
+        bus.add(SLOT, device.clone());
+
+        let Some(WriteOutcome::Pending(has_ended)) = reset(&bus) else {
+            panic!("the reset is not pending");
+        };
+        assert!(device.pause_within(Duration::from_millis(2)).is_err() && !has_ended());
+        gate.execute_first(&volume);
+        wait_until("the vCPU continues", has_ended);
+        assert_eq!(memory.read_obj::<u8>(GuestAddress(data.0 + 511)).unwrap(), 7);
+        assert!(matches!(reset(&bus), Some(WriteOutcome::Done)), "an idle disk is reset at once");
+    }
 }
 
 #[test]
