@@ -25,7 +25,7 @@ const TABLE_ALIGNMENT: u64 = 0x80;
 const REGION_BYTES: u64 = 16;
 /// The bits of a region's last word that hold its length less one.
 const REGION_LENGTH: u64 = 0x3f_ffff;
-/// The most buffers that one system call takes (`IOV_MAX`). Drivers use at most about 500.
+/// As many as a virtio chain may have. Drivers use at most about 500.
 const REGIONS_MAX: u16 = 1024;
 
 /// The engine's view of the port.

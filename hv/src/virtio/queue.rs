@@ -14,6 +14,9 @@ use crate::state::{Decoder, Encoder, StateError};
 
 /// No vector: the queue raises no interrupt.
 pub(crate) const NO_VECTOR: u16 = 0xffff;
+/// The most buffers in a chain, as in QEMU. The specification allows only the queue's size, but
+/// virtio-win 0.1.190 to 0.1.215 puts up to 515 into an indirect table.
+const CHAIN_BUFFERS_MAX: usize = 1024;
 
 /// A guest's violation of the virtio specification. Its device stops until the guest resets it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -33,14 +36,14 @@ pub enum Violation {
         reason: String,
     },
     /// A chain loops, is too long, or a descriptor of it cannot be read.
-    #[error("queue {queue}: the chain at {head} does not end within {limit} descriptors")]
+    #[error(
+        "queue {queue}: the chain at {head} does not end within its table or {CHAIN_BUFFERS_MAX} buffers"
+    )]
     Chain {
         /// The queue index.
         queue: usize,
         /// The chain's first descriptor.
         head: u16,
-        /// Longest chain, the queue's size.
-        limit: u16,
     },
     /// A buffer lies outside of memory.
     #[error(
@@ -181,19 +184,19 @@ impl GuestQueue {
         if let Some(ring) = &mut self.foreign {
             return ring.pop(memory, segments).map_err(|reason| foreign(self.index, reason));
         }
-        let (queue, limit) = (self.index, self.queue.size());
+        let queue = self.index;
         let mut chains = self
             .queue
             .iter(memory)
             .map_err(|error| Violation::Available { queue, reason: error.to_string() })?;
         let Some(chain) = chains.next() else { return Ok(None) };
         let head = chain.head_index();
-        let broken = Violation::Chain { queue, head, limit };
+        let broken = Violation::Chain { queue, head };
         // The iterator ends without an error at a descriptor that it cannot read. So the chain is
         // complete only when the last descriptor has no NEXT flag.
         let mut whole = false;
         for descriptor in chain {
-            if segments.len() == usize::from(limit) {
+            if segments.len() == CHAIN_BUFFERS_MAX {
                 return Err(broken);
             }
             let (addr, len) = (descriptor.addr(), descriptor.len());

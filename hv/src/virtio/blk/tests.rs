@@ -24,7 +24,7 @@ use crate::memory::{self, GuestMemory};
 use crate::pci::PciFunction;
 use crate::platform::ThreadedDevice;
 use crate::virtio::tests::{
-    BUFFERS, EVENT_IDX, MEMORY_BYTES, NEXT, TestDriver, VERSION_1, WRITE, wait_until,
+    BUFFERS, EVENT_IDX, INDIRECT, MEMORY_BYTES, NEXT, TestDriver, VERSION_1, WRITE, wait_until,
 };
 
 mod cached_reads;

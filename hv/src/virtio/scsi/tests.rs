@@ -258,6 +258,16 @@ fn windows_addresses_the_disk_and_fits_its_largest_request_into_a_chain() {
 }
 
 #[test]
+fn a_chain_may_be_longer_than_its_queue() {
+    let mut bench = Bench::new();
+    // The header, the response and 127 sectors need 1,019 buffers of this size.
+    bench.piece = 64;
+    let data = vec![0x5a; 127 * 512];
+    assert_eq!(bench.ask(&blocks(op::WRITE_10, 0, 0, 127), &data, 0), GOOD);
+    assert!(bench.data(&blocks(op::READ_10, 0, 0, 127), 127 * 512) == data);
+}
+
+#[test]
 fn invalid_commands_get_their_sense_data_and_change_nothing() {
     let mut bench = Bench::new();
     let (last, block) = (SECTORS as u64 - 1, vec![1; 512]);

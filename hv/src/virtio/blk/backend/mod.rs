@@ -27,6 +27,9 @@ use super::requests::Span;
 use super::volume::Volume;
 use crate::virtio::{DeferredWork, Segment};
 
+/// The most buffers that one system call takes.
+const IOV_MAX: usize = 1024;
+
 /// One request of the guest, from its start until it is returned to the driver.
 #[derive(Debug)]
 pub(super) struct Job {
@@ -109,6 +112,13 @@ impl Buffers {
 
     fn left(&self) -> &[libc::iovec] {
         &self.list[self.first..]
+    }
+
+    /// The buffers for the next system call. A request can have more, because a guest's buffer
+    /// may span two regions of memory.
+    fn next_batch(&self) -> &[libc::iovec] {
+        let left = self.left();
+        &left[..left.len().min(IOV_MAX)]
     }
 
     /// Advances past `bytes` transferred bytes.
@@ -239,8 +249,8 @@ fn transfer(
     buffers: &mut Buffers,
 ) -> io::Result<()> {
     while !buffers.is_empty() {
-        let left = buffers.left();
-        let (first, count) = (left.as_ptr(), left.len() as libc::c_int);
+        let batch = buffers.next_batch();
+        let (first, count) = (batch.as_ptr(), batch.len() as libc::c_int);
         // SAFETY: the caller of `Backend::start` guarantees that the buffers are valid, and the
         // count matches.
         let moved = unsafe { call(volume.fd(), first, count, offset as i64) };

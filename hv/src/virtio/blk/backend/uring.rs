@@ -178,13 +178,13 @@ impl UringBackend {
         let Some(slot) = &self.jobs[index] else { unreachable!("a waiting job is in `jobs`") };
         let entry = match &slot.job.operation {
             Operation::Read { offset, buffers } => {
-                let left = buffers.left();
-                opcode::Readv::new(file, left.as_ptr(), left.len() as u32).offset(*offset).build()
+                let batch = buffers.next_batch();
+                opcode::Readv::new(file, batch.as_ptr(), batch.len() as u32).offset(*offset).build()
             }
             Operation::Write { offset, buffers, durable } => {
-                let left = buffers.left();
+                let batch = buffers.next_batch();
                 let flags = if *durable { libc::RWF_DSYNC } else { 0 };
-                opcode::Writev::new(file, left.as_ptr(), left.len() as u32)
+                opcode::Writev::new(file, batch.as_ptr(), batch.len() as u32)
                     .offset(*offset)
                     .rw_flags(flags)
                     .build()

@@ -241,6 +241,66 @@ fn limits_hold_on_a_large_volume() {
 }
 
 #[test]
+fn an_indirect_table_may_have_1024_entries() {
+    const TABLE: u64 = BUFFERS + OUTPUT;
+    // Reads into buffers of 32 bytes, and into a last one for the rest of the volume.
+    let read = |bench: &mut Bench, entries: u64| {
+        bench.write(0, 0, TestRequest { kind: IN, ..TestRequest::default() });
+        let small_bytes = 32 * (entries - 3);
+        let mut chain = vec![(BUFFERS, 16, NEXT)];
+        chain
+            .extend((0..small_bytes).step_by(32).map(|at| (BUFFERS + ROOM + at, 32, WRITE | NEXT)));
+        let rest = SECTORS as u64 * 512 - small_bytes;
+        chain.push((BUFFERS + ROOM + small_bytes, rest, WRITE | NEXT));
+        chain.push((BUFFERS + STATUS, 1, WRITE));
+        for ((address, length, flags), index) in chain.into_iter().zip(0u64..) {
+            let descriptor = [address, length | u64::from(flags) << 32 | (index + 1) << 48];
+            bench.driver.memory.write_obj(descriptor, GuestAddress(TABLE + 16 * index)).unwrap();
+        }
+        bench.driver.descriptor(0, 0, (TABLE, 16 * entries as u32, INDIRECT, 0));
+        bench.driver.offer(0, 0);
+        bench.driver.kick(0);
+    };
+    for which in backends() {
+        let mut bench = Bench::new(which);
+        read(&mut bench, 1024);
+        assert_eq!(bench.driver.wait_used(0), (0, SECTORS as u32 * 512 + 1), "{which:?}");
+        assert!(bench.room(0, SECTORS * 512) == contents(SECTORS), "{which:?}");
+        read(&mut bench, 1025);
+        wait_until("the longer chain stops the device", || bench.needs_reset());
+    }
+}
+
+#[test]
+fn a_job_may_have_more_buffers_than_a_system_call_takes() {
+    for which in backends() {
+        let (file, mut data) = (file(SECTORS), vec![0u8; 5 * 512]);
+        let parts = data
+            .iter_mut()
+            .map(|byte| libc::iovec { iov_base: std::ptr::from_mut(byte).cast(), iov_len: 1 });
+        let operation =
+            Operation::Read { offset: 0, buffers: backend::Buffers::new(parts.collect()) };
+        let completion = backend::Completion {
+            began: std::time::Instant::now(),
+            ticket: 0,
+            moved_bytes: 5 * 512,
+            changes: Vec::new(),
+            written: Vec::new(),
+        };
+        let (mut executor, mut done) = (make(which, &open(&file, false)), Vec::new());
+        // SAFETY: `data` outlives the backend.
+        unsafe { executor.start(Job { operation, completion }) };
+        executor.reclaim_deferred_work();
+        wait_until("the read", || {
+            executor.submit();
+            executor.finished(&mut done);
+            !done.is_empty()
+        });
+        assert!(done[0].result.is_ok() && data == contents(5), "{which:?}");
+    }
+}
+
+#[test]
 fn a_read_only_disk_is_read_only() {
     for which in backends() {
         let mut bench = Bench::with(file(SECTORS), true, |volume| make(which, volume));
