@@ -8,7 +8,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use vm_memory::{Bytes, GuestAddress, GuestMemory as _, Permissions};
 
-use super::drive::Command;
+use super::drive::{self, Command};
 use super::fis::{self, Frame, Registers, error};
 use super::port::{Completion, Ending};
 use super::{CLASS, Controller};
@@ -151,6 +151,7 @@ impl Protocol for CommandList {
                 Ok((0, Action::Complete(Status::Ok)))
             }
             Some((Frame::Command { code, features, registers: given }, regions)) => {
+                let code = drive::code::current(code);
                 let mut command = Command { code, features, registers: given, slot, regions };
                 ending = command.ending();
                 if ending == Ending::Queued {

@@ -15,9 +15,11 @@ use crate::virtio::blk::{
 pub(super) mod code {
     pub(crate) const DATA_SET_MANAGEMENT: u8 = 0x06;
     pub(crate) const DEVICE_RESET: u8 = 0x08;
+    pub(crate) const RECALIBRATE: u8 = 0x10;
     pub(crate) const READ_SECTORS: u8 = 0x20;
     pub(crate) const READ_SECTORS_EXT: u8 = 0x24;
     pub(crate) const READ_DMA_EXT: u8 = 0x25;
+    pub(crate) const READ_NATIVE_MAX_ADDRESS_EXT: u8 = 0x27;
     pub(crate) const READ_MULTIPLE_EXT: u8 = 0x29;
     pub(crate) const READ_LOG_EXT: u8 = 0x2f;
     pub(crate) const WRITE_SECTORS: u8 = 0x30;
@@ -29,6 +31,9 @@ pub(super) mod code {
     pub(crate) const READ_VERIFY_EXT: u8 = 0x42;
     pub(crate) const READ_QUEUED: u8 = 0x60;
     pub(crate) const WRITE_QUEUED: u8 = 0x61;
+    pub(crate) const SEEK: u8 = 0x70;
+    pub(crate) const EXECUTE_DEVICE_DIAGNOSTIC: u8 = 0x90;
+    pub(crate) const INITIALIZE_DEVICE_PARAMETERS: u8 = 0x91;
     pub(crate) const READ_MULTIPLE: u8 = 0xc4;
     pub(crate) const WRITE_MULTIPLE: u8 = 0xc5;
     pub(crate) const SET_MULTIPLE_MODE: u8 = 0xc6;
@@ -45,17 +50,45 @@ pub(super) mod code {
     pub(crate) const FLUSH_CACHE_EXT: u8 = 0xea;
     pub(crate) const IDENTIFY_DEVICE: u8 = 0xec;
     pub(crate) const SET_FEATURES: u8 = 0xef;
+    pub(crate) const SECURITY_FREEZE_LOCK: u8 = 0xf5;
+    pub(crate) const READ_NATIVE_MAX_ADDRESS: u8 = 0xf8;
+
+    /// The current code of a command that also has an obsolete one.
+    pub(crate) fn current(code: u8) -> u8 {
+        match code {
+            // The variants without retries, and WRITE VERIFY.
+            0x21 => READ_SECTORS,
+            0x31 | 0x3c => WRITE_SECTORS,
+            0x41 => READ_VERIFY,
+            0xc9 => READ_DMA,
+            0xcb => WRITE_DMA,
+            // Power management before ATA-4.
+            0x94 => STANDBY_IMMEDIATE,
+            0x95 => IDLE_IMMEDIATE,
+            0x96 => STANDBY,
+            0x97 => IDLE,
+            0x98 => CHECK_POWER_MODE,
+            0x99 => SLEEP,
+            _ => code,
+        }
+    }
 }
 
 /// The subcommands of SET FEATURES.
 pub(super) mod feature {
     pub(crate) const ENABLE_WRITE_CACHE: u8 = 0x02;
     pub(crate) const SET_TRANSFER_MODE: u8 = 0x03;
+    pub(crate) const ENABLE_POWER_MANAGEMENT: u8 = 0x05;
+    pub(crate) const ENABLE_ACOUSTIC_MANAGEMENT: u8 = 0x42;
     pub(crate) const DISABLE_LOOK_AHEAD: u8 = 0x55;
     pub(crate) const KEEP_SETTINGS: u8 = 0x66;
     pub(crate) const DISABLE_WRITE_CACHE: u8 = 0x82;
+    pub(crate) const DISABLE_POWER_MANAGEMENT: u8 = 0x85;
     pub(crate) const ENABLE_LOOK_AHEAD: u8 = 0xaa;
+    pub(crate) const DISABLE_ACOUSTIC_MANAGEMENT: u8 = 0xc2;
     pub(crate) const REVERT_SETTINGS: u8 = 0xcc;
+    /// CompactFlash's subcommands without an effect, which QEMU accepts for all disks.
+    pub(crate) const NO_OPERATION: [u8; 4] = [0x67, 0x69, 0x96, 0x9a];
 }
 
 /// Bits of the device register.
@@ -104,6 +137,7 @@ impl Command<'_> {
             | code::READ_SECTORS_EXT
             | code::READ_MULTIPLE
             | code::READ_MULTIPLE_EXT => Ending::PioRead,
+            code::EXECUTE_DEVICE_DIAGNOSTIC => Ending::Diagnostic,
             _ => Ending::Registers,
         }
     }
@@ -179,6 +213,23 @@ impl Drive {
             code::STANDBY_IMMEDIATE | code::STANDBY | code::SLEEP => FLUSH,
             // Only CD drives have DEVICE RESET, but GRUB cannot recover from an error without it.
             code::IDLE_IMMEDIATE | code::IDLE | code::DEVICE_RESET => DONE,
+            // The disk has no heads to move and no password to protect. Windows sends SECURITY
+            // FREEZE LOCK to every disk, and Windows 8 crashes if it fails.
+            code::RECALIBRATE
+            | code::SEEK
+            | code::EXECUTE_DEVICE_DIAGNOSTIC
+            | code::INITIALIZE_DEVICE_PARAMETERS
+            | code::SECURITY_FREEZE_LOCK => DONE,
+            code::READ_NATIVE_MAX_ADDRESS => {
+                let last = self.sectors.saturating_sub(1).min(0x0fff_ffff);
+                command.registers.lba = last & 0xff_ffff;
+                command.registers.device = device & 0xf0 | (last >> 24) as u8;
+                DONE
+            }
+            code::READ_NATIVE_MAX_ADDRESS_EXT => {
+                command.registers.lba = self.sectors.saturating_sub(1);
+                DONE
+            }
             code::CHECK_POWER_MODE => {
                 const ACTIVE: u16 = 0xff;
                 command.registers.count = ACTIVE;
@@ -187,7 +238,7 @@ impl Drive {
             code::IDENTIFY_DEVICE => command.answer(&identify(self)),
             code::READ_LOG_EXT => command.read_log(error_log),
             code::SET_FEATURES => self.set_feature(command.features as u8, count as u8),
-            code::SET_MULTIPLE_MODE if matches!(count as u8, 1 | 2 | 4 | 8 | MULTIPLE_MAX) => {
+            code::SET_MULTIPLE_MODE if matches!(count as u8, 0 | 1 | 2 | 4 | 8 | MULTIPLE_MAX) => {
                 self.multiple = count as u8;
                 DONE
             }
@@ -269,8 +320,13 @@ impl Drive {
             feature::SET_TRANSFER_MODE
             | feature::DISABLE_LOOK_AHEAD
             | feature::ENABLE_LOOK_AHEAD
+            | feature::ENABLE_POWER_MANAGEMENT
+            | feature::DISABLE_POWER_MANAGEMENT
+            | feature::ENABLE_ACOUSTIC_MANAGEMENT
+            | feature::DISABLE_ACOUSTIC_MANAGEMENT
             | feature::KEEP_SETTINGS
             | feature::REVERT_SETTINGS => {}
+            _ if feature::NO_OPERATION.contains(&subcommand) => {}
             _ => return Err(error::ABORTED),
         }
         DONE

@@ -77,6 +77,8 @@ pub(super) enum Ending {
     Registers,
     PioRead,
     Queued,
+    /// The disk reports its signature, as after a reset.
+    Diagnostic,
     /// A change of the control register, which has no result unless it ends a software reset.
     Control {
         is_reset: bool,
@@ -328,6 +330,10 @@ impl Port {
             Ending::Queued => return self.finished |= 1 << slot,
             Ending::Control { is_reset: true } => self.status = status::BUSY,
             Ending::Control { is_reset: false } => self.end_reset(),
+            Ending::Diagnostic => {
+                self.end_reset();
+                self.interrupt_status |= interrupt::REGISTERS;
+            }
             Ending::Registers => self.report(registers, 0),
             Ending::PioRead => {
                 self.receive(received::PIO_SETUP, &registers.pio_setup());

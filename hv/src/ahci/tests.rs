@@ -466,6 +466,32 @@ fn writes_are_durable_while_the_write_cache_is_off() {
 }
 
 #[test]
+fn optional_and_obsolete_commands_succeed_as_in_qemu() {
+    let (bench, file) = Bench::new();
+    bench.start();
+    let codes = [code::SECURITY_FREEZE_LOCK, code::SET_MULTIPLE_MODE, 0x10, 0x70, 0x91];
+    let features = [0x05, 0x42, 0x67, 0x69, 0x85, 0x96, 0x9a, 0xc2];
+    let features = features.map(|subcommand| frame(code::SET_FEATURES, subcommand, 0, 0, 0));
+    for frame in codes.into_iter().chain(0x94..=0x99).map(simple).chain(features) {
+        assert_eq!(bench.run(frame, 0), READY, "{frame:02x?}");
+    }
+    for code in [code::READ_NATIVE_MAX_ADDRESS, code::READ_NATIVE_MAX_ADDRESS_EXT] {
+        assert_eq!(bench.run(sectors(code, 0, 0), 0), READY);
+        assert_eq!(bench.received(received::REGISTERS)[4..8], [0xff, 0x01, 0, 0x40]);
+    }
+    assert_eq!(bench.run(simple(code::EXECUTE_DEVICE_DIAGNOSTIC), 0), 0x100 | READY);
+    assert_eq!(bench.get(INTERRUPT_STATUS), interrupt::REGISTERS);
+    assert!(std::fs::read(file.path()).unwrap() == contents(SECTORS));
+
+    for (write, read) in [(0x31, 0x21), (0x3c, 0x21), (0xcb, 0xc9)] {
+        bench.memory.write_slice(&[write; 512], buffer(0)).unwrap();
+        bench.data(sectors(write, 3, 1), 512);
+        bench.memory.write_slice(&[0; 512], buffer(0)).unwrap();
+        assert!(bench.data(sectors(read, 3, 1), 512) == [write; 512]);
+    }
+}
+
+#[test]
 fn invalid_commands_fail_and_change_nothing() {
     let (bench, file) = Bench::new();
     bench.start();
