@@ -19,6 +19,7 @@ mod devices;
 mod disks;
 mod error;
 pub mod generation;
+mod halt_polling;
 mod host_devices;
 mod hyper_v;
 mod interfaces;
@@ -161,6 +162,7 @@ impl Machine {
         let system = &host.kvm;
         let vm = Arc::new(kvm("creating a VM", system.create_vm())?);
         kvm("enabling notify VM exits", notify_exit::enable(&vm))?;
+        kvm("disabling halt polling", halt_polling::disable(&vm))?;
         kvm(
             "disabling performance counters",
             performance_counters::disable(&vm, config.machine()),
