@@ -100,7 +100,7 @@ pub struct Options {
           action = ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     pub vhost_net: bool,
     /// Bypass the host's page cache for the disks of domains with machine version 3 or later.
-    /// Disks in RBD pools always bypass it
+    /// Disks in RBD pools always bypass it, and those on Btrfs, md mirrors or DRBD never do
     #[arg(long, env = "DROVER_DIRECT_IO", value_name = "on|off", default_value = "on",
           action = ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     pub direct_io: bool,

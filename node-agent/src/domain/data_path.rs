@@ -7,6 +7,7 @@ use drover_proto::v1::Finding;
 use drover_types::MachineVersion;
 use drover_vmm_api::config::{DiskTopology, DomainConfig};
 
+use super::mirrors::is_mirrored;
 use crate::decide::SEED_SERIAL;
 
 /// The values of `--vhost-net` and `--direct-io`.
@@ -29,15 +30,18 @@ impl DataPath {
         config
     }
 
-    /// Btrfs and ZFS can store a wrong checksum if the guest changes a page during a direct write.
-    /// Shared volumes are not examined, because their server may hang.
+    /// Btrfs and ZFS can store a wrong checksum if the guest changes a page during a direct write,
+    /// and a mirror different copies. Shared volumes are not accessed, because their server may hang.
     pub(super) fn is_direct(self, machine: MachineVersion, volume: &Path, is_shared: bool) -> bool {
         const ZFS_SUPER_MAGIC: libc::c_long = 0x2fc1_2fc1;
         let has_checksums = || {
             let kind = rustix::fs::statfs(volume).map(|fs| fs.f_type);
             matches!(kind, Ok(libc::BTRFS_SUPER_MAGIC | ZFS_SUPER_MAGIC))
         };
-        self.direct_io && machine.uses_direct_io() && (is_shared || !has_checksums())
+        self.direct_io
+            && machine.uses_direct_io()
+            && (is_shared || !has_checksums())
+            && !is_mirrored(volume, is_shared)
     }
 
     /// For `vpsctl doctor`: whether VMMs can use vhost-net.

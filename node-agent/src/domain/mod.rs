@@ -29,6 +29,7 @@ mod jail;
 mod launch;
 mod lease;
 mod migrate;
+mod mirrors;
 pub mod quiesce;
 mod save;
 mod seeding;
