@@ -214,7 +214,7 @@ impl Drive {
             // Only CD drives have DEVICE RESET, but GRUB cannot recover from an error without it.
             code::IDLE_IMMEDIATE | code::IDLE | code::DEVICE_RESET => DONE,
             // The disk has no heads to move and no password to protect. Windows sends SECURITY
-            // FREEZE LOCK to every disk, and Windows 8 crashes if it fails.
+            // FREEZE LOCK to every disk, and Windows 8 can crash if it fails.
             code::RECALIBRATE
             | code::SEEK
             | code::EXECUTE_DEVICE_DIAGNOSTIC
