@@ -54,6 +54,8 @@ pub struct DomainAssignment {
     pub instance_id: String,
     /// Password hashes for the seed, by user name.
     pub password_hashes: std::collections::BTreeMap<String, String>,
+    /// The passwords in the user data are outdated.
+    pub ignores_user_data_passwords: bool,
     /// The CPU features exposed to the guest.
     pub cpu: Option<CpuFeatures>,
     /// The version of the virtual hardware.
@@ -358,6 +360,7 @@ fn parse(assignment: pb::Assignment) -> Result<DomainAssignment, String> {
         seed_bus,
         instance_id,
         password_hashes: assignment.password_hashes,
+        ignores_user_data_passwords: assignment.ignores_user_data_passwords,
         cpu: assignment.cpu,
         cpu_name: Some(assignment.cpu_name).filter(|name| !name.is_empty()),
         boot_size: assignment

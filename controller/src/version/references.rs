@@ -220,7 +220,7 @@ const OTHER: &[&str] = &[
     "OidcProvider: ca_pem",
     "OidcRecord: id",
     "OperationError: reason message",
-    "OperationRecord: id status_message parent trace_parent backup",
+    "OperationRecord: id status_message parent trace_parent backup warnings",
     "PendingSize: domain_uid",
     "PendingReinstall: root_password_hash",
     "PendingRescue: password_hash",

@@ -430,6 +430,15 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
         &["DomainRecord: tpm_cleared_clock_ms"],
     ),
     (
+        "A warning must not cause a refusal. If dropped, the events still have it.",
+        &["OperationRecord: warnings"],
+    ),
+    (
+        "An ordinary reinstall writes it, so a gate would prevent rollbacks. It matters mainly for \
+         the boot that follows, and each reinstall writes it again.",
+        &["DomainRecord: ignores_user_data_passwords"],
+    ),
+    (
         "If dropped, a domain with backups under two master keys gets one more full backup.",
         &["BackupSeriesRecord: keys"],
     ),

@@ -1,67 +1,54 @@
-//! Checks cloud-config YAML for syntax errors, and finds the users and the host name that it defines.
+//! Checks cloud-config YAML for syntax errors, and reads its top-level keys and its archives.
 //!
 //! Only parser events are read and aliases are never expanded, so a small document cannot consume a
 //! large amount of memory.
-
-use std::collections::BTreeMap;
 
 use saphyr_parser::{Event, Parser, StrInput};
 
 /// Nesting limit, far above that of any real configuration.
 const DEPTH_MAX: usize = 64;
 
-/// The users that a cloud-config text defines (`users`, `user`).
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct DefinedUsers {
-    /// Whether the image's default user is included. cloud-init installs the domain's SSH keys only
-    /// for that user.
-    pub has_default: bool,
-    /// Other users that have a shell but no SSH key.
-    pub without_key: Vec<String>,
-}
-
-/// Users by name. Duplicates are merged, as in cloud-init.
-type Users = BTreeMap<String, User>;
-
-#[derive(Default)]
-struct User {
-    has_key: bool,
-    has_no_shell: bool,
-}
-
-const DEFAULT: &str = "default";
-
-/// Returns `None` if the text defines no users or cannot be parsed.
-pub(crate) fn users(text: &str) -> Option<DefinedUsers> {
-    let mut events = Events::in_top_level_mapping(text)?;
-    let (mut users, mut has_default) = (None, false);
-    while let Some(key) = events.key()? {
-        let value = events.next()?;
-        match (key.as_str(), &value) {
-            ("users", Event::SequenceStart(..)) => users = Some(events.users()?),
-            // Describes the default user, and adds it to the others.
-            ("user", value) => {
-                has_default = !matches!(value, Event::Scalar(text, ..) if is_null_or_false(text));
-                events.skip(value)?;
-            }
-            _ => events.skip(&value)?,
-        }
-    }
-    let mut users: Users = users?;
-    has_default |= users.remove(DEFAULT).is_some();
-    users.retain(|_, user| !user.has_key && !user.has_no_shell);
-    Some(DefinedUsers { has_default, without_key: users.into_keys().collect() })
-}
+/// The beginnings of the parser's errors that cloud-init's PyYAML also raises. PyYAML accepts text
+/// that causes some of the others, such as a string or list that continues without indentation.
+const COMMON_ERRORS: [&str; 13] = [
+    "block sequence entries are not allowed",
+    "mapping values are not allowed",
+    "simple key expect",
+    "tabs disallowed",
+    "unexpected character",
+    "while parsing a block collection",
+    "while parsing a block mapping",
+    "while parsing a flow mapping",
+    "while parsing a flow sequence",
+    "while parsing a quoted scalar, found unknown escape",
+    "while scanning a block scalar, did not find",
+    "while scanning a plain scalar, found a tab",
+    "while scanning a quoted scalar",
+];
+/// Only PyYAML takes these for line breaks.
+const YAML_1_1_BREAKS: [char; 3] = ['\u{85}', '\u{2028}', '\u{2029}'];
 
 /// The first key that takes precedence over `local-hostname` (cloud-init's `get_hostname_fqdn` and
 /// `cc_set_hostname.py`).
 pub(crate) fn host_name_key(text: &str) -> Option<String> {
-    let mut events = Events::in_top_level_mapping(text)?;
+    find_key(text, |key, is_true| {
+        key == "hostname" || key == "fqdn" || key == "preserve_hostname" && is_true
+    })
+}
+
+/// Whether the text tells cloud-init not to install the SSH keys of the seed.
+pub(crate) fn refuses_ssh_keys(text: &str) -> bool {
+    find_key(text, |key, is_true| key == "allow_public_ssh_keys" && !is_true).is_some()
+}
+
+/// The first top-level key that matches. `is_match` also receives whether the key's value is true.
+fn find_key(text: &str, is_match: impl Fn(&str, bool) -> bool) -> Option<String> {
+    let (mut events, Event::MappingStart(..)) = Events::open(text)? else { return None };
     while let Some(key) = events.key()? {
         let value = events.next()?;
         let is_true = matches!(&value, Event::Scalar(text, ..)
             if ["true", "yes", "on", "1"].contains(&text.to_ascii_lowercase().as_str()));
-        if key == "hostname" || key == "fqdn" || key == "preserve_hostname" && is_true {
+        if is_match(&key, is_true) {
             return Some(key);
         }
         events.skip(&value)?;
@@ -69,22 +56,57 @@ pub(crate) fn host_name_key(text: &str) -> Option<String> {
     None
 }
 
-/// The line and the cause of the first error. cloud-init loads a single document that is a mapping.
-pub(crate) fn syntax_error(text: &str) -> Option<(usize, String)> {
+/// The type and content of each entry of a `#cloud-config-archive`; `None` if it cannot be parsed.
+/// Content that is an alias or has a tag, such as `!!binary`, is returned as empty.
+pub(crate) fn archive_entries(text: &str) -> Option<Vec<(Option<String>, String)>> {
+    let (mut events, Event::SequenceStart(..)) = Events::open(text)? else { return None };
+    let mut entries = Vec::new();
+    loop {
+        let (mut content_type, mut content) = (None, String::new());
+        match events.next()? {
+            Event::SequenceEnd => return Some(entries),
+            Event::Scalar(text, _, _, None) => content = text.into_owned(),
+            Event::MappingStart(..) => {
+                while let Some(key) = events.key()? {
+                    match (key.as_str(), events.next()?) {
+                        ("type", Event::Scalar(text, ..)) => content_type = Some(text.into_owned()),
+                        ("type", Event::Alias(_)) => return None,
+                        ("content", Event::Scalar(text, _, _, None)) => content = text.into_owned(),
+                        (_, other) => events.skip(&other)?,
+                    }
+                }
+            }
+            other => events.skip(&other)?,
+        }
+        entries.push((content_type, content));
+    }
+}
+
+/// The line and the cause of the first error, if cloud-init certainly rejects the text. It loads a
+/// single document, which for cloud-config must be a mapping.
+pub(crate) fn syntax_error(text: &str, mut needs_mapping: bool) -> Option<(usize, String)> {
+    if text.contains(YAML_1_1_BREAKS) {
+        return None;
+    }
     let mut parser = Parser::new_from_str(text);
-    let (mut documents, mut has_mapping) = (0, false);
+    let mut documents = 0;
     loop {
         let (event, span) = match parser.next_event()? {
             Ok(next) => next,
-            Err(error) => return Some((error.marker().line(), error.info().to_owned())),
+            Err(error) => {
+                let is_common = COMMON_ERRORS.iter().any(|start| error.info().starts_with(start));
+                return is_common.then(|| (error.marker().line(), error.info().to_owned()));
+            }
         };
         documents += usize::from(matches!(event, Event::DocumentStart(_)));
-        has_mapping |= matches!(event, Event::MappingStart(..));
+        needs_mapping &= !matches!(event, Event::MappingStart(..));
         let cause = match event {
             Event::StreamEnd => return None,
             _ if documents > 1 => "a second document begins",
             Event::Scalar(text, ..) if is_null_or_false(&text) => continue,
-            Event::Scalar(..) | Event::SequenceStart(..) if !has_mapping => "expected `key: value`",
+            Event::Scalar(..) | Event::SequenceStart(..) if needs_mapping => {
+                "expected `key: value`"
+            }
             _ => continue,
         };
         return Some((span.start.line(), cause.to_owned()));
@@ -98,14 +120,13 @@ fn is_null_or_false(scalar: &str) -> bool {
 struct Events<'a>(Parser<'a, StrInput<'a>>);
 
 impl<'a> Events<'a> {
-    /// The events from the first key on; `None` unless the document is a mapping.
-    fn in_top_level_mapping(text: &'a str) -> Option<Self> {
+    /// The first event of the document's content, and the events after it.
+    fn open(text: &'a str) -> Option<(Self, Event<'a>)> {
         let mut events = Self(Parser::new_from_str(text));
         loop {
             match events.next()? {
                 Event::StreamStart | Event::DocumentStart(_) => {}
-                Event::MappingStart(..) => return Some(events),
-                _ => return None,
+                first => return Some((events, first)),
             }
         }
     }
@@ -140,109 +161,5 @@ impl<'a> Events<'a> {
             }
         }
         Some(())
-    }
-
-    /// The items of `users`.
-    fn users(&mut self) -> Option<Users> {
-        let mut users = Users::new();
-        loop {
-            match self.next()? {
-                Event::SequenceEnd => return Some(users),
-                Event::Scalar(names, ..) => {
-                    for name in names.split(',').filter(|name| !name.is_empty()) {
-                        users.entry(name.to_owned()).or_default();
-                    }
-                }
-                Event::MappingStart(..) => {
-                    let (name, new) = self.user()?;
-                    let user = users.entry(name).or_default();
-                    user.has_key |= new.has_key;
-                    user.has_no_shell |= new.has_no_shell;
-                }
-                other => self.skip(&other)?,
-            }
-        }
-    }
-
-    /// Parses one user. An entry without a name describes the default user.
-    fn user(&mut self) -> Option<(String, User)> {
-        let (mut name, mut user) = (DEFAULT.to_owned(), User::default());
-        while let Some(key) = self.key()? {
-            let value = self.next()?;
-            let text = if let Event::Scalar(text, ..) = &value { text.as_ref() } else { "" };
-            match key.replace('-', "_").as_str() {
-                "name" => name = text.to_owned(),
-                "ssh_authorized_keys" | "ssh_import_id" | "ssh_redirect_user" => {
-                    user.has_key = true;
-                }
-                "system" => {
-                    let text = text.to_ascii_lowercase();
-                    user.has_no_shell |= ["true", "yes", "on"].contains(&text.as_str());
-                }
-                "shell" => {
-                    user.has_no_shell |= text.ends_with("nologin") || text.ends_with("/false");
-                }
-                _ => {}
-            }
-            self.skip(&value)?;
-        }
-        Some((name, user))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn users_without_a_key_are_found() {
-        let found = users(
-            "#cloud-config
-users:
-  - name: deploy
-    shell: /bin/bash
-    sudo: [\"ALL=(ALL) NOPASSWD:ALL\"]
-  - {name: own, ssh-authorized-keys: [mine]}
-  - {name: imported, ssh_import_id: gh:somebody}
-  - {name: daemon, system: true}
-  - {name: web, shell: /usr/sbin/nologin}
-  - ann,bob
-  - name: ann
-    ssh_authorized_keys:
-    - theirs
-write_files:
-- {path: /x, permissions: 0644, content: \"users: [x]\"}
-",
-        );
-        let without_key = vec!["bob".to_owned(), "deploy".to_owned()];
-        assert_eq!(found, Some(DefinedUsers { has_default: false, without_key }));
-    }
-
-    /// Matches cloud-init's `ug_util`.
-    #[test]
-    fn the_default_user_has_several_spellings() {
-        for text in [
-            "users: [default, {name: deploy}]",
-            "users: [{name: default}, {name: deploy}]",
-            "users: [{name: deploy}, {sudo: false}]",
-            "user: {name: me}\nusers: [deploy]",
-            "{\"users\": [\"deploy\"], \"user\": \"me\"}",
-        ] {
-            let found = users(text).unwrap();
-            assert_eq!((found.has_default, found.without_key.len()), (true, 1), "{text}");
-        }
-        let nobody = users("users: []\nuser: null").unwrap();
-        assert_eq!(nobody, DefinedUsers::default());
-    }
-
-    /// Invalid YAML, deep nesting and alias bombs are all handled cheaply.
-    #[test]
-    fn other_text_defines_no_users() {
-        let deep = format!("a: {}", "[".repeat(60_000));
-        let bomb = "a: &a [x,x]\nb: &b [*a,*a]\nc: [*b,*b]\n";
-        for text in ["", "hello", "- users", "packages: [x]", "users: [", "users: a,b", &deep, bomb]
-        {
-            assert_eq!(users(text), None, "{}", &text[..text.len().min(40)]);
-        }
     }
 }

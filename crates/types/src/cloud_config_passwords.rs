@@ -1,4 +1,7 @@
 //! Finds the passwords that cloud-config sets, and removes them without changing the rest of the text.
+//!
+//! This deletes them from the store, and serves Windows and FreeBSD. A Linux guest also drops those
+//! that are not found here (the agent's `seed/part_handler.rs`).
 
 use std::ops::Range;
 
@@ -32,14 +35,6 @@ impl UserData {
         let text: String = kept.into_iter().flatten().collect();
         // A removed entry may have defined an anchor that the rest needs.
         entries(&text).map(|_| text)
-    }
-
-    /// Whether this cloud-config asks for the image's default user, explicitly or by defining no others.
-    #[must_use]
-    pub fn uses_default_user(&self) -> bool {
-        let has_keys = |entry: &Entry| entry.is_top_level && entry.key == "ssh_authorized_keys";
-        self.users().is_none_or(|users| users.has_default)
-            || entries(self.as_str()).is_none_or(|entries| entries.iter().any(has_keys))
     }
 }
 

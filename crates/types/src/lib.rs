@@ -48,11 +48,11 @@ mod subnet;
 mod text;
 mod time_zone;
 mod user_data;
+mod user_data_parts;
 mod vlan;
 mod xen_disk;
 
 pub use address_range::AddressRange;
-pub use cloud_config::DefinedUsers;
 pub use cluster_id::ClusterId;
 pub use copy_size::CopySize;
 pub use cpu_cap::{CpuCap, check_cpu_credits};
@@ -104,6 +104,7 @@ pub use subnet::{AddressPool, InterfaceAddress, Subnet, is_ipv6_text};
 pub use text::{decode as decode_text, decode_lines};
 pub use time_zone::TimeZone;
 pub use user_data::{UserData, UserDataFormat};
+pub use user_data_parts::UserDataParts;
 pub use vlan::Vlan;
 pub use xen_disk::XenDisk;
 

@@ -1,15 +1,15 @@
 //! Decodes and classifies cloud-init user data.
 //!
-//! cloud-init identifies the type of user data by its first line. `FIRST_LINES` lists the
-//! recognised ones (from its `handlers/__init__.py`, unchanged from 20.4 to 26.1). It ignores any
-//! other text, with a warning in the guest's log.
+//! cloud-init identifies the type of user data by its first line, and ignores any other text, with a
+//! warning in the guest's log. `user_data_parts.rs` lists those lines, and checks the content.
 
 use std::io::Read as _;
 
 use base64::Engine as _;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 
-use crate::{DefinedUsers, Rejection, cloud_config, text};
+use crate::user_data_parts::has_header;
+use crate::{Rejection, text};
 
 /// User data normalised for cloud-init: LF line endings and no byte-order mark.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -89,62 +89,13 @@ impl UserData {
     /// Classifies the text as cloud-init would.
     #[must_use]
     pub fn format(&self) -> UserDataFormat {
-        // Like cloud-init, ignore case and leading whitespace, and accept a MIME header anywhere
-        // near the start.
-        let start: String = self.0.trim_start().chars().take(4096).collect();
-        let start = start.to_ascii_lowercase();
-        if start.is_empty()
-            || FIRST_LINES.iter().any(|line| start.starts_with(line))
-            || start.contains("mime-version:")
-        {
+        if self.0.trim_start().is_empty() || has_header(&self.0) || self.is_mime() {
             UserDataFormat::Known
         } else if is_cloud_config(&self.0) {
             UserDataFormat::CloudConfigWithoutFirstLine
         } else {
             UserDataFormat::Unknown
         }
-    }
-
-    /// The users that the text defines. `None` if it keeps the image's users, or has a format that
-    /// only cloud-init can parse, such as a template.
-    #[must_use]
-    pub fn users(&self) -> Option<DefinedUsers> {
-        cloud_config::users(self.cloud_config()?)
-    }
-
-    /// The key with which this cloud-config overrides the host name of the seed, if any.
-    #[must_use]
-    pub fn host_name_key(&self) -> Option<String> {
-        cloud_config::host_name_key(self.cloud_config()?)
-    }
-
-    /// A warning that names the line, if the text is cloud-config with invalid YAML.
-    #[must_use]
-    pub fn syntax_warning(&self) -> Option<String> {
-        let (line, cause) = cloud_config::syntax_error(self.cloud_config()?)?;
-        Some(format!(
-            "invalid YAML in line {line} of the user data: {cause}; cloud-init ignores a cloud-config \
-             that it cannot parse"
-        ))
-    }
-
-    fn cloud_config(&self) -> Option<&str> {
-        let first = self.0.trim_start().lines().next()?.trim_end();
-        first.eq_ignore_ascii_case(Self::CLOUD_CONFIG_LINE).then_some(&self.0)
-    }
-
-    /// Whether the text appears to define users where [`Self::users`] cannot find them, such as in
-    /// a template or a MIME part.
-    #[must_use]
-    pub fn may_define_other_users(&self) -> bool {
-        let is_users = |line: &str| {
-            let line = line.trim_start_matches(['-', ' ']);
-            line.starts_with("users:") || line.starts_with("\"users\":")
-        };
-        self.format() == UserDataFormat::Known
-            && self.users().is_none()
-            && !self.0.trim_start().starts_with("#!")
-            && self.0.lines().any(is_users)
     }
 
     /// Returns a copy with `#cloud-config` prepended.
@@ -157,20 +108,7 @@ impl UserData {
     }
 }
 
-const FIRST_LINES: [&str; 7] = [
-    "#!",
-    // Also matches the suffixes `-archive` and `-jsonp`.
-    UserData::CLOUD_CONFIG_LINE,
-    // Also matches the suffix `-once`.
-    "#include",
-    "#cloud-boothook",
-    "#part-handler",
-    "## template: jinja",
-    // In old versions, such as 20.4.
-    "#upstart-job",
-];
-
-const GZIP: &[u8] = &[0x1f, 0x8b];
+pub(crate) const GZIP: &[u8] = &[0x1f, 0x8b];
 const GZIP_IN_BASE64: &str = "H4sI";
 
 fn too_long() -> Rejection {
@@ -178,7 +116,7 @@ fn too_long() -> Rejection {
 }
 
 /// Decompresses gzip data, stopping at the size limit to guard against decompression bombs.
-fn unpack(bytes: &[u8]) -> Result<Vec<u8>, Rejection> {
+pub(crate) fn unpack(bytes: &[u8]) -> Result<Vec<u8>, Rejection> {
     let mut unpacked = Vec::new();
     let reader = flate2::read::MultiGzDecoder::new(bytes);
     let read = reader.take(UserData::FILE_BYTES_MAX as u64 + 1).read_to_end(&mut unpacked);
@@ -241,7 +179,7 @@ const CLOUD_CONFIG_KEYS: &str = "
 ";
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::io::Write as _;
 
     use base64::prelude::BASE64_STANDARD;
@@ -250,7 +188,7 @@ mod tests {
 
     const CONFIG: &str = "#cloud-config\npackages:\n- nginx\n";
 
-    fn gzip(bytes: &[u8]) -> Vec<u8> {
+    pub(crate) fn gzip(bytes: &[u8]) -> Vec<u8> {
         let mut packed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
         packed.write_all(bytes).unwrap();
         packed.finish().unwrap()
@@ -336,38 +274,6 @@ mod tests {
         ] {
             assert_eq!(UserData(text.to_owned()).format(), format, "{text}");
         }
-    }
-
-    #[test]
-    fn users_in_parts_that_are_not_read_are_suspected() {
-        for (text, suspected) in [
-            ("#cloud-config\nusers: [a]\n", false),
-            ("#!/bin/sh\nusers: [a]\n", false),
-            ("## template: jinja\n#cloud-config\nusers:\n- name: {{ v1.region }}\n", true),
-            ("MIME-Version: 1.0\n\n--x\n\n#cloud-config\nusers:\n- a\n", true),
-            ("#cloud-config-archive\n- type: text/cloud-config\n  content: |\n    users:\n", true),
-            ("## template: jinja\n#cloud-config\nhostname: a\n", false),
-        ] {
-            assert_eq!(UserData(text.to_owned()).may_define_other_users(), suspected, "{text}");
-        }
-    }
-
-    #[test]
-    fn invalid_yaml_is_reported_with_its_line() {
-        let warning = |body| UserData(format!("#cloud-config\n{body}")).syntax_warning();
-        for (body, line) in [
-            ("write_files:\n\t- path: /a\n", 3),
-            ("a: 1\nb: c: d\n", 3),
-            ("packages:nginx\n", 2),
-            ("a: 1\n\n---\nb: 2\n", 4),
-        ] {
-            let warning = warning(body).expect(body);
-            assert!(warning.contains(&format!("line {line} ")), "{body}: {warning}");
-        }
-        for body in ["", "---\n", "---\na: &x [1]\nb: *x\nc: |\n  \tmake\n"] {
-            assert_eq!(warning(body), None, "{body}");
-        }
-        assert_eq!(UserData("#!/bin/sh\na: b: c".into()).syntax_warning(), None);
     }
 
     #[test]

@@ -701,6 +701,10 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "The source node became unreachable during the migration.",
             "Check that node and the domain's state.",
         ),
+        R::SshKeysIgnored => (
+            "The user data tells cloud-init not to install the domain's SSH keys.",
+            "Remove `allow_public_ssh_keys` from the user data, and reinstall the domain.",
+        ),
         R::StartFailed => (
             "The domain could not start.",
             "Fix the cause in the message; see [troubleshooting](troubleshooting.md).",
@@ -785,8 +789,12 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "Stop the domain before detaching the volume.",
         ),
         R::UefiVariablesKept => ("A volume for UEFI variables was added to the domain.", ""),
+        R::UserDataIgnored => (
+            "The user data, or a part of it, has no header that cloud-init knows.",
+            "Unless it is meant for another program, add a header, and reinstall the domain.",
+        ),
         R::UserDataInvalid => (
-            "The cloud-config is not valid YAML, so cloud-init will ignore it.",
+            "The user data, or a part of it, is not valid YAML, so cloud-init will ignore it.",
             "Correct the line named in the message, and reinstall or recreate the domain.",
         ),
         R::VolumeAttached => ("A volume was attached.", ""),

@@ -92,6 +92,7 @@ fn assigned(epoch: u64, role: Role) -> DesiredDomain {
         seed_bus: Default::default(),
         instance_id: String::new(),
         password_hashes: Default::default(),
+        ignores_user_data_passwords: false,
         cpu: None,
         cpu_name: None,
         boot_size: None,

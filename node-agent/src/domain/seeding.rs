@@ -79,6 +79,7 @@ pub(super) fn seed_bytes(uid: &str, assigned: &DomainAssignment) -> Result<Optio
         root_login: assigned.spec.root_login,
         user_data: user_data(&cloud_init.user_data),
         password_hashes: assigned.password_hashes.clone(),
+        ignores_user_data_passwords: assigned.ignores_user_data_passwords,
         has_hot_add: assigned.machine_version.has_hot_add() && !by_xen,
         interfaces: interfaces.map_err(seed_error)?,
     };
@@ -218,6 +219,7 @@ mod tests {
             seed_bus: Default::default(),
             instance_id: UID.into(),
             password_hashes: [("root".into(), "$6$salt$hash".into())].into(),
+            ignores_user_data_passwords: false,
             cpu: None,
             cpu_name: None,
             boot_size: None,

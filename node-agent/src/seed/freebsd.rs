@@ -21,11 +21,13 @@ use ipnet::IpNet;
 use serde_json::{Map, Value, json};
 
 use super::network::{Route, split_addresses};
-use super::vendor_data::KEYLESS_USERS_MAX;
 use super::{Addressing, Files, Interface, Seed, yaml};
 
 /// The first version finds only a label in lower case.
 pub(super) const LABEL: [u8; 11] = *b"cidata     ";
+
+/// Maximum number of users that get the domain's SSH keys, so that the seed fits on its disk.
+const KEYLESS_USERS_MAX: usize = 64;
 
 const KEYS: &str = "ssh_authorized_keys";
 /// A hash that no password matches. Unlike a locked account, this one accepts SSH keys.
@@ -45,6 +47,14 @@ pub(super) fn files(seed: &Seed) -> Result<Files, FieldError> {
         json!({ "instance-id": seed.instance_id, "local-hostname": seed.host_name.as_str() });
     let user_data = format!("{}\n{}", UserData::CLOUD_CONFIG_LINE, yaml::write(&config.into()));
     Ok(vec![("meta-data", yaml::write(&meta_data)), ("user-data", user_data)])
+}
+
+/// Whether nuageinit may create its default user for this cloud-config.
+pub(super) fn may_create_default_user(text: &str) -> bool {
+    let Ok(config) = yaml::read_mapping(text) else { return true };
+    let users = config.get("users").and_then(Value::as_array);
+    config.contains_key(KEYS)
+        || users.is_none_or(|users| users.iter().any(|user| user == "default"))
 }
 
 /// The user data as cloud-config. A script becomes a command.

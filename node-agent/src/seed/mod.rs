@@ -9,25 +9,18 @@
 //! | `meta-data` | instance id, host name, SSH keys |
 //! | `user-data` | the tenant's text |
 //! | `network-config` | addresses, as `network.rs` explains |
-//! | `vendor-data` | guest agent installation, password resets, and SSH keys that would reach no user |
+//! | `vendor-data` | guest agent installation, password resets, and the handler of `part_handler.rs` |
 //!
 //! All files except the tenant's are JSON, a subset of YAML, so that names and keys cannot inject
 //! configuration.
 //!
 //! Windows and FreeBSD have other programs in place of cloud-init. `windows.rs` and `freebsd.rs`
 //! write the files for them.
-//!
-//! # SSH keys
-//! cloud-init gives the keys of `meta-data` to the image's default user (`cc_ssh.py`). User data
-//! that lists `users` without `default` has no such user. Then `vendor-data` gives the keys to
-//! those of its users that have none. cloud-init merges both texts, and the tenant's goes first: by
-//! default a second list of `users` would be dropped, so `vendor-data` asks to append it. It asks
-//! twice, as cloud-init removes `merge_how` when it stores the text, and then finds `merge_type`
-//! when it merges it with the tenant's. Seen with the sources of 20.4.1, 22.4.2, 24.4.1, 25.3 and
-//! 26.1.
 
 mod freebsd;
+mod mime;
 mod network;
+mod part_handler;
 mod vendor_data;
 mod windows;
 mod yaml;
@@ -71,6 +64,8 @@ pub struct Seed {
     pub root_login: bool,
     /// Handed to cloud-init as it is; may be empty.
     pub user_data: String,
+    /// Whether the guest drops the passwords that `user_data` sets.
+    pub ignores_user_data_passwords: bool,
     /// crypt(3) hashes by user name. The guest applies each hash once.
     pub password_hashes: BTreeMap<String, String>,
     /// Whether the guest should bring added vCPUs and memory online.
@@ -101,11 +96,15 @@ impl Seed {
     }
 
     fn cloud_init_files(&self) -> Files {
+        let handler = part_handler::source(self);
+        let combined =
+            handler.as_ref().and_then(|it| part_handler::in_user_data(&self.user_data, it));
+        let vendor_data = vendor_data::render(self, handler.filter(|_| combined.is_none()));
         vec![
             ("meta-data", self.meta_data()),
-            ("user-data", user_data(&self.user_data)),
+            ("user-data", combined.unwrap_or_else(|| user_data(&self.user_data))),
             ("network-config", text(&network::config(&self.interfaces))),
-            ("vendor-data", vendor_data::render(self, &self.keys())),
+            ("vendor-data", vendor_data),
         ]
     }
 
@@ -159,8 +158,7 @@ fn user_data(given: &str) -> String {
     // An empty file would be treated as unreadable.
     let text = if given.is_empty() { "#cloud-config\n{}\n" } else { given };
     let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
-    let is_hidden = first == UserData::CLOUD_CONFIG_LINE
-        && UserData::read(text.as_bytes()).is_ok_and(|data| data.uses_default_user());
+    let is_hidden = first == UserData::CLOUD_CONFIG_LINE && freebsd::may_create_default_user(text);
     if is_hidden { format!("{first} \n{rest}") } else { text.to_owned() }
 }
 

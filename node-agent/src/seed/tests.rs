@@ -1,3 +1,4 @@
+mod cloud_init;
 mod freebsd;
 mod windows;
 
@@ -8,7 +9,6 @@ use drover_types::{ADDRESSES_MAX, INTERFACES_MAX, MacAddress, SSH_KEY_BYTES_MAX}
 use ipnet::IpNet;
 
 use super::network::NAME_SERVERS_MAX;
-use super::vendor_data::KEYLESS_USERS_MAX;
 use super::*;
 
 const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ ann@example.org";
@@ -23,6 +23,7 @@ fn seed() -> Seed {
         root_login: false,
         has_hot_add: false,
         password_hashes: BTreeMap::new(),
+        ignores_user_data_passwords: false,
         interfaces: vec![
             interface(0, &[("192.0.2.7", 24), ("2001:db8::7", 64)], &["192.0.2.1", "2001:db8::1"]),
             Interface {
@@ -197,32 +198,17 @@ fn no_user_data_is_an_empty_configuration() {
     assert_eq!(file(&disk, "user-data"), "#cloud-config \n{}\n");
 }
 
-/// cloud-init gives the keys of `meta-data` to the default user alone.
 #[test]
-fn users_without_a_key_get_the_domains_keys() {
-    let disk = |user_data: &str, ssh_keys: &[&str]| {
-        let ssh_keys = ssh_keys.iter().map(|line| key(line)).collect();
-        Seed { user_data: user_data.into(), ssh_keys, ..seed() }.disk().unwrap()
-    };
-    let with_option = format!("from=\"10.0.0.0/8\" {KEY}");
-    let users = "#cloud-config\nusers:\n- name: deploy\n- ann\n- {name: x, ssh_import_id: gh:x}\n";
-    let vendor_data = vendor_part(&disk(users, &[KEY, &with_option]), "keys").unwrap();
-    let keys = json!([KEY, with_option]);
-    let expected = format!(
-        "#cloud-config
-merge_how: \"list(append)+dict(no_replace,recurse_list)+str()\"
-merge_type: \"list(append)+dict(no_replace,recurse_list)+str()\"
-users:
-- {{\"name\": \"ann\", \"ssh_authorized_keys\": &keys {keys} }}
-- {{\"name\": \"deploy\", \"ssh_authorized_keys\": *keys }}
-"
-    );
-    assert_eq!(vendor_data, expected);
-    let with_default = users.replace("- ann", "- default");
-    let only_own = "#cloud-config\nusers:\n- {name: x, ssh_authorized_keys: [mine]}\n";
-    for (user_data, keys) in [(&*with_default, &[KEY][..]), (only_own, &[KEY]), (users, &[])] {
-        assert_eq!(vendor_part(&disk(user_data, keys), "keys"), None, "{user_data}");
-    }
+fn the_part_handler_moves_to_user_data_that_may_disable_vendor_data() {
+    let disk = seed().disk().unwrap();
+    assert!(vendor_part(&disk, "access").unwrap().contains("IGNORES_PASSWORDS = False"));
+    let disk = Seed { ignores_user_data_passwords: true, ..seed() }.disk().unwrap();
+    assert!(vendor_part(&disk, "access").unwrap().contains("IGNORES_PASSWORDS = True"));
+
+    let user_data = "#cloud-config\nvendor_data: {enabled: false}\n".to_owned();
+    let disk = Seed { user_data, ..seed() }.disk().unwrap();
+    assert_eq!(vendor_part(&disk, "access"), None);
+    assert!(file(&disk, "user-data").contains("Content-Type: text/part-handler"));
 }
 
 /// A seed at every limit still fits, even with keys that double in length when JSON-escaped.
@@ -251,13 +237,14 @@ fn the_largest_seed_fits() {
         host_name: HostName::parse(&format!("{}.a", "h".repeat(HostName::BYTES_MAX - 2))).unwrap(),
         ssh_keys: vec![key(&line); SSH_KEYS_BYTES_MAX / SSH_KEY_BYTES_MAX],
         user_data,
+        ignores_user_data_passwords: true,
         password_hashes: (0..17).map(|n| (format!("{n:'>32}"), "h".repeat(128))).collect(),
         interfaces: interfaces.collect(),
     };
     let disk = seed.disk().unwrap();
     assert_eq!(file(&disk, "user-data"), seed.user_data);
     assert_eq!(json_file(&disk, "meta-data")["public-keys"][7], json!(line));
-    assert_eq!(file(&disk, "vendor-data").matches("*keys").count(), KEYLESS_USERS_MAX - 1);
+    assert!(vendor_part(&disk, "access").is_some());
 }
 
 /// YAML metacharacters in a key's comment stay literal, and user data is unchanged.

@@ -5,14 +5,10 @@
 //! script once per instance, after its own modules. No script may fail: cloud-init would report the
 //! boot as failed.
 
-use drover_types::{DefinedUsers, UserData};
 use serde_json::{Value, json};
 
 use super::network::{needs_gateway_key, split_addresses};
-use super::{Addressing, Seed};
-
-/// Maximum number of users that get the domain's SSH keys, so that the seed fits on its disk.
-pub(super) const KEYLESS_USERS_MAX: usize = 64;
+use super::{Addressing, Seed, part_handler};
 
 /// Installs in the background after cloud-init has finished: an unreachable mirror does not delay
 /// the boot, and the tenant's scripts do not find the package manager locked.
@@ -88,13 +84,12 @@ END
 const ROOT_LOGIN: &str = "#cloud-config\ndisable_root: false\n";
 
 /// The content of `vendor-data`.
-pub(super) fn render(seed: &Seed, keys: &[&str]) -> String {
+pub(super) fn render(seed: &Seed, handler: Option<String>) -> String {
     const BOOTHOOK: &str = "text/cloud-boothook";
     const SCRIPT: &str = "text/x-shellscript";
-    let users = UserData::read(seed.user_data.as_bytes()).ok().and_then(|data| data.users());
     let parts = [
         ("root", "text/cloud-config", seed.root_login.then(|| ROOT_LOGIN.to_owned())),
-        ("keys", "text/cloud-config", users.and_then(|users| user_keys(&users, keys))),
+        ("access", part_handler::CONTENT_TYPE, handler),
         ("name-servers", BOOTHOOK, name_servers(seed)),
         ("default-routes", BOOTHOOK, default_routes(seed)),
         ("routes", BOOTHOOK, aliases_and_routes(seed)),
@@ -175,22 +170,4 @@ fn name_servers(seed: &Seed) -> Option<String> {
             servers.join(" ")
         ))
     })
-}
-
-/// Gives the keys to the users that would have none; `None` where there is no such user.
-fn user_keys(users: &DefinedUsers, keys: &[&str]) -> Option<String> {
-    const APPEND: &str = "list(append)+dict(no_replace,recurse_list)+str()";
-    if users.has_default || users.without_key.is_empty() || keys.is_empty() {
-        return None;
-    }
-    let users = users.without_key.iter().take(KEYLESS_USERS_MAX).enumerate();
-    // A YAML anchor avoids repeating the keys for each user.
-    let users = users.map(|(index, name)| {
-        let keys = if index == 0 { format!("&keys {}", json!(keys)) } else { "*keys".to_owned() };
-        format!("- {{\"name\": {}, \"ssh_authorized_keys\": {keys} }}\n", json!(name))
-    });
-    let users: String = users.collect();
-    Some(format!(
-        "#cloud-config\nmerge_how: \"{APPEND}\"\nmerge_type: \"{APPEND}\"\nusers:\n{users}"
-    ))
 }

@@ -10,15 +10,13 @@
 //! Further addresses, routes and such gateways are therefore set by a PowerShell script. It becomes the
 //! first part of a MIME message in `user-data`, and the tenant's text the second.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use drover_types::UserData;
 use serde_json::{Value, json};
 
+use super::mime::{self, part};
 use super::network::{Route, split_addresses};
 use super::{Addressing, Files, Interface, Seed, text};
 
-const BOUNDARY: &str = "drover-seed-boundary";
 const SCRIPT: &str = "text/x-shellscript";
 
 pub(super) fn files(seed: &Seed) -> Files {
@@ -106,21 +104,5 @@ fn user_data(given: &str, commands: &[String]) -> String {
         // Without an extension, the script's content selects the interpreter.
         parts.push(part(SCRIPT, "user-data", given));
     }
-    let parts: String = parts.iter().map(|part| format!("\n--{BOUNDARY}\n{part}")).collect();
-    format!(
-        "Content-Type: multipart/mixed; boundary=\"{BOUNDARY}\"\nMIME-Version: 1.0\n\
-         {parts}\n--{BOUNDARY}--\n"
-    )
-}
-
-/// A MIME part. In base64, Python's parser keeps text that is not ASCII.
-fn part(kind: &str, name: &str, content: &str) -> String {
-    /// 76 characters of base64.
-    const LINE_BYTES: usize = 57;
-    let lines = content.as_bytes().chunks(LINE_BYTES).map(|line| BASE64.encode(line) + "\n");
-    format!(
-        "Content-Type: {kind}\nContent-Disposition: attachment; filename=\"{name}\"\n\
-         Content-Transfer-Encoding: base64\n\n{}",
-        lines.collect::<String>()
-    )
+    mime::message(&parts)
 }

@@ -4,7 +4,7 @@
 //! side effects. Errors never quote a file's content, which may be secret.
 //!
 //! [`SshKey::read_file`] and [`UserData::read`] accept the encodings that common editors produce.
-//! [`cloud_init`] reads both, and warns if the keys would not be installed for any user.
+//! [`cloud_init`] reads both, and prints the warnings that the controller records as events.
 
 use std::{
     fs::File,
@@ -37,7 +37,7 @@ fn unreadable(flag: &str, path: &Path, error: &io::Error) -> Error {
 
 /// Builds the cloud-init settings from `--ssh-key`, `--user-data` and `--host-name`.
 ///
-/// Warns if the user data defines no user who would get the keys. May prompt: see [`user_data`].
+/// Warns of anything that cloud-init would ignore. May prompt: see [`user_data`].
 pub(super) fn cloud_init(
     ssh_key: &[PathBuf],
     user_data: Option<&Path>,
@@ -45,30 +45,16 @@ pub(super) fn cloud_init(
 ) -> Result<CloudInit, Error> {
     let keys = public_keys(ssh_key)?;
     let text = user_data.map(self::user_data).transpose()?.unwrap_or_default();
-    if let Some(warning) = warning_about_keys(&text).filter(|_| !keys.is_empty()) {
-        eprintln!("warning: --ssh-key: {warning}");
+    if let Ok(data) = UserData::read(text.as_bytes()) {
+        for (_, warning) in data.parts().warnings(!keys.is_empty()) {
+            eprintln!("warning: --user-data: {warning}");
+        }
     }
     Ok(CloudInit {
         host_name: host_name.unwrap_or_default(),
         ssh_authorized_keys: keys,
         user_data: text,
     })
-}
-
-/// A warning if this user data may prevent the `--ssh-key` keys from being installed.
-fn warning_about_keys(text: &str) -> Option<&'static str> {
-    let data = UserData::read(text.as_bytes()).ok()?;
-    match data.users() {
-        Some(users) if !users.has_default && users.without_key.is_empty() => Some(
-            "the keys will not be installed for any user: the user data omits the \"default\" \
-             user, and its users have their own SSH keys",
-        ),
-        None if data.may_define_other_users() => Some(
-            "the keys may not be installed for any user: the user data appears to define users \
-             in a template or multipart archive; make sure that they include \"default\"",
-        ),
-        _ => None,
-    }
 }
 
 /// The public keys in one file.
@@ -125,29 +111,16 @@ fn user_data_with(
     };
     let bytes = read(FLAG, path, UserData::FILE_BYTES_MAX)?;
     let mut data = UserData::read(&bytes).map_err(refuse)?;
-    match data.format() {
-        UserDataFormat::Known => {}
-        // A PowerShell script for cloudbase-init.
-        UserDataFormat::Unknown if data.as_str().starts_with("#ps1") => {}
-        UserDataFormat::Unknown => eprintln!(
-            "warning: {FLAG}: cloud-init ignores \"{}\" because it does not start with a known \
-             header such as {LINE} or #!/bin/sh",
-            path.display()
-        ),
-        UserDataFormat::CloudConfigWithoutFirstLine => {
-            let lacks = format!("does not start with {LINE}, so cloud-init would ignore it");
-            let question =
-                format!("\"{}\" {lacks}. Add this line to the request? [y/N] ", path.display());
-            let answer = confirm(&question)
-                .map_err(|error| Error::Local(format!("cannot read the terminal: {error}")))?;
-            if answer != Some(true) {
-                return Err(refused(FLAG, path, &format!("{lacks}: add {LINE} as the first line")));
-            }
-            data = data.with_first_line().map_err(refuse)?;
+    if data.format() == UserDataFormat::CloudConfigWithoutFirstLine {
+        let lacks = format!("does not start with {LINE}, so cloud-init would ignore it");
+        let question =
+            format!("\"{}\" {lacks}. Add this line to the request? [y/N] ", path.display());
+        let answer = confirm(&question)
+            .map_err(|error| Error::Local(format!("cannot read the terminal: {error}")))?;
+        if answer != Some(true) {
+            return Err(refused(FLAG, path, &format!("{lacks}: add {LINE} as the first line")));
         }
-    }
-    if let Some(warning) = data.syntax_warning() {
-        eprintln!("warning: {FLAG}: \"{}\": {warning}", path.display());
+        data = data.with_first_line().map_err(refuse)?;
     }
     Ok(data.as_str().to_owned())
 }
@@ -317,21 +290,6 @@ mod tests {
         let (_folder, path) = written(b"#!/bin/sh\r\ntrue\r\n");
         let text = user_data_with(&path, |_| panic!("there is nothing to ask"));
         assert_eq!(text.unwrap(), "#!/bin/sh\ntrue\n");
-    }
-
-    #[test]
-    fn keys_installed_for_no_user_cause_a_warning() {
-        let own = "{name: a, ssh_authorized_keys: [mine]}";
-        for (users, nobody) in [
-            (own.to_owned(), true),
-            (String::new(), true),
-            (format!("default, {own}"), false),
-            (format!("{own}, deploy"), false),
-        ] {
-            let text = format!("#cloud-config\nusers: [{users}]\n");
-            assert_eq!(warning_about_keys(&text).is_some(), nobody, "{text}");
-        }
-        assert_eq!(["#!/bin/sh\n", ""].map(warning_about_keys), [None; 2]);
     }
 
     /// Data appended after opening is not read.

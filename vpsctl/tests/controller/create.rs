@@ -65,6 +65,15 @@ fn a_vps_with_disks_networks_and_a_seed() {
     }
 }
 
+#[test]
+fn ignored_user_data_is_reported_at_once_and_as_an_event() {
+    let (cluster, folder) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let flags = format!("--disk=image=debian {}", seed_flags(&folder, "echo hello\n"));
+    let (_, stderr) = created(&cluster, &flags);
+    assert!(stderr.contains("warning: --user-data: cloud-init ignores"), "{stderr}");
+    assert!(cluster.ok("events -o json").contains("USER_DATA_IGNORED"));
+}
+
 /// A cloud-init seed is sent only on request, and direct kernel boot is unaffected.
 #[test]
 fn cloud_init_is_opt_in_and_kernel_boot_is_unaffected() {

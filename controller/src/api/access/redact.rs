@@ -138,7 +138,7 @@ pub(in crate::api) fn operation(operation: Operation) -> Operation {
     };
     let filter = allow!(Operation:
         name, kind, target, state, progress_percent, create_time, update_time, finish_time, deadline, cancel_requested,
-        backup, command,
+        backup, command, warnings,
         error: error,
     );
     for_tenants(operation, filter)

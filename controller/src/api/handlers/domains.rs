@@ -375,6 +375,7 @@ pub(super) fn unsaved(cx: &Context<'_>, begun: AcceptedOperation) -> Result<Oper
         status_message: format!("would be {}; nothing was changed", record.status_message),
         progress_percent: 100,
         create_time: record.create_time,
+        warnings: record.warnings.clone(),
         ..Operation::default()
     })
 }

@@ -206,6 +206,7 @@ pub(in crate::api) fn operation(
         time_left,
         etag: etag(row.mod_revision),
         command: record.action.as_ref().map(|action| action.command.clone()).unwrap_or_default(),
+        warnings: record.warnings.clone(),
         resumed_count: record.resumed_count,
         cancellable: is_cancellable(record, target.as_ref().map(|row| &row.value)),
     })

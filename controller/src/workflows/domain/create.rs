@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 
 use drover_proto::v1::{
-    CloudInit, Contract, Disk, DomainSpec, DomainState, EventSeverity, ExitReason, FailoverMode,
-    Firmware, OperationError, OperationKind, OperationState, PowerState, VolumeState,
+    Contract, Disk, DomainSpec, DomainState, EventSeverity, ExitReason, FailoverMode, Firmware,
+    OperationError, OperationKind, OperationState, PowerState, VolumeState,
 };
 use drover_types::{DomainId, NodeId, Reason, UserData};
 
@@ -232,7 +232,7 @@ pub(crate) fn create_domain_from(
     }
     let mut event = cx.event(EventSeverity::Info, new.id.name(), Reason::DomainCreated, placed);
     event.data = event_data(&domain);
-    let mut txn = in_location
+    let mut txn = warn_of_user_data(cx, &domain, &mut operation, in_location)
         .term_is(cx.term)
         .absent::<DomainRecord>(new.id.as_str())
         .put(&domain)
@@ -244,7 +244,6 @@ pub(crate) fn create_domain_from(
             txn = txn.present::<ImageRecord>(volume.image.clone());
         }
     }
-    txn = warn_of_user_data(cx, &new.id, new.spec.cloud_init.as_ref(), txn);
     txn = install::warn_of_kinds(cx, &new.id, &new.spec.disks, txn);
     txn = admit_backup_policy(cx, txn, new.spec.backup.as_deref())?;
     txn = txn.and(new.addresses.clone()).and(for_replica);
@@ -274,17 +273,26 @@ pub(crate) fn for_order(
     continued(AcceptedOperation { txn, operation }, |it| it.starts_domain = starts_domain)
 }
 
-/// Adds a warning event if the user data is invalid YAML. The request is not refused, because
-/// cloud-init's parser accepts some text that the YAML specification does not.
+/// Warns of user data or SSH keys that cloud-init will ignore: in events, and in the operation,
+/// which tenants can read too. The request is not refused, because the text may be meant for another
+/// program.
 pub(super) fn warn_of_user_data(
     cx: &Context<'_>,
-    id: &DomainId,
-    cloud_init: Option<&CloudInit>,
-    txn: Txn,
+    domain: &DomainRecord,
+    operation: &mut OperationRecord,
+    mut txn: Txn,
 ) -> Txn {
-    let data = cloud_init.and_then(|given| UserData::read(given.user_data.as_bytes()).ok());
-    let Some(warning) = data.and_then(|data| data.syntax_warning()) else { return txn };
-    txn.put(&cx.event(EventSeverity::Warning, id.name(), Reason::UserDataInvalid, warning))
+    let Some(seed) = domain.spec.as_ref().and_then(|spec| spec.cloud_init.as_ref()) else {
+        return txn;
+    };
+    let Ok(data) = UserData::read(seed.user_data.as_bytes()) else { return txn };
+    for (reason, message) in data.parts().warnings(!seed.ssh_authorized_keys.is_empty()) {
+        operation.warnings.push(message.clone());
+        let mut event = cx.event(EventSeverity::Warning, domain.name(), reason, message);
+        event.data = event_data(domain);
+        txn = txn.put(&event);
+    }
+    txn
 }
 
 /// Whether there is nothing to boot: no kernel is configured, and the first disk is blank.

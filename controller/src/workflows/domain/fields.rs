@@ -78,7 +78,7 @@ classify! {
         Nested: spec contract;
         Content: instance_id firmware firmware_reason has_booted_directly clock_offset_seconds;
         Content: tpm_cleared_clock_ms;
-        Seed: password_hashes;
+        Seed: password_hashes ignores_user_data_passwords;
         Owner: floating_addresses boot_from_cd metadata;
         Contract: next_vcpus next_memory_bytes;
         Identity: id external_id;

@@ -35,7 +35,7 @@ pub fn set_host_name(cx: &Context<'_>, id: &DomainId, name: &HostName) -> Result
     }
     let seed = spec.cloud_init.as_mut().ok_or_else(|| refuse("does not use cloud-init"))?;
     let user_data = UserData::read(seed.user_data.as_bytes());
-    if let Some(key) = user_data.ok().and_then(|data| data.host_name_key()) {
+    if let Some(key) = user_data.ok().and_then(|data| data.parts().host_name_key()) {
         return Err(refuse(&format!("has user data with `{key}`, which takes precedence")));
     }
     if seed.host_name == name.as_str() {

@@ -124,11 +124,15 @@ pub(super) fn forget_all(domain: &mut DomainRecord) {
     remove_from_user_data(domain);
 }
 
+/// Deletes the passwords that can be found in the text, and makes the guest ignore any others.
 fn remove_from_user_data(domain: &mut DomainRecord) {
-    if let Some(cloud_init) = domain.spec.as_mut().and_then(|spec| spec.cloud_init.as_mut())
-        && let Ok(user_data) = UserData::read(cloud_init.user_data.as_bytes())
+    let Some(cloud_init) = domain.spec.as_mut().and_then(|spec| spec.cloud_init.as_mut()) else {
+        return;
+    };
+    if let Ok(user_data) = UserData::read(cloud_init.user_data.as_bytes())
         && let Some(text) = user_data.without_passwords()
     {
         cloud_init.user_data = text;
     }
+    domain.ignores_user_data_passwords = !cloud_init.user_data.is_empty();
 }

@@ -209,7 +209,9 @@ fn prepare(
     operation.status_message.clone_from(&message);
     operation.undo = undo;
     let event = cx.event(EventSeverity::Info, id.name(), Reason::DiskReinstalled, message);
-    let txn = warn_of_user_data(cx, id, reinstall.cloud_init.as_ref(), txn);
+    if reinstall.cloud_init.is_some() {
+        txn = warn_of_user_data(cx, &domain, &mut operation, txn);
+    }
     Ok(Prepared::new(txn.put(&event), domain, operation))
 }
 
@@ -245,6 +247,7 @@ fn update_seed(cx: &Context<'_>, domain: &mut DomainRecord, reinstall: &Reinstal
         }
         if reinstall.clear_user_data {
             stored.user_data.clear();
+            domain.ignores_user_data_passwords = false;
         }
     }
     let Some(CloudInit { host_name, ssh_authorized_keys, user_data }) = &reinstall.cloud_init
@@ -260,6 +263,7 @@ fn update_seed(cx: &Context<'_>, domain: &mut DomainRecord, reinstall: &Reinstal
     }
     if !user_data.is_empty() {
         seed_config.user_data.clone_from(user_data);
+        domain.ignores_user_data_passwords = false;
     }
     domain.instance_id = cx.ids.uuid();
 }

@@ -53,6 +53,7 @@ pub(crate) fn apply(assignment: &mut Assignment, password_hash: &str) {
         ssh_authorized_keys: own.iter().flat_map(|own| own.ssh_authorized_keys.clone()).collect(),
         user_data: user_data(password_hash),
     });
+    assignment.ignores_user_data_passwords = false;
     assignment.recovery.get_or_insert_default().rescue = Some(Box::new(RescueMetadata {
         cloud_init: own,
         password_hashes: std::mem::take(&mut assignment.password_hashes),
@@ -84,6 +85,7 @@ pub(crate) fn revert<'a>(assignment: &'a Assignment, row: &DomainRecord) -> Cow<
         }
     };
     let mut reverted = Assignment { password_hashes, ..assignment.clone() };
+    reverted.ignores_user_data_passwords = row.ignores_user_data_passwords;
     reverted.spec.get_or_insert_default().cloud_init = cloud_init;
     Cow::Owned(reverted)
 }

@@ -75,6 +75,7 @@ impl Prepared {
             operation.status_message = self.operation.status_message;
             operation.awaits_start = self.operation.awaits_start;
             operation.undo = self.operation.undo;
+            operation.warnings = self.operation.warnings;
         }
     }
 }

@@ -63,6 +63,7 @@ pub(super) fn settle(update: &mut DomainUpdate<'_>, undo: &RestoreUndo) -> Optio
     for saved in undo.system.iter() {
         system::restore(&mut update.domain, saved);
         update.domain.password_hashes.clone_from(&saved.password_hashes);
+        update.domain.ignores_user_data_passwords = saved.ignores_user_data_passwords;
     }
     why.message.push_str("; the domain's disks are unchanged");
     update.event(EventSeverity::Error, failure_reason(update), why.message.clone());

@@ -659,6 +659,7 @@ fn assign(domain: &DomainRecord, epoch: u64, role: Role, outgoing: Option<Outgoi
         seed_bus: domain.seed_bus,
         instance_id: domain.instance_id.clone(),
         password_hashes: domain.password_hashes.clone(),
+        ignores_user_data_passwords: domain.ignores_user_data_passwords,
         cpu: domain.cpu.clone(),
         cpu_name: domain.cpu_name.clone(),
         machine_version: domain.machine_version,

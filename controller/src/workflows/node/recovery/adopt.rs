@@ -135,6 +135,7 @@ fn take_assignment(domain: &mut DomainRecord, assignment: &Assignment, is_old_ag
     domain.generation_id.clone_from(&assignment.generation_id);
     domain.instance_id.clone_from(&assignment.instance_id);
     domain.password_hashes.clone_from(&assignment.password_hashes);
+    domain.ignores_user_data_passwords = assignment.ignores_user_data_passwords;
     domain.seed_slot = assignment.seed_slot;
     domain.seed_bus = assignment.seed_bus;
     domain.cpu.clone_from(&assignment.cpu);

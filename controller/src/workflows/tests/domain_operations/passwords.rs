@@ -113,6 +113,42 @@ fn a_reinstall_brings_back_no_earlier_password() {
 }
 
 #[test]
+fn the_guest_ignores_the_passwords_of_kept_user_data() {
+    let given = |user_data: &str| {
+        Some(CloudInit { host_name: "new".into(), user_data: user_data.into(), ..<_>::default() })
+    };
+    let plain = Reinstall::default;
+    for (reinstall, ignores) in [
+        (plain(), true),
+        (Reinstall { cloud_init: given(""), ..plain() }, true),
+        (Reinstall { cloud_init: given(ORDER), ..plain() }, false),
+        (Reinstall { clear_user_data: true, ..plain() }, false),
+        (Reinstall { keep_image: true, ..plain() }, false),
+    ] {
+        let mut sim = ordered(S::Stopped);
+        ask(&mut sim, |cx, id| reinstall_domain(cx, id, &reinstall)).unwrap();
+        let assignment = sim.assignment("a", "vm").unwrap();
+        assert_eq!(assignment.ignores_user_data_passwords, ignores, "{reinstall:?}");
+    }
+}
+
+#[test]
+fn user_data_that_cloud_init_ignores_causes_a_warning() {
+    for (user_data, reason) in [
+        ("hello", "USER_DATA_IGNORED"),
+        ("#cloud-config-archive\n- 'a: b: c'\n", "USER_DATA_INVALID"),
+    ] {
+        let mut sim = ordered(S::Stopped);
+        let cloud_init = Some(CloudInit { user_data: user_data.into(), ..CloudInit::default() });
+        let reinstall = Reinstall { cloud_init, ..Reinstall::default() };
+        ask(&mut sim, |cx, id| reinstall_domain(cx, id, &reinstall)).unwrap();
+        let operation = sim.operation(&sim.domain("vm").operation);
+        assert_eq!(operation.warnings.len(), 1);
+        assert!(sim.events().iter().any(|event| event == reason), "{:?}", sim.events());
+    }
+}
+
+#[test]
 fn a_change_by_the_guest_agent_removes_earlier_passwords_from_the_seed() {
     let mut sim = ordered(S::Stopped);
     reset(&mut sim, "root").unwrap();

@@ -21,6 +21,7 @@ fn rescued(own: Option<CloudInit>) -> Obedient {
     cluster.edit(|vm| {
         vm.spec.as_mut().unwrap().cloud_init = own;
         vm.password_hashes.insert("root".into(), "$6$own".into());
+        vm.ignores_user_data_passwords = true;
     });
     let operation = enter(&mut cluster, "debian", HASH).unwrap();
     assert!(!format!("{:?}", cluster.assigned()).contains(HASH), "its own system still runs");
@@ -46,11 +47,12 @@ fn the_password_and_the_keys_reach_only_the_rescue_system() {
         let mut cluster = rescued(own.clone());
         let (during, rescue_seed) = (cluster.assigned(), seed(&cluster).unwrap());
         assert!(during.rescue && during.password_hashes.is_empty());
+        assert!(!during.ignores_user_data_passwords);
         assert!(rescue_seed.user_data.contains(HASH) && !rescue_seed.user_data.contains("mkfs"));
         let keys = own.clone().unwrap_or_default().ssh_authorized_keys;
         assert_eq!(rescue_seed.ssh_authorized_keys, keys);
         let parsed = drover_types::UserData::read(rescue_seed.user_data.as_bytes()).unwrap();
-        assert_eq!(parsed.syntax_warning(), None);
+        assert!(parsed.parts().warnings(true).is_empty());
 
         cluster.run(end_rescue_and_start);
         assert_runs_its_own_system(&cluster, own.as_ref());
