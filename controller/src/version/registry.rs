@@ -385,7 +385,12 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
     ),
     (
         ClusterVersion::Tenancy,
-        &["TokenRecord: uid rotate_time", "ClusterPolicy: encrypt_private_networks"],
+        &[
+            "ClusterPolicy: encrypt_private_networks",
+            "PendingChange: restore_with_volumes",
+            "PendingRestore: snapshot volumes",
+            "TokenRecord: uid rotate_time",
+        ],
     ),
 ];
 

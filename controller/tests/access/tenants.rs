@@ -139,7 +139,7 @@ async fn call(rpc: &Rpc, which: u64, domain: &str, snapshot: &str, foreign: &str
         }
         10 => {
             let request =
-                RestoreSnapshotRequest { name: snapshot, request_id, allow_restart: false };
+                RestoreSnapshotRequest { name: snapshot, request_id, ..Default::default() };
             done(rpc, snapshots.restore_snapshot(request).await).await
         }
         11 => {

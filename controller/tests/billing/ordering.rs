@@ -472,6 +472,23 @@ async fn protection_stops_the_tenant_but_not_the_provider() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_tenant_cannot_overwrite_its_protected_volume() {
+    let Cloud { admin, acme, .. } = &Cloud::start().await;
+    let [_, data, ..] = one_of_each(acme, "acme").await;
+    finish(acme, &format!("POST {data}:attach"), json!({"domain": WEB})).await;
+    acme.ok(SET_METADATA, metadata(&data, "deleteProtection", true.into())).await;
+    admin.run("POST snapshots", json!({"name": "snapshots/acme--s", "domain": WEB})).await;
+    let (restore, named) = ("POST snapshots/acme--s:restore", json!({"volumes": [data]}));
+    acme.refuses(restore, named.clone(), "400 PROTECTED").await;
+    acme.refuses(&format!("POST {WEB}:reinstall"), json!({"disk": 1}), "400 PROTECTED").await;
+    let before = admin.get(&data).await["uid"].clone();
+    acme.run(restore, json!({})).await;
+    assert_eq!(admin.get(&data).await["uid"], before);
+    admin.run(restore, named).await;
+    assert_ne!(admin.get(&data).await["uid"], before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn agents_receive_shared_firewalls_for_public_interfaces() {
     let cloud @ Cloud { acme, .. } = &Cloud::start().await;
     let named = create(acme, "sharedFirewalls", json!({"rules": [{"rule": rule("22")}]})).await;

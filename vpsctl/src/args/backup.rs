@@ -198,7 +198,7 @@ pub(crate) struct RestoreBackupArgs {
     #[arg(value_name = "DOMAIN", value_parser = parse::domain)]
     pub(crate) domain: Option<String>,
     /// A disk, counted from 0. With --extra-disk: the disk to attach [default: 0]. With DIR: restore
-    /// only this disk of an existing domain [default: all disks]
+    /// only this disk of an existing domain [default: all but the tenant's volumes]
     #[arg(long, value_name = "N", conflicts_with = "new")]
     pub(crate) disk: Option<u32>,
     #[command(flatten)]
@@ -218,6 +218,10 @@ pub(crate) struct RestoreMode {
     /// Accept a running domain: shut it down once the backup has been read, and start it again
     #[arg(long)]
     pub(crate) allow_restart: bool,
+    /// Also restore this volume of the tenant; repeatable [default: such volumes keep their data]
+    #[arg(long = "volume", value_name = "VOLUME", value_parser = parse::volume,
+        conflicts_with_all = ["local_backup", "recreate", "copy", "extra_disk"])]
+    pub(crate) volumes: Vec<String>,
     /// Create the domain again, with the tenant, plan and addresses in the backup
     #[arg(long)]
     pub(crate) recreate: bool,

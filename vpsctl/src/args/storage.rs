@@ -171,6 +171,9 @@ pub(crate) enum SnapshotCommand {
         /// Power a running domain off first, and start it again afterwards
         #[arg(long)]
         allow_restart: bool,
+        /// Also revert this volume of the tenant; repeatable [default: such volumes keep their data]
+        #[arg(long = "volume", value_name = "VOLUME", value_parser = parse::volume)]
+        volumes: Vec<String>,
         #[command(flatten)]
         yes: Yes,
         #[command(flatten)]

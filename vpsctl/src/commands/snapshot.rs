@@ -9,7 +9,7 @@ use drover_proto::v1::{
 
 use super::{
     Context, all_pages,
-    backup::identity::{detached_disks, found},
+    backup::identity::{RestoreScope, found},
     call,
     domain::{self, follow},
     prompt::confirm,
@@ -46,17 +46,23 @@ pub(super) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
             let page = || pages::snapshot(&snapshot, SystemTime::now());
             context.answer(|| json::object(&snapshot), page)
         }
-        SnapshotCommand::Restore { name, allow_restart, yes, detach } => {
-            let id = short(&name.snapshot);
-            warn_of_skipped_disks(context, &name.snapshot).await?;
-            confirm(
+        SnapshotCommand::Restore { name, allow_restart, volumes, yes, detach } => {
+            let scope = restore_scope(context, &name.snapshot, &volumes).await?;
+            for (_, id) in &scope.detached {
+                eprintln!(
+                    "warning: the snapshot's {id} is not restored, because that volume was detached or deleted"
+                );
+            }
+            scope.confirm(
                 yes,
-                &format!("all changes to the domain's disks since snapshot {id} will be lost"),
+                "the domain's disks",
+                &format!("snapshot {}", short(&name.snapshot)),
             )?;
             let request = RestoreSnapshotRequest {
                 name: name.snapshot.clone(),
                 request_id: request_id(),
                 allow_restart,
+                volumes,
             };
             let operation = call!(context, SnapshotServiceClient::restore_snapshot, request)?;
             follow(context, operation, &detach).await
@@ -70,17 +76,20 @@ pub(super) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
     }
 }
 
-async fn warn_of_skipped_disks(context: &Context, name: &str) -> Result<(), Error> {
+async fn restore_scope(
+    context: &Context,
+    name: &str,
+    named: &[String],
+) -> Result<RestoreScope, Error> {
     // The restore itself explains what is missing.
-    let Some(snapshot) = found(get(context, name).await)? else { return Ok(()) };
-    let Some(domain) = found(domain::get(context, &snapshot.domain).await)? else { return Ok(()) };
+    let Some(snapshot) = found(get(context, name).await)? else {
+        return Ok(RestoreScope::default());
+    };
+    let Some(domain) = found(domain::get(context, &snapshot.domain).await)? else {
+        return Ok(RestoreScope::default());
+    };
     let volumes = snapshot.disks.iter().map(|disk| &disk.volume);
-    for (_, id) in detached_disks(context, &domain, volumes, snapshot.create_time).await? {
-        eprintln!(
-            "warning: the snapshot's {id} is not restored, because that volume was detached or deleted"
-        );
-    }
-    Ok(())
+    RestoreScope::find(context, &domain, volumes, snapshot.create_time, named).await
 }
 
 pub(super) async fn get(context: &Context, name: &str) -> Result<Snapshot, Error> {

@@ -118,7 +118,7 @@ fn destructive_commands_require_confirmation() {
         ("domain reinstall web1", "all data on disk 0 of web1 will be lost"),
         (
             "snapshot restore before",
-            "all changes to the domain's disks since snapshot before will be",
+            "all changes to the domain's disks since snapshot before will be lost: web1-0",
         ),
         ("snapshot delete before", "snapshot before will be lost"),
     ] {

@@ -61,6 +61,12 @@ pub(in crate::api) fn admit(cx: &Context<'_>, view: &View, txn: Txn) -> Result<T
     Ok(if may_order(view) { action::record(cx, view, txn, &tenant, &caller.command) } else { txn })
 }
 
+/// Refuses a tenant's request to replace the data of these volumes, if one is protected.
+pub(in crate::api) fn check_overwrite(world: &World, volumes: &[String]) -> Result<(), Refusal> {
+    let Some(tenant) = tenancy::tenant() else { return Ok(()) };
+    volumes.iter().try_for_each(|volume| metadata::check_overwrite(world, &tenant, volume))
+}
+
 /// The tenant that a request names, by default the caller's. To a tenant, other tenants do not exist.
 pub(in crate::api) fn account(field: &str, name: &str) -> Result<TenantId, Refusal> {
     match tenancy::tenant().map(|id| TenantId::trusted(&id)) {

@@ -267,9 +267,15 @@ impl DomainService for Service {
         };
         let call = Call::take(&mut request)?;
         let operation = self
-            .begin(&call, |cx| match request.allow_restart {
-                true => authorised(cx, reinstall::reinstall_and_start(cx, &id, &reinstall)?),
-                false => reinstall::reinstall_domain(cx, &id, &reinstall),
+            .begin(&call, |cx| {
+                let spec = cx.world.domains.get(&id).and_then(|row| row.value.spec.as_ref());
+                if let Some(disk) = spec.and_then(|spec| spec.disks.get(reinstall.disk as usize)) {
+                    ordering::check_overwrite(cx.world, std::slice::from_ref(&disk.volume))?;
+                }
+                match request.allow_restart {
+                    true => authorised(cx, reinstall::reinstall_and_start(cx, &id, &reinstall)?),
+                    false => reinstall::reinstall_domain(cx, &id, &reinstall),
+                }
             })
             .await?;
         Ok(Response::new(operation))

@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::backup_quota::{DiskRead, ReadEnd, node_timeout};
-use crate::api::access::{caller, redact, tenancy};
+use crate::api::access::{caller, ordering, redact, tenancy};
 use crate::api::errors::invalid;
 use crate::api::pipeline::requests::Call;
 use crate::api::pipeline::service::{CALL_WAIT, Service};
@@ -125,13 +125,15 @@ impl SnapshotService for Service {
     ) -> Result<Response<Operation>, Status> {
         let (call, request) = Call::split(request)?;
         let id = validate::snapshot("name", &request.name)?;
-        let operation = self
-            .begin(&call, |cx| match request.allow_restart {
-                true => snapshot::restore_with_restart(cx, &id),
-                false => snapshot::restore_snapshot(cx, &id),
-            })
-            .await?;
-        Ok(Response::new(operation))
+        validate::restored_volumes(&request.volumes)?;
+        let begin = |cx: &Context<'_>| {
+            ordering::check_overwrite(cx.world, &request.volumes)?;
+            match request.allow_restart {
+                true => snapshot::restore_with_restart(cx, &id, &request.volumes),
+                false => snapshot::restore_snapshot(cx, &id, &request.volumes),
+            }
+        };
+        Ok(Response::new(self.begin(&call, begin).await?))
     }
 
     async fn delete_snapshot(

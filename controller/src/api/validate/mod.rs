@@ -91,6 +91,12 @@ pub(super) fn volume(field: &str, name: &str) -> Result<VolumeId, Refusal> {
     VolumeId::from_name(name).map_err(at(field))
 }
 
+/// Validates the volumes that a restore names.
+pub(super) fn restored_volumes(names: &[String]) -> Result<(), Refusal> {
+    firewall::at_most("volumes", names.len(), drover_types::DISKS_MAX)?;
+    names.iter().try_for_each(|name| volume("volumes", name).map(drop))
+}
+
 /// Parses `snapshots/{id}`.
 pub(super) fn snapshot(field: &str, name: &str) -> Result<SnapshotId, Refusal> {
     SnapshotId::from_name(name).map_err(at(field))

@@ -7,7 +7,7 @@ use drover_types::{Reason, Rejection, TenantId};
 use crate::model::{
     DomainRecord, FloatingAddressRecord, ImageRecord, NetworkRecord, OperationRecord,
     PlacementGroupRecord, ResourceKind, ResourceRow, SharedFirewallRecord, SshKeyRecord,
-    VolumeRecord, is_primary,
+    VolumeRecord, World, is_primary,
 };
 use crate::store::{Table, Txn, View, Write};
 use crate::workflows::base::checks::check_resource_etag;
@@ -130,10 +130,26 @@ pub(crate) fn check_protections(
             own if !is_deletion && own.reinstall_protection => "reinstallation",
             _ => continue,
         };
-        let shown = resource.display_name();
-        let message =
-            format!("{shown:?} is protected against {threat}: turn the protection off first");
-        return Err(Refusal::for_everyone(name, Reason::Protected, message));
+        return Err(protected(name, &resource, threat));
     }
     Ok(())
+}
+
+/// Refuses a tenant's request to replace the data of its protected volume. The transaction does not
+/// show that, because an operation may replace the data in a later step.
+pub(crate) fn check_overwrite(world: &World, tenant: &str, volume: &str) -> Result<(), Refusal> {
+    match world.named(volume) {
+        Some(own @ ResourceRow::Volume(_))
+            if own.tenant() == tenant && own.metadata().delete_protection =>
+        {
+            Err(protected(volume.to_owned(), &own, "the loss of its data"))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn protected(name: String, resource: &ResourceRow<'_>, threat: &str) -> Refusal {
+    let shown = resource.display_name();
+    let message = format!("{shown:?} is protected against {threat}: turn the protection off first");
+    Refusal::for_everyone(name, Reason::Protected, message)
 }

@@ -34,7 +34,7 @@ use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::domain::attach::{self, AttachOptions};
 use crate::workflows::domain::changes::DomainUpdate;
-use crate::workflows::domain::{hotplug, power, replica, snapshot, start, system};
+use crate::workflows::domain::{hotplug, power, replica, restore_scope, snapshot, start, system};
 use crate::workflows::storage::content::{self, NewContent, replace_content};
 use crate::workflows::storage::space;
 use crate::workflows::storage::stranded;
@@ -88,7 +88,8 @@ fn check_owner(
 }
 
 /// Replaces the disks of the backup's domain, and the settings of their content. Disks that are not
-/// in the backup are unchanged, and a disk that has grown keeps its size.
+/// in the backup are unchanged, as are the tenant's volumes that are not `named`. A disk that has grown
+/// keeps its size.
 ///
 /// # Errors
 /// The backup is incomplete; its domain is gone, busy, saved, or running without `allow_restart`; or
@@ -97,6 +98,7 @@ pub fn restore_backup(
     cx: &Context<'_>,
     id: &BackupId,
     allow_restart: bool,
+    named: &[String],
 ) -> Result<AcceptedOperation, Refusal> {
     let (ref backup, row) = source(cx, id)?;
     let domain = row.value.id();
@@ -108,11 +110,15 @@ pub fn restore_backup(
         _ => drop(content::resting(cx, &domain)?),
     }
     let disks = snapshot::own_disks(cx, &row.value).map(|row| &row.value);
-    let disks: Vec<_> = disks.filter_map(|disk| Some((disk_for(backup, disk)?, disk))).collect();
+    let mut disks: Vec<_> =
+        disks.filter_map(|disk| Some((disk_for(backup, disk)?, disk))).collect();
     if disks.is_empty() {
         let message = format!("no disk in {} is still attached to {}", id.name(), domain.name());
         return Err(Refusal::precondition(id.name(), Reason::NoSuchDisks, message));
     }
+    let restorable: Vec<_> = disks.iter().map(|(_, volume)| *volume).collect();
+    restore_scope::check(&id.name(), named, &restorable)?;
+    disks.retain(|(_, volume)| restore_scope::includes(named, volume));
     if let Some(saved) = disks.iter().find_map(|(disk, _)| saved_system(backup, disk, &row.value)) {
         system::check_firmware(cx, &row.value, &saved)?;
     }
@@ -448,13 +454,20 @@ fn replace_disks(update: &mut DomainUpdate<'_>, operation: &OperationRecord) {
         start_again(update, operation.starts_domain);
     } else {
         update.domain.state_reason = format!(
-            "the {} does not contain these failed disks; detach them to start the domain: {}",
+            "these failed disks were not restored from the {}; restore or detach them to start the domain: {}",
             if backup.is_some() { "backup" } else { "replica" },
             missing.join(", ")
         );
     }
     if let Some(backup) = backup {
-        let is_whole = operation.staged.len() == content_of(backup).disks.len();
+        let is_ordered = |id: &String| {
+            let row = cx.world.volumes.get(id);
+            row.is_some_and(|row| row.value.owner.is_some() && row.value.domain == update.domain.id)
+        };
+        let is_whole = missing.is_empty()
+            && content_of(backup).disks.iter().all(|disk| {
+                operation.staged.values().any(|id| *id == disk.volume) || is_ordered(&disk.volume)
+            });
         let severity = if is_whole { EventSeverity::Info } else { EventSeverity::Warning };
         update.event(severity, Reason::BackupRestored, summary(backup, operation));
     } else {

@@ -31,6 +31,7 @@ pub mod rescue;
 pub(super) mod rescue_seed;
 pub mod resize;
 pub mod restart;
+pub(super) mod restore_scope;
 pub mod save;
 pub mod set_system;
 pub mod snapshot;

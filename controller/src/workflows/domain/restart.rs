@@ -10,8 +10,8 @@
 //! 4. The kind's own step waits for new disk content, and calls `finish`.
 //! 5. `awaits_start`: the operation ends like an ordinary start.
 
-use drover_proto::store::v1::PendingChange;
 pub use drover_proto::store::v1::pending_change::Change;
+use drover_proto::store::v1::{PendingChange, PendingRestore};
 use drover_proto::v1::{
     DomainState, OperationError, OperationKind, OperationState, PowerState, VolumeState,
 };
@@ -204,7 +204,10 @@ fn prepare(
         Some(Change::BootFromCd(_)) => start(true),
         Some(Change::Reinstall(pending)) => reinstall::prepare_pending(cx, domain, pending),
         Some(Change::RestoreSnapshot(id)) => {
-            snapshot::prepare_restore(cx, domain, &SnapshotId::trusted(id))
+            snapshot::prepare_restore(cx, domain, &SnapshotId::trusted(id), &[])
+        }
+        Some(Change::RestoreWithVolumes(PendingRestore { snapshot: id, volumes })) => {
+            snapshot::prepare_restore(cx, domain, &SnapshotId::trusted(id), volumes)
         }
         Some(Change::EnterRescue(pending)) => rescue::prepare(cx, domain, pending),
         Some(Change::EndRescue(_)) => rescue::prepare_end(cx, domain),
@@ -283,9 +286,10 @@ fn check_source(update: &DomainUpdate<'_>, change: Option<&Change>) -> Result<()
     let (name, created) = match change {
         Some(Change::Reinstall(pending)) => image(&pending.image),
         Some(Change::EnterRescue(pending)) => image(&pending.image),
-        Some(Change::RestoreSnapshot(id)) => {
-            (SnapshotId::name_of(id), world.snapshots.get(id).map(|row| row.create_revision))
-        }
+        Some(
+            Change::RestoreSnapshot(id)
+            | Change::RestoreWithVolumes(PendingRestore { snapshot: id, .. }),
+        ) => (SnapshotId::name_of(id), world.snapshots.get(id).map(|row| row.create_revision)),
         None
         | Some(
             Change::EndRescue(_)

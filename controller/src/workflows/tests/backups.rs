@@ -238,7 +238,7 @@ fn a_restore_replaces_the_disk_only_after_the_whole_backup_was_read() {
     let backup = id_of(&cluster.back_up("web"));
     let before = cluster.volume("web-0");
     let restore = |cluster: &mut Obedient, allow| {
-        cluster.sim.with(|cx| restore::restore_backup(cx, &backup, allow).map(split))
+        cluster.sim.with(|cx| restore::restore_backup(cx, &backup, allow, &[]).map(split))
     };
     assert!(restore(&mut cluster, false).unwrap_err().to_string().contains("allow a restart"));
 
@@ -270,7 +270,7 @@ fn a_failed_restore_has_the_backup_verified_and_no_backup_builds_on_it_meanwhile
     let mut cluster = cluster(0);
     let backups = [id_of(&cluster.back_up("web")), id_of(&cluster.back_up("web"))];
     (cluster.copies, cluster.jobs) = (VolumeState::Failed, JobState::Running);
-    cluster.sim.with(|cx| restore::restore_backup(cx, &backups[1], true).map(split)).unwrap();
+    cluster.sim.with(|cx| restore::restore_backup(cx, &backups[1], true, &[]).map(split)).unwrap();
     cluster.work();
     let third = cluster.back_up("web");
     assert_eq!(last_upload(&cluster).base, "");

@@ -92,7 +92,7 @@ fn a_long_copy_delays_neither_a_suspension_nor_its_end() {
         let begin = |cx: &Context<'_>| match kind {
             "snapshot" => create_snapshot(cx, &SnapshotId::trusted("s"), &id),
             "backup" => create_backup(cx, &id, "", Requester::Tenant),
-            "restore" => restore::restore_backup(cx, &backup, true),
+            "restore" => restore::restore_backup(cx, &backup, true, &[]),
             _ => restore::attach_backup(cx, &backup, 0),
         };
         let sim = &mut cluster.sim;

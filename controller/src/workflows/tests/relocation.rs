@@ -121,7 +121,7 @@ fn a_stopped_domain_moves_into_another_pool_and_its_snapshots_follow() {
     let new = cluster.volume("web-0");
     assert_eq!((new.pool.as_str(), new.uid, new.serial), ("ceph", wanted.uid, old.serial));
     let restore = |cluster: &mut Obedient| {
-        cluster.sim.with(|cx| restore_snapshot(cx, &SnapshotId::trusted("old")).map(split))
+        cluster.sim.with(|cx| restore_snapshot(cx, &SnapshotId::trusted("old"), &[]).map(split))
     };
     assert!(restore(&mut cluster).unwrap_err().to_string().contains("has not followed"));
     cluster.copies = VolumeState::Ready;

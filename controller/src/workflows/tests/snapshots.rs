@@ -27,7 +27,7 @@ fn take(sim: &mut SimCluster, id: &str) -> Result<OperationRecord, Refusal> {
 
 fn restore(sim: &mut SimCluster, id: &str) -> Result<OperationRecord, Refusal> {
     let id = SnapshotId::trusted(id);
-    sim.with(|cx| snapshot::restore_snapshot(cx, &id).map(split))
+    sim.with(|cx| snapshot::restore_snapshot(cx, &id, &[]).map(split))
 }
 
 fn delete(sim: &mut SimCluster, id: &str) -> Result<(), Refusal> {

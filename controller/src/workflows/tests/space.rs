@@ -104,7 +104,7 @@ fn a_tenants_snapshots_leave_space_for_its_neighbours_snapshot_and_backup() {
         let backup = back_up(cluster, "bob1", Requester::Tenant).unwrap();
         assert_eq!(backup.state(), OperationState::Succeeded);
         let id = BackupId::trusted(&backup.backup);
-        cluster.sim.with(|cx| restore_backup(cx, &id, true).map(split)).unwrap();
+        cluster.sim.with(|cx| restore_backup(cx, &id, true, &[]).map(split)).unwrap();
     }
 }
 

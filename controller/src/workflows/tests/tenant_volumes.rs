@@ -3,17 +3,19 @@
 
 use drover_proto::store::v1::PendingAttachment;
 use drover_proto::v1::{Disk, DomainState, OperationState, Tenant, VolumeState};
-use drover_types::{DomainId, NodeId, TenantId, VolumeId};
+use drover_types::{BackupId, DomainId, NodeId, SnapshotId, TenantId, VolumeId};
 
 use super::harness::{MIB, new_domain, split};
 use super::obedient::Obedient;
 use crate::model::{OperationRecord, VolumeRecord};
 use crate::workflows::Refusal;
 use crate::workflows::account::volume;
+use crate::workflows::backup::restore::restore_backup;
 use crate::workflows::billing::tenant;
 use crate::workflows::domain::attach::{AttachOptions, attach_volume};
 use crate::workflows::domain::create::{create_domain, for_order};
 use crate::workflows::domain::delete::delete_domain;
+use crate::workflows::domain::snapshot::{create_snapshot, restore_with_restart};
 use crate::workflows::domain::stop::stop_domain;
 use crate::workflows::storage::volumes::{NewVolume, delete_volume};
 
@@ -242,4 +244,38 @@ fn a_new_volume_is_deleted_if_its_hot_plug_is_not_confirmed() {
     assert_eq!(cluster.sim.operation(&operation).error.unwrap().reason, "DEADLINE_EXCEEDED");
     assert!(disks(&cluster).is_empty() && !cluster.sim.world().volumes.contains_key("data"));
     assert_eq!(cluster.sim.domain("vm").operation, "");
+}
+
+#[test]
+fn a_restore_replaces_a_tenants_volume_only_if_the_request_names_it() {
+    let (mut cluster, snapshot) = (cluster(), SnapshotId::trusted("monday"));
+    cluster
+        .domain("vm", "b", "ssd", |spec| drop(spec.labels.insert("tenant".into(), "acme".into())));
+    create_volume(&mut cluster, "data", "b", true);
+    settle(&mut cluster);
+    let vm = DomainId::trusted("vm");
+    cluster.sim.with(|cx| create_snapshot(cx, &snapshot, &vm).map(split)).unwrap();
+    cluster.work();
+    let backup = BackupId::trusted(&cluster.back_up("vm").backup);
+    let system = vm.disk_volume(0);
+    let uids = |cluster: &Obedient| [system.as_str(), "data"].map(|id| cluster.volume(id).uid);
+    for is_backup in [false, true] {
+        let restore = |cluster: &mut Obedient, named: &[String]| {
+            cluster.sim.with(|cx| match is_backup {
+                true => restore_backup(cx, &backup, true, named).map(split),
+                false => restore_with_restart(cx, &snapshot, named).map(split),
+            })
+        };
+        let unknown = restore(&mut cluster, &["volumes/other".to_owned()]);
+        std::assert_matches!(unknown, Err(Refusal::Invalid { .. }));
+        for named in [vec![], vec!["volumes/data".to_owned()]] {
+            let before = uids(&cluster);
+            let operation = restore(&mut cluster, &named).unwrap().id;
+            settle(&mut cluster);
+            assert_eq!(cluster.sim.operation(&operation).state(), OperationState::Succeeded);
+            let after = uids(&cluster);
+            assert_ne!(after[0], before[0]);
+            assert_eq!(after[1] == before[1], named.is_empty(), "backup: {is_backup}");
+        }
+    }
 }

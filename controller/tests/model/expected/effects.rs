@@ -26,7 +26,7 @@ impl Model {
             M::CreateSnapshot => drop(self.snapshots.insert(name, self.vps(&r["domain"]).clone())),
             M::DeleteSnapshot => drop(self.snapshots.remove(&name)),
             M::RestoreSnapshot => {
-                let then = self.snapshots[&name].clone();
+                let then = self.restored_part(&self.snapshots[&name], r);
                 self.same_vps(&then).restore(&then);
             }
             M::CreateBackup if self.tenants.contains_key(caller) => {
@@ -278,6 +278,16 @@ impl Model {
         }
     }
 
+    /// A snapshot or backup without the tenant's volumes that the request does not name.
+    fn restored_part(&self, then: &Vps, r: &Value) -> Vps {
+        let mut part = then.clone();
+        part.disks.retain(|disk| {
+            !self.owners.contains_key(&disk.volume)
+                || items(&r["volumes"]).iter().any(|name| text(name) == disk.volume)
+        });
+        part
+    }
+
     fn restore_backup(&mut self, r: &Value) {
         let backup = self.backups[&text(&r["name"])].clone();
         let (then, how) = (backup.vps, &r["newDomain"]);
@@ -286,6 +296,7 @@ impl Model {
             return;
         }
         if how.is_null() {
+            let then = self.restored_part(&then, r);
             let vps = self.same_vps(&then);
             vps.restore(&then);
             vps.was_running = false;

@@ -11,8 +11,9 @@ use prost_types::Timestamp;
 
 use super::Context;
 use crate::{
+    args::Yes,
     backup::{Manifest, specification},
-    commands::{all_pages, call},
+    commands::{all_pages, call, prompt::confirm},
     error::Error,
     out::human::short,
 };
@@ -79,25 +80,85 @@ pub(super) async fn check_owner(
     )))
 }
 
-/// Those volumes of a snapshot or backup that the domain no longer has: their indexes and bare ids.
-pub(in crate::commands) async fn detached_disks<'a>(
+/// The effect of a restore on the volumes in a snapshot or backup, by their bare ids.
+#[derive(Debug, Default)]
+pub(in crate::commands) struct RestoreScope {
+    replaced: Vec<String>,
+    /// The tenant's volumes that the request does not name.
+    kept: Vec<String>,
+    /// The volumes that the domain no longer has, with their indexes.
+    pub(in crate::commands) detached: Vec<(usize, String)>,
+}
+
+impl RestoreScope {
+    pub(in crate::commands) async fn find(
+        context: &Context,
+        domain: &Domain,
+        volumes: impl Iterator<Item = &String>,
+        taken: Option<Timestamp>,
+        named: &[String],
+    ) -> Result<Self, Error> {
+        let mut scope = Self::default();
+        for (index, name) in volumes.enumerate() {
+            let id = short(name).to_owned();
+            if domain.spec.iter().flat_map(|spec| &spec.disks).all(|disk| disk.volume != *name) {
+                scope.detached.push((index, id));
+                continue;
+            }
+            let request = GetVolumeRequest { name: name.clone() };
+            match found(call!(context, VolumeServiceClient::get_volume, request))? {
+                Some(it) if follows(it.create_time, taken) => scope.detached.push((index, id)),
+                Some(it) if !it.tenant.is_empty() && !named.contains(name) => scope.kept.push(id),
+                _ => scope.replaced.push(id),
+            }
+        }
+        Ok(scope)
+    }
+
+    /// Lists the volumes that keep their data, and asks for confirmation to replace the others.
+    pub(in crate::commands) fn confirm(
+        &self,
+        yes: Yes,
+        disks: &str,
+        since: &str,
+    ) -> Result<(), Error> {
+        for id in &self.kept {
+            eprintln!("note: volume {id} keeps its data; --volume {id} restores it too");
+        }
+        let ids = match self.replaced.is_empty() {
+            true => String::new(),
+            false => format!(": {}", self.replaced.join(", ")),
+        };
+        confirm(yes, &format!("all changes to {disks} since {since} will be lost{ids}"))
+    }
+}
+
+/// Leaves out the disks of a local backup whose place in the domain has a volume of its tenant.
+pub(super) async fn without_tenant_volumes(
     context: &Context,
     domain: &Domain,
-    volumes: impl Iterator<Item = &'a String>,
-    taken: Option<Timestamp>,
-) -> Result<Vec<(usize, &'a str)>, Error> {
-    let mut detached = Vec::new();
-    for (index, name) in volumes.enumerate() {
-        if domain.spec.iter().flat_map(|spec| &spec.disks).any(|disk| disk.volume == *name) {
-            let request = GetVolumeRequest { name: name.clone() };
+    places: Vec<usize>,
+) -> Result<Vec<usize>, Error> {
+    let (id, mut own) = (short(&domain.name), Vec::new());
+    for place in places {
+        let disk = specification::backed_up_disks(domain).nth(place).map(|(_, disk)| disk);
+        if let Some(disk) = disk {
+            let request = GetVolumeRequest { name: disk.volume.clone() };
             let volume = found(call!(context, VolumeServiceClient::get_volume, request))?;
-            if !volume.is_some_and(|volume| follows(volume.create_time, taken)) {
+            if volume.is_some_and(|volume| !volume.tenant.is_empty()) {
+                let volume = short(&disk.volume);
+                eprintln!("note: volume {volume} keeps its data; --disk {place} restores it");
                 continue;
             }
         }
-        detached.push((index, short(name)));
+        own.push(place);
     }
-    Ok(detached)
+    match own.is_empty() {
+        true => Err(Error::Conflict(format!(
+            "the disks of {id} are volumes of its tenant: name the one to restore with --disk"
+        ))),
+        false => Ok(own),
+    }
 }
 
 /// Leaves out the disks of the backup whose place in its domain another volume has taken.

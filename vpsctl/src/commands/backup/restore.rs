@@ -85,6 +85,9 @@ async fn in_place(
     if args.disk.is_none() && domain.uid == manifest.domain_uid {
         places = identity::same_disks(context, manifest, domain, places).await?;
     }
+    if args.disk.is_none() {
+        places = identity::without_tenant_volumes(context, domain, places).await?;
+    }
     let changes = SystemChanges::find(context, manifest, &stored, domain).await?;
     let rounded = check_target(domain, manifest, &places)?;
     check_blocks_exist(directory, manifest, &places)?;

@@ -22,7 +22,7 @@ use tonic_types::StatusExt;
 
 use super::{
     Context, all_pages,
-    backup::identity::{detached_disks, found},
+    backup::identity::{RestoreScope, found},
     call,
     domain::{self, follow},
     prompt::confirm,
@@ -122,7 +122,7 @@ pub(super) async fn restore(
     let is_extra_disk = request.extra_disk.is_some();
     let is_recreation = request.new_domain.as_ref().is_some_and(|new| !new.new_identity);
     if !is_extra_disk && request.new_domain.is_none() {
-        confirm_replacement(context, &request.name, yes).await?;
+        confirm_replacement(context, &request, yes).await?;
     }
     let operation = match call!(context, BackupServiceClient::restore_backup, request) {
         Err(error) if is_recreation && is_about_an_address(&error) => {
@@ -145,25 +145,27 @@ pub(super) async fn restore(
 }
 
 /// Warns of the backup's disks that will not be restored, and asks for confirmation.
-async fn confirm_replacement(context: &Context, name: &str, yes: Yes) -> Result<(), Error> {
-    let backup = get(context, name).await?;
-    for (index, id) in skipped_disks(context, &backup).await? {
+async fn confirm_replacement(
+    context: &Context,
+    request: &RestoreBackupRequest,
+    yes: Yes,
+) -> Result<(), Error> {
+    let backup = get(context, &request.name).await?;
+    let scope = restore_scope(context, &backup, &request.volumes).await?;
+    for (index, id) in &scope.detached {
         eprintln!(
             "warning: disk {index} of the backup is not restored, because its volume {id} was \
              detached or deleted; --extra-disk --disk {index} attaches a copy"
         );
     }
     let (id, age) = (short(&backup.domain), age(backup.create_time.as_ref(), SystemTime::now()));
-    confirm(
-        yes,
-        &format!("all changes to the disks of {id} since the backup {age} ago will be lost"),
-    )
+    scope.confirm(yes, &format!("the disks of {id}"), &format!("the backup {age} ago"))
 }
 
 /// Warns of the disks that a rebuild leaves out, because the cluster does not know them.
 pub(super) async fn warn_of_unknown_disks(context: &Context, name: &str) -> Result<(), Error> {
     let Some(backup) = found(get(context, name).await)? else { return Ok(()) };
-    for (_, id) in skipped_disks(context, &backup).await? {
+    for (_, id) in restore_scope(context, &backup, &[]).await?.detached {
         eprintln!(
             "warning: {} is rebuilt without {id}, which is in its backup but is not attached. To \
              get all disks, delete the domain, which gives up its disks on the dead node, and \
@@ -175,19 +177,20 @@ pub(super) async fn warn_of_unknown_disks(context: &Context, name: &str) -> Resu
     Ok(())
 }
 
-/// The disks that a restore onto the backup's domain leaves out.
-async fn skipped_disks<'a>(
+/// The effect of a restore onto the backup's domain.
+async fn restore_scope(
     context: &Context,
-    backup: &'a Backup,
-) -> Result<Vec<(usize, &'a str)>, Error> {
+    backup: &Backup,
+    named: &[String],
+) -> Result<RestoreScope, Error> {
     match domain::get(context, &backup.domain).await {
         Ok(domain) if domain.uid == backup.domain_uid => {
             let volumes = backup.disks.iter().map(|disk| &disk.volume);
-            detached_disks(context, &domain, volumes, backup.create_time).await
+            RestoreScope::find(context, &domain, volumes, backup.create_time, named).await
         }
         Err(error) if error.exit() != Exit::NotFound => Err(error),
         // The controller explains that the domain is gone.
-        _ => Ok(Vec::new()),
+        _ => Ok(RestoreScope::default()),
     }
 }
 
@@ -211,11 +214,12 @@ fn restore_request(name: String, args: RestoreBackupArgs) -> Result<RestoreBacku
         return refuse(flag, "needs --recreate (same addresses) or --copy (new addresses)");
     }
     if disk.is_some() && !mode.extra_disk {
-        return refuse("--disk", "needs --extra-disk; otherwise all disks are restored");
+        return refuse("--disk", "needs --extra-disk; a restore onto the domain takes --volume");
     }
     Ok(RestoreBackupRequest {
         name,
         allow_restart: mode.allow_restart,
+        volumes: mode.volumes,
         new_domain: is_new.then(|| RestoreAsDomain {
             location: new.location.unwrap_or_default(),
             name: new.new.unwrap_or_default(),
@@ -268,6 +272,7 @@ mod tests {
         let in_place = request("--allow-restart").unwrap();
         assert_eq!(in_place.name, format!("backups/{ID}"));
         assert!(in_place.allow_restart);
+        assert_eq!(request("--volume data").unwrap().volumes, ["volumes/data"]);
         assert_eq!((in_place.new_domain, in_place.extra_disk), (None, None));
         assert_eq!(request("--recreate").unwrap().new_domain, Some(RestoreAsDomain::default()));
         let copy = RestoreAsDomain {
@@ -296,6 +301,7 @@ mod tests {
             ("--recreate --memory 1GiB", "--memory: applies only to a backup in a local"),
             ("--copy", "--name <NAME>"),
             ("--recreate --extra-disk", "cannot be used with"),
+            ("--recreate --volume data", "cannot be used with"),
             ("nightly --extra-disk", "cannot be used with"),
             ("nightly --detach", "cannot be used with"),
         ] {

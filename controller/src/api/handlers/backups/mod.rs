@@ -164,10 +164,17 @@ impl BackupService for Service {
     ) -> Result<Response<Operation>, Status> {
         let (call, request) = Call::split(request)?;
         let id = validate::backup("name", &request.name)?;
+        validate::restored_volumes(&request.volumes)?;
         let begin = |cx: &Context<'_>| {
             visible(cx.world, &id)?;
             match (&request.new_domain, request.extra_disk) {
-                (None, None) => restore::restore_backup(cx, &id, request.allow_restart),
+                (None, None) => {
+                    ordering::check_overwrite(cx.world, &request.volumes)?;
+                    restore::restore_backup(cx, &id, request.allow_restart, &request.volumes)
+                }
+                _ if !request.volumes.is_empty() => {
+                    Err(invalid("volumes", "set", "none with new_domain or extra_disk"))
+                }
                 (None, Some(extra)) => restore::attach_backup(cx, &id, extra.disk),
                 (Some(how), None) => {
                     check_may_create_domains()?;

@@ -18,7 +18,7 @@ pub(crate) mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use drover_proto::store::v1::SnapshotTransfer;
+use drover_proto::store::v1::{PendingRestore, SnapshotTransfer};
 use drover_proto::v1::{
     DomainState, EventSeverity, OperationError, OperationKind, OperationState, PoolState,
     SnapshotState, VolumeState,
@@ -27,8 +27,7 @@ use drover_types::{DomainId, MigrationLimits, NodeId, Reason, SnapshotId};
 
 use super::changes::DomainUpdate;
 use super::restart::{self, Change, Prepared};
-use super::system;
-use super::undo;
+use super::{restore_scope, system, undo};
 use crate::model::{
     DomainRecord, ImageRecord, SnapshotPart, SnapshotRecord, VolumeRecord, is_at_rest, is_hidden,
     is_same_volume, serial_of, tenant_in_id, tenant_of, unready,
@@ -216,14 +215,19 @@ pub fn system_of<'a>(
 }
 
 /// Reverts a stopped domain's disks, and the settings of their content, to the snapshot. Disks that
-/// are not in the snapshot are unchanged, and a disk that has grown keeps its size.
+/// are not in the snapshot are unchanged, as are the tenant's volumes that are not `named`. A disk that
+/// has grown keeps its size.
 ///
 /// # Errors
 /// The snapshot does not exist or is not READY; the domain is busy, running or saved; its node or
 /// the snapshot's is lost; or none of its disks is in the snapshot.
-pub fn restore_snapshot(cx: &Context<'_>, id: &SnapshotId) -> Result<AcceptedOperation, Refusal> {
+pub fn restore_snapshot(
+    cx: &Context<'_>,
+    id: &SnapshotId,
+    named: &[String],
+) -> Result<AcceptedOperation, Refusal> {
     let row = resting(cx, &known_owner(cx, id)?.value.id())?;
-    Ok(prepare_restore(cx, &row.value, id)?.accept(cx, row))
+    Ok(prepare_restore(cx, &row.value, id, named)?.accept(cx, row))
 }
 
 /// Like [`restore_snapshot`], but stops a running domain first, and starts it again afterwards.
@@ -233,12 +237,17 @@ pub fn restore_snapshot(cx: &Context<'_>, id: &SnapshotId) -> Result<AcceptedOpe
 pub fn restore_with_restart(
     cx: &Context<'_>,
     id: &SnapshotId,
+    named: &[String],
 ) -> Result<AcceptedOperation, Refusal> {
     let domain = &known_owner(cx, id)?.value;
     if is_at_rest(domain) {
-        return restore_snapshot(cx, id);
+        return restore_snapshot(cx, id, named);
     }
-    let change = Change::RestoreSnapshot(id.to_string());
+    let snapshot = id.to_string();
+    let change = match named {
+        [] => Change::RestoreSnapshot(snapshot),
+        _ => Change::RestoreWithVolumes(PendingRestore { snapshot, volumes: named.to_vec() }),
+    };
     Ok(restart::with_change(cx, &domain.id(), change)?.accepted)
 }
 
@@ -256,6 +265,7 @@ pub(super) fn prepare_restore(
     cx: &Context<'_>,
     before: &DomainRecord,
     id: &SnapshotId,
+    named: &[String],
 ) -> Result<Prepared, Refusal> {
     let snapshot = known(cx, id)?;
     let (record, domain_id) = (&snapshot.value, before.id());
@@ -290,7 +300,8 @@ pub(super) fn prepare_restore(
         return refuse(Reason::NodeLost, message);
     };
     let disk = |part| own_disks(cx, before).find(|volume| is_part_of(snapshot, part, volume));
-    let disks: Vec<_> = record.parts.iter().filter_map(|part| Some((part, disk(part)?))).collect();
+    let mut disks: Vec<_> =
+        record.parts.iter().filter_map(|part| Some((part, disk(part)?))).collect();
     if disks.is_empty() {
         let parts = record.parts.iter().map(|part| part.volume_id().name());
         let message = format!(
@@ -301,6 +312,9 @@ pub(super) fn prepare_restore(
         );
         return refuse(Reason::NoSuchDisks, message);
     }
+    let restorable: Vec<_> = disks.iter().map(|(_, volume)| &volume.value).collect();
+    restore_scope::check(&id.name(), named, &restorable)?;
+    disks.retain(|(_, volume)| restore_scope::includes(named, &volume.value));
     if let Some((_, volume)) = disks.iter().find(|(part, volume)| part.pool != volume.value.pool) {
         let message = format!(
             "{} has not followed volumes/{} into pool {} yet: try again when it has",

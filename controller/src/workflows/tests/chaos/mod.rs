@@ -525,7 +525,7 @@ impl Chaos {
                 .map(|()| format!("delete {id}")),
             4 | 5 => {
                 let before = self.sim.world();
-                let operation = self.sim.with(|cx| restore_snapshot(cx, &id).map(split))?;
+                let operation = self.sim.with(|cx| restore_snapshot(cx, &id, &[]).map(split))?;
                 // A restore discards saved memory on a dead host.
                 let domain = &before.domains[&DomainId::from_name(&operation.target).unwrap()];
                 let left = before

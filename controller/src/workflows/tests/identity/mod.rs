@@ -149,8 +149,8 @@ impl Shop {
 
     fn restore(&mut self, saved: &Saved) -> Result<(), Reason> {
         self.run(|cx| match saved {
-            Saved::Snapshot => restore_with_restart(cx, &SnapshotId::trusted("s")),
-            Saved::Backup(id) => restore::restore_backup(cx, id, true),
+            Saved::Snapshot => restore_with_restart(cx, &SnapshotId::trusted("s"), &[]),
+            Saved::Backup(id) => restore::restore_backup(cx, id, true, &[]),
         })
     }
 

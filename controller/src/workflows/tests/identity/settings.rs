@@ -50,7 +50,7 @@ fn a_restore_keeps_the_host_name_and_password_of_the_same_instance() {
 fn a_backup_restore_ends_when_the_domain_runs() {
     let mut shop = Shop::new();
     let backup = shop.back_up();
-    let begun = shop.begin(|cx| restore::restore_backup(cx, &backup, true)).unwrap();
+    let begun = shop.begin(|cx| restore::restore_backup(cx, &backup, true, &[])).unwrap();
     let rounds = (0..10).map(|_| {
         shop.0.round();
         (shop.0.sim.operation(&begun.id).state(), shop.vm().state())

@@ -140,7 +140,7 @@ fn a_change_that_is_refused_or_cancelled_halfway_leaves_the_guest_running_unchan
     cluster.sim.cancel(&cancelled.id).unwrap();
     cluster.assert_ends(&cancelled, (OperationState::Cancelled, "CANCELLED"));
 
-    let restore = cluster.begin(|cx, _| restore_with_restart(cx, &monday())).unwrap();
+    let restore = cluster.begin(|cx, _| restore_with_restart(cx, &monday(), &[])).unwrap();
     cluster.sim.with(|cx| Ok((delete_snapshot(cx, &monday(), "")?, ()))).unwrap();
     cluster.assert_ends(&restore, (OperationState::Failed, "NOT_FOUND"));
 
@@ -198,7 +198,7 @@ fn a_snapshot_restore_keeps_the_power_state_also_from_another_node() {
             assert!(cluster.sim.commit(&Txn::new().put(&snapshot)));
         }
         let uid = cluster.volume("vm-0").uid;
-        cluster.run(|cx, _| restore_with_restart(cx, &monday()));
+        cluster.run(|cx, _| restore_with_restart(cx, &monday(), &[]));
         assert_eq!(cluster.vm().state(), state);
         assert_ne!(cluster.volume("vm-0").uid, uid);
     }

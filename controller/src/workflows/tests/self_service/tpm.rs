@@ -59,7 +59,7 @@ fn a_restored_system_has_the_tpm_that_it_had() {
     let before = cluster.sim.domain("win").spec.unwrap();
     run(&mut cluster, |cx, id| create_snapshot(cx, &monday, id));
     change(&mut cluster, Firmware::Unspecified, false, false);
-    run(&mut cluster, |cx, _| restore_with_restart(cx, &monday));
+    run(&mut cluster, |cx, _| restore_with_restart(cx, &monday, &[]));
     let after = cluster.sim.domain("win").spec.unwrap();
     assert_eq!((after.tpm, after.tpm_id, after.boot), (true, before.tpm_id, before.boot));
 }
