@@ -620,6 +620,11 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "Written by ordinary deletions. If dropped, a recreated domain has only the restrictions in \
+         its backup.",
+        &["BackupSeriesRecord: restrictions transfer_clock_ms"],
+    ),
+    (
         "Written at every detach. If dropped, the volume belongs to the provider, as in 0.2.0.",
         &["VolumeRecord: last_tenant"],
     ),

@@ -1,6 +1,6 @@
 //! The contract and external ID stored in a backup, so that billing resumes for a restored VPS.
 
-use drover_proto::v1::{AddOns, Contract, Domain, Isolation};
+use drover_proto::v1::{AddOns, Contract, Domain, Isolation, Suspension, SuspensionCause};
 use serde::{Deserialize, Serialize};
 
 use crate::out::human::short;
@@ -20,6 +20,9 @@ pub(crate) struct Billing {
     /// Present if the domain was isolated.
     #[serde(skip_serializing_if = "Option::is_none")]
     isolation_reason: Option<String>,
+    /// Present if the domain was suspended for abuse.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    abuse_reason: Option<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     ordered_by_tenant: bool,
 }
@@ -39,6 +42,7 @@ impl Billing {
             add_ons,
             traffic_reset_day,
             isolation,
+            suspension,
             ordered_by_tenant,
             ..
         } = domain.contract.clone().unwrap_or_default();
@@ -52,6 +56,9 @@ impl Billing {
             add_ons,
             traffic_reset_day: (traffic_reset_day != 0).then_some(traffic_reset_day),
             isolation_reason: isolation.map(|isolation| isolation.reason),
+            abuse_reason: suspension
+                .filter(|it| it.cause() == SuspensionCause::Abuse)
+                .map(|it| it.reason),
             ordered_by_tenant,
         }
     }
@@ -69,6 +76,11 @@ impl Billing {
                 },
             ),
             isolation: self.isolation_reason.clone().map(|reason| Isolation { reason, time: None }),
+            suspension: self.abuse_reason.clone().map(|reason| Suspension {
+                reason,
+                cause: SuspensionCause::Abuse.into(),
+                ..Suspension::default()
+            }),
             ordered_by_tenant: self.ordered_by_tenant,
             ..Contract::default()
         }
@@ -121,6 +133,11 @@ mod tests {
             traffic_reset_day: 14,
             ordered_by_tenant: true,
             isolation: Some(Isolation { reason: "spam".to_owned(), time: None }),
+            suspension: Some(Suspension {
+                reason: "phishing".to_owned(),
+                cause: SuspensionCause::Abuse.into(),
+                ..Suspension::default()
+            }),
             ..Contract::default()
         };
         let domain = Domain { contract: Some(contract), ..Domain::default() };

@@ -178,6 +178,8 @@ pub(in crate::api) fn local_backup(given: &RecreateDomainRequest) -> Result<(), 
     let contract = domain.contract.unwrap_or_default();
     add_ons("domain.contract.add_ons", contract.add_ons)?;
     at_most("domain.contract.traffic_reset_day", contract.traffic_reset_day, 31)?;
+    let reason = contract.suspension.unwrap_or_default().reason;
+    check_line(&reason).map_err(at("domain.contract.suspension.reason"))?;
     let reason = contract.isolation.unwrap_or_default().reason;
     check_line(&reason).map_err(at("domain.contract.isolation.reason"))
 }

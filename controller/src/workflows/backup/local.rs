@@ -6,6 +6,7 @@
 use drover_proto::store::v1::BackupContentDisk;
 use drover_proto::v1::{
     CloudInit, Contract, Disk, DomainSpec, Isolation, NetworkInterface, RecreateDomainRequest,
+    Suspension,
 };
 use drover_types::{DomainId, ImageId, LocationId, TenantId, VolumeId};
 
@@ -16,6 +17,7 @@ use crate::model::{
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
+use crate::workflows::billing::contract::restrictions;
 use crate::workflows::domain::fields::{Class, Classified};
 use crate::workflows::domain::transfer;
 use crate::workflows::network::Addressing;
@@ -37,8 +39,10 @@ pub fn describe(
     let how = request.new_domain.clone().unwrap_or_default();
     let (mut spec, given) = (domain.spec.unwrap_or_default(), domain.contract.unwrap_or_default());
     let time = Some(timestamp(cx.now.wall_ms));
-    let isolation = given.isolation.map(|isolation| Isolation { time, ..isolation });
-    let unsold = Contract { isolation, ..Contract::default() };
+    let Contract { isolation, suspension, .. } = restrictions(Some(&given));
+    let isolation = isolation.map(|isolation| Isolation { time, ..isolation });
+    let suspension = suspension.map(|it| Suspension { time, for_traffic: false, ..it });
+    let unsold = Contract { isolation, suspension, ..Contract::default() };
     let Contract { plan, plan_version, add_ons, traffic_reset_day, ordered_by_tenant, .. } = given;
     let mut content = BackupContent {
         domain: DomainId::bare(&domain.name).to_owned(),

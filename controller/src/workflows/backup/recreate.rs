@@ -21,6 +21,7 @@ use crate::workflows::base::checks::known_tenant;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::AcceptedOperation;
 use crate::workflows::base::refusal::Refusal;
+use crate::workflows::billing::contract::restrictions;
 use crate::workflows::billing::{address, order, plan};
 use crate::workflows::domain::create::{NewDomain, create_domain_from};
 use crate::workflows::domain::fields::{Class, Classified};
@@ -149,6 +150,14 @@ fn is_transfer(world: &World, backup: &BackupRecord, tenant: &str) -> bool {
 /// The backup's domain, as this tenant may have it.
 fn inherited(world: &World, backup: &BackupRecord, tenant: &str) -> DomainRecord {
     let mut domain = create::described(content_of(backup));
+    // Otherwise a backup from before the abuse desk's decision would undo it.
+    let last = series::last_restrictions(world, content_of(backup));
+    if last.isolation.is_some() {
+        domain.contract.get_or_insert_default().isolation = last.isolation;
+    }
+    if last.suspension.is_some() {
+        domain.contract.get_or_insert_default().suspension = last.suspension;
+    }
     if is_transfer(world, backup, tenant) {
         transfer::reset_owner(&mut domain);
     }
@@ -232,6 +241,9 @@ pub fn recreate(
         stored.spec.iter().for_each(|own| new.spec.copy_classes(own, &[Class::Identity]));
         add_other_addresses(cx, content, &mut new)?;
     }
+    let is_suspended = new.contract.iter().any(|contract| contract.suspension.is_some());
+    let resumes = is_suspended && !new.leave_stopped;
+    new.leave_stopped |= is_suspended;
     if cx.world.version() < ClusterVersion::Imports {
         stored.clock_offset_seconds = 0;
     }
@@ -265,6 +277,7 @@ pub fn recreate(
     let AcceptedOperation { txn, operation } =
         create_domain_from(cx, &new, Some(stored.firmware()), fill)?;
     let txn = txn.amend(|domain: &mut DomainRecord| {
+        domain.resumes = resumes;
         // A local backup has only the specification, so the rest stays as for any new domain.
         if !is_local {
             domain.copy_classes(&stored, &[Class::Content]);
@@ -287,6 +300,7 @@ pub fn recreate(
 fn new_contract(stored: &DomainRecord, plan: Option<&Plan>, is_copy: bool) -> Option<Contract> {
     let kept = stored.contract.only(&[Class::Contract, Class::Owner]);
     let mut contract = *kept.unwrap_or_default();
+    contract.suspension = restrictions(stored.contract.as_deref()).suspension;
     if let Some(plan) = plan {
         (contract.plan, contract.plan_version) = (plan.name.clone(), plan.version);
         contract.bits_per_second = plan.bits_per_second;

@@ -1,11 +1,13 @@
 //! A domain's series row, which holds its key and serializes all uses of its backups.
 
 use bytes::Bytes;
+use drover_proto::v1::Contract;
 use sha2::{Digest, Sha256};
 
-use crate::model::{BackupContent, BackupRecord, BackupSeriesRecord};
+use crate::model::{BackupContent, BackupRecord, BackupSeriesRecord, World};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
+use crate::workflows::billing::contract::restrictions;
 use crate::workflows::domain::changes::DomainUpdate;
 
 /// The series of a backup's domain, which is created with a new key if there is none.
@@ -60,6 +62,19 @@ pub(super) fn touch(cx: &Context<'_>, txn: Txn, content: &BackupContent) -> Txn 
     write(cx, txn, &of(cx, content))
 }
 
+/// The [`restrictions`] that a backup's domain has now, or had when it was deleted. Those of a later
+/// owner do not count.
+pub(super) fn last_restrictions(world: &World, content: &BackupContent) -> Contract {
+    let series = world.backups.series.get(&content.domain_uid);
+    let (contract, transfer_clock_ms) =
+        match (world.same_domain(&content.domain, &content.domain_uid), series) {
+            (Some(row), _) => (row.value.contract.as_deref(), row.value.transfer_clock_ms),
+            (None, Some(row)) => (row.value.restrictions.as_ref(), row.value.transfer_clock_ms),
+            (None, None) => (None, 0),
+        };
+    restrictions(contract.filter(|_| transfer_clock_ms == content.transfer_clock_ms))
+}
+
 /// Records the deletion of a domain, from which its backups expire. A missing domain alone never
 /// deletes a backup.
 pub(crate) fn note_deletion(update: &mut DomainUpdate<'_>) {
@@ -67,7 +82,10 @@ pub(crate) fn note_deletion(update: &mut DomainUpdate<'_>) {
     let row = cx.world.backups.series.get(&update.domain.uid);
     if let Some(row) = row.filter(|_| update.is_removed()) {
         let deleted_clock_ms = cx.clock_ms().max(1);
-        let series = BackupSeriesRecord { deleted_clock_ms, ..row.value.clone() };
+        let mut series = BackupSeriesRecord { deleted_clock_ms, ..row.value.clone() };
+        let last = restrictions(update.domain.contract.as_deref());
+        series.restrictions = (last != Contract::default()).then_some(last);
+        series.transfer_clock_ms = update.domain.transfer_clock_ms;
         update.write(|txn| write(&cx, txn, &series));
     }
 }

@@ -89,6 +89,14 @@ pub fn lift(
     })
 }
 
+/// The isolation and the suspension for abuse, which pass to every domain that is made from a backup.
+pub(crate) fn restrictions(contract: Option<&Contract>) -> Contract {
+    let Contract { isolation, suspension, .. } = contract.cloned().unwrap_or_default();
+    // Abuse has the highest precedence, so it is never among the other suspensions.
+    let suspension = suspension.filter(|it| it.cause() == SuspensionCause::Abuse);
+    Contract { isolation, suspension, ..Contract::default() }
+}
+
 /// Schedules the domain's deletion in `undo_ms` at the latest.
 ///
 /// # Errors

@@ -114,6 +114,7 @@ classify! {
         Owner: reverse_dns ordered_by_tenant scheduled_backups;
         // The disks hold whatever a domain was isolated for, so a copy is isolated too.
         Contract: plan plan_version add_ons traffic_reset_day isolation;
+        // A suspension for abuse passes to a copy too: see `billing::contract::restrictions`.
         State: suspension other_suspensions terminate_time delete_time;
         State: bits_per_second traffic_percent;
     }

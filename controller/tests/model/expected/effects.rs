@@ -10,6 +10,7 @@ use crate::model::sim::BLANK;
 use crate::model::{DAY, number};
 
 pub(super) const TRAFFIC: &str = "SUSPENSION_CAUSE_TRAFFIC";
+const ABUSE: &str = "SUSPENSION_CAUSE_ABUSE";
 const BILLING: &str = "SUSPENSION_CAUSE_BILLING";
 
 impl Model {
@@ -252,6 +253,7 @@ impl Model {
         // The buyer gets the disks and the contract, and nothing else of the seller's.
         if let Some(buyer) = buyer.filter(|buyer| *buyer != vps.owner) {
             vps.owner = buyer;
+            vps.transfers += 1;
             (vps.has_exception, vps.extra_disk, vps.schedule) = (false, None, None);
             (vps.traffic_bytes, vps.backups_made, vps.has_bought_backups) = (0, 0, false);
             (vps.is_ordered_by_tenant, vps.group) = (false, String::new());
@@ -303,6 +305,12 @@ impl Model {
             return;
         }
         let is_copy = how["newIdentity"] == true;
+        // The abuse desk's decisions hold, whether they were made before or after the backup.
+        let last = self.vpses.values().find(|vps| vps.uid == then.uid);
+        let last = last.or_else(|| self.last_states.get(&then.uid));
+        let states = [&then, last.filter(|last| last.transfers == then.transfers).unwrap_or(&then)];
+        let is_isolated = states.iter().any(|vps| vps.is_isolated);
+        let is_suspended = states.iter().any(|vps| vps.suspensions.iter().any(|it| it == ABUSE));
         let disk = |old: &Disk| Disk {
             serial: self.next_serial(),
             size_bytes: old.size_bytes,
@@ -317,7 +325,8 @@ impl Model {
             owner: then.owner,
             product: then.product,
             size: then.size,
-            is_isolated: then.is_isolated,
+            is_isolated,
+            suspensions: Vec::from_iter(is_suspended.then(|| ABUSE.to_owned())),
             policy: then.policy,
             is_ordered_by_tenant: then.is_ordered_by_tenant,
             has_bought_backups: then.has_bought_backups,

@@ -89,6 +89,8 @@ pub(super) struct Vps {
     /// The provider has exempted it from a rule.
     pub(super) has_exception: bool,
     pub(super) is_isolated: bool,
+    /// How often its owner has changed.
+    transfers: u32,
     /// The causes, as in the API.
     pub(super) suspensions: Vec<String>,
     /// When it will be deleted.
@@ -216,6 +218,8 @@ pub(super) struct Model {
     pub(super) vpses: BTreeMap<String, Vps>,
     /// When each former VPS was deleted, by uid.
     pub(super) deleted: BTreeMap<String, u64>,
+    /// Each of those just before its deletion.
+    last_states: BTreeMap<String, Vps>,
     pub(super) detached: BTreeMap<String, Disk>,
     /// The VPS at that time.
     pub(super) snapshots: BTreeMap<String, Vps>,
@@ -349,7 +353,9 @@ impl Model {
 
     /// Forgets a VPS that the cluster has deleted. Its tenant's volumes stay.
     pub(super) fn remove_vps(&mut self, name: &str) {
-        let Vps { uid, disks, .. } = self.vpses.remove(name).unwrap();
+        let vps = self.vpses.remove(name).unwrap();
+        self.last_states.insert(vps.uid.clone(), vps.clone());
+        let Vps { uid, disks, .. } = vps;
         self.has_lost_volumes_node |=
             disks.iter().any(|disk| disk.is_cut_off && self.owners.contains_key(&disk.volume));
         let kept = disks.into_iter().filter(|disk| self.owners.contains_key(&disk.volume));

@@ -90,8 +90,14 @@ pub(super) async fn run(
         );
         eprintln!("hint: restore it with --network, or with --net address=ADDRESS");
     }
+    let is_suspended = domain.contract.iter().any(|contract| contract.suspension.is_some());
+    if is_suspended {
+        eprintln!("warning: {id} is left stopped: it is suspended for abuse, like the original");
+        eprintln!("hint: vpsctl vps unsuspend {id} --cause abuse");
+    }
     if !stopped
         && !is_unchecked
+        && !is_suspended
         && let Err(error) = start(context, name).await
     {
         eprintln!("{id} is created from {}, but has not started yet", manifest.name);

@@ -2,13 +2,14 @@
 
 use drover_proto::v1::{
     Contract, DomainState, Firewall, FirewallAction, FirewallRule, Plan, ProviderRules,
-    SourceCheck, Suspension,
+    SourceCheck, Suspension, SuspensionCause,
 };
 use drover_types::PlanId;
 
 use super::*;
 use crate::model::{NodeRecord, content_of, tenant_in};
-use crate::workflows::billing::plan;
+use crate::workflows::billing::{contract, plan};
+use crate::workflows::domain::delete::delete_domain;
 use crate::workflows::domain::media::insert_medium;
 use crate::workflows::domain::rescue::{RescueImage, enter_rescue};
 use crate::workflows::domain::stop::stop_domain;
@@ -160,4 +161,35 @@ fn the_sellers_operations_precede_the_transfer_after_the_clock_went_back() {
     shop.call(|cx| Ok(order_operations(cx, &view, transferred))).unwrap();
     assert_eq!(shop.vm().transfer_clock_ms, ended_ms);
     assert!(shop.0.sim.world().clock_ms > ended_ms);
+}
+
+#[test]
+fn a_suspension_for_abuse_passes_to_every_domain_from_a_backup() {
+    let mut shop = Shop::new();
+    let earlier = shop.back_up();
+    let is_held = |shop: &Shop, backup: &BackupId| {
+        [false, true].map(|new_identity| {
+            let how = RestoreAsDomain { new_identity, ..RestoreAsDomain::default() };
+            let new = shop.recreate(backup, &how).unwrap();
+            let cause = new.contract.as_ref().and_then(|it| Some(it.suspension.as_ref()?.cause()));
+            assert_eq!(new.state() == DomainState::Stopped && new.resumes, cause.is_some());
+            cause.inspect(|cause| assert_eq!(*cause, SuspensionCause::Abuse)).is_some()
+        })
+    };
+    shop.call(|cx| Ok(contract::suspend(cx, &vm(), "unpaid")?.0)).unwrap();
+    assert_eq!(is_held(&shop, &earlier), [false; 2]);
+
+    let suspend = |shop: &mut Shop| {
+        shop.call(|cx| Ok(contract::suspend_for_abuse(cx, &vm(), "spam")?.0)).unwrap();
+        shop.0.work();
+    };
+    suspend(&mut shop);
+    assert_eq!(is_held(&shop, &earlier), [true; 2]);
+    let later = shop.back_up();
+    shop.call(|cx| Ok(contract::lift(cx, &vm(), SuspensionCause::Abuse)?.0)).unwrap();
+    assert_eq!([is_held(&shop, &earlier), is_held(&shop, &later)], [[false; 2], [true; 2]]);
+
+    suspend(&mut shop);
+    shop.run(|cx| delete_domain(cx, &vm(), "", true)).unwrap();
+    assert_eq!(is_held(&shop, &earlier), [true; 2]);
 }
