@@ -87,6 +87,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".drover.store.v1.DomainRecord.contract")
         .boxed(".drover.store.v1.DomainRecord.failover")
         .boxed(".drover.store.v1.DomainRecord.metadata")
+        .boxed(".drover.store.v1.DomainRecord.parked_interface")
         .boxed(".drover.store.v1.OperationRecord.action")
         .boxed(".drover.store.v1.VolumeRecord.owner")
         .boxed(".drover.store.v1.DomainRecord.replication")

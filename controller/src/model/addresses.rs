@@ -588,7 +588,9 @@ fn shared_slot(domain: &DomainRecord) -> Option<Slot> {
 
 fn macs_of(domain: &DomainRecord) -> impl Iterator<Item = MacAddress> {
     let interfaces = domain.spec.iter().flat_map(|spec| &spec.interfaces);
-    interfaces.filter_map(|nic| nic.mac.parse().ok())
+    interfaces
+        .chain(super::removed_interfaces::parked(domain))
+        .filter_map(|nic| nic.mac.parse().ok())
 }
 
 fn subnets_of(network: &Network) -> Vec<Subnet> {

@@ -23,16 +23,27 @@ pub(crate) fn take(nics: &mut Vec<NetworkInterface>, index: usize) -> RemovedInt
     RemovedInterface { index: index as u32, interface: Some(nic) }
 }
 
+/// The reverse of [`take`]. Returns the interface's index.
+pub(crate) fn put_back(nics: &mut Vec<NetworkInterface>, removed: &RemovedInterface) -> usize {
+    let nic = removed.interface.clone().unwrap_or_default();
+    let index = nics.len().min(removed.index as usize);
+    if let Some(next) = next_without_slot(nics, index).filter(|_| nic.has_default_slot()) {
+        next.slot_gap = next.slot_gap.saturating_sub(nic.slot_gap + 1);
+    }
+    nics.insert(index, nic);
+    index
+}
+
+/// The interface that waits for the domain's next primary address, with its MAC address and slot.
+pub(crate) fn parked(domain: &DomainRecord) -> Option<&NetworkInterface> {
+    domain.parked_interface.as_ref()?.interface.as_ref()
+}
+
 /// The interfaces of the guest's machine.
 pub(crate) fn with_removed(domain: &DomainRecord) -> Vec<NetworkInterface> {
     let mut nics = domain.spec.as_ref().map(|spec| spec.interfaces.clone()).unwrap_or_default();
     for removed in domain.removed_interfaces.iter().rev() {
-        let nic = removed.interface.clone().unwrap_or_default();
-        let index = nics.len().min(removed.index as usize);
-        if let Some(next) = next_without_slot(&mut nics, index).filter(|_| nic.has_default_slot()) {
-            next.slot_gap = next.slot_gap.saturating_sub(nic.slot_gap + 1);
-        }
-        nics.insert(index, nic);
+        put_back(&mut nics, removed);
     }
     nics
 }

@@ -625,6 +625,10 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
         &["BackupSeriesRecord: restrictions transfer_clock_ms"],
     ),
     (
+        "Written by ordinary unassignments. If dropped, the next assignment makes a new interface.",
+        &["DomainRecord: parked_interface"],
+    ),
+    (
         "Written at every detach. If dropped, the volume belongs to the provider, as in 0.2.0.",
         &["VolumeRecord: last_tenant"],
     ),

@@ -232,6 +232,26 @@ async fn a_stopped_server_loses_its_interface_with_its_last_primary_address() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_interface_returns_with_its_mac_address_and_slot() {
+    let cloud = Cloud::start().await;
+    let acme = &cloud.acme;
+    acme.ok(CREATE, primary(IP, json!({}))).await;
+    let order = json!({"primaryAddresses": [IP], "withoutIpv6": true, "privateNetworks": [LAN]});
+    cloud.order("web", order).await;
+    succeed(acme, "POST domains/acme--web:stop", json!({})).await;
+    let devices = async || {
+        let device =
+            |nic: &Value| ["mac", "slot", "slotGap", "addresses"].map(|key| nic[key].clone());
+        Vec::from_iter(items(&cloud.interfaces("web").await).iter().map(device))
+    };
+    let before = devices().await;
+    acme.ok(&patch(IP), change("domain", "")).await;
+    assert_eq!((before.len(), devices().await.len()), (2, 1));
+    acme.ok(&patch(IP), change("domain", "domains/acme--web")).await;
+    assert_eq!(devices().await, before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_primary_address_stays_with_a_deleted_server_until_its_node_confirms() {
     let mut cloud = Cloud::start().await;
     let old = cloud.order("old", json!({})).await;

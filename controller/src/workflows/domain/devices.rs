@@ -134,6 +134,9 @@ pub(super) fn switch(
     }
     if model.1 != InterfaceModel::Unspecified {
         request_model(cx, domain, |_| true, model)?;
+        if let Some(nic) = domain.parked_interface.as_mut().and_then(|it| it.interface.as_mut()) {
+            nic.set_model(model.1.stored());
+        }
     }
     take_next(domain);
     Ok(())

@@ -88,7 +88,7 @@ classify! {
         State: seed_slot seed_bus cpu machine_version boot_size delete_clock_ms resumes;
         State: lease_generation lease_confirmed failover was_running rebuild replication;
         State: address_since_ms forwarders cpu_name removed_interfaces cpu_credits_full_seconds;
-        State: bases;
+        State: bases parked_interface;
     }
     DomainSpec {
         Nested: boot firewall;

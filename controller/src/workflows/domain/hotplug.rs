@@ -115,6 +115,7 @@ pub(super) fn is_taken(cx: &Context<'_>, domain: &DomainRecord, slot: u32) -> bo
     cx.world.volumes_of(domain).any(|row| row.value.slot == slot)
         || crate::model::removed_interfaces::with_removed(domain)
             .iter()
+            .chain(crate::model::removed_interfaces::parked(domain))
             .any(|nic| nic.root_slot() == slot)
 }
 

@@ -5,8 +5,9 @@
 //! transaction changes both. The domain's contract then has the reverse DNS name too. An address leaves
 //! only a stopped domain, or one whose node has confirmed its deletion or is dead (I9).
 //!
-//! Anti-spoofing does not restrict an interface without addresses, so an interface is removed with its
-//! last address, and the next assignment creates another.
+//! Anti-spoofing does not restrict an interface without addresses, so an interface leaves the
+//! specification with its last address. The guest's network settings name its MAC address or slot, so
+//! the row keeps both for the next assignment.
 
 use drover_proto::v1::{FloatingAddress, NetworkInterface, OperationKind, Platform};
 use drover_types::{
@@ -129,24 +130,35 @@ fn assign(
     let (mut domain, mut addressing) = (row.value.clone(), Addressing::new(cx));
     domain.removed_interfaces.clear();
     let index = interfaces(&domain).position(is_public);
-    let spec = domain.spec.get_or_insert_default();
-    let model = spec.interface_model().into();
-    let next_model = spec.interfaces.first().map_or(0, |first| first.next_model);
-    let nics = &mut spec.interfaces;
+    let nics = &domain.spec.get_or_insert_default().interfaces;
     if index.map_or(nics.len() >= INTERFACES_MAX, |at| nics[at].addresses.len() >= ADDRESSES_MAX) {
         return Err(unfit(id, "a domain that can take another interface or address".into()));
     }
-    if index.is_none() {
-        // The other interfaces keep their slots if an earlier public interface has left a gap.
-        if let Some(next) = nics.iter_mut().find(|nic| nic.has_default_slot()) {
-            next.slot_gap = next.slot_gap.saturating_sub(1);
-        }
-        nics.insert(0, NetworkInterface { model, next_model, ..NetworkInterface::default() });
-        domain.floating_addresses.iter_mut().for_each(|held| held.interface += 1);
-    }
-    add(cx, &mut addressing, FIELD, &mut nics[index.unwrap_or(0)], record)?;
+    let index = index.unwrap_or_else(|| insert_interface(&mut domain));
+    let nic = &mut domain.spec.get_or_insert_default().interfaces[index];
+    add(cx, &mut addressing, FIELD, nic, record)?;
     give(cx, FIELD, record, &mut domain)?;
     Ok(addressing.finish().unchanged(row).put(&domain).put(&moved(cx, record)))
+}
+
+/// Inserts the parked interface, or else a new first one, without addresses. Returns its index.
+fn insert_interface(domain: &mut DomainRecord) -> usize {
+    let mut parked = *domain.parked_interface.take().unwrap_or_default();
+    let (nic, spec) =
+        (parked.interface.get_or_insert_default(), domain.spec.get_or_insert_default());
+    if nic.mac.is_empty() {
+        nic.set_model(spec.interface_model());
+        nic.next_model = spec.interfaces.first().map_or(0, |first| first.next_model);
+    }
+    // AddInterface can name any slot on a further PCI bus.
+    if spec.interfaces.iter().any(|other| (other.pci_bus, other.slot) == (nic.pci_bus, nic.slot)) {
+        (nic.pci_bus, nic.slot) = (0, 0);
+    }
+    let index = removed_interfaces::put_back(&mut spec.interfaces, &parked);
+    for held in &mut domain.floating_addresses {
+        held.interface += u32::from(held.interface as usize >= index);
+    }
+    index
 }
 
 /// Lists an unassigned primary address in an interface. One without addresses takes its network.
@@ -162,8 +174,7 @@ pub(crate) fn add(
     }
     let floating = content(record);
     if nic.addresses.is_empty() {
-        let empty = empty_interface(addressing, field, &floating.network)?;
-        *nic = NetworkInterface { model: nic.model, next_model: nic.next_model, ..empty };
+        connect(addressing, field, nic, &floating.network)?;
     }
     let added = addressing.primary(field, nic, &floating)?;
     add_to_interface(cx.world, nic, &added);
@@ -254,22 +265,27 @@ fn unassign(
 fn leave_network(cx: &Context<'_>, nic: &mut NetworkInterface) -> Result<Txn, Refusal> {
     let (others, mut addressing) = (nic.from_other_networks.clone(), Addressing::new(cx));
     if let Some(first) = others.first().filter(|_| others.len() == nic.addresses.len()) {
-        let NetworkInterface { mac, model, next_model, pci_bus, slot, slot_gap, .. } = nic.clone();
-        let empty = empty_interface(&mut addressing, FIELD, &first.network)?;
-        *nic = NetworkInterface { mac, model, next_model, pci_bus, slot, slot_gap, ..empty };
+        connect(&mut addressing, FIELD, nic, &first.network)?;
         others.iter().for_each(|other| add_to_interface(cx.world, nic, other));
     }
     Ok(addressing.finish())
 }
 
-fn empty_interface(
+/// Moves an interface into a network, without addresses. The guest's device stays the same.
+fn connect(
     addressing: &mut Addressing<'_>,
     field: &str,
+    nic: &mut NetworkInterface,
     network: &str,
-) -> Result<NetworkInterface, Refusal> {
-    let mut nic = NetworkInterface { network: network.to_owned(), ..NetworkInterface::default() };
-    addressing.interface_from(field, &mut nic, |_| false)?;
-    Ok(nic)
+) -> Result<(), Refusal> {
+    let mut empty = NetworkInterface { network: network.to_owned(), ..NetworkInterface::default() };
+    addressing.interface_from(field, &mut empty, |_| false)?;
+    let NetworkInterface { mac, model, next_model, pci_bus, slot, slot_gap, .. } = nic.clone();
+    if !mac.is_empty() {
+        empty.mac = mac;
+    }
+    *nic = NetworkInterface { model, next_model, pci_bus, slot, slot_gap, ..empty };
+    Ok(())
 }
 
 fn remove_interface(
@@ -285,7 +301,7 @@ fn remove_interface(
         return Err(Refusal::for_everyone(domain.name(), Reason::LastAddress, message));
     }
     let spec = domain.spec.get_or_insert_default();
-    removed_interfaces::take(&mut spec.interfaces, index);
+    domain.parked_interface = Some(Box::new(removed_interfaces::take(&mut spec.interfaces, index)));
     if spec.platform() == Platform::Xen {
         // Xen numbers its devices without gaps.
         spec.interfaces.iter_mut().for_each(|nic| nic.slot_gap = 0);
