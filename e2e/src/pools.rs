@@ -36,7 +36,7 @@ pub(crate) fn add_to(
 pub fn remove(cluster: &Cluster, name: &str) -> Result<()> {
     let script = format!(
         "sed -i 's#;{name}=[^;]*##' /etc/drover/agent.env; systemctl restart drover-agent; \
-         rm -f /var/lib/drover/shared-pools/{name}; sync"
+         rm -f /var/lib/drover/shared-pools/{name} /var/lib/drover/local-pools/{name}; sync"
     );
     on_each_host(cluster, &script)?;
     cluster.lab().on_each_host(|_, host| cluster.wait_report(host))

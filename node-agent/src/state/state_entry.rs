@@ -30,7 +30,7 @@ entries! {
     History = "history",
     /// The addresses of the cluster's machines and networks.
     Hosts = "hosts",
-    /// The identities of directory pools.
+    /// The identities of local pools.
     LocalPools = "local-pools",
     /// The node's identity.
     Node = "node",

@@ -93,7 +93,7 @@ struct NodePool {
     opened: OnceLock<Arc<dyn Pool>>,
     /// This node's name.
     node: String,
-    /// The recorded identity of the shared pool or the directory behind this id.
+    /// The recorded identity of the pool behind this id.
     record: PoolRecord,
     images: verify_image::ImageVerdicts,
     image_space: space::ImageSpace,
@@ -113,6 +113,12 @@ impl NodePool {
     /// shared one that was never opened.
     fn shared_uid(&self) -> &str {
         if self.is_shared() { self.record.uid() } else { "" }
+    }
+
+    /// Fails if another pool has taken a local pool's place. That can happen between two scans, so
+    /// data counts as missing or deleted only after this check. Blocks.
+    fn verify_identity(&self) -> Result<(), Error> {
+        self.record.verify_local(&self.spec)
     }
 
     fn pool(&self) -> Result<&Arc<dyn Pool>, Error> {
@@ -229,6 +235,10 @@ impl StorageHandle {
                 Err(Error::Busy(error.to_string()))
             }
             Err(error @ PoolError::Timeout { .. }) => Err(Error::Busy(error.to_string())),
+            Err(error @ PoolError::NotFound { .. }) => {
+                found.verify_identity().map_err(|why| Error::Unavailable(why.to_string()))?;
+                Err(error.into())
+            }
             path => Ok(path?),
         }
     }

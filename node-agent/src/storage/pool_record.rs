@@ -1,7 +1,8 @@
-//! Records the identity of the shared pool or the directory behind each `--pool` id.
+//! Records the identity of the pool behind each `--pool` id.
 //!
 //! With this record in the state directory, the agent can report a shared pool's identity while its
-//! filesystem is not mounted, and can detect an empty mount point or another filesystem.
+//! filesystem is not mounted, and can detect an empty mount point, another filesystem, or another
+//! LVM or ZFS pool with the same name.
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -33,12 +34,19 @@ impl PoolRecord {
             ))
         });
         if let Some(current) = current? {
-            // The identity is the first line, and a directory's path the second.
+            // The identity is the first line, and a local pool's location the second.
             let text = String::from_utf8_lossy(&current.payload).into_owned();
             let mut lines = text.lines();
-            let (found, directory) = (lines.next().unwrap_or_default(), lines.next());
-            // The operator may have pointed the id at another directory.
-            if !matches!(spec, PoolSpec::Dir { path } if directory != path.to_str()) {
+            let (found, location) = (lines.next().unwrap_or_default(), lines.next());
+            // The operator may have pointed the id at another local pool.
+            let is_same = match spec {
+                PoolSpec::Dir { path } => location == path.to_str(),
+                PoolSpec::Lvm { .. } | PoolSpec::Zfs { .. } => {
+                    location == Some(spec.to_string().as_str())
+                }
+                PoolSpec::Shared { .. } | PoolSpec::Rbd(_) => true,
+            };
+            if is_same {
                 let _ = uid.set(found.to_owned());
             }
         }
@@ -70,8 +78,30 @@ impl PoolRecord {
         self.pin(uid, "")
     }
 
-    /// Checks that a directory pool is mounted, or marks it on first use. Blocks.
-    pub(super) fn verify_directory(&self, root: &Path) -> Result<(), Error> {
+    /// Checks that a local pool is the recorded one, or records it on first use. Blocks.
+    pub(super) fn verify_local(&self, spec: &PoolSpec) -> Result<(), Error> {
+        if let PoolSpec::Dir { path } = spec {
+            return self.verify_directory(path);
+        }
+        let found = drover_storage::pool::native_id(spec)?;
+        found.map_or(Ok(()), |found| self.verify_native(spec, &found))
+    }
+
+    fn verify_native(&self, spec: &PoolSpec, found: &str) -> Result<(), Error> {
+        match self.uid.get() {
+            None => self.pin(found, &format!("{spec}\n")),
+            Some(known) if known == found => Ok(()),
+            Some(known) => Err(Error::Unavailable(format!(
+                "{spec} is another pool with the same name (id {found} instead of {known}): import \
+                 or activate the original. If that is lost, or was copied here, remove {} and \
+                 restart drover-agent",
+                self.path.display()
+            ))),
+        }
+    }
+
+    /// Checks that a directory pool is mounted, or marks it on first use.
+    fn verify_directory(&self, root: &Path) -> Result<(), Error> {
         let (path, marker) = (root.display(), root.join(MARKER));
         let found = match record::read(&marker) {
             Err(record::Error::Corrupt { .. }) => None,
@@ -90,7 +120,7 @@ impl PoolRecord {
                 record::write(&marker, VERSION, uid.as_bytes())?;
                 self.pin(&uid, &format!("{path}\n"))
             }
-            _ => Err(Error::Domain(format!(
+            _ => Err(Error::Unavailable(format!(
                 "{path} does not hold this pool: mount its filesystem. If its data is lost, remove {} and \
                  restart drover-agent",
                 self.path.display()
@@ -126,6 +156,23 @@ mod tests {
         assert!(error.contains("instead of one: mount the correct"), "{error}");
         assert_eq!(PoolRecord::read(dir.path(), "nfs", &spec).unwrap().uid(), "one");
         assert_eq!(PoolRecord::read(dir.path(), "main", &spec).unwrap().uid(), "");
+    }
+
+    #[test]
+    fn another_lvm_or_zfs_pool_with_the_same_name_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let zfs = |dataset: &str| PoolSpec::Zfs { dataset: dataset.into() };
+        let lvm = PoolSpec::Lvm { vg: "data".into(), thin_pool: "thin".into() };
+        // Each further pool is one that the operator has given the same id.
+        for (spec, own) in [(zfs("tank/a"), "1"), (zfs("tank/b"), "2"), (lvm, "3")] {
+            let verify = |found| {
+                PoolRecord::read(dir.path(), "main", &spec).unwrap().verify_native(&spec, found)
+            };
+            verify(own).unwrap();
+            let error = verify("other").unwrap_err();
+            assert!(error.is_temporary() && error.to_string().contains("another pool"), "{error}");
+            verify(own).unwrap();
+        }
     }
 
     #[test]

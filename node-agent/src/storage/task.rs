@@ -739,10 +739,12 @@ fn call(own: &NodePool, id: ObjectId, work: StorageWork) -> Result<JobOutcome, E
         }
         (StorageWork::Delete, ObjectId::Volume(id)) => {
             pool.delete_volume(id)?;
+            own.verify_identity()?;
             JobOutcome::Deleted
         }
         (StorageWork::Delete, ObjectId::Image(id)) => {
             pool.delete_image(id)?;
+            own.verify_identity()?;
             own.forget_image(id);
             JobOutcome::Deleted
         }
@@ -760,6 +762,7 @@ fn delete_snapshot(
     // `None` means that the part no longer exists.
     if let Some(volume) = volume {
         pool.pool()?.delete_snapshot(volume, id)?;
+        pool.verify_identity()?;
     }
     Ok(JobOutcome::Deleted)
 }

@@ -105,6 +105,13 @@ impl LvmPool {
         let _ = inner.devices.release_stale_snapshot();
         Ok(Self(Arc::new(inner)))
     }
+
+    /// The UUID of a thin pool's logical volume.
+    pub(crate) fn uuid(vg: &str, thin_pool: &str) -> Result<String> {
+        let name = format!("{vg}/{thin_pool}");
+        let output = lvm(&["lvs", "--reportformat", "json", "-o", "lv_uuid", &name])?;
+        report::uuid(&output)
+    }
 }
 
 /// The logical sector size of an active thin pool, which its volumes inherit.

@@ -66,6 +66,16 @@ pub(super) fn parse(command: &str, json: &[u8]) -> Result<Vec<Lv>> {
     rows.map(|row| row.read().map_err(wrong)).collect()
 }
 
+/// Parses the report of one logical volume's `lv_uuid`.
+pub(super) fn uuid(json: &[u8]) -> Result<String> {
+    let report: serde_json::Value = serde_json::from_slice(json).unwrap_or_default();
+    let uuid = report["report"][0]["lv"][0]["lv_uuid"].as_str().map(str::to_owned);
+    uuid.ok_or_else(|| PoolError::Report {
+        command: "lvm lvs".to_owned(),
+        detail: "it has no lv_uuid".to_owned(),
+    })
+}
+
 /// The errors logged in a report. Empty if the report cannot be parsed.
 pub(super) fn errors(json: &[u8]) -> String {
     let log = serde_json::from_slice::<Report>(json).map(|report| report.log).unwrap_or_default();

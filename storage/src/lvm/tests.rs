@@ -167,3 +167,10 @@ fn only_other_programs_volumes_in_the_thin_pool_are_foreign_data() {
     named(&mut lvs, "foreign").data_fraction = Some(0.25);
     assert_eq!(names::foreign_bytes(&lvs, "thin"), 4 << 20);
 }
+
+#[test]
+fn a_pools_uuid_is_read_from_its_report() {
+    let json = r#"{"report": [{"lv": [{"lv_uuid":"Zq3c-1f"}]}], "log": []}"#;
+    assert_eq!(report::uuid(json.as_bytes()).unwrap(), "Zq3c-1f");
+    assert!(report::uuid(NO_VG.as_bytes()).is_err());
+}

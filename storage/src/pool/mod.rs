@@ -53,6 +53,19 @@ pub fn open(spec: &PoolSpec, node: &str) -> Result<Arc<dyn Pool>> {
     })
 }
 
+/// The id that LVM or ZFS gave a pool when it was created, which tells it from another pool with the
+/// same name. `None` for other kinds. Changes nothing, so it can be read before [`open`].
+///
+/// # Errors
+/// The pool does not exist, or cannot be read.
+pub fn native_id(spec: &PoolSpec) -> Result<Option<String>> {
+    match spec {
+        PoolSpec::Lvm { vg, thin_pool } => LvmPool::uuid(vg, thin_pool).map(Some),
+        PoolSpec::Zfs { dataset } => ZfsPool::guid(dataset).map(Some),
+        PoolSpec::Dir { .. } | PoolSpec::Shared { .. } | PoolSpec::Rbd(_) => Ok(None),
+    }
+}
+
 /// Storage for a node's volumes, snapshots and images.
 ///
 /// All calls block, some for minutes on a filesystem without reflinks. All calls are idempotent:

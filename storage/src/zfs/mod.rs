@@ -100,6 +100,11 @@ impl ZfsPool {
         Err(pool.unusable(problem))
     }
 
+    /// The dataset's GUID. A copy that `zfs receive` has made has another.
+    pub(crate) fn guid(dataset: &str) -> Result<String> {
+        Ok(Self::new(dataset).zfs(&["list", "-Hp", "-o", "guid", dataset])?.trim().to_owned())
+    }
+
     /// Foreign snapshots keep a volume from being deleted, so the usual snapshot tools are told to skip
     /// a dataset that holds nothing else.
     fn prepare(self) -> Result<Self> {

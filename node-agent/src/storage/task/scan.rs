@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_storage::pool::{
-    Contents, FillLevel, FillThresholds, PoolSpec, PoolUsage, SnapshotInfo, VolumeInfo,
+    Contents, FillLevel, FillThresholds, PoolUsage, SnapshotInfo, VolumeInfo,
 };
 use tokio::time::Instant;
 
@@ -221,13 +221,16 @@ fn merge(
 
 /// Lists what a pool holds. A pool that could not be opened before is opened first. Blocks.
 fn open_and_scan(pool: &NodePool) -> Result<(Contents, PoolUsage), Error> {
-    let check_mounted = || match &pool.spec {
-        PoolSpec::Dir { path } => pool.record.verify_directory(path),
-        _ => Ok(()),
-    };
     if pool.opened.get().is_none() {
-        check_mounted()?;
+        // Opening would change another pool's settings, but has the better error for a missing one.
+        if !pool.record.uid().is_empty() {
+            match pool.verify_identity() {
+                Ok(()) | Err(Error::InPool(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
         let opened = drover_storage::pool::open(&pool.spec, &pool.node)?;
+        pool.verify_identity()?;
         if let Some(uid) = opened.shared_uid() {
             pool.record.verify(&pool.id, uid)?;
         }
@@ -235,7 +238,10 @@ fn open_and_scan(pool: &NodePool) -> Result<(Contents, PoolUsage), Error> {
         let _ = pool.opened.set(opened);
     }
     let scanned = pool.pool()?.scan();
-    check_mounted()?;
+    match pool.verify_identity() {
+        Err(Error::InPool(_)) if scanned.is_err() => {}
+        verified => verified?,
+    }
     Ok(scanned?)
 }
 
