@@ -21,6 +21,7 @@ mod hardware;
 mod history;
 mod hosts;
 mod identity;
+pub(crate) mod image_names;
 mod index;
 mod interface_firewalls;
 mod load_history;

@@ -15,7 +15,7 @@ use super::accounts::{rows_of, tenant_in_id, volume_tenant};
 use super::{
     DomainRecord, FloatingAddressRecord, ImageRecord, LocationRecord, NetworkRecord,
     PlacementGroupRecord, PlanRecord, SharedFirewallRecord, SshKeyRecord, VolumeRecord, World,
-    tenant_of,
+    image_names, tenant_of,
 };
 use crate::store::{Versioned, View};
 
@@ -168,14 +168,17 @@ impl ResourceRow<'_> {
 
     pub(crate) fn display_name(&self) -> &str {
         let other = match self {
-            Self::SshKey(row) => row.value.ssh_key.as_ref().map(|key| &key.display_name),
-            Self::Image(row) => row.value.version.as_ref().map(|version| &version.entry),
+            Self::SshKey(row) => row.value.ssh_key.as_ref().map(|key| key.display_name.as_str()),
+            Self::Image(row) => {
+                let entry = row.value.version.as_ref().map(|version| version.entry.as_str());
+                image_names::dotted(image_names::stable_id(&row.value)).or(entry)
+            }
             _ => None,
         };
-        let mut names = [&self.metadata().display_name].into_iter().chain(other);
+        let mut names = [self.metadata().display_name.as_str()].into_iter().chain(other);
         let id = self.key().1;
         let short = || id.strip_prefix(self.tenant())?.strip_prefix("--");
-        names.find(|name| !name.is_empty()).map(String::as_str).or_else(short).unwrap_or(id)
+        names.find(|name| !name.is_empty()).or_else(short).unwrap_or(id)
     }
 }
 

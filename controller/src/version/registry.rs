@@ -431,6 +431,10 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
         &["EnrolmentRecord: made_by from_reusable"],
     ),
     (
+        "Every new domain has it. If dropped, the domain reports its image's name as in 0.5.0.",
+        &["DomainRecord: has_dotted_image_names"],
+    ),
+    (
         "If dropped, the next reinstall of a transferred domain clears its TPM once more.",
         &["DomainRecord: tpm_cleared_clock_ms"],
     ),

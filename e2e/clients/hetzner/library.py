@@ -200,10 +200,9 @@ def test_an_image_is_found_by_hetzners_name() -> None:
     customer = Customer()
     admin("POST images/ubuntu-24-04:upload?visibility=IMAGE_VISIBILITY_PUBLIC", b"another disk".ljust(MIB, b"\0"))
     server = customer.create("servers", name="web", **{**ORDER, "image": "ubuntu-24.04"})
-    expect([it["name"] for it in customer.get("images?name=ubuntu-24.04")], ["ubuntu-24-04"])
-    admin("PATCH images/ubuntu-24-04", image={"details": {"title": "ubuntu-24.04"}}, updateMask="details.title")
+    expect([it["name"] for it in customer.get("images?name=ubuntu-24.04")], ["ubuntu-24.04"])
     expect(customer.get(f"servers/{server}")["image"]["name"], "ubuntu-24.04")
-    expect([it["name"] for it in customer.get("images?name=ubuntu-24-04")], ["ubuntu-24.04"])
+    expect(customer.get("images?name=ubuntu-24-04"), [])
     # As Pacemaker's fence agent sends it.
     customer.call(f"POST servers/{server}/actions/poweroff?page=1")
 

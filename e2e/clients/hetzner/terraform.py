@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 import hcloud
-from provider import ANYWHERE, SSH_RULE, Customer, expect, new_key, run_tests
+from provider import ANYWHERE, MIB, SSH_RULE, Customer, admin, expect, new_key, run_tests
 
 LABELS = {"managed-by": "terraform"}
 
@@ -53,14 +53,19 @@ def create(customer: Customer, collection: str, references: Any = None, /, **val
     return resource
 
 
-def create_server(customer: Customer, name: str, **more: object) -> Resource:
+def create_server(customer: Customer, name: str, *, system: object = "debian", **more: object) -> Resource:
     [kind] = customer.get("server_types?name=s1")
-    [image] = customer.get(f"images?architecture={kind['architecture']}&include_deprecated=true&name=debian")
+    [image] = customer.get(f"images?architecture={kind['architecture']}&include_deprecated=true&name={system}")
     order = {"server_type": "s1", "image": image["id"], "location": "fra", **more}
     server = create(customer, "servers", order, name=name)
     state = server.read(status="running", backup_window=None)
-    expect([state[key]["name"] for key in ["server_type", "image", "location"]], ["s1", "debian", "fra"])
+    expect([state[key]["name"] for key in ["server_type", "image", "location"]], ["s1", system, "fra"])
     return server
+
+
+def test_an_ubuntu_server_reads_back_with_its_configured_image() -> None:
+    admin("POST images/ubuntu-24-04:upload?visibility=IMAGE_VISIBILITY_PUBLIC", b"ubuntu".ljust(MIB, b"\0"))
+    create_server(Customer(), "web", system="ubuntu-24.04").destroy()
 
 
 def test_server_with_key_group_and_snapshot() -> None:

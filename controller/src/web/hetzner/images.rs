@@ -18,26 +18,19 @@ pub(super) fn is_iso(resource: &Resource) -> bool {
     image(resource).kind() == ImageKind::Iso
 }
 
-/// The provider's images cannot have dots in their names, but Hetzner's do, as in `ubuntu-24.04`.
-pub(super) fn is_named(own: &str, asked: &str) -> bool {
-    own.replace('.', "-") == asked.replace('.', "-")
-}
-
 pub(super) fn render(page: &Page) -> Vec<Json> {
     page.resources.iter().map(render_image).collect()
 }
 
 pub(super) fn render_image(resource: &Resource) -> Json {
+    render_named(resource, &metadata(resource).display_name)
+}
+
+pub(super) fn render_named(resource: &Resource, name: &str) -> Json {
     let (image, metadata) = (image(resource), metadata(resource));
-    let (name, details, is_own) = (
-        &metadata.display_name,
-        image.details.clone().unwrap_or_default(),
-        !image.owner.is_empty(),
-    );
-    // Terraform replaces a server whose image has another name than the configured one.
-    let name = if !is_own && is_named(name, &details.title) { &details.title } else { name };
+    let (details, is_own) = (image.details.clone().unwrap_or_default(), !image.owner.is_empty());
     // Terraform expects an empty description to stay empty.
-    let fallback = if is_own && !is_iso(resource) { "" } else { name.as_str() };
+    let fallback = if is_own && !is_iso(resource) { "" } else { name };
     let description =
         non_empty(&metadata.description).or_else(|| non_empty(&details.title)).unwrap_or(fallback);
     if is_iso(resource) {

@@ -12,7 +12,6 @@ use serde_json::Value;
 use super::api::Api;
 use super::collections::{Collection, Mapping};
 use super::error::{Error, Result};
-use super::images;
 use super::input::{Labels, Query, check};
 use super::json::Json;
 use super::resource::{Page, metadata};
@@ -145,14 +144,10 @@ impl<'a> Selection<'a> {
         let outlines =
             Page { resources, related, price_list: page.price_list.clone(), ..Page::default() };
         let items = self.collection.items(&outlines).into_iter().map(|item| item.value());
-        let is_image = self.collection.source == "images";
         let accepted = items.filter(|item| {
-            self.filters.iter().all(|(name, accepted)| {
-                accepted.iter().any(|text| match item[name].as_str() {
-                    Some(own) if is_image && *name == "name" => images::is_named(own, text),
-                    _ => item[name] == *text,
-                })
-            })
+            self.filters
+                .iter()
+                .all(|(name, accepted)| accepted.iter().any(|text| item[name] == *text))
         });
         let key = |item: Value| {
             let values = self.orders.iter().map(|(key, _)| item[key].clone());

@@ -97,6 +97,8 @@ fn render_server(
         .first()
         .and_then(|disk| image(&disk.image))
         .filter(|(image, _)| !images::is_iso(image));
+    let kept_name = system.zip(non_empty(&server.image_display_name));
+    let renamed = kept_name.map(|((image, _), name)| images::render_named(image, name));
     let is_locked =
         domain.contract.iter().any(|own| own.suspension.is_some() || own.terminate_time.is_some());
     object! {
@@ -116,7 +118,7 @@ fn render_server(
         server_type: older.as_ref().or_else(|| sold.map(|(_, json)| json)).or(custom.as_ref()),
         location: place[0],
         datacenter: place[1],
-        image: system.map(|(_, json)| json),
+        image: renamed.as_ref().or_else(|| system.map(|(_, json)| json)),
         iso: domain.media.first().and_then(|medium| image(&medium.image)).map(|(_, json)| json),
         placement_group: part("placementGroups/").map(|(_, json)| json),
         rescue_enabled: !domain.rescue_image.is_empty(),

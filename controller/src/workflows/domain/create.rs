@@ -191,6 +191,7 @@ pub(crate) fn create_domain_from(
         create_time: Some(timestamp(cx.now.wall_ms)),
         boot_id: node.value.boot_id.clone(),
         seed_slot: hotplug::SEED_SLOT,
+        has_dotted_image_names: true,
         machine_version: cx.world.machine_version().stored(),
         ..DomainRecord::default()
     };

@@ -89,6 +89,7 @@ classify! {
         State: lease_generation lease_confirmed failover was_running rebuild replication;
         State: address_since_ms forwarders cpu_name removed_interfaces cpu_credits_full_seconds;
         State: bases parked_interface;
+        State: has_dotted_image_names;
     }
     DomainSpec {
         Nested: boot firewall;

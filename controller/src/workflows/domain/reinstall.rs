@@ -14,7 +14,7 @@ use super::changes::DomainUpdate;
 use super::create::warn_of_user_data;
 use super::restart::{self, Change, Prepared, Restart};
 use super::{devices, password, rescue, system, uefi, undo};
-use crate::model::{DomainRecord, ImageRecord, VolumeRecord, is_rescued};
+use crate::model::{DomainRecord, ImageRecord, VolumeRecord, image_names, is_rescued};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{check_not_importing, known_domain, wrong_state};
 use crate::workflows::base::context::Context;
@@ -169,6 +169,8 @@ fn prepare(
         }
         let (guest_system, firmware) = install::system_after(cx, &domain, volume, image)?;
         system::reset(&mut domain, guest_system, firmware);
+        let previous = install::origin_of(cx.world, volume).map(image_names::stable_id);
+        domain.has_dotted_image_names |= previous != Some(image_names::stable_id(image));
         // Even a choice of the owner ends here, because the new system may lack its drivers.
         if domain.spec.iter().all(|spec| spec.platform() != Platform::Xen) {
             let details = image.details.clone().unwrap_or_default();

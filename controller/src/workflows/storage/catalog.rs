@@ -317,3 +317,17 @@ pub fn due(cx: &Context<'_>, view: &View) -> Vec<CatalogEntryId> {
     let is_used = |id: &CatalogEntryId| image_versions::current(cx.world, id.as_str()).is_some();
     ids(view).into_iter().filter(is_used).filter(is_due).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::BUILT_IN;
+    use crate::model::image_names::dotted;
+
+    #[test]
+    fn an_entry_with_a_dot_in_its_version_has_a_dotted_name() {
+        for (id, entry) in &*BUILT_IN {
+            let name = dotted(id).map(|name| name.replace('.', "-"));
+            assert_eq!(name.as_ref(), entry.title.contains('.').then_some(id));
+        }
+    }
+}

@@ -56,7 +56,7 @@ impl Service {
             (rows.len(), shown.all(|row| page.add(operations::present(&account, row))))
         } else {
             let mut rows = candidates(&account, kind, request);
-            let display_name = stored_name(&rows, kind, &request.display_name);
+            let display_name = request.display_name.as_str();
             rows.retain(|row| {
                 (request.number == 0 || request.number == row.number())
                     && (request.name.is_empty() || request.name == row.name())
@@ -123,15 +123,6 @@ fn candidates<'a>(
             world.sales.locations.values().map(ResourceRow::Location).collect()
         }
         _ => world.all_own(view, tenant, kind),
-    }
-}
-
-/// Ids have no dots, so an image or plan `ubuntu-24-04` is also found as `ubuntu-24.04`.
-fn stored_name(rows: &[ResourceRow<'_>], kind: ResourceKind, given: &str) -> String {
-    let is_offered = matches!(kind, ResourceKind::Image | ResourceKind::Plan);
-    match is_offered && rows.iter().all(|row| row.display_name() != given) {
-        true => given.replace('.', "-"),
-        false => given.to_owned(),
     }
 }
 

@@ -8,7 +8,7 @@ use super::stock;
 use crate::api::access::redact;
 use crate::api::handlers::{images, networks, volumes};
 use crate::api::pipeline::present;
-use crate::model::{DomainRecord, ResourceKind, ResourceRow, shared_firewall};
+use crate::model::{DomainRecord, ResourceKind, ResourceRow, image_names, shared_firewall};
 use crate::session::ClusterSnapshot;
 use crate::workflows::account::firewall;
 use crate::workflows::billing::charges;
@@ -43,6 +43,7 @@ impl<'a> Account<'a> {
             contract_plan: self.contract_plan(row),
             ipv6_prefix: self.ipv6_prefix(row).unwrap_or_default(),
             etag: row.hashed_etag(),
+            image_display_name: kept_image_name(row, &references).unwrap_or_default(),
             lost: charges::is_lost(self.cluster.world.whole(), row),
         }
     }
@@ -159,6 +160,16 @@ impl<'a> Account<'a> {
         all.extend(world.group_of(domain).map(ResourceRow::PlacementGroup));
         all
     }
+}
+
+/// `parts` are the row's references.
+fn kept_image_name(row: &ResourceRow<'_>, parts: &[ResourceRow<'_>]) -> Option<String> {
+    let ResourceRow::Domain(domain) = row else { return None };
+    let name = &domain.value.spec.as_ref()?.disks.first()?.image;
+    let part = parts.iter().find(|part| part.name() == *name)?;
+    let ResourceRow::Image(image) = part else { return None };
+    let kept = image_names::kept_by(&domain.value, &image.value)?;
+    (kept != part.display_name()).then(|| kept.to_owned())
 }
 
 /// `domains` are those to which the row applies, if it is a shared firewall.

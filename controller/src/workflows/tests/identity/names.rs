@@ -200,3 +200,22 @@ fn a_pending_reinstall_does_not_install_a_later_image() {
     assert_eq!(ended(&shop.0.sim.operation(&begun.id)).1, "NOT_FOUND");
     assert_eq!(shop.0.volume("vm-0"), disk);
 }
+
+#[test]
+fn a_domain_of_0_5_0_keeps_its_images_name_until_it_gets_another_image() {
+    let mut shop = Shop::new();
+    let kept = |shop: &Shop, title: &str| {
+        let details = Some(ImageDetails { title: title.into(), ..ImageDetails::default() });
+        let image = ImageRecord { id: "ubuntu-24-04".into(), details, ..ImageRecord::default() };
+        crate::model::image_names::kept_by(&shop.vm(), &image).map(str::to_owned)
+    };
+    assert_eq!(kept(&shop, "Ubuntu 24.04 LTS"), None);
+    shop.add_image("ubuntu-24-04", "ubuntu", Firmware::Bios);
+    shop.reinstall(Some("ubuntu-24-04"), Reinstall::default()).unwrap();
+    shop.edit(|domain| domain.has_dotted_image_names = false);
+    shop.reinstall(None, Reinstall::default()).unwrap();
+    assert_eq!(kept(&shop, "Ubuntu 24.04 LTS").as_deref(), Some("ubuntu-24-04"));
+    assert_eq!(kept(&shop, "ubuntu-24.04").as_deref(), Some("ubuntu-24.04"));
+    shop.reinstall(Some("linux"), Reinstall::default()).unwrap();
+    assert_eq!(kept(&shop, "Ubuntu 24.04 LTS"), None);
+}
