@@ -76,7 +76,7 @@ pub(crate) use paravirtual::is_paravirtual;
 pub(crate) use progress::BASE_UPDATES;
 pub(crate) use records::machines;
 pub use records::*;
-pub(crate) use resources::{ResourceKind, ResourceRow, domain_number, number};
+pub(crate) use resources::{ResourceKind, ResourceRow, domain_number, number, scsi_serial};
 pub(crate) use routes::{has_routes, one_node_routing, receives_subnets, subnets, subnets_node};
 pub use sales::{Amounts, Collection, Sales, disk_bytes};
 pub(crate) use tunnels::private_mtu;

@@ -127,8 +127,7 @@ impl ResourceRow<'_> {
             Self::FloatingAddress(row) if row.value.number != 0 => return row.value.number,
             _ => {}
         }
-        let created_ms = self.create_time().map_or(0, super::backups::unix_ms);
-        number(self.key().1, &created_ms.to_be_bytes())
+        dated_number(self.key().1, self.create_time())
     }
 
     pub(crate) fn reference(&self) -> ResourceReference {
@@ -200,6 +199,17 @@ pub(crate) fn number(id: &str, identity: &[u8]) -> u64 {
 
 pub(crate) fn domain_number(domain: &DomainRecord) -> u64 {
     number(&domain.id, domain.uid.as_bytes())
+}
+
+/// The serial number of a volume that prefers virtio-scsi. Hetzner's CSI driver mounts a disk only if
+/// that is the volume's number.
+pub(crate) fn scsi_serial(volume: &VolumeRecord) -> Option<String> {
+    volume.owner.as_ref().filter(|owner| owner.prefer_scsi)?;
+    Some(dated_number(&volume.id, volume.create_time).to_string())
+}
+
+fn dated_number(id: &str, create_time: Option<Timestamp>) -> u64 {
+    number(id, &create_time.map_or(0, super::backups::unix_ms).to_be_bytes())
 }
 
 impl World {

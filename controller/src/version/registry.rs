@@ -390,6 +390,7 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
             "PendingChange: restore_with_volumes",
             "PendingRestore: snapshot volumes",
             "TokenRecord: uid rotate_time",
+            "VolumeOwner: prefer_scsi",
         ],
     ),
 ];

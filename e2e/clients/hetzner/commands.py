@@ -154,7 +154,7 @@ def test_volumes_and_placement_groups() -> None:
         volume list => data +2.0 GB +two
         volume detach data
         volume create --name logs --size 1 --server one
-        volume describe logs => /dev/disk/by-id/virtio-\\w.*one
+        volume describe logs => /dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_\\d.*one
         server remove-from-placement-group two
         show placement-group apart len .Servers => 1
         server add-to-placement-group two --placement-group apart

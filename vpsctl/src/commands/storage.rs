@@ -168,6 +168,7 @@ async fn create(context: &Context, args: CreateVolumeArgs) -> Result<(), Error> 
         ..Volume::default()
     };
     let mut request = CreateVolumeRequest {
+        prefer_scsi: false,
         attach: args.attach,
         volume: Some(volume),
         node: args.node.unwrap_or_default(),

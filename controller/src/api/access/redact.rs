@@ -145,7 +145,7 @@ pub(in crate::api) fn operation(operation: Operation) -> Operation {
 }
 
 pub(in crate::api) fn volume(volume: Volume) -> Volume {
-    let filter = allow!(Volume: name, state, domain, size_bytes, create_time, operation, tenant, serial, bus);
+    let filter = allow!(Volume: name, state, domain, size_bytes, create_time, operation, tenant, serial, bus, linux_device);
     for_tenants(volume, filter)
 }
 

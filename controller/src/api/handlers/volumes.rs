@@ -6,8 +6,8 @@ use drover_proto::v1::pool_service_server::PoolService;
 use drover_proto::v1::volume_service_server::VolumeService;
 use drover_proto::v1::{
     AttachVolumeRequest, CreateVolumeRequest, DeleteVolumeRequest, DeleteVolumeResponse,
-    DetachVolumeRequest, GetVolumeRequest, ListPoolsRequest, ListPoolsResponse, ListVolumesRequest,
-    ListVolumesResponse, Operation, Pool, Volume, VolumeState,
+    DetachVolumeRequest, DiskBus, GetVolumeRequest, ListPoolsRequest, ListPoolsResponse,
+    ListVolumesRequest, ListVolumesResponse, Operation, Pool, Volume, VolumeState,
 };
 use tonic::{Request, Response, Status};
 
@@ -17,7 +17,7 @@ use crate::api::errors::{Fault, invalid};
 use crate::api::pipeline::requests::Call;
 use crate::api::pipeline::service::Service;
 use crate::api::{page, validate};
-use crate::model::{Observed, VolumeRecord, World};
+use crate::model::{Observed, VolumeRecord, World, scsi_serial};
 use crate::session::ClusterSnapshot;
 use crate::store::Versioned;
 use crate::workflows::account::{metadata, volume};
@@ -138,6 +138,9 @@ impl VolumeService for Service {
         privileged::check_node(&request.node)?;
         validate::metadata(request.metadata.as_ref())?;
         let tenant = ordering::claim_volume(&request)?;
+        if request.prefer_scsi && tenant.is_none() {
+            return Err(invalid("prefer_scsi", "true", "false without volume.tenant").into());
+        }
         let new = NewVolume {
             id: validate::volume("volume.name", &given.name)?,
             pool: given.pool,
@@ -170,9 +173,12 @@ impl VolumeService for Service {
                     (owner, &new.id.name()),
                     request.metadata.as_ref(),
                 )?;
-                begun.txn = begun
-                    .txn
-                    .amend(|row: &mut VolumeRecord| row.external_id.clone_from(&given.external_id));
+                begun.txn = begun.txn.amend(|row: &mut VolumeRecord| {
+                    row.external_id.clone_from(&given.external_id);
+                    if let Some(owner) = &mut row.owner {
+                        owner.prefer_scsi = request.prefer_scsi;
+                    }
+                });
                 Ok(begun)
             })
             .await?;
@@ -288,7 +294,20 @@ pub(super) fn present(row: &Versioned<VolumeRecord>, world: &World, observed: &O
     let (name, spec) =
         (record.name(), world.domains.get(&domain).and_then(|row| row.value.spec.as_ref()));
     let disk = spec.and_then(|spec| spec.disks.iter().find(|disk| disk.volume == name));
-    let serial = disk.map(|disk| disk.serial.clone()).filter(|serial| !serial.is_empty());
+    let (bus, chosen) = match (disk, scsi_serial(record)) {
+        (Some(disk), _) => (disk.bus(), Some(disk.serial.clone()).filter(|it| !it.is_empty())),
+        (None, Some(serial)) => (DiskBus::Scsi, Some(serial)),
+        (None, None) => (DiskBus::Virtio, None),
+    };
+    // udev puts the model before the serial number. A disk with a chosen one has QEMU's model.
+    let prefix = match (bus, chosen.is_some()) {
+        (DiskBus::Unspecified | DiskBus::Virtio, _) => "virtio-",
+        (DiskBus::Scsi, true) => "scsi-0QEMU_QEMU_HARDDISK_",
+        (DiskBus::Scsi, false) => "scsi-0Drover_Drover_Disk_",
+        (DiskBus::Sata, true) => "ata-QEMU_HARDDISK_",
+        (DiskBus::Sata, false) => "ata-Drover_Disk_",
+    };
+    let serial = chosen.unwrap_or_else(|| crate::model::serial_of(record));
     redact::volume(Volume {
         name,
         uid: record.uid.clone(),
@@ -308,7 +327,8 @@ pub(super) fn present(row: &Versioned<VolumeRecord>, world: &World, observed: &O
         external_id: record.external_id.clone(),
         operation: hotplug_operation(world, &domain, record),
         tenant: full("tenants", crate::model::volume_tenant(record)),
-        serial: serial.unwrap_or_else(|| crate::model::serial_of(record)),
+        linux_device: format!("/dev/disk/by-id/{prefix}{}", serial.trim().replace(' ', "_")),
+        serial,
         bus: disk.map_or(0, |disk| disk.bus),
     })
 }

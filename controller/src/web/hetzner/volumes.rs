@@ -38,10 +38,6 @@ pub(super) fn render(page: &Page) -> Vec<Json> {
             VolumeState::Creating => "creating",
             _ => "available",
         };
-        let linux_device = match volume.bus().is_virtio() {
-            true => format!("/dev/disk/by-id/virtio-{}", volume.serial),
-            false => String::new(),
-        };
         object! {
             id: resource.number,
             name: metadata.display_name,
@@ -52,7 +48,7 @@ pub(super) fn render(page: &Page) -> Vec<Json> {
             size: volume.size_bytes / GIB,
             server: ids(resource, "domains/").first(),
             location: catalog::location(catalog::location_of(page, resource)),
-            linux_device: linux_device,
+            linux_device: volume.linux_device,
             format: NULL,
         }
     };
@@ -73,6 +69,7 @@ pub(super) async fn create(api: &Api, tenant: &str, given: Create) -> Result<Jso
         }),
         domain: server.clone(),
         attach: !server.is_empty(),
+        prefer_scsi: true,
         location: catalog::find_location(api, given.location.as_ref(), "").await?,
         metadata: named(given.name, given.labels)?,
         ..Default::default()

@@ -63,7 +63,7 @@ pub(crate) fn create(
     let claim = quota::claim(cx, Txn::new(), &tenant.name(), Amounts::disk(new.size_bytes))?;
     let accepted = create_volume_in(cx, &new, LocationId::in_name(&location))?;
     let txn = accepted.txn.and(claim).amend(|volume: &mut VolumeRecord| {
-        volume.owner = Some(Box::new(VolumeOwner { tenant: tenant.to_string(), metadata: None }));
+        volume.owner = Some(Box::new(VolumeOwner { tenant: tenant.to_string(), ..<_>::default() }));
         volume.last_tenant = tenant.to_string();
     });
     Ok(AcceptedOperation { txn, ..accepted })

@@ -7,7 +7,7 @@ use drover_types::{DomainId, ImageId, Reason, VolumeId, XenDisk};
 
 use super::devices::{self, Arrival};
 use super::{cd_drives, hotplug, replica, uefi, volume_move};
-use crate::model::{DomainRecord, VolumeRecord, is_rescued};
+use crate::model::{DomainRecord, VolumeRecord, is_rescued, scsi_serial};
 use crate::scheduler::PoolNeeds;
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{check_etag, check_not_importing, known_domain};
@@ -65,7 +65,10 @@ pub(crate) fn attach_unused(
     }
     let (owner, runs) = hotplug::owner(cx, domain)?;
     check_owner(cx, &row.value, &owner.value)?;
-    let bus = choose_bus(cx, &owner.value, runs, how.bus)?;
+    let bus = match how.bus {
+        DiskBus::Virtio if scsi_serial(&row.value).is_some() => DiskBus::Virtio,
+        bus => choose_bus(cx, &owner.value, runs, bus)?,
+    };
     let (here, there) = (&row.value.node, &owner.value.node);
     if here != there && !cx.world.is_shared(&row.value.pool, here, there) {
         if cx.is_lost(here) {
@@ -207,6 +210,9 @@ pub(crate) fn add_disk(
         next_bus,
         ..Disk::default()
     });
+    if matches!(how.bus, DiskBus::Unspecified | DiskBus::Scsi) && !how.cdrom {
+        devices::prefer_scsi(cx, domain, volume);
+    }
 }
 
 /// Detaches a volume from a running or stopped domain. It stays on the node, unless it is an

@@ -7,11 +7,12 @@
 //! with that disk, and none with another disk.
 
 use drover_proto::v1::{
-    Disk, DiskBus, DomainSpec, InterfaceModel, NetworkInterface, Platform, RestoredSystem,
+    Disk, DiskBus, DomainSpec, GuestSystem, InterfaceModel, NetworkInterface, Platform,
+    RestoredSystem,
 };
 use drover_types::{FieldError, MachineVersion};
 
-use crate::model::DomainRecord;
+use crate::model::{DomainRecord, VolumeRecord, has_memory, is_at_rest, scsi_serial};
 use crate::workflows::base::checks::require_hardware;
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
@@ -86,6 +87,29 @@ pub(super) fn admit(
         );
     }
     Ok(())
+}
+
+/// Puts a volume that prefers virtio-scsi on that bus, if the guest can use it. The guest must not
+/// have the disk yet.
+pub(super) fn prefer_scsi(cx: &Context<'_>, domain: &mut DomainRecord, volume: &VolumeRecord) {
+    let Some(serial) = scsi_serial(volume) else { return };
+    let (mut after, name) = (domain.clone(), volume.name());
+    let spec = after.spec.get_or_insert_default();
+    // Only a Linux that boots from a virtio disk can be expected to have the driver, and the domain
+    // must still fit on a paravirtual node if it has opted in.
+    if spec.guest_system() != GuestSystem::Unspecified
+        || spec.disk_bus() == DiskBus::Sata
+        || spec.paravirtual
+    {
+        return;
+    }
+    let Some(disk) = spec.disks.iter_mut().find(|disk| disk.volume == name) else { return };
+    (disk.bus, disk.next_bus, disk.serial) = (DiskBus::Scsi.into(), 0, serial);
+    let is_off = is_at_rest(domain) && !has_memory(domain);
+    let arrival = if is_off { Arrival::NextStart } else { Arrival::HotPlug };
+    if admit(cx, &after, arrival, ("bus", DiskBus::Scsi.as_str_name())).is_ok() {
+        *domain = after;
+    }
 }
 
 /// Requests a bus for the disks that `is_chosen` selects. Their present bus cancels a pending change.

@@ -176,6 +176,9 @@ fn prepare(
             let details = image.details.clone().unwrap_or_default();
             let bus = ("image", details.disk_bus().explicit());
             devices::switch(cx, &mut domain, bus, ("image", details.interface_model().explicit()))?;
+            for row in cx.world.volumes_of(before) {
+                devices::prefer_scsi(cx, &mut domain, &row.value);
+            }
         }
         let first = domain.spec.as_ref().and_then(|spec| spec.disks.get(..1));
         txn = install::warn_of_kinds(cx, id, first.unwrap_or_default(), txn);

@@ -102,7 +102,14 @@ fn a_recent_order_keeps_its_ids_and_is_charged_from_its_creation() {
         domain: "new".into(),
         size_bytes: 1 << 30,
         create_time,
-        owner: Some(VolumeOwner { tenant: "acme".into(), metadata: Some(named("data")) }.into()),
+        owner: Some(
+            VolumeOwner {
+                tenant: "acme".into(),
+                metadata: Some(named("data")),
+                prefer_scsi: false,
+            }
+            .into(),
+        ),
         ..VolumeRecord::default()
     };
     let own = ResourceRow::Domain(&sim.world().domains[&domain.id()]).reference();

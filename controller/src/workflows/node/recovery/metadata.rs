@@ -94,7 +94,7 @@ pub(super) fn separate_firewalls(
 pub(super) fn restore_owner(world: &World, volume: &mut VolumeRecord, stored: &RecoveryMetadata) {
     if volume.owner.is_none() && stored.tenant_volumes.contains(&volume.uid) {
         volume.owner =
-            Some(Box::new(VolumeOwner { tenant: stored.tenant.clone(), metadata: None }));
+            Some(Box::new(VolumeOwner { tenant: stored.tenant.clone(), ..<_>::default() }));
         volume.last_tenant.clone_from(&stored.tenant);
         let known = world.volumes.get(&volume.id).map(|row| &row.value);
         if let Some(known) =

@@ -10,6 +10,7 @@ use drover_proto::v1::{
 use drover_types::{NodeId, VolumeId};
 
 use super::*;
+use crate::model::ResourceKind;
 use crate::version::ClusterVersion;
 use crate::workflows::account::volume;
 use crate::workflows::domain::attach::{AttachOptions, attach_volume};
@@ -121,6 +122,22 @@ impl Shop {
         let attached = self.0.sim.with(|cx| Ok((attach_volume(cx, &id, &vm(), &how, "")?, ())));
         self.0.work();
         attached.map_err(|refusal| refusal.to_string())
+    }
+
+    /// Creates `data`, a volume of the tenant that prefers virtio-scsi, and attaches it.
+    fn attach_preferring_scsi(&mut self, node: &str) {
+        let (id, node) = (VolumeId::trusted("data"), Some(NodeId::trusted(node)));
+        let (pool, image) = ("ssd".into(), String::new());
+        let new =
+            NewVolume { id: id.clone(), pool, size_bytes: 1 << 30, image, node, domain: None };
+        let (view, acme) = (self.0.sim.view(), TenantId::trusted("acme"));
+        self.run(|cx| volume::create(cx, &view, &acme, new, "")).unwrap();
+        let mut record = self.0.volume("data");
+        record.owner.as_mut().unwrap().prefer_scsi = true;
+        self.commit(&Txn::new().put(&record));
+        let how = AttachOptions::default();
+        self.0.sim.with(|cx| Ok((attach_volume(cx, &id, &vm(), &how, "")?, ()))).unwrap();
+        (0..4).for_each(|_| self.0.wait(100));
     }
 
     fn create(&mut self, node: &str, change: impl FnOnce(&mut DomainSpec)) -> Result<(), String> {
@@ -329,5 +346,30 @@ fn a_resize_names_only_a_device_that_is_known() {
         shop.0.work();
         let message = shop.0.sim.operation(&begun.unwrap().id).status_message;
         assert!(message.contains(command), "{message}");
+    }
+}
+
+#[test]
+fn a_volume_that_prefers_scsi_has_its_number_as_its_serial() {
+    for node in ["a", "b"] {
+        let mut shop = Shop::with_version(7, |_| ());
+        shop.0.sim.raise_version();
+        shop.attach_preferring_scsi(node);
+        let number = shop.0.sim.world().resource(ResourceKind::Volume, "data").unwrap().number();
+        let assignment = shop.0.sim.assignment("a", "vm").unwrap();
+        assert_eq!(assignment.disks[1].guest_serial, number.to_string());
+        assert_eq!(shop.assigned().0, [BLK, Scsi]);
+        shop.reinstall(None, Reinstall::default()).unwrap();
+        assert_eq!(shop.assigned().0, [BLK, Scsi]);
+    }
+}
+
+#[test]
+fn a_guest_that_may_lack_scsi_gets_such_a_volume_like_its_first_disk() {
+    for (version, bus) in [(6, BLK), (7, Sata)] {
+        let mut shop = Shop::with_version(version, |spec| spec.disks[0].set_bus(bus));
+        shop.0.sim.raise_version();
+        shop.attach_preferring_scsi("a");
+        assert_eq!((shop.assigned().0, shop.spec().disks[1].serial.as_str()), (vec![bus; 2], ""));
     }
 }
