@@ -452,6 +452,7 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
         "If dropped, a domain with backups under two master keys gets one more full backup.",
         &["BackupSeriesRecord: keys"],
     ),
+    ("Input only, and never stored.", &["Plan: count_incoming"]),
     (
         "These implement the version check itself.",
         &["GroupRecord: version", "MemberRecord: address version removed"],

@@ -98,7 +98,7 @@ async fn a_month_adds_up_to_the_byte() {
     let dirs = NODES.map(|_| tempfile::tempdir().unwrap());
     let open = |host: usize| Meter::open(dirs[host].path(), tick());
     let mut meters = [open(0), open(1)];
-    let limit = json!({"trafficBytes": 1_u64 << 40, "thresholds": [{"percent": 100, "action": "TRAFFIC_ACTION_SUSPEND"}]});
+    let limit = json!({"trafficBytes": 1_u64 << 40, "countIncoming": true, "thresholds": [{"percent": 100, "action": "TRAFFIC_ACTION_SUSPEND"}]});
     admin.ok("PUT plans/small", plan(limit)).await;
     let mut guests = Vec::new();
     for (number, name) in ["domains/a", "domains/a-b", "domains/a0", "domains/b", "domains/short"]

@@ -161,7 +161,7 @@ pub(crate) struct PlanArgs {
     /// Monthly traffic allowance, such as 1TiB
     #[arg(long, value_name = "SIZE", value_parser = parse::bytes)]
     pub(crate) traffic: Option<u64>,
-    /// Count only outgoing traffic against the allowance
+    /// Count only outgoing traffic against the allowance [default for a new plan: true]
     #[arg(long, value_name = "BOOL")]
     pub(crate) incoming_is_free: Option<bool>,
     /// Action at a percentage of the allowance: emit an event (80), throttle (100=10Mbit) or

@@ -149,6 +149,7 @@ fn apply_flags(mut plan: Plan, mut args: PlanArgs) -> Result<Plan, Error> {
         bits_per_second: args.port.unwrap_or(plan.bits_per_second),
         traffic_bytes: args.traffic.unwrap_or(plan.traffic_bytes),
         incoming_is_free: args.incoming_is_free.unwrap_or(plan.incoming_is_free),
+        count_incoming: args.incoming_is_free.map(|is_free| !is_free),
         thresholds: if args.threshold.is_empty() { plan.thresholds } else { args.threshold },
         orderable: args.orderable.or(plan.orderable),
         snapshots: args.snapshots.or(plan.snapshots),

@@ -107,8 +107,15 @@ fn add_version(
     let failover = given.failover.or_else(|| last?.failover);
     let rules = given.provider_rules.clone().or_else(|| last?.provider_rules.clone());
     let nat = cx.world.network(&given.network).and_then(|network| network.nat.as_ref());
+    // A customer cannot refuse incoming traffic, so it counts only if the provider asks for that.
+    let incoming_is_free = match given.count_incoming {
+        Some(counts) => !counts,
+        None => given.incoming_is_free || last.is_none_or(|last| last.incoming_is_free),
+    };
     let plan = Plan {
         version,
+        incoming_is_free,
+        count_incoming: None,
         nat_ports: nat.map_or(0, |nat| nat.ports_per_domain),
         provider_rules: rules.filter(|rules| !rules.rules.is_empty()),
         backup,

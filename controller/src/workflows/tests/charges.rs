@@ -240,6 +240,19 @@ fn the_limit_counts_what_was_spent_and_the_next_month() {
 }
 
 #[test]
+fn incoming_traffic_counts_only_in_a_plan_that_asks_for_it() {
+    let (mut shop, id) = (Shop::new(""), PlanId::trusted("small"));
+    assert!(plan::get(&shop.0.world(), &id, 0).unwrap().incoming_is_free);
+    for (count_incoming, is_free) in
+        [(None, true), (Some(true), false), (None, false), (Some(false), true)]
+    {
+        let given = Plan { name: id.name(), count_incoming, ..Plan::default() };
+        let new = shop.0.with(|cx| plan::update(cx, &id, &given, false, "")).unwrap();
+        assert_eq!((new.incoming_is_free, new.count_incoming), (is_free, None));
+    }
+}
+
+#[test]
 fn only_traffic_beyond_the_allowance_is_charged() {
     let mut shop = Shop::new("");
     shop.set_prices(false);
