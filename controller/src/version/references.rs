@@ -126,7 +126,7 @@ const WITHOUT_IDENTITY: &[(&str, &[&str])] = &[
 
 const OTHER: &[&str] = &[
     "Account: currency spending_limit",
-    "ChargeRecord: location",
+    "ChargeRecord: location unreachable_node",
     "Credit: amount reason",
     "ImageOrigin: display_name",
     "ImageRecord: operation",

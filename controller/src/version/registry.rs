@@ -415,6 +415,10 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "Written when a node is lost. If dropped, its resources are charged until it is declared dead.",
+        &["ChargeRecord: unreachable_node unreachable_since_ms"],
+    ),
+    (
         "Derived from the agents' messages, so the next newer leader writes them again.",
         &["ClusterRecord: rolled_back", "ImageRecord: copy_to", "NodeRecord: fault"],
     ),

@@ -2,14 +2,15 @@
 
 use drover_proto::agent::v1::UsageEntry;
 use drover_proto::v1::{
-    ChargeItem, Consumed, Contract, DomainSpec, Plan, Price, PriceList, Statement, Tenant,
+    ChargeItem, Consumed, Contract, DomainSpec, NodeState, Plan, Price, PriceList, Statement,
+    Tenant,
 };
 use drover_types::{Money, Month, PlanId, TenantId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::harness::SimCluster;
-use crate::model::{ChargeRecord, DomainRecord, LedgerRecord};
+use crate::model::{ChargeRecord, DomainRecord, LedgerRecord, NodeRecord};
 use crate::store::{Txn, View};
 use crate::workflows::billing::charges::{self, Clock, audit, price_list, statement};
 use crate::workflows::billing::ledger::{self, HOUR_MS};
@@ -149,6 +150,16 @@ impl Shop {
         self.change(&Txn::new().delete::<DomainRecord>(id).put(&kept)).unwrap();
     }
 
+    fn place(&mut self, id: &str, node: &str) {
+        let domain = DomainRecord { node: node.into(), ..self.0.domain(id) };
+        self.change(&Txn::new().put(&domain)).unwrap();
+    }
+
+    fn set_node(&mut self, id: &str, state: NodeState) {
+        let node = NodeRecord { id: id.into(), state: state.into(), ..self.0.node("a") };
+        self.change(&Txn::new().put(&node)).unwrap();
+    }
+
     fn wait_minutes(&mut self, minutes: i64) {
         self.0.pass_time(minutes.unsigned_abs() * 60_000);
         let seconds = (self.0.now.wall_ms + self.1) / 1000;
@@ -203,6 +214,46 @@ fn started_hours_are_charged_up_to_the_cap_of_each_month() {
 
     shop.wait_minutes(7 * 744 * 60);
     assert_eq!(shop.0.view().count::<ChargeRecord>(), 0);
+}
+
+/// `web` runs on node b for 10 hours, and the node has then been LOST for this many.
+fn outage(hours: i64) -> Shop {
+    let mut shop = Shop::new("");
+    shop.set_node("b", NodeState::Ready);
+    shop.set("web", "open").unwrap();
+    shop.place("web", "b");
+    shop.wait_minutes(10 * 60);
+    shop.set_node("b", NodeState::Lost);
+    shop.wait_minutes(hours * 60);
+    shop
+}
+
+#[test]
+fn an_outage_is_charged_only_if_the_node_returns_with_the_domain() {
+    type End = fn(&mut Shop);
+    let ends: [(End, u32); 4] = [
+        (|shop| shop.set_node("b", NodeState::Ready), 10 + 20 + 5),
+        (|shop| shop.set_node("b", NodeState::Dead), 10),
+        (|shop| shop.place("web", "a"), 10 + 5),
+        (|shop| shop.delete("web"), 10),
+    ];
+    for (end, hours) in ends {
+        let mut shop = outage(20);
+        end(&mut shop);
+        shop.wait_minutes(5 * 60);
+        assert_eq!(shop.statement(JANUARY).lines[0].hours, hours);
+    }
+}
+
+#[test]
+fn a_loss_in_a_complete_month_is_refunded_in_the_next() {
+    let mut shop = outage(740);
+    shop.wait_minutes(60);
+    let january = shop.statement(JANUARY);
+    assert_eq!((january.total.as_str(), january.complete), ("2.232", true));
+    shop.set_node("b", NodeState::Dead);
+    assert_eq!(shop.statement(JANUARY), january);
+    assert_eq!(shop.statement(FEBRUARY).total, "-2.202");
 }
 
 #[test]

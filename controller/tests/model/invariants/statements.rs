@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::Invariant::Accounts;
-use super::{Listing, ensure, is_in_plan};
+use super::{Listing, ensure, is_in_plan, listing};
 use crate::billing::{items, text};
 use crate::model::cluster::{Cluster, POLL_INTERVAL};
 use crate::model::expected::{Customer, Disk, Model};
@@ -62,11 +62,54 @@ impl Holding {
     }
 }
 
+/// The nodes that the resources depend on.
+#[derive(Clone, Default)]
+struct Places {
+    /// The node of each domain, volume and snapshot.
+    nodes: BTreeMap<String, String>,
+    /// The state of each node.
+    states: BTreeMap<String, String>,
+}
+
+impl Places {
+    async fn read(cluster: &Cluster) -> Self {
+        let mut places = Self::default();
+        for (name, node) in listing(cluster, M::ListNodes).await {
+            places.states.insert(name, text(&node["state"]));
+        }
+        for method in [M::ListDomains, M::ListVolumes] {
+            for (name, resource) in listing(cluster, method).await {
+                places.nodes.insert(name, text(&resource["node"]));
+            }
+        }
+        for (name, snapshot) in listing(cluster, M::ListSnapshots).await {
+            let node = places.nodes.get(&text(&snapshot["domain"])).cloned();
+            places.nodes.insert(name, node.unwrap_or_default());
+        }
+        places
+    }
+
+    fn node(&self, holding: &Holding) -> Option<&String> {
+        self.nodes.get(&holding.subject.1)
+    }
+
+    fn state(&self, node: Option<&String>) -> &str {
+        node.and_then(|node| self.states.get(node)).map_or("", String::as_str)
+    }
+
+    fn is_unreachable(&self, holding: &Holding) -> bool {
+        self.state(self.node(holding)) == "NODE_STATE_LOST"
+    }
+}
+
 #[derive(Clone, Default)]
 pub(in crate::model) struct Charges {
     /// The time of the last check, and the holdings then.
     checked: u64,
     held: BTreeSet<Holding>,
+    places: Places,
+    /// The seconds that each holding on a LOST node had when that was lost.
+    at_loss: BTreeMap<Holding, [u64; 2]>,
     /// The least and the most seconds of each holding.
     seconds: BTreeMap<Holding, [u64; 2]>,
     /// The earliest and the latest time of each resource's creation.
@@ -86,16 +129,20 @@ impl Charges {
         for customer in model.tenants.values() {
             held.extend(holdings(cluster, model, customer, floating).await);
         }
-        await_stored(cluster, &held).await;
+        let places = Places::read(cluster).await;
+        await_stored(cluster, &held, &places).await;
         self.check_limit(model, &held);
         for holding in &held {
             self.created.entry(holding.resource()).or_insert([self.checked, model.now]);
         }
+        let earlier = self.restored.as_deref().unwrap_or(&*self).clone();
+        let slack = if self.restored.is_some() { STATE_AGE } else { 0 };
         match self.restored.take() {
             Some(saved) => self.count_restore(*saved, &held, cluster, model.now),
             None => self.count(&held, model.now),
         }
-        (self.held, self.checked) = (held, model.now);
+        self.count_outages(&earlier, (&held, &places), model.now - self.checked, slack);
+        (self.held, self.places, self.checked) = (held, places, model.now);
         self.compare(model, &statements(cluster).await);
     }
 
@@ -140,6 +187,40 @@ impl Charges {
             let [least, most] = self.seconds.entry(holding.clone()).or_default();
             *least += passed * u64::from(held.contains(holding) && self.held.contains(holding));
             *most += passed;
+        }
+    }
+
+    /// Takes back the time since the loss of a node, for each holding that has ended or moved before
+    /// the node's return. A restored state may be `slack` seconds behind.
+    fn count_outages(
+        &mut self,
+        earlier: &Self,
+        (held, places): (&BTreeSet<Holding>, &Places),
+        passed: u64,
+        slack: u64,
+    ) {
+        self.at_loss.clear();
+        for holding in held.union(&earlier.held) {
+            let (was_on, is_held) = (earlier.places.node(holding), held.contains(holding));
+            let exists = held.iter().any(|other| other.resource() == holding.resource());
+            let is_in_place = exists && places.node(holding) == was_on;
+            let is_unreachable = places.is_unreachable(holding);
+            let is_back = is_in_place && !is_unreachable;
+            let mut at_loss = earlier.at_loss.get(holding).copied().filter(|_| !is_back);
+            let least_before = earlier.seconds.get(holding).map_or(0, |seconds| seconds[0]);
+            let seconds = self.seconds.entry(holding.clone()).or_default();
+            if let Some([least, most]) = at_loss.take_if(|_| !(is_held && is_in_place)) {
+                *seconds = [least.saturating_sub(slack), most + passed * u64::from(is_held)];
+            } else if !is_in_place
+                && matches!(places.state(was_on), "NODE_STATE_LOST" | "NODE_STATE_DEAD")
+            {
+                // The loss and the move were both in this step.
+                seconds[0] = seconds[0].min(least_before);
+            }
+            if is_held && is_unreachable {
+                let now = [seconds[0].min(least_before), seconds[1]];
+                self.at_loss.insert(holding.clone(), at_loss.unwrap_or(now));
+            }
         }
     }
 
@@ -259,9 +340,16 @@ fn billed(statements: &[Value]) -> BTreeMap<Subject, i64> {
 
 /// Waits until the open charges in the store are these. The leader writes them in real time, so the
 /// clocks must not move before.
-async fn await_stored(cluster: &Cluster, held: &BTreeSet<Holding>) {
+async fn await_stored(cluster: &Cluster, held: &BTreeSet<Holding>, places: &Places) {
     let terms = |one: &Holding| {
-        (one.subject.clone(), one.plan.clone(), one.quantity, one.price, one.is_sold)
+        (
+            one.subject.clone(),
+            one.plan.clone(),
+            one.quantity,
+            one.price,
+            one.is_sold,
+            places.is_unreachable(one),
+        )
     };
     let (expected, deadline) =
         (BTreeSet::from_iter(held.iter().map(terms)), Instant::now() + PATIENCE);
@@ -269,12 +357,20 @@ async fn await_stored(cluster: &Cluster, held: &BTreeSet<Holding>) {
         let mut open = BTreeSet::new();
         for row in cluster.charges() {
             let key: Vec<_> = row.id.split(' ').collect();
+            let is_unreachable = !row.unreachable_node.is_empty();
             for charge in row.charges.into_iter().filter(|charge| charge.since_ms != 0) {
                 let terms = charge.terms.unwrap();
                 let subject = (key[0].to_owned(), key[2].to_owned(), terms.item());
                 let price =
                     terms.price.map_or([0, 0], |it| [money(&it.hourly), money(&it.monthly)]);
-                open.insert((subject, terms.plan, terms.quantity, price, terms.sold_by_provider));
+                open.insert((
+                    subject,
+                    terms.plan,
+                    terms.quantity,
+                    price,
+                    terms.sold_by_provider,
+                    is_unreachable,
+                ));
             }
         }
         if open == expected && cluster.has_stored_its_clock() {

@@ -34,6 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use drover_types::Month;
 
 pub(crate) use self::clock::Clock;
+use self::loss::Outage;
 pub(crate) use self::loss::is_lost;
 pub(crate) use self::own_row::add_credit;
 use self::terms::{Billable, tenant_with};
@@ -161,8 +162,12 @@ fn current(
 /// known of it. One that is newer than that state begins with its creation.
 fn apply(record: &mut ChargeRecord, billable: Option<Billable>, clock: &Clock) {
     let end_ms = clock.restored_ms.filter(|_| billable.is_none()).unwrap_or(clock.now_ms);
-    let Billable { display_name, location, mut terms, create_ms, .. } =
+    let Billable { display_name, location, mut terms, create_ms, node, is_unreachable, .. } =
         billable.unwrap_or_default();
+    let (end_ms, has_left) = match loss::follow(record, &node, is_unreachable, clock.now_ms) {
+        Some(Outage { since_ms, has_left }) => (end_ms.min(since_ms), has_left),
+        None => (end_ms, false),
+    };
     if !terms.is_empty() && terms.iter().all(|terms| !terms.hourly_allowance) {
         terms.extend(traffic::needed_allowance(record, Month::at(clock.now_ms)));
     }
@@ -179,7 +184,7 @@ fn apply(record: &mut ChargeRecord, billable: Option<Billable>, clock: &Clock) {
         }
     }
     for charge in &mut record.charges {
-        if !terms.iter().any(|own| Some(own) == charge.terms.as_ref()) {
+        if has_left || !terms.iter().any(|own| Some(own) == charge.terms.as_ref()) {
             accrual::close(charge, end_ms, clock);
         }
     }

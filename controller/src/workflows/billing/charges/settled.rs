@@ -34,6 +34,9 @@ pub(super) fn opened(
         let corrected = |time_ms| clock.corrected(time_ms, offset_ms);
         record.charges.iter_mut().for_each(|one| accrual::rewind(one, clock.now_ms, corrected));
         own_row::rewind(&mut record, clock, corrected);
+        if record.unreachable_since_ms != 0 {
+            record.unreachable_since_ms = corrected(record.unreachable_since_ms);
+        }
     }
     record.settled.retain(|month, _| *month < open);
     // Release 0.4.0 showed late usage in its own month, so its months need no corrections.

@@ -7,13 +7,13 @@ use drover_proto::v1::{
     BackupState, ChargeItem, DomainState, NodeState, OperationKind, Price, SnapshotState, Tenant,
     VolumeState,
 };
-use drover_types::{LocationId, is_ipv6_text};
+use drover_types::{LocationId, NodeId, is_ipv6_text};
 
-use super::loss::is_lost;
+use super::loss::{is_lost, node_of};
 use crate::model::{
     BackupRecord, ChargeRecord, DomainRecord, FloatingAddressRecord, ImageRecord, NodeRecord,
     ResourceKind, ResourceRow, SnapshotRecord, TenantRecord, VolumeRecord, World, content_of,
-    is_part_of_domain, number, provider_addresses, tenant_in_id, tenant_of,
+    is_part_of_domain, number, provider_addresses, tenant_in_id, tenant_of, volume_tenant,
 };
 use crate::store::{Change, View};
 use crate::workflows::base::time::millis;
@@ -34,6 +34,10 @@ pub(super) struct Billable {
     pub create_ms: i64,
     /// It is still being created.
     pub is_pending: bool,
+    /// The id of the node that it depends on, or empty.
+    pub node: String,
+    /// That node is LOST.
+    pub is_unreachable: bool,
 }
 
 /// The prefix of the keys of a tenant's charges. A later tenant with this id has another.
@@ -73,8 +77,18 @@ pub(crate) fn changed_accounts(worlds: [&World; 2], change: &Change) -> Option<B
     if change.is::<NodeRecord>() {
         let is_alive = |state| !matches!(state, NodeState::Dead | NodeState::Unspecified);
         let [was, is] = worlds.map(|world| world.node_state(&change.key));
-        return (is_alive(was) == is_alive(is) || was == NodeState::Unspecified)
-            .then(BTreeSet::new);
+        if is_alive(was) != is_alive(is) && was != NodeState::Unspecified {
+            return None;
+        }
+        if (was == NodeState::Lost) == (is == NodeState::Lost) {
+            return Some(BTreeSet::new());
+        }
+        let (world, node) = (worlds[1], NodeId::trusted(&change.key));
+        let of_domains = world.owned(&node).map(|row| tenant_of(&row.value));
+        let of_volumes = world.left_on(&node).map(|row| volume_tenant(&row.value));
+        return Some(
+            of_domains.chain(of_volumes).filter_map(|id| account_key(world, id)).collect(),
+        );
     }
     if change.is::<ChargeRecord>() {
         // Traffic can reach the spending limit.
@@ -177,7 +191,13 @@ fn of_resource(world: &World, account: &str, resource: &ResourceRow<'_>) -> Vec<
         all.push(Billable { key, terms, create_ms, is_pending, ..Billable::default() });
     }
     all.retain(|billable| !billable.terms.is_empty());
+    let node = node_of(world, resource);
     for billable in &mut all {
+        // Backups are on their target.
+        if billable.terms.iter().all(|terms| terms.item() != ChargeItem::Backup) {
+            node.clone_into(&mut billable.node);
+            billable.is_unreachable = !node.is_empty() && world.node_state(node) == NodeState::Lost;
+        }
         billable.display_name = resource.display_name().to_owned();
         billable.location = world.location(resource).map(LocationId::name_of).unwrap_or_default();
     }

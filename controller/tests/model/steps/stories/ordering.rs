@@ -83,6 +83,7 @@ pub(super) const STORIES: &[Story] = &[
             |_| hours(2),
             |c| c.plug(c.focus.second_domain),
             |c| Step::Event(NodeFails(c.focus.second_domain.into())),
+            |_| hours(4),
             |c| c.on_failed_node(M::DeclareNodeDead),
             |_| hours(3),
             |_| {
