@@ -611,6 +611,10 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "Written by ordinary backups. If dropped, the copy of a deleted volume is an ordinary disk.",
+        &["BackupContentDisk: has_owner"],
+    ),
+    (
         "Written by every snapshot restore. If dropped, the restore cannot be undone, and `doctor` \
          lists the previous volumes as data without a record.",
         &["OperationRecord: undo", "RestoreUndo: volumes system"],

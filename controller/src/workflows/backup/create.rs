@@ -193,6 +193,7 @@ fn describe(
         serial: part.serial.clone(),
         slot: volume.slot,
         origin_digest: part.origin_digest.clone(),
+        has_owner: volume.owner.is_some(),
     });
     let (tenant_identity, plan_identity) = world.identities(domain);
     BackupContent {

@@ -3,18 +3,20 @@
 //!
 //! The backup is a row, or the description of a [`local`] one, whose volumes the client fills.
 
-use drover_proto::store::v1::BackupContentDisk;
+use drover_proto::store::v1::{BackupContentDisk, VolumeOwner};
 use drover_proto::v1::{
-    Address, BackupPolicy, Contract, Disk, DomainSpec, NetworkInterface, Plan, RestoreAsDomain,
+    Address, BackupPolicy, Contract, Disk, DiskBus, DomainSpec, NetworkInterface, Plan,
+    RestoreAsDomain,
 };
 use drover_types::{
     ADDRESSES_MAX, FieldError, InterfaceAddress, NetworkId, PlanId, Reason, Rejection, TenantId,
+    VolumeId,
 };
 
 use super::{create, local, series};
 use crate::model::{
     BackupContent, BackupRecord, DomainRecord, NetworkPool, OperationRecord, PlanRecord,
-    TENANT_LABEL, VolumeRecord, World, content_of, tenant_in,
+    TENANT_LABEL, VolumeRecord, World, content_of, is_same_volume, scsi_serial, tenant_in,
 };
 use crate::version::ClusterVersion;
 use crate::workflows::base::checks::known_tenant;
@@ -257,8 +259,11 @@ pub fn recreate(
     let low_slots = 1..crate::model::FIRST_HOT_PLUG_SLOT;
     let keeps_slots = !content.disks.iter().any(|disk| low_slots.contains(&disk.slot));
     let fill = |volumes: &mut [VolumeRecord]| {
-        for (volume, disk) in volumes.iter_mut().zip(&content.disks) {
+        for (index, (volume, disk)) in volumes.iter_mut().zip(&content.disks).enumerate() {
             if !is_local {
+                if !tenant.is_empty() && (disk.has_owner || has_original(cx.world, disk)) {
+                    give_to_tenant(volume, &tenant, new.spec.disks.get(index));
+                }
                 (volume.backup, volume.backup_disk) = (backup.id.clone(), disk.volume.clone());
                 volume.blank = false;
                 // A tenant's volume outlives its domain, and can be attached beside its copy.
@@ -276,8 +281,15 @@ pub fn recreate(
     };
     let AcceptedOperation { txn, operation } =
         create_domain_from(cx, &new, Some(stored.firmware()), fill)?;
+    let volumes: Vec<VolumeRecord> = txn.records().collect();
     let txn = txn.amend(|domain: &mut DomainRecord| {
         domain.resumes = resumes;
+        let disks = domain.spec.iter_mut().flat_map(|spec| &mut spec.disks);
+        // Beside its original, a copy must not have the same link in `/dev/disk/by-id`.
+        for (disk, _) in disks.zip(&content.disks).filter(|(_, old)| has_original(cx.world, old)) {
+            let volume = volumes.iter().find(|volume| volume.name() == disk.volume);
+            disk.serial = volume.and_then(scsi_serial).unwrap_or_default();
+        }
         // A local backup has only the specification, so the rest stays as for any new domain.
         if !is_local {
             domain.copy_classes(&stored, &[Class::Content]);
@@ -295,6 +307,28 @@ pub fn recreate(
     let txn = address::announce_reverse_dns(cx, txn);
     let operation = OperationRecord { backup: backup.id.clone(), ..operation };
     Ok(AcceptedOperation { txn: series::touch(cx, txn, content), operation })
+}
+
+/// Whether a backup's disk is from a tenant's volume that still exists.
+fn has_original(world: &World, disk: &BackupContentDisk) -> bool {
+    world.volumes.get(&disk.volume).is_some_and(|row| {
+        row.value.owner.is_some()
+            && is_same_volume(&row.value, &disk.volume, &disk.serial, disk.size_bytes)
+    })
+}
+
+/// Makes a new domain's disk a volume of its tenant. That outlives the domain, so it must not keep an
+/// id that a later domain with the same name needs.
+fn give_to_tenant(volume: &mut VolumeRecord, tenant: &str, disk: Option<&Disk>) {
+    let suffix = volume.uid.get(volume.uid.len().saturating_sub(8)..).unwrap_or_default();
+    let id = format!("{tenant}--{suffix}");
+    if VolumeId::parse(&id).is_ok() {
+        volume.id = id;
+    }
+    let prefer_scsi = disk.is_some_and(|it| it.bus() == DiskBus::Scsi && !it.serial.is_empty());
+    volume.owner =
+        Some(Box::new(VolumeOwner { tenant: tenant.into(), metadata: None, prefer_scsi }));
+    tenant.clone_into(&mut volume.last_tenant);
 }
 
 fn new_contract(stored: &DomainRecord, plan: Option<&Plan>, is_copy: bool) -> Option<Contract> {

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use drover_proto::v1::{DomainState, EventSeverity, OperationError, OperationState, VolumeState};
+use drover_proto::v1::{
+    DomainState, EventSeverity, OperationError, OperationKind, OperationState, VolumeState,
+};
 use drover_types::{OperationId, Reason};
 
 use crate::model::{
@@ -198,8 +200,12 @@ impl<'a> DomainUpdate<'a> {
             txn = txn.unchanged(row).put(&operation);
             changed = true;
         }
+        // A restore as a new domain has created all its volumes, so its rollback leaves none.
+        let is_recreation = self.operation_row.is_some_and(|row| {
+            row.value.kind() == OperationKind::CreateDomain && !row.value.backup.is_empty()
+        });
         for volume in self.cx.world.volumes_of(&self.row.value) {
-            if self.removed && volume.value.owner.is_some() {
+            if self.removed && volume.value.owner.is_some() && !is_recreation {
                 txn = txn.unchanged(volume).put(&self.left_behind(&volume.value));
                 continue;
             }

@@ -2,7 +2,7 @@
 //! either of them.
 
 use drover_proto::store::v1::PendingAttachment;
-use drover_proto::v1::{Disk, DomainState, OperationState, Tenant, VolumeState};
+use drover_proto::v1::{Disk, DomainState, OperationState, RestoreAsDomain, Tenant, VolumeState};
 use drover_types::{BackupId, DomainId, NodeId, SnapshotId, TenantId, VolumeId};
 
 use super::harness::{MIB, new_domain, split};
@@ -11,6 +11,7 @@ use crate::model::{OperationRecord, VolumeRecord};
 use crate::workflows::Refusal;
 use crate::workflows::account::volume;
 use crate::workflows::backup::restore::restore_backup;
+use crate::workflows::backup::{manage, recreate};
 use crate::workflows::billing::tenant;
 use crate::workflows::domain::attach::{AttachOptions, attach_volume};
 use crate::workflows::domain::create::{create_domain, for_order};
@@ -278,4 +279,29 @@ fn a_restore_replaces_a_tenants_volume_only_if_the_request_names_it() {
             assert_eq!(after[1] == before[1], named.is_empty(), "backup: {is_backup}");
         }
     }
+}
+
+#[test]
+fn a_recreated_volume_belongs_to_its_tenant_unless_the_restore_fails() {
+    let mut cluster = cluster();
+    cluster
+        .domain("vm", "b", "ssd", |spec| drop(spec.labels.insert("tenant".into(), "acme".into())));
+    create_volume(&mut cluster, "data", "b", true);
+    settle(&mut cluster);
+    let backup = BackupId::trusted(&cluster.back_up("vm").backup);
+    for (copies, count) in [(VolumeState::Failed, 1), (VolumeState::Ready, 2)] {
+        cluster.copies = copies;
+        let begun = cluster.sim.with(|cx| {
+            let backup = &manage::complete(cx.world, &backup)?.value;
+            let (_, spec) = recreate::request(cx.world, backup, &RestoreAsDomain::default())?;
+            let new = NewDomain { spec, ..new_domain("copy", None) };
+            recreate::recreate(cx, backup, new, true).map(split)
+        });
+        begun.unwrap();
+        settle(&mut cluster);
+        let world = cluster.sim.world();
+        let owned = world.volumes.values().filter(|row| volume_tenant(&row.value) == "acme");
+        assert_eq!((owned.count(), cluster.sim.domain_count()), (count, count), "{copies:?}");
+    }
+    assert!(cluster.sim.domain("copy").spec.unwrap().disks[1].volume.starts_with("volumes/acme--"));
 }

@@ -315,6 +315,7 @@ impl Model {
             serial: self.next_serial(),
             size_bytes: old.size_bytes,
             content: old.content.clone(),
+            has_owner: old.has_owner,
             ..Disk::default()
         };
         let disks = then.disks.iter().map(disk).collect();

@@ -60,6 +60,8 @@ pub(super) struct Disk {
     pub(super) node: &'static str,
     /// That node has been off since.
     pub(super) is_cut_off: bool,
+    /// It is a tenant's volume, and so is its copy in a recreated VPS.
+    pub(super) has_owner: bool,
     /// The customer from whose VPS it was detached.
     last_owner: Option<Customer>,
 }

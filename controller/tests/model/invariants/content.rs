@@ -36,6 +36,7 @@ pub(in crate::model) async fn check(
                 reached.insert(follow_rebuild(model, &name, &mut vps, (node, guest), &backups));
             }
             check_disks(cluster, &name, &mut vps, (node, guest));
+            follow_owners(model, &mut vps);
             if node.volumes.contains_key(&data_disks(guest)[0].1.volume_uid) {
                 check_system(&name, &mut vps, guest);
             } else if may_return(model, &vps, (node, guest)) {
@@ -49,6 +50,16 @@ pub(in crate::model) async fn check(
     }
     check_detached(cluster, model).await;
     domains
+}
+
+/// The name of a recreated volume is known only once a node has it.
+fn follow_owners(model: &mut Model, vps: &mut Vps) {
+    for disk in &mut vps.disks {
+        disk.has_owner |= model.owners.contains_key(&disk.volume);
+        if disk.has_owner {
+            model.owners.entry(disk.volume.clone()).or_insert_with(|| vps.owner.clone());
+        }
+    }
 }
 
 /// Whether a VPS that was not rebuilt returns by itself to its node: nothing holds it on this one.
