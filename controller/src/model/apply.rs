@@ -859,6 +859,9 @@ impl World {
         for node in nodes_of(&row.value) {
             self.by_node.put(node, id.clone());
         }
+        if !row.value.home.is_empty() {
+            self.by_home.put(NodeId::trusted(&row.value.home), id.clone());
+        }
         for label in labels_of(&row.value) {
             self.by_label.put(label, id.clone());
         }
@@ -899,6 +902,7 @@ impl World {
             self.failing_over.remove_mut(id);
             self.replicas.remove(id, &stored.value);
             self.bases.remove(id, &stored.value);
+            self.by_home.remove(&NodeId::trusted(&stored.value.home), id);
             self.addresses.remove_domain(&stored.value);
             for node in nodes_of(&stored.value) {
                 self.by_node.remove(&node, id);
@@ -1025,6 +1029,7 @@ fn has_same_load(before: &DomainRecord, now: &DomainRecord) -> bool {
         && ends(before) == ends(now)
         && before.replication == now.replication
         && before.bases == now.bases
+        && before.home == now.home
         && before.spec == now.spec
         && records::needs(before) == records::needs(now)
 }

@@ -57,6 +57,11 @@ impl<G: Ord + Clone, K: Ord + Clone> Index<G, K> {
         groups.flat_map(|(_, keys)| keys.iter())
     }
 
+    /// The groups that have keys, in sorted order.
+    pub(super) fn groups(&self) -> impl Iterator<Item = &G> {
+        self.0.keys()
+    }
+
     /// The group's keys in sorted order.
     pub(super) fn of<H>(&self, group: &H) -> impl Iterator<Item = &K>
     where

@@ -78,6 +78,8 @@ pub struct World {
     pub addresses: AddressIndex,
     /// The domains that a node owns, or that are moving to it or away from it.
     pub(super) by_node: Index<NodeId, DomainId>,
+    /// The domains that are to return to a node after its maintenance.
+    pub(super) by_home: Index<NodeId, DomainId>,
     /// Detached volumes, by node.
     pub(super) left: Index<NodeId, String>,
     pub(super) snapshots_by_node: Index<NodeId, String>,
@@ -155,6 +157,7 @@ impl World {
             ("history", self.history == other.history),
             ("addresses", self.addresses == other.addresses),
             ("by_node", self.by_node == other.by_node),
+            ("by_home", self.by_home == other.by_home),
             ("left", self.left == other.left),
             ("snapshots_by_node", self.snapshots_by_node == other.snapshots_by_node),
             ("outgoing_snapshots", self.outgoing_snapshots == other.outgoing_snapshots),
@@ -233,6 +236,16 @@ impl World {
     /// The domains that a node owns.
     pub fn owned(&self, node: &NodeId) -> impl Iterator<Item = &Versioned<DomainRecord>> {
         self.concerning(node).filter(move |row| row.value.node == node.as_str())
+    }
+
+    /// The nodes that are the home of a domain.
+    pub(crate) fn homes(&self) -> impl Iterator<Item = &NodeId> {
+        self.by_home.groups()
+    }
+
+    /// The domains whose home is this node.
+    pub(crate) fn with_home(&self, node: &NodeId) -> &[DomainId] {
+        self.by_home.slice(node)
     }
 
     /// Looks up one of the node's domains by uid. `name`, as reported by the node, is tried first.

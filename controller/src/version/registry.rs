@@ -595,6 +595,10 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
         &["NodeRecord: shutdown", "Shutdown: cordoned began_maintenance saved"],
     ),
     (
+        "Written at the end of every maintenance. If dropped, an incomplete return cannot be repeated.",
+        &["NodeRecord: return_deadline_clock_ms"],
+    ),
+    (
         "Written with every added address. If dropped, its history begins at the domain's creation.",
         &["DomainRecord: address_since_ms"],
     ),

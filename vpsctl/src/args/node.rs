@@ -213,7 +213,7 @@ Examples:
     End {
         #[command(flatten)]
         name: NodeName,
-        /// Do not migrate the domains back
+        /// Leave the domains where they are for good; their snapshots follow them
         #[arg(long)]
         leave_domains: bool,
         #[command(flatten)]

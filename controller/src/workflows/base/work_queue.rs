@@ -234,6 +234,7 @@ impl WorkQueue {
         self.nodes.insert(id.clone());
         self.domains.extend(now.concerning(id).map(|row| row.value.id()));
         self.domains.extend(now.replicas_on(id).chain(now.bases_on(id)).map(|(id, _)| id.clone()));
+        self.domains.extend(now.with_home(id).iter().cloned());
         now.owned(id).for_each(|row| self.add_snapshots_of(now, &row.value.id));
         self.volumes.extend(now.left_on(id).map(|row| row.value.id.clone()));
         self.snapshots.extend(now.snapshots_on(id).map(|row| row.value.id.clone()));

@@ -57,6 +57,7 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
         queue.domains.extend(cx.world.sales.due(cx.clock_ms()).cloned());
         queue.domains.extend(cx.world.lacking_replica_node().cloned());
         queue.domains.extend(cx.world.with_expired_base(cx.clock_ms()).cloned());
+        queue.domains.extend(migration::home::ended(cx).into_iter().cloned());
         for (node, _) in cx.world.nodes.iter().filter(|(_, row)| {
             row.value.state() == NodeState::Lost
                 || !row.value.troubled_pools.is_empty()
@@ -185,6 +186,7 @@ fn domain(
     contract::step(&mut update);
     test_guest::step(&mut update);
     replica::step(&mut update, placer);
+    migration::home::step(&mut update);
     migration::bases::step(&mut update);
     lease::step(&mut update);
     network_changes::step(&mut update);

@@ -9,7 +9,7 @@ use drover_proto::v1::{
 use drover_types::{DomainId, NodeId, Reason, SEALED_TOKEN};
 use prost::Message;
 
-use super::PoolChange;
+use super::{PoolChange, home};
 use crate::model::{
     AgentFeature, DomainRecord, EventRecord, GarbageRecord, Migration, MigrationStage, NodeRecord,
     OperationRecord, SourceEncryption, is_at_rest, needs,
@@ -149,9 +149,11 @@ pub(crate) struct MigrationBatch<'a> {
 /// The cause of a migration, which determines whether the domain's home node is recorded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum MoveCause {
-    /// An API request or a drain.
+    /// An API request, which ends the domain's home.
     #[default]
     Requested,
+    /// An ordinary drain.
+    Drain,
     /// Node maintenance, after which the domain migrates back.
     Maintenance,
     /// The end of maintenance.
@@ -367,7 +369,6 @@ impl<'a> MigrationBatch<'a> {
             self.log_start(row, &to, "");
         } else if is_at_rest(&row.value) {
             ownership::hand_over(&mut domain, to.as_str(), to_epoch);
-            super::forget_home(&mut domain);
             end(&mut operation, OperationState::Succeeded, None, cx.now);
             let message = format!("cold migration from nodes/{} to {}", row.value.node, to.name());
             self.events.push(cx.event(
@@ -408,11 +409,13 @@ impl<'a> MigrationBatch<'a> {
         }
         match self.why {
             MoveCause::Requested => domain.home.clear(),
-            MoveCause::Maintenance if domain.home.is_empty() => {
+            MoveCause::Maintenance if !home::awaits_domains(&self.cx, &domain.home) => {
                 domain.home.clone_from(&domain.node)
             }
-            // The home node is forgotten on arrival there, so that a failed return can be repeated.
-            MoveCause::Maintenance | MoveCause::MigrateBack | MoveCause::Balance => {}
+            MoveCause::Maintenance
+            | MoveCause::Drain
+            | MoveCause::MigrateBack
+            | MoveCause::Balance => {}
         }
         domain.moved_clock_ms = self.cx.clock_ms();
     }

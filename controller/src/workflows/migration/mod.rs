@@ -4,6 +4,7 @@
 //! - `live`: the protocol for a running domain; the ownership rules are in `base/ownership.rs`
 //! - [`cold`]: copies the volumes of a domain that is not running
 //! - `bases`: earlier copies on other nodes, which save most of a copy
+//! - `home`: the node that a domain returns to after a maintenance
 //! - `pool_change`: moves disks into another pool on the way
 //! - `pool_guard`: ends a copy before it fills its pool
 //! - [`interrupt`]: cancels a copy for a request that cannot wait for it
@@ -21,6 +22,7 @@
 pub(crate) mod bases;
 mod begin;
 pub mod cold;
+pub(crate) mod home;
 pub mod interrupt;
 mod live;
 mod pool_change;
@@ -38,7 +40,7 @@ use drover_proto::v1::{BaseOrigin, OperationError};
 
 use super::domain::changes::DomainUpdate;
 use super::domain::{replica, snapshot};
-use crate::model::{DomainRecord, Migration, MigrationStage};
+use crate::model::{Migration, MigrationStage};
 
 /// Advances the domain's migration as far as the reports allow.
 pub(super) fn step(update: &mut DomainUpdate<'_>) {
@@ -61,7 +63,6 @@ fn arrive(update: &mut DomainUpdate<'_>, migration: &Migration) {
     if update.domain.home == migration.from && update.domain.left_on.is_empty() {
         bases::keep(update, migration, &migration.from, BaseOrigin::LeftBehind);
     }
-    forget_home(&mut update.domain);
     pool_change::commit(update, migration);
     snapshot::follow_domain(update, &migration.from, &migration.to);
 }
@@ -87,11 +88,4 @@ fn stay(
             &format!("; it may be apart from its affinity group {group} until it is migrated");
     }
     message
-}
-
-/// Ends a domain's absence for maintenance once it is back.
-fn forget_home(domain: &mut DomainRecord) {
-    if domain.home == domain.node {
-        domain.home.clear();
-    }
 }

@@ -68,8 +68,9 @@ impl Host<'_> {
         let was_open = !self.row.value.cordoned;
         // Domains migrate back only if no operator has cordoned the node. If the drain is rejected,
         // another one is running or the guests will be shut down.
+        let returns = was_open || self.row.value.in_maintenance;
         let drain =
-            || drain::begin_drain(self.cx, self.id, self.limits, Some(wait_ms), was_open).ok();
+            || drain::begin_drain(self.cx, self.id, self.limits, Some(wait_ms), returns).ok();
         let drain = (policy == ShutdownPolicy::Migrate).then(drain).flatten();
         let done = Shutdown {
             cordoned: was_open,

@@ -5,18 +5,24 @@ use drover_proto::v1::{DrainState, OperationState, VolumeState};
 use drover_types::{DomainId, NodeId, SnapshotId};
 
 use super::harness::{Observe, ended, limits, split};
-use super::obedient::Obedient;
-use crate::model::{OperationRecord, SnapshotRecord};
+use super::obedient::{HOUR_MS, Obedient};
+use crate::model::{DomainRecord, OperationRecord, SnapshotRecord};
+use crate::store::Txn;
+use crate::workflows::Refusal;
 use crate::workflows::domain::snapshot::{
     create_snapshot, delete_snapshot, relocate, restore_snapshot,
 };
 use crate::workflows::domain::stop::stop_domain;
 use crate::workflows::migration::{PoolChange, migrate_to_pool};
-use crate::workflows::node::drain::begin_drain;
+use crate::workflows::node::drain::{begin_drain, end_maintenance};
 
 /// A stopped domain on `a`, with the snapshots `old` and `new`.
 fn cluster() -> Obedient {
-    let (mut cluster, web) = (Obedient::new(&["a", "b"]), DomainId::trusted("web"));
+    cluster_of(&["a", "b"])
+}
+
+fn cluster_of(nodes: &[&'static str]) -> Obedient {
+    let (mut cluster, web) = (Obedient::new(nodes), DomainId::trusted("web"));
     cluster.domain("web", "a", "ssd", |_| {});
     for id in ["old", "new"] {
         cluster
@@ -31,7 +37,11 @@ fn cluster() -> Obedient {
 }
 
 fn drain(cluster: &mut Obedient, maintenance: bool) -> OperationRecord {
-    let node = NodeId::trusted("a");
+    drain_node(cluster, "a", maintenance)
+}
+
+fn drain_node(cluster: &mut Obedient, node: &str, maintenance: bool) -> OperationRecord {
+    let node = NodeId::trusted(node);
     let begun =
         cluster.sim.with(|cx| begin_drain(cx, &node, &limits(), None, maintenance).map(split));
     cluster.work();
@@ -107,6 +117,68 @@ fn snapshots_stay_on_a_node_in_maintenance() {
         (cluster.sim.domain("web").node.as_str(), cluster.sim.level("a").snapshots.len()),
         ("b", 2)
     );
+}
+
+fn end(cluster: &mut Obedient, leave_domains: bool) -> Result<OperationRecord, Refusal> {
+    let node = NodeId::trusted("a");
+    cluster.sim.with(|cx| end_maintenance(cx, &node, &limits(), "", leave_domains).map(split))
+}
+
+/// Ends the maintenance of `a`, and cancels the return before it has begun.
+fn cancel_return(cluster: &mut Obedient) {
+    let operation = end(cluster, false).unwrap();
+    cluster.sim.cancel(&operation.id).unwrap();
+    cluster.work();
+}
+
+#[test]
+fn a_home_ends_with_its_maintenance() {
+    for ending in ["leave", "drain", "cancel"] {
+        let mut cluster = cluster();
+        drain(&mut cluster, true);
+        assert_eq!(cluster.sim.domain("web").home, "a");
+        match ending {
+            "leave" => drop(end(&mut cluster, true).unwrap()),
+            "drain" => drop(drain(&mut cluster, false)),
+            _ => {
+                cancel_return(&mut cluster);
+                cluster.sim.pass_time(25 * HOUR_MS);
+            }
+        }
+        cluster.work();
+        let web = cluster.sim.domain("web");
+        assert_eq!((web.node.as_str(), web.home.as_str()), ("b", ""), "{ending}");
+        assert!(web.bases.is_empty(), "{ending}");
+        assert_eq!(snapshot(&cluster, "old").node, "b", "{ending}");
+        assert!(end(&mut cluster, false).is_err(), "{ending}");
+    }
+}
+
+#[test]
+fn a_stored_home_without_a_maintenance_is_removed() {
+    for home in ["b", "deleted"] {
+        let mut cluster = cluster();
+        cluster.sim.raise_version();
+        let stale = DomainRecord { home: home.into(), ..cluster.sim.domain("web") };
+        assert!(cluster.sim.commit(&Txn::new().put(&stale)));
+        cluster.work();
+        assert_eq!(cluster.sim.domain("web").home, "");
+    }
+}
+
+#[test]
+fn a_home_outlasts_a_drain_of_the_interim_node_and_a_cancelled_return() {
+    let mut cluster = cluster_of(&["a", "b", "c"]);
+    drain(&mut cluster, true);
+    let interim = cluster.sim.domain("web").node;
+    drain_node(&mut cluster, &interim, false);
+    cancel_return(&mut cluster);
+    let web = cluster.sim.domain("web");
+    assert!(web.node != interim && web.node != "a" && web.home == "a", "{web:?}");
+    end(&mut cluster, false).unwrap();
+    cluster.work();
+    let web = cluster.sim.domain("web");
+    assert_eq!((web.node.as_str(), web.home.as_str()), ("a", ""));
 }
 
 #[test]

@@ -45,6 +45,7 @@ use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::{duration, ms, timestamp};
 use crate::workflows::domain::replica::health::DrainedReplicas;
 use crate::workflows::domain::snapshot::relocate;
+use crate::workflows::migration::home::{self, RETURN_WAIT_MS};
 use crate::workflows::migration::{MigrationBatch, MoveCause, Target, retry};
 use crate::workflows::routing::{self, Forwarding};
 use crate::workflows::storage::image_copies;
@@ -60,8 +61,6 @@ pub const STALL_WAIT_MS: i64 = 20_000;
 const LAST_MOVES_WAIT_MS: i64 = 60_000;
 /// The maximum number of remaining domains named in a drain's error.
 const LEFT_NAMED_MAX: usize = 20;
-/// The timeout for migrating domains back after maintenance.
-const MIGRATE_BACK_WAIT_MS: i64 = 24 * 60 * 60_000;
 /// The least time that a drain gets by default.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(3600);
 /// The most time that a drain gets at its start.
@@ -103,8 +102,8 @@ pub fn propose_drain(
 }
 
 /// Cordons the node and starts migrating its domains away. With `maintenance`, the node is recorded
-/// as their home node. Without `wait_ms`, the deadline depends on the plan and follows the
-/// migrations' progress.
+/// as their home node; an ordinary drain ends the node's maintenance. Without `wait_ms`, the deadline
+/// depends on the plan and follows the migrations' progress.
 ///
 /// # Errors
 /// The node does not exist, is already being drained, or has too many domains for one drain.
@@ -142,7 +141,7 @@ pub fn begin_drain(
     node.cordoned = true;
     node.set_drain_state(DrainState::Draining);
     node.drain_operation.clone_from(&operation.id);
-    node.in_maintenance |= maintenance;
+    node.in_maintenance = maintenance;
     let message = format!("{} domains to move", operation.moves.len());
     let event = cx.event(EventSeverity::Info, id.name(), Reason::DrainStarted, message);
     let txn = Txn::new().term_is(cx.term).unchanged(row).put(&node).put(&operation).put(&event);
@@ -150,7 +149,7 @@ pub fn begin_drain(
 }
 
 /// Ends maintenance: uncordons the node and migrates its domains back. `run` is stored in the
-/// node's row. It can be repeated for domains that are still away.
+/// node's row. It can be repeated for domains that are still away, while their home lasts.
 ///
 /// # Errors
 /// The node does not exist, has nothing to end, is not back yet, or is still being drained.
@@ -163,31 +162,31 @@ pub fn end_maintenance(
 ) -> Result<AcceptedOperation, Refusal> {
     let row = known_node(cx, id)?;
     let refuse = |reason, message| Refusal::precondition(id.name(), reason, message);
-    let away = cx.world.domains.values().map(|row| &row.value);
-    let away = away.filter(|domain| !leave_domains && domain.home == id.as_str());
-    let mut away: Vec<&DomainRecord> = away.filter(|domain| domain.node != domain.home).collect();
-    if !row.value.in_maintenance && away.is_empty() {
+    let away = cx.world.with_home(id).iter().filter_map(|domain| cx.world.domains.get(domain));
+    let mut away: Vec<&DomainRecord> =
+        away.map(|row| &row.value).filter(|domain| domain.node != domain.home).collect();
+    if !row.value.in_maintenance && (away.is_empty() || !home::is_open(cx, id.as_str())) {
         let message = format!("{} is not in maintenance", id.name());
         return Err(refuse(Reason::NotInMaintenance, message));
     }
     if !row.value.drain_operation.is_empty() {
         return Err(busy(cx, id.name(), &row.value.drain_operation));
     }
-    let mut active = cx.world.operations.values().map(|row| &row.value);
-    let returns = |one: &&OperationRecord| {
-        one.kind() == OperationKind::EndMaintenance && one.target == id.name()
-    };
-    if let Some(running) = active.find(returns).filter(|_| !row.value.in_maintenance) {
+    if let Some(running) =
+        home::running_return(cx, &row.value).filter(|_| !row.value.in_maintenance)
+    {
         return Err(busy(cx, id.name(), &running.id));
     }
     if row.value.state() != NodeState::Ready {
         let message = format!("{} is not ready: {}", id.name(), row.value.state_reason);
         return Err(refuse(Reason::NodeLost, message));
     }
-    let mut operation =
-        new_operation(cx, OperationKind::EndMaintenance, id.name(), MIGRATE_BACK_WAIT_MS);
+    let mut operation = new_operation(cx, OperationKind::EndMaintenance, id.name(), RETURN_WAIT_MS);
     operation.follows_progress = true;
     operation.limits = Some(*limits);
+    if leave_domains {
+        away.clear();
+    }
     // Place the largest first, so that the domains fit as before.
     away.sort_by_key(|domain| Reverse((needs(domain).memory_bytes, &domain.id)));
     let view =
@@ -201,7 +200,12 @@ pub fn end_maintenance(
     let mut node = row.value.clone();
     (node.in_maintenance, node.cordoned) = (false, false);
     node.set_drain_state(DrainState::Unspecified);
-    run.clone_into(&mut node.maintenance_run);
+    node.return_deadline_clock_ms =
+        if operation.moves.is_empty() { 0 } else { operation.deadline_clock_ms };
+    // A repeated return belongs to the same run.
+    if row.value.in_maintenance || !run.is_empty() {
+        run.clone_into(&mut node.maintenance_run);
+    }
     let message = format!("{} domains to migrate back", operation.moves.len());
     let event = cx.event(EventSeverity::Info, id.name(), Reason::MaintenanceEnded, message);
     let txn = Txn::new().term_is(cx.term).unchanged(row).put(&node).put(&operation).put(&event);
@@ -257,7 +261,7 @@ impl<'a> MovesPass<'a> {
             OperationKind::EndMaintenance => MoveCause::MigrateBack,
             OperationKind::BalanceCluster => MoveCause::Balance,
             _ if is_maintained => MoveCause::Maintenance,
-            _ => MoveCause::Requested,
+            _ => MoveCause::Drain,
         };
         Self {
             cx: *cx,
@@ -299,6 +303,7 @@ impl<'a> MovesPass<'a> {
     fn follow_moves(&mut self) {
         let (cx, is_ending) = (self.cx, self.is_ending());
         let is_optional = self.operation.kind() == OperationKind::BalanceCluster;
+        let is_return = self.operation.kind() == OperationKind::EndMaintenance;
         for row in &mut self.operation.moves {
             if is(row, MoveState::Moving) {
                 retry::follow(&cx, row, !is_ending);
@@ -318,9 +323,17 @@ impl<'a> MovesPass<'a> {
             }
             let Some(line) = row.r#move.as_mut() else { continue };
             let Ok(id) = DomainId::from_name(&line.domain) else { continue };
-            let at = cx.world.domains.get(&id).map(|row| row.value.node_id().name());
+            let domain = cx.world.domains.get(&id).map(|row| &row.value);
+            let at = domain.map(|domain| domain.node_id().name());
             let open = matches!(line.state(), MoveState::Planned | MoveState::Blocked);
-            if open && at.as_ref() != Some(&line.from_node) {
+            let is_away = |domain: &&DomainRecord| {
+                domain.home != domain.node
+                    && NodeId::in_name(&line.to_node) == Some(domain.home.as_str())
+            };
+            if let Some(domain) = domain.filter(is_away).filter(|_| open && is_return) {
+                // Another drain may have moved it on.
+                line.from_node = domain.node_id().name();
+            } else if open && at.as_ref() != Some(&line.from_node) {
                 line.set_state(MoveState::Skipped);
                 line.error.clear();
                 line.reason = match at {
