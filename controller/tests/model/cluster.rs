@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
 use drover_controller::api::Service;
-use drover_controller::model::{ChargeRecord, ImageRecord, SnapshotRecord};
+use drover_controller::model::{ChargeRecord, ImageRecord, SnapshotRecord, World};
 use drover_controller::restore::{RestoreArgs, restore};
 use drover_controller::session::{ClusterSnapshot, Hub};
 use drover_controller::store::Txn;
@@ -145,6 +145,10 @@ impl Cluster {
 
     pub(super) fn revision(&self) -> u64 {
         self.service().store.view().revision()
+    }
+
+    pub(super) fn world(&self) -> World {
+        World::load(&self.service().store.view())
     }
 
     pub(super) fn charges(&self) -> Vec<ChargeRecord> {

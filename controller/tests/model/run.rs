@@ -12,7 +12,9 @@ use super::cluster::{Cluster, Site};
 use super::expected::{Image, Model, System};
 use super::invariants::accounts::{self, Books};
 use super::invariants::statements::Charges;
-use super::invariants::{Invariant, backups, content, ensure, isolation, listing, ports, replicas};
+use super::invariants::{
+    Invariant, backups, content, ensure, isolation, listing, marks, ports, replicas,
+};
 use super::sim::{Node, Target};
 use super::steps::{Call, Interruption, Step, plan, price_list};
 use super::{MIB, Milestone, Milestones, START, number};
@@ -226,6 +228,7 @@ impl Run {
                 let has_moved = disks.iter().any(|disk| disk.node != disks[0].node);
                 self.reached.extend(has_moved.then_some(Milestone::VolumeMove));
             }
+            M::DrainNode => marks::check_drained(&self.cluster, &text(&request["name"])),
             M::VerifyBackup => {
                 let (name, catalog) = (&request["name"], self.target.catalog().await);
                 let opens = catalog.iter().any(|backup| backup["name"] == *name);
@@ -251,6 +254,7 @@ impl Run {
         let floating = listing(cluster, M::ListFloatingAddresses).await;
         replicas::check(cluster, model, &domains).await;
         self.bases.check(cluster, model);
+        marks::check(cluster);
         isolation::check_guests(cluster, model, &floating);
         ports::check(cluster, model).await;
         isolation::check_lists(cluster, model, self.steps).await;

@@ -293,6 +293,7 @@ reasons! {
         VolumeDetached,
         VolumeDetachFailed,
         VolumeKept,
+        VolumeMoved,
         WorkOverdue,
     }
     both {

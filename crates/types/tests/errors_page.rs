@@ -819,6 +819,7 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "The previous data of a disk on a dead node was kept as a separate volume.",
             "Delete the volume when the data is no longer needed.",
         ),
+        R::VolumeMoved => ("A drain has moved a detached volume to another node.", ""),
         R::VolumeNotReady => (
             "A volume is still being created, or has failed.",
             "Check its state with `vpsctl volume list`.",

@@ -19,8 +19,8 @@ pub(crate) enum NodeCommand {
     Uncordon(NodeName),
     /// Migrate all domains off a node; running domains are migrated live
     ///
-    /// The node is cordoned first, and the drain ends when the domains' snapshots have followed
-    /// them. Ctrl-C only stops waiting: the drain continues, and vpsctl prints the commands to
+    /// The node is cordoned first, and the drain ends when its snapshots and detached volumes have
+    /// moved too. Ctrl-C only stops waiting: the drain continues, and vpsctl prints the commands to
     /// watch or cancel it. Exits with status 7 if domains remain on the node.
     #[command(after_help = "\
 Examples:

@@ -275,7 +275,8 @@ fn hotplug_operation(world: &World, domain: &DomainId, record: &VolumeRecord) ->
     let stored = stored.and_then(|id| world.operation(&OperationId::trusted(id)));
     let its = stored.filter(|stored| stored.volume == record.id).or_else(|| {
         let (_, copy) = world.volume_copies().find(|(source, _)| source.id == record.id)?;
-        world.operations.values().map(|row| &row.value).find(|it| it.staged.contains_key(&copy.id))
+        let mut active = world.operations.values().map(|row| &row.value);
+        active.find(|it| it.staged.contains_key(&copy.id) && !crate::model::moves_many(it))
     });
     its.map(|stored| stored.name()).unwrap_or_default()
 }

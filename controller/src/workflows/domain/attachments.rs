@@ -62,7 +62,7 @@ fn begin(update: &mut DomainUpdate<'_>, next: &PendingAttachment) -> Result<bool
     drop(volume_move::reserve(&cx, Txn::new(), &volume, domain)?);
     let Some(operation) = &mut update.operation else { return Ok(false) };
     set_deadline(&cx, operation, FILL_WAIT_MS);
-    let staged = volume_move::stage(&cx, row, domain, operation);
+    let staged = volume_move::stage(&cx, row, &domain.node, operation);
     update.write(|txn| txn.and(staged));
     Ok(false)
 }

@@ -29,7 +29,7 @@ pub(super) fn begin(
     let domain = &owner.value;
     let mut operation = new_operation(cx, OperationKind::AttachVolume, domain.name(), FILL_WAIT_MS);
     operation.set_disk_bus(bus);
-    let txn = reserve(cx, stage(cx, row, domain, &mut operation), &row.value, domain)?;
+    let txn = reserve(cx, stage(cx, row, &domain.node, &mut operation), &row.value, domain)?;
     Ok(hold(cx, txn, owner, domain.clone(), operation).txn)
 }
 
@@ -45,11 +45,11 @@ pub(super) fn reserve(
     super::replica::place::reserve_growth(cx, txn, domain, needs)
 }
 
-/// Begins the copy to the domain's node, as a part of this operation.
-pub(super) fn stage(
+/// Begins the copy to the node, as a part of this operation.
+pub(crate) fn stage(
     cx: &Context<'_>,
     row: &Versioned<VolumeRecord>,
-    domain: &DomainRecord,
+    node: &str,
     operation: &mut OperationRecord,
 ) -> Txn {
     let (volume, uid) = (&row.value, cx.ids.uuid());
@@ -57,7 +57,7 @@ pub(super) fn stage(
         id: format!("copy-{uid}"),
         uid,
         state: VolumeState::Creating.into(),
-        node: domain.node.clone(),
+        node: node.to_owned(),
         pool: volume.pool.clone(),
         size_bytes: volume.size_bytes,
         create_time: operation.create_time,
@@ -67,9 +67,19 @@ pub(super) fn stage(
         ..VolumeRecord::default()
     };
     operation.staged.insert(copy.id.clone(), volume.id.clone());
-    operation.status_message = format!("copying volumes/{} to nodes/{}", volume.id, domain.node);
+    operation.status_message = format!("copying volumes/{} to nodes/{node}", volume.id);
     // Rewriting the original makes its node receive the permission for the reader.
     Txn::new().unchanged(row).put(volume).put(&copy)
+}
+
+/// Discards an unfinished copy.
+pub(crate) fn abandon(cx: &Context<'_>, txn: Txn, copy: &Versioned<VolumeRecord>) -> Txn {
+    let txn = content::discard_unfinished(cx, txn, copy);
+    // Rewriting the original withdraws the reader's permission from its node.
+    match cx.world.volumes.get(&copy.value.copy_of) {
+        Some(row) => txn.unchanged(row).put(&row.value),
+        None => txn,
+    }
 }
 
 /// Advances the operation until the volume is one of the domain's disks.
@@ -105,7 +115,7 @@ pub(super) fn advance(update: &mut DomainUpdate<'_>) -> Option<Result<String, Op
     let row = match outcome {
         Ok(row) => row,
         Err(why) => {
-            update.write(|txn| content::discard_unfinished(&cx, txn, copy));
+            update.write(|txn| abandon(&cx, txn, copy));
             return Some(Err(why));
         }
     };

@@ -356,7 +356,10 @@ pub fn delete_node(cx: &Context<'_>, id: &NodeId, etag: &str) -> Result<Txn, Ref
     let left = listed(volumes.chain(snapshots), NAMED_MAX, ", ");
     let is_dead = row.value.state() == NodeState::Dead;
     if !left.is_empty() && !is_dead {
-        let message = format!("{} still has {left}: delete them first", id.name());
+        let message = format!(
+            "{} still has {left}: drain the node while its agent runs, or delete them",
+            id.name()
+        );
         return Err(refuse(Reason::NodeNotEmpty, message));
     }
     let images = image_copies::only_on(cx, id).map(ImageRecord::name);

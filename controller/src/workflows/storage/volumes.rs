@@ -147,7 +147,7 @@ fn home<'a>(
 }
 
 /// The eligible node with the most free space in the pool.
-fn most_free_space(
+pub(crate) fn most_free_space(
     view: &ClusterView,
     only: Option<&NodeId>,
     pool: &str,

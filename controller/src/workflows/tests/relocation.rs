@@ -168,7 +168,7 @@ fn a_stored_home_without_a_maintenance_is_removed() {
 
 #[test]
 fn a_home_outlasts_a_drain_of_the_interim_node_and_a_cancelled_return() {
-    let mut cluster = cluster_of(&["a", "b", "c"]);
+    let mut cluster = cluster_of(&["a", "b", "d"]);
     drain(&mut cluster, true);
     let interim = cluster.sim.domain("web").node;
     drain_node(&mut cluster, &interim, false);
@@ -179,6 +179,16 @@ fn a_home_outlasts_a_drain_of_the_interim_node_and_a_cancelled_return() {
     cluster.work();
     let web = cluster.sim.domain("web");
     assert_eq!((web.node.as_str(), web.home.as_str()), ("a", ""));
+}
+
+#[test]
+fn a_drain_fails_while_a_snapshot_cannot_leave() {
+    let mut cluster = cluster();
+    drain(&mut cluster, true);
+    cluster.lose("b");
+    let operation = drain(&mut cluster, false);
+    let error = cluster.sim.operation(&operation.id).error.unwrap();
+    assert!(error.message.contains("snapshots/old: its domain is on nodes/b"), "{error:?}");
 }
 
 #[test]

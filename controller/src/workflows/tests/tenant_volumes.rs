@@ -5,19 +5,20 @@ use drover_proto::store::v1::PendingAttachment;
 use drover_proto::v1::{Disk, DomainState, OperationState, RestoreAsDomain, Tenant, VolumeState};
 use drover_types::{BackupId, DomainId, NodeId, SnapshotId, TenantId, VolumeId};
 
-use super::harness::{MIB, new_domain, split};
+use super::harness::{MIB, limits, new_domain, split};
 use super::obedient::Obedient;
-use crate::model::{OperationRecord, VolumeRecord};
+use crate::model::{OperationRecord, VolumeRecord, volume_tenant};
 use crate::workflows::Refusal;
 use crate::workflows::account::volume;
 use crate::workflows::backup::restore::restore_backup;
 use crate::workflows::backup::{manage, recreate};
 use crate::workflows::billing::tenant;
 use crate::workflows::domain::attach::{AttachOptions, attach_volume};
-use crate::workflows::domain::create::{create_domain, for_order};
+use crate::workflows::domain::create::{NewDomain, create_domain, for_order};
 use crate::workflows::domain::delete::delete_domain;
 use crate::workflows::domain::snapshot::{create_snapshot, restore_with_restart};
 use crate::workflows::domain::stop::stop_domain;
+use crate::workflows::node::{drain::begin_drain, registry::set_cordon};
 use crate::workflows::storage::volumes::{NewVolume, delete_volume};
 
 /// Begins to copy `data` from node a to `vm` on node b. Returns its row before, and the operation.
@@ -304,4 +305,49 @@ fn a_recreated_volume_belongs_to_its_tenant_unless_the_restore_fails() {
         assert_eq!((owned.count(), cluster.sim.domain_count()), (count, count), "{copies:?}");
     }
     assert!(cluster.sim.domain("copy").spec.unwrap().disks[1].volume.starts_with("volumes/acme--"));
+}
+
+/// Begins to drain node a, which has the detached volume `data`. Returns the operation.
+fn drain_with_volume(cluster: &mut Obedient, maintenance: bool) -> String {
+    create_volume(cluster, "data", "a", false);
+    settle(cluster);
+    let a = NodeId::trusted("a");
+    cluster.sim.with(|cx| begin_drain(cx, &a, &limits(), None, maintenance).map(split)).unwrap().id
+}
+
+#[test]
+fn only_an_ordinary_drain_moves_a_detached_volume() {
+    for (maintenance, node) in [(false, "b"), (true, "a")] {
+        let mut cluster = cluster();
+        let operation = drain_with_volume(&mut cluster, maintenance);
+        let before = cluster.volume("data");
+        settle(&mut cluster);
+        assert_eq!(cluster.sim.operation(&operation).state(), OperationState::Succeeded);
+        let after = cluster.volume("data");
+        assert_eq!(after, VolumeRecord { node: node.into(), uid: after.uid.clone(), ..before });
+        assert_eq!(cluster.sim.world().volumes.size(), 1);
+    }
+}
+
+#[test]
+fn a_cancelled_drain_discards_its_copy_of_a_volume() {
+    let mut cluster = cluster();
+    let operation = drain_with_volume(&mut cluster, false);
+    let before = cluster.volume("data");
+    cluster.sim.settle();
+    assert_eq!(cluster.sim.world().volume_copies().count(), 1);
+    cluster.sim.cancel(&operation).unwrap();
+    cluster.sim.settle();
+    assert_eq!(cluster.sim.operation(&operation).state(), OperationState::Cancelled);
+    assert_eq!((cluster.sim.world().volumes.size(), cluster.volume("data")), (1, before));
+}
+
+#[test]
+fn a_drain_fails_while_a_detached_volume_cannot_leave() {
+    let mut cluster = cluster();
+    cluster.sim.with(|cx| set_cordon(cx, &NodeId::trusted("b"), true)).unwrap();
+    let operation = drain_with_volume(&mut cluster, false);
+    settle(&mut cluster);
+    let error = cluster.sim.operation(&operation).error.unwrap();
+    assert!(error.message.contains("volumes/data: no other node"), "{error:?}");
 }

@@ -6,6 +6,7 @@ pub(super) mod backups;
 pub(super) mod bases;
 pub(super) mod content;
 pub(super) mod isolation;
+pub(super) mod marks;
 pub(super) mod ports;
 pub(super) mod replicas;
 pub(super) mod statements;
@@ -30,6 +31,8 @@ pub(super) enum Invariant {
     Accounts,
     Keys,
     Settings,
+    Marks,
+    Drains,
 }
 
 impl fmt::Display for Invariant {
@@ -44,6 +47,8 @@ impl fmt::Display for Invariant {
             }
             Self::Accounts => "allocation, quota, usage, contracts and statements agree",
             Self::Settings => "metadata, shared firewalls and placement groups apply as requested",
+            Self::Marks => "no grant, lock or home outlives its operation",
+            Self::Drains => "a drained node outside maintenance holds no data",
             Self::Keys => "a node receives the backup keys of only its own domains",
         })
     }

@@ -58,6 +58,25 @@ pub(crate) fn may_leave(cx: &Context<'_>, snapshot: &SnapshotRecord) -> bool {
     })
 }
 
+/// The reason why a snapshot cannot follow its domain, if there is a lasting one.
+pub(crate) fn obstacle(cx: &Context<'_>, snapshot: &SnapshotRecord) -> Option<String> {
+    let Some(row) = cx.world.same_domain(&snapshot.domain, &snapshot.domain_uid) else {
+        return Some("its domain no longer exists: delete it".into());
+    };
+    let node = &row.value.node;
+    if snapshot.state() == SnapshotState::Failed {
+        Some("it has failed: repair its pool, or delete it".into())
+    } else if cx.is_lost(node) {
+        Some(format!("its domain is on nodes/{node}, which is unreachable"))
+    } else if !row.value.left_on.is_empty() {
+        Some("its domain has disks on a dead node".into())
+    } else if !cx.world.supports(node, AgentFeature::SnapshotRelocation) {
+        Some(format!("the agent of nodes/{node} is too old to copy it: upgrade it"))
+    } else {
+        None
+    }
+}
+
 /// Begins, follows or abandons the snapshot's move.
 pub(super) fn step(cx: &Context<'_>, row: &Versioned<SnapshotRecord>) -> Option<Txn> {
     let domain = destination(cx.world, &row.value);

@@ -3,8 +3,9 @@
 //! The operation's row contains the plan, with one line per domain. Each reconcile pass records
 //! finished migrations, replans the remaining lines (drains only), and starts as many migrations as
 //! the nodes' bandwidth allows. `migration/retry.rs` decides about failed moves. A node is DRAINED when its agent reports that it is empty, and the
-//! domains' snapshots have followed them, its replicas have moved where they can, and it forwards no
-//! more traffic.
+//! domains' snapshots have followed them, its replicas have moved where they can, its detached volumes
+//! have moved, and it forwards no more traffic. A node that is expected back keeps its snapshots and
+//! volumes.
 //!
 //! After a cancellation or the deadline, no new migrations start. Running ones finish, unless they are cancelled too. A
 //! drain never stops a domain. If the remaining domains cannot move for [`STALL_WAIT_MS`], it ends
@@ -15,6 +16,7 @@
 mod estimate;
 mod lines;
 pub mod prepare;
+mod volumes;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -238,6 +240,8 @@ struct MovesPass<'a> {
     claimed: BTreeSet<DomainId>,
     /// Domains that are blocked temporarily and need no operator action.
     waiting: BTreeSet<String>,
+    /// The guards and writes that move detached volumes.
+    volume_moves: Txn,
     /// The node's row at the end of its drain.
     outcome: Option<(DrainState, NodeRecord)>,
     done: bool,
@@ -271,6 +275,7 @@ impl<'a> MovesPass<'a> {
             node,
             claimed: BTreeSet::new(),
             waiting: BTreeSet::new(),
+            volume_moves: Txn::new(),
             outcome: None,
             done: false,
         }
@@ -508,16 +513,24 @@ impl<'a> MovesPass<'a> {
         let on_its_way = !between.is_empty();
         let (mut leaving, stuck) = self.snapshots_left(node);
         if is_free && !on_its_way && leaving.is_empty() && !stuck.is_empty() {
-            let names = listed(stuck.into_iter(), LEFT_NAMED_MAX, "; ");
-            let message =
-                format!("left on {}, and retried in the background: {names}", node.name());
-            return self.fail_drain(node, error(Reason::Blocked, message));
+            return self.fail_with_data(node, stuck);
         }
         let (replicas, has_snapshots) = (DrainedReplicas::on(&self.cx, node), !leaving.is_empty());
         leaving.extend(replicas.leaving);
         let has_replicas = !has_snapshots && !leaving.is_empty();
         let images = image_copies::awaited(&self.cx, node);
         leaving.extend(images.map(|image| format!("the only copy of {}", image.name())));
+        let has_volumes = is_free
+            && !on_its_way
+            && leaving.is_empty()
+            && !self.keeps_data(node)
+            && world.left_on(node).next().is_some();
+        if has_volumes {
+            leaving.extend(world.left_on(node).map(|row| row.value.name()));
+            if let Err(stuck) = self.move_volumes(node) {
+                return self.fail_with_data(node, stuck);
+            }
+        }
         let is_empty = is_free && !on_its_way && leaving.is_empty();
         let forwarding = if is_empty {
             Forwarding::of(world, self.cx.observed, node)
@@ -557,6 +570,7 @@ impl<'a> MovesPass<'a> {
                 match has_snapshots {
                     true => "for snapshots to follow their domains, and for backups to finish",
                     false if has_replicas => "for replicas to be copied to other nodes",
+                    false if has_volumes => "for detached volumes to be moved to other nodes",
                     false => "for images to be copied to other nodes",
                 }
             } else if !forwards.is_empty() {
@@ -617,7 +631,27 @@ impl<'a> MovesPass<'a> {
         }
     }
 
-    /// The names of the snapshots that are about to leave the node, and of those that have failed to.
+    /// Whether the node is expected back, so that its snapshots and detached volumes may stay.
+    fn keeps_data(&self, node: &NodeId) -> bool {
+        let node = self.cx.node(node.as_str()).map(|row| &row.value);
+        node.is_some_and(|node| node.in_maintenance || node.shutdown.is_some())
+    }
+
+    fn move_volumes(&mut self, node: &NodeId) -> Result<(), Vec<String>> {
+        if !self.is_ending() && !self.cx.is_lost(node.as_str()) {
+            self.volume_moves = volumes::step(&self.cx, node, &mut self.operation)?;
+            self.operation.status_message = summary(&self.operation.moves);
+        }
+        Ok(())
+    }
+
+    /// Fails the drain because of these snapshots or volumes, each with its reason.
+    fn fail_with_data(&mut self, node: &NodeId, stuck: Vec<String>) {
+        let names = listed(stuck.into_iter(), LEFT_NAMED_MAX, "; ");
+        self.fail_drain(node, error(Reason::Blocked, format!("left on {}: {names}", node.name())));
+    }
+
+    /// The names of the snapshots that are about to leave the node, and of those that cannot.
     /// A node that reboots keeps its snapshots.
     fn snapshots_left(&self, node: &NodeId) -> (Vec<String>, Vec<String>) {
         let (world, mut leaving, mut stuck) = (self.cx.world, Vec::new(), Vec::new());
@@ -630,11 +664,17 @@ impl<'a> MovesPass<'a> {
                 _ if !snapshot.capture.is_empty() => {
                     leaving.push(drover_types::OperationId::name_of(&snapshot.capture))
                 }
-                Some(stored) if !stored.error.is_empty() => {
-                    stuck.push(format!("snapshots/{}: {}", snapshot.id, stored.error))
-                }
+                Some(stored) if !stored.error.is_empty() => stuck.push(format!(
+                    "{} (retried in the background): {}",
+                    snapshot.name(),
+                    stored.error
+                )),
                 _ if relocate::may_leave(&self.cx, snapshot) => leaving.push(snapshot.name()),
-                _ => {}
+                _ if self.keeps_data(node) || self.cx.is_lost(node.as_str()) => {}
+                _ => match relocate::obstacle(&self.cx, snapshot) {
+                    Some(why) => stuck.push(format!("{}: {why}", snapshot.name())),
+                    None => leaving.push(snapshot.name()),
+                },
             }
         }
         (leaving, stuck)
@@ -696,6 +736,7 @@ impl<'a> MovesPass<'a> {
             self.operation.status_message = format!("{} is drained", node.name());
         }
         self.done = true;
+        self.volume_moves = volumes::abandon(&self.cx, &mut self.operation);
         if let Some(row) = self.cx.world.nodes.get(node) {
             let mut record = row.value.clone();
             record.set_drain_state(drain);
@@ -734,6 +775,7 @@ impl<'a> MovesPass<'a> {
         let moves = std::mem::replace(&mut self.operation.moves, self.row.value.moves.clone());
         if self.operation == self.row.value
             && self.moving.is_empty()
+            && self.volume_moves.is_empty()
             && differ_in_details_only(&self.row.value.moves, &moves)
         {
             return None;
@@ -775,7 +817,7 @@ impl<'a> MovesPass<'a> {
             let event = self.cx.event(severity, CLUSTER_KEY.into(), reason, moves);
             txn = txn.unchanged(row).put(&cluster).put(&event);
         }
-        let txn = self.moving.finish(txn);
+        let txn = self.moving.finish(txn.and(self.volume_moves));
         Some(MovesStep { step: Step { subject, txn }, claimed: self.claimed })
     }
 }

@@ -34,6 +34,21 @@ pub(super) const STORIES: &[Story] = &[
         ],
     ),
     (
+        "domains stay away after a maintenance, and their old node is drained",
+        &[
+            |c| c.order("small"),
+            |c| c.snapshot(),
+            |c| named("operator", M::StartMaintenance, c.focus.node),
+            |c| {
+                let request = json!({"name": c.focus.node, "leaveDomains": true});
+                call("operator", M::EndMaintenance, request)
+            },
+            |c| named("operator", M::DrainNode, c.focus.node),
+            |c| named("operator", M::UncordonNode, c.focus.node),
+            |c| c.restore_snapshot(),
+        ],
+    ),
+    (
         "staff change settings, and read the cluster's lists",
         &[
             |c| {
