@@ -134,6 +134,7 @@ reasons! {
         PointOfNoReturn,
         PoolClosed,
         Protected,
+        QuorumAtRisk,
         QuotaExceeded,
         RateLimited,
         RequestDone,

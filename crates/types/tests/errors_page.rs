@@ -603,6 +603,10 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "The tenant has protected the resource against deletion or reinstallation.",
             "Turn the protection off first.",
         ),
+        R::QuorumAtRisk => (
+            "The node runs a controller that the quorum needs, so its maintenance cannot start.",
+            "Start the unreachable controllers, or end the maintenance of their nodes.",
+        ),
         R::QuotaExceeded => (
             "The request exceeds a limit of the tenant or its plan.",
             "Release resources, raise the quota or spending limit, or change the plan.",

@@ -106,7 +106,8 @@ Examples:
     ///
     /// The command runs in a local shell once per node, with the node's name in DROVER_NODE and its
     /// agent's address in DROVER_NODE_ADDRESS. The run stops if a drain is incomplete, the command
-    /// fails, or a node does not become ready again.
+    /// fails, a node or one of its pools does not become ready again, or a domain does not migrate
+    /// back. A node waits for its turn while the quorum needs its controller.
     ///
     /// Ctrl-C pauses the run and leaves the current nodes in maintenance. To resume, repeat the
     /// command with --run NAME. `node maintenance end` returns a single node to service.
@@ -246,7 +247,7 @@ pub(crate) struct ClusterMaintenanceArgs {
     /// The command reboots the node: ignore its exit status and wait for the reboot
     #[arg(long)]
     pub(crate) reboots: bool,
-    /// Maximum time to wait for a node to become ready again
+    /// Maximum time to wait for a node, its pools or a controller to become ready again
     #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = parse::duration)]
     pub(crate) back_within: Duration,
     /// Name of this run; nodes that it has already completed are skipped [default: generated]

@@ -23,7 +23,7 @@ use crate::model::bases::base_on;
 use crate::session::ClusterSnapshot;
 use crate::store::{TXN_BYTES_ENOUGH, Txn};
 use crate::workflows::node::failover::rebuild;
-use crate::workflows::node::{dead, drain, orphans, registry};
+use crate::workflows::node::{dead, drain, orphans, quorum, registry};
 use crate::workflows::{Context, Refusal, duration, timestamp};
 use drover_types::NodeId;
 
@@ -300,7 +300,14 @@ impl Service {
             validate::duration("deadline", given, drain::DEADLINE_DEFAULT, drain::DEADLINE_MAX)?;
         let limits = validate::limits(request.limits.as_ref())?;
         let wait = given.map(|_| i64::try_from(wait.as_millis()).unwrap_or(i64::MAX));
-        let begin = |cx: &Context<'_>| drain::begin_drain(cx, &id, &limits, wait, maintenance);
+        let begin = |cx: &Context<'_>| {
+            let mut accepted = drain::begin_drain(cx, &id, &limits, wait, maintenance)?;
+            if maintenance {
+                let guards = quorum::check(cx.world, &id, &self.store.status().members)?;
+                accepted.txn = accepted.txn.and(guards);
+            }
+            Ok::<_, Refusal>(accepted)
+        };
         Ok(self.begin(&call, begin).await?)
     }
 

@@ -39,6 +39,7 @@ mod obedient;
 mod orders;
 mod overdue;
 mod paravirtual;
+mod quorum;
 mod recovered_orders;
 mod recovery;
 mod relocation;
