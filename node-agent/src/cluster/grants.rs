@@ -1,5 +1,6 @@
 //! Permissions of other nodes to read this node's volumes. When the leader instructs a node to copy
-//! a domain's volumes, it sends a matching grant to the source node.
+//! a domain's volumes, it sends a matching grant to the source node. A copy ends when its grant is
+//! withdrawn, because the reader may be cut off from the leader, and keeps the volume locked.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,6 +21,30 @@ type GrantSet = BTreeSet<(String, String)>;
 #[derive(Debug, Clone, Default)]
 pub struct Grants(watch::Sender<GrantSet>);
 
+/// The permission of one transfer. The default is that of a controller, which is never withdrawn.
+#[derive(Debug, Default)]
+pub struct Grant(Option<(Grants, (String, String))>);
+
+impl Grant {
+    /// Runs a step of the transfer.
+    ///
+    /// # Errors
+    /// ABORTED if the grant is withdrawn before the step has ended.
+    pub(crate) async fn while_held<T>(&self, step: impl Future<Output = T>) -> Result<T, Status> {
+        let Some((grants, held)) = &self.0 else { return Ok(step.await) };
+        let mut granted = grants.0.subscribe();
+        let withdrawn = async { drop(granted.wait_for(|all| !all.contains(held)).await) };
+        tokio::select! {
+            biased;
+            () = withdrawn => Err(Status::aborted(format!(
+                "volume_uid: {}: the leader has ended the copy to node {}",
+                held.0, held.1
+            ))),
+            done = step => Ok(done),
+        }
+    }
+}
+
 impl Grants {
     /// Replaces all grants.
     pub fn set(&self, readers: Readers) {
@@ -32,7 +57,7 @@ impl Grants {
     ///
     /// # Errors
     /// PERMISSION_DENIED if the caller is a node without a grant for the volume.
-    pub async fn check(&self, peer: Option<&Peer>, source: &VolumeSource) -> Result<(), Status> {
+    pub async fn check(&self, peer: Option<&Peer>, source: &VolumeSource) -> Result<Grant, Status> {
         self.check_within(GRANT_WAIT, peer, source).await
     }
 
@@ -41,13 +66,14 @@ impl Grants {
         wait: Duration,
         peer: Option<&Peer>,
         source: &VolumeSource,
-    ) -> Result<(), Status> {
-        let Some(Machine::Node { node, .. }) = peer.and_then(Peer::machine) else { return Ok(()) };
+    ) -> Result<Grant, Status> {
+        let Some(Machine::Node { node, .. }) = peer.and_then(Peer::machine) else {
+            return Ok(Grant::default());
+        };
         let wanted = (source.volume_uid.clone(), node.clone());
         let mut granted = self.0.subscribe();
-        let waits = granted.wait_for(|granted| granted.contains(&wanted));
-        if timeout(wait, waits).await.is_ok() {
-            return Ok(());
+        if timeout(wait, granted.wait_for(|granted| granted.contains(&wanted))).await.is_ok() {
+            return Ok(Grant(Some((self.clone(), wanted))));
         }
         Err(Status::permission_denied(format!(
             "volume_uid: {}: node {node} is not authorised to copy this volume",

@@ -17,6 +17,7 @@
 //! - `space`, `import_limits`: the space that volumes cannot use, and each import's share
 //! - `replica`: replicas between ZFS pools, which have a task of their own
 //! - `mappings`: unmaps the RBD volumes that no VMM needs
+//! - `read_locks`: the volumes that transfers have locked, for which a start waits
 //! - `images`, `import`, `download`, `read_volume`, `pull_volume`, `write_volume`: calls from
 //!   controllers and other agents
 //!
@@ -38,6 +39,7 @@ mod mappings;
 mod plan;
 mod pool_record;
 mod pull_volume;
+mod read_locks;
 mod read_volume;
 mod replica;
 mod restore_volume;
@@ -176,6 +178,7 @@ pub struct StorageHandle {
     pub bandwidth: Arc<Bandwidth>,
     /// The volumes that must stay mapped.
     pub(crate) claims: Arc<VolumeClaims>,
+    read_locks: Arc<read_locks::ReadLocks>,
     /// The other nodes' addresses, which downloads with `public_url_only` must not reach.
     pub(crate) hosts: Arc<parking_lot::Mutex<BTreeSet<IpAddr>>>,
 }
@@ -228,6 +231,9 @@ impl StorageHandle {
     ) -> Result<PathBuf, Error> {
         let found = self.required_pool(&disk.pool)?;
         let (pool, id) = (found.pool()?, disk.volume.parse()?);
+        if is_exclusive && self.read_locks.contains(&disk.volume) {
+            return Err(Error::Busy(format!("volume {} is still being copied", disk.volume)));
+        }
         self.claims.add(domain, &disk.volume)?;
         match if is_exclusive { pool.activate_exclusive(id) } else { pool.activate(id) } {
             // Another node may be about to unmap it, or Ceph may be recovering from a node's loss.

@@ -22,7 +22,7 @@ use super::Volumes;
 use super::images::status;
 use super::read_volume::{FIRST_MESSAGE_TIMEOUT, ReadMode};
 use crate::bandwidth::{Direction, PacedCopy};
-use crate::cluster::grants::Grants;
+use crate::cluster::grants::{Grant, Grants};
 
 /// The caller may copy an image before its first digests, and may be limited to a low rate.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -51,15 +51,16 @@ impl Volumes {
         let key = start.digest_key[..].try_into();
         let key = key.map_err(|_| Status::invalid_argument("digest_key: accepted: 32 bytes"))?;
         let source = start.volume.unwrap_or_default();
-        grants.check(peer.as_ref(), &source).await?;
+        let grant = grants.check(peer.as_ref(), &source).await?;
         let mode = if start.while_in_use { ReadMode::WhileInUse } else { ReadMode::Locked };
-        let permit = self.admit(mode)?;
+        let slot = self.admit(&source, mode)?;
         let disk = self.open(source, mode).await?;
         let (responses, stream) = mpsc::channel(PATCHES_MAX);
         let bandwidth = &self.storage.bandwidth;
         let mut sender = PatchSender {
             runtime: Handle::current(),
             responses,
+            grant: Arc::new(grant),
             share: bandwidth.join(Direction::Send, None),
             compressor: (start.compress && bandwidth.compresses()).then(Compressor::default),
             is_paced: false,
@@ -67,8 +68,8 @@ impl Volumes {
         tokio::task::spawn_blocking(move || {
             let sent = sender.send_all(&disk, &BlockHasher::new(&key), input);
             // The caller may use the volume as soon as it has the last message.
-            drop((disk, permit));
-            let _ = sender.send(sent.map(|()| Response::End(true)));
+            drop((disk, slot));
+            let _ = sender.runtime.block_on(sender.deliver(sent.map(|()| Response::End(true))));
         });
         Ok(ReceiverStream::new(stream))
     }
@@ -77,6 +78,7 @@ impl Volumes {
 struct PatchSender {
     runtime: Handle,
     responses: mpsc::Sender<Result<PullVolumeResponse, Status>>,
+    grant: Arc<Grant>,
     share: Arc<PacedCopy>,
     compressor: Option<Compressor>,
     /// The budget has delayed the last patch.
@@ -91,8 +93,12 @@ impl PatchSender {
         mut input: Streaming<PullVolumeRequest>,
     ) -> Result<(), Status> {
         let (_priority, runtime) = (LowIoPriority::begin(), self.runtime.clone());
-        self.send(Ok(Response::SizeBytes(disk.bytes())))?;
-        let digests = std::iter::from_fn(|| runtime.block_on(next_digests(&mut input)).transpose());
+        self.send(Response::SizeBytes(disk.bytes()))?;
+        let grant = Arc::clone(&self.grant);
+        let digests = std::iter::from_fn(|| {
+            let next = runtime.block_on(grant.while_held(next_digests(&mut input)));
+            next.unwrap_or_else(Err).transpose()
+        });
         let chunks = disk.steps().map(|chunk| chunk.map_err(|error| status(&error.into())));
         let (mut reused_bytes, mut reported) = (0, Instant::now());
         for patch in delta::patches(hasher, chunks, digests) {
@@ -117,20 +123,24 @@ impl PatchSender {
         let (offset, bytes) = (patch.offset, data.len() + patch.actions.len());
         let (actions, data) = (patch.actions.into(), data.into());
         let patch = RangePatch { offset, actions, data, compressed, checksum, reused_bytes };
-        self.send(Ok(Response::Patch(patch)))?;
+        self.send(Response::Patch(patch))?;
         self.compressor.iter_mut().for_each(|it| it.count_sent(bytes, Instant::now()));
-        self.is_paced = self.runtime.block_on(async {
+        self.is_paced = self.runtime.block_on(self.grant.while_held(async {
             tokio::select! {
                 has_waited = self.share.pace(bytes, 0) => has_waited,
                 () = self.responses.closed() => false,
             }
-        });
+        }))?;
         Ok(())
     }
 
-    fn send(&self, message: Result<Response, Status>) -> Result<(), Status> {
+    fn send(&self, message: Response) -> Result<(), Status> {
+        self.runtime.block_on(self.grant.while_held(self.deliver(Ok(message))))?
+    }
+
+    async fn deliver(&self, message: Result<Response, Status>) -> Result<(), Status> {
         let response = message.map(|message| PullVolumeResponse { message: Some(message) });
-        let sent = self.runtime.block_on(self.responses.send_timeout(response, IDLE_TIMEOUT));
+        let sent = self.responses.send_timeout(response, IDLE_TIMEOUT).await;
         sent.map_err(|_| Status::cancelled("the caller has stopped reading"))
     }
 }

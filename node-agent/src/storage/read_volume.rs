@@ -19,7 +19,7 @@ use tonic::{Status, Streaming};
 use super::StorageHandle;
 use super::images::status;
 use super::write_volume::VolumeWrites;
-use crate::cluster::grants::Grants;
+use crate::cluster::grants::{Grant, Grants};
 use crate::error::{Error, blocking};
 
 /// Maximum number of concurrent readers. Each reads at full speed, competing with guests for the
@@ -65,6 +65,12 @@ pub(super) enum ReadMode {
     WhileInUse,
 }
 
+/// The admission of one reader, which must outlast its open disk.
+pub(super) struct ReaderSlot {
+    _permit: OwnedSemaphorePermit,
+    _read_lock: Option<Arc<str>>,
+}
+
 impl Volumes {
     /// Creates the service for the pools of `node`.
     pub fn new(storage: StorageHandle, node: String) -> Self {
@@ -87,43 +93,55 @@ impl Volumes {
             Some(read_volume_request::Message::Volume(source)) => source,
             _ => return Err(Status::invalid_argument("volume: required in the first message")),
         };
-        grants.check(peer.as_ref(), &source).await?;
-        let permit = self.admit(ReadMode::Locked)?;
+        let grant = grants.check(peer.as_ref(), &source).await?;
+        let slot = self.admit(&source, ReadMode::Locked)?;
         let is_node = matches!(peer.as_ref().and_then(Peer::machine), Some(Machine::Node { .. }));
         let is_snapshot_copy = is_node && !source.snapshot_uid.is_empty();
         let idle_timeout = if is_snapshot_copy { SNAPSHOT_COPY_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
         let opened = self.open(source, ReadMode::Locked).await?;
         let (answers, stream) = mpsc::channel(BLOCKS_MAX);
         tokio::spawn(async move {
-            let _until_it_ends: OwnedSemaphorePermit = permit;
+            let known = grant.while_held(known(input, opened.bytes()));
             let known = tokio::select! {
-                known = timeout(KNOWN_TIMEOUT, known(input, opened.bytes())) => known,
+                known = timeout(KNOWN_TIMEOUT, known) => known.map(|it| it.unwrap_or_else(Err)),
                 () = answers.closed() => Ok(Err(Status::cancelled("the caller has disconnected"))),
             };
             let late = |_| Err(Status::deadline_exceeded("known: timed out after 120 s"));
-            match known.unwrap_or_else(late) {
+            let sent = match known.unwrap_or_else(late) {
                 Ok(known) => {
-                    send_disk(opened, known, answers, PROGRESS_INTERVAL, idle_timeout).await
+                    let answers = answers.clone();
+                    send_disk(opened, known, answers, grant, PROGRESS_INTERVAL, idle_timeout).await
                 }
                 Err(status) => {
                     // Closing the disk may unmap it, which blocks.
-                    tokio::task::spawn_blocking(move || drop(opened));
-                    drop(timeout(IDLE_TIMEOUT, answers.send(Err(status))).await);
+                    drop(tokio::task::spawn_blocking(move || drop(opened)).await);
+                    Err(status)
                 }
+            };
+            drop(slot);
+            if let Err(status) = sent {
+                drop(timeout(idle_timeout, answers.send(Err(status))).await);
             }
         });
         Ok(ReceiverStream::new(stream))
     }
 
     /// Admits one more reader.
-    pub(super) fn admit(&self, mode: ReadMode) -> Result<OwnedSemaphorePermit, Status> {
-        Arc::clone(&self.readers[mode as usize]).try_acquire_owned().map_err(|_| {
+    pub(super) fn admit(
+        &self,
+        source: &VolumeSource,
+        mode: ReadMode,
+    ) -> Result<ReaderSlot, Status> {
+        let permit = Arc::clone(&self.readers[mode as usize]).try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
                 "node {} has reached its limit of {READERS_MAX} concurrent volume transfers; try \
                  again when one has finished",
                 self.node
             ))
-        })
+        })?;
+        let locks = mode == ReadMode::Locked && source.snapshot_uid.is_empty();
+        let read_lock = locks.then(|| self.storage.read_locks.add(&source.volume_uid));
+        Ok(ReaderSlot { _permit: permit, _read_lock: read_lock })
     }
 
     /// Opens the volume or snapshot, in the pool that the request names or in the first one that
@@ -242,18 +260,29 @@ fn store_digests(
 
 /// Sends the non-zero blocks, stopping if the caller disconnects. While only zeros are read, the
 /// offset is sent every `progress_interval`.
+///
+/// # Errors
+/// The grant was withdrawn, or the thread has failed. The disk is closed by then.
 pub(super) async fn send_disk(
     opened: DiskReader,
     known: KnownDigests,
     answers: mpsc::Sender<Result<ReadSnapshotResponse, Status>>,
+    grant: Grant,
     progress_interval: Duration,
     idle_timeout: Duration,
-) {
+) -> Result<(), Status> {
     let runtime = tokio::runtime::Handle::current();
     let sending = blocking(move || {
-        let send = |answer| {
-            let sending = timeout(idle_timeout, answers.send(answer));
-            matches!(runtime.block_on(sending), Ok(Ok(())))
+        let mut result = Ok(());
+        let mut send = |answer| {
+            let sending = async { timeout(idle_timeout, answers.send(answer)).await };
+            match runtime.block_on(grant.while_held(sending)) {
+                Ok(sent) => matches!(sent, Ok(Ok(()))),
+                Err(withdrawn) => {
+                    result = Err(withdrawn);
+                    false
+                }
+            }
         };
         let size_bytes = opened.bytes();
         let mut is_taken =
@@ -282,11 +311,12 @@ pub(super) async fn send_disk(
                 }
             }
         }
-        Ok(())
+        Ok(result)
     });
-    if let Err(error) = sending.await {
+    sending.await.unwrap_or_else(|error| {
         tracing::error!(%error, "volume transfer failed");
-    }
+        Err(status(&error))
+    })
 }
 
 /// A block, without its data when the caller has it already.

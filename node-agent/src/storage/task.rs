@@ -114,6 +114,7 @@ pub fn start_with(
         view,
         pools: Arc::clone(&pools),
         claims,
+        read_locks: Arc::default(),
         hosts: Arc::default(),
     };
     let unscanned = |pool: &Arc<NodePool>| {

@@ -80,21 +80,25 @@ async fn node() -> Node {
     node_in(dir).await
 }
 
+fn agent_service(dirs: AgentDirs, handle: &StorageHandle) -> Service {
+    let spool = dirs.state.clone();
+    std::fs::create_dir_all(&spool).unwrap();
+    Service {
+        console: Console::new(dirs.clone(), "host1".into()),
+        guests: crate::domain::guest::Guests::new(dirs, "host1".into()),
+        images: Images::new(handle.clone(), "host1".into(), spool),
+        volumes: Volumes::new(handle.clone(), "host1".into()),
+        grants: crate::cluster::grants::Grants::default(),
+    }
+}
+
 async fn node_in(dir: tempfile::TempDir) -> Node {
     let flag = format!("main=dir:{}", dir.path().join("pool").display()).parse().unwrap();
     let dirs = dirs(&dir);
     let quiescer = Quiescer::new(dirs.clone());
     let started = start(&[flag], "a", &dirs.state, quiescer, watch::Sender::new(0)).await;
     let (handle, task) = started.unwrap();
-    let spool = dirs.state.clone();
-    std::fs::create_dir_all(&spool).unwrap();
-    let service = Service {
-        console: Console::new(dirs.clone(), "host1".into()),
-        guests: crate::domain::guest::Guests::new(dirs, "host1".into()),
-        images: Images::new(handle.clone(), "host1".into(), spool),
-        volumes: Volumes::new(handle.clone(), "host1".into()),
-        grants: crate::cluster::grants::Grants::default(),
-    };
+    let service = agent_service(dirs, &handle);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let server = Server::builder()
@@ -172,6 +176,23 @@ impl Node {
     }
 }
 
+fn disk(n: u8) -> Disk {
+    Disk {
+        copied: false,
+        cd_drive: None,
+        bus: Default::default(),
+        guest_serial: String::new(),
+        volume: uid(n),
+        pool: "main".into(),
+        read_only: false,
+        serial: String::new(),
+        slot: None,
+        uefi_variables: false,
+        xen_device: String::new(),
+        limits: Default::default(),
+    }
+}
+
 fn blank(n: u8) -> WantedVolume {
     WantedVolume {
         uid: uid(n),
@@ -222,20 +243,6 @@ async fn volumes_are_created_and_deleted_as_the_controller_wants() {
     node.pool().create_volume(stranger, MIB as u64).unwrap();
 
     node.want(vec![blank(1), blank(2)], vec![]).await;
-    let disk = |n: u8| Disk {
-        copied: false,
-        cd_drive: None,
-        bus: Default::default(),
-        guest_serial: String::new(),
-        volume: uid(n),
-        pool: "main".into(),
-        read_only: false,
-        serial: String::new(),
-        slot: None,
-        uefi_variables: false,
-        xen_device: String::new(),
-        limits: Default::default(),
-    };
     node.until_ready(1).await;
     node.until_ready(2).await;
     assert_eq!(

@@ -3,18 +3,22 @@
 use std::pin::Pin;
 use std::sync::atomic::AtomicUsize;
 
+use drover_identity::{Identity, Peer, PeerIdentity, Verified};
 use drover_proto::agent::v1::agent_service_server::{AgentService, AgentServiceServer};
 use drover_proto::agent::v1::{
-    CallGuestRequest, CallGuestResponse, ReadVolumeRequest, VolumeSource, read_volume_request,
+    CallGuestRequest, CallGuestResponse, ReadVolumeRequest, Reader, Readers, VolumeSource,
+    read_volume_request,
 };
 use drover_proto::v1::{ConsoleInput, KnownBlocks, ReadSnapshotResponse};
 use drover_storage::image::chunk_digest;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Streaming};
 
 use super::read_volume::{KnownDigests, send_disk};
 use super::*;
+use crate::cluster::grants::{Grant, Grants};
 
 /// A node whose volume 1 begins with [`content`].
 pub(super) async fn source() -> Node {
@@ -127,7 +131,9 @@ async fn offsets_are_sent_while_only_zeros_are_read() {
     std::fs::write(path, vec![0; 8 * MIB]).unwrap();
     let opened = node.pool().open_volume(uid(1).parse().unwrap()).unwrap();
     let (answers, mut received) = tokio::sync::mpsc::channel(16);
-    send_disk(opened, KnownDigests::new(), answers, Duration::ZERO, LONG).await;
+    send_disk(opened, KnownDigests::new(), answers, Grant::default(), Duration::ZERO, LONG)
+        .await
+        .unwrap();
     let mut all = Vec::new();
     while let Some(answer) = received.recv().await {
         all.push(answer.unwrap());
@@ -306,6 +312,50 @@ async fn a_copy_that_is_not_wanted_any_more_unlocks_its_source() {
         assert!(Instant::now() < deadline, "the source is still locked");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
+}
+
+/// Serves the node's volumes at a further address, where every caller is the node `b`.
+async fn serve_to_b(node: &Node) -> (SocketAddr, Grants) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let b = Verified { identity: Identity::node("c", "b", "u"), key: String::new(), not_after: 0 };
+    let peer = Peer { address, identity: PeerIdentity::Machine(b) };
+    let service = agent_service(dirs(&node.dir), &node.handle);
+    let grants = service.grants.clone();
+    let service = InterceptedService::new(service.server(), move |mut request: Request<()>| {
+        request.extensions_mut().insert(peer.clone());
+        Ok::<_, Status>(request)
+    });
+    let server = Server::builder()
+        .add_service(service)
+        .serve_with_incoming(TcpListenerStream::new(listener));
+    tokio::spawn(async { server.await.unwrap() });
+    (address, grants)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_withdrawn_grant_ends_a_stalled_copy_for_which_a_start_waits() {
+    let (source, node) = (node().await, node().await);
+    // Larger than the socket buffers.
+    let large = |volume| WantedVolume { size_bytes: 64 * MIB as u64, ..volume };
+    source.want(vec![large(blank(1))], vec![]).await;
+    source.until_ready(1).await;
+    std::fs::write(source.path(1), vec![1; 64 * MIB]).unwrap();
+    let (address, grants) = serve_to_b(&source).await;
+    grants.set(Readers { readers: vec![Reader { volume_uid: uid(1), node: "b".into() }] });
+    let address = proxy(address, usize::MAX, 3 * MIB + MIB / 2, true).await;
+    node.want(vec![large(copied(address))], vec![]).await;
+    node.until_reason(&format!("copying from {address}, 3 %")).await;
+    let activate = || source.handle.activate("vm", &disk(1), true);
+    assert!(matches!(activate(), Err(Error::Busy(_))));
+
+    grants.set(Readers::default());
+    let deadline = Instant::now() + LONG;
+    while activate().is_err() {
+        assert!(Instant::now() < deadline, "the source is still locked");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    assert!(lock(&source, 1).is_some());
 }
 
 /// When either agent dies in the middle of a copy, the copy continues from its base.
