@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use drover_proto::v1::NodeState;
 use drover_types::{HostPort, NodeId, Reason};
 
 use crate::model::{NodeRecord, World};
@@ -61,7 +62,8 @@ fn hosts<'a>(
             users.entry(address).or_default().0.push(member.id);
         }
     }
-    for row in world.nodes.values() {
+    // A dead node's address may have passed to its replacement.
+    for row in world.nodes.values().filter(|row| row.value.state() != NodeState::Dead) {
         for address in addresses(&row.value.address, &row.value.host_addresses) {
             users.entry(address).and_modify(|(_, nodes)| nodes.push(row));
         }
