@@ -17,7 +17,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "api/pipeline",
-        "forward precheck delivery gate interrupting requests history decisions follower_reads member_checks leader_channel audit stream present progress disk_space agents service group_commit",
+        "forward precheck delivery gate interrupting requests history decisions follower_reads member_checks leader_channel audit changes stream present progress disk_space agents service group_commit",
     ),
     (
         "workflows",

@@ -13,12 +13,10 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Buf;
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor};
+use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor};
 use tonic::Status;
 
-pub(crate) static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(drover_proto::FILE_DESCRIPTOR_SET).expect("protoc has written them")
-});
+use crate::model::POOL;
 
 type Outcome = Result<(), Box<dyn Error>>;
 

@@ -14,6 +14,7 @@ pub(crate) mod bases;
 mod bridge_ports;
 mod cluster_view;
 mod desired_revisions;
+pub(crate) mod difference;
 mod etags;
 mod floating;
 mod guest_metadata;
@@ -57,6 +58,7 @@ pub(crate) use backups::BackupSummary;
 pub use backups::{BackupKey, Backups, backup_key, backup_ms, content_of, is_future, is_refused};
 pub(crate) use bridge_ports::CrowdedBridges;
 pub use desired_revisions::DesiredRevisions;
+pub(crate) use difference::POOL;
 pub(crate) use etags::HASHED_ETAG_PREFIX;
 pub(crate) use floating::{is_part_of_domain, is_primary};
 pub(crate) use hardware::{

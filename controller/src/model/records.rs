@@ -120,9 +120,10 @@ impl Record for SecurityRecord {
 
 impl From<&Versioned<EventRecord>> for Event {
     fn from(row: &Versioned<EventRecord>) -> Self {
-        let EventRecord { id: _, time, severity, subject, reason, message, data } =
+        let EventRecord { id: _, time, severity, subject, reason, message, data, changes } =
             row.value.clone();
-        Self { revision: row.create_revision, time, severity, subject, reason, message, data }
+        let revision = row.create_revision;
+        Self { revision, time, severity, subject, reason, message, data, changes }
     }
 }
 

@@ -325,6 +325,11 @@ impl View {
         self.state.row(table, key).filter(|row| self.is_visible(table, row)).map(|row| row.read())
     }
 
+    /// A row of any table in encoded form, even if the view's filter hides it.
+    pub(crate) fn encoded(&self, table: u8, key: &str) -> Option<Cow<'_, Row>> {
+        self.state.row(table, key)
+    }
+
     /// At most `limit` rows with `prefix` whose keys sort after `after`, in ascending order.
     #[must_use]
     pub fn list<T: Record>(&self, prefix: &str, after: &str, limit: usize) -> Vec<Versioned<T>> {

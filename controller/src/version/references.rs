@@ -94,6 +94,7 @@ const WITHOUT_IDENTITY: &[(&str, &[&str])] = &[
             "DomainRecord: rescue_image",
             "Event: subject data",
             "EventRecord: subject data",
+            "FieldChange: field old_value new_value",
             "Provisioned: plan",
             "StatementLine: resource plan",
             "TrafficCount: tenant",

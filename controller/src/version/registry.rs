@@ -586,6 +586,15 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
         &["ImageKind: IMAGE_KIND_UNSPECIFIED IMAGE_KIND_DISK IMAGE_KIND_ISO", "ImageRecord: kind"],
     ),
     (
+        "Written by ordinary updates. If dropped, the logs lack the old and new values.",
+        &[
+            "AuditEntry: changes",
+            "Event: changes",
+            "EventRecord: changes",
+            "FieldChange: field old_value new_value",
+        ],
+    ),
+    (
         "Written by every migration. If dropped, its deadline stays where it is.",
         &["OperationRecord: follows_progress"],
     ),

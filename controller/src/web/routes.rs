@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use drover_proto::Method;
 use prost_reflect::MethodDescriptor;
 
-use crate::api::transcode::POOL;
+use crate::model::POOL;
 
 pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     let methods = POOL.services().flat_map(|service| service.methods().collect::<Vec<_>>());

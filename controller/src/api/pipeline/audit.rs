@@ -5,7 +5,7 @@
 //! leader crash can lose the last second of them. Reads are not audited: a write for each would
 //! dominate the store's load. Neither are anonymous calls in a cluster that allows them.
 //!
-//! An entry names the resource, but never contains values from the request.
+//! An entry names the resource. That of an update also has the old and new values, without secrets.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -23,11 +23,12 @@ use crate::api::access::audit_buffer::{Actor, PendingWrites};
 use crate::api::access::caller::{Caller, Identity, current};
 use crate::api::access::rights::is_read;
 use crate::api::errors::code_name;
+use crate::api::pipeline::changes::Changes;
 use crate::api::pipeline::service::{CALL_WAIT, Service};
 use crate::model::{
     AuditRecord, CLOCK_KEY, CLUSTER_KEY, ClockRecord, ConsoleRecord, OperationRecord, TokenRecord,
 };
-use crate::store::{Table, Txn, Write};
+use crate::store::{Table, Txn, View, Write};
 use crate::workflows::{Context, Ids, RandomIds, millis, timestamp};
 
 /// How long entries are buffered before they are written.
@@ -60,6 +61,7 @@ fn entry(caller: &Caller, time: Timestamp, target: String, outcome: String) -> A
         address: caller.address.clone(),
         count: 1,
         person,
+        changes: Vec::new(),
     }
 }
 
@@ -95,18 +97,20 @@ fn record_id(clock_ms: i64, ids: &dyn Ids) -> String {
     format!("{clock_ms:015}-{}", ids.uuid())
 }
 
-/// Adds an audit entry for the current caller to a transaction.
-pub(in crate::api) fn audited(cx: &Context<'_>, txn: Txn) -> Txn {
-    let caller = current().filter(|caller| !matches!(caller.identity, Identity::Anonymous));
-    match caller {
-        Some(caller) if !txn.is_empty() => {
-            let now = timestamp(cx.now.wall_ms);
-            let target = caller.held.get().map_or_else(|| target(&txn), |stored| stored.id.name());
-            let entry = Some(entry(&caller, now, target, "OK".to_owned()));
-            txn.put(&AuditRecord { id: record_id(cx.clock_ms(), cx.ids), entry })
-        }
-        _ => txn,
+/// Adds an audit entry for the current caller to a transaction, and an update's changes to its events.
+pub(in crate::api) fn audited(cx: &Context<'_>, view: &View, txn: Txn) -> Txn {
+    let Some(caller) = current().filter(|_| !txn.is_empty()) else { return txn };
+    let name_of = |write: &Write| target(&Txn::new().write(write.clone()));
+    let changes = Changes::of(caller.method, view, &txn, name_of);
+    let txn = changes.add_to_events(txn);
+    if matches!(caller.identity, Identity::Anonymous) {
+        return txn;
     }
+    let target = caller.held.get().map_or_else(|| target(&txn), |stored| stored.id.name());
+    let changes = changes.for_audit(&target);
+    let entry = entry(&caller, timestamp(cx.now.wall_ms), target, "OK".to_owned());
+    let entry = Some(AuditEntry { changes, ..entry });
+    txn.put(&AuditRecord { id: record_id(cx.clock_ms(), cx.ids), entry })
 }
 
 /// The resource that a transaction changes: that of its operation, or else of its first row with a

@@ -157,7 +157,7 @@ impl Service {
                 let txn = decide(cx, view).map_err(|fault| unless_premature(cx, fault))?;
                 let txn = require_row_versions(cx, txn)?;
                 writes = !txn.is_empty();
-                Ok(audited(cx, traced(txn, view, trace_parent.as_deref())))
+                Ok(audited(cx, view, traced(txn, view, trace_parent.as_deref())))
             };
             match committer.decide_once(deadline, &mut decide).await {
                 Ok(None) => continue,

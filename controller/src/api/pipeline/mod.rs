@@ -9,6 +9,7 @@
 
 pub(super) mod agents;
 mod audit;
+mod changes;
 pub(super) mod decisions;
 mod delivery;
 pub(super) mod disk_space;

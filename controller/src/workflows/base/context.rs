@@ -135,6 +135,7 @@ impl<'a> Context<'a> {
             subject,
             reason: reason.into(),
             message,
+            changes: Vec::new(),
         }
     }
 

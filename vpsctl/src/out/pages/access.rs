@@ -154,5 +154,6 @@ pub(crate) fn audit(entries: &[AuditEntry]) -> String {
             or_dash(&entry.address),
         ]);
     }
+    table.optional_column("CHANGES", entries.iter().map(|it| super::changes::summary(&it.changes)));
     table.render()
 }

@@ -137,7 +137,10 @@ pub(crate) fn event(event: &Event) -> String {
         event.reason,
         event.message.replace(['\n', '\r'], " ")
     );
-    format!("{}\n", line.trim_end_matches(": "))
+    match super::changes::summary(&event.changes).as_str() {
+        "" => format!("{}\n", line.trim_end_matches(": ")),
+        changes => format!("{line} ({changes})\n"),
+    }
 }
 
 /// Strips fractional seconds from an RFC 3339 timestamp.

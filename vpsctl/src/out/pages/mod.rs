@@ -7,6 +7,7 @@ mod backup;
 mod backup_target;
 mod billing;
 mod catalog;
+mod changes;
 mod cluster;
 mod contention;
 mod doctor;
