@@ -92,6 +92,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".drover.store.v1.VolumeRecord.owner")
         .boxed(".drover.store.v1.DomainRecord.replication")
         .boxed(".drover.store.v1.VolumeRecord.replica")
+        .boxed(".drover.v1.Contract.previous_price")
         .boxed(".drover.v1.Domain.replica")
         .boxed(".drover.v1.DomainSpec.replica")
         .boxed(".drover.v1.DomainSpec.backup")

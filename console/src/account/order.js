@@ -84,7 +84,8 @@ const OrderForm = component((/** @type {Offer} */ offer) => {
     if (!plan) throw new Error("No plan has a disk that is large enough. Choose another operating system.");
     // Without a known user, there would be no `ssh` command to show.
     const rootLogin = !image.details?.defaultUser;
-    const request = { ...readOrder(form), location, plan: plan.name, image: image.name, rootLogin };
+    const expectedPrice = plan.price ?? {};
+    const request = { ...readOrder(form), location, plan: plan.name, image: image.name, rootLogin, expectedPrice };
     // The same order keeps its id, so that neither a second click nor a lost response creates another server.
     const key = JSON.stringify(request);
     if (!requestIds.has(key)) requestIds.set(key, requestId());

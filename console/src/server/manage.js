@@ -1,12 +1,14 @@
 // @ts-check
 // Renaming, resizing and deleting a server, for a customer who can order.
 
+import { useEffect, useState } from "preact/hooks";
 import { PlanChoice, plansIn } from "../account/plans.js";
 import { listResources, metadataItems } from "../account/resources.js";
 import { api, canOrder, Checkbox, Choices, confirmLoss, html, Menu, navigate, number, openForm } from "../ui/kit.js";
-import { plural } from "../ui/kit.js";
+import { Banner, component, messageOf, plural } from "../ui/kit.js";
 import { track } from "./activity.js";
 import { bitRate, dataDisks, isOutOfService, serverName } from "./model.js";
+import { backupWarning, PlanChanges } from "./plan-changes.js";
 
 /** @param {Api.Domain} domain */
 export function Manage(domain) {
@@ -40,37 +42,69 @@ async function resize(domain) {
     return number(plan.diskBytes) < diskBytes && "Its disk is too small";
   }
   if (plans.every(obstacleOf)) throw new Error("No other plan in this location suits this server's disk and address.");
-  const choices = plans.map((plan) =>
-    PlanChoice(plan, { currency: list.priceList?.currency, obstacle: obstacleOf(plan) }),
-  );
+  /** @type {PickerProps["choices"]} */
+  const choices = (chosen, choose) =>
+    plans.map((plan) => {
+      const radio = { checked: plan.name === chosen, onChange: () => choose(plan.name ?? "") };
+      return PlanChoice(plan, { currency: list.priceList?.currency, obstacle: obstacleOf(plan), ...radio });
+    });
+  /** @param {string} plan */
+  const requestFor = (plan) => ({ name, plan, expectedPrice: plans.find((one) => one.name === plan)?.price ?? {} });
   const title = `Resize ${serverName(domain)}`;
   /** @param {import("../ui/kit.js").FormValues} form */
   async function run(form) {
-    const request = { name, plan: form.text("plan"), start: form.checked("start") };
+    const request = { ...requestFor(form.text("plan")), start: form.checked("start") };
+    const preview = await api("ChangePlan", { ...request, validateOnly: true });
     async function change() {
-      const { operation, changedAtRestart } = await api("ChangePlan", request);
+      const confirmed = { ...request, expectedBackupPrice: preview.backupPrice };
+      const { operation, changedAtRestart } = await api("ChangePlan", confirmed);
       track(
         operation,
         `${serverName(domain)} was resized.${changedAtRestart ? " Reboot it to complete the change." : ""}`,
       );
     }
-    const loses = lossesOf(await api("ChangePlan", { ...request, validateOnly: true }));
-    return loses ? confirmLoss({ title, confirm: "Resize anyway", loses, run: change }) : change();
+    const loses = lossesOf(preview);
+    const body = PlanChanges(preview);
+    return loses ? confirmLoss({ title, confirm: "Resize anyway", loses, body, run: change }) : change();
   }
-  const text = "The new price applies at once. Disks cannot shrink, so you cannot return to a plan with a smaller one.";
+  const text = "Disks cannot shrink, so you cannot return to a plan with a smaller one.";
   const isStopped = domain.state === "DOMAIN_STATE_STOPPED";
   const start = isStopped && Checkbox({ label: "Start the server afterwards", name: "start" });
-  const body = [Choices("Plan", choices), html`<p>${text}</p>`, start];
+  const body = [PlanPicker({ choices, requestFor }), html`<p>${text}</p>`, start];
   openForm({ title, confirm: "Resize", wide: true, body, run });
 }
 
+/**
+ * @typedef {object} PickerProps
+ * @property {(chosen: string, choose: (plan: string) => void) => ReturnType<typeof PlanChoice>[]} choices
+ * @property {(plan: string) => Api.ChangePlanRequest} requestFor
+ */
+
+/** The plans, and the changes that the chosen one would make. */
+const PlanPicker = component((/** @type {PickerProps} */ { choices, requestFor }) => {
+  const [plan, setPlan] = useState("");
+  const [preview, setPreview] = useState(/** @type {import("../ui/kit.js").View} */ (null));
+  useEffect(() => {
+    if (!plan) return;
+    let isCurrent = true;
+    api("ChangePlan", { ...requestFor(plan), validateOnly: true })
+      .then(PlanChanges, (error) => Banner({ tone: "warn", children: messageOf(error) }))
+      .then((view) => isCurrent && setPreview(view));
+    return () => void (isCurrent = false);
+  }, [plan]);
+  return html`${Choices("Plan", choices(plan, setPlan))}
+    <div class="stack outcome" role="status">${preview}</div>`;
+});
+
 /** @param {Api.ChangePlanResponse} preview */
-function lossesOf({ suspendsForTraffic, reducedBitsPerSecond, releasedAddresses, expiringBackups }) {
+function lossesOf(preview) {
+  const { suspendsForTraffic, reducedBitsPerSecond, releasedAddresses, expiringBackups } = preview;
   const slowed = reducedBitsPerSecond && `slowed to ${bitRate(number(reducedBitsPerSecond))}`;
   const effect = suspendsForTraffic ? "suspended" : slowed;
   const losses = [
     effect && `The server will be ${effect}, because it has used too much traffic for this plan.`,
     releasedAddresses && `The server will lose ${releasedAddresses.join(", ")}.`,
+    backupWarning(preview),
     expiringBackups && `${plural(expiringBackups, "backup")} will be deleted after 7 days.`,
   ];
   return losses.filter(Boolean).join(" ");

@@ -2,6 +2,7 @@
 // The dialog that moves a domain to another plan, with a preview from a dry run.
 
 import { useEffect, useRef, useState } from "preact/hooks";
+import { backupWarning, fieldName, PlanChanges } from "../server/plan-changes.js";
 import { api, Banner, Checkbox, component, Details, follow, FormValues, html, messageOf } from "../ui/kit.js";
 import { openForm, short } from "../ui/kit.js";
 import { AddOnFields, readAddOns } from "./parts/add-ons.js";
@@ -10,18 +11,7 @@ import { PlanSelect } from "./parts/pickers.js";
 
 /** @typedef {import("../ui/kit.js").View} View */
 
-/** @type {Record<string, string | undefined>} */
-const FIELD_NAMES = {
-  vcpus: "vCPUs",
-  memory_bytes: "memory",
-  disk_bytes: "disk",
-  bits_per_second: "bandwidth",
-  traffic_bytes: "traffic allowance",
-  cpu_cap_percent: "CPU cap",
-  cpu_credits: "CPU credits",
-  paravirtual: "use of paravirtual nodes",
-  ipv4_addresses: "IPv4 addresses",
-};
+/** @typedef {Map<string, Api.ChangePlanResponse>} Previews The last preview of each request, by its JSON. */
 
 /**
  * @param {Api.Domain} domain
@@ -31,6 +21,7 @@ const requestOf = ({ name, contract }, form) => ({
   name,
   plan: form.text("plan"),
   keepDisk: form.checked("keepDisk"),
+  keepPrice: form.checked("keepPrice"),
   start: form.checked("start"),
   addOns: readAddOns(form) ?? (contract?.addOns && {}),
 });
@@ -38,13 +29,18 @@ const requestOf = ({ name, contract }, form) => ({
 /** @param {Api.Domain} domain */
 export function changePlan(domain) {
   const id = short(domain.name);
+  /** @type {Previews} */
+  const shown = new Map();
   openForm({
     title: `Change the plan of ${id}`,
     confirm: "Change plan",
     wide: true,
-    body: Fields({ domain }),
+    body: Fields({ domain, shown }),
     async run(form) {
-      const { operation, changedAtRestart } = await api("ChangePlan", requestOf(domain, form));
+      const request = requestOf(domain, form);
+      const { price, backupPrice } = shown.get(JSON.stringify(request)) ?? {};
+      const expected = { expectedPrice: price, expectedBackupPrice: backupPrice };
+      const { operation, changedAtRestart } = await api("ChangePlan", { ...request, ...expected });
       const rest = changedAtRestart ? ` After its next restart: ${describe(changedAtRestart)}.` : "";
       follow(operation, `${id} now has the plan ${short(form.text("plan"))}.${rest}`);
     },
@@ -52,17 +48,19 @@ export function changePlan(domain) {
 }
 
 /** @param {string[]} [fields] */
-const describe = (fields = []) => fields.map((field) => FIELD_NAMES[field] ?? field.replaceAll("_", " ")).join(", ");
+const describe = (fields = []) => fields.map((field) => fieldName(field)).join(", ");
 
 /** @param {Api.ChangePlanResponse} response */
 const Preview = ({ changedNow, changedAtRestart, addedAddresses, releasedAddresses, expiringBackups, ...rest }) =>
-  html`${Details({
+  html`${PlanChanges(rest)}
+  ${Details({
     "Changes now": describe(changedNow) || "Nothing",
     "Changes at the next restart": describe(changedAtRestart) || "Nothing",
     "New addresses": addedAddresses?.length,
     "Backups deleted after 7 days": expiringBackups,
   })}
   ${releasedAddresses && Banner({ tone: "warn", children: `The domain will lose ${releasedAddresses.join(", ")}.` })}
+  ${backupWarning(rest) && Banner({ tone: "warn", children: backupWarning(rest) })}
   ${rest.migratesFirst && Banner({ tone: "warn", children: "The size changes after a migration to a node where it fits." })}
   ${TrafficWarning(rest)}`;
 
@@ -74,7 +72,7 @@ function TrafficWarning({ suspendsForTraffic, reducedBitsPerSecond }) {
   return effect && Banner({ tone: "warn", children });
 }
 
-const Fields = component((/** @type {{ domain: Api.Domain }} */ { domain }) => {
+const Fields = component((/** @type {{ domain: Api.Domain, shown: Previews }} */ { domain, shown }) => {
   const box = useRef(/** @type {HTMLElement | null} */ (null));
   const [edits, setEdits] = useState(0);
   const [preview, setPreview] = useState(/** @type {View} */ (null));
@@ -84,7 +82,11 @@ const Fields = component((/** @type {{ domain: Api.Domain }} */ { domain }) => {
     if (!request?.plan) return;
     let isCurrent = true;
     api("ChangePlan", { ...request, validateOnly: true })
-      .then(Preview, (error) => Banner({ tone: "warn", children: messageOf(error) }))
+      .then((response) => {
+        if (isCurrent) shown.set(JSON.stringify(request), response);
+        return Preview(response);
+      })
+      .catch((error) => Banner({ tone: "warn", children: messageOf(error) }))
       .then((view) => isCurrent && setPreview(view));
     return () => void (isCurrent = false);
   }, [useSettled(edits)]);
@@ -92,6 +94,7 @@ const Fields = component((/** @type {{ domain: Api.Domain }} */ { domain }) => {
   return html`<div class="stack" ref=${box} onInput=${() => setEdits(edits + 1)}>
     ${PlanSelect({ label: "Plan", name: "plan", value: domain.contract?.plan, hint: "Its newest version applies." })}
     ${AddOnFields(domain.contract?.addOns)} ${Checkbox({ label: "Keep the current disk size", name: "keepDisk", hint })}
+    ${Checkbox({ label: "Keep the current price", name: "keepPrice" })}
     ${domain.state === "DOMAIN_STATE_STOPPED" && Checkbox({ label: "Start the domain afterwards", name: "start" })}
     <div class="stack outcome" role="status">${preview}</div>
   </div>`;

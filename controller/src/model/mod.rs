@@ -47,6 +47,7 @@ mod routing_index;
 mod runs;
 mod sales;
 mod session_attempts;
+pub(crate) mod size_price;
 mod tunnels;
 mod world;
 

@@ -96,6 +96,7 @@ const WITHOUT_IDENTITY: &[(&str, &[&str])] = &[
             "EventRecord: subject data",
             "FieldChange: field old_value new_value",
             "Provisioned: plan",
+            "SizePrice: plan",
             "StatementLine: resource plan",
             "TrafficCount: tenant",
             "UsageRecord: tenant",

@@ -393,6 +393,7 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
             "VolumeOwner: prefer_scsi",
         ],
     ),
+    (ClusterVersion::Tenancy, &["Contract: kept_price"]),
 ];
 
 /// Fields that are stored without a version gate, and why.
@@ -584,6 +585,13 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
     (
         "Written by every import. If dropped, no warning is given when an ISO is used as a disk.",
         &["ImageKind: IMAGE_KIND_UNSPECIFIED IMAGE_KIND_DISK IMAGE_KIND_ISO", "ImageRecord: kind"],
+    ),
+    (
+        "Written by ordinary plan changes. If dropped, the new price applies at once, as in 0.5.0.",
+        &[
+            "Contract: previous_price",
+            "SizePrice: plan price add_ons vcpus memory_bytes disk_bytes awaits_hot_add",
+        ],
     ),
     (
         "Written by ordinary updates. If dropped, the logs lack the old and new values.",

@@ -12,6 +12,7 @@ use drover_proto::v1::{Firewall, FirewallAction};
 use futures::future::join_all;
 
 mod firewalls;
+mod previews;
 
 use super::accounts::session;
 use super::*;

@@ -271,6 +271,12 @@ async fn a_tenant_switches_the_backups_that_its_plan_sells() {
     assert_eq!(state(acme.ok(switch, json!({})).await), (false, false));
 
     acme.ok(switch, on.clone()).await;
+    admin.ok("POST plans", plan(json!({"name": "plans/bare", "orderable": true}))).await;
+    let bare = json!({"plan": "plans/bare", "validateOnly": true});
+    let preview = acme.ok(&format!("POST {WEB}:changePlan"), bare).await;
+    let ended = json!({"field": "backup.interval", "oldValue": "86400s"});
+    assert!(items(&preview["changes"]).contains(&ended), "{preview}");
+    assert!(!preview.to_string().contains("backupTargets"), "{preview}");
     for (id, expected) in [("small", (true, true)), ("included", (false, true))] {
         acme.ok(&format!("POST {WEB}:changePlan"), json!({"plan": format!("plans/{id}")})).await;
         assert_eq!(state(acme.get(WEB).await), expected, "{id}");

@@ -27,7 +27,7 @@ fn upgrade(cluster: &mut VirtualCluster) -> Result<String, Refusal> {
     let (vcpus, memory_bytes, disk_bytes) = (4, 4 * GIB, 60 * GIB);
     let plan =
         Plan { name: "plans/large".into(), vcpus, memory_bytes, disk_bytes, ..Plan::default() };
-    let change = PlanChange { plan: &plan, add_ons: None, keep_disk: false, start: false };
+    let change = PlanChange::to(&plan);
     let (txn, answer) =
         change_plan(&cluster.context(), &cluster.view(), &DomainId::trusted("a0"), change)?;
     assert!(answer.migrates_first);

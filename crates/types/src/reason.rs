@@ -133,6 +133,7 @@ reasons! {
         PlanInUse,
         PointOfNoReturn,
         PoolClosed,
+        PriceChanged,
         Protected,
         QuorumAtRisk,
         QuotaExceeded,

@@ -599,6 +599,10 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "The pool has failed or is above its usage threshold.",
             "Check `vpsctl pool list`, then repair the pool or free space.",
         ),
+        R::PriceChanged => (
+            "The price differs from the one that the request expects. Nothing was changed.",
+            "Show the current price to the customer, and repeat the request with it.",
+        ),
         R::Protected => (
             "The tenant has protected the resource against deletion or reinstallation.",
             "Turn the protection off first.",

@@ -237,28 +237,14 @@ pub(crate) enum VpsCommand {
     },
     /// Restore the network of an isolated domain
     EndIsolation(DomainName),
-    /// Switch a domain to the latest version of a plan, and list the changes that need a restart
+    /// Switch a domain to a plan, and list every change with its old and new value
+    ///
+    /// On a terminal, it shows the changes and asks first. The new price applies once the guest has
+    /// the new size.
     ///
     /// Each --extra flag sets the total of that add-on; the others stay. A lower --extra-ipv4
     /// releases the addresses that were added last.
-    ChangePlan {
-        #[command(flatten)]
-        name: DomainName,
-        /// The plan
-        #[arg(value_parser = parse::plan)]
-        plan: String,
-        /// Keep the current disk size; required if the plan's disk is smaller, which only staff may choose
-        #[arg(long)]
-        keep_disk: bool,
-        /// Start a stopped domain once it has the new size
-        #[arg(long)]
-        start: bool,
-        /// Show the changes without applying them
-        #[arg(long)]
-        dry_run: bool,
-        #[command(flatten)]
-        add_ons: AddOnArgs,
-    },
+    ChangePlan(ChangePlanArgs),
     /// Let a domain send mail (TCP port 25), although its plan or network blocks it
     AllowMail {
         #[command(flatten)]
@@ -419,4 +405,32 @@ pub(crate) struct WebhookName {
     /// The webhook's name, such as dns
     #[arg(value_name = "NAME", value_parser = parse::webhook)]
     pub(crate) webhook: String,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct ChangePlanArgs {
+    #[command(flatten)]
+    pub(crate) name: DomainName,
+    /// The plan
+    #[arg(value_parser = parse::plan)]
+    pub(crate) plan: String,
+    /// The version of the plan, which only staff may choose [default: the latest]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) version: Option<u32>,
+    /// Keep the price that the domain pays now, which only staff may choose
+    #[arg(long)]
+    pub(crate) keep_price: bool,
+    /// Keep the current disk size; required if the plan's disk is smaller, which only staff may choose
+    #[arg(long)]
+    pub(crate) keep_disk: bool,
+    /// Start a stopped domain once it has the new size
+    #[arg(long)]
+    pub(crate) start: bool,
+    /// Show the changes without applying them
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    #[command(flatten)]
+    pub(crate) yes: Yes,
+    #[command(flatten)]
+    pub(crate) add_ons: AddOnArgs,
 }

@@ -49,7 +49,8 @@ pub(crate) use self::{
         OfflineArgs, OfflineCommand, TakeOverArgs, TargetCommand, TargetSettings, UpdateTargetArgs,
     },
     billing::{
-        PlanArgs, PlanCommand, TenantArgs, TenantCommand, UsageCommand, VpsCommand, WebhookCommand,
+        ChangePlanArgs, PlanArgs, PlanCommand, TenantArgs, TenantCommand, UsageCommand, VpsCommand,
+        WebhookCommand,
     },
     catalog::{CatalogCommand, PullArgs},
     cluster::{

@@ -11,7 +11,7 @@ use drover_proto::v1::{
 
 use super::{Context, account, call, domain, location, prompt, provider_rules, request_id};
 use crate::{
-    args::{VpsCommand, proto_duration},
+    args::{ChangePlanArgs, VpsCommand, proto_duration},
     error::Error,
     out::{human::short, json, pages},
     wait,
@@ -72,31 +72,7 @@ pub(super) async fn run(context: &Context, command: VpsCommand) -> Result<(), Er
             }
             show(contract)
         }
-        VpsCommand::ChangePlan { name, plan, keep_disk, start, dry_run, add_ons } => {
-            super::plan::require_cloud(context, start.then_some("--start")).await?;
-            let mut stored = None;
-            if add_ons.is_given() {
-                location::require_support(context, true).await?;
-                stored =
-                    domain::get(context, &name.domain).await?.contract.and_then(|own| own.add_ons);
-            }
-            let request = ChangePlanRequest {
-                start,
-                name: name.domain,
-                request_id,
-                plan,
-                keep_disk,
-                validate_only: dry_run,
-                add_ons: add_ons.applied_to(stored.unwrap_or_default()),
-            };
-            let changed = call!(context, BillingServiceClient::change_plan, request)?;
-            if !dry_run {
-                let request = GetOperationRequest { name: changed.operation.clone() };
-                let operation = call!(context, OperationServiceClient::get_operation, request)?;
-                wait::succeeded(wait::finished(&context.cluster, operation).await?)?;
-            }
-            context.answer(|| json::object(&changed), || pages::plan_change(&changed))
-        }
+        VpsCommand::ChangePlan(args) => change_plan(context, args, request_id).await,
         VpsCommand::AllowMail { name, revoke } => {
             provider_rules::allow_mail(context, &name.domain, !revoke).await
         }
@@ -164,6 +140,56 @@ pub(super) async fn run(context: &Context, command: VpsCommand) -> Result<(), Er
             context.answer(|| json::object(&link), || format!("{}\n", link.path))
         }
     }
+}
+
+async fn change_plan(
+    context: &Context,
+    args: ChangePlanArgs,
+    request_id: String,
+) -> Result<(), Error> {
+    super::plan::require_cloud(context, args.start.then_some("--start")).await?;
+    let mut stored = None;
+    if args.add_ons.is_given() {
+        location::require_support(context, true).await?;
+        stored =
+            domain::get(context, &args.name.domain).await?.contract.and_then(|own| own.add_ons);
+    }
+    let mut request = ChangePlanRequest {
+        name: args.name.domain,
+        request_id,
+        plan: args.plan,
+        version: args.version.unwrap_or_default(),
+        keep_price: args.keep_price,
+        keep_disk: args.keep_disk,
+        start: args.start,
+        validate_only: args.dry_run,
+        add_ons: args.add_ons.applied_to(stored.unwrap_or_default()),
+        ..ChangePlanRequest::default()
+    };
+    let asks = !args.dry_run && !args.yes.yes && prompt::is_terminal();
+    let chooses_terms = request.keep_price || request.version != 0;
+    if asks || chooses_terms {
+        let dry_run = ChangePlanRequest { validate_only: true, ..request.clone() };
+        let preview = call!(context, BillingServiceClient::change_plan, dry_run)?;
+        // An older controller would ignore the flags, and charge the latest price.
+        if chooses_terms && preview.price.is_none() {
+            let message = "--keep-price and --version: upgrade the controllers first";
+            return Err(Error::Local(message.into()));
+        }
+        if asks {
+            eprint!("{}", pages::plan_change(&preview));
+            prompt::confirm(args.yes, &format!("{} gets these terms", short(&request.name)))?;
+        }
+        (request.expected_price, request.expected_backup_price) =
+            (preview.price, preview.backup_price);
+    }
+    let changed = call!(context, BillingServiceClient::change_plan, request)?;
+    if !args.dry_run {
+        let request = GetOperationRequest { name: changed.operation.clone() };
+        let operation = call!(context, OperationServiceClient::get_operation, request)?;
+        wait::succeeded(wait::finished(&context.cluster, operation).await?)?;
+    }
+    context.answer(|| json::object(&changed), || pages::plan_change(&changed))
 }
 
 fn is_suspended(contract: &Contract, cause: SuspensionCause) -> bool {

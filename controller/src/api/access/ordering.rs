@@ -126,6 +126,12 @@ pub(in crate::api) fn check_ordered(world: &World, id: &DomainId) -> Result<(), 
     Err(Refusal::Forbidden { field: "name".into(), message: message.into() })
 }
 
+/// A tenant gets a plan's latest version, at its price.
+pub(in crate::api) fn check_plan_options(request: &ChangePlanRequest) -> Result<(), Refusal> {
+    forbid("version", is_tenant() && request.version != 0)?;
+    forbid("keep_price", is_tenant() && request.keep_price)
+}
+
 pub(in crate::api) fn check_plan_change(
     world: &World,
     id: &DomainId,

@@ -81,7 +81,7 @@ pub(in crate::api) fn domain(row: &Versioned<DomainRecord>, mut domain: Domain) 
         vcpus, memory_bytes, on_reboot, on_crash, guest_system, clock_zone, platform, cpu_cap_percent,
         location, tpm, root_login, port_forwards, cpu_credits, paravirtual, smbios_uuid,
         failover: allow!(FailoverPolicy: mode),
-        backup: boxed(allow!(BackupPolicy: interval, window, keep_last, keep_daily, keep_weekly, keep_monthly, keep_manual)),
+        backup: boxed(backup_policy),
         boot: allow!(Boot: firmware, order),
         disks: allow!(Disk:
             volume, size_bytes, image, read_only, limits, uefi_variables, cdrom, cd_drive, xen_device, bus, next_bus,
@@ -113,6 +113,11 @@ pub(in crate::api) fn domain(row: &Versioned<DomainRecord>, mut domain: Domain) 
     for_tenants(domain, filter)
 }
 
+fn backup_policy(policy: BackupPolicy) -> BackupPolicy {
+    let filter = allow!(BackupPolicy: interval, window, keep_last, keep_daily, keep_weekly, keep_monthly, keep_manual);
+    filter(policy)
+}
+
 pub(in crate::api) fn interface_firewalls(all: Vec<InterfaceFirewall>) -> Vec<InterfaceFirewall> {
     let filter = allow!(InterfaceFirewall:
         mac, incoming, outgoing, rules, shared_firewalls, private_ranges_closed, allow_any_source);
@@ -122,7 +127,7 @@ pub(in crate::api) fn interface_firewalls(all: Vec<InterfaceFirewall>) -> Vec<In
 pub(in crate::api) fn contract(contract: Contract) -> Contract {
     let filter = allow!(Contract:
         plan, plan_version, terminate_time, delete_time, bits_per_second, traffic_percent, reverse_dns,
-        add_ons, ordered_by_tenant, scheduled_backups,
+        add_ons, ordered_by_tenant, scheduled_backups, kept_price, previous_price,
         suspension: allow!(Suspension: reason, time, for_traffic, cause),
         other_suspensions: allow!(Suspension: reason, time, for_traffic, cause),
         isolation: allow!(Isolation: reason, time),
@@ -156,6 +161,18 @@ pub(in crate::api) fn plan(plan: Plan) -> Plan {
         backup_price,
     );
     for_tenants(plan, filter)
+}
+
+/// A domain's terms in a plan change: the fields that a tenant sees in the plan or in the domain.
+pub(in crate::api) fn terms(terms: Plan) -> Plan {
+    for_tenants(terms, |terms| Plan {
+        backup: terms.backup.clone().map(backup_policy),
+        failover: terms.failover.map(allow!(FailoverPolicy: mode)),
+        disk_limits: terms.disk_limits,
+        packets_per_second: terms.packets_per_second,
+        allows_system_change: terms.allows_system_change,
+        ..plan(terms)
+    })
 }
 
 pub(in crate::api) fn price_list(prices: PriceList) -> PriceList {

@@ -25,7 +25,7 @@ use crate::store::View;
 use crate::workflows::account::order::{self as tenant_order, TenantOrder};
 use crate::workflows::billing::change_plan::{PlanChange, change_plan};
 use crate::workflows::billing::order::{Choices, Order};
-use crate::workflows::billing::{address, contract, external_id, plan};
+use crate::workflows::billing::{address, contract, external_id, plan, quote};
 use crate::workflows::domain::create::{self, NewDomain};
 use crate::workflows::{AcceptedOperation, Context, Refusal, known_tenant};
 
@@ -117,12 +117,26 @@ impl BillingService for Service {
         let id = validate::domain("name", &request.name)?;
         let plan_id = validate::plan_id("plan", &request.plan)?;
         validate::add_ons("add_ons", request.add_ons)?;
+        ordering::check_plan_options(&request)?;
         let change = |cx: &Context<'_>, view: &_| {
-            let plan = plan::get(cx.world, &plan_id, 0)?;
+            let plan = plan::get(cx.world, &plan_id, request.version)?;
             ordering::check_plan_change(cx.world, &id, &plan, &request)?;
-            let ChangePlanRequest { add_ons, keep_disk, start, .. } = request;
-            let change = PlanChange { plan: &plan, add_ons, keep_disk, start };
+            let ChangePlanRequest { add_ons, keep_disk, start, keep_price, .. } = request;
+            let change = PlanChange {
+                plan: &plan,
+                add_ons,
+                keep_disk,
+                start,
+                keep_price,
+                redact: redact::terms,
+            };
             let (txn, answer) = change_plan(cx, view, &id, change)?;
+            for (expected, actual) in [
+                (&request.expected_price, &answer.price),
+                (&request.expected_backup_price, &answer.backup_price),
+            ] {
+                quote::check_price(&plan.name, expected.as_ref(), actual.as_ref())?;
+            }
             let (txn, expiring_backups) = crate::workflows::backup::expiry::announce(cx, txn);
             let answer = ChangePlanResponse { expiring_backups, ..answer };
             Ok((txn.present::<PlanRecord>(plan_id.as_str()), answer))
@@ -289,6 +303,7 @@ impl Service {
         }
         let plan = plan::get(cx.world, &plan_id, 0)?;
         ordering::check_plan(&plan)?;
+        quote::check_price(&plan.name, order.expected_price.as_ref(), plan.price.as_ref())?;
         let choices = Choices {
             without_ipv4: order.without_ipv4,
             without_ipv6: order.without_ipv6,

@@ -336,6 +336,9 @@ fn new_contract(stored: &DomainRecord, plan: Option<&Plan>, is_copy: bool) -> Op
     let mut contract = *kept.unwrap_or_default();
     contract.suspension = restrictions(stored.contract.as_deref()).suspension;
     if let Some(plan) = plan {
+        if contract.plan != plan.name {
+            contract.kept_price = None;
+        }
         (contract.plan, contract.plan_version) = (plan.name.clone(), plan.version);
         contract.bits_per_second = plan.bits_per_second;
     }

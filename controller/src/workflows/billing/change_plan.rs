@@ -5,19 +5,24 @@
 //!
 //! A plan's CPU, disk and packet limits are copied into the domain, so they apply from its first
 //! packet.
+//!
+//! The response and the event list the differences between the domain's terms before and after.
 
 use drover_proto::v1::{
-    AddOns, ChangePlanResponse, Contract, DiskResize, DomainSpec, EventSeverity, NetworkInterface,
-    Plan, SuspensionCause,
+    AddOns, ChangePlanResponse, Contract, DiskResize, DomainSpec, EventSeverity, FieldChange,
+    NetworkInterface, Plan, SizePrice, SuspensionCause,
 };
 use drover_types::{
     ADDRESSES_MAX, DomainId, FieldError, LocationId, Reason, Rejection, is_ipv6_text,
 };
 
 use super::order::{self, nodes_in};
+use super::quote::Terms;
 use super::supply::Supply;
 use super::{address, move_to_grow, periods, plan, suspension, traffic};
-use crate::model::{AgentFeature, DomainRecord, OperationRecord, is_at_rest, nat};
+use crate::model::{
+    AgentFeature, DomainRecord, EventRecord, OperationRecord, is_at_rest, nat, size_price,
+};
 use crate::store::{Txn, View};
 use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{check_in_service, known_domain, require_hardware};
@@ -41,6 +46,25 @@ pub struct PlanChange<'a> {
     pub keep_disk: bool,
     /// Starts a stopped domain once it has the new size.
     pub start: bool,
+    /// The domain keeps the price that it pays now.
+    pub keep_price: bool,
+    /// Removes the fields that the caller may not see in the response.
+    pub redact: fn(Plan) -> Plan,
+}
+
+impl<'a> PlanChange<'a> {
+    /// A change by staff, without options.
+    #[must_use]
+    pub fn to(plan: &'a Plan) -> Self {
+        Self {
+            plan,
+            add_ons: None,
+            keep_disk: false,
+            start: false,
+            keep_price: false,
+            redact: std::convert::identity,
+        }
+    }
 }
 
 /// Switches a domain to the given plan version and add-ons.
@@ -105,15 +129,16 @@ pub fn change_plan(
     txn = txn.and(add_addresses(cx, &mut domain, wanted, &mut answer.added_addresses)?);
 
     let order_seconds = domain.create_time.unwrap_or_default().seconds;
+    let paid = size_price::charged(before, Some(&old));
     let contract = domain.contract.get_or_insert_default();
+    let is_kept = change.keep_price && paid.price != plan.price;
+    contract.kept_price = is_kept.then(|| paid.price.clone().unwrap_or_default());
     (contract.plan, contract.plan_version) = (plan.name.clone(), plan.version);
     contract.add_ons = order::stored(add_ons);
     contract.scheduled_backups &= plan.backup_price.is_some();
     if plan.traffic_resets_on_order_day() != old.traffic_resets_on_order_day() {
         contract.traffic_reset_day = order::traffic_reset_day(plan, order_seconds);
     }
-    let message = format!("changed to {} version {}", plan.name, plan.version);
-    txn = txn.put(&cx.event(EventSeverity::Info, id.name(), Reason::PlanChanged, message));
     let (existing, used) = (contract.clone(), periods::so_far(view, before, cx.now));
     txn = traffic::apply(cx, txn, id, contract, (&old, plan), used);
     report_thresholds(&existing, contract, plan, &mut answer);
@@ -122,31 +147,85 @@ pub fn change_plan(
         check_in_service(&domain)?;
     }
 
-    let sizes = [
-        ("vcpus", resize.vcpus != spec.vcpus),
-        ("memory_bytes", resize.memory_bytes != spec.memory_bytes),
-    ];
+    let ordered = size_price::ordered(&domain, Some(plan));
+    let from = Terms::of(cx.world, before, &old, paid.price.clone());
+    let mut to = Terms::of(cx.world, &domain, plan, ordered.price.clone());
+    (to.plan.vcpus, to.plan.memory_bytes) = (resize.vcpus, resize.memory_bytes);
+    to.plan.disk_bytes =
+        resize.disks.iter().map(|disk| disk.size_bytes).fold(from.plan.disk_bytes, u64::max);
+    let previous =
+        previous_price(paid, &ordered, [before, &domain], &resize, answer.migrates_first);
+    answer.price_awaits_size = previous.is_some();
+    domain.contract.get_or_insert_default().previous_price = previous.map(Box::new);
+
+    answer.changes = from.changes_to(&to, change.redact);
+    answer.price = Some(ordered.price.unwrap_or_default());
+    answer.backup_price = Some(to.plan.backup_price.clone().unwrap_or_default());
+    answer.currency.clone_from(&cx.world.prices().currency);
+    report_timing(cx, &domain, &resize, &mut answer);
+    let message = format!("changed to {} version {}", plan.name, plan.version);
+    let event = cx.event(EventSeverity::Info, id.name(), Reason::PlanChanged, message);
+    txn = txn.put(&EventRecord { changes: from.changes_to(&to, std::convert::identity), ..event });
+    Ok((txn.amend(|written: &mut DomainRecord| written.clone_from(&domain)), answer))
+}
+
+/// The terms that stay until the guest has the new size; `None` if it has it now, or at the same price.
+fn previous_price(
+    mut paid: SizePrice,
+    ordered: &SizePrice,
+    [before, domain]: [&DomainRecord; 2],
+    resize: &Resize,
+    migrates_first: bool,
+) -> Option<SizePrice> {
+    let size = size_price::size(domain);
+    paid.awaits_hot_add =
+        !is_at_rest(before) && (paid.awaits_hot_add || size != size_price::size(before));
+    let awaits_cpu_or_memory = paid.awaits_hot_add || size != (resize.vcpus, resize.memory_bytes);
+    paid.disk_bytes = if awaits_cpu_or_memory { 0 } else { size_price::first_disk_bytes(domain) };
+    let sizes = |terms: &SizePrice| {
+        terms.add_ons.map_or((0, 0), |add_ons| (add_ons.memory_bytes, add_ons.disk_bytes))
+    };
+    let costs_the_same = paid.price == ordered.price && sizes(&paid) == sizes(ordered);
+    ((awaits_cpu_or_memory || migrates_first) && !costs_the_same).then_some(paid)
+}
+
+/// Sorts the plan fields in the response's changes by the time at which they take effect.
+fn report_timing(
+    cx: &Context<'_>,
+    domain: &DomainRecord,
+    resize: &Resize,
+    answer: &mut ChangePlanResponse,
+) {
     let awaits_restart = match answer.migrates_first {
         true => {
             let (next_vcpus, next_memory_bytes) = (resize.vcpus, resize.memory_bytes);
             needs_restart(&DomainRecord { next_vcpus, next_memory_bytes, ..domain.clone() })
         }
-        false => has_next_size(&domain),
+        false => has_next_size(domain),
     };
-    match awaits_restart {
-        true => answer.changed_at_restart.extend(names(sizes)),
-        false => answer.changed_now.extend(names(sizes)),
+    let has_backup_agent = cx.world.supports(&domain.node, AgentFeature::Backups);
+    let mut fields = Vec::from_iter(answer.changes.iter().map(plan_field));
+    fields.dedup();
+    for field in fields {
+        let list = match field.as_str() {
+            "name" | "version" | "add_ons" => continue,
+            // These policies apply only after the node's agent has been upgraded.
+            "backup" | "failover" if !has_backup_agent => continue,
+            "vcpus" | "memory_bytes" if awaits_restart => &mut answer.changed_at_restart,
+            "price" if awaits_restart && answer.price_awaits_size => &mut answer.changed_at_restart,
+            _ => &mut answer.changed_now,
+        };
+        list.push(field);
     }
-    let grows = resize.disks.iter().any(|disk| disk.size_bytes != 0);
-    answer
-        .changed_now
-        .extend(names([("disk_bytes", grows), ("ipv4_addresses", counts.0 != counts.1)]));
-    answer.changed_now.extend(changed_settings(&old, plan));
-    // These policies apply only after the node's agent has been upgraded.
-    if !cx.world.supports(&domain.node, AgentFeature::Backups) {
-        answer.changed_now.retain(|field| !matches!(field.as_str(), "backup" | "failover"));
+}
+
+/// The name of a change in `changed_now` and `changed_at_restart`.
+fn plan_field(change: &FieldChange) -> String {
+    match change.field.as_str() {
+        "add_ons.ipv4_addresses" => "ipv4_addresses",
+        path => path.split(['.', '[']).next().unwrap_or(path),
     }
-    Ok((txn.amend(|written: &mut DomainRecord| written.clone_from(&domain)), answer))
+    .to_owned()
 }
 
 /// Adds the restrictions that the new plan's traffic thresholds have caused to the response.
@@ -326,34 +405,4 @@ fn add_addresses(
     }
     let events = added.iter().map(|address| address::added_event(cx, domain, address));
     Ok(events.fold(addressing.finish(), |txn, event| txn.put(&event)))
-}
-
-/// The fields other than sizes in which two plan versions differ.
-fn changed_settings(old: &Plan, plan: &Plan) -> impl Iterator<Item = String> {
-    macro_rules! differences {
-        ($($field:ident),*) => { [$((stringify!($field), plan.$field != old.$field)),*] };
-    }
-    names(differences!(
-        bits_per_second,
-        traffic_bytes,
-        snapshots,
-        backups,
-        provider_rules,
-        cpu_cap_percent,
-        cpu_credits,
-        paravirtual,
-        disk_limits,
-        packets_per_second,
-        ipv6_prefix_length,
-        backup,
-        backup_price,
-        failover,
-        replica,
-        traffic_resets_on_order_day,
-        allows_system_change
-    ))
-}
-
-fn names<const N: usize>(fields: [(&'static str, bool); N]) -> impl Iterator<Item = String> {
-    fields.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name.to_owned())
 }

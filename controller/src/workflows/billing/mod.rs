@@ -3,6 +3,7 @@
 //! - [`tenant`], [`plan`], [`location`], [`external_id`]: rows managed by a billing system
 //! - [`admission`]: quota checks for every API call
 //! - [`order`], [`change_plan`], [`stock`]: selling a plan; `supply` provides the addresses
+//! - `quote`: the terms that a plan change compares, and the price that a customer was shown
 //! - [`contract`]: suspension and termination; `suspension` keeps the causes apart
 //! - [`address`]: additional addresses and reverse DNS
 //! - [`ledger`]: records usage exactly once, and closes hours; `provisioned` describes a domain,
@@ -31,6 +32,7 @@ pub mod pending_backups;
 pub mod periods;
 pub mod plan;
 mod provisioned;
+pub(crate) mod quote;
 pub mod remove_interface;
 pub mod ssh_key;
 pub mod stock;

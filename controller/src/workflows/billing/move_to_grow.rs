@@ -1,6 +1,6 @@
 //! Migrates a domain whose new plan does not fit its node, and then resizes it.
 //!
-//! The contract changes at once. The size waits in a RESIZE_DOMAIN operation that does not hold the
+//! The contract changes at once, except for its price. The size waits in a RESIZE_DOMAIN operation that does not hold the
 //! domain, so that its owner can stop or restart it meanwhile. Whenever the domain is idle, the
 //! operation resizes it if that fits, and from then on is an ordinary resize. Otherwise it starts a
 //! migration, which it follows in its only line.

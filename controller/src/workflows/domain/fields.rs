@@ -114,10 +114,10 @@ classify! {
     Contract {
         Owner: reverse_dns ordered_by_tenant scheduled_backups;
         // The disks hold whatever a domain was isolated for, so a copy is isolated too.
-        Contract: plan plan_version add_ons traffic_reset_day isolation;
+        Contract: plan plan_version add_ons traffic_reset_day isolation kept_price;
         // A suspension for abuse passes to a copy too: see `billing::contract::restrictions`.
         State: suspension other_suspensions terminate_time delete_time;
-        State: bits_per_second traffic_percent;
+        State: bits_per_second traffic_percent previous_price;
     }
     Disk {
         Content: image bus;

@@ -19,7 +19,7 @@ use super::changes::DomainUpdate;
 use super::devices::{self, Arrival};
 use super::hotplug;
 use super::resize::size_of;
-use crate::model::{DomainRecord, is_at_rest};
+use crate::model::{DomainRecord, awaits_hot_add, is_at_rest, size_price};
 use crate::store::Txn;
 use crate::workflows::base::checks::{
     check_in_service, require_hardware, require_idle_domain, wrong_state,
@@ -81,6 +81,18 @@ pub(super) fn stops_waiting(update: &DomainUpdate<'_>) -> bool {
 /// The agent's last attempt can succeed before it learns of this. The specification then follows
 /// the guest again; a migration that began in between fails, because the sizes differ.
 pub(crate) fn step(update: &mut DomainUpdate<'_>) {
+    follow_guest(update);
+    // The guest now has the size in the specification, which therefore decides the price.
+    let domain = &update.domain;
+    if size_price::previous(domain).is_some_and(|previous| previous.awaits_hot_add)
+        && (domain.boot_size.is_none() || !awaits_hot_add(update.cx.observed, domain))
+        && let Some(previous) = size_price::previous_mut(&mut update.domain)
+    {
+        previous.awaits_hot_add = false;
+    }
+}
+
+fn follow_guest(update: &mut DomainUpdate<'_>) {
     let (cx, domain) = (update.cx, &update.domain);
     let Some(spec) = domain.spec.as_ref().filter(|_| domain.boot_size.is_some()) else { return };
     let guest = cx.observed.domain(&domain.node, &domain.uid).filter(|guest| {

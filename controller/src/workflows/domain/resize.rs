@@ -21,6 +21,7 @@ use super::hot_add::{self, GROW_WAIT_MS};
 use super::restart;
 use crate::model::{
     DomainRecord, OperationRecord, VolumeRecord, is_at_rest, is_rescued, needs, serial_of,
+    size_price,
 };
 use crate::scheduler::{PoolNeeds, Resources, vcpus};
 use crate::store::{Txn, Versioned};
@@ -83,6 +84,12 @@ pub fn resize_domain(
     if rests || boot_size.is_some() {
         take_next(&mut domain);
         domain.boot_size = boot_size;
+    }
+    if size_price::previous(&row.value).is_none() {
+        // A return to an earlier size must not revive its price.
+        size_price::forget_previous(&mut domain);
+    } else if let Some(previous) = size_price::previous_mut(&mut domain) {
+        previous.awaits_hot_add |= boot_size.is_some();
     }
     let (grown, more) = disks(cx, &mut domain, &resize.disks)?;
 

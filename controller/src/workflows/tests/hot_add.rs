@@ -1,13 +1,17 @@
 //! Adding vCPUs, memory and interfaces to running guests.
 
 use drover_proto::agent::v1::{Hello, ObservedDomain, ObservedState};
-use drover_proto::v1::{BootSize, ExitReason, Network, NetworkInterface, OperationState};
+use drover_proto::v1::{
+    BootSize, Contract, ExitReason, Network, NetworkInterface, OperationState, Plan, Price,
+};
 use drover_types::{DomainId, NetworkId, NodeId};
 
 use super::harness::{MIB, Observe as _, SimCluster, hello, new_domain, split};
 use super::orders::{self, current_agent};
 use super::routed_addresses::{self, add, call, private, refused, routed};
-use crate::model::{OperationRecord, TENANT_LABEL};
+use crate::model::{OperationRecord, TENANT_LABEL, size_price};
+use crate::store::Txn;
+use crate::workflows::billing::change_plan::{PlanChange, change_plan};
 use crate::workflows::domain::create::{NewDomain, create_domain};
 use crate::workflows::domain::hot_add::add_interface;
 use crate::workflows::domain::resize::{Resize, resize_domain};
@@ -118,6 +122,62 @@ fn a_cordon_ends_a_failing_background_resize_and_a_late_success_is_kept() {
     report(&mut sim, 2, 256, 0);
     assert_eq!(sizes(&sim), [(2, 256), (0, 0)]);
     sim.migrate("vm", "b").unwrap();
+}
+
+/// Puts `vm` on a plan that costs 1, and changes to one with this size that costs 2.
+fn change_priced_plan(sim: &mut SimCluster, vcpus: u32, mib: u64) {
+    let priced = |id: &str, monthly: &str| Plan {
+        price: Some(Price { hourly: String::new(), monthly: monthly.into() }),
+        network: String::new(),
+        ..orders::small(id)
+    };
+    sim.raise_version();
+    let old = orders::sell(sim, &priced("old", "1"));
+    let new = orders::sell(sim, &Plan { vcpus, memory_bytes: mib * MIB, ..priced("new", "2") });
+    let mut domain = sim.domain("vm");
+    domain.contract =
+        Some(Box::new(Contract { plan: old.name, plan_version: 1, ..Contract::default() }));
+    assert!(sim.commit(&Txn::new().put(&domain)));
+    let (view, change) = (sim.view(), PlanChange { keep_disk: true, ..PlanChange::to(&new) });
+    let answer = sim.with(|cx| change_plan(cx, &view, &DomainId::trusted("vm"), change)).unwrap();
+    assert!(answer.price_awaits_size);
+}
+
+fn monthly_price(sim: &SimCluster) -> String {
+    let (world, domain) = (sim.world(), sim.domain("vm"));
+    size_price::charged(&domain, world.sales.plan_of(&domain)).price.unwrap().monthly
+}
+
+#[test]
+fn an_upgrade_raises_the_price_only_when_the_guest_has_grown() {
+    let mut sim = cluster();
+    change_priced_plan(&mut sim, 2, 256);
+    fail_to_grow(&mut sim);
+    assert_eq!(monthly_price(&sim), "1");
+    sim.with(|cx| registry::set_cordon(cx, &NodeId::trusted("a"), true)).unwrap();
+    sim.pass_time(1000);
+    fail_to_grow(&mut sim);
+    assert_eq!((sizes(&sim), monthly_price(&sim).as_str()), ([(1, 256), (2, 0)], "1"));
+    report(&mut sim, 2, 256, 0);
+    assert_eq!(monthly_price(&sim), "2");
+
+    let mut sim = cluster();
+    change_priced_plan(&mut sim, 2, 256);
+    report(&mut sim, 2, 256, 0);
+    assert_eq!(monthly_price(&sim), "2");
+}
+
+#[test]
+fn a_downgrade_changes_the_price_at_the_next_start() {
+    let mut sim = cluster();
+    change_priced_plan(&mut sim, 1, 128);
+    report(&mut sim, 1, 256, 0);
+    assert_eq!(monthly_price(&sim), "1");
+    let stopped = sim.observed("vm", 1, ObservedState::Stopped);
+    sim.report("a", vec![stopped.because(ExitReason::Shutdown, "")]);
+    sim.settle();
+    sim.with(|cx| start_domain(cx, &DomainId::trusted("vm"), false).map(split)).unwrap();
+    assert_eq!(monthly_price(&sim), "2");
 }
 
 #[test]

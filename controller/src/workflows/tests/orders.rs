@@ -114,7 +114,7 @@ fn change(
     cluster.work();
     let (view, mut answer) = (cluster.sim.view(), ChangePlanResponse::default());
     call(&mut cluster.sim, |cx| {
-        let change = PlanChange { plan, add_ons, keep_disk, start: false };
+        let change = PlanChange { add_ons, keep_disk, ..PlanChange::to(plan) };
         let txn;
         (txn, answer) = change_plan(cx, &view, &DomainId::trusted("vps"), change)?;
         Ok(txn)
@@ -186,8 +186,8 @@ fn a_plan_change_applies_and_reports_the_limits() {
     refused(change(&mut cluster, &plan, None, false), "ipv6_prefix_length of 56");
     add(&mut cluster.sim, "wide", &with_prefixes("", "2001:db8:2::/48", 56)).unwrap();
     let answer = change(&mut cluster, &plan, None, false).unwrap();
-    let fields = "bits_per_second provider_rules cpu_cap_percent disk_limits packets_per_second \
-                  ipv6_prefix_length backup failover traffic_resets_on_order_day";
+    let fields = "bits_per_second backup failover provider_rules cpu_cap_percent disk_limits \
+                  packets_per_second ipv6_prefix_length traffic_resets_on_order_day";
     assert_eq!(answer.changed_now.join(" "), fields);
     assert_eq!(answer.added_addresses, ["2001:db8:2::1"]);
     cluster.work();
@@ -354,7 +354,7 @@ fn limits_and_add_ons_are_gated_and_plain_orders_are_not() {
     assert!(cluster.sim.world().version() < ClusterVersion::SelfService);
     let add_ons = Some(AddOns { ipv4_addresses: 1, ..AddOns::default() });
     assert_gate(cluster.sim, ClusterVersion::SelfService, |cx, view| {
-        let change = PlanChange { plan: &plan, add_ons, keep_disk: false, start: false };
+        let change = PlanChange { add_ons, ..PlanChange::to(&plan) };
         Ok(change_plan(cx, view, &DomainId::trusted("vps"), change)?.0)
     });
 }

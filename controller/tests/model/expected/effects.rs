@@ -271,8 +271,11 @@ impl Model {
 
     fn change_plan(&mut self, r: &Value) {
         let (product, plan) = self.product(&r["plan"]);
+        let paid = self.price(self.vps(&r["name"]));
         let vps = self.vps_mut(&r["name"]);
         vps.size = (number(&plan["vcpus"]), number(&plan["memoryBytes"]));
+        let waits = vps.size != vps.guest_size && paid.1 != plan["price"];
+        vps.previous_price = waits.then_some(paid);
         (vps.product, vps.addresses) = (product, None);
         vps.has_bought_backups &= plan["backupPrice"].is_object();
         if r["keepDisk"] != true {

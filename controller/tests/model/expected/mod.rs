@@ -84,6 +84,10 @@ pub(super) struct Vps {
     pub(super) product: Product,
     /// The vCPUs and memory that were sold, even if they wait for a restart.
     pub(super) size: (u64, u64),
+    /// The vCPUs and memory that its guest has, or would start with.
+    pub(super) guest_size: (u64, u64),
+    /// The plan and price that apply until `guest_size` changes.
+    pub(super) previous_price: Option<(String, Value)>,
     /// `None` until the cluster has listed new ones.
     pub(super) addresses: Option<Value>,
     /// The content of an attached backup.
@@ -250,6 +254,12 @@ impl Model {
     pub(super) fn plan(&self, vps: &Vps) -> &Value {
         let versions = self.plans.get(&vps.product.plan).map_or(&[][..], |(_, all)| all);
         versions.get(vps.product.version).unwrap_or(&Value::Null)
+    }
+
+    /// The name of the plan that a VPS pays for, and its price.
+    pub(super) fn price(&self, vps: &Vps) -> (String, Value) {
+        let ordered = || (vps.product.plan.clone(), self.plan(vps)["price"].clone());
+        vps.previous_price.clone().unwrap_or_else(ordered)
     }
 
     /// Like [`Self::plan`], but falls back to the newest version.

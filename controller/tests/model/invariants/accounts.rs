@@ -34,6 +34,18 @@ pub(in crate::model) fn check_contracts(cluster: &Cluster, model: &mut Model, do
             |next: &str, now: &str| domain.get(next).map_or_else(|| number(&spec[now]), number);
         let size = (next("nextVcpus", "vcpus"), next("nextMemoryBytes", "memoryBytes"));
         ensure!(Accounts, size == vps.size, "{name} has {size:?}, but {:?} were sold", vps.size);
+        // A guest on a node that is off keeps its size until the cluster gives that guest up.
+        let is_cut_off = ["RUNNING", "STOPPING", "MIGRATING", "LOST"]
+            .iter()
+            .any(|state| text(&domain["state"]).ends_with(state));
+        let guest_size = match find_guest(cluster, &vps.uid).filter(|(_, guest)| guest.runs()) {
+            Some((_, guest)) => (u64::from(guest.spec().vcpus), guest.spec().memory_bytes),
+            None if is_cut_off => vps.guest_size,
+            None => (number(&spec["vcpus"]), number(&spec["memoryBytes"])),
+        };
+        if std::mem::replace(&mut vps.guest_size, guest_size) != guest_size {
+            vps.previous_price = None;
+        }
         ensure!(Accounts, text(&contract["plan"]) == vps.product.plan, "{name} has {contract}");
         let addresses = vps.addresses.get_or_insert_with(|| domain["addresses"].clone());
         ensure!(Accounts, *addresses == domain["addresses"], "{name} has lost {addresses}");

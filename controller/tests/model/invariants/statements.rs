@@ -53,6 +53,15 @@ impl Holding {
         (self.subject.1.clone(), self.identity.clone())
     }
 
+    fn as_ordered(&self, model: &Model) -> Self {
+        if self.subject.2 != Item::Plan {
+            return self.clone();
+        }
+        let price = &model.plan(&model.vpses[&self.subject.1])["price"];
+        let price = ["hourly", "monthly"].map(|field| money(&text(&price[field])));
+        Self { price, ..self.clone() }
+    }
+
     fn cap(&self) -> u64 {
         per_gib(self.price[1], self.quantity)
     }
@@ -110,6 +119,8 @@ pub(in crate::model) struct Charges {
     places: Places,
     /// The seconds that each holding on a LOST node had when that was lost.
     at_loss: BTreeMap<Holding, [u64; 2]>,
+    /// The same at the prices of the plans that were ordered, which spending limits count.
+    ordered: Vec<Holding>,
     /// The least and the most seconds of each holding.
     seconds: BTreeMap<Holding, [u64; 2]>,
     /// The earliest and the latest time of each resource's creation.
@@ -131,7 +142,9 @@ impl Charges {
         }
         let places = Places::read(cluster).await;
         await_stored(cluster, &held, &places).await;
-        self.check_limit(model, &held);
+        let ordered = Vec::from_iter(held.iter().map(|holding| holding.as_ordered(model)));
+        self.check_limit(model, &ordered);
+        self.ordered = ordered;
         for holding in &held {
             self.created.entry(holding.resource()).or_insert([self.checked, model.now]);
         }
@@ -266,10 +279,10 @@ impl Charges {
     }
 
     /// A tenant's own call does not raise the cost of a month above its spending limit.
-    fn check_limit(&self, model: &Model, held: &BTreeSet<Holding>) {
+    fn check_limit(&self, model: &Model, ordered: &[Holding]) {
         let tenant = &model.last_caller;
         let Some(limit) = model.spending_limits.get(tenant).and_then(Value::as_str) else { return };
-        let [before, now] = [&self.held, held].map(|held| {
+        let [before, now] = [&self.ordered[..], ordered].map(|held| {
             let own = held.iter().filter(|one| one.subject.0 == *tenant && !one.is_sold);
             own.map(|one| one.cost(MONTH_HOURS)).sum::<u64>()
         });
@@ -408,9 +421,8 @@ async fn holdings(
         if lost.contains(name) {
             continue;
         }
-        let (plan, is_sold) = (vps.product.plan.clone(), !vps.is_ordered_by_tenant);
-        let price = &model.plan(vps)["price"];
-        all.push(Holding { plan, is_sold, ..holding(name, &vps.uid, Item::Plan, price, GIB) });
+        let ((plan, price), is_sold) = (model.price(vps), !vps.is_ordered_by_tenant);
+        all.push(Holding { plan, is_sold, ..holding(name, &vps.uid, Item::Plan, &price, GIB) });
         let addresses = vps.addresses.iter().flat_map(items);
         let more = addresses.filter(|address| text(address).starts_with("10.0.0.")).skip(1).count();
         let more =

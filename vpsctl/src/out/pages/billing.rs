@@ -162,6 +162,7 @@ pub(crate) fn contract(contract: &Contract) -> String {
     if !contract.plan.is_empty() {
         page.line("plan", &format!("{}, version {}", short(&contract.plan), contract.plan_version));
     }
+    page.line("kept price", &price(contract.kept_price.as_ref(), ""));
     page.line("ordered by", if contract.ordered_by_tenant { "the tenant" } else { "" });
     page.line("paid backups", if contract.scheduled_backups { "on" } else { "" });
     let add_ons = contract.add_ons.unwrap_or_default();
@@ -190,6 +191,17 @@ pub(crate) fn plan_change(change: &ChangePlanResponse) -> String {
         [("immediately", &change.changed_now), ("at restart", &change.changed_at_restart)]
     {
         page.line(label, &if fields.is_empty() { "nothing".to_owned() } else { fields.join(", ") });
+    }
+    for one in &change.changes {
+        page.line("change", &super::changes::change(one));
+    }
+    page.line("price", &price(change.price.as_ref(), &change.currency));
+    if change.price_awaits_size {
+        page.line("charged", "the previous price, until the guest has the new size");
+    }
+    page.line("backup price", &price(change.backup_price.as_ref(), &change.currency));
+    if change.changes.iter().any(|it| it.field == "backup.interval" && it.new_value.is_empty()) {
+        page.line("backups", "scheduled backups end");
     }
     page.line("added", &change.added_addresses.join(", "));
     page.line("released", &change.released_addresses.join(", "));

@@ -8,7 +8,7 @@ use super::lines::{amount, signed, sum};
 use super::settled::lines_in;
 use super::terms::{account_key, tenant_with};
 use super::{current, own_row};
-use crate::model::{ChargeRecord, World};
+use crate::model::{ChargeRecord, World, size_price};
 use crate::store::{Txn, View};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
@@ -59,8 +59,8 @@ pub(crate) fn check_limit(
     let limit = tenant_with(world, &account).and_then(|it| it.spending_limit.parse::<Money>().ok());
     let Some(limit) = limit else { return Ok(()) };
     let clock = Clock::read(cx, view);
-    let [(_, had), (this_month, whole_month)] =
-        [world, &world.after(txn)].map(|world| commitments(world, view, &account, &clock));
+    let [(_, had), (this_month, whole_month)] = [world, &world.after(txn)]
+        .map(|world| commitments(&with_ordered_prices(world, tenant), view, &account, &clock));
     let (cost, period) = (this_month, "this month").max((whole_month, "in a whole month"));
     if whole_month <= had || cost <= limit {
         return Ok(());
@@ -73,6 +73,16 @@ pub(crate) fn check_limit(
         limit.trim_end()
     );
     Err(Refusal::Quota { subject: TenantId::name_of(tenant), message })
+}
+
+/// The rows once every plan change of the tenant has taken effect, which needs no further call.
+fn with_ordered_prices(world: &World, tenant: &str) -> World {
+    let waiting = world.domains_of(tenant).filter(|row| size_price::previous(&row.value).is_some());
+    world.after(&waiting.fold(Txn::new(), |txn, row| {
+        let mut domain = row.value.clone();
+        size_price::forget_previous(&mut domain);
+        txn.put(&domain)
+    }))
 }
 
 /// The cost of what the tenant has ordered if nothing changes: in this month, and in a whole one.

@@ -13,7 +13,7 @@ use super::loss::{is_lost, node_of};
 use crate::model::{
     BackupRecord, ChargeRecord, DomainRecord, FloatingAddressRecord, ImageRecord, NodeRecord,
     ResourceKind, ResourceRow, SnapshotRecord, TenantRecord, VolumeRecord, World, content_of,
-    is_part_of_domain, number, provider_addresses, tenant_in_id, tenant_of, volume_tenant,
+    is_part_of_domain, number, provider_addresses, size_price, tenant_in_id, tenant_of, volume_tenant,
 };
 use crate::store::{Change, View};
 use crate::workflows::base::time::millis;
@@ -206,11 +206,11 @@ fn of_resource(world: &World, account: &str, resource: &ResourceRow<'_>) -> Vec<
 
 fn of_domain(world: &World, domain: &DomainRecord) -> Vec<ChargeTerms> {
     let (prices, plan) = (world.prices(), world.sales.plan_of(domain));
-    let add_ons =
-        domain.contract.as_ref().and_then(|contract| contract.add_ons).unwrap_or_default();
+    let charged = size_price::charged(domain, plan);
+    let add_ons = charged.add_ons.unwrap_or_default();
     let more_ipv4 = provider_addresses(domain).filter(|address| !is_ipv6_text(address)).skip(1);
-    let mut all = priced(ChargeItem::Plan, plan.and_then(|plan| plan.price.as_ref()), UNIT);
-    all.iter_mut().zip(plan).for_each(|(terms, plan)| terms.plan.clone_from(&plan.name));
+    let mut all = priced(ChargeItem::Plan, charged.price.as_ref(), UNIT);
+    all.iter_mut().for_each(|terms| terms.plan.clone_from(&charged.plan));
     all.extend(priced(ChargeItem::Memory, prices.memory.as_ref(), add_ons.memory_bytes));
     all.extend(priced(ChargeItem::Volume, prices.volume.as_ref(), add_ons.disk_bytes));
     all.extend(priced(

@@ -33,6 +33,17 @@ pub(super) const STORIES: &[Story] = &[
         ],
     ),
     (
+        "a downgrade keeps the old price until the VPS restarts",
+        &[
+            |c| c.order("big"),
+            |c| c.by_billing(M::ChangePlan, json!({"plan": "plans/small", "keepDisk": true})),
+            |_| hours(3),
+            |c| c.stop(),
+            |c| c.start(),
+            |_| hours(2),
+        ],
+    ),
+    (
         "an add-on is bought after a traffic suspension was lifted",
         &[
             |c| c.order("small"),
