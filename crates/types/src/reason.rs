@@ -88,6 +88,7 @@ reasons! {
         LedgerBehind,
         LinkEnded,
         LocationInUse,
+        MachineVersionLower,
         Members,
         MemberRuns,
         MovesFailed,

@@ -383,6 +383,10 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "Domains or plans still name the location.",
             "Give them another location, or delete them first.",
         ),
+        R::MachineVersionLower => (
+            "The policy has a lower machine version than the cluster, without a confirmation.",
+            "Omit the version, or set `allow_lower_machine_version`.",
+        ),
         R::MaintenanceEnded => ("The node left maintenance.", ""),
         R::MemoryPressure => (
             "Domains are migrating off an overcommitted node that is short of memory.",

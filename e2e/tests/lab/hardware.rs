@@ -61,7 +61,7 @@ fn boot_and_migrate(world: &mut World) -> Result<()> {
 fn version_1_stays_on_4k_sectors(world: &World) -> Result<()> {
     let vpsctl = world.vpsctl();
     let disk = Some(format!("size=16MiB,pool={}", faulty_disk::POOL));
-    vpsctl.run(&["cluster", "policy", "set", "machine-version=1"])?;
+    vpsctl.run(&["cluster", "policy", "set", "machine-version=1", "--yes"])?;
     world.succeeds(&Guest { disk, ..Guest::new("web1", 11) }.create(&vpsctl, Some("host1"))?)?;
     vpsctl.run(&["cluster", "policy", "set", "machine-version=8"])?;
     run_operation(world, &["domain", "stop", "web1", "--force"])?;

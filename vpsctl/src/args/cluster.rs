@@ -204,7 +204,7 @@ Settings:
                    the source [10]
   quiet            daily window in UTC without migrations, or none
   machine-version  virtual hardware that domains get at their next start: 1 to 8. Raising it
-                   prevents a rollback of the controllers
+                   prevents a rollback of the controllers; lowering it needs a confirmation
   cpu-name         the CPU's name in guests of machine version 5: up to 47 ASCII characters without
                    a comma, or default
   paravirtual-kernel
@@ -226,6 +226,8 @@ Other settings:
         /// KEY=VALUE pairs, separated by commas or spaces
         #[arg(value_name = "SETTINGS", required = true, value_parser = parse::policy)]
         settings: Vec<PolicyChange>,
+        #[command(flatten)]
+        yes: Yes,
     },
 }
 

@@ -11,7 +11,7 @@ use drover_types::format_size;
 use tokio::time::timeout;
 
 use super::{
-    Context, call, identity, maintenance, member, node::moves_ended, request_id,
+    Context, call, identity, maintenance, member, node::moves_ended, prompt, request_id,
     target_backup::require_support,
 };
 use crate::{
@@ -44,8 +44,8 @@ pub(super) async fn run(context: &Context, command: ClusterCommand) -> Result<()
 
 async fn policy(context: &Context, command: PolicyCommand) -> Result<(), Error> {
     let mut policy = call!(context, ClusterServiceClient::get_policy, GetPolicyRequest {})?;
-    if let PolicyCommand::Set { settings } = command {
-        let is_old_cluster = policy.machine_version == 0;
+    if let PolicyCommand::Set { settings, yes } = command {
+        let current = policy.machine_version;
         for change in &settings {
             change.apply(&mut policy).map_err(Error::Usage)?;
         }
@@ -54,11 +54,20 @@ async fn policy(context: &Context, command: PolicyCommand) -> Result<(), Error> 
         let key = policy.cpu_name.as_ref().map(|_| "cpu-name");
         let key = key.or_else(|| policy.paravirtual_kernel.as_ref().map(|_| "paravirtual-kernel"));
         super::hardware::require_support(context, key).await?;
-        if is_old_cluster && policy.machine_version > 1 {
+        if current == 0 && policy.machine_version > 1 {
             return Err(Error::Local("machine-version: upgrade the controllers first".into()));
         }
+        let allow_lower_machine_version = (1..current).contains(&policy.machine_version);
+        if allow_lower_machine_version {
+            let lower = policy.machine_version;
+            let what = format!(
+                "the machine version falls from {current} to {lower}: at its next start, each \
+                 domain loses the devices and fixes of the later versions"
+            );
+            prompt::confirm(yes, &what)?;
+        }
         let etag = std::mem::take(&mut policy.etag);
-        let request = SetPolicyRequest { policy: Some(policy), etag };
+        let request = SetPolicyRequest { policy: Some(policy), etag, allow_lower_machine_version };
         policy = call!(context, ClusterServiceClient::set_policy, request)?;
     }
     context.answer(|| json::object(&policy), || pages::policy(&policy))

@@ -116,10 +116,14 @@ impl ClusterService for Service {
         &self,
         request: Request<SetPolicyRequest>,
     ) -> Result<Response<ClusterPolicy>, Status> {
-        let SetPolicyRequest { policy, etag } = request.into_inner();
+        let SetPolicyRequest { policy, etag, allow_lower_machine_version } = request.into_inner();
         let policy = validate::policy(&policy.unwrap_or_default())?;
         self.decide(Instant::now() + CALL_WAIT, |cx, _| {
-            Ok((policy::set_policy(cx, &policy, &etag)?, ()))
+            let txn = policy::set_policy(cx, &policy, &etag)?;
+            if !allow_lower_machine_version {
+                policy::check_not_lowered(cx, &policy)?;
+            }
+            Ok((txn, ()))
         })
         .await?;
         let world = self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?.world;

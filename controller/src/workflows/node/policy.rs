@@ -2,7 +2,7 @@
 //! and the retention of address history.
 
 use drover_proto::v1::{ClusterPolicy, ImageVisibility, PlacementStrategy};
-use drover_types::{ImageId, KERNEL_FILE_BYTES_MAX, MachineVersion, format_size};
+use drover_types::{ImageId, KERNEL_FILE_BYTES_MAX, MachineVersion, Reason, format_size};
 
 use crate::model::{CLUSTER_KEY, ClusterRecord, NodeRecord};
 use crate::store::Txn;
@@ -72,6 +72,19 @@ pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Resul
         _ => ClusterVersion::Initial,
     };
     require_version(cx, version, txn)
+}
+
+/// Refuses a policy that lowers the machine version, as an old copy of the policy would.
+pub(crate) fn check_not_lowered(cx: &Context<'_>, policy: &ClusterPolicy) -> Result<(), Refusal> {
+    let (current, given) = (cx.world.machine_version().number(), policy.machine_version);
+    if !(1..current).contains(&given) {
+        return Ok(());
+    }
+    let message = format!(
+        "policy.machine_version: {given} is lower than the cluster's {current}, so domains would \
+         lose hardware at their next start: omit it, or set allow_lower_machine_version"
+    );
+    Err(Refusal::precondition(CLUSTER_KEY.to_owned(), Reason::MachineVersionLower, message))
 }
 
 /// Checks the image that becomes the kernel of paravirtual guests, and guards against its deletion.

@@ -66,3 +66,14 @@ async fn a_tenants_preview_omits_the_fields_that_are_hidden_from_it() {
         assert_eq!(change_of(&preview, "traffic_resets_on_order_day").is_some(), is_shown);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lower_machine_version_needs_a_confirmation() {
+    let Cloud { admin, .. } = &Cloud::start().await;
+    let version = |number: u32| json!({"policy": {"machineVersion": number}});
+    admin.ok("PUT cluster/policy", version(3)).await;
+    admin.refuses("PUT cluster/policy", version(2), "400 MACHINE_VERSION_LOWER").await;
+    assert_eq!(admin.ok("PUT cluster/policy", version(0)).await["machineVersion"], 3);
+    let confirmed = merged(version(2), json!({"allowLowerMachineVersion": true}));
+    assert_eq!(admin.ok("PUT cluster/policy", confirmed).await["machineVersion"], 2);
+}
