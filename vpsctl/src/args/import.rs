@@ -81,6 +81,10 @@ pub(crate) struct ImportDomainArgs {
     /// [default: the one in the configuration, or else the one that the guest's network settings name]
     #[arg(long, value_name = "[N=]MAC|new")]
     pub(crate) mac: Vec<GuestMac>,
+    /// Import interface N although it is disconnected on the source; its link is then up. May be
+    /// repeated
+    #[arg(long, value_name = "N")]
+    pub(crate) connect_interface: Vec<usize>,
     /// The network card of all interfaces, or of interface N; may be repeated [default: as configured,
     /// or else the nearest that the guest supports]
     #[arg(long, value_name = "[N=]virtio|e1000")]

@@ -237,6 +237,8 @@ pub(super) struct SourceInterface {
     pub(super) model: Option<String>,
     /// The name in the guest's network configuration, if that is derived from a PCI address.
     pub(super) name: Option<String>,
+    /// The setting that keeps it from sending and receiving, if it has one.
+    pub(super) disconnected_by: Option<&'static str>,
 }
 
 impl SourceInterface {

@@ -66,6 +66,7 @@ fn refuse_flags_of_one_guest(args: &ImportDomainArgs) -> Result<(), Error> {
         ("--external-id", args.external_id.is_some()),
         ("--address", !args.address.is_empty()),
         ("--mac", !args.mac.is_empty()),
+        ("--connect-interface", !args.connect_interface.is_empty()),
         ("--smbios-uuid", args.smbios_uuid.is_some_and(|given| given.0.is_some())),
         ("--tpm-state", args.tpm_state.is_some()),
         ("--memory", args.memory.is_some()),

@@ -200,6 +200,7 @@ impl Import<'_> {
             networks: &self.row.networks,
             addresses: &self.row.addresses,
             macs: &self.row.macs,
+            connected: &args.connect_interface,
             buses: &args.disk_bus,
             models: &args.interface_model,
             smbios_uuid: args.smbios_uuid,

@@ -84,9 +84,7 @@ fn read(
     }) {
         guest.refuse_trunk(&prefix);
     }
-    if element.value_of("link", "state") == Some("down") {
-        guest.notes.push(format!("{prefix}its link is down, and will be up after the import"));
-    }
+    let is_down = element.value_of("link", "state") == Some("down");
     filters(guest, element, &prefix);
     guest.ignore(
         &prefix,
@@ -99,6 +97,7 @@ fn read(
         addresses: addresses(element).map(str::to_owned).chain(of_port).collect(),
         pci,
         name: None,
+        disconnected_by: is_down.then_some("<link state='down'/>"),
         model: element.value_of("model", "type").map(str::to_owned),
     });
 }

@@ -151,9 +151,15 @@ fn interfaces(guest: &mut Description, items: &[Node<'_, '_>], system: Node<'_, 
             let digits: Vec<char> = mac.chars().filter(|letter| !":-".contains(*letter)).collect();
             digits.chunks(2).map(String::from_iter).collect::<Vec<_>>().join(":")
         });
+        let is_false = |value: Option<&str>| matches!(value, Some("false" | "0"));
+        let disconnected_by = if is_false(adapter.and_then(|adapter| adapter.value("cable"))) {
+            Some("cable=\"false\"")
+        } else {
+            is_false(item.text_of("AutomaticAllocation")).then_some("AutomaticAllocation is false")
+        };
         found.push((
             number(item, "AddressOnParent"),
-            SourceInterface { mac, model, ..SourceInterface::default() },
+            SourceInterface { mac, model, disconnected_by, ..SourceInterface::default() },
         ));
     }
     found.sort_by_key(|(address, _)| address.ok_or(()));

@@ -36,6 +36,8 @@ pub(crate) struct Options<'a> {
     pub(crate) networks: &'a [GuestNetwork],
     pub(crate) addresses: &'a [GuestAddress],
     pub(crate) macs: &'a [GuestMac],
+    /// The interfaces that may be connected, although they are disconnected on the source.
+    pub(crate) connected: &'a [usize],
     pub(crate) buses: &'a [GuestBus],
     pub(crate) models: &'a [GuestModel],
     pub(crate) smbios_uuid: Option<GuestUuid>,

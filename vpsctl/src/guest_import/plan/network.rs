@@ -93,7 +93,8 @@ impl<'a> Planner<'a> {
         let macs = self.options.macs.iter().map(|given| ("--mac", given.interface));
         let models = self.options.models.iter();
         let models = models.filter_map(|given| Some(("--interface-model", given.interface?)));
-        let mut flags = addresses.chain(networks).chain(macs).chain(models);
+        let connected = self.options.connected.iter().map(|index| ("--connect-interface", *index));
+        let mut flags = addresses.chain(networks).chain(macs).chain(models).chain(connected);
         if let Some((flag, index)) = flags.find(|(_, at)| *at >= sources.len()) {
             self.wrong.push(format!("{flag}: the configuration has no {noun}[{index}]"));
         }
@@ -102,6 +103,15 @@ impl<'a> Planner<'a> {
         }
         let mut interfaces = Vec::new();
         for (index, source) in sources.iter().enumerate() {
+            // A domain's links are always up, and a standby would take the live server's address.
+            if let Some(setting) = source.disconnected_by
+                && !self.options.connected.contains(&index)
+            {
+                self.wrong.push(format!(
+                    "{noun}[{index}]: it is disconnected ({setting}), but a domain's interfaces are \
+                     always connected; remove it on the source, or pass --connect-interface {index}"
+                ));
+            }
             match self.interface(index, source) {
                 Ok(interface) => interfaces.push(interface),
                 Err(wrong) => self.wrong.push(format!("{noun}[{index}]: {wrong}")),

@@ -250,3 +250,29 @@ fn the_guest_reads_the_same_uuid_as_before() {
     let plan = import(&xen, Options { platform: Some(Platform::Xen), ..latest() });
     assert_eq!(plan.spec.smbios_uuid, "");
 }
+
+#[test]
+fn a_disconnected_interface_is_connected_only_on_request() {
+    let appliance = |item: &str, rest: &str| {
+        let text = format!(
+            "<Envelope><File id='f' href='data.img'/><VirtualSystem id='a'><VirtualHardwareSection>\
+             <Item><ResourceType>4</ResourceType><VirtualQuantity>64</VirtualQuantity></Item>\
+             <Item><HostResource>ovf:/file/f</HostResource><ResourceType>17</ResourceType></Item>\
+             <Item>{item}<ResourceType>10</ResourceType></Item>\
+             </VirtualHardwareSection>{rest}</VirtualSystem></Envelope>"
+        );
+        crate::guest_import::read(ova(&text, "second").path()).unwrap()
+    };
+    for guest in [
+        describe(&PROXMOX.replacen("bridge=vmbr0", "bridge=vmbr0,link_down=1", 1)),
+        describe(&Q35.replace("</interface>", "<link state='down'/></interface>")),
+        appliance("<AutomaticAllocation>false</AutomaticAllocation>", ""),
+        appliance("", "<Machine><Adapter enabled='true' cable='false'/></Machine>"),
+    ] {
+        let wrong = plan(&guest, latest()).unwrap_err().join("\n");
+        assert!(wrong.contains("interface[0]: it is disconnected"), "{wrong}");
+        let connected: Vec<usize> = (0..guest.interfaces.len()).collect();
+        plan(&guest, Options { connected: &connected, ..latest() }).unwrap();
+    }
+    import(&PROXMOX.replace("bridge=vmbr0", "bridge=vmbr0,link_down=0"), latest());
+}

@@ -200,8 +200,6 @@ impl<'a> Reader<'a> {
         let mut filtered = Vec::new();
         for (number, value) in self.take_numbered("net") {
             self.interface(number, value);
-            let is_off =
-                |value: &str| ["0", "off", "no", "false"].contains(&&*value.to_lowercase());
             filtered.push((number, !Options::of(value).get(&["firewall"]).is_none_or(is_off)));
         }
         rules::import(&self.files.firewall, &filtered, &mut self.guest);
@@ -378,7 +376,7 @@ impl<'a> Reader<'a> {
                     (interface.model, interface.mac) =
                         (Some(key.to_owned()), Some(value.to_owned()));
                 }
-                "link_down" if value == "0" => {}
+                "link_down" => interface.disconnected_by = (!is_off(value)).then_some("link_down"),
                 "firewall" | "queues" => {}
                 _ => others.push(key),
             }
@@ -414,6 +412,11 @@ impl<'a> Reader<'a> {
         }
         [addresses, added].concat()
     }
+}
+
+/// Whether a boolean option is false.
+fn is_off(value: &str) -> bool {
+    ["0", "off", "no", "false"].contains(&&*value.to_lowercase())
 }
 
 /// The addresses in the value of an `ipconfig`. Its other values are `dhcp` and `auto`.

@@ -107,7 +107,7 @@ pub(super) fn read(archive: &Container, path: &Path) -> Result<Description, Stri
     interfaces.sort_by_key(|vif| vif.get("device").number());
     guest.is_interface_order_known =
         interfaces.iter().zip(0..).all(|(vif, index)| vif.get("device").number() == Some(index));
-    interfaces.into_iter().for_each(|vif| interface(&mut guest, vif));
+    interfaces.into_iter().for_each(|vif| interface(&mut guest, vif, root));
     if objects(root, "VM").len() > 1 {
         guest.notes.push("the guest's snapshots are not imported".to_owned());
     }
@@ -221,7 +221,7 @@ fn disk(
 }
 
 /// Its addresses are those of port locking, and those that xapi configures in the guest.
-fn interface(guest: &mut Description, vif: Value<'_, '_>) {
+fn interface(guest: &mut Description, vif: Value<'_, '_>, root: Value<'_, '_>) {
     let lists = ["ipv4_allowed", "ipv6_allowed", "ipv4_addresses", "ipv6_addresses"];
     // xapi keeps each list in every mode, but applies it only in one.
     let applies = |list: &&str| match list.strip_suffix("_addresses") {
@@ -236,13 +236,22 @@ fn interface(guest: &mut Description, vif: Value<'_, '_>) {
     if !addresses.is_empty() {
         guest.notes.push(format!("{prefix}the export gives it {}", addresses.join(", ")));
     }
-    if vif.get("locking_mode").text() == Some("disabled") {
-        guest
-            .firewall_problems
-            .push(format!("{prefix}locking_mode disabled drops all its traffic"));
-    }
+    let is_network_disabled = objects(root, "network").into_iter().any(|(id, network)| {
+        vif.get("network").text() == Some(id)
+            && network.get("default_locking_mode").text() == Some("disabled")
+    });
+    let disconnected_by = match vif.get("locking_mode").text() {
+        Some("disabled") => Some("locking_mode is disabled"),
+        Some("network_default") if is_network_disabled => Some("default_locking_mode is disabled"),
+        _ => None,
+    };
     let unused = unused.into_iter().filter(|list| vif.get(list).items().next().is_some());
     guest.ignore(&prefix, unused.chain(vif.get("qos_algorithm_type").text()));
     let mac = vif.get("MAC").text().map(str::to_owned);
-    guest.interfaces.push(SourceInterface { mac, addresses, ..SourceInterface::default() });
+    guest.interfaces.push(SourceInterface {
+        mac,
+        addresses,
+        disconnected_by,
+        ..SourceInterface::default()
+    });
 }

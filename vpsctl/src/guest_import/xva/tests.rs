@@ -153,6 +153,14 @@ fn allowed_addresses_of_an_unlocked_interface_are_not_assigned() {
 }
 
 #[test]
+fn a_disabled_interface_counts_as_disconnected() {
+    let mut members = members();
+    members[0].1 = descriptor().replace(">locked<", ">disabled<").into_bytes();
+    let wrong = import(&archive(&members)).unwrap_err();
+    assert!(wrong.contains("pass --connect-interface 0"), "{wrong}");
+}
+
+#[test]
 fn configured_addresses_are_assigned_only_in_static_mode() {
     for (mode, expected) in [(">Static<", &["192.0.2.5"][..]), (">None<", &[])] {
         let mut members = members();
