@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use drover_proto::v1::{
-    Contract, CreateDomainRequest, Domain, DomainSpec, FirewallAction, GuestSystem, Platform,
-    SourceCheck, domain_service_client::DomainServiceClient,
+    Contract, CreateDomainRequest, Domain, DomainSpec, FirewallAction, GetNetworkRequest,
+    GuestSystem, Network, Platform, SourceCheck, domain_service_client::DomainServiceClient,
+    network_service_client::NetworkServiceClient,
 };
 use drover_types::{MIB, MachineVersion, format_size};
 
@@ -14,7 +15,7 @@ use super::{
 };
 use crate::{
     args::GuestKind,
-    commands::{call, request_id},
+    commands::{backup::identity::found, call, request_id},
     disk_copy::Source,
     error::{Error, Exit},
     guest_import::{
@@ -136,6 +137,7 @@ impl Import<'_> {
         if self.args.dry_run {
             self.report.spec = Some(json::view(&plan.spec)?);
         }
+        findings.target_networks = Box::pin(self.networks(&plan.spec)).await?;
         let is_prepared = matches!(self.args.guest, Some(GuestKind::Windows));
         self.report.add_checks(inspect::checks(&guest, &plan, &findings, is_prepared));
         let mut failed =
@@ -164,6 +166,20 @@ impl Import<'_> {
             tpm,
             power,
         })
+    }
+
+    /// The networks that the interfaces join.
+    async fn networks(&self, spec: &DomainSpec) -> Result<Vec<Network>, Error> {
+        let mut networks = Vec::new();
+        for interface in spec.interfaces.iter().filter(|interface| !interface.network.is_empty()) {
+            let request = GetNetworkRequest { name: interface.network.clone() };
+            networks.extend(found(call!(
+                self.context,
+                NetworkServiceClient::get_network,
+                request
+            ))?);
+        }
+        Ok(networks)
     }
 
     /// Plans the import, corrects the guest's description from what its disks contain, and plans again.

@@ -9,7 +9,8 @@ use serde::Serialize;
 /// The result of one check.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Check {
-    /// `drivers`, `disk names`, `interface names`, `boot loader`, `addresses` or `disk size`.
+    /// `drivers`, `disk names`, `interface names`, `boot loader`, `MAC address`, `addresses` or
+    /// `disk size`.
     pub(crate) subject: &'static str,
     #[serde(flatten)]
     pub(super) verdict: Verdict,

@@ -13,7 +13,9 @@ mod filesystem;
 mod initramfs;
 mod interfaces;
 mod kernel;
+mod macs;
 mod network_files;
+mod network_text;
 mod verdict;
 mod yaml;
 
@@ -75,6 +77,8 @@ pub(crate) struct Findings {
     seed_addresses: Vec<InterfaceAddress>,
     /// The errors of the disks whose files are damaged. The caller checks those of a stopped guest.
     pub(crate) damage: Vec<String>,
+    /// The networks that the domain joins. The caller reads them from the cluster.
+    pub(crate) target_networks: Vec<drover_proto::v1::Network>,
 }
 
 #[derive(Debug, Default)]
@@ -134,6 +138,7 @@ pub(crate) fn examine(disks: Vec<Disk>, seeds: &[usize]) -> Findings {
         lvm_devices: search.lvm_devices,
         seed_addresses,
         damage: Vec::new(),
+        target_networks: Vec::new(),
     }
 }
 
@@ -203,8 +208,11 @@ impl Search {
         if self.root.is_none()
             && let Some(fstab) = filesystem.text("/etc/fstab")
         {
-            let (files, gap) =
+            // Any program can change the network, so an unreadable script leaves no further gap.
+            let (scripts, _) = files(filesystem, "/etc", &network_files::SCRIPTS, |_| true);
+            let (mut files, gap) =
                 files(filesystem, "/etc", &network_files::PLACES, network_files::is_read);
+            files.extend(scripts);
             let network = network_files::parse(&files).unless(gap).unless(self.doubt.clone());
             self.root = Some((Evidence::new(fstab, self.doubt.clone()), network));
             self.lvm_devices = filesystem.text(LVM_DEVICES).unwrap_or_default();

@@ -1,13 +1,14 @@
-//! Reads how a guest's network configuration selects its interfaces: in ifupdown, netplan, networkd,
-//! NetworkManager, ifcfg, netifrc and udev.
+//! Reads how a guest's network configuration selects its interfaces, and which addresses it gives them: in
+//! ifupdown, netplan, networkd, NetworkManager, ifcfg, netifrc and udev.
 //!
-//! Only the settings that select an interface count, and only in files that these programs read.
+//! Only files that these programs read or run count.
 
 use std::collections::BTreeMap;
 
 use drover_types::{InterfaceAddress, MacAddress};
 
 use super::evidence::Evidence;
+use super::network_text::{self, Effect, FOUND_MAX, OwnMac, address};
 use super::yaml;
 
 /// The places of the files. A final slash stands for a directory's files.
@@ -21,6 +22,14 @@ pub(super) const PLACES: [&str; 9] = [
     "sysconfig/network/",
     "conf.d/net",
     "udev/rules.d/",
+];
+/// The places of scripts that run when the network starts.
+pub(super) const SCRIPTS: [&str; 5] = [
+    "rc.local",
+    "network/if-pre-up.d/",
+    "network/if-up.d/",
+    "NetworkManager/dispatcher.d/",
+    "networkd-dispatcher/routable.d/",
 ];
 const INTERFACES: &str = "/etc/network/interfaces";
 const INTERFACES_FOLDER: &str = "/etc/network/interfaces.d";
@@ -61,6 +70,12 @@ pub(super) struct Network {
     pub(super) selectors: Vec<Selector>,
     /// Each static address, and its file.
     pub(super) addresses: Vec<(InterfaceAddress, String)>,
+    /// Each address that a command computes, such as `192.0.2.$i`, and its file.
+    pub(super) computed: Vec<(String, String)>,
+    /// Each address that may be the guest's, wherever it occurs in a file.
+    pub(super) mentioned: Vec<(InterfaceAddress, String)>,
+    /// Each MAC address that the guest sets, and the interfaces that get it.
+    pub(super) own_macs: Vec<(OwnMac, Selector)>,
 }
 
 /// Whether the program that owns the directory reads a file of this name.
@@ -88,7 +103,10 @@ pub(super) fn parse(files: &[(String, String)]) -> Evidence<Network> {
     let mut netplan = BTreeMap::new();
     for (path, text) in files {
         reader.path = path;
-        match path.trim_start_matches("/etc/").split('/').next().unwrap_or_default() {
+        record(&mut reader.network.mentioned, network_text::mentioned(text), path);
+        let place = path.trim_start_matches("/etc/");
+        match place.split('/').next().unwrap_or_default() {
+            _ if SCRIPTS.iter().any(|script| place.starts_with(*script)) => reader.script(text),
             "network" if path == INTERFACES => reader.ifupdown_with_sources(text),
             "netplan" => reader.netplan(text, &mut netplan),
             "systemd" => reader.networkd(text),
@@ -100,10 +118,14 @@ pub(super) fn parse(files: &[(String, String)]) -> Evidence<Network> {
         }
     }
     let Reader { mut network, mut gap, .. } = reader;
-    network.selectors.extend(netplan.into_iter().map(|(id, (mut selector, has_match))| {
+    for (id, NetplanDevice { mut selector, is_ethernet, has_match, own_mac }) in netplan {
         selector.names.extend((!has_match).then_some(id));
-        selector
-    }));
+        if let Some((mac, path)) = own_mac {
+            network.own_macs.push((mac, Selector { path, ..selector.clone() }));
+        }
+        network.selectors.extend(is_ethernet.then_some(selector));
+    }
+    network.own_macs.truncate(SELECTORS_MAX);
     if network.selectors.len() > SELECTORS_MAX {
         network.selectors.truncate(SELECTORS_MAX);
         gap = Some("the network configuration is too large".to_owned());
@@ -111,12 +133,6 @@ pub(super) fn parse(files: &[(String, String)]) -> Evidence<Network> {
     let is_empty = network.selectors.iter().all(|selector| selector.only_renames);
     Evidence::new(network, gap)
         .unless(is_empty.then(|| "no network configuration was found".to_owned()))
-}
-
-/// The address in a word such as `192.0.2.7/24`, if anti-spoofing concerns it.
-pub(super) fn address(word: &str) -> Option<InterfaceAddress> {
-    let address: InterfaceAddress = word.split(['/', ',', ';']).next()?.parse().ok()?;
-    (!address.is_ipv6_link_local() && !address.ip().is_loopback()).then_some(address)
 }
 
 /// Whether a name fits a shell pattern. A class such as `[0-9]` stands for any character.
@@ -160,6 +176,23 @@ fn base_name(name: &str) -> String {
     name.split([':', '.']).next().unwrap_or_default().to_owned()
 }
 
+/// Adds a file's findings to a list, as far as that has space.
+fn record<T>(list: &mut Vec<(T, String)>, found: impl IntoIterator<Item = T>, path: &str) {
+    let space = FOUND_MAX.saturating_sub(list.len());
+    list.extend(found.into_iter().take(space).map(|item| (item, path.to_owned())));
+}
+
+/// An entry of netplan, which several files may add to.
+#[derive(Default)]
+struct NetplanDevice {
+    /// The names of a bridge or bond include those of its ports.
+    selector: Selector,
+    is_ethernet: bool,
+    has_match: bool,
+    /// The MAC address that it sets, and the file with that setting.
+    own_mac: Option<(OwnMac, String)>,
+}
+
 struct Reader<'a> {
     files: &'a [(String, String)],
     /// The current file.
@@ -175,15 +208,34 @@ impl Reader<'_> {
 
     fn add_name(&mut self, name: &str) {
         if name != "lo" {
-            self.network
-                .selectors
-                .push(Selector { names: vec![base_name(name)], ..self.selector() });
+            let selector = self.named(name);
+            self.network.selectors.push(selector);
         }
     }
 
     fn add_addresses(&mut self, words: &str) {
         let found = words.split_whitespace().filter_map(address);
-        self.network.addresses.extend(found.map(|address| (address, self.path.to_owned())));
+        record(&mut self.network.addresses, found, self.path);
+    }
+
+    fn add_own_mac(&mut self, mac: Option<OwnMac>, selector: &Selector) {
+        self.network.own_macs.extend(mac.map(|mac| (mac, selector.clone())));
+    }
+
+    fn named(&self, name: &str) -> Selector {
+        Selector { names: vec![base_name(name)], ..self.selector() }
+    }
+
+    fn script(&mut self, text: &str) {
+        for effect in network_text::effects(&text.replace("\\\n", " ")) {
+            match effect {
+                Effect::Address(word) if network_text::is_computed(word) => {
+                    record(&mut self.network.computed, [drover_types::to_line(word)], self.path);
+                }
+                Effect::Address(word) => self.add_addresses(word),
+                Effect::Mac(name, mac) => self.add_own_mac(Some(mac), &self.named(name)),
+            }
+        }
     }
 
     fn cannot_evaluate(&mut self, what: &str) {
@@ -222,36 +274,60 @@ impl Reader<'_> {
     }
 
     fn ifupdown(&mut self, text: &str) {
-        for line in text.lines() {
+        // The current stanza's interface, followed by its ports.
+        let (mut stanza, mut own_mac) = (self.named(""), None);
+        for line in text.replace("\\\n", " ").lines() {
             let words: Vec<&str> = line.split_whitespace().collect();
             match words[..] {
-                ["iface", name, ..] => self.add_name(name),
+                ["iface", name, ..] => {
+                    self.add_own_mac(own_mac.take(), &stanza);
+                    stanza = self.named(name);
+                    self.add_name(name);
+                }
+                ["hwaddress" | "bridge_hw", ..] => {
+                    own_mac = words.iter().copied().find_map(OwnMac::parse);
+                }
+                ["pre-up" | "up" | "post-up", ..] => {
+                    let name = valid_name(&stanza.names[0]).unwrap_or_default();
+                    self.script(&line.replace("${IFACE}", &name).replace("$IFACE", &name));
+                }
                 ["address", word, ..] => self.add_addresses(word),
                 [
                     "bridge_ports" | "bridge-ports" | "bond-slaves" | "slaves" | "vlan-raw-device",
                     ..,
                 ] => {
                     words[1..].iter().for_each(|name| self.add_name(name));
+                    stanza.names.extend(words[1..].iter().copied().map(base_name));
                 }
                 ["mapping" | "rename", ..] => self.cannot_evaluate(words[0]),
                 _ => {}
             }
         }
+        self.add_own_mac(own_mac, &stanza);
     }
 
     /// Files add to the entries of earlier ones. An entry without `match` selects by its id.
-    fn netplan(&mut self, text: &str, entries: &mut BTreeMap<String, (Selector, bool)>) {
+    fn netplan(&mut self, text: &str, entries: &mut BTreeMap<String, NetplanDevice>) {
         let Some(values) = yaml::flatten(text) else { return self.cannot_evaluate("unusual YAML") };
         for (keys, value) in values {
             let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-            if let ["network", _, _, "addresses"] = keys[..] {
-                self.add_addresses(&value);
-            }
-            let ["network", "ethernets", id, ref setting @ ..] = keys[..] else { continue };
-            let (selector, has_match) =
-                entries.entry(id.to_owned()).or_insert_with(|| (self.selector(), false));
+            let ["network", kind, id, ref setting @ ..] = keys[..] else { continue };
+            let NetplanDevice { selector, is_ethernet, has_match, own_mac } =
+                entries.entry(id.to_owned()).or_insert_with(|| NetplanDevice {
+                    selector: self.selector(),
+                    ..NetplanDevice::default()
+                });
+            *is_ethernet |= kind == "ethernets";
             *has_match |= setting.first() == Some(&"match");
             match setting {
+                ["addresses"] => self.add_addresses(&value),
+                // An address with options is a key.
+                ["addresses", word, ..] => self.add_addresses(word),
+                ["macaddress"] => {
+                    *own_mac = OwnMac::parse(&value).map(|mac| (mac, self.path.to_owned()));
+                }
+                ["interfaces"] => selector.names.push(value),
+                _ if !*is_ethernet => {}
                 ["match", "name"] => selector.names = vec![value],
                 ["match", "macaddress"] => {
                     selector.macs = value.parse().into_iter().collect();
@@ -270,6 +346,7 @@ impl Reader<'_> {
     fn networkd(&mut self, text: &str) {
         let mut selector =
             Selector { only_renames: self.path.ends_with(".link"), ..self.selector() };
+        let mut own_mac = None;
         for (section, key, value) in settings(text) {
             let words = value.split_whitespace();
             match (section, key) {
@@ -286,10 +363,14 @@ impl Reader<'_> {
                 }
                 ("Match", _) => self.cannot_evaluate(&format!("a match by {key}")),
                 ("Link", "Name") => selector.new_name = valid_name(value),
+                ("Link", "MACAddress" | "MACAddressPolicy") => {
+                    own_mac = OwnMac::parse(value).or(own_mac);
+                }
                 ("Network" | "Address", "Address") => self.add_addresses(value),
                 _ => {}
             }
         }
+        self.add_own_mac(own_mac, &selector);
         if !selector.only_renames || selector.new_name.is_some() {
             self.network.selectors.push(selector);
         }
@@ -300,7 +381,7 @@ impl Reader<'_> {
         if settings.contains(&("connection", "autoconnect", "false")) {
             return;
         }
-        let mut is_ethernet = false;
+        let (mut is_ethernet, mut own_mac) = (false, None);
         for (section, key, value) in settings {
             match (section, key) {
                 ("connection", "type") => is_ethernet = value.ends_with("ethernet"),
@@ -312,12 +393,17 @@ impl Reader<'_> {
                 ("ethernet" | "802-3-ethernet", "mac-address") => {
                     selector.macs.extend(value.parse::<MacAddress>())
                 }
+                ("ethernet" | "802-3-ethernet", "cloned-mac-address")
+                | ("bridge", "mac-address") => {
+                    own_mac = OwnMac::parse(value);
+                }
                 ("match", _) => self.cannot_evaluate(&format!("a match by {key}")),
                 ("vlan", "parent") => self.add_name(value),
                 ("ipv4" | "ipv6", _) if key.starts_with("address") => self.add_addresses(value),
                 _ => {}
             }
         }
+        self.add_own_mac(own_mac, &selector);
         self.network.selectors.extend(is_ethernet.then_some(selector));
     }
 
@@ -333,18 +419,24 @@ impl Reader<'_> {
         if value("ONBOOT") == Some("no") || matches!(value("STARTMODE"), Some("off" | "manual")) {
             return;
         }
+        if let (Some(first), Some(last)) = (value("IPADDR_START"), value("IPADDR_END")) {
+            let addresses = network_text::range(first, last).into_iter().flatten();
+            // A file such as `ifcfg-eth0-range0` selects no interface of its own.
+            return record(&mut self.network.addresses, addresses, self.path);
+        }
+        let own_mac = value("MACADDR").or_else(|| value("LLADDR")).and_then(OwnMac::parse);
         match value("HWADDR").and_then(|mac| mac.parse().ok()) {
             Some(mac) => {
                 let new_name = value("DEVICE").and_then(valid_name);
-                self.network.selectors.push(Selector {
-                    macs: vec![mac],
-                    new_name,
-                    ..self.selector()
-                });
+                let selector = Selector { macs: vec![mac], new_name, ..self.selector() };
+                self.add_own_mac(own_mac, &selector);
+                self.network.selectors.push(selector);
             }
             None => {
                 let own = self.path.split_once("/ifcfg-").unwrap_or_default().1;
-                self.add_name(value("DEVICE").unwrap_or(own));
+                let name = value("DEVICE").unwrap_or(own);
+                self.add_own_mac(own_mac, &self.named(name));
+                self.add_name(name);
             }
         }
         for (_, key, value) in &settings {
@@ -355,14 +447,29 @@ impl Reader<'_> {
     }
 
     fn netifrc(&mut self, text: &str) {
-        for (_, key, _) in settings(text) {
+        for (_, key, value) in settings(text) {
             if let Some(name) = key.strip_prefix("config_") {
                 self.add_name(name);
+            } else if let Some(name) = key.strip_prefix("mac_") {
+                self.add_own_mac(OwnMac::parse(value), &self.named(name));
             }
         }
+        // A value in quotes or brackets may have several lines.
+        for (_, rest) in text.split("config_").skip(1).filter_map(|part| part.split_once('=')) {
+            let (end, rest) = match rest.chars().next() {
+                Some(quote @ ('"' | '\'')) => (quote, &rest[1..]),
+                Some('(') => (')', rest),
+                _ => ('\n', rest),
+            };
+            let value = rest.split(end).next().unwrap_or_default();
+            record(&mut self.network.addresses, network_text::mentioned(value), self.path);
+        }
+        // The file may define functions such as `postup`.
+        self.script(text);
     }
 
     fn udev(&mut self, rule: &str) {
+        self.script(rule);
         let value = |key: &str| {
             let mut parts = rule.split(',').map(str::trim);
             parts.find_map(|part| {

@@ -4,7 +4,7 @@
 use drover_proto::v1::{DiskBus, Firmware, GuestSystem, Platform};
 
 use super::evidence::{Check, Evidence, Outcome, Verdict};
-use super::{Files, Findings, LVM_DEVICES, addresses, drivers, interfaces};
+use super::{Files, Findings, LVM_DEVICES, addresses, drivers, interfaces, macs};
 use crate::guest_import::description::Description;
 use crate::guest_import::plan::{Plan, bus_of};
 
@@ -59,6 +59,7 @@ pub(crate) fn checks(
         ]
     };
     verdicts.extend(boot_loader(plan, findings).map(|verdict| ("boot loader", verdict)));
+    verdicts.extend(macs::check(guest, plan, findings).map(|verdict| ("MAC address", verdict)));
     verdicts.extend(addresses::check(plan, findings).map(|verdict| ("addresses", verdict)));
     verdicts.extend(disk_size(guest, plan, findings).map(|verdict| (super::DISK_SIZE, verdict)));
     verdicts.into_iter().map(|(subject, verdict)| Check { subject, verdict }).collect()

@@ -102,6 +102,13 @@ pub(crate) struct Plan {
     pub(crate) notes: Vec<String>,
 }
 
+impl Plan {
+    pub(super) fn has_anti_spoofing(&self) -> bool {
+        let firewall = self.spec.firewall.as_ref();
+        firewall.is_none_or(|firewall| firewall.source_check() != SourceCheck::Off)
+    }
+}
+
 /// Plans the import of a guest.
 ///
 /// # Errors

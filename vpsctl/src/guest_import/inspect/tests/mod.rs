@@ -1,6 +1,7 @@
 //! Tests on real filesystems, such as those that `mkfs.ext4` fills from a directory.
 
 mod devices;
+mod network;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
