@@ -46,6 +46,8 @@ mod self_service;
 mod storage;
 #[path = "controller/storage_products.rs"]
 mod storage_products;
+#[path = "controller/updates.rs"]
+mod updates;
 #[path = "controller/usability.rs"]
 mod usability;
 

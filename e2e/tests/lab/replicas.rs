@@ -129,7 +129,7 @@ fn a_replica_outlasts_faults(world: &mut World) -> Result<()> {
         host2
             .run(&format!("zpool sync; zfs set quota=$(zfs list -Hpo used {dataset}) {dataset}"))?;
         let checksum = web.change()?;
-        let since = replicas::start_round(cluster, NAME, "every=1h")?;
+        let since = replicas::start_round(cluster, NAME, "every=1h,bandwidth=none")?;
         wait("a full pool", |it| replicas::error(it).contains("too full"))?;
         host2.run(&format!("zfs set quota=none {dataset}"))?;
         web.expect_incremental("the retry", replicas::wait_round(cluster, NAME, since)?)?;

@@ -47,11 +47,12 @@ pub(crate) struct TenantArgs {
     /// Human-readable name
     #[arg(long, value_name = "TEXT")]
     pub(crate) display_name: Option<String>,
-    /// Replace the quota: any of domains=N,vcpus=N,memory=SIZE,disk=SIZE,ipv4=N,
-    /// private-networks=N,images=N,image-size=SIZE, or none. The default is no limit, except for 16
-    /// private networks, 5 images of 100GiB in total and, with ordering, 100 domains and 10TiB of disk
+    /// The quota: any of domains=N,vcpus=N,memory=SIZE,disk=SIZE,ipv4=N,
+    /// private-networks=N,images=N,image-size=SIZE. An omitted limit is kept; none resets a limit or
+    /// all. The default is no limit, except for 16 private networks, 5 images of 100GiB in total and,
+    /// with ordering, 100 domains and 10TiB of disk
     #[arg(long, value_name = "LIMITS", value_parser = parse::billing::quota)]
-    pub(crate) quota: Option<Quota>,
+    pub(crate) quota: Option<parse::Change<Quota>>,
     /// Let the tenant order, change and delete domains and volumes itself
     #[arg(long, value_name = "BOOL")]
     pub(crate) ordering: Option<bool>,
@@ -136,9 +137,10 @@ pub(crate) struct PlanArgs {
     /// CPU credits, such as baseline=20,budget=2h: it earns 20 % of one host CPU, and saves up to 2 CPU hours for bursts; or none
     #[arg(long, value_name = "CREDITS", value_parser = parse::or_none(parse::cpu_credits))]
     pub(crate) cpu_credits: Option<drover_proto::v1::CpuCredits>,
-    /// I/O limits of the disk: iops=…, bps=… or both, comma-separated; or none
-    #[arg(long, value_name = "LIMITS", value_parser = parse::or_none(parse::limits))]
-    pub(crate) disk_limits: Option<DiskLimits>,
+    /// I/O limits of the disk: iops=…, bps=… or both, comma-separated. An omitted limit is kept; none
+    /// removes a limit or both
+    #[arg(long, value_name = "LIMITS", value_parser = parse::limits_change)]
+    pub(crate) disk_limits: Option<parse::Change<DiskLimits>>,
     /// Limit in packets per second and direction, or off
     #[arg(long, value_name = "N", value_parser = parse::firewall::packets)]
     pub(crate) packets: Option<u64>,
@@ -165,9 +167,12 @@ pub(crate) struct PlanArgs {
     #[arg(long, value_name = "BOOL")]
     pub(crate) incoming_is_free: Option<bool>,
     /// Action at a percentage of the allowance: emit an event (80), throttle (100=10Mbit) or
-    /// suspend (150=suspend); may be repeated
+    /// suspend (150=suspend); may be repeated. The other thresholds are kept
     #[arg(long, value_name = "PERCENT[=ACTION]", value_parser = parse::billing::threshold)]
     pub(crate) threshold: Vec<TrafficThreshold>,
+    /// Remove the threshold at this percentage; may be repeated
+    #[arg(long, value_name = "PERCENT", value_parser = parse::number)]
+    pub(crate) unset_threshold: Vec<u32>,
     /// Maximum number of snapshots that the tenant can keep
     #[arg(long, value_name = "N")]
     pub(crate) snapshots: Option<u32>,
@@ -189,6 +194,9 @@ pub(crate) struct PlanArgs {
     /// Metadata for the billing system; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::label)]
     pub(crate) metadata: Vec<(String, String)>,
+    /// Remove a key of the metadata; may be repeated
+    #[arg(long, value_name = "KEY")]
+    pub(crate) unset_metadata: Vec<String>,
 }
 
 fn cause(names: &'static [&'static str]) -> impl TypedValueParser<Value = SuspensionCause> {

@@ -4,7 +4,8 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{ArgMatches, Args, FromArgMatches, Subcommand, ValueEnum};
 use drover_proto::v1::{
-    BootOrder, Disk, DiskBus, DiskResize, Firmware, GuestSystem, InterfaceModel, NetworkInterface,
+    BootOrder, Disk, DiskBus, DiskLimits, DiskResize, Firmware, GuestSystem, InterfaceModel,
+    NetworkInterface,
 };
 use drover_types::{CD_DRIVES, MemoryBytes, TimeZone, Vcpus};
 
@@ -371,10 +372,16 @@ pub(crate) struct SetDomainArgs {
     /// The location in which it must run, or none; migrate it there afterwards
     #[arg(long, value_name = "LOCATION", value_parser = parse::or_none(parse::location))]
     pub(crate) location: Option<String>,
-    /// Remove all placement rules
-    #[arg(long, conflicts_with = "PlacementArgs")]
+    /// Remove all placement rules, except those that other flags give
+    #[arg(long)]
     pub(crate) anywhere: bool,
-    /// Replaces all existing placement rules
+    /// Remove the placement rule for this node label; may be repeated
+    #[arg(long, value_name = "KEY")]
+    pub(crate) unset_node_label: Vec<String>,
+    /// Remove the placement rules of this group; may be repeated
+    #[arg(long, value_name = "GROUP")]
+    pub(crate) leave_group: Vec<String>,
+    /// The rules for other labels and groups are kept
     #[command(flatten)]
     pub(crate) placement: PlacementArgs,
 }
@@ -791,9 +798,9 @@ pub(crate) struct ResizeArgs {
     /// A disk's new size; the disks are counted from 0
     #[arg(long, value_name = "N=SIZE", value_parser = parse::disk_size)]
     pub(crate) disk: Vec<DiskResize>,
-    /// Replace a disk's I/O limits: N=iops=…,bps=… (an omitted limit is removed), or N=none
+    /// A disk's I/O limits: N=iops=…,bps=…. An omitted limit is kept; none removes a limit or both
     #[arg(long, value_name = "N=LIMITS", value_parser = parse::disk_limits)]
-    pub(crate) limit: Vec<DiskResize>,
+    pub(crate) limit: Vec<(u32, parse::Change<DiskLimits>)>,
     #[command(flatten)]
     pub(crate) detach: Detach,
 }

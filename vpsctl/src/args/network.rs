@@ -226,6 +226,9 @@ pub(crate) struct SetNetworkArgs {
     #[arg(long, value_name = "RANGE", value_parser = parse::address_range, value_delimiter = ',')]
     #[arg(conflicts_with_all = ["first", "last", "ipv6_first", "ipv6_last"])]
     pub(crate) add_range: Vec<AddressRange>,
+    /// Stop requiring this node label; may be repeated
+    #[arg(long, value_name = "KEY")]
+    pub(crate) unset_node_label: Vec<String>,
     /// End the reservation of these addresses
     #[arg(long, value_name = "RANGE", value_parser = parse::address_range, value_delimiter = ',')]
     pub(crate) unreserve: Vec<AddressRange>,
@@ -307,8 +310,8 @@ pub(crate) struct NetworkSettings {
     /// The MAC address that goes with an IP address, as some data centres require; may be repeated
     #[arg(long, value_name = "ADDRESS=MAC", value_parser = parse::fixed_mac)]
     pub(crate) mac: Vec<(String, String)>,
-    /// Only nodes with all these labels are connected to the network [default: all nodes that have
-    /// the bridge]
+    /// Only nodes with all these labels are connected to the network. Labels with other keys are kept;
+    /// none removes all [default: all nodes that have the bridge]
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::or_none(parse::node_label))]
     pub(crate) node_label: Vec<String>,
     /// Let the agents answer DHCPv4, DHCPv6 and router solicitations [default: off, or on in a

@@ -25,10 +25,16 @@ pub(crate) struct PlacementArgs {
 }
 
 impl PlacementArgs {
-    /// Converts the rules to their API message; `None` if there are none.
-    pub(crate) fn message(self) -> Option<PlacementRules> {
-        let groups = self.apart.into_iter().chain(self.together).collect();
-        let rules = PlacementRules { node_labels: self.node_label, groups };
+    pub(crate) fn is_given(&self) -> bool {
+        !(self.node_label.is_empty() && self.apart.is_empty() && self.together.is_empty())
+    }
+
+    /// Adds the flags' rules, in place of those for the same labels and groups. `None` if no rule results.
+    pub(crate) fn applied_to(&self, mut rules: PlacementRules) -> Option<PlacementRules> {
+        parse::change_node_labels(&mut rules.node_labels, &self.node_label, &[]);
+        let given = self.apart.iter().chain(&self.together);
+        rules.groups.retain(|rule| given.clone().all(|new| new.group != rule.group));
+        rules.groups.extend(given.cloned());
         (rules != PlacementRules::default()).then_some(rules)
     }
 }

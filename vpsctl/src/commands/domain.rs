@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use drover_proto::v1::{
     AddInterfaceRequest, Boot, BootOrder, CloudInit, CreateDomainRequest, DeleteDomainRequest,
     Disk, Domain, DomainSpec, DrainPolicy, Firmware, GetDomainRequest, GetPlanRequest,
-    MigrateDomainRequest, Operation, OperationState, Plan, Platform, RestartPolicy,
+    MigrateDomainRequest, Operation, OperationState, PlacementRules, Plan, Platform, RestartPolicy,
     StartDomainRequest, StopDomainRequest, UpdateDomainRequest,
     domain_service_client::DomainServiceClient, plan_service_client::PlanServiceClient,
 };
@@ -15,7 +15,9 @@ use super::{
     Context,
     account::{Account, owner_of},
     backup::identity::tenant_of,
-    call, cdrom, console, files, hardware, import_xl, lifecycle,
+    call, cdrom, console, files,
+    firewall::retried,
+    hardware, import_xl, lifecycle,
     operation::ended,
     prompt::confirm_or_warn,
     request_id, screen, self_service,
@@ -31,7 +33,7 @@ use crate::{
         human::{enum_name, plural, short, short_or_dash},
         json, pages, print,
     },
-    parse::protection::PolicyChoice,
+    parse::change_node_labels,
     wait,
 };
 
@@ -180,33 +182,26 @@ fn drain_policy(policy: Option<OnDrain>) -> DrainPolicy {
     }
 }
 
-async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
+/// Reads the domain, and writes the fields that the flags name.
+async fn update(context: &Context, args: &SetDomainArgs) -> Result<Domain, Error> {
     let mut domain = get(context, &args.name.domain).await?;
-    if args.dry_run {
-        Box::pin(super::target_backup::require_dry_run(context, &domain)).await?;
-    }
     let mut spec = domain.spec.take().unwrap_or_default();
     let mut paths = Vec::new();
     if !args.label.is_empty() || !args.unset_label.is_empty() {
-        let seller = tenant_of(&spec).to_owned();
-        spec.labels.retain(|key, _| !args.unset_label.contains(key));
-        // The controller keeps this label when it is omitted, and removes it when it is empty.
-        if args.unset_label.iter().any(|key| key == "tenant") {
-            spec.labels.insert("tenant".to_owned(), String::new());
-        }
-        spec.labels.extend(args.label);
-        let yes = Yes { yes: args.yes.yes || args.dry_run };
-        super::tenant::announce_transfer(context, &domain.name, (&seller, tenant_of(&spec)), yes)
-            .await?;
+        change_labels(&mut spec, args);
         paths.push("spec.labels");
     }
-    if let Some(location) = args.location {
-        spec.location = location;
+    if let Some(location) = &args.location {
+        spec.location.clone_from(location);
         paths.push("spec.location");
     }
-    let rules = args.placement.message();
-    if args.anywhere || rules.is_some() {
-        spec.placement = rules;
+    let removes_rules =
+        args.anywhere || !args.unset_node_label.is_empty() || !args.leave_group.is_empty();
+    if removes_rules || args.placement.is_given() {
+        let mut rules = spec.placement.take().filter(|_| !args.anywhere).unwrap_or_default();
+        change_node_labels(&mut rules.node_labels, &[], &args.unset_node_label);
+        rules.groups.retain(|rule| !args.leave_group.contains(&rule.group));
+        spec.placement = args.placement.applied_to(rules);
         paths.push("spec.placement");
     }
     if args.on_reboot.is_some() {
@@ -247,8 +242,8 @@ async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
     }
     if !args.disable_hyper_v_hints.is_empty() {
         spec.disabled_hyper_v_hints.clear();
-        for hint in args.disable_hyper_v_hints {
-            spec.push_disabled_hyper_v_hints(hint.into());
+        for hint in &args.disable_hyper_v_hints {
+            spec.push_disabled_hyper_v_hints((*hint).into());
         }
         paths.push("spec.disabled_hyper_v_hints");
     }
@@ -257,18 +252,9 @@ async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
         paths.push("spec.boot.firmware");
     }
     paths.extend(hardware::select_devices(&mut spec, &args.disk_bus, &args.interface_model)?);
-    require_support(context, args.protection.given()).await?;
-    if let Some(choice) = args.protection.backup {
-        spec.backup = choice.for_domain().map(Box::new);
-        paths.push("spec.backup");
-    }
-    if let Some(choice) = args.protection.replica {
-        spec.replica = choice.for_domain().map(Box::new);
-        paths.push("spec.replica");
-    }
-    if let Some(choice) = args.protection.failover {
-        spec.failover = choice.for_domain();
-        paths.push("spec.failover");
+    if args.protection.given().is_some() {
+        let plan = Box::pin(plan_in_force(context, &domain)).await?;
+        paths.extend(args.protection.apply(&mut spec, plan.as_ref()).map_err(Error::Usage)?);
     }
     if paths.is_empty() {
         return Err(Error::Usage(
@@ -277,15 +263,59 @@ async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
         ));
     }
     let paths = paths.into_iter().map(str::to_owned).collect();
-    // No etag: it also changes with the domain's state, which this update does not touch.
     let request = UpdateDomainRequest {
+        etag: domain.etag.clone(),
         domain: Some(Domain { spec: Some(spec), ..domain }),
         update_mask: Some(prost_types::FieldMask { paths }),
         request_id: request_id(),
-        etag: String::new(),
         validate_only: args.dry_run,
     };
-    let domain = call!(context, DomainServiceClient::update_domain, request)?;
+    call!(context, DomainServiceClient::update_domain, request)
+}
+
+fn change_labels(spec: &mut DomainSpec, args: &SetDomainArgs) {
+    spec.labels.retain(|key, _| !args.unset_label.contains(key));
+    // The controller keeps this label when it is omitted, and removes it when it is empty.
+    if args.unset_label.iter().any(|key| key == "tenant") {
+        spec.labels.insert("tenant".to_owned(), String::new());
+    }
+    spec.labels.extend(args.label.iter().cloned());
+}
+
+/// The domain's version of its plan, without the schedule of optional backups that are switched off.
+async fn plan_in_force(context: &Context, domain: &Domain) -> Result<Option<Plan>, Error> {
+    let Some(contract) = domain.contract.as_ref().filter(|contract| !contract.plan.is_empty())
+    else {
+        return Ok(None);
+    };
+    let request = GetPlanRequest { name: contract.plan.clone(), version: contract.plan_version };
+    let mut plan = match call!(context, PlanServiceClient::get_plan, request) {
+        Err(Error::Refused(status)) if status.code() == tonic::Code::NotFound => return Ok(None),
+        plan => plan?,
+    };
+    if plan.backup_price.is_some()
+        && !contract.scheduled_backups
+        && let Some(backup) = &mut plan.backup
+    {
+        backup.interval = None;
+        backup.window.clear();
+    }
+    Ok(Some(plan))
+}
+
+async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
+    let stored = get(context, &args.name.domain).await?;
+    if args.dry_run {
+        Box::pin(super::target_backup::require_dry_run(context, &stored)).await?;
+    }
+    let mut spec = stored.spec.unwrap_or_default();
+    let seller = tenant_of(&spec).to_owned();
+    change_labels(&mut spec, &args);
+    let yes = Yes { yes: args.yes.yes || args.dry_run };
+    super::tenant::announce_transfer(context, &stored.name, (&seller, tenant_of(&spec)), yes)
+        .await?;
+    require_support(context, args.protection.given()).await?;
+    let domain = retried(async || update(context, &args).await).await?;
     let id = short(&domain.name);
     let sets_devices = !args.disk_bus.is_empty() || !args.interface_model.is_empty();
     let outcome = match args.dry_run {
@@ -413,14 +443,12 @@ fn create_request(args: CreateArgs) -> Result<CreateDomainRequest, Error> {
         interfaces: args.interfaces.0,
         cloud_init: seed(args.seed)?,
         labels: args.label.into_iter().collect(),
-        placement: args.placement.message(),
+        placement: args.placement.applied_to(PlacementRules::default()),
         location: args.location.unwrap_or_default(),
         clock_zone: args.clock_zone.map(|zone| zone.to_string()).unwrap_or_default(),
-        backup: args.protection.backup.and_then(PolicyChoice::for_domain).map(Box::new),
-        replica: args.protection.replica.and_then(PolicyChoice::for_domain).map(Box::new),
-        failover: args.protection.failover.and_then(PolicyChoice::for_domain),
         ..DomainSpec::default()
     };
+    args.protection.apply(&mut spec, None).map_err(Error::Usage)?;
     spec.tpm = args.tpm;
     spec.smbios_uuid = args.smbios_uuid.map(|uuid| uuid.to_string()).unwrap_or_default();
     for disk in spec.disks.iter_mut().filter(|disk| disk.has_bus() && disk.bus == 0) {

@@ -28,15 +28,31 @@ use crate::{
 };
 
 pub(super) async fn resize(context: &Context, args: ResizeArgs) -> Result<(), Error> {
+    let limits = changed_limits(context, &args).await?;
     let request = ResizeDomainRequest {
         name: args.name.domain,
         request_id: request_id(),
         vcpus: args.vcpus.map_or(0, Vcpus::get),
         memory_bytes: args.memory.map_or(0, MemoryBytes::get),
-        disks: disk_changes(args.disk, args.limit)?,
+        disks: disk_changes(args.disk, limits)?,
     };
     let operation = call!(context, DomainServiceClient::resize_domain, request)?;
     follow(context, operation, &args.detach).await
+}
+
+/// The limits of the disks that `--limit` names. The API replaces both limits of a disk.
+async fn changed_limits(context: &Context, args: &ResizeArgs) -> Result<Vec<DiskResize>, Error> {
+    if args.limit.is_empty() {
+        return Ok(Vec::new());
+    }
+    let disks = get(context, &args.name.domain).await?.spec.unwrap_or_default().disks;
+    let mut changes = Vec::new();
+    for (disk, change) in &args.limit {
+        let stored = disks.get(*disk as usize).and_then(|stored| stored.limits);
+        let limits = change.applied_to(stored).map_err(Error::Usage)?;
+        changes.push(DiskResize { disk: *disk, size_bytes: 0, limits: Some(limits) });
+    }
+    Ok(changes)
 }
 
 /// Merges sizes and limits into one entry per disk.
@@ -197,13 +213,15 @@ pub(super) async fn set_password(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::parse::{disk_limits, disk_size};
+    use crate::parse::{disk_size, limits};
 
     /// A disk's size and limits are merged into one change, regardless of argument order.
     #[test]
     fn changes_of_a_disk_are_joined() {
         let sizes = vec![disk_size("1=2GiB").unwrap(), disk_size("0=1GiB").unwrap()];
-        let limits = vec![disk_limits("1=none").unwrap(), disk_limits("2=iops=5").unwrap()];
+        let limits = [(1, "bps=1MiB"), (2, "iops=5")]
+            .map(|(disk, text)| DiskResize { disk, size_bytes: 0, limits: limits(text).ok() })
+            .to_vec();
         let changes = disk_changes(sizes.clone(), limits.clone()).unwrap();
         assert_eq!(changes.iter().map(|c| c.disk).collect::<Vec<_>>(), [0, 1, 2]);
         assert_eq!((changes[1].size_bytes, changes[1].limits), (2 << 30, limits[0].limits));

@@ -22,6 +22,7 @@ use crate::{
         human::{enum_name, plural, short},
         json, pages,
     },
+    parse::change_node_labels,
 };
 
 pub(super) async fn run(context: &Context, command: NetworkCommand) -> Result<(), Error> {
@@ -319,7 +320,11 @@ fn set_mode(network: &mut Network, args: &SetNetworkArgs) -> Result<Vec<&'static
 
 /// Applies the flags of `network set`, and returns the fields that they name.
 fn set(network: &mut Network, args: &SetNetworkArgs) -> Result<Vec<&'static str>, Error> {
+    change_node_labels(&mut network.node_labels, &[], &args.unset_node_label);
     let mut paths = apply(network, &args.settings)?;
+    if !args.unset_node_label.is_empty() && args.settings.node_label.is_empty() {
+        paths.push("node_labels");
+    }
     paths.extend(set_mode(network, args)?);
     if !args.add_nat_address.is_empty() {
         network.nat.get_or_insert_default().addresses.extend_from_slice(&args.add_nat_address);
@@ -380,14 +385,18 @@ fn apply(network: &mut Network, settings: &NetworkSettings) -> Result<Vec<&'stat
         field.clone_from(given);
         paths.push(path);
     }
-    for (path, list, given) in [
-        ("name_servers", &mut network.name_servers, &settings.dns),
-        ("node_labels", &mut network.node_labels, &settings.node_label),
-    ] {
-        if !given.is_empty() {
-            *list = given.iter().filter(|item| !item.is_empty()).cloned().collect();
-            paths.push(path);
+    if !settings.dns.is_empty() {
+        network.name_servers =
+            settings.dns.iter().filter(|item| !item.is_empty()).cloned().collect();
+        paths.push("name_servers");
+    }
+    if !settings.node_label.is_empty() {
+        // The word `none` is parsed as an empty label.
+        if settings.node_label.iter().any(String::is_empty) {
+            network.node_labels.clear();
         }
+        change_node_labels(&mut network.node_labels, &settings.node_label, &[]);
+        paths.push("node_labels");
     }
     network
         .ranges

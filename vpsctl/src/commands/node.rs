@@ -12,7 +12,9 @@ use drover_proto::v1::{
 };
 
 use super::{
-    Context, all_pages, call, identity,
+    Context, all_pages, call,
+    firewall::retried,
+    identity,
     prompt::{confirm, confirm_powered_off, is_terminal},
     request_id,
 };
@@ -138,14 +140,17 @@ async fn set(context: &Context, args: SetNodeArgs) -> Result<(), Error> {
             return changed(context, &node, "is updated");
         }
     }
-    let request = GetNodeRequest { name: args.name.node };
+    let node = retried(async || set_labels(context, &args).await).await?;
+    changed(context, &node, "is updated")
+}
+
+async fn set_labels(context: &Context, args: &SetNodeArgs) -> Result<Node, Error> {
+    let request = GetNodeRequest { name: args.name.node.clone() };
     let mut node = call!(context, NodeServiceClient::get_node, request)?;
     node.labels.retain(|key, _| !args.unset_label.contains(key));
-    node.labels.extend(args.label);
-    // No etag: the node's status changes constantly, and only its labels are updated.
-    let request = UpdateNodeRequest { node: Some(node), etag: String::new() };
-    let node = call!(context, NodeServiceClient::update_node, request)?;
-    changed(context, &node, "is updated")
+    node.labels.extend(args.label.iter().cloned());
+    let request = UpdateNodeRequest { etag: node.etag.clone(), node: Some(node) };
+    call!(context, NodeServiceClient::update_node, request)
 }
 
 /// Explains the consequences for the node's domains and asks for confirmation.

@@ -115,16 +115,23 @@ pub(super) async fn require_cloud(context: &Context, flag: Option<&str>) -> Resu
 
 /// Applies the flags to the plan.
 fn apply_flags(mut plan: Plan, mut args: PlanArgs) -> Result<Plan, Error> {
+    plan.metadata.retain(|key, _| !args.unset_metadata.contains(key));
     plan.metadata.extend(args.metadata);
-    args.threshold.sort_by_key(|threshold| threshold.percent);
+    args.unset_threshold.extend(args.threshold.iter().map(|threshold| threshold.percent));
+    plan.thresholds.retain(|threshold| !args.unset_threshold.contains(&threshold.percent));
+    plan.thresholds.extend(args.threshold);
+    plan.thresholds.sort_by_key(|threshold| threshold.percent);
+    if let Some(change) = args.disk_limits {
+        plan.disk_limits = Some(change.applied_to(plan.disk_limits).map_err(Error::Usage)?);
+    }
     if let Some(choice) = args.protection.backup {
-        plan.backup = Some(choice.for_plan("--backup").map_err(Error::Usage)?);
+        plan.backup = Some(choice.for_plan(plan.backup.take()).map_err(Error::Usage)?);
     }
     if let Some(choice) = args.protection.replica {
-        plan.replica = Some(choice.for_plan("--replica").map_err(Error::Usage)?);
+        plan.replica = Some(choice.for_plan(plan.replica).map_err(Error::Usage)?);
     }
     if let Some(choice) = args.protection.failover {
-        plan.failover = Some(choice.for_plan("--failover").map_err(Error::Usage)?);
+        plan.failover = Some(choice.for_plan(plan.failover).map_err(Error::Usage)?);
     }
     if let Some(change) = args.price {
         change.apply(&mut plan.price);
@@ -150,14 +157,12 @@ fn apply_flags(mut plan: Plan, mut args: PlanArgs) -> Result<Plan, Error> {
         traffic_bytes: args.traffic.unwrap_or(plan.traffic_bytes),
         incoming_is_free: args.incoming_is_free.unwrap_or(plan.incoming_is_free),
         count_incoming: args.incoming_is_free.map(|is_free| !is_free),
-        thresholds: if args.threshold.is_empty() { plan.thresholds } else { args.threshold },
         orderable: args.orderable.or(plan.orderable),
         snapshots: args.snapshots.or(plan.snapshots),
         backups: args.backups.or(plan.backups),
         cpu_cap_percent: args.cpu_cap.or(plan.cpu_cap_percent),
         paravirtual: args.paravirtual.or(plan.paravirtual),
         cpu_credits: args.cpu_credits.or(plan.cpu_credits),
-        disk_limits: args.disk_limits.or(plan.disk_limits),
         packets_per_second: args.packets.or(plan.packets_per_second),
         allows_system_change: args.allow_system_change.or(plan.allows_system_change),
         ipv6_prefix_length: args.ipv6_prefix.or(plan.ipv6_prefix_length),

@@ -1,14 +1,14 @@
 //! `vpsctl tenant`.
 
 use drover_proto::v1::{
-    CreateTenantRequest, DeleteTenantRequest, GetTenantRequest, ListTenantsRequest, Tenant,
+    CreateTenantRequest, DeleteTenantRequest, GetTenantRequest, ListTenantsRequest, Quota, Tenant,
     UpdateTenantRequest, tenant_service_client::TenantServiceClient,
 };
 use drover_types::TenantId;
 
 use super::{
     Context, account, all_pages, backup::identity::found, call, catalog::require_catalog,
-    network::require_modes, prompt::confirm_or_warn, request_id,
+    firewall::retried, network::require_modes, prompt::confirm_or_warn, request_id,
 };
 use crate::{
     args::{TenantArgs, TenantCommand, Yes},
@@ -18,8 +18,9 @@ use crate::{
 
 pub(super) async fn run(context: &Context, command: TenantCommand) -> Result<(), Error> {
     if let TenantCommand::Create(args) | TenantCommand::Set(args) = &command
-        && let Some(quota) = args.quota
+        && let Some(change) = &args.quota
     {
+        let quota = change.applied_to(None).map_err(Error::Usage)?;
         if quota.images.or(quota.image_bytes).is_some() {
             require_catalog(context).await?;
         } else if quota.private_networks.is_some() {
@@ -28,14 +29,14 @@ pub(super) async fn run(context: &Context, command: TenantCommand) -> Result<(),
     }
     let tenant = match command {
         TenantCommand::Create(args) => {
-            let tenant = Some(from_flags(context, args).await?);
+            let tenant = Some(from_flags(context, &args, None).await?);
             let request = CreateTenantRequest { tenant, request_id: request_id() };
             call!(context, TenantServiceClient::create_tenant, request)?
         }
         TenantCommand::Set(args) => {
             let given = [
                 args.display_name.as_ref().map(|_| "display_name"),
-                args.quota.map(|_| "quota"),
+                args.quota.as_ref().map(|_| "quota"),
                 args.ordering.map(|_| "ordering"),
                 args.spending_limit.as_ref().map(|_| "spending_limit"),
             ];
@@ -47,13 +48,7 @@ pub(super) async fn run(context: &Context, command: TenantCommand) -> Result<(),
                         .into(),
                 ));
             }
-            let request = UpdateTenantRequest {
-                tenant: Some(from_flags(context, args).await?),
-                update_mask: Some(prost_types::FieldMask { paths }),
-                etag: String::new(),
-                request_id: request_id(),
-            };
-            call!(context, TenantServiceClient::update_tenant, request)?
+            retried(async || update(context, &args, &paths).await).await?
         }
         TenantCommand::Show(name) => {
             call!(context, TenantServiceClient::get_tenant, GetTenantRequest { name: name.tenant })?
@@ -84,15 +79,32 @@ pub(super) async fn run(context: &Context, command: TenantCommand) -> Result<(),
     context.answer(|| json::object(&tenant), || pages::tenants(std::slice::from_ref(&tenant)))
 }
 
-async fn from_flags(context: &Context, args: TenantArgs) -> Result<Tenant, Error> {
+async fn update(context: &Context, args: &TenantArgs, paths: &[String]) -> Result<Tenant, Error> {
+    let request = GetTenantRequest { name: args.name.tenant.clone() };
+    let stored = call!(context, TenantServiceClient::get_tenant, request)?;
+    let request = UpdateTenantRequest {
+        tenant: Some(from_flags(context, args, stored.quota).await?),
+        update_mask: Some(prost_types::FieldMask { paths: paths.to_vec() }),
+        etag: stored.etag,
+        request_id: request_id(),
+    };
+    call!(context, TenantServiceClient::update_tenant, request)
+}
+
+async fn from_flags(
+    context: &Context,
+    args: &TenantArgs,
+    stored_quota: Option<Quota>,
+) -> Result<Tenant, Error> {
     let is_newer = args.ordering.is_some() || args.spending_limit.is_some();
     account::require_support(context, is_newer).await?;
+    let quota = args.quota.as_ref().map(|change| change.applied_to(stored_quota));
     Ok(Tenant {
-        name: args.name.tenant,
-        display_name: args.display_name.unwrap_or_default(),
-        quota: args.quota,
+        name: args.name.tenant.clone(),
+        display_name: args.display_name.clone().unwrap_or_default(),
+        quota: quota.transpose().map_err(Error::Usage)?,
         ordering: args.ordering.unwrap_or_default(),
-        spending_limit: args.spending_limit.unwrap_or_default(),
+        spending_limit: args.spending_limit.clone().unwrap_or_default(),
         ..Tenant::default()
     })
 }

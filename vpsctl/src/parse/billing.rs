@@ -3,7 +3,7 @@
 use drover_proto::v1::{Price, Quota, TrafficAction, TrafficThreshold};
 use drover_types::{Money, Month};
 
-use super::{accepted, bytes, firewall::bandwidth, number, or_none};
+use super::{Change, accepted, bytes, change::unless_none, firewall::bandwidth, number, or_none};
 
 /// The size of an add-on: `2GiB`, `0` or `none`.
 pub(crate) fn extra_bytes(text: &str) -> Result<u64, String> {
@@ -19,22 +19,32 @@ pub(crate) fn prefix_length(text: &str) -> Result<u32, String> {
     number(text.trim().trim_start_matches('/'))
 }
 
-/// `domains=5,vcpus=20,memory=64GiB,disk=1TiB,ipv4=8,private-networks=4`, some of them, or `none`.
-pub(crate) fn quota(text: &str) -> Result<Quota, String> {
-    let mut quota = Quota::default();
-    for part in text.split(',').filter(|part| !part.trim().eq_ignore_ascii_case("none")) {
+/// `domains=5,vcpus=20,memory=64GiB,disk=1TiB,ipv4=none`, or some of them. `none` alone removes all.
+pub(crate) fn quota(text: &str) -> Result<Change<Quota>, String> {
+    Change::new(text, apply_quota)
+}
+
+fn apply_quota(quota: &mut Quota, text: &str) -> Result<(), String> {
+    let is_none = |part: &str| part.trim().eq_ignore_ascii_case("none");
+    if text.split(',').any(is_none) {
+        *quota = Quota::default();
+    }
+    for part in text.split(',').filter(|part| !is_none(part)) {
         let (key, value) = part.split_once('=').unwrap_or((part, ""));
-        let count =
-            || value.trim().parse().map_err(|_| format!("{key}: a whole number is expected"));
+        let count = || {
+            unless_none(value, |count| {
+                count.parse::<u64>().map_err(|_| format!("{key}: a whole number is expected"))
+            })
+        };
         match key.trim().to_ascii_lowercase().as_str() {
-            "domains" => quota.domains = Some(count()?),
-            "vcpus" => quota.vcpus = Some(count()?),
-            "ipv4" => quota.ipv4_addresses = Some(count()?),
-            "private-networks" | "private_networks" => quota.private_networks = Some(count()?),
-            "images" => quota.images = Some(count()?),
-            "image-size" | "image_size" => quota.image_bytes = Some(bytes(value.trim())?),
-            "memory" => quota.memory_bytes = Some(bytes(value.trim())?),
-            "disk" => quota.disk_bytes = Some(bytes(value.trim())?),
+            "domains" => quota.domains = count()?,
+            "vcpus" => quota.vcpus = count()?,
+            "ipv4" => quota.ipv4_addresses = count()?,
+            "private-networks" | "private_networks" => quota.private_networks = count()?,
+            "images" => quota.images = count()?,
+            "image-size" | "image_size" => quota.image_bytes = unless_none(value, bytes)?,
+            "memory" => quota.memory_bytes = unless_none(value, bytes)?,
+            "disk" => quota.disk_bytes = unless_none(value, bytes)?,
             _ => {
                 return Err("domains=N, vcpus=N, memory=SIZE, disk=SIZE, ipv4=N, \
                             private-networks=N, images=N and image-size=SIZE are expected, or none"
@@ -42,7 +52,7 @@ pub(crate) fn quota(text: &str) -> Result<Quota, String> {
             }
         }
     }
-    Ok(quota)
+    Ok(())
 }
 
 /// `80` for an event alone, `100=10Mbit`, or `150=suspend`.

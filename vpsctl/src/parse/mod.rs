@@ -5,6 +5,7 @@
 //! rejected before anything is sent.
 
 pub(crate) mod billing;
+mod change;
 mod cpu_credits;
 pub(crate) mod firewall;
 mod name;
@@ -25,6 +26,7 @@ use drover_types::{
 use crate::guest_import::Content;
 
 pub(crate) use self::{
+    change::{Change, change_node_labels},
     cpu_credits::cpu_credits,
     name::{
         backup_target, catalog_entry, context, domain, floating_address, image, location, network,
@@ -37,7 +39,7 @@ pub(crate) use self::{
     },
     settings::{
         PolicyChange, added_interface, disk, disk_limits, disk_size, group_apart, group_together,
-        interface, interface_in, label, label_filter, limits, node_label, policy,
+        interface, interface_in, label, label_filter, limits, limits_change, node_label, policy,
     },
 };
 

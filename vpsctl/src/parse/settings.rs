@@ -11,7 +11,9 @@ use drover_types::{
     RequestLimit,
 };
 
-use super::{accepted, bytes, disk_bytes, image, network, number, pool};
+use super::{
+    Change, accepted, bytes, change::unless_none, disk_bytes, image, network, number, pool,
+};
 use crate::args::devices;
 
 /// `key=value`.
@@ -309,40 +311,59 @@ pub(crate) fn disk_size(text: &str) -> Result<DiskResize, String> {
     Ok(DiskResize { disk, size_bytes: disk_bytes(value)?, limits: None })
 }
 
-/// A disk's new limits, from `N=none` or `N=iops=…,bps=…`. An omitted rate is unlimited.
-pub(crate) fn disk_limits(text: &str) -> Result<DiskResize, String> {
-    const EXAMPLE: &str = "0=iops=500,bps=100MiB or 0=none";
-    let (disk, value) = split_disk_index(text, EXAMPLE)?;
-    let limits = match value {
-        "none" => DiskLimits::default(),
-        value => some_limits(value, &format!("or none, such as {EXAMPLE}"))?,
-    };
-    Ok(DiskResize { disk, size_bytes: 0, limits: Some(limits) })
+/// A disk's number and a [`limits_change`], from `N=none` or `N=iops=…,bps=…`.
+pub(crate) fn disk_limits(text: &str) -> Result<(u32, Change<DiskLimits>), String> {
+    let (disk, value) = split_disk_index(text, "0=iops=500,bps=100MiB or 0=none")?;
+    Ok((disk, limits_change(value)?))
+}
+
+/// `iops=…,bps=…` with one or both. `none` removes one limit, or both.
+pub(crate) fn limits_change(text: &str) -> Result<Change<DiskLimits>, String> {
+    Change::<DiskLimits>::new(text, |limits, text| {
+        if text.trim().eq_ignore_ascii_case("none") {
+            *limits = DiskLimits::default();
+            return Ok(());
+        }
+        apply_limits(limits, text, "or none, such as iops=500,bps=none")
+    })
 }
 
 /// A new disk's limits: `iops=…,bps=…` with one or both.
 pub(crate) fn limits(text: &str) -> Result<DiskLimits, String> {
-    some_limits(text, "such as iops=500,bps=100MiB")
+    let mut limits = DiskLimits::default();
+    apply_limits(&mut limits, text, "such as iops=500,bps=100MiB")?;
+    Ok(limits)
 }
 
-fn some_limits(text: &str, others: &str) -> Result<DiskLimits, String> {
-    let mut limits = DiskLimits::default();
+fn apply_limits(limits: &mut DiskLimits, text: &str, others: &str) -> Result<(), String> {
+    let mut seen = Vec::new();
     for part in text.split(',') {
-        let (limit, value) = match part.split_once('=') {
-            Some(("iops", n)) => (&mut limits.requests_per_second, parse_iops(n)?),
-            Some(("bps", n)) => (&mut limits.bytes_per_second, parse_bps(n)?),
+        let (key, value) = part.split_once('=').unwrap_or_default();
+        let (rate, burst, given) = match key {
+            _ if seen.contains(&key) => return Err(format!("\"{part}\" is given twice")),
+            "iops" => (
+                &mut limits.requests_per_second,
+                &mut limits.requests_burst,
+                unless_none(value, parse_iops)?,
+            ),
+            "bps" => (
+                &mut limits.bytes_per_second,
+                &mut limits.bytes_burst,
+                unless_none(value, parse_bps)?,
+            ),
             _ => {
                 return Err(format!(
                     "unknown setting \"{part}\"; accepted: iops= and bps=, {others}"
                 ));
             }
         };
-        if *limit > 0 {
-            return Err(format!("\"{part}\" is given twice"));
+        match given {
+            Some(given) => *rate = given,
+            None => (*rate, *burst) = (0, 0),
         }
-        *limit = value;
+        seen.push(key);
     }
-    Ok(limits)
+    Ok(())
 }
 
 fn parse_iops(text: &str) -> Result<u64, String> {
@@ -469,15 +490,20 @@ mod tests {
     fn disks_that_change() {
         let grown = DiskResize { disk: 1, size_bytes: 20 << 30, limits: None };
         assert_eq!(disk_size("1=20GiB"), Ok(grown));
-        let limits = DiskLimits { requests_per_second: 500, ..DiskLimits::default() };
-        let limited = DiskResize { disk: 0, size_bytes: 0, limits: Some(limits) };
-        assert_eq!(disk_limits("0=iops=500"), Ok(limited));
-        let lifted = DiskResize { limits: Some(DiskLimits::default()), ..limited };
-        assert_eq!(disk_limits("0=none"), Ok(lifted), "zeros, not nothing");
-        assert_eq!(
-            disk_limits("0=bps=1MiB,iops=5").unwrap().limits.unwrap().bytes_per_second,
-            1 << 20
-        );
+        let stored = DiskLimits {
+            requests_per_second: 9,
+            bytes_per_second: 1 << 30,
+            ..DiskLimits::default()
+        };
+        for (text, expected) in [
+            ("0=iops=500", (500, 1 << 30)),
+            ("0=bps=1MiB,iops=5", (5, 1 << 20)),
+            ("0=bps=none", (9, 0)),
+            ("0=none", (0, 0)),
+        ] {
+            let limits = disk_limits(text).unwrap().1.applied_to(Some(stored)).unwrap();
+            assert_eq!((limits.requests_per_second, limits.bytes_per_second), expected, "{text}");
+        }
         for (text, expected) in [
             ("20GiB", "a disk number (counted from 0) and '=' are expected, such as 0=20GiB"),
             ("a=20GiB", "a disk number"),

@@ -82,6 +82,7 @@ fn a_resize_changes_what_it_names() {
     };
     let disks = resized("--disk=1=2GiB --limit=1=iops=500,bps=1MiB --limit=0=none");
     assert_eq!(disks, json!([1, 128 << 20, 2_u64 << 30, [0, 500]]));
+    assert_eq!(resized("--limit=1=bps=2MiB"), disks);
     assert_eq!(resized("--vcpus=4 --memory=1GiB"), json!([4, 1 << 30, 2_u64 << 30, [0, 500]]));
 }
 

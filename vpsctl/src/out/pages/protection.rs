@@ -110,7 +110,7 @@ mod tests {
     use super::*;
     use crate::parse::protection as parse;
 
-    /// A flag replaces the whole policy, so users copy it from the page and edit it.
+    /// Users copy a policy from the page to another domain or plan.
     #[test]
     fn a_policy_is_shown_as_it_is_typed() {
         for text in [
@@ -119,21 +119,21 @@ mod tests {
             "target=nas,every=90m,last=3",
             "target=nas,every=1d,window=01:00-06:00,last=1,daily=2,weekly=3,monthly=4,manual=0",
         ] {
-            assert_eq!(backup(&parse::backup(text).unwrap().for_domain().unwrap()), text);
+            assert_eq!(backup(&parse::backup(text).unwrap().for_plan(None).unwrap()), text);
         }
         for text in ["off", "every=1m", "every=5m,bandwidth=50MiB,max-age=2h"] {
-            assert_eq!(replica(&parse::replica(text).unwrap().for_domain().unwrap()), text);
+            assert_eq!(replica(&parse::replica(text).unwrap().for_plan(None).unwrap()), text);
         }
         for text in ["off", "restart", "rebuild,priority=10"] {
-            assert_eq!(failover(parse::failover(text).unwrap().for_domain().unwrap()), text);
+            assert_eq!(failover(parse::failover(text).unwrap().for_plan(None).unwrap()), text);
         }
     }
 
     #[test]
     fn a_plans_policies_are_shown_unless_the_domain_has_its_own() {
         let plan = Plan {
-            backup: parse::backup("target=nas").unwrap().for_domain(),
-            failover: parse::failover("rebuild").unwrap().for_domain(),
+            backup: parse::backup("target=nas").unwrap().for_domain(None).unwrap(),
+            failover: parse::failover("rebuild").unwrap().for_domain(None).unwrap(),
             ..Plan::default()
         };
         let (plan, mut spec) = (Some(&plan), DomainSpec::default());
@@ -146,7 +146,7 @@ mod tests {
         assert_eq!(domain_failover(&spec, None, true), "as in its plan: ready");
         assert_eq!(domain_failover(&spec, None, false), "");
         spec.backup = Some(Box::default());
-        spec.failover = parse::failover("restart").unwrap().for_domain();
+        spec.failover = parse::failover("restart").unwrap().for_domain(None).unwrap();
         assert_eq!(domain_backup(&spec, plan), "off");
         assert_eq!(domain_failover(&spec, plan, true), "restart: ready");
     }
