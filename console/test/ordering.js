@@ -99,6 +99,34 @@ async function staffEnableOrdering() {
   assert.deepEqual(items, ["Rename", "Edit labels", "Change protection"], "a sold server cannot be resized or deleted");
 }
 
+async function formsKeepTheChangesOfOthers() {
+  await admin.visit("balance");
+  await admin.fill({ "Migrations per hour": "9" });
+  const policy = await rest("GET cluster/policy");
+  await rest("PUT cluster/policy", { policy: { ...policy, balance: { ...policy.balance, gainPercent: 20 } } });
+  await admin.save("Save policy", {}, "The policy was saved.");
+  const { movesPerHour, gainPercent } = (await rest("GET cluster/policy")).balance;
+  assert.deepEqual([movesPerHour, gainPercent], [9, 20]);
+
+  await admin.visit(tenant);
+  await admin.press("Edit");
+  await admin.fill({ "Display name": "Mine" }, admin.dialog);
+  await rest(`PATCH ${tenant}`, { tenant: { displayName: "Theirs" }, updateMask: "displayName" });
+  await admin.button("Save tenant", admin.dialog).click();
+  await admin.sees("Someone else has changed the same setting", { within: admin.dialog });
+  await admin.button("Cancel", admin.dialog).click();
+  assert.equal((await rest(`GET ${tenant}`)).displayName, "Theirs");
+  await rest(`PATCH ${tenant}`, { tenant: {}, updateMask: "displayName" });
+
+  await customer.page.reload();
+  await customer.press("Manage", "Edit labels");
+  await customer.fill({ Labels: "mine=1" }, customer.dialog);
+  const theirs = { tenant, name: "domains/sold", metadata: { labels: { theirs: "2" } }, updateMask: "labels" };
+  await rest("POST resources:setMetadata", theirs);
+  await customer.confirm("Save");
+  assert.deepEqual((await stored("domains"))[0].metadata?.labels, { mine: "1", theirs: "2" });
+}
+
 async function aFirewallIsCreated() {
   await customer.visit("firewalls");
   await customer.press("Create firewall");
@@ -261,6 +289,7 @@ await runParts([
   setUp,
   orderingIsOffByDefault,
   staffEnableOrdering,
+  formsKeepTheChangesOfOthers,
   aFirewallIsCreated,
   refusedOrdersAreExplained,
   aRepeatedOrderCreatesOneServer,

@@ -131,7 +131,8 @@ async function createPrimary() {
 function Actions({ name, address, domain, reverseDns, state, primary, deleteWithDomain }, title, server) {
   /** @param {string} domain */
   const moveTo = (domain) => api("UpdateFloatingAddress", { floatingAddress: { name, domain }, updateMask: "domain" });
-  /** @param {string} reverseDns */
+  const loadName = async () => (await api("GetFloatingAddress", { name })).reverseDns;
+  /** @param {string} [reverseDns] */
   const saveName = (reverseDns) =>
     api("UpdateFloatingAddress", { floatingAddress: { name, reverseDns }, updateMask: "reverseDns" });
   const assign = async () =>
@@ -171,7 +172,7 @@ function Actions({ name, address, domain, reverseDns, state, primary, deleteWith
     items: [
       !(primary && domain) && { label: domain ? "Move to another server" : "Assign to a server", run: assign },
       primary && { label: deleteWithDomain ? "Keep after its server" : "Delete with its server", run: toggleDeletion },
-      { label: "Edit reverse DNS", run: () => editReverseDns(address, reverseDns, saveName) },
+      { label: "Edit reverse DNS", run: () => editReverseDns(address, reverseDns, loadName, saveName) },
       domain && { label: "Unassign", danger: true, run: unassign },
       { label: "Delete", danger: true, disabled: state !== "FLOATING_ADDRESS_STATE_UNASSIGNED", run: remove },
     ],

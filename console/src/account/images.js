@@ -20,6 +20,7 @@ import {
   openForm,
   ownId,
   PageHeader,
+  saveEdits,
   size,
   Status,
   stream,
@@ -89,7 +90,14 @@ function Actions(image) {
       confirm: "Save",
       body: TextField({ label: "Name", name: "title", value: titleOf(image), maxLength: 255 }),
       run: (form) =>
-        api("UpdateImage", { image: { name, details: { title: form.text("title") } }, updateMask: "details.title" }),
+        saveEdits(form, {
+          opened: image,
+          read: (form) => ({ details: { title: form.text("title") } }),
+          load: () => api("GetImage", { name }),
+          nested: ["details"],
+          store: ({ changed, updateMask, etag }) =>
+            api("UpdateImage", { image: { name, ...changed }, updateMask, etag }),
+        }),
     });
   const remove = () =>
     confirmLoss({

@@ -2,7 +2,7 @@
 // The resources of a customer who can order, and the names, labels and protections that they have in common.
 
 import { api, canOrder, Checkbox, html, notify, openForm, ownId, pairLines, readPairs } from "../ui/kit.js";
-import { allResources, Status, TextArea, TextField, useAllResources } from "../ui/kit.js";
+import { allResources, saveEdits, Status, TextArea, TextField, useAllResources } from "../ui/kit.js";
 
 /** @typedef {"domains" | "volumes" | "networks" | "floatingAddresses" | "sharedFirewalls" | "plans"} Collection */
 /** @typedef {{ name?: string, metadata?: Api.ResourceMetadata }} Named A resource or a domain. */
@@ -68,17 +68,12 @@ export function ResourceChoices({ legend, name, resources, chosen, hint }) {
 }
 
 /**
- * The resource's current etag, unless a part has changed since it was read. Other changes are no conflict.
- * @param {Named} seen
- * @param {(resource: Named) => unknown} part
+ * The current metadata and etag. A server's pages show the metadata of its domain, which has no default name.
+ * @param {Named} resource
  */
-async function etagIfUnchanged(seen, part) {
-  const { resources = [] } = await api("ListResources", { collection: seen.name?.split("/")[0], name: seen.name });
-  const current = resources.at(0);
-  if (current && JSON.stringify(part(current)) !== JSON.stringify(part(seen))) {
-    throw new Error("This was changed in the meantime. Close this dialog, and try again.");
-  }
-  return current?.etag;
+async function loadMetadata({ name }) {
+  const current = (await api("ListResources", { collection: name?.split("/")[0], name })).resources?.at(0);
+  return current && { ...(current.domain ?? current).metadata, etag: current.etag };
 }
 
 /**
@@ -91,14 +86,16 @@ export function metadataItems(resource) {
    * @param {string} label
    * @param {import("../ui/kit.js").View} body
    * @param {(form: import("../ui/kit.js").FormValues) => Api.ResourceMetadata} read
-   * @param {(resource: Named) => unknown} [shown] The values in the form, if it writes back those that it keeps.
    */
-  function item(label, body, read, shown) {
+  function item(label, body, read) {
     /** @param {import("../ui/kit.js").FormValues} form */
     async function run(form) {
-      const metadata = read(form);
-      const etag = shown && (await etagIfUnchanged(resource, shown));
-      await api("SetMetadata", { name, metadata, updateMask: Object.keys(metadata).join(), etag });
+      await saveEdits(form, {
+        opened: held,
+        read,
+        load: () => loadMetadata(resource),
+        store: ({ changed, updateMask, etag }) => api("SetMetadata", { name, metadata: changed, updateMask, etag }),
+      });
       notify("The change was saved.");
     }
     return { label, run: () => openForm({ title: `${label}: ${displayName(resource)}`, confirm: "Save", body, run }) };
@@ -118,15 +115,10 @@ export function metadataItems(resource) {
   ];
   return [
     item("Rename", DisplayNameField(displayName(resource)), (form) => ({ displayName: form.text("displayName") })),
-    item("Edit labels", labels, (form) => ({ labels: readPairs(form, "labels") }), labelsOf),
-    item(
-      "Change protection",
-      protections,
-      (form) => ({
-        deleteProtection: form.checked("delete"),
-        reinstallProtection: form.checked("reinstall"),
-      }),
-      ({ metadata }) => [metadata?.deleteProtection, metadata?.reinstallProtection],
-    ),
+    item("Edit labels", labels, (form) => ({ labels: readPairs(form, "labels") })),
+    item("Change protection", protections, (form) => ({
+      deleteProtection: form.checked("delete"),
+      reinstallProtection: form.checked("reinstall"),
+    })),
   ];
 }

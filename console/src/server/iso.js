@@ -93,8 +93,9 @@ function BootButton(domain) {
         ${may("SetSystem") && DeviceFields(domain)}`,
       async run(form) {
         const kinds = may("SetSystem") ? changedKinds(domain, form) : {};
+        const system = { ...presentSystem(await api("GetDomain", { name })), ...kinds };
         const operation = await (kinds.diskBus || kinds.interfaceModel
-          ? api("SetSystem", { name, system: { ...presentSystem(domain), ...kinds }, bootFromCd: true })
+          ? api("SetSystem", { name, system, bootFromCd: true })
           : api("RestartDomain", { name, bootFromCd: true }));
         track(operation, `${serverName(domain)} has started from the ISO.`);
       },

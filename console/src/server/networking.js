@@ -17,6 +17,7 @@ import {
   notify,
   openForm,
   ownId,
+  saveEdits,
   size,
   Table,
   TextArea,
@@ -59,9 +60,10 @@ export function Networking({ domain }) {
  * Asks for the reverse DNS name of an address.
  * @param {string | undefined} address
  * @param {string | undefined} value
- * @param {(hostName: string) => Promise<unknown>} save
+ * @param {() => Promise<string | undefined>} load
+ * @param {(hostName?: string) => Promise<unknown>} save
  */
-export function editReverseDns(address, value, save) {
+export function editReverseDns(address, value, load, save) {
   const hint = "Mail servers expect this name to resolve to the address. Leave it empty to remove the record.";
   openForm({
     title: `Reverse DNS of ${address}`,
@@ -74,7 +76,15 @@ export function editReverseDns(address, value, save) {
       placeholder: "mail.example.com",
       hint,
     }),
-    run: (form) => save(form.text("ptr")).then(() => notify("The reverse DNS name was saved.")),
+    async run(form) {
+      await saveEdits(form, {
+        opened: { value },
+        read: (form) => ({ value: form.text("ptr") }),
+        load: async () => ({ value: await load() }),
+        store: ({ whole }) => save(whole.value),
+      });
+      notify("The reverse DNS name was saved.");
+    },
   });
 }
 
@@ -123,8 +133,11 @@ function Addresses(domain, nics, kept) {
       label: "Edit reverse DNS",
       name: `Edit reverse DNS of ${address}`,
       run: () =>
-        editReverseDns(address, contract?.reverseDns?.[address], (hostName) =>
-          api("SetReverseDns", { name, address, hostName }),
+        editReverseDns(
+          address,
+          contract?.reverseDns?.[address],
+          async () => (await api("GetDomain", { name })).contract?.reverseDns?.[address],
+          (hostName) => api("SetReverseDns", { name, address, hostName }),
         ),
     });
   /** @param {(string | undefined)[]} values */
@@ -170,8 +183,14 @@ function HostName(domain) {
       confirm: "Save",
       body: TextField({ label: "Host name", name: "hostName", value, maxLength: 253, hint }),
       async run(form) {
-        const { hostName } = await api("SetHostName", { name, hostName: form.text("hostName") });
-        notify(`The host name ${hostName} was saved. Reboot the server from the Power menu to apply it.`);
+        const saved = await saveEdits(form, {
+          opened: spec?.cloudInit ?? {},
+          read: (form) => ({ hostName: form.text("hostName") }),
+          load: async () => (await api("GetDomain", { name })).spec?.cloudInit,
+          store: ({ whole: { hostName } }) => api("SetHostName", { name, hostName }),
+        });
+        if (saved)
+          notify(`The host name ${saved.hostName} was saved. Reboot the server from the Power menu to apply it.`);
       },
     });
   return Card({

@@ -11,6 +11,7 @@ import {
   html,
   isCustomer,
   openForm,
+  saveEdits,
   Select,
   SupportLink,
 } from "../ui/kit.js";
@@ -50,6 +51,14 @@ export const presentSystem = ({ spec }) => ({
   tpm: spec?.tpm,
 });
 
+/** @param {import("../ui/kit.js").FormValues} form */
+const readSystem = (form) =>
+  /** @type {Api.SystemSettings} */ ({
+    guestSystem: form.text("guestSystem") || undefined,
+    firmware: form.text("firmware") || undefined,
+    tpm: form.checked("tpm") || undefined,
+  });
+
 /**
  * @param {Api.Domain} domain
  * @param {Api.SystemSettings} system The values that the form begins with.
@@ -70,14 +79,20 @@ function change(domain, system, bootFromCd) {
       ${systemFields} ${DeviceFields(domain, system)}
       ${domain.media && Checkbox({ label: "Boot from the ISO", name: "bootFromCd", checked: bootFromCd })}`,
     async run(form) {
-      const [guestSystem, firmware] = [form.text("guestSystem") || undefined, form.text("firmware") || undefined];
-      const chosen = /** @type {Api.SystemSettings} */ ({ guestSystem, firmware, tpm: form.checked("tpm") });
       const kinds = changedKinds(domain, form);
       if (!systemFields && !kinds.diskBus && !kinds.interfaceModel)
         throw new Error("Choose other disks or another network card.");
-      const system = { ...(systemFields ? chosen : presentSystem(domain)), ...kinds };
-      const request = { name, system, bootFromCd: form.checked("bootFromCd") };
-      track(await api("SetSystem", request), `${serverName(domain)} has started with the new settings.`);
+      const opened = presentSystem(domain);
+      const operation = await saveEdits(form, {
+        opened,
+        // The form may begin with suggested settings, which are edits too.
+        read: (values) => (systemFields && values === form ? readSystem(form) : opened),
+        load: async () => presentSystem(await api("GetDomain", { name })),
+        always: true,
+        store: ({ whole }) =>
+          api("SetSystem", { name, system: { ...whole, ...kinds }, bootFromCd: form.checked("bootFromCd") }),
+      });
+      track(operation, `${serverName(domain)} has started with the new settings.`);
     },
   });
 }

@@ -3,7 +3,7 @@
 
 import { useState } from "preact/hooks";
 import { Ago, api, Banner, Button, Checkbox, component, confirmLoss, html, may, Menu, notify } from "../ui/kit.js";
-import { openForm, PageHeader, Select, short, Status, Table, TextArea, TextField } from "../ui/kit.js";
+import { openForm, PageHeader, saveEdits, Select, short, Status, Table, TextArea, TextField } from "../ui/kit.js";
 import { generateMasterKey } from "./master-key.js";
 import { IdField, More, readName, Row } from "./parts/forms.js";
 import { useTargets } from "./parts/pickers.js";
@@ -214,13 +214,15 @@ function edit(held) {
     wide: true,
     body: [held.s3 && [Credentials(held.s3, false), Certificates(held.s3.caPem)], Settings(held)],
     async run(form) {
-      const s3 = held.s3 && readCredentials(form);
-      const paths = ["verifyInterval", "keepDeleted", "skipClusterState"];
-      if (s3) paths.push("s3.endpoint", "s3.accessKeyId", "s3.caPem");
-      if (s3?.secretAccessKey) paths.push("s3.secretAccessKey");
-      await api("UpdateBackupTarget", {
-        target: { name: held.name, s3, ...readSettings(form) },
-        updateMask: paths.join(),
+      await saveEdits(form, {
+        opened: held,
+        read: (form) => ({ s3: held.s3 && readCredentials(form), ...readSettings(form) }),
+        load: async () => (await api("ListBackupTargets", {})).targets?.find(({ name }) => name === held.name),
+        nested: ["s3"],
+        always: true,
+        // A mask cannot be empty, so a mere test writes one current value back.
+        store: ({ whole, updateMask }) =>
+          api("UpdateBackupTarget", { target: whole, updateMask: updateMask || "skipClusterState" }),
       });
       notify(`${short(held.name)} was saved.`);
     },

@@ -3,7 +3,7 @@
 
 import { Moves } from "../moves.js";
 import { api, Button, Card, Checkbox, Empty, html, Loaded, may, navigate, notify, openForm } from "../ui/kit.js";
-import { PageHeader, refresh, TextField, useApi } from "../ui/kit.js";
+import { PageForm, PageHeader, refresh, saveEdits, TextField, useApi } from "../ui/kit.js";
 import { Editor, Limit, Row } from "./parts/forms.js";
 import { SLOW_MS } from "./parts/pickers.js";
 import { PERIODS, Quantity, readPeriod } from "./parts/quantity.js";
@@ -20,7 +20,7 @@ export function BalancePage() {
   ];
   return html`${PageHeader({ title: "Balance", subtitle: "Migrations relieve contended nodes.", actions })}
   ${Card({ title: "Planned migrations", children: Loaded({ from: plan, children: Plan }) })}
-  ${Card({ title: "Automatic balancing", children: Loaded({ from: policy, children: Policy }) })}`;
+  ${Card({ title: "Automatic balancing", children: Loaded({ from: policy, children: (held) => PageForm(held, Policy) }) })}`;
 }
 
 /** @param {Api.BalancePlan} plan */
@@ -45,8 +45,28 @@ function balance() {
   });
 }
 
-/** @param {Api.ClusterPolicy} policy */
-function Policy({ balance: held = {}, placement }) {
+/**
+ * @param {import("../ui/kit.js").FormValues} form
+ * @returns {Api.ClusterPolicy}
+ */
+const readPolicy = (form) => ({
+  balance: {
+    enabled: form.checked("enabled"),
+    movesPerHour: form.number("movesPerHour"),
+    movesAtOnce: form.number("movesAtOnce"),
+    gainPercent: form.number("gainPercent"),
+    rest: readPeriod(form, "rest"),
+    quietHours: form.text("quietHours"),
+  },
+  placement: form.checked("spread") ? "PLACEMENT_STRATEGY_SPREAD" : "PLACEMENT_STRATEGY_PACK",
+});
+
+/**
+ * @param {Api.ClusterPolicy} opened
+ * @param {(saved?: Api.ClusterPolicy) => void} reopen
+ */
+function Policy(opened, reopen) {
+  const { balance: held = {}, placement } = opened;
   /**
    * @param {string} label
    * @param {"movesPerHour" | "movesAtOnce" | "gainPercent"} name
@@ -77,19 +97,13 @@ function Policy({ balance: held = {}, placement }) {
       ),
     ],
     async run(form) {
-      // SetPolicy replaces the whole policy.
-      const { etag, ...policy } = await api("GetPolicy", {});
-      const balance = {
-        ...policy.balance,
-        enabled: form.checked("enabled"),
-        movesPerHour: form.number("movesPerHour"),
-        movesAtOnce: form.number("movesAtOnce"),
-        gainPercent: form.number("gainPercent"),
-        rest: readPeriod(form, "rest"),
-        quietHours: form.text("quietHours"),
-      };
-      const placement = form.checked("spread") ? "PLACEMENT_STRATEGY_SPREAD" : "PLACEMENT_STRATEGY_PACK";
-      await api("SetPolicy", { policy: { ...policy, machineVersion: 0, balance, placement }, etag });
+      const saved = await saveEdits(form, {
+        opened,
+        read: readPolicy,
+        load: () => api("GetPolicy", {}),
+        store: ({ whole, etag }) => api("SetPolicy", { policy: { ...whole, machineVersion: 0 }, etag }),
+      });
+      reopen(saved);
       notify("The policy was saved.");
     },
   });

@@ -3,19 +3,7 @@
 
 import { useState } from "preact/hooks";
 import { palette } from "../ui/colour.js";
-import {
-  api,
-  Button,
-  Card,
-  component,
-  Form,
-  html,
-  navigate,
-  notify,
-  refreshBranding,
-  size,
-  Status,
-} from "../ui/kit.js";
+import { Button, Card, component, Form, html, navigate, notify, refreshBranding, size, Status } from "../ui/kit.js";
 import { TextField } from "../ui/kit.js";
 
 const LOGO_BYTES_MAX = 128 * 1024;
@@ -34,9 +22,10 @@ async function readLogo(file) {
   return `data:${file.type};base64,${btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""))}`;
 }
 
-export const BrandingForm = component((/** @type {{ held: Api.Branding, isSetup: boolean }} */ { held, isSetup }) => {
+/** @typedef {{ held: Api.Branding, isSetup: boolean, save: import("./settings.js").Save }} BrandingProps */
+
+export const BrandingForm = component((/** @type {BrandingProps} */ { held, isSetup, save }) => {
   const [draft, setDraft] = useState(held);
-  const [initial] = useState(held);
   const [resets, setResets] = useState(0);
   const change = (/** @type {Api.Branding} */ fields) => setDraft((current) => ({ ...current, ...fields }));
   /** @param {{ target: HTMLInputElement }} event */
@@ -55,8 +44,9 @@ export const BrandingForm = component((/** @type {{ held: Api.Branding, isSetup:
     change({ [field]: undefined });
     setResets(resets + 1);
   }
-  async function run() {
-    await api("UpdateSettings", { settings: { branding: draft }, updateMask: "branding" });
+  /** @param {import("../ui/kit.js").FormValues} form */
+  async function run(form) {
+    await save(form, (values) => ({ branding: values === form ? draft : held }));
     await refreshBranding();
     notify("The branding was saved.");
     if (isSetup) navigate("overview");
@@ -65,7 +55,7 @@ export const BrandingForm = component((/** @type {{ held: Api.Branding, isSetup:
   const children = html`${TextField({
       label: "Company name",
       name: "displayName",
-      value: initial.displayName,
+      value: held.displayName,
       optional: true,
       maxLength: 64,
       placeholder: "Drover",
@@ -83,7 +73,7 @@ export const BrandingForm = component((/** @type {{ held: Api.Branding, isSetup:
       label: "Support link",
       name: "supportUrl",
       type: "url",
-      value: initial.supportUrl,
+      value: held.supportUrl,
       optional: true,
       hint: "An https:// or mailto: link for customers who need help.",
       onChange: (text) => change({ supportUrl: text.trim() }),

@@ -1,7 +1,7 @@
 // @ts-check
 // The steps from a new cluster to its first VPS.
 
-import { Button, Card, component, html, Icon, Loaded, may, Meter, openForm, short, useApi } from "../ui/kit.js";
+import { api, Button, Card, component, html, Icon, Loaded, may, Meter, openForm, short, useApi } from "../ui/kit.js";
 import { createTarget } from "./backup-targets.js";
 import { AddImage } from "./image-import.js";
 import { editLocation } from "./locations.js";
@@ -29,10 +29,16 @@ import { editTenant } from "./tenants.js";
  */
 const link = (label, path) => html`<a class="button" href="#/${path}">${label}</a>`;
 
-function chooseRescueImage() {
+async function chooseRescueImage() {
+  const opened = await api("GetSettings", {});
   const body = html`<p>${RESCUE_TEXT}</p>
-    ${RescueImageField()}`;
-  openForm({ title: "Rescue system", confirm: "Save rescue image", body, run: saveRescueImage });
+    ${RescueImageField(opened.rescueImage)}`;
+  openForm({
+    title: "Rescue system",
+    confirm: "Save rescue image",
+    body,
+    run: (form) => saveRescueImage(form, opened),
+  });
 }
 
 export const Checklist = component((/** @type {{ cluster: Api.ClusterStatus }} */ { cluster }) => {

@@ -3,7 +3,7 @@
 
 import { Events } from "../pages/activity.js";
 import { api, Card, confirmLoss, Details, finished, follow, html, may, Menu, Name, navigate } from "../ui/kit.js";
-import { notify, NumberField, openForm, pairLines, Select, short, time } from "../ui/kit.js";
+import { notify, NumberField, openForm, pairLines, saveEdits, Select, short, time } from "../ui/kit.js";
 import { changePlan } from "./change-plan.js";
 import { startMigration, TASKS } from "./domain-tasks.js";
 import { describeAddOns } from "./parts/add-ons.js";
@@ -124,11 +124,19 @@ function setMail(domain) {
       hint: "Applies to new connections to TCP port 25. The customer's own firewall can still block them.",
     }),
     async run(form) {
-      const { spec, etag } = await api("GetDomain", { name });
       const action = readChoice(form, "mail", MAIL);
-      const others = spec?.providerRules?.rules?.filter((rule) => !isMailRule(rule)) ?? [];
-      const providerRules = { rules: action ? [mailRule(action), ...others] : others };
-      await api("UpdateDomain", { domain: { name, spec: { providerRules } }, updateMask: "spec.providerRules", etag });
+      /** @param {Api.Domain} domain */
+      const withMail = (domain) => ({ ...domain, mail: mailOf(domain) });
+      await saveEdits(form, {
+        opened: withMail(domain),
+        read: (form) => ({ mail: readChoice(form, "mail", MAIL) }),
+        load: () => api("GetDomain", { name }).then(withMail),
+        store({ whole, etag }) {
+          const others = whole.spec?.providerRules?.rules?.filter((rule) => !isMailRule(rule)) ?? [];
+          const spec = { providerRules: { rules: action ? [mailRule(action), ...others] : others } };
+          return api("UpdateDomain", { domain: { name, spec }, updateMask: "spec.providerRules", etag });
+        },
+      });
       notify(`Outgoing mail of ${short(name)}: ${(labelOf(MAIL, action) ?? INHERITED).toLowerCase()}.`);
     },
   });

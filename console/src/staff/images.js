@@ -5,6 +5,7 @@ import { Ago, api, Button, component, confirmLoss, Details, html, may, Menu, not
 import {
   PageHeader,
   plural,
+  saveEdits,
   Select,
   short,
   size,
@@ -119,21 +120,25 @@ function Actions(image) {
   });
 }
 
-/** @param {Api.Image} image */
-function edit({ name, details, visibility: held, stableName, nodes }) {
+/** @param {Api.Image} opened */
+function edit(opened) {
+  const { name, details, visibility, stableName, nodes } = opened;
   openForm({
     title: `Details of ${short(name)}`,
     confirm: "Save image",
     body: [
       TitleField(details?.title),
       DetailFields(details),
-      Select({ label: "Visible to", name: "visibility", value: held, options: VISIBILITIES }),
+      Select({ label: "Visible to", name: "visibility", value: visibility, options: VISIBILITIES }),
       Details({ "Stable name": short(stableName), Copies: plural(nodes?.length, "node") }),
     ],
     async run(form) {
-      const visibility = readChoice(form, "visibility", VISIBILITIES);
-      const image = { name, visibility, details: { ...details, ...readDetails(form) } };
-      await api("UpdateImage", { image, updateMask: visibility === held ? "details" : "details,visibility" });
+      await saveEdits(form, {
+        opened,
+        read: (form) => ({ visibility: readChoice(form, "visibility", VISIBILITIES), details: readDetails(form) }),
+        load: () => api("GetImage", { name }),
+        store: ({ changed, updateMask, etag }) => api("UpdateImage", { image: { name, ...changed }, updateMask, etag }),
+      });
       notify(`${short(name)} was saved.`);
     },
   });
@@ -168,7 +173,9 @@ const Catalogue = component(() =>
 );
 
 async function editCatalogue() {
-  const { mirror, refreshInterval, keepVersions } = (await api("ListCatalog", {})).settings ?? {};
+  const load = async () => (await api("ListCatalog", {})).settings ?? {};
+  const opened = await load();
+  const { mirror, refreshInterval, keepVersions } = opened;
   const period = { value: refreshInterval, units: PERIODS, unit: "days", placeholder: "Never" };
   openForm({
     title: "Catalogue settings",
@@ -188,12 +195,16 @@ async function editCatalogue() {
       }),
     ],
     async run(form) {
-      const settings = {
-        mirror: form.text("mirror"),
-        refreshInterval: readPeriod(form, "refresh"),
-        keepVersions: readLimit(form, "keep"),
-      };
-      await api("UpdateCatalogSettings", { settings, updateMask: "mirror,refreshInterval,keepVersions" });
+      await saveEdits(form, {
+        opened,
+        read: (form) => ({
+          mirror: form.text("mirror"),
+          refreshInterval: readPeriod(form, "refresh"),
+          keepVersions: readLimit(form, "keep"),
+        }),
+        load,
+        store: ({ changed, updateMask }) => api("UpdateCatalogSettings", { settings: changed, updateMask }),
+      });
       notify("The settings were saved.");
     },
   });

@@ -3,7 +3,7 @@
 
 import { useState } from "preact/hooks";
 import { api, Banner, Button, Checkbox, component, confirmLoss, html, Loaded, may, Menu, notify } from "../ui/kit.js";
-import { openForm, PageHeader, plural, short, Table, TextField } from "../ui/kit.js";
+import { openForm, PageHeader, plural, saveEdits, short, Table, TextField } from "../ui/kit.js";
 import { setLocation } from "./node-actions.js";
 import { forEach } from "./parts/bulk.js";
 import { matches } from "./parts/filters.js";
@@ -73,6 +73,9 @@ const NodeChoices = component((/** @type {{ id: string }} */ { id }) => {
   </fieldset>`;
 });
 
+/** @param {import("../ui/kit.js").FormValues} form */
+const readLocation = (form) => ({ displayName: form.text("displayName"), network: form.text("network") });
+
 /** @param {Api.Location} held One without a name is created. */
 export function editLocation(held) {
   openForm({
@@ -94,8 +97,15 @@ export function editLocation(held) {
     ],
     async run(form) {
       const name = held.name ?? readName(form, "locations");
-      const location = { name, displayName: form.text("displayName"), network: form.text("network") };
-      await api(held.name ? "UpdateLocation" : "CreateLocation", { location });
+      await (held.name
+        ? saveEdits(form, {
+            opened: held,
+            read: readLocation,
+            load: async () => (await api("ListLocations", {})).locations?.find((each) => each.name === name),
+            store: ({ whole: { displayName, network }, etag }) =>
+              api("UpdateLocation", { location: { name, displayName, network }, etag }),
+          })
+        : api("CreateLocation", { location: { name, ...readLocation(form) } }));
       const joining = form.all("join");
       /** @param {string} node */
       async function relabel(node) {

@@ -12,6 +12,7 @@ import {
   notify,
   pairLines,
   readPairs,
+  saveEdits,
   Select,
   short,
   TextArea,
@@ -41,28 +42,6 @@ const UPSTREAMS = [
   { value: "UPSTREAM_ON_LINK", label: "Resolves each address by ARP or NDP" },
 ];
 
-/**
- * The fields that UpdateNetwork accepts.
- * @type {(keyof Api.Network)[]}
- */
-const CHANGEABLE = [
-  "subnet",
-  "gateway",
-  "ipv6Subnet",
-  "ipv6Gateway",
-  "nameServers",
-  "ranges",
-  "reserved",
-  "blocked",
-  "macs",
-  "nodeLabels",
-  "mtu",
-  "dhcp",
-  "providerRules",
-];
-/** @type {(keyof Api.Routing)[]} */
-const CHANGEABLE_ROUTING = ["node", "allowForwarding", "forwardSeconds"];
-
 export const NetworkForm = component((/** @type {{ initial: Api.Network, next: string }} */ { initial, next }) => {
   const [held] = useState(initial);
   const [mode, setMode] = useState(/** @type {string} */ (held.mode ?? "NETWORK_MODE_BRIDGED"));
@@ -71,9 +50,8 @@ export const NetworkForm = component((/** @type {{ initial: Api.Network, next: s
   const isBridged = mode === "NETWORK_MODE_BRIDGED";
   /** @param {FormValues} form */
   async function run(form) {
-    const network = readNetwork(form, isRouted);
-    if (isNew) await api("CreateNetwork", { network: { ...network, name: readName(form, "networks") } });
-    else await update(held, network);
+    if (!isNew) await update(form, held, isRouted);
+    else await api("CreateNetwork", { network: { ...readNetwork(form, isRouted), name: readName(form, "networks") } });
     notify(`The network was ${isNew ? "created" : "saved"}.`);
     navigate(next);
   }
@@ -327,32 +305,22 @@ function readNetwork(form, isRouted) {
 }
 
 /**
- * The API omits zero values, so they equal absent ones.
- * @param {unknown} one
- * @param {unknown} other
- */
-function differ(one, other) {
-  const text = (/** @type {unknown} */ value) => JSON.stringify(value || []).replace(/^{}$/, "[]");
-  return text(one) !== text(other);
-}
-
-/**
- * Sends only the changed fields. The etag is of no use here, because every assigned address changes it.
+ * @param {FormValues} form
  * @param {Api.Network} held
- * @param {Api.Network} edited
+ * @param {boolean} isRouted
  */
-async function update(held, edited) {
-  const shown = { ...held, ranges: rangesOf(held) };
-  // The form has no field for the ingress of a NAT network, which the controller chooses.
-  if (/BGP|ON_LINK/.test(held.routing?.upstream ?? "")) shown.routing = { ...held.routing, node: "" };
-  /** @type {string[]} */
-  const paths = [
-    ...CHANGEABLE.filter((field) => differ(shown[field], edited[field])),
-    ...CHANGEABLE_ROUTING.filter((field) => differ(shown.routing?.[field], edited.routing?.[field])).map(
-      (field) => `routing.${field}`,
-    ),
-  ];
-  if (differ(held.nat?.addresses, edited.nat?.addresses)) paths.push("nat.addresses");
-  if (paths.includes("ranges")) paths.push("firstAddress", "lastAddress", "ipv6FirstAddress", "ipv6LastAddress");
-  if (paths.length) await api("UpdateNetwork", { network: { ...edited, name: held.name }, updateMask: paths.join() });
+function update(form, held, isRouted) {
+  const { name } = held;
+  /** @type {(network: Api.Network) => Api.Network} */
+  const withRanges = (network) => ({ ...network, ranges: rangesOf(network) });
+  return saveEdits(form, {
+    opened: withRanges(held),
+    read: (form) => readNetwork(form, isRouted),
+    load: () => api("GetNetwork", { name }).then(withRanges),
+    nested: ["routing", "nat"],
+    store({ changed, updateMask, etag }) {
+      const bounds = changed.ranges ? ",firstAddress,lastAddress,ipv6FirstAddress,ipv6LastAddress" : "";
+      return api("UpdateNetwork", { network: { name, ...changed }, updateMask: updateMask + bounds, etag });
+    },
+  });
 }

@@ -3,7 +3,7 @@
 
 import { DrainPlan, stateOf } from "../pages/nodes.js";
 import { api, Checkbox, Code, confirmLoss, html, may, navigate, notify, openForm, pairLines } from "../ui/kit.js";
-import { NumberField, readPairs, short, TextArea, time } from "../ui/kit.js";
+import { NumberField, readPairs, saveEdits, short, TextArea, time } from "../ui/kit.js";
 
 const MIB = 2 ** 20;
 
@@ -62,7 +62,8 @@ function prepareMaintenance({ name }) {
 }
 
 /** @param {Api.Node} node */
-function limitBandwidth({ name, copyBandwidthMax }) {
+function limitBandwidth(node) {
+  const { name, copyBandwidthMax } = node;
   const hint =
     "In MiB per second, for all of the node's migrations and disk copies. Leave it empty to use what is idle.";
   const value = copyBandwidthMax ? String(Math.round(Number(copyBandwidthMax) / MIB)) : "";
@@ -70,7 +71,13 @@ function limitBandwidth({ name, copyBandwidthMax }) {
     title: `Migration bandwidth of ${short(name)}`,
     confirm: "Save limit",
     body: NumberField({ label: "Limit", name: "limit", min: 1, value, optional: true, hint }),
-    run: (form) => api("SetNodeBandwidth", { name, copyBandwidthMax: String(Number(form.text("limit")) * MIB) }),
+    run: (form) =>
+      saveEdits(form, {
+        opened: node,
+        read: (form) => ({ copyBandwidthMax: String(form.number("limit") * MIB) }),
+        load: () => api("GetNode", { name }),
+        store: ({ changed }) => api("SetNodeBandwidth", { name, copyBandwidthMax: changed.copyBandwidthMax }),
+      }),
   });
 }
 
@@ -97,13 +104,20 @@ function endMaintenance({ name }) {
 }
 
 /** @param {Api.Node} node */
-function editLabels({ name, labels }) {
+function editLabels(node) {
+  const { name, labels } = node;
   const hint = "One KEY=VALUE per line. The label “location” puts the node into that location.";
   openForm({
     title: `Labels of ${short(name)}`,
     confirm: "Save labels",
     body: TextArea({ label: "Labels", name: "labels", value: pairLines(labels).join("\n"), optional: true, hint }),
-    run: (form) => api("UpdateNode", { node: { name, labels: readPairs(form, "labels") } }),
+    run: (form) =>
+      saveEdits(form, {
+        opened: node,
+        read: (form) => ({ labels: readPairs(form, "labels") }),
+        load: () => api("GetNode", { name }),
+        store: ({ changed, etag }) => api("UpdateNode", { node: { name, ...changed }, etag }),
+      }),
   });
 }
 

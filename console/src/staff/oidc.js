@@ -3,7 +3,7 @@
 
 import { useState } from "preact/hooks";
 import { api, Button, Card, component, confirmLoss, html, Loaded, notify, Select, Status } from "../ui/kit.js";
-import { TextArea, TextField, useApi } from "../ui/kit.js";
+import { PageForm, saveEdits, TextArea, TextField, useApi } from "../ui/kit.js";
 import { Editor, More, readChoice, readList, Row } from "./parts/forms.js";
 import { SLOW_MS } from "./parts/pickers.js";
 import { PERIODS, Quantity, readPeriod } from "./parts/quantity.js";
@@ -15,7 +15,7 @@ const GROUPS_MAX = 64;
 export const OidcSettings = component(() =>
   Loaded({
     from: useApi("GetOidcProvider", {}, SLOW_MS),
-    children: (held) => html`<div key=${held.issuer}>${ProviderForm(held)}</div>`,
+    children: (held) => html`<div key=${held.issuer}>${PageForm(held, ProviderForm)}</div>`,
   }),
 );
 
@@ -29,8 +29,11 @@ function remove() {
   });
 }
 
-/** @param {Api.OidcProvider} held */
-function ProviderForm(held) {
+/**
+ * @param {Api.OidcProvider} held
+ * @param {(saved?: Api.OidcProvider) => void} reopen
+ */
+function ProviderForm(held, reopen) {
   const provider = Card({
     title: "Identity provider",
     text: "Staff sign in through OpenID Connect, with the provider's second factor. Tokens keep working.",
@@ -112,22 +115,31 @@ function ProviderForm(held) {
     children: GroupRoles({ held: held.roles ?? [{ role: "ROLE_ADMINISTRATOR" }] }),
   });
   /** @param {import("../ui/kit.js").FormValues} form */
+  const read = (form) => ({
+    issuer: form.text("issuer"),
+    displayName: form.text("displayName"),
+    clientId: form.text("clientId"),
+    clientSecret: form.text("clientSecret"),
+    redirectUrls: form.lines("redirectUrls"),
+    scopes: readList(form, "scopes"),
+    groupsClaim: form.text("groupsClaim"),
+    sessionLifetime: readPeriod(form, "lifetime"),
+    caPem: form.text("caPem"),
+    roles: form
+      .all("mapping")
+      .map((id) => ({ group: form.text(`group${id}`), role: readChoice(form, `role${id}`, ROLES) })),
+  });
+  /** @param {import("../ui/kit.js").FormValues} form */
   async function run(form) {
-    const fields = {
-      issuer: form.text("issuer"),
-      displayName: form.text("displayName"),
-      clientId: form.text("clientId"),
-      clientSecret: form.text("clientSecret"),
-      redirectUrls: form.lines("redirectUrls"),
-      scopes: readList(form, "scopes"),
-      groupsClaim: form.text("groupsClaim"),
-      sessionLifetime: readPeriod(form, "lifetime"),
-      caPem: form.text("caPem"),
-      roles: form
-        .all("mapping")
-        .map((id) => ({ group: form.text(`group${id}`), role: readChoice(form, `role${id}`, ROLES) })),
-    };
-    await api("SetOidcProvider", { provider: { ...held, ...fields } });
+    const saved = await saveEdits(form, {
+      opened: held,
+      // The defaults in the form of a new provider are edits too.
+      read: (values) => (held.issuer || values === form ? read(values) : {}),
+      load: () => api("GetOidcProvider", {}),
+      always: true,
+      store: ({ whole }) => api("SetOidcProvider", { provider: whole }),
+    });
+    reopen(saved);
     notify("The identity provider was saved.");
   }
   return Editor({ allowed: true, confirm: "Test and save", run, children: [provider, roles] });

@@ -4,7 +4,7 @@
 import { Statements } from "../account/costs.js";
 import { Ago, AmountField, api, Button, Card, Checkbox, confirmLoss, Details, html, Loaded, may } from "../ui/kit.js";
 import { Menu, Meter, navigate, notify, openForm, PageHeader, short, size, Table, TextField, time } from "../ui/kit.js";
-import { useApi, usePaged } from "../ui/kit.js";
+import { saveEdits, useApi, usePaged } from "../ui/kit.js";
 import { DomainList } from "./domains.js";
 import { FilterBar, NO_MATCHES, TextFilter, useFilters } from "./parts/filters.js";
 import { CreateLink, IdField, Limit, More, readLimit, readName, Row } from "./parts/forms.js";
@@ -158,6 +158,23 @@ const addCredit = (tenant) =>
     },
   });
 
+/** @param {import("../ui/kit.js").FormValues} form */
+function readTenant(form) {
+  /** @type {Api.Tenant["quota"]} */
+  const quota = {};
+  for (const { name, isSize } of RESOURCES) {
+    quota[name] = isSize ? readSize(form, name) : readLimit(form, name)?.toString();
+  }
+  const [displayName, externalId] = [form.text("displayName"), form.text("externalId")];
+  return {
+    displayName,
+    externalId,
+    quota,
+    ordering: form.checked("ordering"),
+    spendingLimit: form.text("spendingLimit"),
+  };
+}
+
 /**
  * Opens the form for a tenant. One without a name is created.
  * @param {Api.Tenant} held
@@ -172,24 +189,23 @@ export function editTenant(held, onCreated) {
   });
   /** @param {import("../ui/kit.js").FormValues} form */
   async function run(form) {
-    const quota = { ...held.quota };
-    for (const { name, isSize } of RESOURCES) {
-      quota[name] = isSize ? readSize(form, name) : readLimit(form, name)?.toString();
-    }
-    const [displayName, externalId] = [form.text("displayName"), form.text("externalId")];
-    const [ordering, spendingLimit] = [form.checked("ordering"), form.text("spendingLimit")];
-    const tenant = { name: held.name ?? readName(form, "tenants"), displayName, quota, ordering, spendingLimit };
+    const name = held.name ?? readName(form, "tenants");
     if (held.name) {
-      // During an upgrade, the leader may not know the newer paths yet.
-      const usesOrdering = ordering || spendingLimit || held.ordering || held.spendingLimit;
-      const updateMask = `displayName,quota${usesOrdering ? ",ordering,spendingLimit" : ""}`;
-      await api("UpdateTenant", { tenant, updateMask });
-      if (externalId !== (held.externalId ?? "")) await api("SetExternalId", { name: held.name, externalId });
+      await saveEdits(form, {
+        opened: held,
+        read: readTenant,
+        load: () => api("GetTenant", { name }),
+        async store({ changed: { externalId, ...changed }, etag }) {
+          const updateMask = Object.keys(changed).join();
+          if (updateMask) await api("UpdateTenant", { tenant: { name, ...changed }, updateMask, etag });
+          if (externalId !== undefined) await api("SetExternalId", { name, externalId });
+        },
+      });
     } else {
-      const created = await api("CreateTenant", { tenant: { ...tenant, externalId } });
+      const created = await api("CreateTenant", { tenant: { name, ...readTenant(form) } });
       onCreated?.(created);
     }
-    notify(`The tenant ${short(tenant.name)} was ${held.name ? "saved" : "created"}.`);
+    notify(`The tenant ${short(name)} was ${held.name ? "saved" : "created"}.`);
   }
   openForm({
     title: held.name ? `Edit ${short(held.name)}` : "Create a tenant",

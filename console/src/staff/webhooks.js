@@ -17,12 +17,15 @@ import {
   Name,
 } from "../ui/kit.js";
 import { navigate, notify, openForm, PageHeader, plural, Secret, short, Status, Table, TextArea } from "../ui/kit.js";
-import { TextField, time, useApi, usePaged } from "../ui/kit.js";
+import { saveEdits, TextField, time, useApi, usePaged } from "../ui/kit.js";
 import { IdField, readList, readName } from "./parts/forms.js";
 import { Titled } from "./parts/pickers.js";
 import { count } from "./parts/quantity.js";
 
 const REFRESH_MS = 10_000;
+
+/** @param {import("../ui/kit.js").FormValues} form */
+const readWebhook = (form) => ({ url: form.text("url"), reasons: readList(form, "reasons") });
 
 /** @param {Api.Webhook} held One without a name is created. */
 function edit(held) {
@@ -37,9 +40,16 @@ function edit(held) {
     ],
     async run(form) {
       const name = held.name ?? readName(form, "webhooks");
-      const webhook = { name, url: form.text("url"), reasons: readList(form, "reasons") };
-      if (held.name) return api("UpdateWebhook", { webhook, updateMask: "url,reasons" });
-      return Secret({ label: "Signing secret", value: (await api("CreateWebhook", { webhook })).secret });
+      if (held.name) {
+        return saveEdits(form, {
+          opened: held,
+          read: readWebhook,
+          load: async () => (await api("ListWebhooks", {})).webhooks?.find((each) => each.name === name),
+          store: ({ changed, updateMask }) => api("UpdateWebhook", { webhook: { name, ...changed }, updateMask }),
+        });
+      }
+      const { secret } = await api("CreateWebhook", { webhook: { name, ...readWebhook(form) } });
+      return Secret({ label: "Signing secret", value: secret });
     },
   });
 }

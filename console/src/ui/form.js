@@ -1,7 +1,7 @@
 // @ts-check
 // Submits a form, and shows the API's error in it.
 
-import { useState } from "preact/hooks";
+import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { Banner } from "./layout.js";
 import { component, html } from "./view.js";
 import { messageOf } from "./wording.js";
@@ -10,9 +10,13 @@ import { messageOf } from "./wording.js";
 
 /** The values of a submitted form, by the names of its fields. */
 export class FormValues {
-  /** @param {HTMLFormElement} form */
-  constructor(form) {
+  /**
+   * @param {HTMLFormElement} form
+   * @param {FormValues} [initial] The values with which it was opened.
+   */
+  constructor(form, initial) {
     this.data = new FormData(form);
+    this.initial = initial;
   }
 
   /**
@@ -93,19 +97,24 @@ export function readPairs(form, name) {
 
 export const Form = component((/** @type {FormProps} */ { confirm, run, children, danger, buttons }) => {
   const [{ busy, problem }, setState] = useState({ busy: false, problem: "" });
+  const element = useRef(/** @type {HTMLFormElement | null} */ (null));
+  const initial = useRef(/** @type {FormValues | undefined} */ (undefined));
+  useLayoutEffect(() => {
+    if (element.current) initial.current = new FormValues(element.current);
+  }, []);
   /** @param {SubmitEvent & { currentTarget: HTMLFormElement }} event */
   async function submit(event) {
     event.preventDefault();
     if (busy) return;
     setState({ busy: true, problem: "" });
     try {
-      await run(new FormValues(event.currentTarget));
+      await run(new FormValues(event.currentTarget, initial.current));
       setState({ busy: false, problem: "" });
     } catch (error) {
       setState({ busy: false, problem: messageOf(error) });
     }
   }
-  return html`<form class="stack" onSubmit=${submit}>
+  return html`<form ref=${element} class="stack" onSubmit=${submit}>
     ${children} ${problem && html`<div role="alert">${Banner({ tone: "bad", children: problem })}</div>`}
     <div class="buttons form-buttons">
       ${buttons?.(busy)}

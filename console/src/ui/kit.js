@@ -7,6 +7,7 @@ export * from "./api.js";
 export { refreshBranding, SupportLink } from "./branding.js";
 export * from "./controls.js";
 export { confirmLoss, openForm } from "./dialog.js";
+export * from "./edit.js";
 export * from "./fields.js";
 export * from "./form.js";
 export * from "./icons.js";
