@@ -1,6 +1,7 @@
 // Calls of the REST API, and who makes them. The console uses nothing that other clients cannot.
 
 import { useEffect, useState } from "preact/hooks";
+import { displayNames, rememberNames } from "./ui/names.js";
 import { reload } from "./ui/reload.js";
 
 const TRIES = 4;
@@ -19,6 +20,7 @@ export const session = {
   end(reason = "") {
     sessionStorage.removeItem("token");
     this.me = null;
+    displayNames.clear();
     dispatchEvent(new CustomEvent("signed-out", { detail: reason }));
   },
 };
@@ -43,6 +45,7 @@ export async function call(method, path, body) {
   if (response.status === 401) session.end(answer.error.message);
   if (!response.ok)
     throw Object.assign(new Error(answer.error.message), { status: response.status, details: answer.error.details });
+  rememberNames(answer);
   if (method !== "GET") reload();
   return answer;
 }

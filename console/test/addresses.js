@@ -43,9 +43,17 @@ export async function keepAddress({ customer, rest, stored, isSound }) {
   await customer.visit("networks");
   await customer.press("Actions for backend", "Edit routes");
   await customer.confirm("Save", { Routes: "0.0.0.0/0 via 10.9.0.100" });
+  await customer.visit("order");
+  await customer.fill({ "Public IPv4 address": `${address} (gate)` });
+  const other = old.spec?.location === "locations/ams" ? "Frankfurt" : "Amsterdam";
+  await customer.page.getByRole("radio", { name: other }).check();
+  await customer.sees("The server will not get gate");
+  await customer.visit("servers");
   const next = await order("next", { "Public IPv4 address": `${address} (gate)` });
   assert.equal(next.addresses?.[0], address);
-  const inner = await order("inner", { "Public IPv4 address": "None", "Public IPv6 address": "None" });
+  // The network has no IPv6, so this leaves no public address.
+  const inner = await order("Büro DB", { "Public IPv4 address": "None" });
+  assert.equal(inner.spec?.cloudInit?.hostName, "buro-db");
   assert.deepEqual(
     inner.spec?.interfaces?.map(({ routes }) => routes),
     [[{ destination: "0.0.0.0/0", gateway: "10.9.0.100" }]],
@@ -54,8 +62,16 @@ export async function keepAddress({ customer, rest, stored, isSound }) {
   await customer.visit("floating-addresses");
   await customer.press("Actions for gate", "Delete with its server");
   await customer.sees("Deleted with its server");
+  await customer.press("Actions for gate", "Unassign");
+  await customer.button("Unassign", customer.dialog).click();
+  await customer.sees("“next” change only while it is stopped", { within: customer.dialog });
+  await customer.button("Cancel", customer.dialog).click();
   await customer.press("Create primary address");
-  await customer.confirm("Create", { Name: "spare" });
+  await customer.sees("Price while no server has it: 0.50 EUR per month.", { within: customer.dialog });
+  await customer.fill({ Name: "spare", Type: "IPv6" }, customer.dialog);
+  await customer.button("Create", customer.dialog).click();
+  await customer.sees("IPv6 addresses are not available here.", { within: customer.dialog });
+  await customer.confirm("Create", { Type: "IPv4" });
   await isSound(customer, "primary-addresses");
   await Promise.all([remove(next), remove(inner), rest("DELETE floatingAddresses/acme--spare")]);
   assert.deepEqual(await stored("floatingAddresses"), []);

@@ -86,6 +86,12 @@ async function staffEnableOrdering() {
   await admin.page.keyboard.press("Enter");
   await admin.save("Save prices", { Currency: "eur" }, "The prices were saved.");
   await admin.save("Save prices", { "Volume per hour": "0.0001" }, "The prices were saved.");
+  const priceList = {
+    ...(await rest("GET priceList")),
+    snapshot: { monthly: "0.64" },
+    ipv4Address: { monthly: "0.5" },
+  };
+  await rest("PUT priceList", { priceList });
   await isSound(admin, "prices");
   await admin.visit("plans/small");
   const plan = { "Price per hour": "0.0065", "Price per month": "4", "Tenants can order this plan": true };
@@ -192,6 +198,11 @@ async function theServerIsChanged() {
   await customer.sees("Allow incoming TCP ports 22, 443 from anywhere");
   await customer.sees("Shared firewalls do not filter this private network.");
   await isSound(customer, "server-firewall");
+  await customer.visit(`servers/${serverId}/snapshots`);
+  await customer.press("Take snapshot");
+  await customer.sees("each GiB costs 0.64 EUR per month. For 16 MiB, that is 0.01 EUR", { within: customer.dialog });
+  await customer.button("Cancel", customer.dialog).click();
+  await customer.visit(`servers/${serverId}/firewall`);
 }
 
 async function aFirewallFollowsLabels() {
@@ -212,6 +223,8 @@ async function aVolumeIsUsed() {
   await rest(`GET ${(await rest(`POST domains/${serverId}:stop`, {})).name}:wait`);
   await customer.visit("volumes");
   await customer.press("Create volume");
+  await customer.fill({ Name: "  " }, customer.dialog);
+  await customer.dialog.locator("input[name=displayName]:invalid").waitFor();
   await customer.fill({ Name: "data", Server: MARKUP }, customer.dialog);
   await customer.button("Create volume", customer.dialog).click();
   await customer.sees("Your quota for disk space is 3 GiB. You use 32 MiB, and this needs 10 GiB more.");
@@ -230,12 +243,16 @@ async function aVolumeIsUsed() {
   await customer.sees("2 GiB");
 }
 
+/** @param {string} amount */
+const cents = (amount) => (Math.round(Math.round(Number(amount) * 1e6) / 1e4) / 100).toFixed(2);
+
 async function bothSeeTheStatement() {
   await Promise.all([customer.visit("costs"), admin.page.reload()]);
-  const { total, forecast } = await rest(`GET ${tenant}/statement`);
+  const { total, forecast, wholeMonthCost } = await rest(`GET ${tenant}/statement`);
   for (const user of [customer, admin]) {
-    await user.sees(`${total} EUR`);
-    await user.sees(`${forecast} EUR of the spending limit of 20.00 EUR`);
+    await user.sees(`${cents(total)} EUR`);
+    await user.sees(`${cents(forecast)} EUR of the spending limit of 20.00 EUR`);
+    await user.sees(`${cents(wholeMonthCost)} EUR of the spending limit of 20.00 EUR`);
     await user.sees("Plan: medium");
     await isSound(user, "statement");
   }
@@ -260,6 +277,8 @@ async function tokensMayOrder() {
 async function everythingIsDeleted() {
   await customer.visit(`servers/${serverId}`);
   await customer.press("Manage", "Delete");
+  await customer.sees(/You also lose 10\.0\.0\.\d+\./, { within: customer.dialog });
+  await customer.sees("at their usual prices: the volume data.", { within: customer.dialog });
   await customer.fill({ [`Type ${MARKUP} to confirm`]: MARKUP }, customer.dialog);
   await isRefused("Delete server", "is protected against deletion");
   await rest("POST resources:setMetadata", {
@@ -270,8 +289,11 @@ async function everythingIsDeleted() {
   await customer.confirm("Delete server");
   await customer.isNotified(`${MARKUP} was deleted.`);
   await customer.visit("volumes");
-  await customer.press("Actions for data", "Delete");
-  await customer.confirm("Delete volume", { "Type data to confirm": "data" });
+  await customer.press("Actions for data", "Rename");
+  await customer.confirm("Save", { Name: "old  data" });
+  await customer.press("Actions for old data", "Delete");
+  await customer.dialog.locator("input[name=confirmation]").fill("old data");
+  await customer.confirm("Delete volume");
   await customer.visit("firewalls");
   await customer.press("Actions for web", "Delete");
   await customer.confirm("Delete firewall");

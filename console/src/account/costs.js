@@ -3,7 +3,7 @@
 
 import { useState } from "preact/hooks";
 import { Card, component, describePrice, Details, html, isCustomer, Loaded, me, Meter, money } from "../ui/kit.js";
-import { ownId, PageHeader, percentOf, Select, short, Table, useApi } from "../ui/kit.js";
+import { ownId, PageHeader, percentOf, roundedMoney, Select, short, Table, useApi } from "../ui/kit.js";
 import { SLOW_MS } from "./resources.js";
 
 /** The current month and the three before it (price.proto). */
@@ -58,11 +58,18 @@ function monthsUpTo(current = "") {
  * @param {Api.Statement} statement
  * @param {string} label
  */
-export function SpendingLimit({ forecast, spendingLimit, currency }, label) {
+export function SpendingLimit({ forecast, wholeMonthCost, spendingLimit, currency }, label) {
   if (!spendingLimit) return null;
-  const text = `${money(forecast, currency)} of the spending limit of ${money(spendingLimit, currency)}`;
-  return html`${Meter({ label, used: percentOf(forecast, spendingLimit), total: 100, text })}
-    <small>The limit also applies to the cost of a whole month.</small>`;
+  /**
+   * @param {string} label
+   * @param {string} [amount]
+   */
+  function meter(label, amount) {
+    const text = `${roundedMoney(amount, currency)} of the spending limit of ${money(spendingLimit, currency)}`;
+    return Meter({ label, used: percentOf(amount, spendingLimit), total: 100, text });
+  }
+  return html`${meter(label, forecast)} ${wholeMonthCost && meter("A whole month of what exists now", wholeMonthCost)}
+    <small>An order is refused if it would take either amount above the limit.</small>`;
 }
 
 /** @param {Api.Statement} statement */
@@ -73,9 +80,9 @@ function Statement(statement) {
   const note = "Servers that were sold separately count towards neither the forecast nor the spending limit.";
   return [
     Details({
-      [complete ? "Total" : "This month so far"]: html`<strong>${money(total, currency)}</strong>`,
-      [ordered]: hasSold && money(orderedTotal, currency),
-      Forecast: !complete && money(forecast, currency),
+      [complete ? "Total" : "This month so far"]: html`<strong>${roundedMoney(total, currency)}</strong>`,
+      [ordered]: hasSold && roundedMoney(orderedTotal, currency),
+      Forecast: !complete && roundedMoney(forecast, currency),
       "Spending limit": !complete && (spendingLimit ? money(spendingLimit, currency) : "None"),
     }),
     !complete && SpendingLimit(statement, "At the end of the month, if nothing changes"),

@@ -1,6 +1,7 @@
 // @ts-check
 // A customer's floating and primary addresses.
 
+import { useState } from "preact/hooks";
 import { isPrivate, ServerLink, serverName } from "../server/model.js";
 import { editReverseDns } from "../server/networking.js";
 import {
@@ -8,6 +9,7 @@ import {
   Button,
   canOrder,
   Code,
+  component,
   confirmLoss,
   Copy,
   html,
@@ -22,12 +24,19 @@ import {
   word,
 } from "../ui/kit.js";
 import { listServers, NameField, ownName, ServerField } from "./fields.js";
+import { addressPrice, ownPrices, unassignedPrice } from "./price-note.js";
 import { displayName, listResources, locationsOf, useNamed } from "./resources.js";
 
 const VERSIONS = [
   { value: "4", label: "IPv4" },
   { value: "6", label: "IPv6" },
 ];
+
+const VersionField = component((/** @type {{ prices: Api.PriceList, label: string }} */ { prices, label }) => {
+  const [version, onChange] = useState(VERSIONS[0].value);
+  const price = addressPrice(prices, version === "6");
+  return Select({ label: "Type", name: "version", options: VERSIONS, onChange, hint: price && `${label}: ${price}.` });
+});
 
 /** @param {Api.FloatingAddress} floating */
 const kindOf = ({ primary, deleteWithDomain }) =>
@@ -85,9 +94,7 @@ async function create() {
     title: "Create a floating address",
     confirm: "Create",
     body: html`${NameField()}
-      <div class="fields">
-        ${Select({ label: "Type", name: "version", options: VERSIONS })}${ServerField(servers)}
-      </div>`,
+      <div class="fields">${VersionField({ prices: await ownPrices(), label: "Price" })}${ServerField(servers)}</div>`,
     async run(form) {
       const server = servers.find(({ name }) => name === form.text("server")) ?? {};
       const network = server.spec?.interfaces?.find((nic) => nic.network && !isPrivate(server, nic, networks))?.network;
@@ -111,7 +118,7 @@ async function createPrimary() {
     body: html`<p>A primary address is a server's own public address. Choose it when you create a server.</p>
       ${NameField()}
       <div class="fields">
-        ${Select({ label: "Type", name: "version", options: VERSIONS })}
+        ${VersionField({ prices: await ownPrices(), label: "Price while no server has it" })}
         ${options.length > 0 && Select({ label: "Location", name: "location", options })}
       </div>`,
     async run(form) {
@@ -128,7 +135,7 @@ async function createPrimary() {
  * @param {string} title
  * @param {(name?: string) => Api.Domain} server
  */
-function Actions({ name, address, domain, reverseDns, state, primary, deleteWithDomain }, title, server) {
+function Actions({ name, address, ipv6, domain, reverseDns, state, primary, deleteWithDomain }, title, server) {
   /** @param {string} domain */
   const moveTo = (domain) => api("UpdateFloatingAddress", { floatingAddress: { name, domain }, updateMask: "domain" });
   const loadName = async () => (await api("GetFloatingAddress", { name })).reverseDns;
@@ -153,11 +160,12 @@ function Actions({ name, address, domain, reverseDns, state, primary, deleteWith
     await api("UpdateFloatingAddress", { floatingAddress, updateMask: "deleteWithDomain" });
     notify(`${address} will be ${deleteWithDomain ? "kept" : "deleted"} when its server is deleted.`);
   }
-  const unassign = () =>
+  const unassign = async () =>
     confirmLoss({
       title: `Unassign ${address}`,
       confirm: "Unassign",
       loses: `${serverName(server(domain))} can no longer be reached at this address. The address stays in your account.`,
+      body: primary && (await unassignedPrice(ipv6)),
       run: () => moveTo("").then(() => notify(`${address} is being unassigned.`)),
     });
   const remove = () =>

@@ -3,7 +3,7 @@
 
 import { useEffect, useState } from "preact/hooks";
 import { track } from "../server/activity.js";
-import { dateOf, serverName, titleOf } from "../server/model.js";
+import { dataDisks, dateOf, serverName, titleOf } from "../server/model.js";
 import {
   api,
   Button,
@@ -31,6 +31,7 @@ import {
   useApi,
 } from "../ui/kit.js";
 import { NameField, ownName } from "./fields.js";
+import { storagePrice } from "./price-note.js";
 
 /** The limits of a tenant without a quota (tenant.proto). */
 const [DEFAULT_IMAGES, DEFAULT_BYTES] = [5, 100 * GIB];
@@ -162,18 +163,20 @@ function checkComplete(last) {
   if (!last?.image) throw new Error("The connection was interrupted. Try again.");
 }
 
-function download() {
+async function download() {
   const body = html`${NameField()}
   ${TextField({ label: "URL", name: "url", type: "url", placeholder: "https://", hint: `A public address. ${FORMATS}` })}
-  ${TextField({ label: "SHA-256 checksum", name: "sha256", optional: true, pattern: "\\s*[0-9a-fA-F]{64}\\s*", title: "64 hexadecimal digits" })}`;
+  ${TextField({ label: "SHA-256 checksum", name: "sha256", optional: true, pattern: "\\s*[0-9a-fA-F]{64}\\s*", title: "64 hexadecimal digits" })}
+  ${await storagePrice("snapshot")}`;
   openTransfer({ title: "Import an image or ISO", confirm: "Import", body }, (form, onProgress, signal) => {
     const spec = { name: ownName("images", form), url: form.text("url"), sha256: form.text("sha256").toLowerCase() };
     return stream("DownloadImage", spec, (message) => onProgress(fractionOf(message)), signal).then(checkComplete);
   });
 }
 
-function upload() {
-  const body = html`${NameField()}${TextField({ label: "File", name: "file", type: "file", hint: FORMATS })}`;
+async function upload() {
+  const body = html`${NameField()}${TextField({ label: "File", name: "file", type: "file", hint: FORMATS })}
+  ${await storagePrice("snapshot")}`;
   openTransfer({ title: "Upload an image or ISO", confirm: "Upload", body }, async (form, onProgress, signal) => {
     const file = form.file("file");
     if (!file?.size) throw new Error("This file is empty. Choose another one.");
@@ -183,13 +186,20 @@ function upload() {
 
 const CONTENT = "The image contains everything on the first disk, including passwords and keys. Only you can use it.";
 
+/**
+ * An image is at most as large as the first disk.
+ * @param {Api.Domain} domain
+ */
+const imagePrice = (domain) => storagePrice("snapshot", number(dataDisks(domain).at(0)?.sizeBytes));
+
 /** @param {Api.Domain} domain */
-export function imageFromServer(domain) {
+export async function imageFromServer(domain) {
+  const price = await imagePrice(domain);
   openForm({
     title: `Create an image from ${serverName(domain)}`,
     confirm: "Create image",
     body: html`<p>${CONTENT} The server keeps running, and you can close this page.</p>
-      ${NameField()}`,
+      ${NameField()}${price}`,
     async run(form) {
       const operation = await api("CaptureImage", { name: ownName("images", form), domain: domain.name });
       track(operation, `${form.text("id")} is ready.`);
@@ -197,10 +207,13 @@ export function imageFromServer(domain) {
   });
 }
 
-/** @param {Api.Snapshot} snapshot */
-export function imageFromSnapshot({ name: snapshot }) {
+/**
+ * @param {Api.Domain} domain
+ * @param {Api.Snapshot} snapshot
+ */
+export async function imageFromSnapshot(domain, { name: snapshot }) {
   const body = html`<p>${CONTENT}</p>
-    ${NameField(ownId(snapshot))}`;
+    ${NameField(ownId(snapshot))}${await imagePrice(domain)}`;
   openTransfer(
     { title: `Create an image from ${ownId(snapshot)}`, confirm: "Create image", body },
     (form, onProgress, signal) => {

@@ -136,8 +136,8 @@ export function connectServer(servers, networks) {
         ${ServerField(servers)}${Select({ label: "Network", name: "network", options })}
       </div>
       <p>
-        The server gets another network interface, which cannot be removed again. Configure it in the operating system,
-        with the address on the server's Network tab.
+        The server gets another network interface. Configure it in the operating system, with the address on the
+        server's Network tab, where you can also disconnect it.
       </p>`,
     async run(form) {
       const request = { name: form.text("server"), interface: { network: form.text("network") } };

@@ -7,8 +7,9 @@ import { track } from "../server/activity.js";
 import { diskNeeded, titleOf, useImages } from "../server/model.js";
 import { api, Card, Choice, Choices, component, describePrice, Empty, Form, html, Loaded, money } from "../ui/kit.js";
 import { navigate, number, PageHeader, reasonOf, short, size, SupportLink, TextField, useApi } from "../ui/kit.js";
-import { Select, TextArea } from "../ui/kit.js";
+import { Banner, Select, TextArea } from "../ui/kit.js";
 import { ownTenant, SpendingLimit } from "./costs.js";
+import { hostNameOf } from "./host-name.js";
 import { isInStock, PlanChoice, planName, plansIn } from "./plans.js";
 import { displayName, locationsOf, ResourceChoices, SLOW_MS, useResources } from "./resources.js";
 import { KeyFields, readKeyFields } from "./ssh-keys.js";
@@ -121,12 +122,15 @@ const OrderForm = component((/** @type {Offer} */ offer) => {
   /** @param {Api.Resource[] | undefined} resources */
   const unusedHere = (resources) =>
     resources?.filter((one) => !one.references && (!one.location || one.location === location));
-  const here = { ...offer, addresses: unusedHere(offer.addresses), volumes: unusedHere(offer.volumes) };
+  const { withoutIpv4In, withoutIpv6In } = offer.plans.resources?.find(({ name }) => name === plan?.name) ?? {};
+  const lacks = { 4: withoutIpv4In?.includes(location ?? ""), 6: withoutIpv6In?.includes(location ?? "") };
+  // A plan with a shared IPv4 address cannot have one of its own.
+  const addresses = unusedHere(offer.addresses)?.filter((one) => !plan?.natPorts || one.floatingAddress?.ipv6);
   const children = [
     Card({ children: server }),
     Access(offer),
-    Networking(here),
-    Setup(here),
+    Networking({ offer, usable: addresses, lacks }),
+    Setup({ offer, usable: unusedHere(offer.volumes) }),
     plan && Price({ plan, prices }),
   ];
   return Form({ confirm: "Create server", run, children });
@@ -150,29 +154,47 @@ const Access = ({ keys }) =>
   });
 
 /**
- * @param {"4" | "6"} version
- * @param {(value: string) => void} onChange
- * @param {Api.Resource[]} [addresses]
+ * Names the chosen resources that are no longer among the usable ones.
+ * @param {string[]} chosen
+ * @param {Api.Resource[]} [all]
+ * @param {Api.Resource[]} [usable]
  */
-function AddressField(version, onChange, addresses = []) {
-  const own = addresses.flatMap(({ floatingAddress: address, ...resource }) =>
-    address?.primary && Boolean(address.ipv6) === (version === "6")
-      ? { value: resource.name, label: `${address.address} (${displayName(resource)})` }
-      : [],
-  );
-  const options = [{ value: "", label: "From the plan" }, ...own, { value: NO_ADDRESS, label: "None" }];
-  return Select({ label: `Public IPv${version} address`, name: `ipv${version}`, options, onChange });
+function Dropped(chosen, all = [], usable = []) {
+  const names = all.filter((one) => chosen.includes(one.name ?? "") && !usable.includes(one)).map(displayName);
+  if (!names.length) return null;
+  const children = "The location or plan that you chose does not allow that, or another server now uses it.";
+  const title = `The server will not get ${names.join(", ")}`;
+  return html`<div role="status">${Banner({ tone: "warn", title, children })}</div>`;
 }
 
-/** @param {Offer} offer */
-const Setup = ({ volumes }) =>
-  Card({
+/**
+ * The first option is the default.
+ * @param {"4" | "6"} version
+ * @param {boolean | undefined} planLacksIt
+ * @param {Api.Resource[]} [addresses]
+ */
+function addressOptions(version, planLacksIt, addresses = []) {
+  const own = addresses.flatMap(({ floatingAddress: address, ...resource }) =>
+    address?.primary && Boolean(address.ipv6) === (version === "6")
+      ? { value: resource.name ?? "", label: `${address.address} (${displayName(resource)})` }
+      : [],
+  );
+  const none = { value: NO_ADDRESS, label: "None" };
+  return planLacksIt ? [none, ...own] : [{ value: "", label: "From the plan" }, ...own, none];
+}
+
+const Setup = component((/** @type {{ offer: Offer, usable?: Api.Resource[] }} */ { offer, usable }) => {
+  const [chosen, setChosen] = useState(/** @type {string[]} */ ([]));
+  return Card({
     title: "Setup",
     children: [
+      Dropped(chosen, offer.volumes, usable),
       ResourceChoices({
         legend: "Volumes",
         name: "volumes",
-        resources: volumes,
+        resources: usable,
+        chosen,
+        onChange: (name, isOn) => setChosen(isOn ? [...chosen, name] : chosen.filter((other) => other !== name)),
         hint: "They are attached with their data.",
       }),
       TextArea({
@@ -184,19 +206,33 @@ const Setup = ({ volumes }) =>
       }),
     ],
   });
+});
 
-const Networking = component((/** @type {Offer} */ { networks, firewalls, addresses }) => {
+/** @typedef {{ offer: Offer, usable?: Api.Resource[], lacks: Record<"4" | "6", boolean | undefined> }} NetworkingProps */
+
+const Networking = component((/** @type {NetworkingProps} */ { offer, usable, lacks }) => {
+  const { networks, firewalls } = offer;
   const [chosen, setChosen] = useState({ 4: "", 6: "" });
-  const field = (/** @type {"4" | "6"} */ version) =>
-    AddressField(version, (value) => setChosen({ ...chosen, [version]: value }), addresses);
+  const fields = /** @type {const} */ (["4", "6"]).map((version) => {
+    const options = addressOptions(version, lacks[version], usable);
+    return {
+      label: `Public IPv${version} address`,
+      name: `ipv${version}`,
+      options,
+      value: (options.find(({ value }) => value === chosen[version]) ?? options[0]).value,
+      hint: lacks[version] && `This plan has no IPv${version} address here.`,
+      onChange: (/** @type {string} */ value) => setChosen({ ...chosen, [version]: value }),
+    };
+  });
   // A shared firewall would not protect a server that has only private interfaces.
-  const isPrivate = Object.values(chosen).every((value) => value === NO_ADDRESS);
+  const isPrivate = fields.every(({ value }) => value === NO_ADDRESS);
   const hint =
     "On the public addresses, they block all incoming connections that none of them allows, including SSH. They do not filter private networks.";
   return Card({
     title: "Networking",
     children: [
-      html`<div class="fields">${field("4")}${field("6")}</div>`,
+      html`<div class="fields">${fields.map(Select)}</div>`,
+      Dropped(Object.values(chosen), offer.addresses, usable),
       ResourceChoices({ legend: "Private networks", name: "networks", resources: networks, hint: "Up to three." }),
       isPrivate
         ? html`<p class="muted">
@@ -238,11 +274,9 @@ function readOrder(form) {
     throw new Error("A server without a public address needs a private network.");
   }
   const userData = form.text("userData") && form.exact("userData").replaceAll("\r\n", "\n");
-  const labels = name.toLowerCase().split(".");
-  const hostName = labels.flatMap((label) => label.match(/[a-z\d]+/g)?.join("-") ?? []).join(".");
   return {
     metadata: { displayName: name },
-    cloudInit: { hostName, sshAuthorizedKeys, userData },
+    cloudInit: { hostName: hostNameOf(name), sshAuthorizedKeys, userData },
     rootPassword,
     withoutIpv4,
     withoutIpv6,

@@ -51,15 +51,18 @@ export const DisplayNameField = (value) => TextField({ label: "Name", name: "dis
 
 /**
  * A group of checkboxes whose values are resource names.
- * @param {{ legend: string, name: string, resources?: Named[], chosen?: string[], hint?: string }} props
+ * @param {{ legend: string, name: string, resources?: Named[], chosen?: string[], hint?: string,
+ *   onChange?: (name: string, checked: boolean) => void }} props
  */
-export function ResourceChoices({ legend, name, resources, chosen, hint }) {
+export function ResourceChoices({ legend, name, resources, chosen, hint, onChange }) {
   if (!resources?.length) return null;
   /** @param {Named} resource */
-  const choice = (resource) =>
-    html`<div key=${resource.name} class="wrap">
-      ${Checkbox({ label: displayName(resource), name, value: resource.name, checked: chosen?.includes(resource.name ?? "") })}
+  function choice(resource) {
+    const [label, value] = [displayName(resource), resource.name ?? ""];
+    return html`<div key=${value} class="wrap">
+      ${Checkbox({ label, name, value, checked: chosen?.includes(value), onChange: (isOn) => onChange?.(value, isOn) })}
     </div>`;
+  }
   return html`<fieldset class="field">
     <legend>${legend}</legend>
     <div class="choices">${resources.map(choice)}</div>

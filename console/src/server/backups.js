@@ -1,6 +1,7 @@
 // @ts-check
 // A server's backups: creating and restoring them, and mounting one to recover single files.
 
+import { storagePrice } from "../account/price-note.js";
 import {
   api,
   Button,
@@ -27,7 +28,7 @@ import {
   word,
 } from "../ui/kit.js";
 import { track } from "./activity.js";
-import { can, isBackupDisk, minuteOf, restoreWarning, serverName, tenantOf } from "./model.js";
+import { can, diskBytes, isBackupDisk, minuteOf, restoreWarning, serverName, tenantOf } from "./model.js";
 
 /** @param {import("./model.js").TabProps} props */
 export function Backups({ domain }) {
@@ -35,7 +36,6 @@ export function Backups({ domain }) {
   const price = useBackupPrice(domain);
   // Customers get the policy in force. Staff get only the domain's own, not that of its plan.
   const isOffered = !isCustomer() || Boolean(domain.spec?.backup);
-  const create = async () => track(await api("CreateBackup", { domain: domain.name }), "The backup is complete.");
   const table = Table({
     label: "Backups",
     from,
@@ -65,9 +65,19 @@ export function Backups({ domain }) {
     actions:
       isOffered &&
       can(domain, "CreateBackup") &&
-      Button({ label: "Create backup", icon: "plus", tone: "primary", run: create }),
+      Button({ label: "Create backup", icon: "plus", tone: "primary", run: () => create(domain) }),
     children: table,
   })}`;
+}
+
+/**
+ * Asks first only if the backup has a price.
+ * @param {Api.Domain} domain
+ */
+async function create(domain) {
+  const run = async () => track(await api("CreateBackup", { domain: domain.name }), "The backup is complete.");
+  const body = await storagePrice("backup", diskBytes(domain));
+  return body ? openForm({ title: `Back up ${serverName(domain)}`, confirm: "Create backup", body, run }) : run();
 }
 
 /** @param {string} [price] */

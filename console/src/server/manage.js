@@ -7,6 +7,7 @@ import { listResources, metadataItems } from "../account/resources.js";
 import { api, canOrder, Checkbox, Choices, confirmLoss, html, Menu, navigate, number, openForm } from "../ui/kit.js";
 import { Banner, component, messageOf, plural } from "../ui/kit.js";
 import { track } from "./activity.js";
+import { deletionEffects } from "./deletion.js";
 import { bitRate, dataDisks, isOutOfService, serverName } from "./model.js";
 import { backupWarning, PlanChanges } from "./plan-changes.js";
 
@@ -111,15 +112,12 @@ function lossesOf(preview) {
 }
 
 /** @param {Api.Domain} domain */
-function remove(domain) {
+async function remove(domain) {
   const title = serverName(domain);
   confirmLoss({
     title: `Delete ${title}`,
     confirm: "Delete server",
-    loses: "The server is powered off. Its disk, snapshots and IP addresses will be lost.",
-    body: html`<p>
-      Its volumes, floating addresses and kept primary addresses stay in your account, and are still charged.
-    </p>`,
+    ...(await deletionEffects(domain)),
     typed: title,
     async run() {
       track(await api("DeleteDomain", { name: domain.name, force: true }), `${title} was deleted.`);

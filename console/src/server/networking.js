@@ -3,6 +3,7 @@
 
 import { NameField, ownName } from "../account/fields.js";
 import { connectServer } from "../account/networks.js";
+import { unassignedPrice } from "../account/price-note.js";
 import { displayName, useNamed, useResources } from "../account/resources.js";
 import {
   api,
@@ -93,15 +94,12 @@ export function editReverseDns(address, value, load, save) {
  * @param {Api.Address} row
  */
 function KeepButton(domain, { address }) {
-  const ask = () =>
+  const ask = async () =>
     openForm({
       title: `Keep ${address}`,
       confirm: "Keep address",
-      body: html`<p>
-          It becomes a primary address, which stays in your account when the server is deleted. While no server has it,
-          it is charged like a floating address.
-        </p>
-        ${NameField()}`,
+      body: html`<p>It becomes a primary address, which stays in your account when the server is deleted.</p>
+        ${await unassignedPrice(address?.includes(":"))}${NameField()}`,
       async run(form) {
         const name = ownName("floatingAddresses", form);
         await api("CreateFloatingAddress", { floatingAddress: { name, primary: true, domain: domain.name, address } });

@@ -3,6 +3,7 @@
 
 import { imageFromServer, imageFromSnapshot } from "../account/images.js";
 import { NameField, ownName } from "../account/fields.js";
+import { storagePrice } from "../account/price-note.js";
 import {
   api,
   Button,
@@ -22,7 +23,7 @@ import {
   word,
 } from "../ui/kit.js";
 import { track } from "./activity.js";
-import { can, minuteOf, restoreWarning, serverName } from "./model.js";
+import { can, diskBytes, minuteOf, restoreWarning, serverName } from "./model.js";
 
 /** @param {import("./model.js").TabProps} props */
 export function Snapshots({ domain }) {
@@ -53,12 +54,12 @@ export function Snapshots({ domain }) {
 }
 
 /** @param {Api.Domain} domain */
-function takeSnapshot(domain) {
+async function takeSnapshot(domain) {
   const now = new Date().toISOString().slice(0, 19).replace(/\D/g, "");
   openForm({
     title: `Take a snapshot of ${serverName(domain)}`,
     confirm: "Take snapshot",
-    body: NameField(`${short(domain.name).slice(0, 16)}-${now}`),
+    body: [NameField(`${short(domain.name).slice(0, 16)}-${now}`), await storagePrice("snapshot", diskBytes(domain))],
     run: async (form) =>
       track(
         await api("CreateSnapshot", { name: ownName("snapshots", form), domain: domain.name }),
@@ -96,7 +97,7 @@ function Actions(domain, snapshot) {
       isReady && can(domain, "RestoreSnapshot") && { label: "Restore", run: restore },
       isReady &&
         hasAccount() &&
-        may("CreateImage") && { label: "Create image", run: () => imageFromSnapshot(snapshot) },
+        may("CreateImage") && { label: "Create image", run: () => imageFromSnapshot(domain, snapshot) },
       can(domain, "DeleteSnapshot") && { label: "Delete", danger: true, run: remove },
     ],
   });

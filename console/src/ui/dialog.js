@@ -31,7 +31,12 @@ export function openForm(form) {
  * @param {DialogForm & { loses: View, typed?: string }} form
  */
 export function confirmLoss({ loses, typed, body, ...form }) {
-  const pattern = typed?.replace(/[$()*+.?[\\\]^{|}]/g, "\\$&");
+  // The label shows several spaces as one, so any white space matches.
+  const words = typed
+    ?.replace(/[$()*+.?[\\\]^{|}]/g, "\\$&")
+    .trim()
+    .split(/\s+/);
+  const pattern = `\\s*${words?.join("\\s+")}\\s*`;
   const check = typed && TextField({ label: `Type ${typed} to confirm`, name: "confirmation", pattern, title: typed });
   openForm({ ...form, danger: true, body: html`${Banner({ tone: "bad", children: loses })}${body}${check}` });
 }

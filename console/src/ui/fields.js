@@ -35,7 +35,13 @@ export const ID_RULES = {
  */
 function useField({ label, hint, optional, onChange, ...attributes }, control) {
   const id = useId();
-  const onInput = (/** @type {{ currentTarget: HTMLInputElement }} */ event) => onChange?.(event.currentTarget.value);
+  /** @param {{ currentTarget: HTMLInputElement }} event */
+  function onInput({ currentTarget: input }) {
+    // Forms trim their texts, so spaces alone would pass for a value and then be sent as none.
+    const isBlank = input.required && input.type === "text" && /^\s+$/.test(input.value);
+    input.setCustomValidity(isBlank ? "Enter more than spaces." : "");
+    onChange?.(input.value);
+  }
   return html`<div class="field">
     <label for=${id}>${label}${optional && html`<span class="muted"> (optional)</span>`}</label>
     ${control({ id, required: !optional, "aria-describedby": hint ? `${id}-hint` : undefined, onInput, ...attributes })}

@@ -24,6 +24,31 @@ function millionths(amount) {
   return BigInt(whole + fraction.padEnd(PLACES, "0"));
 }
 
+/** @param {bigint} count The number of units of the last place. */
+function decimal(count, places = PLACES) {
+  const digits = String(count < 0 ? -count : count).padStart(places + 1, "0");
+  return `${count < 0 ? "-" : ""}${digits.slice(0, -places)}.${digits.slice(-places)}`;
+}
+
+/** A total, rounded to two places. Unit prices keep all theirs. */
+export function roundedMoney(amount = "0", currency = "") {
+  const [exact, cent] = [millionths(amount), 10_000n];
+  return money(decimal((exact + (exact < 0 ? -cent : cent) / 2n) / cent, 2), currency);
+}
+
+/**
+ * The price of a size, from that of one GiB.
+ * @param {Api.Price} price
+ * @param {number} bytes
+ */
+export function priceOfSize(price, bytes) {
+  const gib = 2n ** 30n;
+  const [hourly, monthly] = [price.hourly, price.monthly].map(
+    (amount) => amount && decimal((millionths(amount) * BigInt(bytes) + gib / 2n) / gib).replace(/0{1,4}$/, ""),
+  );
+  return { hourly, monthly };
+}
+
 /** The whole percent of a limit that an amount takes up. */
 export const percentOf = (amount = "0", limit = "0") =>
   millionths(limit) ? Math.max(0, Number((100n * millionths(amount)) / millionths(limit))) : 100;

@@ -3,6 +3,8 @@
 
 import { capital, sentence, size } from "../format.js";
 import { canOrder, isCustomer, ownId, ownPrefix } from "./identity.js";
+import { roundedMoney } from "./money.js";
+import { displayNames } from "./names.js";
 
 /** @typedef {Error & { status?: number, details?: { reason?: string }[] }} ApiError */
 
@@ -38,6 +40,35 @@ const BY_REASON = {
   TOO_MANY_SNAPSHOTS: "This server has the maximum number of snapshots. Delete one first.",
   VOLUME_DETACH_FAILED: "The server did not release the disk. Unmount it, or stop the server, and try again.",
 };
+
+/**
+ * Replacements for messages that describe the provider's networks or lack a next step. They are then translated.
+ * @type {[RegExp, string][]}
+ */
+const BY_TEXT = [
+  [
+    /.*expected a network with (IPv[46])$/,
+    "$1 addresses are not available here. Choose the other type, or contact support",
+  ],
+  [
+    /.*expected a network without NAT for an IPv4 address$/,
+    "only shared IPv4 addresses are available here. Choose IPv6, or contact support",
+  ],
+  [
+    /.*"(\S+)" is not accepted: expected a domain with an interface on the bridge and VLAN of .*/,
+    "$1 is not in the network of this address. Choose another server, or contact support",
+  ],
+  [
+    /.*"(\S+)" is not accepted: expected an address on the bridge and VLAN of .*/,
+    "$1 is not in the network of this server. Choose another address, or contact support",
+  ],
+  [
+    /.*"(\S+)" is not accepted: expected a domain without a public (IPv[46]) address.*/,
+    "$1 already has a public $2 address. Keep that one on its Network tab, and unassign it first",
+  ],
+  [/^the plan of \S+ limits snapshots to [1-9]\d*$/, "$&. Delete a snapshot first, or choose another plan"],
+  [/^the plan of \S+ limits .* to \d+$/, "$&. Choose another plan, or contact support"],
+];
 
 /** @type {Record<string, string>} */
 const TERMS = {
@@ -88,6 +119,8 @@ const inWords = (field) =>
 
 /** @param {Record<string, string | undefined>} part */
 function translatePart({ quoted, name, state, field, term, plural }) {
+  const known = displayNames.get(name ?? quoted?.slice(1, -1) ?? "");
+  if (known) return `“${known}”`;
   if (quoted) return quoted.replace(new RegExp(`^"(\\w+/)?${ownPrefix()}`), '"');
   if (name) return `“${ownId(name)}”`;
   if (field) return inWords(field);
@@ -96,8 +129,11 @@ function translatePart({ quoted, name, state, field, term, plural }) {
   return state?.toLowerCase() ?? "";
 }
 
-/** @param {string} message */
-function translate(message) {
+/** @param {string} original */
+function translate(original) {
+  const [pattern, replacement] = BY_TEXT.find(([pattern]) => pattern.test(original)) ?? [];
+  const reworded = pattern && replacement ? original.replace(pattern, replacement) : original;
+  const message = reworded.replace(/(?<=^the account would cost )[\d.]+/, (amount) => roundedMoney(amount));
   // A field's path, such as `ssh_key.public_key: `, becomes its last part in words.
   const [path = "", field = ""] = message.match(/^(?:[a-z_]+(?:\[\d+\])?\.)*([a-z_\d]+)(?:\[\d+\])?: /) ?? [];
   const rule = path.match(/rules\[(\d+)\]/)?.[1];

@@ -143,6 +143,15 @@ async fn a_capture_survives_its_leader_and_counts_only_its_data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_plan_lists_the_locations_that_lack_an_ip_version() {
+    let cloud = Cloud::start(1).await;
+    let list = cloud.acme.get("resources?collection=plans").await;
+    let plan = &list["resources"][0];
+    assert!(plan["withoutIpv4In"].is_null(), "{plan}");
+    assert_eq!(plan["withoutIpv6In"], json!([""]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn captures_are_bounded_and_leave_nothing_behind() {
     let cloud = Cloud::start(1).await;
     let Cloud { admin, acme, .. } = &cloud;

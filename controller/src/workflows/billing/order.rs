@@ -167,6 +167,17 @@ impl<'a> Order<'a> {
     }
 }
 
+/// Whether an order of the plan in this location gets no address of an IP version.
+pub(crate) fn lacks_ip_version(world: &World, plan: &Plan, location: &str, ipv6: bool) -> bool {
+    let choices = Choices { location: location.to_owned(), ..Choices::default() };
+    let Ok(order) = Order::new(world, plan, choices) else { return false };
+    world.network(&order.choices.network).is_some_and(|network| match ipv6 {
+        // The plan's prefix may come from another network.
+        true => network.ipv6_subnet.is_empty() && plan.ipv6_prefix_length() == 0,
+        false => network.subnet.is_empty(),
+    })
+}
+
 /// Adds an IPv6 prefix of this length to the first interface of a new domain, as an order does.
 pub(crate) fn add_prefix(
     cx: &Context<'_>,

@@ -286,6 +286,7 @@ fn the_limit_counts_what_was_spent_and_the_next_month() {
     assert!(refusal.contains("11.44 this month"), "{refusal}");
     shop.wait_minutes(343 * 60);
     shop.set("second", "large").unwrap();
+    assert_eq!(shop.statement(JANUARY).whole_month_cost, "10.00");
     let refusal = shop.set("third", "small").unwrap_err().to_string();
     assert!(refusal.contains("15.00 in a whole month"), "{refusal}");
 }

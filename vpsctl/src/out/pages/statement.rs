@@ -58,6 +58,9 @@ pub(crate) fn statement(statement: &Statement) -> String {
     page.line("ordered", &money(&statement.ordered_total, currency));
     if !statement.complete {
         page.line("forecast", &money(&statement.forecast, currency));
+        if !statement.whole_month_cost.is_empty() {
+            page.line("whole month", &money(&statement.whole_month_cost, currency));
+        }
         page.line("limit", &money(&statement.spending_limit, currency));
     }
     let mut table = Table::new(&[

@@ -11,7 +11,7 @@ use crate::api::pipeline::present;
 use crate::model::{DomainRecord, ResourceKind, ResourceRow, image_names, shared_firewall};
 use crate::session::ClusterSnapshot;
 use crate::workflows::account::firewall;
-use crate::workflows::billing::charges;
+use crate::workflows::billing::{charges, order};
 use crate::workflows::network::{floating, prefixes};
 use crate::workflows::storage::{image, install};
 
@@ -40,6 +40,8 @@ impl<'a> Account<'a> {
             selector_matches: selector_matches(row, &references),
             detail: self.detail(row),
             in_stock: self.in_stock(row).unwrap_or_default(),
+            without_ipv4_in: self.locations_without(row, false).unwrap_or_default(),
+            without_ipv6_in: self.locations_without(row, true).unwrap_or_default(),
             contract_plan: self.contract_plan(row),
             ipv6_prefix: self.ipv6_prefix(row).unwrap_or_default(),
             etag: row.hashed_etag(),
@@ -51,6 +53,15 @@ impl<'a> Account<'a> {
     fn in_stock(&self, row: &ResourceRow<'a>) -> Option<Vec<String>> {
         let ResourceRow::Plan(row) = row else { return None };
         Some(stock::of_plan(&self.cluster.world, self.stock, row.value.versions.last()?))
+    }
+
+    /// The locations in which a plan has no address of an IP version.
+    fn locations_without(&self, row: &ResourceRow<'a>, ipv6: bool) -> Option<Vec<String>> {
+        let ResourceRow::Plan(row) = row else { return None };
+        let (world, plan) = (self.cluster.world.whole(), row.value.versions.last()?);
+        let mut locations = stock::sold_in(world, plan);
+        locations.retain(|location| order::lacks_ip_version(world, plan, location, ipv6));
+        Some(locations)
     }
 
     fn ipv6_prefix(&self, row: &ResourceRow<'a>) -> Option<String> {

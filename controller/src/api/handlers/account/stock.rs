@@ -85,13 +85,15 @@ async fn fetch(headers: &MetadataMap, tenant: &TenantId) -> Option<Locations> {
 /// The locations in which a tenant can order the plan. Until its stock is known, these are all where
 /// it is sold.
 pub(super) fn of_plan(world: &World, known: &Locations, plan: &Plan) -> Vec<String> {
-    let sold = || {
-        let all = world.sales.locations.keys().map(|id| LocationId::name_of(id));
-        let all = all.chain(world.sales.locations.is_empty().then(String::new));
-        all.filter(|name| plan::is_sold_in(plan, name)).collect()
-    };
     match plan.orderable() {
-        true => known.get(&plan.name).cloned().unwrap_or_else(sold),
+        true => known.get(&plan.name).cloned().unwrap_or_else(|| sold_in(world, plan)),
         false => Vec::new(),
     }
+}
+
+/// The locations in which the plan is sold. A cluster without locations has one empty name.
+pub(super) fn sold_in(world: &World, plan: &Plan) -> Vec<String> {
+    let all = world.sales.locations.keys().map(|id| LocationId::name_of(id));
+    let all = all.chain(world.sales.locations.is_empty().then(String::new));
+    all.filter(|name| plan::is_sold_in(plan, name)).collect()
 }

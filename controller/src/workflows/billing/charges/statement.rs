@@ -31,6 +31,8 @@ pub(crate) fn of(cx: &Context<'_>, view: &View, account: &str, month: Month) -> 
     let heading =
         own.map(|own| own.settled.get(&month.0).cloned().unwrap_or_else(|| own_row::heading(own)));
     let heading = heading.unwrap_or_default();
+    let is_limited = !heading.spending_limit.is_empty() && month == Month::at(clock.now_ms);
+    let whole_month = is_limited.then(|| commitments(cx.world.whole(), view, account, &clock).1);
     Statement {
         tenant: TenantId::name_of(id),
         external_id: heading.external_id,
@@ -42,6 +44,7 @@ pub(crate) fn of(cx: &Context<'_>, view: &View, account: &str, month: Month) -> 
         ordered_total: signed(sum(lines.iter().filter(|line| !line.sold_by_provider))),
         forecast: signed(ordered_total(&records, month, i64::MAX)),
         spending_limit: heading.spending_limit,
+        whole_month_cost: whole_month.map(|cost| cost.to_string()).unwrap_or_default(),
         lines,
     }
 }
