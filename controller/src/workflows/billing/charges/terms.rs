@@ -13,7 +13,8 @@ use super::loss::{is_lost, node_of};
 use crate::model::{
     BackupRecord, ChargeRecord, DomainRecord, FloatingAddressRecord, ImageRecord, NodeRecord,
     ResourceKind, ResourceRow, SnapshotRecord, TenantRecord, VolumeRecord, World, content_of,
-    is_part_of_domain, number, provider_addresses, size_price, tenant_in_id, tenant_of, volume_tenant,
+    is_part_of_domain, number, provider_addresses, size_price, tenant_in_id, tenant_of,
+    volume_tenant,
 };
 use crate::store::{Change, View};
 use crate::workflows::base::time::millis;
