@@ -23,9 +23,7 @@ export function Volumes() {
   /** @param {Api.Resource} resource */
   const ServerCell = ({ volume }) =>
     volume?.domain &&
-    html`${ServerLink(server(volume.domain))}<small
-        >${volume.bus ? `Serial number ${volume.serial}` : Copy(`/dev/disk/by-id/virtio-${volume.serial}`)}</small
-      >`;
+    html`${ServerLink(server(volume.domain))}<small>${Copy(volume.linuxDevice)}</small>`;
   return html`${PageHeader({
     title: "Volumes",
     subtitle:

@@ -28,7 +28,8 @@ import {
   word,
 } from "../ui/kit.js";
 import { track } from "./activity.js";
-import { can, diskBytes, isBackupDisk, minuteOf, restoreWarning, serverName, tenantOf } from "./model.js";
+import { can, diskBytes, isBackupDisk, minuteOf, serverName, tenantOf } from "./model.js";
+import { confirmRestore } from "./restore.js";
 
 /** @param {import("./model.js").TabProps} props */
 export function Backups({ domain }) {
@@ -150,14 +151,12 @@ function Actions(domain, backup) {
   const when = minuteOf(backup.createTime);
   const canRestore = can(domain, "RestoreBackup") && backup.state === "BACKUP_STATE_READY";
   const restore = () =>
-    confirmLoss({
-      title: "Restore this backup",
-      confirm: "Restore backup",
-      loses: restoreWarning(domain, when),
-      body: html`<p>A running server is restarted. To get back only some files, choose “Recover files” instead.</p>`,
-      typed: serverName(domain),
-      run: async () => track(await api("RestoreBackup", { name, allowRestart: true }), "The backup was restored."),
-    });
+    confirmRestore(
+      domain,
+      { disks: backup.disks, since: when },
+      { title: "Restore this backup", confirm: "Restore backup", note: "A running server is restarted. To get back only some files, choose “Recover files” instead.", typed: serverName(domain) },
+      async (volumes) => track(await api("RestoreBackup", { name, allowRestart: true, volumes }), "The backup was restored."),
+    );
   const remove = () =>
     confirmLoss({
       title: "Delete this backup",

@@ -62,20 +62,6 @@ export const isBackupDisk = ({ volume, readOnly }) => Boolean(readOnly && volume
 export const dataDisks = ({ spec }) =>
   spec?.disks?.filter((disk) => !disk.uefiVariables && !disk.cdrom && !isBackupDisk(disk)) ?? [];
 
-/**
- * The warning before a snapshot or a backup is restored. Customers may not expect it to include their volumes.
- * @param {Api.Domain} domain
- * @param {string} since
- */
-export function restoreWarning(domain, since) {
-  const hasVolume = dataDisks(domain).some(
-    ({ volume }, at) => at > 0 && volume?.startsWith(`volumes/${tenantOf(domain)}--`),
-  );
-  const volumes =
-    " This includes the volumes that were attached then, even protected ones, and what other servers wrote to them.";
-  return `Everything written to the disks of ${serverName(domain)} since ${since} will be lost.${hasVolume ? volumes : ""}`;
-}
-
 /** @param {Api.Domain} domain */
 export const diskBytes = (domain) => dataDisks(domain).reduce((sum, disk) => sum + number(disk.sizeBytes), 0);
 

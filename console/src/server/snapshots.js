@@ -23,7 +23,8 @@ import {
   word,
 } from "../ui/kit.js";
 import { track } from "./activity.js";
-import { can, diskBytes, minuteOf, restoreWarning, serverName } from "./model.js";
+import { can, diskBytes, minuteOf, serverName } from "./model.js";
+import { confirmRestore } from "./restore.js";
 
 /** @param {import("./model.js").TabProps} props */
 export function Snapshots({ domain }) {
@@ -77,13 +78,12 @@ function Actions(domain, snapshot) {
   const id = ownId(name);
   const isReady = snapshot.state === "SNAPSHOT_STATE_READY";
   const restore = () =>
-    confirmLoss({
-      title: `Restore ${id}`,
-      confirm: "Restore snapshot",
-      loses: restoreWarning(domain, minuteOf(snapshot.createTime)),
-      body: html`<p>A running server is powered off and started again. The snapshot is kept.</p>`,
-      run: async () => track(await api("RestoreSnapshot", { name, allowRestart: true }), `${id} was restored.`),
-    });
+    confirmRestore(
+      domain,
+      { disks: snapshot.disks, since: minuteOf(snapshot.createTime) },
+      { title: `Restore ${id}`, confirm: "Restore snapshot", note: "A running server is powered off and started again. The snapshot is kept." },
+      async (volumes) => track(await api("RestoreSnapshot", { name, allowRestart: true, volumes }), `${id} was restored.`),
+    );
   const remove = () =>
     confirmLoss({
       title: `Delete ${id}`,

@@ -18,7 +18,7 @@ const THRESHOLDS_MAX = 8;
 const UNLIMITED = { placeholder: "Unlimited" };
 
 /** @type {Api.Plan} */
-const STARTER = { vcpus: 1, memoryBytes: String(GIB), diskBytes: String(20 * GIB) };
+const STARTER = { vcpus: 1, memoryBytes: String(GIB), diskBytes: String(20 * GIB), incomingIsFree: true };
 
 /** @type {{ value: Api.TrafficAction, label: string }[]} */
 const TRAFFIC_ACTIONS = [
@@ -439,7 +439,7 @@ function readPlan(form, held) {
     trafficResetsOnOrderDay: setting(form.text("reset") === "order", held.trafficResetsOnOrderDay, false),
     allowsSystemChange: setting(form.checked("allowsSystemChange"), held.allowsSystemChange, false),
     paravirtual: setting(form.checked("paravirtual"), held.paravirtual, false),
-    incomingIsFree: form.checked("incomingIsFree"),
+    countIncoming: !form.checked("incomingIsFree"),
     thresholds: readThresholds(form),
     providerRules: setting(readProviderRules(form), held.providerRules, { rules: [] }),
     snapshots: readLimit(form, "snapshots"),

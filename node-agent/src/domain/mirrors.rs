@@ -58,8 +58,8 @@ mod tests {
     fn mirrors_are_found_beneath_partitions_and_logical_volumes() {
         let sysfs = tempfile::tempdir().unwrap();
         // A device, one of its attributes, the devices beneath it, and the expected result.
-        let devices: [(&str, (&str, &str), &[&str], bool); 14] = [
-            ("sda", ("dev", "8:0"), &[], false),
+        let devices = [
+            ("sda", ("dev", "8:0"), &[] as &[&str], false),
             ("sda/sda1", ("partition", "1"), &[], false),
             ("md0", ("md/level", "raid0"), &["sda/sda1"], false),
             ("md1", ("md/level", "raid1"), &["sda/sda1"], true),

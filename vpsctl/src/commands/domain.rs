@@ -315,7 +315,7 @@ async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
     super::tenant::announce_transfer(context, &stored.name, (&seller, tenant_of(&spec)), yes)
         .await?;
     require_support(context, args.protection.given()).await?;
-    let domain = retried(async || update(context, &args).await).await?;
+    let domain = retried(async || Box::pin(update(context, &args)).await).await?;
     let id = short(&domain.name);
     let sets_devices = !args.disk_bus.is_empty() || !args.interface_model.is_empty();
     let outcome = match args.dry_run {

@@ -95,12 +95,7 @@ pub(super) fn prefer_scsi(cx: &Context<'_>, domain: &mut DomainRecord, volume: &
     let Some(serial) = scsi_serial(volume) else { return };
     let (mut after, name) = (domain.clone(), volume.name());
     let spec = after.spec.get_or_insert_default();
-    // Only a Linux that boots from a virtio disk can be expected to have the driver, and the domain
-    // must still fit on a paravirtual node if it has opted in.
-    if spec.guest_system() != GuestSystem::Unspecified
-        || spec.disk_bus() == DiskBus::Sata
-        || spec.paravirtual
-    {
+    if !can_use_scsi(spec) {
         return;
     }
     let Some(disk) = spec.disks.iter_mut().find(|disk| disk.volume == name) else { return };
@@ -110,6 +105,14 @@ pub(super) fn prefer_scsi(cx: &Context<'_>, domain: &mut DomainRecord, volume: &
     if admit(cx, &after, arrival, ("bus", DiskBus::Scsi.as_str_name())).is_ok() {
         *domain = after;
     }
+}
+
+/// Only a Linux that boots from a virtio disk can be expected to have the driver, and the domain must
+/// still fit on a paravirtual node if it has opted in.
+fn can_use_scsi(spec: &DomainSpec) -> bool {
+    spec.guest_system() == GuestSystem::Unspecified
+        && spec.disk_bus() != DiskBus::Sata
+        && !spec.paravirtual
 }
 
 /// Requests a bus for the disks that `is_chosen` selects. Their present bus cancels a pending change.
@@ -195,12 +198,14 @@ pub(super) fn save(spec: &DomainSpec, saved: &mut DomainSpec) {
 }
 
 /// Gives the devices the kinds with which a restored system ran. One that it did not have follows
-/// the first. Pending changes were meant for the replaced system, and are dropped.
+/// the first, unless it [prefers SCSI](prefer_scsi). Pending changes were meant for the replaced
+/// system, and are dropped.
 pub(super) fn restore(spec: &mut DomainSpec, saved: &DomainSpec) {
     for disk in spec.disks.iter_mut().filter(|disk| disk.has_bus()) {
         let same = saved.disks.iter().find(|old| old.volume == disk.volume);
-        (disk.bus, disk.next_bus) =
-            (same.map_or_else(|| saved.disk_bus(), Disk::bus).stored().into(), 0);
+        let stays = disk.bus() == DiskBus::Scsi && !disk.serial.is_empty() && can_use_scsi(saved);
+        let default = if stays { DiskBus::Scsi } else { saved.disk_bus() };
+        (disk.bus, disk.next_bus) = (same.map_or(default, Disk::bus).stored().into(), 0);
     }
     for nic in &mut spec.interfaces {
         let same = saved.interfaces.iter().find(|old| old.mac == nic.mac);

@@ -47,6 +47,7 @@ pub(super) fn adopt(
         create_time: Some(timestamp(cx.now.wall_ms)),
         desired_power: PowerState::Running.into(),
         state: DomainState::Lost.into(),
+        has_dotted_image_names: true,
         ..DomainRecord::default()
     });
     ownership::found(&mut domain, found.node, found.epoch(), found.greatest);

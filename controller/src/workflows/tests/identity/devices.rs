@@ -365,6 +365,17 @@ fn a_volume_that_prefers_scsi_has_its_number_as_its_serial() {
 }
 
 #[test]
+fn such_a_volume_stays_on_scsi_when_an_earlier_system_is_restored() {
+    let mut shop = Shop::with_version(7, |_| ());
+    shop.0.sim.raise_version();
+    let earlier = shop.0.sim.domain("vm");
+    shop.attach_preferring_scsi("a");
+    let mut domain = shop.0.sim.domain("vm");
+    crate::workflows::domain::system::restore(&mut domain, &earlier);
+    assert_eq!(domain.spec.unwrap().disks[1].bus(), Scsi);
+}
+
+#[test]
 fn a_guest_that_may_lack_scsi_gets_such_a_volume_like_its_first_disk() {
     for (version, bus) in [(6, BLK), (7, Sata)] {
         let mut shop = Shop::with_version(version, |spec| spec.disks[0].set_bus(bus));
