@@ -22,8 +22,7 @@ export function Volumes() {
   const locations = locationsOf(from.data ?? {});
   /** @param {Api.Resource} resource */
   const ServerCell = ({ volume }) =>
-    volume?.domain &&
-    html`${ServerLink(server(volume.domain))}<small>${Copy(volume.linuxDevice)}</small>`;
+    volume?.domain && html`${ServerLink(server(volume.domain))}<small>${Copy(volume.linuxDevice)}</small>`;
   return html`${PageHeader({
     title: "Volumes",
     subtitle:

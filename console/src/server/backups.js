@@ -154,8 +154,14 @@ function Actions(domain, backup) {
     confirmRestore(
       domain,
       { disks: backup.disks, since: when },
-      { title: "Restore this backup", confirm: "Restore backup", note: "A running server is restarted. To get back only some files, choose “Recover files” instead.", typed: serverName(domain) },
-      async (volumes) => track(await api("RestoreBackup", { name, allowRestart: true, volumes }), "The backup was restored."),
+      {
+        title: "Restore this backup",
+        confirm: "Restore backup",
+        note: "A running server is restarted. To get back only some files, choose “Recover files” instead.",
+        typed: serverName(domain),
+      },
+      async (volumes) =>
+        track(await api("RestoreBackup", { name, allowRestart: true, volumes }), "The backup was restored."),
     );
   const remove = () =>
     confirmLoss({

@@ -30,7 +30,8 @@ async function restorableVolumes(domain, saved) {
  */
 export async function confirmRestore(domain, { disks = [], since }, { note, ...dialog }, restore) {
   const volumes = await restorableVolumes(domain, disks);
-  const except = volumes.length > 0 ? ` Unless you select them, these keep their data: ${volumes.map(displayName).join(", ")}.` : "";
+  const except =
+    volumes.length > 0 ? ` Unless you select them, these keep their data: ${volumes.map(displayName).join(", ")}.` : "";
   confirmLoss({
     ...dialog,
     loses: `Everything written to the disks of ${serverName(domain)} since ${since} will be lost.${except}`,

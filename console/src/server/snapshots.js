@@ -81,8 +81,13 @@ function Actions(domain, snapshot) {
     confirmRestore(
       domain,
       { disks: snapshot.disks, since: minuteOf(snapshot.createTime) },
-      { title: `Restore ${id}`, confirm: "Restore snapshot", note: "A running server is powered off and started again. The snapshot is kept." },
-      async (volumes) => track(await api("RestoreSnapshot", { name, allowRestart: true, volumes }), `${id} was restored.`),
+      {
+        title: `Restore ${id}`,
+        confirm: "Restore snapshot",
+        note: "A running server is powered off and started again. The snapshot is kept.",
+      },
+      async (volumes) =>
+        track(await api("RestoreSnapshot", { name, allowRestart: true, volumes }), `${id} was restored.`),
     );
   const remove = () =>
     confirmLoss({

@@ -387,13 +387,13 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
         ClusterVersion::Tenancy,
         &[
             "ClusterPolicy: encrypt_private_networks",
+            "Contract: kept_price",
             "PendingChange: restore_with_volumes",
             "PendingRestore: snapshot volumes",
             "TokenRecord: uid rotate_time",
             "VolumeOwner: prefer_scsi",
         ],
     ),
-    (ClusterVersion::Tenancy, &["Contract: kept_price"]),
 ];
 
 /// Fields that are stored without a version gate, and why.

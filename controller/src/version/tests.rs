@@ -103,7 +103,7 @@ fn existing_versions_gain_no_fields() {
         (ClusterVersion::TpmReset, 2),
         (ClusterVersion::Cloud, 33),
         (ClusterVersion::Devices, 21),
-        (ClusterVersion::Tenancy, 4),
+        (ClusterVersion::Tenancy, 8),
     ];
     assert_eq!(counts.last().unwrap().0, ClusterVersion::LATEST, "add the new version's count");
     for (version, count) in counts {

@@ -22,7 +22,7 @@ struct Cloud {
 impl Cloud {
     async fn start() -> Self {
         let controllers = Controllers::start(1).await;
-        let (admin, hosts, agents) = shop(&controllers).await;
+        let (admin, hosts, agents) = shop_with_hot_add(&controllers).await;
         let network = json!({
             "name": "networks/public", "mode": "NETWORK_MODE_ROUTED", "routing": {"upstream": "UPSTREAM_BGP"},
             "subnet": "192.0.2.0/24", "ipv6Subnet": "2001:db8::/48",

@@ -320,8 +320,10 @@ async fn plans_show_their_stock_on_a_follower_and_domains_their_own_version() {
         .await;
         sleep(Duration::from_millis(20)).await;
     }
-    let found = acme.get("resources?collection=plans&displayName=huge-1.5").await;
-    assert_eq!(found["resources"][0]["name"], "plans/huge-1-5");
+    for (name, expected) in [("huge-1-5", json!("plans/huge-1-5")), ("huge-1.5", Value::Null)] {
+        let found = acme.get(&format!("resources?collection=plans&displayName={name}")).await;
+        assert_eq!(found["resources"][0]["name"], expected);
+    }
 
     acme.run(ORDER, order(json!({"name": WEB, "location": "locations/fra"}))).await;
     let own = async || {

@@ -190,17 +190,15 @@ fn keys_installed_for_no_user_cause_a_warning() {
     let (cluster, folder) = (Cluster::start(), tempfile::tempdir().unwrap());
     let own_key = format!("#cloud-config\nusers:\n- name: a\n  ssh_authorized_keys: [{KEY}]\n");
     for (text, warning) in [
-        (own_key.as_str(), "have their own SSH keys"),
-        ("## template: jinja\n#cloud-config\nusers: [a]\n", "a template or multipart archive"),
+        ("#cloud-config\nallow_public_ssh_keys: false\n", "keys will not be installed"),
+        // The guest gives the keys to one of these users.
+        (own_key.as_str(), ""),
+        ("## template: jinja\n#cloud-config\nusers: [a]\n", ""),
         ("#cloud-config\nusers: [a]\n", ""),
     ] {
         let (_, stderr) =
             created(&cluster, &format!("--disk=image=debian {}", seed_flags(&folder, text)));
-        assert_eq!(
-            stderr.contains("warning: --ssh-key: the keys"),
-            !warning.is_empty(),
-            "{stderr}"
-        );
+        assert_eq!(stderr.contains("warning: --user-data"), !warning.is_empty(), "{stderr}");
         assert!(stderr.contains(warning), "{stderr}");
     }
 }

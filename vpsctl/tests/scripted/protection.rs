@@ -118,7 +118,9 @@ fn restores_and_rebuilds_warn_of_the_disks_that_they_skip() {
     ] {
         let ended = vpsctl(&member, line);
         ended.says(2, "--yes is required");
-        let is_named = ["web1-0", "web1-1", "web1-2"].map(|id| ended.stderr.contains(id));
+        let (warnings, prompt) = ended.stderr.split_once("error:").unwrap();
+        assert!(line.starts_with("node") || prompt.contains("will be lost: web1-0\n"), "{prompt}");
+        let is_named = ["web1-0", "web1-1", "web1-2"].map(|id| warnings.contains(id));
         assert_eq!(is_named, [false, true, true], "{line}: {}", ended.stderr);
     }
 }

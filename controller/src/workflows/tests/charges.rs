@@ -5,13 +5,14 @@ use drover_proto::v1::{
     ChargeItem, Consumed, Contract, DomainSpec, NodeState, Plan, Price, PriceList, Statement,
     Tenant,
 };
-use drover_types::{Money, Month, PlanId, TenantId};
+use drover_types::{Money, Month, NodeId, PlanId, TenantId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::harness::SimCluster;
 use crate::model::{ChargeRecord, DomainRecord, LedgerRecord, NodeRecord};
 use crate::store::{Txn, View};
+use crate::workflows::base::ownership;
 use crate::workflows::billing::charges::{self, Clock, audit, price_list, statement};
 use crate::workflows::billing::ledger::{self, HOUR_MS};
 use crate::workflows::billing::{plan, tenant};
@@ -151,7 +152,8 @@ impl Shop {
     }
 
     fn place(&mut self, id: &str, node: &str) {
-        let domain = DomainRecord { node: node.into(), ..self.0.domain(id) };
+        let mut domain = self.0.domain(id);
+        ownership::assign(&mut domain, &NodeId::trusted(node));
         self.change(&Txn::new().put(&domain)).unwrap();
     }
 

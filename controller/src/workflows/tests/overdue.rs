@@ -310,7 +310,7 @@ const SELF_REPORTING: &[(&str, &str)] = &[
     ),
     (
         "Nothing can refuse them, or nothing is due.",
-        "addresses balance bases clock cpu_credits network_changes test_guest",
+        "addresses balance bases clock cpu_credits home network_changes test_guest",
     ),
     (
         "They are the mechanism.",
