@@ -17,7 +17,7 @@ use drover_types::{
 };
 
 use super::order::{self, nodes_in};
-use super::quote::Terms;
+use super::quote::{Terms, month_cost};
 use super::supply::Supply;
 use super::{address, move_to_grow, periods, plan, suspension, traffic};
 use crate::model::{
@@ -177,6 +177,14 @@ fn previous_price(
     resize: &Resize,
     migrates_first: bool,
 ) -> Option<SizePrice> {
+    // Otherwise a customer could use a larger disk at the old price by never restarting.
+    if size_price::first_disk_bytes(domain) > size_price::first_disk_bytes(before) {
+        if month_cost(ordered.price.as_ref()) > month_cost(paid.price.as_ref()) {
+            (paid.plan, paid.price) = (ordered.plan.clone(), ordered.price.clone());
+        }
+        let disk_bytes = ordered.add_ons.unwrap_or_default().disk_bytes;
+        paid.add_ons = order::stored(AddOns { disk_bytes, ..paid.add_ons.unwrap_or_default() });
+    }
     let size = size_price::size(domain);
     paid.awaits_hot_add =
         !is_at_rest(before) && (paid.awaits_hot_add || size != size_price::size(before));

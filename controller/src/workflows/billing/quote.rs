@@ -3,6 +3,7 @@
 use drover_proto::v1::{AddOns, FieldChange, Plan, Price};
 use drover_types::{Money, Reason};
 
+use super::charges::statement::LONGEST_MONTH_HOURS;
 use crate::model::{DomainRecord, World, difference, size_price};
 use crate::workflows::base::refusal::Refusal;
 
@@ -61,6 +62,13 @@ impl Terms {
         }
         changes
     }
+}
+
+/// The cost of the longest month at this price.
+pub(super) fn month_cost(price: Option<&Price>) -> Money {
+    let Some(Price { hourly, monthly }) = price else { return Money::default() };
+    let hours = hourly.parse::<Money>().map(|hourly| hourly.times(LONGEST_MONTH_HOURS.into(), 1));
+    hours.into_iter().chain(monthly.parse()).min().unwrap_or_default()
 }
 
 /// Refuses a request for `plan` that expects another price than the actual one.

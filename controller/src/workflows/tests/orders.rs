@@ -178,6 +178,29 @@ fn the_first_desired_state_has_everything_that_was_sold() {
 }
 
 #[test]
+fn a_disk_that_grows_at_once_is_charged_at_once_unless_the_plan_is_cheaper() {
+    for (disk_bytes, monthly, waits) in [(8, "9", true), (16, "9", false), (16, "1", true)] {
+        let priced = |id, monthly: &str| Plan {
+            price: Some(drover_proto::v1::Price { hourly: String::new(), monthly: monthly.into() }),
+            pool: "ceph".into(),
+            ..small(id)
+        };
+        let mut cluster = shop();
+        cluster.sim.raise_version();
+        let old = sell(&mut cluster.sim, &priced("old", "5"));
+        // A guest loses memory only at a restart.
+        let new = Plan {
+            memory_bytes: 128 * MIB,
+            disk_bytes: disk_bytes * MIB,
+            ..priced("new", monthly)
+        };
+        let new = sell(&mut cluster.sim, &new);
+        order(&mut cluster.sim, "vps", &old, &Choices::default()).unwrap();
+        assert_eq!(change(&mut cluster, &new, None, false).unwrap().price_awaits_size, waits);
+    }
+}
+
+#[test]
 fn a_plan_change_applies_and_reports_the_limits() {
     let mut cluster = shop();
     let plain = sell(&mut cluster.sim, &Plan { pool: "ceph".into(), ..small("plain") });

@@ -274,7 +274,10 @@ impl Model {
         let paid = self.price(self.vps(&r["name"]));
         let vps = self.vps_mut(&r["name"]);
         vps.size = (number(&plan["vcpus"]), number(&plan["memoryBytes"]));
-        let waits = vps.size != vps.guest_size && paid.1 != plan["price"];
+        let grows = r["keepDisk"] != true && number(&plan["diskBytes"]) > vps.disks[0].size_bytes;
+        // The model's prices all have the same number of digits.
+        let costs_more = text(&plan["price"]["monthly"]) > text(&paid.1["monthly"]);
+        let waits = vps.size != vps.guest_size && paid.1 != plan["price"] && !(grows && costs_more);
         vps.previous_price = waits.then_some(paid);
         (vps.product, vps.addresses) = (product, None);
         vps.has_bought_backups &= plan["backupPrice"].is_object();

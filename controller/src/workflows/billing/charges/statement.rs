@@ -14,7 +14,7 @@ use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
 
-const LONGEST_MONTH_HOURS: u64 = 31 * 24;
+pub(crate) const LONGEST_MONTH_HOURS: u64 = 31 * 24;
 
 /// The statement of the account with this key.
 pub(crate) fn of(cx: &Context<'_>, view: &View, account: &str, month: Month) -> Statement {
