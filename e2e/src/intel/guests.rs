@@ -41,15 +41,24 @@ const NETWORK: &str = "modprobe -a tun bridge
     ip link set br0 up
     for tap in tap0 tap1; do ip tuntap add dev $tap mode tap; ip link set $tap master br0 up; done";
 
-/// Boots the small guest, migrates it and saves it.
+/// Migrates the small guest with the host's features. Then boots it as a Haswell, and saves it.
 pub(super) fn save() -> Result<()> {
     let (guest, netns) = (small_guest(), network()?);
-    create_file(&work("disk"), DISK_BYTES)?;
-    let mut domain = Domain::start("save", 1, small_config(&guest))?;
-    domain.wait_console("drover-guest: ready", true)?;
+    let boot = |job, config| {
+        create_file(&work("disk"), DISK_BYTES)?;
+        let mut domain = Domain::start(job, 1, config)?;
+        domain.wait_console("drover-guest: ready", true).map(|()| domain)
+    };
+    let mut native = small_config(&guest);
+    native["cpu_model"] = Value::Null;
+    migrate_unnoticed(&mut boot("native", native)?, &guest, &netns)?;
+
+    let mut domain = boot("save", small_config(&guest))?;
     let flags = tools::shell(guest.address(), "grep -m1 ^flags /proc/cpuinfo")?;
     ensure(flags.contains(" avx2") && !flags.contains("cmp_legacy"), format!("wrong {flags}"))?;
-    migrate_unnoticed(&mut domain, &guest, &netns)?;
+    // Bochs's Haswell lacks the controls for Spectre v2 that this host's guests need.
+    let refusal = domain.migrate().err().map(|error| error.to_string()).unwrap_or_default();
+    ensure(refusal.contains("Spectre v2"), format!("the migration was not refused: {refusal}"))?;
     write(&work("boot-id"), guest.boot_id()?)?;
     domain.save(&work("saved"))
 }
@@ -102,7 +111,7 @@ fn small_config(guest: &Guest) -> Value {
     })
 }
 
-/// The baseline of Bochs's two CPUs, as their agents would report it. Its Sapphire Rapids has RSBA.
+/// The common features of Bochs's two CPUs, as their agents report them. Its Sapphire Rapids has RSBA.
 fn haswell() -> CpuFeatures {
     const RSBA_AND_PSCHANGE_MC_NO: u64 = 1 << 2 | 1 << 6;
     let words = [
