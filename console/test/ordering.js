@@ -260,6 +260,21 @@ async function bothSeeTheStatement() {
   await customer.sees("No charges in this month");
 }
 
+async function aRestoreIncludesOnlyChosenVolumes() {
+  const [{ name }] = await stored("volumes");
+  await customer.visit(`servers/${serverId}/snapshots`);
+  await customer.press("Take snapshot");
+  await customer.confirm("Take snapshot", { Name: "monday" });
+  await customer.isNotified("The snapshot was taken.");
+  await customer.press("Actions for monday", "Restore");
+  await customer.sees("Unless you select them, these keep their data: data.", { within: customer.dialog });
+  await isSound(customer, "restore");
+  const request = customer.page.waitForRequest(/:restore$/);
+  await customer.confirm("Restore snapshot", { data: true });
+  assert.deepEqual((await request).postDataJSON().volumes, [name]);
+  await customer.isNotified("monday was restored.");
+}
+
 async function tokensMayOrder() {
   await Promise.all([customer.visit("api-tokens"), admin.visit("tokens")]);
   await customer.press("Create token");
@@ -319,6 +334,7 @@ await runParts([
   aFirewallFollowsLabels,
   aVolumeIsUsed,
   bothSeeTheStatement,
+  aRestoreIncludesOnlyChosenVolumes,
   tokensMayOrder,
   everythingIsDeleted,
   anAddressIsKept,
