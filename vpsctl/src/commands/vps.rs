@@ -171,7 +171,7 @@ async fn change_plan(
     if asks || chooses_terms {
         let dry_run = ChangePlanRequest { validate_only: true, ..request.clone() };
         let preview = call!(context, BillingServiceClient::change_plan, dry_run)?;
-        // An older controller would ignore the flags, and charge the latest price.
+        // During an upgrade, a 0.5.0 leader would ignore the flags and charge the latest price.
         if chooses_terms && preview.price.is_none() {
             let message = "--keep-price and --version: upgrade the controllers first";
             return Err(Error::Local(message.into()));

@@ -7,7 +7,7 @@ use super::charges::statement::LONGEST_MONTH_HOURS;
 use crate::model::{DomainRecord, World, difference, size_price};
 use crate::workflows::base::refusal::Refusal;
 
-/// What a domain gets and pays.
+/// The resources, limits and prices that apply to a domain.
 pub(super) struct Terms {
     /// Its plan, with the values that are in force for the domain.
     pub plan: Plan,
